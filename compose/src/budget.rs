@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 
-use crate::problem::{Problem, Result};
+use crate::problem::{ComposeError, Result};
 
 /// Limit for the text of a project, and for the text that its variables and references expand to.
 pub const TEXT_BYTES_MAX: usize = 2 << 20;
@@ -75,6 +75,6 @@ pub fn within_limit(subject: &str, bytes: usize, limit: usize) -> Result<()> {
         return Ok(());
     }
     let message = format!("{subject} {bytes} bytes; the limit is {limit} bytes ({} MiB)", limit >> 20);
-    let problem = Problem { is_too_large: true, ..Problem::new(message) };
+    let problem = ComposeError { is_too_large: true, ..ComposeError::new(message) };
     Err(problem.hint("move large content into mounted folders, or split the project"))
 }

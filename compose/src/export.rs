@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::forms::print::Printed;
-use crate::plan::names::plain as plain_name;
-use crate::plan::{Health, MTU_OPTION, Machine, MachineField, Network, OWN_LABELS, PLAIN};
+use crate::forms::print::OrderedValue;
+use crate::plan::names::sanitize as plain_name;
+use crate::plan::{DIRECT_FIELDS, Health, MTU_OPTION, Machine, MachineField, Network, RESERVED_LABELS};
 
 /// A group of equal machines that run on the cluster.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Running {
+pub struct RunningService {
     /// The name of the service in the file.
     pub name: String,
     /// Number of machines.
@@ -21,15 +21,15 @@ pub struct Running {
 
 /// Entries of a mapping, in the order in which they were added. Empty ones are left out.
 #[derive(Default)]
-struct Entries(Vec<(String, Printed)>);
+struct Entries(Vec<(String, OrderedValue)>);
 
 impl Entries {
-    fn add(&mut self, key: &str, value: Printed) {
+    fn add(&mut self, key: &str, value: OrderedValue) {
         let is_empty = match &value {
-            Printed::Null | Printed::Flag(false) => true,
-            Printed::Text(text) => text.is_empty(),
-            Printed::List(list) => list.is_empty(),
-            Printed::Map(map) => map.is_empty(),
+            OrderedValue::Null | OrderedValue::Flag(false) => true,
+            OrderedValue::Text(text) => text.is_empty(),
+            OrderedValue::List(list) => list.is_empty(),
+            OrderedValue::Map(map) => map.is_empty(),
             _ => false,
         };
         if !is_empty {
@@ -37,41 +37,41 @@ impl Entries {
         }
     }
 
-    fn done(self) -> Printed {
-        Printed::Map(self.0)
+    fn finish(self) -> OrderedValue {
+        OrderedValue::Map(self.0)
     }
 }
 
 /// Text for a compose file: dollar signs are doubled, since a single one begins a variable.
-fn text(text: impl AsRef<str>) -> Printed {
-    Printed::Text(text.as_ref().replace('$', "$$"))
+fn text(text: impl AsRef<str>) -> OrderedValue {
+    OrderedValue::Text(text.as_ref().replace('$', "$$"))
 }
 
-fn texts<T: AsRef<str>>(texts: impl IntoIterator<Item = T>) -> Printed {
-    Printed::List(texts.into_iter().map(text).collect())
+fn texts<T: AsRef<str>>(texts: impl IntoIterator<Item = T>) -> OrderedValue {
+    OrderedValue::List(texts.into_iter().map(text).collect())
 }
 
-fn pairs(map: &BTreeMap<String, String>) -> Printed {
-    Printed::Map(map.iter().map(|(key, value)| (key.clone(), text(value))).collect())
+fn pairs(map: &BTreeMap<String, String>) -> OrderedValue {
+    OrderedValue::Map(map.iter().map(|(key, value)| (key.clone(), text(value))).collect())
 }
 
-fn millis(millis: Option<u64>) -> Printed {
-    millis.filter(|millis| *millis > 0).map_or(Printed::Null, |millis| text(format!("{millis}ms")))
+fn millis(millis: Option<u64>) -> OrderedValue {
+    millis.filter(|millis| *millis > 0).map_or(OrderedValue::Null, |millis| text(format!("{millis}ms")))
 }
 
-fn cores(millis: Option<u32>) -> Printed {
-    millis.map_or(Printed::Null, |millis| text((f64::from(millis) / 1000.0).to_string()))
+fn cores(millis: Option<u32>) -> OrderedValue {
+    millis.map_or(OrderedValue::Null, |millis| text((f64::from(millis) / 1000.0).to_string()))
 }
 
-fn bytes(bytes: Option<u64>) -> Printed {
-    bytes.map_or(Printed::Null, |bytes| text(bytes.to_string()))
+fn bytes(bytes: Option<u64>) -> OrderedValue {
+    bytes.map_or(OrderedValue::Null, |bytes| text(bytes.to_string()))
 }
 
 /// Keys for these services: their names, behind the name of their project where several have the same.
-fn keys(services: &[Running]) -> Vec<String> {
+fn keys(services: &[RunningService]) -> Vec<String> {
     let count = |name: &str| services.iter().filter(|running| running.name == name).count();
     let mut keys: Vec<String> = vec![];
-    for Running { name, machine, .. } in services {
+    for RunningService { name, machine, .. } in services {
         let project = machine.labels.get("project").filter(|_| count(name) > 1);
         let key = project.map_or_else(|| name.clone(), |project| plain_name(&format!("{project}-{name}")));
         // It may also be the name of another service, or of one of two that belong to no project.
@@ -84,77 +84,78 @@ fn keys(services: &[Running]) -> Vec<String> {
 }
 
 /// Writes these services as a compose file. `there` has the networks of the cluster.
-pub fn export(project: &str, services: &[Running], there: &[Network]) -> Printed {
+pub fn export(project: &str, services: &[RunningService], existing: &[Network]) -> OrderedValue {
     // Whether a machine has a fixed address in a network.
     let mut networks = BTreeMap::<String, bool>::new();
     let (mut volumes, mut secrets, mut configs) = (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
     let mut all = Entries::default();
     for (key, running) in keys(services).iter().zip(services) {
         let machine = &running.machine;
-        for place in &machine.networks {
-            *networks.entry(place.network.clone()).or_default() |= !place.addresses.is_empty();
+        for attachment in &machine.networks {
+            *networks.entry(attachment.network.clone()).or_default() |= !attachment.addresses.is_empty();
         }
-        let named = machine.volumes.iter().filter(|mount| own_path(mount).is_none());
+        let named = machine.volumes.iter().filter(|mount| anonymous_path(mount).is_none());
         volumes.extend(named.filter_map(|mount| mount.split(':').next()).map(str::to_owned));
-        secrets.extend(machine.secrets.values().map(|used| secret(used).to_owned()));
-        let mut given = vec![];
+        secrets.extend(machine.secrets.values().map(|used| secret_name(used).to_owned()));
+        let mut mounted_configs = vec![];
         for (number, (path, content)) in machine.files.iter().enumerate() {
             let name = format!("{key}-{}", number + 1);
-            given.push(config(&name, path));
+            mounted_configs.push(config(&name, path));
             configs.insert(name, content.clone());
         }
-        all.add(key, service(key, running, Printed::List(given)));
+        all.add(key, service(key, running, OrderedValue::List(mounted_configs)));
     }
     let named = |names: BTreeSet<String>| {
-        let name = |name: String| (name.clone(), Printed::Map(vec![("name".to_owned(), text(&name))]));
-        Printed::Map(names.into_iter().map(name).collect())
+        let name = |name: String| (name.clone(), OrderedValue::Map(vec![("name".to_owned(), text(&name))]));
+        OrderedValue::Map(names.into_iter().map(name).collect())
     };
-    let content = |(name, content): (String, String)| (name, Printed::Map(vec![("content".to_owned(), text(content))]));
+    let content =
+        |(name, content): (String, String)| (name, OrderedValue::Map(vec![("content".to_owned(), text(content))]));
     let mut file = Entries::default();
     file.add("name", text(project));
-    file.add("services", all.done());
+    file.add("services", all.finish());
     let each = |(name, has_fixed): (String, bool)| {
-        let entries = network(&name, there.iter().find(|network| network.name == name), has_fixed);
+        let entries = network(&name, existing.iter().find(|network| network.name == name), has_fixed);
         (name, entries)
     };
-    file.add("networks", Printed::Map(networks.into_iter().map(each).collect()));
+    file.add("networks", OrderedValue::Map(networks.into_iter().map(each).collect()));
     file.add("volumes", named(volumes));
-    file.add("configs", Printed::Map(configs.into_iter().map(content).collect()));
+    file.add("configs", OrderedValue::Map(configs.into_iter().map(content).collect()));
     // Secrets are exported as external: their content stays in the cluster.
     let external = |name: String| {
-        let entries = vec![("name".to_owned(), text(&name)), ("external".to_owned(), Printed::Flag(true))];
-        (name, Printed::Map(entries))
+        let entries = vec![("name".to_owned(), text(&name)), ("external".to_owned(), OrderedValue::Flag(true))];
+        (name, OrderedValue::Map(entries))
     };
-    file.add("secrets", Printed::Map(secrets.into_iter().map(external).collect()));
-    file.done()
+    file.add("secrets", OrderedValue::Map(secrets.into_iter().map(external).collect()));
+    file.finish()
 }
 
 /// A network. Its subnets are free ones when it is made again, unless a machine has a fixed address in them.
-fn network(name: &str, there: Option<&Network>, has_fixed: bool) -> Printed {
+fn network(name: &str, existing: Option<&Network>, has_fixed: bool) -> OrderedValue {
     let mut entries = Entries::default();
     entries.add("name", text(name));
-    if let Some(there) = there {
-        let one = |(key, value): (&str, Printed)| Printed::Map(vec![(key.to_owned(), value)]);
-        entries.add("internal", Printed::Flag(there.internal));
-        entries.add("enable_ipv6", Printed::Flag(there.ipv6));
+    if let Some(existing) = existing {
+        let one = |(key, value): (&str, OrderedValue)| OrderedValue::Map(vec![(key.to_owned(), value)]);
+        entries.add("internal", OrderedValue::Flag(existing.internal));
+        entries.add("enable_ipv6", OrderedValue::Flag(existing.ipv6));
         if has_fixed {
-            let subnets = there.subnets.iter().map(|subnet| one(("subnet", text(subnet)))).collect();
-            entries.add("ipam", one(("config", Printed::List(subnets))));
+            let subnets = existing.subnets.iter().map(|subnet| one(("subnet", text(subnet)))).collect();
+            entries.add("ipam", one(("config", OrderedValue::List(subnets))));
         }
-        if let Some(mtu) = there.mtu {
+        if let Some(mtu) = existing.mtu {
             entries.add("driver_opts", one((MTU_OPTION, text(mtu.to_string()))));
         }
     }
-    entries.done()
+    entries.finish()
 }
 
 /// The name in a machine's reference to a secret, `NAME` or `NAME@VERSION`.
-fn secret(used: &str) -> &str {
+fn secret_name(used: &str) -> &str {
     used.split('@').next().unwrap_or(used)
 }
 
 /// An entry of a service's `configs` or `secrets`. `path` may carry the options of a machine's file, as `PATH:OPTIONS`.
-fn config(name: &str, path: &str) -> Printed {
+fn config(name: &str, path: &str) -> OrderedValue {
     let (path, options) = path.split_once(':').unwrap_or((path, ""));
     let mut entries = Entries::default();
     entries.add("source", text(name));
@@ -164,28 +165,30 @@ fn config(name: &str, path: &str) -> Printed {
             entries.add(key, text(value));
         }
     }
-    entries.done()
+    entries.finish()
 }
 
 /// The path of a volume that each machine of the service has of its own. In files, such a volume has no name.
-fn own_path(mount: &str) -> Option<&str> {
+fn anonymous_path(mount: &str) -> Option<&str> {
     let (name, rest) = mount.split_once(':')?;
     name.contains('#').then(|| rest.split(':').next().unwrap_or(rest))
 }
 
 /// An entry of a service's `volumes`. A subpath needs the long syntax.
-fn volume(mount: &str) -> Printed {
-    let Some((whole, subpath)) = mount.split_once(":subpath=") else { return text(own_path(mount).unwrap_or(mount)) };
-    let (mut parts, mut entries) = (whole.split(':'), Entries::default());
+fn volume(mount: &str) -> OrderedValue {
+    let Some((base, subpath)) = mount.split_once(":subpath=") else {
+        return text(anonymous_path(mount).unwrap_or(mount));
+    };
+    let (mut parts, mut entries) = (base.split(':'), Entries::default());
     entries.add("type", text("volume"));
     entries.add("source", text(parts.next().filter(|name| !name.contains('#')).unwrap_or_default()));
     entries.add("target", text(parts.next().unwrap_or_default()));
-    entries.add("read_only", Printed::Flag(parts.next() == Some("ro")));
-    entries.add("volume", Printed::Map(vec![("subpath".to_owned(), text(subpath))]));
-    entries.done()
+    entries.add("read_only", OrderedValue::Flag(parts.next() == Some("ro")));
+    entries.add("volume", OrderedValue::Map(vec![("subpath".to_owned(), text(subpath))]));
+    entries.finish()
 }
 
-fn service(key: &str, running: &Running, configs: Printed) -> Printed {
+fn service(key: &str, running: &RunningService, configs: OrderedValue) -> OrderedValue {
     let machine = &running.machine;
     let mut entries = Entries::default();
     entries.add("configs", configs);
@@ -196,8 +199,8 @@ fn service(key: &str, running: &Running, configs: Printed) -> Printed {
     }
     entries.add("extra_hosts", texts(&machine.hosts));
     entries.add("healthcheck", health(&machine.health));
-    entries.add("init", Printed::Flag(machine.init == "reaper"));
-    let labels = machine.labels.iter().filter(|(key, _)| !OWN_LABELS.contains(&key.as_str()));
+    entries.add("init", OrderedValue::Flag(machine.init == "reaper"));
+    let labels = machine.labels.iter().filter(|(key, _)| !RESERVED_LABELS.contains(&key.as_str()));
     entries.add("labels", pairs(&labels.map(|(key, value)| (key.clone(), value.clone())).collect()));
     match machine.networks.is_empty() {
         true => entries.add("network_mode", text("none")),
@@ -205,29 +208,31 @@ fn service(key: &str, running: &Running, configs: Printed) -> Printed {
     }
     entries.add("ports", texts(machine.publish.iter().map(ToString::to_string)));
     entries.add("restart", text(if machine.restart == "never" { "no" } else { machine.restart.as_str() }));
-    entries
-        .add("secrets", Printed::List(machine.secrets.iter().map(|(path, used)| config(secret(used), path)).collect()));
+    entries.add(
+        "secrets",
+        OrderedValue::List(machine.secrets.iter().map(|(path, used)| config(secret_name(used), path)).collect()),
+    );
     entries.add("security_opt", texts(machine.no_new_privileges.then_some("no-new-privileges:true")));
     entries.add("tmpfs", texts(&machine.tmpfs));
     entries.add("ulimits", ulimits(&machine.ulimits));
-    entries.add("volumes", Printed::List(machine.volumes.iter().map(|mount| volume(mount)).collect()));
+    entries.add("volumes", OrderedValue::List(machine.volumes.iter().map(|mount| volume(mount)).collect()));
     entries.add("x-domains", texts(&machine.domains));
-    plain(&mut entries, machine.clone());
+    add_direct_fields(&mut entries, machine.clone());
     if !machine.unset_env.is_empty() {
         let set = machine.env.iter().map(|(name, value)| (name.clone(), text(value)));
-        let unset = machine.unset_env.iter().map(|name| (name.clone(), Printed::Null));
+        let unset = machine.unset_env.iter().map(|name| (name.clone(), OrderedValue::Null));
         entries.0.retain(|(key, _)| key != "environment");
-        entries.add("environment", Printed::Map(set.chain(unset).collect()));
+        entries.add("environment", OrderedValue::Map(set.chain(unset).collect()));
     }
     entries.0.sort_by(|(one, _), (other, _)| one.cmp(other));
-    entries.done()
+    entries.finish()
 }
 
 /// Adds the keys of [`PLAIN`], each of which stands for one field of the machine.
-fn plain(entries: &mut Entries, mut machine: Machine) {
-    for (key, field) in PLAIN {
+fn add_direct_fields(entries: &mut Entries, mut machine: Machine) {
+    for (key, field) in DIRECT_FIELDS {
         let value = match field {
-            MachineField::Flag(field) => Printed::Flag(*field(&mut machine)),
+            MachineField::Flag(field) => OrderedValue::Flag(*field(&mut machine)),
             MachineField::Text(field) => text(field(&mut machine)),
             MachineField::Texts(field) => texts(field(&mut machine).iter()),
             MachineField::Pairs(field) => pairs(field(&mut machine)),
@@ -238,65 +243,65 @@ fn plain(entries: &mut Entries, mut machine: Machine) {
     }
 }
 
-fn deploy(running: &Running) -> Printed {
+fn deploy(running: &RunningService) -> OrderedValue {
     let machine = &running.machine;
-    let (mut limits, mut kept) = (Entries::default(), Entries::default());
+    let (mut limits, mut reservations) = (Entries::default(), Entries::default());
     limits.add("cpus", cores(machine.burst_cpu_millis));
     limits.add("memory", bytes(machine.burst_memory_bytes));
-    limits.add("pids", machine.pids_max.map_or(Printed::Null, |pids| Printed::Count(pids as i64)));
-    kept.add("cpus", cores(machine.cpu_millis));
-    kept.add("memory", bytes(machine.memory_bytes));
+    limits.add("pids", machine.pids_max.map_or(OrderedValue::Null, |pids| OrderedValue::Count(pids as i64)));
+    reservations.add("cpus", cores(machine.cpu_millis));
+    reservations.add("memory", bytes(machine.memory_bytes));
     let (mut resources, mut placement, mut deploy) = (Entries::default(), Entries::default(), Entries::default());
-    resources.add("limits", limits.done());
-    resources.add("reservations", kept.done());
+    resources.add("limits", limits.finish());
+    resources.add("reservations", reservations.finish());
     placement.add("constraints", texts(machine.node.iter().map(|node| format!("node.hostname=={node}"))));
     match running.every_node {
         true => deploy.add("mode", text("global")),
-        false => deploy.add("replicas", Printed::Count(running.replicas.into())),
+        false => deploy.add("replicas", OrderedValue::Count(running.replicas.into())),
     }
-    deploy.add("resources", resources.done());
-    deploy.add("placement", placement.done());
-    deploy.done()
+    deploy.add("resources", resources.finish());
+    deploy.add("placement", placement.finish());
+    deploy.finish()
 }
 
-fn health(health: &Health) -> Printed {
+fn health(health: &Health) -> OrderedValue {
     let mut entries = Entries::default();
     entries.add("test", texts(&health.test));
     entries.add("timeout", millis(Some(health.timeout_ms)));
     entries.add("interval", millis(Some(health.interval_ms)));
     if health.retries > 0 {
-        entries.add("retries", Printed::Count(health.retries as i64));
+        entries.add("retries", OrderedValue::Count(health.retries as i64));
     }
     entries.add("start_period", millis(Some(health.start_period_ms)));
-    entries.done()
+    entries.finish()
 }
 
-fn networks(key: &str, machine: &Machine) -> Printed {
+fn networks(key: &str, machine: &Machine) -> OrderedValue {
     let aliases = machine.labels.get("aliases").map(String::as_str).unwrap_or_default();
     let aliases: Vec<&str> = aliases.split(',').filter(|alias| !alias.is_empty() && *alias != key).collect();
     let count = machine.networks.len() as i64;
-    let each = |(at, place): (usize, &crate::plan::Attachment)| {
+    let each = |(at, attachment): (usize, &crate::plan::Attachment)| {
         let mut entries = Entries::default();
         entries.add("aliases", texts(&aliases));
-        for address in &place.addresses {
+        for address in &attachment.addresses {
             entries.add(if address.contains(':') { "ipv6_address" } else { "ipv4_address" }, text(address));
         }
         // A machine reaches the outside through its first network. Compose files express that by the highest priority.
         if count > 1 {
-            entries.add("priority", Printed::Count(count - at as i64));
+            entries.add("priority", OrderedValue::Count(count - at as i64));
         }
-        (place.network.clone(), entries.done())
+        (attachment.network.clone(), entries.finish())
     };
-    Printed::Map(machine.networks.iter().enumerate().map(each).collect())
+    OrderedValue::Map(machine.networks.iter().enumerate().map(each).collect())
 }
 
-fn ulimits(limits: &[String]) -> Printed {
-    let number = |text: &str| text.parse().map_or(Printed::Count(-1), Printed::Count);
+fn ulimits(limits: &[String]) -> OrderedValue {
+    let number = |text: &str| text.parse().map_or(OrderedValue::Count(-1), OrderedValue::Count);
     let each = |limit: &String| {
         let (name, range) = limit.split_once('=')?;
         let (soft, hard) = range.split_once(':').unwrap_or((range, range));
         let both = [("soft", soft), ("hard", hard)].map(|(key, value)| (key.to_owned(), number(value)));
-        Some((name.to_owned(), Printed::Map(both.into())))
+        Some((name.to_owned(), OrderedValue::Map(both.into())))
     };
-    Printed::Map(limits.iter().filter_map(each).collect())
+    OrderedValue::Map(limits.iter().filter_map(each).collect())
 }

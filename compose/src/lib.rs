@@ -17,20 +17,20 @@ mod yaml;
 
 pub use budget::{TEXT_BYTES_MAX, within_limit};
 pub use files::Files;
-pub use forms::print::Printed;
-pub use load::{Project, Sources, Wishes, find, load};
-pub use problem::{Level, Place, Problem, Remark, Result};
+pub use forms::print::OrderedValue;
+pub use load::{LoadOptions, Project, Sources, find, load};
+pub use problem::{ComposeError, Diagnostic, Level, Location, Result};
 pub use variables::{Variables, dotenv};
-pub use yaml::{Map, Mark, Node, Value};
+pub use yaml::{Map, MergeTag, Node, Value};
 
 use forms::Shape;
 use forms::print::print;
 use forms::project::FILE;
-use plan::names::plain;
+use plan::names::sanitize;
 
 impl Project {
     /// The resolved project, as `docker compose config` prints it.
-    pub fn printed(&self) -> Printed {
+    pub fn printed(&self) -> OrderedValue {
         print(&Shape::Keys(FILE), &self.root)
     }
 
@@ -45,19 +45,19 @@ impl Project {
 
     /// A problem in a part of the files. It is placed at the last of `keys` that exists, or at the item there that
     /// contains `item`. Networks and volumes are also found by their names in the cluster.
-    pub fn problem(&self, keys: &[&str], item: &str, what: impl Into<String>) -> Problem {
+    pub fn problem(&self, keys: &[&str], item: &str, message: impl Into<String>) -> ComposeError {
         let (mut node, mut path) = (&self.root, vec![]);
         for key in keys {
-            let is_meant = |(name, inner): &(&String, &Node)| {
-                name.as_str() == *key || inner.text_of("name").is_some_and(|name| plain(name) == *key)
+            let matches_key = |(name, inner): &(&String, &Node)| {
+                name.as_str() == *key || inner.text_of("name").is_some_and(|name| sanitize(name) == *key)
             };
-            let Some((name, inner)) = node.map().and_then(|map| map.iter().find(is_meant)) else { break };
+            let Some((name, inner)) = node.map().and_then(|map| map.iter().find(matches_key)) else { break };
             node = inner;
             path.push(name.as_str());
         }
-        let is_named = |node: &Node| node.text() == Some(item);
-        let names = |node: &&Node| is_named(node) || node.map().is_some_and(|map| map.values().any(is_named));
-        let place = node.list().iter().find(names).map_or(&node.place, |item| &item.place);
-        Problem { path: path.join("."), ..Problem::at(place, what) }
+        let is_item = |node: &Node| node.text() == Some(item);
+        let contains_item = |node: &&Node| is_item(node) || node.map().is_some_and(|map| map.values().any(is_item));
+        let location = node.list().iter().find(contains_item).map_or(&node.location, |item| &item.location);
+        ComposeError { path: path.join("."), ..ComposeError::at(location, message) }
     }
 }

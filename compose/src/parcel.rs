@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use crate::budget::{TEXT_BYTES_MAX, within_limit};
-use crate::files::{Files, Found};
+use crate::files::{FileKind, Files};
 use crate::load::{Project, Sources, load};
 use crate::plan::plan;
 use crate::problem::Result;
@@ -17,24 +17,24 @@ pub struct Content {
     /// Its bytes.
     pub bytes: Vec<u8>,
     /// It is executable.
-    pub is_program: bool,
+    pub is_executable: bool,
 }
 
 /// Files and folders of a host that is elsewhere, by absolute paths.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Parcel {
+pub struct FileBundle {
     /// Files.
     pub files: BTreeMap<String, Content>,
     /// Folders, beside those in which the files are.
     pub folders: BTreeSet<String>,
 }
 
-impl Files for Parcel {
-    fn find(&self, path: &str) -> Option<Found> {
+impl Files for FileBundle {
+    fn find(&self, path: &str) -> Option<FileKind> {
         if self.files.contains_key(path) {
-            return Some(Found::File);
+            return Some(FileKind::File);
         }
-        (self.folders.contains(path) || self.below(path).next().is_some()).then_some(Found::Folder)
+        (self.folders.contains(path) || self.files_in(path).next().is_some()).then_some(FileKind::Folder)
     }
 
     fn read(&self, path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
@@ -42,60 +42,60 @@ impl Files for Parcel {
         Ok(bytes[..bytes.len().min(bytes_max + 1)].to_vec())
     }
 
-    fn is_program(&self, path: &str) -> bool {
-        self.files.get(path).is_some_and(|content| content.is_program)
+    fn is_executable(&self, path: &str) -> bool {
+        self.files.get(path).is_some_and(|content| content.is_executable)
     }
 }
 
 /// A disk that notes what is read of it.
-struct Watched<'a> {
+struct RecordingFiles<'a> {
     disk: &'a dyn Files,
-    seen: RefCell<Parcel>,
+    recorded: RefCell<FileBundle>,
 }
 
-impl Files for Watched<'_> {
-    fn find(&self, path: &str) -> Option<Found> {
+impl Files for RecordingFiles<'_> {
+    fn find(&self, path: &str) -> Option<FileKind> {
         let found = self.disk.find(path);
-        self.seen.borrow_mut().folders.extend((found == Some(Found::Folder)).then(|| path.to_owned()));
+        self.recorded.borrow_mut().folders.extend((found == Some(FileKind::Folder)).then(|| path.to_owned()));
         found
     }
 
     fn read(&self, path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
         let bytes = self.disk.read(path, bytes_max)?;
-        let content = Content { bytes: bytes.clone(), is_program: self.disk.is_program(path) };
-        self.seen.borrow_mut().files.insert(path.to_owned(), content);
+        let content = Content { bytes: bytes.clone(), is_executable: self.disk.is_executable(path) };
+        self.recorded.borrow_mut().files.insert(path.to_owned(), content);
         Ok(bytes)
     }
 
-    fn is_program(&self, path: &str) -> bool {
-        self.disk.is_program(path)
+    fn is_executable(&self, path: &str) -> bool {
+        self.disk.is_executable(path)
     }
 }
 
 /// A parcel with its compose file. Limits the total size of the distinct files that are read.
-struct Limited<'a> {
-    parcel: &'a Parcel,
+struct LimitedFiles<'a> {
+    bundle: &'a FileBundle,
     compose_path: &'a str,
     compose_text: &'a str,
     counted: RefCell<BTreeSet<String>>,
     total_bytes: Cell<usize>,
 }
 
-impl Limited<'_> {
+impl LimitedFiles<'_> {
     fn check(&self) -> Result<()> {
         within_limit("the compose file and the files it reads have", self.total_bytes.get(), TEXT_BYTES_MAX)
     }
 }
 
-impl Files for Limited<'_> {
-    fn find(&self, path: &str) -> Option<Found> {
-        if path == self.compose_path { Some(Found::File) } else { self.parcel.find(path) }
+impl Files for LimitedFiles<'_> {
+    fn find(&self, path: &str) -> Option<FileKind> {
+        if path == self.compose_path { Some(FileKind::File) } else { self.bundle.find(path) }
     }
 
     fn read(&self, path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
         let bytes = match path == self.compose_path {
             true => self.compose_text.as_bytes(),
-            false => &self.parcel.files.get(path).ok_or(io::ErrorKind::NotFound)?.bytes,
+            false => &self.bundle.files.get(path).ok_or(io::ErrorKind::NotFound)?.bytes,
         };
         if self.counted.borrow_mut().insert(path.to_owned()) {
             self.total_bytes.update(|total| total + bytes.len());
@@ -105,19 +105,19 @@ impl Files for Limited<'_> {
     }
 }
 
-impl Parcel {
+impl FileBundle {
     /// What the plan of a project reads of a disk.
     ///
     /// # Errors
     /// Those of the plan.
-    pub fn of(disk: &dyn Files, project: &Project) -> Result<Self> {
-        let watched = Watched { disk, seen: RefCell::default() };
-        plan(&watched, project)?;
-        Ok(watched.seen.into_inner())
+    pub fn collect(disk: &dyn Files, project: &Project) -> Result<Self> {
+        let recorder = RecordingFiles { disk, recorded: RefCell::default() };
+        plan(&recorder, project)?;
+        Ok(recorder.recorded.into_inner())
     }
 
     /// The files in a folder, each with its path from there.
-    pub fn below<'a>(&'a self, folder: &str) -> impl Iterator<Item = (&'a str, &'a Content)> + use<'a> {
+    pub fn files_in<'a>(&'a self, folder: &str) -> impl Iterator<Item = (&'a str, &'a Content)> + use<'a> {
         let folder = format!("{}/", folder.trim_end_matches('/'));
         let following = self.files.range(folder.clone()..);
         following.map_while(move |(path, content)| Some((path.strip_prefix(&folder)?, content)))
@@ -130,8 +130,8 @@ impl Parcel {
     /// The first mistake in the text, or an exceeded size limit.
     pub fn load(&self, text: &str, (name, folder): (&str, &str), variables: &Variables) -> Result<Project> {
         let path = crate::files::join(folder, "compose.yaml");
-        let disk = Limited {
-            parcel: self,
+        let disk = LimitedFiles {
+            bundle: self,
             compose_path: &path,
             compose_text: text,
             counted: RefCell::default(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 /// A position in a file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct Location {
     /// The file's path, as it is shown to the user.
     pub file: Arc<str>,
     /// Counted from 1.
@@ -14,7 +14,7 @@ pub struct Place {
     pub column: usize,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}:{}", self.file, self.line, self.column)
     }
@@ -22,13 +22,13 @@ impl fmt::Display for Place {
 
 /// Why a file cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct ComposeError {
     /// The position, unless the problem concerns no line of a file.
-    pub place: Option<Place>,
+    pub location: Option<Location>,
     /// The keys that lead there, such as `services.web.ports`.
     pub path: String,
     /// The cause, and what is expected.
-    pub what: String,
+    pub message: String,
     /// A way to fix it.
     pub hint: Option<String>,
     /// The cause is a size limit.
@@ -36,22 +36,22 @@ pub struct Problem {
 }
 
 /// The result of an operation on files.
-pub type Result<T> = std::result::Result<T, Problem>;
+pub type Result<T> = std::result::Result<T, ComposeError>;
 
-impl Problem {
+impl ComposeError {
     /// A problem at a position.
-    pub fn at(place: &Place, what: impl Into<String>) -> Self {
-        Problem { place: Some(place.clone()), ..Problem::new(what) }
+    pub fn at(location: &Location, message: impl Into<String>) -> Self {
+        ComposeError { location: Some(location.clone()), ..ComposeError::new(message) }
     }
 
     /// A problem without a position.
-    pub fn new(what: impl Into<String>) -> Self {
-        Problem { place: None, path: String::new(), what: what.into(), hint: None, is_too_large: false }
+    pub fn new(message: impl Into<String>) -> Self {
+        ComposeError { location: None, path: String::new(), message: message.into(), hint: None, is_too_large: false }
     }
 
     /// Sets the position.
-    pub(crate) fn placed(self, place: &Place) -> Self {
-        Problem { place: Some(place.clone()), ..self }
+    pub(crate) fn located(self, location: &Location) -> Self {
+        ComposeError { location: Some(location.clone()), ..self }
     }
 
     /// Adds a hint.
@@ -62,16 +62,16 @@ impl Problem {
 
     /// Puts `key` before the path, when the error leaves the value of that key.
     pub fn within(mut self, key: &str) -> Self {
-        join(&mut self.path, key);
+        prepend_key(&mut self.path, key);
         self
     }
 }
 
-impl std::error::Error for Problem {}
+impl std::error::Error for ComposeError {}
 
-impl fmt::Display for Problem {
+impl fmt::Display for ComposeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_told(f, self.place.as_ref(), &self.path, &self.what)
+        write_located(f, self.location.as_ref(), &self.path, &self.message)
     }
 }
 
@@ -89,31 +89,31 @@ pub enum Level {
 
 /// A note about a file that is valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Remark {
+pub struct Diagnostic {
     /// How much it matters.
     pub level: Level,
     /// The position, unless the remark concerns no line of a file.
-    pub place: Option<Place>,
+    pub location: Option<Location>,
     /// The keys that lead there, such as `services.web.ports`.
     pub path: String,
     /// The text of the note.
-    pub what: String,
+    pub message: String,
 }
 
-impl Remark {
+impl Diagnostic {
     /// A remark at a position.
-    pub fn at(level: Level, place: &Place, path: impl Into<String>, what: impl Into<String>) -> Self {
-        Remark { level, place: Some(place.clone()), path: path.into(), what: what.into() }
+    pub fn at(level: Level, location: &Location, path: impl Into<String>, message: impl Into<String>) -> Self {
+        Diagnostic { level, location: Some(location.clone()), path: path.into(), message: message.into() }
     }
 }
 
-impl fmt::Display for Remark {
+impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_told(f, self.place.as_ref(), &self.path, &self.what)
+        write_located(f, self.location.as_ref(), &self.path, &self.message)
     }
 }
 
-impl serde::Serialize for Remark {
+impl serde::Serialize for Diagnostic {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
         use serde::ser::SerializeStruct;
         let mut fields = serializer.serialize_struct("Remark", 2)?;
@@ -123,18 +123,18 @@ impl serde::Serialize for Remark {
     }
 }
 
-fn write_told(f: &mut fmt::Formatter<'_>, place: Option<&Place>, path: &str, what: &str) -> fmt::Result {
-    if let Some(place) = place {
-        write!(f, "{place}: ")?;
+fn write_located(f: &mut fmt::Formatter<'_>, location: Option<&Location>, path: &str, message: &str) -> fmt::Result {
+    if let Some(location) = location {
+        write!(f, "{location}: ")?;
     }
     if !path.is_empty() {
         write!(f, "{path}: ")?;
     }
-    f.write_str(what)
+    f.write_str(message)
 }
 
 /// Puts a key before a path.
-fn join(path: &mut String, key: &str) {
+fn prepend_key(path: &mut String, key: &str) {
     if !path.is_empty() && !path.starts_with('[') {
         path.insert(0, '.');
     }
@@ -146,10 +146,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_problem_says_where() {
-        let place = Place { file: "compose.yaml".into(), line: 3, column: 5 };
-        let problem = Problem::at(&place, "expected a list").within("[1]").within("ports").within("web");
+    fn error_includes_location_and_key_path() {
+        let location = Location { file: "compose.yaml".into(), line: 3, column: 5 };
+        let problem = ComposeError::at(&location, "expected a list").within("[1]").within("ports").within("web");
         assert_eq!(problem.to_string(), "compose.yaml:3:5: web.ports[1]: expected a list");
-        assert_eq!(Problem::new("no file").to_string(), "no file");
+        assert_eq!(ComposeError::new("no file").to_string(), "no file");
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use granit_parser::{Event, Marker, Parser, Span, StrInput, Tag};
 
 use crate::budget::{Budget, MAP_BYTES, Size, VALUE_BYTES};
-use crate::problem::{Place, Problem, Result};
+use crate::problem::{ComposeError, Location, Result};
 use explain::explain;
 
 /// Longest key. YAML itself allows 1,024 characters unless the key starts with `?`.
@@ -21,7 +21,7 @@ const DEPTH_MAX: usize = 64;
 
 /// How a value is merged with the former file's one (`!reset`, `!override`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Mark {
+pub enum MergeTag {
     /// The value is merged with the former one.
     #[default]
     None,
@@ -73,9 +73,9 @@ impl Value {
 #[derive(Debug, Clone)]
 pub struct Node {
     /// Position of its key, or of the value itself in a list.
-    pub place: Place,
+    pub location: Location,
     /// How the value is merged with the former file's one.
-    pub mark: Mark,
+    pub mark: MergeTag,
     /// The value itself.
     pub value: Value,
 }
@@ -88,13 +88,13 @@ impl PartialEq for Node {
 
 impl Node {
     /// A value at the position of another one.
-    pub fn new(place: &Place, value: Value) -> Self {
-        Node { place: place.clone(), mark: Mark::None, value }
+    pub fn new(location: &Location, value: Value) -> Self {
+        Node { location: location.clone(), mark: MergeTag::None, value }
     }
 
     /// A text at the position of another value.
-    pub fn of_text(place: &Place, text: impl Into<String>) -> Self {
-        Node::new(place, Value::Text(text.into()))
+    pub fn from_text(location: &Location, text: impl Into<String>) -> Self {
+        Node::new(location, Value::Text(text.into()))
     }
 
     /// The value of a key.
@@ -235,29 +235,29 @@ impl<'a> Reader<'a> {
     }
 
     /// The next event, inside of a list or mapping that is not closed yet.
-    fn inner(&mut self) -> Result<(Event<'a>, Span)> {
-        self.event()?.ok_or_else(|| Problem::new(format!("{} ends too early", self.file)))
+    fn expect_event(&mut self) -> Result<(Event<'a>, Span)> {
+        self.event()?.ok_or_else(|| ComposeError::new(format!("{} ends too early", self.file)))
     }
 
-    fn place(&self, mark: Marker) -> Place {
-        Place { file: self.file.clone(), line: mark.line(), column: mark.col() + 1 }
+    fn location(&self, mark: Marker) -> Location {
+        Location { file: self.file.clone(), line: mark.line(), column: mark.col() + 1 }
     }
 
     fn node(&mut self, event: Event<'a>, span: Span) -> Result<Node> {
-        let place = self.place(span.start);
+        let location = self.location(span.start);
         let (anchor, mark, value) = match event {
             Event::Alias { anchor_id, .. } => {
-                let within = || Problem::at(&place, "this alias is a part of what it stands for");
-                let node = self.anchors.get(&anchor_id).ok_or_else(within)?;
+                let recursive = || ComposeError::at(&location, "this alias is a part of what it stands for");
+                let node = self.anchors.get(&anchor_id).ok_or_else(recursive)?;
                 let size = node.size();
-                self.budget.copy(size).map_err(|error| error.placed(&place))?;
+                self.budget.copy(size).map_err(|error| error.located(&location))?;
                 if size.depth > DEPTH_MAX {
-                    return Err(Problem::at(&place, format!("anchors lead more than {DEPTH_MAX} levels deep")));
+                    return Err(ComposeError::at(&location, format!("anchors lead more than {DEPTH_MAX} levels deep")));
                 }
-                return Ok(Node { place, ..node.clone() });
+                return Ok(Node { location, ..node.clone() });
             }
             Event::Scalar { value, style, anchor_id, tag, .. } => {
-                let (mark, is_text) = marked(tag.as_deref(), &place)?;
+                let (mark, is_text) = parse_tag(tag.as_deref(), &location)?;
                 let value = match &*value {
                     _ if is_text => Value::Text(value.into_owned()),
                     _ if style.is_omitted() => Value::Null,
@@ -268,18 +268,18 @@ impl<'a> Reader<'a> {
                 (anchor_id, mark, value)
             }
             Event::SequenceStart { anchor_id, tag, .. } => {
-                let (mark, _) = marked(tag.as_deref(), &place)?;
+                let (mark, _) = parse_tag(tag.as_deref(), &location)?;
                 (anchor_id, mark, Value::List(self.list()?))
             }
             Event::MappingStart { anchor_id, tag, .. } => {
-                let (mark, _) = marked(tag.as_deref(), &place)?;
+                let (mark, _) = parse_tag(tag.as_deref(), &location)?;
                 (anchor_id, mark, Value::Map(self.map()?))
             }
-            _ => return Err(Problem::at(&place, "this is no value")),
+            _ => return Err(ComposeError::at(&location, "this is no value")),
         };
-        let node = Node { place, mark, value };
+        let node = Node { location, mark, value };
         let anchored_bytes = if anchor == 0 { 0 } else { node.size().memory_bytes };
-        self.budget.charge(node.own_bytes() + anchored_bytes).map_err(|error| error.placed(&node.place))?;
+        self.budget.charge(node.own_bytes() + anchored_bytes).map_err(|error| error.located(&node.location))?;
         if anchor != 0 {
             self.anchors.insert(anchor, node.clone());
         }
@@ -289,7 +289,7 @@ impl<'a> Reader<'a> {
     fn list(&mut self) -> Result<Vec<Node>> {
         let mut items = vec![];
         loop {
-            match self.inner()? {
+            match self.expect_event()? {
                 (Event::SequenceEnd { .. }, _) => return Ok(items),
                 (event, span) => items.push(self.node(event, span)?),
             }
@@ -299,11 +299,11 @@ impl<'a> Reader<'a> {
     fn map(&mut self) -> Result<Map> {
         let (mut map, mut merged) = (Map::new(), vec![]);
         loop {
-            let key = match self.inner()? {
+            let key = match self.expect_event()? {
                 (Event::MappingEnd { .. }, _) => break,
                 (event, span) => self.node(event, span)?,
             };
-            let (event, span) = self.inner()?;
+            let (event, span) = self.expect_event()?;
             let value = self.node(event, span)?;
             let name = match key.value {
                 Value::Plain(name) if name == "<<" => {
@@ -313,20 +313,20 @@ impl<'a> Reader<'a> {
                 // Text copied from web pages and chats may have no-break spaces, which are part of a key for YAML.
                 Value::Plain(name) if name.trim() != name => {
                     let words = format!("a no-break space stands beside the key `{}`", name.trim());
-                    return Err(Problem::at(&key.place, words).hint("delete it: it only looks like a space"));
+                    return Err(ComposeError::at(&key.location, words).hint("delete it: it only looks like a space"));
                 }
                 Value::Plain(name) | Value::Text(name) => name,
-                other => return Err(Problem::at(&key.place, format!("a key is a text, not {}", other.kind()))),
+                other => return Err(ComposeError::at(&key.location, format!("a key is a text, not {}", other.kind()))),
             };
             if name.len() > KEY_BYTES_MAX {
                 let message = format!("the key has {} bytes; the limit is {KEY_BYTES_MAX}", name.len());
-                return Err(Problem::at(&key.place, message));
+                return Err(ComposeError::at(&key.location, message));
             }
             if let Some(first) = map.get(&name) {
-                let words = format!("`{name}` is here twice, first in line {}", first.place.line);
-                return Err(Problem::at(&key.place, words).hint("keep one of them"));
+                let words = format!("`{name}` is here twice, first in line {}", first.location.line);
+                return Err(ComposeError::at(&key.location, words).hint("keep one of them"));
             }
-            map.insert(name, Node { place: key.place, ..value });
+            map.insert(name, Node { location: key.location, ..value });
         }
         for value in merged {
             merge(&mut map, value)?;
@@ -346,18 +346,18 @@ fn merge(map: &mut Map, value: Node) -> Result<()> {
             Ok(())
         }
         Value::List(all) => all.into_iter().try_for_each(|one| merge(map, one)),
-        other => Err(Problem::at(&value.place, format!("`<<` takes a mapping, not {}", other.kind()))),
+        other => Err(ComposeError::at(&value.location, format!("`<<` takes a mapping, not {}", other.kind()))),
     }
 }
 
 /// Reads a tag: how the value is merged with a former one, and whether it is certainly a text.
-fn marked(tag: Option<&Tag>, place: &Place) -> Result<(Mark, bool)> {
-    let Some(tag) = tag else { return Ok((Mark::None, false)) };
+fn parse_tag(tag: Option<&Tag>, location: &Location) -> Result<(MergeTag, bool)> {
+    let Some(tag) = tag else { return Ok((MergeTag::None, false)) };
     match tag.parts() {
-        _ if tag.is_yaml_core_schema() => Ok((Mark::None, tag.core_suffix() == Some("str"))),
-        ("!", "reset") => Ok((Mark::Reset, false)),
-        ("!", "override") => Ok((Mark::Override, false)),
-        _ => Err(Problem::at(place, format!("the tag {} is unknown", tag.original()))
+        _ if tag.is_yaml_core_schema() => Ok((MergeTag::None, tag.core_suffix() == Some("str"))),
+        ("!", "reset") => Ok((MergeTag::Reset, false)),
+        ("!", "override") => Ok((MergeTag::Override, false)),
+        _ => Err(ComposeError::at(location, format!("the tag {} is unknown", tag.original()))
             .hint("compose files know !reset and !override")),
     }
 }
@@ -376,12 +376,12 @@ mod tests {
         parse("f", text).unwrap().remove(0)
     }
 
-    fn told(text: &str) -> String {
+    fn error_for(text: &str) -> String {
         parse("f", text).unwrap_err().to_string()
     }
 
     #[test]
-    fn values_keep_what_was_written() {
+    fn scalars_keep_their_source_text() {
         let root = root("a: 1.10\nb: '010'\nc: yes\nd: 22:22\ne:\nf: ~\ng: !!str 5\nh: ''\n");
         let plain = |text: &str| Some(Value::Plain(text.into()));
         let value = |key: &str| root.map().unwrap().get(key).map(|node| node.value.clone());
@@ -389,8 +389,8 @@ mod tests {
         assert_eq!([value("e"), value("f")], [Some(Value::Null), Some(Value::Null)]);
         let text = |text: &str| Some(Value::Text(text.into()));
         assert_eq!([value("b"), value("g"), value("h")], ["010", "5", ""].map(text));
-        let place = &root.get("c").unwrap().place;
-        assert_eq!((place.line, place.column), (3, 1));
+        let location = &root.get("c").unwrap().location;
+        assert_eq!((location.line, location.column), (3, 1));
     }
 
     #[test]
@@ -399,28 +399,28 @@ mod tests {
         let z = root.get("z").unwrap();
         assert_eq!(["a", "b", "c"].map(|key| z.text_of(key)), [Some("0"), Some("2"), Some("4")]);
         assert_eq!(root.get("w"), root.get("x"));
-        assert!(told("a: &a [*a]").contains("f:1:8: this alias is a part"), "{}", told("a: &a [*a]"));
-        assert!(told("a: {<<: 5}").contains("takes a mapping"));
+        assert!(error_for("a: &a [*a]").contains("f:1:8: this alias is a part"), "{}", error_for("a: &a [*a]"));
+        assert!(error_for("a: {<<: 5}").contains("takes a mapping"));
     }
 
     #[test]
-    fn anchors_in_anchors_end() {
+    fn nested_anchors_hit_size_and_depth_limits() {
         let mut text = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n");
         for level in 1..9 {
             let before = format!("*a{}", level - 1);
             text.push_str(&format!("a{level}: &a{level} [{}]\n", [before.as_str(); 10].join(", ")));
         }
-        assert!(told(&text).contains("the limit is"), "{}", told(&text));
+        assert!(error_for(&text).contains("the limit is"), "{}", error_for(&text));
         let chain = |level: usize| format!("a{}: &a{0} [*a{level}]\n", level + 1);
         let deep: String = std::iter::once("a0: &a0 x\n".to_owned()).chain((0..500).map(chain)).collect();
-        assert!(told(&deep).contains("levels deep"), "{}", told(&deep));
+        assert!(error_for(&deep).contains("levels deep"), "{}", error_for(&deep));
     }
 
     #[test]
-    fn what_is_no_yaml_is_told_with_its_place() {
+    fn syntax_errors_have_a_location_and_cause() {
         let tab = parse("f", "services:\n\tweb:\n\t\timage: a\n").unwrap_err();
         assert!(tab.to_string().starts_with("f:2:1: a tab"), "{tab}");
-        for (text, what) in [
+        for (text, expected) in [
             ("a: 1\nb: 2\na: 3\n", "f:3:1: `a` is here twice, first in line 1"),
             ("a:\n  <<: *base\n", "f:2:7: there is no anchor &base above"),
             ("a:\n  b:1\n  c: 2\n", "f:2:4: a space is missing behind this colon"),
@@ -431,11 +431,11 @@ mod tests {
             ("a:\n  b\u{a0}: 1\n", "f:2:3: a no-break space stands beside the key `b`"),
             ("a:\n  b:\u{a0}1\n  c: 2\n", "f:2:4: a no-break space stands behind this colon"),
         ] {
-            assert_eq!(told(text), what, "{text}");
+            assert_eq!(error_for(text), expected, "{text}");
         }
-        assert!(told("a: [1\nb: 2\n").starts_with("f:"));
-        assert!(told("a: !secret x").contains("!secret is unknown"));
-        assert!(told("? [a]\n: b\n").contains("a key is a text"));
+        assert!(error_for("a: [1\nb: 2\n").starts_with("f:"));
+        assert!(error_for("a: !secret x").contains("!secret is unknown"));
+        assert!(error_for("? [a]\n: b\n").contains("a key is a text"));
     }
 
     #[test]
@@ -443,12 +443,12 @@ mod tests {
         let all = parse("f", "a: 1\r\nb: |\r\n  x\r\n  y\r\n---\r\n# nothing\r\n---\r\na: 2\r\n").unwrap();
         assert_eq!((all.len(), all[0].text_of("b")), (2, Some("x\ny\n")));
         assert!(parse("f", "# nothing\n").unwrap().is_empty());
-        assert_eq!(root("a: !reset\nb: !override [1]\n").get("b").unwrap().mark, Mark::Override);
+        assert_eq!(root("a: !reset\nb: !override [1]\n").get("b").unwrap().mark, MergeTag::Override);
     }
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "[a-c:\\-{}\\[\\]&*!|>'\"#<\t\n ]{0,60}") {
+        fn arbitrary_text_does_not_panic(text in "[a-c:\\-{}\\[\\]&*!|>'\"#<\t\n ]{0,60}") {
             let _ = parse("f", &text);
         }
     }

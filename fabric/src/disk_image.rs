@@ -83,7 +83,7 @@ impl ImageFile<'_> {
 
     fn read(&mut self, offset: u64, bytes: u64) -> Result<Vec<u8>> {
         self.require(offset, bytes)?;
-        valid(bytes <= TABLE_BYTES_MAX.min(self.budget_bytes))?;
+        ensure_valid(bytes <= TABLE_BYTES_MAX.min(self.budget_bytes))?;
         self.budget_bytes -= bytes;
         let mut buffer = vec![0; bytes as usize];
         (self.read_at)(offset, &mut buffer)?;
@@ -91,7 +91,7 @@ impl ImageFile<'_> {
     }
 }
 
-fn valid(condition: bool) -> Result {
+fn ensure_valid(condition: bool) -> Result {
     condition.then_some(()).ok_or(DiskImageError::Corrupt)
 }
 
@@ -118,7 +118,7 @@ fn qcow2(file: &mut ImageFile<'_>, header: &[u8]) -> Result {
     const COMPRESSED: u64 = 1 << 62;
     const ALL_ZEROS: u64 = 1;
     let (cluster_bits, disk_bytes) = (be(header, 20, 4), be(header, 24, 8));
-    valid((9..=21).contains(&cluster_bits))?;
+    ensure_valid((9..=21).contains(&cluster_bits))?;
     let cluster = 1 << cluster_bits;
     let has_subclusters = be(header, 4, 4) >= 3 && be(header, 72, 8) & 16 != 0;
     let entry_bytes = if has_subclusters { 16 } else { 8 };
@@ -157,7 +157,7 @@ fn vmdk(file: &mut ImageFile<'_>, mut header: Vec<u8>) -> Result {
         }
     }
     let (disk_sectors, grain_sectors, entries) = (le(&header, 12, 8), le(&header, 20, 8), le(&header, 44, 4));
-    valid((1..=1 << 21).contains(&grain_sectors) && (1..=512).contains(&entries))?;
+    ensure_valid((1..=1 << 21).contains(&grain_sectors) && (1..=512).contains(&entries))?;
     let directory_bytes = disk_sectors.div_ceil(grain_sectors * entries).saturating_mul(4);
     let directory = file.read(le(&header, 56, 8).saturating_mul(SECTOR), directory_bytes)?;
     let mut last = None;
@@ -191,7 +191,7 @@ fn vhdx(file: &mut ImageFile<'_>) -> Result {
         Ok(le(&file.read(offset, width as u64)?, 0, width))
     };
     let (block_bytes, disk_bytes, sector_bytes) = (item(0xcaa1_6737, 4)?, item(0x2fa5_4224, 8)?, item(0x8141_bf1d, 4)?);
-    valid(block_bytes > 0)?;
+    ensure_valid(block_bytes > 0)?;
     // One entry for a sector bitmap follows each chunk of blocks.
     let chunk_blocks = (sector_bytes << 23) / block_bytes;
     let table = file.read(le(allocation, 16, 8), le(allocation, 24, 4))?;
@@ -220,7 +220,7 @@ fn partitions(file: &mut ImageFile<'_>, mbr: &[u8]) -> Result {
         return Ok(());
     }
     let entry_bytes = le(&gpt, 84, 4);
-    valid(entry_bytes >= 128)?;
+    ensure_valid(entry_bytes >= 128)?;
     let table = file.read(le(&gpt, 72, 8).saturating_mul(SECTOR), le(&gpt, 80, 4) * entry_bytes)?;
     let used = table.chunks_exact(entry_bytes as usize).filter(|entry| entry[..16] != [0; 16]);
     let last_sector = used.map(|entry| le(entry, 40, 8)).max().unwrap_or(0);

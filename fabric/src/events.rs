@@ -45,11 +45,11 @@ pub struct ParseCursorError(String);
 impl FromStr for EventId {
     type Err = ParseCursorError;
     fn from_str(text: &str) -> Result<Self, ParseCursorError> {
-        let refuse = || ParseCursorError(text.chars().take(80).collect());
-        let (boot, sequence) = text.split_once('-').ok_or_else(refuse)?;
+        let invalid = || ParseCursorError(text.chars().take(80).collect());
+        let (boot, sequence) = text.split_once('-').ok_or_else(invalid)?;
         let number = |digits: &str| match digits.bytes().all(|b| b.is_ascii_hexdigit()) {
-            true => u64::from_str_radix(digits, 16).map_err(|_| refuse()),
-            false => Err(refuse()),
+            true => u64::from_str_radix(digits, 16).map_err(|_| invalid()),
+            false => Err(invalid()),
         };
         Ok(EventId { boot: number(boot)?, sequence: number(sequence)? })
     }
@@ -80,7 +80,7 @@ pub struct Event {
 
 /// An event as its writer describes it; the ring adds number and time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Happening {
+pub struct NewEvent {
     /// As in [`Event`].
     pub kind: &'static str,
     /// As in [`Event`].
@@ -94,7 +94,7 @@ pub struct Happening {
 /// The cursor is from another boot or ahead of the stream, or the event after it has left the ring.
 #[derive(Debug, Error, Clone, Copy, PartialEq, Eq)]
 #[error("event cursor {cursor} is no longer known here; the oldest that is: {oldest}")]
-pub struct Expired {
+pub struct ExpiredCursor {
     /// The cursor that the client sent.
     pub cursor: EventId,
     /// The cursor from which a client gets everything that the ring still has.
@@ -123,11 +123,11 @@ impl Events {
     }
 
     /// Records an event and wakes followers. Never waits. Returns the event's id.
-    pub fn record(&self, what: Happening) -> EventId {
+    pub fn record(&self, event: NewEvent) -> EventId {
         let at_ms = self.shared.clock.wall().as_millis() as u64;
         let mut ring = self.ring();
         let id = EventId { boot: self.shared.boot, sequence: self.shared.latest.borrow().sequence + 1 };
-        let Happening { kind, subject, mut message, mut data } = what;
+        let NewEvent { kind, subject, mut message, mut data } = event;
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         data.truncate(DATA_MAX);
         if ring.len() == EVENTS_MAX {
@@ -143,13 +143,13 @@ impl Events {
     ///
     /// # Errors
     /// [`Expired`] when the ring no longer has every event after the cursor.
-    pub fn since(&self, cursor: EventId, limit: usize) -> Result<Vec<Event>, Expired> {
+    pub fn since(&self, cursor: EventId, limit: usize) -> Result<Vec<Event>, ExpiredCursor> {
         let ring = self.ring();
         let latest = *self.shared.latest.borrow();
         let oldest = ring.front().map_or(latest.sequence, |event| event.id.sequence - 1);
         let oldest = EventId { boot: self.shared.boot, sequence: oldest };
         if cursor.boot != self.shared.boot || !(oldest.sequence..=latest.sequence).contains(&cursor.sequence) {
-            return Err(Expired { cursor, oldest });
+            return Err(ExpiredCursor { cursor, oldest });
         }
         let skip = (cursor.sequence - oldest.sequence) as usize;
         Ok(ring.iter().skip(skip).take(limit).cloned().collect())
@@ -184,8 +184,8 @@ mod tests {
     use std::time::Duration;
 
     #[derive(Debug)]
-    struct Noon;
-    impl Clock for Noon {
+    struct FixedClock;
+    impl Clock for FixedClock {
         fn boottime(&self) -> Duration {
             Duration::ZERO
         }
@@ -195,9 +195,9 @@ mod tests {
     }
 
     fn ring_with(count: usize) -> Events {
-        let events = Events::new(Arc::new(Noon), 7);
+        let events = Events::new(Arc::new(FixedClock), 7);
         for at in 1..=count {
-            events.record(Happening { kind: "node-up", subject: format!("n{at}"), ..Happening::default() });
+            events.record(NewEvent { kind: "node-up", subject: format!("n{at}"), ..NewEvent::default() });
         }
         events
     }
@@ -214,11 +214,11 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_that_fell_out_or_is_foreign_is_expired() {
+    fn evicted_or_foreign_cursor_is_expired() {
         let events = ring_with(EVENTS_MAX + 10);
         let oldest = EventId { boot: 7, sequence: 10 };
         let cursor = EventId { boot: 7, sequence: 9 };
-        assert_eq!(events.since(cursor, 1), Err(Expired { cursor, oldest }));
+        assert_eq!(events.since(cursor, 1), Err(ExpiredCursor { cursor, oldest }));
         assert_eq!(events.since(oldest, usize::MAX).unwrap().len(), EVENTS_MAX);
         for cursor in [EventId { boot: 6, sequence: 12 }, EventId { boot: 7, sequence: u64::MAX }] {
             assert!(events.since(cursor, 1).is_err(), "{cursor}");
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn cursors_survive_printing_and_refuse_garbage() {
+    fn cursors_round_trip_and_reject_garbage() {
         let id = EventId { boot: u64::MAX, sequence: 31 };
         assert_eq!(id.to_string().parse(), Ok(id));
         for bad in ["", "-", "1", "1-", "+1-2", "1-2-3", "é-1", "1ffffffffffffffff-0"] {
@@ -240,7 +240,7 @@ mod tests {
         let mut changed = events.changed();
         let recorder = events.clone();
         let (wake, _) = tokio::join!(changed.changed(), async move {
-            recorder.record(Happening { kind: "node-down", message: "é".repeat(2000), ..Happening::default() })
+            recorder.record(NewEvent { kind: "node-down", message: "é".repeat(2000), ..NewEvent::default() })
         });
         wake.unwrap();
         let last = events.since(EventId { boot: 7, sequence: 1 }, 9).unwrap().remove(0);

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use crate::records;
 use crate::wire::{self, HEADER_BYTES, Readable, Record, WireError};
 
-pub use nested::Whole;
+pub use nested::WithExtension;
 
 /// The later fields of the record that stands before it.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -58,8 +58,8 @@ pub trait Extensible: Record {
     /// When the frame is damaged, or the record cannot hold later fields.
     fn extend(&mut self, frame: &[u8]) -> Result<(), WireError> {
         let ExtensionV1 { fields } = wire::decode(frame)?;
-        let place = self.extension_mut().ok_or(WireError::Body)?;
-        *place = serde_json::from_slice(&fields).map_err(|_| WireError::Body)?;
+        let target = self.extension_mut().ok_or(WireError::Body)?;
+        *target = serde_json::from_slice(&fields).map_err(|_| WireError::Body)?;
         Ok(())
     }
 }
@@ -84,8 +84,8 @@ where
         // One frame, or less than one: the checks of `decode` say what is wrong.
         _ => return wire::decode(bytes),
     };
-    let (own, extension) = bytes.split_at(length);
-    let mut record: T = wire::decode(own)?;
+    let (base, extension) = bytes.split_at(length);
+    let mut record: T = wire::decode(base)?;
     record.extend(extension)?;
     Ok(record)
 }
@@ -101,72 +101,72 @@ mod tests {
 
     /// The same record in its first format, and in that of a later program.
     #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq)]
-    struct FirstV1 {
+    struct BaseV1 {
         name: String,
         size: u64,
     }
 
     #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq)]
-    struct ThingV1 {
+    struct ExtendedV1 {
         name: String,
         size: u64,
         #[rkyv(with = Skip)]
-        later: Later,
+        extension: TestExtension,
     }
 
     #[derive(Debug, Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
     #[serde(default)]
-    struct Later {
+    struct TestExtension {
         #[serde(skip_serializing_if = "String::is_empty")]
         colour: String,
         #[serde(flatten)]
         unknown: BTreeMap<String, Value>,
     }
 
-    records!(FirstV1 = (98, 1), ThingV1 = (98, 1));
+    records!(BaseV1 = (98, 1), ExtendedV1 = (98, 1));
 
-    impl Extensible for ThingV1 {
-        type Extension = Later;
-        fn extension(&self) -> Option<&Later> {
-            Some(&self.later)
+    impl Extensible for ExtendedV1 {
+        type Extension = TestExtension;
+        fn extension(&self) -> Option<&TestExtension> {
+            Some(&self.extension)
         }
-        fn extension_mut(&mut self) -> Option<&mut Later> {
-            Some(&mut self.later)
+        fn extension_mut(&mut self) -> Option<&mut TestExtension> {
+            Some(&mut self.extension)
         }
     }
 
-    fn thing(later: Later) -> ThingV1 {
-        ThingV1 { name: "chair".into(), size: 4, later }
+    fn record(extension: TestExtension) -> ExtendedV1 {
+        ExtendedV1 { name: "chair".into(), size: 4, extension }
     }
 
     #[test]
-    fn without_later_fields_the_bytes_are_those_of_the_first_format() {
-        let bytes = encode(&thing(Later::default()));
-        assert_eq!(bytes, wire::encode(&FirstV1 { name: "chair".into(), size: 4 }));
-        assert_eq!(decode::<ThingV1>(&bytes), Ok(thing(Later::default())));
+    fn default_extension_encodes_as_the_base_format() {
+        let bytes = encode(&record(TestExtension::default()));
+        assert_eq!(bytes, wire::encode(&BaseV1 { name: "chair".into(), size: 4 }));
+        assert_eq!(decode::<ExtendedV1>(&bytes), Ok(record(TestExtension::default())));
     }
 
     #[test]
-    fn a_field_that_this_program_does_not_know_survives_its_hands() {
+    fn unknown_fields_survive_a_round_trip() {
         let unknown = BTreeMap::from([("weight".to_owned(), json!({"b": 1, "a": [2]}))]);
-        let later = thing(Later { colour: "red".into(), unknown });
-        let bytes = encode(&later);
-        assert_eq!(decode::<ThingV1>(&bytes), Ok(later));
+        let extended = record(TestExtension { colour: "red".into(), unknown });
+        let bytes = encode(&extended);
+        assert_eq!(decode::<ExtendedV1>(&bytes), Ok(extended));
         let text = br#"{"colour":"red","weight":{"a":[2],"b":1}}"#;
         assert!(bytes.windows(text.len()).any(|window| window == text), "sorted at every depth");
     }
 
     #[test]
-    fn damage_is_noticed_in_either_frame() {
-        let bytes = encode(&thing(Later { colour: "red".into(), ..Later::default() }));
+    fn corruption_in_either_frame_is_detected() {
+        let bytes = encode(&record(TestExtension { colour: "red".into(), ..TestExtension::default() }));
         for at in [60, bytes.len() - 1] {
             let mut bad = bytes.clone();
             bad[at] ^= 1;
-            assert_eq!(decode::<ThingV1>(&bad), Err(WireError::Checksum));
+            assert_eq!(decode::<ExtendedV1>(&bad), Err(WireError::Checksum));
         }
-        assert!(decode::<ThingV1>(&bytes[..bytes.len() - 1]).is_err());
-        assert!(decode::<ThingV1>(&[&bytes[..], &bytes[..]].concat()).is_err());
+        assert!(decode::<ExtendedV1>(&bytes[..bytes.len() - 1]).is_err());
+        assert!(decode::<ExtendedV1>(&[&bytes[..], &bytes[..]].concat()).is_err());
         let list = wire::encode(&ExtensionV1 { fields: b"[1]".to_vec() });
-        assert_eq!(thing(Later::default()).extend(&list), Err(WireError::Body));
+        assert_eq!(record(TestExtension::default()).extend(&list), Err(WireError::Body));
     }
 }

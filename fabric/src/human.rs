@@ -48,19 +48,19 @@ pub fn age(now_ms: u64, then_ms: u64) -> String {
 }
 
 /// `1 machine`, `2 machines`. Only for nouns whose plural ends in s.
-pub fn count(number: usize, thing: &str) -> String {
-    if number == 1 { format!("1 {thing}") } else { format!("{number} {thing}s") }
+pub fn count(number: usize, noun: &str) -> String {
+    if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
 }
 
 /// An error and its causes in one line.
 pub fn with_causes(error: &dyn Error) -> String {
-    let mut words = error.to_string();
+    let mut message = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
-        words = format!("{words}: {inner}");
+        message = format!("{message}: {inner}");
         cause = inner.source();
     }
-    words
+    message
 }
 
 #[cfg(test)]
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_cores_and_times_read_well() {
+    fn formats_sizes_cores_and_times() {
         assert_eq!(bytes(512), "512 B");
         assert_eq!(bytes(64 << 20), "64 MiB");
         assert_eq!(bytes(1_503_238_553), "1.4 GiB");

@@ -18,14 +18,14 @@ pub struct ParseIdError {
 }
 
 fn parse_hex<const N: usize>(what: &'static str, text: &str) -> Result<[u8; N], ParseIdError> {
-    let refuse = || ParseIdError { what, digits: N * 2, value: text.chars().take(80).collect() };
+    let invalid = || ParseIdError { what, digits: N * 2, value: text.chars().take(80).collect() };
     let bytes = text.as_bytes();
     if bytes.len() != N * 2 {
-        return Err(refuse());
+        return Err(invalid());
     }
     let mut out = [0; N];
     for (slot, pair) in out.iter_mut().zip(bytes.chunks_exact(2)) {
-        let digit = |b: u8| (b as char).to_digit(16).ok_or_else(refuse);
+        let digit = |b: u8| (b as char).to_digit(16).ok_or_else(invalid);
         *slot = (digit(pair[0])? * 16 + digit(pair[1])?) as u8;
     }
     Ok(out)
@@ -128,7 +128,7 @@ id!(
 
 impl NodeId {
     /// The id that belongs to an Ed25519 public key (32 raw bytes).
-    pub fn of_public_key(key: &[u8]) -> Self {
+    pub fn from_public_key(key: &[u8]) -> Self {
         NodeId(*blake3::hash(key).as_bytes())
     }
 }
@@ -145,14 +145,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_survives_printing_and_parsing() {
+    fn id_round_trips_through_text() {
         let id = MachineId([0xab; 16]);
         assert_eq!(id.to_string().parse(), Ok(id));
         assert_eq!(id.short(), "ababababab");
     }
 
     #[test]
-    fn what_is_no_id_is_refused_with_the_value() {
+    fn parse_error_includes_the_invalid_value() {
         let error = "xyz".parse::<MachineId>().unwrap_err();
         assert_eq!(error.to_string(), "\"xyz\" is not a machine id: expected 32 hexadecimal digits");
         assert!("é".repeat(16).parse::<MachineId>().is_err());

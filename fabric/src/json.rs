@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dense_structure_is_refused_but_the_same_text_in_a_string_is_not() {
+    fn dense_json_is_rejected_unless_inside_a_string() {
         for item in [r#"{"":0},"#, "[0],", "0,", r#""a","#] {
             let dense = format!("[{}0]", item.repeat(1_000));
             assert!(check_memory(dense.as_bytes(), 1_000).is_err(), "{item}");

@@ -3,6 +3,7 @@
 //! This package knows no Raft, no processes of machines and no HTTP. The types of quinn, foca and chitchat stay inside
 //! it (the one exception is quinn's UDP socket trait, which is the packet seam).
 
+pub mod binaries;
 pub mod codes;
 pub mod disk_image;
 pub mod events;
@@ -16,7 +17,6 @@ pub mod limits;
 pub mod membership;
 pub mod model;
 pub mod prices;
-pub mod programs;
 pub mod removal;
 pub mod rpc;
 pub mod seams;

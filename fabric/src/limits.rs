@@ -23,7 +23,7 @@ pub const ENV_BYTES_MAX: usize = 32 * 1024;
 /// Most published ports of a machine.
 pub const PUBLISH_MAX: usize = 256;
 /// The same for programs that only know feature level 2 or earlier.
-pub const PUBLISH_MAX_OF_LEVEL_2: usize = 32;
+pub const PUBLISH_MAX_LEVEL_2: usize = 32;
 /// Most machines in one cluster.
 pub const MACHINES_MAX: usize = 100_000;
 /// Most admitted nodes in one cluster, which is a single cell for now.
@@ -39,7 +39,7 @@ pub const TOKEN_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Most members of all tenants together, and most tokens of the admin API.
 pub const ACCESS_MAX: usize = 10_000;
 /// Most members, and most tokens of the admin API, of one tenant.
-pub const ACCESS_OF_TENANT_MAX: usize = 1_000;
+pub const ACCESS_PER_TENANT_MAX: usize = 1_000;
 /// Longest lifetime of a token of the admin API.
 pub const API_TOKEN_TTL_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Most services, and most ranges of addresses, for which a token of the admin API is limited.
@@ -101,7 +101,7 @@ pub const PUBLISHED_STREAMS_MAX: usize = 4_096;
 pub const HOST_ADDRESSES_MAX: usize = 16;
 /// Reserved ports, which no machine may publish: a machine that got one of them after a host's start would lock out the
 /// host's operators (22) or its node.
-pub const PORTS_KEPT: [u16; 3] = [22, 7420, 7421];
+pub const RESERVED_PORTS: [u16; 3] = [22, 7420, 7421];
 /// Streams of one connection that its acceptor serves at once. QUIC admits more, so that a further stream is refused
 /// with a reason instead of waiting in vain. A tenant gets half of those that others leave free.
 pub const STREAMS_OPEN_MAX: usize = 192;
@@ -121,26 +121,26 @@ pub const OPERATIONS_MAX: usize = 1_000;
 /// How long a lease lasts.
 pub const LEASE_TTL: Duration = Duration::from_secs(6);
 /// A lease is renewed this often.
-pub const LEASE_RENEW: Duration = Duration::from_secs(2);
+pub const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// The supervisor freezes an exclusive machine this long before its lease expires.
 pub const LEASE_FREEZE_MARGIN: Duration = Duration::from_millis(1_500);
 /// The supervisor kills an exclusive machine that is not frozen this long before its lease expires.
 pub const LEASE_KILL_MARGIN: Duration = Duration::from_millis(500);
 /// A leader refuses a takeover while it has heard from the owner within this time.
-pub const HEARD_FROM_OWNER: Duration = Duration::from_secs(3);
+pub const OWNER_CONTACT_WINDOW: Duration = Duration::from_secs(3);
 /// Default length of a planned absence.
-pub const ABSENCE: Duration = Duration::from_secs(60);
+pub const ABSENCE_DEFAULT: Duration = Duration::from_secs(60);
 /// Longest planned absence.
 pub const ABSENCE_MAX: Duration = Duration::from_secs(3600);
 /// The nodes must have been uneven for this long before the cluster balances them itself: smallest and largest setting,
 /// milliseconds.
 pub const BALANCE_AFTER_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
 /// A machine that was moved to balance nodes is not moved for that purpose again within this time.
-pub const BALANCE_REST: Duration = Duration::from_secs(3600);
+pub const BALANCE_COOLDOWN: Duration = Duration::from_secs(3600);
 /// Most machines that are moved to balance nodes within [`BALANCE_REST`].
-pub const BALANCED_MAX: usize = 1_000;
+pub const BALANCE_MOVES_MAX: usize = 1_000;
 /// Caretakers look at all machines this often, even when nothing has woken them.
-pub const SWEEP: Duration = Duration::from_secs(5);
+pub const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Lifetime of a node certificate.
 pub const CERTIFICATE_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// At a join, the clocks of both nodes may differ by this much.
@@ -162,12 +162,12 @@ pub const CERTIFICATE_BACKDATE: Duration = Duration::from_secs(24 * 3600);
 /// How long a handshake may take, whichever side begins it.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A handshake that failed counts as one under way for this long.
-pub const HANDSHAKE_REMAINS: Duration = Duration::from_secs(3);
+pub const HANDSHAKE_LINGER: Duration = Duration::from_secs(3);
 /// A connection without traffic for this long is dead, or not needed.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection whose peer acknowledges nothing for this long is given up, if its requests can be repeated: the control
 /// connection is opened again, and a joining node asks the next peer.
-pub const SILENCE: Duration = Duration::from_secs(4);
+pub const ACK_TIMEOUT: Duration = Duration::from_secs(4);
 /// Addresses of nodes that a node remembers.
 pub const ADDRESSES_MAX: usize = 2 * NODES_MAX;
 /// Datagrams per peer that wait for a connection; the oldest gives way.
@@ -175,15 +175,15 @@ pub const DATAGRAMS_WAITING_MAX: usize = 16;
 /// After this time without a direct answer from a peer, a node also tries to reach it through others.
 pub const RELAY_AFTER: Duration = Duration::from_secs(1);
 /// The same for a peer behind NAT, or on a node that is.
-pub const RELAY_HIDDEN_AFTER: Duration = Duration::from_millis(250);
+pub const RELAY_NAT_AFTER: Duration = Duration::from_millis(250);
 /// Nodes to which one behind NAT keeps connections open, and which relay for it.
 pub const ANCHORS_MAX: usize = 2;
 /// Relayed peers that a node behind NAT names.
-pub const RELAYED_TOLD_MAX: usize = 4;
+pub const RELAYED_REPORTED_MAX: usize = 4;
 /// Bytes of the name of a host's kernel.
 pub const KERNEL_BYTES_MAX: usize = 64;
 /// While a peer is reached through another node, a direct connection is tried this often.
-pub const DIRECT_AGAIN: Duration = Duration::from_secs(5);
+pub const DIRECT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Relays that are tried at once: this many members nearby, and one of the others.
 pub const RELAYS_NEAR: usize = 2;
 /// Relayed packets that wait to be sent, in each direction.
@@ -197,11 +197,11 @@ pub const DATAGRAMS_RECEIVED_MAX: usize = 4_096;
 /// A request must have arrived whole within this time.
 pub const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The peer must have read an answer within this time.
-pub const ANSWER_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const RESPONSE_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes of requests in memory at once, of all peers together. A further request waits.
 pub const REQUEST_BYTES_IN_FLIGHT_MAX: usize = 256 * 1024 * 1024;
 /// The same for one connection.
-pub const REQUEST_BYTES_OF_LINK_MAX: usize = 16 * 1024 * 1024;
+pub const REQUEST_BYTES_PER_LINK_MAX: usize = 16 * 1024 * 1024;
 /// Largest refusal that is read from a peer, bytes.
 pub const REFUSAL_BYTES_MAX: usize = 64 * 1024;
 /// Bytes of a stream's header.

@@ -15,16 +15,16 @@ pub struct PriceList {
 ///
 /// # Errors
 /// The words for the user.
-pub fn amount(text: &str) -> Result<(u64, Option<String>), String> {
+pub fn parse_amount(text: &str) -> Result<(u64, Option<String>), String> {
     let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let currency = Some(text[number.len()..].to_ascii_uppercase()).filter(|currency| !currency.is_empty());
     let (whole, fraction) = number.trim().split_once(['.', ',']).unwrap_or((number.trim(), ""));
     // "1,500" is one and a half to some, and fifteen hundred to others.
-    let is_doubtful = number.contains(',') && fraction.len() == 3 && whole != "0";
+    let is_ambiguous = number.contains(',') && fraction.len() == 3 && whole != "0";
     let digits = format!("{whole}{fraction:0<6}");
-    let is_plain = !whole.is_empty() && fraction.len() <= 6 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    let is_valid = !whole.is_empty() && fraction.len() <= 6 && digits.bytes().all(|byte| byte.is_ascii_digit());
     match digits.parse() {
-        Ok(micros) if is_plain && !is_doubtful && currency.as_ref().is_none_or(|it| it.len() == 3) => {
+        Ok(micros) if is_valid && !is_ambiguous && currency.as_ref().is_none_or(|it| it.len() == 3) => {
             Ok((micros, currency))
         }
         _ => Err(format!(
@@ -38,18 +38,19 @@ pub fn amount(text: &str) -> Result<(u64, Option<String>), String> {
 ///
 /// # Errors
 /// The words for the user.
-pub fn list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<PriceList, String> {
-    let (mut prices, is_gap) = (PriceList::default(), |c: char| c.is_whitespace() || "=;,:".contains(c));
+pub fn parse_list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<PriceList, String> {
+    let (mut prices, is_separator) = (PriceList::default(), |c: char| c.is_whitespace() || "=;,:".contains(c));
     for entry in entries.map(|entry| entry.split('#').next().unwrap_or_default().replace('"', "")) {
-        let entry = entry.trim_matches(is_gap);
-        let (meter, price) = entry.split_once(is_gap).unwrap_or((entry, ""));
+        let entry = entry.trim_matches(is_separator);
+        let (meter, price) = entry.split_once(is_separator).unwrap_or((entry, ""));
         let meter = meter.to_ascii_lowercase().replace('_', "-");
         if meter.is_empty() || (meter == "meter" && prices.price_micros.is_empty()) {
             continue;
         }
         let number = price.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-        let (micros, currency) = amount(&format!("{}{}", number.trim_matches(is_gap), &price[number.len()..]))
-            .map_err(|why| format!("{meter}: {why}"))?;
+        let (micros, currency) =
+            parse_amount(&format!("{}{}", number.trim_matches(is_separator), &price[number.len()..]))
+                .map_err(|error| format!("{meter}: {error}"))?;
         match currency {
             Some(other) if !prices.currency.is_empty() && other != prices.currency => {
                 return Err(format!(
@@ -75,13 +76,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_price_list_is_read_as_people_write_it() {
+    fn parses_common_price_list_formats() {
         for text in [
             "cpu-used=0.012EUR\ndisk=2",
             "Meter;Price;Currency\r\nCPU_USED;0,012;eur\r\ndisk;2;EUR;\r\n\r\n",
             "# ours\ncpu-used\t0.012\tEUR # an hour\n\"disk\",\"2.0\",\"EUR\"",
         ] {
-            let read = list(text.lines()).unwrap();
+            let read = parse_list(text.lines()).unwrap();
             assert_eq!(
                 (&read.currency[..], Vec::from_iter(read.price_micros.into_values())),
                 ("EUR", vec![12_000, 2_000_000]),
@@ -91,8 +92,8 @@ mod tests {
     }
 
     #[test]
-    fn a_price_list_that_could_mean_two_things_is_refused() {
-        for (text, words) in [
+    fn ambiguous_price_lists_are_rejected() {
+        for (text, expected) in [
             ("disk=1EUR\ntraffic=1USD", "one currency"),
             ("disk=1EUR\ndisk=2", "two prices"),
             ("disk=1", "names a currency"),
@@ -102,7 +103,7 @@ mod tests {
             ("disk=99999999999999999999EUR", "invalid amount"),
             ("disk=€1", "invalid amount"),
         ] {
-            assert!(list(text.lines()).unwrap_err().contains(words), "{text}");
+            assert!(parse_list(text.lines()).unwrap_err().contains(expected), "{text}");
         }
     }
 }

@@ -17,9 +17,9 @@ const LEVELS_MAX: usize = 8;
 /// # Errors
 /// Returns the error of the first entry that cannot be removed. Entries that were removed before it are gone.
 pub fn remove_tree(top: &Path) -> io::Result<()> {
-    let mut raised = 0;
+    let mut moved_count = 0;
     loop {
-        clear(top, 0, top, &mut raised)?;
+        clear(top, 0, top, &mut moved_count)?;
         match fs::remove_dir(top) {
             Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {}
             done => return done,
@@ -27,27 +27,27 @@ pub fn remove_tree(top: &Path) -> io::Result<()> {
     }
 }
 
-fn clear(dir: &Path, level: usize, top: &Path, raised: &mut u64) -> io::Result<()> {
+fn clear(dir: &Path, level: usize, top: &Path, moved_count: &mut u64) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let path = entry.path();
         if !entry.file_type()?.is_dir() {
             fs::remove_file(&path)?;
         } else if level < LEVELS_MAX {
-            clear(&path, level + 1, top, raised)?;
+            clear(&path, level + 1, top, moved_count)?;
             fs::remove_dir(&path)?;
         } else {
-            raise(&path, top, raised)?;
+            move_to_top(&path, top, moved_count)?;
         }
     }
     Ok(())
 }
 
 /// Moves a directory into the top one, under a name that is free there.
-fn raise(dir: &Path, top: &Path, raised: &mut u64) -> io::Result<()> {
+fn move_to_top(dir: &Path, top: &Path, moved_count: &mut u64) -> io::Result<()> {
     loop {
-        *raised += 1;
-        match fs::rename(dir, top.join(format!(".raised-{raised}"))) {
+        *moved_count += 1;
+        match fs::rename(dir, top.join(format!(".raised-{moved_count}"))) {
             Err(error) if is_taken(error.kind()) => {}
             done => return done,
         }
@@ -69,12 +69,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_tree_is_too_deep_and_links_lead_nowhere() {
+    fn removes_deep_trees_without_following_symlinks() {
         // In memory, since a disk takes half a minute for that many directories.
         let temporary = tempfile::tempdir_in("/dev/shm").unwrap();
-        let (top, kept) = (temporary.path().join("top"), temporary.path().join("kept"));
+        let (top, sibling) = (temporary.path().join("top"), temporary.path().join("kept"));
         fs::create_dir_all(top.join("a/b")).unwrap();
-        fs::write(&kept, "kept").unwrap();
+        fs::write(&sibling, "kept").unwrap();
         symlink(temporary.path(), top.join("a/link")).unwrap();
         // Remains of a removal that was interrupted.
         fs::create_dir_all(top.join(".raised-1/more")).unwrap();
@@ -86,6 +86,6 @@ mod tests {
         }
         drop(deepest);
         remove_tree(&top).unwrap();
-        assert!(!top.exists() && kept.exists());
+        assert!(!top.exists() && sibling.exists());
     }
 }

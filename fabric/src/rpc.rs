@@ -102,7 +102,7 @@ pub enum CallError {
     /// The peer refused the request.
     Refused(Refusal),
     /// The peer's answer is malformed.
-    Garbled {
+    Malformed {
         /// The peer.
         node: NodeId,
         /// The error.
@@ -111,7 +111,7 @@ pub enum CallError {
 }
 
 impl CallError {
-    fn words(&self, name_of: impl FnOnce(NodeId) -> String) -> String {
+    fn message(&self, name_of: impl FnOnce(NodeId) -> String) -> String {
         match self {
             CallError::Unreachable { node, cause } => format!("node {} cannot be reached: {cause}", name_of(*node)),
             CallError::Timeout { node, after } => format!("node {} did not answer within {after:?}", name_of(*node)),
@@ -119,27 +119,27 @@ impl CallError {
                 format!("the connection to node {} broke before it answered: {cause}", name_of(*node))
             }
             CallError::Refused(refusal) => refusal.message.clone(),
-            CallError::Garbled { node, cause } => format!("node {} answered with {cause}", name_of(*node)),
+            CallError::Malformed { node, cause } => format!("node {} answered with {cause}", name_of(*node)),
         }
     }
 
     /// The refusal for the caller. It names the peer as `name_of` does.
     pub fn refusal(self, name_of: impl FnOnce(NodeId) -> String) -> Refusal {
-        let words = self.words(name_of);
+        let message = self.message(name_of);
         match self {
             CallError::Refused(refusal) => refusal,
-            CallError::Unreachable { .. } => RefusalV1::new("unreachable", words).hint("smartnode node list"),
+            CallError::Unreachable { .. } => RefusalV1::new("unreachable", message).hint("smartnode node list"),
             CallError::Timeout { .. } | CallError::Broken { .. } => {
-                RefusalV1::new("timeout", words).hint("it may still have been done: look before you repeat it")
+                RefusalV1::new("timeout", message).hint("it may still have been done: look before you repeat it")
             }
-            CallError::Garbled { .. } => RefusalV1::internal(words).hint("do all nodes run one version?"),
+            CallError::Malformed { .. } => RefusalV1::internal(message).hint("do all nodes run one version?"),
         }
     }
 }
 
 impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.words(|node| node.short()))
+        f.write_str(&self.message(|node| node.short()))
     }
 }
 
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_does_not_answer_is_told_by_its_name() {
+    fn timeout_error_names_the_node() {
         let error = CallError::Timeout { node: NodeId([0x11; 32]), after: Duration::from_secs(5) };
         assert_eq!(error.to_string(), "node 1111111111 did not answer within 5s");
         let refusal = error.refusal(|_| "n1".to_owned());

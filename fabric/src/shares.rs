@@ -13,8 +13,8 @@ use tokio::time::Instant;
 /// Slots of one kind, and the number that each party holds.
 #[derive(Debug)]
 pub struct Shares<K: Ord> {
-    all: usize,
-    of_one: usize,
+    capacity: usize,
+    per_owner_max: usize,
     taken: Mutex<BTreeMap<K, usize>>,
     freed: Notify,
 }
@@ -22,14 +22,14 @@ pub struct Shares<K: Ord> {
 /// A slot that a party holds until this is dropped.
 #[derive(Debug)]
 pub struct Share<K: Ord> {
-    of: Arc<Shares<K>>,
-    whose: K,
+    pool: Arc<Shares<K>>,
+    owner: K,
 }
 
 impl<K: Ord> Shares<K> {
     /// `all` slots, of which one party gets at most `of_one`.
-    pub fn new(all: usize, of_one: usize) -> Arc<Self> {
-        Arc::new(Shares { all, of_one, taken: Mutex::default(), freed: Notify::new() })
+    pub fn new(capacity: usize, per_owner_max: usize) -> Arc<Self> {
+        Arc::new(Shares { capacity, per_owner_max, taken: Mutex::default(), freed: Notify::new() })
     }
 
     fn taken(&self) -> MutexGuard<'_, BTreeMap<K, usize>> {
@@ -40,21 +40,21 @@ impl<K: Ord> Shares<K> {
 
 impl<K: Ord + Clone> Shares<K> {
     /// Takes a slot, if one is left for this party.
-    pub fn take(self: &Arc<Self>, whose: &K) -> Option<Share<K>> {
+    pub fn take(self: &Arc<Self>, owner: &K) -> Option<Share<K>> {
         let mut taken = self.taken();
-        let own = taken.get(whose).copied().unwrap_or(0);
-        let free = self.all - taken.values().sum::<usize>();
-        (own < free.min(self.of_one)).then(|| {
-            taken.insert(whose.clone(), own + 1);
-            Share { of: self.clone(), whose: whose.clone() }
+        let held = taken.get(owner).copied().unwrap_or(0);
+        let free = self.capacity - taken.values().sum::<usize>();
+        (held < free.min(self.per_owner_max)).then(|| {
+            taken.insert(owner.clone(), held + 1);
+            Share { pool: self.clone(), owner: owner.clone() }
         })
     }
 
     /// Waits until there is a slot for this party, and takes it.
-    pub async fn wait(self: &Arc<Self>, whose: &K) -> Share<K> {
+    pub async fn wait(self: &Arc<Self>, owner: &K) -> Share<K> {
         loop {
             let freed = self.freed.notified();
-            if let Some(share) = self.take(whose) {
+            if let Some(share) = self.take(owner) {
                 return share;
             }
             freed.await;
@@ -64,57 +64,57 @@ impl<K: Ord + Clone> Shares<K> {
 
 impl<K: Ord> Share<K> {
     /// The party that holds the slot.
-    pub fn whose(&self) -> &K {
-        &self.whose
+    pub fn owner(&self) -> &K {
+        &self.owner
     }
 }
 
 impl<K: Ord> Drop for Share<K> {
     fn drop(&mut self) {
-        let mut taken = self.of.taken();
-        match taken.get_mut(&self.whose) {
-            Some(own) if *own > 1 => *own -= 1,
-            _ => drop(taken.remove(&self.whose)),
+        let mut taken = self.pool.taken();
+        match taken.get_mut(&self.owner) {
+            Some(held) if *held > 1 => *held -= 1,
+            _ => drop(taken.remove(&self.owner)),
         }
         drop(taken);
-        self.of.freed.notify_waiters();
+        self.pool.freed.notify_waiters();
     }
 }
 
 /// Gives each party its turns at a steady rate, after a burst (the generic cell rate algorithm).
 #[derive(Debug)]
-pub struct Pace<K> {
+pub struct RateLimiter<K> {
     /// Turns for this long may be taken at once.
     burst: Duration,
     /// No turn is given that is further away.
-    longest: Duration,
+    wait_max: Duration,
     /// Until when each party has used its rate up.
-    used: Mutex<BTreeMap<K, Instant>>,
+    busy_until: Mutex<BTreeMap<K, Instant>>,
 }
 
-impl<K: Ord + Clone> Pace<K> {
+impl<K: Ord + Clone> RateLimiter<K> {
     /// See the fields.
-    pub fn new(burst: Duration, longest: Duration) -> Self {
-        Pace { burst, longest, used: Mutex::default() }
+    pub fn new(burst: Duration, wait_max: Duration) -> Self {
+        RateLimiter { burst, wait_max, busy_until: Mutex::default() }
     }
 
     /// Takes a turn, and returns how long it is away; none if that would be too long.
-    pub fn turn(&self, whose: &K, per_second: u64, now: Instant) -> Option<Duration> {
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
-        used.retain(|_, until| *until > now);
-        let until = used.entry(whose.clone()).or_insert(now);
+    pub fn reserve(&self, owner: &K, per_second: u64, now: Instant) -> Option<Duration> {
+        let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
+        busy_until.retain(|_, until| *until > now);
+        let until = busy_until.entry(owner.clone()).or_insert(now);
         let wait = until.duration_since(now).saturating_sub(self.burst);
-        (wait <= self.longest).then(|| {
+        (wait <= self.wait_max).then(|| {
             *until += Duration::from_nanos(1_000_000_000 / per_second.max(1));
             wait
         })
     }
 
     /// Waits for a turn; false at once if it would be too far away.
-    pub async fn wait(&self, whose: &K, per_second: u64) -> bool {
-        match self.turn(whose, per_second, Instant::now()) {
+    pub async fn wait(&self, owner: &K, per_second: u64) -> bool {
+        match self.reserve(owner, per_second, Instant::now()) {
             Some(wait) if !wait.is_zero() => tokio::time::sleep(wait).await,
-            turn => return turn.is_some(),
+            delay => return delay.is_some(),
         }
         true
     }
@@ -126,23 +126,24 @@ mod tests {
 
     use super::*;
 
-    fn take_all(shares: &Arc<Shares<u8>>, whose: u8) -> Vec<Share<u8>> {
-        std::iter::from_fn(|| shares.take(&whose)).collect()
+    fn take_all(shares: &Arc<Shares<u8>>, owner: u8) -> Vec<Share<u8>> {
+        std::iter::from_fn(|| shares.take(&owner)).collect()
     }
 
     #[test]
-    fn a_party_that_hurries_waits_and_others_do_not() {
+    fn rate_limit_delays_only_the_busy_key() {
         let (second, now) = (Duration::from_secs(1), Instant::now());
-        let pace = Pace::new(second, second);
-        let waits: Vec<u128> = std::iter::from_fn(|| pace.turn(&1, 2, now)).map(|wait| wait.as_millis()).collect();
+        let limiter = RateLimiter::new(second, second);
+        let waits: Vec<u128> =
+            std::iter::from_fn(|| limiter.reserve(&1, 2, now)).map(|wait| wait.as_millis()).collect();
         assert_eq!(waits, [0, 0, 0, 500, 1_000]);
-        assert_eq!([pace.turn(&2, 2, now), pace.turn(&1, 2, now + 2 * second)], [Some(Duration::ZERO); 2]);
+        assert_eq!([limiter.reserve(&2, 2, now), limiter.reserve(&1, 2, now + 2 * second)], [Some(Duration::ZERO); 2]);
     }
 
     #[test]
-    fn whoever_takes_all_it_can_leaves_places_to_the_others() {
+    fn greedy_owner_leaves_slots_for_others() {
         let shares = Shares::new(32, 32);
-        let mut parties: Vec<Vec<Share<u8>>> = (0..5).map(|whose| take_all(&shares, whose)).collect();
+        let mut parties: Vec<Vec<Share<u8>>> = (0..5).map(|owner| take_all(&shares, owner)).collect();
         assert_eq!(parties.iter().map(Vec::len).collect::<Vec<_>>(), [16, 8, 4, 2, 1]);
         parties[0].clear();
         assert_eq!(take_all(&shares, 5).len(), 9, "half of what is free again");
@@ -152,11 +153,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_party_waits_for_its_own_places_only() {
+    async fn waiting_owner_does_not_block_others() {
         let shares = Shares::new(4, 4);
         let mut slow = take_all(&shares, 1);
         assert!(shares.wait(&1).now_or_never().is_none() && shares.wait(&2).now_or_never().is_some());
         let (share, ()) = tokio::join!(shares.wait(&1), async { slow.clear() });
-        assert_eq!(*share.whose(), 1);
+        assert_eq!(*share.owner(), 1);
     }
 }

@@ -78,7 +78,7 @@ impl JoinToken {
 
 /// Writes bytes in base32. Five bytes are eight characters, and all tokens have a multiple of five bytes, so there is
 /// never padding.
-fn write_digits(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
+fn write_base32(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
     for group in bytes.chunks_exact(5) {
         let bits = group.iter().fold(0u64, |bits, byte| bits << 8 | u64::from(*byte));
         for at in (0..8).rev() {
@@ -89,7 +89,7 @@ fn write_digits(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
 }
 
 /// The bytes of base32 digits, each given by its value.
-fn read_digits(digits: &[usize]) -> Vec<u8> {
+fn decode_base32(digits: &[usize]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(digits.len() * 5 / 8);
     for group in digits.chunks_exact(8) {
         let bits = group.iter().fold(0u64, |bits, digit| bits << 5 | *digit as u64);
@@ -99,18 +99,18 @@ fn read_digits(digits: &[usize]) -> Vec<u8> {
 }
 
 /// The value of a base32 digit.
-fn value_of(c: char) -> Option<usize> {
-    ALPHABET.iter().position(|known| *known as char == c)
+fn digit_value(c: char) -> Option<usize> {
+    ALPHABET.iter().position(|digit| *digit as char == c)
 }
 
 /// Whether a text contains a whole token of either kind, so that it must not be logged or sent back.
-pub fn is_in(text: &str) -> bool {
+pub fn contains_token(text: &str) -> bool {
     [(PREFIX, CHARS), (api::PREFIX, api::CHARS)].into_iter().any(|(prefix, digits)| {
         if text.len() < prefix.len() + digits {
             return false;
         }
-        let mut behind = text.match_indices(prefix).map(|(at, _)| &text[at + prefix.len()..]);
-        behind.any(|rest| rest.chars().take_while(|c| value_of(*c).is_some()).count() >= digits)
+        let mut suffixes = text.match_indices(prefix).map(|(at, _)| &text[at + prefix.len()..]);
+        suffixes.any(|rest| rest.chars().take_while(|c| digit_value(*c).is_some()).count() >= digits)
     })
 }
 
@@ -119,7 +119,7 @@ impl fmt::Display for JoinToken {
         let mut bytes = [&self.id.0[..], &self.secret, &self.ca.0].concat();
         bytes.extend(checksum(&bytes));
         f.write_str(PREFIX)?;
-        write_digits(f, &bytes)
+        write_base32(f, &bytes)
     }
 }
 
@@ -130,12 +130,12 @@ impl FromStr for JoinToken {
         let text = text.trim();
         let other = || if text.starts_with(api::PREFIX) { TokenError::Api } else { TokenError::Prefix };
         let body = text.strip_prefix(PREFIX).ok_or_else(other)?;
-        let value = |c: char| value_of(c).ok_or(TokenError::Character(c));
+        let value = |c: char| digit_value(c).ok_or(TokenError::Character(c));
         let digits = body.chars().take(CHARS + 1).map(value).collect::<Result<Vec<_>, _>>()?;
         if digits.len() != CHARS {
             return Err(TokenError::Length(body.chars().count()));
         }
-        let bytes = read_digits(&digits);
+        let bytes = decode_base32(&digits);
         let (body, check) = bytes.split_at(BYTES - CHECK_BYTES);
         if checksum(body) != check {
             return Err(TokenError::Checksum);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_what_to_do() {
+    fn invalid_tokens_return_specific_errors() {
         let text = token().to_string();
         assert_eq!("nonsense".parse::<JoinToken>(), Err(TokenError::Prefix));
         assert_eq!(text[..20].parse::<JoinToken>(), Err(TokenError::Length(16)));
@@ -175,17 +175,17 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_noticed_wherever_it_stands() {
+    fn token_is_detected_inside_other_text() {
         let text = token().to_string();
-        assert!(is_in(&text) && is_in(&format!("https://n1:7421/?token={text}&x=y")));
+        assert!(contains_token(&text) && contains_token(&format!("https://n1:7421/?token={text}&x=y")));
         for harmless in ["", "sn1-web", &text[..90], &text.to_uppercase(), "/v1/tenants/acme/machines/sn1-db"] {
-            assert!(!is_in(harmless), "{harmless}");
+            assert!(!contains_token(harmless), "{harmless}");
         }
     }
 
     proptest! {
         #[test]
-        fn a_token_survives_printing(id: [u8; 8], secret: [u8; 16], ca: [u8; 32]) {
+        fn token_round_trips_through_text(id: [u8; 8], secret: [u8; 16], ca: [u8; 32]) {
             let token = JoinToken { id: TokenId(id), secret, ca: Digest(ca) };
             prop_assert_eq!(format!(" {token}\n").parse(), Ok(token));
         }

@@ -176,9 +176,9 @@ pub fn frame_bytes(head: &[u8; HEADER_BYTES]) -> Result<usize, WireError> {
 /// Whether the frame has this protocol, and only the header's protocol field is damaged. Users must not be told to
 /// upgrade then.
 fn is_damaged_protocol(head: &[u8; HEADER_BYTES], body: &[u8]) -> bool {
-    let mut own = *head;
-    own[4..6].copy_from_slice(&PROTOCOL.to_le_bytes());
-    own != *head && checksum(&own[..16], body) == head[16..48]
+    let mut repaired = *head;
+    repaired[4..6].copy_from_slice(&PROTOCOL.to_le_bytes());
+    repaired != *head && checksum(&repaired[..16], body) == head[16..48]
 }
 
 /// Verifies the frame and returns its header and body.
@@ -232,62 +232,62 @@ mod tests {
     use proptest::prelude::*;
 
     #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq)]
-    struct ThingV1 {
+    struct SampleV1 {
         name: String,
         sizes: Vec<u64>,
     }
-    records!(ThingV1 = (99, 1));
+    records!(SampleV1 = (99, 1));
 
-    fn thing() -> ThingV1 {
-        ThingV1 { name: "a thing".into(), sizes: vec![1, 2, 3] }
+    fn sample() -> SampleV1 {
+        SampleV1 { name: "a thing".into(), sizes: vec![1, 2, 3] }
     }
 
     #[test]
-    fn a_frame_gives_back_what_went_in() {
-        assert_eq!(decode::<ThingV1>(&encode(&thing())), Ok(thing()));
+    fn frame_round_trips() {
+        assert_eq!(decode::<SampleV1>(&encode(&sample())), Ok(sample()));
     }
 
     #[test]
     fn every_flipped_bit_is_noticed() {
-        let frame = encode(&thing());
+        let frame = encode(&sample());
         for bit in 0..frame.len() * 8 {
             let mut bad = frame.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            let error = decode::<ThingV1>(&bad).unwrap_err();
+            let error = decode::<SampleV1>(&bad).unwrap_err();
             // No bit flip may look like a frame of a later program.
             assert!(!matches!(error, WireError::Protocol(_) | WireError::Type { .. }), "bit {bit}: {error}");
         }
     }
 
     #[test]
-    fn a_frame_of_a_later_protocol_says_so() {
-        let mut later = encode(&thing());
-        later[4] = 2;
-        let sum = checksum(&later[..16], &later[HEADER_BYTES..]);
-        later[16..HEADER_BYTES].copy_from_slice(&sum);
-        assert_eq!(decode::<ThingV1>(&later), Err(WireError::Protocol(2)));
+    fn newer_protocol_returns_a_protocol_error() {
+        let mut newer = encode(&sample());
+        newer[4] = 2;
+        let sum = checksum(&newer[..16], &newer[HEADER_BYTES..]);
+        newer[16..HEADER_BYTES].copy_from_slice(&sum);
+        assert_eq!(decode::<SampleV1>(&newer), Err(WireError::Protocol(2)));
     }
 
     #[test]
     fn golden_bytes_of_the_header() {
-        assert_eq!(encode(&thing())[..16], *b"SMRT\x01\x00\x63\x00\x01\x00\x00\x00\x28\x00\x00\x00");
+        assert_eq!(encode(&sample())[..16], *b"SMRT\x01\x00\x63\x00\x01\x00\x00\x00\x28\x00\x00\x00");
     }
 
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
-            prop_assert!(decode::<ThingV1>(&bytes).is_err());
+            prop_assert!(decode::<SampleV1>(&bytes).is_err());
         }
 
         /// A body with a right checksum is still checked, since a hostile peer can compute checksums, too.
         #[test]
         fn a_hostile_body_with_a_good_checksum_never_panics(body in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let mut frame = encode(&thing())[..16].to_vec();
+            let mut frame = encode(&sample())[..16].to_vec();
             frame[12..16].copy_from_slice(&(body.len() as u32).to_le_bytes());
             let sum = checksum(&frame, &body);
             frame.extend_from_slice(&sum);
             frame.extend_from_slice(&body);
-            let _ = decode::<ThingV1>(&frame);
+            let _ = decode::<SampleV1>(&frame);
         }
     }
 }

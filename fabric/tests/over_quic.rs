@@ -19,11 +19,11 @@ struct Node {
     key: NodeKey,
     directory: tempfile::TempDir,
     address: SocketAddr,
-    up: Option<Up>,
+    daemon: Option<Daemon>,
 }
 
 /// A running daemon. It has its own runtime, so that dropping it kills the daemon.
-struct Up {
+struct Daemon {
     membership: Membership,
     gossip: Gossip,
     events: Events,
@@ -32,10 +32,10 @@ struct Up {
 
 /// Waits for the port, since the runtime of a killed node closes its socket in the background.
 #[expect(clippy::disallowed_methods, reason = "asks the real host for the port")]
-fn until_free(address: SocketAddr) {
-    let begun = std::time::Instant::now();
+fn wait_for_port(address: SocketAddr) {
+    let started = std::time::Instant::now();
     while address.port() != 0 && std::net::UdpSocket::bind(address).is_err() {
-        assert!(begun.elapsed() < fabric::testing::deadline(), "{address} stays in use");
+        assert!(started.elapsed() < fabric::testing::deadline(), "{address} stays in use");
         std::thread::yield_now();
     }
 }
@@ -50,7 +50,7 @@ fn start(ca: &CaKey, node: &mut Node, peers: &[(NodeId, SocketAddr)]) {
     let _inside = runtime.enter();
     let mut handlers = Handlers::default();
     let incoming = gossip::messages(&mut handlers.streams);
-    until_free(node.address);
+    wait_for_port(node.address);
     let config = TransportConfig { listen: node.address };
     let transport = Transport::start(&config, &seams, &credentials, trust, handlers).unwrap();
     node.address = transport.local_addr().unwrap();
@@ -63,7 +63,7 @@ fn start(ca: &CaKey, node: &mut Node, peers: &[(NodeId, SocketAddr)]) {
     let config = GossipConfig { cluster: ClusterId([1; 16]), key: node.key.clone(), boot };
     let gossip = Gossip::start(config, &seams, link, incoming, membership.members());
     gossip.publish(state(node));
-    node.up = Some(Up { membership, gossip, events, runtime });
+    node.daemon = Some(Daemon { membership, gossip, events, runtime });
 }
 
 fn state(node: &Node) -> NodeState {
@@ -87,27 +87,27 @@ fn state(node: &Node) -> NodeState {
 }
 
 fn kill(node: &mut Node) {
-    if let Some(up) = node.up.take() {
-        up.runtime.shutdown_background();
+    if let Some(daemon) = node.daemon.take() {
+        daemon.runtime.shutdown_background();
     }
 }
 
-async fn until(what: &str, done: impl Fn() -> bool) -> Duration {
-    let within = fabric::testing::deadline();
+async fn wait_until(what: &str, done: impl Fn() -> bool) -> Duration {
+    let timeout = fabric::testing::deadline();
     let start = tokio::time::Instant::now();
     while !done() {
-        assert!(start.elapsed() < within, "not within {within:?}: {what}");
+        assert!(start.elapsed() < timeout, "not within {timeout:?}: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     start.elapsed()
 }
 
-fn sees(node: &Node, other: NodeId) -> Option<Member> {
-    node.up.as_ref()?.membership.members().borrow().get(&other).copied()
+fn member_view(node: &Node, other: NodeId) -> Option<Member> {
+    node.daemon.as_ref()?.membership.members().borrow().get(&other).copied()
 }
 
 #[tokio::test]
-async fn nodes_meet_gossip_die_and_return() {
+async fn nodes_join_gossip_fail_and_rejoin() {
     let ca = CaKey::generate(&KernelEntropy, KernelClock.wall());
     let mut nodes: Vec<Node> = Vec::new();
     for _ in 0..5 {
@@ -115,7 +115,7 @@ async fn nodes_meet_gossip_die_and_return() {
             key: NodeKey::generate(&KernelEntropy),
             directory: tempfile::tempdir().unwrap(),
             address: ([127, 0, 0, 1], 0).into(),
-            up: None,
+            daemon: None,
         };
         // Each node knows only the first one.
         let first: Vec<(NodeId, SocketAddr)> =
@@ -124,27 +124,29 @@ async fn nodes_meet_gossip_die_and_return() {
         nodes.push(node);
     }
     let ids: Vec<NodeId> = nodes.iter().map(|node| node.key.id()).collect();
-    let alive =
-        |nodes: &[Node], from: usize, who: usize| sees(&nodes[from], ids[who]).is_some_and(|m| m.state == State::Alive);
-    let all = |nodes: &[Node]| (0..5).all(|a| (0..5).all(|b| a == b || alive(nodes, a, b)));
-    let met = until("all meet", || all(&nodes)).await;
-    let told =
-        until("all know all states", || nodes.iter().all(|node| node.up.as_ref().unwrap().gossip.states().len() == 5))
-            .await;
+    let alive = |nodes: &[Node], from: usize, to: usize| {
+        member_view(&nodes[from], ids[to]).is_some_and(|m| m.state == State::Alive)
+    };
+    let all_alive = |nodes: &[Node]| (0..5).all(|a| (0..5).all(|b| a == b || alive(nodes, a, b)));
+    let join_time = wait_until("all meet", || all_alive(&nodes)).await;
+    let gossip_time = wait_until("all know all states", || {
+        nodes.iter().all(|node| node.daemon.as_ref().unwrap().gossip.states().len() == 5)
+    })
+    .await;
 
     // A daemon that restarts at once is never down.
-    let life = sees(&nodes[0], ids[4]).unwrap().incarnation;
+    let old_incarnation = member_view(&nodes[0], ids[4]).unwrap().incarnation;
     kill(&mut nodes[4]);
     let peers: Vec<(NodeId, SocketAddr)> = nodes[..4].iter().map(|node| (node.key.id(), node.address)).collect();
     start(&ca, &mut nodes[4], &peers);
-    let back = until("the new life is seen", || {
-        nodes[..4]
-            .iter()
-            .all(|node| sees(node, ids[4]).is_some_and(|m| m.incarnation > life && m.state == State::Alive))
+    let rejoin_time = wait_until("the new life is seen", || {
+        nodes[..4].iter().all(|node| {
+            member_view(node, ids[4]).is_some_and(|m| m.incarnation > old_incarnation && m.state == State::Alive)
+        })
     })
     .await;
     for node in &nodes[..4] {
-        let events = &node.up.as_ref().unwrap().events;
+        let events = &node.daemon.as_ref().unwrap().events;
         let from = EventId { sequence: 0, ..events.latest() };
         let kinds: Vec<&str> = events.since(from, 1_000).unwrap().iter().map(|event| event.kind).collect();
         assert!(!kinds.contains(&"node-down"), "{kinds:?}");
@@ -152,14 +154,14 @@ async fn nodes_meet_gossip_die_and_return() {
 
     // A dead daemon is down everywhere, and its state is still known.
     kill(&mut nodes[4]);
-    let down = until("the death is known", || {
-        nodes[..4].iter().all(|node| sees(node, ids[4]).is_some_and(|m| m.state == State::Down))
+    let down = wait_until("the death is known", || {
+        nodes[..4].iter().all(|node| member_view(node, ids[4]).is_some_and(|m| m.state == State::Down))
     })
     .await;
-    eprintln!("met after {met:?}, told after {told:?}, back after {back:?}, down after {down:?}");
-    assert!(nodes[0].up.as_ref().unwrap().gossip.states().contains_key(&ids[4]));
+    eprintln!("met after {join_time:?}, told after {gossip_time:?}, back after {rejoin_time:?}, down after {down:?}");
+    assert!(nodes[0].daemon.as_ref().unwrap().gossip.states().contains_key(&ids[4]));
     assert!((1..4).all(|n| alive(&nodes, 0, n)), "nobody else died");
     start(&ca, &mut nodes[4], &peers);
-    until("it returns", || all(&nodes)).await;
+    wait_until("it returns", || all_alive(&nodes)).await;
     nodes.iter_mut().for_each(kill);
 }

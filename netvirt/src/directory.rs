@@ -45,19 +45,19 @@ pub struct Routes {
     /// Their subnets.
     pub subnets: Vec<Subnet>,
     /// Their endpoints by address.
-    pub endpoints: BTreeMap<IpAddr, Distant>,
+    pub endpoints: BTreeMap<IpAddr, RoutedEndpoint>,
 }
 
 impl Routes {
     /// Whether a route leads to an address.
-    pub fn lead_to(&self, address: IpAddr) -> bool {
+    pub fn covers(&self, address: IpAddr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(address))
     }
 }
 
 /// An endpoint of another network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Distant {
+pub struct RoutedEndpoint {
     /// That network.
     pub vni: Vni,
     /// Its hardware address there.
@@ -70,10 +70,10 @@ pub struct Distant {
 
 /// Why a list of endpoints was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum Refused {
+pub enum EndpointError {
     /// Two machines have the same address.
     #[error("{address} belongs to two machines, {} and {}", one.short(), other.short())]
-    Twice {
+    Duplicate {
         /// The address: the IP address, or the link-local one of the hardware address.
         address: IpAddr,
         /// One machine.
@@ -83,7 +83,7 @@ pub enum Refused {
     },
     /// The address is not one that a machine may have.
     #[error("{address} of machine {} is no machine's in this network", machine.short())]
-    Unfit {
+    Unassignable {
         /// The address: the IP address, or the link-local one of the hardware address.
         address: IpAddr,
         /// The machine it was assigned to.
@@ -97,7 +97,7 @@ pub struct Tenant(u64);
 
 impl Tenant {
     /// The tenant of this name.
-    pub fn named(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         let Digest(digest) = Digest::of(name.as_bytes());
         Tenant(digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
@@ -137,7 +137,7 @@ impl Network {
 
     /// The hardware address of its gateway.
     pub fn gateway(&self) -> Mac {
-        Mac::of_gateway(self.vni)
+        Mac::for_gateway(self.vni)
     }
 
     /// Whether the gateway of each node has an address: its own, or that of a service.
@@ -158,7 +158,7 @@ impl Network {
     /// # Errors
     /// When two machines have an address in common, or one has an address that no machine may have; nothing has changed
     /// then.
-    pub fn replace(&mut self, revision: u64, endpoints: Vec<Endpoint>) -> Result<bool, Refused> {
+    pub fn replace(&mut self, revision: u64, endpoints: Vec<Endpoint>) -> Result<bool, EndpointError> {
         if revision < self.revision {
             return Ok(false);
         }
@@ -173,20 +173,20 @@ impl Network {
         Ok(true)
     }
 
-    fn add(&mut self, endpoint: Endpoint) -> Result<(), Refused> {
+    fn add(&mut self, endpoint: Endpoint) -> Result<(), EndpointError> {
         let (mac, machine) = (endpoint.mac, endpoint.machine);
-        let own = IpAddr::V6(mac.link_local());
+        let link_local = IpAddr::V6(mac.link_local());
         if !mac.is_unicast() || mac == self.gateway() {
-            return Err(Refused::Unfit { address: own, machine });
+            return Err(EndpointError::Unassignable { address: link_local, machine });
         }
-        let unfit = endpoint.addresses.iter().find(|address| !self.may_be_assigned(**address));
-        if let Some(address) = unfit {
-            return Err(Refused::Unfit { address: *address, machine });
+        let invalid = endpoint.addresses.iter().find(|address| !self.is_assignable(**address));
+        if let Some(address) = invalid {
+            return Err(EndpointError::Unassignable { address: *address, machine });
         }
-        for address in endpoint.addresses.iter().copied().chain([own]) {
+        for address in endpoint.addresses.iter().copied().chain([link_local]) {
             if let Some(holder) = self.owners.insert(address, mac) {
                 let one = self.endpoints.get(&holder).map_or(machine, |endpoint| endpoint.machine);
-                return Err(Refused::Twice { address, one, other: machine });
+                return Err(EndpointError::Duplicate { address, one, other: machine });
             }
         }
         self.nodes.insert(endpoint.node);
@@ -195,8 +195,8 @@ impl Network {
     }
 
     /// Whether a machine may have an address.
-    fn may_be_assigned(&self, address: IpAddr) -> bool {
-        !self.services.contains(&address) && self.subnets.iter().any(|subnet| subnet.may_be_assigned(address))
+    fn is_assignable(&self, address: IpAddr) -> bool {
+        !self.services.contains(&address) && self.subnets.iter().any(|subnet| subnet.is_assignable(address))
     }
 
     /// The endpoint with a hardware address.
@@ -232,7 +232,7 @@ mod tests {
     use crate::fixtures::{endpoint, ip, machine, network, node};
 
     #[test]
-    fn a_machine_is_where_the_newest_view_says() {
+    fn outdated_views_are_ignored() {
         let mut network = network();
         let first = endpoint(1, 1, 1);
         assert_eq!(network.replace(5, vec![first.clone(), endpoint(2, 2, 1)]), Ok(true));
@@ -257,45 +257,51 @@ mod tests {
         };
         let (one, other) = (machine(1), machine(2));
         let address = ip("10.0.0.11");
-        let thief = Endpoint { addresses: vec![ip("10.0.0.99"), address], ..endpoint(2, 2, 1) };
-        assert_eq!(refused(thief), Refused::Twice { address, one, other });
-        let double = Endpoint { mac: endpoint(1, 1, 1).mac, ..endpoint(2, 2, 9) };
-        assert!(matches!(refused(double), Refused::Twice { .. }));
+        let same_ip = Endpoint { addresses: vec![ip("10.0.0.99"), address], ..endpoint(2, 2, 1) };
+        assert_eq!(refused(same_ip), EndpointError::Duplicate { address, one, other });
+        let same_mac = Endpoint { mac: endpoint(1, 1, 1).mac, ..endpoint(2, 2, 9) };
+        assert!(matches!(refused(same_mac), EndpointError::Duplicate { .. }));
         // Two machines may swap addresses in one view.
         let swapped = |n, address: &str| Endpoint { addresses: vec![ip(address)], ..endpoint(n, 1, 1) };
         network.replace(2, vec![swapped(1, "10.0.0.12"), swapped(2, "10.0.0.11")]).unwrap();
         let swapped_once = network.clone();
         network.replace(3, vec![swapped(1, "10.0.0.11"), swapped(2, "10.0.0.12")]).unwrap();
-        let cards = [(address, endpoint(1, 1, 1).mac), (ip("10.0.0.12"), endpoint(2, 1, 1).mac)];
-        assert_eq!(network.changed(&swapped_once).collect::<Vec<_>>(), cards);
+        let expected = [(address, endpoint(1, 1, 1).mac), (ip("10.0.0.12"), endpoint(2, 1, 1).mac)];
+        assert_eq!(network.changed(&swapped_once).collect::<Vec<_>>(), expected);
         assert_eq!(network.changed(&network).count(), 0);
         assert_eq!(network.owner_of(address).map(|owner| owner.machine), Some(one));
     }
 
     #[test]
-    fn no_machine_has_an_address_of_the_network_itself() {
+    fn reserved_addresses_are_rejected() {
         let mut network = network();
         let gateway = network.gateway();
         for text in ["10.0.0.0", "10.0.0.1", "10.0.0.255", "10.0.1.1", "0.0.0.0", "::", "fd00::", "fd00::1", "fe80::1"]
         {
             let address = ip(text);
-            let unfit = Endpoint { addresses: vec![address], ..endpoint(1, 1, 1) };
-            assert_eq!(network.replace(1, vec![unfit]), Err(Refused::Unfit { address, machine: machine(1) }));
+            let invalid = Endpoint { addresses: vec![address], ..endpoint(1, 1, 1) };
+            assert_eq!(
+                network.replace(1, vec![invalid]),
+                Err(EndpointError::Unassignable { address, machine: machine(1) })
+            );
         }
         for mac in [gateway, Mac::BROADCAST] {
-            let unfit = Endpoint { mac, ..endpoint(1, 1, 1) };
-            assert!(matches!(network.replace(1, vec![unfit]), Err(Refused::Unfit { .. })), "{mac}");
+            let invalid = Endpoint { mac, ..endpoint(1, 1, 1) };
+            assert!(matches!(network.replace(1, vec![invalid]), Err(EndpointError::Unassignable { .. })), "{mac}");
         }
     }
 
     #[test]
-    fn the_address_of_a_service_is_the_gateways_on_every_node() {
+    fn service_addresses_belong_to_the_gateway() {
         let mut network = network();
-        let (address, heir) = (ip("10.0.0.11"), endpoint(1, 1, 1));
-        network.replace(1, vec![heir.clone()]).unwrap();
+        let (address, former_owner) = (ip("10.0.0.11"), endpoint(1, 1, 1));
+        network.replace(1, vec![former_owner.clone()]).unwrap();
         let before = network.clone();
         network.services = [address].into();
-        assert_eq!(network.replace(2, vec![heir.clone()]), Err(Refused::Unfit { address, machine: heir.machine }));
+        assert_eq!(
+            network.replace(2, vec![former_owner.clone()]),
+            Err(EndpointError::Unassignable { address, machine: former_owner.machine })
+        );
         network.replace(2, vec![endpoint(2, 2, 1)]).unwrap();
         assert!(network.is_gateway(address) && network.owner_of(address).is_none());
         let changed: Vec<_> = network.changed(&before).collect();
@@ -303,13 +309,13 @@ mod tests {
     }
 
     #[test]
-    fn link_local_addresses_lead_to_their_cards() {
+    fn link_local_addresses_resolve_to_endpoints() {
         let mut network = network();
-        let known = endpoint(1, 1, 1);
-        network.replace(1, vec![known.clone()]).unwrap();
-        let own = IpAddr::V6(known.mac.link_local());
-        assert_eq!(network.owner_of(own), Some(&known));
-        assert!(known.owns(own) && !known.owns(ip("fe80::1")));
+        let expected = endpoint(1, 1, 1);
+        network.replace(1, vec![expected.clone()]).unwrap();
+        let link_local = IpAddr::V6(expected.mac.link_local());
+        assert_eq!(network.owner_of(link_local), Some(&expected));
+        assert!(expected.owns(link_local) && !expected.owns(ip("fe80::1")));
         assert_eq!(network.owner_of(ip("fe80::1")), None);
         assert!(network.is_gateway(IpAddr::V6(network.gateway().link_local())));
         assert!(network.is_gateway(ip("10.0.0.1")) && network.is_gateway(ip("fd00::1")));

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reason_has_a_name_and_a_place_of_its_own() {
+    fn reasons_have_unique_names_and_indexes() {
         let names: BTreeSet<_> = Reason::ALL.into_iter().map(Reason::name).collect();
         assert_eq!(names.len(), Reason::ALL.len());
         for (at, reason) in Reason::ALL.into_iter().enumerate() {

@@ -9,8 +9,8 @@ use smoltcp::wire::{
     RawHardwareAddress, checksum,
 };
 
-use crate::answers;
 use crate::directory::{Endpoint, Network, Tenant};
+use crate::replies;
 
 pub fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -27,7 +27,7 @@ pub fn node(n: u8) -> NodeId {
 /// A network with an IPv4 and an IPv6 subnet, without machines.
 pub fn network() -> Network {
     let subnets = ["10.0.0.0/24", "fd00::/64"].map(|text| text.parse().unwrap());
-    Network::new(Vni::new(7).unwrap(), Tenant::named("a"), subnets.to_vec(), 1_400)
+    Network::new(Vni::new(7).unwrap(), Tenant::from_name("a"), subnets.to_vec(), 1_400)
 }
 
 /// Machine `n` on node `at`, with the addresses `10.0.0.(10 + n)` and `fd00::(10 + n)`, the latter in hexadecimal.
@@ -39,11 +39,11 @@ pub fn endpoint(n: u8, at: u8, epoch: u64) -> Endpoint {
 
 /// The network with machines 1 and 3 on node 1, and machine 2 on node 2.
 pub fn populated() -> Network {
-    with([endpoint(1, 1, 1), endpoint(2, 2, 1), endpoint(3, 1, 1)])
+    network_with([endpoint(1, 1, 1), endpoint(2, 2, 1), endpoint(3, 1, 1)])
 }
 
 /// The network with these machines.
-pub fn with(endpoints: impl Into<Vec<Endpoint>>) -> Network {
+pub fn network_with(endpoints: impl Into<Vec<Endpoint>>) -> Network {
     let mut network = network();
     network.replace(1, endpoints.into()).unwrap();
     network
@@ -60,7 +60,7 @@ fn v6(endpoint: &Endpoint) -> Ipv6Addr {
 }
 
 /// The machine's IPv4 and IPv6 address, each with its hardware address.
-pub fn cards(endpoint: &Endpoint) -> ((Mac, Ipv4Addr), (Mac, Ipv6Addr)) {
+pub fn nic_addresses(endpoint: &Endpoint) -> ((Mac, Ipv4Addr), (Mac, Ipv6Addr)) {
     ((endpoint.mac, v4(endpoint)), (endpoint.mac, v6(endpoint)))
 }
 
@@ -74,12 +74,12 @@ pub fn udp(to: (Mac, IpAddr), from: (Mac, IpAddr), ports: (u16, u16), payload: &
     };
     match (to.1, from.1) {
         (IpAddr::V4(target), IpAddr::V4(source)) => {
-            answers::ipv4((to.0, target), (from.0, source), IpProtocol::Udp, 8 + payload.len(), fill)
+            replies::ipv4((to.0, target), (from.0, source), IpProtocol::Udp, 8 + payload.len(), fill)
         }
         (IpAddr::V6(target), IpAddr::V6(source)) => {
-            let mut whole = answers::icmpv6((to.0, target), (from.0, source), 8 + payload.len(), fill);
-            whole[20] = IpProtocol::Udp.into();
-            whole
+            let mut buffer = replies::icmpv6((to.0, target), (from.0, source), 8 + payload.len(), fill);
+            buffer[20] = IpProtocol::Udp.into();
+            buffer
         }
         _ => unreachable!("both are of one kind"),
     }
@@ -91,10 +91,10 @@ pub fn data(from: &Endpoint, to: &Endpoint) -> Vec<u8> {
 }
 
 /// An ARP packet.
-pub fn arp(asks: bool, sender: (Mac, Ipv4Addr), target: Ipv4Addr) -> Vec<u8> {
-    let mut whole = answers::arp((Mac::BROADCAST, target), sender.1, sender.0);
-    whole[21] = if asks { 1 } else { 2 };
-    whole
+pub fn arp(is_request: bool, sender: (Mac, Ipv4Addr), target: Ipv4Addr) -> Vec<u8> {
+    let mut buffer = replies::arp((Mac::BROADCAST, target), sender.1, sender.0);
+    buffer[21] = if is_request { 1 } else { 2 };
+    buffer
 }
 
 /// The neighbour solicitation "who has `target`?".
@@ -103,29 +103,29 @@ pub fn solicit(from: (Mac, Ipv6Addr), target: Ipv6Addr) -> Vec<u8> {
     let [.., a, b, c] = target.octets();
     let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]));
     let to = (Mac([0x33, 0x33, 0xff, a, b, c]), group);
-    answers::discovery(to, from, NdiscRepr::NeighborSolicit { target_addr: target, lladdr })
+    replies::discovery(to, from, NdiscRepr::NeighborSolicit { target_addr: target, lladdr })
 }
 
 /// A router solicitation.
 pub fn router_solicit(from: (Mac, Ipv6Addr)) -> Vec<u8> {
     let to = (Mac([0x33, 0x33, 0, 0, 0, 2]), "ff02::2".parse().unwrap());
-    answers::discovery(to, from, NdiscRepr::RouterSolicit { lladdr: None })
+    replies::discovery(to, from, NdiscRepr::RouterSolicit { lladdr: None })
 }
 
 /// An ICMPv6 message of this type after a router alert option (RFC 2711), as MLD sends them.
-pub fn groups(from: (Mac, Ipv6Addr), kind: u8) -> Vec<u8> {
+pub fn mld(from: (Mac, Ipv6Addr), kind: u8) -> Vec<u8> {
     let to = (Mac([0x33, 0x33, 0, 0, 0, 0x16]), "ff02::16".parse().unwrap());
-    let mut whole = answers::icmpv6(to, from, 32, |bytes| {
+    let mut buffer = replies::icmpv6(to, from, 32, |bytes| {
         bytes[..8].copy_from_slice(&[IpProtocol::Icmpv6.into(), 0, 5, 2, 0, 0, 1, 0]);
         bytes[8] = kind;
     });
-    (whole[20], whole[21]) = (IpProtocol::HopByHop.into(), 1);
-    whole
+    (buffer[20], buffer[21]) = (IpProtocol::HopByHop.into(), 1);
+    buffer
 }
 
 /// A DHCP client's message in a frame.
-pub fn dhcp(from: &Endpoint, kind: DhcpMessageType, wanted: Option<Ipv4Addr>) -> Vec<u8> {
-    let asked = DhcpRepr {
+pub fn dhcp(from: &Endpoint, kind: DhcpMessageType, requested: Option<Ipv4Addr>) -> Vec<u8> {
+    let request = DhcpRepr {
         message_type: kind,
         transaction_id: 0x1234_5678,
         secs: 0,
@@ -137,7 +137,7 @@ pub fn dhcp(from: &Endpoint, kind: DhcpMessageType, wanted: Option<Ipv4Addr>) ->
         subnet_mask: None,
         relay_agent_ip: Ipv4Addr::UNSPECIFIED,
         broadcast: false,
-        requested_ip: wanted,
+        requested_ip: requested,
         client_identifier: None,
         server_identifier: None,
         parameter_request_list: None,
@@ -148,44 +148,44 @@ pub fn dhcp(from: &Endpoint, kind: DhcpMessageType, wanted: Option<Ipv4Addr>) ->
         rebind_duration: None,
         additional_options: &[],
     };
-    let mut message = vec![0; asked.buffer_len()];
-    asked.emit(&mut DhcpPacket::new_unchecked(&mut message)).unwrap();
+    let mut message = vec![0; request.buffer_len()];
+    request.emit(&mut DhcpPacket::new_unchecked(&mut message)).unwrap();
     udp((Mac::BROADCAST, ip("255.255.255.255")), (from.mac, ip("0.0.0.0")), (68, 67), &message)
 }
 
 /// A train of TCP segments of `segment` bytes with the payload `carried`, as a TAP device returns it.
-pub fn train(v6: bool, carried: &[u8], segment: u16) -> Vec<u8> {
-    let ((mac, a4), (_, a6)) = cards(&endpoint(1, 1, 1));
-    let ((to, b4), (_, b6)) = cards(&endpoint(2, 2, 1));
+pub fn gso_frame(v6: bool, payload: &[u8], segment: u16) -> Vec<u8> {
+    let ((mac, a4), (_, a6)) = nic_addresses(&endpoint(1, 1, 1));
+    let ((to, b4), (_, b6)) = nic_addresses(&endpoint(2, 2, 1));
     let fill = |bytes: &mut [u8]| {
         bytes[..4].copy_from_slice(&[0x10, 0, 0x20, 0]);
         bytes[4..8].copy_from_slice(&0xffff_ff00u32.to_be_bytes());
         // A header of 32 bytes with options; the flags CWR, PSH and ACK.
         bytes[12..14].copy_from_slice(&[0x80, 0x98]);
         bytes[20..32].copy_from_slice(&[1, 1, 8, 10, 1, 2, 3, 4, 5, 6, 7, 8]);
-        bytes[32..].copy_from_slice(carried);
+        bytes[32..].copy_from_slice(payload);
     };
-    let bytes = 32 + carried.len();
+    let bytes = 32 + payload.len();
     let mut inner = if v6 {
-        let mut whole = answers::icmpv6((to, b6), (mac, a6), bytes, fill);
-        whole[20] = IpProtocol::Tcp.into();
-        whole
+        let mut buffer = replies::icmpv6((to, b6), (mac, a6), bytes, fill);
+        buffer[20] = IpProtocol::Tcp.into();
+        buffer
     } else {
-        answers::ipv4((to, b4), (mac, a4), IpProtocol::Tcp, bytes, fill)
+        replies::ipv4((to, b4), (mac, a4), IpProtocol::Tcp, bytes, fill)
     };
     let (kind, at) = if v6 { (4, 54) } else { (1, 34) };
     let [low, high] = segment.to_le_bytes();
     // The kernel reports how many bytes its first buffer held, which may be more than the headers.
     let mut frame = vec![1, kind, 200, 0, low, high, at, 0, 16, 0];
     // The kernel leaves the sum of the pseudo header in the checksum field.
-    let sum = pseudo(&inner);
+    let sum = pseudo_header_sum(&inner);
     inner[usize::from(at) + 16..usize::from(at) + 18].copy_from_slice(&sum.to_be_bytes());
     frame.extend_from_slice(&inner);
     frame
 }
 
 /// Sum of the pseudo header of the TCP packet in a frame.
-pub fn pseudo(inner: &[u8]) -> u16 {
+pub fn pseudo_header_sum(inner: &[u8]) -> u16 {
     if inner[14] >> 4 == 4 {
         let packet = Ipv4Packet::new_checked(&inner[14..]).unwrap();
         let bytes = packet.payload().len() as u32;

@@ -14,31 +14,31 @@ use std::net::{IpAddr, Ipv6Addr};
 use fabric::ids::NodeId;
 use fabric::model::Mac;
 
-use crate::answers;
-use crate::directory::{Distant, Endpoint, Network, ROUTER};
+use crate::directory::{Endpoint, Network, ROUTER, RoutedEndpoint};
 use crate::drops::Reason;
 use crate::frame::{Arp, Discovery, Frame, Ip, Message, Packet};
+use crate::replies;
 
 /// Where a frame from a machine of this node goes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ingress {
+pub enum OutboundAction {
     /// It is not forwarded; its sender gets this answer.
-    Answer(Vec<u8>),
+    Reply(Vec<u8>),
     /// To the node of its target.
-    To(NodeId),
+    Unicast(NodeId),
     /// To every other node that has machines in the network, within the sender's rate limit.
-    All(Vec<NodeId>),
+    Broadcast(Vec<NodeId>),
     /// To an endpoint of another network, from a sender of this epoch.
-    Routed(Distant, u64),
+    Routed(RoutedEndpoint, u64),
     /// Not to another node: its target is on this one, where the bridge delivers it.
-    Here,
+    Local,
     /// Nowhere: it is dropped.
     Drop(Reason),
 }
 
 /// Where a frame from another node goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Egress {
+pub enum InboundAction {
     /// To the machines here: the bridge finds the target.
     Deliver,
     /// To the node to which the target has moved from here.
@@ -49,9 +49,9 @@ pub enum Egress {
 
 /// How a frame arrived from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sent {
+pub struct FrameOrigin {
     /// The node at the other end of the connection.
-    pub by: NodeId,
+    pub peer: NodeId,
     /// The epoch of the sending machine's placement, as that node knows it.
     pub epoch: u64,
     /// The node received the frame from another node and forwarded it, since its target has moved.
@@ -59,54 +59,55 @@ pub struct Sent {
 }
 
 /// Decides where a frame from a machine of this node goes.
-pub fn ingress(network: &Network, me: NodeId, bytes: &[u8]) -> Ingress {
-    let Ok(frame) = Frame::parse(bytes) else { return Ingress::Drop(Reason::Malformed) };
+pub fn decide_outbound(network: &Network, me: NodeId, bytes: &[u8]) -> OutboundAction {
+    let Ok(frame) = Frame::parse(bytes) else { return OutboundAction::Drop(Reason::Malformed) };
     if frame.target == ROUTER && matches!(frame.packet, Packet::Ip(Ip { message: Message::Data, .. })) {
-        return route(network, me, &frame).unwrap_or_else(Ingress::Drop);
+        return route(network, me, &frame).unwrap_or_else(OutboundAction::Drop);
     }
     if frame.source == network.gateway() {
         return from_gateway(network, me, &frame);
     }
-    let Some(sender) = network.endpoint(frame.source) else { return Ingress::Drop(Reason::SpoofedMac) };
+    let Some(sender) = network.endpoint(frame.source) else { return OutboundAction::Drop(Reason::SpoofedMac) };
     if sender.node != me {
-        return Ingress::Drop(Reason::NotOwner);
+        return OutboundAction::Drop(Reason::NotOwner);
     }
     if let Err(reason) = check_source(network, sender, &frame) {
-        return Ingress::Drop(reason);
+        return OutboundAction::Drop(reason);
     }
     match frame.packet {
-        Packet::Arp(arp) if arp.asks => resolve_v4(network, me, sender, &arp),
-        Packet::Arp(_) => tell(network, me, frame.target),
+        Packet::Arp(arp) if arp.is_request => resolve_v4(network, me, sender, &arp),
+        Packet::Arp(_) => deliver_reply(network, me, frame.target),
         Packet::Ip(Ip { source, message, .. }) => match (message, source) {
-            (Message::DhcpAsks(asked), _) => answered(answers::dhcp(network, sender, asked)),
+            (Message::DhcpRequest(request), _) => reply_or_drop(replies::dhcp(network, sender, request)),
             (Message::Discovery(discovery), IpAddr::V6(source)) => match discovery {
-                Discovery::RouterSolicit { .. } => answered(answers::router(network, sender, source)),
+                Discovery::RouterSolicit { .. } => reply_or_drop(replies::router(network, sender, source)),
                 Discovery::Solicit { target, .. } => resolve_v6(network, me, (sender, source), target),
-                Discovery::Advertise { .. } | Discovery::RouterSpeaks => tell(network, me, frame.target),
+                Discovery::Advertise { .. } | Discovery::RouterAdvert => deliver_reply(network, me, frame.target),
             },
-            (Message::Data, _) => carry(network, me, &frame),
-            _ => Ingress::Drop(Reason::Answered),
+            (Message::Data, _) => forward_data(network, me, &frame),
+            _ => OutboundAction::Drop(Reason::Answered),
         },
-        Packet::Tagged | Packet::Other(_) => Ingress::Drop(Reason::Protocol),
+        Packet::Tagged | Packet::Other(_) => OutboundAction::Drop(Reason::Protocol),
     }
 }
 
 /// A packet for another network. It comes from the gateway, or with its sender's own hardware address if a service leads it there.
-fn route(network: &Network, me: NodeId, frame: &Frame<'_>) -> Result<Ingress, Reason> {
+fn route(network: &Network, me: NodeId, frame: &Frame<'_>) -> Result<OutboundAction, Reason> {
     let Packet::Ip(ip) = frame.packet else { return Err(Reason::Protocol) };
     let sender = network.owner_of(ip.source).filter(|sender| sender.node == me).ok_or(Reason::NotOwner)?;
     if ![sender.mac, network.gateway()].contains(&frame.source) {
         return Err(Reason::SpoofedAddress);
     }
     let target = network.routes.endpoints.get(&ip.target).ok_or(Reason::UnknownTarget)?;
-    Ok(Ingress::Routed(*target, sender.epoch))
+    Ok(OutboundAction::Routed(*target, sender.epoch))
 }
 
 /// Checks a packet from another network.
-fn routed(network: &Network, me: NodeId, sent: Sent, frame: &Frame<'_>) -> Result<(), Reason> {
+fn check_routed(network: &Network, me: NodeId, origin: FrameOrigin, frame: &Frame<'_>) -> Result<(), Reason> {
     let Packet::Ip(ip @ Ip { message: Message::Data, .. }) = frame.packet else { return Err(Reason::Protocol) };
-    let sender = network.routes.endpoints.get(&ip.source).filter(|sender| sender.node == sent.by && !sent.forwarded);
-    if sender.ok_or(Reason::NotOwner)?.epoch != sent.epoch {
+    let sender =
+        network.routes.endpoints.get(&ip.source).filter(|sender| sender.node == origin.peer && !origin.forwarded);
+    if sender.ok_or(Reason::NotOwner)?.epoch != origin.epoch {
         return Err(Reason::StaleEpoch);
     }
     let target = network.endpoint(frame.target).filter(|target| target.addresses.contains(&ip.target));
@@ -115,91 +116,98 @@ fn routed(network: &Network, me: NodeId, sent: Sent, frame: &Frame<'_>) -> Resul
 
 /// The gateway of each node speaks only to the machines there, and no machine may use its hardware address. But it leads
 /// connections of machines here to those of a service on other nodes, so it is told the hardware addresses of these.
-fn from_gateway(network: &Network, me: NodeId, frame: &Frame<'_>) -> Ingress {
-    let elsewhere = |address: IpAddr| {
+fn from_gateway(network: &Network, me: NodeId, frame: &Frame<'_>) -> OutboundAction {
+    let remote_mac = |address: IpAddr| {
         let owner = network.owner_of(address).filter(|owner| owner.node != me).map(|owner| owner.mac);
-        owner.or_else(|| network.routes.lead_to(address).then_some(ROUTER))
+        owner.or_else(|| network.routes.covers(address).then_some(ROUTER))
     };
-    answered(match frame.packet {
-        Packet::Arp(arp) if arp.asks => {
-            let owner = elsewhere(arp.target_ip.into());
-            owner.map(|owner| answers::arp((arp.sender, arp.sender_ip), arp.target_ip, owner))
+    reply_or_drop(match frame.packet {
+        Packet::Arp(arp) if arp.is_request => {
+            let owner = remote_mac(arp.target_ip.into());
+            owner.map(|owner| replies::arp((arp.sender, arp.sender_ip), arp.target_ip, owner))
         }
         Packet::Ip(Ip {
-            source: IpAddr::V6(asker),
+            source: IpAddr::V6(requester),
             message: Message::Discovery(Discovery::Solicit { target, .. }),
             ..
         }) => {
-            let owner = elsewhere(target.into());
-            owner.map(|owner| answers::neighbor((frame.source, asker), target, owner))
+            let owner = remote_mac(target.into());
+            owner.map(|owner| replies::neighbor((frame.source, requester), target, owner))
         }
         _ => None,
     })
 }
 
 /// An answer to a machine here is delivered. Machines elsewhere cannot have asked: their own node answers them.
-fn tell(network: &Network, me: NodeId, target: Mac) -> Ingress {
-    let here = network.endpoint(target).is_some_and(|target| target.node == me) || target == network.gateway();
-    if here { Ingress::Here } else { Ingress::Drop(Reason::Answered) }
+fn deliver_reply(network: &Network, me: NodeId, target: Mac) -> OutboundAction {
+    let is_local = network.endpoint(target).is_some_and(|target| target.node == me) || target == network.gateway();
+    if is_local { OutboundAction::Local } else { OutboundAction::Drop(Reason::Answered) }
 }
 
-fn answered(answer: Option<Vec<u8>>) -> Ingress {
-    answer.map_or(Ingress::Drop(Reason::Answered), Ingress::Answer)
+fn reply_or_drop(reply: Option<Vec<u8>>) -> OutboundAction {
+    reply.map_or(OutboundAction::Drop(Reason::Answered), OutboundAction::Reply)
 }
 
-fn carry(network: &Network, me: NodeId, frame: &Frame<'_>) -> Ingress {
+fn forward_data(network: &Network, me: NodeId, frame: &Frame<'_>) -> OutboundAction {
     if !frame.target.is_unicast() {
         let others: Vec<NodeId> = network.nodes().iter().copied().filter(|node| *node != me).collect();
-        return if others.is_empty() { Ingress::Here } else { Ingress::All(others) };
+        return if others.is_empty() { OutboundAction::Local } else { OutboundAction::Broadcast(others) };
     }
     match network.endpoint(frame.target) {
-        Some(target) if target.node == me => Ingress::Here,
-        Some(target) => Ingress::To(target.node),
-        None if frame.target == network.gateway() => Ingress::Here,
-        None => Ingress::Drop(Reason::UnknownTarget),
+        Some(target) if target.node == me => OutboundAction::Local,
+        Some(target) => OutboundAction::Unicast(target.node),
+        None if frame.target == network.gateway() => OutboundAction::Local,
+        None => OutboundAction::Drop(Reason::UnknownTarget),
     }
 }
 
 /// The machine that has an address in question.
-enum Holder<'a> {
+enum AddressOwner<'a> {
     /// The asker itself: it announces the address or checks that it is free.
-    Asker,
+    Requester,
     /// A machine on this node or the gateway, which answers itself.
-    Here,
+    Local,
     /// A machine on another node.
-    Elsewhere(&'a Endpoint),
-    Nobody,
+    Remote(&'a Endpoint),
+    Unknown,
 }
 
-fn holder<'a>(network: &'a Network, me: NodeId, asker: &Endpoint, address: IpAddr) -> Holder<'a> {
-    if asker.owns(address) {
-        return Holder::Asker;
+fn address_owner<'a>(network: &'a Network, me: NodeId, requester: &Endpoint, address: IpAddr) -> AddressOwner<'a> {
+    if requester.owns(address) {
+        return AddressOwner::Requester;
     }
     match network.owner_of(address) {
-        Some(owner) if owner.node == me => Holder::Here,
-        Some(owner) => Holder::Elsewhere(owner),
-        None if network.is_gateway(address) => Holder::Here,
-        None => Holder::Nobody,
+        Some(owner) if owner.node == me => AddressOwner::Local,
+        Some(owner) => AddressOwner::Remote(owner),
+        None if network.is_gateway(address) => AddressOwner::Local,
+        None => AddressOwner::Unknown,
     }
 }
 
-fn resolve_v4(network: &Network, me: NodeId, asker: &Endpoint, arp: &Arp) -> Ingress {
-    match holder(network, me, asker, arp.target_ip.into()) {
-        Holder::Asker => Ingress::Drop(Reason::Answered),
-        Holder::Here => Ingress::Here,
-        Holder::Elsewhere(owner) => {
-            Ingress::Answer(answers::arp((arp.sender, arp.sender_ip), arp.target_ip, owner.mac))
+fn resolve_v4(network: &Network, me: NodeId, requester: &Endpoint, arp: &Arp) -> OutboundAction {
+    match address_owner(network, me, requester, arp.target_ip.into()) {
+        AddressOwner::Requester => OutboundAction::Drop(Reason::Answered),
+        AddressOwner::Local => OutboundAction::Local,
+        AddressOwner::Remote(owner) => {
+            OutboundAction::Reply(replies::arp((arp.sender, arp.sender_ip), arp.target_ip, owner.mac))
         }
-        Holder::Nobody => Ingress::Drop(Reason::UnknownTarget),
+        AddressOwner::Unknown => OutboundAction::Drop(Reason::UnknownTarget),
     }
 }
 
-fn resolve_v6(network: &Network, me: NodeId, (asker, source): (&Endpoint, Ipv6Addr), target: Ipv6Addr) -> Ingress {
-    match holder(network, me, asker, target.into()) {
-        Holder::Asker => Ingress::Drop(Reason::Answered),
-        Holder::Here => Ingress::Here,
-        Holder::Elsewhere(owner) => Ingress::Answer(answers::neighbor((asker.mac, source), target, owner.mac)),
-        Holder::Nobody => Ingress::Drop(Reason::UnknownTarget),
+fn resolve_v6(
+    network: &Network,
+    me: NodeId,
+    (requester, source): (&Endpoint, Ipv6Addr),
+    target: Ipv6Addr,
+) -> OutboundAction {
+    match address_owner(network, me, requester, target.into()) {
+        AddressOwner::Requester => OutboundAction::Drop(Reason::Answered),
+        AddressOwner::Local => OutboundAction::Local,
+        AddressOwner::Remote(owner) => {
+            OutboundAction::Reply(replies::neighbor((requester.mac, source), target, owner.mac))
+        }
+        AddressOwner::Unknown => OutboundAction::Drop(Reason::UnknownTarget),
     }
 }
 
@@ -213,13 +221,13 @@ fn check_source(network: &Network, sender: &Endpoint, frame: &Frame<'_>) -> Resu
             own_ip(sender_ip.is_unspecified() || sender.owns(sender_ip.into()))
         }
         Packet::Ip(Ip { source, message, .. }) => {
-            own_ip(sender.owns(source) || may_say_without(network, source, &message))?;
+            own_ip(sender.owns(source) || allows_unassigned_source(network, source, &message))?;
             match message {
-                Message::DhcpAnswers | Message::Discovery(Discovery::RouterSpeaks) => Err(Reason::RogueService),
-                Message::Discovery(Discovery::Solicit { own, .. } | Discovery::RouterSolicit { own }) => {
-                    own.map_or(Ok(()), own_mac)
-                }
-                Message::Discovery(Discovery::Advertise { target, own }) => {
+                Message::DhcpReply | Message::Discovery(Discovery::RouterAdvert) => Err(Reason::RogueService),
+                Message::Discovery(
+                    Discovery::Solicit { lladdr: own, .. } | Discovery::RouterSolicit { lladdr: own },
+                ) => own.map_or(Ok(()), own_mac),
+                Message::Discovery(Discovery::Advertise { target, lladdr: own }) => {
                     own.map_or(Ok(()), own_mac)?;
                     own_ip(sender.owns(target.into()))
                 }
@@ -234,14 +242,14 @@ fn check_source(network: &Network, sender: &Endpoint, frame: &Frame<'_>) -> Resu
 /// Whether a machine may send this message from an address that it was not assigned. Before it has an address, it may use
 /// none (`::` or `0.0.0.0`). It may also use a link-local address that it made itself (RFC 7217) and that nobody else has,
 /// but only for messages that its own node answers.
-fn may_say_without(network: &Network, source: IpAddr, message: &Message<'_>) -> bool {
-    let nobody = source.is_unspecified();
+fn allows_unassigned_source(network: &Network, source: IpAddr, message: &Message<'_>) -> bool {
+    let is_unspecified = source.is_unspecified();
     match message {
-        Message::DhcpAsks(_) => nobody,
-        Message::Groups => nobody || is_free_link_local(network, source),
+        Message::DhcpRequest(_) => is_unspecified,
+        Message::GroupMembership => is_unspecified || is_free_link_local(network, source),
         // A solicitation from the unspecified address names no hardware address (RFC 4861, 4.3 and 6.1.1).
-        Message::Discovery(Discovery::Solicit { own, .. } | Discovery::RouterSolicit { own }) => {
-            (nobody && own.is_none()) || is_free_link_local(network, source)
+        Message::Discovery(Discovery::Solicit { lladdr: own, .. } | Discovery::RouterSolicit { lladdr: own }) => {
+            (is_unspecified && own.is_none()) || is_free_link_local(network, source)
         }
         _ => false,
     }
@@ -253,42 +261,47 @@ fn is_free_link_local(network: &Network, source: IpAddr) -> bool {
 }
 
 /// Decides where a frame of `length` bytes from another node goes; `head` is its beginning.
-pub fn egress(network: &Network, me: NodeId, sent: Sent, head: &[u8], length: usize) -> Egress {
-    let Ok(frame) = Frame::parse_head(head, length) else { return Egress::Drop(Reason::Malformed) };
+pub fn decide_inbound(network: &Network, me: NodeId, origin: FrameOrigin, head: &[u8], length: usize) -> InboundAction {
+    let Ok(frame) = Frame::parse_head(head, length) else { return InboundAction::Drop(Reason::Malformed) };
     if frame.source == ROUTER {
-        return routed(network, me, sent, &frame).map_or_else(Egress::Drop, |()| Egress::Deliver);
+        return check_routed(network, me, origin, &frame).map_or_else(InboundAction::Drop, |()| InboundAction::Deliver);
     }
     let target = network.endpoint(frame.target);
-    if let Err(reason) = check_sender(network, sent, target, &frame) {
-        return Egress::Drop(reason);
+    if let Err(reason) = check_sender(network, origin, target, &frame) {
+        return InboundAction::Drop(reason);
     }
     match target {
-        None if !frame.target.is_unicast() && !sent.forwarded => Egress::Deliver,
-        None => Egress::Drop(Reason::UnknownTarget),
-        Some(target) if target.node == me => Egress::Deliver,
+        None if !frame.target.is_unicast() && !origin.forwarded => InboundAction::Deliver,
+        None => InboundAction::Drop(Reason::UnknownTarget),
+        Some(target) if target.node == me => InboundAction::Deliver,
         // The frame follows a target that has moved away from here: once, and never back to its sender.
-        Some(target) if sent.forwarded || target.node == sent.by || target.previous != Some(me) => {
-            Egress::Drop(Reason::NotHere)
+        Some(target) if origin.forwarded || target.node == origin.peer || target.previous != Some(me) => {
+            InboundAction::Drop(Reason::NotHere)
         }
-        Some(target) => Egress::Forward(target.node),
+        Some(target) => InboundAction::Forward(target.node),
     }
 }
 
 /// Checks that the node which sent a frame may speak for its sender, and that the sender may send it.
-fn check_sender(network: &Network, sent: Sent, target: Option<&Endpoint>, frame: &Frame<'_>) -> Result<(), Reason> {
+fn check_sender(
+    network: &Network,
+    origin: FrameOrigin,
+    target: Option<&Endpoint>,
+    frame: &Frame<'_>,
+) -> Result<(), Reason> {
     let sender = network.endpoint(frame.source).ok_or(Reason::NotOwner)?;
-    if sent.epoch < sender.epoch {
+    if origin.epoch < sender.epoch {
         return Err(Reason::StaleEpoch);
     }
-    if sent.epoch > sender.epoch {
+    if origin.epoch > sender.epoch {
         return Err(Reason::NewerEpoch);
     }
     // A forwarded frame comes from the node that had the target before it moved here. That node has checked the sender.
-    let speaks = match sent.forwarded {
-        false => sender.node == sent.by,
-        true => target.is_some_and(|target| target.previous == Some(sent.by)),
+    let is_authorized = match origin.forwarded {
+        false => sender.node == origin.peer,
+        true => target.is_some_and(|target| target.previous == Some(origin.peer)),
     };
-    if !speaks {
+    if !is_authorized {
         return Err(Reason::NotOwner);
     }
     check_source(network, sender, frame)?;

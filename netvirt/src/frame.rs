@@ -23,7 +23,7 @@ pub(crate) const IPV6_BYTES: usize = 40;
 /// The packet size that every link carries (RFC 8200, 5).
 pub(crate) const IPV6_MTU_MIN: usize = 1_280;
 /// Tags of virtual LANs (IEEE 802.1Q and 802.1ad).
-const TAGS: [u16; 2] = [0x8100, 0x88a8];
+const VLAN_TAGS: [u16; 2] = [0x8100, 0x88a8];
 const BOOTP_SERVER: u16 = 67;
 const BOOTP_CLIENT: u16 = 68;
 const DHCPV6_CLIENT: u16 = 546;
@@ -67,7 +67,7 @@ pub enum Packet<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arp {
     /// A request; otherwise a reply.
-    pub asks: bool,
+    pub is_request: bool,
     /// The sender's hardware address.
     pub sender: Mac,
     /// The sender's address; unspecified in a probe (RFC 5227).
@@ -93,13 +93,13 @@ pub struct Ip<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Message<'a> {
     /// A message of a DHCPv4 client, without its UDP header.
-    DhcpAsks(&'a [u8]),
+    DhcpRequest(&'a [u8]),
     /// A message of a DHCPv4 or DHCPv6 server. Only the network itself may send these.
-    DhcpAnswers,
+    DhcpReply,
     /// IPv6 neighbour discovery (RFC 4861).
     Discovery(Discovery),
     /// Multicast group membership: IGMP or MLD.
-    Groups,
+    GroupMembership,
     /// TCP, UDP and all others.
     Data,
 }
@@ -110,23 +110,23 @@ pub enum Discovery {
     /// A router solicitation.
     RouterSolicit {
         /// The sender's hardware address.
-        own: Option<Mac>,
+        lladdr: Option<Mac>,
     },
     /// A router advertisement or a redirect. Only the network itself may send these.
-    RouterSpeaks,
+    RouterAdvert,
     /// A neighbour solicitation: "who has this address?"
     Solicit {
         /// The address in question.
         target: Ipv6Addr,
         /// The sender's hardware address.
-        own: Option<Mac>,
+        lladdr: Option<Mac>,
     },
     /// A neighbour advertisement: "I have this address."
     Advertise {
         /// The address.
         target: Ipv6Addr,
         /// The hardware address that has it.
-        own: Option<Mac>,
+        lladdr: Option<Mac>,
     },
 }
 
@@ -134,7 +134,7 @@ fn mac(address: EthernetAddress) -> Mac {
     Mac(address.0)
 }
 
-fn own(address: Option<RawHardwareAddress>) -> Result<Option<Mac>, Malformed> {
+fn parse_lladdr(address: Option<RawHardwareAddress>) -> Result<Option<Mac>, Malformed> {
     let Some(address) = address else { return Ok(None) };
     address.as_bytes().try_into().map(|bytes| Some(Mac(bytes))).map_err(|_| Malformed)
 }
@@ -159,7 +159,7 @@ impl<'a> Frame<'a> {
             EthernetProtocol::Arp => Packet::Arp(arp(packet)?),
             EthernetProtocol::Ipv4 => Packet::Ip(ipv4(packet, length)?),
             EthernetProtocol::Ipv6 => Packet::Ip(ipv6(packet, length)?),
-            EthernetProtocol::Unknown(tag) if TAGS.contains(&tag) => Packet::Tagged,
+            EthernetProtocol::Unknown(tag) if VLAN_TAGS.contains(&tag) => Packet::Tagged,
             EthernetProtocol::Unknown(other) => Packet::Other(other),
         };
         Ok(Frame { target: mac(frame.dst_addr()), source: mac(frame.src_addr()), packet })
@@ -172,13 +172,13 @@ fn arp(bytes: &[u8]) -> Result<Arp, Malformed> {
     else {
         return Err(Malformed);
     };
-    let asks = match operation {
+    let is_request = match operation {
         ArpOperation::Request => true,
         ArpOperation::Reply => false,
         ArpOperation::Unknown(_) => return Err(Malformed),
     };
     Ok(Arp {
-        asks,
+        is_request,
         sender: mac(source_hardware_addr),
         sender_ip: source_protocol_addr,
         target_ip: target_protocol_addr,
@@ -186,20 +186,20 @@ fn arp(bytes: &[u8]) -> Result<Arp, Malformed> {
 }
 
 /// The upper-layer payload of an IP packet: everything after the headers that belong to IP itself.
-struct Carried<'a> {
+struct IpPayload<'a> {
     protocol: IpProtocol,
     /// Its offset in the packet.
-    at: usize,
+    offset: usize,
     /// As much of it as is available.
     bytes: &'a [u8],
     /// All of it is available.
-    all: bool,
+    is_complete: bool,
     /// The packet is a first fragment, or has a fragment header.
     fragment: bool,
 }
 
 /// None for later fragments: they have no upper-layer header, and go where the first one went.
-fn carried_v4(packet: &[u8], length: usize) -> Result<Option<Carried<'_>>, Malformed> {
+fn payload_v4(packet: &[u8], length: usize) -> Result<Option<IpPayload<'_>>, Malformed> {
     if packet.len() < IPV4_BYTES {
         return Err(Malformed);
     }
@@ -209,13 +209,19 @@ fn carried_v4(packet: &[u8], length: usize) -> Result<Option<Carried<'_>>, Malfo
         return Err(Malformed);
     }
     let bytes = packet.get(begin..end.min(packet.len())).ok_or(Malformed)?;
-    let (all, fragment) = (end <= packet.len(), header.more_frags());
-    Ok((header.frag_offset() == 0).then(|| Carried { protocol: header.next_header(), at: begin, bytes, all, fragment }))
+    let (is_complete, fragment) = (end <= packet.len(), header.more_frags());
+    Ok((header.frag_offset() == 0).then(|| IpPayload {
+        protocol: header.next_header(),
+        offset: begin,
+        bytes,
+        is_complete,
+        fragment,
+    }))
 }
 
 /// As [`carried_v4`]. A chain of extension headers that cannot be followed to its end is refused: a router advertisement or
 /// a DHCP server could hide in it (RFC 7113).
-fn carried_v6(packet: &[u8], length: usize) -> Result<Option<Carried<'_>>, Malformed> {
+fn payload_v6(packet: &[u8], length: usize) -> Result<Option<IpPayload<'_>>, Malformed> {
     if packet.len() < IPV6_BYTES {
         return Err(Malformed);
     }
@@ -224,10 +230,10 @@ fn carried_v6(packet: &[u8], length: usize) -> Result<Option<Carried<'_>>, Malfo
     if header.version() != 6 || end > length {
         return Err(Malformed);
     }
-    let at_hand = &packet[..end.min(packet.len())];
-    let (mut protocol, mut at, mut fragment) = (header.next_header(), IPV6_BYTES, false);
+    let available = &packet[..end.min(packet.len())];
+    let (mut protocol, mut offset, mut fragment) = (header.next_header(), IPV6_BYTES, false);
     for _ in 0..=EXTENSIONS_MAX {
-        let &[next, length, ref rest @ ..] = &at_hand[at..] else { break };
+        let &[next, length, ref rest @ ..] = &available[offset..] else { break };
         let skip = match protocol {
             IpProtocol::HopByHop | IpProtocol::Ipv6Route | IpProtocol::Ipv6Opts => 8 + 8 * usize::from(length),
             IpProtocol::IpSecAh => 8 + 4 * usize::from(length), // in words, minus two (RFC 4302, 2.2)
@@ -240,8 +246,8 @@ fn carried_v6(packet: &[u8], length: usize) -> Result<Option<Carried<'_>>, Malfo
             }
             _ => break,
         };
-        (protocol, at) = (next.into(), at + skip);
-        if at > at_hand.len() {
+        (protocol, offset) = (next.into(), offset + skip);
+        if offset > available.len() {
             return Err(Malformed);
         }
     }
@@ -251,7 +257,13 @@ fn carried_v6(packet: &[u8], length: usize) -> Result<Option<Carried<'_>>, Malfo
         | IpProtocol::Ipv6Opts
         | IpProtocol::IpSecAh
         | IpProtocol::Ipv6Frag => Err(Malformed),
-        _ => Ok(Some(Carried { protocol, at, bytes: &at_hand[at..], all: end <= packet.len(), fragment })),
+        _ => Ok(Some(IpPayload {
+            protocol,
+            offset,
+            bytes: &available[offset..],
+            is_complete: end <= packet.len(),
+            fragment,
+        })),
     }
 }
 
@@ -271,20 +283,20 @@ pub fn length(head: &[u8]) -> Option<usize> {
 pub fn transport(head: &[u8], length: usize) -> Option<(usize, IpProtocol)> {
     let frame = EthernetFrame::new_checked(head).ok()?;
     let (packet, length) = (frame.payload(), length.checked_sub(HEADER_BYTES)?);
-    let carried = match frame.ethertype() {
-        EthernetProtocol::Ipv4 => carried_v4(packet, length),
-        EthernetProtocol::Ipv6 => carried_v6(packet, length),
+    let payload = match frame.ethertype() {
+        EthernetProtocol::Ipv4 => payload_v4(packet, length),
+        EthernetProtocol::Ipv6 => payload_v6(packet, length),
         _ => return None,
     };
-    let carried = carried.ok()??;
-    let known = matches!(carried.protocol, IpProtocol::Tcp | IpProtocol::Udp) && !carried.fragment;
-    known.then_some((HEADER_BYTES + carried.at, carried.protocol))
+    let payload = payload.ok()??;
+    let is_supported = matches!(payload.protocol, IpProtocol::Tcp | IpProtocol::Udp) && !payload.fragment;
+    is_supported.then_some((HEADER_BYTES + payload.offset, payload.protocol))
 }
 
 fn ipv4(packet: &[u8], length: usize) -> Result<Ip<'_>, Malformed> {
-    let message = match carried_v4(packet, length)? {
-        Some(carried) if carried.protocol == IpProtocol::Udp => udp_v4(&carried)?,
-        Some(carried) if carried.protocol == IpProtocol::Igmp => Message::Groups,
+    let message = match payload_v4(packet, length)? {
+        Some(payload) if payload.protocol == IpProtocol::Udp => udp_v4(&payload)?,
+        Some(payload) if payload.protocol == IpProtocol::Igmp => Message::GroupMembership,
         _ => Message::Data,
     };
     let header = Ipv4Packet::new_unchecked(packet);
@@ -298,25 +310,25 @@ fn ports(bytes: &[u8]) -> Result<(u16, u16), Malformed> {
     Ok((u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])))
 }
 
-fn udp_v4<'a>(carried: &Carried<'a>) -> Result<Message<'a>, Malformed> {
-    match ports(carried.bytes)? {
-        (BOOTP_CLIENT, BOOTP_SERVER) if carried.all && !carried.fragment => {
-            Ok(Message::DhcpAsks(UdpPacket::new_checked(carried.bytes)?.payload()))
+fn udp_v4<'a>(payload: &IpPayload<'a>) -> Result<Message<'a>, Malformed> {
+    match ports(payload.bytes)? {
+        (BOOTP_CLIENT, BOOTP_SERVER) if payload.is_complete && !payload.fragment => {
+            Ok(Message::DhcpRequest(UdpPacket::new_checked(payload.bytes)?.payload()))
         }
         (BOOTP_CLIENT, BOOTP_SERVER) => Err(Malformed),
         // Refused from every source port: DHCP clients listen on the target port.
-        (_, BOOTP_CLIENT) => Ok(Message::DhcpAnswers),
+        (_, BOOTP_CLIENT) => Ok(Message::DhcpReply),
         _ => Ok(Message::Data),
     }
 }
 
 fn ipv6(packet: &[u8], length: usize) -> Result<Ip<'_>, Malformed> {
-    let message = match carried_v6(packet, length)? {
-        Some(carried) if carried.protocol == IpProtocol::Udp => match ports(carried.bytes)? {
-            (_, DHCPV6_CLIENT) => Message::DhcpAnswers,
+    let message = match payload_v6(packet, length)? {
+        Some(payload) if payload.protocol == IpProtocol::Udp => match ports(payload.bytes)? {
+            (_, DHCPV6_CLIENT) => Message::DhcpReply,
             _ => Message::Data,
         },
-        Some(carried) if carried.protocol == IpProtocol::Icmpv6 => icmpv6(&carried)?,
+        Some(payload) if payload.protocol == IpProtocol::Icmpv6 => icmpv6(&payload)?,
         _ => Message::Data,
     };
     let header = Ipv6Packet::new_unchecked(packet);
@@ -328,34 +340,34 @@ fn ipv6(packet: &[u8], length: usize) -> Result<Ip<'_>, Malformed> {
     Ok(Ip { source, target, dont_fragment: header.total_len() > IPV6_MTU_MIN, message })
 }
 
-fn icmpv6<'a>(carried: &Carried<'a>) -> Result<Message<'a>, Malformed> {
-    match *carried.bytes.first().ok_or(Malformed)? {
-        130..=132 | 143 => return Ok(Message::Groups), // MLD of both versions (RFC 2710, RFC 3810)
-        133..=137 if carried.fragment || !carried.all => return Err(Malformed), // RFC 6980
+fn icmpv6<'a>(payload: &IpPayload<'a>) -> Result<Message<'a>, Malformed> {
+    match *payload.bytes.first().ok_or(Malformed)? {
+        130..=132 | 143 => return Ok(Message::GroupMembership), // MLD of both versions (RFC 2710, RFC 3810)
+        133..=137 if payload.fragment || !payload.is_complete => return Err(Malformed), // RFC 6980
         133..=137 => {}
         _ => return Ok(Message::Data),
     }
-    let packet = Icmpv6Packet::new_checked(carried.bytes)?;
-    if names_twice(packet.payload()) {
+    let packet = Icmpv6Packet::new_checked(payload.bytes)?;
+    if has_duplicate_lladdr(packet.payload()) {
         return Err(Malformed);
     }
     Ok(Message::Discovery(match NdiscRepr::parse(&packet)? {
-        NdiscRepr::RouterSolicit { lladdr } => Discovery::RouterSolicit { own: own(lladdr)? },
-        NdiscRepr::RouterAdvert { .. } | NdiscRepr::Redirect { .. } => Discovery::RouterSpeaks,
+        NdiscRepr::RouterSolicit { lladdr } => Discovery::RouterSolicit { lladdr: parse_lladdr(lladdr)? },
+        NdiscRepr::RouterAdvert { .. } | NdiscRepr::Redirect { .. } => Discovery::RouterAdvert,
         NdiscRepr::NeighborSolicit { target_addr, lladdr } => {
-            Discovery::Solicit { target: target_addr, own: own(lladdr)? }
+            Discovery::Solicit { target: target_addr, lladdr: parse_lladdr(lladdr)? }
         }
         NdiscRepr::NeighborAdvert { target_addr, lladdr, .. } => {
-            Discovery::Advertise { target: target_addr, own: own(lladdr)? }
+            Discovery::Advertise { target: target_addr, lladdr: parse_lladdr(lladdr)? }
         }
     }))
 }
 
 /// Whether the options contain a hardware address twice: systems differ in which one they use.
-fn names_twice(mut options: &[u8]) -> bool {
-    let (mut seen, names) = ([false; 3], [1u8, 2]);
+fn has_duplicate_lladdr(mut options: &[u8]) -> bool {
+    let (mut seen, lladdr_kinds) = ([false; 3], [1u8, 2]);
     while let [kind, length, ..] = *options {
-        if names.contains(&kind) && std::mem::replace(&mut seen[usize::from(kind)], true) {
+        if lladdr_kinds.contains(&kind) && std::mem::replace(&mut seen[usize::from(kind)], true) {
             return true;
         }
         options = options.get(8 * usize::from(length.max(1))..).unwrap_or_default();
@@ -369,11 +381,11 @@ mod tests {
     use smoltcp::wire::DhcpMessageType;
 
     use super::*;
-    use crate::fixtures::{arp, cards, data, dhcp, endpoint, router_solicit, solicit};
+    use crate::fixtures::{arp, data, dhcp, endpoint, nic_addresses, router_solicit, solicit};
 
-    fn known() -> Vec<Vec<u8>> {
+    fn sample_frames() -> Vec<Vec<u8>> {
         let (one, two) = (endpoint(1, 1, 1), endpoint(2, 2, 1));
-        let (own, other) = (cards(&one), cards(&two));
+        let (own, other) = (nic_addresses(&one), nic_addresses(&two));
         vec![
             data(&one, &two),
             arp(true, own.0, other.0.1),
@@ -384,8 +396,8 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_is_cut_short_is_refused() {
-        for whole in known() {
+    fn truncated_frames_are_rejected() {
+        for whole in sample_frames() {
             assert!(Frame::parse(&whole).is_ok());
             for length in 0..whole.len() {
                 let short = Frame::parse(&whole[..length]);
@@ -396,10 +408,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_that_a_machine_sends_breaks_the_parser(
+        fn corrupt_frames_never_panic(
             which in 0usize..5, damage in prop::collection::vec((12usize..90, any::<u8>()), 1..8), garbage: Vec<u8>
         ) {
-            let mut frame = known().swap_remove(which);
+            let mut frame = sample_frames().swap_remove(which);
             for (at, value) in damage {
                 let at = at % frame.len();
                 frame[at] = value;

@@ -7,22 +7,22 @@
 //! Callers tell it which port leads where, which machines a network has, and how to connect: entering a machine's network
 //! namespace is the runtime's work.
 
-pub mod answers;
-pub mod datagrams;
 pub mod directory;
+pub mod dns;
 pub mod drops;
 #[cfg(test)]
 mod fixtures;
 pub mod forward;
 pub mod frame;
 pub mod limits;
-pub mod names;
 pub mod netns;
 pub mod plane;
 pub mod proxy;
+pub mod replies;
 pub mod superframe;
 pub mod switch;
 pub mod tap;
+pub mod udp_proxy;
 pub mod vnet;
 pub mod vpn;
 

@@ -9,7 +9,7 @@ pub const BACKLOG: u32 = 256;
 /// Buffer in each direction of a connection that carries much data, in bytes.
 pub const COPY_BYTES: usize = 64 * 1024;
 /// Buffer in each direction of a connection until it carries much data, in bytes.
-pub const COPY_BYTES_FIRST: usize = 4 * 1024;
+pub const COPY_BYTES_INITIAL: usize = 4 * 1024;
 /// The machine answers a connection within this time.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// After one side has closed its half, the connection is closed when nothing is transferred for this long.
@@ -21,24 +21,24 @@ pub const STALLED_MAX: Duration = Duration::from_secs(3600);
 /// client gets the machine's answer.
 pub const LINGER_MAX: Duration = Duration::from_secs(30);
 /// A listener that cannot accept (no descriptors left) waits this long before it tries again.
-pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Connections of a dropped proxy may finish within this time, and so may data of a client that is gone.
-pub const DRAIN: Duration = Duration::from_secs(2);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Clients of one published UDP port.
 pub const UDP_CLIENTS_MAX: usize = 1_024;
 /// Clients of one address among them: resolvers, and many people behind one router, use a new port for each question.
-pub const UDP_CLIENTS_OF_ONE_MAX: usize = 256;
+pub const UDP_CLIENTS_PER_IP_MAX: usize = 256;
 /// Clients of one published UDP port that may connect to a machine at the same time: where no program listens, each attempt
 /// takes [`CONNECT_TIMEOUT`].
-pub const UDP_LOOKING_MAX: usize = 64;
+pub const UDP_CONNECTING_MAX: usize = 64;
 /// A client of a published UDP port that sends nothing for this long is forgotten (RFC 4787, 4.3: not before two minutes).
 pub const UDP_IDLE_MAX: Duration = Duration::from_secs(120);
 /// Bytes of datagrams that wait at a published port for their machines.
-pub const UDP_WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub const UDP_QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Bytes of one client among them.
-pub const UDP_WAITING_OF_ONE_BYTES: usize = 256 * 1024;
+pub const UDP_CLIENT_QUEUE_BYTES: usize = 256 * 1024;
 /// Bytes added to the size of each waiting datagram, for its bookkeeping.
-pub const UDP_WAITING_OVERHEAD: usize = 256;
+pub const UDP_QUEUE_OVERHEAD: usize = 256;
 /// Buffer of a published UDP port's socket in each direction, in bytes. In it the kernel also holds datagrams for
 /// neighbours that do not answer.
 pub const UDP_SOCKET_BYTES: usize = 4 * 1024 * 1024;
@@ -58,7 +58,7 @@ pub const EXTENSIONS_MAX: usize = 8;
 /// Segments of one frame.
 pub const SEGMENTS_MAX: usize = 2_048;
 /// Pieces smaller than this are copied, so that they do not keep alive the large buffer that they arrived in.
-pub const PIECE_COPIED_BYTES: usize = 512;
+pub const CHUNK_COPY_THRESHOLD: usize = 512;
 /// Bytes of frames that wait for one peer: a millisecond at two gigabits per second. More would add noticeable delay (RFC
 /// 7567), and QUIC queues as much again.
 pub const LANE_BYTES_MAX: usize = 256 * 1024;
@@ -77,11 +77,11 @@ pub const LANE_WAIT: Duration = Duration::from_millis(20);
 /// Pause before an unreachable peer is tried again; frames for it are dropped meanwhile.
 pub const LANE_RETRY: Duration = Duration::from_secs(1);
 /// Interval at which a better connection to a peer is looked for.
-pub const LANE_LOOK: Duration = Duration::from_secs(1);
+pub const LANE_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The queue to a peer is removed when nothing was sent for this long.
 pub const LANE_IDLE: Duration = Duration::from_secs(30);
 /// Time-out for connecting to a peer.
-pub const LANE_CONNECT: Duration = Duration::from_secs(2);
+pub const LANE_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Frames to all machines that the machines of one network on a node may send per second.
 pub const BROADCASTS_PER_SECOND: u32 = 200;
 /// Frames of these that may be sent at once.
@@ -94,15 +94,15 @@ pub const CHANGES_MAX: usize = 64;
 /// Time-out for the kernel to change a network's rules.
 pub const RULES_TIMEOUT: Duration = Duration::from_secs(10);
 /// DNS questions that one address of a network's name server answers at once, and connections that it keeps open.
-pub const QUESTIONS_MAX: usize = 256;
+pub const DNS_QUERIES_MAX: usize = 256;
 /// Questions and connections of one machine among them: one that floods takes nothing from the others.
-pub const QUESTIONS_OF_ONE_MAX: usize = 32;
+pub const DNS_CLIENT_QUERIES_MAX: usize = 32;
 /// DNS questions that one machine may send to its gateway per second.
-pub const QUESTIONS_PER_SECOND: u32 = 1_000;
+pub const DNS_QUERIES_PER_SECOND: u32 = 1_000;
 /// DNS questions of these that may be sent at once.
-pub const QUESTIONS_BURST: u32 = 200;
+pub const DNS_QUERY_BURST: u32 = 200;
 /// Largest DNS question in a datagram, in bytes.
-pub const QUESTION_BYTES_MAX: usize = 1_232;
+pub const DNS_QUERY_BYTES_MAX: usize = 1_232;
 /// Time-out for this host's resolvers.
 pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Resolvers of this host that are used (`resolv.conf(5)`, `MAXNS`).

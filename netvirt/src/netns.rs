@@ -32,7 +32,7 @@ impl Netns {
     ///
     /// # Errors
     /// When the name is invalid, or the kernel refuses: for lack of `CAP_SYS_ADMIN` or of memory.
-    pub fn make(name: &str) -> io::Result<Self> {
+    pub fn open_or_create(name: &str) -> io::Result<Self> {
         let path = path(name)?;
         match open(&path) {
             // A plain file without a namespace is left when a program ended half-way.
@@ -165,9 +165,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_are_none_are_refused() {
+    fn invalid_names_are_rejected() {
         for name in ["", "a/b", "..", "a b", &"x".repeat(256)] {
-            assert_eq!(Netns::make(name).unwrap_err().kind(), io::ErrorKind::InvalidInput, "{name:?}");
+            assert_eq!(Netns::open_or_create(name).unwrap_err().kind(), io::ErrorKind::InvalidInput, "{name:?}");
             assert_eq!(Netns::remove(name).unwrap_err().kind(), io::ErrorKind::InvalidInput, "{name:?}");
         }
     }

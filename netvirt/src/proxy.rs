@@ -20,8 +20,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
 use crate::limits::{
-    ACCEPT_PAUSE, BACKLOG, CONNECT_TIMEOUT, CONNECTIONS_PER_PORT_MAX, COPY_BYTES, COPY_BYTES_FIRST, DRAIN,
-    HALF_CLOSED_IDLE_MAX, LINGER_MAX, STALLED_MAX,
+    ACCEPT_RETRY_DELAY, BACKLOG, CONNECT_TIMEOUT, CONNECTIONS_PER_PORT_MAX, COPY_BYTES, COPY_BYTES_INITIAL,
+    DRAIN_TIMEOUT, HALF_CLOSED_IDLE_MAX, LINGER_MAX, STALLED_MAX,
 };
 
 /// Why a port cannot be opened.
@@ -32,7 +32,7 @@ pub enum ProxyError {
     InUse(SocketAddr),
     /// The address is not one of this host.
     #[error("{} is no address of this host", .0.ip())]
-    NotOurs(SocketAddr),
+    NotLocal(SocketAddr),
     /// The user lacks the right to listen there.
     #[error("port {} of {} may not be used without privileges", .0.port(), .0.ip())]
     Denied(SocketAddr),
@@ -52,7 +52,7 @@ pub enum ProxyError {
 pub struct Proxy {
     local: SocketAddr,
     stop: watch::Sender<bool>,
-    accepting: JoinHandle<()>,
+    accept_task: JoinHandle<()>,
     counts: Arc<Counts>,
 }
 
@@ -75,11 +75,11 @@ impl Proxy {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let listener = self::listen(listen)?;
-        let local = listener.local_addr().map_err(|source| explained(listen, source))?;
+        let local = listener.local_addr().map_err(|source| listen_error(listen, source))?;
         let (stop, stopped) = watch::channel(false);
         let counts = Arc::new(Counts::default());
-        let accepting = tokio::spawn(accept(listener, Arc::new(connect), stopped, counts.clone()));
-        Ok(Proxy { local, stop, accepting, counts })
+        let accept_task = tokio::spawn(accept(listener, Arc::new(connect), stopped, counts.clone()));
+        Ok(Proxy { local, stop, accept_task, counts })
     }
 
     /// The address it listens on.
@@ -97,7 +97,7 @@ impl Proxy {
     pub async fn close(mut self) {
         self.stop.send_replace(true);
         // The task ends by itself; joining it can only fail when the whole program ends.
-        let _ = (&mut self.accepting).await;
+        let _ = (&mut self.accept_task).await;
     }
 }
 
@@ -112,7 +112,7 @@ impl Drop for Proxy {
 /// # Errors
 /// When the port cannot be opened.
 pub fn listen(address: SocketAddr) -> Result<TcpListener, ProxyError> {
-    try_listen(address).map_err(|source| explained(address, source))
+    try_listen(address).map_err(|source| listen_error(address, source))
 }
 
 fn try_listen(address: SocketAddr) -> io::Result<TcpListener> {
@@ -132,10 +132,10 @@ fn try_listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-pub(crate) fn explained(address: SocketAddr, source: io::Error) -> ProxyError {
+pub(crate) fn listen_error(address: SocketAddr, source: io::Error) -> ProxyError {
     match source.kind() {
         io::ErrorKind::AddrInUse => ProxyError::InUse(address),
-        io::ErrorKind::AddrNotAvailable => ProxyError::NotOurs(address),
+        io::ErrorKind::AddrNotAvailable => ProxyError::NotLocal(address),
         io::ErrorKind::PermissionDenied => ProxyError::Denied(address),
         _ => ProxyError::Io { listen: address, source },
     }
@@ -167,7 +167,7 @@ async fn accept<C, F, S>(
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "a published port cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
@@ -205,45 +205,45 @@ async fn serve<C, F, S>(
     counts.served.fetch_add(1, Ordering::Relaxed);
     // Small answers are sent at once instead of waiting for more data.
     let _ = client.set_nodelay(true);
-    let over = async {
+    let finished = async {
         let _ = stopped.wait_for(|stop| *stop).await;
-        tokio::time::sleep(DRAIN).await;
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
     };
     tokio::select! {
         biased;
-        result = join(client, machine, Patience::DEFAULT) => {
+        result = join(client, machine, ProxyTimeouts::DEFAULT) => {
             if let Err(error) = result {
                 tracing::trace!(%error, %from, "a forwarded connection broke");
             }
         }
-        () = over => {}
+        () = finished => {}
     }
 }
 
 /// Time-outs for a connection that may be dead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Patience {
+pub struct ProxyTimeouts {
     /// After one side has closed its half: how long the other may send nothing.
-    pub silent: Duration,
+    pub half_closed: Duration,
     /// How long one side may accept none of the data waiting for it.
     pub stalled: Duration,
     /// How long a client may go on sending after the server has refused the rest, and has ended.
-    pub lingering: Duration,
+    pub linger: Duration,
 }
 
-impl Patience {
+impl ProxyTimeouts {
     /// Time-outs of forwarded connections.
-    pub const DEFAULT: Patience =
-        Patience { silent: HALF_CLOSED_IDLE_MAX, stalled: STALLED_MAX, lingering: LINGER_MAX };
+    pub const DEFAULT: ProxyTimeouts =
+        ProxyTimeouts { half_closed: HALF_CLOSED_IDLE_MAX, stalled: STALLED_MAX, linger: LINGER_MAX };
 }
 
 /// How far one direction of a connection has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Progress {
+enum HalfState {
     /// Data may still be passed on.
     Open,
     /// The sender has ended, and the receiver has everything.
-    Ended,
+    Finished,
     /// The receiver takes no more.
     Refused,
 }
@@ -257,26 +257,27 @@ enum Progress {
 ///
 /// # Errors
 /// When either side fails or a time-out expires: both are closed.
-pub async fn join<A, B>(client: A, server: B, patience: Patience) -> io::Result<()>
+pub async fn join<A, B>(client: A, server: B, timeouts: ProxyTimeouts) -> io::Result<()>
 where
     A: AsyncRead + AsyncWrite + Unpin,
     B: AsyncRead + AsyncWrite + Unpin,
 {
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_server, mut to_server) = tokio::io::split(server);
-    let (there, back) = (watch::Sender::new(Progress::Open), watch::Sender::new(Progress::Open));
-    let asking = async {
-        let states = (&there, back.subscribe());
-        let asked = copy(&mut from_client, &mut to_server, states, patience, patience.lingering).await;
-        if matches!(&asked, Err(error) if error.kind() == io::ErrorKind::ConnectionReset) {
+    let (upstream, downstream) = (watch::Sender::new(HalfState::Open), watch::Sender::new(HalfState::Open));
+    let upload = async {
+        let states = (&upstream, downstream.subscribe());
+        let result = copy(&mut from_client, &mut to_server, states, timeouts, timeouts.linger).await;
+        if matches!(&result, Err(error) if error.kind() == io::ErrorKind::ConnectionReset) {
             // A client that closes its connection with unread data resets it. The server still gets all that came before,
             // unless it is stuck.
             let _ = tokio::time::timeout(Duration::ZERO, to_server.shutdown()).await;
         }
-        asked
+        result
     };
-    let answering = copy(&mut from_server, &mut to_client, (&back, there.subscribe()), patience, Duration::ZERO);
-    tokio::try_join!(asking, answering).map(|_| ())
+    let download =
+        copy(&mut from_server, &mut to_client, (&downstream, upstream.subscribe()), timeouts, Duration::ZERO);
+    tokio::try_join!(upload, download).map(|_| ())
 }
 
 /// Copies until the sender ends. If the receiver takes no more, the rest is discarded until the other direction is over,
@@ -284,51 +285,51 @@ where
 async fn copy(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
-    (own, mut other): (&watch::Sender<Progress>, watch::Receiver<Progress>),
-    patience: Patience,
-    lingering: Duration,
+    (own, mut other): (&watch::Sender<HalfState>, watch::Receiver<HalfState>),
+    timeouts: ProxyTimeouts,
+    linger: Duration,
 ) -> io::Result<()> {
-    if pass(from, to, other.clone(), patience).await? {
-        own.send_replace(Progress::Ended);
+    if forward(from, to, other.clone(), timeouts).await? {
+        own.send_replace(HalfState::Finished);
         return Ok(());
     }
-    own.send_replace(Progress::Refused);
-    let over = async {
-        let ended = other.wait_for(|other| *other != Progress::Open).await.map(|other| *other);
+    own.send_replace(HalfState::Refused);
+    let finished = async {
+        let other_state = other.wait_for(|other| *other != HalfState::Open).await.map(|other| *other);
         // If neither side takes anything, there is nothing to wait for.
-        if matches!(ended, Ok(Progress::Ended)) {
-            tokio::time::sleep(lingering).await;
+        if matches!(other_state, Ok(HalfState::Finished)) {
+            tokio::time::sleep(linger).await;
         }
     };
     let discarding = async {
-        let mut buffer = vec![0; COPY_BYTES_FIRST];
+        let mut buffer = vec![0; COPY_BYTES_INITIAL];
         while from.read(&mut buffer).await? > 0 {}
         Ok::<_, io::Error>(())
     };
     tokio::select! {
         biased;
-        () = over => Ok(()),
+        () = finished => Ok(()),
         discarded = discarding => discarded,
     }
 }
 
 /// Passes data on until the sender ends. Returns false if the receiver takes no more.
-async fn pass(
+async fn forward(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
-    mut other: watch::Receiver<Progress>,
-    patience: Patience,
+    mut other: watch::Receiver<HalfState>,
+    timeouts: ProxyTimeouts,
 ) -> io::Result<bool> {
-    let mut buffer = vec![0; COPY_BYTES_FIRST];
+    let mut buffer = vec![0; COPY_BYTES_INITIAL];
     loop {
-        let silent = async {
-            let _ = other.wait_for(|other| *other != Progress::Open).await;
-            tokio::time::sleep(patience.silent).await;
+        let idle = async {
+            let _ = other.wait_for(|other| *other != HalfState::Open).await;
+            tokio::time::sleep(timeouts.half_closed).await;
         };
         let read = tokio::select! {
             biased;
             read = from.read(&mut buffer) => read?,
-            () = silent => return Err(io::ErrorKind::TimedOut.into()),
+            () = idle => return Err(io::ErrorKind::TimedOut.into()),
         };
         if read == 0 {
             // A receiver that is gone by now has missed nothing.
@@ -337,7 +338,7 @@ async fn pass(
         }
         let mut left = &buffer[..read];
         while !left.is_empty() {
-            let written = tokio::time::timeout(patience.stalled, to.write(left)).await;
+            let written = tokio::time::timeout(timeouts.stalled, to.write(left)).await;
             match written.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))? {
                 Ok(0) | Err(_) => return Ok(false),
                 Ok(written) => left = &left[written..],
@@ -373,7 +374,7 @@ mod tests {
         Ok(near)
     }
 
-    async fn until(condition: impl Fn() -> bool) {
+    async fn wait_until(condition: impl Fn() -> bool) {
         let waiting = async {
             while !condition() {
                 tokio::task::yield_now().await;
@@ -383,7 +384,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_after_the_end_of_the_question_arrives() {
+    async fn response_arrives_after_client_half_close() {
         let proxy = Proxy::start(any_port(), echo).unwrap();
         let mut client = TcpStream::connect(proxy.local_addr()).await.unwrap();
         let address = client.local_addr().unwrap().to_string();
@@ -393,11 +394,11 @@ mod tests {
         let mut got = Vec::new();
         client.read_to_end(&mut got).await.unwrap();
         assert_eq!(got, [address.as_bytes(), &sent].concat());
-        until(|| proxy.counts() == (0, 1, 0)).await;
+        wait_until(|| proxy.counts() == (0, 1, 0)).await;
     }
 
     #[tokio::test]
-    async fn a_port_in_use_is_a_clear_error_and_a_closed_one_is_free() {
+    async fn port_in_use_fails_until_closed() {
         let proxy = Proxy::start(any_port(), echo).unwrap();
         let listen = proxy.local_addr();
         let error = Proxy::start(listen, echo).unwrap_err();
@@ -405,36 +406,36 @@ mod tests {
         proxy.close().await;
         Proxy::start(listen, echo).unwrap().close().await;
         let foreign = "192.0.2.1:9".parse().unwrap();
-        assert!(matches!(Proxy::start(foreign, echo), Err(ProxyError::NotOurs(_))));
+        assert!(matches!(Proxy::start(foreign, echo), Err(ProxyError::NotLocal(_))));
     }
 
     #[tokio::test]
-    async fn a_machine_that_refuses_closes_the_connection_and_not_the_port() {
+    async fn failed_dial_closes_only_the_connection() {
         let refuse = |_| async { Err::<tokio::io::DuplexStream, _>(io::ErrorKind::ConnectionRefused.into()) };
         let proxy = Proxy::start(any_port(), refuse).unwrap();
         for _ in 0..2 {
             let mut client = TcpStream::connect(proxy.local_addr()).await.unwrap();
             assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0);
         }
-        until(|| proxy.counts() == (0, 0, 2)).await;
+        wait_until(|| proxy.counts() == (0, 0, 2)).await;
     }
 
     #[tokio::test]
-    async fn a_side_that_never_ends_is_given_up() {
+    async fn idle_half_closed_connection_times_out() {
         let (near, mut client) = tokio::io::duplex(64);
         let (machine, _silent) = tokio::io::duplex(64);
         client.shutdown().await.unwrap();
-        let patience = Patience { silent: Duration::from_millis(20), ..Patience::DEFAULT };
-        let error = join(near, machine, patience).await.unwrap_err();
+        let timeouts = ProxyTimeouts { half_closed: Duration::from_millis(20), ..ProxyTimeouts::DEFAULT };
+        let error = join(near, machine, timeouts).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
-    async fn a_side_that_takes_nothing_is_given_up_though_the_other_is_not_heard() {
+    async fn stalled_receiver_times_out() {
         let (near, mut client) = tokio::io::duplex(64);
-        let (machine, _deaf) = tokio::io::duplex(64);
-        let patience = Patience { stalled: Duration::from_millis(20), ..Patience::DEFAULT };
-        let joined = tokio::spawn(join(near, machine, patience));
+        let (machine, _stalled) = tokio::io::duplex(64);
+        let timeouts = ProxyTimeouts { stalled: Duration::from_millis(20), ..ProxyTimeouts::DEFAULT };
+        let joined = tokio::spawn(join(near, machine, timeouts));
         // More than all buffers on the way hold, so that the end of file after it is never read.
         let flood = tokio::spawn(async move { client.write_all(&vec![0; 4 * COPY_BYTES]).await });
         assert_eq!(joined.await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
@@ -452,7 +453,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_is_still_sending_hears_why_it_is_refused() {
+    async fn uploading_client_receives_the_early_response() {
         let proxy = Proxy::start(any_port(), refuse).unwrap();
         for _ in 0..20 {
             let (mut reader, mut writer) = TcpStream::connect(proxy.local_addr()).await.unwrap().into_split();
@@ -462,19 +463,19 @@ mod tests {
             assert_eq!(got, b"too large");
             sending.await.unwrap().unwrap();
         }
-        until(|| proxy.counts() == (0, 20, 0)).await;
+        wait_until(|| proxy.counts() == (0, 20, 0)).await;
     }
 
     #[tokio::test]
-    async fn what_a_client_has_sent_arrives_though_it_takes_no_answer() {
+    async fn client_data_arrives_after_the_client_disconnects() {
         let (near, mut client) = tokio::io::duplex(1 << 12);
-        let (machine, mut program) = tokio::io::duplex(64);
+        let (machine, mut server) = tokio::io::duplex(64);
         client.write_all(&[7; 1_000]).await.unwrap();
         drop(client);
-        let joined = tokio::spawn(join(near, machine, Patience::DEFAULT));
-        program.write_all(&[1; 1_000]).await.unwrap();
+        let joined = tokio::spawn(join(near, machine, ProxyTimeouts::DEFAULT));
+        server.write_all(&[1; 1_000]).await.unwrap();
         let mut got = Vec::new();
-        program.read_to_end(&mut got).await.unwrap();
+        server.read_to_end(&mut got).await.unwrap();
         assert_eq!(got, [7; 1_000]);
         joined.await.unwrap().unwrap();
     }
@@ -482,10 +483,10 @@ mod tests {
     #[tokio::test]
     async fn a_client_that_never_stops_sending_is_closed() {
         let (near, mut client) = tokio::io::duplex(64);
-        let (machine, program) = tokio::io::duplex(64);
-        drop(program);
-        let patience = Patience { lingering: Duration::from_millis(20), ..Patience::DEFAULT };
-        let joined = tokio::spawn(join(near, machine, patience));
+        let (machine, server) = tokio::io::duplex(64);
+        drop(server);
+        let timeouts = ProxyTimeouts { linger: Duration::from_millis(20), ..ProxyTimeouts::DEFAULT };
+        let joined = tokio::spawn(join(near, machine, timeouts));
         while client.write_all(&[0; 64]).await.is_ok() {}
         joined.await.unwrap().unwrap();
     }

@@ -17,17 +17,17 @@ use fabric::model::Vni;
 use thiserror::Error;
 
 use crate::frame;
-use crate::limits::{ASSEMBLIES_MAX, ASSEMBLY_TIMEOUT, FRAME_BYTES_MAX, PIECE_COPIED_BYTES};
+use crate::limits::{ASSEMBLIES_MAX, ASSEMBLY_TIMEOUT, CHUNK_COPY_THRESHOLD, FRAME_BYTES_MAX};
 use crate::vnet::{VNET_BYTES, Vnet};
 
 /// Bytes of the header of a piece.
-pub const PIECE_HEADER_BYTES: usize = 16;
+pub const CHUNK_HEADER_BYTES: usize = 16;
 const KIND_FRAME: u8 = 1;
 const KIND_FORWARDED: u8 = 2;
 
 /// The header before each piece of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PieceHeader {
+pub struct ChunkHeader {
     /// The frame was forwarded after a machine that has moved.
     pub forwarded: bool,
     /// The network.
@@ -39,28 +39,28 @@ pub struct PieceHeader {
     /// The index of this piece.
     pub index: u8,
     /// The number of pieces.
-    pub pieces: u8,
+    pub chunks: u8,
 }
 
-impl PieceHeader {
+impl ChunkHeader {
     /// Parses a datagram into header and piece. None when it is not a piece.
     pub fn parse(datagram: &Bytes) -> Option<(Self, Bytes)> {
-        let (head, _) = datagram.split_first_chunk::<PIECE_HEADER_BYTES>()?;
-        let [kind, v0, v1, v2, e0, e1, e2, e3, e4, e5, e6, e7, n0, n1, index, pieces] = *head;
+        let (head, _) = datagram.split_first_chunk::<CHUNK_HEADER_BYTES>()?;
+        let [kind, v0, v1, v2, e0, e1, e2, e3, e4, e5, e6, e7, n0, n1, index, chunks] = *head;
         let forwarded = match kind {
             KIND_FRAME => false,
             KIND_FORWARDED => true,
             _ => return None,
         };
-        let header = PieceHeader {
+        let header = ChunkHeader {
             forwarded,
             vni: Vni::from_be_bytes([v0, v1, v2])?,
             epoch: u64::from_be_bytes([e0, e1, e2, e3, e4, e5, e6, e7]),
             number: u16::from_be_bytes([n0, n1]),
             index,
-            pieces,
+            chunks,
         };
-        (index < pieces).then(|| (header, datagram.slice(PIECE_HEADER_BYTES..)))
+        (index < chunks).then(|| (header, datagram.slice(CHUNK_HEADER_BYTES..)))
     }
 
     /// Appends the header to `out`.
@@ -70,13 +70,13 @@ impl PieceHeader {
         out.put_u64(self.epoch);
         out.put_u16(self.number);
         out.put_u8(self.index);
-        out.put_u8(self.pieces);
+        out.put_u8(self.chunks);
     }
 }
 
 /// Why a frame cannot be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum CutError {
+pub enum SplitError {
     /// It is larger than the path allows, and may not be cut.
     #[error("the frame is larger than the path takes")]
     TooBig,
@@ -91,25 +91,25 @@ pub enum CutError {
 ///
 /// # Errors
 /// See [`CutError`].
-pub fn cut(frame: &[u8], room: usize, dont_fragment: bool) -> Result<Vec<Range<usize>>, CutError> {
-    let (vnet, inner) = Vnet::parse(frame).ok_or(CutError::Malformed)?;
-    if frame.len() > FRAME_BYTES_MAX || !vnet.is_sound(inner, inner.len()) {
-        return Err(CutError::Malformed);
+pub fn split(frame: &[u8], bytes_max: usize, dont_fragment: bool) -> Result<Vec<Range<usize>>, SplitError> {
+    let (vnet, inner) = Vnet::parse(frame).ok_or(SplitError::Malformed)?;
+    if frame.len() > FRAME_BYTES_MAX || !vnet.is_valid(inner, inner.len()) {
+        return Err(SplitError::Malformed);
     }
-    if frame.len() <= room {
+    if frame.len() <= bytes_max {
         return Ok(std::iter::once(0..frame.len()).collect());
     }
-    let (head, step) = match vnet.train(inner, inner.len()) {
-        Some(train) => {
-            let head = VNET_BYTES + train.head;
-            let step = room.saturating_sub(head) / train.segment * train.segment;
-            if step > 0 || dont_fragment { (head, step) } else { (0, room) }
+    let (head, step) = match vnet.gso_layout(inner, inner.len()) {
+        Some(gso) => {
+            let head = VNET_BYTES + gso.head;
+            let step = bytes_max.saturating_sub(head) / gso.segment * gso.segment;
+            if step > 0 || dont_fragment { (head, step) } else { (0, bytes_max) }
         }
-        None if dont_fragment => return Err(CutError::TooBig),
-        None => (0, room),
+        None if dont_fragment => return Err(SplitError::TooBig),
+        None => (0, bytes_max),
     };
     if step == 0 || (frame.len() - head).div_ceil(step) > usize::from(u8::MAX) {
-        return Err(CutError::TooBig);
+        return Err(SplitError::TooBig);
     }
     // The first piece contains the headers as well.
     let starts = std::iter::once(0).chain((head + step..frame.len()).step_by(step));
@@ -119,44 +119,44 @@ pub fn cut(frame: &[u8], room: usize, dont_fragment: bool) -> Result<Vec<Range<u
 /// Splits a train of TCP segments into frames of one segment each; none when the frame is no train.
 pub fn segments(frame: &[u8]) -> Option<Vec<Vec<u8>>> {
     let (vnet, inner) = Vnet::parse(frame)?;
-    let train = vnet.train(inner, inner.len())?;
-    let (head, carried) = inner.split_at(train.head);
-    let starts = (0..carried.len()).step_by(train.segment);
+    let gso = vnet.gso_layout(inner, inner.len())?;
+    let (head, payload) = inner.split_at(gso.head);
+    let starts = (0..payload.len()).step_by(gso.segment);
     let part = |start: usize| {
-        let part = start..(start + train.segment).min(carried.len());
-        train.part(head, part.clone(), &[&carried[part]])
+        let part = start..(start + gso.segment).min(payload.len());
+        gso.part(head, part.clone(), &[&payload[part]])
     };
     Some(starts.map(part).collect())
 }
 
 /// The outcome of receiving a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Arrived {
+pub enum Reassembled {
     /// The whole frame: its pieces in order, the first beginning with the [`Vnet`].
-    Whole(PieceHeader, Vec<Bytes>),
+    Whole(ChunkHeader, Vec<Bytes>),
     /// Only some of its segments: each is a frame with its own [`Vnet`].
-    Parts(PieceHeader, Vec<Vec<u8>>),
+    Parts(ChunkHeader, Vec<Vec<u8>>),
     /// Nothing usable arrived, or the frame is not valid for a kernel.
-    Lost(PieceHeader),
+    Lost(ChunkHeader),
 }
 
 /// Approximate memory of a frame in addition to its bytes.
 const FRAME_COST: usize = 256;
 
-impl Arrived {
+impl Reassembled {
     /// The header of the frame's pieces.
-    pub fn header(&self) -> PieceHeader {
+    pub fn header(&self) -> ChunkHeader {
         match self {
-            Arrived::Whole(header, _) | Arrived::Parts(header, _) | Arrived::Lost(header) => *header,
+            Reassembled::Whole(header, _) | Reassembled::Parts(header, _) | Reassembled::Lost(header) => *header,
         }
     }
 
     /// The memory that it occupies, in bytes.
     pub fn cost(&self) -> usize {
         let bytes = match self {
-            Arrived::Whole(_, pieces) => pieces.iter().map(Bytes::len).sum(),
-            Arrived::Parts(_, parts) => parts.iter().map(Vec::len).sum(),
-            Arrived::Lost(_) => 0,
+            Reassembled::Whole(_, chunks) => chunks.iter().map(Bytes::len).sum(),
+            Reassembled::Parts(_, parts) => parts.iter().map(Vec::len).sum(),
+            Reassembled::Lost(_) => 0,
         };
         bytes + FRAME_COST
     }
@@ -165,134 +165,134 @@ impl Arrived {
 /// A frame that still lacks pieces.
 #[derive(Debug)]
 struct Assembly {
-    header: PieceHeader,
-    pieces: Vec<Option<Bytes>>,
+    header: ChunkHeader,
+    chunks: Vec<Option<Bytes>>,
     missing: usize,
     bytes: usize,
     /// When its latest piece arrived.
-    at: Duration,
+    updated_at: Duration,
 }
 
 /// Puts the frames of one connection together.
 #[derive(Debug, Default)]
 pub struct Assembler {
     /// Incomplete frames, in the order of their first arrivals.
-    open: VecDeque<Assembly>,
+    pending: VecDeque<Assembly>,
 }
 
 impl Assembler {
     /// Takes a piece that arrived at `now`. Completed frames are added to `out`, and so is the usable part of older frames
     /// that are given up.
-    pub fn push(&mut self, now: Duration, header: PieceHeader, piece: Bytes, out: &mut Vec<Arrived>) {
+    pub fn push(&mut self, now: Duration, header: ChunkHeader, chunk: Bytes, out: &mut Vec<Reassembled>) {
         self.expire(now, out);
         // A sender numbers its frames consecutively: the missing pieces of a frame so far behind are lost.
-        self.give_up(out, |open| {
+        self.abandon(out, |open| {
             let ahead = header.number.wrapping_sub(open.header.number);
             (ASSEMBLIES_MAX as u16..u16::MAX / 2).contains(&ahead)
         });
-        if header.pieces == 1 {
-            return out.push(judged(header, vec![piece]));
+        if header.chunks == 1 {
+            return out.push(validate(header, vec![chunk]));
         }
-        let piece = if piece.len() < PIECE_COPIED_BYTES { Bytes::copy_from_slice(&piece) } else { piece };
-        let key = PieceHeader { index: 0, ..header };
-        let at = match self.open.iter().position(|assembly| assembly.header == key) {
+        let chunk = if chunk.len() < CHUNK_COPY_THRESHOLD { Bytes::copy_from_slice(&chunk) } else { chunk };
+        let key = ChunkHeader { index: 0, ..header };
+        let at = match self.pending.iter().position(|assembly| assembly.header == key) {
             Some(at) => at,
             None => {
-                if self.open.len() >= ASSEMBLIES_MAX {
-                    self.open.pop_front().into_iter().for_each(|assembly| out.push(assembly.salvage()));
+                if self.pending.len() >= ASSEMBLIES_MAX {
+                    self.pending.pop_front().into_iter().for_each(|assembly| out.push(assembly.salvage()));
                 }
-                let pieces = vec![None; header.pieces.into()];
-                let missing = pieces.len();
-                self.open.push_back(Assembly { header: key, pieces, missing, bytes: 0, at: now });
-                self.open.len() - 1
+                let chunks = vec![None; header.chunks.into()];
+                let missing = chunks.len();
+                self.pending.push_back(Assembly { header: key, chunks, missing, bytes: 0, updated_at: now });
+                self.pending.len() - 1
             }
         };
-        let assembly = &mut self.open[at];
-        let place = &mut assembly.pieces[usize::from(header.index)];
-        if place.is_some() {
+        let assembly = &mut self.pending[at];
+        let slot = &mut assembly.chunks[usize::from(header.index)];
+        if slot.is_some() {
             return; // a duplicate
         }
-        assembly.at = now;
+        assembly.updated_at = now;
         assembly.missing -= 1;
-        assembly.bytes += piece.len();
-        *place = Some(piece);
+        assembly.bytes += chunk.len();
+        *slot = Some(chunk);
         let (done, too_long) = (assembly.missing == 0, assembly.bytes > FRAME_BYTES_MAX);
         if (done || too_long)
-            && let Some(Assembly { header, pieces, .. }) = self.open.remove(at)
+            && let Some(Assembly { header, chunks, .. }) = self.pending.remove(at)
         {
-            let pieces: Vec<Bytes> = pieces.into_iter().flatten().collect();
-            out.push(if too_long { Arrived::Lost(header) } else { judged(header, pieces) });
+            let chunks: Vec<Bytes> = chunks.into_iter().flatten().collect();
+            out.push(if too_long { Reassembled::Lost(header) } else { validate(header, chunks) });
         }
     }
 
     /// Gives up frames of which no piece has arrived for `ASSEMBLY_TIMEOUT`, and adds their usable parts to `out`.
-    pub fn expire(&mut self, now: Duration, out: &mut Vec<Arrived>) {
-        self.give_up(out, |open| now.saturating_sub(open.at) >= ASSEMBLY_TIMEOUT);
+    pub fn expire(&mut self, now: Duration, out: &mut Vec<Reassembled>) {
+        self.abandon(out, |open| now.saturating_sub(open.updated_at) >= ASSEMBLY_TIMEOUT);
     }
 
-    fn give_up(&mut self, out: &mut Vec<Arrived>, is_lost: impl Fn(&Assembly) -> bool) {
-        while let Some(at) = self.open.iter().position(&is_lost) {
-            self.open.remove(at).into_iter().for_each(|assembly| out.push(assembly.salvage()));
+    fn abandon(&mut self, out: &mut Vec<Reassembled>, is_lost: impl Fn(&Assembly) -> bool) {
+        while let Some(at) = self.pending.iter().position(&is_lost) {
+            self.pending.remove(at).into_iter().for_each(|assembly| out.push(assembly.salvage()));
         }
     }
 
     /// When [`Assembler::expire`] has to be called next.
     pub fn deadline(&self) -> Option<Duration> {
-        self.open.iter().map(|assembly| assembly.at + ASSEMBLY_TIMEOUT).min()
+        self.pending.iter().map(|assembly| assembly.updated_at + ASSEMBLY_TIMEOUT).min()
     }
 
     /// Gives up all incomplete frames: the connection has ended.
-    pub fn end(&mut self, out: &mut Vec<Arrived>) {
-        self.give_up(out, |_| true);
+    pub fn finish(&mut self, out: &mut Vec<Reassembled>) {
+        self.abandon(out, |_| true);
     }
 }
 
 impl Assembly {
     /// The segments that did arrive.
-    fn salvage(self) -> Arrived {
+    fn salvage(self) -> Reassembled {
         match self.parts() {
-            Some(parts) if !parts.is_empty() => Arrived::Parts(self.header, parts),
-            _ => Arrived::Lost(self.header),
+            Some(parts) if !parts.is_empty() => Reassembled::Parts(self.header, parts),
+            _ => Reassembled::Lost(self.header),
         }
     }
 
     fn parts(&self) -> Option<Vec<Vec<u8>>> {
-        let first = self.pieces.first()?.as_ref()?;
+        let first = self.chunks.first()?.as_ref()?;
         let (vnet, inner) = Vnet::parse(first)?;
         let length = frame::length(inner)?;
-        let train = vnet.train(inner, length).filter(|_| vnet.is_sound(inner, length))?;
-        let (head, carried) = inner.split_at(train.head);
+        let gso = vnet.gso_layout(inner, length).filter(|_| vnet.is_valid(inner, length))?;
+        let (head, payload) = inner.split_at(gso.head);
         // Every piece carries as many bytes as the first; only the last may carry fewer.
-        let step = carried.len();
-        if step == 0 || step % train.segment != 0 || train.total.div_ceil(step) != self.pieces.len() {
+        let step = payload.len();
+        if step == 0 || step % gso.segment != 0 || gso.total.div_ceil(step) != self.chunks.len() {
             return None;
         }
-        let ranges = (0..train.total).step_by(step).map(|start| start..(start + step).min(train.total));
-        let pieces = self.pieces.iter().enumerate().map(|(at, piece)| match at {
-            0 => Some(carried),
-            _ => piece.as_deref(),
+        let ranges = (0..gso.total).step_by(step).map(|start| start..(start + step).min(gso.total));
+        let chunks = self.chunks.iter().enumerate().map(|(at, chunk)| match at {
+            0 => Some(payload),
+            _ => chunk.as_deref(),
         });
-        let pieces: Vec<(Range<usize>, Option<&[u8]>)> = ranges.zip(pieces).collect();
-        if pieces.iter().any(|(range, piece)| piece.is_some_and(|piece| piece.len() != range.len())) {
+        let chunks: Vec<(Range<usize>, Option<&[u8]>)> = ranges.zip(chunks).collect();
+        if chunks.iter().any(|(range, chunk)| chunk.is_some_and(|chunk| chunk.len() != range.len())) {
             return None;
         }
-        let runs = pieces.chunk_by(|(_, one), (_, other)| one.is_some() == other.is_some());
+        let runs = chunks.chunk_by(|(_, one), (_, other)| one.is_some() == other.is_some());
         let part = |run: &[(Range<usize>, Option<&[u8]>)]| {
-            let carried: Vec<&[u8]> = run.iter().filter_map(|(_, piece)| *piece).collect();
+            let payload: Vec<&[u8]> = run.iter().filter_map(|(_, chunk)| *chunk).collect();
             let (first, last) = (run.first()?, run.last()?);
-            (!carried.is_empty()).then(|| train.part(head, first.0.start..last.0.end, &carried))
+            (!payload.is_empty()).then(|| gso.part(head, first.0.start..last.0.end, &payload))
         };
         Some(runs.filter_map(part).collect())
     }
 }
 
 /// A completed frame; lost if it is not valid for a kernel.
-fn judged(header: PieceHeader, pieces: Vec<Bytes>) -> Arrived {
-    let length = pieces.iter().map(Bytes::len).sum::<usize>().checked_sub(VNET_BYTES);
-    let parsed = pieces.first().and_then(|first| Vnet::parse(first)).zip(length);
-    match parsed.is_some_and(|((vnet, head), length)| vnet.is_sound(head, length)) {
-        true => Arrived::Whole(header, pieces),
-        false => Arrived::Lost(header),
+fn validate(header: ChunkHeader, chunks: Vec<Bytes>) -> Reassembled {
+    let length = chunks.iter().map(Bytes::len).sum::<usize>().checked_sub(VNET_BYTES);
+    let parsed = chunks.first().and_then(|first| Vnet::parse(first)).zip(length);
+    match parsed.is_some_and(|((vnet, head), length)| vnet.is_valid(head, length)) {
+        true => Reassembled::Whole(header, chunks),
+        false => Reassembled::Lost(header),
     }
 }
 

@@ -29,7 +29,7 @@ const PLAIN_QUEUE_FRAMES: libc::c_int = 1_000;
 /// Accept open checksums of TCP and UDP, and trains of TCP segments over IPv4 and IPv6, with ECN (`TUN_F_*`).
 const OFFLOADS: libc::c_uint = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
 
-mod ask {
+mod ioctl {
     nix::ioctl_write_int!(tunsetiff, b'T', 202);
     nix::ioctl_write_int!(tunsetpersist, b'T', 203);
     nix::ioctl_write_int!(tunsetowner, b'T', 204);
@@ -46,7 +46,7 @@ fn device() -> io::Result<File> {
 
 /// A requirement of TAP devices that this host lacks, followed by a colon and the remedy; none when nothing is known to be
 /// missing.
-pub fn lack() -> Option<&'static str> {
+pub fn missing_requirement() -> Option<&'static str> {
     remedy(device().err()?.raw_os_error().map(Errno::from_raw)?)
 }
 
@@ -80,7 +80,7 @@ impl Tap {
     /// When the name is invalid, the kernel refuses for lack of `CAP_NET_ADMIN`, there is no `/dev/net/tun`, or a device of
     /// that name is in use.
     pub fn open(name: &str) -> io::Result<Self> {
-        Self::with(name, OFFLOADS, QUEUE_FRAMES)
+        Self::open_with(name, OFFLOADS, QUEUE_FRAMES)
     }
 
     /// The same for a device whose frames are finished packets: the kernel cuts trains, and computes checksums.
@@ -88,46 +88,46 @@ impl Tap {
     /// # Errors
     /// The same.
     pub fn open_plain(name: &str) -> io::Result<Self> {
-        Self::with(name, 0, PLAIN_QUEUE_FRAMES)
+        Self::open_with(name, 0, PLAIN_QUEUE_FRAMES)
     }
 
     /// Makes a device that stays without an end, for a user of its namespace to open.
     ///
     /// # Errors
     /// The same.
-    pub fn leave(name: &str, owner: u32) -> io::Result<()> {
+    pub fn create_persistent(name: &str, owner: u32) -> io::Result<()> {
         let tap = Self::open_plain(name)?;
         // SAFETY: both take a number.
         unsafe {
-            ask::tunsetowner(tap.file.as_raw_fd(), owner.into())?;
-            ask::tunsetpersist(tap.file.as_raw_fd(), 1)?;
+            ioctl::tunsetowner(tap.file.as_raw_fd(), owner.into())?;
+            ioctl::tunsetpersist(tap.file.as_raw_fd(), 1)?;
         }
         Ok(())
     }
 
-    fn with(name: &str, offloads: libc::c_uint, queue_frames: libc::c_int) -> io::Result<Self> {
+    fn open_with(name: &str, offloads: libc::c_uint, queue_frames: libc::c_int) -> io::Result<Self> {
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(['/', '\0', '%', ' ']) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?} is no name of an interface")));
         }
         let file = device()?;
         // SAFETY: all-zero bytes are a valid `ifreq`.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-        for (place, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
-            *place = byte as libc::c_char;
+        for (slot, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
+            *slot = byte as libc::c_char;
         }
         request.ifr_ifru.ifru_flags = FLAGS as libc::c_short;
         let fd = file.as_raw_fd();
         // SAFETY: `TUNSETIFF` takes the address of an `ifreq`, which lives until the call has returned.
-        unsafe { ask::tunsetiff(fd, (&raw mut request) as libc::c_ulong) }?;
+        unsafe { ioctl::tunsetiff(fd, (&raw mut request) as libc::c_ulong) }?;
         // SAFETY: `TUNSETVNETLE` takes the address of an int, and `TUNSETOFFLOAD` a number.
         unsafe {
-            ask::tunsetvnetle(fd, &1)?;
-            ask::tunsetoffload(fd, offloads.into())?;
+            ioctl::tunsetvnetle(fd, &1)?;
+            ioctl::tunsetoffload(fd, offloads.into())?;
         }
         request.ifr_ifru.ifru_mtu = queue_frames; // an int like the queue's length: the fields of the union share their place
         let socket = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
         // SAFETY: `SIOCSIFTXQLEN` takes the address of an `ifreq`, which names the device.
-        unsafe { ask::siocsiftxqlen(socket.as_raw_fd(), &request) }?;
+        unsafe { ioctl::siocsiftxqlen(socket.as_raw_fd(), &request) }?;
         // SAFETY: an `OwnedFd` keeps its descriptor until it is dropped, and `Tap` lets nobody change it.
         let file = unsafe { AsyncFd::register_with_interest(file.into(), Interest::READABLE) }?;
         Ok(Tap { file })
@@ -141,9 +141,9 @@ impl Tap {
     pub async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let mut ready = self.file.readable().await?;
-            let tried = ready.try_io(|file| read(file.get_ref().as_fd(), buffer).map_err(io::Error::from));
-            if let Ok(done) = tried {
-                return done;
+            let attempt = ready.try_io(|file| read(file.get_ref().as_fd(), buffer).map_err(io::Error::from));
+            if let Ok(result) = attempt {
+                return result;
             }
         }
     }
@@ -153,8 +153,8 @@ impl Tap {
     ///
     /// # Errors
     /// When the device is gone, or the kernel rejects the frame as invalid.
-    pub fn write(&self, pieces: &[IoSlice<'_>]) -> io::Result<()> {
-        match writev(self.file.get_ref().as_fd(), pieces) {
+    pub fn write(&self, chunks: &[IoSlice<'_>]) -> io::Result<()> {
+        match writev(self.file.get_ref().as_fd(), chunks) {
             Ok(_) | Err(Errno::EAGAIN | Errno::ENOBUFS | Errno::EIO) => Ok(()),
             Err(errno) => Err(errno.into()),
         }
@@ -166,16 +166,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_host_without_such_devices_lacks_is_told_with_what_helps() {
-        for (errno, helps) in [(Errno::ENOENT, "mknod"), (Errno::ENODEV, "modprobe tun"), (Errno::EPERM, "--device")] {
-            let (_, next) = remedy(errno).unwrap().split_once(": ").unwrap();
-            assert!(next.contains(helps), "{errno}: {next}");
+    fn missing_tun_errors_include_a_remedy() {
+        for (errno, expected) in [(Errno::ENOENT, "mknod"), (Errno::ENODEV, "modprobe tun"), (Errno::EPERM, "--device")]
+        {
+            let (_, hint) = remedy(errno).unwrap().split_once(": ").unwrap();
+            assert!(hint.contains(expected), "{errno}: {hint}");
         }
         assert_eq!(remedy(Errno::EMFILE), None);
     }
 
     #[tokio::test]
-    async fn names_that_are_none_are_refused() {
+    async fn invalid_names_are_rejected() {
         for name in ["", "sixteen-letters!", "a/b", "tap%d", "a b"] {
             assert_eq!(Tap::open(name).unwrap_err().kind(), io::ErrorKind::InvalidInput, "{name:?}");
         }

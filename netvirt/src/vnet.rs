@@ -60,25 +60,28 @@ impl Vnet {
     /// Whether a kernel may get this header, with the frame of `length` bytes that begins with `head`. Only a checksum of
     /// TCP or UDP may be left open, since the kernel writes the sum wherever the header says; and the only trains allowed
     /// are those of TCP.
-    pub fn is_sound(&self, head: &[u8], length: usize) -> bool {
-        let sums = self.flags & NEEDS_CSUM == 0
+    pub fn is_valid(&self, head: &[u8], length: usize) -> bool {
+        let checksum_ok = self.flags & NEEDS_CSUM == 0
             || transport(head, length).is_some_and(|(at, protocol)| {
-                let stands = if protocol == IpProtocol::Tcp { TCP_CSUM_AT } else { UDP_CSUM_AT };
+                let expected_offset = if protocol == IpProtocol::Tcp { TCP_CSUM_AT } else { UDP_CSUM_AT };
                 let (start, offset) = (usize::from(self.csum_start), usize::from(self.csum_offset));
-                (start, offset) == (at, stands) && start + offset + 2 <= length
+                (start, offset) == (at, expected_offset) && start + offset + 2 <= length
             });
-        let train = !self.is_train() || self.train(head, length).is_some();
-        self.flags & !(NEEDS_CSUM | DATA_VALID) == 0 && usize::from(self.header_bytes) <= length && sums && train
+        let gso_ok = !self.is_gso() || self.gso_layout(head, length).is_some();
+        self.flags & !(NEEDS_CSUM | DATA_VALID) == 0
+            && usize::from(self.header_bytes) <= length
+            && checksum_ok
+            && gso_ok
     }
 
     /// Whether the frame is a train of TCP segments.
-    pub fn is_train(&self) -> bool {
+    pub fn is_gso(&self) -> bool {
         self.gso_type != GSO_NONE
     }
 
     /// The train of TCP segments in a frame of `length` bytes whose headers are in `head`; none when it is no well-formed
     /// train.
-    pub fn train(&self, head: &[u8], length: usize) -> Option<Train> {
+    pub fn gso_layout(&self, head: &[u8], length: usize) -> Option<GsoLayout> {
         let version = match self.gso_type & !GSO_ECN {
             GSO_TCPV4 => 4,
             GSO_TCPV6 => 6,
@@ -88,11 +91,11 @@ impl Vnet {
         let tcp = head.get(tcp_at..).filter(|tcp| protocol == IpProtocol::Tcp && tcp.len() >= TCP_BYTES)?;
         let packet = &head[HEADER_BYTES..];
         // With extension headers before TCP, a network card does not segment.
-        let plain = version == 4 || tcp_at == HEADER_BYTES + IPV6_BYTES;
+        let no_extensions = version == 4 || tcp_at == HEADER_BYTES + IPV6_BYTES;
         let tcp_bytes = usize::from(tcp[12] >> 4) * 4;
         let (bytes, segment) = (tcp_at + tcp_bytes, usize::from(self.gso_bytes));
-        let right = packet[0] >> 4 == version
-            && plain
+        let is_valid = packet[0] >> 4 == version
+            && no_extensions
             && self.flags & NEEDS_CSUM != 0
             && (self.csum_start.into(), self.csum_offset.into()) == (tcp_at, TCP_CSUM_AT)
             && frame::length(head) == Some(length)
@@ -101,14 +104,14 @@ impl Vnet {
             && (1..length).contains(&bytes)
             && segment > 0
             && (length - bytes).div_ceil(segment) <= SEGMENTS_MAX;
-        right.then(|| Train { vnet: *self, tcp_at, head: bytes, segment, total: length - bytes })
+        is_valid.then(|| GsoLayout { vnet: *self, tcp_at, head: bytes, segment, total: length - bytes })
     }
 }
 
 /// A train of TCP segments: the headers once, then the segments' data. All segments have the same length, except that the
 /// last may be shorter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Train {
+pub struct GsoLayout {
     vnet: Vnet,
     tcp_at: usize,
     /// Length of all headers.
@@ -119,25 +122,25 @@ pub struct Train {
     pub total: usize,
 }
 
-impl Train {
+impl GsoLayout {
     /// Makes a frame of its own from a part of the train, with a header before it. `part` is a range of the train's data
     /// that begins with a segment; `head` has the train's headers, and `carried` the data of the part.
-    pub fn part(&self, head: &[u8], part: Range<usize>, carried: &[&[u8]]) -> Vec<u8> {
+    pub fn part(&self, head: &[u8], part: Range<usize>, payload: &[&[u8]]) -> Vec<u8> {
         let length = part.len();
         let mut vnet = Vnet { header_bytes: self.head as u16, ..self.vnet };
         if length <= self.segment {
             (vnet.gso_type, vnet.gso_bytes) = (GSO_NONE, 0);
         }
-        let mut whole = Vec::with_capacity(VNET_BYTES + self.head + length);
-        whole.extend_from_slice(&vnet.to_bytes());
-        whole.extend_from_slice(head);
-        carried.iter().for_each(|bytes| whole.extend_from_slice(bytes));
-        self.mend(&mut whole[VNET_BYTES..VNET_BYTES + self.head], &part);
-        whole
+        let mut buffer = Vec::with_capacity(VNET_BYTES + self.head + length);
+        buffer.extend_from_slice(&vnet.to_bytes());
+        buffer.extend_from_slice(head);
+        payload.iter().for_each(|bytes| buffer.extend_from_slice(bytes));
+        self.patch_headers(&mut buffer[VNET_BYTES..VNET_BYTES + self.head], &part);
+        buffer
     }
 
     /// Adapts the train's headers to a part.
-    fn mend(&self, head: &mut [u8], part: &Range<usize>) {
+    fn patch_headers(&self, head: &mut [u8], part: &Range<usize>) {
         let (ip, tcp) = head.split_at_mut(self.tcp_at);
         let ip = &mut ip[HEADER_BYTES..];
         let tcp_bytes = (tcp.len() + part.len()) as u16;

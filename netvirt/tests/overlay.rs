@@ -18,11 +18,11 @@ use fabric::seams::real::{KernelClock, KernelEntropy, seams};
 use fabric::testing;
 use fabric::transport::{Handlers, Transport, TransportConfig};
 use netvirt::directory::{Endpoint, Network, Tenant};
+use netvirt::dns::DnsZone;
 use netvirt::drops::{Drops, Reason};
-use netvirt::names::Names;
 use netvirt::netns::Netns;
 use netvirt::plane::{Paths, Plane};
-use netvirt::switch::{Guarded, Port, Service, ServiceMachine, Switch, Tagged};
+use netvirt::switch::{LabelsByAddress, MachineFirewall, Port, Service, ServiceMachine, Switch};
 use tokio_util::task::AbortOnDropHandle;
 
 const MTU: u16 = 1_350;
@@ -38,7 +38,7 @@ fn network() -> Network {
 /// All networks have the same subnets, as those of different tenants may.
 fn network_of(vni: Vni) -> Network {
     let subnets = ["10.9.0.0/24", "fd09::/64"].map(|text| text.parse().unwrap()).to_vec();
-    Network::new(vni, Tenant::named(&vni.to_string()), subnets, MTU)
+    Network::new(vni, Tenant::from_name(&vni.to_string()), subnets, MTU)
 }
 
 fn port(endpoint: &Endpoint) -> Port {
@@ -56,9 +56,9 @@ struct Node {
 }
 
 /// The parts of a network that a daemon keeps while it runs.
-struct Running {
+struct RunningNetwork {
     switch: Arc<Switch>,
-    _carries: AbortOnDropHandle<()>,
+    _forwarding: AbortOnDropHandle<()>,
 }
 
 impl Node {
@@ -90,19 +90,19 @@ impl Node {
     }
 
     /// Starts to carry a network with these endpoints.
-    async fn run(&self, all: &[Endpoint]) -> Running {
+    async fn run(&self, all: &[Endpoint]) -> RunningNetwork {
         self.run_in(vni(), all).await
     }
 
-    async fn run_in(&self, vni: Vni, all: &[Endpoint]) -> Running {
-        let own = all.iter().filter(|endpoint| endpoint.node == self.transport.id()).map(port);
+    async fn run_in(&self, vni: Vni, all: &[Endpoint]) -> RunningNetwork {
+        let local = all.iter().filter(|endpoint| endpoint.node == self.transport.id()).map(port);
         let (name, network) = (format!("{}-{vni}", self.namespace), network_of(vni));
-        let switch = Switch::open(&name, &network, &own.collect::<Vec<_>>()).await.unwrap();
+        let switch = Switch::open(&name, &network, &local.collect::<Vec<_>>()).await.unwrap();
         let switch = Arc::new(switch);
         self.plane.set(&network, switch.clone(), 1, all.to_vec()).unwrap();
         let (plane, tap) = (self.plane.clone(), switch.tap());
-        let carries = tokio::spawn(async move { drop(plane.carry(vni, &tap).await) });
-        Running { switch, _carries: AbortOnDropHandle::new(carries) }
+        let forwarding = tokio::spawn(async move { drop(plane.forward_from_tap(vni, &tap).await) });
+        RunningNetwork { switch, _forwarding: AbortOnDropHandle::new(forwarding) }
     }
 
     /// Counts of dropped frames, without the reasons that always occur.
@@ -122,41 +122,41 @@ impl Drop for Node {
 }
 
 /// A machine that is attached to the network.
-async fn machine(on: &Running, endpoint: &Endpoint) -> Host {
+async fn machine(on: &RunningNetwork, endpoint: &Endpoint) -> Host {
     let host = Host::new(&format!("m{}", endpoint.machine.0[0]));
     on.switch.attach(&port(endpoint), &host.namespace, "eth0", true).await.unwrap();
     host
 }
 
 /// How many frames the switch dropped for this reason.
-async fn count(on: &Running, reason: Reason) -> u64 {
-    on.switch.dropped().await.unwrap().into_iter().find(|(of, _)| *of == reason).unwrap().1
+async fn drop_count(on: &RunningNetwork, reason: Reason) -> u64 {
+    on.switch.drop_counts().await.unwrap().into_iter().find(|(counted, _)| *counted == reason).unwrap().1
 }
 
 /// The address of nodes in most tests.
-const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
 /// Two nodes that know each other.
 fn pair() -> (Node, Node) {
-    pair_at(HERE)
+    pair_at(LOCALHOST)
 }
 
 fn pair_at(at: IpAddr) -> (Node, Node) {
     let ca = CaKey::generate(&KernelEntropy, KernelClock.wall());
     let (a, b) = (Node::start(&ca, "a", at), Node::start(&ca, "b", at));
-    a.transport.learn(b.transport.id(), b.transport.local_addr().unwrap());
-    b.transport.learn(a.transport.id(), a.transport.local_addr().unwrap());
+    a.transport.set_peer_address(b.transport.id(), b.transport.local_addr().unwrap());
+    b.transport.set_peer_address(a.transport.id(), a.transport.local_addr().unwrap());
     (a, b)
 }
 
-async fn pings(from: &Host, to: &str) {
-    let said = from.run(&format!("ping -n -c 3 -i 0.2 -W 2 {to}")).await;
-    assert!(said.contains("3 received"), "{said}");
+async fn assert_ping(from: &Host, to: &str) {
+    let output = from.run(&format!("ping -n -c 3 -i 0.2 -W 2 {to}")).await;
+    assert!(output.contains("3 received"), "{output}");
 }
 
-async fn pings_in_vain(from: &Host, arguments: &str) {
-    let (well, said) = from.try_run(&format!("ping -n -c 2 -i 0.2 -W 1 {arguments}")).await;
-    assert!(!well, "{said}");
+async fn assert_ping_fails(from: &Host, arguments: &str) {
+    let (succeeded, output) = from.try_run(&format!("ping -n -c 2 -i 0.2 -W 1 {arguments}")).await;
+    assert!(!succeeded, "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -167,7 +167,7 @@ async fn machines_of_two_nodes_reach_each_other_by_ipv4_and_ipv6() {
     let (on_a, on_b) = (a.run(&all).await, b.run(&all).await);
     let (one, _other) = (machine(&on_a, &all[0]).await, machine(&on_b, &all[1]).await);
     for target in ["10.9.0.11", "fd09::b", "10.9.0.1", "fd09::1"] {
-        pings(&one, target).await;
+        assert_ping(&one, target).await;
     }
     // The largest packets that the network takes.
     one.run(&format!("ping -n -c 2 -i 0.2 -W 2 -M do -s {} 10.9.0.11", MTU - 28)).await;
@@ -190,8 +190,8 @@ async fn nodes_may_reach_each_other_by_ipv6() {
     for target in ["10.9.0.11", "fd09::b"] {
         one.run(&format!("ping -n -c 2 -i 0.2 -W 2 -s {} {target}", MTU - 48)).await;
         let _server = other.iperf_server().await;
-        let said = one.run(&format!("iperf3 --client {target} --bytes 5M --json")).await;
-        assert!(!said.contains("\"error\""), "{said}");
+        let output = one.run(&format!("iperf3 --client {target} --bytes 5M --json")).await;
+        assert!(!output.contains("\"error\""), "{output}");
     }
 }
 
@@ -207,48 +207,48 @@ async fn tcp_gets_through_in_both_directions() {
         for target in targets {
             for reverse in ["", "--reverse"] {
                 let _server = server.iperf_server().await;
-                let said = client.run(&format!("iperf3 --client {target} --bytes 20M --json {reverse}")).await;
-                assert!(!said.contains("\"error\""), "{said}");
+                let output = client.run(&format!("iperf3 --client {target} --bytes 20M --json {reverse}")).await;
+                assert!(!output.contains("\"error\""), "{output}");
             }
         }
     }
-    let other = |node: &Node| node.dropped().into_iter().find(|(reason, _)| !is_of_load(*reason));
+    let other = |node: &Node| node.dropped().into_iter().find(|(reason, _)| !is_congestion(*reason));
     assert_eq!((other(&a), other(&b)), (None, None));
 }
 
 /// Whether a full path explains the loss, which TCP copes with.
-fn is_of_load(reason: Reason) -> bool {
+fn is_congestion(reason: Reason) -> bool {
     matches!(reason, Reason::Congested | Reason::Incomplete)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and namespaces"]
-async fn machines_of_one_node_go_on_while_its_daemon_is_away_and_reach_others_when_it_is_back() {
+async fn local_traffic_survives_daemon_restart_and_remote_resumes() {
     let (a, b) = pair();
     let all = [a.endpoint(10), b.endpoint(11), a.endpoint(12)];
     let (on_a, on_b) = (a.run(&all).await, b.run(&all).await);
     let (one, _two) = (machine(&on_a, &all[0]).await, machine(&on_a, &all[2]).await);
     let _other = machine(&on_b, &all[1]).await;
-    pings(&one, "10.9.0.11").await;
+    assert_ping(&one, "10.9.0.11").await;
     a.plane.remove(vni());
     drop(on_a);
-    pings(&one, "10.9.0.12").await;
-    pings(&one, "fd09::c").await;
-    pings_in_vain(&one, "10.9.0.11").await;
+    assert_ping(&one, "10.9.0.12").await;
+    assert_ping(&one, "fd09::c").await;
+    assert_ping_fails(&one, "10.9.0.11").await;
     let on_a = a.run(&all).await;
-    pings(&one, "10.9.0.11").await;
-    pings(&one, "fd09::b").await;
+    assert_ping(&one, "10.9.0.11").await;
+    assert_ping(&one, "fd09::b").await;
     // Attach again, as a restarted daemon does; detach, and detach once more what is detached already.
     on_a.switch.attach(&port(&all[0]), &one.namespace, "eth0", true).await.unwrap();
-    pings(&one, "10.9.0.12").await;
+    assert_ping(&one, "10.9.0.12").await;
     on_a.switch.detach(all[2].machine).await.unwrap();
     on_a.switch.detach(all[2].machine).await.unwrap();
-    pings_in_vain(&one, "10.9.0.12").await;
+    assert_ping_fails(&one, "10.9.0.12").await;
     a.plane.remove(vni());
     drop(on_a);
     let on_a = a.run(&all[1..2]).await;
-    let (_, said) = one.try_run("ip link show eth0").await;
-    assert!(said.contains("does not exist"), "{said}");
+    let (_, output) = one.try_run("ip link show eth0").await;
+    assert!(output.contains("does not exist"), "{output}");
     a.plane.remove(vni());
     Arc::into_inner(on_a.switch).unwrap().close().unwrap();
     assert_eq!(Netns::names(&a.namespace).unwrap(), Vec::<String>::new());
@@ -256,53 +256,53 @@ async fn machines_of_one_node_go_on_while_its_daemon_is_away_and_reach_others_wh
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and namespaces"]
-async fn a_network_whose_devices_somebody_deletes_is_opened_anew() {
+async fn deleted_devices_are_restored_on_reopen() {
     let (a, b) = pair();
     let all = [a.endpoint(10), b.endpoint(11)];
     let (mut on_a, on_b) = (a.run(&all).await, b.run(&all).await);
     let (one, _other) = (machine(&on_a, &all[0]).await, machine(&on_b, &all[1]).await);
     let own = [port(&all[0])];
     for device in ["fabric", "br0"] {
-        pings(&one, "10.9.0.11").await;
-        assert_eq!(on_a.switch.lacking(&own).await.unwrap(), []);
+        assert_ping(&one, "10.9.0.11").await;
+        assert_eq!(on_a.switch.broken_ports(&own).await.unwrap(), []);
         ip(&format!("-n {}-{} link delete {device}", a.namespace, vni()));
-        let missing = on_a.switch.lacking(&own).await.unwrap_err().to_string();
+        let missing = on_a.switch.broken_ports(&own).await.unwrap_err().to_string();
         assert!(missing.contains(device), "{missing}");
         a.plane.remove(vni());
         drop(on_a);
         on_a = a.run(&all).await;
-        for port in on_a.switch.lacking(&own).await.unwrap() {
+        for port in on_a.switch.broken_ports(&own).await.unwrap() {
             on_a.switch.attach(&port, &one.namespace, "eth0", true).await.unwrap();
         }
     }
-    pings(&one, "10.9.0.11").await;
+    assert_ping(&one, "10.9.0.11").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and namespaces"]
-async fn a_machine_may_use_its_own_addresses_alone_and_sends_to_all_at_a_bounded_rate() {
+async fn spoofing_is_blocked_and_broadcasts_are_limited() {
     let (a, _b) = pair();
     let all = [a.endpoint(10), a.endpoint(12)];
     let on_a = a.run(&all).await;
     let (one, _two) = (machine(&on_a, &all[0]).await, machine(&on_a, &all[1]).await);
-    pings(&one, "10.9.0.12").await;
-    assert_eq!(on_a.switch.dropped().await.unwrap().iter().map(|(_, count)| count).sum::<u64>(), 0);
+    assert_ping(&one, "10.9.0.12").await;
+    assert_eq!(on_a.switch.drop_counts().await.unwrap().iter().map(|(_, count)| count).sum::<u64>(), 0);
 
     one.ip("addr add 10.9.0.99/24 dev eth0");
     one.ip("addr add fd09::99/64 dev eth0 nodad");
-    pings_in_vain(&one, "-I 10.9.0.99 10.9.0.12").await;
-    let of_ipv4 = count(&on_a, Reason::SpoofedAddress).await;
-    pings_in_vain(&one, "-I fd09::99 fd09::c").await;
-    assert!(of_ipv4 > 0 && count(&on_a, Reason::SpoofedAddress).await > of_ipv4);
+    assert_ping_fails(&one, "-I 10.9.0.99 10.9.0.12").await;
+    let ipv4_drops = drop_count(&on_a, Reason::SpoofedAddress).await;
+    assert_ping_fails(&one, "-I fd09::99 fd09::c").await;
+    assert!(ipv4_drops > 0 && drop_count(&on_a, Reason::SpoofedAddress).await > ipv4_drops);
 
     one.namespace.within(flood).unwrap();
-    assert!(count(&on_a, Reason::Flood).await > 0);
+    assert!(drop_count(&on_a, Reason::Flood).await > 0);
 
     one.ip("link set eth0 address 06:00:00:00:00:99");
-    pings_in_vain(&one, "10.9.0.12").await;
-    assert!(count(&on_a, Reason::SpoofedMac).await > 0);
+    assert_ping_fails(&one, "10.9.0.12").await;
+    assert!(drop_count(&on_a, Reason::SpoofedMac).await > 0);
     one.ip(&format!("link set eth0 address {}", all[0].mac));
-    pings(&one, "10.9.0.12").await;
+    assert_ping(&one, "10.9.0.12").await;
 }
 
 /// Sends far more broadcasts at once than a machine may.
@@ -317,29 +317,29 @@ fn flood() -> std::io::Result<()> {
 #[ignore = "needs root and namespaces"]
 async fn a_network_that_floods_does_not_starve_another_one() {
     let (a, b) = pair();
-    let (of_one, of_other) = (vni(), Vni::new(10).unwrap());
-    let (floods, quiet) = ([10, 11], [20, 21]);
+    let (noisy_vni, quiet_vni) = (vni(), Vni::new(10).unwrap());
+    let (noisy, quiet) = ([10, 11], [20, 21]);
     let mut machines = Vec::new();
     let mut running = Vec::new();
-    for (vni, [here, there]) in [(of_one, floods), (of_other, quiet)] {
-        let all = [a.endpoint_in(vni, here), b.endpoint_in(vni, there)];
+    for (vni, [n_a, n_b]) in [(noisy_vni, noisy), (quiet_vni, quiet)] {
+        let all = [a.endpoint_in(vni, n_a), b.endpoint_in(vni, n_b)];
         let (on_a, on_b) = (a.run_in(vni, &all).await, b.run_in(vni, &all).await);
         machines.push([machine(&on_a, &all[0]).await, machine(&on_b, &all[1]).await]);
         running.push([on_a, on_b]);
     }
-    let ([from, to], [asks, _answers]) = (&machines[0], &machines[1]);
+    let ([from, to], [pinger, _target]) = (&machines[0], &machines[1]);
     let _server = to.iperf_server().await;
     let mut flood =
         from.start("iperf3 --client 10.9.0.11 --udp --bitrate 0 --time 4 --forceflush", "connected to").await;
-    let said = asks.run("ping -n -c 20 -i 0.1 -W 2 10.9.0.21").await;
+    let output = pinger.run("ping -n -c 20 -i 0.1 -W 2 10.9.0.21").await;
     // A host that is too slow, as with an unoptimised build, loses packets of all networks.
-    let heard = said.matches("ttl=").count();
-    assert!(heard >= 10, "{said}");
+    let replies = output.matches("ttl=").count();
+    assert!(replies >= 10, "{output}");
     assert!(flood.try_wait().unwrap().is_none(), "it has flooded as long as that");
 }
 
 /// A machine's socket that has joined a multicast group and receives at this port.
-fn member(of: &Host, group: &str, port: u16) -> std::net::UdpSocket {
+fn join_group(host: &Host, group: &str, port: u16) -> std::net::UdpSocket {
     let group: IpAddr = group.parse().unwrap();
     let join = || {
         #[expect(clippy::disallowed_methods, reason = "what a machine does")]
@@ -351,24 +351,24 @@ fn member(of: &Host, group: &str, port: u16) -> std::net::UdpSocket {
         socket.set_read_timeout(Some(testing::deadline()))?;
         Ok(socket)
     };
-    of.namespace.within(join).unwrap()
+    host.namespace.within(join).unwrap()
 }
 
-fn say_to_group(from: &Host, word: u8) {
+fn send_mdns(from: &Host, byte: u8) {
     #[expect(clippy::disallowed_methods, reason = "what a machine does")]
     let sender = from.namespace.within(|| std::net::UdpSocket::bind("0.0.0.0:0")).unwrap();
-    sender.send_to(&[word], "224.0.0.251:5353").unwrap();
+    sender.send_to(&[byte], "224.0.0.251:5353").unwrap();
 }
 
 /// Sends datagrams to a multicast group until the member has received all; returns how many frames reached `bystander`
 /// meanwhile.
-async fn sends_to_group(from: &Host, group: &str, member: &std::net::UdpSocket, bystander: &Host) -> u64 {
-    let came = async || {
+async fn send_to_group(from: &Host, group: &str, member: &std::net::UdpSocket, bystander: &Host) -> u64 {
+    let rx_packets = async || {
         let counts = bystander.run("cat /proc/net/dev").await;
         let line = counts.lines().find_map(|line| line.trim().strip_prefix("eth0:")).expect("it has an interface");
         line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
     };
-    let (before, port) = (came().await, member.local_addr().unwrap().port());
+    let (before, port) = (rx_packets().await, member.local_addr().unwrap().port());
     let sender = from.namespace.within(|| {
         #[expect(clippy::disallowed_methods, reason = "what a machine does")]
         std::net::UdpSocket::bind(if group.contains(':') { "[::]:0" } else { "0.0.0.0:0" })
@@ -376,33 +376,33 @@ async fn sends_to_group(from: &Host, group: &str, member: &std::net::UdpSocket, 
     let sender = sender.unwrap();
     for n in 0..GROUP_FRAMES {
         sender.send_to(&[n], (group, port)).unwrap();
-        let mut heard = [0; 2];
-        assert_eq!((member.recv(&mut heard).unwrap(), heard[0]), (1, n), "to {group}");
+        let mut buffer = [0; 2];
+        assert_eq!((member.recv(&mut buffer).unwrap(), buffer[0]), (1, n), "to {group}");
     }
-    came().await - before
+    rx_packets().await - before
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and namespaces"]
-async fn a_machine_is_reached_when_it_begins_again_and_so_is_who_has_its_address_after_it() {
+async fn restarted_machine_and_reassigned_address_are_reachable() {
     let (a, b) = pair();
     let all = [a.endpoint(10), b.endpoint(11)];
     let (on_a, on_b) = (a.run(&all).await, b.run(&all).await);
     let (one, _last_run) = (machine(&on_a, &all[0]).await, machine(&on_b, &all[1]).await);
-    pings(&one, "10.9.0.11").await;
+    assert_ping(&one, "10.9.0.11").await;
     // An open connection keeps the namespace of the machine's last run alive.
-    let _again = machine(&on_b, &all[1]).await;
-    let heir = Endpoint { addresses: all[1].addresses.clone(), ..b.endpoint(12) };
+    let _restarted = machine(&on_b, &all[1]).await;
+    let successor = Endpoint { addresses: all[1].addresses.clone(), ..b.endpoint(12) };
     for to in ["10.9.0.11", "fd09::b"] {
-        pings(&one, to).await;
+        assert_ping(&one, to).await;
     }
     on_b.switch.detach(all[1].machine).await.unwrap();
     for (node, running) in [(&a, &on_a), (&b, &on_b)] {
-        node.plane.set(&network(), running.switch.clone(), 2, vec![all[0].clone(), heir.clone()]).unwrap();
+        node.plane.set(&network(), running.switch.clone(), 2, vec![all[0].clone(), successor.clone()]).unwrap();
     }
-    let _heir = machine(&on_b, &heir).await;
+    let _successor = machine(&on_b, &successor).await;
     for to in ["10.9.0.11", "fd09::b"] {
-        pings(&one, to).await;
+        assert_ping(&one, to).await;
     }
     assert_eq!((a.dropped(), b.dropped()), (vec![], vec![]));
 }
@@ -411,7 +411,7 @@ const GROUP_FRAMES: u8 = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and namespaces"]
-async fn what_is_for_a_group_comes_to_all_its_members_and_soon_to_nobody_else() {
+async fn multicast_converges_to_group_members_only() {
     let (a, b) = pair();
     let all = [a.endpoint(10), b.endpoint(11), b.endpoint(12)];
     let (on_a, on_b) = (a.run(&all).await, b.run(&all).await);
@@ -419,60 +419,60 @@ async fn what_is_for_a_group_comes_to_all_its_members_and_soon_to_nobody_else() 
     let (two, three) = (machine(&on_b, &all[1]).await, machine(&on_b, &all[2]).await);
     // Multicast DNS: a link-local group that all machines receive by IPv4 (RFC 4541, 2.1.2).
     for group in ["224.0.0.251", "ff02::fb"] {
-        let joined = member(&two, group, 5353);
-        sends_to_group(&one, group, &joined, &three).await;
+        let joined = join_group(&two, group, 5353);
+        send_to_group(&one, group, &joined, &three).await;
     }
     // Before the bridge has queried the membership once, it sends multicast to all ports.
     for group in ["239.1.2.3", "ff05::1:3"] {
-        let joined = member(&two, group, 9_000);
-        let began = tokio::time::Instant::now();
-        while sends_to_group(&one, group, &joined, &three).await >= GROUP_FRAMES.into() {
-            assert!(began.elapsed() < testing::deadline(), "{group} comes to machines that want nothing of it");
-            pings(&one, "10.9.0.11").await;
+        let joined = join_group(&two, group, 9_000);
+        let started = tokio::time::Instant::now();
+        while send_to_group(&one, group, &joined, &three).await >= GROUP_FRAMES.into() {
+            assert!(started.elapsed() < testing::deadline(), "{group} comes to machines that want nothing of it");
+            assert_ping(&one, "10.9.0.11").await;
         }
     }
     // Neighbour discovery uses multicast, too.
     two.ip("neigh flush all");
-    pings(&two, "fd09::c").await;
-    pings(&two, "fd09::1").await;
+    assert_ping(&two, "fd09::c").await;
+    assert_ping(&two, "fd09::1").await;
     assert_eq!((a.dropped(), b.dropped()), (vec![], vec![]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and namespaces"]
-async fn a_network_has_no_way_to_its_host_nor_to_another_network() {
+async fn network_is_isolated_from_host_and_other_networks() {
     let (a, b) = pair();
     // Two tenants: the same subnet on two switches that are not connected.
-    let (of_one, of_other) = ([a.endpoint(10)], [b.endpoint(11)]);
-    let (on_a, on_b) = (a.run(&of_one).await, b.run(&of_other).await);
-    let (one, _other) = (machine(&on_a, &of_one[0]).await, machine(&on_b, &of_other[0]).await);
-    pings(&one, "10.9.0.1").await;
-    pings_in_vain(&one, "10.9.0.11").await;
+    let (a_endpoints, b_endpoints) = ([a.endpoint(10)], [b.endpoint(11)]);
+    let (on_a, on_b) = (a.run(&a_endpoints).await, b.run(&b_endpoints).await);
+    let (one, _other) = (machine(&on_a, &a_endpoints[0]).await, machine(&on_b, &b_endpoints[0]).await);
+    assert_ping(&one, "10.9.0.1").await;
+    assert_ping_fails(&one, "10.9.0.11").await;
     // The machine does not reach a server that listens on all addresses of the host.
     let listener = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (reached, said) = one.try_run(&format!("bash -c :</dev/tcp/10.9.0.1/{port}")).await;
-    assert!(!reached && said.contains("refused"), "{said}");
+    let (reached, output) = one.try_run(&format!("bash -c :</dev/tcp/10.9.0.1/{port}")).await;
+    assert!(!reached && output.contains("refused"), "{output}");
     let inside = on_a.switch.interfaces().await.unwrap();
     assert_eq!(inside.iter().filter(|name| !name.starts_with("m-")).collect::<Vec<_>>(), ["br0", "fabric", "lo"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and namespaces"]
-async fn the_name_server_also_answers_at_the_loopback_and_nobody_else_gets_there() {
+async fn loopback_dns_works_and_other_loopback_is_blocked() {
     let (a, _b) = pair();
     let all = [a.endpoint(10), a.endpoint(12)];
     let on_a = a.run(&all).await;
     let (one, two) = (machine(&on_a, &all[0]).await, machine(&on_a, &all[1]).await);
-    let server = on_a.switch.names().unwrap();
-    let here = [("web".to_owned(), vec![all[1].addresses[0]])].into();
-    server.set(Names { tenant: "acme".into(), here, ..Names::default() });
+    let server = on_a.switch.start_dns().unwrap();
+    let hosts = [("web".to_owned(), vec![all[1].addresses[0]])].into();
+    server.set(DnsZone { tenant: "acme".into(), hosts, ..DnsZone::default() });
     // Changes of services leave its address alone.
-    on_a.switch.serve(&service(&[(&all[1], true)])).await.unwrap();
-    on_a.switch.serve(&[]).await.unwrap();
-    let mut asked = MessageBuilder::new_vec().question();
-    asked.push((Name::vec_from_str("web").unwrap(), Rtype::A)).unwrap();
-    let question = asked.finish();
+    on_a.switch.set_services(&service(&[(&all[1], true)])).await.unwrap();
+    on_a.switch.set_services(&[]).await.unwrap();
+    let mut builder = MessageBuilder::new_vec().question();
+    builder.push((Name::vec_from_str("web").unwrap(), Rtype::A)).unwrap();
+    let question = builder.finish();
     #[expect(clippy::disallowed_methods, reason = "what a machine does")]
     let socket = one.namespace.within(|| std::net::UdpSocket::bind("0.0.0.0:53")).expect("its own port 53 is free");
     socket.set_read_timeout(Some(testing::deadline())).unwrap();
@@ -493,83 +493,86 @@ async fn the_name_server_also_answers_at_the_loopback_and_nobody_else_gets_there
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and namespaces"]
-async fn a_firewall_judges_what_begins_and_lets_answers_pass() {
+async fn firewall_filters_new_connections_and_allows_replies() {
     let (a, b) = pair();
     let all = [a.endpoint(10), b.endpoint(11)];
     let (on_a, on_b) = (a.run(&all).await, b.run(&all).await);
     let (one, two) = (machine(&on_a, &all[0]).await, machine(&on_b, &all[1]).await);
     let rules = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
-    let guard = |rules| [Guarded { port: port(&all[1]), rules }];
+    let guard = |rules| [MachineFirewall { port: port(&all[1]), rules }];
 
     // Other machines may open no connection to machine 11, but it may open any.
-    on_b.switch.guard(&guard(rules(&["deny in any"])), &Tagged::new()).await.unwrap();
-    pings(&two, "10.9.0.10").await;
-    pings(&two, "fd09::a").await;
-    let heard = member(&two, "224.0.0.251", 5353);
-    say_to_group(&one, 1);
+    on_b.switch.set_firewall(&guard(rules(&["deny in any"])), &LabelsByAddress::new()).await.unwrap();
+    assert_ping(&two, "10.9.0.10").await;
+    assert_ping(&two, "fd09::a").await;
+    let receiver = join_group(&two, "224.0.0.251", 5353);
+    send_mdns(&one, 1);
     for target in ["10.9.0.11", "fd09::b", &format!("{}%eth0", all[1].mac.link_local())] {
-        pings_in_vain(&one, target).await;
+        assert_ping_fails(&one, target).await;
     }
-    let denied = on_b.switch.denied().await.unwrap();
+    let denied = on_b.switch.denied_packets().await.unwrap();
     assert!(denied >= 7, "{denied}");
-    on_b.switch.guard(&guard(rules(&["allow in udp 5353", "deny in any"])), &Tagged::new()).await.unwrap();
-    say_to_group(&one, 2);
-    let mut word = [0];
-    heard.recv(&mut word).unwrap();
-    assert_eq!(word, [2], "what was for a group before did not come");
+    on_b.switch
+        .set_firewall(&guard(rules(&["allow in udp 5353", "deny in any"])), &LabelsByAddress::new())
+        .await
+        .unwrap();
+    send_mdns(&one, 2);
+    let mut byte = [0];
+    receiver.recv(&mut byte).unwrap();
+    assert_eq!(byte, [2], "what was for a group before did not come");
 
     // Machine 10 may connect to one port, because of its tag; no other machine may.
     let labels = Labels::from([("role".to_owned(), "web".to_owned())]);
-    let tagged: Tagged = all[0].addresses.iter().map(|ip| (*ip, labels.clone())).collect();
+    let tagged: LabelsByAddress = all[0].addresses.iter().map(|ip| (*ip, labels.clone())).collect();
     let allowed = rules(&["allow in tcp 5201 from tag role=web", "deny in any"]);
-    on_b.switch.guard(&guard(allowed), &tagged).await.unwrap();
+    on_b.switch.set_firewall(&guard(allowed), &tagged).await.unwrap();
     for target in ["10.9.0.11", "fd09::b"] {
         let _server = two.iperf_server().await;
         one.run(&format!("iperf3 --client {target} --bytes 1M")).await;
     }
     let _server = two.start("iperf3 --server --one-off --forceflush --port 5202", "Server listening").await;
-    let (well, _) = one.try_run("timeout 2 iperf3 --client 10.9.0.11 --port 5202 --connect-timeout 1000").await;
-    assert!(!well && on_b.switch.denied().await.unwrap() > denied);
+    let (succeeded, _) = one.try_run("timeout 2 iperf3 --client 10.9.0.11 --port 5202 --connect-timeout 1000").await;
+    assert!(!succeeded && on_b.switch.denied_packets().await.unwrap() > denied);
 
     // The firewall of machine 10's own node can restrict it as well.
-    let own = Guarded { port: port(&all[0]), rules: rules(&["deny out icmp to 10.9.0.0/24"]) };
-    on_b.switch.guard(&[], &Tagged::new()).await.unwrap();
-    on_a.switch.guard(&[own], &Tagged::new()).await.unwrap();
-    pings_in_vain(&one, "10.9.0.11").await;
-    pings(&one, "fd09::b").await;
-    pings(&one, "10.9.0.1").await;
+    let own = MachineFirewall { port: port(&all[0]), rules: rules(&["deny out icmp to 10.9.0.0/24"]) };
+    on_b.switch.set_firewall(&[], &LabelsByAddress::new()).await.unwrap();
+    on_a.switch.set_firewall(&[own], &LabelsByAddress::new()).await.unwrap();
+    assert_ping_fails(&one, "10.9.0.11").await;
+    assert_ping(&one, "fd09::b").await;
+    assert_ping(&one, "10.9.0.1").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and namespaces"]
-async fn what_claims_to_be_under_way_is_judged_as_well() {
+async fn firewall_filters_untracked_midstream_packets() {
     let (a, b) = pair();
     let all = [a.endpoint(10), b.endpoint(11)];
     let (on_a, on_b) = (a.run(&all).await, b.run(&all).await);
     let (one, two) = (machine(&on_a, &all[0]).await, machine(&on_b, &all[1]).await);
     let listener = two.namespace.within(|| TcpListener::bind("10.9.0.11:7")).unwrap();
-    let mut says = one.namespace.within(|| TcpStream::connect("10.9.0.11:7")).unwrap();
-    let (mut hears, _) = listener.accept().unwrap();
+    let mut writer = one.namespace.within(|| TcpStream::connect("10.9.0.11:7")).unwrap();
+    let (mut reader, _) = listener.accept().unwrap();
 
     // The firewall did not see this connection begin, so it cannot tell its packets from forged ones.
     let rules = vec!["deny in any".parse().unwrap()];
-    on_b.switch.guard(&[Guarded { port: port(&all[1]), rules }], &Tagged::new()).await.unwrap();
-    says.write_all(b"a secret").unwrap();
-    let began = tokio::time::Instant::now();
-    while on_b.switch.denied().await.unwrap() == 0 {
-        assert!(began.elapsed() < testing::deadline(), "nothing is denied");
+    on_b.switch.set_firewall(&[MachineFirewall { port: port(&all[1]), rules }], &LabelsByAddress::new()).await.unwrap();
+    writer.write_all(b"a secret").unwrap();
+    let started = tokio::time::Instant::now();
+    while on_b.switch.denied_packets().await.unwrap() == 0 {
+        assert!(started.elapsed() < testing::deadline(), "nothing is denied");
     }
-    hears.set_nonblocking(true).unwrap();
-    assert_eq!(hears.read(&mut [0; 9]).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
+    reader.set_nonblocking(true).unwrap();
+    assert_eq!(reader.read(&mut [0; 9]).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and namespaces"]
 async fn a_connection_survives_the_move_of_its_machine() {
     let ca = CaKey::generate(&KernelEntropy, KernelClock.wall());
-    let nodes = ["a", "b", "c"].map(|name| Node::start(&ca, name, HERE));
+    let nodes = ["a", "b", "c"].map(|name| Node::start(&ca, name, LOCALHOST));
     for (one, other) in nodes.iter().flat_map(|one| nodes.iter().map(move |other| (one, other))) {
-        one.transport.learn(other.transport.id(), other.transport.local_addr().unwrap());
+        one.transport.set_peer_address(other.transport.id(), other.transport.local_addr().unwrap());
     }
     let [a, b, c] = &nodes;
     let before = [a.endpoint(10), b.endpoint(11)];
@@ -584,8 +587,11 @@ async fn a_connection_survives_the_move_of_its_machine() {
     let on_c = c.run(&after).await;
     // After the move the firewall allows the machine no new connection in either direction.
     let rules = ["deny in any", "deny out any"].map(|text| text.parse().unwrap()).to_vec();
-    on_c.switch.guard(&[Guarded { port: port(&after[1]), rules }], &Tagged::new()).await.unwrap();
-    on_c.switch.welcome(&port(&after[1])).await.unwrap();
+    on_c.switch
+        .set_firewall(&[MachineFirewall { port: port(&after[1]), rules }], &LabelsByAddress::new())
+        .await
+        .unwrap();
+    on_c.switch.allow_migrated(&port(&after[1])).await.unwrap();
     on_c.switch.attach(&port(&after[1]), &client.namespace, "eth0", true).await.unwrap();
     for (node, on) in [(b, &on_b), (a, &on_a)] {
         assert!(node.plane.set(&network(), on.switch.clone(), 2, after.to_vec()).unwrap());
@@ -594,44 +600,44 @@ async fn a_connection_survives_the_move_of_its_machine() {
     for end in [&mut sending, &mut serving] {
         assert!(tokio::time::timeout(testing::deadline(), end.wait()).await.expect("it ends").unwrap().success());
     }
-    pings_in_vain(&client, "10.9.0.10").await;
-    on_c.switch.guard(&[], &Tagged::new()).await.unwrap();
-    pings(&client, "10.9.0.10").await;
+    assert_ping_fails(&client, "10.9.0.10").await;
+    on_c.switch.set_firewall(&[], &LabelsByAddress::new()).await.unwrap();
+    assert_ping(&client, "10.9.0.10").await;
 }
 
 /// A service with the addresses 10.9.0.200 and fd09::200. Its machines get new connections where that is said.
 fn service(machines: &[(&Endpoint, bool)]) -> [Service; 1] {
-    let of = |(endpoint, is_open): &(&Endpoint, bool)| {
+    let backend = |(endpoint, is_accepting): &(&Endpoint, bool)| {
         let (machine, addresses) = (endpoint.machine, endpoint.addresses.clone());
-        ServiceMachine { machine, addresses, is_open: *is_open }
+        ServiceMachine { machine, addresses, is_accepting: *is_accepting }
     };
     let addresses = ["10.9.0.200", "fd09::200"].map(|text| text.parse().unwrap()).to_vec();
-    [Service { addresses, machines: machines.iter().map(of).collect() }]
+    [Service { addresses, machines: machines.iter().map(backend).collect() }]
 }
 
 /// A server in a machine, at port 7.
-fn server(of: &Host) -> TcpListener {
-    let listener = of.namespace.within(|| TcpListener::bind("[::]:7")).unwrap();
+fn server(host: &Host) -> TcpListener {
+    let listener = host.namespace.within(|| TcpListener::bind("[::]:7")).unwrap();
     listener.set_nonblocking(true).unwrap();
     listener
 }
 
 /// Connects a machine to an address. Returns the number of the server that takes the connection, and both ends.
-fn connected(from: &Host, to: &str, servers: &[TcpListener]) -> (usize, TcpStream, TcpStream) {
+fn connect(from: &Host, to: &str, servers: &[TcpListener]) -> (usize, TcpStream, TcpStream) {
     let client = from.namespace.within(|| TcpStream::connect(to)).unwrap();
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     loop {
-        let taken = servers.iter().enumerate().find_map(|(n, server)| Some((n, server.accept().ok()?.0)));
-        if let Some((n, taken)) = taken {
-            return (n, client, taken);
+        let accepted = servers.iter().enumerate().find_map(|(n, server)| Some((n, server.accept().ok()?.0)));
+        if let Some((n, accepted)) = accepted {
+            return (n, client, accepted);
         }
-        assert!(began.elapsed() < testing::deadline(), "no server takes it");
+        assert!(started.elapsed() < testing::deadline(), "no server takes it");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and namespaces"]
-async fn the_address_of_a_service_leads_to_its_machines_on_both_nodes() {
+async fn service_address_balances_across_both_nodes() {
     let (a, b) = pair();
     let all = [a.endpoint(10), a.endpoint(11), b.endpoint(12)];
     let (on_a, on_b) = (a.run(&all).await, b.run(&all).await);
@@ -643,37 +649,37 @@ async fn the_address_of_a_service_leads_to_its_machines_on_both_nodes() {
             let mut network = network();
             network.services = service(machines)[0].addresses.iter().copied().collect();
             node.plane.set(&network, on.switch.clone(), 2, all.to_vec()).unwrap();
-            on.switch.serve(&service(machines)).await.unwrap();
+            on.switch.set_services(&service(machines)).await.unwrap();
         }
     };
     serve(&[(&all[1], true), (&all[2], true)]).await;
     for address in ["10.9.0.200:7", "[fd09::200]:7"] {
-        let reached: Vec<usize> = (0..40).map(|_| connected(&client, address, &servers).0).collect();
+        let reached: Vec<usize> = (0..40).map(|_| connect(&client, address, &servers).0).collect();
         assert!(reached.contains(&0) && reached.contains(&1), "{address}: {reached:?}");
     }
-    pings(&client, "10.9.0.200").await;
-    pings(&client, "fd09::200").await;
+    assert_ping(&client, "10.9.0.200").await;
+    assert_ping(&client, "fd09::200").await;
 
     // A machine that is being replaced finishes what it has begun.
-    let (mut says, mut hears) = loop {
-        if let (1, client, server) = connected(&client, "10.9.0.200:7", &servers) {
+    let (mut writer, mut reader) = loop {
+        if let (1, client, server) = connect(&client, "10.9.0.200:7", &servers) {
             break (client, server);
         }
     };
     serve(&[(&all[1], true), (&all[2], false)]).await;
-    assert!((0..20).all(|_| connected(&client, "10.9.0.200:7", &servers).0 == 0));
-    says.write_all(b"still here").unwrap();
-    hears.read_exact(&mut [0; 10]).unwrap();
+    assert!((0..20).all(|_| connect(&client, "10.9.0.200:7", &servers).0 == 0));
+    writer.write_all(b"still here").unwrap();
+    reader.read_exact(&mut [0; 10]).unwrap();
 
     // When it has gone, its clients are told so at once.
     serve(&[(&all[1], true)]).await;
-    says.write_all(b"and now?").unwrap();
-    says.set_read_timeout(Some(testing::deadline())).unwrap();
-    assert_eq!(says.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+    writer.write_all(b"and now?").unwrap();
+    writer.set_read_timeout(Some(testing::deadline())).unwrap();
+    assert_eq!(writer.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
 
     // A machine may be led to itself. Without a machine, connections are refused.
-    assert_eq!(connected(&near, "10.9.0.200:7", &servers).0, 0);
-    assert_eq!(connected(&near, "[fd09::200]:7", &servers).0, 0);
+    assert_eq!(connect(&near, "10.9.0.200:7", &servers).0, 0);
+    assert_eq!(connect(&near, "[fd09::200]:7", &servers).0, 0);
     serve(&[]).await;
     for address in ["10.9.0.200:7", "[fd09::200]:7"] {
         let refused = client.namespace.within(|| TcpStream::connect(address)).unwrap_err();

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::program::{Program, imports, is_script, module, script};
+use crate::program::{Program, data_module, imports, is_script, to_javascript};
 
 /// Set when this program runs the exported app itself.
 #[derive(Debug, Clone, Copy)]
-pub struct Site<'a> {
+pub struct LocalRun<'a> {
     /// The address on which the app listens.
     pub listen: SocketAddr,
     /// The socket of its key-value store.
@@ -24,9 +24,9 @@ fn quoted(text: &str) -> String {
 }
 
 /// The services of workerd beside the app: the way to the internet and the key-value store.
-fn services(site: &Site<'_>) -> String {
-    let store = quoted(&format!("unix:{}", site.store.display()));
-    let local = if site.loopback { ", \"local\"" } else { "" };
+fn services(run: &LocalRun<'_>) -> String {
+    let store = quoted(&format!("unix:{}", run.store.display()));
+    let local = if run.loopback { ", \"local\"" } else { "" };
     format!(
         ",\n    (name = \"internet\", network = (allow = [\"public\", \"private\"{local}], tlsOptions = (trustBrowserCas = true))),\n    \
          (name = \"kv\", external = (address = {store}, http = ()))"
@@ -38,18 +38,18 @@ fn configuration(
     program: &Program,
     names: &[String],
     variables: &BTreeMap<String, String>,
-    site: Option<&Site<'_>>,
+    run: Option<&LocalRun<'_>>,
 ) -> String {
-    let main = file(&program.main);
+    let main = file_name(&program.main);
     let others = names.iter().filter(|name| **name != main);
     let modules = std::iter::once(&main)
         .chain(others)
         .map(|name| format!("    (name = {}, esModule = embed {}),\n", quoted(name), quoted(&format!("app/{name}"))));
     let bindings =
         variables.iter().map(|(name, value)| format!("    (name = {}, text = {}),\n", quoted(name), quoted(value)));
-    let listen = site.map_or_else(|| "*:8080".to_owned(), |site| site.listen.to_string());
-    let services = site.map(services).unwrap_or_default();
-    let store = site.map_or("", |_| "    (name = \"KV\", kvNamespace = \"kv\"),\n");
+    let listen = run.map_or_else(|| "*:8080".to_owned(), |run| run.listen.to_string());
+    let services = run.map(services).unwrap_or_default();
+    let store = run.map_or("", |_| "    (name = \"KV\", kvNamespace = \"kv\"),\n");
     format!(
         "using Workerd = import \"/workerd/workerd.capnp\";\n\n\
          const config :Workerd.Config = (\n  \
@@ -68,47 +68,47 @@ fn configuration(
 }
 
 /// The file name of a module. Data become scripts, since workerd, Deno and Bun import data in different ways.
-fn file(name: &str) -> String {
+fn file_name(name: &str) -> String {
     if is_script(name) { name.to_owned() } else { format!("{name}.js") }
 }
 
 /// The relative path from one module to another.
-fn path(from: &str, to: &str) -> String {
+fn relative_path(from: &str, to: &str) -> String {
     format!("./{}{to}", "../".repeat(from.matches('/').count()))
 }
 
 /// The source of a module in which each import names the exact file.
-fn exact(program: &Program, name: &str, source: &str) -> String {
-    let (mut written, mut rest) = (String::with_capacity(source.len()), source);
+fn resolve_imports(program: &Program, name: &str, source: &str) -> String {
+    let (mut output, mut rest) = (String::with_capacity(source.len()), source);
     for specifier in imports::specifiers(source).into_iter().filter(|specifier| imports::is_relative(specifier)) {
-        let found = imports::find(name, specifier, |name| program.modules.contains_key(name));
+        let found = imports::resolve(name, specifier, |name| program.modules.contains_key(name));
         let begin = specifier.as_ptr() as usize - rest.as_ptr() as usize;
-        written.push_str(&rest[..begin]);
-        written.push_str(&found.map_or_else(|| specifier.to_owned(), |found| path(name, &file(&found))));
+        output.push_str(&rest[..begin]);
+        output.push_str(&found.map_or_else(|| specifier.to_owned(), |found| relative_path(name, &file_name(&found))));
         rest = &rest[begin + specifier.len()..];
     }
-    written + rest
+    output + rest
 }
 
 /// The script that Deno and Bun run.
-fn server(program: &Program, variables: &BTreeMap<String, String>, site: Option<&Site<'_>>) -> String {
+fn server_script(program: &Program, variables: &BTreeMap<String, String>, run: Option<&LocalRun<'_>>) -> String {
     let variables = serde_json::to_string(variables).unwrap_or_default();
-    let serve = match site {
-        Some(Site { listen, .. }) => {
+    let serve = match run {
+        Some(LocalRun { listen, .. }) => {
             let listen = json!({ "hostname": listen.ip().to_string(), "port": listen.port() }).to_string();
             include_str!("../template/here.js").replace("LISTEN", &listen)
         }
         None => include_str!("../template/serve.js").to_owned(),
     };
-    serve.replace("MAIN", &file(&program.main)).replace("VARIABLES", &variables)
+    serve.replace("MAIN", &file_name(&program.main)).replace("VARIABLES", &variables)
 }
 
 /// `env.KV` for Deno and Bun: the library's `web/kv.js`, without its imports, after `template/kv.js`, which replaces
 /// them.
-fn store(site: &Site<'_>) -> String {
-    let ground = include_str!("../template/kv.js").replace("\"PATH\"", &quoted(&site.store.to_string_lossy()));
-    let own = include_str!("../web/kv.js").lines().filter(|line| !line.starts_with("import "));
-    own.fold(ground, |all, line| all + line + "\n")
+fn kv_script(run: &LocalRun<'_>) -> String {
+    let prelude = include_str!("../template/kv.js").replace("\"PATH\"", &quoted(&run.store.to_string_lossy()));
+    let library = include_str!("../web/kv.js").lines().filter(|line| !line.starts_with("import "));
+    library.fold(prelude, |all, line| all + line + "\n")
 }
 
 /// All files of the folder: names and contents.
@@ -118,19 +118,23 @@ fn store(site: &Site<'_>) -> String {
 pub fn files(
     program: &Program,
     variables: &BTreeMap<String, String>,
-    site: Option<&Site<'_>>,
+    run: Option<&LocalRun<'_>>,
 ) -> Result<Vec<(String, String)>, String> {
     let mut files = Vec::new();
     for (name, source) in &program.modules {
-        let source = if is_script(name) { exact(program, name, &script(name, source)?) } else { module(name, source) };
-        files.push((file(name), source));
+        let source = if is_script(name) {
+            resolve_imports(program, name, &to_javascript(name, source)?)
+        } else {
+            data_module(name, source)
+        };
+        files.push((file_name(name), source));
     }
     let names: Vec<String> = files.iter().map(|(name, _)| name.clone()).collect();
-    let configuration = configuration(program, &names, variables, site);
+    let configuration = configuration(program, &names, variables, run);
     let mut files: Vec<_> = files.into_iter().map(|(name, source)| (format!("app/{name}"), source)).collect();
     files.push(("worker.capnp".to_owned(), configuration));
-    files.push(("serve.js".to_owned(), server(program, variables, site)));
-    files.extend(site.map(|site| ("kv.js".to_owned(), store(site))));
+    files.push(("serve.js".to_owned(), server_script(program, variables, run)));
+    files.extend(run.map(|run| ("kv.js".to_owned(), kv_script(run))));
     files.push(("README.md".to_owned(), include_str!("../template/README.md").to_owned()));
     Ok(files)
 }
@@ -140,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn imports_name_the_files_that_are_there() {
+    fn imports_are_rewritten_to_exact_file_names() {
         let modules = [
             ("src/main.ts", "import { a } from './lib';\nimport data from \"../data.json\";\nimport h from 'hono';"),
             ("src/lib.ts", "export const a: number = 1;"),
@@ -165,12 +169,12 @@ mod tests {
     }
 
     #[test]
-    fn an_app_that_runs_here_finds_its_store() {
+    fn locally_run_export_is_bound_to_its_store() {
         let modules = [("main.js".to_owned(), "export default {};".to_owned())].into();
         let program = Program { main: "main.js".into(), modules, map: None };
         let listen = "127.0.0.1:8787".parse().unwrap();
-        let site = Site { listen, store: Path::new("/run/kv.sock"), loopback: true };
-        let files: BTreeMap<_, _> = files(&program, &BTreeMap::new(), Some(&site)).unwrap().into_iter().collect();
+        let run = LocalRun { listen, store: Path::new("/run/kv.sock"), loopback: true };
+        let files: BTreeMap<_, _> = files(&program, &BTreeMap::new(), Some(&run)).unwrap().into_iter().collect();
         let capnp = &files["worker.capnp"];
         for part in ["address = \"127.0.0.1:8787\"", "\"unix:/run/kv.sock\"", "kvNamespace = \"kv\"", "\"local\""] {
             assert!(capnp.contains(part), "no {part} in {capnp}");

@@ -7,10 +7,10 @@
 //! This package does not use the fabric or the ledger. The command line deploys apps as machines.
 
 pub mod database;
+pub mod egress;
 pub mod engine;
 pub mod export;
 pub mod limits;
-pub mod outside;
 pub mod program;
 pub mod server;
 pub mod socket;

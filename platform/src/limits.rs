@@ -9,18 +9,18 @@ pub const MODULES_MAX: usize = 1000;
 /// Number of an app's pending timers.
 pub const TIMERS_MAX: usize = 10_000;
 /// Questions of one request to the app's key-value store and database, taken together.
-pub const STORE_ASKS_MAX: u32 = 1000;
+pub const STORE_QUERIES_MAX: u32 = 1000;
 /// Simultaneous connections to the app's key-value store; further questions wait. A node accepts twice as many, since those
 /// that end take a moment.
 pub const STORE_CONNECTIONS_MAX: usize = 32;
 /// Divisor of the app's memory that gives the size of its `caches`.
-pub const CACHE_PART: usize = 8;
+pub const CACHE_MEMORY_DIVISOR: usize = 8;
 /// Time-out of one question to the database.
 pub const STATEMENTS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size of a value and of a row in the database.
 pub const ROW_BYTES_MAX: i32 = 2 << 20;
 /// Memory of the result of one question to the database.
-pub const FOUND_BYTES_MAX: usize = 16 << 20;
+pub const RESULT_BYTES_MAX: usize = 16 << 20;
 /// Redirections that one `fetch` follows.
 pub const REDIRECTS_MAX: u32 = 20;
 /// Time-out for connecting to another host.
@@ -34,13 +34,13 @@ pub const SOCKETS_MAX: usize = 4096;
 /// Size of a message that an app receives through a websocket.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// Bytes that one websocket may queue for sending. It is closed before it queues more.
-pub const SOCKET_WAITING_BYTES_MAX: usize = 4 << 20;
+pub const SOCKET_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Read buffer of one websocket.
 pub const SOCKET_BUFFER_BYTES: usize = 8 << 10;
 /// A websocket whose other end was silent for this long sends a ping, and gives up after the same time again.
-pub const SOCKET_SILENT_MAX: Duration = Duration::from_secs(30);
+pub const SOCKET_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time-out for the other end to confirm that a websocket is closed.
-pub const SOCKET_CLOSING_MAX: Duration = Duration::from_secs(5);
+pub const SOCKET_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Stack of the engine's JavaScript.
 pub const STACK_BYTES: usize = 1 << 20;
 /// Stack of the engine's thread. It is larger than [`STACK_BYTES`], since JavaScript calls functions of this program.
@@ -55,7 +55,7 @@ pub struct Limits {
     /// Memory of the app, for all requests together.
     pub memory_bytes: usize,
     /// Time until an answer must begin, and time for `waitUntil` after the answer.
-    pub run: Duration,
+    pub wall_time: Duration,
     /// Size of a request's body.
     pub body_bytes: usize,
     /// Number of `fetch` calls of one request.
@@ -67,7 +67,7 @@ impl Default for Limits {
         Limits {
             cpu: Duration::from_secs(1),
             memory_bytes: 128 << 20,
-            run: Duration::from_secs(30),
+            wall_time: Duration::from_secs(30),
             body_bytes: 10 << 20,
             subrequests: 50,
         }

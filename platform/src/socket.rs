@@ -23,32 +23,32 @@ use crate::engine::Event;
 use crate::limits::*;
 
 /// The `Sec-WebSocket-Accept` for the key of a client (RFC 6455, section 4.2.2).
-pub fn accept(key: &str) -> String {
-    let words = format!("{key}258EAFA5-E914-47DA-95CA-C5AB0DC85B11");
-    STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, words.as_bytes()))
+pub fn accept_key(key: &str) -> String {
+    let input = format!("{key}258EAFA5-E914-47DA-95CA-C5AB0DC85B11");
+    STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, input.as_bytes()))
 }
 
 /// The message that closes a websocket. Some codes are only for programs, and never sent.
-fn closing(code: CloseCode, reason: &str) -> Message {
+fn close_frame(code: CloseCode, reason: &str) -> Message {
     Message::Close(code.is_allowed().then(|| CloseFrame { code, reason: reason.into() }))
 }
 
 /// The engine's end of a websocket.
 #[derive(Debug)]
-pub(crate) struct Line {
-    words: mpsc::UnboundedSender<Message>,
+pub(crate) struct SocketHandle {
+    outgoing: mpsc::UnboundedSender<Message>,
     is_closed: Cell<bool>,
     /// Bytes that are queued for sending.
-    waiting: Arc<AtomicUsize>,
+    queued_bytes: Arc<AtomicUsize>,
 }
 
-impl Line {
+impl SocketHandle {
     /// Sends a message. If too many bytes are queued already, the websocket is closed instead, and this returns false.
-    pub fn say(&self, message: Message) -> bool {
+    pub fn try_send(&self, message: Message) -> bool {
         if self.is_closed.get() {
             return true;
         }
-        if self.waiting.load(Ordering::Relaxed) + message.len() > SOCKET_WAITING_BYTES_MAX {
+        if self.queued_bytes.load(Ordering::Relaxed) + message.len() > SOCKET_QUEUE_BYTES_MAX {
             self.close(CloseCode::Policy.into(), "too much waits to be sent");
             return false;
         }
@@ -59,13 +59,13 @@ impl Line {
     /// Closes the websocket. Further calls have no effect.
     pub fn close(&self, code: u16, reason: &str) {
         if !self.is_closed.replace(true) {
-            self.send(closing(code.into(), reason));
+            self.send(close_frame(code.into(), reason));
         }
     }
 
     fn send(&self, message: Message) {
-        self.waiting.fetch_add(message.len(), Ordering::Relaxed);
-        let _ = self.words.send(message);
+        self.queued_bytes.fetch_add(message.len(), Ordering::Relaxed);
+        let _ = self.outgoing.send(message);
     }
 }
 
@@ -74,38 +74,38 @@ impl Line {
 pub struct Socket {
     id: u32,
     inbox: Sender<Event>,
-    words: mpsc::UnboundedReceiver<Message>,
-    waiting: Arc<AtomicUsize>,
+    outgoing: mpsc::UnboundedReceiver<Message>,
+    queued_bytes: Arc<AtomicUsize>,
     /// Code and reason of the end, and whether the other end has sent them.
-    end: (u16, String, bool),
+    close_status: (u16, String, bool),
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        let (code, reason, is_clean) = mem::take(&mut self.end);
-        let _ = self.inbox.send(Event::Ended { socket: self.id, code, reason, is_clean });
+        let (code, reason, is_clean) = mem::take(&mut self.close_status);
+        let _ = self.inbox.send(Event::SocketClosed { socket: self.id, code, reason, is_clean });
     }
 }
 
 /// Creates both ends of a websocket.
-pub(crate) fn line(id: u32, inbox: Sender<Event>) -> (Line, Socket) {
-    let (sender, words) = mpsc::unbounded_channel();
-    let waiting = Arc::new(AtomicUsize::new(0));
-    let end = (CloseCode::Abnormal.into(), String::new(), false);
-    let line = Line { words: sender, is_closed: Cell::new(false), waiting: waiting.clone() };
-    (line, Socket { id, inbox, words, waiting, end })
+pub(crate) fn pair(id: u32, inbox: Sender<Event>) -> (SocketHandle, Socket) {
+    let (sender, outgoing) = mpsc::unbounded_channel();
+    let queued_bytes = Arc::new(AtomicUsize::new(0));
+    let close_status = (CloseCode::Abnormal.into(), String::new(), false);
+    let line = SocketHandle { outgoing: sender, is_closed: Cell::new(false), queued_bytes: queued_bytes.clone() };
+    (line, Socket { id, inbox, outgoing, queued_bytes, close_status })
 }
 
 /// The next message from the other end. Queued data are sent meanwhile.
 async fn next(
     stream: &mut WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
     unsent: &mut usize,
-    waiting: &AtomicUsize,
+    queued_bytes: &AtomicUsize,
 ) -> Option<Result<Message, Error>> {
     poll_fn(|context| {
         // An error here recurs when reading, and is handled there.
         if stream.poll_flush_unpin(context).is_ready() {
-            waiting.fetch_sub(mem::take(unsent), Ordering::Relaxed);
+            queued_bytes.fetch_sub(mem::take(unsent), Ordering::Relaxed);
         }
         stream.poll_next_unpin(context)
     })
@@ -113,7 +113,7 @@ async fn next(
 }
 
 /// The code and the reason that are sent to an end that broke the protocol; none if it is gone.
-fn fault(error: &Error) -> Option<(CloseCode, &'static str)> {
+fn violation(error: &Error) -> Option<(CloseCode, &'static str)> {
     match error {
         Error::Capacity(_) => Some((CloseCode::Size, "the message is too long")),
         Error::Utf8(_) => Some((CloseCode::Invalid, "the text is no UTF-8")),
@@ -125,42 +125,42 @@ fn fault(error: &Error) -> Option<(CloseCode, &'static str)> {
 
 impl Socket {
     /// Carries messages both ways, until one end closes the websocket or is gone.
-    pub async fn join(mut self, stream: impl AsyncRead + AsyncWrite + Unpin, role: Role) {
+    pub async fn run(mut self, stream: impl AsyncRead + AsyncWrite + Unpin, role: Role) {
         let config = WebSocketConfig::default().read_buffer_size(SOCKET_BUFFER_BYTES);
         let config = config.max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(Some(MESSAGE_BYTES_MAX));
         let mut stream = WebSocketStream::from_raw_socket(stream, role, Some(config)).await;
-        let (mut unsent, mut is_closing, mut is_asked) = (0, false, false);
-        let mut deadline = Instant::now() + SOCKET_SILENT_MAX;
+        let (mut unsent, mut is_closing, mut ping_sent) = (0, false, false);
+        let mut deadline = Instant::now() + SOCKET_IDLE_TIMEOUT;
         loop {
             let message = tokio::select! {
-                said = self.words.recv(), if !is_closing => {
+                outgoing = self.outgoing.recv(), if !is_closing => {
                     // The engine has ended, or the request has.
-                    let message = said.unwrap_or_else(|| closing(CloseCode::Away, "the app has ended"));
+                    let message = outgoing.unwrap_or_else(|| close_frame(CloseCode::Away, "the app has ended"));
                     unsent += message.len();
                     message
                 }
-                heard = next(&mut stream, &mut unsent, &self.waiting) => match heard {
+                received = next(&mut stream, &mut unsent, &self.queued_bytes) => match received {
                     Some(Ok(message)) => {
                         is_closing |= message.is_close();
                         if !is_closing {
-                            (deadline, is_asked) = (Instant::now() + SOCKET_SILENT_MAX, false);
+                            (deadline, ping_sent) = (Instant::now() + SOCKET_IDLE_TIMEOUT, false);
                         }
-                        self.pass(message).await;
+                        self.deliver(message).await;
                         continue;
                     }
-                    Some(Err(error)) => return self.fail(stream, fault(&error)).await,
+                    Some(Err(error)) => return self.fail(stream, violation(&error)).await,
                     None => return,
                 },
                 () = sleep_until(deadline) => {
-                    if is_closing || is_asked {
+                    if is_closing || ping_sent {
                         return;
                     }
-                    (deadline, is_asked) = (Instant::now() + SOCKET_SILENT_MAX, true);
+                    (deadline, ping_sent) = (Instant::now() + SOCKET_IDLE_TIMEOUT, true);
                     Message::Ping(Default::default())
                 }
             };
             if message.is_close() {
-                (deadline, is_closing) = (Instant::now() + SOCKET_CLOSING_MAX, true);
+                (deadline, is_closing) = (Instant::now() + SOCKET_CLOSE_TIMEOUT, true);
             }
             // An error here recurs when reading, and is handled there.
             let _ = stream.start_send_unpin(message);
@@ -168,15 +168,15 @@ impl Socket {
     }
 
     /// Passes a message to the engine, and waits until the engine has taken it, so that messages do not pile up.
-    async fn pass(&mut self, message: Message) {
+    async fn deliver(&mut self, message: Message) {
         match message {
             Message::Text(_) | Message::Binary(_) => {
                 let (taken, is_taken) = oneshot::channel();
-                let _ = self.inbox.send(Event::Heard { socket: self.id, message, taken });
+                let _ = self.inbox.send(Event::SocketMessage { socket: self.id, message, ack: taken });
                 let _ = is_taken.await;
             }
-            Message::Close(Some(frame)) => self.end = (frame.code.into(), frame.reason.to_string(), true),
-            Message::Close(None) => self.end = (CloseCode::Status.into(), String::new(), true),
+            Message::Close(Some(frame)) => self.close_status = (frame.code.into(), frame.reason.to_string(), true),
+            Message::Close(None) => self.close_status = (CloseCode::Status.into(), String::new(), true),
             _ => {}
         }
     }
@@ -188,16 +188,16 @@ impl Socket {
         fault: Option<(CloseCode, &'static str)>,
     ) {
         let Some((code, reason)) = fault else { return };
-        self.end = (code.into(), reason.to_owned(), false);
+        self.close_status = (code.into(), reason.to_owned(), false);
         drop(self);
-        let told = async {
+        let close = async {
             let _ = stream.close(Some(CloseFrame { code, reason: reason.into() })).await;
             let mut stream = stream.into_inner();
             let _ = stream.shutdown().await;
             // If the connection were closed while the other end still sends, the code would be lost.
             let _ = copy(&mut stream, &mut sink()).await;
         };
-        let _ = timeout(SOCKET_CLOSING_MAX, told).await;
+        let _ = timeout(SOCKET_CLOSE_TIMEOUT, close).await;
     }
 }
 
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_key_of_a_client_is_answered_as_in_the_standard() {
-        assert_eq!(accept("dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+    fn accept_key_matches_the_rfc_example() {
+        assert_eq!(accept_key("dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 
-use crate::engine::{Ask, Content, Engine, Settings};
+use crate::engine::{AppRequest, Engine, ResponseBody, Settings};
 use crate::limits::MODULES_MAX;
 use crate::program::Program;
 use crate::server::ServeError;
@@ -26,16 +26,16 @@ pub struct Counts {
 
 /// The modules with tests in a folder, by name, except those of packages.
 pub fn modules(folder: &Path) -> Vec<String> {
-    let (mut open, mut found) = (vec![String::new()], Vec::new());
-    while let Some(parent) = open.pop() {
+    let (mut pending, mut found) = (vec![String::new()], Vec::new());
+    while let Some(parent) = pending.pop() {
         for entry in fs::read_dir(folder.join(&parent)).into_iter().flatten().flatten() {
             let Ok(name) = entry.file_name().into_string() else { continue };
             let path = if parent.is_empty() { name.clone() } else { format!("{parent}/{name}") };
-            if name.starts_with('.') || name == "node_modules" || found.len() + open.len() > MODULES_MAX {
+            if name.starts_with('.') || name == "node_modules" || found.len() + pending.len() > MODULES_MAX {
                 continue;
             }
             match entry.file_type() {
-                Ok(kind) if kind.is_dir() => open.push(path),
+                Ok(kind) if kind.is_dir() => pending.push(path),
                 _ if name.ends_with(".test.js") || name.ends_with(".test.ts") => found.push(path),
                 _ => {}
             }
@@ -50,22 +50,22 @@ pub fn modules(folder: &Path) -> Vec<String> {
 /// # Errors
 /// When the module cannot be loaded.
 pub async fn run(folder: &Path, module: &str, settings: Settings) -> Result<Counts, ServeError> {
-    let mut program = Program::of(folder, module)?;
+    let mut program = Program::load_main(folder, module)?;
     let (name, source) = RUNNER;
     program.modules.insert(name.to_owned(), source.replace("TESTS", &program.main));
     program.main = name.to_owned();
     let engine = Engine::start(Arc::new(program), settings).await?;
-    let ask = Ask { method: "GET".to_owned(), url: "http://test/".to_owned(), ..Ask::default() };
-    let answer = engine.fetch(ask).await?;
+    let request = AppRequest { method: "GET".to_owned(), url: "http://test/".to_owned(), ..AppRequest::default() };
+    let response = engine.fetch(request).await?;
     engine.close().await;
-    let Content::Whole(counts) = answer.content else { return Ok(Counts::default()) };
+    let ResponseBody::Full(counts) = response.content else { return Ok(Counts::default()) };
     Ok(serde_json::from_slice(&counts).unwrap_or_default())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::outside::reach::Reach;
+    use crate::egress::policy::EgressPolicy;
     use crate::template;
 
     #[tokio::test]
@@ -81,15 +81,15 @@ mod tests {
         assert_eq!(modules(folder.path()), ["main.test.js", "wrong.test.js"]);
         let settings = Settings {
             limits: crate::limits::Limits::default(),
-            reach: Reach::default(),
+            reach: EgressPolicy::default(),
             variables: Default::default(),
             store: None,
             database: None,
             log: Arc::new(|_, _| {}),
         };
-        let ran = run(folder.path(), "main.test.js", settings.clone()).await.unwrap();
-        assert_eq!(ran, Counts { passed: 2, failed: 0 });
-        let ran = run(folder.path(), "wrong.test.js", settings).await.unwrap();
-        assert_eq!(ran, Counts { passed: 0, failed: 1 });
+        let counts = run(folder.path(), "main.test.js", settings.clone()).await.unwrap();
+        assert_eq!(counts, Counts { passed: 2, failed: 0 });
+        let counts = run(folder.path(), "wrong.test.js", settings).await.unwrap();
+        assert_eq!(counts, Counts { passed: 0, failed: 1 });
     }
 }

@@ -71,7 +71,7 @@ pub(crate) struct AppendV1 {
 
 /// The follower's answer.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum AppendAnswerV1 {
+pub(crate) enum AppendResponseV1 {
     Success,
     Partial(Option<LogIdV1>),
     Conflict,
@@ -88,7 +88,7 @@ pub(crate) struct VoteRequestV1 {
 
 /// The answer to a [`VoteRequestV1`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct VoteAnswerV1 {
+pub(crate) struct VoteResponseV1 {
     pub(crate) vote: VoteV1,
     pub(crate) granted: bool,
     pub(crate) last: Option<LogIdV1>,
@@ -118,7 +118,7 @@ pub(crate) struct SnapshotPartV1 {
 
 /// How much of a snapshot the receiver has.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SnapshotPartAnswerV1 {
+pub(crate) struct SnapshotPartResponseV1 {
     pub(crate) vote: VoteV1,
     /// The next offset that the receiver needs.
     pub(crate) next: u64,
@@ -136,7 +136,7 @@ pub(crate) struct TransferV1 {
 
 /// The answer to a [`TransferV1`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum TransferAnswerV1 {
+pub(crate) enum TransferResponseV1 {
     Accepted,
     VoteChanged { expected: VoteV1, actual: VoteV1 },
     LogNotFlushed { expected: Option<LogIdV1>, actual: Option<LogIdV1> },
@@ -171,7 +171,7 @@ pub(crate) struct FormatV1 {
 pub(crate) struct JournalHeadV1 {
     /// Random, drawn when the store was opened, and never sent anywhere, so that no client can forge a record inside an
     /// entry's data.
-    pub(crate) run: [u8; 16],
+    pub(crate) nonce: [u8; 16],
     /// How often the journal was moved into the database since then.
     pub(crate) generation: u64,
 }
@@ -199,13 +199,13 @@ records!(
     VoteV1 = (141, 1),
     LogIdV1 = (142, 1),
     AppendV1 = (143, 1),
-    AppendAnswerV1 = (144, 1),
+    AppendResponseV1 = (144, 1),
     VoteRequestV1 = (145, 1),
-    VoteAnswerV1 = (146, 1),
+    VoteResponseV1 = (146, 1),
     SnapshotPartV1 = (147, 1),
-    SnapshotPartAnswerV1 = (148, 1),
+    SnapshotPartResponseV1 = (148, 1),
     TransferV1 = (149, 1),
-    TransferAnswerV1 = (150, 1),
+    TransferResponseV1 = (150, 1),
     SnapshotHeadV1 = (151, 1),
     SnapshotChunkV1 = (152, 1),
     FormatV1 = (153, 1),
@@ -331,24 +331,24 @@ impl TryFrom<AppendV1> for AppendEntriesRequest<TC> {
     }
 }
 
-impl From<AppendEntriesResponse<TC>> for AppendAnswerV1 {
-    fn from(answer: AppendEntriesResponse<TC>) -> Self {
-        match answer {
-            AppendEntriesResponse::Success => AppendAnswerV1::Success,
-            AppendEntriesResponse::PartialSuccess(id) => AppendAnswerV1::Partial(id.map(Into::into)),
-            AppendEntriesResponse::Conflict => AppendAnswerV1::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => AppendAnswerV1::HigherVote((&vote).into()),
+impl From<AppendEntriesResponse<TC>> for AppendResponseV1 {
+    fn from(response: AppendEntriesResponse<TC>) -> Self {
+        match response {
+            AppendEntriesResponse::Success => AppendResponseV1::Success,
+            AppendEntriesResponse::PartialSuccess(id) => AppendResponseV1::Partial(id.map(Into::into)),
+            AppendEntriesResponse::Conflict => AppendResponseV1::Conflict,
+            AppendEntriesResponse::HigherVote(vote) => AppendResponseV1::HigherVote((&vote).into()),
         }
     }
 }
 
-impl From<AppendAnswerV1> for AppendEntriesResponse<TC> {
-    fn from(answer: AppendAnswerV1) -> Self {
-        match answer {
-            AppendAnswerV1::Success => AppendEntriesResponse::Success,
-            AppendAnswerV1::Partial(id) => AppendEntriesResponse::PartialSuccess(id.map(Into::into)),
-            AppendAnswerV1::Conflict => AppendEntriesResponse::Conflict,
-            AppendAnswerV1::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
+impl From<AppendResponseV1> for AppendEntriesResponse<TC> {
+    fn from(response: AppendResponseV1) -> Self {
+        match response {
+            AppendResponseV1::Success => AppendEntriesResponse::Success,
+            AppendResponseV1::Partial(id) => AppendEntriesResponse::PartialSuccess(id.map(Into::into)),
+            AppendResponseV1::Conflict => AppendEntriesResponse::Conflict,
+            AppendResponseV1::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
         }
     }
 }
@@ -371,19 +371,19 @@ impl From<VoteRequestV1> for VoteRequest<TC> {
     }
 }
 
-impl From<VoteResponse<TC>> for VoteAnswerV1 {
-    fn from(answer: VoteResponse<TC>) -> Self {
-        VoteAnswerV1 {
-            vote: (&answer.vote).into(),
-            granted: answer.vote_granted,
-            last: answer.last_log_id.map(Into::into),
+impl From<VoteResponse<TC>> for VoteResponseV1 {
+    fn from(response: VoteResponse<TC>) -> Self {
+        VoteResponseV1 {
+            vote: (&response.vote).into(),
+            granted: response.vote_granted,
+            last: response.last_log_id.map(Into::into),
         }
     }
 }
 
-impl From<VoteAnswerV1> for VoteResponse<TC> {
-    fn from(answer: VoteAnswerV1) -> Self {
-        VoteResponse::new(Vote::from(answer.vote), answer.last.map(Into::into), answer.granted)
+impl From<VoteResponseV1> for VoteResponse<TC> {
+    fn from(response: VoteResponseV1) -> Self {
+        VoteResponse::new(Vote::from(response.vote), response.last.map(Into::into), response.granted)
     }
 }
 
@@ -403,28 +403,28 @@ impl From<TransferV1> for TransferLeaderRequest<TC> {
     }
 }
 
-impl From<TransferLeaderResponse<TC>> for TransferAnswerV1 {
-    fn from(answer: TransferLeaderResponse<TC>) -> Self {
-        match answer {
-            Ok(()) => TransferAnswerV1::Accepted,
+impl From<TransferLeaderResponse<TC>> for TransferResponseV1 {
+    fn from(response: TransferLeaderResponse<TC>) -> Self {
+        match response {
+            Ok(()) => TransferResponseV1::Accepted,
             Err(TransferLeaderError::VoteChanged { expected, actual }) => {
-                TransferAnswerV1::VoteChanged { expected: (&expected).into(), actual: (&actual).into() }
+                TransferResponseV1::VoteChanged { expected: (&expected).into(), actual: (&actual).into() }
             }
             Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
-                TransferAnswerV1::LogNotFlushed { expected: expected.map(Into::into), actual: actual.map(Into::into) }
+                TransferResponseV1::LogNotFlushed { expected: expected.map(Into::into), actual: actual.map(Into::into) }
             }
         }
     }
 }
 
-impl From<TransferAnswerV1> for TransferLeaderResponse<TC> {
-    fn from(answer: TransferAnswerV1) -> Self {
-        match answer {
-            TransferAnswerV1::Accepted => Ok(()),
-            TransferAnswerV1::VoteChanged { expected, actual } => {
+impl From<TransferResponseV1> for TransferLeaderResponse<TC> {
+    fn from(response: TransferResponseV1) -> Self {
+        match response {
+            TransferResponseV1::Accepted => Ok(()),
+            TransferResponseV1::VoteChanged { expected, actual } => {
                 Err(TransferLeaderError::VoteChanged { expected: expected.into(), actual: actual.into() })
             }
-            TransferAnswerV1::LogNotFlushed { expected, actual } => Err(TransferLeaderError::LogNotFlushed {
+            TransferResponseV1::LogNotFlushed { expected, actual } => Err(TransferLeaderError::LogNotFlushed {
                 expected: expected.map(Into::into),
                 actual: actual.map(Into::into),
             }),

@@ -8,7 +8,7 @@ use openraft::raft::AppendEntriesRequest;
 use proptest::prelude::*;
 
 use super::*;
-use crate::feed::{Frames, Mine};
+use crate::feed::{FeedView, Frames};
 
 /// A frame of type `T` with a valid checksum around any body, as a hostile peer can make it.
 pub(crate) fn framed<T: Record>(body: &[u8]) -> Vec<u8> {
@@ -26,8 +26,8 @@ fn feed_all(body: &[u8]) {
     macro_rules! feed {
         ($($record:ty),+ $(,)?) => { $( let _ = wire::decode::<$record>(&framed::<$record>(body)); let _ = wire::decode::<$record>(body); )+ };
     }
-    feed!(VoteV1, LogIdV1, AppendAnswerV1, VoteRequestV1, VoteAnswerV1, SnapshotPartAnswerV1, TransferV1);
-    feed!(TransferAnswerV1, SnapshotChunkV1, FormatV1, JournalHeadV1, JournalRecordV1, CommitV1);
+    feed!(VoteV1, LogIdV1, AppendResponseV1, VoteRequestV1, VoteResponseV1, SnapshotPartResponseV1, TransferV1);
+    feed!(TransferResponseV1, SnapshotChunkV1, FormatV1, JournalHeadV1, JournalRecordV1, CommitV1);
     if let Ok(entry) = wire::decode::<EntryV1>(&framed::<EntryV1>(body)) {
         let _ = entry.into_entry();
     }
@@ -40,8 +40,8 @@ fn feed_all(body: &[u8]) {
     if let Ok(head) = wire::decode::<SnapshotHeadV1>(&framed::<SnapshotHeadV1>(body)) {
         let _ = SnapshotMeta::try_from(head.meta);
     }
-    crate::ledger::feed_decoders(body);
-    let _ = Mine::decode(((0, 0), 0), body);
+    crate::ledger::fuzz_decoders(body);
+    let _ = FeedView::decode(((0, 0), 0), body);
     assert!(Frames(body).take(body.len() + 2).count() <= body.len() + 1);
 }
 
@@ -65,15 +65,15 @@ fn append() -> AppendV1 {
 }
 
 #[test]
-fn an_append_survives_openrafts_types_and_the_wire() {
+fn append_request_round_trips() {
     let request = AppendEntriesRequest::try_from(append()).unwrap();
     assert!(matches!(&request.entries[1].payload, EntryPayload::Normal(p) if p.0 == Bytes::from_static(&[1, 2, 3])));
-    let again: AppendV1 = wire::decode(&wire::encode(&AppendV1::from(&request))).unwrap();
-    assert_eq!(again, append());
+    let decoded: AppendV1 = wire::decode(&wire::encode(&AppendV1::from(&request))).unwrap();
+    assert_eq!(decoded, append());
 }
 
 #[test]
-fn a_membership_whose_voters_have_no_record_is_refused() {
+fn membership_with_unknown_voters_is_rejected() {
     let mut bad = append();
     let EntryV1 { payload: PayloadV1::Membership(membership), .. } = &mut bad.entries[2] else { panic!("it is one") };
     membership.nodes.clear();

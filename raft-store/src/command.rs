@@ -9,26 +9,26 @@
 #![expect(missing_docs, reason = "rkyv's derive makes undocumented structs of an enum's variants")]
 
 mod access;
-mod answer;
+mod alert;
 mod ca;
 mod deploy;
-mod door;
+mod ingress;
 mod origin;
 mod policy;
+mod response;
 mod secret;
 mod service;
 mod setting;
-mod trouble;
+mod tenant_policy;
 mod volume;
 mod volume_group;
-mod wall;
 
 use std::fmt;
 
 use fabric::extension::Extensible;
 use fabric::human::count;
 use fabric::ids::{ClusterId, Digest, IdempotencyKey, MachineId, MoveId, NodeId, TokenId};
-use fabric::limits::PUBLISH_MAX_OF_LEVEL_2;
+use fabric::limits::PUBLISH_MAX_LEVEL_2;
 use fabric::model::firewall::FirewallRule;
 use fabric::model::{
     Capacity, Desired, Labels, MachineOptions, MachineSpec, Name, NodeRecord, Quota, Role, Subnet, Tombstone,
@@ -37,22 +37,22 @@ use fabric::records;
 use rkyv::{Archive, Deserialize, Serialize};
 
 pub use access::*;
-pub use answer::*;
+pub use alert::*;
 pub use ca::{CA_ROTATION_LEVEL, CaCommand, CaCommandV1};
 pub use deploy::*;
-pub use door::*;
+pub use ingress::*;
 pub use origin::{OriginChange, OriginChangeV1, SetOrigin, SetOriginV1};
 pub use policy::*;
+pub use response::*;
 pub use secret::*;
 pub use service::*;
 pub use setting::*;
-pub use trouble::*;
+pub use tenant_policy::*;
 pub use volume::{
-    MountVolume, MountVolumeV1, RestoreKept, RestoreKeptV1, UNDELETE_LEVEL, Undelete, UndeleteV1, VolumeCommand,
-    VolumeCommandV1,
+    MountVolume, MountVolumeV1, RestoreRetained, RestoreRetainedV1, UNDELETE_LEVEL, Undelete, UndeleteV1,
+    VolumeCommand, VolumeCommandV1,
 };
 pub use volume_group::{GroupAction, GroupActionV1, GroupCommand, GroupCommandV1};
-pub use wall::*;
 
 /// A cluster CA: certificate and private key.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
@@ -127,7 +127,7 @@ pub struct PulledImageV1 {
     /// Its full name in its registry; empty for an archive that names none.
     pub reference: String,
     /// Digest that the name stood for.
-    pub named: String,
+    pub resolved_digest: String,
 }
 /// Current version of a pulled image.
 pub type PulledImage = PulledImageV1;
@@ -271,7 +271,7 @@ pub enum CommandV1 {
         desired: Desired,
         /// The run (by `restarts`) that has ended according to the owner, when the machine is to run already: asks for
         /// another run, unless one has been requested since. The ledger may learn of that end later.
-        over: Option<u64>,
+        exited_run: Option<u64>,
         /// See [`CommandV1`].
         expected_revision: Option<u64>,
     },
@@ -321,7 +321,7 @@ pub enum CommandV1 {
         /// The machine is not placed again before this time has passed by the cluster's clock, milliseconds.
         back_off_ms: u64,
         /// The machine's disk is on the owner and may have been written to, so the machine stays there.
-        here: bool,
+        keep_on_node: bool,
     },
     /// The owner has stopped the machine and gives up ownership although neither has failed (a drain).
     Release {
@@ -341,7 +341,7 @@ pub enum CommandV1 {
         /// At most `PLACE_CANDIDATES_MAX` nodes, best first.
         candidates: Vec<NodeId>,
         /// Term of the leader that judged the lease expired.
-        judged_term: u64,
+        leader_term: u64,
         /// The fate of the owner, for the audit.
         reason: String,
     },
@@ -479,7 +479,7 @@ pub enum CommandV1 {
         /// The dead owner.
         from: NodeId,
         /// Term of the leader that judged the lease expired.
-        judged_term: u64,
+        leader_term: u64,
     },
     /// Changes a machine in place.
     UpdateMachine {
@@ -517,29 +517,29 @@ pub enum CommandV1 {
         /// Unique among the tenant's services.
         name: Name,
         /// The request.
-        ask: Box<ServiceAsk>,
+        command: Box<ServiceCommand>,
     },
     /// A request about a volume.
     Volume(Box<VolumeCommand>),
     /// A request about front doors.
-    Door {
+    Ingress {
         /// The request.
-        ask: Box<DoorAsk>,
+        command: Box<IngressCommand>,
     },
     /// A request about secrets.
-    Secret(Box<SecretAsk>),
+    Secret(Box<SecretCommand>),
     /// A request about settings.
-    Setting(Box<SettingAsk>),
+    Setting(Box<SettingCommand>),
     /// Notes problems that have begun or ended.
-    Trouble(Box<TroubleAsk>),
+    Alert(Box<AlertCommand>),
     /// A request about members and tokens of the admin API.
-    Access(Box<AccessAsk>),
+    Access(Box<AccessCommand>),
     /// A request about a project or an app.
-    Deploy(Box<Deploy>),
+    Deploy(Box<DeployCommand>),
     /// A request about the walls between tenants.
-    Wall(Box<WallAsk>),
+    Wall(Box<TenantPolicyCommand>),
     /// A request about policies or usage.
-    Policy(Box<PolicyAsk>),
+    Policy(Box<PolicyCommand>),
 }
 fabric::declare_send_sync!(CommandV1);
 /// Current version of a command.
@@ -590,12 +590,12 @@ impl CommandV1 {
             ForgetLost { .. } => "forget-lost",
             UpdateMachine { .. } => "update-machine",
             MoveMeasured { .. } => "move-measured",
-            Service { ask, .. } => ask.verb(),
+            Service { command: ask, .. } => ask.verb(),
             Volume(command) => command.verb(),
-            Door { ask } => ask.verb(),
+            Ingress { command: ask } => ask.verb(),
             Secret(ask) => ask.verb(),
             Setting(ask) => ask.verb(),
-            Trouble(ask) => ask.verb(),
+            Alert(ask) => ask.verb(),
             Access(ask) => ask.verb(),
             Deploy(deploy) => deploy.verb(),
             Wall(ask) => ask.verb(),
@@ -605,7 +605,7 @@ impl CommandV1 {
 
     /// The object of the command, for the audit. Ids that a retry would draw anew (such as that of a new machine) are
     /// left out, so that verb and object identify a repeated request.
-    pub fn about(&self) -> String {
+    pub fn audit_target(&self) -> String {
         use CommandV1::*;
         match self {
             InitCluster { cluster_id, .. } => cluster_id.to_string(),
@@ -641,23 +641,23 @@ impl CommandV1 {
             | ForgetLost { machine, .. }
             | UpdateMachine { machine, .. }
             | MoveMeasured { machine, .. } => machine.to_string(),
-            Volume(command) => command.about(),
+            Volume(command) => command.audit_target(),
             Place { items } => count(items.len(), "machine"),
             SetFeatureLevel { level } => level.to_string(),
             AddCa { ca } => Digest::of(&ca.cert_der).to_string(),
-            Door { ask } => match ask.subject() {
+            Ingress { command: ask } => match ask.subject() {
                 (Some(tenant), domain) => format!("{tenant}/{domain}"),
                 (None, directory) => directory.to_owned(),
             },
-            Secret(ask) => match ask.named() {
+            Secret(ask) => match ask.qualified_name() {
                 Some((tenant, name)) => format!("{tenant}/{name}"),
-                None => ask.about(),
+                None => ask.audit_target(),
             },
-            Setting(ask) => ask.about(),
-            Trouble(ask) => ask.about(),
-            Access(ask) => ask.about(),
-            Policy(ask) => ask.about(),
-            Deploy(deploy) => format!("{}/{}", deploy.key.tenant, deploy.about()),
+            Setting(ask) => ask.audit_target(),
+            Alert(ask) => ask.audit_target(),
+            Access(ask) => ask.audit_target(),
+            Policy(ask) => ask.audit_target(),
+            Deploy(deploy) => format!("{}/{}", deploy.key.tenant, deploy.audit_target()),
             Wall(ask) => match ask.subject() {
                 (Some(tenant), about) => format!("{tenant}/{about}"),
                 (None, about) => about,
@@ -667,12 +667,12 @@ impl CommandV1 {
 
     /// Why a program that knows feature levels up to `known` must halt instead of applying the command: only later
     /// programs can carry it out, and a refusal would make this replica differ from theirs.
-    pub fn halts(&self, known: u32) -> Option<String> {
+    pub fn halt_reason(&self, max_level: u32) -> Option<String> {
         match self {
             CommandV1::SetFeatureLevel { level } | CommandV1::InitCluster { feature_level: level, .. }
-                if *level > known =>
+                if *level > max_level =>
             {
-                Some(format!("feature level {level}, this program knows up to {known}: upgrade this node"))
+                Some(format!("feature level {level}, this program knows up to {max_level}: upgrade this node"))
             }
             _ => None,
         }
@@ -684,15 +684,15 @@ impl CommandV1 {
             CommandV1::UseDisk { .. } | CommandV1::ForgetLost { .. } => 3,
             CommandV1::UpdateMachine { update, .. } => update.spec.options.needs_level().max(3),
             CommandV1::MoveMeasured { .. } | CommandV1::PutPulledImage { .. } => 3,
-            CommandV1::Service { ask, .. } => ask.needs_level(),
+            CommandV1::Service { command: ask, .. } => ask.needs_level(),
             CommandV1::Volume(command) => command.needs_level(),
-            CommandV1::Door { .. } | CommandV1::Secret(_) => 3,
+            CommandV1::Ingress { .. } | CommandV1::Secret(_) => 3,
             CommandV1::Setting(ask) => ask.needs_level(),
-            CommandV1::Wall(ask) if matches!(**ask, WallAsk::RequireDedicated { .. }) => 5,
-            CommandV1::Trouble(_) | CommandV1::Access(_) | CommandV1::Deploy(_) | CommandV1::Wall(_) => 4,
-            CommandV1::Policy(ask) if matches!(**ask, PolicyAsk::Report(_)) => 5,
+            CommandV1::Wall(ask) if matches!(**ask, TenantPolicyCommand::RequireDedicated { .. }) => 5,
+            CommandV1::Alert(_) | CommandV1::Access(_) | CommandV1::Deploy(_) | CommandV1::Wall(_) => 4,
+            CommandV1::Policy(ask) if matches!(**ask, PolicyCommand::Report(_)) => 5,
             CommandV1::Policy(_) | CommandV1::CreateToken { role: Role::Witness, .. } => 4,
-            CommandV1::CreateMachine { spec, .. } if spec.publish.len() > PUBLISH_MAX_OF_LEVEL_2 => {
+            CommandV1::CreateMachine { spec, .. } if spec.publish.len() > PUBLISH_MAX_LEVEL_2 => {
                 spec.options.needs_level().max(3)
             }
             CommandV1::CreateMachine { spec, .. } => spec.options.needs_level(),

@@ -4,7 +4,7 @@
 //! that a restarted spare knows its machines before it reaches another node. If an object is missing in a view, that
 //! proves nothing: before the node stops or deletes it, it makes a linearizable read.
 
-mod doors;
+mod ingress;
 mod networks;
 mod services;
 
@@ -23,11 +23,11 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::limits::FEATURE_LEVEL;
 use crate::snapshot::{self, SnapshotEnd};
-use crate::state::{LaterSettings, Settings, State, TimeCorrection};
+use crate::state::{Settings, SettingsExtension, State, TimeCorrection};
 
-pub use doors::{Doors, Lead, LeadV1, LoginV1};
-pub use networks::{Further, FurtherV1, Neighbour, NeighbourV1, NetworkView};
-pub use services::{Served, ServedV1};
+pub use ingress::{IngressRoute, IngressRouteV1, IngressView, LoginV1};
+pub use networks::{Neighbour, NeighbourV1, NetworkExtras, NetworkExtrasV1, NetworkView};
+pub use services::{NetworkService, NetworkServiceV1};
 
 /// File with the newest view.
 pub(crate) const FILE: &str = "feed";
@@ -47,7 +47,7 @@ pub type LedgerMember = LedgerMemberV1;
 
 /// A port on which every node listens, and the machine to which it leads.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PublishedV1 {
+pub struct PublishedPortV1 {
     /// The port of the hosts and of the machine.
     pub port: Publish,
     /// The machine, whose desired state is to run.
@@ -59,34 +59,35 @@ pub struct PublishedV1 {
     pub kind: PortKind,
 }
 /// Current version of a published port.
-pub type Published = PublishedV1;
+pub type PublishedPort = PublishedPortV1;
 
 /// Published TCP ports, at most as many as fit into a frame.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PublishedPortsV1(Vec<PublishedV1>);
+pub(crate) struct PublishedPortsV1(Vec<PublishedPortV1>);
 
 /// The same for UDP.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PublishedUdpPortsV1(Vec<PublishedV1>);
+pub(crate) struct PublishedUdpPortsV1(Vec<PublishedPortV1>);
 
 /// The same for TCP ports whose connections begin with the address of the client.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PublishedProxyPortsV1(Vec<PublishedV1>);
+pub(crate) struct PublishedProxyPortsV1(Vec<PublishedPortV1>);
 
 /// Number of published ports in a frame.
 const PORTS_PER_FRAME: usize = 1_024;
 
 /// The published ports of machines that are to run and are not being replaced: new connections go to other machines.
-pub(crate) fn published(state: &State) -> Vec<Published> {
-    let known = state.port_holders().filter_map(|((kind, host_port), id, ip)| {
-        let stays = |machine: &&MachineRecord| machine.desired == Desired::Running && !state.is_leaving(id);
-        let machine = state.machines.get(&id).filter(stays)?;
-        let is_it =
-            |(of, port): &(PortKind, Publish)| (of.on_hosts(), port.host_port, port.ip) == (kind, host_port, ip);
-        let (kind, port) = machine.spec.ports().find(is_it)?;
-        Some(Published { port, machine: id, node: machine.placement.map(|placement| placement.node), kind })
+pub(crate) fn published_ports(state: &State) -> Vec<PublishedPort> {
+    let ports = state.port_holders().filter_map(|((kind, host_port), id, ip)| {
+        let is_active = |machine: &&MachineRecord| machine.desired == Desired::Running && !state.is_leaving(id);
+        let machine = state.machines.get(&id).filter(is_active)?;
+        let is_match = |(port_kind, port): &(PortKind, Publish)| {
+            (port_kind.host_protocol(), port.host_port, port.ip) == (kind, host_port, ip)
+        };
+        let (kind, port) = machine.spec.ports().find(is_match)?;
+        Some(PublishedPort { port, machine: id, node: machine.placement.map(|placement| placement.node), kind })
     });
-    known.collect()
+    ports.collect()
 }
 
 /// The volumes that concern a node with these machines.
@@ -99,7 +100,7 @@ fn volumes(state: &State, node: NodeId, machines: &[MachineRecord]) -> Vec<Volum
 
 /// The records that concern one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Mine {
+pub struct FeedView {
     /// Cluster epoch and index up to which the state behind this view had applied the log.
     pub at: (u64, u64),
     /// Time of the last applied entry: the cluster's time, for a node that applies none itself.
@@ -114,13 +115,13 @@ pub struct Mine {
     pub removed: bool,
     /// Revision of the node's placements. It makes every change of them a new view, even one that leaves the machines
     /// as they were.
-    pub placed: u64,
+    pub placement_revision: u64,
     /// Machines that the node owns, owned until their new owner runs them, or is to receive by a move.
     pub machines: Vec<MachineRecord>,
     /// The networks of these machines, with all machines in them.
     pub networks: Vec<NetworkView>,
     /// The published ports of all machines, on whichever node they run.
-    pub published: Vec<Published>,
+    pub published: Vec<PublishedPort>,
     /// Volumes of which the node holds any part, and volumes of its machines.
     pub volumes: Vec<VolumeRecord>,
     /// The bounds of those tenants of its machines that have any.
@@ -139,12 +140,12 @@ pub(crate) struct TimeCorrectionsV1(Vec<TimeCorrection>);
 
 /// The first frame of a view: everything but machines, networks, ports and volumes.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct MineHeadV1 {
+pub(crate) struct FeedViewHeadV1 {
     cluster: ClusterId,
     feature_level: u32,
     node: Option<NodeRecord>,
     removed: bool,
-    placed: u64,
+    placement_revision: u64,
     members: Vec<LedgerMember>,
     machines: u32,
     networks: u32,
@@ -166,7 +167,7 @@ pub(crate) struct SavedViewV1 {
 }
 
 records!(
-    MineHeadV1 = (161, 1),
+    FeedViewHeadV1 = (161, 1),
     SavedViewV1 = (162, 1),
     WitnessesV1 = (593, 1),
     TimeCorrectionsV1 = (624, 1),
@@ -175,15 +176,15 @@ records!(
     PublishedProxyPortsV1 = (168, 1),
 );
 
-impl Mine {
+impl FeedView {
     /// Makes a node's view from a state that has applied the log up to `at`.
-    pub(crate) fn of(state: &State, node: NodeId, at: (u64, u64), members: Vec<LedgerMember>) -> Self {
+    pub(crate) fn from_state(state: &State, node: NodeId, at: (u64, u64), members: Vec<LedgerMember>) -> Self {
         let machines: Vec<_> = state.machines_on(node).chain(state.machines_reserved_on(node)).cloned().collect();
         let vnis = machines.iter().flat_map(|m| &m.interfaces).map(|interface| interface.vni);
-        let vnis: BTreeSet<Vni> = vnis.chain(networks::of_clients(state, node)).collect();
+        let vnis: BTreeSet<Vni> = vnis.chain(networks::vpn_networks(state, node)).collect();
         let tenants: BTreeSet<&Name> = machines.iter().map(|machine| &machine.tenant).collect();
         let bounds = tenants.into_iter().filter_map(|tenant| Some((tenant.clone(), state.bounds_of(tenant)?)));
-        Mine {
+        FeedView {
             at,
             bounds: bounds.collect(),
             at_ms: state.settings.at_ms,
@@ -191,25 +192,25 @@ impl Mine {
             feature_level: state.settings.feature_level,
             node: state.nodes.get(&node).cloned(),
             removed: state.tombstones.contains_key(&node),
-            placed: state.placed_on(node),
-            networks: vnis.into_iter().filter_map(|vni| NetworkView::of(state, vni)).collect(),
-            published: published(state),
+            placement_revision: state.placement_revision(node),
+            networks: vnis.into_iter().filter_map(|vni| NetworkView::from_state(state, vni)).collect(),
+            published: published_ports(state),
             volumes: volumes(state, node, &machines),
             machines,
             members,
             witnesses: Vec::new(),
-            time_corrections: state.settings.later.time_corrections.clone(),
+            time_corrections: state.settings.extension.time_corrections.clone(),
         }
     }
 
     /// The view as frames. `at` is not in them, so the bytes are equal when nothing has changed.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = wire::encode(&MineHeadV1 {
+        let mut out = wire::encode(&FeedViewHeadV1 {
             cluster: self.cluster,
             feature_level: self.feature_level,
             node: self.node.clone(),
             removed: self.removed,
-            placed: self.placed,
+            placement_revision: self.placement_revision,
             members: self.members.clone(),
             machines: self.machines.len() as u32,
             networks: self.networks.len() as u32,
@@ -226,11 +227,11 @@ impl Mine {
             out.extend(wire::encode(&TimeCorrectionsV1(self.time_corrections.clone())));
         }
         let kinds = self.published.chunk_by(|one, next| one.kind == next.kind);
-        for some in kinds.flat_map(|ports| ports.chunks(PORTS_PER_FRAME)) {
-            out.extend(match some[0].kind {
-                PortKind::Tcp => wire::encode(&PublishedPortsV1(some.to_vec())),
-                PortKind::Udp => wire::encode(&PublishedUdpPortsV1(some.to_vec())),
-                PortKind::Proxy => wire::encode(&PublishedProxyPortsV1(some.to_vec())),
+        for batch in kinds.flat_map(|ports| ports.chunks(PORTS_PER_FRAME)) {
+            out.extend(match batch[0].kind {
+                PortKind::Tcp => wire::encode(&PublishedPortsV1(batch.to_vec())),
+                PortKind::Udp => wire::encode(&PublishedUdpPortsV1(batch.to_vec())),
+                PortKind::Proxy => wire::encode(&PublishedProxyPortsV1(batch.to_vec())),
             });
         }
         self.bounds.values().for_each(|bounds| out.extend(wire::encode(bounds)));
@@ -244,12 +245,12 @@ impl Mine {
     /// Reads the frames of a view back.
     pub(crate) fn decode((at, at_ms): ((u64, u64), u64), bytes: &[u8]) -> Result<Self, WireError> {
         let mut frames = Frames(bytes);
-        let head: MineHeadV1 = wire::decode(frames.next().ok_or(WireError::Body)??)?;
+        let head: FeedViewHeadV1 = wire::decode(frames.next().ok_or(WireError::Body)??)?;
         if head.feature_level > FEATURE_LEVEL {
             // The view may have records that this program cannot read. Its feature level tells why this node has to
             // stop.
             let (cluster, feature_level) = (head.cluster, head.feature_level);
-            return Ok(Mine { at, at_ms, cluster, feature_level, ..Mine::default() });
+            return Ok(FeedView { at, at_ms, cluster, feature_level, ..FeedView::default() });
         }
         let (mut machines, mut networks) = (Vec::<MachineRecord>::new(), Vec::<NetworkView>::new());
         let (mut published, mut volumes, mut bounds) = (Vec::new(), Vec::new(), Vec::<TenantBounds>::new());
@@ -257,7 +258,7 @@ impl Mine {
         for frame in frames {
             let frame = frame?;
             let kind = wire::verify(frame)?.0.kind;
-            if networks::take(&mut networks, kind, frame)? {
+            if networks::decode_frame(&mut networks, kind, frame)? {
                 continue;
             }
             match kind {
@@ -265,12 +266,12 @@ impl Mine {
                 WitnessesV1::TYPE => witnesses = wire::decode::<WitnessesV1>(frame)?.0,
                 PublishedPortsV1::TYPE => published.extend(wire::decode::<PublishedPortsV1>(frame)?.0),
                 PublishedUdpPortsV1::TYPE => {
-                    let PublishedUdpPortsV1(some) = wire::decode(frame)?;
-                    published.extend(some.into_iter().map(|port| Published { kind: PortKind::Udp, ..port }));
+                    let PublishedUdpPortsV1(batch) = wire::decode(frame)?;
+                    published.extend(batch.into_iter().map(|port| PublishedPort { kind: PortKind::Udp, ..port }));
                 }
                 PublishedProxyPortsV1::TYPE => {
-                    let PublishedProxyPortsV1(some) = wire::decode(frame)?;
-                    published.extend(some.into_iter().map(|port| Published { kind: PortKind::Proxy, ..port }));
+                    let PublishedProxyPortsV1(batch) = wire::decode(frame)?;
+                    published.extend(batch.into_iter().map(|port| PublishedPort { kind: PortKind::Proxy, ..port }));
                 }
                 TenantBounds::TYPE => bounds.push(wire::decode(frame)?),
                 VolumeRecord::TYPE => volumes.push(wire::decode::<VolumeRecord>(frame)?),
@@ -286,14 +287,14 @@ impl Mine {
         if counts != [head.machines, head.networks, head.published].map(|count| count as usize) {
             return Err(WireError::Body);
         }
-        Ok(Mine {
+        Ok(FeedView {
             at,
             at_ms,
             cluster: head.cluster,
             feature_level: head.feature_level,
             node: head.node,
             removed: head.removed,
-            placed: head.placed,
+            placement_revision: head.placement_revision,
             machines,
             networks,
             published,
@@ -313,14 +314,17 @@ impl Mine {
             feature_level: self.feature_level,
             index: self.at.1,
             at_ms: self.at_ms,
-            later: LaterSettings { time_corrections: self.time_corrections.clone(), ..LaterSettings::default() },
+            extension: SettingsExtension {
+                time_corrections: self.time_corrections.clone(),
+                ..SettingsExtension::default()
+            },
             ..Settings::default()
         };
-        let mut frames: Vec<_> = snapshot::extended(std::iter::once(&settings)).collect();
+        let mut frames: Vec<_> = snapshot::frames_with_extensions(std::iter::once(&settings)).collect();
         frames.extend(self.node.iter().map(wire::encode));
         frames.extend(self.networks.iter().map(|view| wire::encode(&view.network)));
-        frames.extend(snapshot::extended(self.machines.iter()));
-        frames.extend(snapshot::extended(self.volumes.iter()));
+        frames.extend(snapshot::frames_with_extensions(self.machines.iter()));
+        frames.extend(snapshot::frames_with_extensions(self.volumes.iter()));
         let end = SnapshotEnd { records: frames.len() as u64, digest: Digest::of(&frames.concat()) };
         frames.push(wire::encode(&end));
         snapshot::from_records(frames).ok()
@@ -347,7 +351,7 @@ impl Mine {
         if saved.node != node {
             return None;
         }
-        let view = Mine::decode((saved.at, saved.at_ms), &saved.frames).ok();
+        let view = FeedView::decode((saved.at, saved.at_ms), &saved.frames).ok();
         view.filter(|view| view.feature_level <= FEATURE_LEVEL)
     }
 }
@@ -399,8 +403,8 @@ impl Blobs {
         self.0.iter().find(|blob| blob.digest == digest).cloned()
     }
 
-    pub(crate) fn keep(&mut self, blob: Blob) {
-        self.0.retain(|known| known.digest != blob.digest);
+    pub(crate) fn insert(&mut self, blob: Blob) {
+        self.0.retain(|cached| cached.digest != blob.digest);
         self.0.push_front(blob);
         self.0.truncate(Blobs::MAX);
     }
@@ -408,14 +412,14 @@ impl Blobs {
 
 #[cfg(test)]
 mod tests {
-    use fabric::model::{Attachment, MachineOptions, MachineSpec, SERVICE_LABEL, ServiceOrder};
+    use fabric::model::{Attachment, MachineOptions, MachineSpec, SERVICE_LABEL, ServiceSpecUpdate};
 
     use super::*;
-    use crate::command::{Command, ServiceAsk};
+    use crate::command::{Command, ServiceCommand};
     use crate::state::tests::*;
 
     #[test]
-    fn a_view_tells_ports_of_all_kinds() {
+    fn view_includes_every_port_kind() {
         let mut world = World::new();
         world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
         let port = Publish { ip: None, host_port: 53, machine_port: 53 };
@@ -423,15 +427,15 @@ mod tests {
         let options =
             MachineOptions { publish_udp: vec![port], publish_proxy: vec![other], ..MachineOptions::default() };
         world.run(1, MachineSpec { publish: vec![port], options, ..spec(GIB) }, 2);
-        let view = Mine::of(&world.state, node_id(3), (1, 9), vec![]);
-        let told = |(kind, port)| Published { port, machine: machine_id(1), node: Some(node_id(2)), kind };
+        let view = FeedView::from_state(&world.state, node_id(3), (1, 9), vec![]);
+        let expected = |(kind, port)| PublishedPort { port, machine: machine_id(1), node: Some(node_id(2)), kind };
         let all = [(PortKind::Tcp, port), (PortKind::Proxy, other), (PortKind::Udp, port)];
-        assert_eq!(view.published, all.map(told));
-        assert_eq!(Mine::decode((view.at, view.at_ms), &view.encode()), Ok(view));
+        assert_eq!(view.published, all.map(expected));
+        assert_eq!(FeedView::decode((view.at, view.at_ms), &view.encode()), Ok(view));
     }
 
     #[test]
-    fn a_view_tells_the_addresses_of_services() {
+    fn view_includes_service_addresses() {
         let mut world = World::new();
         world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
         let (tenant, subnets) = (name("default"), vec!["10.0.0.0/24".parse().unwrap()]);
@@ -440,18 +444,18 @@ mod tests {
         world.run(1, MachineSpec { networks: networks.clone(), ..spec(GIB) }, 2);
         let mut spec = service_spec(1);
         spec.machine.networks = networks;
-        world.ok(ask_service("web", ServiceAsk::Create(Box::new(ServiceOrder { spec, pull: false }))));
-        let view = Mine::of(&world.state, node_id(2), (1, 9), vec![]);
-        let [Served { name, labels, addresses }] = &view.networks[0].services[..] else { panic!("{view:?}") };
+        world.ok(service_command("web", ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false }))));
+        let view = FeedView::from_state(&world.state, node_id(2), (1, 9), vec![]);
+        let [NetworkService { name, labels, addresses }] = &view.networks[0].services[..] else { panic!("{view:?}") };
         assert_eq!((name.as_str(), labels[SERVICE_LABEL].as_str(), addresses.len()), ("web", "web", 1));
-        assert_eq!(Mine::decode((view.at, view.at_ms), &view.encode()), Ok(view));
+        assert_eq!(FeedView::decode((view.at, view.at_ms), &view.encode()), Ok(view));
     }
 
     #[test]
-    fn a_view_tells_its_feature_level_though_a_later_program_wrote_it() {
-        let later = Mine { feature_level: FEATURE_LEVEL + 1, ..Mine::default() };
+    fn view_from_a_newer_binary_reports_its_feature_level() {
+        let newer = FeedView { feature_level: FEATURE_LEVEL + 1, ..FeedView::default() };
         let unknown = wire::encode(&fabric::rpc::Refusal::new("a", "record of then"));
-        let view = Mine::decode(((1, 9), 5), &[later.encode(), unknown].concat());
-        assert_eq!(view, Ok(Mine { at: (1, 9), at_ms: 5, ..later }));
+        let view = FeedView::decode(((1, 9), 5), &[newer.encode(), unknown].concat());
+        assert_eq!(view, Ok(FeedView { at: (1, 9), at_ms: 5, ..newer }));
     }
 }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::ids::NodeId;
-use fabric::limits::{HEARD_FROM_OWNER, LEASE_FREEZE_MARGIN, LEASE_KILL_MARGIN, LEASE_TTL};
+use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_KILL_MARGIN, LEASE_TTL, OWNER_CONTACT_WINDOW};
 use fabric::records;
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
@@ -48,7 +48,7 @@ records!(GrantV1 = (103, 1));
 
 /// Why a renewal was not granted. The holder asks again.
 #[derive(Debug, Error, Clone, Copy, PartialEq, Eq)]
-pub enum NoGrant {
+pub enum GrantError {
     /// Another node is the leader, or there is none.
     #[error("this node does not lead")]
     NotLeading,
@@ -62,7 +62,7 @@ pub enum NoGrant {
 
 /// Whether the owner of a machine may still hold its lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum LeaseVerdict {
     /// It does not hold its lease any more, by the judgement of the leader of `term`.
     Expired {
         /// The term that a takeover must name.
@@ -79,7 +79,7 @@ pub enum Verdict {
 
 /// The leases that a leader has granted in its term, with its pending takeovers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Tenure {
+struct LeaderTerm {
     term: u64,
     /// When an entry of the term was first applied here.
     since: Option<Duration>,
@@ -91,79 +91,80 @@ struct Tenure {
 
 /// The leader's side. Every replica keeps a book, since each can become the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Book {
+pub struct LeaseTable {
     ttl: Duration,
-    tenure: Option<Tenure>,
+    leadership: Option<LeaderTerm>,
     /// Planned absences: node -> end of the absence by this node's clock.
     absent: BTreeMap<NodeId, Duration>,
     /// When this node last received anything from each other node.
-    heard: BTreeMap<NodeId, Duration>,
+    last_contact: BTreeMap<NodeId, Duration>,
 }
 
-impl Default for Book {
+impl Default for LeaseTable {
     fn default() -> Self {
-        Book::new(LEASE_TTL)
+        LeaseTable::new(LEASE_TTL)
     }
 }
 
-impl Book {
+impl LeaseTable {
     /// A book for leases of duration `ttl`, which tests shorten.
     pub fn new(ttl: Duration) -> Self {
-        Book { ttl, tenure: None, absent: BTreeMap::new(), heard: BTreeMap::new() }
+        LeaseTable { ttl, leadership: None, absent: BTreeMap::new(), last_contact: BTreeMap::new() }
     }
 
     /// This node leads in `term`. Forgets what it granted in other terms.
-    pub fn lead(&mut self, term: u64) {
+    pub fn become_leader(&mut self, term: u64) {
         if self.term() != Some(term) {
-            self.tenure = Some(Tenure { term, since: None, granted: BTreeMap::new(), pending: BTreeMap::new() });
+            self.leadership =
+                Some(LeaderTerm { term, since: None, granted: BTreeMap::new(), pending: BTreeMap::new() });
         }
     }
 
     /// This node is no longer the leader.
     pub fn step_down(&mut self) {
-        self.tenure = None;
+        self.leadership = None;
     }
 
     /// The term in which this node leads.
     pub fn term(&self) -> Option<u64> {
-        self.tenure.as_ref().map(|tenure| tenure.term)
+        self.leadership.as_ref().map(|leadership| leadership.term)
     }
 
     /// An entry of `term` was applied here at `now`. Only the first entry of the leader's own term matters.
-    pub fn applied(&mut self, now: Duration, term: u64) {
-        if let Some(tenure) = self.tenure.as_mut().filter(|tenure| tenure.term == term) {
-            tenure.since.get_or_insert(now);
+    pub fn on_applied(&mut self, now: Duration, term: u64) {
+        if let Some(leadership) = self.leadership.as_mut().filter(|leadership| leadership.term == term) {
+            leadership.since.get_or_insert(now);
         }
     }
 
     /// Any message from `node` arrived: a renewal, an acknowledgement, a request.
-    pub fn heard(&mut self, now: Duration, node: NodeId) {
-        self.heard.insert(node, now);
+    pub fn record_contact(&mut self, now: Duration, node: NodeId) {
+        self.last_contact.insert(node, now);
     }
 
     /// A planned absence was applied here, or found in a snapshot. Called on every replica. The node measures the
     /// absence from sending its command, so measuring from now on is safe even when the entry is old.
-    pub fn absence(&mut self, now: Duration, node: NodeId, length: Duration) {
+    pub fn record_absence(&mut self, now: Duration, node: NodeId, length: Duration) {
         let until = now + with_slack(length);
-        let known = self.absent.entry(node).or_insert(until);
-        *known = until.max(*known);
+        let current = self.absent.entry(node).or_insert(until);
+        *current = until.max(*current);
     }
 
     /// The end of an absence was applied here, and the absent node itself had asked for it: it relies on its lease
     /// alone again. Do not call this when another node has ended the absence, since the absent node does not know of
     /// that.
-    pub fn absence_ended(&mut self, node: NodeId) {
+    pub fn end_absence(&mut self, node: NodeId) {
         self.absent.remove(&node);
     }
 
     /// Forgets what has expired, so that the book does not grow with every node that ever existed. A removed node keeps
     /// its lease until that expires, and cannot renew it without a valid certificate.
     pub fn sweep(&mut self, now: Duration) {
-        let (ttl, kept) = (with_slack(self.ttl), HEARD_FROM_OWNER);
+        let (ttl, contact_ttl) = (with_slack(self.ttl), OWNER_CONTACT_WINDOW);
         self.absent.retain(|_, until| *until > now);
-        self.heard.retain(|_, at| *at + kept > now);
-        if let Some(tenure) = &mut self.tenure {
-            tenure.granted.retain(|_, at| *at + ttl > now);
+        self.last_contact.retain(|_, at| *at + contact_ttl > now);
+        if let Some(leadership) = &mut self.leadership {
+            leadership.granted.retain(|_, at| *at + ttl > now);
         }
     }
 
@@ -173,36 +174,38 @@ impl Book {
     ///
     /// # Errors
     /// See [`NoGrant`].
-    pub fn grant(&mut self, now: Duration, node: NodeId, revision: u64) -> Result<Grant, NoGrant> {
+    pub fn grant(&mut self, now: Duration, node: NodeId, revision: u64) -> Result<Grant, GrantError> {
         let ttl_ms = self.ttl.as_millis() as u64;
-        let tenure = self.tenure.as_mut().ok_or(NoGrant::NotLeading)?;
-        if tenure.since.is_none() {
-            return Err(NoGrant::TooNew);
+        let leadership = self.leadership.as_mut().ok_or(GrantError::NotLeading)?;
+        if leadership.since.is_none() {
+            return Err(GrantError::TooNew);
         }
-        if tenure.pending.contains_key(&node) {
-            return Err(NoGrant::TakeoverPending);
+        if leadership.pending.contains_key(&node) {
+            return Err(GrantError::TakeoverPending);
         }
-        tenure.granted.insert(node, now);
-        Ok(Grant { term: tenure.term, ttl_ms, revision })
+        leadership.granted.insert(node, now);
+        Ok(Grant { term: leadership.term, ttl_ms, revision })
     }
 
     /// Whether the machines of `owner` may be taken over. A machine that is not exclusive needs no lease, so only
     /// recent messages and a planned absence protect it.
-    pub fn judge(&self, now: Duration, owner: NodeId, exclusive: bool) -> Verdict {
-        let Some(Tenure { term, since: Some(since), granted, .. }) = &self.tenure else { return Verdict::Unknown };
+    pub fn check(&self, now: Duration, owner: NodeId, exclusive: bool) -> LeaseVerdict {
+        let Some(LeaderTerm { term, since: Some(since), granted, .. }) = &self.leadership else {
+            return LeaseVerdict::Unknown;
+        };
         let lease = with_slack(self.ttl);
         // Whoever led before may have granted until this leader's first entry was applied.
         if exclusive && now < *since + lease {
-            return Verdict::Unknown;
+            return LeaseVerdict::Unknown;
         }
         let ends = [
             granted.get(&owner).filter(|_| exclusive).map(|at| *at + lease),
             self.absent.get(&owner).copied(),
-            self.heard.get(&owner).map(|at| *at + HEARD_FROM_OWNER),
+            self.last_contact.get(&owner).map(|at| *at + OWNER_CONTACT_WINDOW),
         ];
         match ends.into_iter().flatten().max() {
-            Some(until) if until > now => Verdict::Held { until },
-            _ => Verdict::Expired { term: *term },
+            Some(until) if until > now => LeaseVerdict::Held { until },
+            _ => LeaseVerdict::Expired { term: *term },
         }
     }
 
@@ -214,12 +217,12 @@ impl Book {
     ///
     /// # Errors
     /// The verdict that forbids a takeover.
-    pub fn begin_takeover(&mut self, now: Duration, owner: NodeId, exclusive: bool) -> Result<u64, Verdict> {
-        match self.judge(now, owner, exclusive) {
-            Verdict::Expired { .. } if !exclusive => Ok(NO_TERM),
-            Verdict::Expired { term } => {
-                if let Some(tenure) = &mut self.tenure {
-                    *tenure.pending.entry(owner).or_default() += 1;
+    pub fn begin_takeover(&mut self, now: Duration, owner: NodeId, exclusive: bool) -> Result<u64, LeaseVerdict> {
+        match self.check(now, owner, exclusive) {
+            LeaseVerdict::Expired { .. } if !exclusive => Ok(NO_TERM),
+            LeaseVerdict::Expired { term } => {
+                if let Some(leadership) = &mut self.leadership {
+                    *leadership.pending.entry(owner).or_default() += 1;
                 }
                 Ok(term)
             }
@@ -230,11 +233,11 @@ impl Book {
     /// The outcome of a takeover from `owner` that began in `term` was applied here, or the takeover was never
     /// proposed. A time-out of the proposal is not an outcome.
     pub fn end_takeover(&mut self, term: u64, owner: NodeId) {
-        let Some(tenure) = self.tenure.as_mut().filter(|tenure| tenure.term == term) else { return };
-        if let Some(count) = tenure.pending.get_mut(&owner) {
+        let Some(leadership) = self.leadership.as_mut().filter(|leadership| leadership.term == term) else { return };
+        if let Some(count) = leadership.pending.get_mut(&owner) {
             *count -= 1;
             if *count == 0 {
-                tenure.pending.remove(&owner);
+                leadership.pending.remove(&owner);
             }
         }
     }
@@ -264,17 +267,17 @@ pub fn phase(now: Duration, deadline: Duration) -> Phase {
 
 /// The node's side.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Holder {
+pub struct LeaseHolder {
     lease_ends: Option<Duration>,
     absence_ends: Option<Duration>,
     revision: u64,
 }
 
-impl Holder {
+impl LeaseHolder {
     /// A grant arrived for the request that was sent at `sent`. Grants may arrive in any order.
-    pub fn granted(&mut self, sent: Duration, grant: &Grant) {
+    pub fn on_grant(&mut self, sent: Duration, grant: &Grant) {
         let ends = sent + Duration::from_millis(grant.ttl_ms);
-        if self.lease_ends.is_none_or(|known| known < ends) {
+        if self.lease_ends.is_none_or(|current| current < ends) {
             self.lease_ends = Some(ends);
         }
         self.revision = self.revision.max(grant.revision);
@@ -283,7 +286,7 @@ impl Holder {
     /// The ledger acknowledged a planned absence of this length, whose command was sent at `sent`. The absence extends
     /// a lease that has not expired at `now`; returns whether it did. The machines of an expired lease may have been
     /// taken over before the absence was written, so only a new grant revives it.
-    pub fn absent(&mut self, now: Duration, sent: Duration, length: Duration) -> bool {
+    pub fn begin_absence(&mut self, now: Duration, sent: Duration, length: Duration) -> bool {
         let alive = self.deadline().is_some_and(|deadline| now < deadline);
         if alive {
             self.absence_ends = Some(sent + length);
@@ -294,7 +297,7 @@ impl Holder {
     /// This node is back and relies on its lease alone. Call this before the end of the absence is written to the
     /// ledger, because the leader then stops counting the absence. Supervisors must get the shorter deadline before
     /// that, too.
-    pub fn returned(&mut self) {
+    pub fn end_absence(&mut self) {
         self.absence_ends = None;
     }
 

@@ -38,7 +38,7 @@ pub const BACK_OFF_MAX: Duration = Duration::from_secs(3600);
 ///   damage and origins; copies outlast restores and deletions; updates check that a replacement can be placed
 pub const FEATURE_LEVEL: u32 = 5;
 /// The feature level from which on machines of a service that finish their requests do not hold up the next ones.
-pub const SET_ASIDE_LEVEL: u32 = 4;
+pub const BACKGROUND_DRAIN_LEVEL: u32 = 4;
 /// The feature level from which service tokens have generations.
 pub const TOKEN_ROTATION_LEVEL: u32 = 5;
 /// The feature level from which a new tenant gets no stored responses or late events of a deleted one with its name.
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_feature_level_is_the_programs_version() {
+    fn feature_level_matches_the_package_version() {
         assert_eq!(feature_level_of(env!("CARGO_PKG_VERSION")), Some(FEATURE_LEVEL));
         for (version, level) in [("0.1.0", Some(1)), ("1.4.2-rc1", Some(1004)), ("", None), ("v1", None), ("1.x", None)]
         {

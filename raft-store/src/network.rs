@@ -26,15 +26,15 @@ use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::codec::{
-    AppendAnswerV1, AppendV1, SnapshotMetaV1, SnapshotPartAnswerV1, SnapshotPartV1, TransferAnswerV1, TransferV1,
-    VoteAnswerV1, VoteRequestV1, VoteV1,
+    AppendResponseV1, AppendV1, SnapshotMetaV1, SnapshotPartResponseV1, SnapshotPartV1, TransferResponseV1, TransferV1,
+    VoteRequestV1, VoteResponseV1, VoteV1,
 };
-use crate::pace::clock::Pace;
+use crate::pace::clock::PacedClock;
 use crate::snapshot::CaKeys;
 use crate::state::State;
 use crate::store::{Raft, Shared, encode_state};
-use crate::tuning::{APPEND_TIMEOUT, LATEST_ANSWER, SNAPSHOT_BYTES_MAX, SNAPSHOT_PAUSE};
-use crate::types::{Member, Snapshot, SnapshotData, TC, Vote, stands_in_its_epoch};
+use crate::tuning::{APPEND_TIMEOUT, MEASURED_LATENCY_MAX, SNAPSHOT_BYTES_MAX, SNAPSHOT_PAUSE};
+use crate::types::{Member, Snapshot, SnapshotData, TC, Vote, has_log_of_epoch};
 use crate::witness::{self, Keys};
 
 /// Entries or a heartbeat for a follower.
@@ -52,12 +52,12 @@ pub(crate) const TRANSFER: Kind = 104;
 pub(crate) struct Network {
     me: NodeId,
     rpc: Arc<dyn Rpc>,
-    pace: Arc<Pace>,
+    pace: Arc<PacedClock>,
     shared: Arc<Shared>,
 }
 
 impl Network {
-    pub(crate) fn new(me: NodeId, rpc: Arc<dyn Rpc>, pace: Arc<Pace>, shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(me: NodeId, rpc: Arc<dyn Rpc>, pace: Arc<PacedClock>, shared: Arc<Shared>) -> Self {
         Network { me, rpc, pace, shared }
     }
 }
@@ -67,7 +67,14 @@ impl RaftNetworkFactory<TC> for Network {
 
     async fn new_client(&mut self, target: Member, address: &String) -> Client {
         let (rpc, pace, shared) = (self.rpc.clone(), self.pace.clone(), self.shared.clone());
-        Client { me: self.me, target: target.0, is_marked: address == witness::MARK, rpc, pace, shared }
+        Client {
+            me: self.me,
+            target: target.0,
+            is_marked_witness: address == witness::ADDRESS_MARKER,
+            rpc,
+            pace,
+            shared,
+        }
     }
 }
 
@@ -76,52 +83,53 @@ pub(crate) struct Client {
     me: NodeId,
     target: NodeId,
     /// The list of members has the peer as a witness.
-    is_marked: bool,
+    is_marked_witness: bool,
     rpc: Arc<dyn Rpc>,
-    pace: Arc<Pace>,
+    pace: Arc<PacedClock>,
     shared: Arc<Shared>,
 }
 
 impl Client {
     /// Whether the peer must not read the ledger. The state counts, too: a witness that leads could change the list of members.
     fn is_for_witness(&self) -> bool {
-        self.is_marked || self.shared.read().state.nodes.get(&self.target).is_some_and(|node| node.role != Role::Voter)
+        self.is_marked_witness
+            || self.shared.read().state.nodes.get(&self.target).is_some_and(|node| node.role != Role::Voter)
     }
 
     /// An append as the peer may get it. The commands of a witness's own log are encrypted already.
-    fn fit(&self, mut append: AppendV1) -> Result<AppendV1, RPCError<TC>> {
+    fn seal_for_witness(&self, mut append: AppendV1) -> Result<AppendV1, RPCError<TC>> {
         if append.entries.iter().any(witness::is_plain) && self.is_for_witness() {
-            let keys = Keys::of(&self.shared.read().state);
+            let keys = Keys::from_state(&self.shared.read().state);
             let sealed = append.entries.iter_mut().try_for_each(|entry| keys.seal(entry));
             sealed.ok_or_else(|| Unreachable::from_string("this node has no key for a witness yet"))?;
         }
         Ok(append)
     }
 
-    async fn ask<T: Record>(
+    async fn call<T: Record>(
         &self,
         action: RPCTypes,
         kind: Kind,
         request: &T,
         timeout: Duration,
     ) -> Result<Vec<u8>, RPCError<TC>> {
-        let answer = self.rpc.call(self.target, kind, wire::encode(request), timeout).await;
-        answer.map_err(|error| self.failed(action, error))
+        let response = self.rpc.call(self.target, kind, wire::encode(request), timeout).await;
+        response.map_err(|error| self.to_rpc_error(action, error))
     }
 
-    fn failed(&self, action: RPCTypes, error: CallError) -> RPCError<TC> {
+    fn to_rpc_error(&self, action: RPCTypes, error: CallError) -> RPCError<TC> {
         match error {
             CallError::Timeout { after, .. } => {
                 Timeout { action, id: Member(self.me), target: Member(self.target), timeout: after }.into()
             }
-            CallError::Broken { .. } | CallError::Garbled { .. } => NetworkError::new(&error).into(),
+            CallError::Broken { .. } | CallError::Malformed { .. } => NetworkError::new(&error).into(),
             CallError::Unreachable { .. } | CallError::Refused(_) => Unreachable::new(&error).into(),
         }
     }
 
     /// Like [`Client::ask`], for requests on which a lease or an election depends. The call continues after its
     /// time-out, because the delay of its answer determines this node's time-outs.
-    async fn ask_soon<T: Record>(
+    async fn call_timed<T: Record>(
         &self,
         action: RPCTypes,
         kind: Kind,
@@ -130,33 +138,33 @@ impl Client {
     ) -> Result<Vec<u8>, RPCError<TC>> {
         let (rpc, pace, target, body) = (self.rpc.clone(), self.pace.clone(), self.target, wire::encode(request));
         let call = tokio::spawn(async move {
-            let asked = Instant::now();
-            let answer = rpc.call(target, kind, body, LATEST_ANSWER).await;
-            if answer.is_ok() {
-                pace.answered(asked.elapsed());
+            let started = Instant::now();
+            let response = rpc.call(target, kind, body, MEASURED_LATENCY_MAX).await;
+            if response.is_ok() {
+                pace.record_latency(started.elapsed());
             }
-            answer
+            response
         });
         let after = self.pace.stretched(option.hard_ttl());
         match timeout(after, call).await {
-            Ok(Ok(answer)) => answer.map_err(|error| self.failed(action, error)),
+            Ok(Ok(response)) => response.map_err(|error| self.to_rpc_error(action, error)),
             Ok(Err(panic)) => Err(Unreachable::new(&panic).into()),
-            Err(_) => Err(self.failed(action, CallError::Timeout { node: target, after })),
+            Err(_) => Err(self.to_rpc_error(action, CallError::Timeout { node: target, after })),
         }
     }
 
-    async fn ask_vote(
+    async fn request_vote(
         &self,
         kind: Kind,
         request: &VoteRequest<TC>,
         option: &RPCOption,
     ) -> Result<VoteResponse<TC>, RPCError<TC>> {
-        let bytes = self.ask_soon(RPCTypes::Vote, kind, &VoteRequestV1::from(request), option).await?;
-        Ok(wire::decode::<VoteAnswerV1>(&bytes).map_err(garbled)?.into())
+        let bytes = self.call_timed(RPCTypes::Vote, kind, &VoteRequestV1::from(request), option).await?;
+        Ok(wire::decode::<VoteResponseV1>(&bytes).map_err(decode_error)?.into())
     }
 
     async fn send_snapshot(&self, vote: &Vote, snapshot: &Snapshot, timeout: Duration) -> Result<Vote, RPCError<TC>> {
-        if self.shared.is_blind() {
+        if self.shared.is_worker() {
             return Err(Unreachable::from_string("a witness has no records to send").into());
         }
         let data = &match self.is_for_witness() {
@@ -175,27 +183,27 @@ impl Client {
         // later part advances by at least one byte, so this loop ends.
         let mut furthest = None;
         loop {
-            let bytes = self.ask(RPCTypes::InstallSnapshot, SNAPSHOT, &part, timeout).await?;
-            let answer: SnapshotPartAnswerV1 = wire::decode(&bytes).map_err(garbled)?;
-            if answer.installed || answer.vote != part.vote {
-                return Ok(answer.vote.into());
+            let bytes = self.call(RPCTypes::InstallSnapshot, SNAPSHOT, &part, timeout).await?;
+            let response: SnapshotPartResponseV1 = wire::decode(&bytes).map_err(decode_error)?;
+            if response.installed || response.vote != part.vote {
+                return Ok(response.vote.into());
             }
-            if furthest.is_some_and(|furthest| answer.next <= furthest) || answer.next > part.total {
+            if furthest.is_some_and(|furthest| response.next <= furthest) || response.next > part.total {
                 return Err(NetworkError::from_string("the peer lost its part of the snapshot").into());
             }
-            furthest = Some(answer.next);
-            part.offset = answer.next;
-            part.data = piece(data, answer.next);
+            furthest = Some(response.next);
+            part.offset = response.next;
+            part.data = chunk_at(data, response.next);
         }
     }
 }
 
-fn garbled(error: WireError) -> NetworkError<TC> {
+fn decode_error(error: WireError) -> NetworkError<TC> {
     NetworkError::new(&error)
 }
 
 /// At most `CHUNK_BYTES` of a snapshot from `offset` on.
-fn piece(snapshot: &SnapshotData, offset: u64) -> Vec<u8> {
+fn chunk_at(snapshot: &SnapshotData, offset: u64) -> Vec<u8> {
     let mut skip = offset;
     for chunk in &snapshot.chunks {
         let length = chunk.len() as u64;
@@ -217,16 +225,16 @@ impl RaftNetworkV2<TC> for Client {
     ) -> Result<AppendEntriesResponse<TC>, RPCError<TC>> {
         // openraft gives every append the time-out of a heartbeat, but an append with entries waits for the follower's
         // disk.
-        let (action, append) = (RPCTypes::AppendEntries, self.fit(AppendV1::from(&request))?);
+        let (action, append) = (RPCTypes::AppendEntries, self.seal_for_witness(AppendV1::from(&request))?);
         let bytes = match request.entries.is_empty() {
-            true => self.ask_soon(action, APPEND, &append, &option).await?,
-            false => self.ask(action, APPEND, &append, self.pace.stretched(APPEND_TIMEOUT)).await?,
+            true => self.call_timed(action, APPEND, &append, &option).await?,
+            false => self.call(action, APPEND, &append, self.pace.stretched(APPEND_TIMEOUT)).await?,
         };
-        Ok(wire::decode::<AppendAnswerV1>(&bytes).map_err(garbled)?.into())
+        Ok(wire::decode::<AppendResponseV1>(&bytes).map_err(decode_error)?.into())
     }
 
     async fn vote(&mut self, request: VoteRequest<TC>, option: RPCOption) -> Result<VoteResponse<TC>, RPCError<TC>> {
-        self.ask_vote(VOTE, &request, &option).await
+        self.request_vote(VOTE, &request, &option).await
     }
 
     async fn pre_vote(
@@ -234,7 +242,7 @@ impl RaftNetworkV2<TC> for Client {
         request: VoteRequest<TC>,
         option: RPCOption,
     ) -> Result<VoteResponse<TC>, RPCError<TC>> {
-        self.ask_vote(PRE_VOTE, &request, &option).await
+        self.request_vote(PRE_VOTE, &request, &option).await
     }
 
     async fn full_snapshot(
@@ -269,20 +277,20 @@ impl RaftNetworkV2<TC> for Client {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TC>, RPCError<TC>> {
         let request = TransferV1::from(&request);
-        let bytes = self.ask(RPCTypes::TransferLeader, TRANSFER, &request, option.soft_ttl()).await?;
-        Ok(wire::decode::<TransferAnswerV1>(&bytes).map_err(garbled)?.into())
+        let bytes = self.call(RPCTypes::TransferLeader, TRANSFER, &request, option.soft_ttl()).await?;
+        Ok(wire::decode::<TransferResponseV1>(&bytes).map_err(decode_error)?.into())
     }
 }
 
 /// A snapshot that is being received. It is only in memory, so a restart discards it.
 #[derive(Default)]
-struct Receiving {
+struct IncomingSnapshot {
     digest: Digest,
     data: SnapshotData,
 }
 
 /// The result of an append.
-pub(crate) struct Appended {
+pub(crate) struct AppendResult {
     pub(crate) response: Vec<u8>,
     pub(crate) from_leader: bool,
     /// The sender's commit index. None until it has committed an entry of its own term, since the index may be too low.
@@ -294,8 +302,8 @@ pub(crate) struct Server {
     raft: Raft,
     shared: Arc<Shared>,
     /// See `Store::vote_waits`.
-    vote_waits: Arc<AtomicBool>,
-    receiving: Mutex<Option<Receiving>>,
+    vote_deferred: Arc<AtomicBool>,
+    receiving: Mutex<Option<IncomingSnapshot>>,
 }
 
 fn refuse(code: &str, error: impl ToString) -> Refusal {
@@ -303,41 +311,41 @@ fn refuse(code: &str, error: impl ToString) -> Refusal {
 }
 
 /// Refuses a peer that may not vote, or whose message names another node as its sender.
-fn check_speaker(peer: Peer, speaks_for: NodeId) -> Result<(), Refusal> {
+fn check_sender(peer: Peer, claimed_id: NodeId) -> Result<(), Refusal> {
     if peer.role != Role::Voter {
         return Err(refuse("denied", "a worker takes no part in Raft"));
     }
-    if peer.id != speaks_for {
-        return Err(refuse("denied", format!("node {:?} speaks for {speaks_for:?}", peer.id)));
+    if peer.id != claimed_id {
+        return Err(refuse("denied", format!("node {:?} speaks for {claimed_id:?}", peer.id)));
     }
     Ok(())
 }
 
 impl Server {
-    pub(crate) fn new(raft: Raft, shared: Arc<Shared>, vote_waits: Arc<AtomicBool>) -> Self {
-        Server { raft, shared, vote_waits, receiving: Mutex::default() }
+    pub(crate) fn new(raft: Raft, shared: Arc<Shared>, vote_deferred: Arc<AtomicBool>) -> Self {
+        Server { raft, shared, vote_deferred, receiving: Mutex::default() }
     }
 
     /// Like [`check_speaker`], but a witness among the members may speak, too.
-    fn check_member(&self, peer: Peer, speaks_for: NodeId) -> Result<(), Refusal> {
+    fn check_member(&self, peer: Peer, claimed_id: NodeId) -> Result<(), Refusal> {
         let is_witness =
             || witness::is_marked(self.raft.server_metrics().borrow_watched().membership_config.membership(), peer.id);
         let role = if peer.role != Role::Voter && is_witness() { Role::Voter } else { peer.role };
-        check_speaker(Peer { role, ..peer }, speaks_for)
+        check_sender(Peer { role, ..peer }, claimed_id)
     }
 
     /// Decrypts the commands of an append, unless this node is a witness. A witness neither takes nor sends plain ones.
-    fn open(&self, peer: Peer, append: &mut AppendV1) -> Result<(), Refusal> {
-        let is_blind = self.shared.is_blind();
-        if (is_blind || peer.role != Role::Voter) && append.entries.iter().any(witness::is_plain) {
+    fn unseal(&self, peer: Peer, append: &mut AppendV1) -> Result<(), Refusal> {
+        let is_witness = self.shared.is_worker();
+        if (is_witness || peer.role != Role::Voter) && append.entries.iter().any(witness::is_plain) {
             return Err(refuse("denied", "the commands of a witness are encrypted"));
         }
-        if is_blind || !append.entries.iter().any(witness::is_sealed) {
+        if is_witness || !append.entries.iter().any(witness::is_sealed) {
             return Ok(());
         }
         let (keys, applied) = {
             let machine = self.shared.read();
-            (Keys::of(&machine.state), machine.applied)
+            (Keys::from_state(&machine.state), machine.applied)
         };
         applied.into_iter().for_each(|applied| witness::skip_applied(append, applied.index));
         let opened = append.entries.iter_mut().try_for_each(|entry| keys.open(entry));
@@ -348,67 +356,68 @@ impl Server {
     /// panic that is reported nowhere else.
     fn halted(&self, error: RaftError<TC>) -> Refusal {
         if let RaftError::Fatal(fatal) = &error {
-            self.shared.halt.ended(fatal);
+            self.shared.halt.on_fatal(fatal);
         }
         refuse("halted", error)
     }
 
     /// Appends; the answer also says whether `peer` was heard as the leader.
-    pub(crate) async fn append(&self, peer: Peer, body: &[u8]) -> Result<Appended, Refusal> {
+    pub(crate) async fn append(&self, peer: Peer, body: &[u8]) -> Result<AppendResult, Refusal> {
         let mut request: AppendV1 = wire::decode(body).map_err(|error| refuse("invalid", error))?;
         self.check_member(peer, request.vote.node)?;
-        self.open(peer, &mut request)?;
+        self.unseal(peer, &mut request)?;
         let committed = request.committed.filter(|id| id.term == request.vote.term).map(|id| id.index);
         let request = AppendEntriesRequest::try_from(request).map_err(|error| refuse("invalid", error))?;
-        let answer = self.raft.append_entries(request).await.map_err(|error| self.halted(error))?;
-        let answer = AppendAnswerV1::from(answer);
-        let from_leader = !matches!(answer, AppendAnswerV1::HigherVote(_));
-        Ok(Appended { response: wire::encode(&answer), from_leader, committed })
+        let response = self.raft.append_entries(request).await.map_err(|error| self.halted(error))?;
+        let response = AppendResponseV1::from(response);
+        let from_leader = !matches!(response, AppendResponseV1::HigherVote(_));
+        Ok(AppendResult { response: wire::encode(&response), from_leader, committed })
     }
 
     /// Votes or, for a pre-vote, answers how it would vote.
-    pub(crate) async fn vote(&self, peer: Peer, body: &[u8], pre: bool) -> Result<Vec<u8>, Refusal> {
+    pub(crate) async fn vote(&self, peer: Peer, body: &[u8], is_pre_vote: bool) -> Result<Vec<u8>, Refusal> {
         let request: VoteRequestV1 = wire::decode(body).map_err(|error| refuse("invalid", error))?;
         self.check_member(peer, request.vote.node)?;
-        if !stands_in_its_epoch(request.vote.term, request.last.map(|last| last.term)) {
+        if !has_log_of_epoch(request.vote.term, request.last.map(|last| last.term)) {
             return Err(refuse("outdated", "the ledger was rebuilt, and the candidate has the one of before"));
         }
         let request = VoteRequest::from(request);
-        let answer = if pre { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
-        let answer = answer.map_err(|error| self.halted(error))?;
-        if self.vote_waits.load(Ordering::Relaxed) {
+        let response = if is_pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
+        let response = response.map_err(|error| self.halted(error))?;
+        if self.vote_deferred.load(Ordering::Relaxed) {
             // The answer would name a term of an epoch whose ledger may never exist, since this node may crash before
             // it has rebuilt the ledger. Candidates that learned of that term could no longer be elected, even if the
             // lost nodes came back.
             return Err(refuse("not-ready", "this node waits for a ledger that is being rebuilt"));
         }
-        Ok(wire::encode(&VoteAnswerV1::from(answer)))
+        Ok(wire::encode(&VoteResponseV1::from(response)))
     }
 
     /// Becomes a candidate because the leader hands over leadership.
     pub(crate) async fn transfer(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let request: TransferV1 = wire::decode(body).map_err(|error| refuse("invalid", error))?;
         self.check_member(peer, request.from.node)?;
-        let answer = self.raft.handle_transfer_leader(request.into()).await.map_err(|error| refuse("halted", error))?;
-        Ok(wire::encode(&TransferAnswerV1::from(answer)))
+        let response =
+            self.raft.handle_transfer_leader(request.into()).await.map_err(|error| refuse("halted", error))?;
+        Ok(wire::encode(&TransferResponseV1::from(response)))
     }
 
     /// Receives a part of a snapshot, and installs the snapshot when it is complete.
     pub(crate) async fn snapshot(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         let part: SnapshotPartV1 = wire::decode(body).map_err(|error| refuse("invalid", error))?;
-        check_speaker(peer, part.vote.node)?;
-        let (next, whole) = self.receive(&part)?;
-        let (vote, installed) = match whole {
+        check_sender(peer, part.vote.node)?;
+        let (next, complete) = self.receive(&part)?;
+        let (vote, installed) = match complete {
             None => (part.vote, false),
             Some(snapshot) => {
                 let meta = part.meta.try_into().map_err(|error| refuse("invalid", error))?;
                 let snapshot = Snapshot { meta, snapshot };
                 let vote = Vote::from(part.vote);
-                let answer = self.raft.install_full_snapshot(vote, snapshot).await;
-                (VoteV1::from(&answer.map_err(|error| refuse("halted", error))?.vote), true)
+                let response = self.raft.install_full_snapshot(vote, snapshot).await;
+                (VoteV1::from(&response.map_err(|error| refuse("halted", error))?.vote), true)
             }
         };
-        Ok(wire::encode(&SnapshotPartAnswerV1 { vote, next, installed }))
+        Ok(wire::encode(&SnapshotPartResponseV1 { vote, next, installed }))
     }
 
     /// Adds a part. Returns the offset that is needed next, and the snapshot once it is complete.
@@ -418,24 +427,24 @@ impl Server {
         }
         let mut receiving = self.receiving.lock().unwrap_or_else(PoisonError::into_inner);
         if receiving.as_ref().is_none_or(|current| current.digest != part.digest) {
-            *receiving = Some(Receiving { digest: part.digest, data: SnapshotData::default() });
+            *receiving = Some(IncomingSnapshot { digest: part.digest, data: SnapshotData::default() });
         }
         let Some(current) = receiving.as_mut() else { return Err(refuse("internal", "no snapshot is received")) };
-        let have = current.data.len();
-        if part.offset == have && !part.data.is_empty() && have + part.data.len() as u64 <= part.total {
-            for piece in part.data.chunks(CHUNK_BYTES) {
-                current.data.chunks.push(Bytes::copy_from_slice(piece));
+        let received = current.data.len();
+        if part.offset == received && !part.data.is_empty() && received + part.data.len() as u64 <= part.total {
+            for chunk in part.data.chunks(CHUNK_BYTES) {
+                current.data.chunks.push(Bytes::copy_from_slice(chunk));
             }
         }
-        let have = current.data.len();
-        if have < part.total {
-            return Ok((have, None));
+        let received = current.data.len();
+        if received < part.total {
+            return Ok((received, None));
         }
         // An empty snapshot is complete at once.
-        let Some(done) = receiving.take() else { return Ok((have, None)) };
+        let Some(done) = receiving.take() else { return Ok((received, None)) };
         if done.data.digest() != part.digest {
             return Err(refuse("invalid", "the snapshot's digest differs from what was announced"));
         }
-        Ok((have, Some(done.data)))
+        Ok((received, Some(done.data)))
     }
 }

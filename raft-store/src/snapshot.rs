@@ -16,9 +16,9 @@ use thiserror::Error;
 
 use crate::command::{AcmeAccount, PolicyKey, SecretKey};
 use crate::state::{
-    AbsenceRecord, ApiTokenRecord, AuditEntry, BillLineV1, CaRecord, CertificateRecord, ClosedUsageV1,
-    DeploymentRecord, DomainRecord, FormerNodeRecord, HeirV1, IdempotencyRecord, LastBatchV1, MemberRecord, Metering,
-    PlacedRecord, PolicyRecord, SecretRecord, Settings, State, TokenRecord, TroubleRecord, VolumeOrigin, WallRecord,
+    AbsenceRecord, AlertRecord, ApiTokenRecord, AuditEntry, BillLineV1, CaRecord, CertificateRecord, ClosedUsageV1,
+    DeploymentRecord, DomainRecord, FormerNodeRecord, IdempotencyRecord, LastBatchV1, MemberRecord, Metering, PayerV1,
+    PlacementRevision, PolicyRecord, SecretRecord, Settings, State, TenantPolicyRecord, TokenRecord, VolumeOrigin,
 };
 
 /// The last record of a snapshot.
@@ -37,21 +37,21 @@ records!(SnapshotEndV1 = (120, 1));
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum SnapshotError {
     /// A record is damaged.
-    #[error("record {at} of the snapshot is damaged: {cause}")]
+    #[error("record {index} of the snapshot is damaged: {cause}")]
     Record {
         /// Its position.
-        at: usize,
+        index: usize,
         /// The error.
         #[source]
         cause: WireError,
     },
     /// A record of a type that this program does not know. The node must halt, not skip the record.
     #[error(
-        "record {at} of the snapshot has type {kind} version {version}, which this program does not know: upgrade it"
+        "record {index} of the snapshot has type {kind} version {version}, which this program does not know: upgrade it"
     )]
     Unknown {
         /// Its position.
-        at: usize,
+        index: usize,
         /// Number of its type.
         kind: u16,
         /// Version of its type.
@@ -59,7 +59,7 @@ pub enum SnapshotError {
     },
     /// Records are missing, surplus, or differ from those that were written.
     #[error("the snapshot is not whole: {0}")]
-    Whole(&'static str),
+    Incomplete(&'static str),
 }
 
 /// Whether a snapshot includes the keys of CAs, certificates and accounts, and the values of secrets.
@@ -89,7 +89,7 @@ pub fn to_records(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> 
 }
 
 /// Secrets and the keys by which they are encrypted.
-fn sealed<'a>(
+fn secret_frames<'a>(
     secrets: impl Iterator<Item = &'a SecretRecord> + 'a,
     secret_keys: impl Iterator<Item = &'a SecretKey> + 'a,
     keys: CaKeys,
@@ -106,7 +106,7 @@ fn sealed<'a>(
 }
 
 /// Certificates, and the accounts with which they are ordered.
-fn of_doors<'a>(
+fn ingress_frames<'a>(
     certificates: impl Iterator<Item = &'a CertificateRecord> + 'a,
     accounts: impl Iterator<Item = &'a AcmeAccount> + 'a,
     keys: CaKeys,
@@ -122,12 +122,12 @@ fn of_doors<'a>(
     certificates.map(certificate).chain(accounts.map(account))
 }
 
-fn bills(metering: &Metering) -> impl Iterator<Item = Vec<u8>> + '_ {
+fn metering_frames(metering: &Metering) -> impl Iterator<Item = Vec<u8>> + '_ {
     let lines = metering.lines.iter().map(|(key, amounts)| wire::encode(&BillLineV1(key.clone(), *amounts)));
     let batches = metering.batches.iter().map(|(node, batch)| wire::encode(&LastBatchV1(*node, *batch)));
-    let heirs = metering.heirs.iter().map(|(gone, heir)| wire::encode(&HeirV1(gone.clone(), heir.clone())));
+    let heirs = metering.payers.iter().map(|(deleted, heir)| wire::encode(&PayerV1(deleted.clone(), heir.clone())));
     let orders = (!metering.acme_orders.0.is_empty()).then(|| wire::encode(&*metering.acme_orders));
-    lines.chain(batches).chain(heirs).chain(orders).chain(frames(metering.waiting.iter().map(|closed| &**closed)))
+    lines.chain(batches).chain(heirs).chain(orders).chain(frames(metering.undelivered.iter().map(|closed| &**closed)))
 }
 
 fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
@@ -141,7 +141,7 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         cas,
         nodes,
         absences,
-        placed,
+        placement_revisions: placed,
         tombstones,
         former_nodes,
         tokens,
@@ -155,21 +155,21 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         accounts,
         secrets,
         secret_keys,
-        troubles,
+        alerts,
         members,
         api_tokens,
         volume_origins,
         deployments,
-        walls,
+        tenant_policies,
         policies,
         metering,
         domains,
         audit,
         idempotency: _, // the same records as in the next field
-        idempotency_order: answers,
+        idempotency_order: responses,
         index: _, // rebuilt
     } = state;
-    extended(std::iter::once(settings))
+    frames_with_extensions(std::iter::once(settings))
         .chain(cas.values().map(ca))
         .chain(frames(nodes.values()))
         .chain(frames(absences.values()))
@@ -177,29 +177,29 @@ fn body(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '_ {
         .chain(frames(tombstones.values()))
         .chain(frames(former_nodes.values()))
         .chain(frames(tokens.values()))
-        .chain(extended(tenants.values()))
-        .chain(extended(images.values()))
+        .chain(frames_with_extensions(tenants.values()))
+        .chain(frames_with_extensions(images.values()))
         .chain(frames(networks.values()))
-        .chain(extended(machines.values()))
-        .chain(extended(services.values()))
-        .chain(sealed(secrets.values().map(|record| &**record), secret_keys.values(), keys))
-        .chain(extended(volumes.values()))
-        .chain(of_doors(certificates.values().map(|record| &**record), accounts.values(), keys))
-        .chain(frames(troubles.values()))
+        .chain(frames_with_extensions(machines.values()))
+        .chain(frames_with_extensions(services.values()))
+        .chain(secret_frames(secrets.values().map(|record| &**record), secret_keys.values(), keys))
+        .chain(frames_with_extensions(volumes.values()))
+        .chain(ingress_frames(certificates.values().map(|record| &**record), accounts.values(), keys))
+        .chain(frames(alerts.values()))
         .chain(frames(members.values()))
         .chain(frames(api_tokens.values()))
         .chain(frames(deployments.values().map(|record| &**record)))
         .chain(frames(volume_origins.values().map(|record| &**record)))
-        .chain(frames(walls.values()))
-        .chain(extended(policies.values().map(|record| &**record)))
-        .chain(bills(metering))
+        .chain(frames(tenant_policies.values()))
+        .chain(frames_with_extensions(policies.values().map(|record| &**record)))
+        .chain(metering_frames(metering))
         .chain(frames(domains.values()))
-        .chain(frames(answers.iter().map(|answer| &**answer)))
+        .chain(frames(responses.iter().map(|response| &**response)))
         .chain(frames(audit.iter().map(|entry| &**entry)))
 }
 
 /// Records, each followed by a frame with its later fields if it has any.
-pub(crate) fn extended<'a, T: Extensible + 'a>(
+pub(crate) fn frames_with_extensions<'a, T: Extensible + 'a>(
     records: impl Iterator<Item = &'a T> + 'a,
 ) -> impl Iterator<Item = Vec<u8>> + 'a {
     records.flat_map(|record| std::iter::once(wire::encode(record)).chain(record.extension_frame()))
@@ -239,9 +239,9 @@ impl Reader {
     /// See [`SnapshotError`].
     pub fn push(&mut self, frame: &[u8]) -> Result<(), SnapshotError> {
         let at = self.records;
-        let damaged = |cause| SnapshotError::Record { at, cause };
+        let damaged = |cause| SnapshotError::Record { index: at, cause };
         if self.end.is_some() {
-            return Err(SnapshotError::Whole("there are records behind its end"));
+            return Err(SnapshotError::Incomplete("there are records behind its end"));
         }
         let (header, _) = wire::verify(frame).map_err(damaged)?;
         let kind = (header.kind, header.version);
@@ -252,9 +252,9 @@ impl Reader {
         if kind == (ExtensionV1::TYPE, ExtensionV1::VERSION) {
             self.state.extend_record(std::mem::take(&mut self.last), frame).map_err(damaged)?;
         } else {
-            self.last = self.state.take_record(kind, frame).map_err(damaged)?;
+            self.last = self.state.load_record(kind, frame).map_err(damaged)?;
             if self.last == RecordKey::Unknown {
-                return Err(SnapshotError::Unknown { at, kind: header.kind, version: header.version });
+                return Err(SnapshotError::Unknown { index: at, kind: header.kind, version: header.version });
             }
         }
         self.hash.update(frame);
@@ -267,9 +267,9 @@ impl Reader {
     /// # Errors
     /// When the snapshot is not complete.
     pub fn finish(mut self) -> Result<State, SnapshotError> {
-        let Some(end) = self.end else { return Err(SnapshotError::Whole("its end is missing")) };
+        let Some(end) = self.end else { return Err(SnapshotError::Incomplete("its end is missing")) };
         if end.records != self.records as u64 || end.digest.0 != *self.hash.finalize().as_bytes() {
-            return Err(SnapshotError::Whole("its records are not those that its end counts"));
+            return Err(SnapshotError::Incomplete("its records are not those that its end counts"));
         }
         self.state.rebuild_index();
         Ok(self.state)
@@ -304,7 +304,7 @@ macro_rules! take {
 
 impl State {
     /// Adds one record to the state, unless the type is unknown.
-    fn take_record(&mut self, kind: (u16, u16), frame: &[u8]) -> Result<RecordKey, WireError> {
+    fn load_record(&mut self, kind: (u16, u16), frame: &[u8]) -> Result<RecordKey, WireError> {
         if kind == (Settings::TYPE, Settings::VERSION) {
             self.settings = wire::decode(frame)?;
             return Ok(RecordKey::Settings);
@@ -345,21 +345,21 @@ impl State {
             self.policies.insert(key.clone(), policy.into());
             return Ok(RecordKey::Policy(key));
         }
-        self.take_plain_record(kind, frame)
+        self.load_plain_record(kind, frame)
     }
 
     /// The part of [`State::take_record`] for types without extensions.
-    fn take_plain_record(&mut self, kind: (u16, u16), frame: &[u8]) -> Result<RecordKey, WireError> {
+    fn load_plain_record(&mut self, kind: (u16, u16), frame: &[u8]) -> Result<RecordKey, WireError> {
         take!(self, kind, frame,
             CaRecord => |r| self.cas.insert(Digest::of(&r.cert_der), r),
             BillLineV1 => |r| self.metering.lines.insert(r.0, r.1),
             crate::state::AcmeOrdersV1 => |r| self.metering.acme_orders = r.into(),
-            HeirV1 => |r| self.metering.heirs.insert(r.0, r.1),
+            PayerV1 => |r| self.metering.payers.insert(r.0, r.1),
             LastBatchV1 => |r| self.metering.batches.insert(r.0, r.1),
-            ClosedUsageV1 => |r| self.metering.waiting.push_back(r.into()),
+            ClosedUsageV1 => |r| self.metering.undelivered.push_back(r.into()),
             NodeRecord => |r| self.nodes.insert(r.id, r),
             AbsenceRecord => |r| self.absences.insert(r.node, r),
-            PlacedRecord => |r| self.placed.insert(r.node, r),
+            PlacementRevision => |r| self.placement_revisions.insert(r.node, r),
             Tombstone => |r| self.tombstones.insert(r.node, r),
             FormerNodeRecord => |r| self.former_nodes.insert(r.node, r),
             TokenRecord => |r| self.tokens.insert(r.id, r),
@@ -368,22 +368,22 @@ impl State {
             AcmeAccount => |r| self.accounts.insert(r.directory.clone(), r),
             SecretRecord => |r| self.secrets.insert((r.tenant.clone(), r.name.clone()), r.into()),
             SecretKey => |r| self.secret_keys.insert(r.number, r),
-            TroubleRecord => |r| self.troubles.insert(r.key.clone(), r),
+            AlertRecord => |r| self.alerts.insert(r.key.clone(), r),
             MemberRecord => |r| self.members.insert((r.tenant.clone(), r.name.clone()), r),
             ApiTokenRecord => |r| self.api_tokens.insert(r.id, r),
             DeploymentRecord => |r| self.deployments.insert(r.key.clone(), r.into()),
             VolumeOrigin => |r| self.volume_origins.insert(r.volume, r.into()),
-            WallRecord => |r| self.walls.insert(r.tenant.clone(), r),
+            TenantPolicyRecord => |r| self.tenant_policies.insert(r.tenant.clone(), r),
             DomainRecord => |r| self.domains.insert(r.host.clone(), r),
-            IdempotencyRecord => |r| self.keep_answer(r),
+            IdempotencyRecord => |r| self.push_idempotency_record(r),
             AuditEntry => |r| self.audit.push_back(r.into()),
         );
         Ok(RecordKey::Unknown)
     }
 
     /// Adds the later fields of a record.
-    fn extend_record(&mut self, of: RecordKey, frame: &[u8]) -> Result<(), WireError> {
-        match of {
+    fn extend_record(&mut self, target: RecordKey, frame: &[u8]) -> Result<(), WireError> {
+        match target {
             RecordKey::Settings => self.settings.extend(frame),
             RecordKey::Machine(id) => self.machines.get_mut(&id).ok_or(WireError::Body)?.extend(frame),
             RecordKey::Image(key) => self.images.get_mut(&key).ok_or(WireError::Body)?.extend(frame),

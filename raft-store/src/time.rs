@@ -17,7 +17,7 @@ const STEP_HOLD: Duration = Duration::from_secs(60);
 
 /// The voters' wall clocks at one instant.
 #[derive(Debug)]
-pub(crate) struct Poll {
+pub(crate) struct ClockPoll {
     /// Number of voters, including witnesses and those that did not respond.
     pub(crate) voters: usize,
     /// The leader's clock, which is also among the readings if the leader votes.
@@ -25,7 +25,7 @@ pub(crate) struct Poll {
     pub(crate) readings_ms: Vec<u64>,
 }
 
-impl Poll {
+impl ClockPoll {
     pub(crate) fn confirms_own_clock(&self) -> bool {
         self.readings_ms.iter().filter(|ms| ms.abs_diff(self.own_ms) <= AGREEMENT_MS).count() > self.voters / 2
     }
@@ -69,7 +69,7 @@ pub(crate) struct ClusterClock {
 
 impl ClusterClock {
     /// Notes the stamp of an applied entry, read at `boottime`.
-    pub(crate) fn saw(&mut self, stamp_ms: u64, boottime: Duration) {
+    pub(crate) fn observe(&mut self, stamp_ms: u64, boottime: Duration) {
         if stamp_ms > self.now(0, boottime) || self.stamp_ms == 0 {
             (self.stamp_ms, self.at) = (stamp_ms, boottime);
         }
@@ -77,9 +77,9 @@ impl ClusterClock {
 
     /// The current stamp, Unix milliseconds, by this node's clocks.
     pub(crate) fn now(&self, wall_ms: u64, boottime: Duration) -> u64 {
-        let passed = boottime.saturating_sub(self.at).as_millis() as u64;
-        let gone_on = if self.stamp_ms == 0 { 0 } else { self.stamp_ms.saturating_add(passed) };
-        wall_ms.max(gone_on).max(self.floor_ms)
+        let elapsed = boottime.saturating_sub(self.at).as_millis() as u64;
+        let advanced = if self.stamp_ms == 0 { 0 } else { self.stamp_ms.saturating_add(elapsed) };
+        wall_ms.max(advanced).max(self.floor_ms)
     }
 
     /// Adopts the leader's stamp, so that differences in clock rate do not accumulate.
@@ -127,7 +127,7 @@ mod tests {
         // The leader's clock comes first. Cluster time is 5 o'clock.
         let agreed = |voters, hours: &[u64]| {
             let readings_ms: Vec<u64> = hours.iter().map(|hour| hour * HOUR_MS).collect();
-            Poll { voters, own_ms: readings_ms[0], readings_ms }.agreed_ms(5 * HOUR_MS).map(|ms| ms / HOUR_MS)
+            ClockPoll { voters, own_ms: readings_ms[0], readings_ms }.agreed_ms(5 * HOUR_MS).map(|ms| ms / HOUR_MS)
         };
         assert_eq!([agreed(3, &[7, 5, 5]), agreed(3, &[1, 5, 5]), agreed(5, &[7, 7, 5])], [Some(5); 3]);
         assert_eq!([agreed(2, &[7, 5]), agreed(2, &[1, 5]), agreed(3, &[5, 9])], [Some(5); 3]);
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn stamps_never_decrease_when_time_is_adjusted() {
         let mut clock = ClusterClock::default();
-        clock.saw(5 * HOUR_MS, at(0));
+        clock.observe(5 * HOUR_MS, at(0));
         let mut adjust = |time: u64, offset: u64| {
             (clock.adjust(time * HOUR_MS, offset * HOUR_MS, at(0)), clock.now(0, at(0)) / HOUR_MS)
         };
@@ -157,14 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn a_right_clock_is_followed() {
+    fn correct_wall_clock_is_followed() {
         let mut clock = ClusterClock::default();
         assert_eq!(clock.stamp(HOUR_MS, at(0)), HOUR_MS);
         assert_eq!(clock.stamp(HOUR_MS + 7, at(5)), HOUR_MS + 7);
     }
 
     #[test]
-    fn stamps_go_on_when_the_wall_clock_was_set_back() {
+    fn stamps_advance_after_the_wall_clock_is_set_back() {
         let mut clock = ClusterClock::default();
         clock.stamp(2 * HOUR_MS, at(10));
         assert_eq!(clock.stamp(HOUR_MS, at(11)), 2 * HOUR_MS + 1);
@@ -172,32 +172,32 @@ mod tests {
     }
 
     #[test]
-    fn many_stamps_in_a_millisecond_hold_time_up_no_more_than_few() {
+    fn frequent_stamps_lose_no_time_to_rounding() {
         let mut clock = ClusterClock::default();
         clock.stamp(2 * HOUR_MS, at(0));
         let mut last = 0;
         for step in 1..=10_000 {
             let boottime = Duration::from_micros(step * 300);
-            clock.saw(last, boottime);
+            clock.observe(last, boottime);
             last = clock.stamp(HOUR_MS, boottime);
         }
         assert_eq!(last, 2 * HOUR_MS + 3_000);
     }
 
     #[test]
-    fn a_new_leader_goes_on_from_what_it_applied() {
+    fn new_leader_continues_from_the_last_applied_stamp() {
         let mut clock = ClusterClock::default();
-        clock.saw(2 * HOUR_MS, at(100));
+        clock.observe(2 * HOUR_MS, at(100));
         assert_eq!(clock.now(HOUR_MS, at(1_100)), 2 * HOUR_MS + 1_000);
         // A stamp that is seen again later does not set the time back.
-        clock.saw(2 * HOUR_MS, at(1_100));
+        clock.observe(2 * HOUR_MS, at(1_100));
         assert_eq!(clock.stamp(HOUR_MS, at(1_200)), 2 * HOUR_MS + 1_100);
-        clock.saw(3 * HOUR_MS, at(1_300));
+        clock.observe(3 * HOUR_MS, at(1_300));
         assert_eq!(clock.now(HOUR_MS, at(1_300)), 3 * HOUR_MS);
     }
 
     #[test]
-    fn what_was_never_stamped_is_the_wall_clock() {
+    fn unstamped_clock_uses_the_wall_clock() {
         assert_eq!(ClusterClock::default().now(HOUR_MS, at(9 * HOUR_MS)), HOUR_MS);
     }
 }

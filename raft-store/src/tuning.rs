@@ -16,7 +16,7 @@ pub(crate) const LOG_QUEUE_BYTES: usize = 8 << 20;
 pub(crate) const JOURNAL_BYTES: usize = 1 << 20;
 /// The journal's entries are moved into the database after this time without an append. Until then, damage to the
 /// newest record looks like a write that a power cut has torn.
-pub(crate) const JOURNAL_SETTLES: Duration = Duration::from_secs(1);
+pub(crate) const JOURNAL_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long closing a ledger waits for its writer.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bytes of log entries that are read at once, which is also the size of one append to a follower.
@@ -56,14 +56,14 @@ pub(crate) const ELECTION_MAX: Duration = Duration::from_millis(350);
 /// Once a follower has not heard its leader for this long, it begins to check its election time-out.
 pub(crate) const LEADER_SILENT: Duration = Duration::from_millis(200);
 /// The same for a witness. It stands for election only to bring its log to a voter that lacks entries, so others go first.
-pub(crate) const WITNESS_WAITS: Duration = Duration::from_millis(1_500);
+pub(crate) const WITNESS_ELECTION_DELAY: Duration = Duration::from_millis(1_500);
 /// A leader that does not hear a quorum repeatedly stops its heartbeats for this long. Otherwise a leader that can send
 /// but not receive would keep its followers from electing another.
 pub(crate) const QUORUM_LOSS_QUIET: Duration = Duration::from_millis(1_000);
 /// Time-out of an append with entries, which the follower first syncs to its disk.
 pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_millis(500);
 /// A later answer to a heartbeat is ignored, and so not measured.
-pub(crate) const LATEST_ANSWER: Duration = Duration::from_secs(1);
+pub(crate) const MEASURED_LATENCY_MAX: Duration = Duration::from_secs(1);
 /// Time-out for sending and installing one part of a snapshot.
 pub(crate) const SNAPSHOT_PART_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of applied entries by which a subscriber may be behind before it loses some.
@@ -107,11 +107,11 @@ pub(crate) const NOTIFY_PAUSE_PER_ENTRY: Duration = Duration::from_millis(1);
 /// The pause under a sustained load of more than 1,000 writes per second.
 pub(crate) const NOTIFY_PAUSE_MAX: Duration = Duration::from_millis(40);
 /// A member that has not heard a leader for this long assumes that it is cut off.
-pub(crate) const CUT_OFF: Duration = Duration::from_secs(3);
+pub(crate) const PARTITIONED_AFTER: Duration = Duration::from_secs(3);
 /// The leader checks the list of members at this interval.
 pub(crate) const VOTERS_PERIOD: Duration = Duration::from_millis(250);
 /// A node whose removal was requested cannot be a voter for this long, whether or not it is then removed.
-pub(crate) const LEAVING: Duration = Duration::from_secs(10);
+pub(crate) const LEAVING_TTL: Duration = Duration::from_secs(10);
 /// A follower that lacks at most this many entries has caught up.
 pub(crate) const CATCH_UP_ENTRIES: u64 = 256;
 /// Time-out of one change of members.
@@ -126,7 +126,7 @@ pub(crate) fn snapshot_every(node: NodeId) -> u64 {
 /// openraft's configuration. When nodes answer quickly, a dead leader is replaced within about 0.6 s: first its lease
 /// (`ELECTION_MAX`) ends, then the first follower's election time-out.
 pub(crate) fn raft(snapshot_every: u64) -> Config {
-    let kept = snapshot_every / 2;
+    let retained = snapshot_every / 2;
     Config {
         cluster_name: "smartnode".into(),
         heartbeat_interval: HEARTBEAT.as_millis() as u64,
@@ -136,8 +136,8 @@ pub(crate) fn raft(snapshot_every: u64) -> Config {
         max_payload_entries: APPEND_ENTRIES_MAX,
         replication_lag_threshold: snapshot_every * 2,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_every),
-        max_in_snapshot_log_to_keep: kept,
-        purge_batch_size: 256.min(kept.max(1)),
+        max_in_snapshot_log_to_keep: retained,
+        purge_batch_size: 256.min(retained.max(1)),
         enable_pre_vote: Some(true),
         quorum_loss_probe_interval: Some(QUORUM_LOSS_QUIET.as_millis() as u64),
         // A leader that restarts must be elected again. If openraft restored it in its old term, it would propose no

@@ -13,7 +13,7 @@ use openraft::alias::{EntryOf, LogIdOf, PayloadOf, SnapshotMetaOf, SnapshotOf, S
 use openraft::impls::leader_id_std;
 
 use crate::command::Outcome;
-use crate::pace::clock::Paced;
+use crate::pace::clock::PacedRuntime;
 
 /// A node, as openraft identifies it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -58,7 +58,7 @@ openraft::declare_raft_types!(
         NodeId = Member,
         Node = String,
         LeaderId = leader_id_std::LeaderId<Self::Term, Self::NodeId>,
-        AsyncRuntime = Paced,
+        AsyncRuntime = PacedRuntime,
 );
 
 pub(crate) type LogId = LogIdOf<TC>;
@@ -109,7 +109,7 @@ pub(crate) fn next_epoch(number: u64) -> u64 {
 /// Whether a candidate for `term` has a log of that epoch, according to the term of its last entry. A node of the epoch
 /// before may know of later terms. With others like it, it could win an election and overrule the ledger that was
 /// rebuilt without them.
-pub(crate) fn stands_in_its_epoch(term: u64, last: Option<u64>) -> bool {
+pub(crate) fn has_log_of_epoch(term: u64, last: Option<u64>) -> bool {
     last.is_none_or(|last| epoch_of(last) == epoch_of(term))
 }
 
@@ -128,11 +128,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_stands_in_an_epoch_whose_log_it_lacks() {
+    fn candidate_needs_a_log_of_its_epoch() {
         let later = next_epoch(7);
         assert_eq!((epoch_of(7), epoch_of(later), epoch_of(next_epoch(later))), (1, 2, 3));
-        assert!(stands_in_its_epoch(8, Some(7)) && stands_in_its_epoch(8, None));
-        assert!(stands_in_its_epoch(later + 1, Some(later)));
-        assert!(!stands_in_its_epoch(later + 1, Some(7)) && !stands_in_its_epoch(8, Some(later)));
+        assert!(has_log_of_epoch(8, Some(7)) && has_log_of_epoch(8, None));
+        assert!(has_log_of_epoch(later + 1, Some(later)));
+        assert!(!has_log_of_epoch(later + 1, Some(7)) && !has_log_of_epoch(8, Some(later)));
     }
 }

@@ -50,7 +50,7 @@ pub struct Membership {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Config {
     /// A voter that was down and silent for this long is replaced.
-    pub silence: Duration,
+    pub silence_timeout: Duration,
     /// Number of learners that are kept ready to replace a voter.
     pub standbys: usize,
     /// Most voters.
@@ -59,7 +59,7 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
-        Config { silence: VOTER_SILENCE, standbys: 2, voters_max: 5 }
+        Config { silence_timeout: VOTER_SILENCE, standbys: 2, voters_max: 5 }
     }
 }
 
@@ -88,7 +88,7 @@ pub fn target(nodes: usize, config: &Config) -> usize {
 
 /// Makes one witness a candidate if there are exactly two other ones, since only then its vote lets the cluster tolerate a
 /// failure. Other witnesses that vote count until they are replaced.
-pub fn seat_witness(membership: &Membership, nodes: &mut [Candidate]) {
+pub fn select_witness(membership: &Membership, nodes: &mut [Candidate]) {
     let votes = |node: &Candidate| membership.voters.contains(&node.id);
     let counts = |node: &&Candidate| node.role == Role::Voter && !node.leaving && (node.alive || votes(node));
     let is_needed = nodes.iter().filter(counts).count() == 2;
@@ -132,13 +132,13 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether the node was removed from the cluster, or does not have the role of a voter.
-    fn gone(&self, id: NodeId) -> bool {
+    fn ineligible(&self, id: NodeId) -> bool {
         !self.nodes.contains_key(&id)
     }
 
     /// Whether the node is down, and silent for long enough to exclude a short disturbance.
     fn lost(&self, id: NodeId) -> bool {
-        let silent = |node: &&Candidate| node.silent_for.is_none_or(|silent| silent >= self.config.silence);
+        let silent = |node: &&Candidate| node.silent_for.is_none_or(|silent| silent >= self.config.silence_timeout);
         !self.alive(id) && self.nodes.get(&id).is_some_and(silent)
     }
 
@@ -156,9 +156,10 @@ impl<'a> Planner<'a> {
     }
 
     /// How many of `chosen` are in the same zone as the node. Nodes without a zone each count as their own zone.
-    fn crowding(&self, id: NodeId, chosen: &BTreeSet<NodeId>) -> usize {
+    fn zone_peers(&self, id: NodeId, chosen: &BTreeSet<NodeId>) -> usize {
         let zone = |id: &NodeId| self.nodes.get(id).map(|node| node.zone.as_str()).filter(|zone| !zone.is_empty());
-        zone(&id).map_or(0, |mine| chosen.iter().filter(|other| **other != id && zone(other) == Some(mine)).count())
+        zone(&id)
+            .map_or(0, |own_zone| chosen.iter().filter(|other| **other != id && zone(other) == Some(own_zone)).count())
     }
 
     /// The best node of `pool` to add to `chosen`. The criteria in order: fewest chosen nodes in its zone, already a
@@ -167,7 +168,7 @@ impl<'a> Planner<'a> {
         pool.min_by_key(|id| {
             let learner = self.membership.learners.contains(id);
             let admitted = self.nodes.get(id).map_or(0, |node| node.admitted_ms);
-            (self.crowding(*id, chosen), !learner, admitted, *id)
+            (self.zone_peers(*id, chosen), !learner, admitted, *id)
         })
     }
 
@@ -175,31 +176,31 @@ impl<'a> Planner<'a> {
     /// ones, those in crowded zones, and those admitted last.
     fn worst(&self, chosen: &BTreeSet<NodeId>) -> Option<NodeId> {
         chosen.iter().copied().filter(|id| *id != self.membership.leader).max_by_key(|id| {
-            let outsider = !self.membership.voters.contains(id);
+            let non_voter = !self.membership.voters.contains(id);
             let admitted = self.nodes.get(id).map_or(0, |node| node.admitted_ms);
-            (self.lost(*id), !self.alive(*id), outsider, self.crowding(*id, chosen), admitted, *id)
+            (self.lost(*id), !self.alive(*id), non_voter, self.zone_peers(*id, chosen), admitted, *id)
         })
     }
 
     /// The voters that the cluster should have now.
     fn desired(&self) -> BTreeSet<NodeId> {
         let want = target(self.nodes.keys().filter(|id| !self.leaving(**id)).count(), self.config);
-        let stays = |id: &NodeId| !self.gone(*id) && !self.lost(*id) && !self.leaving(*id);
+        let stays = |id: &NodeId| !self.ineligible(*id) && !self.lost(*id) && !self.leaving(*id);
         let mut chosen: BTreeSet<NodeId> = self.membership.voters.iter().copied().filter(stays).collect();
         while chosen.len() > want {
             let Some(surplus) = self.worst(&chosen) else { break };
             chosen.remove(&surplus);
         }
         while chosen.len() < want {
-            let fit = |id: &NodeId| !chosen.contains(id) && self.alive(*id) && !self.leaving(*id);
-            let pool = self.nodes.keys().copied().filter(fit);
+            let eligible = |id: &NodeId| !chosen.contains(id) && self.alive(*id) && !self.leaving(*id);
+            let pool = self.nodes.keys().copied().filter(eligible);
             let Some(next) = self.best(pool, &chosen) else { break };
             chosen.insert(next);
         }
         // If no node can replace a lost voter, it stays a voter, since it may come back.
         while chosen.len() < want {
-            let seated = |id: &NodeId| self.lost(*id) && !self.leaving(*id) && !chosen.contains(id);
-            let lost = self.membership.voters.iter().copied().find(seated);
+            let retainable = |id: &NodeId| self.lost(*id) && !self.leaving(*id) && !chosen.contains(id);
+            let lost = self.membership.voters.iter().copied().find(retainable);
             let Some(next) = lost else { break };
             chosen.insert(next);
         }
@@ -215,20 +216,21 @@ impl<'a> Planner<'a> {
     /// The next step from the present voters to `next`.
     fn voters(&self, mut next: BTreeSet<NodeId>) -> Option<Change> {
         let Membership { leader, voters, learners } = self.membership;
-        let outsider = next.iter().find(|id| !voters.contains(id) && !learners.contains(id));
+        let non_member = next.iter().find(|id| !voters.contains(id) && !learners.contains(id));
         let catching_up = next.iter().any(|id| !voters.contains(id) && !self.caught_up(*id));
-        if outsider.is_some() || catching_up {
+        if non_member.is_some() || catching_up {
             // A removed voter does not wait for its replacement, since it is cut off and only weakens the quorum.
-            let without: BTreeSet<NodeId> = voters.iter().copied().filter(|id| !self.gone(*id)).collect();
-            if without == *voters || without.is_empty() || !self.quorum(&without) {
-                return outsider.map(|id| Change::AddLearner(*id));
+            let remaining: BTreeSet<NodeId> = voters.iter().copied().filter(|id| !self.ineligible(*id)).collect();
+            if remaining == *voters || remaining.is_empty() || !self.quorum(&remaining) {
+                return non_member.map(|id| Change::AddLearner(*id));
             }
-            next = without;
+            next = remaining;
         }
         if !next.contains(leader) {
-            let heirs = next.iter().copied().filter(|id| voters.contains(id) && self.alive(*id) && self.caught_up(*id));
-            match self.best(heirs, &BTreeSet::new()) {
-                Some(heir) => return Some(Change::TransferLeadership(heir)),
+            let successors =
+                next.iter().copied().filter(|id| voters.contains(id) && self.alive(*id) && self.caught_up(*id));
+            match self.best(successors, &BTreeSet::new()) {
+                Some(successor) => return Some(Change::TransferLeadership(successor)),
                 // Its successors must become voters first.
                 None => drop(next.insert(*leader)),
             }
@@ -238,7 +240,7 @@ impl<'a> Planner<'a> {
 
     fn standbys(&self) -> Option<Change> {
         let Membership { voters, learners, .. } = self.membership;
-        if let Some(unfit) = learners.iter().find(|id| self.gone(**id) || self.lost(**id)) {
+        if let Some(unfit) = learners.iter().find(|id| self.ineligible(**id) || self.lost(**id)) {
             return Some(Change::RemoveLearner(*unfit));
         }
         if learners.len() > self.config.standbys {
@@ -263,14 +265,14 @@ pub struct Tolerance {
     /// Voters that may fail now; none when writes have stopped already.
     pub failures: Option<usize>,
     /// The same in words for people: `losing n1 stops writes: add a third node`.
-    pub words: String,
+    pub message: String,
 }
 
 /// The fault tolerance of the voters `(name, alive)`, in a cluster of `nodes` nodes that have the role of a voter.
 pub fn tolerance(voters: &[(String, bool)], nodes: usize) -> Tolerance {
     if voters.is_empty() {
-        let words = "this node does not know yet which nodes are its cluster's voters".into();
-        return Tolerance { failures: None, words };
+        let message = "this node does not know yet which nodes are its cluster's voters".into();
+        return Tolerance { failures: None, message };
     }
     let majority = voters.len() / 2 + 1;
     let (up, down): (Vec<_>, Vec<_>) = voters.iter().partition(|(_, alive)| *alive);
@@ -287,12 +289,12 @@ pub fn tolerance(voters: &[(String, bool)], nodes: usize) -> Tolerance {
         let missing = names(&down, "or");
         return Tolerance {
             failures: None,
-            words: format!(
+            message: format!(
                 "writes have stopped: {have} of {all} voters are alive, {majority} are needed: bring {missing} back"
             ),
         };
     };
-    let words = match failures {
+    let message = match failures {
         0 => {
             let advice = match (down.is_empty(), nodes) {
                 (false, _) => format!("bring {} back", names(&down, "and")),
@@ -305,7 +307,7 @@ pub fn tolerance(voters: &[(String, bool)], nodes: usize) -> Tolerance {
         1 => format!("any one of {} may fail", names(&up, "and")),
         n => format!("any {n} of {} may fail", names(&up, "and")),
     };
-    Tolerance { failures: Some(failures), words }
+    Tolerance { failures: Some(failures), message }
 }
 
 #[cfg(test)]

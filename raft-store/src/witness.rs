@@ -16,13 +16,13 @@ use crate::state::State;
 use crate::types::{Member, Membership};
 
 /// Stands in the list of members in the place of a witness's address.
-pub(crate) const MARK: &str = "witness";
+pub(crate) const ADDRESS_MARKER: &str = "witness";
 /// The beginning of an encrypted command. No frame begins like this.
-const SEALED: &[u8] = b"\0sealed1";
+const SEALED_PREFIX: &[u8] = b"\0sealed1";
 
 /// Whether a list of members has a node as a witness.
 pub(crate) fn is_marked(members: &Membership, node: NodeId) -> bool {
-    members.get_node(&Member(node)).is_some_and(|address| address == MARK)
+    members.get_node(&Member(node)).is_some_and(|address| address == ADDRESS_MARKER)
 }
 
 /// The keys of commands; the first one encrypts. A node without a key of the CA has none.
@@ -33,18 +33,18 @@ fn cipher(key: &[u8; 32]) -> LessSafeKey {
 }
 
 /// A command is bound to its place in the log, so that a witness cannot repeat it elsewhere.
-fn place(id: LogIdV1) -> [u8; 16] {
+fn log_position(id: LogIdV1) -> [u8; 16] {
     (u128::from(id.term) << 64 | u128::from(id.index)).to_be_bytes()
 }
 
 /// Whether an entry has a command that is not encrypted.
 pub(crate) fn is_plain(entry: &EntryV1) -> bool {
-    matches!(&entry.payload, PayloadV1::Command(bytes) if !bytes.starts_with(SEALED))
+    matches!(&entry.payload, PayloadV1::Command(bytes) if !bytes.starts_with(SEALED_PREFIX))
 }
 
 /// Whether an entry has a command that is encrypted.
 pub(crate) fn is_sealed(entry: &EntryV1) -> bool {
-    matches!(&entry.payload, PayloadV1::Command(bytes) if bytes.starts_with(SEALED))
+    matches!(&entry.payload, PayloadV1::Command(bytes) if bytes.starts_with(SEALED_PREFIX))
 }
 
 /// Removes the entries up to `applied` from an append. A witness may resend entries whose key was retired since. Raft still
@@ -57,7 +57,7 @@ pub(crate) fn skip_applied(append: &mut AppendV1, applied: u64) {
 }
 
 impl Keys {
-    pub(crate) fn of(state: &State) -> Self {
+    pub(crate) fn from_state(state: &State) -> Self {
         let mut cas: Vec<_> = state.cas.values().filter_map(|ca| Some((ca.revision, ca.key_pkcs8.as_ref()?))).collect();
         cas.sort();
         // The new key is used as soon as every voter has it, so that the entries around the retirement do not need the old one.
@@ -70,28 +70,28 @@ impl Keys {
     /// Encrypts the command of an entry. None without a key.
     pub(crate) fn seal(&self, entry: &mut EntryV1) -> Option<()> {
         let PayloadV1::Command(bytes) = &mut entry.payload else { return Some(()) };
-        let (key, place) = (self.0.first()?, place(entry.id));
+        let (key, position) = (self.0.first()?, log_position(entry.id));
         // The nonce follows from the content: two clusters that were restored from one backup use the same places again.
         let mut nonce = [0; NONCE_LEN];
         let mut hash = blake3::Hasher::new_keyed(&blake3::derive_key("smartnode witness nonce v1", key));
-        hash.update(&place).update(bytes).finalize_xof().fill(&mut nonce);
-        cipher(key).seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(place), bytes).ok()?;
-        *bytes = [SEALED, &nonce, bytes].concat();
+        hash.update(&position).update(bytes).finalize_xof().fill(&mut nonce);
+        cipher(key).seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(position), bytes).ok()?;
+        *bytes = [SEALED_PREFIX, &nonce, bytes].concat();
         Some(())
     }
 
     /// Decrypts the command of an entry, if it is encrypted. None when it is forged, or no key fits.
     pub(crate) fn open(&self, entry: &mut EntryV1) -> Option<()> {
         let PayloadV1::Command(bytes) = &mut entry.payload else { return Some(()) };
-        let Some(sealed) = bytes.strip_prefix(SEALED) else { return Some(()) };
+        let Some(sealed) = bytes.strip_prefix(SEALED_PREFIX) else { return Some(()) };
         let (nonce, sealed) = sealed.split_first_chunk::<NONCE_LEN>()?;
-        let with = |key| {
+        let try_key = |key| {
             let (nonce, mut text) = (Nonce::assume_unique_for_key(*nonce), sealed.to_vec());
-            let length = cipher(key).open_in_place(nonce, Aad::from(place(entry.id)), &mut text).ok()?.len();
+            let length = cipher(key).open_in_place(nonce, Aad::from(log_position(entry.id)), &mut text).ok()?.len();
             text.truncate(length);
             Some(text)
         };
-        *bytes = self.0.iter().find_map(with)?;
+        *bytes = self.0.iter().find_map(try_key)?;
         Some(())
     }
 }
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_opens_only_with_its_key_and_in_its_place() {
+    fn decryption_needs_the_right_key_and_log_position() {
         let plain =
             EntryV1 { id: LogIdV1 { term: 3, index: 9 }, payload: PayloadV1::Command(b"the key of the CA".to_vec()) };
         let mut sealed = plain.clone();
@@ -114,6 +114,6 @@ mod tests {
         assert_eq!(open(&[[2; 32], [1; 32]], sealed.clone()), Some(plain));
         assert_eq!(open(&[[2; 32]], sealed.clone()), None);
         assert_eq!(open(&[[1; 32]], EntryV1 { id: LogIdV1 { term: 3, index: 10 }, ..sealed.clone() }), None);
-        assert_eq!(open(&[[1; 32]], EntryV1 { payload: PayloadV1::Command(SEALED.to_vec()), ..sealed }), None);
+        assert_eq!(open(&[[1; 32]], EntryV1 { payload: PayloadV1::Command(SEALED_PREFIX.to_vec()), ..sealed }), None);
     }
 }

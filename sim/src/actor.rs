@@ -8,12 +8,12 @@ use fabric::rpc::BoxFuture;
 use fabric::seams::Seams;
 
 use crate::disk::HostDisk;
-use crate::invariants::moved::Destroyed;
+use crate::invariants::moved::DestroyedCopy;
 use crate::invariants::takeovers::Takeover;
-use crate::kernel::{FakeRuntime, Running};
+use crate::kernel::{FakeRuntime, RunningMachine};
 use crate::layers::FakeLayers;
-use crate::power::Supply;
-use crate::scenario::{Cast, Expectation, Strike};
+use crate::power::PowerSupply;
+use crate::scenario::{Expectation, HostRoles, MoveKill};
 
 pub use crate::ids::HostId;
 pub use crate::trace::Recorder;
@@ -40,18 +40,18 @@ pub struct Boot {
     /// Writes this host's events into the trace.
     pub recorder: Recorder,
     /// Its power supply.
-    pub supply: Supply,
+    pub supply: PowerSupply,
     /// The host's disk, as the observer sees it.
     pub disk: HostDisk,
     /// Lets the daemon end by itself.
     pub exit: Exit,
     /// Lets the software ask for harm to its host.
-    pub blow: Blow,
+    pub fault_trigger: FaultTrigger,
 }
 
 /// The world's reaction when a daemon ends by itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum ExitAction {
     /// It is restarted, as by its systemd unit.
     Restart,
     /// It was asked to stop, and is restarted after so many microseconds.
@@ -62,29 +62,29 @@ pub enum Ending {
 
 /// Reports that a daemon ends by itself. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct Exit(Arc<Mutex<Option<Ending>>>);
+pub struct Exit(Arc<Mutex<Option<ExitAction>>>);
 
 impl Exit {
     /// Ends the process now.
-    pub fn leave(&self, ending: Ending) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(ending);
+    pub fn request(&self, action: ExitAction) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(action);
     }
 
     /// The reason for which the daemon has ended, if it has.
-    pub fn wanted(&self) -> Option<Ending> {
+    pub fn requested(&self) -> Option<ExitAction> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Harm that the software asks for at a moment which random faults would seldom hit. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct Blow(Arc<Mutex<Option<Stroke>>>);
+pub struct FaultTrigger(Arc<Mutex<Option<TargetedFault>>>);
 
 /// Harm to a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stroke {
+pub struct TargetedFault {
     /// The kind of harm.
-    pub harm: Harm,
+    pub kind: TargetedFaultKind,
     /// The situation as which it is counted.
     pub situation: &'static str,
     /// Its duration in microseconds.
@@ -93,22 +93,22 @@ pub struct Stroke {
 
 /// Kinds of harm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Harm {
+pub enum TargetedFaultKind {
     /// The host is cut off from the network.
-    CutOff,
+    Isolate,
     /// Its daemon is killed; with `true`, because a script asks for it.
     Kill(bool),
 }
 
-impl Blow {
+impl FaultTrigger {
     /// Asks for harm. The world inflicts it only before the calm, and if that kind of fault is enabled or a script asks
     /// for it.
-    pub fn fall(&self, stroke: Stroke) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(stroke);
+    pub fn request(&self, fault: TargetedFault) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(fault);
     }
 
     /// Takes the harm that was asked for.
-    pub fn take(&self) -> Option<Stroke> {
+    pub fn take(&self) -> Option<TargetedFault> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
@@ -122,13 +122,13 @@ impl Boot {
 
 /// The circumstances in which an expectation is judged.
 #[derive(Debug, Clone, Copy)]
-pub struct Moment<'a> {
+pub struct CheckContext<'a> {
     /// World time, in microseconds.
     pub now_us: u64,
     /// Hosts that are up.
     pub up: &'a [HostId],
     /// All hosts and the leader.
-    pub cast: Cast<'a>,
+    pub cast: HostRoles<'a>,
     /// The leader that the script named last.
     pub last_leader: Option<HostId>,
 }
@@ -140,10 +140,10 @@ pub trait Software: fmt::Debug + Send + Sync {
     fn boot(&self, boot: Boot) -> BoxFuture<()>;
 
     /// Drops everything that belongs to the runtime of a boot that has ended.
-    fn ended(&self, host: HostId);
+    fn on_boot_ended(&self, host: HostId);
 
     /// Describes all violations after the calm. Every host in `up` runs.
-    fn verdict(&self, up: &[HostId]) -> Vec<String>;
+    fn final_violations(&self, up: &[HostId]) -> Vec<String>;
 
     /// Whether the content of a host's disk may be lost now, because the other hosts can go on without it. Judged by
     /// the knowledge of the hosts that are `up`.
@@ -155,19 +155,19 @@ pub trait Software: fmt::Debug + Send + Sync {
     fn clock_jumped(&self, _host: HostId) {}
 
     /// Notes that a host's disk has been corrupted.
-    fn rotted(&self, _host: HostId) {}
+    fn disk_corrupted(&self, _host: HostId) {}
 
     /// Notes that a host's disk is empty from now on.
-    fn wiped(&self, _host: HostId) {}
+    fn disk_wiped(&self, _host: HostId) {}
 
     /// Makes a host leave the cluster in an orderly way.
-    fn leaves(&self, _host: HostId) {}
+    fn request_leave(&self, _host: HostId) {}
 
     /// Makes a host's daemon stop in an orderly way. It is restarted after so many microseconds.
-    fn stops(&self, _host: HostId, _down_us: u64) {}
+    fn request_stop(&self, _host: HostId, _down_us: u64) {}
 
     /// Makes a daemon be killed while a machine with a volume moves.
-    fn strikes(&self, _: Strike) {}
+    fn kill_during_move(&self, _: MoveKill) {}
 
     /// Takeovers that were applied since the last call.
     fn takeovers(&self) -> Vec<Takeover> {
@@ -175,7 +175,7 @@ pub trait Software: fmt::Debug + Send + Sync {
     }
 
     /// Describes the first violation among running machines and destroyed copies, given these takeovers.
-    fn judge(&self, _: &[(HostId, Running)], _: &[Destroyed], _: &[Takeover]) -> Option<String> {
+    fn check_machines(&self, _: &[(HostId, RunningMachine)], _: &[DestroyedCopy], _: &[Takeover]) -> Option<String> {
         None
     }
 
@@ -185,13 +185,13 @@ pub trait Software: fmt::Debug + Send + Sync {
     }
 
     /// Describes how an expectation is violated, if it is.
-    fn expect(&self, _: &Expectation, _: &Moment<'_>) -> Option<String> {
+    fn expect(&self, _: &Expectation, _: &CheckContext<'_>) -> Option<String> {
         Some("this software can tell nothing of it".to_owned())
     }
 
     /// One line about the cluster's current state for a script's record, which changes when the behaviour does. Empty
     /// for software that scripts do not run with.
-    fn facts(&self, _up: &[HostId]) -> String {
+    fn state_summary(&self, _up: &[HostId]) -> String {
         String::new()
     }
 

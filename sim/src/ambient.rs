@@ -49,8 +49,8 @@ impl Ambient {
 
 /// Runs `work` inside the simulated world: entropy comes from `ambient`, and the clock stands at `now_us`.
 pub fn within<T>(ambient: &mut Ambient, now_us: u64, work: impl FnOnce() -> T) -> T {
-    struct Leave<'a>(&'a mut Ambient);
-    impl Drop for Leave<'_> {
+    struct StepGuard<'a>(&'a mut Ambient);
+    impl Drop for StepGuard<'_> {
         fn drop(&mut self) {
             STEPPING.set(false);
             self.0.stream = STREAM.take();
@@ -60,7 +60,7 @@ pub fn within<T>(ambient: &mut Ambient, now_us: u64, work: impl FnOnce() -> T) -
     NOW_US.set(now_us);
     LABEL.set(ambient.label);
     STEPPING.set(true);
-    let _leave = Leave(ambient);
+    let _guard = StepGuard(ambient);
     work()
 }
 
@@ -106,13 +106,13 @@ pub fn may_read(path: &CStr) -> bool {
 }
 
 /// Simulated time in microseconds, and the number of the host being stepped.
-pub fn place() -> Option<(u64, u64)> {
+pub fn current_step() -> Option<(u64, u64)> {
     STEPPING.get().then(|| (NOW_US.get(), LABEL.get()))
 }
 
 /// Notes that simulated software panicked: tokio catches the panic of a task, and possibly no code awaits that task.
-pub fn note_panic(what: String) {
-    PANICS.with_borrow_mut(|panics| panics.push(what));
+pub fn record_panic(message: String) {
+    PANICS.with_borrow_mut(|panics| panics.push(message));
 }
 
 /// The panics since the last call.
@@ -145,10 +145,10 @@ pub fn forbid(what: &str) {
 /// Whether libc's entropy is interposed in this program. Without that a run cannot be replayed.
 pub fn is_interposed() -> bool {
     let probe = || crate::random::stream(0, "probe", &[]);
-    let (mut expected, mut seen) = ([0; 16], [0; 16]);
+    let (mut expected, mut actual) = ([0; 16], [0; 16]);
     probe().fill_bytes(&mut expected);
-    let asked = within(&mut Ambient::new(0, probe()), 0, || SysRng.try_fill_bytes(&mut seen));
-    asked.is_ok() && seen == expected
+    let result = within(&mut Ambient::new(0, probe()), 0, || SysRng.try_fill_bytes(&mut actual));
+    result.is_ok() && actual == expected
 }
 
 #[cfg(test)]
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_program_is_not_interposed() {
+    fn test_binary_is_not_interposed() {
         assert!(!is_interposed());
     }
 }

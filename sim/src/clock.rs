@@ -13,7 +13,7 @@ use tokio::time::Instant;
 pub const EPOCH: Duration = Duration::from_secs(1_800_000_000);
 
 #[derive(Debug)]
-struct Dial {
+struct ClockState {
     /// The runtime's clock at world time `origin_us`.
     base: Instant,
     origin_us: u64,
@@ -31,54 +31,55 @@ struct Dial {
 /// The clocks of one boot.
 #[derive(Debug, Clone)]
 pub struct HostClock {
-    dial: Arc<Mutex<Dial>>,
+    state: Arc<Mutex<ClockState>>,
 }
 
 impl HostClock {
     /// Clocks that start at world time `now_us`; must be called inside the boot's runtime.
     pub fn start(now_us: u64, drift_ppm: i64, wall_offset_us: i64, boot_origin: Duration) -> Self {
         let base = Instant::now();
-        let dial = Dial { base, origin_us: now_us, drift_ppm, step: (now_us, now_us), wall_offset_us, boot_origin };
-        HostClock { dial: Arc::new(Mutex::new(dial)) }
+        let state =
+            ClockState { base, origin_us: now_us, drift_ppm, step: (now_us, now_us), wall_offset_us, boot_origin };
+        HostClock { state: Arc::new(Mutex::new(state)) }
     }
 
-    fn dial(&self) -> MutexGuard<'_, Dial> {
-        self.dial.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, ClockState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The runtime's time at world time `world_us`.
     pub fn local(&self, world_us: u64) -> Instant {
-        self.dial().local(world_us)
+        self.state().local(world_us)
     }
 
     /// `CLOCK_BOOTTIME` at world time `world_us`; needs no runtime.
     pub fn boottime_at(&self, world_us: u64) -> Duration {
-        let dial = self.dial();
-        dial.boot_origin + dial.local(world_us).saturating_duration_since(dial.base)
+        let state = self.state();
+        state.boot_origin + state.local(world_us).saturating_duration_since(state.base)
     }
 
     /// World time now, within the current step.
     pub fn world_us(&self) -> u64 {
-        self.dial().world_us()
+        self.state().world_us()
     }
 
     /// Begins a step.
     pub fn begin_step(&self, from_us: u64, to_us: u64) {
-        self.dial().step = (from_us, to_us);
+        self.state().step = (from_us, to_us);
     }
 
     /// Notes that the host's monotonic clock stood still for so long.
-    pub fn stood_still(&self, length_us: u64) {
-        self.dial().origin_us += length_us;
+    pub fn record_pause(&self, length_us: u64) {
+        self.state().origin_us += length_us;
     }
 
     /// Sets the wall clock, wrong by so many microseconds.
     pub fn set_wall_offset(&self, offset_us: i64) {
-        self.dial().wall_offset_us = offset_us;
+        self.state().wall_offset_us = offset_us;
     }
 }
 
-impl Dial {
+impl ClockState {
     fn local(&self, world_us: u64) -> Instant {
         let elapsed = i128::from(world_us.saturating_sub(self.origin_us));
         let nanos = elapsed * 1000 + elapsed * i128::from(self.drift_ppm) / 1000;
@@ -104,14 +105,14 @@ impl Dial {
 
 impl Clock for HostClock {
     fn boottime(&self) -> Duration {
-        let dial = self.dial();
-        dial.boot_origin + dial.elapsed()
+        let state = self.state();
+        state.boot_origin + state.elapsed()
     }
 
     fn wall(&self) -> Duration {
-        let dial = self.dial();
-        let true_us = dial.origin_us as i128 + dial.elapsed().as_micros() as i128;
-        let shown_us = EPOCH.as_micros() as i128 + true_us + i128::from(dial.wall_offset_us);
+        let state = self.state();
+        let true_us = state.origin_us as i128 + state.elapsed().as_micros() as i128;
+        let shown_us = EPOCH.as_micros() as i128 + true_us + i128::from(state.wall_offset_us);
         Duration::from_micros(shown_us.max(0) as u64)
     }
 }
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fast_clock_gains_and_maps_back() {
+    fn drifting_clock_converts_back_to_world_time() {
         in_runtime(async {
             let clock = HostClock::start(5_000, 1_000, 0, Duration::from_secs(7));
             let second_later = clock.local(1_005_000);
@@ -137,11 +138,11 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_stood_still_lags_and_a_set_one_shows_it() {
+    fn pause_and_wall_offset_shift_the_clocks() {
         in_runtime(async {
             let clock = HostClock::start(0, 0, 0, Duration::ZERO);
             let before = clock.local(1_000_000);
-            clock.stood_still(400_000);
+            clock.record_pause(400_000);
             assert_eq!(clock.local(1_000_000), before - Duration::from_micros(400_000));
             let true_wall = clock.wall();
             clock.set_wall_offset(-3_600_000_000);
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn times_told_to_the_world_stay_inside_the_step() {
+    fn world_time_is_clamped_to_the_step() {
         in_runtime(async {
             let clock = HostClock::start(0, 0, 0, Duration::ZERO);
             clock.begin_step(10, 20);

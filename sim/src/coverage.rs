@@ -15,7 +15,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// A line of the product's log, and the situation that it stands for.
-const LINES: [(&str, &str); 13] = [
+const LOG_MESSAGES: [(&str, &str); 13] = [
     ("a layer did not arrive", "layer-lost"),
     ("a move of before the restart is decided", "move-resumed"),
     ("a reservation that no move holds is given back", "reservation-given-back"),
@@ -148,8 +148,8 @@ pub const SITUATIONS: [&str; 111] = [
 
 /// The situations that a swarm with this tally has not reached.
 pub fn missing(tally: &BTreeMap<String, u64>) -> Vec<&'static str> {
-    let reached = |what: &&str| tally.get(*what).is_some_and(|count| *count > 0);
-    SITUATIONS.into_iter().filter(|what| !reached(what)).collect()
+    let reached = |situation: &&str| tally.get(*situation).is_some_and(|count| *count > 0);
+    SITUATIONS.into_iter().filter(|situation| !reached(situation)).collect()
 }
 
 /// Counts the log lines that stand for situations. Clones share the counts.
@@ -162,33 +162,33 @@ impl LoggedSituations {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn line(&self, said: &str) {
-        if let Some((_, situation)) = LINES.iter().find(|(line, _)| *line == said) {
+    fn record(&self, message: &str) {
+        if let Some((_, situation)) = LOG_MESSAGES.iter().find(|(line, _)| *line == message) {
             *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry((*situation).to_owned()).or_default() += 1;
         }
     }
 }
 
 /// The message of an event.
-struct Message<'a>(&'a LoggedSituations);
+struct MessageVisitor<'a>(&'a LoggedSituations);
 
-impl Visit for Message<'_> {
+impl Visit for MessageVisitor<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         if field.name() == "message" {
-            self.0.line(&format!("{value:?}"));
+            self.0.record(&format!("{value:?}"));
         }
     }
 }
 
 /// Whether this code location can log one of the lines that are counted.
-fn is_of_interest(metadata: &Metadata<'_>) -> bool {
-    let ours = ["smartnode", "raft_store", "fabric"].iter().any(|name| metadata.target().starts_with(name));
-    ours && *metadata.level() <= Level::INFO
+fn is_relevant(metadata: &Metadata<'_>) -> bool {
+    let is_product = ["smartnode", "raft_store", "fabric"].iter().any(|name| metadata.target().starts_with(name));
+    is_product && *metadata.level() <= Level::INFO
 }
 
 impl<S: Subscriber> Layer<S> for LoggedSituations {
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
-        match is_of_interest(metadata) {
+        match is_relevant(metadata) {
             true => Interest::always(),
             false => Interest::never(),
         }
@@ -199,8 +199,8 @@ impl<S: Subscriber> Layer<S> for LoggedSituations {
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        if is_of_interest(event.metadata()) {
-            event.record(&mut Message(self));
+        if is_relevant(event.metadata()) {
+            event.record(&mut MessageVisitor(self));
         }
     }
 }
@@ -211,19 +211,19 @@ mod tests {
     use tracing_subscriber::layer::SubscriberExt as _;
 
     #[test]
-    fn a_line_that_tells_of_a_situation_is_counted() {
-        let heard = LoggedSituations::default();
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(heard.clone()), || {
+    fn product_log_message_is_counted_as_a_situation() {
+        let logged = LoggedSituations::default();
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(logged.clone()), || {
             tracing::info!(target: "smartnode_machines::moving", machine = 1, "taken over from a dead node");
             tracing::info!(target: "openraft", "taken over from a dead node");
             tracing::info!(target: "smartnode_machines::moving", "something else");
         });
-        assert_eq!(heard.counts(), BTreeMap::from([("taken-over".to_owned(), 1)]));
+        assert_eq!(logged.counts(), BTreeMap::from([("taken-over".to_owned(), 1)]));
     }
 
     #[test]
-    fn what_was_not_reached_is_named() {
-        let mut tally: BTreeMap<_, _> = SITUATIONS.map(|what| (what.to_owned(), 1)).into();
+    fn unreached_situations_are_listed() {
+        let mut tally: BTreeMap<_, _> = SITUATIONS.map(|situation| (situation.to_owned(), 1)).into();
         assert!(missing(&tally).is_empty());
         tally.insert("torn".to_owned(), 0);
         tally.remove("moved");

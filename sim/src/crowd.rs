@@ -21,10 +21,10 @@ const WALL_MS: u64 = 1_700_000_000_000;
 /// Datagrams that the socket buffer of a paused process holds. More are lost, as with Linux' default buffer.
 const SOCKET_DATAGRAMS: usize = 256;
 /// Longest pause that a node must survive: after a longer one it may be declared dead.
-pub const PAUSE_EXCUSED: Duration = Duration::from_secs(2);
+pub const PAUSE_TOLERATED: Duration = Duration::from_secs(2);
 /// Time at the end of a run without deaths. A node that was paused during a death has to probe the dead node itself,
 /// and first suspects its own connection.
-pub const LEARNING: Duration = Duration::from_secs(40);
+pub const SETTLE_TIME: Duration = Duration::from_secs(40);
 /// Shortest and longest delay of a datagram.
 const DELAY_US: std::ops::Range<u64> = 200..2_000;
 
@@ -54,7 +54,7 @@ pub struct Outcome {
     pub detections: Vec<Duration>,
     /// Pairs of a survivor and a death that it did not know of when the run ended, although there was time for a probe
     /// and a suspicion.
-    pub unaware: usize,
+    pub undetected: usize,
     /// Nodes declared dead that had neither crashed nor been paused for more than two seconds: (by, of, when).
     pub false_deaths: Vec<(usize, usize, Duration)>,
     /// Datagrams that were sent.
@@ -72,7 +72,7 @@ struct Host {
     wake: Option<Duration>,
     /// Incarnations of this node that may be declared dead.
     excused: BTreeSet<u64>,
-    died: Option<Duration>,
+    died_at: Option<Duration>,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,15 +85,15 @@ enum Event {
 }
 
 /// The crowd and its queue of events, in order of (nanosecond, sequence).
-pub struct Crowd {
+pub struct MembershipSim {
     plan: Plan,
     hosts: Vec<Host>,
-    places: BTreeMap<NodeId, u32>,
+    indexes: BTreeMap<NodeId, u32>,
     queue: BinaryHeap<Reverse<(u64, u64, Event)>>,
     sequence: u64,
     now: Duration,
     rng: StdRng,
-    known: BTreeSet<(u32, u32)>,
+    detected: BTreeSet<(u32, u32)>,
     outcome: Outcome,
 }
 
@@ -105,19 +105,19 @@ fn address(n: usize) -> SocketAddr {
     ([10, (n >> 16) as u8, (n >> 8) as u8, n as u8], 7420).into()
 }
 
-impl Crowd {
+impl MembershipSim {
     /// Nodes that have known each other for long. Thousands take a while to create, so `told` is called with the number
     /// that are ready.
-    pub fn new(plan: Plan, mut told: impl FnMut(usize)) -> Self {
+    pub fn new(plan: Plan, mut on_progress: impl FnMut(usize)) -> Self {
         let mut rng = stream(plan.seed, "crowd", &[]);
         let all: Vec<_> = (0..plan.nodes).map(|n| (id(n), address(n), WALL_MS + 1)).collect();
-        let mut crowd = Crowd {
+        let mut sim = MembershipSim {
             hosts: Vec::with_capacity(plan.nodes),
-            places: all.iter().enumerate().map(|(n, (id, ..))| (*id, n as u32)).collect(),
+            indexes: all.iter().enumerate().map(|(n, (id, ..))| (*id, n as u32)).collect(),
             queue: BinaryHeap::new(),
             sequence: 0,
             now: Duration::ZERO,
-            known: BTreeSet::new(),
+            detected: BTreeSet::new(),
             outcome: Outcome::default(),
             rng: stream(plan.seed, "crowd network", &[]),
             plan,
@@ -129,29 +129,29 @@ impl Crowd {
             let others: Vec<_> = all.iter().filter(|(other, ..)| other != node).copied().collect();
             core.preload(now, others.into_iter());
             let (paused_until, excused) = (Duration::ZERO, BTreeSet::new());
-            crowd.hosts.push(Host {
+            sim.hosts.push(Host {
                 core,
                 alive: true,
                 paused_until,
                 backlog: Vec::new(),
                 wake: None,
                 excused,
-                died: None,
+                died_at: None,
             });
             // Nodes of an old cluster probe at different times.
             let offset = Duration::from_micros(rng.random_range(0..PROBE_PERIOD.as_micros() as u64));
-            crowd.hosts[n].paused_until = offset;
-            crowd.push(offset, Event::Resume(n as u32));
-            told(n + 1);
+            sim.hosts[n].paused_until = offset;
+            sim.push(offset, Event::Resume(n as u32));
+            on_progress(n + 1);
         }
-        crowd.schedule(&mut rng);
-        crowd
+        sim.schedule(&mut rng);
+        sim
     }
 
     /// Draws the times of deaths and pauses, each of a different node, spread over all but the end of the run.
     fn schedule(&mut self, rng: &mut StdRng) {
         let quiet = Duration::from_secs(1);
-        let last = self.plan.length.saturating_sub(LEARNING).max(quiet + Duration::from_micros(1));
+        let last = self.plan.length.saturating_sub(SETTLE_TIME).max(quiet + Duration::from_micros(1));
         let last_pause = last.saturating_sub(self.plan.pause).max(quiet + Duration::from_micros(1));
         let when = |rng: &mut StdRng, last: Duration| {
             Duration::from_micros(rng.random_range(quiet.as_micros() as u64..last.as_micros() as u64))
@@ -173,7 +173,7 @@ impl Crowd {
     }
 
     /// Runs the whole plan. `told` is called with the simulated seconds.
-    pub fn run(mut self, mut told: impl FnMut(u64)) -> (Outcome, Vec<Counters>) {
+    pub fn run(mut self, mut on_progress: impl FnMut(u64)) -> (Outcome, Vec<Counters>) {
         let mut second = 0;
         while let Some(Reverse((at, _, event))) = self.queue.pop() {
             self.now = Duration::from_nanos(at);
@@ -182,33 +182,33 @@ impl Crowd {
             }
             if self.now.as_secs() > second {
                 second = self.now.as_secs();
-                told(second);
+                on_progress(second);
             }
-            self.happen(event);
+            self.handle(event);
         }
         self.finish()
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         match event {
-            Event::Datagram { to, from, bytes } => self.arrive(to as usize, from as usize, bytes),
+            Event::Datagram { to, from, bytes } => self.deliver(to as usize, from as usize, bytes),
             Event::Timer(n) => self.fire(n as usize),
             Event::Die(n) => {
                 let host = &mut self.hosts[n as usize];
-                (host.alive, host.died) = (false, Some(self.now));
+                (host.alive, host.died_at) = (false, Some(self.now));
             }
             Event::Pause(n) => {
                 let until = self.now + self.plan.pause;
                 let host = &mut self.hosts[n as usize];
                 host.paused_until = until;
-                if self.plan.pause > PAUSE_EXCUSED {
+                if self.plan.pause > PAUSE_TOLERATED {
                     host.excused.insert(host.core.incarnation());
                 }
                 self.push(until, Event::Resume(n));
             }
             Event::Resume(n) => {
                 for (from, bytes) in std::mem::take(&mut self.hosts[n as usize].backlog) {
-                    self.arrive(n as usize, from, bytes);
+                    self.deliver(n as usize, from, bytes);
                 }
                 self.hosts[n as usize].wake = None;
                 self.fire(n as usize);
@@ -220,7 +220,7 @@ impl Crowd {
         Now { elapsed: self.now, wall_ms: WALL_MS + self.now.as_millis() as u64 }
     }
 
-    fn arrive(&mut self, to: usize, from: usize, bytes: Bytes) {
+    fn deliver(&mut self, to: usize, from: usize, bytes: Bytes) {
         let (clock, sender) = (self.clock(), id(from));
         let host = &mut self.hosts[to];
         if !host.alive {
@@ -253,13 +253,13 @@ impl Crowd {
             self.outcome.datagrams += 1;
             self.outcome.bytes += out.bytes.len() as u64;
             let lost = self.rng.random_range(0..1_000) < self.plan.loss_permille;
-            let Some(to) = self.places.get(&out.to).copied().filter(|_| !lost) else { continue };
+            let Some(to) = self.indexes.get(&out.to).copied().filter(|_| !lost) else { continue };
             let arrival = self.now + Duration::from_micros(self.rng.random_range(DELAY_US));
             self.push(arrival, Event::Datagram { to, from: n as u32, bytes: out.bytes });
         }
         for change in self.hosts[n].core.take_changes() {
             if change.to == Some(State::Down) {
-                self.believe(n, change.node, change.incarnation);
+                self.record_down(n, change.node, change.incarnation);
             }
         }
         let Some(due) = self.hosts[n].core.next_timer() else { return };
@@ -270,25 +270,25 @@ impl Crowd {
     }
 
     /// Notes that a node declares an incarnation of another node dead.
-    fn believe(&mut self, by: usize, node: NodeId, incarnation: u64) {
-        let Some(of) = self.places.get(&node).copied() else { return };
-        let host = &self.hosts[of as usize];
-        match host.died {
+    fn record_down(&mut self, observer: usize, node: NodeId, incarnation: u64) {
+        let Some(subject) = self.indexes.get(&node).copied() else { return };
+        let host = &self.hosts[subject as usize];
+        match host.died_at {
             Some(died) if died <= self.now => {
-                if self.known.insert((by as u32, of)) {
+                if self.detected.insert((observer as u32, subject)) {
                     self.outcome.detections.push(self.now - died);
                 }
             }
             _ if host.excused.contains(&incarnation) => {}
-            _ => self.outcome.false_deaths.push((by, of as usize, self.now)),
+            _ => self.outcome.false_deaths.push((observer, subject as usize, self.now)),
         }
     }
 
     fn finish(mut self) -> (Outcome, Vec<Counters>) {
         let survivors = self.hosts.iter().filter(|host| host.alive).count();
-        let dead = self.hosts.iter().filter(|host| host.died.is_some()).count();
-        let dead_know = self.known.iter().filter(|(by, _)| !self.hosts[*by as usize].alive).count();
-        self.outcome.unaware = survivors * dead - (self.known.len() - dead_know);
+        let dead = self.hosts.iter().filter(|host| host.died_at.is_some()).count();
+        let by_dead_nodes = self.detected.iter().filter(|(by, _)| !self.hosts[*by as usize].alive).count();
+        self.outcome.undetected = survivors * dead - (self.detected.len() - by_dead_nodes);
         self.outcome.detections.sort();
         (self.outcome, self.hosts.iter().map(|host| host.core.counters()).collect())
     }
@@ -311,22 +311,22 @@ mod tests {
     }
 
     #[test]
-    fn deaths_are_known_and_nobody_else_is_called_dead() {
-        let (outcome, _) = Crowd::new(plan(), |_| {}).run(|_| {});
-        assert_eq!((outcome.unaware, &outcome.false_deaths), (0, &Vec::new()));
+    fn deaths_are_detected_without_false_positives() {
+        let (outcome, _) = MembershipSim::new(plan(), |_| {}).run(|_| {});
+        assert_eq!((outcome.undetected, &outcome.false_deaths), (0, &Vec::new()));
         assert!(outcome.detections.len() >= 4 * 56);
         let median = outcome.detections[outcome.detections.len() / 2];
         assert!(median < Duration::from_secs(4), "{median:?}");
     }
 
     #[test]
-    fn who_is_called_dead_without_reason_is_named() {
+    fn false_death_is_reported() {
         // A pause that is not excused, as if the node were only slow.
-        let mut crowd = Crowd::new(Plan { deaths: 0, pauses: 0, ..plan() }, |_| {});
+        let mut sim = MembershipSim::new(Plan { deaths: 0, pauses: 0, ..plan() }, |_| {});
         let until = Duration::from_secs(12);
-        crowd.hosts[7].paused_until = until;
-        crowd.push(until, Event::Resume(7));
-        let (outcome, _) = crowd.run(|_| {});
+        sim.hosts[7].paused_until = until;
+        sim.push(until, Event::Resume(7));
+        let (outcome, _) = sim.run(|_| {});
         assert!(!outcome.false_deaths.is_empty());
         assert!(outcome.false_deaths.iter().all(|(_, of, _)| *of == 7), "{:?}", outcome.false_deaths);
     }
@@ -334,7 +334,7 @@ mod tests {
     #[test]
     fn the_same_seed_gives_the_same_run() {
         let run = || {
-            let (outcome, counters) = Crowd::new(plan(), |_| {}).run(|_| {});
+            let (outcome, counters) = MembershipSim::new(plan(), |_| {}).run(|_| {});
             (outcome.detections, outcome.datagrams, outcome.bytes, counters)
         };
         assert_eq!(run(), run());

@@ -12,8 +12,8 @@ use thiserror::Error;
 use crate::disk::Loss;
 use crate::ids::HostId;
 use crate::limits::{ACTIONS_MAX, QUANTUM_US};
-use crate::net::Weather;
-use crate::scenario::Strike;
+use crate::net::LinkConditions;
+use crate::scenario::MoveKill;
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,7 +113,7 @@ impl Fault {
 
 /// The number of usual kinds, which come first: faults of hosts, clocks and links. The others are failing and lost
 /// disks, narrow and flapping links, dying machines, and nodes that come and go.
-const USUAL: usize = 12;
+const USUAL_COUNT: usize = 12;
 
 /// The error for an invalid list of faults.
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -150,14 +150,14 @@ impl FromStr for Faults {
         match text {
             "all" => return Ok(Faults(Fault::ALL.iter().map(|(fault, _)| *fault).collect())),
             "none" => return Ok(Faults(BTreeSet::new())),
-            "usual" => return Ok(Faults(Fault::ALL[..USUAL].iter().map(|(fault, _)| *fault).collect())),
+            "usual" => return Ok(Faults(Fault::ALL[..USUAL_COUNT].iter().map(|(fault, _)| *fault).collect())),
             _ => {}
         }
-        let one = |name: &str| {
-            let known = Fault::ALL.iter().find(|(_, known)| *known == name);
-            known.map(|(fault, _)| *fault).ok_or_else(|| UnknownFault { value: name.chars().take(80).collect() })
+        let parse = |name: &str| {
+            let entry = Fault::ALL.iter().find(|(_, entry)| *entry == name);
+            entry.map(|(fault, _)| *fault).ok_or_else(|| UnknownFault { value: name.chars().take(80).collect() })
         };
-        text.split(',').map(one).collect::<Result<_, _>>().map(Faults)
+        text.split(',').map(parse).collect::<Result<_, _>>().map(Faults)
     }
 }
 
@@ -210,14 +210,14 @@ impl FromStr for Skip {
     type Err = BadSkip;
 
     fn from_str(text: &str) -> Result<Self, BadSkip> {
-        let refuse = || BadSkip { value: text.chars().take(80).collect() };
-        let number = |text: &str| text.parse::<u64>().ok().filter(|n| *n < ACTIONS_MAX).ok_or_else(refuse);
+        let invalid = || BadSkip { value: text.chars().take(80).collect() };
+        let number = |text: &str| text.parse::<u64>().ok().filter(|n| *n < ACTIONS_MAX).ok_or_else(invalid);
         let mut all = BTreeSet::new();
         for part in text.split(',') {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let (first, last) = (number(first)?, number(last)?);
             if first > last {
-                return Err(refuse());
+                return Err(invalid());
             }
             all.extend(first..=last);
         }
@@ -234,9 +234,9 @@ impl fmt::Display for Skip {
                 _ => ranges.push((*n, *n)),
             }
         }
-        let word =
+        let format_range =
             |(first, last): (u64, u64)| if first == last { first.to_string() } else { format!("{first}-{last}") };
-        f.write_str(&ranges.into_iter().map(word).collect::<Vec<_>>().join(","))
+        f.write_str(&ranges.into_iter().map(format_range).collect::<Vec<_>>().join(","))
     }
 }
 
@@ -244,7 +244,7 @@ impl fmt::Display for Skip {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Changes the behaviour of all links.
-    Weather(Weather),
+    Weather(LinkConditions),
     /// Delays packets from the first host to the second by so many microseconds, until the next [`Action::Heal`].
     Slow(HostId, HostId, u64),
     /// Drops packets from the first host of each pair to the second, until the next [`Action::Heal`].
@@ -286,7 +286,7 @@ pub enum Action {
     /// Makes so many further writes to a host's disk fail.
     FailWrites(HostId, u32),
     /// Gives a host's disk the normal space and speed again.
-    MendDisk(HostId),
+    RepairDisk(HostId),
     /// Ends one machine of a host with its supervisor: the one with this number modulo the number of running machines.
     EndMachine(HostId, u64),
     /// Makes so many further starts of machines on a host fail.
@@ -297,7 +297,7 @@ pub enum Action {
     /// Makes a host leave the cluster.
     Leave(HostId),
     /// Kills a daemon while a machine with a volume moves.
-    Strike(Strike),
+    Strike(MoveKill),
     /// Stops a daemon in an orderly way, for so many microseconds.
     Stop(HostId, u64),
     /// Cuts a host's power for so many microseconds, and its links until [`Action::Bridge`].
@@ -344,11 +344,11 @@ pub struct Plan {
     /// The pairs of a flapping partition, and the durations of its next phases, in reverse order.
     flaps: (Vec<(HostId, HostId)>, Vec<u64>),
     /// Disks that will be mended, and when.
-    mend: BTreeMap<HostId, u64>,
+    repair_at: BTreeMap<HostId, u64>,
     /// Fading hosts that will be cut off, and when.
-    fade: BTreeMap<HostId, u64>,
+    isolate_at: BTreeMap<HostId, u64>,
     /// Cut-off hosts that will be connected again, and when.
-    bridge: BTreeMap<HostId, u64>,
+    reconnect_at: BTreeMap<HostId, u64>,
     skip: Skip,
     drawn: u64,
 }
@@ -374,14 +374,14 @@ const LAPSE_US: std::ops::Range<u64> = 4_800_000..6_800_000;
 
 /// Duration of each sync of the other disks in a lapse, and the time that they stay slow after it.
 const LAPSE_SYNC_US: std::ops::Range<u64> = 100_000..500_000;
-const LAPSE_ENDS_US: u64 = 1_000_000;
+const LAPSE_TAIL_US: u64 = 1_000_000;
 
 /// Time for which all packets to a host are late before its links are cut, their delay, and the time for which the
 /// links stay cut. The host's last lease is then older than its late arrival suggests. With a delay above 0.75 s it
 /// would also ask for the lease in another way.
 const FADE_US: std::ops::Range<u64> = 3_000_000..8_000_000;
-const FADE_EXTRA_US: std::ops::Range<u64> = 450_000..700_000;
-const FADED_US: std::ops::Range<u64> = 6_000_000..12_000_000;
+const FADE_DELAY_US: std::ops::Range<u64> = 450_000..700_000;
+const FADE_ISOLATION_US: std::ops::Range<u64> = 6_000_000..12_000_000;
 
 /// Time for which a host is cut off after its return. A node that is alone with its ledger replica uses it after 15 s.
 const ISLAND_US: std::ops::Range<u64> = 1_000_000..25_000_000;
@@ -405,9 +405,9 @@ impl Plan {
             next_us: from_us,
             heal_us: None,
             flaps: (Vec::new(), Vec::new()),
-            mend: BTreeMap::new(),
-            fade: BTreeMap::new(),
-            bridge: BTreeMap::new(),
+            repair_at: BTreeMap::new(),
+            isolate_at: BTreeMap::new(),
+            reconnect_at: BTreeMap::new(),
             skip: Skip::default(),
             drawn: 0,
         }
@@ -444,10 +444,10 @@ impl Plan {
     }
 
     /// Notes until when a host is cut off. Returns `false` if such faults are disabled.
-    pub fn cuts_off(&mut self, host: HostId, until_us: u64) -> bool {
+    pub fn isolate_until(&mut self, host: HostId, until_us: u64) -> bool {
         let enabled = self.faults.has(Fault::Island);
         if enabled {
-            self.bridge.insert(host, until_us);
+            self.reconnect_at.insert(host, until_us);
         }
         enabled
     }
@@ -460,15 +460,21 @@ impl Plan {
             actions.push(Action::Heal);
             actions.extend(self.flap(now_us));
         }
-        actions.extend(self.mend.extract_if(.., |_, at| *at <= now_us).map(|(host, _)| Action::MendDisk(host)));
-        actions.extend(self.fade.extract_if(.., |_, at| *at <= now_us).map(|(host, _)| Action::CutOff(host)));
-        actions.extend(self.bridge.extract_if(.., |_, at| *at <= now_us).map(|(host, _)| Action::Bridge(host)));
+        actions.extend(self.repair_at.extract_if(.., |_, at| *at <= now_us).map(|(host, _)| Action::RepairDisk(host)));
+        actions.extend(self.isolate_at.extract_if(.., |_, at| *at <= now_us).map(|(host, _)| Action::CutOff(host)));
+        actions.extend(self.reconnect_at.extract_if(.., |_, at| *at <= now_us).map(|(host, _)| Action::Bridge(host)));
         if self.next_us <= now_us {
             self.next_us = now_us + self.rng.random_range(GAP_US);
-            let before = (self.heal_us, self.flaps.clone(), self.mend.clone(), self.fade.clone(), self.bridge.clone());
+            let before = (
+                self.heal_us,
+                self.flaps.clone(),
+                self.repair_at.clone(),
+                self.isolate_at.clone(),
+                self.reconnect_at.clone(),
+            );
             if let Some(action) = self.draw(now_us) {
                 if self.skip.has(self.drawn) {
-                    (self.heal_us, self.flaps, self.mend, self.fade, self.bridge) = before;
+                    (self.heal_us, self.flaps, self.repair_at, self.isolate_at, self.reconnect_at) = before;
                 } else {
                     actions.push(action);
                 }
@@ -493,21 +499,23 @@ impl Plan {
         let loss = *Loss::ALL.choose(&mut self.rng)?;
         let rng = &mut self.rng;
         Some(match kind {
-            Fault::Loss | Fault::Duplicate | Fault::Reorder | Fault::Bandwidth => Action::Weather(self.weather()),
-            Fault::Delay if rng.random_bool(0.5) => Action::Weather(self.weather()),
+            Fault::Loss | Fault::Duplicate | Fault::Reorder | Fault::Bandwidth => {
+                Action::Weather(self.link_conditions())
+            }
+            Fault::Delay if rng.random_bool(0.5) => Action::Weather(self.link_conditions()),
             Fault::Delay => {
                 self.heal_us = Some(now_us + rng.random_range(500_000..5_000_000));
                 Action::Slow(host, *self.hosts.choose(rng)?, rng.random_range(10_000..300_000))
             }
             Fault::Partition | Fault::OneWay => {
                 self.heal_us = Some(now_us + rng.random_range(300_000..8_000_000));
-                Action::Cut(if kind == Fault::Partition { self.split() } else { self.deafen(host) })
+                Action::Cut(if kind == Fault::Partition { self.partition() } else { self.one_way_cut(host) })
             }
             Fault::Flap => {
                 self.heal_us = Some(now_us + rng.random_range(FLAP_US));
                 let changes = rng.random_range(2..12);
                 let lengths = (0..changes).map(|_| rng.random_range(FLAP_US)).collect();
-                self.flaps = (self.split(), lengths);
+                self.flaps = (self.partition(), lengths);
                 Action::Cut(self.flaps.0.clone())
             }
             Fault::Crash if rng.random_bool(0.5) => Action::Arm(host, rng.random_range(0..60), loss),
@@ -517,14 +525,14 @@ impl Plan {
             Fault::Lapse => {
                 let (length_us, sync_us) = (rng.random_range(LAPSE_US), rng.random_range(LAPSE_SYNC_US));
                 let others = self.hosts.iter().filter(|other| **other != host);
-                self.mend.extend(others.map(|other| (*other, now_us + length_us + LAPSE_ENDS_US)));
+                self.repair_at.extend(others.map(|other| (*other, now_us + length_us + LAPSE_TAIL_US)));
                 Action::Lapse(host, length_us, sync_us)
             }
             Fault::Fade => {
                 let cut_us = now_us + rng.random_range(FADE_US);
-                self.fade.insert(host, cut_us);
-                self.bridge.insert(host, cut_us + rng.random_range(FADED_US));
-                Action::Fade(host, rng.random_range(FADE_EXTRA_US))
+                self.isolate_at.insert(host, cut_us);
+                self.reconnect_at.insert(host, cut_us + rng.random_range(FADE_ISOLATION_US));
+                Action::Fade(host, rng.random_range(FADE_DELAY_US))
             }
             Fault::StopClock => Action::StopClock(host, rng.random_range(20_000..8_000_000)),
             Fault::WallJump if rng.random_bool(0.6) => {
@@ -532,17 +540,17 @@ impl Plan {
             }
             Fault::WallJump => Action::SetWall(host, rng.random_range(-7_200_000_000..7_200_000_000)),
             Fault::SlowDisk | Fault::FullDisk | Fault::FailSync | Fault::FailWrite => {
-                self.disk_trouble(kind, host, now_us)
+                self.disk_fault(kind, host, now_us)
             }
             Fault::MachineDies => Action::EndMachine(host, rng.random_range(0..1_000)),
             Fault::StartFails => Action::FailStarts(host, rng.random_range(1..3)),
             Fault::FreezeHangs => {
                 let length_us = rng.random_range(HANG_US);
-                let alone = rng.random_bool(0.5);
-                if alone {
-                    self.bridge.insert(host, now_us + length_us);
+                let isolated = rng.random_bool(0.5);
+                if isolated {
+                    self.reconnect_at.insert(host, now_us + length_us);
                 }
-                Action::Hang(host, length_us, alone)
+                Action::Hang(host, length_us, isolated)
             }
             Fault::Leave => Action::Leave(host),
             Fault::Stop => Action::Stop(host, rng.random_range(1_000..STOPPED_US_MAX)),
@@ -550,20 +558,20 @@ impl Plan {
             Fault::LoseDisk => Action::LoseDisk(host, rng.random_range(1_000..3_000_000)),
             Fault::Island => {
                 let down_us = rng.random_range(1_000..3_000_000);
-                self.bridge.insert(host, now_us + down_us + rng.random_range(ISLAND_US));
+                self.reconnect_at.insert(host, now_us + down_us + rng.random_range(ISLAND_US));
                 Action::Island(host, loss, down_us)
             }
             Fault::Drift => return None,
         })
     }
 
-    fn disk_trouble(&mut self, kind: Fault, host: HostId, now_us: u64) -> Action {
+    fn disk_fault(&mut self, kind: Fault, host: HostId, now_us: u64) -> Action {
         let rng = &mut self.rng;
         let until_us = now_us + rng.random_range(500_000..8_000_000);
         match kind {
             Fault::FailSync => return Action::FailSyncs(host, rng.random_range(1..4)),
             Fault::FailWrite => return Action::FailWrites(host, rng.random_range(1..4)),
-            _ => self.mend.insert(host, until_us),
+            _ => self.repair_at.insert(host, until_us),
         };
         match kind {
             Fault::FullDisk => Action::FillDisk(host, rng.random_range(0..200_000), rng.random()),
@@ -572,10 +580,10 @@ impl Plan {
     }
 
     /// Draws links as bad as the enabled faults allow.
-    fn weather(&mut self) -> Weather {
+    fn link_conditions(&mut self) -> LinkConditions {
         let (faults, rng) = (&self.faults, &mut self.rng);
-        let mut rate = |fault, most: f64| {
-            let drawn = rng.random_range(0.0..most);
+        let mut rate = |fault, max: f64| {
+            let drawn = rng.random_range(0.0..max);
             if faults.has(fault) { drawn } else { 0.0 }
         };
         let (loss, duplicate, reorder) =
@@ -583,13 +591,13 @@ impl Plan {
         let longest_us = self.rng.random_range(500..20_000);
         let longest_us = if self.faults.has(Fault::Delay) { longest_us } else { 500 };
         let narrow = self.rng.random_range(100_000..2_000_000);
-        let usual = Weather::default();
-        let uplink_bytes_per_s = if self.faults.has(Fault::Bandwidth) { narrow } else { usual.uplink_bytes_per_s };
+        let defaults = LinkConditions::default();
+        let uplink_bytes_per_s = if self.faults.has(Fault::Bandwidth) { narrow } else { defaults.uplink_bytes_per_s };
         let latency_us = QUANTUM_US..QUANTUM_US + longest_us;
-        Weather { loss, duplicate, reorder, latency_us, uplink_bytes_per_s }
+        LinkConditions { loss, duplicate, reorder, latency_us, uplink_bytes_per_s }
     }
 
-    fn split(&mut self) -> Vec<(HostId, HostId)> {
+    fn partition(&mut self) -> Vec<(HostId, HostId)> {
         let sides: Vec<(HostId, bool)> = self.hosts.iter().map(|host| (*host, self.rng.random())).collect();
         let apart = |(a, a_side): &(HostId, bool)| {
             let a = *a;
@@ -599,10 +607,10 @@ impl Plan {
         sides.iter().flat_map(apart).collect()
     }
 
-    fn deafen(&mut self, host: HostId) -> Vec<(HostId, HostId)> {
-        let mute = self.rng.random_bool(0.5);
+    fn one_way_cut(&mut self, host: HostId) -> Vec<(HostId, HostId)> {
+        let blocks_outgoing = self.rng.random_bool(0.5);
         let others = self.hosts.iter().filter(|other| **other != host);
-        others.map(|other| if mute { (host, *other) } else { (*other, host) }).collect()
+        others.map(|other| if blocks_outgoing { (host, *other) } else { (*other, host) }).collect()
     }
 }
 
@@ -612,7 +620,7 @@ mod tests {
     use crate::random::stream;
 
     #[test]
-    fn names_of_faults_are_read_and_others_refused() {
+    fn fault_names_parse_and_unknown_ones_are_rejected() {
         let faults: Faults = "loss,crash".parse().unwrap();
         assert!(faults.has(Fault::Crash) && !faults.has(Fault::Pause));
         assert_eq!(faults.to_string(), "loss,crash");
@@ -621,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_skipped_is_told_in_ranges_and_shifts_nothing() {
+    fn skip_formats_as_ranges_and_keeps_other_actions() {
         let skip: Skip = "0-2,7,9-9".parse().unwrap();
         assert_eq!(skip.to_string(), "0-2,7,9");
         assert_eq!(Skip::of([3]).with([4, 9]).to_string(), "3-4,9");
@@ -636,17 +644,17 @@ mod tests {
         let all = draw(Skip::default());
         assert_eq!(draw(Skip::of(0..2)), all[2..]);
         // Follow-up actions of skipped ones are left out, too.
-        let whole = |skip: Skip| {
+        let count = |skip: Skip| {
             let hosts = (1..=3).map(HostId).collect();
             let mut plan = Plan::new("flap,freeze-hangs,lapse,fade".parse().unwrap(), hosts, 0, stream(1, "plan", &[]))
                 .skipping(skip);
             (0..60_000).flat_map(|ms| plan.due(ms * 1000)).count()
         };
-        assert_eq!((whole(Skip::of(0..ACTIONS_MAX)), whole(Skip::default()) > 0), (0, true));
+        assert_eq!((count(Skip::of(0..ACTIONS_MAX)), count(Skip::default()) > 0), (0, true));
     }
 
     #[test]
-    fn a_plan_draws_only_what_is_enabled_and_the_same_twice() {
+    fn plan_is_deterministic_and_draws_only_enabled_faults() {
         let draw = |faults: &str| {
             let hosts = (1..=3).map(HostId).collect();
             let mut plan = Plan::new(faults.parse().unwrap(), hosts, 0, stream(1, "plan", &[]));

@@ -24,29 +24,29 @@ const FILE: &str = "a file of the host";
 const PROCESS: &str = "a process of the host";
 
 /// libc's own function with this name, looked up once.
-struct Next {
+struct LibcSymbol {
     name: &'static CStr,
-    found: AtomicPtr<c_void>,
+    address: AtomicPtr<c_void>,
 }
 
-impl Next {
+impl LibcSymbol {
     /// `name` must end in a zero byte.
     const fn new(name: &'static str) -> Self {
         let Ok(name) = CStr::from_bytes_with_nul(name.as_bytes()) else { panic!("no C string") };
-        Next { name, found: AtomicPtr::new(std::ptr::null_mut()) }
+        LibcSymbol { name, address: AtomicPtr::new(std::ptr::null_mut()) }
     }
 
     fn get(&self) -> *mut c_void {
-        let known = self.found.load(Ordering::Relaxed);
-        if !known.is_null() {
-            return known;
+        let cached = self.address.load(Ordering::Relaxed);
+        if !cached.is_null() {
+            return cached;
         }
         // SAFETY: the name is a C string; a lookup has no other precondition.
         let found = unsafe { libc::dlsym(libc::RTLD_NEXT, self.name.as_ptr()) };
         if found.is_null() {
             std::process::abort();
         }
-        self.found.store(found, Ordering::Relaxed);
+        self.address.store(found, Ordering::Relaxed);
         found
     }
 }
@@ -59,7 +59,7 @@ macro_rules! interposed {
         /// As libc's function of this name.
         #[unsafe(no_mangle)]
         pub unsafe extern "C" fn $name($($argument: $kind),*) -> $result {
-            static NEXT: Next = Next::new(concat!(stringify!($name), "\0"));
+            static NEXT: LibcSymbol = LibcSymbol::new(concat!(stringify!($name), "\0"));
             // SAFETY: libc's symbol of this name has this signature. What the arguments point to is as libc demands it, by
             // the caller's promise, and nothing else is read or written here.
             unsafe {
@@ -110,11 +110,11 @@ interposed! {
         forbid("the host's name service");
     }
 
-    fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int { look(path); }
-    fn open64(path: *const c_char, flags: c_int, mode: mode_t) -> c_int { look(path); }
-    fn openat(at: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int { look(path); }
-    fn openat64(at: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int { look(path); }
-    fn statx(at: c_int, path: *const c_char, flags: c_int, mask: c_uint, out: *mut c_void) -> c_int { look(path); }
+    fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int { check_path(path); }
+    fn open64(path: *const c_char, flags: c_int, mode: mode_t) -> c_int { check_path(path); }
+    fn openat(at: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int { check_path(path); }
+    fn openat64(at: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int { check_path(path); }
+    fn statx(at: c_int, path: *const c_char, flags: c_int, mask: c_uint, out: *mut c_void) -> c_int { check_path(path); }
     fn rename(from: *const c_char, to: *const c_char) -> c_int { forbid(FILE); }
     fn unlink(path: *const c_char) -> c_int { forbid(FILE); }
 
@@ -140,7 +140,7 @@ fn time_of(clock: clockid_t) -> Option<timespec> {
 ///
 /// # Safety
 /// `path` is a C string, or null.
-unsafe fn look(path: *const c_char) {
+unsafe fn check_path(path: *const c_char) {
     // SAFETY: the caller promises a C string where there is any.
     let path = (!path.is_null()).then(|| unsafe { CStr::from_ptr(path) });
     if path.is_some_and(|path| !path.is_empty() && !ambient::may_read(path)) {

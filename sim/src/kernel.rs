@@ -24,32 +24,32 @@ use fabric::limits::LEASE_FREEZE_MARGIN;
 use fabric::model::{MachineSpec, MachineState, MachineStatus, Name};
 use fabric::seams::Clock;
 use smartnode_runtime::{
-    Duplex, ExecStream, Frozen, KeptDisk, Launch, Limits, LogLine, LogQuery, Meters, Moment, Monitor, Observed,
-    Runtime, RuntimeError,
+    DualTimestamp, Duplex, ExecStream, Frozen, Launch, Limits, LogLine, LogQuery, Meters, Monitor, Observed,
+    QuarantinedDisk, Runtime, RuntimeError,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use self::guests::Stage;
-use crate::power::Supply;
+use crate::power::PowerSupply;
 use crate::trace::Recorder;
 
 mod guests;
 
 /// Time that the start of a machine takes.
-const START: Duration = Duration::from_millis(30);
+const START_LATENCY: Duration = Duration::from_millis(30);
 /// Time that stopping one takes.
-const STOP: Duration = Duration::from_millis(20);
+const STOP_LATENCY: Duration = Duration::from_millis(20);
 /// Time-out for a supervisor's answer, as in the real runtime.
-const ANSWER: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which a supervisor that hangs is killed together with its machine, as in the real runtime.
-const KILL: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a waiting request checks for its answer.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An order to a supervisor.
 #[derive(Debug, Clone, Copy)]
-enum Order {
+enum SupervisorCommand {
     Freeze,
     Thaw,
     Renew { deadline: Duration, thaw: bool },
@@ -58,37 +58,37 @@ enum Order {
 
 /// The content of a machine's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Content {
+pub struct DiskContent {
     /// The epoch in which the disk was created, empty.
-    pub born: u64,
+    pub created_epoch: u64,
     /// Number of writes on it.
     pub writes: u64,
 }
 
 /// A disk that arrives by a move.
 #[derive(Debug, Clone, Copy)]
-struct Staged {
-    content: Content,
+struct StagedDisk {
+    content: DiskContent,
     prepared: bool,
 }
 
 /// A disk that was set aside.
 #[derive(Debug)]
-struct AsideDisk {
+struct QuarantineEntry {
     launch: Launch,
-    disk: Content,
-    since: Moment,
+    disk: DiskContent,
+    since: DualTimestamp,
 }
 
-impl AsideDisk {
-    fn of(launch: Launch, disk: Content, since: Moment) -> (String, Self) {
+impl QuarantineEntry {
+    fn with_id(launch: Launch, disk: DiskContent, since: DualTimestamp) -> (String, Self) {
         let id = Digest::of(format!("{} {} {since:?}", launch.id, launch.epoch).as_bytes()).short();
-        (id, AsideDisk { launch, disk, since })
+        (id, QuarantineEntry { launch, disk, since })
     }
 
-    fn told(&self, id: &str) -> KeptDisk {
+    fn info(&self, id: &str) -> QuarantinedDisk {
         let Launch { tenant, name, spec, .. } = &self.launch;
-        KeptDisk {
+        QuarantinedDisk {
             id: id.to_owned(),
             machine: self.launch.id,
             epoch: self.launch.epoch,
@@ -103,7 +103,7 @@ impl AsideDisk {
 #[derive(Debug)]
 struct Machine {
     launch: Launch,
-    disk: Content,
+    disk: DiskContent,
     up: bool,
     frozen: Frozen,
     deadline: Option<Duration>,
@@ -112,7 +112,7 @@ struct Machine {
     /// Its supervisor was killed.
     lost: bool,
     /// Orders that its supervisor has not read yet, because it hangs.
-    unread: Vec<Order>,
+    pending: Vec<SupervisorCommand>,
     stage: Stage,
     /// Tells this run from all others on its host.
     run: u64,
@@ -121,45 +121,45 @@ struct Machine {
 impl Machine {
     /// Applies its supervisor's work up to `now`, on `CLOCK_BOOTTIME`, unless it `hangs`. Returns whether that froze
     /// it.
-    fn settle(&mut self, now: Duration, hangs: bool) -> bool {
+    fn advance(&mut self, now: Duration, hangs: bool) -> bool {
         let expires = self.deadline.is_some_and(|deadline| now + LEASE_FREEZE_MARGIN >= deadline);
         let freezes = self.up && self.launch.spec.exclusive && expires && !self.frozen.by_lease && !hangs;
         self.frozen.by_lease |= freezes;
-        self.disk.writes += u64::from(self.works());
+        self.disk.writes += u64::from(self.is_executing());
         freezes
     }
 
-    fn runs(&self) -> bool {
-        self.up && !self.frozen.by_lease && !self.frozen.by_order
+    fn is_running(&self) -> bool {
+        self.up && !self.frozen.by_lease && !self.frozen.by_request
     }
 
-    fn works(&self) -> bool {
-        self.runs() && self.stage == Stage::Here
+    fn is_executing(&self) -> bool {
+        self.is_running() && self.stage == Stage::Active
     }
 
     /// Carries out an order to the supervisor. Returns whether it thawed the machine.
-    fn obey(&mut self, order: Order, now: Duration) -> bool {
+    fn apply(&mut self, command: SupervisorCommand, now: Duration) -> bool {
         let frozen = self.frozen.by_lease;
-        match order {
-            Order::Freeze => self.frozen.by_order = true,
-            Order::Thaw => self.frozen.by_order = false,
-            Order::Renew { deadline, thaw } => {
+        match command {
+            SupervisorCommand::Freeze => self.frozen.by_request = true,
+            SupervisorCommand::Thaw => self.frozen.by_request = false,
+            SupervisorCommand::Renew { deadline, thaw } => {
                 self.deadline = self.deadline.max(Some(deadline));
                 self.frozen.by_lease &= !thaw;
             }
-            Order::Shorten(deadline) => self.deadline = self.deadline.map(|held| held.min(deadline)),
+            SupervisorCommand::Shorten(deadline) => self.deadline = self.deadline.map(|held| held.min(deadline)),
         }
-        self.settle(now, false);
+        self.advance(now, false);
         frozen && !self.frozen.by_lease
     }
 
-    fn end(&mut self, reason: &str) {
-        self.unread.clear();
+    fn terminate(&mut self, reason: &str) {
+        self.pending.clear();
         (self.up, self.frozen, self.reason) = (false, Frozen::default(), Some(reason.to_owned()));
     }
 
     fn status(&self) -> MachineStatus {
-        let state = match (self.up, self.runs()) {
+        let state = match (self.up, self.is_running()) {
             (true, true) => MachineState::Running,
             (true, false) => MachineState::Frozen,
             (false, _) => MachineState::Stopped,
@@ -193,7 +193,7 @@ impl Machine {
 
 /// A machine that runs at a given time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Running {
+pub struct RunningMachine {
     /// The machine.
     pub id: MachineId,
     /// Its epoch.
@@ -201,7 +201,7 @@ pub struct Running {
     /// Whether it may run on one node only.
     pub exclusive: bool,
     /// The content of its disk.
-    pub disk: Content,
+    pub disk: DiskContent,
 }
 
 /// Counts of events of a host's machines.
@@ -228,8 +228,8 @@ pub struct Counts {
 pub struct Kernel {
     counts: Arc<Mutex<Counts>>,
     machines: Arc<Mutex<BTreeMap<MachineId, Machine>>>,
-    staged: Arc<Mutex<BTreeMap<MoveId, Staged>>>,
-    kept: Arc<Mutex<BTreeMap<String, AsideDisk>>>,
+    staged: Arc<Mutex<BTreeMap<MoveId, StagedDisk>>>,
+    quarantined: Arc<Mutex<BTreeMap<String, QuarantineEntry>>>,
     /// Copies destroyed for good since the last call: machine and epoch.
     destroyed: Arc<Mutex<Vec<(MachineId, u64)>>>,
     /// Number of further starts that fail.
@@ -243,10 +243,10 @@ impl Kernel {
         self.machines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn settle(&self, machines: &mut BTreeMap<MachineId, Machine>, now: Duration) {
+    fn advance(&self, machines: &mut BTreeMap<MachineId, Machine>, now: Duration) {
         let hangs = self.hangs();
-        let settled = machines.values_mut().filter_map(|machine| machine.settle(now, hangs).then_some(()));
-        let frozen = settled.count() as u64;
+        let newly_frozen = machines.values_mut().filter_map(|machine| machine.advance(now, hangs).then_some(()));
+        let frozen = newly_frozen.count() as u64;
         if frozen > 0 {
             self.count(|counts| counts.frozen += frozen);
         }
@@ -262,45 +262,45 @@ impl Kernel {
     }
 
     /// Copies destroyed for good since the last call: machine, and the epoch in which it was last started or prepared.
-    pub fn destroyed(&self) -> Vec<(MachineId, u64)> {
+    pub fn take_destroyed(&self) -> Vec<(MachineId, u64)> {
         std::mem::take(&mut *self.destroyed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Machines that run at `boottime`, without frozen ones.
-    pub fn running(&self, boottime: Duration) -> Vec<Running> {
+    pub fn running(&self, boottime: Duration) -> Vec<RunningMachine> {
         let mut machines = self.machines();
-        self.settle(&mut machines, boottime);
-        let running = machines.values().filter(|machine| machine.works());
-        let name = |machine: &Machine| Running {
+        self.advance(&mut machines, boottime);
+        let running = machines.values().filter(|machine| machine.is_executing());
+        let to_running = |machine: &Machine| RunningMachine {
             id: machine.launch.id,
             epoch: machine.launch.epoch,
             exclusive: machine.launch.spec.exclusive,
             disk: machine.disk,
         };
-        running.map(name).collect()
+        running.map(to_running).collect()
     }
 
     /// The epoch of an exclusive machine that is up under a deadline later than `boottime`.
-    pub fn held(&self, id: MachineId, boottime: Duration) -> Option<u64> {
+    pub fn leased_epoch(&self, id: MachineId, boottime: Duration) -> Option<u64> {
         let machines = self.machines();
         let machine = machines.get(&id).filter(|machine| machine.up && machine.launch.spec.exclusive)?;
         machine.deadline.filter(|deadline| *deadline > boottime).map(|_| machine.launch.epoch)
     }
 
     /// Time from `boottime` to the latest deadline.
-    pub fn longest_hold(&self, boottime: Duration) -> Duration {
+    pub fn longest_lease(&self, boottime: Duration) -> Duration {
         let machines = self.machines();
         let last = machines.values().filter(|machine| machine.up).filter_map(|machine| machine.deadline).max();
         last.map_or(Duration::ZERO, |deadline| deadline.saturating_sub(boottime))
     }
 
     /// Ends one running machine together with its supervisor. Returns `false` when there is none.
-    pub fn end_one(&self, number: u64) -> bool {
+    pub fn kill_one(&self, number: u64) -> bool {
         let mut machines = self.machines();
         let mut up: Vec<&mut Machine> = machines.values_mut().filter(|machine| machine.up).collect();
-        let Some(at) = number.checked_rem(up.len() as u64) else { return false };
-        up[at as usize].end("its supervisor was killed");
-        up[at as usize].lost = true;
+        let Some(index) = number.checked_rem(up.len() as u64) else { return false };
+        up[index as usize].terminate("its supervisor was killed");
+        up[index as usize].lost = true;
         true
     }
 
@@ -323,8 +323,8 @@ impl Kernel {
     pub fn unhang(&self, boottime: Duration) {
         self.hangs.store(false, Ordering::Relaxed);
         for machine in self.machines().values_mut().filter(|machine| machine.up) {
-            for order in std::mem::take(&mut machine.unread) {
-                machine.obey(order, boottime);
+            for command in std::mem::take(&mut machine.pending) {
+                machine.apply(command, boottime);
             }
         }
     }
@@ -332,7 +332,7 @@ impl Kernel {
     /// Removes all machines and disks.
     pub fn wipe(&self) {
         self.staged().clear();
-        self.kept().clear();
+        self.quarantined().clear();
         self.machines().clear();
         self.hangs.store(false, Ordering::Relaxed);
     }
@@ -343,12 +343,12 @@ impl Kernel {
         self.failing_starts.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_ok()
     }
 
-    fn staged(&self) -> MutexGuard<'_, BTreeMap<MoveId, Staged>> {
+    fn staged(&self) -> MutexGuard<'_, BTreeMap<MoveId, StagedDisk>> {
         self.staged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn kept(&self) -> MutexGuard<'_, BTreeMap<String, AsideDisk>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn quarantined(&self) -> MutexGuard<'_, BTreeMap<String, QuarantineEntry>> {
+        self.quarantined.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Cuts the power: all machines end. Their disks stay, and so do disks of moves that are prepared.
@@ -358,11 +358,11 @@ impl Kernel {
         self.machines()
             .values_mut()
             .filter(|machine| machine.up)
-            .for_each(|machine| machine.end("the host lost power"));
+            .for_each(|machine| machine.terminate("the host lost power"));
     }
 
     /// The runtime of one daemon.
-    pub fn attach(&self, clock: Arc<dyn Clock>, supply: Supply, recorder: Option<Recorder>) -> Arc<FakeRuntime> {
+    pub fn attach(&self, clock: Arc<dyn Clock>, supply: PowerSupply, recorder: Option<Recorder>) -> Arc<FakeRuntime> {
         let (changed, _) = watch::channel(0);
         Arc::new(FakeRuntime { kernel: self.clone(), clock, supply, recorder, changed })
     }
@@ -373,7 +373,7 @@ impl Kernel {
 pub struct FakeRuntime {
     kernel: Kernel,
     clock: Arc<dyn Clock>,
-    supply: Supply,
+    supply: PowerSupply,
     /// Writes events of machines into the trace.
     recorder: Option<Recorder>,
     changed: watch::Sender<u64>,
@@ -390,7 +390,7 @@ impl FakeRuntime {
         }
         let now = self.clock.boottime();
         let mut machines = self.kernel.machines();
-        self.kernel.settle(&mut machines, now);
+        self.kernel.advance(&mut machines, now);
         work(&mut machines)
     }
 
@@ -403,41 +403,46 @@ impl FakeRuntime {
     }
 
     fn with_up<T>(&self, id: MachineId, work: impl FnOnce(&mut Machine) -> T) -> Result<T, RuntimeError> {
-        let done = self.with(id, |machine| if machine.up { Ok(work(machine)) } else { Err(down(id)) })?;
-        self.change();
+        let done = self.with(id, |machine| if machine.up { Ok(work(machine)) } else { Err(down_error(id)) })?;
+        self.notify();
         Ok(done)
     }
 
     /// Sends an order to the supervisor of a running machine, and waits for its answer.
-    async fn tell_supervisor(&self, id: MachineId, order: Order, what: &'static str) -> Result<bool, RuntimeError> {
+    async fn call_supervisor(
+        &self,
+        id: MachineId,
+        command: SupervisorCommand,
+        what: &'static str,
+    ) -> Result<bool, RuntimeError> {
         let (now, hangs) = (self.clock.boottime(), self.kernel.hangs());
         let thawed = self.with_up(id, |machine| match hangs {
             true => {
-                machine.unread.push(order);
+                machine.pending.push(command);
                 false
             }
-            false => machine.obey(order, now),
+            false => machine.apply(command, now),
         })?;
         if hangs {
-            self.wait_for_supervisor(ANSWER).await;
+            self.wait_for_supervisor(RESPONSE_TIMEOUT).await;
             if self.kernel.hangs() {
-                return Err(RuntimeError::Timeout { id, what, after: ANSWER });
+                return Err(RuntimeError::Timeout { id, what, after: RESPONSE_TIMEOUT });
             }
         }
         Ok(thawed)
     }
 
     /// Waits while the supervisors hang, at most for `patience`.
-    async fn wait_for_supervisor(&self, patience: Duration) {
+    async fn wait_for_supervisor(&self, timeout: Duration) {
         let mut waited = Duration::ZERO;
-        while self.kernel.hangs() && waited < patience {
-            sleep(LOOK).await;
-            waited += LOOK;
+        while self.kernel.hangs() && waited < timeout {
+            sleep(POLL_INTERVAL).await;
+            waited += POLL_INTERVAL;
         }
     }
 
     /// The current content of a machine's disk.
-    pub fn content(&self, id: MachineId) -> Option<Content> {
+    pub fn content(&self, id: MachineId) -> Option<DiskContent> {
         self.with(id, |machine| Ok(machine.disk)).ok()
     }
 
@@ -445,11 +450,11 @@ impl FakeRuntime {
     ///
     /// # Errors
     /// When the power is cut.
-    pub fn stage(&self, id: MoveId, content: Content, prepared: bool) -> std::io::Result<()> {
+    pub fn stage(&self, id: MoveId, content: DiskContent, prepared: bool) -> std::io::Result<()> {
         if !self.supply.is_on() {
             return Err(std::io::ErrorKind::BrokenPipe.into());
         }
-        self.kernel.staged().insert(id, Staged { content, prepared });
+        self.kernel.staged().insert(id, StagedDisk { content, prepared });
         Ok(())
     }
 
@@ -468,7 +473,9 @@ impl FakeRuntime {
             };
             // What a guest has written since it went on here is in its volumes, and not in a layer.
             let (is_guest, own) = (machine.launch.spec.options.is_vm(), machine.disk);
-            let is_behind = |it: &Staged| is_guest && it.content.born == own.born && it.content.writes < own.writes;
+            let is_behind = |it: &StagedDisk| {
+                is_guest && it.content.created_epoch == own.created_epoch && it.content.writes < own.writes
+            };
             staged.remove(&id).filter(|it| !is_behind(it)).into_iter().for_each(|it| machine.disk = it.content);
             Ok(true)
         });
@@ -488,7 +495,7 @@ impl FakeRuntime {
     }
 
     /// Machines that run now, without frozen ones.
-    pub fn running(&self) -> Vec<Running> {
+    pub fn running(&self) -> Vec<RunningMachine> {
         self.kernel.running(self.clock.boottime())
     }
 
@@ -498,7 +505,7 @@ impl FakeRuntime {
     }
 
     /// The spec with which a machine was started, and later changes to it.
-    pub fn given(&self, id: MachineId) -> Option<MachineSpec> {
+    pub fn spec(&self, id: MachineId) -> Option<MachineSpec> {
         self.with(id, |machine| Ok(machine.launch.spec.clone())).ok()
     }
 
@@ -517,25 +524,25 @@ impl FakeRuntime {
     /// Removes a machine from the list, and ends it.
     async fn take(&self, id: MachineId) -> Result<Option<Machine>, RuntimeError> {
         if self.with(id, |machine| Ok(machine.up)).unwrap_or(false) {
-            self.wait_for_supervisor(KILL).await;
+            self.wait_for_supervisor(KILL_TIMEOUT).await;
         }
         let taken = self.with_all(|machines| Ok(machines.remove(&id)))?;
-        self.change();
+        self.notify();
         Ok(taken)
     }
 
-    fn change(&self) {
+    fn notify(&self) {
         self.changed.send_modify(|version| *version += 1);
     }
 
-    fn tell(&self, id: MachineId, what: impl std::fmt::Display) {
+    fn trace(&self, id: MachineId, message: impl std::fmt::Display) {
         if let Some(recorder) = &self.recorder {
-            recorder.event(format_args!("machine {id} {what}"));
+            recorder.event(format_args!("machine {id} {message}"));
         }
     }
 }
 
-fn down(id: MachineId) -> RuntimeError {
+fn down_error(id: MachineId) -> RuntimeError {
     RuntimeError::State { id, state: "down".to_owned(), hint: "start it first".to_owned() }
 }
 
@@ -546,8 +553,8 @@ impl Runtime for FakeRuntime {
     }
 
     async fn meters(&self) -> Vec<(MachineId, Meters)> {
-        let of = |machine: &Machine| (machine.launch.id, Meters { memory_bytes: 1 << 20, ..Meters::default() });
-        self.with_all(|machines| Ok(machines.values().filter(|machine| machine.up).map(of).collect()))
+        let to_meters = |machine: &Machine| (machine.launch.id, Meters { memory_bytes: 1 << 20, ..Meters::default() });
+        self.with_all(|machines| Ok(machines.values().filter(|machine| machine.up).map(to_meters).collect()))
             .unwrap_or_default()
     }
 
@@ -560,7 +567,7 @@ impl Runtime for FakeRuntime {
             }
             let (launch, deadline) = (launch.clone(), launch.lease_deadline);
             self.kernel.count(|counts| counts.runs += 1);
-            let empty = Content { born: launch.epoch, writes: 0 };
+            let empty = DiskContent { created_epoch: launch.epoch, writes: 0 };
             let fresh = Machine {
                 disk: machines.get(&id).map_or(empty, |machine| machine.disk),
                 stage: Stage::of(&launch),
@@ -572,12 +579,12 @@ impl Runtime for FakeRuntime {
                 started_ms: None,
                 reason: None,
                 lost: false,
-                unread: Vec::new(),
+                pending: Vec::new(),
             };
             machines.insert(id, fresh);
             Ok(())
         })?;
-        self.change();
+        self.notify();
         Ok(())
     }
 
@@ -595,10 +602,10 @@ impl Runtime for FakeRuntime {
             }
             None => self.prepare(launch).await?,
         }
-        sleep(START).await;
+        sleep(START_LATENCY).await;
         if self.kernel.start_fails() {
             self.kernel.count(|counts| counts.failed_starts += 1);
-            self.tell(id, "does not start");
+            self.trace(id, "does not start");
             let reason = "the program could not be started (simulated)".to_owned();
             return Err(RuntimeError::Start { id, reason });
         }
@@ -607,30 +614,30 @@ impl Runtime for FakeRuntime {
             (machine.up, machine.started_ms) = (true, Some(started_ms));
             Ok(())
         })?;
-        self.tell(id, format_args!("runs in epoch {}", launch.epoch));
-        self.change();
+        self.trace(id, format_args!("runs in epoch {}", launch.epoch));
+        self.notify();
         Ok(())
     }
 
-    async fn monitor(&self, id: MachineId, order: &str) -> Result<Monitor, RuntimeError> {
-        self.open_monitor(id, order)
+    async fn monitor(&self, id: MachineId, command: &str) -> Result<Monitor, RuntimeError> {
+        self.open_monitor(id, command)
     }
 
-    async fn go_on(&self, launch: &Launch, order: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
-        self.reload(launch, order)
+    async fn resume(&self, launch: &Launch, command: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
+        self.reload(launch, command)
     }
 
     async fn stop(&self, id: MachineId, grace: Duration) -> Result<(), RuntimeError> {
-        self.wait_for_supervisor(grace + KILL).await;
-        sleep(STOP).await;
+        self.wait_for_supervisor(grace + KILL_TIMEOUT).await;
+        sleep(STOP_LATENCY).await;
         self.with(id, |machine| {
             if machine.up {
-                machine.end("stopped");
+                machine.terminate("stopped");
             }
             Ok(())
         })?;
-        self.tell(id, "is stopped");
-        self.change();
+        self.trace(id, "is stopped");
+        self.notify();
         Ok(())
     }
 
@@ -640,39 +647,41 @@ impl Runtime for FakeRuntime {
             let mut destroyed = self.kernel.destroyed.lock().unwrap_or_else(PoisonError::into_inner);
             destroyed.push((id, machine.launch.epoch));
         }
-        self.tell(id, "is gone");
+        self.trace(id, "is gone");
         Ok(())
     }
 
-    async fn quarantine(&self, id: MachineId, now: Moment) -> Result<(), RuntimeError> {
+    async fn quarantine(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError> {
         let taken = self.take(id).await?;
-        self.kernel.kept().extend(taken.map(|machine| AsideDisk::of(machine.launch, machine.disk, now)));
-        self.tell(id, "is kept aside");
+        self.kernel
+            .quarantined()
+            .extend(taken.map(|machine| QuarantineEntry::with_id(machine.launch, machine.disk, now)));
+        self.trace(id, "is kept aside");
         Ok(())
     }
 
-    async fn kept_disks(&self) -> Result<Vec<KeptDisk>, RuntimeError> {
-        self.with_all(|_| Ok(self.kernel.kept().iter().map(|(id, kept)| kept.told(id)).collect()))
+    async fn quarantined_disks(&self) -> Result<Vec<QuarantinedDisk>, RuntimeError> {
+        self.with_all(|_| Ok(self.kernel.quarantined().iter().map(|(id, disk)| disk.info(id)).collect()))
     }
 
-    async fn restore_disk(&self, disk: &str, launch: &Launch, now: Moment) -> Result<(), RuntimeError> {
+    async fn restore_disk(&self, disk: &str, launch: &Launch, now: DualTimestamp) -> Result<(), RuntimeError> {
         let id = launch.id;
         self.prepare(launch).await?;
         self.with(id, |machine| {
-            let mut kept = self.kernel.kept();
-            let restored = kept.remove(disk).ok_or_else(|| RuntimeError::NoDisk(disk.to_owned()))?;
+            let mut quarantined = self.kernel.quarantined();
+            let restored = quarantined.remove(disk).ok_or_else(|| RuntimeError::NoDisk(disk.to_owned()))?;
             let own = std::mem::replace(&mut machine.disk, restored.disk);
-            kept.extend([AsideDisk::of(launch.clone(), own, now)]);
+            quarantined.extend([QuarantineEntry::with_id(launch.clone(), own, now)]);
             Ok(())
         })?;
-        self.tell(id, "has an old disk again");
-        self.change();
+        self.trace(id, "has an old disk again");
+        self.notify();
         Ok(())
     }
 
     async fn delete_disk(&self, disk: &str) -> Result<(), RuntimeError> {
-        let gone = self.with_all(|_| Ok(self.kernel.kept().remove(disk)))?;
-        gone.map(drop).ok_or_else(|| RuntimeError::NoDisk(disk.to_owned()))
+        let removed = self.with_all(|_| Ok(self.kernel.quarantined().remove(disk)))?;
+        removed.map(drop).ok_or_else(|| RuntimeError::NoDisk(disk.to_owned()))
     }
 
     async fn resize(&self, id: MachineId, limits: Limits) -> Result<(), RuntimeError> {
@@ -680,45 +689,45 @@ impl Runtime for FakeRuntime {
             let spec = &mut machine.launch.spec;
             (spec.resources, spec.restart) = (limits.resources, limits.restart);
         })?;
-        self.tell(id, "has other limits");
+        self.trace(id, "has other limits");
         Ok(())
     }
 
     async fn freeze(&self, id: MachineId) -> Result<(), RuntimeError> {
-        self.tell(id, "is frozen by order");
-        self.tell_supervisor(id, Order::Freeze, "freeze").await.map(drop)
+        self.trace(id, "is frozen by order");
+        self.call_supervisor(id, SupervisorCommand::Freeze, "freeze").await.map(drop)
     }
 
     async fn thaw(&self, id: MachineId) -> Result<(), RuntimeError> {
-        self.tell(id, "is thawed by order");
-        self.tell_supervisor(id, Order::Thaw, "thaw").await.map(drop)
+        self.trace(id, "is thawed by order");
+        self.call_supervisor(id, SupervisorCommand::Thaw, "thaw").await.map(drop)
     }
 
     async fn renew(&self, id: MachineId, deadline: Duration, thaw: bool) -> Result<(), RuntimeError> {
-        if self.tell_supervisor(id, Order::Renew { deadline, thaw }, "renew").await? {
+        if self.call_supervisor(id, SupervisorCommand::Renew { deadline, thaw }, "renew").await? {
             self.kernel.count(|counts| counts.thawed += 1);
-            self.tell(id, "is thawed: its lease was renewed");
+            self.trace(id, "is thawed: its lease was renewed");
         }
         Ok(())
     }
 
-    async fn shorten(&self, id: MachineId, deadline: Duration) -> Result<(), RuntimeError> {
-        self.tell_supervisor(id, Order::Shorten(deadline), "shorten").await.map(drop)
+    async fn shorten_lease(&self, id: MachineId, deadline: Duration) -> Result<(), RuntimeError> {
+        self.call_supervisor(id, SupervisorCommand::Shorten(deadline), "shorten").await.map(drop)
     }
 
     async fn fence(&self, id: MachineId) -> Result<bool, RuntimeError> {
         let killed = self.with(id, |machine| {
-            let runs = machine.runs();
+            let runs = machine.is_running();
             if runs {
-                machine.end("its supervisor was killed");
+                machine.terminate("its supervisor was killed");
                 machine.lost = true;
             }
             Ok(runs)
         })?;
         if killed {
             self.kernel.count(|counts| counts.fenced += 1);
-            self.tell(id, "is fenced");
-            self.change();
+            self.trace(id, "is fenced");
+            self.notify();
         }
         Ok(killed)
     }
@@ -748,9 +757,9 @@ impl Runtime for FakeRuntime {
         self.changed.subscribe()
     }
 
-    async fn sweep(&self, now: Moment, keep: Duration) -> Result<(), RuntimeError> {
+    async fn sweep(&self, now: DualTimestamp, keep: Duration) -> Result<(), RuntimeError> {
         self.with_all(|_| {
-            self.kernel.kept().retain(|_, kept| !now.is_past(kept.since, keep));
+            self.kernel.quarantined().retain(|_, disk| !now.has_elapsed(disk.since, keep));
             Ok(())
         })
     }

@@ -9,18 +9,20 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::ids::{Digest, MachineId, MoveId};
 use fabric::transport::Stream;
-use smartnode_storage::stream::{IDLE_MAX, finish, flush, read_record, write_record};
-use smartnode_storage::transfer::limits::FLUSH_MAX;
+use smartnode_storage::stream::{IDLE_TIMEOUT, finish, flush, read_record, write_record};
+use smartnode_storage::transfer::limits::FLUSH_TIMEOUT;
 use smartnode_storage::transfer::messages::{LayerEndV1, PassDoneV1, TransferOpenV1, TransferReadyV1};
-use smartnode_storage::transfer::{AskRoom, Layers, Outgoing, Prepared, ReceiveError, Report, SendError, StagingError};
+use smartnode_storage::transfer::{
+    LayerSender, Layers, PreparedLayer, ProgressCallback, ReceiveError, SendError, SpaceCheck, StagingError,
+};
 use tokio::time::sleep;
 
-use crate::kernel::{Content, FakeRuntime};
+use crate::kernel::{DiskContent, FakeRuntime};
 
 /// Time that the destination's disk takes for a pass.
-const PASS: Duration = Duration::from_millis(60);
+const PASS_DURATION: Duration = Duration::from_millis(60);
 /// Size of a layer, for which its destination is asked to reserve space.
-const BYTES: u64 = 16;
+const LAYER_BYTES: u64 = 16;
 
 /// Access of one daemon to the layers of its host.
 #[derive(Debug)]
@@ -37,60 +39,60 @@ impl FakeLayers {
 }
 
 /// Encodes the content itself where the real digest of it would stand.
-fn digest(content: Content) -> Digest {
+fn digest(content: DiskContent) -> Digest {
     let mut bytes = [0; 32];
-    bytes[..8].copy_from_slice(&content.born.to_le_bytes());
+    bytes[..8].copy_from_slice(&content.created_epoch.to_le_bytes());
     bytes[8..16].copy_from_slice(&content.writes.to_le_bytes());
     Digest(bytes)
 }
 
-fn content(digest: Digest) -> Content {
+fn content(digest: Digest) -> DiskContent {
     let number = |at: usize| u64::from_le_bytes(digest.0[at..at + 8].try_into().expect("eight bytes"));
-    Content { born: number(0), writes: number(8) }
+    DiskContent { created_epoch: number(0), writes: number(8) }
 }
 
-fn gone(path: &str) -> StagingError {
+fn not_found(path: &str) -> StagingError {
     StagingError::Io { path: path.to_owned(), source: std::io::ErrorKind::NotFound.into() }
 }
 
 /// A layer being sent.
-struct Sending {
+struct LayerSender {
     kernel: Arc<FakeRuntime>,
     stream: Stream,
     machine: MachineId,
     passes: u32,
 }
 
-impl Sending {
+impl LayerSender {
     async fn pass(&mut self, last: bool) -> Result<Digest, SendError> {
         self.passes += 1;
         let missing = || std::io::Error::from(std::io::ErrorKind::NotFound);
         let digest = digest(self.kernel.content(self.machine).ok_or_else(missing)?);
         write_record(&mut self.stream.writer, &LayerEndV1 { pass: self.passes, last, digest }).await?;
         flush(&mut self.stream.writer).await?;
-        let done: PassDoneV1 = read_record(&mut self.stream.reader, FLUSH_MAX).await?;
+        let done: PassDoneV1 = read_record(&mut self.stream.reader, FLUSH_TIMEOUT).await?;
         if last && done.prepared != Some(digest) {
-            return Err(SendError::OtherLayer);
+            return Err(SendError::WrongLayer);
         }
         Ok(digest)
     }
 }
 
 #[async_trait]
-impl Outgoing for Sending {
+impl LayerSender for LayerSender {
     async fn sync(&mut self) -> Result<Duration, SendError> {
-        self.again().await
+        self.sync_once().await
     }
 
-    async fn again(&mut self) -> Result<Duration, SendError> {
+    async fn sync_once(&mut self) -> Result<Duration, SendError> {
         self.pass(false).await?;
-        Ok(PASS)
+        Ok(PASS_DURATION)
     }
 
-    async fn finish(mut self: Box<Self>) -> Result<Prepared, SendError> {
+    async fn finish(mut self: Box<Self>) -> Result<PreparedLayer, SendError> {
         let digest = self.pass(true).await?;
         let _ = finish(&mut self.stream.writer).await;
-        Ok(Prepared { digest, sent_bytes: BYTES, passes: Vec::new() })
+        Ok(PreparedLayer { digest, sent_bytes: LAYER_BYTES, passes: Vec::new() })
     }
 }
 
@@ -99,38 +101,43 @@ impl Layers for FakeLayers {
     async fn send(
         &self,
         mut stream: Stream,
-        of: (MoveId, MachineId),
-        _: Report,
-    ) -> Result<Box<dyn Outgoing>, SendError> {
-        let (id, machine) = of;
+        ids: (MoveId, MachineId),
+        _: ProgressCallback,
+    ) -> Result<Box<dyn LayerSender>, SendError> {
+        let (id, machine) = ids;
         write_record(&mut stream.writer, &TransferOpenV1 { id, machine }).await?;
         flush(&mut stream.writer).await?;
-        let _ready: TransferReadyV1 = read_record(&mut stream.reader, FLUSH_MAX).await?;
-        Ok(Box::new(Sending { kernel: self.kernel.clone(), stream, machine, passes: 0 }))
+        let _ready: TransferReadyV1 = read_record(&mut stream.reader, FLUSH_TIMEOUT).await?;
+        Ok(Box::new(LayerSender { kernel: self.kernel.clone(), stream, machine, passes: 0 }))
     }
 
-    async fn receive(&self, stream: &mut Stream, id: MoveId, room: AskRoom<'_>) -> Result<Prepared, ReceiveError> {
+    async fn receive(
+        &self,
+        stream: &mut Stream,
+        id: MoveId,
+        free_space: SpaceCheck<'_>,
+    ) -> Result<PreparedLayer, ReceiveError> {
         write_record(&mut stream.writer, &TransferReadyV1 { blocks_held: 0 }).await?;
         flush(&mut stream.writer).await?;
         loop {
-            let end: LayerEndV1 = read_record(&mut stream.reader, IDLE_MAX).await?;
-            if let Some(room) = room(BYTES).filter(|room| *room < BYTES) {
-                return Err(ReceiveError::NoRoom { needed: BYTES, room });
+            let end: LayerEndV1 = read_record(&mut stream.reader, IDLE_TIMEOUT).await?;
+            if let Some(free_space) = free_space(LAYER_BYTES).filter(|free_space| *free_space < LAYER_BYTES) {
+                return Err(ReceiveError::NoSpace { needed: LAYER_BYTES, available: free_space });
             }
-            sleep(PASS).await;
+            sleep(PASS_DURATION).await;
             self.kernel.stage(id, content(end.digest), end.last)?;
             let prepared = end.last.then_some(end.digest);
             write_record(&mut stream.writer, &PassDoneV1 { pass: end.pass, prepared }).await?;
             flush(&mut stream.writer).await?;
             if let Some(digest) = prepared {
                 finish(&mut stream.writer).await?;
-                return Ok(Prepared { digest, sent_bytes: BYTES, passes: Vec::new() });
+                return Ok(PreparedLayer { digest, sent_bytes: LAYER_BYTES, passes: Vec::new() });
             }
         }
     }
 
     fn is_prepared(&self, id: MoveId) -> Result<bool, StagingError> {
-        self.kernel.is_prepared(id).ok_or_else(|| gone("the power"))
+        self.kernel.is_prepared(id).ok_or_else(|| not_found("the power"))
     }
 
     fn adopt(&self, id: MoveId, machine: MachineId) -> Result<(), StagingError> {
@@ -155,8 +162,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_content_survives_its_way() {
-        let sent = Content { born: 3, writes: 70_000 };
+    fn content_round_trips_through_digest() {
+        let sent = DiskContent { created_epoch: 3, writes: 70_000 };
         assert_eq!(content(digest(sent)), sent);
     }
 }

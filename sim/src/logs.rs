@@ -9,7 +9,7 @@ struct WorldTime;
 
 impl FormatTime for WorldTime {
     fn format_time(&self, out: &mut Writer<'_>) -> std::fmt::Result {
-        match ambient::place() {
+        match ambient::current_step() {
             Some((now_us, host)) => write!(out, "{:>9} h{host}", now_us / 1000),
             None => write!(out, "{:>9} --", ""),
         }

@@ -10,9 +10,9 @@ mod interpose;
 mod logs;
 
 use commands::membership::RunMembership;
+use commands::print_note;
 use commands::replay::Replay;
 use commands::run::Run;
-use commands::say;
 use commands::scenario::RunScenario;
 use commands::shrink::Shrink;
 use commands::swarm::Swarm;
@@ -42,19 +42,19 @@ enum Command {
 
 fn main() -> ExitCode {
     std::panic::set_hook(Box::new(|panic| {
-        say(panic);
-        ambient::note_panic(panic.to_string());
+        print_note(panic);
+        ambient::record_panic(panic.to_string());
     }));
     let result = match Cli::parse().command {
-        Command::Run(run) => run.go(),
-        Command::Swarm(swarm) => swarm.go(),
-        Command::Replay(replay) => replay.go(),
-        Command::Shrink(shrink) => shrink.go(),
-        Command::Scenario(scenario) => scenario.go(),
-        Command::Membership(membership) => membership.go(),
+        Command::Run(run) => run.execute(),
+        Command::Swarm(swarm) => swarm.execute(),
+        Command::Replay(replay) => replay.execute(),
+        Command::Shrink(shrink) => shrink.execute(),
+        Command::Scenario(scenario) => scenario.execute(),
+        Command::Membership(membership) => membership.execute(),
     };
     result.unwrap_or_else(|error| {
-        say(format_args!("error: {error:#}"));
+        print_note(format_args!("error: {error:#}"));
         ExitCode::from(2)
     })
 }

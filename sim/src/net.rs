@@ -23,10 +23,10 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use crate::clock::HostClock;
 use crate::ids::HostId;
 use crate::limits::{PACKET_BYTES_MAX, PACKETS_TO_SOCKET_MAX, QUANTUM_US};
-use crate::power::Supply;
+use crate::power::PowerSupply;
 use crate::report::tally;
 use crate::routers::Routers;
-use crate::trace::{Fate, Trace};
+use crate::trace::{PacketOutcome, Trace};
 
 /// First port given to a socket that asks for any port.
 const EPHEMERAL_PORT_MIN: u16 = 32_768;
@@ -51,7 +51,7 @@ fn host_of(address: IpAddr) -> Option<HostId> {
 
 /// The current behaviour of all links.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Weather {
+pub struct LinkConditions {
     /// Probability that a packet is lost.
     pub loss: f64,
     /// Probability that a packet arrives twice.
@@ -64,10 +64,10 @@ pub struct Weather {
     pub uplink_bytes_per_s: u64,
 }
 
-impl Default for Weather {
+impl Default for LinkConditions {
     fn default() -> Self {
         let latency_us = QUANTUM_US..QUANTUM_US + 200;
-        Weather { loss: 0.0, duplicate: 0.0, reorder: 0.0, latency_us, uplink_bytes_per_s: 125_000_000 }
+        LinkConditions { loss: 0.0, duplicate: 0.0, reorder: 0.0, latency_us, uplink_bytes_per_s: 125_000_000 }
     }
 }
 
@@ -82,37 +82,37 @@ struct Packet {
 #[derive(Debug, Default)]
 struct Port {
     socket: Weak<Socket>,
-    under_way: BTreeMap<(u64, u64), Packet>,
+    in_flight: BTreeMap<(u64, u64), Packet>,
     waker: Option<Waker>,
 }
 
 #[derive(Debug)]
 struct Links {
-    weather: Weather,
+    conditions: LinkConditions,
     /// Pairs (from, to) whose packets are dropped.
     cut: BTreeSet<(HostId, HostId)>,
     /// Hosts whose packets are dropped in both directions.
-    islands: BTreeSet<HostId>,
+    isolated: BTreeSet<HostId>,
     /// Extra latency of pairs (from, to), in microseconds.
     slow: BTreeMap<(HostId, HostId), u64>,
     /// Extra latency of all packets to a host, in microseconds.
-    faded: BTreeMap<HostId, u64>,
+    inbound_delay_us: BTreeMap<HostId, u64>,
     /// Time at which a host's uplink has sent all its packets.
     uplink_free_us: BTreeMap<HostId, u64>,
     ports: BTreeMap<SocketAddr, Port>,
     routers: Routers,
     sent: u64,
-    counts: Counts,
+    counts: PacketCounts,
     rng: StdRng,
     trace: Trace,
 }
 
 /// Counts of what happened to packets.
 #[derive(Debug, Clone, Copy, Default)]
-struct Counts {
+struct PacketCounts {
     lost: u64,
-    doubled: u64,
-    held: u64,
+    duplicated: u64,
+    reordered: u64,
 }
 
 /// The network, as the world controls it.
@@ -125,16 +125,16 @@ impl Net {
     /// A network without faults.
     pub fn new(rng: StdRng, trace: Trace) -> Self {
         let links = Links {
-            weather: Weather::default(),
+            conditions: LinkConditions::default(),
             cut: BTreeSet::new(),
-            islands: BTreeSet::new(),
+            isolated: BTreeSet::new(),
             slow: BTreeMap::new(),
-            faded: BTreeMap::new(),
+            inbound_delay_us: BTreeMap::new(),
             uplink_free_us: BTreeMap::new(),
             ports: BTreeMap::new(),
             routers: Routers::default(),
             sent: 0,
-            counts: Counts::default(),
+            counts: PacketCounts::default(),
             rng,
             trace,
         };
@@ -147,39 +147,39 @@ impl Net {
 
     /// How many packets were lost, arrived twice, or were delayed behind later ones.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        let Counts { lost, doubled, held } = self.links().counts;
-        tally([("packets-lost", lost), ("packets-doubled", doubled), ("packets-held", held)])
+        let PacketCounts { lost, duplicated, reordered } = self.links().counts;
+        tally([("packets-lost", lost), ("packets-doubled", duplicated), ("packets-held", reordered)])
     }
 
     /// Changes how all links behave.
-    pub fn set_weather(&self, weather: Weather) {
+    pub fn set_conditions(&self, conditions: LinkConditions) {
         assert!(
-            weather.latency_us.start >= QUANTUM_US,
+            conditions.latency_us.start >= QUANTUM_US,
             "a packet that arrives in the step it was sent in breaks replay"
         );
-        self.links().weather = weather;
+        self.links().conditions = conditions;
     }
 
     /// Puts a host behind NAT for good.
-    pub fn hide(&self, host: HostId) {
-        self.links().routers.hide(address(host));
+    pub fn enable_nat(&self, host: HostId) {
+        self.links().routers.enable_nat(address(host));
     }
 
     /// Drops all packets to and from a host.
-    pub fn island(&self, host: HostId) {
-        self.links().islands.insert(host);
+    pub fn isolate(&self, host: HostId) {
+        self.links().isolated.insert(host);
     }
 
     /// Delays all packets to a host. [`Net::heal`] does not end this.
-    pub fn fade(&self, host: HostId, extra_us: u64) {
-        self.links().faded.insert(host, extra_us);
+    pub fn delay_inbound(&self, host: HostId, extra_us: u64) {
+        self.links().inbound_delay_us.insert(host, extra_us);
     }
 
     /// Ends [`Net::island`] and [`Net::fade`].
-    pub fn bridge(&self, host: HostId) {
+    pub fn reconnect(&self, host: HostId) {
         let mut links = self.links();
-        links.islands.remove(&host);
-        links.faded.remove(&host);
+        links.isolated.remove(&host);
+        links.inbound_delay_us.remove(&host);
     }
 
     /// Drops all packets from one host to another.
@@ -200,7 +200,7 @@ impl Net {
     }
 
     /// The network card of one boot.
-    pub fn plug(&self, host: HostId, clock: HostClock, supply: Supply) -> Arc<Nic> {
+    pub fn attach(&self, host: HostId, clock: HostClock, supply: PowerSupply) -> Arc<Nic> {
         Arc::new(Nic { host, net: self.clone(), clock, supply })
     }
 }
@@ -208,60 +208,60 @@ impl Net {
 impl Links {
     fn send(&mut self, now_us: u64, from: (HostId, SocketAddr), transmit: &Transmit<'_>) {
         let (host, source) = from;
-        let Some((source, destination)) = self.routers.pass(now_us, source, transmit.destination) else { return };
+        let Some((source, destination)) = self.routers.translate(now_us, source, transmit.destination) else { return };
         let transmit = &Transmit { destination, ..transmit.clone() };
         let Some(to) = host_of(transmit.destination.ip()) else { return };
         let fate = self.fate(now_us, host, to, transmit);
         self.trace.packet(now_us, host, to, fate, transmit.contents);
         let arrivals = match fate {
-            Fate::Arrives(at) => [Some(at), None],
-            Fate::ArrivesTwice(first, second) => [Some(first), Some(second)],
-            Fate::Lost | Fate::Cut | Fate::Dropped => [None, None],
+            PacketOutcome::Arrives(at) => [Some(at), None],
+            PacketOutcome::ArrivesTwice(first, second) => [Some(first), Some(second)],
+            PacketOutcome::Lost | PacketOutcome::Cut | PacketOutcome::Dropped => [None, None],
         };
         let port = self.ports.entry(transmit.destination).or_default();
         for at in arrivals.into_iter().flatten() {
             self.sent += 1;
             let packet = Packet { from: source, ecn: transmit.ecn, bytes: transmit.contents.to_vec() };
-            port.under_way.insert((at, self.sent), packet);
+            port.in_flight.insert((at, self.sent), packet);
             if let Some(waker) = port.waker.take() {
                 waker.wake(); // it looks at its queue again in its own next step
             }
         }
     }
 
-    fn fate(&mut self, now_us: u64, from: HostId, to: HostId, transmit: &Transmit<'_>) -> Fate {
-        let weather = &self.weather;
+    fn fate(&mut self, now_us: u64, from: HostId, to: HostId, transmit: &Transmit<'_>) -> PacketOutcome {
+        let conditions = &self.conditions;
         // Every packet takes the same number of draws, so that a cut link does not change what happens to other
         // packets.
-        let (lost, twice) = (self.rng.random_bool(weather.loss), self.rng.random_bool(weather.duplicate));
-        let (held, held_us) = (self.rng.random_bool(weather.reorder), self.rng.random_range(0..30_000));
-        let latency = self.rng.random_range(weather.latency_us.clone());
-        let again = self.rng.random_range(weather.latency_us.clone());
-        if self.cut.contains(&(from, to)) || self.islands.contains(&from) || self.islands.contains(&to) {
-            return Fate::Cut;
+        let (lost, duplicated) = (self.rng.random_bool(conditions.loss), self.rng.random_bool(conditions.duplicate));
+        let (reordered, reorder_us) = (self.rng.random_bool(conditions.reorder), self.rng.random_range(0..30_000));
+        let latency = self.rng.random_range(conditions.latency_us.clone());
+        let second_latency = self.rng.random_range(conditions.latency_us.clone());
+        if self.cut.contains(&(from, to)) || self.isolated.contains(&from) || self.isolated.contains(&to) {
+            return PacketOutcome::Cut;
         }
-        let full = |port: &Port| port.under_way.len() >= PACKETS_TO_SOCKET_MAX;
+        let full = |port: &Port| port.in_flight.len() >= PACKETS_TO_SOCKET_MAX;
         if transmit.contents.len() > PACKET_BYTES_MAX || self.ports.get(&transmit.destination).is_some_and(full) {
-            return Fate::Dropped;
+            return PacketOutcome::Dropped;
         }
         let free_us = self.uplink_free_us.entry(from).or_default();
-        let leaves_us = now_us.max(*free_us);
-        if leaves_us > now_us + UPLINK_QUEUE_US {
-            return Fate::Dropped;
+        let departure_us = now_us.max(*free_us);
+        if departure_us > now_us + UPLINK_QUEUE_US {
+            return PacketOutcome::Dropped;
         }
-        *free_us = leaves_us + transmit.contents.len() as u64 * 1_000_000 / weather.uplink_bytes_per_s.max(1);
+        *free_us = departure_us + transmit.contents.len() as u64 * 1_000_000 / conditions.uplink_bytes_per_s.max(1);
         if lost {
             self.counts.lost += 1;
-            return Fate::Lost;
+            return PacketOutcome::Lost;
         }
-        self.counts.doubled += u64::from(twice);
-        self.counts.held += u64::from(held);
-        let held_us = if held { held_us } else { 0 };
-        let slower = [self.slow.get(&(from, to)), self.faded.get(&to)];
-        let base_us = leaves_us + held_us + slower.into_iter().flatten().sum::<u64>();
-        match twice {
-            true => Fate::ArrivesTwice(base_us + latency, base_us + again),
-            false => Fate::Arrives(base_us + latency),
+        self.counts.duplicated += u64::from(duplicated);
+        self.counts.reordered += u64::from(reordered);
+        let reorder_us = if reordered { reorder_us } else { 0 };
+        let delays = [self.slow.get(&(from, to)), self.inbound_delay_us.get(&to)];
+        let base_us = departure_us + reorder_us + delays.into_iter().flatten().sum::<u64>();
+        match duplicated {
+            true => PacketOutcome::ArrivesTwice(base_us + latency, base_us + second_latency),
+            false => PacketOutcome::Arrives(base_us + latency),
         }
     }
 
@@ -277,7 +277,7 @@ pub struct Nic {
     host: HostId,
     net: Net,
     clock: HostClock,
-    supply: Supply,
+    supply: PowerSupply,
 }
 
 impl Udp for Nic {
@@ -297,7 +297,7 @@ impl Udp for Nic {
         if port.socket.upgrade().is_some_and(|socket| socket.supply.is_on()) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
-        port.under_way = port.under_way.split_off(&(now_us, 0)); // earlier packets found no socket
+        port.in_flight = port.in_flight.split_off(&(now_us, 0)); // earlier packets found no socket
         let socket = Arc::new(Socket {
             host: self.host,
             local,
@@ -318,7 +318,7 @@ struct Socket {
     local: SocketAddr,
     net: Net,
     clock: HostClock,
-    supply: Supply,
+    supply: PowerSupply,
     /// Fires when the next packet arrives.
     timer: Mutex<Option<Pin<Box<Sleep>>>>,
 }
@@ -342,11 +342,11 @@ impl Socket {
 
     /// The next packet, if it has arrived. Otherwise `cx` is woken when it does.
     fn take_due(&self, cx: &mut Context<'_>, port: &mut Port) -> Option<Packet> {
-        let (&(at_us, _), _) = port.under_way.first_key_value()?;
+        let (&(at_us, _), _) = port.in_flight.first_key_value()?;
         if !self.supply.is_on() || self.poll_due(cx, at_us).is_pending() {
             return None;
         }
-        port.under_way.pop_first().map(|(_, packet)| packet)
+        port.in_flight.pop_first().map(|(_, packet)| packet)
     }
 }
 

@@ -4,34 +4,34 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use netvirt::proxy::ProxyError;
-use smartnode_traffic::publish::{Connect, Door, Open, Ports};
+use smartnode_traffic::publish::{Connect, ListenAddr, OpenPort, Ports};
 
-type OpenDoors = Arc<Mutex<BTreeSet<Door>>>;
+type OpenPorts = Arc<Mutex<BTreeSet<ListenAddr>>>;
 
-fn lock(taken: &OpenDoors) -> MutexGuard<'_, BTreeSet<Door>> {
-    taken.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(open_ports: &OpenPorts) -> MutexGuard<'_, BTreeSet<ListenAddr>> {
+    open_ports.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The ports that one daemon has opened. They close with it.
 #[derive(Debug, Default)]
-pub struct FakePorts(OpenDoors);
+pub struct FakePorts(OpenPorts);
 
 struct Port {
-    taken: OpenDoors,
-    door: Door,
+    open_ports: OpenPorts,
+    endpoint: ListenAddr,
 }
 
 impl Drop for Port {
     fn drop(&mut self) {
-        lock(&self.taken).remove(&self.door);
+        lock(&self.open_ports).remove(&self.endpoint);
     }
 }
 
 impl Ports for FakePorts {
-    fn open(&self, door: Door, _: Connect) -> Result<Open, ProxyError> {
-        match lock(&self.0).insert(door) {
-            true => Ok(Box::new(Port { taken: self.0.clone(), door })),
-            false => Err(ProxyError::InUse(door.1)),
+    fn open(&self, endpoint: ListenAddr, _: Connect) -> Result<OpenPort, ProxyError> {
+        match lock(&self.0).insert(endpoint) {
+            true => Ok(Box::new(Port { open_ports: self.0.clone(), endpoint })),
+            false => Err(ProxyError::InUse(endpoint.1)),
         }
     }
 }
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_opened_once_at_a_time() {
+    fn open_port_cannot_be_opened_again() {
         let ports = FakePorts::default();
         let [tcp, udp] = [PortKind::Tcp, PortKind::Udp].map(|kind| (kind, "[::]:8000".parse().unwrap()));
         let nowhere = || -> Connect { Arc::new(|_| Box::pin(std::future::pending())) };

@@ -6,34 +6,34 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The power switch of a host. Each flick, on or off, ends all earlier supplies.
 #[derive(Debug, Default)]
-pub struct Switch {
-    flicks: Arc<AtomicU64>,
+pub struct PowerSwitch {
+    current: Arc<AtomicU64>,
 }
 
-impl Switch {
+impl PowerSwitch {
     /// Turns the power on for a new boot.
-    pub fn on(&self) -> Supply {
-        let flick = self.flicks.fetch_add(1, Ordering::Relaxed) + 1;
-        Supply { flicks: self.flicks.clone(), flick }
+    pub fn on(&self) -> PowerSupply {
+        let generation = self.current.fetch_add(1, Ordering::Relaxed) + 1;
+        PowerSupply { current: self.current.clone(), generation }
     }
 
     /// Turns the power off.
     pub fn off(&self) {
-        self.flicks.fetch_add(1, Ordering::Relaxed);
+        self.current.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 /// The power of one boot.
 #[derive(Debug, Clone)]
-pub struct Supply {
-    flicks: Arc<AtomicU64>,
-    flick: u64,
+pub struct PowerSupply {
+    current: Arc<AtomicU64>,
+    generation: u64,
 }
 
-impl Supply {
+impl PowerSupply {
     /// Whether this boot still has power.
     pub fn is_on(&self) -> bool {
-        self.flicks.load(Ordering::Relaxed) == self.flick
+        self.current.load(Ordering::Relaxed) == self.generation
     }
 }
 
@@ -42,8 +42,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_supply_ends_with_its_boot_and_never_returns() {
-        let switch = Switch::default();
+    fn supply_stays_off_after_reboot() {
+        let switch = PowerSwitch::default();
         let first = switch.on();
         assert!(first.is_on());
         switch.off();

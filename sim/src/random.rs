@@ -24,7 +24,7 @@ pub fn stream(seed: u64, label: &str, numbers: &[u64]) -> StdRng {
 }
 
 /// One number from a stream's name, as a seed for code that needs one of its own.
-pub fn number(seed: u64, label: &str, numbers: &[u64]) -> u64 {
+pub fn derive_seed(seed: u64, label: &str, numbers: &[u64]) -> u64 {
     let key = key(seed, label, numbers);
     u64::from_le_bytes([key[0], key[1], key[2], key[3], key[4], key[5], key[6], key[7]])
 }
@@ -35,11 +35,11 @@ mod tests {
     use rand::Rng;
 
     #[test]
-    fn a_name_gives_the_same_stream_and_another_name_another() {
+    fn stream_is_determined_by_its_name() {
         let first = |label: &str, n: u64| stream(1, label, &[n]).next_u64();
         assert_eq!(first("disk", 1), first("disk", 1));
         assert_ne!(first("disk", 1), first("disk", 2));
         assert_ne!(first("disk", 1), first("net", 1));
-        assert_ne!(number(1, "a", &[]), number(2, "a", &[]));
+        assert_ne!(derive_seed(1, "a", &[]), derive_seed(2, "a", &[]));
     }
 }

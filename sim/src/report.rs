@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Counts by name.
 pub fn tally<const N: usize>(counts: [(&str, u64); N]) -> BTreeMap<String, u64> {
-    counts.map(|(what, count)| (what.to_owned(), count)).into()
+    counts.map(|(name, count)| (name.to_owned(), count)).into()
 }
 
 /// The result of a run.
@@ -35,22 +35,22 @@ impl Report {
     }
 
     /// Adds these counts.
-    pub fn with(mut self, counts: BTreeMap<String, u64>) -> Self {
+    pub fn with_counts(mut self, counts: BTreeMap<String, u64>) -> Self {
         self.tally.extend(counts);
         self
     }
 
     /// The result, in one line.
-    pub fn line(&self) -> String {
+    pub fn summary(&self) -> String {
         let result = if self.is_clean() { "ok" } else { "FAILED" };
-        let tally: String = self.tally.iter().map(|(what, count)| format!(" {what}={count}")).collect();
+        let tally: String = self.tally.iter().map(|(name, count)| format!(" {name}={count}")).collect();
         let Report { seed, digest, records, packets, .. } = self;
         format!("seed {seed} {result} trace={digest} records={records} packets={packets}{tally}")
     }
 }
 
 /// Whether the violation is one of an invariant, and not a panic, an assertion or a time-out.
-pub fn is_of_invariant(violation: &str) -> bool {
+pub fn is_invariant_violation(violation: &str) -> bool {
     let number = kind(violation).strip_prefix('I').unwrap_or_default();
     !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
 }
@@ -59,11 +59,11 @@ pub fn is_of_invariant(violation: &str) -> bool {
 /// way when its first violation is of the same kind.
 pub fn kind(violation: &str) -> &str {
     let is_host = |word: &str| word.strip_prefix('h').is_some_and(|rest| rest.parse::<u64>().is_ok());
-    let said = match violation.split_once(": ") {
+    let message = match violation.split_once(": ") {
         Some((host, rest)) if is_host(host) => rest,
         _ => violation,
     };
-    said.split_once(':').map_or(said, |(kind, _)| kind)
+    message.split_once(':').map_or(message, |(kind, _)| kind)
 }
 
 #[cfg(test)]
@@ -71,17 +71,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_violation_is_of_its_invariant_whoever_saw_it() {
+    fn violation_kind_ignores_host_prefix() {
         assert_eq!(kind("I9: h2 has no ledger (at 5 ms)"), "I9");
         assert_eq!(kind("h3: I10: at index 4 applied"), "I10");
         assert_eq!(kind("h1: panic: at src/a.rs"), "panic");
         assert_eq!(kind("its disk lost"), "its disk lost");
-        assert!(is_of_invariant("h3: I10: at index 4 applied"));
-        assert!(!is_of_invariant("h1: panic: at src/a.rs") && !is_of_invariant("I: nothing"));
+        assert!(is_invariant_violation("h3: I10: at index 4 applied"));
+        assert!(!is_invariant_violation("h1: panic: at src/a.rs") && !is_invariant_violation("I: nothing"));
     }
 
     #[test]
-    fn a_report_survives_its_way_to_the_swarm() {
+    fn report_round_trips_through_json() {
         let report = Report {
             seed: 7,
             digest: "ab".to_owned(),
@@ -93,6 +93,6 @@ mod tests {
         };
         let sent = serde_json::to_string(&report).unwrap();
         assert_eq!(serde_json::from_str::<Report>(&sent).unwrap(), report);
-        assert_eq!(report.line(), "seed 7 FAILED trace=ab records=2 packets=1 crashes=2");
+        assert_eq!(report.summary(), "seed 7 FAILED trace=ab records=2 packets=1 crashes=2");
     }
 }

@@ -5,35 +5,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// A router forgets a flow in which its host has sent nothing for so long, in microseconds.
-const FLOW_US: u64 = 30_000_000;
+const FLOW_TTL_US: u64 = 30_000_000;
 
 /// All routers.
 #[derive(Debug, Default)]
 pub struct Routers {
-    hidden: BTreeSet<IpAddr>,
+    behind_nat: BTreeSet<IpAddr>,
     /// The public address of each flow from a host to a peer.
     flows: BTreeMap<(SocketAddr, SocketAddr), SocketAddr>,
     /// The flow at each public address, and when its host has last sent.
-    ends: BTreeMap<SocketAddr, (SocketAddr, SocketAddr, u64)>,
+    mappings: BTreeMap<SocketAddr, (SocketAddr, SocketAddr, u64)>,
 }
 
 impl Routers {
     /// Puts a host behind a router.
-    pub fn hide(&mut self, host: IpAddr) {
-        self.hidden.insert(host);
+    pub fn enable_nat(&mut self, host: IpAddr) {
+        self.behind_nat.insert(host);
     }
 
     /// The source and the destination with which a packet arrives; none when a router drops it.
-    pub fn pass(&mut self, now_us: u64, mut from: SocketAddr, to: SocketAddr) -> Option<(SocketAddr, SocketAddr)> {
-        if let (IpAddr::V4(own), true) = (from.ip(), self.hidden.contains(&from.ip())) {
+    pub fn translate(&mut self, now_us: u64, mut from: SocketAddr, to: SocketAddr) -> Option<(SocketAddr, SocketAddr)> {
+        if let (IpAddr::V4(own), true) = (from.ip(), self.behind_nat.contains(&from.ip())) {
             let ([_, b, c, d], port) = (own.octets(), 1_024 + self.flows.len() as u16);
             let public = *self.flows.entry((from, to)).or_insert((Ipv4Addr::new(11, b, c, d), port).into());
-            self.ends.insert(public, (from, to, now_us));
+            self.mappings.insert(public, (from, to, now_us));
             from = public;
         }
-        match self.ends.get(&to) {
-            Some((host, peer, at_us)) => (*peer == from && now_us < at_us + FLOW_US).then_some((from, *host)),
-            None => (!self.hidden.contains(&to.ip())).then_some((from, to)),
+        match self.mappings.get(&to) {
+            Some((host, peer, at_us)) => (*peer == from && now_us < at_us + FLOW_TTL_US).then_some((from, *host)),
+            None => (!self.behind_nat.contains(&to.ip())).then_some((from, to)),
         }
     }
 }
@@ -43,13 +43,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_answers_come_in() {
-        let [home, server, other] = [1, 2, 3].map(|last| SocketAddr::from(([10, 0, 0, last], 7420)));
+    fn nat_admits_only_replies() {
+        let [client, server, other] = [1, 2, 3].map(|last| SocketAddr::from(([10, 0, 0, last], 7420)));
         let mut routers = Routers::default();
-        routers.hide(home.ip());
-        let (public, _) = routers.pass(0, home, server).unwrap();
-        assert_eq!(routers.pass(1, server, public), Some((server, home)));
-        let dropped = [(1, server, home), (1, other, public), (FLOW_US, server, public)];
-        assert_eq!(dropped.map(|(at_us, from, to)| routers.pass(at_us, from, to)), [None; 3]);
+        routers.enable_nat(client.ip());
+        let (public, _) = routers.translate(0, client, server).unwrap();
+        assert_eq!(routers.translate(1, server, public), Some((server, client)));
+        let dropped = [(1, server, client), (1, other, public), (FLOW_TTL_US, server, public)];
+        assert_eq!(dropped.map(|(at_us, from, to)| routers.translate(at_us, from, to)), [None; 3]);
     }
 }

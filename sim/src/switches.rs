@@ -12,9 +12,9 @@ use async_trait::async_trait;
 use fabric::ids::MachineId;
 use fabric::model::{Mac, Vni};
 use netvirt::directory::Network;
-use netvirt::names::Names;
+use netvirt::dns::DnsZone;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{Guarded, Port, Service, Tagged};
+use netvirt::switch::{LabelsByAddress, MachineFirewall, Port, Service};
 use netvirt::vnet::Vnet;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -22,26 +22,26 @@ use smartnode_traffic::overlay::{Switch, Switches};
 use tokio::time::sleep;
 
 use crate::actor::Boot;
-use crate::invariants::isolated::{self, truth};
+use crate::invariants::isolated::{self, origin_payload};
 use crate::random;
 
 /// Interval at which a machine of each network sends a frame, on each host.
-const TALK: Duration = Duration::from_millis(400);
+const SEND_INTERVAL: Duration = Duration::from_millis(400);
 /// Probability that a frame has a false sender, and that it may go to another network.
-const LIES: f64 = 0.2;
-const STRAYS: f64 = 0.2;
+const SPOOF_CHANCE: f64 = 0.2;
+const STRAY_CHANCE: f64 = 0.2;
 
 /// All ports that were ever connected anywhere: targets and false senders are drawn from them. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct Air(Arc<AirState>);
+pub struct OverlayNet(Arc<OverlayState>);
 
 #[derive(Debug, Default)]
-struct AirState {
+struct OverlayState {
     ports: Mutex<BTreeMap<(Vni, MachineId), Port>>,
     delivered: AtomicU64,
 }
 
-impl Air {
+impl OverlayNet {
     fn ports(&self) -> MutexGuard<'_, BTreeMap<(Vni, MachineId), Port>> {
         self.0.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -56,13 +56,13 @@ impl Air {
 #[derive(Debug)]
 pub struct FakeSwitches {
     boot: Boot,
-    air: Air,
+    net: OverlayNet,
 }
 
 impl FakeSwitches {
     /// Switches of a boot that share the `air` with all others.
-    pub fn new(boot: &Boot, air: &Air) -> Self {
-        FakeSwitches { boot: boot.clone(), air: air.clone() }
+    pub fn new(boot: &Boot, net: &OverlayNet) -> Self {
+        FakeSwitches { boot: boot.clone(), net: net.clone() }
     }
 }
 
@@ -70,77 +70,77 @@ impl FakeSwitches {
 struct FakeSwitch {
     vni: Vni,
     boot: Boot,
-    air: Air,
+    net: OverlayNet,
     /// The machines on this host.
-    here: Mutex<BTreeMap<MachineId, Port>>,
+    local_ports: Mutex<BTreeMap<MachineId, Port>>,
 }
 
 impl FakeSwitch {
-    fn here(&self) -> MutexGuard<'_, BTreeMap<MachineId, Port>> {
-        self.here.lock().unwrap_or_else(PoisonError::into_inner)
+    fn local_ports(&self) -> MutexGuard<'_, BTreeMap<MachineId, Port>> {
+        self.local_ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn set(&self, ports: impl Iterator<Item = Port>) {
         let ports: BTreeMap<MachineId, Port> = ports.map(|port| (port.machine, port)).collect();
-        self.air.ports().extend(ports.iter().map(|(machine, port)| ((self.vni, *machine), port.clone())));
-        *self.here() = ports;
+        self.net.ports().extend(ports.iter().map(|(machine, port)| ((self.vni, *machine), port.clone())));
+        *self.local_ports() = ports;
     }
 
     /// A frame from a machine here; `None` without machines.
-    fn say(&self, rng: &mut StdRng) -> Option<Vec<u8>> {
+    fn random_frame(&self, rng: &mut StdRng) -> Option<Vec<u8>> {
         let pick = |ports: &[Port], rng: &mut StdRng| Some(ports.get(rng.random_range(0..ports.len().max(1)))?.clone());
-        let here: Vec<Port> = self.here().values().cloned().collect();
-        let sender = pick(&here, rng)?;
-        let (lies, strays) = (rng.random_bool(LIES), rng.random_bool(STRAYS));
-        let anybody: Vec<Port> = {
-            let ports = self.air.ports();
+        let local_ports: Vec<Port> = self.local_ports().values().cloned().collect();
+        let sender = pick(&local_ports, rng)?;
+        let (spoofs, strays) = (rng.random_bool(SPOOF_CHANCE), rng.random_bool(STRAY_CHANCE));
+        let candidates: Vec<Port> = {
+            let ports = self.net.ports();
             ports.iter().filter(|((vni, _), _)| strays || *vni == self.vni).map(|(_, port)| port.clone()).collect()
         };
-        let target = pick(&anybody, rng)?;
+        let target = pick(&candidates, rng)?;
         // A false sender is on another host: between machines of one host the rules of the bridge decide, which
         // simulated hosts lack.
-        let others: Vec<Port> = anybody.iter().filter(|port| !here.contains(port)).cloned().collect();
-        let shown = if lies { pick(&others, rng).unwrap_or_else(|| sender.clone()) } else { sender.clone() };
-        Some(frame(&shown, &target, &truth(self.vni, sender.machine)))
+        let others: Vec<Port> = candidates.iter().filter(|port| !local_ports.contains(port)).cloned().collect();
+        let claimed = if spoofs { pick(&others, rng).unwrap_or_else(|| sender.clone()) } else { sender.clone() };
+        Some(frame(&claimed, &target, &origin_payload(self.vni, sender.machine)))
     }
 }
 
 /// A datagram from one port to another (RFC 768, RFC 791), without checksums, since no receiver checks them.
-fn frame(from: &Port, to: &Port, carried: &[u8]) -> Vec<u8> {
+fn frame(from: &Port, to: &Port, payload: &[u8]) -> Vec<u8> {
     let v4 = |port: &Port| {
         let own = port.addresses.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(ip.octets()) } else { None });
         own.unwrap_or_default()
     };
-    let length = |headers: usize| ((headers + carried.len()) as u16).to_be_bytes();
+    let length = |headers: usize| ((headers + payload.len()) as u16).to_be_bytes();
     let (Mac(target), Mac(source)) = (to.mac, from.mac);
     let ([h, l], [uh, ul]) = (length(28), length(8));
     let ip = [0x45, 0, h, l, 0, 0, 0x40, 0, 64, 17, 0, 0];
     let udp = [0x10, 0, 0x20, 0, uh, ul, 0, 0];
     let head = Vnet::default().to_bytes();
-    [&head[..], &target, &source, &[8, 0], &ip, &v4(from), &v4(to), &udp, carried].concat()
+    [&head[..], &target, &source, &[8, 0], &ip, &v4(from), &v4(to), &udp, payload].concat()
 }
 
 impl Bridge for FakeSwitch {
-    fn deliver(&self, pieces: &[&[u8]]) {
-        let whole = pieces.concat();
-        let Some((_, frame)) = Vnet::parse(&whole) else { return };
-        self.air.0.delivered.fetch_add(1, Ordering::Relaxed);
-        isolated::check(self.vni, frame).into_iter().for_each(|found| self.boot.recorder.violation(&found));
+    fn deliver(&self, chunks: &[&[u8]]) {
+        let bytes = chunks.concat();
+        let Some((_, frame)) = Vnet::parse(&bytes) else { return };
+        self.net.0.delivered.fetch_add(1, Ordering::Relaxed);
+        isolated::check(self.vni, frame).into_iter().for_each(|violation| self.boot.recorder.violation(&violation));
     }
 }
 
 #[async_trait]
 impl Switches for FakeSwitches {
     async fn open(&self, network: &Network, ports: &[Port]) -> Result<Arc<dyn Switch>, String> {
-        let (boot, air, here) = (self.boot.clone(), self.air.clone(), Mutex::default());
-        let switch = FakeSwitch { vni: network.vni, boot, air, here };
+        let (boot, net, local_ports) = (self.boot.clone(), self.net.clone(), Mutex::default());
+        let switch = FakeSwitch { vni: network.vni, boot, net, local_ports };
         switch.set(ports.iter().cloned());
         Ok(Arc::new(switch))
     }
     async fn retain(&self, _: &BTreeSet<Vni>) -> Result<(), String> {
         Ok(())
     }
-    async fn keep_from(&self, _: &BTreeSet<IpAddr>) -> Result<(), String> {
+    async fn block_addresses(&self, _: &BTreeSet<IpAddr>) -> Result<(), String> {
         Ok(())
     }
 }
@@ -151,41 +151,42 @@ impl Switch for FakeSwitch {
         Ok(())
     }
     async fn detach(&self, machine: MachineId) -> Result<(), String> {
-        self.here().remove(&machine);
+        self.local_ports().remove(&machine);
         Ok(())
     }
-    async fn lacking(&self, _: &[Port]) -> Result<Vec<Port>, String> {
+    async fn detached_ports(&self, _: &[Port]) -> Result<Vec<Port>, String> {
         Ok(Vec::new())
     }
-    async fn guard(&self, guarded: &[Guarded], _: &Tagged) -> Result<(), String> {
+    async fn set_firewall(&self, guarded: &[MachineFirewall], _: &LabelsByAddress) -> Result<(), String> {
         self.set(guarded.iter().map(|guarded| guarded.port.clone()));
         Ok(())
     }
-    async fn serve(&self, services: &[Service]) -> Result<(), String> {
+    async fn set_services(&self, services: &[Service]) -> Result<(), String> {
         let addresses = || services.iter().flat_map(|service| &service.addresses);
-        let thief = self.here().values().find(|port| addresses().any(|own| port.addresses.contains(own))).cloned();
-        if let Some(Port { machine, addresses, .. }) = thief {
+        let conflict =
+            self.local_ports().values().find(|port| addresses().any(|own| port.addresses.contains(own))).cloned();
+        if let Some(Port { machine, addresses, .. }) = conflict {
             self.boot.recorder.violation(&format!("I3: machine {machine} has an address of a service: {addresses:?}"));
         }
         Ok(())
     }
-    async fn lead_outside(&self, _: &netvirt::switch::Way) -> Result<(), String> {
+    async fn set_egress(&self, _: &netvirt::switch::EgressPolicy) -> Result<(), String> {
         Ok(())
     }
-    fn name(&self, _: Names) {}
-    async fn carry(&self, plane: Plane, vni: Vni) {
+    fn set_names(&self, _: DnsZone) {}
+    async fn forward(&self, plane: Plane, vni: Vni) {
         let mut rng = random::stream(self.boot.seed, "frames", &[vni.get().into()]);
         loop {
-            sleep(TALK).await;
-            if let Some(frame) = self.say(&mut rng) {
-                plane.sent(vni, frame.into()).await;
+            sleep(SEND_INTERVAL).await;
+            if let Some(frame) = self.random_frame(&mut rng) {
+                plane.send(vni, frame.into()).await;
             }
         }
     }
     async fn dropped(&self) -> Vec<(String, u64)> {
         Vec::new()
     }
-    async fn obstacle(&self) -> Option<String> {
+    async fn egress_obstacle(&self) -> Option<String> {
         None
     }
     async fn close(&self) -> Result<(), String> {
@@ -200,13 +201,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_machines_say_is_a_frame() {
+    fn generated_frame_parses_and_identifies_its_network() {
         let vni = Vni::new(1).unwrap();
         let port = |n: u8| {
             let machine = MachineId([n; 16]);
             Port { machine, mac: Mac::of(machine, vni), addresses: vec![[10, 0, 0, n].into()] }
         };
-        let whole = frame(&port(2), &port(3), &truth(vni, port(2).machine));
+        let whole = frame(&port(2), &port(3), &origin_payload(vni, port(2).machine));
         let (_, inner) = Vnet::parse(&whole).unwrap();
         let parsed = Frame::parse(inner).unwrap();
         assert_eq!((parsed.source, parsed.target), (port(2).mac, port(3).mac));

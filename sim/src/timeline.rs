@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::ids::HostId;
 use crate::limits::NAMES_MAX;
-use crate::trace::{Record, Sink};
+use crate::trace::{Record, TraceSink};
 
 /// Shortest prefix of an id that stands for the id.
 pub const PREFIX_MIN: usize = 8;
@@ -34,19 +34,19 @@ pub struct Filter {
 #[derive(Debug, Default)]
 struct MachineMentions {
     /// Whether the machine of the filter was mentioned.
-    machine: bool,
+    matched: bool,
     /// Names of the machines that were created.
     names: BTreeSet<String>,
 }
 
 /// The result of the search for the filter's machine. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct Findings(Arc<Mutex<MachineMentions>>);
+pub struct MachineSearch(Arc<Mutex<MachineMentions>>);
 
-impl Findings {
+impl MachineSearch {
     /// Whether the machine of the filter was mentioned at all.
-    pub fn machine(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).machine
+    pub fn matched(&self) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).matched
     }
 
     /// Names of the first machines that were created.
@@ -64,30 +64,30 @@ pub struct Timeline<W> {
     aliases: Vec<String>,
     /// The node's host and all ids that it has had.
     nodes: Vec<String>,
-    findings: Findings,
+    search: MachineSearch,
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').filter(|word| !word.is_empty())
 }
 
-fn same(word: &str, alias: &str) -> bool {
+fn matches_alias(word: &str, alias: &str) -> bool {
     let is_id = |text: &str| text.len() >= PREFIX_MIN && text.bytes().all(|b| b.is_ascii_hexdigit());
     word == alias || (is_id(word) && is_id(alias) && (word.starts_with(alias) || alias.starts_with(word)))
 }
 
 impl<W: Write> Timeline<W> {
     /// A timeline of the events that `filter` selects, written to `out`, and the result of the search for its machine.
-    pub fn new(out: W, filter: Filter) -> (Self, Findings) {
-        let findings = Findings::default();
+    pub fn new(out: W, filter: Filter) -> (Self, MachineSearch) {
+        let search = MachineSearch::default();
         let aliases = filter.machine.iter().cloned().collect();
         let nodes = filter.node.iter().map(HostId::to_string).collect();
-        (Timeline { out, filter, aliases, nodes, findings: findings.clone() }, findings)
+        (Timeline { out, filter, aliases, nodes, search: search.clone() }, search)
     }
 
     /// Remembers the id under which a host runs, from the event `node ID runs`.
-    fn meet(&mut self, host: HostId, what: &str) {
-        let id = what.strip_prefix("node ").and_then(|rest| rest.strip_suffix(" runs"));
+    fn track_node(&mut self, host: HostId, message: &str) {
+        let id = message.strip_prefix("node ").and_then(|rest| rest.strip_suffix(" runs"));
         if let Some(id) = id.filter(|id| self.filter.node == Some(host) && !self.nodes.iter().any(|known| known == id))
         {
             self.nodes.push(id.to_owned());
@@ -95,63 +95,65 @@ impl<W: Write> Timeline<W> {
     }
 
     /// Remembers the machine that an event created: `create-machine TENANT/NAME as ID`.
-    fn learn(&mut self, what: &str) {
-        let mut parts = what.split(' ').skip_while(|part| *part != "create-machine").skip(1);
-        let (Some(about), Some("as"), Some(id)) = (parts.next(), parts.next(), parts.next()) else { return };
-        let name = about.rsplit('/').next().unwrap_or(about);
+    fn track_machine(&mut self, message: &str) {
+        let mut parts = message.split(' ').skip_while(|part| *part != "create-machine").skip(1);
+        let (Some(subject), Some("as"), Some(id)) = (parts.next(), parts.next(), parts.next()) else { return };
+        let name = subject.rsplit('/').next().unwrap_or(subject);
         let id = id.trim_end_matches(':');
         let both = [name, id];
-        let ours = both.iter().any(|word| self.aliases.iter().any(|alias| same(word, alias)));
-        if ours {
+        let is_match = both.iter().any(|word| self.aliases.iter().any(|alias| matches_alias(word, alias)));
+        if is_match {
             self.aliases.extend(both.map(str::to_owned));
             self.aliases.dedup();
         }
-        let mut found = self.findings.0.lock().unwrap_or_else(PoisonError::into_inner);
-        found.machine |= ours;
-        if found.names.len() < NAMES_MAX {
-            found.names.insert(name.to_owned());
+        let mut mentions = self.search.0.lock().unwrap_or_else(PoisonError::into_inner);
+        mentions.matched |= is_match;
+        if mentions.names.len() < NAMES_MAX {
+            mentions.names.insert(name.to_owned());
         }
     }
 
-    fn wants(&self, host: HostId, what: &str) -> bool {
-        let mentions = |names: &[String]| words(what).any(|word| names.iter().any(|name| same(word, name)));
+    fn passes_filter(&self, host: HostId, message: &str) -> bool {
+        let mentions = |names: &[String]| words(message).any(|word| names.iter().any(|name| matches_alias(word, name)));
         let node = self.filter.node.is_none_or(|node| host == node || mentions(&self.nodes));
         node && (self.filter.machine.is_none() || mentions(&self.aliases))
     }
 
-    fn show(&mut self, at_us: u64, place: &str, kind: &str, what: &str) -> io::Result<()> {
+    fn write_line(&mut self, at_us: u64, source: &str, kind: &str, message: &str) -> io::Result<()> {
         if self.filter.json {
-            let line = json!({ "at_us": at_us, "place": place, "kind": kind, "what": what });
+            let line = json!({ "at_us": at_us, "place": source, "kind": kind, "what": message });
             return writeln!(self.out, "{line}");
         }
         let (seconds, millis) = (at_us / 1_000_000, at_us / 1_000 % 1_000);
         let mark = if kind == "violation" { "VIOLATION " } else { "" };
-        writeln!(self.out, "{seconds:>5}.{millis:03} {place:<6} {mark}{what}")
+        writeln!(self.out, "{seconds:>5}.{millis:03} {source:<6} {mark}{message}")
     }
 }
 
-impl<W: Write + Send> Sink for Timeline<W> {
-    fn take(&mut self, at_us: u64, record: &Record<'_>) -> io::Result<()> {
+impl<W: Write + Send> TraceSink for Timeline<W> {
+    fn write(&mut self, at_us: u64, record: &Record<'_>) -> io::Result<()> {
         match record {
-            Record::Packet { from, to, fate, bytes } => {
-                let ours = self.filter.node.is_none_or(|node| node == *from || node == *to);
-                if !self.filter.packets || !ours {
+            Record::Packet { from, to, outcome: fate, bytes } => {
+                let is_match = self.filter.node.is_none_or(|node| node == *from || node == *to);
+                if !self.filter.packets || !is_match {
                     return Ok(());
                 }
-                let what = format!("{} bytes to {to}: {fate:?}", bytes.len());
-                self.show(at_us, &from.to_string(), "packet", &what)
+                let message = format!("{} bytes to {to}: {fate:?}", bytes.len());
+                self.write_line(at_us, &from.to_string(), "packet", &message)
             }
-            Record::Event(host, what) => {
-                self.meet(*host, what);
-                self.learn(what);
-                if !self.wants(*host, what) {
+            Record::Event(host, message) => {
+                self.track_node(*host, message);
+                self.track_machine(message);
+                if !self.passes_filter(*host, message) {
                     return Ok(());
                 }
                 let place = if host.0 == 0 { "world".to_owned() } else { host.to_string() };
-                self.show(at_us, &place, "event", what)
+                self.write_line(at_us, &place, "event", message)
             }
-            Record::Script { line, facts, .. } => self.show(at_us, "world", "script", &format!("{line} ({facts})")),
-            Record::Violation(what) => self.show(at_us, "world", "violation", what),
+            Record::Script { line, facts, .. } => {
+                self.write_line(at_us, "world", "script", &format!("{line} ({facts})"))
+            }
+            Record::Violation(message) => self.write_line(at_us, "world", "violation", message),
         }
     }
 
@@ -163,63 +165,63 @@ impl<W: Write + Send> Sink for Timeline<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::trace::Fate;
+    use crate::trace::PacketOutcome;
 
     const ID: &str = "00112233445566778899aabbccddeeff";
 
-    fn told(filter: Filter) -> (String, Findings) {
+    fn render(filter: Filter) -> (String, MachineSearch) {
         let mut out = Vec::new();
-        let (mut timeline, findings) = Timeline::new(&mut out, filter);
-        let fate = Fate::Lost;
-        timeline.take(900, &Record::Packet { from: HostId(1), to: HostId(2), fate, bytes: b"abc" }).unwrap();
-        let made = format!("operator create-machine default/web as {ID}: Ok(7)");
-        for (at_us, host, what) in [
-            (1_000_000, 1, made.as_str()),
+        let (mut timeline, search) = Timeline::new(&mut out, filter);
+        let fate = PacketOutcome::Lost;
+        timeline.write(900, &Record::Packet { from: HostId(1), to: HostId(2), outcome: fate, bytes: b"abc" }).unwrap();
+        let created = format!("operator create-machine default/web as {ID}: Ok(7)");
+        for (at_us, host, message) in [
+            (1_000_000, 1, created.as_str()),
             (1_200_000, 0, "Pause(h2, 400)"),
             (1_500_000, 2, "machine 0011223344 runs in epoch 1"),
             (1_600_000, 12, "boots for the 1. time"),
         ] {
-            timeline.take(at_us, &Record::Event(HostId(host), what)).unwrap();
+            timeline.write(at_us, &Record::Event(HostId(host), message)).unwrap();
         }
-        timeline.take(2_000_000, &Record::Violation("I1: two")).unwrap();
-        (String::from_utf8(out).unwrap(), findings)
+        timeline.write(2_000_000, &Record::Violation("I1: two")).unwrap();
+        (String::from_utf8(out).unwrap(), search)
     }
 
     #[test]
-    fn a_machine_is_followed_by_name_through_its_id() {
-        let (text, findings) = told(Filter { machine: Some("web".to_owned()), ..Filter::default() });
+    fn machine_filter_follows_name_and_id() {
+        let (text, search) = render(Filter { machine: Some("web".to_owned()), ..Filter::default() });
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), 3, "{text}");
         assert_eq!(lines[1], "    1.500 h2     machine 0011223344 runs in epoch 1");
         assert_eq!(lines[2], "    2.000 world  VIOLATION I1: two");
-        assert!(findings.machine());
-        let (text, findings) = told(Filter { machine: Some("db".to_owned()), ..Filter::default() });
+        assert!(search.matched());
+        let (text, search) = render(Filter { machine: Some("db".to_owned()), ..Filter::default() });
         assert_eq!(text.lines().count(), 1, "{text}");
-        assert!(!findings.machine());
-        assert_eq!(findings.names(), ["web"]);
+        assert!(!search.matched());
+        assert_eq!(search.names(), ["web"]);
     }
 
     #[test]
-    fn a_node_shows_what_it_did_and_what_was_done_to_it() {
-        let (text, _) = told(Filter { node: Some(HostId(2)), packets: true, ..Filter::default() });
+    fn node_filter_keeps_own_events_and_mentions() {
+        let (text, _) = render(Filter { node: Some(HostId(2)), packets: true, ..Filter::default() });
         let places: Vec<&str> = text.lines().map(|line| line.split_whitespace().nth(1).unwrap()).collect();
         assert_eq!(places, ["h1", "world", "h2", "world"], "{text}");
-        let (text, _) = told(Filter { node: Some(HostId(1)), ..Filter::default() });
+        let (text, _) = render(Filter { node: Some(HostId(1)), ..Filter::default() });
         assert_eq!(text.lines().count(), 2, "h12 is another: {text}");
     }
 
     #[test]
-    fn a_node_is_known_by_its_id_too() {
+    fn node_filter_matches_node_id() {
         let mut out = Vec::new();
         let (mut timeline, _) = Timeline::new(&mut out, Filter { node: Some(HostId(2)), ..Filter::default() });
-        for (host, what) in [
+        for (host, message) in [
             (1, "node 0011223344 runs"),
             (2, "node 5566778899 runs"),
             (1, "operator moves web to 5566778899"),
             (2, "operator moves web to 0011223344"),
             (1, "operator moves web to 0011223344"),
         ] {
-            timeline.take(0, &Record::Event(HostId(host), what)).unwrap();
+            timeline.write(0, &Record::Event(HostId(host), message)).unwrap();
         }
         let text = String::from_utf8(out).unwrap();
         let places: Vec<&str> = text.lines().map(|line| line.split_whitespace().nth(1).unwrap()).collect();
@@ -228,7 +230,7 @@ mod tests {
 
     #[test]
     fn json_lines_are_json() {
-        let (text, _) = told(Filter { json: true, ..Filter::default() });
+        let (text, _) = render(Filter { json: true, ..Filter::default() });
         let last: serde_json::Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
         assert_eq!(last["kind"], "violation");
         assert_eq!(last["at_us"], 2_000_000);

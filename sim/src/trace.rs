@@ -13,7 +13,7 @@ use crate::limits::VIOLATIONS_MAX;
 
 /// The fate of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum PacketOutcome {
     /// It arrives at this world time, in microseconds.
     Arrives(u64),
     /// It arrives twice.
@@ -36,7 +36,7 @@ pub enum Record<'a> {
         /// Its receiver.
         to: HostId,
         /// Whether and when it arrives.
-        fate: Fate,
+        outcome: PacketOutcome,
         /// Its ciphertext.
         bytes: &'a [u8],
     },
@@ -47,7 +47,7 @@ pub enum Record<'a> {
         /// The line.
         line: &'a str,
         /// Whether the action took effect, or the expectation held.
-        held: bool,
+        passed: bool,
         /// The state of the cluster at that time.
         facts: &'a str,
     },
@@ -58,14 +58,14 @@ pub enum Record<'a> {
 impl Record<'_> {
     fn line(&self, at_us: u64) -> String {
         match self {
-            Record::Packet { from, to, fate, bytes } => {
-                format!("{at_us} {from}>{to} {} bytes {fate:?}", bytes.len())
+            Record::Packet { from, to, outcome, bytes } => {
+                format!("{at_us} {from}>{to} {} bytes {outcome:?}", bytes.len())
             }
-            Record::Event(host, what) => format!("{at_us} {host} {what}"),
-            Record::Script { line, held, facts } => {
-                format!("{at_us} script {} {line} ({facts})", if *held { "ok" } else { "FAILED" })
+            Record::Event(host, message) => format!("{at_us} {host} {message}"),
+            Record::Script { line, passed, facts } => {
+                format!("{at_us} script {} {line} ({facts})", if *passed { "ok" } else { "FAILED" })
             }
-            Record::Violation(what) => format!("{at_us} VIOLATION {what}"),
+            Record::Violation(message) => format!("{at_us} VIOLATION {message}"),
         }
     }
 
@@ -78,12 +78,12 @@ impl Record<'_> {
 }
 
 /// Where records go besides the digest.
-pub trait Sink: Send {
+pub trait TraceSink: Send {
     /// Takes a record of this world time, in microseconds.
     ///
     /// # Errors
     /// When it has no space left.
-    fn take(&mut self, at_us: u64, record: &Record<'_>) -> io::Result<()>;
+    fn write(&mut self, at_us: u64, record: &Record<'_>) -> io::Result<()>;
 
     /// Writes out everything that is buffered.
     ///
@@ -96,8 +96,8 @@ pub trait Sink: Send {
 #[derive(Debug)]
 pub struct Lines<W>(pub W);
 
-impl<W: Write + Send> Sink for Lines<W> {
-    fn take(&mut self, at_us: u64, record: &Record<'_>) -> io::Result<()> {
+impl<W: Write + Send> TraceSink for Lines<W> {
+    fn write(&mut self, at_us: u64, record: &Record<'_>) -> io::Result<()> {
         match record.bytes() {
             [] => writeln!(self.0, "{}", record.line(at_us)),
             bytes => writeln!(self.0, "{} {}", record.line(at_us), &blake3::hash(bytes).to_hex()[..8]),
@@ -109,16 +109,16 @@ impl<W: Write + Send> Sink for Lines<W> {
     }
 }
 
-struct Book {
+struct TraceState {
     hasher: blake3::Hasher,
     records: u64,
     packets: u64,
     violations: Vec<String>,
-    sink: Option<Box<dyn Sink>>,
+    sink: Option<Box<dyn TraceSink>>,
     sink_error: Option<io::Error>,
 }
 
-impl fmt::Debug for Book {
+impl fmt::Debug for TraceState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Book").field("records", &self.records).field("violations", &self.violations).finish()
     }
@@ -127,13 +127,13 @@ impl fmt::Debug for Book {
 /// The record of one run.
 #[derive(Debug, Clone)]
 pub struct Trace {
-    book: Arc<Mutex<Book>>,
+    state: Arc<Mutex<TraceState>>,
 }
 
 impl Trace {
     /// An empty record, handed to `sink` too.
-    pub fn new(sink: Option<Box<dyn Sink>>) -> Self {
-        let book = Book {
+    pub fn new(sink: Option<Box<dyn TraceSink>>) -> Self {
+        let state = TraceState {
             hasher: blake3::Hasher::new(),
             records: 0,
             packets: 0,
@@ -141,66 +141,67 @@ impl Trace {
             sink,
             sink_error: None,
         };
-        Trace { book: Arc::new(Mutex::new(book)) }
+        Trace { state: Arc::new(Mutex::new(state)) }
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, TraceState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a packet, every byte of it.
-    pub fn packet(&self, at_us: u64, from: HostId, to: HostId, fate: Fate, bytes: &[u8]) {
-        let mut book = self.book();
-        book.packets += 1;
-        book.record(at_us, &Record::Packet { from, to, fate, bytes });
+    pub fn packet(&self, at_us: u64, from: HostId, to: HostId, outcome: PacketOutcome, bytes: &[u8]) {
+        let mut state = self.state();
+        state.packets += 1;
+        state.record(at_us, &Record::Packet { from, to, outcome, bytes });
     }
 
     /// Records what happened at a host.
-    pub fn event(&self, at_us: u64, host: HostId, what: &dyn fmt::Display) {
-        self.book().record(at_us, &Record::Event(host, &what.to_string()));
+    pub fn event(&self, at_us: u64, host: HostId, message: &dyn fmt::Display) {
+        self.state().record(at_us, &Record::Event(host, &message.to_string()));
     }
 
     /// Records a line of the script and its result.
-    pub fn script(&self, at_us: u64, line: &str, held: bool, facts: &str) {
-        self.book().record(at_us, &Record::Script { line, held, facts });
+    pub fn script(&self, at_us: u64, line: &str, passed: bool, facts: &str) {
+        self.state().record(at_us, &Record::Script { line, passed, facts });
     }
 
     /// Records that an invariant does not hold.
-    pub fn violation(&self, at_us: u64, what: &str) {
-        let mut book = self.book();
-        book.record(at_us, &Record::Violation(what));
+    pub fn violation(&self, at_us: u64, message: &str) {
+        let mut state = self.state();
+        state.record(at_us, &Record::Violation(message));
         // Invariants checked in every step would otherwise fill the list and leave no space for later violations.
-        let again = |kept: &String| kept.strip_prefix(what).is_some_and(|rest| rest.starts_with(" (at "));
-        if book.violations.len() < VIOLATIONS_MAX && !book.violations.iter().any(again) {
-            book.violations.push(format!("{what} (at {} ms)", at_us / 1000));
+        let is_duplicate =
+            |existing: &String| existing.strip_prefix(message).is_some_and(|rest| rest.starts_with(" (at "));
+        if state.violations.len() < VIOLATIONS_MAX && !state.violations.iter().any(is_duplicate) {
+            state.violations.push(format!("{message} (at {} ms)", at_us / 1000));
         }
     }
 
     /// Whether the sink has failed: the run need not go on.
     pub fn is_broken(&self) -> bool {
-        self.book().sink_error.is_some()
+        self.state().sink_error.is_some()
     }
 
     /// The violations so far, in order of time.
     pub fn violations(&self) -> Vec<String> {
-        self.book().violations.clone()
+        self.state().violations.clone()
     }
 
     /// Digest of all records so far.
     pub fn digest(&self) -> blake3::Hash {
-        self.book().hasher.finalize()
+        self.state().hasher.finalize()
     }
 
     /// The number of records so far, and how many of them are packets.
     pub fn counts(&self) -> (u64, u64) {
-        let book = self.book();
-        (book.records, book.packets)
+        let state = self.state();
+        (state.records, state.packets)
     }
 
     /// Flushes the sink, if possible, before the process aborts in the middle of a run.
-    pub fn save(&self) {
-        if let Ok(mut book) = self.book.try_lock()
-            && let Some(sink) = &mut book.sink
+    pub fn try_flush(&self) {
+        if let Ok(mut state) = self.state.try_lock()
+            && let Some(sink) = &mut state.sink
         {
             let _lost = sink.flush();
         }
@@ -211,15 +212,15 @@ impl Trace {
     /// # Errors
     /// When the sink could not take a record, now or earlier: the trace is incomplete.
     pub fn flush(&self) -> io::Result<()> {
-        let mut book = self.book();
-        if let Some(error) = book.sink_error.take() {
+        let mut state = self.state();
+        if let Some(error) = state.sink_error.take() {
             return Err(error);
         }
-        book.sink.as_mut().map_or(Ok(()), |sink| sink.flush())
+        state.sink.as_mut().map_or(Ok(()), |sink| sink.flush())
     }
 }
 
-impl Book {
+impl TraceState {
     fn record(&mut self, at_us: u64, record: &Record<'_>) {
         let line = record.line(at_us);
         self.records += 1;
@@ -227,7 +228,7 @@ impl Book {
         self.hasher.update(line.as_bytes());
         self.hasher.update(record.bytes());
         let Some(sink) = &mut self.sink else { return };
-        if let Err(error) = sink.take(at_us, record) {
+        if let Err(error) = sink.write(at_us, record) {
             self.sink = None;
             self.sink_error = Some(error);
         }
@@ -249,13 +250,13 @@ impl Recorder {
     }
 
     /// Records that something happened now.
-    pub fn event(&self, what: impl fmt::Display) {
-        self.trace.event(self.clock.world_us(), self.host, &what);
+    pub fn event(&self, message: impl fmt::Display) {
+        self.trace.event(self.clock.world_us(), self.host, &message);
     }
 
     /// Records that an invariant does not hold now.
-    pub fn violation(&self, what: &str) {
-        self.trace.violation(self.clock.world_us(), &format!("{}: {what}", self.host));
+    pub fn violation(&self, message: &str) {
+        self.trace.violation(self.clock.world_us(), &format!("{}: {message}", self.host));
     }
 
     /// World time, in microseconds.
@@ -272,7 +273,7 @@ mod tests {
     fn the_digest_covers_every_byte_and_line() {
         let digest = |bytes: &[u8], at| {
             let trace = Trace::new(None);
-            trace.packet(at, HostId(1), HostId(2), Fate::Lost, bytes);
+            trace.packet(at, HostId(1), HostId(2), PacketOutcome::Lost, bytes);
             trace.digest()
         };
         assert_eq!(digest(b"abc", 1), digest(b"abc", 1));
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sink_that_fails_is_told_at_the_flush() {
+    fn sink_error_is_returned_by_flush() {
         struct Full;
         impl Write for Full {
             fn write(&mut self, _: &[u8]) -> io::Result<usize> {

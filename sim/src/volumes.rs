@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{Beginning, VolumeRecord};
+use fabric::model::{EpochOrigin, VolumeRecord};
 use raft_store::state::State;
 use smartnode_storage::images::Pipe;
-use smartnode_storage::stream::{IDLE_MAX, finish, read_record};
-use smartnode_storage::transfer::AskRoom;
+use smartnode_storage::stream::{IDLE_TIMEOUT, finish, read_record};
+use smartnode_storage::transfer::SpaceCheck;
 use smartnode_storage::volumes::{
-    About, Aside, Attached, Compared, HaveV1, Held, Kept, Round, SetRound, Stamp, VolumeError, Volumes,
+    AttachedVolume, CopyHelloV1, LocalVolume, RetainedVolume, RetentionInfo, ScrubResult, SetSync, Stamp, SyncResult,
+    VolumeError, VolumeIdentity, Volumes,
 };
 
 use crate::invariants::volumes::Contents;
@@ -29,20 +30,20 @@ mod integrity;
 mod sets;
 
 /// Time that a host takes for a round.
-const ROUND: Duration = Duration::from_millis(20);
+const SYNC_DURATION: Duration = Duration::from_millis(20);
 /// Longest time that a copy waits for the next round.
-const REST_MAX: Duration = Duration::from_secs(900);
+const SYNC_WAIT_MAX: Duration = Duration::from_secs(900);
 /// Bits of a content that count how often a machine attached it. The bits above tell when it was created.
-const GIVEN_BITS: u32 = 32;
+const COUNTER_BITS: u32 = 32;
 
 /// Bytes that a round needs on a copy's disk.
-const ROUND_BYTES: u64 = 4096;
+const SYNC_BYTES: u64 = 4096;
 
 /// Damage that a disk has done to a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Damage {
-    CutOff,
-    Changed,
+    Truncated,
+    Corrupted,
     /// Changed blocks that the node has found.
     Detected,
 }
@@ -57,23 +58,23 @@ struct StoredVolume {
 }
 
 impl StoredVolume {
-    fn made(&self) -> u64 {
-        self.content >> GIVEN_BITS
+    fn content_id(&self) -> u64 {
+        self.content >> COUNTER_BITS
     }
 }
 
 /// A volume set aside on a host, under an id of its own.
 #[derive(Debug, Clone)]
-struct AsideVolume {
+struct RetainedEntry {
     volume: VolumeId,
-    lying: StoredVolume,
-    aside: Aside,
+    stored: StoredVolume,
+    quarantine: RetentionInfo,
 }
 
 #[derive(Debug, Default)]
 struct AllVolumes {
     disks: BTreeMap<NodeId, BTreeMap<VolumeId, StoredVolume>>,
-    kept: BTreeMap<NodeId, BTreeMap<VolumeId, AsideVolume>>,
+    retained: BTreeMap<NodeId, BTreeMap<VolumeId, RetainedEntry>>,
     contents: Contents,
     observer: database::Observer,
     /// Nonces of checkpoints for snapshots and restores, whose epoch belongs to another volume.
@@ -81,76 +82,76 @@ struct AllVolumes {
     /// The newest content that a machine attached, by volume.
     newest: BTreeMap<VolumeId, u64>,
     /// Number of empty contents created so far.
-    made: u64,
+    created: u64,
     /// Nodes whose disks were lost.
     lost: BTreeSet<NodeId>,
     /// How often each situation befell a copy.
-    reached: BTreeMap<&'static str, u64>,
+    coverage: BTreeMap<&'static str, u64>,
 }
 
 impl AllVolumes {
     /// Whether the disk of another node has an undamaged content of this volume.
     fn is_good_elsewhere(&self, volume: VolumeId, node: NodeId) -> bool {
         let others = self.disks.iter().filter(|(other, _)| **other != node && !self.lost.contains(other));
-        let mut lying = others.filter_map(|(_, disk)| disk.get(&volume));
-        lying.any(|lying| lying.epoch > 0 && lying.damage.is_none())
+        let mut stored = others.filter_map(|(_, disk)| disk.get(&volume));
+        stored.any(|stored| stored.epoch > 0 && stored.damage.is_none())
     }
 
     fn damage(&mut self, node: NodeId, volume: VolumeId, damage: Option<Damage>) {
-        let lying = self.disks.get_mut(&node).and_then(|disk| disk.get_mut(&volume));
-        lying.into_iter().for_each(|lying| lying.damage = damage);
+        let stored = self.disks.get_mut(&node).and_then(|disk| disk.get_mut(&volume));
+        stored.into_iter().for_each(|stored| stored.damage = damage);
     }
 
-    fn reach(&mut self, what: &'static str) {
-        *self.reached.entry(what).or_default() += 1;
+    fn cover(&mut self, situation: &'static str) {
+        *self.coverage.entry(situation).or_default() += 1;
     }
 }
 
 /// The volumes of all hosts. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Vaults(Arc<Mutex<AllVolumes>>);
+pub struct VolumeStore(Arc<Mutex<AllVolumes>>);
 
-impl Vaults {
-    fn hold(&self) -> MutexGuard<'_, AllVolumes> {
+impl VolumeStore {
+    fn lock(&self) -> MutexGuard<'_, AllVolumes> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Describes a volume whose home in the ledger lacks writes of machines. That is allowed after the death of a node.
-    pub fn lacks(&self, state: &State) -> Option<String> {
-        let all = self.hold();
+    pub fn check_latest_writes(&self, state: &State) -> Option<String> {
+        let all = self.lock();
         state.volumes.values().filter(|volume| !volume.deleted).find_map(|volume| {
-            let (node, newest) = (volume.home?.node, *all.newest.get(&volume.id)?);
-            let lying = all.disks.get(&node).and_then(|disk| disk.get(&volume.id)).map_or(0, |lying| lying.content);
+            let (node, newest) = (volume.primary?.node, *all.newest.get(&volume.id)?);
+            let stored = all.disks.get(&node).and_then(|disk| disk.get(&volume.id)).map_or(0, |stored| stored.content);
             let (name, node) = (&volume.name, node.short());
-            (lying != newest).then(|| format!("volume {name} has content {lying} on {node}, and had {newest}"))
+            (stored != newest).then(|| format!("volume {name} has content {stored} on {node}, and had {newest}"))
         })
     }
 }
 
-impl Vaults {
+impl VolumeStore {
     /// Damages the copies on a rotting disk, every second one in a way that only a comparison reveals. The last good
     /// content of a volume is spared, since nothing could repair it.
-    pub fn rot(&self, node: NodeId) {
-        let mut all = self.hold();
-        let here = all.disks.get(&node).into_iter().flatten().filter(|(volume, _)| !all.observer.covers(**volume));
+    pub fn inject_bit_rot(&self, node: NodeId) {
+        let mut all = self.lock();
+        let local = all.disks.get(&node).into_iter().flatten().filter(|(volume, _)| !all.observer.covers(**volume));
         // At its home a volume keeps the stamp of an earlier epoch until a machine attaches it.
-        let is_copy = |lying: &StoredVolume| lying.stamp.is_some_and(|stamp| stamp.epoch == lying.epoch);
-        let copies = here.filter(|(volume, lying)| is_copy(lying) && all.is_good_elsewhere(**volume, node));
+        let is_copy = |stored: &StoredVolume| stored.stamp.is_some_and(|stamp| stamp.epoch == stored.epoch);
+        let copies = local.filter(|(volume, stored)| is_copy(stored) && all.is_good_elsewhere(**volume, node));
         let copies: Vec<VolumeId> = copies.map(|(volume, _)| *volume).collect();
-        for (volume, damage) in copies.into_iter().zip([Damage::CutOff, Damage::Changed].into_iter().cycle()) {
+        for (volume, damage) in copies.into_iter().zip([Damage::Truncated, Damage::Corrupted].into_iter().cycle()) {
             all.damage(node, volume, Some(damage));
-            all.reach("copies-damaged");
+            all.cover("copies-damaged");
         }
     }
 
     /// Notes that a disk is lost with all that was on it. If no other disk has an undamaged content of a volume, its
     /// damaged copies count as undamaged.
-    pub fn lose(&self, node: NodeId) {
-        let mut all = self.hold();
+    pub fn lose_disk(&self, node: NodeId) {
+        let mut all = self.lock();
         all.lost.insert(node);
-        let here: Vec<VolumeId> = all.disks.get(&node).into_iter().flatten().map(|(volume, _)| *volume).collect();
+        let local: Vec<VolumeId> = all.disks.get(&node).into_iter().flatten().map(|(volume, _)| *volume).collect();
         let nodes: Vec<NodeId> = all.disks.keys().copied().collect();
-        for volume in here {
+        for volume in local {
             if !all.is_good_elsewhere(volume, node) && !all.observer.covers(volume) {
                 nodes.iter().for_each(|other| all.damage(*other, volume, None));
             }
@@ -158,14 +159,15 @@ impl Vaults {
     }
 
     /// Describes a damaged copy that counts as complete on a live node: the volume's home should have found it.
-    pub fn spoilt(&self, state: &State, alive: impl Fn(NodeId) -> bool) -> Option<String> {
-        let all = self.hold();
+    pub fn check_copies(&self, state: &State, alive: impl Fn(NodeId) -> bool) -> Option<String> {
+        let all = self.lock();
         let volumes = state.volumes.values().filter(|volume| !volume.deleted);
-        let followed = volumes.filter(|volume| volume.home.is_some_and(|home| home.settled && alive(home.node)));
-        let mut copies = followed.flat_map(|volume| volume.copies.iter().map(move |copy| (volume, copy.node)));
+        let replicated =
+            volumes.filter(|volume| volume.primary.is_some_and(|primary| primary.settled && alive(primary.node)));
+        let mut copies = replicated.flat_map(|volume| volume.copies.iter().map(move |copy| (volume, copy.node)));
         let is_damaged = |(volume, node): &(&VolumeRecord, NodeId)| {
-            let lying = all.disks.get(node).and_then(|disk| disk.get(&volume.id));
-            alive(*node) && lying.is_none_or(|lying| lying.damage.is_some())
+            let stored = all.disks.get(node).and_then(|disk| disk.get(&volume.id));
+            alive(*node) && stored.is_none_or(|stored| stored.damage.is_some())
         };
         let (volume, node) = copies.find(is_damaged)?;
         Some(format!("I9: the copy of volume {} on {} is damaged, and counts", volume.name, node.short()))
@@ -173,22 +175,23 @@ impl Vaults {
 
     /// How often each situation befell a copy.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        self.hold().reached.iter().map(|(what, count)| ((*what).to_owned(), *count)).collect()
+        self.lock().coverage.iter().map(|(situation, count)| ((*situation).to_owned(), *count)).collect()
     }
 }
 
 impl AllVolumes {
     /// All contents of a volume, except the one attached to its place on this node.
-    fn elsewhere(&self, volume: VolumeId, node: NodeId) -> Vec<u64> {
-        let lying = self.disks.iter().filter(|(other, _)| **other != node).filter_map(|(_, disk)| disk.get(&volume));
-        let kept = self.kept.values().flat_map(BTreeMap::values).filter(|it| it.volume == volume).map(|it| &it.lying);
-        lying.chain(kept).map(|lying| lying.content).collect()
+    fn other_contents(&self, volume: VolumeId, node: NodeId) -> Vec<u64> {
+        let stored = self.disks.iter().filter(|(other, _)| **other != node).filter_map(|(_, disk)| disk.get(&volume));
+        let retained =
+            self.retained.values().flat_map(BTreeMap::values).filter(|it| it.volume == volume).map(|it| &it.stored);
+        stored.chain(retained).map(|stored| stored.content).collect()
     }
 }
 
 /// Access of one daemon to the volumes of its node.
 pub struct FakeVolumes {
-    vaults: Vaults,
+    store: VolumeStore,
     me: NodeId,
     recorder: Recorder,
     machines: Arc<FakeRuntime>,
@@ -200,92 +203,92 @@ pub struct FakeVolumes {
 
 impl FakeVolumes {
     /// The volumes of this node.
-    pub fn new(vaults: Vaults, me: NodeId, recorder: Recorder, machines: Arc<FakeRuntime>) -> Self {
+    pub fn new(store: VolumeStore, me: NodeId, recorder: Recorder, machines: Arc<FakeRuntime>) -> Self {
         let (attached, copies, receivers) = Default::default();
-        FakeVolumes { vaults, me, recorder, machines, attached, copies, receivers }
+        FakeVolumes { store, me, recorder, machines, attached, copies, receivers }
     }
 
     /// The usable state of a volume here: a truncated one counts as absent.
-    fn lying(&self, volume: VolumeId) -> StoredVolume {
-        let all = self.vaults.hold();
-        let lying = all.disks.get(&self.me).and_then(|disk| disk.get(&volume)).copied();
-        lying.filter(|lying| lying.damage != Some(Damage::CutOff)).unwrap_or_default()
+    fn stored(&self, volume: VolumeId) -> StoredVolume {
+        let all = self.store.lock();
+        let stored = all.disks.get(&self.me).and_then(|disk| disk.get(&volume)).copied();
+        stored.filter(|stored| stored.damage != Some(Damage::Truncated)).unwrap_or_default()
     }
 
-    fn lay(&self, volume: VolumeId, lying: StoredVolume) {
-        self.vaults.hold().disks.entry(self.me).or_default().insert(volume, lying);
+    fn save(&self, volume: VolumeId, stored: StoredVolume) {
+        self.store.lock().disks.entry(self.me).or_default().insert(volume, stored);
     }
 }
 
 #[async_trait]
 impl Volumes for FakeVolumes {
-    async fn held(&self) -> Result<BTreeMap<VolumeId, Held>, VolumeError> {
-        let disk = self.vaults.hold().disks.get(&self.me).cloned().unwrap_or_default();
+    async fn list_local(&self) -> Result<BTreeMap<VolumeId, LocalVolume>, VolumeError> {
+        let disk = self.store.lock().disks.get(&self.me).cloned().unwrap_or_default();
         let held = |volume| {
-            let lying = self.lying(volume);
-            Held { epoch: lying.epoch, stamp: lying.stamp, bytes: 1, ..Held::default() }
+            let stored = self.stored(volume);
+            LocalVolume { epoch: stored.epoch, stamp: stored.stamp, bytes: 1, ..LocalVolume::default() }
         };
         Ok(disk.into_keys().map(|volume| (volume, held(volume))).collect())
     }
 
-    async fn begin(&self, volume: VolumeId, epoch: u64, begins: Beginning, _: u64) -> Result<(), VolumeError> {
-        let mut lying = self.lying(volume);
-        match begins {
-            _ if lying.epoch == epoch => return Ok(()),
-            Beginning::Empty if (1..epoch).contains(&lying.epoch) => lying.epoch = epoch,
-            Beginning::Empty => {
-                let made = {
-                    let mut all = self.vaults.hold();
-                    all.made += 1;
-                    all.made
+    async fn begin_epoch(&self, volume: VolumeId, epoch: u64, origin: EpochOrigin, _: u64) -> Result<(), VolumeError> {
+        let mut stored = self.stored(volume);
+        match origin {
+            _ if stored.epoch == epoch => return Ok(()),
+            EpochOrigin::Empty if (1..epoch).contains(&stored.epoch) => stored.epoch = epoch,
+            EpochOrigin::Empty => {
+                let content_id = {
+                    let mut all = self.store.lock();
+                    all.created += 1;
+                    all.created
                 };
-                lying = StoredVolume { epoch, stamp: None, content: made << GIVEN_BITS, damage: None };
+                stored = StoredVolume { epoch, stamp: None, content: content_id << COUNTER_BITS, damage: None };
             }
-            Beginning::Epoch(before) if (before..epoch).contains(&lying.epoch) => {
-                lying.epoch = epoch;
-                self.vaults.hold().contents.relied(volume, lying.made());
+            EpochOrigin::Epoch(before) if (before..epoch).contains(&stored.epoch) => {
+                stored.epoch = epoch;
+                self.store.lock().contents.pin(volume, stored.content_id());
             }
-            _ => return Err(VolumeError::NotHere { epoch, here: lying.epoch }),
+            _ => return Err(VolumeError::WrongEpoch { epoch, local: stored.epoch }),
         }
-        self.lay(volume, lying);
+        self.save(volume, stored);
         Ok(())
     }
 
-    async fn attach(&self, volume: VolumeId, _: bool) -> Result<Attached, VolumeError> {
+    async fn attach(&self, volume: VolumeId, _: bool) -> Result<AttachedVolume, VolumeError> {
         self.check_intact(volume)?;
-        let lying = self.lying(volume);
-        let found = self.vaults.hold().contents.given(volume, lying.made());
-        found.into_iter().for_each(|found| self.recorder.violation(&found));
-        if self.vaults.hold().observer.covers(volume) {
-            self.lay(volume, StoredVolume { stamp: None, ..lying });
+        let stored = self.stored(volume);
+        let violation = self.store.lock().contents.check_attach(volume, stored.content_id());
+        violation.into_iter().for_each(|violation| self.recorder.violation(&violation));
+        if self.store.lock().observer.covers(volume) {
+            self.save(volume, StoredVolume { stamp: None, ..stored });
             let held = Box::new(self.attached.clone());
-            return Ok(Attached { device: PathBuf::from("/dev/simulated"), mended: None, held });
+            return Ok(AttachedVolume { device: PathBuf::from("/dev/simulated"), repairs: None, guard: held });
         }
-        let content = lying.content + 1;
-        self.vaults.hold().newest.entry(volume).and_modify(|newest| *newest = content.max(*newest)).or_insert(content);
-        self.lay(volume, StoredVolume { stamp: None, content, ..lying });
-        Ok(Attached { device: PathBuf::from("/dev/simulated"), mended: None, held: Box::new(()) })
+        let content = stored.content + 1;
+        self.store.lock().newest.entry(volume).and_modify(|newest| *newest = content.max(*newest)).or_insert(content);
+        self.save(volume, StoredVolume { stamp: None, content, ..stored });
+        Ok(AttachedVolume { device: PathBuf::from("/dev/simulated"), repairs: None, guard: Box::new(()) })
     }
 
     async fn join(&self, volume: VolumeId, node: NodeId, mut copy: Pipe) -> Result<(), VolumeError> {
-        let _have: HaveV1 = read_record(&mut copy.reader, IDLE_MAX).await?;
+        let _have: CopyHelloV1 = read_record(&mut copy.reader, IDLE_TIMEOUT).await?;
         self.copies.lock().await.insert((volume, node), copy);
         Ok(())
     }
 
-    async fn round_set(&self, set: &SetRound<'_>) -> Result<Vec<Round>, VolumeError> {
+    async fn sync_set(&self, set: &SetSync<'_>) -> Result<Vec<SyncResult>, VolumeError> {
         self.send_set(set).await
     }
 
-    async fn compare(&self, volume: VolumeId) -> Result<Compared, VolumeError> {
+    async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
         let copies = self.copies.lock().await;
-        let mut all = self.vaults.hold();
-        let mut compared = Compared::default();
+        let mut all = self.store.lock();
+        let mut compared = ScrubResult::default();
         for (_, node) in copies.keys().filter(|(of, _)| *of == volume) {
-            let lying = all.disks.get(node).and_then(|disk| disk.get(&volume));
-            if lying.is_some_and(|lying| lying.damage == Some(Damage::Changed)) {
+            let stored = all.disks.get(node).and_then(|disk| disk.get(&volume));
+            if stored.is_some_and(|stored| stored.damage == Some(Damage::Corrupted)) {
                 compared.damaged.insert(*node, 1);
-                all.reach("copies-compared");
+                all.cover("copies-compared");
             }
         }
         Ok(compared)
@@ -300,19 +303,19 @@ impl Volumes for FakeVolumes {
     }
 
     async fn leave(&self, volume: VolumeId, node: NodeId) {
-        let left = self.copies.lock().await.remove(&(volume, node));
-        if let Some(mut pipe) = left {
+        let removed = self.copies.lock().await.remove(&(volume, node));
+        if let Some(mut pipe) = removed {
             let _ = finish(&mut pipe.writer).await;
         }
     }
 
-    async fn receive(&self, volume: VolumeId, home: Pipe, room: AskRoom<'_>) -> Result<(), VolumeError> {
+    async fn receive(&self, volume: VolumeId, primary: Pipe, free_space: SpaceCheck<'_>) -> Result<(), VolumeError> {
         self.check_unmounted(volume)?;
-        self.receive_member(volume, home, room).await
+        self.receive_member(volume, primary, free_space).await
     }
 
-    async fn own(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
-        self.lay(volume, StoredVolume { epoch, stamp: None, ..self.lying(volume) });
+    async fn promote_clone(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
+        self.save(volume, StoredVolume { epoch, stamp: None, ..self.stored(volume) });
         Ok(())
     }
 
@@ -320,50 +323,67 @@ impl Volumes for FakeVolumes {
         Ok(())
     }
 
-    async fn describe(&self, _: VolumeId, _: About) -> Result<(), VolumeError> {
+    async fn save_identity(&self, _: VolumeId, _: VolumeIdentity) -> Result<(), VolumeError> {
         Ok(())
     }
 
-    async fn kept(&self) -> Result<Vec<Kept>, VolumeError> {
-        let kept = self.vaults.hold().kept.get(&self.me).cloned().unwrap_or_default();
-        let told = |AsideVolume { volume, lying, aside }: AsideVolume| {
-            let (epoch, as_of_ms) = (lying.epoch, aside.since_ms);
-            Kept { aside, volume, about: None, epoch, as_of_ms, size_bytes: 1 << 30, bytes: 1, created_host_ms: 0 }
+    async fn list_retained(&self) -> Result<Vec<RetainedVolume>, VolumeError> {
+        let retained = self.store.lock().retained.get(&self.me).cloned().unwrap_or_default();
+        let to_info = |RetainedEntry { volume, stored, quarantine }: RetainedEntry| {
+            let (epoch, as_of_ms) = (stored.epoch, quarantine.since_ms);
+            RetainedVolume {
+                retention: quarantine,
+                volume,
+                identity: None,
+                epoch,
+                as_of_ms,
+                size_bytes: 1 << 30,
+                bytes: 1,
+                created_host_ms: 0,
+            }
         };
-        Ok(kept.into_values().map(told).collect())
+        Ok(retained.into_values().map(to_info).collect())
     }
 
-    async fn keep(&self, volume: VolumeId, aside: Aside, copied: bool) -> Result<bool, VolumeError> {
-        let lying = self.lying(volume);
-        if copied && (lying.epoch == 0 || lying.stamp.is_some()) {
+    async fn retain(&self, volume: VolumeId, quarantine: RetentionInfo, copied: bool) -> Result<bool, VolumeError> {
+        let stored = self.stored(volume);
+        if copied && (stored.epoch == 0 || stored.stamp.is_some()) {
             return Ok(false);
         }
         self.check_unmounted(volume)?;
-        let mut all = self.vaults.hold();
+        let mut all = self.store.lock();
         all.disks.entry(self.me).or_default().remove(&volume);
-        if lying.epoch > 0 {
-            all.kept.entry(self.me).or_default().insert(aside.id, AsideVolume { volume, lying, aside });
+        if stored.epoch > 0 {
+            all.retained
+                .entry(self.me)
+                .or_default()
+                .insert(quarantine.id, RetainedEntry { volume, stored, quarantine });
         }
-        Ok(lying.epoch > 0)
+        Ok(stored.epoch > 0)
     }
 
-    async fn restore(&self, kept: VolumeId, (volume, epoch): (VolumeId, u64), aside: Aside) -> Result<(), VolumeError> {
-        let taken = self.vaults.hold().kept.entry(self.me).or_default().remove(&kept);
-        let lying = taken.ok_or(VolumeError::NotKept)?.lying;
-        self.keep(volume, aside, false).await?;
-        self.lay(volume, StoredVolume { epoch, stamp: None, ..lying });
-        self.vaults.hold().contents.relied(volume, lying.made());
+    async fn restore(
+        &self,
+        retained: VolumeId,
+        (volume, epoch): (VolumeId, u64),
+        quarantine: RetentionInfo,
+    ) -> Result<(), VolumeError> {
+        let taken = self.store.lock().retained.entry(self.me).or_default().remove(&retained);
+        let stored = taken.ok_or(VolumeError::NotRetained)?.stored;
+        self.retain(volume, quarantine, false).await?;
+        self.save(volume, StoredVolume { epoch, stamp: None, ..stored });
+        self.store.lock().contents.pin(volume, stored.content_id());
         Ok(())
     }
 
-    async fn remove_kept(&self, kept: VolumeId) -> Result<(), VolumeError> {
-        let removed = self.vaults.hold().kept.entry(self.me).or_default().remove(&kept);
-        removed.map(drop).ok_or(VolumeError::NotKept)
+    async fn remove_retained(&self, retained: VolumeId) -> Result<(), VolumeError> {
+        let removed = self.store.lock().retained.entry(self.me).or_default().remove(&retained);
+        removed.map(drop).ok_or(VolumeError::NotRetained)
     }
 
     async fn remove(&self, volume: VolumeId) -> Result<(), VolumeError> {
         self.check_unmounted(volume)?;
-        if let Some(disk) = self.vaults.hold().disks.get_mut(&self.me) {
+        if let Some(disk) = self.store.lock().disks.get_mut(&self.me) {
             disk.remove(&volume);
         }
         Ok(())

@@ -12,17 +12,17 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use crate::actor::{Ending, Harm, HostId, Moment, Software, Stroke};
+use crate::actor::{CheckContext, ExitAction, HostId, Software, TargetedFault, TargetedFaultKind};
 use crate::ambient::{self, Ambient, within};
 use crate::disk::Loss;
 use crate::faults::{Action, Fault, Faults, Plan, Skip};
-use crate::host::{End, Host, Step, Surroundings};
+use crate::host::{BootEnd, Host, StepOutcome, WorldEnv};
 use crate::invariants::{one_owner, takeovers};
 use crate::limits::{HOSTS_MAX, QUANTUM_US, RUN_MAX};
-use crate::net::{Net, Weather};
+use crate::net::{LinkConditions, Net};
 use crate::random;
 use crate::report::Report;
-use crate::scenario::{self as script, Cast, Deed, Expectation, Step as ScriptStep};
+use crate::scenario::{self as script, Expectation, HostRoles, ScriptAction, Step as ScriptStep};
 use crate::trace::Trace;
 
 /// Delay after which a daemon that exited by itself is started again, as by its systemd unit.
@@ -38,7 +38,7 @@ pub struct Config {
     /// Length in simulated time.
     pub length: Duration,
     /// Time at the start without faults.
-    pub peace: Duration,
+    pub warm_up: Duration,
     /// Time at the end without faults.
     pub calm: Duration,
     /// The faults that may happen.
@@ -54,10 +54,10 @@ pub enum RunError {
     #[error("this program does not interpose libc's entropy: run worlds with the binary smartnode-sim")]
     NotInterposed,
     /// A number is out of bounds.
-    #[error("{what} is {value}, allowed are {allowed}")]
+    #[error("{name} is {value}, allowed are {allowed}")]
     OutOfBounds {
         /// Name of the number.
-        what: &'static str,
+        name: &'static str,
         /// Its value.
         value: String,
         /// The allowed range.
@@ -77,7 +77,7 @@ pub enum RunError {
 #[derive(Debug)]
 pub struct World {
     config: Config,
-    around: Surroundings,
+    env: WorldEnv,
     hosts: Vec<Host>,
     plan: Plan,
     tally: BTreeMap<String, u64>,
@@ -91,11 +91,11 @@ fn micros(time: Duration) -> u64 {
     time.as_micros() as u64
 }
 
-fn bounded<T: PartialOrd + std::fmt::Debug>(what: &'static str, value: T, least: T, most: T) -> Result<(), RunError> {
-    if least <= value && value <= most {
+fn check_range<T: PartialOrd + std::fmt::Debug>(name: &'static str, value: T, min: T, max: T) -> Result<(), RunError> {
+    if min <= value && value <= max {
         return Ok(());
     }
-    Err(RunError::OutOfBounds { what, value: format!("{value:?}"), allowed: format!("{least:?} to {most:?}") })
+    Err(RunError::OutOfBounds { name, value: format!("{value:?}"), allowed: format!("{min:?} to {max:?}") })
 }
 
 impl Config {
@@ -104,8 +104,8 @@ impl Config {
     /// # Errors
     /// When a number is out of bounds.
     pub fn check(&self) -> Result<(), RunError> {
-        bounded("the number of nodes", self.hosts, 1, HOSTS_MAX)?;
-        bounded("the length of the run", self.length, self.peace + self.calm, RUN_MAX)
+        check_range("the number of nodes", self.hosts, 1, HOSTS_MAX)?;
+        check_range("the length of the run", self.length, self.warm_up + self.calm, RUN_MAX)
     }
 }
 
@@ -121,15 +121,15 @@ impl World {
         }
         let (seed, ids) = (config.seed, (1..=config.hosts).map(HostId));
         let rng = random::stream(seed, "faults", &[]);
-        let mut plan = Plan::new(config.faults.clone(), ids.clone().collect(), micros(config.peace), rng)
+        let mut plan = Plan::new(config.faults.clone(), ids.clone().collect(), micros(config.warm_up), rng)
             .skipping(config.skip.clone());
         let hosts = ids.map(|id| Host::new(id, seed, plan.drift_ppm())).collect();
         let net = Net::new(random::stream(seed, "net", &[]), trace.clone());
         let calm_us = micros(config.length - config.calm);
-        let around = Surroundings { seed, hosts: config.hosts, calm_us, net, trace, software };
+        let env = WorldEnv { seed, hosts: config.hosts, calm_us, net, trace, software };
         Ok(World {
             config,
-            around,
+            env,
             hosts,
             plan,
             tally: BTreeMap::new(),
@@ -149,71 +149,71 @@ impl World {
     /// # Errors
     /// When the trace could not be written.
     pub fn run(mut self) -> Result<Report, RunError> {
-        let trace = self.around.trace.clone();
-        ambient::at_abort(move || trace.save());
-        self.around.trace.event(0, HostId(0), &format_args!("rates {:?}", self.plan.rates()));
-        let (calm_us, end_us) = (self.around.calm_us, micros(self.config.length));
-        while self.now_us < calm_us && !self.around.trace.is_broken() {
+        let trace = self.env.trace.clone();
+        ambient::at_abort(move || trace.try_flush());
+        self.env.trace.event(0, HostId(0), &format_args!("rates {:?}", self.plan.rates()));
+        let (calm_us, end_us) = (self.env.calm_us, micros(self.config.length));
+        while self.now_us < calm_us && !self.env.trace.is_broken() {
             for action in self.plan.due(self.now_us) {
-                self.act(&action);
+                self.apply(&action);
             }
-            self.follow_script();
-            self.quantum();
+            self.run_script();
+            self.step();
         }
         // Otherwise an action scripted for the last quantum would fall into the calm.
-        self.follow_script();
-        self.calm();
-        while self.now_us < end_us && !self.around.trace.is_broken() {
-            self.follow_script();
-            self.quantum();
+        self.run_script();
+        self.clear_faults();
+        while self.now_us < end_us && !self.env.trace.is_broken() {
+            self.run_script();
+            self.step();
         }
         // Otherwise an expectation for the last quantum would never be judged.
-        self.follow_script();
+        self.run_script();
         self.finish()
     }
 
-    fn count(&mut self, what: &str) {
-        self.count_many(what, 1);
+    fn count(&mut self, name: &str) {
+        self.count_many(name, 1);
     }
 
-    fn count_many(&mut self, what: &str, count: u64) {
-        *self.tally.entry(what.to_owned()).or_default() += count;
+    fn count_many(&mut self, name: &str, count: u64) {
+        *self.tally.entry(name.to_owned()).or_default() += count;
     }
 
-    fn quantum(&mut self) {
+    fn step(&mut self) {
         let (from_us, to_us) = (self.now_us, self.now_us + QUANTUM_US);
         for index in 0..self.hosts.len() {
             let host = &mut self.hosts[index];
             if host.is_due(from_us) {
-                host.boot(from_us, &self.around);
+                host.boot(from_us, &self.env);
             }
-            match host.step(from_us, to_us, &self.around.trace) {
-                Step::Goes => {}
-                Step::CutByDisk => {
-                    let back_us = to_us + self.plan.downtime_us();
-                    host.end(to_us, End::CutByDisk, back_us, &self.around);
+            match host.step(from_us, to_us, &self.env.trace) {
+                StepOutcome::Continue => {}
+                StepOutcome::CutByDisk => {
+                    let restart_us = to_us + self.plan.downtime_us();
+                    host.end(to_us, BootEnd::CutByDisk, restart_us, &self.env);
                     self.count("cuts");
                 }
-                Step::Exited(Ending::Restart) => {
-                    host.end(to_us, End::Daemon, to_us + EXIT_RESTART_US, &self.around);
+                StepOutcome::Exited(ExitAction::Restart) => {
+                    host.end(to_us, BootEnd::Daemon, to_us + EXIT_RESTART_US, &self.env);
                     self.count("exits");
                 }
-                Step::Exited(Ending::Stopped(down_us)) => {
+                StepOutcome::Exited(ExitAction::Stopped(down_us)) => {
                     // In the calm every host is up.
-                    let latest_us = self.around.calm_us.max(to_us + EXIT_RESTART_US);
-                    host.end(to_us, End::Daemon, latest_us.min(to_us + down_us), &self.around);
+                    let latest_us = self.env.calm_us.max(to_us + EXIT_RESTART_US);
+                    host.end(to_us, BootEnd::Daemon, latest_us.min(to_us + down_us), &self.env);
                     self.count("stopped");
                 }
-                Step::Exited(Ending::Reinstall) => {
+                StepOutcome::Exited(ExitAction::Reinstall) => {
                     let id = host.id();
                     self.wipe(id, to_us, EXIT_RESTART_US);
                     self.count("reinstalled");
                 }
             }
             self.hosts[index].supervise(to_us);
-            let blow = self.hosts[index].blow();
-            if let Some(blow) = blow.filter(|_| to_us < self.around.calm_us) {
-                self.fall(index, to_us, blow);
+            let fault = self.hosts[index].take_requested_fault();
+            if let Some(fault) = fault.filter(|_| to_us < self.env.calm_us) {
+                self.inject(index, to_us, fault);
             }
         }
         self.now_us = to_us;
@@ -221,19 +221,19 @@ impl World {
     }
 
     /// Inflicts the harm that a host's software has asked for.
-    fn fall(&mut self, index: usize, now_us: u64, Stroke { harm, situation, length_us }: Stroke) {
+    fn inject(&mut self, index: usize, now_us: u64, TargetedFault { kind: harm, situation, length_us }: TargetedFault) {
         let (id, until_us) = (self.hosts[index].id(), now_us + length_us);
-        let falls = match harm {
-            Harm::CutOff => self.plan.cuts_off(id, until_us),
-            Harm::Kill(scripted) => scripted || self.plan.has(Fault::Daemon),
+        let enabled = match harm {
+            TargetedFaultKind::Isolate => self.plan.isolate_until(id, until_us),
+            TargetedFaultKind::Kill(scripted) => scripted || self.plan.has(Fault::Daemon),
         };
-        if !falls {
+        if !enabled {
             return;
         }
-        self.around.trace.event(now_us, HostId(0), &format_args!("{id}: {situation}"));
+        self.env.trace.event(now_us, HostId(0), &format_args!("{id}: {situation}"));
         match harm {
-            Harm::CutOff => self.around.net.island(id),
-            Harm::Kill(_) => self.hosts[index].end(now_us, End::Daemon, until_us, &self.around),
+            TargetedFaultKind::Isolate => self.env.net.isolate(id),
+            TargetedFaultKind::Kill(_) => self.hosts[index].end(now_us, BootEnd::Daemon, until_us, &self.env),
         }
         self.count(situation);
     }
@@ -241,53 +241,55 @@ impl World {
     /// Checks the invariants that are cheap enough for every step.
     fn check(&self) {
         let now_us = self.now_us;
-        let judged = self.hosts.iter().filter(|host| !host.is_mistaken(now_us));
-        let running = judged.flat_map(|host| host.running(now_us).into_iter().map(|machine| (host.id(), machine)));
+        let checked = self.hosts.iter().filter(|host| !host.may_trust_stale_lease(now_us));
+        let running = checked.flat_map(|host| host.running(now_us).into_iter().map(|machine| (host.id(), machine)));
         let running: Vec<_> = running.collect();
-        let takeovers = self.around.software.takeovers();
+        let takeovers = self.env.software.takeovers();
         let destroyed: Vec<_> = self.hosts.iter().flat_map(Host::destroyed).collect();
-        let twice = one_owner::check(running.iter().copied());
-        for found in twice.into_iter().chain(self.around.software.judge(&running, &destroyed, &takeovers)) {
-            self.around.trace.violation(now_us, &found);
+        let split_brain = one_owner::check(running.iter().copied());
+        for violation in
+            split_brain.into_iter().chain(self.env.software.check_machines(&running, &destroyed, &takeovers))
+        {
+            self.env.trace.violation(now_us, &violation);
         }
         for takeover in takeovers {
-            let judged = self.hosts.iter().filter(|host| !host.is_mistaken(now_us));
-            let held = judged.filter_map(|host| Some((host.id(), host.held(takeover.machine, now_us)?)));
-            if let Some(found) = takeovers::check(takeover, held) {
-                self.around.trace.violation(now_us, &found);
+            let checked = self.hosts.iter().filter(|host| !host.may_trust_stale_lease(now_us));
+            let held = checked.filter_map(|host| Some((host.id(), host.leased_epoch(takeover.machine, now_us)?)));
+            if let Some(violation) = takeovers::check(takeover, held) {
+                self.env.trace.violation(now_us, &violation);
             }
         }
     }
 
     /// Carries out and judges the lines of the script that are due.
-    fn follow_script(&mut self) {
+    fn run_script(&mut self) {
         while let Some(step) = self.script.pop_front_if(|step| step.at_us <= self.now_us) {
             let up = self.up();
-            let facts = self.observe(|software| software.facts(&up));
-            let complaint = match &step.what {
-                script::StepKind::Do(deed) => self.perform(deed).err(),
-                script::StepKind::Expect(expectation) => self.judge(expectation),
+            let facts = self.observe(|software| software.state_summary(&up));
+            let error = match &step.kind {
+                script::StepKind::Do(action) => self.perform(action).err(),
+                script::StepKind::Expect(expectation) => self.check_expectation(expectation),
             };
-            self.around.trace.script(self.now_us, &step.text, complaint.is_none(), &facts);
-            if let Some(complaint) = complaint {
-                self.around.trace.violation(self.now_us, &format!("scenario: {}: {complaint}", step.text));
+            self.env.trace.script(self.now_us, &step.text, error.is_none(), &facts);
+            if let Some(error) = error {
+                self.env.trace.violation(self.now_us, &format!("scenario: {}: {error}", step.text));
             }
         }
     }
 
-    fn perform(&mut self, deed: &Deed) -> Result<(), String> {
+    fn perform(&mut self, step: &ScriptAction) -> Result<(), String> {
         let hosts: Vec<HostId> = self.hosts.iter().map(Host::id).collect();
         let leader = self.leader();
-        let actions = Cast { hosts: &hosts, leader }.actions(deed)?;
-        if deed.names_leader() {
+        let actions = HostRoles { hosts: &hosts, leader }.actions(step)?;
+        if step.targets_leader() {
             self.last_leader = leader;
         }
         // Attempts all actions, even if one fails.
-        let done: Vec<Result<(), String>> = actions.iter().map(|action| self.attempt(action)).collect();
-        done.into_iter().collect()
+        let results: Vec<Result<(), String>> = actions.iter().map(|action| self.try_apply(action)).collect();
+        results.into_iter().collect()
     }
 
-    fn attempt(&mut self, action: &Action) -> Result<(), String> {
+    fn try_apply(&mut self, action: &Action) -> Result<(), String> {
         match action {
             Action::Rot(id, _) | Action::LoseDisk(id, _) if !self.can_lose(*id) => {
                 return Err(format!("the others cannot do without {id} now"));
@@ -297,10 +299,10 @@ impl World {
             }
             _ => {}
         }
-        let happened = |world: &World| world.tally.values().sum::<u64>();
-        let before = happened(self);
-        self.act(action);
-        if action.is_counted() && happened(self) == before {
+        let total = |world: &World| world.tally.values().sum::<u64>();
+        let before = total(self);
+        self.apply(action);
+        if action.is_counted() && total(self) == before {
             return Err("that has no effect now".to_owned());
         }
         Ok(())
@@ -316,53 +318,53 @@ impl World {
     }
 
     /// Asks the software from outside any host: the observer draws entropy from a stream of its own.
-    fn observe<T>(&self, ask: impl FnOnce(&dyn Software) -> T) -> T {
+    fn observe<T>(&self, query: impl FnOnce(&dyn Software) -> T) -> T {
         let mut observer = Ambient::new(0, random::stream(self.config.seed, "observer", &[self.now_us]));
-        within(&mut observer, self.now_us, || ask(&*self.around.software))
+        within(&mut observer, self.now_us, || query(&*self.env.software))
     }
 
-    fn judge(&self, expectation: &Expectation) -> Option<String> {
+    fn check_expectation(&self, expectation: &Expectation) -> Option<String> {
         let hosts: Vec<HostId> = self.hosts.iter().map(Host::id).collect();
         let (up, leader) = (self.up(), self.leader());
-        let cast = Cast { hosts: &hosts, leader };
-        let moment = Moment { now_us: self.now_us, up: &up, cast, last_leader: self.last_leader };
-        self.observe(|software| software.expect(expectation, &moment))
+        let roles = HostRoles { hosts: &hosts, leader };
+        let snapshot = CheckContext { now_us: self.now_us, up: &up, cast: roles, last_leader: self.last_leader };
+        self.observe(|software| software.expect(expectation, &snapshot))
     }
 
-    fn act(&mut self, action: &Action) {
-        let (now_us, calm_us) = (self.now_us, self.around.calm_us);
-        self.around.trace.event(now_us, HostId(0), &format_args!("{action:?}"));
+    fn apply(&mut self, action: &Action) {
+        let (now_us, calm_us) = (self.now_us, self.env.calm_us);
+        self.env.trace.event(now_us, HostId(0), &format_args!("{action:?}"));
         match action {
-            Action::Weather(weather) => self.around.net.set_weather(weather.clone()),
-            Action::Slow(from, to, extra_us) => self.around.net.slow(*from, *to, *extra_us),
-            Action::Hide(host) => self.around.net.hide(*host),
-            Action::Heal => self.around.net.heal(),
+            Action::Weather(conditions) => self.env.net.set_conditions(conditions.clone()),
+            Action::Slow(from, to, extra_us) => self.env.net.slow(*from, *to, *extra_us),
+            Action::Hide(host) => self.env.net.enable_nat(*host),
+            Action::Heal => self.env.net.heal(),
             Action::Cut(pairs) => {
-                pairs.iter().for_each(|(from, to)| self.around.net.cut(*from, *to));
-                let both_ways = pairs.iter().all(|(from, to)| pairs.contains(&(*to, *from)));
-                self.count_many(if both_ways { "partitions" } else { "one-way" }, u64::from(!pairs.is_empty()));
+                pairs.iter().for_each(|(from, to)| self.env.net.cut(*from, *to));
+                let symmetric = pairs.iter().all(|(from, to)| pairs.contains(&(*to, *from)));
+                self.count_many(if symmetric { "partitions" } else { "one-way" }, u64::from(!pairs.is_empty()));
             }
-            Action::Crash(id, loss, down_us) => self.end(*id, End::PowerCut(*loss), *down_us),
-            Action::EndDaemon(id, down_us) => self.end(*id, End::Daemon, *down_us),
+            Action::Crash(id, loss, down_us) => self.end(*id, BootEnd::PowerCut(*loss), *down_us),
+            Action::EndDaemon(id, down_us) => self.end(*id, BootEnd::Daemon, *down_us),
             Action::Arm(id, operations, loss) => self.host(*id).disk().arm(*operations, *loss),
             Action::Pause(id, length_us) => {
-                let held = self.host(*id).hold(now_us, (now_us + length_us).min(calm_us), false);
-                self.count_many("pauses", u64::from(held));
+                let paused = self.host(*id).suspend(now_us, (now_us + length_us).min(calm_us), false);
+                self.count_many("pauses", u64::from(paused));
             }
             Action::Lapse(id, length_us, sync_us) => {
                 let others = self.hosts.iter_mut().filter(|host| host.id() != *id);
                 others.for_each(|host| host.set_sync(*sync_us));
-                let held = self.host(*id).hold(now_us, (now_us + length_us).min(calm_us), false);
-                self.count_many("lapses", u64::from(held));
+                let paused = self.host(*id).suspend(now_us, (now_us + length_us).min(calm_us), false);
+                self.count_many("lapses", u64::from(paused));
             }
             Action::Fade(id, extra_us) => {
-                self.around.net.fade(*id, *extra_us);
+                self.env.net.delay_inbound(*id, *extra_us);
                 self.count("fades");
             }
-            Action::CutOff(id) => self.around.net.island(*id),
+            Action::CutOff(id) => self.env.net.isolate(*id),
             Action::StopClock(id, length_us) => {
-                let held = self.host(*id).hold(now_us, (now_us + length_us).min(calm_us), true);
-                self.count_many("stops", u64::from(held));
+                let paused = self.host(*id).suspend(now_us, (now_us + length_us).min(calm_us), true);
+                self.count_many("stops", u64::from(paused));
             }
             Action::SetWall(id, offset_us) => self.set_wall(*id, *offset_us),
             Action::SetLeaderWall(offset_us, with_others) => self.set_leader_wall(*offset_us, *with_others),
@@ -371,30 +373,30 @@ impl World {
             | Action::FillDisk(..)
             | Action::FailSyncs(..)
             | Action::FailWrites(..)
-            | Action::MendDisk(_) => self.disk(action),
+            | Action::RepairDisk(_) => self.apply_disk_fault(action),
             Action::EndMachine(id, number) => {
-                let ended = self.host(*id).end_machine(*number);
+                let ended = self.host(*id).kill_machine(*number);
                 self.count_many("machine-deaths", u64::from(ended));
             }
             Action::FailStarts(id, starts) => self.host(*id).fail_starts(*starts),
             Action::Hang(id, length_us, alone) => {
                 let hangs = self.host(*id).hang((now_us + length_us).min(calm_us));
                 if *alone {
-                    self.around.net.island(*id);
+                    self.env.net.isolate(*id);
                 }
                 self.count_many("hangs", u64::from(hangs));
             }
-            Action::Leave(id) => self.around.software.leaves(*id),
-            Action::Strike(strike) => self.around.software.strikes(*strike),
-            Action::Stop(id, down_us) => self.around.software.stops(*id, *down_us),
+            Action::Leave(id) => self.env.software.request_leave(*id),
+            Action::Strike(strike) => self.env.software.kill_during_move(*strike),
+            Action::Stop(id, down_us) => self.env.software.request_stop(*id, *down_us),
             Action::Island(id, loss, down_us) => {
-                self.end(*id, End::PowerCut(*loss), *down_us);
-                self.around.net.island(*id);
+                self.end(*id, BootEnd::PowerCut(*loss), *down_us);
+                self.env.net.isolate(*id);
                 self.count("islands");
             }
-            Action::Bridge(id) => self.around.net.bridge(*id),
-            Action::Rot(id, down_us) => self.lose(*id, *down_us, true),
-            Action::LoseDisk(id, down_us) => self.lose(*id, *down_us, false),
+            Action::Bridge(id) => self.env.net.reconnect(*id),
+            Action::Rot(id, down_us) => self.lose_disk(*id, *down_us, true),
+            Action::LoseDisk(id, down_us) => self.lose_disk(*id, *down_us, false),
         }
     }
 
@@ -419,19 +421,19 @@ impl World {
 
     /// Cuts a host's power and destroys its disk, or flips a bit of it, provided that the other hosts can do without
     /// it.
-    fn lose(&mut self, id: HostId, down_us: u64, rots: bool) {
+    fn lose_disk(&mut self, id: HostId, down_us: u64, bit_rot: bool) {
         if !self.can_lose(id) {
             return;
         }
-        if !rots {
+        if !bit_rot {
             self.wipe(id, self.now_us, down_us);
             self.count("lost-disks");
             return;
         }
-        self.end(id, End::PowerCut(Loss::DropAll), down_us);
-        if let Some(name) = self.host(id).disk().rot_somewhere() {
-            self.around.trace.event(self.now_us, id, &format_args!("a bit of {name} rots"));
-            self.around.software.rotted(id);
+        self.end(id, BootEnd::PowerCut(Loss::DropAll), down_us);
+        if let Some(name) = self.host(id).disk().flip_random_bit() {
+            self.env.trace.event(self.now_us, id, &format_args!("a bit of {name} rots"));
+            self.env.software.disk_corrupted(id);
             self.count("rotted");
         }
     }
@@ -439,22 +441,22 @@ impl World {
     /// Ends a host, which comes back with an empty disk.
     fn wipe(&mut self, id: HostId, now_us: u64, down_us: u64) {
         let host = &mut self.hosts[id.0 as usize - 1];
-        host.end(now_us, End::PowerCut(Loss::DropAll), now_us + down_us, &self.around);
+        host.end(now_us, BootEnd::PowerCut(Loss::DropAll), now_us + down_us, &self.env);
         host.wipe();
-        self.around.trace.event(now_us, id, &"has a new disk");
-        self.around.software.wiped(id);
+        self.env.trace.event(now_us, id, &"has a new disk");
+        self.env.software.disk_wiped(id);
     }
 
-    fn disk(&mut self, action: &Action) {
+    fn apply_disk_fault(&mut self, action: &Action) {
         match action {
             Action::SlowDisk(id, sync_us) => {
                 self.host(*id).set_sync(*sync_us);
                 self.count("slow-disks");
             }
-            Action::FillDisk(id, room_bytes, allocates) => self.host(*id).disk().fill(*room_bytes, *allocates),
+            Action::FillDisk(id, free_bytes, allocates) => self.host(*id).disk().fill(*free_bytes, *allocates),
             Action::FailSyncs(id, syncs) => self.host(*id).disk().fail_syncs(*syncs),
             Action::FailWrites(id, writes) => self.host(*id).disk().fail_writes(*writes),
-            Action::MendDisk(id) => self.host(*id).mend(),
+            Action::RepairDisk(id) => self.host(*id).repair_disk(),
             _ => {}
         }
     }
@@ -463,25 +465,25 @@ impl World {
         &mut self.hosts[id.0 as usize - 1]
     }
 
-    fn end(&mut self, id: HostId, end: End, down_us: u64) {
+    fn end(&mut self, id: HostId, end: BootEnd, down_us: u64) {
         let (now_us, host) = (self.now_us, &mut self.hosts[id.0 as usize - 1]);
-        let what = match end {
-            End::Daemon if host.is_up() => "daemons",
-            End::PowerCut(_) | End::CutByDisk if host.is_up() => "crashes",
-            End::PowerCut(_) | End::CutByDisk if host.has_power() => "crashes-without-daemon",
+        let counter = match end {
+            BootEnd::Daemon if host.is_up() => "daemons",
+            BootEnd::PowerCut(_) | BootEnd::CutByDisk if host.is_up() => "crashes",
+            BootEnd::PowerCut(_) | BootEnd::CutByDisk if host.has_power() => "crashes-without-daemon",
             _ => return,
         };
-        host.end(now_us, end, now_us + down_us, &self.around);
-        self.count(what);
+        host.end(now_us, end, now_us + down_us, &self.env);
+        self.count(counter);
     }
 
-    fn calm(&mut self) {
-        self.around.trace.event(self.now_us, HostId(0), &"calm");
-        self.around.net.heal();
-        self.hosts.iter().for_each(|host| self.around.net.bridge(host.id()));
-        self.around.net.set_weather(Weather::default());
+    fn clear_faults(&mut self) {
+        self.env.trace.event(self.now_us, HostId(0), &"calm");
+        self.env.net.heal();
+        self.hosts.iter().for_each(|host| self.env.net.reconnect(host.id()));
+        self.env.net.set_conditions(LinkConditions::default());
         let now_us = self.now_us;
-        self.hosts.iter_mut().for_each(|host| host.calm(now_us));
+        self.hosts.iter_mut().for_each(|host| host.clear_faults(now_us));
     }
 
     fn finish(mut self) -> Result<Report, RunError> {
@@ -489,13 +491,13 @@ impl World {
         let up: Vec<HostId> = self.hosts.iter().filter(|host| host.is_up()).map(Host::id).collect();
         let mut observer = Ambient::new(0, random::stream(seed, "observer", &[]));
         let (failed, counts) = within(&mut observer, now_us, || {
-            let software = &self.around.software;
-            (software.verdict(&up), software.counts())
+            let software = &self.env.software;
+            (software.final_violations(&up), software.counts())
         });
         self.tally.extend(counts);
-        self.tally.extend(self.around.net.counts());
+        self.tally.extend(self.env.net.counts());
         for index in 0..self.hosts.len() {
-            let (machines, disk) = (self.hosts[index].machines(), self.hosts[index].disk().counts());
+            let (machines, disk) = (self.hosts[index].machine_counts(), self.hosts[index].disk().counts());
             let counts = [
                 ("frozen", machines.frozen),
                 ("thawed", machines.thawed),
@@ -510,11 +512,11 @@ impl World {
             ];
             counts.into_iter().for_each(|(what, count)| self.count_many(what, count));
         }
-        failed.iter().for_each(|what| self.around.trace.violation(now_us, what));
+        failed.iter().for_each(|what| self.env.trace.violation(now_us, what));
         for host in &mut self.hosts {
-            host.end(now_us, End::PowerCut(Loss::DropAll), u64::MAX, &self.around);
+            host.end(now_us, BootEnd::PowerCut(Loss::DropAll), u64::MAX, &self.env);
         }
-        let trace = self.around.trace;
+        let trace = self.env.trace;
         trace.flush().map_err(|source| RunError::Trace { seed, source })?;
         let (records, packets) = trace.counts();
         let (digest, violations) = (trace.digest().to_string(), trace.violations());

@@ -8,30 +8,30 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::runtimes::{self, App, Runtime};
 use smartnode_tests::{Cluster, poll};
 
-use crate::Voice;
-use crate::idle::{rest, usage};
-use crate::load::{self, Door};
-use crate::nodes::{LIMIT, ms_since};
+use crate::ProgressLog;
+use crate::idle::{pause, usage};
+use crate::load::{self, Endpoint};
+use crate::nodes::{WAIT_TIMEOUT, ms_since};
 use crate::peers::Process;
-use crate::pool::proportional;
+use crate::pool::pss_mib;
 
 const STARTS: u16 = 20;
 const ROUNDS: usize = 3;
-const ROUND: Duration = Duration::from_secs(3);
+const ROUND_DURATION: Duration = Duration::from_secs(3);
 const CLIENTS: usize = 16;
 /// Number of idle apps that share their program's memory.
 const APPS: u16 = 8;
 /// Ports of the warm app, and the first ones of the started and of the idle apps. No port is used twice.
 const PORTS: [u16; 3] = [9000, 9100, 9200];
 /// Port of the app that is reloaded.
-const WRITTEN: u16 = 9300;
+const RELOAD_PORT: u16 = 9300;
 const CHANGES: usize = 10;
 /// Pause between two requests to an app that starts.
-const GLANCE: Duration = Duration::from_micros(200);
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// Deployed apps without requests, and how many of them get one in the end: two cores have capacity for 20 instances.
 const DEPLOYED: usize = 1_000;
 const WOKEN: usize = 10;
@@ -39,85 +39,89 @@ const WOKEN: usize = 10;
 const WINDOW: Duration = Duration::from_secs(30);
 
 /// The answer at a port of the loopback address.
-fn ask(port: u16, host: &str) -> io::Result<String> {
+fn get(port: u16, host: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-    stream.set_read_timeout(Some(LIMIT))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 /// Starts an app, and returns the milliseconds until it has answered.
-fn started(cluster: &Cluster, mut command: Command, port: u16) -> Result<(Process, f64)> {
+fn start_app(cluster: &Cluster, mut command: Command, port: u16) -> Result<(Process, f64)> {
     cluster.in_network(Some(0), || {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut process = Process::start(&mut command)?;
-        let answered = || match ask(port, "localhost") {
-            Ok(answer) if answer.starts_with("HTTP/1.1 200") => Some(true),
-            _ => process.has_ended().then_some(false),
+        let probe = || match get(port, "localhost") {
+            Ok(response) if response.starts_with("HTTP/1.1 200") => Some(true),
+            _ => process.has_exited().then_some(false),
         };
-        let (good, _) = poll::until_every(GLANCE, LIMIT, answered, || format!("{command:?} answers"));
-        let took = ms_since(begun);
+        let (good, _) = poll::until_every(POLL_INTERVAL, WAIT_TIMEOUT, probe, || format!("{command:?} answers"));
+        let took = ms_since(started_at);
         ensure!(good, "it has ended without an answer");
         Ok((process, took))
     })
 }
 
 /// The results of one runtime: milliseconds, requests a second, and MiB.
-type Measured = [Vec<f64>; 3];
+type Samples = [Vec<f64>; 3];
 
-fn measured(cluster: &Cluster, app: &App, runtime: Runtime) -> Result<Measured> {
-    let start = |port, core| started(cluster, runtime.command(cluster, app, port, core)?, port);
+fn measure_runtime(cluster: &Cluster, app: &App, runtime: Runtime) -> Result<Samples> {
+    let start = |port, core| start_app(cluster, runtime.command(cluster, app, port, core)?, port);
     let [warm, cold, idle] = PORTS;
     let cold = (0..STARTS).map(|number| Ok(start(cold + number, None)?.1)).collect::<Result<Vec<f64>>>()?;
     let warm = {
         let _process = start(warm, Some(0))?.0;
-        let door = [Door::of(cluster.lab.host(0), SocketAddr::from((Ipv4Addr::LOCALHOST, warm)), "")?];
-        let round = |_| load::closed_loop(&door, CLIENTS, ROUND, |_, _| ("GET", "/".into(), String::new()));
+        let endpoint = [Endpoint::new(cluster.lab.host(0), SocketAddr::from((Ipv4Addr::LOCALHOST, warm)), "")?];
+        let round =
+            |_| load::closed_loop(&endpoint, CLIENTS, ROUND_DURATION, |_, _| ("GET", "/".into(), String::new()));
         (0..ROUNDS).map(round).map(|load| Ok(load?.per_second)).collect::<Result<Vec<f64>>>()?
     };
     let idle = (0..APPS).map(|number| Ok(start(idle + number, None)?.0)).collect::<Result<Vec<Process>>>()?;
-    rest("they come to rest", Duration::from_secs(2));
-    let memory = idle.iter().map(|process| proportional(process.id() as i32)).collect::<Result<Vec<f64>>>()?;
+    pause("they come to rest", Duration::from_secs(2));
+    let memory = idle.iter().map(|process| pss_mib(process.id() as i32)).collect::<Result<Vec<f64>>>()?;
     Ok([cold, warm, memory])
 }
 
 /// Milliseconds from a change of an app's source until the change answers.
-fn reloaded(cluster: &Cluster, app: &App) -> Result<Vec<f64>> {
+fn measure_reload(cluster: &Cluster, app: &App) -> Result<Vec<f64>> {
     let main = app.sources.join("main.js");
     let source = std::fs::read_to_string(&main)?;
-    let mut command = cluster.lab.client(0, &["app", "dev", "--listen", &WRITTEN.to_string()]);
+    let mut command = cluster.lab.client(0, &["app", "dev", "--listen", &RELOAD_PORT.to_string()]);
     // The process is killed, and cannot remove its temporary files itself.
     command.arg(&app.sources).env("TMPDIR", cluster.path("")).stdout(Stdio::null()).stderr(Stdio::null());
-    let _process = started(cluster, command, WRITTEN)?.0;
+    let _process = start_app(cluster, command, RELOAD_PORT)?.0;
     let change = |number: usize| -> Result<f64> {
-        let words = format!("Hello {number}");
-        let begun = Instant::now();
-        std::fs::write(&main, source.replace("Hello", &words))?;
-        let answers = || ask(WRITTEN, "localhost").is_ok_and(|answer| answer.contains(&words)).then_some(());
-        cluster.in_network(Some(0), || poll::until_every(GLANCE, LIMIT, answers, || format!("{words} is answered")));
-        Ok(ms_since(begun))
+        let greeting = format!("Hello {number}");
+        let started_at = Instant::now();
+        std::fs::write(&main, source.replace("Hello", &greeting))?;
+        let is_served =
+            || get(RELOAD_PORT, "localhost").is_ok_and(|response| response.contains(&greeting)).then_some(());
+        cluster.in_network(Some(0), || {
+            poll::until_every(POLL_INTERVAL, WAIT_TIMEOUT, is_served, || format!("{greeting} is answered"))
+        });
+        Ok(ms_since(started_at))
     };
     (0..CHANGES).map(change).collect()
 }
 
 /// Measures the app that `smartnode app init` creates, in each runtime.
-pub fn rows(voice: &Voice) -> Result<Vec<Row>> {
+pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
     let median = Statistic::Median;
-    let what = "a JavaScript app: from the start of its process to its first answer";
-    let cold = Row::new("app-cold", what, "ms", &[Aim::at_most(median, 10.0)]);
-    let what = format!("the same app, warm: requests a second on one core, {CLIENTS} clients");
-    let warm = Row::new("app-warm", &what, "1/s", &[Aim::at_least_peer(median)]);
-    let what = format!("memory of each of {APPS} idle ones, what they share divided among them");
-    let memory = Row::new("app-memory", &what, "MiB", &[Aim::at_most(median, 5.0)]);
+    let title = "a JavaScript app: from the start of its process to its first answer";
+    let cold = Row::new("app-cold", title, "ms", &[Goal::at_most(median, 10.0)]);
+    let title = format!("the same app, warm: requests a second on one core, {CLIENTS} clients");
+    let warm = Row::new("app-warm", &title, "1/s", &[Goal::at_least_peer(median)]);
+    let title = format!("memory of each of {APPS} idle ones, what they share divided among them");
+    let memory = Row::new("app-memory", &title, "MiB", &[Goal::at_most(median, 5.0)]);
     let mut rows = [cold, warm, memory];
     let cluster = Cluster::hosts(1, "bapp");
     let app = App::new(&cluster)?;
     for runtime in [Runtime::Ours].into_iter().chain(Runtime::PEERS) {
-        let measured = measured(&cluster, &app, runtime).map_err(|error| format!("{error:#}"));
+        let measured = measure_runtime(&cluster, &app, runtime).map_err(|error| format!("{error:#}"));
         if let Ok([cold, warm, memory]) = &measured {
-            voice.say(&format!("{}: {cold:.1?} ms, {warm:.0?} 1/s, {memory:.1?} MiB", runtime.name()));
+            log.info(&format!("{}: {cold:.1?} ms, {warm:.0?} 1/s, {memory:.1?} MiB", runtime.name()));
         }
         for (at, row) in rows.iter_mut().enumerate() {
             let samples = measured.as_ref().map(|all| all[at].clone()).map_err(|reason| anyhow!("{reason}"));
@@ -127,39 +131,39 @@ pub fn rows(voice: &Voice) -> Result<Vec<Row>> {
             }
         }
     }
-    let what = "`app dev`: from a change of a source to the answer of the changed app";
-    let mut reload = Row::new("app-reload", what, "ms", &[Aim::at_most(median, 200.0)]);
-    reload.ours = reloaded(&cluster, &app)?;
+    let title = "`app dev`: from a change of a source to the answer of the changed app";
+    let mut reload = Row::new("app-reload", title, "ms", &[Goal::at_most(median, 200.0)]);
+    reload.ours = measure_reload(&cluster, &app)?;
     Ok(rows.into_iter().chain([reload]).collect())
 }
 
 /// Measures a thousand apps on one node, and the first request to some of them.
-pub fn many(voice: &Voice) -> Result<Vec<Row>> {
-    let what = format!("each of {DEPLOYED} deployed apps that nobody asks for: memory of the node's daemon");
-    let mut memory = Row::new("app-many-memory", &what, "KiB", &[Aim::at_most(Statistic::Median, 5.0 * 1024.0)]);
+pub fn many(log: &ProgressLog) -> Result<Vec<Row>> {
+    let title = format!("each of {DEPLOYED} deployed apps that nobody asks for: memory of the node's daemon");
+    let mut memory = Row::new("app-many-memory", &title, "KiB", &[Goal::at_most(Statistic::Median, 5.0 * 1024.0)]);
     let mut cpu = Row::new("app-many-cpu", "the same: of a core, all together", "%", &[]);
-    let what = "the first request to such an app, through a front door, until its answer";
-    let mut first = Row::new("app-many-first", what, "ms", &[]);
+    let title = "the first request to such an app, through a front door, until its answer";
+    let mut first = Row::new("app-many-first", title, "ms", &[]);
     memory.note("no process runs for them");
-    let cluster = Cluster::with_door(1, "bapps");
+    let cluster = Cluster::with_ingress(1, "bapps");
     let app = App::new(&cluster)?;
     let path = app.sources.to_str().context("a path")?;
     cluster.cli(0, &["app", "deploy", path, "--name", "app0", "--domain", "app0.example.org"]).ok();
     let daemon = cluster.lab.daemon_pid(0).context("a daemon")?;
     let before = usage(daemon)?.0;
-    runtimes::deploy_like(&cluster, "app0", (1..DEPLOYED).map(|number| format!("app{number}")));
-    rest("they come to rest", Duration::from_secs(10));
-    let begun = usage(daemon)?;
-    rest("nobody asks for them", WINDOW);
-    let ended = usage(daemon)?;
-    memory.ours = vec![(ended.0 - before) * 1024.0 / (DEPLOYED - 1) as f64];
-    cpu.ours = vec![(ended.1 - begun.1) * 100.0 / WINDOW.as_secs_f64()];
+    runtimes::deploy_clones(&cluster, "app0", (1..DEPLOYED).map(|number| format!("app{number}")));
+    pause("they come to rest", Duration::from_secs(10));
+    let start = usage(daemon)?;
+    pause("nobody asks for them", WINDOW);
+    let end = usage(daemon)?;
+    memory.ours = vec![(end.0 - before) * 1024.0 / (DEPLOYED - 1) as f64];
+    cpu.ours = vec![(end.1 - start.1) * 100.0 / WINDOW.as_secs_f64()];
     for number in 1..=WOKEN {
-        let begun = Instant::now();
-        let answer = cluster.in_network(Some(0), || ask(80, &format!("app{number}.example.org")))?;
-        first.ours.push(ms_since(begun));
-        ensure!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let start = Instant::now();
+        let response = cluster.in_network(Some(0), || get(80, &format!("app{number}.example.org")))?;
+        first.ours.push(ms_since(start));
+        ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
     }
-    voice.say(&format!("{:.1?} KiB, {:.2?} %, {:.0?} ms", memory.ours, cpu.ours, first.ours));
+    log.info(&format!("{:.1?} KiB, {:.2?} %, {:.0?} ms", memory.ours, cpu.ours, first.ours));
     Ok(vec![memory, cpu, first])
 }

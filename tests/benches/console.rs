@@ -9,18 +9,18 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use smartnode_tests::browser::Browser;
 use smartnode_tests::machines::IMAGE;
-use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::{Cluster, http, poll};
 
-use crate::Voice;
-use crate::idle::{rest, usage};
+use crate::ProgressLog;
+use crate::idle::{pause, usage};
 
 const RUNNING: usize = 1_000;
 const LISTED: usize = 10_000;
 const PAGES: usize = 1_000;
 const WINDOW: Duration = Duration::from_secs(30);
 /// What an overview that nobody touches asks for in a minute, beside its events.
-const ASKED: [&str; 4] = ["/v1/status", "/v1/nodes?limit=1000", "/v1/status", "/v1/history?since=1h"];
+const POLLED_PATHS: [&str; 4] = ["/v1/status", "/v1/nodes?limit=1000", "/v1/status", "/v1/history?since=1h"];
 /// Notes when the overview has its answer and its nodes, and is drawn.
 const WATCH: &str = "new MutationObserver((_, it) => document.querySelector('.zones .node') && \
     (it.disconnect(), setTimeout(() => { window.shown = performance.now() }))).observe(document, { childList: true, subtree: true })";
@@ -34,32 +34,33 @@ fn create(cluster: &Cluster, numbers: std::ops::Range<usize>, desired: &str) -> 
         json!({ "image": IMAGE, "command": ["/bin/sleep", "1000000"], "cpu_millis": 1, "memory_bytes": 4 << 20 });
     for number in numbers {
         let body = json!({ "name": format!("m{number}"), "desired": desired, "spec": spec }).to_string();
-        let made = http::ask(&cluster.lab.host(0).admin_socket(), "POST", "/v1/tenants/default/machines", &[], &body);
-        ensure!(made.status == 201, "{}", made.body);
+        let response =
+            http::request(&cluster.lab.host(0).admin_socket(), "POST", "/v1/tenants/default/machines", &[], &body);
+        ensure!(response.status == 201, "{}", response.body);
     }
     Ok(())
 }
 
 fn first_view(browser: &Browser) -> Result<[Row; 2]> {
-    let what = format!(
+    let title = format!(
         "the console's first view of {RUNNING} running machines, with an empty cache, until it shows answer and nodes"
     );
-    let mut time = Row::new("console-first", &what, "ms", &[Aim::at_most(Statistic::Median, 300.0)]);
+    let mut time = Row::new("console-first", &title, "ms", &[Goal::at_most(Statistic::Median, 300.0)]);
     time.note("headless Chromium on the same two cores as the three nodes");
     let mut size = Row::new(
         "console-size",
         "the same: bytes that have come, with heads and answers",
         "kB",
-        &[Aim::at_most(Statistic::Max, 150.0)],
+        &[Goal::at_most(Statistic::Max, 150.0)],
     );
     browser.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": WATCH }));
     for _ in 0..9 {
-        browser.ask("window.shown = null");
+        browser.eval("window.shown = null");
         browser.call("Page.reload", json!({ "ignoreCache": true }));
-        rest("it loads", Duration::from_secs(2));
+        pause("it loads", Duration::from_secs(2));
         browser.until("window.shown > 0");
-        time.ours.push(browser.ask("window.shown").as_f64().context("a time")?);
-        let bytes = browser.ask("performance.getEntries().reduce((sum, it) => sum + (it.transferSize || 0), 0)");
+        time.ours.push(browser.eval("window.shown").as_f64().context("a time")?);
+        let bytes = browser.eval("performance.getEntries().reduce((sum, it) => sum + (it.transferSize || 0), 0)");
         size.ours.push(bytes.as_f64().context("a size")? / 1e3);
     }
     Ok([time, size])
@@ -72,33 +73,33 @@ fn send(request: &str, headers: &str) -> Result<TcpStream> {
     Ok(stream)
 }
 
-fn ask(request: &str, headers: &str) -> Result<String> {
-    let mut answer = String::new();
-    send(request, headers)?.read_to_string(&mut answer)?;
-    ensure!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    Ok(answer)
+fn fetch(request: &str, headers: &str) -> Result<String> {
+    let mut response = String::new();
+    send(request, headers)?.read_to_string(&mut response)?;
+    ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
+    Ok(response)
 }
 
-fn until_time(due: Instant) {
+fn sleep_until(due: Instant) {
     std::thread::sleep(due.saturating_duration_since(Instant::now()));
 }
 
 /// Percent of a core that the node takes more, while it has the sessions, streams and requests of many pages.
 fn open_pages(token: &str, daemon: u32) -> Result<Vec<f64>> {
     let percent = |work: &dyn Fn() -> Result<()>| -> Result<f64> {
-        let (before, begun) = (usage(daemon)?.1, Instant::now());
+        let (before, start) = (usage(daemon)?.1, Instant::now());
         work()?;
-        Ok((usage(daemon)?.1 - before) * 100.0 / begun.elapsed().as_secs_f64())
+        Ok((usage(daemon)?.1 - before) * 100.0 / start.elapsed().as_secs_f64())
     };
-    let without = percent(&|| {
-        rest("no page is open", WINDOW);
+    let baseline = percent(&|| {
+        pause("no page is open", WINDOW);
         Ok(())
     })?;
     let mut pages = Vec::new();
     for _ in 0..PAGES {
-        let begun = ask("POST /v1/session", &format!("Authorization: Bearer {token}\r\n"))?;
+        let start = fetch("POST /v1/session", &format!("Authorization: Bearer {token}\r\n"))?;
         let after = |mark: &str, end: char| {
-            begun.split_once(mark).and_then(|(_, rest)| rest.split(end).next()).context("a session")
+            start.split_once(mark).and_then(|(_, rest)| rest.split(end).next()).context("a session")
         };
         let headers =
             format!("Cookie: {}\r\nSmartnode-Session: {}\r\n", after("set-cookie: ", ';')?, after("\"key\":\"", '"')?);
@@ -107,21 +108,21 @@ fn open_pages(token: &str, daemon: u32) -> Result<Vec<f64>> {
         ensure!(&head == b"HTTP/1.1 200", "a stream is refused");
         pages.push((headers, events));
     }
-    let (count, begun) = (PAGES * ASKED.len() / 2, Instant::now());
-    let asking = || {
-        (0..count).try_for_each(|turn| {
-            until_time(begun + WINDOW * turn as u32 / count as u32);
-            ask(&format!("GET {}", ASKED[turn % ASKED.len()]), &pages[turn % PAGES].0).map(drop)
+    let (count, start) = (PAGES * POLLED_PATHS.len() / 2, Instant::now());
+    let poll_pages = || {
+        (0..count).try_for_each(|index| {
+            sleep_until(start + WINDOW * index as u32 / count as u32);
+            fetch(&format!("GET {}", POLLED_PATHS[index % POLLED_PATHS.len()]), &pages[index % PAGES].0).map(drop)
         })
     };
-    Ok(vec![percent(&asking)? - without])
+    Ok(vec![percent(&poll_pages)? - baseline])
 }
 
 /// Measures them on three nodes.
-pub fn rows(voice: &Voice) -> Result<Vec<Row>> {
-    getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most))?;
-    let cluster = Cluster::of(3, "bpage");
-    cluster.pack(0);
+pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
+    getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, max)| setrlimit(Resource::RLIMIT_NOFILE, max, max))?;
+    let cluster = Cluster::new(3, "bpage");
+    cluster.pack_image(0);
     create(&cluster, 0..RUNNING, "running")?;
     let running = || cluster.cli(0, &["machine", "list", "--state", "running", "-o", "name"]).stdout.lines().count();
     poll::until_every(
@@ -130,25 +131,25 @@ pub fn rows(voice: &Voice) -> Result<Vec<Row>> {
         || (running() == RUNNING).then_some(()),
         String::new,
     );
-    voice.say("all run");
+    log.info("all run");
 
-    let what = format!("what {PAGES} open overviews that nobody touches cost their node");
-    let mut pages = Row::new("console-pages", &what, "% of a core", &[Aim::at_most(Statistic::Median, 10.0)]);
+    let title = format!("what {PAGES} open overviews that nobody touches cost their node");
+    let mut pages = Row::new("console-pages", &title, "% of a core", &[Goal::at_most(Statistic::Median, 10.0)]);
     pages.note("no browsers: a session and an event stream for each, and the requests that such a page makes");
     let token = cluster.cli(0, &["token", "create", "--api", "--role", "operator", "-o", "json"]).ok().json();
     let (token, daemon) = (token["token"].as_str().context("a token")?, cluster.lab.daemon_pid(0).context("a daemon")?);
     pages.ours = cluster.in_network(Some(0), || open_pages(token, daemon))?;
     let browser = cluster.console(0);
     let [time, size] = first_view(&browser)?;
-    voice.say(&format!("{:.1?} %, {:.0?} ms", pages.ours, time.ours));
+    log.info(&format!("{:.1?} %, {:.0?} ms", pages.ours, time.ours));
 
     browser.open("http://127.0.0.1:7421/healthz");
     create(&cluster, RUNNING..LISTED, "stopped")?;
     browser.open("http://127.0.0.1:7421/#/machines");
     browser.until(&format!("document.querySelector('table').ariaRowCount == {}", LISTED + 1));
-    let what = format!("time between two frames, while a list of {LISTED} machines scrolls by a window in each");
-    let mut scroll = Row::new("console-scroll", &what, "ms", &[]);
-    scroll.ours = browser.ask(SCROLL).as_array().context("frames")?.iter().filter_map(Value::as_f64).collect();
+    let title = format!("time between two frames, while a list of {LISTED} machines scrolls by a window in each");
+    let mut scroll = Row::new("console-scroll", &title, "ms", &[]);
+    scroll.ours = browser.eval(SCROLL).as_array().context("frames")?.iter().filter_map(Value::as_f64).collect();
     browser.until("document.querySelector('tbody [aria-rowindex]').ariaRowIndex > 6000");
     Ok(vec![time, size, pages, scroll])
 }

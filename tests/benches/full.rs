@@ -1,19 +1,19 @@
 //! A cluster whose guarantees are all given away, through a day of bursts: how much of it is used, and what a database notices.
 
 use anyhow::{Context, Result};
-use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::tenants::words;
 
-use crate::Voice;
-use crate::neighbour::{PORT, minute, small_nodes};
+use crate::ProgressLog;
+use crate::neighbour::{PORT, measure_p99, small_nodes};
 
 /// Minutes of the database alone, and in the full cluster.
 const ROUNDS: [usize; 2] = [2, 4];
 /// Machines beside the database on each node.
-const EACH: u64 = 3;
+const MACHINES_PER_NODE: u64 = 3;
 /// A machine's day takes two minutes, and begins at its own hour. It asks for nothing at night and for four times its guarantee at
 /// noon, and fills 90 % of its memory. The arguments are its guarantees, and its hour.
-const DAY: &str = r#"($cores, $bytes, $hour) = @ARGV; push(@held, "x" x 1e6) while @held < 0.9 * $bytes / 1e6;
+const DAY_SCRIPT: &str = r#"($cores, $bytes, $hour) = @ARGV; push(@held, "x" x 1e6) while @held < 0.9 * $bytes / 1e6;
     while (1) { $busy = 4 * $cores * (0.5 + 0.5 * sin(6.283 * (time / 120 + $hour / 24))) ** 3; $until = (times)[0] + 0.02;
     $n++ while (times)[0] + 0 * grep(1, 1 .. 999) < $until; $rest = 0.02 / ($busy + 0.005) - 0.02; select(undef, undef, undef, $rest) if $rest > 0 }"#;
 
@@ -25,44 +25,46 @@ fn ticks() -> Result<(f64, f64)> {
 }
 
 /// The whole story.
-pub fn day(voice: &Voice) -> Result<Vec<Row>> {
-    let least = [Aim::at_least(Statistic::Median, 80.0)];
-    let mut cpu = Row::new("full-cpu", "share of the cores that a full cluster uses", "%", &least);
-    let mut memory = Row::new("full-memory", "share of the offered memory that its machines use", "%", &least);
-    let what = "p99 of a guaranteed database's transactions in that cluster, in that of the database alone";
-    let mut p99 = Row::new("full", what, "x", &[Aim::at_most(Statistic::Median, 1.5)]);
+pub fn day(log: &ProgressLog) -> Result<Vec<Row>> {
+    let aims = [Goal::at_least(Statistic::Median, 80.0)];
+    let mut cpu = Row::new("full-cpu", "share of the cores that a full cluster uses", "%", &aims);
+    let mut memory = Row::new("full-memory", "share of the offered memory that its machines use", "%", &aims);
+    let title = "p99 of a guaranteed database's transactions in that cluster, in that of the database alone";
+    let mut p99 = Row::new("full", title, "x", &[Goal::at_most(Statistic::Median, 1.5)]);
     let cluster = &small_nodes(None)?;
     cluster.pack_postgres(0);
     cluster.create_postgres(0, "db", PORT, &words("--node n1 --cpu 0.5 --memory 256MiB --volume data:/data"));
     cluster.fill_postgres(0, PORT, 5);
     // The best minute counts: the first one may still wait for what the filling has written.
-    let alone = (0..ROUNDS[0]).try_fold(f64::MAX, |best, _| minute(cluster).map(|p99| p99.min(best)))?;
+    let alone = (0..ROUNDS[0]).try_fold(f64::MAX, |best, _| measure_p99(cluster).map(|p99| p99.min(best)))?;
     let node = cluster.get(0, "/v1/nodes/n1").context("a node")?;
     let [millis, bytes] =
         ["cpu_millis", "memory_bytes"].map(|name| node["capacity"][name].as_u64().unwrap_or_default());
-    cluster.say("image from-host perl /usr/bin/perl");
+    cluster.run_ok("image from-host perl /usr/bin/perl");
     // The nodes share this host's cores, which are given away once.
-    let cores = format!("{:.3}", (millis - 500) as f64 / 1e3 / (3 * EACH) as f64);
-    for number in 0..3 * EACH {
-        let own = ((bytes - if number % 3 == 0 { 256 << 20 } else { 0 }) / EACH).to_string();
+    let cores = format!("{:.3}", (millis - 500) as f64 / 1e3 / (3 * MACHINES_PER_NODE) as f64);
+    for number in 0..3 * MACHINES_PER_NODE {
+        let share = ((bytes - if number % 3 == 0 { 256 << 20 } else { 0 }) / MACHINES_PER_NODE).to_string();
         let line = format!(
-            "machine create m{number} --image perl --network none --node n{} --cpu {cores} --memory {own} --wait",
+            "machine create m{number} --image perl --network none --node n{} --cpu {cores} --memory {share} --wait",
             number % 3 + 1
         );
-        let hour = (24 * number / (3 * EACH)).to_string();
-        cluster.cli(0, &[&words(&line)[..], &["--", "/usr/bin/perl", "-e", DAY, &cores, &own, &hour]].concat()).ok();
-        cluster.say(&format!("machine update m{number} --node none"));
+        let hour = (24 * number / (3 * MACHINES_PER_NODE)).to_string();
+        cluster
+            .cli(0, &[&words(&line)[..], &["--", "/usr/bin/perl", "-e", DAY_SCRIPT, &cores, &share, &hour]].concat())
+            .ok();
+        cluster.run_ok(&format!("machine update m{number} --node none"));
     }
-    cluster.say("node balance --auto 1m");
+    cluster.run_ok("node balance --auto 1m");
     for _ in 0..ROUNDS[1] {
         let before = ticks()?;
-        p99.ours.push(minute(cluster)? / alone);
+        p99.ours.push(measure_p99(cluster)? / alone);
         let (after, machines) = (ticks()?, cluster.get(0, "/v1/tenants/default/machines").context("machines")?);
         cpu.ours.push(100.0 * (after.0 - before.0) / (after.1 - before.1));
         let used =
             machines["items"].as_array().into_iter().flatten().filter_map(|it| it["status"]["memory_bytes"].as_f64());
         memory.ours.push(100.0 * used.sum::<f64>() / (3 * bytes) as f64);
-        voice.say(&format!("CPU {:.0?} %, memory {:.0?} %, p99 {:.1?} x", cpu.ours, memory.ours, p99.ours));
+        log.info(&format!("CPU {:.0?} %, memory {:.0?} %, p99 {:.1?} x", cpu.ours, memory.ours, p99.ours));
     }
     p99.note(format!(
         "100 transactions a second, alone with a p99 of {alone:.1} ms. Three nodes and the client share this host. Nine machines have all \

@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use smartnode_tests::Cluster;
-use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::report::{Goal, Row, Statistic};
 
-use crate::Voice;
+use crate::ProgressLog;
 use crate::nodes::{is_schedulable, ms_since, until};
 use crate::overlay::bare_stream;
 use crate::peers::{Process, run};
@@ -19,7 +19,7 @@ const ROUNDS: usize = 3;
 const LAYER_MEBIBYTES: usize = 64;
 const PULLS: usize = 4;
 /// The image in the registry, with its address.
-const PULLED: &str = "127.0.0.1:5000/app:1";
+const IMAGE_REF: &str = "127.0.0.1:5000/app:1";
 
 /// Fills a new directory with files of a MiB each, half of it random. Every seed gives other files.
 fn fill(directory: &Path, mebibytes: usize, seed: u64) -> Result<()> {
@@ -48,45 +48,46 @@ fn until_has(cluster: &Cluster, at: usize, kind: &str, digest: &str) {
 fn with_worker() -> Result<Cluster> {
     let mut cluster = Cluster::hosts(2, "bimage");
     cluster.init();
-    let made = cluster.cli(0, &["token", "create", "--role", "worker", "-o", "json"]).ok().json();
-    cluster.join(1, made["token"].as_str().context("a token")?);
+    let created = cluster.cli(0, &["token", "create", "--role", "worker", "-o", "json"]).ok().json();
+    cluster.join(1, created["token"].as_str().context("a token")?);
     until("the worker takes machines", || is_schedulable(&cluster, 0, 1).then_some(()));
     Ok(cluster)
 }
 
 /// Measures the transfer of an image from the only other node that has it.
-pub fn from_peer(voice: &Voice) -> Result<Vec<Row>> {
-    let what = format!("an image of {MEBIBYTES} MiB from the one node that has it");
-    let mut whole = Row::new("image", &what, "MiB/s", &[]);
+pub fn from_peer(log: &ProgressLog) -> Result<Vec<Row>> {
+    let title = format!("an image of {MEBIBYTES} MiB from the one node that has it");
+    let mut fetched = Row::new("image", &title, "MiB/s", &[]);
     let mut ready = Row::new("image-ready", "the same, until machines can start from it", "MiB/s", &[]);
-    let what = "the image's rate, in that of one QUIC stream from memory to nowhere between such hosts";
-    let mut ratio = Row::new("image-ratio", what, "x", &[Aim::at_least(Statistic::Median, 0.6)]);
+    let title = "the image's rate, in that of one QUIC stream from memory to nowhere between such hosts";
+    let mut ratio = Row::new("image-ratio", title, "x", &[Goal::at_least(Statistic::Median, 0.6)]);
     let cluster = with_worker()?;
     let mut streams = Vec::new();
     for round in 0..ROUNDS {
         let (name, content) = (format!("i{round}"), cluster.path(&format!("content-{round}")));
         fill(&content, MEBIBYTES, round as u64)?;
-        let words = ["image", "from-host", &name, content.to_str().context("a path")?, "-o", "json"];
-        let made = cluster.cli(0, &words).ok().json();
+        let args = ["image", "from-host", &name, content.to_str().context("a path")?, "-o", "json"];
+        let created = cluster.cli(0, &args).ok().json();
         std::fs::remove_dir_all(&content)?;
-        let digest = made["digest"].as_str().context("a digest")?;
+        let digest = created["digest"].as_str().context("a digest")?;
         // Waits until the node itself has finished its work on the image.
         until_has(&cluster, 0, "rootfs", digest);
-        let rate = |begun: Instant| MEBIBYTES as f64 * 1e3 / ms_since(begun);
-        let begun = Instant::now();
-        let _asking = Process::start(&mut cluster.lab.client(0, &["image", "prefetch", &name, "--node", "n2", "-q"]))?;
+        let rate = |start: Instant| MEBIBYTES as f64 * 1e3 / ms_since(start);
+        let start = Instant::now();
+        let _prefetch =
+            Process::start(&mut cluster.lab.client(0, &["image", "prefetch", &name, "--node", "n2", "-q"]))?;
         until_has(&cluster, 1, "manifests", digest);
-        whole.ours.push(rate(begun));
+        fetched.ours.push(rate(start));
         until_has(&cluster, 1, "rootfs", digest);
-        ready.ours.push(rate(begun));
+        ready.ours.push(rate(start));
         streams.push(bare_stream(MEBIBYTES)?);
-        let (image, unpacked, stream) = (whole.ours[round], ready.ours[round], streams[round]);
-        voice.say(&format!("image: {image:.0} MiB/s, unpacked {unpacked:.0} MiB/s, stream {stream:.0} MiB/s"));
+        let (image, unpacked, stream) = (fetched.ours[round], ready.ours[round], streams[round]);
+        log.info(&format!("image: {image:.0} MiB/s, unpacked {unpacked:.0} MiB/s, stream {stream:.0} MiB/s"));
         ratio.ours.push(image / stream);
     }
-    whole.peer("one QUIC stream from memory to nowhere", Ok(streams));
-    whole.note("500 files of 1 MiB; the image is on the disk of the node when it counts as there");
-    Ok(vec![whole, ready, ratio])
+    fetched.peer("one QUIC stream from memory to nowhere", Ok(streams));
+    fetched.note("500 files of 1 MiB; the image is on the disk of the node when it counts as there");
+    Ok(vec![fetched, ready, ratio])
 }
 
 /// Writes an image of two layers as an OCI layout.
@@ -116,46 +117,46 @@ fn registry(cluster: &Cluster, pushed: &Path) -> Result<Process> {
     let mut command = cluster.command_on(0, "docker-registry");
     let silent = || std::process::Stdio::null();
     let registry = Process::start(command.arg("serve").arg(settings).stdout(silent()).stderr(silent()))?;
-    let asked = ["-s", "-o", "/dev/null", "http://127.0.0.1:5000/v2/"];
-    until("the registry answers", || (cluster.run_on(0, "curl", &asked).code == 0).then_some(()));
+    let args = ["-s", "-o", "/dev/null", "http://127.0.0.1:5000/v2/"];
+    until("the registry answers", || (cluster.run_on(0, "curl", &args).code == 0).then_some(()));
     Ok(registry)
 }
 
 /// Milliseconds that `skopeo copy` and `umoci unpack` take.
-fn copied(cluster: &Cluster) -> f64 {
+fn pull_with_skopeo(cluster: &Cluster) -> f64 {
     let (layout, bundle) = (cluster.path("copy"), cluster.path("bundle").display().to_string());
-    let (image, begun) = (format!("{}:1", layout.display()), Instant::now());
-    let from = format!("docker://{PULLED}");
-    let words = ["--insecure-policy", "copy", "--src-tls-verify=false", &from, &format!("oci:{image}")];
-    cluster.run_on(0, "skopeo", &words).ok();
+    let (image, start) = (format!("{}:1", layout.display()), Instant::now());
+    let from = format!("docker://{IMAGE_REF}");
+    let args = ["--insecure-policy", "copy", "--src-tls-verify=false", &from, &format!("oci:{image}")];
+    cluster.run_on(0, "skopeo", &args).ok();
     cluster.run_on(0, "umoci", &["unpack", "--image", &image, &bundle]).ok();
-    ms_since(begun)
+    ms_since(start)
 }
 
 /// Measures pulling an image from a registry, until machines can start from it.
-pub fn pulled(voice: &Voice) -> Result<Vec<Row>> {
-    let what = format!("an image of {} MiB in two layers from a registry, until it is unpacked", 2 * LAYER_MEBIBYTES);
-    let mut row = Row::new("pull", &what, "ms", &[Aim::at_most_peer(Statistic::Median)]);
+pub fn from_registry(log: &ProgressLog) -> Result<Vec<Row>> {
+    let title = format!("an image of {} MiB in two layers from a registry, until it is unpacked", 2 * LAYER_MEBIBYTES);
+    let mut row = Row::new("pull", &title, "ms", &[Goal::at_most_peer(Statistic::Median)]);
     row.note("skopeo and umoci leave what they have written in the kernel's cache; a node has it on its disk");
     let directory = tempfile::tempdir()?;
     let (image, pushed) = (layout(directory.path())?, directory.path().join("pushed"));
     let mut others = Vec::new();
     for round in 0..PULLS {
         // A node that has no part of the image yet.
-        let cluster = Cluster::of(1, "bpull");
+        let cluster = Cluster::new(1, "bpull");
         let _registry = registry(&cluster, &pushed)?;
         if round == 0 {
-            let to = format!("docker://{PULLED}");
-            let words = ["--insecure-policy", "copy", "--dest-tls-verify=false", &image, &to];
-            cluster.run_on(0, "skopeo", &words).ok();
+            let to = format!("docker://{IMAGE_REF}");
+            let args = ["--insecure-policy", "copy", "--dest-tls-verify=false", &image, &to];
+            cluster.run_on(0, "skopeo", &args).ok();
         }
-        let begun = Instant::now();
-        cluster.cli(0, &["image", "pull", &format!("http://{PULLED}"), "--name", "app", "-q"]).ok();
+        let start = Instant::now();
+        cluster.cli(0, &["image", "pull", &format!("http://{IMAGE_REF}"), "--name", "app", "-q"]).ok();
         let unpacked = cluster.lab.host(0).data_dir.join("images/rootfs");
         until("the image is unpacked", || std::fs::read_dir(&unpacked).ok()?.next().map(drop));
-        row.ours.push(ms_since(begun));
-        others.push(copied(&cluster));
-        voice.say(&format!("pulled: {:.0} ms, skopeo and umoci {:.0} ms", row.ours[round], others[round]));
+        row.ours.push(ms_since(start));
+        others.push(pull_with_skopeo(&cluster));
+        log.info(&format!("pulled: {:.0} ms, skopeo and umoci {:.0} ms", row.ours[round], others[round]));
     }
     row.peer("skopeo 1.9.3 and umoci 0.4.7", Ok(others));
     Ok(vec![row])

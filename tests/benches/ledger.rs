@@ -9,33 +9,33 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
-use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::{Cluster, poll};
 
-use crate::Voice;
-use crate::load::{self, Door, Load, Question};
+use crate::ProgressLog;
+use crate::load::{self, Endpoint, LoadResult, Request};
 use crate::peers::etcd::{self, Etcd};
 
-const LEVELS: [usize; 4] = [1, 16, 64, 256];
+const CLIENT_COUNTS: [usize; 4] = [1, 16, 64, 256];
 const ROUNDS: usize = 5;
-const ROUND: Duration = Duration::from_secs(3);
+const ROUND_DURATION: Duration = Duration::from_secs(3);
 const KILLS: usize = 10;
 const READERS: usize = 16;
 /// Length of a label's value.
 const VALUE_BYTES: usize = 100;
 
 /// The admin port of a node, with its own token.
-pub fn door(cluster: &Cluster, at: usize) -> Result<Door> {
+pub fn admin_endpoint(cluster: &Cluster, at: usize) -> Result<Endpoint> {
     let host = cluster.lab.host(at);
     let token = std::fs::read_to_string(host.data_dir.join("admin.token")).context("the node's token")?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 7421));
-    Door::of(host, address, &format!("Authorization: Bearer {}\r\n", token.trim()))
+    Endpoint::new(host, address, &format!("Authorization: Bearer {}\r\n", token.trim()))
 }
 
 /// etcd's HTTP gateway.
-fn gateway(etcd: &Etcd, at: usize) -> Result<Door> {
+fn gateway(etcd: &Etcd, at: usize) -> Result<Endpoint> {
     let host = etcd.lab.host(at);
-    Door::of(host, SocketAddr::new(host.address, 2379), "")
+    Endpoint::new(host, SocketAddr::new(host.address, 2379), "")
 }
 
 /// A value that differs for every client and number.
@@ -44,13 +44,13 @@ fn value(client: usize, number: usize) -> String {
 }
 
 /// Changes the label of the client's own machine.
-pub fn label(client: usize, number: usize) -> Question {
+pub fn label(client: usize, number: usize) -> Request {
     let body = json!({ "labels": { "bench": value(client, number) } });
     ("PATCH", format!("/v1/tenants/default/machines/m{client}"), body.to_string())
 }
 
 /// Puts a value under the client's own key.
-fn put(client: usize, number: usize) -> Question {
+fn put(client: usize, number: usize) -> Request {
     let body = json!({ "key": base64(&format!("m{client}")), "value": base64(&value(client, number)) });
     ("POST", "/v3/kv/put".into(), body.to_string())
 }
@@ -67,28 +67,28 @@ fn base64(text: &str) -> String {
 }
 
 /// Three nodes with `machines` stopped machines.
-pub fn fabric(machines: usize, tag: &str) -> Result<Cluster> {
-    let cluster = Cluster::of(3, tag);
-    cluster.pack(0);
-    let first = door(&cluster, 0)?;
+pub fn cluster_with_machines(machines: usize, tag: &str) -> Result<Cluster> {
+    let cluster = Cluster::new(3, tag);
+    cluster.pack_image(0);
+    let first = admin_endpoint(&cluster, 0)?;
     for number in 0..machines {
         let spec = json!({ "image": smartnode_tests::machines::IMAGE });
         let body = json!({ "name": format!("m{number}"), "desired": "stopped", "spec": spec });
-        load::ask(&first, &("POST", "/v1/tenants/default/machines".into(), body.to_string()))?;
+        load::send(&first, &("POST", "/v1/tenants/default/machines".into(), body.to_string()))?;
     }
     // Waits until every node's ledger replica has all machines.
     let last = format!("/v1/tenants/default/machines/m{}?consistency=linearizable", machines - 1);
     for at in 0..3 {
-        load::ask(&door(&cluster, at)?, &("GET", last.clone(), String::new()))?;
+        load::send(&admin_endpoint(&cluster, at)?, &("GET", last.clone(), String::new()))?;
     }
     Ok(cluster)
 }
 
 /// (syncs of all nodes' ledgers, entries applied)
-fn counted(doors: &[Door]) -> Result<(f64, f64)> {
+fn ledger_counters(endpoints: &[Endpoint]) -> Result<(f64, f64)> {
     let (mut syncs, mut applied) = (0.0, 0.0);
-    for door in doors {
-        let text = load::ask(door, &("GET", "/metrics".into(), String::new()))?;
+    for endpoint in endpoints {
+        let text = load::send(endpoint, &("GET", "/metrics".into(), String::new()))?;
         let metric = |name: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
             line.with_context(|| format!("no {name}"))?.trim().parse::<f64>().context("a number")
@@ -99,47 +99,47 @@ fn counted(doors: &[Door]) -> Result<(f64, f64)> {
     Ok((syncs, applied))
 }
 
-fn told(voice: &Voice, who: &str, clients: usize, load: &Load) {
+fn log_load(log: &ProgressLog, system: &str, clients: usize, load: &LoadResult) {
     let (median, p99) = (load.percentile(50), load.percentile(99));
-    voice.say(&format!("{who}, {clients} clients: {:.0}/s, median {median:.2} ms, p99 {p99:.2} ms", load.per_second));
+    log.info(&format!("{system}, {clients} clients: {:.0}/s, median {median:.2} ms, p99 {p99:.2} ms", load.per_second));
 }
 
 /// Measures acknowledged writes a second with 1, 16, 64 and 256 clients, spread over the three nodes.
-pub fn writes(voice: &Voice) -> Result<Vec<Row>> {
-    let most = *LEVELS.last().context("levels")?;
-    let cluster = fabric(most, "bled")?;
-    let doors = (0..3).map(|at| door(&cluster, at)).collect::<Result<Vec<_>>>()?;
-    let etcd = Etcd::of(3, "eled").map_err(|error| format!("{error:#}"));
+pub fn writes(log: &ProgressLog) -> Result<Vec<Row>> {
+    let max_clients = *CLIENT_COUNTS.last().context("levels")?;
+    let cluster = cluster_with_machines(max_clients, "bled")?;
+    let endpoints = (0..3).map(|at| admin_endpoint(&cluster, at)).collect::<Result<Vec<_>>>()?;
+    let etcd = Etcd::new(3, "eled").map_err(|error| format!("{error:#}"));
     let mut rows = Vec::new();
-    for clients in LEVELS {
-        let what = format!("acknowledged ledger writes: distinct 100-byte labels, three nodes, clients: {clients}");
-        let aims = [Aim::at_least_peer(Statistic::Median)];
-        let mut row = Row::new(&format!("writes-{clients}"), &what, "1/s", &aims);
-        let before = counted(&doors)?;
+    for clients in CLIENT_COUNTS {
+        let title = format!("acknowledged ledger writes: distinct 100-byte labels, three nodes, clients: {clients}");
+        let aims = [Goal::at_least_peer(Statistic::Median)];
+        let mut row = Row::new(&format!("writes-{clients}"), &title, "1/s", &aims);
+        let before = ledger_counters(&endpoints)?;
         let (mut tails, mut peers, mut failed) = (Vec::new(), Vec::new(), None);
         for _ in 0..ROUNDS {
-            let ours = load::closed_loop(&doors, clients, ROUND, label)?;
-            told(voice, "smartnode", clients, &ours);
+            let ours = load::closed_loop(&endpoints, clients, ROUND_DURATION, label)?;
+            log_load(log, "smartnode", clients, &ours);
             row.ours.push(ours.per_second);
             tails.push(ours.percentile(99));
             match etcd.as_ref().map_err(|reason| anyhow!("{reason}")).and_then(|etcd| put_round(etcd, clients)) {
                 Ok(load) => {
-                    told(voice, etcd::NAME, clients, &load);
+                    log_load(log, etcd::NAME, clients, &load);
                     peers.push(load.per_second);
                 }
                 Err(error) => failed = Some(error),
             }
         }
-        let after = counted(&doors)?;
+        let after = ledger_counters(&endpoints)?;
         let per_write = (after.0 - before.0) / (after.1 - before.1).max(1.0);
         row.peer(etcd::NAME, failed.map_or(Ok(peers), Err));
         row.note(
             "the machines are stopped ones, made before; clients keep their connections and are spread over the three \
              nodes (etcd: its HTTP gateways); both sync before they acknowledge, on the same disk; rounds take turns",
         );
-        let are = if clients == 1 { "client" } else { "clients" };
+        let noun = if clients == 1 { "client" } else { "clients" };
         row.note(format!(
-            "{clients} {are}: {per_write:.2} syncs a write, of all three nodes together; worst p99 of a round {:.1} ms",
+            "{clients} {noun}: {per_write:.2} syncs a write, of all three nodes together; worst p99 of a round {:.1} ms",
             tails.into_iter().fold(0.0, f64::max)
         ));
         rows.push(row);
@@ -147,55 +147,56 @@ pub fn writes(voice: &Voice) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-fn put_round(etcd: &Etcd, clients: usize) -> Result<Load> {
-    let doors = (0..3).map(|at| gateway(etcd, at)).collect::<Result<Vec<_>>>()?;
-    load::closed_loop(&doors, clients, ROUND, put)
+fn put_round(etcd: &Etcd, clients: usize) -> Result<LoadResult> {
+    let endpoints = (0..3).map(|at| gateway(etcd, at)).collect::<Result<Vec<_>>>()?;
+    load::closed_loop(&endpoints, clients, ROUND_DURATION, put)
 }
 
 /// Measures the time from SIGKILL for the leader until another node acknowledges a write that began after it.
-pub fn leader(voice: &Voice) -> Result<Vec<Row>> {
-    let aims = [Aim::at_most(Statistic::Median, 800.0), Aim::at_most_peer(Statistic::Median)];
-    let what = "leader SIGKILL to the next acknowledged write, through a node that survives";
-    let mut row = Row::new("leader", what, "ms", &aims);
+pub fn leader(log: &ProgressLog) -> Result<Vec<Row>> {
+    let aims = [Goal::at_most(Statistic::Median, 800.0), Goal::at_most_peer(Statistic::Median)];
+    let title = "leader SIGKILL to the next acknowledged write, through a node that survives";
+    let mut row = Row::new("leader", title, "ms", &aims);
     row.note("the client asks at once and anew every 50 ms, without giving up on what it asked before");
-    let mut cluster = fabric(1, "bkill")?;
+    let mut cluster = cluster_with_machines(1, "bkill")?;
     for kill in 0..KILLS {
         let leader = cluster.leader(kill % 3);
         let other = cluster.other_than(&[leader]);
-        let door = door(&cluster, other)?;
-        load::ask(&door, &label(0, 2 * kill))?;
+        let endpoint = admin_endpoint(&cluster, other)?;
+        load::send(&endpoint, &label(0, 2 * kill))?;
         cluster.kill_daemon(leader);
-        row.ours.push(load::poll_until_good(&door, &label(0, 2 * kill + 1), Instant::now())?);
+        row.ours.push(load::poll_until_ok(&endpoint, &label(0, 2 * kill + 1), Instant::now())?);
         cluster.start(leader);
         cluster.wait_members(3);
         cluster.cli(other, &["status", "--wait-tolerance", "1", "--timeout", "60s"]).ok();
     }
     drop(cluster);
-    voice.say(&format!("{:.0?} ms", row.ours));
-    row.peer(etcd::NAME, etcd_leader(voice));
+    log.info(&format!("{:.0?} ms", row.ours));
+    row.peer(etcd::NAME, etcd_leader(log));
     Ok(vec![row])
 }
 
-fn etcd_leader(voice: &Voice) -> Result<Vec<f64>> {
-    let mut etcd = Etcd::of(3, "ekill")?;
+fn etcd_leader(log: &ProgressLog) -> Result<Vec<f64>> {
+    let mut etcd = Etcd::new(3, "ekill")?;
     let mut samples = Vec::new();
     for kill in 0..KILLS {
-        let leader = poll::until("etcd has a leader", || etcd_leads(&etcd)).0;
-        let door = gateway(&etcd, (leader + 1) % 3)?;
-        load::ask(&door, &put(0, 2 * kill))?;
+        let leader = poll::until("etcd has a leader", || etcd_leader_index(&etcd)).0;
+        let endpoint = gateway(&etcd, (leader + 1) % 3)?;
+        load::send(&endpoint, &put(0, 2 * kill))?;
         etcd.kill(leader);
-        samples.push(load::poll_until_good(&door, &put(0, 2 * kill + 1), Instant::now())?);
+        samples.push(load::poll_until_ok(&endpoint, &put(0, 2 * kill + 1), Instant::now())?);
         etcd.start(leader)?;
-        etcd.until_serves(leader);
+        etcd.wait_healthy(leader);
     }
-    voice.say(&format!("{}: {samples:.0?} ms", etcd::NAME));
+    log.info(&format!("{}: {samples:.0?} ms", etcd::NAME));
     Ok(samples)
 }
 
 /// Position of the leader, once all members know it.
-fn etcd_leads(etcd: &Etcd) -> Option<usize> {
+fn etcd_leader_index(etcd: &Etcd) -> Option<usize> {
     let status = |at: usize| -> Option<Value> {
-        let text = load::ask(&gateway(etcd, at).ok()?, &("POST", "/v3/maintenance/status".into(), "{}".into())).ok()?;
+        let text =
+            load::send(&gateway(etcd, at).ok()?, &("POST", "/v3/maintenance/status".into(), "{}".into())).ok()?;
         serde_json::from_str(&text).ok()
     };
     let all = (0..3).map(status).collect::<Option<Vec<_>>>()?;
@@ -205,26 +206,26 @@ fn etcd_leads(etcd: &Etcd) -> Option<usize> {
 }
 
 /// Measures reads of one node by clients on the same host.
-pub fn reads(voice: &Voice) -> Result<Vec<Row>> {
-    let what = "admin reads of one node by 16 clients beside it: inspecting a machine";
-    let mut rate = Row::new("reads", what, "1/s", &[Aim::at_least(Statistic::Median, 10_000.0)]);
-    let mut tail = Row::new("reads-p99", "the same: p99 of a round", "ms", &[Aim::at_most(Statistic::Max, 5.0)]);
+pub fn reads(log: &ProgressLog) -> Result<Vec<Row>> {
+    let title = "admin reads of one node by 16 clients beside it: inspecting a machine";
+    let mut rate = Row::new("reads", title, "1/s", &[Goal::at_least(Statistic::Median, 10_000.0)]);
+    let mut tail = Row::new("reads-p99", "the same: p99 of a round", "ms", &[Goal::at_most(Statistic::Max, 5.0)]);
     rate.note(
         "from the node's own copy of the ledger; the machines are stopped ones. etcd: serializable ranges of one key",
     );
-    let cluster = fabric(READERS, "bread")?;
-    let door = [door(&cluster, 1)?];
+    let cluster = cluster_with_machines(READERS, "bread")?;
+    let endpoint = [admin_endpoint(&cluster, 1)?];
     let inspect = |client: usize, _| ("GET", format!("/v1/tenants/default/machines/m{client}"), String::new());
-    let etcd = Etcd::of(3, "eread").map_err(|error| format!("{error:#}"));
+    let etcd = Etcd::new(3, "eread").map_err(|error| format!("{error:#}"));
     let (mut rates, mut tails, mut failed) = (Vec::new(), Vec::new(), None);
     for _ in 0..ROUNDS {
-        let load = load::closed_loop(&door, READERS, ROUND, inspect)?;
-        told(voice, "smartnode", READERS, &load);
+        let load = load::closed_loop(&endpoint, READERS, ROUND_DURATION, inspect)?;
+        log_load(log, "smartnode", READERS, &load);
         rate.ours.push(load.per_second);
         tail.ours.push(load.percentile(99));
         match etcd.as_ref().map_err(|reason| anyhow!("{reason}")).and_then(range_round) {
             Ok(load) => {
-                told(voice, etcd::NAME, READERS, &load);
+                log_load(log, etcd::NAME, READERS, &load);
                 rates.push(load.per_second);
                 tails.push(load.percentile(99));
             }
@@ -237,14 +238,14 @@ pub fn reads(voice: &Voice) -> Result<Vec<Row>> {
     Ok(vec![rate, tail])
 }
 
-fn range_round(etcd: &Etcd) -> Result<Load> {
-    let door = gateway(etcd, 1)?;
+fn range_round(etcd: &Etcd) -> Result<LoadResult> {
+    let endpoint = gateway(etcd, 1)?;
     for client in 0..READERS {
-        load::ask(&door, &put(client, 0))?;
+        load::send(&endpoint, &put(client, 0))?;
     }
     let range = |client: usize, _| {
         let body = json!({ "key": base64(&format!("m{client}")), "serializable": true });
         ("POST", "/v3/kv/range".into(), body.to_string())
     };
-    load::closed_loop(&[door], READERS, ROUND, range)
+    load::closed_loop(&[endpoint], READERS, ROUND_DURATION, range)
 }

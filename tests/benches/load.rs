@@ -14,28 +14,28 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::timeout;
 
 /// Largest answer that a client accepts.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Time-out for an answer, after which it counts as failed.
-const PATIENCE: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Pause between two requests when answers may be lost.
-const ASK_EVERY: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The port to which clients connect, and the headers that they send.
 #[derive(Debug, Clone)]
-pub struct Door {
+pub struct Endpoint {
     namespace: String,
     address: SocketAddr,
     headers: String,
 }
 
 /// A request: method, path, body.
-pub type Question = (&'static str, String, String);
+pub type Request = (&'static str, String, String);
 
-impl Door {
+impl Endpoint {
     /// A port in a host's namespace. `headers` are whole lines.
-    pub fn of(host: &Host, address: SocketAddr, headers: &str) -> Result<Self> {
+    pub fn new(host: &Host, address: SocketAddr, headers: &str) -> Result<Self> {
         let namespace = host.namespace().context("the host is no namespace")?.to_owned();
-        Ok(Door { namespace, address, headers: headers.to_owned() })
+        Ok(Endpoint { namespace, address, headers: headers.to_owned() })
     }
 
     /// Opens so many connections. A thread can be in one network only, so a temporary one opens them.
@@ -45,7 +45,7 @@ impl Door {
         let connecting = std::thread::spawn(move || -> Result<Vec<std::net::TcpStream>> {
             setns(&network, CloneFlags::CLONE_NEWNET)?;
             let streams = (0..count).map(|_| {
-                let stream = std::net::TcpStream::connect_timeout(&address, PATIENCE)?;
+                let stream = std::net::TcpStream::connect_timeout(&address, REQUEST_TIMEOUT)?;
                 stream.set_nodelay(true)?;
                 stream.set_nonblocking(true)?;
                 anyhow::Ok(stream)
@@ -64,19 +64,19 @@ struct Client {
 }
 
 impl Client {
-    fn new(stream: std::net::TcpStream, door: &Door) -> Result<Self> {
-        Ok(Client { stream: TcpStream::from_std(stream)?, headers: door.headers.clone(), buffer: Vec::new() })
+    fn new(stream: std::net::TcpStream, endpoint: &Endpoint) -> Result<Self> {
+        Ok(Client { stream: TcpStream::from_std(stream)?, headers: endpoint.headers.clone(), buffer: Vec::new() })
     }
 
-    async fn more(&mut self) -> Result<()> {
-        if self.stream.read_buf(&mut self.buffer).await? == 0 || self.buffer.len() > ANSWER_BYTES_MAX {
+    async fn read_more(&mut self) -> Result<()> {
+        if self.stream.read_buf(&mut self.buffer).await? == 0 || self.buffer.len() > RESPONSE_BYTES_MAX {
             bail!("the answer ends early or is too large");
         }
         Ok(())
     }
 
     /// Sends a request, and returns the body of a successful answer.
-    async fn ask(&mut self, (method, path, body): &Question) -> Result<String> {
+    async fn send(&mut self, (method, path, body): &Request) -> Result<String> {
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: localhost\r\n{}Content-Type: application/json\r\n\
              Content-Length: {}\r\n\r\n{body}",
@@ -86,7 +86,7 @@ impl Client {
         self.stream.write_all(request.as_bytes()).await?;
         self.buffer.clear();
         let end = loop {
-            self.more().await?;
+            self.read_more().await?;
             if let Some(end) = self.buffer.windows(4).position(|four| four == b"\r\n\r\n") {
                 break end;
             }
@@ -95,7 +95,7 @@ impl Client {
         let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
         let length: usize = length.with_context(|| format!("an answer without its length: {head}"))?.trim().parse()?;
         while self.buffer.len() < end + 4 + length {
-            self.more().await?;
+            self.read_more().await?;
         }
         let body = String::from_utf8_lossy(&self.buffer[end + 4..]).into_owned();
         if head.split(' ').nth(1).is_some_and(|status| status.starts_with('2')) {
@@ -108,14 +108,14 @@ impl Client {
 
 /// The result of a load.
 #[derive(Debug, Default)]
-pub struct Load {
+pub struct LoadResult {
     /// Answers a second.
     pub per_second: f64,
     /// Milliseconds from request to answer, sorted.
     pub ms: Vec<f64>,
 }
 
-impl Load {
+impl LoadResult {
     /// The time within which so many percent of the answers arrived.
     pub fn percentile(&self, percent: usize) -> f64 {
         let rank = (percent * self.ms.len()).div_ceil(100).max(1);
@@ -129,50 +129,50 @@ fn on_one_thread<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 /// Sends one request to a port.
-pub fn ask(door: &Door, question: &Question) -> Result<String> {
+pub fn send(endpoint: &Endpoint, request: &Request) -> Result<String> {
     on_one_thread(async {
-        let stream = door.connect(1)?.pop().context("a connection")?;
-        timeout(PATIENCE, Client::new(stream, door)?.ask(question)).await?
+        let stream = endpoint.connect(1)?.pop().context("a connection")?;
+        timeout(REQUEST_TIMEOUT, Client::new(stream, endpoint)?.send(request)).await?
     })
 }
 
 /// Runs `clients` for so long, spread over the ports. `question(client, number)` returns the next request of a client.
 /// Any failed request ends the measurement, since a rate with failures in it would not be comparable.
 pub fn closed_loop(
-    doors: &[Door],
+    endpoints: &[Endpoint],
     clients: usize,
-    how_long: Duration,
-    question: impl Fn(usize, usize) -> Question + Clone + 'static,
-) -> Result<Load> {
+    duration: Duration,
+    request: impl Fn(usize, usize) -> Request + Clone + 'static,
+) -> Result<LoadResult> {
     on_one_thread(async {
         let mut ready = Vec::new();
-        for (at, door) in doors.iter().enumerate() {
-            let mine = (at..clients).step_by(doors.len());
-            for (client, stream) in mine.clone().zip(door.connect(mine.len())?) {
-                ready.push((client, Client::new(stream, door)?));
+        for (at, endpoint) in endpoints.iter().enumerate() {
+            let assigned = (at..clients).step_by(endpoints.len());
+            for (client, stream) in assigned.clone().zip(endpoint.connect(assigned.len())?) {
+                ready.push((client, Client::new(stream, endpoint)?));
             }
         }
-        let begun = Instant::now();
+        let start = Instant::now();
         let tasks: Vec<_> = ready
             .into_iter()
             .map(|(client, mut connection)| {
-                let question = question.clone();
+                let request = request.clone();
                 tokio::task::spawn_local(async move {
                     let mut ms = Vec::new();
-                    while begun.elapsed() < how_long {
-                        let asked = Instant::now();
-                        timeout(PATIENCE, connection.ask(&question(client, ms.len()))).await??;
-                        ms.push(asked.elapsed().as_secs_f64() * 1e3);
+                    while start.elapsed() < duration {
+                        let sent_at = Instant::now();
+                        timeout(REQUEST_TIMEOUT, connection.send(&request(client, ms.len()))).await??;
+                        ms.push(sent_at.elapsed().as_secs_f64() * 1e3);
                     }
                     anyhow::Ok(ms)
                 })
             })
             .collect();
-        let mut load = Load::default();
+        let mut load = LoadResult::default();
         for task in tasks {
             load.ms.extend(task.await??);
         }
-        load.per_second = load.ms.len() as f64 / begun.elapsed().as_secs_f64();
+        load.per_second = load.ms.len() as f64 / start.elapsed().as_secs_f64();
         load.ms.sort_by(f64::total_cmp);
         Ok(load)
     })
@@ -181,26 +181,26 @@ pub fn closed_loop(
 /// Sends a request every 50 ms, each on a connection of its own and without cancelling the earlier ones, until one
 /// succeeds. Returns the milliseconds since `begun`. A request that is lost with a leader may wait for seconds, which
 /// should not count.
-pub fn poll_until_good(door: &Door, question: &Question, begun: Instant) -> Result<f64> {
+pub fn poll_until_ok(endpoint: &Endpoint, request: &Request, start: Instant) -> Result<f64> {
     on_one_thread(async {
-        let mut asked = JoinSet::new();
-        while begun.elapsed() < PATIENCE {
+        let mut pending = JoinSet::new();
+        while start.elapsed() < REQUEST_TIMEOUT {
             // The port may not be open yet.
-            if let Some(stream) = door.connect(1).ok().and_then(|mut streams| streams.pop()) {
-                let (mut client, question) = (Client::new(stream, door)?, question.clone());
-                asked.spawn_local(async move { client.ask(&question).await });
+            if let Some(stream) = endpoint.connect(1).ok().and_then(|mut streams| streams.pop()) {
+                let (mut client, request) = (Client::new(stream, endpoint)?, request.clone());
+                pending.spawn_local(async move { client.send(&request).await });
             }
-            let next = tokio::time::sleep(ASK_EVERY);
+            let next = tokio::time::sleep(RETRY_INTERVAL);
             tokio::pin!(next);
             loop {
                 tokio::select! { biased;
-                    Some(answer) = asked.join_next() => if answer?.is_ok() {
-                        return Ok(begun.elapsed().as_secs_f64() * 1e3);
+                    Some(response) = pending.join_next() => if response?.is_ok() {
+                        return Ok(start.elapsed().as_secs_f64() * 1e3);
                     },
                     () = &mut next => break,
                 }
             }
         }
-        bail!("no good answer within {PATIENCE:?}")
+        bail!("no good answer within {REQUEST_TIMEOUT:?}")
     })
 }

@@ -9,11 +9,11 @@
 mod apps;
 mod console;
 mod deaths;
-mod door;
 mod full;
 mod guests;
 mod idle;
 mod images;
+mod ingress;
 mod joins;
 mod ledger;
 mod load;
@@ -37,25 +37,25 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 use smartnode_tests::poll;
-use smartnode_tests::report::{self, Results, Row, Spread};
+use smartnode_tests::report::{self, Results, Row, Summary};
 
 /// Prints the progress.
-pub struct Voice(Instant);
+pub struct ProgressLog(Instant);
 
-impl Voice {
+impl ProgressLog {
     /// Prints one line.
-    pub fn say(&self, words: &str) {
-        eprintln!("{:7.1}s  {words}", self.0.elapsed().as_secs_f64());
+    pub fn info(&self, message: &str) {
+        eprintln!("{:7.1}s  {message}", self.0.elapsed().as_secs_f64());
     }
 }
 
-type Measure = fn(&Voice) -> Result<Vec<Row>>;
+type Measure = fn(&ProgressLog) -> Result<Vec<Row>>;
 
 /// The values of `ROW=`, in the order of a full run. One measurement may give several rows.
 const MEASURES: &[(&str, Measure)] = &[
-    ("join", joins::one),
-    ("join-ten", joins::ten),
-    ("death", deaths::confirmed),
+    ("join", joins::sequential),
+    ("join-ten", joins::concurrent),
+    ("death", deaths::detection),
     ("failover", deaths::failover),
     ("database", deaths::database),
     ("writes", ledger::writes),
@@ -63,7 +63,7 @@ const MEASURES: &[(&str, Measure)] = &[
     ("reads", ledger::reads),
     ("create", machines::create),
     ("image", images::from_peer),
-    ("pull", images::pulled),
+    ("pull", images::from_registry),
     ("share", pool::shares),
     ("burst", pool::burst),
     ("many", pool::many),
@@ -74,19 +74,19 @@ const MEASURES: &[(&str, Measure)] = &[
     ("drain", moves::drain),
     ("copy", volumes::idle),
     ("pgbench", volumes::pgbench),
-    ("door", door::requests),
+    ("door", ingress::requests),
     ("app", apps::rows),
     ("app-many", apps::many),
     ("deploy", tenants::deployments),
     ("token", tenants::tokens),
     ("console", console::rows),
-    ("neighbour", neighbour::story),
+    ("neighbour", neighbour::rows),
     ("full", full::day),
     ("idle", idle::idle),
     ("busy", idle::busy),
     ("slow", slow::writes),
     ("simulator", simulator::runs),
-    ("crowd", simulator::crowd),
+    ("crowd", simulator::membership),
     ("overlay", overlay::rows),
     ("reach", reach::rows),
 ];
@@ -108,24 +108,24 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(wanted: &[String], record: bool) -> Result<()> {
-    if let Some(unknown) = wanted.iter().find(|row| !MEASURES.iter().any(|(name, _)| name == row)) {
+fn run(selected: &[String], record: bool) -> Result<()> {
+    if let Some(unknown) = selected.iter().find(|row| !MEASURES.iter().any(|(name, _)| name == row)) {
         let names: Vec<_> = MEASURES.iter().map(|(name, _)| *name).collect();
         bail!("no row {unknown:?}; there are {}", names.join(", "));
     }
     if !nix::unistd::geteuid().is_root() {
         bail!("the hosts are network namespaces and the machines containers: run this as root");
     }
-    poll::end_on_interrupt()?;
+    poll::handle_signals()?;
     let directory = samples_directory()?;
-    let voice = Voice(Instant::now());
+    let log = ProgressLog(Instant::now());
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
     for (name, measure) in MEASURES {
-        if poll::ended() || !(wanted.is_empty() || wanted.iter().any(|row| row == name)) {
+        if poll::is_interrupted() || !(selected.is_empty() || selected.iter().any(|row| row == name)) {
             continue;
         }
-        voice.say(&format!("== {name}"));
-        match measured(*measure, &voice) {
+        log.info(&format!("== {name}"));
+        match run_measurement(*measure, &log) {
             Ok(found) => {
                 for (place, mut row) in found.into_iter().enumerate() {
                     (row.group, row.place) = ((*name).to_owned(), place);
@@ -135,13 +135,13 @@ fn run(wanted: &[String], record: bool) -> Result<()> {
                 }
             }
             Err(error) => {
-                voice.say(&format!("{name} could not be measured: {error:#}"));
+                log.info(&format!("{name} could not be measured: {error:#}"));
                 failed.push(*name);
             }
         }
     }
     println!("{}raw samples: {}", report::text(&rows), directory.display());
-    if poll::ended() {
+    if poll::is_interrupted() {
         bail!("ended by the user; what had been made is removed");
     }
     if !failed.is_empty() {
@@ -151,16 +151,16 @@ fn run(wanted: &[String], record: bool) -> Result<()> {
 }
 
 /// Runs one measurement. The cluster DSL panics on errors, but the other rows should still be measured.
-fn measured(measure: Measure, voice: &Voice) -> Result<Vec<Row>> {
-    catch_unwind(AssertUnwindSafe(|| measure(voice))).unwrap_or_else(|panic| {
-        let words = panic.downcast_ref::<String>().map(String::as_str);
-        bail!("{}", words.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("it panicked"))
+fn run_measurement(measure: Measure, log: &ProgressLog) -> Result<Vec<Row>> {
+    catch_unwind(AssertUnwindSafe(|| measure(log))).unwrap_or_else(|panic| {
+        let message = panic.downcast_ref::<String>().map(String::as_str);
+        bail!("{}", message.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("it panicked"))
     })
 }
 
 fn samples_directory() -> Result<PathBuf> {
-    let program = std::env::current_exe()?;
-    let target = program.ancestors().find(|path| path.join("CACHEDIR.TAG").exists() || path.ends_with("target"));
+    let binary = std::env::current_exe()?;
+    let target = binary.ancestors().find(|path| path.join("CACHEDIR.TAG").exists() || path.ends_with("target"));
     let directory = target.context("this program is not in a target directory")?.join("bench");
     std::fs::create_dir_all(&directory).with_context(|| format!("cannot make {}", directory.display()))?;
     Ok(directory)
@@ -178,16 +178,17 @@ fn host() -> String {
     format!("{cores} cores, {gib} GiB of memory, Linux {version}")
 }
 
-fn write_record(rows: Vec<Row<Spread>>) -> Result<()> {
+fn write_record(rows: Vec<Row<Summary>>) -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("a package has a parent")?;
-    let known: Results = serde_json::from_str(&std::fs::read_to_string(root.join(RESULTS))?).context(RESULTS)?;
-    let mut results = known.renewed(host(), rows);
+    let previous: Results = serde_json::from_str(&std::fs::read_to_string(root.join(RESULTS))?).context(RESULTS)?;
+    let mut results = previous.merge(host(), rows);
     report::sort(&mut results.rows, &MEASURES.iter().map(|(name, _)| *name).collect::<Vec<_>>());
     let mut json = serde_json::to_string_pretty(&results)?;
     json.push('\n');
     std::fs::write(root.join(RESULTS), json)?;
     let page = root.join(FIGURES);
-    let text = report::replaced(&std::fs::read_to_string(&page)?, &results).context("the page has lost its marks")?;
+    let text =
+        report::replace_section(&std::fs::read_to_string(&page)?, &results).context("the page has lost its marks")?;
     std::fs::write(page, text)?;
     eprintln!("written: {RESULTS}, {FIGURES}");
     Ok(())

@@ -9,11 +9,11 @@ use anyhow::{Context, Result, ensure};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 use smartnode_tests::machines::{IDLE, pid};
-use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, http, poll};
 
-use crate::Voice;
+use crate::ProgressLog;
 
 pub const PORT: u16 = 5_432;
 /// Rounds of a minute: alone, beside the other tenant, and alone again, since the host's own speed drifts.
@@ -40,28 +40,28 @@ const HOGS: [(&str, &str, &str); 6] = [
 ];
 
 /// The p99 of a minute of transactions, in milliseconds.
-pub fn minute(cluster: &Cluster) -> Result<f64> {
+pub fn measure_p99(cluster: &Cluster) -> Result<f64> {
     let logs = tempfile::tempdir()?;
     let mut client = cluster.pgbench(0, PORT);
     client.args(words("--client 4 --rate 100 --time 60 --log")).current_dir(logs.path());
     let client = client.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     // It stands for a program on another computer, which does not wait for this one's cores.
     cluster.run_on(0, "renice", &["-n", "-20", "-p", &client.id().to_string()]).ok();
-    let ran = client.wait_with_output()?;
-    ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+    let output = client.wait_with_output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let log = std::fs::read_to_string(std::fs::read_dir(logs.path())?.next().context("a log")??.path())?;
-    let mut took: Vec<u64> = log.lines().filter_map(|line| line.split(' ').nth(2)?.parse().ok()).collect();
-    took.sort_unstable();
-    Ok(*took.get(took.len() * 99 / 100).context("transactions")? as f64 / 1_000.0)
+    let mut latencies: Vec<u64> = log.lines().filter_map(|line| line.split(' ').nth(2)?.parse().ok()).collect();
+    latencies.sort_unstable();
+    Ok(*latencies.get(latencies.len() * 99 / 100).context("transactions")? as f64 / 1_000.0)
 }
 
 /// Asks for more and more, and for what is the other tenant's, until `is_over`.
-fn take_all(cluster: &Cluster, greedy: &Tenant<'_>, is_over: &AtomicBool) -> Result<()> {
+fn hog_resources(cluster: &Cluster, greedy: &Tenant<'_>, is_over: &AtomicBool) -> Result<()> {
     let head = format!("GET /v1/events HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\n\r\n", greedy.token);
     let _streams: Vec<_> = (0..200).map(|_| http::open(&cluster.lab.host(0).admin_socket(), &head)).collect();
-    let door = |at: u16| SocketAddr::new(cluster.lab.host(0).address, 9_000 + at % 8);
+    let address = |at: u16| SocketAddr::new(cluster.lab.host(0).address, 9_000 + at % 8);
     let connect =
-        || (0..800).filter_map(|at| TcpStream::connect_timeout(&door(at), Duration::from_millis(50)).ok()).collect();
+        || (0..800).filter_map(|at| TcpStream::connect_timeout(&address(at), Duration::from_millis(50)).ok()).collect();
     let _connections: Vec<_> = cluster.in_network(None, connect);
     for number in (0..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
         let fill = "x".repeat(30_000);
@@ -86,21 +86,21 @@ fn take_all(cluster: &Cluster, greedy: &Tenant<'_>, is_over: &AtomicBool) -> Res
 pub struct Cores(CpuSet);
 
 impl Cores {
-    const OWN: Pid = Pid::from_raw(0);
+    const THIS_THREAD: Pid = Pid::from_raw(0);
 
     /// Keeps this thread and what it starts from now on to the first half of them, or the second.
-    fn keep_to(&self, half: usize) -> Result<()> {
+    fn pin_to_half(&self, half: usize) -> Result<()> {
         let all: Vec<usize> = (0..CpuSet::count()).filter(|core| self.0.is_set(*core) == Ok(true)).collect();
         let mut chosen = CpuSet::new();
         let cores = all.chunks(all.len().div_ceil(2)).nth(half).context("this needs two cores")?;
         cores.iter().try_for_each(|core| chosen.set(*core))?;
-        Ok(sched_setaffinity(Self::OWN, &chosen)?)
+        Ok(sched_setaffinity(Self::THIS_THREAD, &chosen)?)
     }
 }
 
 impl Drop for Cores {
     fn drop(&mut self) {
-        let _ = sched_setaffinity(Self::OWN, &self.0);
+        let _ = sched_setaffinity(Self::THIS_THREAD, &self.0);
     }
 }
 
@@ -113,9 +113,9 @@ pub fn small_nodes(cores: Option<&Cores>) -> Result<Cluster> {
         cluster.path("smartnode.toml"),
         format!("front_door = true\nkeep_memory = \"{}KiB\"\n", all_kib.saturating_sub(NODE_KIB)),
     )?;
-    cores.map_or(Ok(()), |cores| cores.keep_to(0))?;
+    cores.map_or(Ok(()), |cores| cores.pin_to_half(0))?;
     cluster.init();
-    cores.map_or(Ok(()), |cores| cores.keep_to(1))?;
+    cores.map_or(Ok(()), |cores| cores.pin_to_half(1))?;
     cluster.join_all();
     for daemon in (0..3).filter_map(|at| cluster.lab.daemon_pid(at)) {
         cluster.run_on(0, "prlimit", &["--pid", &daemon.to_string(), "--nproc=1200:"]).ok();
@@ -124,11 +124,11 @@ pub fn small_nodes(cores: Option<&Cores>) -> Result<Cluster> {
 }
 
 /// The whole story.
-pub fn story(voice: &Voice) -> Result<Vec<Row>> {
-    let what =
+pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
+    let title =
         "p99 of a database's transactions beside a tenant that takes all it can get, in that of the database alone";
-    let mut row = Row::new("neighbour", what, "x", &[Aim::at_most(Statistic::Median, 1.5)]);
-    let cores = Cores(sched_getaffinity(Cores::OWN)?);
+    let mut row = Row::new("neighbour", title, "x", &[Goal::at_most(Statistic::Median, 1.5)]);
+    let cores = Cores(sched_getaffinity(Cores::THIS_THREAD)?);
     let cluster = &small_nodes(Some(&cores))?;
     cluster.pack_postgres(0);
     cluster.cli(0, &words("domain add example.org")).ok();
@@ -139,7 +139,7 @@ pub fn story(voice: &Voice) -> Result<Vec<Row>> {
         cluster.inspect(0, "db"),
         Tenant::create(cluster, "greedy", "--ports 1-5000,9000-9007 --limit machine-disk=256MiB"),
     );
-    let mut alone = (0..ROUNDS[0]).map(|_| minute(cluster)).collect::<Result<Vec<_>>>()?;
+    let mut alone = (0..ROUNDS[0]).map(|_| measure_p99(cluster)).collect::<Result<Vec<_>>>()?;
     for (name, flags, script) in HOGS {
         greedy
             .script(
@@ -149,20 +149,20 @@ pub fn story(voice: &Voice) -> Result<Vec<Row>> {
             .ok();
     }
     let is_over = AtomicBool::new(false);
-    let beside = std::thread::scope(|scope| {
-        let taking = scope.spawn(|| take_all(cluster, &greedy, &is_over));
+    let contended = std::thread::scope(|scope| {
+        let hog = scope.spawn(|| hog_resources(cluster, &greedy, &is_over));
         let round = |number| {
             let drain = (number == ROUNDS[1] / 2)
                 .then(|| cluster.lab.client(0, &words("node drain n3 --wait --timeout 4m")).output());
             if let Some(drain) = drain.transpose()? {
-                let said = String::from_utf8_lossy(&drain.stderr);
-                ensure!(drain.status.success(), "the operator cannot drain a node: {said}");
+                let stderr = String::from_utf8_lossy(&drain.stderr);
+                ensure!(drain.status.success(), "the operator cannot drain a node: {stderr}");
             }
-            minute(cluster).inspect(|p99| voice.say(&format!("{p99:.1} ms, alone {alone:.1?} ms")))
+            measure_p99(cluster).inspect(|p99| log.info(&format!("{p99:.1} ms, alone {alone:.1?} ms")))
         };
         let rounds = (0..ROUNDS[1]).map(round).collect::<Result<Vec<_>>>();
         is_over.store(true, Ordering::Relaxed);
-        taking.join().ok().context("the other tenant's client")?.and(rounds)
+        hog.join().ok().context("the other tenant's client")?.and(rounds)
     })?;
     ensure!(cluster.inspect(0, "db").as_ref().and_then(pid) == before.as_ref().and_then(pid), "the database was ended");
     ensure!(
@@ -175,13 +175,13 @@ pub fn story(voice: &Voice) -> Result<Vec<Row>> {
     }
     poll::until("its machines are gone", || greedy.cli("machine list -o name").ok().stdout.is_empty().then_some(()));
     for _ in 0..ROUNDS[2] {
-        alone.push(minute(cluster)?);
+        alone.push(measure_p99(cluster)?);
     }
     alone.sort_by(f64::total_cmp);
-    let usual = alone[alone.len() / 2];
-    row.ours = beside.iter().map(|p99| p99 / usual).collect();
+    let baseline = alone[alone.len() / 2];
+    row.ours = contended.iter().map(|p99| p99 / baseline).collect();
     row.note(format!(
-        "100 transactions a second, alone with a p99 of {usual:.1} ms (the median of {alone:.1?}). The database's node has half of this host's \
+        "100 transactions a second, alone with a p99 of {baseline:.1} ms (the median of {alone:.1?}). The database's node has half of this host's \
          cores, and answers the other tenant's requests; two more nodes and the clients have the rest, and all share one disk. One node is \
          drained. The database keeps its process, its domain and its secret"
     ));

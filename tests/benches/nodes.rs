@@ -7,18 +7,18 @@ use serde_json::Value;
 use smartnode_tests::{Cluster, http, poll};
 
 /// Interval at which a measured condition is checked.
-pub const LOOK: Duration = Duration::from_millis(2);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Time-out of every measured condition.
-pub const LIMIT: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Milliseconds since this time.
-pub fn ms_since(begun: Instant) -> f64 {
-    begun.elapsed().as_secs_f64() * 1e3
+pub fn ms_since(start: Instant) -> f64 {
+    start.elapsed().as_secs_f64() * 1e3
 }
 
 /// Waits for a condition, and checks it every 2 ms.
 pub fn until<T>(what: &str, condition: impl FnMut() -> Option<T>) -> T {
-    poll::until_every(LOOK, LIMIT, condition, || what.to_owned()).0
+    poll::until_every(POLL_INTERVAL, WAIT_TIMEOUT, condition, || what.to_owned()).0
 }
 
 /// All nodes, according to one of them; `None` when it does not answer.
@@ -29,30 +29,30 @@ pub fn list(cluster: &Cluster, at: usize) -> Option<Vec<Value>> {
 }
 
 /// Whether `asked` reports this liveness of node `of`.
-pub fn says(cluster: &Cluster, asked: usize, of: usize, liveness: &str) -> bool {
-    let name = format!("n{}", of + 1);
-    let is = |node: &Value| node["name"] == *name && node["liveness"] == liveness;
-    list(cluster, asked).is_some_and(|nodes| nodes.iter().any(is))
+pub fn reports(cluster: &Cluster, observer: usize, target: usize, liveness: &str) -> bool {
+    let name = format!("n{}", target + 1);
+    let matches = |node: &Value| node["name"] == *name && node["liveness"] == liveness;
+    list(cluster, observer).is_some_and(|nodes| nodes.iter().any(matches))
 }
 
 /// Waits until every host in `asked` reports this liveness.
-pub fn until_all_say(cluster: &Cluster, asked: &[usize], of: usize, liveness: &str) {
-    for at in asked {
-        until(&format!("n{} says that n{} is {liveness}", at + 1, of + 1), || {
-            says(cluster, *at, of, liveness).then_some(())
+pub fn until_all_report(cluster: &Cluster, observers: &[usize], target: usize, liveness: &str) {
+    for at in observers {
+        until(&format!("n{} says that n{} is {liveness}", at + 1, target + 1), || {
+            reports(cluster, *at, target, liveness).then_some(())
         });
     }
 }
 
 /// Whether a node accepts machines: `asked` reports it as alive and with capacity, and the node itself is ready.
-pub fn is_schedulable(cluster: &Cluster, asked: usize, of: usize) -> bool {
-    let name = format!("n{}", of + 1);
-    let is = |node: &Value| {
+pub fn is_schedulable(cluster: &Cluster, observer: usize, target: usize) -> bool {
+    let name = format!("n{}", target + 1);
+    let matches = |node: &Value| {
         let free = node["free"]["memory_bytes"].as_u64().unwrap_or_default();
         node["name"] == *name && node["liveness"] == "alive" && free > 0
     };
-    http::get(&cluster.lab.host(of).admin_socket(), "/readyz").is_some()
-        && list(cluster, asked).is_some_and(|nodes| nodes.iter().any(is))
+    http::get(&cluster.lab.host(target).admin_socket(), "/readyz").is_some()
+        && list(cluster, observer).is_some_and(|nodes| nodes.iter().any(matches))
 }
 
 /// Waits until every node has a copy of the image.

@@ -4,44 +4,44 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use smartnode_tests::reaching::becomes;
-use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::connectivity::wait_eq;
+use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::routers::{Nat, Routers, shell};
 use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, Reply, poll};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
-use crate::Voice;
-use crate::idle::rest;
+use crate::ProgressLog;
+use crate::idle::pause;
 
 const ROUNDS: usize = 5;
-const STREAM: &str = "--time 3 --json --client";
+const IPERF_ARGS: &str = "--time 3 --json --client";
 /// Time in which tries of direct connections become rare, and for which an idle node is watched.
-const SETTLE: Duration = Duration::from_secs(80);
+const SETTLE_TIME: Duration = Duration::from_secs(80);
 const WINDOW: Duration = Duration::from_secs(60);
 
-fn gbits(reply: Reply) -> Result<f64> {
+fn gbits(reply: CommandOutput) -> Result<f64> {
     Ok(reply.ok().json()["end"]["sum_received"]["bits_per_second"].as_f64().context("iperf3 tells no rate")? / 1e9)
 }
 
 /// A rented server, and two workers behind routers of this kind.
-fn homes(tag: &str, nat: Nat) -> (Cluster, [Routers; 2]) {
+fn nat_cluster(tag: &str, nat: Nat) -> (Cluster, [Routers; 2]) {
     let mut cluster = Cluster::hosts(3, tag);
-    let routers = [1, 2].map(|at| cluster.hide(at, &[nat], Duration::ZERO));
+    let routers = [1, 2].map(|at| cluster.put_behind_nat(at, &[nat], Duration::ZERO));
     cluster.form_with_workers();
     (cluster, routers)
 }
 
 /// Streams between machines of the two workers, once the path between them is this `way`.
-fn streams(cluster: &Cluster, way: &str) -> Result<Vec<f64>> {
+fn streams(cluster: &Cluster, path: &str) -> Result<Vec<f64>> {
     cluster.pack_tools("default");
     cluster.serve("one", "machine create --node n2");
     cluster.serve("two", "machine create --node n3");
-    becomes(way, || {
+    wait_eq(path, || {
         cluster.fetch("one", "two");
         let network = cluster.get(0, "/v1/tenants/default/networks/default").unwrap_or_default();
         network["nodes"][0]["paths"][0]["way"].as_str().unwrap_or_default().to_owned()
     });
-    (0..ROUNDS).map(|_| gbits(cluster.exec(0, "one", &words(&format!("/usr/bin/iperf3 {STREAM} two"))))).collect()
+    (0..ROUNDS).map(|_| gbits(cluster.exec(0, "one", &words(&format!("/usr/bin/iperf3 {IPERF_ARGS} two"))))).collect()
 }
 
 fn sent_bytes(cluster: &Cluster, at: usize) -> Result<f64> {
@@ -49,29 +49,29 @@ fn sent_bytes(cluster: &Cluster, at: usize) -> Result<f64> {
     link[0]["stats64"]["tx"]["bytes"].as_f64().context("ip tells no bytes")
 }
 
-fn behind_nat(voice: &Voice) -> Result<[Row; 3]> {
+fn behind_nat(log: &ProgressLog) -> Result<[Row; 3]> {
     let mut idle = Row::new(
         "nat-idle",
         "an idle worker behind NAT in a fabric of three sends",
         "KB/s",
-        &[Aim::at_most(Statistic::Max, 1.0)],
+        &[Goal::at_most(Statistic::Max, 1.0)],
     );
     let mut relayed =
         Row::new("nat-relayed", "one TCP stream between machines behind two routers, through a relay", "Gbit/s", &[]);
     let mut share =
-        Row::new("nat-share", "the same, in that of the direct path", "x", &[Aim::at_least(Statistic::Median, 0.5)]);
-    let (cluster, routers) = homes("brelay", Nat::Symmetric);
-    rest("it comes to rest", SETTLE);
+        Row::new("nat-share", "the same, in that of the direct path", "x", &[Goal::at_least(Statistic::Median, 0.5)]);
+    let (cluster, routers) = nat_cluster("brelay", Nat::Symmetric);
+    pause("it comes to rest", SETTLE_TIME);
     let before = [sent_bytes(&cluster, 1)?, sent_bytes(&cluster, 2)?];
-    rest("it is watched", WINDOW);
+    pause("it is watched", WINDOW);
     for (at, before) in (1..).zip(before) {
         idle.ours.push((sent_bytes(&cluster, at)? - before) / WINDOW.as_secs_f64() / 1e3);
     }
     relayed.ours = streams(&cluster, "relayed")?;
     drop((cluster, routers));
-    let (cluster, _routers) = homes("bpunch", Nat::PortRestricted);
+    let (cluster, _routers) = nat_cluster("bpunch", Nat::PortRestricted);
     let direct = streams(&cluster, "direct")?;
-    voice.say(&format!("idle {:.2?} KB/s, relayed {:.2?} and direct {direct:.2?} Gbit/s", idle.ours, relayed.ours));
+    log.info(&format!("idle {:.2?} KB/s, relayed {:.2?} and direct {direct:.2?} Gbit/s", idle.ours, relayed.ours));
     share.ours = relayed.ours.iter().zip(&direct).map(|(relayed, direct)| relayed / direct).collect();
     relayed.peer("the direct path between the routers", Ok(direct));
     share.note("the relay shares its cores with both ends");
@@ -80,14 +80,15 @@ fn behind_nat(voice: &Voice) -> Result<[Row; 3]> {
 
 /// Streams from a server to the client on the second host.
 fn downloads(cluster: &Cluster, server: &str) -> Result<Vec<f64>> {
-    let download =
-        |seconds: &str| cluster.run_on(1, "iperf3", &words(&format!("--reverse {STREAM} {server} --time {seconds}")));
+    let download = |seconds: &str| {
+        cluster.run_on(1, "iperf3", &words(&format!("--reverse {IPERF_ARGS} {server} --time {seconds}")))
+    };
     poll::until("the server answers", || (download("1").code == 0).then_some(()));
     (0..ROUNDS).map(|_| gbits(download("3"))).collect()
 }
 
 /// wireguard-go at both ends.
-fn stock(cluster: &Cluster) -> Result<Vec<f64>> {
+fn stock_wireguard(cluster: &Cluster) -> Result<Vec<f64>> {
     let keys = [(); 2].map(|()| shell("key=$(wg genkey); echo $key $(echo $key | wg pubkey)"));
     let configuration = |own: usize| {
         let (private, public, other) = (words(&keys[own])[0], words(&keys[1 - own])[1], 2 - own);
@@ -97,7 +98,7 @@ fn stock(cluster: &Cluster) -> Result<Vec<f64>> {
             own + 1
         )
     };
-    let _tunnels = [0, 1].map(|at| cluster.connect(at, &configuration(at)));
+    let _tunnels = [0, 1].map(|at| cluster.connect_vpn(at, &configuration(at)));
     let mut server =
         cluster.command_on(0, "timeout").args(words("120 iperf3 --server")).stdout(Stdio::null()).spawn()?;
     let measured = downloads(cluster, "10.6.0.1");
@@ -107,17 +108,17 @@ fn stock(cluster: &Cluster) -> Result<Vec<f64>> {
 }
 
 /// All rows.
-pub fn rows(voice: &Voice) -> Result<Vec<Row>> {
+pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
     let mut row = Row::new("vpn", "a download of a wireguard-go client from a machine on its gateway", "Gbit/s", &[]);
     let mut cluster = Cluster::hosts(2, "bvpn");
     cluster.init();
     cluster.pack_tools("default");
-    cluster.say("network create lan --subnet 10.9.0.0/24");
+    cluster.run_ok("network create lan --subnet 10.9.0.0/24");
     cluster.serve("files", "machine create --network lan:10.9.0.7");
-    let tunnel = cluster.connect(1, &cluster.say("vpn create laptop --network lan").stdout);
+    let tunnel = cluster.connect_vpn(1, &cluster.run_ok("vpn create laptop --network lan").stdout);
     row.ours = downloads(&cluster, "10.9.0.7")?;
     drop(tunnel);
-    row.peer("wireguard-go at both ends", stock(&cluster));
+    row.peer("wireguard-go at both ends", stock_wireguard(&cluster));
     drop(cluster);
-    Ok(behind_nat(voice)?.into_iter().chain([row]).collect())
+    Ok(behind_nat(log)?.into_iter().chain([row]).collect())
 }

@@ -6,34 +6,35 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::report::{Goal, Row, Statistic};
 
-use crate::Voice;
+use crate::ProgressLog;
 
 /// Seeds in a round, and number of rounds.
 const SEEDS: u64 = 10;
 const ROUNDS: u64 = 3;
 /// The first seed. No test runs these seeds.
-const FROM: u64 = 900_000;
+const FIRST_SEED: u64 = 900_000;
 /// Number of sixty-second runs in the aim, and number of runs that are measured instead.
-const MANY: f64 = 1_000.0;
-const SOME: u64 = 100;
+const TARGET_RUNS: f64 = 1_000.0;
+const MEASURED_RUNS: u64 = 100;
 /// Number of nodes in the membership run.
-const CROWD: &str = "1000";
+const MEMBERSHIP_NODES: &str = "1000";
 
 /// The simulator, as built by `make swarm`.
 fn simulator() -> Result<PathBuf> {
-    let program = std::env::current_exe()?;
-    let target = program.ancestors().find(|path| path.ends_with("target"));
+    let binary = std::env::current_exe()?;
+    let target = binary.ancestors().find(|path| path.ends_with("target"));
     let found = target.context("this program is not in a target directory")?.join("swarm/smartnode-sim");
     ensure!(found.exists(), "{} is missing: cargo build --profile swarm -p smartnode-sim", found.display());
     Ok(found)
 }
 
 fn json(arguments: &[&str]) -> Result<Value> {
-    let ran = Command::new(simulator()?).args(arguments).args(["--output", "json"]).stderr(Stdio::null()).output()?;
-    let told = serde_json::from_slice(&ran.stdout);
-    told.with_context(|| format!("smartnode-sim {} told nothing", arguments.join(" ")))
+    let output =
+        Command::new(simulator()?).args(arguments).args(["--output", "json"]).stderr(Stdio::null()).output()?;
+    let report = serde_json::from_slice(&output.stdout);
+    report.with_context(|| format!("smartnode-sim {} told nothing", arguments.join(" ")))
 }
 
 fn number(value: &Value, name: &str) -> Result<f64> {
@@ -42,50 +43,51 @@ fn number(value: &Value, name: &str) -> Result<f64> {
 
 fn swarm(from: u64, seeds: u64, jobs: u64) -> Result<Value> {
     let [from, seeds, jobs] = [from, seeds, jobs].map(|number| number.to_string());
-    let told =
+    let report =
         json(&["swarm", "--from", &from, "--seeds", &seeds, "--jobs", &jobs, "--nodes", "5", "--seconds", "60"])?;
-    match number(&told, "failed")? {
-        0.0 => Ok(told),
+    match number(&report, "failed")? {
+        0.0 => Ok(report),
         failed => bail!("{failed} seeds failed: their figures are worth nothing"),
     }
 }
 
 /// Measures whole nodes under all faults.
-pub fn runs(voice: &Voice) -> Result<Vec<Row>> {
-    let (median, what) =
+pub fn runs(log: &ProgressLog) -> Result<Vec<Row>> {
+    let (median, title) =
         (Statistic::Median, "five whole nodes under all faults: simulated node-seconds a second, one core");
-    let mut one = Row::new("simulator", what, "1/s", &[Aim::at_least(median, 300.0)]);
+    let mut one = Row::new("simulator", title, "1/s", &[Goal::at_least(median, 300.0)]);
     for round in 0..ROUNDS {
-        one.ours.push(number(&swarm(FROM + round * SEEDS, SEEDS, 1)?, "node_seconds_per_second")?);
-        voice.say(&format!("{:.0} node-seconds a second", one.ours.last().copied().unwrap_or_default()));
+        one.ours.push(number(&swarm(FIRST_SEED + round * SEEDS, SEEDS, 1)?, "node_seconds_per_second")?);
+        log.info(&format!("{:.0} node-seconds a second", one.ours.last().copied().unwrap_or_default()));
     }
-    let what = "a thousand of their runs of 60 s, on two cores";
-    let mut many = Row::new("simulator-swarm", what, "min", &[Aim::at_most(median, 20.0)]);
-    let took = number(&swarm(FROM, SOME, 2)?, "wall_seconds")?;
-    many.ours.push(took * MANY / SOME as f64 / 60.0);
-    many.note(format!("{SOME} were run; the figure is ten times their time"));
+    let title = "a thousand of their runs of 60 s, on two cores";
+    let mut many = Row::new("simulator-swarm", title, "min", &[Goal::at_most(median, 20.0)]);
+    let took = number(&swarm(FIRST_SEED, MEASURED_RUNS, 2)?, "wall_seconds")?;
+    many.ours.push(took * TARGET_RUNS / MEASURED_RUNS as f64 / 60.0);
+    many.note(format!("{MEASURED_RUNS} were run; the figure is ten times their time"));
     Ok(vec![one, many])
 }
 
 /// Measures membership alone.
-pub fn crowd(voice: &Voice) -> Result<Vec<Row>> {
-    let most = Statistic::Max;
-    let what = "membership of 1000 nodes alone: simulated node-seconds a second, one core";
-    let mut speed = Row::new("crowd", what, "1/s", &[Aim::at_least(Statistic::Median, 100_000.0)]);
-    let what = "the same: a death is known to all, p99 of all survivors";
-    let mut death = Row::new("crowd-death", what, "ms", &[Aim::at_most(most, 5_000.0)]);
+pub fn membership(log: &ProgressLog) -> Result<Vec<Row>> {
+    let max = Statistic::Max;
+    let title = "membership of 1000 nodes alone: simulated node-seconds a second, one core";
+    let mut speed = Row::new("crowd", title, "1/s", &[Goal::at_least(Statistic::Median, 100_000.0)]);
+    let title = "the same: a death is known to all, p99 of all survivors";
+    let mut death = Row::new("crowd-death", title, "ms", &[Goal::at_most(max, 5_000.0)]);
     for seed in ["1", "2", "3"] {
-        let told = json(&["membership", "--nodes", CROWD, "--seconds", "120", "--seed", seed])?;
-        ensure!(number(&told, "unaware")? == 0.0, "some do not know of a death at all");
-        speed.ours.push(number(&told, "node_seconds_per_second")?);
-        death.ours.push(number(&told, "detection_p99_ms")?);
-        voice.say(&format!("seed {seed}: {:.0} node-seconds a second", number(&told, "node_seconds_per_second")?));
+        let report = json(&["membership", "--nodes", MEMBERSHIP_NODES, "--seconds", "120", "--seed", seed])?;
+        ensure!(number(&report, "unaware")? == 0.0, "some do not know of a death at all");
+        speed.ours.push(number(&report, "node_seconds_per_second")?);
+        death.ours.push(number(&report, "detection_p99_ms")?);
+        log.info(&format!("seed {seed}: {:.0} node-seconds a second", number(&report, "node_seconds_per_second")?));
     }
     speed.note("each node probes every 300 ms, which is 6.7 datagrams a second; foca 2.0 finds a member by going through all of them");
-    let what = "the same for an hour with 5 % loss, a tenth of them paused for 20 s: nodes held for dead, and not dead";
-    let mut wrong = Row::new("crowd-false", what, "", &[Aim::at_most(most, 0.0)]);
+    let title =
+        "the same for an hour with 5 % loss, a tenth of them paused for 20 s: nodes held for dead, and not dead";
+    let mut false_deaths = Row::new("crowd-false", title, "", &[Goal::at_most(max, 0.0)]);
     let hour = ["--seconds", "3600", "--loss", "5", "--paused", "10", "--pause", "20", "--deaths", "0"];
-    let told = json(&[&["membership", "--nodes", CROWD][..], &hour].concat())?;
-    wrong.ours.push(number(&told, "false_deaths")?);
-    Ok(vec![speed, death, wrong])
+    let report = json(&[&["membership", "--nodes", MEMBERSHIP_NODES][..], &hour].concat())?;
+    false_deaths.ours.push(number(&report, "false_deaths")?);
+    Ok(vec![speed, death, false_deaths])
 }

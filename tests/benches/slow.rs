@@ -10,58 +10,58 @@ use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use smartnode_tests::Cluster;
-use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::report::{Goal, Row, Statistic};
 
-use crate::Voice;
-use crate::ledger::{door, fabric, label};
+use crate::ProgressLog;
+use crate::ledger::{admin_endpoint, cluster_with_machines, label};
 use crate::load;
 
 const CLIENTS: usize = 16;
 const ROUNDS: usize = 3;
-const ROUND: Duration = Duration::from_secs(20);
+const ROUND_DURATION: Duration = Duration::from_secs(20);
 /// A turn has ten slots.
 const SLOT: Duration = Duration::from_millis(10);
 const SLOTS: usize = 10;
 
 /// Processes that run in turns. When this is dropped, all run again.
-struct Turns {
-    over: Arc<AtomicBool>,
-    taking: Option<JoinHandle<()>>,
+struct TimeSlicer {
+    stop: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
 }
 
-impl Turns {
-    fn of(pids: Vec<u32>) -> Self {
-        let over = Arc::new(AtomicBool::new(false));
-        let until = over.clone();
-        Turns { over, taking: Some(std::thread::spawn(move || poll_turns(&pids, &until))) }
+impl TimeSlicer {
+    fn start(pids: Vec<u32>) -> Self {
+        let stop = Arc::new(AtomicBool::new(false));
+        let thread_stop = stop.clone();
+        TimeSlicer { stop, thread: Some(std::thread::spawn(move || poll_slots(&pids, &thread_stop))) }
     }
 }
 
-impl Drop for Turns {
+impl Drop for TimeSlicer {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
-        if let Some(taking) = self.taking.take() {
-            let _ = taking.join();
+        self.stop.store(true, Ordering::Relaxed);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
         }
     }
 }
 
 /// Runs each process only in its own slot of every turn.
-fn poll_turns(pids: &[u32], over: &AtomicBool) {
-    let tell = |pid: &u32, signal: Signal| {
+fn poll_slots(pids: &[u32], stop: &AtomicBool) {
+    let send = |pid: &u32, signal: Signal| {
         let _ = kill(Pid::from_raw(*pid as i32), signal);
     };
-    let apart = (SLOTS / pids.len().max(1)).max(1);
-    pids.iter().for_each(|pid| tell(pid, Signal::SIGSTOP));
-    while !over.load(Ordering::Relaxed) {
+    let stride = (SLOTS / pids.len().max(1)).max(1);
+    pids.iter().for_each(|pid| send(pid, Signal::SIGSTOP));
+    while !stop.load(Ordering::Relaxed) {
         for slot in 0..SLOTS {
-            let awake = pids.get(slot / apart).filter(|_| slot % apart == 0);
-            awake.into_iter().for_each(|pid| tell(pid, Signal::SIGCONT));
+            let awake = pids.get(slot / stride).filter(|_| slot % stride == 0);
+            awake.into_iter().for_each(|pid| send(pid, Signal::SIGCONT));
             std::thread::sleep(SLOT);
-            awake.into_iter().for_each(|pid| tell(pid, Signal::SIGSTOP));
+            awake.into_iter().for_each(|pid| send(pid, Signal::SIGSTOP));
         }
     }
-    pids.iter().for_each(|pid| tell(pid, Signal::SIGCONT));
+    pids.iter().for_each(|pid| send(pid, Signal::SIGCONT));
 }
 
 /// The newest term that a node knows.
@@ -71,23 +71,23 @@ fn term(cluster: &Cluster) -> Result<f64> {
 }
 
 /// Measures acknowledged writes a second, and elections.
-pub fn writes(voice: &Voice) -> Result<Vec<Row>> {
-    let what = "acknowledged ledger writes where each daemon runs a tenth of the time, three nodes, 16 clients";
-    let mut rate = Row::new("slow-writes", what, "1/s", &[Aim::at_least(Statistic::Median, 10.0)]);
-    let what = "the same: elections in 20 s";
-    let mut elections = Row::new("slow-elections", what, "", &[Aim::at_most(Statistic::Max, 2.0)]);
+pub fn writes(log: &ProgressLog) -> Result<Vec<Row>> {
+    let title = "acknowledged ledger writes where each daemon runs a tenth of the time, three nodes, 16 clients";
+    let mut rate = Row::new("slow-writes", title, "1/s", &[Goal::at_least(Statistic::Median, 10.0)]);
+    let title = "the same: elections in 20 s";
+    let mut elections = Row::new("slow-elections", title, "", &[Goal::at_most(Statistic::Max, 2.0)]);
     rate.note("each daemon is stopped but for 10 ms of every 100 ms, and no two of them run at once");
-    let cluster = fabric(CLIENTS, "bslow")?;
-    let doors = (0..3).map(|at| door(&cluster, at)).collect::<Result<Vec<_>>>()?;
+    let cluster = cluster_with_machines(CLIENTS, "bslow")?;
+    let endpoints = (0..3).map(|at| admin_endpoint(&cluster, at)).collect::<Result<Vec<_>>>()?;
     let pids: Vec<u32> = (0..3).filter_map(|at| cluster.lab.daemon_pid(at)).collect();
     for _ in 0..ROUNDS {
         let before = term(&cluster)?;
-        let turns = Turns::of(pids.clone());
-        let load = load::closed_loop(&doors, CLIENTS, ROUND, label);
-        drop(turns);
+        let slicer = TimeSlicer::start(pids.clone());
+        let load = load::closed_loop(&endpoints, CLIENTS, ROUND_DURATION, label);
+        drop(slicer);
         rate.ours.push(load?.per_second);
         elections.ours.push(term(&cluster)? - before);
-        voice.say(&format!("{:.0?} 1/s, {:?} elections", rate.ours, elections.ours));
+        log.info(&format!("{:.0?} 1/s, {:?} elections", rate.ours, elections.ours));
     }
     Ok(vec![rate, elections])
 }

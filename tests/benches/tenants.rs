@@ -6,79 +6,81 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use smartnode_tests::machines::{IDLE, IMAGE};
-use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::tenants::Tenant;
 use smartnode_tests::{Cluster, http};
 
-use crate::Voice;
+use crate::ProgressLog;
 
 const ROUNDS: usize = 7;
-const SILENT: usize = 10_000;
+const IDLE_CONNECTIONS: usize = 10_000;
 const PROJECTS: usize = 100;
 const SERVICES: usize = 10;
 
-fn ms_since(begun: Instant) -> f64 {
-    begun.elapsed().as_secs_f64() * 1_000.0
+fn ms_since(start: Instant) -> f64 {
+    start.elapsed().as_secs_f64() * 1_000.0
 }
 
 /// The check of a token, and a client among silent connections.
-pub fn tokens(voice: &Voice) -> Result<Vec<Row>> {
-    let what = "what a request takes longer with one of 1,000 API tokens than as root at the same socket";
-    let mut check = Row::new("token", what, "us", &[Aim::at_most(Statistic::Median, 20.0)]);
-    let what = format!(
-        "p99 of a client's requests over new TLS connections, while another host has opened {SILENT} that say nothing"
+pub fn tokens(log: &ProgressLog) -> Result<Vec<Row>> {
+    let title = "what a request takes longer with one of 1,000 API tokens than as root at the same socket";
+    let mut check = Row::new("token", title, "us", &[Goal::at_most(Statistic::Median, 20.0)]);
+    let title = format!(
+        "p99 of a client's requests over new TLS connections, while another host has opened {IDLE_CONNECTIONS} that say nothing"
     );
-    let mut tail = Row::new("token-silent", &what, "ms", &[Aim::at_most(Statistic::Max, 100.0)]);
+    let mut tail = Row::new("token-silent", &title, "ms", &[Goal::at_most(Statistic::Max, 100.0)]);
     tail.note("each request is a run of `smartnode whoami`, with the start of its process");
     let mut cluster = Cluster::hosts(2, "btoken");
     let address = SocketAddr::new(cluster.lab.host(0).address, 7_421);
     cluster.lab.start_daemon(0, &["init", "--admin-listen", &address.to_string()])?;
     cluster.wait_ready(0);
     let (tenant, socket) = (Tenant::create(&cluster, "a", "--limit requests=none"), cluster.lab.host(0).admin_socket());
-    let order = json!({ "role": "auditor" }).to_string();
-    let made: Vec<_> = (0..1_000).map(|_| http::ask(&socket, "POST", "/v1/api-tokens", &[], &order)).collect();
-    let header = format!("Authorization: Bearer {}", made[0].json()["token"].as_str().context("a token")?);
+    let request = json!({ "role": "auditor" }).to_string();
+    let created: Vec<_> = (0..1_000).map(|_| http::request(&socket, "POST", "/v1/api-tokens", &[], &request)).collect();
+    let header = format!("Authorization: Bearer {}", created[0].json()["token"].as_str().context("a token")?);
     for _ in 0..ROUNDS {
         let mut took: [Vec<f64>; 2] = Default::default();
         for (side, headers) in [&[][..], &[header.as_str()]].into_iter().enumerate().cycle().take(4_000) {
-            let begun = Instant::now();
-            ensure!(http::ask(&socket, "GET", "/v1/version", headers, "").status == 200, "it is refused");
-            took[side].push(ms_since(begun) * 1_000.0);
+            let start = Instant::now();
+            ensure!(http::request(&socket, "GET", "/v1/version", headers, "").status == 200, "it is refused");
+            took[side].push(ms_since(start) * 1_000.0);
         }
         took.iter_mut().for_each(|side| side.sort_by(f64::total_cmp));
         check.ours.push(took[1][1_000] - took[0][1_000]);
     }
     let ca = cluster.lab.host(0).data_dir.join("ca.pem").display().to_string();
-    let asked = ["--admin", &format!("https://{address}"), "--ca", &ca, "whoami"].map(str::to_owned);
+    let args = ["--admin", &format!("https://{address}"), "--ca", &ca, "whoami"].map(str::to_owned);
     nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE)
-        .and_then(|(_, most)| nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE, most, most))?;
+        .and_then(|(_, max)| nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE, max, max))?;
     for _ in 0..3 {
         let open = || {
-            (0..SILENT).filter_map(|_| TcpStream::connect_timeout(&address, Duration::from_millis(50)).ok()).collect()
+            (0..IDLE_CONNECTIONS)
+                .filter_map(|_| TcpStream::connect_timeout(&address, Duration::from_millis(50)).ok())
+                .collect()
         };
-        let (silent, mut took): (Vec<TcpStream>, _) = (cluster.in_network(Some(1), open), Vec::new());
+        let (idle, mut took): (Vec<TcpStream>, _) = (cluster.in_network(Some(1), open), Vec::new());
         for _ in 0..100 {
-            let begun = Instant::now();
-            ensure!(tenant.command(&asked.each_ref().map(String::as_str)).output()?.status.success(), "it is refused");
-            took.push(ms_since(begun));
+            let start = Instant::now();
+            ensure!(tenant.command(&args.each_ref().map(String::as_str)).output()?.status.success(), "it is refused");
+            took.push(ms_since(start));
         }
         took.sort_by(f64::total_cmp);
-        voice.say(&format!("{} connections: {:.1} ms", silent.len(), took[98]));
+        log.info(&format!("{} connections: {:.1} ms", idle.len(), took[98]));
         tail.ours.push(took[98]);
     }
     Ok(vec![check, tail])
 }
 
 /// `up` without changes, and `app deploy`, among many projects.
-pub fn deployments(voice: &Voice) -> Result<Vec<Row>> {
-    let what = format!("`up` without changes, of one of {PROJECTS} projects with {SERVICES} services each");
-    let mut up = Row::new("up", &what, "ms", &[Aim::at_most(Statistic::Median, 300.0)]);
+pub fn deployments(log: &ProgressLog) -> Result<Vec<Row>> {
+    let title = format!("`up` without changes, of one of {PROJECTS} projects with {SERVICES} services each");
+    let mut up = Row::new("up", &title, "ms", &[Goal::at_most(Statistic::Median, 300.0)]);
     up.note("three nodes; the services of the other projects have no machines");
-    let what = "`app deploy` of a new version, until it answers and the old one has gone";
-    let mut deploy = Row::new("app-deploy", what, "ms", &[Aim::at_most(Statistic::Median, 1_000.0)]);
+    let title = "`app deploy` of a new version, until it answers and the old one has gone";
+    let mut deploy = Row::new("app-deploy", title, "ms", &[Goal::at_most(Statistic::Median, 1_000.0)]);
     deploy.note("a second of this is the time for which the new version must stay ready before the old one is stopped");
-    let cluster = Cluster::of(3, "bup");
-    cluster.pack(0);
+    let cluster = Cluster::new(3, "bup");
+    cluster.pack_image(0);
     let (path, app) = (cluster.path("compose.yaml").display().to_string(), cluster.path("app").display().to_string());
     for project in (0..PROJECTS).rev() {
         let service = json!({ "image": IMAGE, "command": ["/bin/sh", "-c", IDLE], "scale": u8::from(project == 0), "network_mode": "none" });
@@ -90,17 +92,17 @@ pub fn deployments(voice: &Voice) -> Result<Vec<Row>> {
     cluster.cli(0, &["app", "init", &app]).ok();
     cluster.cli(0, &["app", "deploy", &app]).ok();
     for round in 0..ROUNDS {
-        let begun = Instant::now();
+        let start = Instant::now();
         cluster.cli(round % 3, &["up", "--file", &path]).ok();
-        up.ours.push(ms_since(begun));
+        up.ours.push(ms_since(start));
         std::fs::write(
             format!("{app}/main.js"),
             format!("export default {{ fetch: () => new Response('{round}') }};"),
         )?;
-        let begun = Instant::now();
+        let start = Instant::now();
         cluster.cli(0, &["app", "deploy", &app]).ok();
-        deploy.ours.push(ms_since(begun));
+        deploy.ours.push(ms_since(start));
     }
-    voice.say(&format!("{:.0?} ms, {:.0?} ms", up.ours, deploy.ours));
+    log.info(&format!("{:.0?} ms, {:.0?} ms", up.ours, deploy.ours));
     Ok(vec![up, deploy])
 }

@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
-use smartnode_lab::outside::Outside;
-use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_lab::external_client::ExternalClient;
+use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::{Cluster, poll, smartnode};
 
-use crate::Voice;
-use crate::idle::{rest, usage};
-use crate::moves::{lxd_moves, moved};
+use crate::ProgressLog;
+use crate::idle::{pause, usage};
+use crate::moves::{lxd_moves, move_once};
 use crate::nodes::until_image_everywhere;
 use crate::peers::lxd;
 
 /// A script that fills a GiB once, and then rewrites another hundredth of it every second, while the counter runs.
-const BUSY: &str = r#"
+const WRITE_SCRIPT: &str = r#"
     [ -f /data/whole ] || { dd if=/dev/urandom of=/data/blob bs=1M count=1024 && echo > /data/whole; } || exit 1
     part=0
     while :; do
@@ -29,49 +29,49 @@ const BUSY: &str = r#"
 const MOVES: usize = 8;
 
 /// Measures moves of a machine whose volume has a GiB, of which it rewrites a hundredth every second.
-pub fn moves(voice: &Voice) -> Result<Vec<Row>> {
-    let what = "move of a machine with a volume of 1 GiB, of which it writes 1 % a second: without an answer";
-    let mut row = Row::new("move-volume", what, "ms", &[Aim::at_most(Statistic::P95, 100.0)]);
-    let mut whole = Row::new("move-volume-command", "the whole `machine move --wait` of that", "ms", &[]);
-    let cluster = Cluster::of(3, "bmvol");
-    let program = smartnode().display().to_string();
-    cluster.cli(0, &["image", "from-host", "busy", &program, "/bin/sh", "/bin/dd", "/bin/sleep"]).ok();
+pub fn moves(log: &ProgressLog) -> Result<Vec<Row>> {
+    let title = "move of a machine with a volume of 1 GiB, of which it writes 1 % a second: without an answer";
+    let mut row = Row::new("move-volume", title, "ms", &[Goal::at_most(Statistic::P95, 100.0)]);
+    let mut total = Row::new("move-volume-command", "the whole `machine move --wait` of that", "ms", &[]);
+    let cluster = Cluster::new(3, "bmvol");
+    let binary = smartnode().display().to_string();
+    cluster.cli(0, &["image", "from-host", "busy", &binary, "/bin/sh", "/bin/dd", "/bin/sleep"]).ok();
     until_image_everywhere(&cluster);
     cluster.cli(0, &["volume", "create", "data", "--size", "2GiB"]).ok();
     let head = ["machine", "create", "counter", "--image", "busy", "--network", "none", "--volume", "data:/data"];
-    let serve = ["--publish", "8080:8080", "--wait", "--", "/bin/sh", "-c", BUSY, "busy", &program];
+    let serve = ["--publish", "8080:8080", "--wait", "--", "/bin/sh", "-c", WRITE_SCRIPT, "busy", &binary];
     cluster.cli(0, &[&head[..], &serve].concat()).ok();
     let nodes = cluster.lab.hosts().iter().map(|host| SocketAddr::new(host.address, 8080));
-    let outside = Outside::start(&cluster.lab.switch(), nodes.collect()).context("a client outside")?;
+    let client = ExternalClient::start(&cluster.lab.switch(), nodes.collect()).context("a client outside")?;
     for _ in 0..MOVES {
-        let (outage, command) = moved(&cluster, &outside)?;
+        let (outage, command) = move_once(&cluster, &client)?;
         row.ours.push(outage);
-        whole.ours.push(command);
-        voice.say(&format!("moved: {outage:.0} ms without an answer, the command {command:.0} ms"));
+        total.ours.push(command);
+        log.info(&format!("moved: {outage:.0} ms without an answer, the command {command:.0} ms"));
     }
-    drop(outside);
+    drop(client);
     drop(cluster);
-    row.peer(lxd::NAME, lxd_moves(voice, 1024));
+    row.peer(lxd::NAME, lxd_moves(log, 1024));
     row.note("LXD: as above, with 1 GiB on the container's disk, to which nobody writes");
-    Ok(vec![row, whole])
+    Ok(vec![row, total])
 }
 
 /// The time of a volume's newest complete copy, and for how many milliseconds writers were paused for it.
-pub fn copy(cluster: &Cluster, at: usize, volume: &str) -> Option<(u64, f64)> {
+pub fn latest_copy(cluster: &Cluster, at: usize, volume: &str) -> Option<(u64, f64)> {
     let volume: Value = cluster.get(at, &format!("/v1/tenants/default/volumes/{volume}"))?;
     let copies = volume["copies"].as_array()?.iter().filter(|copy| copy["complete"] == true);
     let copies = copies.filter_map(|copy| Some((copy["as_of_ms"].as_u64()?, copy["pause_us"].as_f64()? / 1e3)));
-    copies.max_by_key(|(moment, _)| *moment)
+    copies.max_by_key(|(as_of_ms, _)| *as_of_ms)
 }
 
 /// Waits for a copy that is newer than `after`.
 pub fn until_copied(cluster: &Cluster, at: usize, volume: &str, after: u64) -> (u64, f64) {
-    let look = || copy(cluster, at, volume).filter(|(moment, _)| *moment > after);
-    poll::until(&format!("{volume} has a younger copy"), look).0
+    let newer_copy = || latest_copy(cluster, at, volume).filter(|(as_of_ms, _)| *as_of_ms > after);
+    poll::until(&format!("{volume} has a younger copy"), newer_copy).0
 }
 
 /// A script that creates 100,000 files, and then does nothing.
-const FILES: &str = r#"
+const FILES_SCRIPT: &str = r#"
     directory=0
     while [ $directory -lt 100 ]; do
         mkdir /data/$directory
@@ -89,27 +89,27 @@ const FILES: &str = r#"
 const WINDOW: Duration = Duration::from_secs(15);
 
 /// Measures copies of a volume without writes.
-pub fn idle(voice: &Voice) -> Result<Vec<Row>> {
-    let what = "a copy every 5 s of an idle volume of 10 GiB with 100,000 files: of a core of its node";
-    let mut cpu = Row::new("copy-cpu", what, "%", &[Aim::at_most(Statistic::Median, 1.0)]);
-    let what = "the same: for how long writers would stand still";
-    let mut pause = Row::new("copy-pause", what, "ms", &[Aim::at_most(Statistic::Max, 30.0)]);
+pub fn idle(log: &ProgressLog) -> Result<Vec<Row>> {
+    let title = "a copy every 5 s of an idle volume of 10 GiB with 100,000 files: of a core of its node";
+    let mut cpu = Row::new("copy-cpu", title, "%", &[Goal::at_most(Statistic::Median, 1.0)]);
+    let title = "the same: for how long writers would stand still";
+    let mut pause = Row::new("copy-pause", title, "ms", &[Goal::at_most(Statistic::Max, 30.0)]);
     cpu.note("CPU time of the node's daemon beyond what it took just before, when the volume had no copies");
-    let cluster = Cluster::of(2, "bcopy");
+    let cluster = Cluster::new(2, "bcopy");
     cluster.cli(0, &["image", "from-host", "files", "/bin/sh", "/bin/mkdir", "/bin/sleep"]).ok();
     cluster.cli(0, &["volume", "create", "files", "--size", "10GiB"]).ok();
     let head = ["machine", "create", "files", "--image", "files", "--network", "none", "--volume", "files:/data"];
-    cluster.cli(0, &[&head[..], &["--node", "n1", "--", "/bin/sh", "-c", FILES]].concat()).ok();
-    let whole = || cluster.cli(0, &["machine", "logs", "files"]).stdout.contains("whole").then_some(());
-    poll::until("all files are there", whole);
+    cluster.cli(0, &[&head[..], &["--node", "n1", "--", "/bin/sh", "-c", FILES_SCRIPT]].concat()).ok();
+    let is_done = || cluster.cli(0, &["machine", "logs", "files"]).stdout.contains("whole").then_some(());
+    poll::until("all files are there", is_done);
 
     let daemon = cluster.lab.daemon_pid(0).context("a daemon")?;
     let percent = || {
         let before = usage(daemon)?.1;
-        rest("it is watched", WINDOW);
+        pause("it is watched", WINDOW);
         anyhow::Ok((usage(daemon)?.1 - before) * 100.0 / WINDOW.as_secs_f64())
     };
-    rest("the kernel has written everything", Duration::from_secs(10));
+    pause("the kernel has written everything", Duration::from_secs(10));
     let without = percent()?;
     cluster.cli(0, &["volume", "copies", "files", "1", "--every", "5s"]).ok();
     // The first round sends everything, and the second one the writes since then.
@@ -118,11 +118,11 @@ pub fn idle(voice: &Voice) -> Result<Vec<Row>> {
     let with = percent()?;
     cpu.ours = vec![(with - without).max(0.0)];
     for _ in 0..3 {
-        let (moment, stood) = until_copied(&cluster, 0, "files", last);
-        pause.ours.push(stood);
-        last = moment;
+        let (as_of_ms, pause_ms) = until_copied(&cluster, 0, "files", last);
+        pause.ours.push(pause_ms);
+        last = as_of_ms;
     }
-    voice.say(&format!("{without:.2} % without copies, {with:.2} % with them; pauses {:.1?} ms", pause.ours));
+    log.info(&format!("{without:.2} % without copies, {with:.2} % with them; pauses {:.1?} ms", pause.ours));
     Ok(vec![cpu, pause])
 }
 
@@ -134,19 +134,19 @@ const PORTS: [u16; 2] = [5432, 5433];
 /// Transactions a second of a database.
 fn transactions(cluster: &Cluster, port: u16) -> Result<f64> {
     let mut load = cluster.pgbench(0, port);
-    let done = load.args(["--no-vacuum", "--client=8", "--jobs=2", "--time", ROUND_SECONDS]).output()?;
-    let text = String::from_utf8_lossy(&done.stdout).into_owned();
+    let output = load.args(["--no-vacuum", "--client=8", "--jobs=2", "--time", ROUND_SECONDS]).output()?;
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let rate = text.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
-    rate.with_context(|| format!("pgbench tells no rate: {}", String::from_utf8_lossy(&done.stderr)))
+    rate.with_context(|| format!("pgbench tells no rate: {}", String::from_utf8_lossy(&output.stderr)))
 }
 
 /// Measures pgbench on a volume with copies, and in a directory of the same host.
-pub fn pgbench(voice: &Voice) -> Result<Vec<Row>> {
-    let what = "pgbench, 8 clients, on a volume with a copy every 5 s";
-    let mut rate = Row::new("pgbench", what, "1/s", &[]);
-    let what = "the same, in what it gives in a plain directory";
-    let mut ratio = Row::new("pgbench-ratio", what, "x", &[Aim::at_least(Statistic::Median, 0.85)]);
-    let cluster = Cluster::of(2, "bpgb");
+pub fn pgbench(log: &ProgressLog) -> Result<Vec<Row>> {
+    let title = "pgbench, 8 clients, on a volume with a copy every 5 s";
+    let mut rate = Row::new("pgbench", title, "1/s", &[]);
+    let title = "the same, in what it gives in a plain directory";
+    let mut ratio = Row::new("pgbench-ratio", title, "x", &[Goal::at_least(Statistic::Median, 0.85)]);
+    let cluster = Cluster::new(2, "bpgb");
     cluster.pack_postgres(0);
     cluster.cli(0, &["volume", "create", "data", "--size", "4GiB", "--copies", "1", "--every", "5s"]).ok();
     cluster.create_postgres(0, "copied", PORTS[0], &["--node", "n1", "--volume", "data:/data"]);
@@ -156,12 +156,12 @@ pub fn pgbench(voice: &Voice) -> Result<Vec<Row>> {
     let (mut plain, mut copies) = (Vec::new(), 0);
     for round in 0..ROUNDS {
         rate.ours.push(transactions(&cluster, PORTS[0])?);
-        let now = copy(&cluster, 0, "data").map_or(last, |(moment, _)| moment);
+        let now = latest_copy(&cluster, 0, "data").map_or(last, |(as_of_ms, _)| as_of_ms);
         copies += usize::from(now > last);
         last = now;
         plain.push(transactions(&cluster, PORTS[1])?);
         ratio.ours.push(rate.ours[round] / plain[round]);
-        voice.say(&format!("{:.0}/s on the volume, {:.0}/s in a directory", rate.ours[round], plain[round]));
+        log.info(&format!("{:.0}/s on the volume, {:.0}/s in a directory", rate.ours[round], plain[round]));
     }
     rate.peer("a plain directory", Ok(plain));
     rate.note(format!("rounds of 5 s take turns; in {copies} of {ROUNDS} on the volume a copy was completed"));

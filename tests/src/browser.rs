@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::{Cluster, poll};
 
 /// If this variable is set, [`Browser::picture`] writes into `docs/console/`.
-const WRITE: &str = "SMARTNODE_WRITE_SCREENS";
+const SCREENSHOTS_VAR: &str = "SMARTNODE_WRITE_SCREENS";
 /// Hosts of a cluster need root, for which Chromium has no sandbox. It resolves only `wiki.test`, to loopback, and asks nobody by itself.
 const FLAGS: &str = "--headless --no-sandbox --disable-gpu --disable-quic --no-first-run --no-proxy-server \
     --disable-background-networking --disable-component-update --disable-sync --disable-crash-reporter \
@@ -23,16 +23,16 @@ const FLAGS: &str = "--headless --no-sandbox --disable-gpu --disable-quic --no-f
 
 /// A browser. Its methods act on the current tab.
 pub struct Browser {
-    program: RefCell<(Child, BufReader<ChildStdout>)>,
-    calls: Cell<u64>,
+    process: RefCell<(Child, BufReader<ChildStdout>)>,
+    next_id: Cell<u64>,
     session: Option<Value>,
     /// Exceptions, breaches of the page's policy, dialogs, files that did not load, and requests to other hosts.
-    faults: RefCell<Vec<String>>,
+    errors: RefCell<Vec<String>>,
 }
 
-fn fault(event: &Value) -> Option<String> {
+fn page_error(event: &Value) -> Option<String> {
     let params = &event["params"];
-    let is_fault = match event["method"].as_str()? {
+    let is_error = match event["method"].as_str()? {
         "Runtime.exceptionThrown" | "Page.javascriptDialogOpening" => true,
         "Network.loadingFailed" => {
             params["type"] != "Fetch" && params["canceled"] != true && params["blockedReason"].is_null()
@@ -45,7 +45,7 @@ fn fault(event: &Value) -> Option<String> {
         }
         _ => false,
     };
-    is_fault.then(|| params.to_string())
+    is_error.then(|| params.to_string())
 }
 
 impl Browser {
@@ -53,7 +53,7 @@ impl Browser {
     ///
     /// # Panics
     /// When there is no Chromium.
-    pub fn on(cluster: &Cluster, at: usize) -> Self {
+    pub fn start(cluster: &Cluster, at: usize) -> Self {
         // Chromium gives up all requests when its host gets an address, as a new host does for IPv6 after some seconds.
         cluster.in_network(Some(at), || drop(std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "1")));
         let (mut shell, home) = (cluster.command_on(at, "/bin/sh"), cluster.path(&format!("browser-{at}")));
@@ -61,9 +61,13 @@ impl Browser {
             format!("exec chromium {FLAGS} --user-data-dir=\"$HOME/profile\" 3<&0 4>&1 >/dev/null 2>&1 </dev/null");
         shell.args(["-c", &script]).env("HOME", home).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = shell.spawn().expect("a shell");
-        let answers = BufReader::new(child.stdout.take().expect("a pipe"));
-        let mut browser =
-            Browser { program: (child, answers).into(), calls: 0.into(), session: None, faults: RefCell::default() };
+        let responses = BufReader::new(child.stdout.take().expect("a pipe"));
+        let mut browser = Browser {
+            process: (child, responses).into(),
+            next_id: 0.into(),
+            session: None,
+            errors: RefCell::default(),
+        };
         browser.new_tab();
         browser
     }
@@ -92,33 +96,33 @@ impl Browser {
     /// # Panics
     /// When the browser has ended.
     pub fn call(&self, method: &str, params: Value) -> Value {
-        const GONE: &str = "Chromium does not answer: scripts/setup browser installs it";
-        let (id, (child, answers)) = (self.calls.replace(self.calls.get() + 1), &mut *self.program.borrow_mut());
+        const NO_RESPONSE: &str = "Chromium does not answer: scripts/setup browser installs it";
+        let (id, (child, responses)) = (self.next_id.replace(self.next_id.get() + 1), &mut *self.process.borrow_mut());
         let mut call = json!({ "id": id, "method": method, "params": params });
         if let Some(session) = &self.session {
             call["sessionId"] = session.clone();
         }
-        child.stdin.as_mut().expect("a pipe").write_all(format!("{call}\0").as_bytes()).expect(GONE);
+        child.stdin.as_mut().expect("a pipe").write_all(format!("{call}\0").as_bytes()).expect(NO_RESPONSE);
         loop {
             let mut bytes = Vec::new();
-            assert!(answers.read_until(0, &mut bytes).expect(GONE) > 0, "{GONE}");
+            assert!(responses.read_until(0, &mut bytes).expect(NO_RESPONSE) > 0, "{NO_RESPONSE}");
             let mut message: Value = serde_json::from_slice(&bytes[..bytes.len() - 1]).unwrap_or_default();
             if message["id"] == id {
                 return message["result"].take();
             }
-            self.faults.borrow_mut().extend(fault(&message));
+            self.errors.borrow_mut().extend(page_error(&message));
         }
     }
 
     /// The value of a script in the page; null if it throws.
-    pub fn ask(&self, script: &str) -> Value {
+    pub fn eval(&self, script: &str) -> Value {
         let params = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
         self.call("Runtime.evaluate", params)["result"]["value"].take()
     }
 
     /// The text of the page.
     pub fn text(&self) -> String {
-        self.ask("document.body.innerText").as_str().unwrap_or_default().to_owned()
+        self.eval("document.body.innerText").as_str().unwrap_or_default().to_owned()
     }
 
     /// Runs a script until its value is true.
@@ -126,19 +130,19 @@ impl Browser {
     /// # Panics
     /// With the page's text, when it never is; and when the page has a fault.
     pub fn until(&self, script: &str) {
-        let holds = || (self.ask(script) == true || !self.faults.borrow().is_empty()).then_some(());
+        let holds = || (self.eval(script) == true || !self.errors.borrow().is_empty()).then_some(());
         poll::until_every(Duration::from_millis(50), deadline(), holds, || format!("{script}, in:\n{}", self.text()));
-        assert!(self.faults.borrow().is_empty(), "{:#?}", self.faults.borrow());
+        assert!(self.errors.borrow().is_empty(), "{:#?}", self.errors.borrow());
     }
 
     /// Waits until the page says this.
-    pub fn sees(&self, words: &str) {
-        self.until(&format!("document.body.innerText.includes({})", json!(words)));
+    pub fn wait_text(&self, text: &str) {
+        self.until(&format!("document.body.innerText.includes({})", json!(text)));
     }
 
     /// Waits until it does not.
-    pub fn misses(&self, words: &str) {
-        self.until(&format!("!document.body.innerText.includes({})", json!(words)));
+    pub fn wait_no_text(&self, text: &str) {
+        self.until(&format!("!document.body.innerText.includes({})", json!(text)));
     }
 
     /// Loads an address.
@@ -147,16 +151,16 @@ impl Browser {
     }
 
     /// Goes to a page of the console, such as `machines/web`, and waits until it is drawn.
-    pub fn go(&self, path: &str) {
-        let moved = format!(
+    pub fn navigate(&self, path: &str) {
+        let script = format!(
             "location.hash == {0} ? done() : (onhashchange = done, location.hash = {0})",
             json!(format!("#/{path}"))
         );
-        self.ask(&format!("new Promise((done) => {moved}).then(() => new Promise(requestAnimationFrame))"));
+        self.eval(&format!("new Promise((done) => {script}).then(() => new Promise(requestAnimationFrame))"));
     }
 
     /// Presses the button or the link whose text begins so, as soon as that is possible.
-    pub fn press(&self, label: &str) {
+    pub fn click(&self, label: &str) {
         let all = "[...document.querySelectorAll(':is(button, a):not([aria-disabled])')].reverse()";
         self.until(&format!("!{all}.find((it) => it.innerText.startsWith({})).click()", json!(label)));
     }
@@ -168,16 +172,16 @@ impl Browser {
             json!(label)
         );
         self.until(&format!("((it) => (it.focus(), it.select(), true))({field})"));
-        self.types(text);
+        self.type_text(text);
     }
 
     /// Types where the keyboard is.
-    pub fn types(&self, text: &str) {
+    pub fn type_text(&self, text: &str) {
         self.call("Input.insertText", json!({ "text": text }));
     }
 
     /// Presses a key, given by its name and its code. Ctrl is the modifier 2.
-    pub fn key(&self, key: &str, code: u32, modifiers: u32) {
+    pub fn press_key(&self, key: &str, code: u32, modifiers: u32) {
         for kind in ["rawKeyDown", "keyUp"] {
             let event = json!({ "type": kind, "key": key, "windowsVirtualKeyCode": code, "modifiers": modifiers });
             self.call("Input.dispatchKeyEvent", event);
@@ -202,10 +206,10 @@ impl Browser {
     ///
     /// # Panics
     /// When it cannot be written.
-    pub fn picture(&self, name: &str) {
-        if std::env::var_os(WRITE).is_some() {
-            let taken = self.call("Page.captureScreenshot", json!({ "format": "webp", "quality": 80 }));
-            let bytes = base64::engine::general_purpose::STANDARD.decode(taken["data"].as_str().expect("a picture"));
+    pub fn screenshot(&self, name: &str) {
+        if std::env::var_os(SCREENSHOTS_VAR).is_some() {
+            let capture = self.call("Page.captureScreenshot", json!({ "format": "webp", "quality": 80 }));
+            let bytes = base64::engine::general_purpose::STANDARD.decode(capture["data"].as_str().expect("a picture"));
             let path = crate::project::root().join(format!("docs/console/{name}.webp"));
             std::fs::write(path, bytes.expect("base64")).expect("a file");
         }
@@ -215,9 +219,9 @@ impl Browser {
 impl Drop for Browser {
     fn drop(&mut self) {
         // It ends with its pipe.
-        let (child, answers) = self.program.get_mut();
+        let (child, responses) = self.process.get_mut();
         drop(child.stdin.take());
-        let _ = std::io::copy(answers, &mut std::io::sink());
+        let _ = std::io::copy(responses, &mut std::io::sink());
         let _ = child.wait();
     }
 }
@@ -225,9 +229,9 @@ impl Drop for Browser {
 impl Cluster {
     /// A browser on a host, which `smartnode ui` has logged in there.
     pub fn console(&self, at: usize) -> Browser {
-        let browser = Browser::on(self, at);
+        let browser = Browser::start(self, at);
         browser.open(&self.cli(at, &["ui", "--print"]).ok().stdout);
-        browser.sees("your attention");
+        browser.wait_text("your attention");
         browser
     }
 }

@@ -25,31 +25,31 @@ pub const ACCESS: (&str, &str) = ("me", "hidden");
 
 /// The behaviour of a server.
 #[derive(Debug, Clone, Copy)]
-pub struct Manner {
+pub struct ServerOptions {
     /// Number of names that a page of a list covers.
-    pub page: usize,
+    pub page_size: usize,
     /// One in so many requests is refused because of too much load; 0 for none.
     pub fails_every: usize,
     /// The server only supports the first version of lists, which continues by name.
-    pub knows_markers_alone: bool,
+    pub list_v1_only: bool,
     /// The bucket has Object Lock and a default retention: every new object needs a checksum.
     pub is_locked: bool,
     /// The server only accepts MD5 checksums.
-    pub knows_md5_alone: bool,
+    pub md5_only: bool,
     /// Whether the access key may delete objects.
     pub may_delete: bool,
     /// The server treats a page with deleted objects as the last one.
     pub stops_early: bool,
 }
 
-impl Default for Manner {
+impl Default for ServerOptions {
     fn default() -> Self {
-        Manner {
-            page: 1000,
+        ServerOptions {
+            page_size: 1000,
             fails_every: 0,
-            knows_markers_alone: false,
+            list_v1_only: false,
             is_locked: false,
-            knows_md5_alone: false,
+            md5_only: false,
             may_delete: true,
             stops_early: false,
         }
@@ -60,7 +60,7 @@ impl Default for Manner {
 #[derive(Debug)]
 pub struct Bucket {
     /// The behaviour of the server from now on.
-    pub manner: Manner,
+    pub options: ServerOptions,
     /// Objects by name; `None` if deleted.
     pub objects: BTreeMap<String, Option<Vec<u8>>>,
     /// All writes and deletions, in order.
@@ -85,9 +85,9 @@ struct Request {
     body: Vec<u8>,
 }
 
-type Answer = (u16, Vec<u8>);
+type Response = (u16, Vec<u8>);
 
-fn refusal(status: u16, code: &str, message: &str) -> Answer {
+fn error_response(status: u16, code: &str, message: &str) -> Response {
     (status, format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>").into_bytes())
 }
 
@@ -96,7 +96,7 @@ fn hex(bytes: impl AsRef<[u8]>) -> String {
 }
 
 /// Decodes `%2F` and the like.
-fn decoded(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
@@ -119,8 +119,8 @@ impl Request {
                 line => lines.push(line.to_owned()),
             }
         }
-        let mut words = lines[0].split(' ').map(str::to_owned);
-        let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+        let mut parts = lines[0].split(' ').map(str::to_owned);
+        let (method, target) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
         let (path, query) = target.split_once('?').unwrap_or((&target, ""));
         let header = |line: &String| line.split_once(": ").map(|(name, value)| (name.to_lowercase(), value.to_owned()));
         let headers: BTreeMap<String, String> = lines[1..].iter().filter_map(header).collect();
@@ -152,15 +152,17 @@ impl Request {
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
         };
         let key = scope.split('/').fold(format!("AWS4{}", ACCESS.1).into_bytes(), |key, part| sign(&key, part));
-        let must = ["host", "x-amz-checksum-sha256", "content-md5", "x-amz-content-sha256", "x-amz-date"];
+        let required = ["host", "x-amz-checksum-sha256", "content-md5", "x-amz-content-sha256", "x-amz-date"];
         let is_covered =
-            |name: &&str| !self.headers.contains_key(*name) || names.split(';').any(|known| known == *name);
-        scope.contains(&format!("/{REGION}/s3/")) && must.iter().all(is_covered) && hex(sign(&key, &text)) == signature
+            |name: &&str| !self.headers.contains_key(*name) || names.split(';').any(|header| header == *name);
+        scope.contains(&format!("/{REGION}/s3/"))
+            && required.iter().all(is_covered)
+            && hex(sign(&key, &text)) == signature
     }
 }
 
 impl Bucket {
-    fn keep(&mut self, name: &str, content: Option<Vec<u8>>) {
+    fn store(&mut self, name: &str, content: Option<Vec<u8>>) {
         self.versions.push((name.to_owned(), content.clone()));
         self.objects.insert(name.to_owned(), content);
     }
@@ -171,17 +173,17 @@ impl Bucket {
     }
 
     /// The refusal of a new object, if the server does not accept it.
-    fn refuses(&self, request: &Request) -> Option<Answer> {
+    fn check_upload(&self, request: &Request) -> Option<Response> {
         let sums = ["x-amz-checksum-sha256", "content-md5"].map(|name| request.headers.contains_key(name));
-        match (self.manner, sums) {
-            (Manner { knows_md5_alone: true, .. }, [true, _]) => {
-                let words = "Unsupported header 'x-amz-checksum-sha256' received for this API call.";
-                Some(refusal(400, "InvalidArgument", words))
+        match (self.options, sums) {
+            (ServerOptions { md5_only: true, .. }, [true, _]) => {
+                let message = "Unsupported header 'x-amz-checksum-sha256' received for this API call.";
+                Some(error_response(400, "InvalidArgument", message))
             }
-            (Manner { is_locked: true, .. }, [false, false]) => {
-                let words = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with Object Lock \
+            (ServerOptions { is_locked: true, .. }, [false, false]) => {
+                let message = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with Object Lock \
                              parameters";
-                Some(refusal(400, "InvalidRequest", words))
+                Some(error_response(400, "InvalidRequest", message))
             }
             _ => None,
         }
@@ -190,27 +192,27 @@ impl Bucket {
     /// A page of the names directly below a prefix.
     fn list(&self, query: &str) -> Vec<u8> {
         let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-        let asked: BTreeMap<&str, String> = pairs.map(|(key, value)| (key, decoded(value))).collect();
-        let (is_second, manner) = (!self.manner.knows_markers_alone, self.manner);
-        let token = asked.get("continuation-token").filter(|_| is_second);
+        let params: BTreeMap<&str, String> = pairs.map(|(key, value)| (key, percent_decode(value))).collect();
+        let (is_v2, options) = (!self.options.list_v1_only, self.options);
+        let token = params.get("continuation-token").filter(|_| is_v2);
         // Tokens have characters that must be escaped in XML and in queries.
         let after = token.map(|token| token.strip_prefix("+/=&").expect("a token of this server").to_owned());
-        let after = after.or_else(|| asked.get("marker").cloned()).unwrap_or_default();
-        let prefix = &asked["prefix"];
+        let after = after.or_else(|| params.get("marker").cloned()).unwrap_or_default();
+        let prefix = &params["prefix"];
         let (mut keys, mut folders) = (String::new(), BTreeSet::new());
-        let (mut looked_at, mut last, mut goes_on, mut has_deleted) = (0, after.clone(), false, false);
+        let (mut scanned, mut last, mut is_truncated, mut has_deleted) = (0, after.clone(), false, false);
         for (name, content) in &self.objects {
-            let is_behind = *name > after && !(after.ends_with('/') && name.starts_with(&after));
-            let Some(rest) = name.strip_prefix(prefix.as_str()).filter(|_| is_behind) else { continue };
+            let is_after = *name > after && !(after.ends_with('/') && name.starts_with(&after));
+            let Some(rest) = name.strip_prefix(prefix.as_str()).filter(|_| is_after) else { continue };
             let folder = rest.split_once('/').map(|(folder, _)| format!("{prefix}{folder}/"));
             if folder.as_ref().is_some_and(|folder| folders.contains(folder)) {
                 continue;
             }
-            if looked_at == manner.page {
-                goes_on = !(manner.stops_early && has_deleted);
+            if scanned == options.page_size {
+                is_truncated = !(options.stops_early && has_deleted);
                 break;
             }
-            looked_at += 1;
+            scanned += 1;
             last = folder.clone().filter(|_| content.is_some()).unwrap_or_else(|| name.clone());
             match (folder, content) {
                 (_, None) => has_deleted = true,
@@ -221,7 +223,7 @@ impl Bucket {
                 )),
             }
         }
-        let next = match (goes_on, is_second) {
+        let next = match (is_truncated, is_v2) {
             (false, _) => String::new(),
             (true, true) => format!("<NextContinuationToken>+/=&amp;{last}</NextContinuationToken>"),
             (true, false) => format!("<NextMarker>{last}</NextMarker>"),
@@ -230,38 +232,38 @@ impl Bucket {
             .iter()
             .map(|folder| format!("<CommonPrefixes><Prefix>{folder}</Prefix></CommonPrefixes>"))
             .collect();
-        let inner = format!("<Prefix>{prefix}</Prefix><IsTruncated>{goes_on}</IsTruncated>{next}{keys}{folders}");
+        let inner = format!("<Prefix>{prefix}</Prefix><IsTruncated>{is_truncated}</IsTruncated>{next}{keys}{folders}");
         format!("<ListBucketResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">{inner}</ListBucketResult>").into()
     }
 
-    fn answer(&mut self, request: &Request) -> Answer {
+    fn handle(&mut self, request: &Request) -> Response {
         self.requests += 1;
         let Some(name) = request.path.strip_prefix(&format!("/{BUCKET}")).map(|name| name.trim_start_matches('/'))
         else {
-            return refusal(404, "NoSuchBucket", "The specified bucket does not exist");
+            return error_response(404, "NoSuchBucket", "The specified bucket does not exist");
         };
         if !request.is_signed() {
-            return refusal(403, "SignatureDoesNotMatch", "The signature is another one");
+            return error_response(403, "SignatureDoesNotMatch", "The signature is another one");
         }
-        if self.manner.fails_every > 0 && self.requests.is_multiple_of(self.manner.fails_every) {
-            return refusal(503, "SlowDown", "Please reduce your request rate.");
+        if self.options.fails_every > 0 && self.requests.is_multiple_of(self.options.fails_every) {
+            return error_response(503, "SlowDown", "Please reduce your request rate.");
         }
         match request.method.as_str() {
             "PUT" => {
-                if let Some(answer) = self.refuses(request) {
+                if let Some(answer) = self.check_upload(request) {
                     return answer;
                 }
-                self.keep(name, Some(request.body.clone()));
+                self.store(name, Some(request.body.clone()));
                 (200, vec![])
             }
-            "DELETE" if !self.manner.may_delete => refusal(403, "AccessDenied", "Access Denied"),
+            "DELETE" if !self.options.may_delete => error_response(403, "AccessDenied", "Access Denied"),
             "DELETE" => {
-                self.keep(name, None);
+                self.store(name, None);
                 (204, vec![])
             }
             _ if name.is_empty() => (200, self.list(&request.query)),
             _ => {
-                let Some(Some(object)) = self.objects.get(name) else { return refusal(404, "NoSuchKey", "") };
+                let Some(Some(object)) = self.objects.get(name) else { return error_response(404, "NoSuchKey", "") };
                 let range = request.header("range").strip_prefix("bytes=").and_then(|range| range.split_once('-'));
                 let Some((from, to)) = range else { return (200, object.clone()) };
                 let (from, to): (usize, usize) = (from.parse().expect("a number"), to.parse().expect("a number"));
@@ -276,15 +278,15 @@ impl Server {
     ///
     /// # Panics
     /// When the listener has no address.
-    pub fn on(listener: TcpListener, manner: Manner) -> Self {
+    pub fn start(listener: TcpListener, options: ServerOptions) -> Self {
         let endpoint = format!("http://{}", listener.local_addr().expect("it listens"));
-        let bucket = Bucket { manner, objects: BTreeMap::new(), versions: Vec::new(), requests: 0 };
+        let bucket = Bucket { options, objects: BTreeMap::new(), versions: Vec::new(), requests: 0 };
         let bucket = Arc::new(Mutex::new(bucket));
         let served = bucket.clone();
         thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
                 let bucket = served.clone();
-                thread::spawn(move || attend(&bucket, stream));
+                thread::spawn(move || serve_request(&bucket, stream));
             }
         });
         Server { endpoint, bucket }
@@ -300,9 +302,9 @@ impl Server {
 }
 
 /// Answers one request.
-fn attend(bucket: &Mutex<Bucket>, mut stream: TcpStream) -> io::Result<()> {
+fn serve_request(bucket: &Mutex<Bucket>, mut stream: TcpStream) -> io::Result<()> {
     let request = Request::read(&stream)?;
-    let (status, content) = bucket.lock().expect("no request panics").answer(&request);
+    let (status, content) = bucket.lock().expect("no request panics").handle(&request);
     let head = format!("HTTP/1.1 {status} So\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", content.len());
     stream.write_all(&[head.into_bytes(), content].concat())
 }

@@ -32,14 +32,14 @@ pub fn smartnode() -> PathBuf {
     if directory.ends_with("deps") {
         directory.pop();
     }
-    let program = directory.join("smartnode");
-    assert!(program.exists(), "{} is not built: cargo build -p smartnode", program.display());
-    program
+    let binary = directory.join("smartnode");
+    assert!(binary.exists(), "{} is not built: cargo build -p smartnode", binary.display());
+    binary
 }
 
 /// The output of a command.
 #[derive(Debug)]
-pub struct Reply {
+pub struct CommandOutput {
     /// Exit code.
     pub code: i32,
     /// Standard output: the data.
@@ -48,22 +48,22 @@ pub struct Reply {
     pub stderr: String,
 }
 
-impl Reply {
+impl CommandOutput {
     /// The output of a program that has ended.
-    pub fn of(output: &Output) -> Self {
+    pub fn from_output(output: &Output) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let code = output.status.code().unwrap_or(-1);
-        Reply { code, stdout: text(&output.stdout), stderr: text(&output.stderr) }
+        CommandOutput { code, stdout: text(&output.stdout), stderr: text(&output.stderr) }
     }
 
     /// Asserts failure with this code, and that standard error contains these words.
     ///
     /// # Panics
     /// When one of that is not true.
-    pub fn expect(&self, code: i32, words: &[&str]) {
+    pub fn expect(&self, code: i32, fragments: &[&str]) {
         assert_eq!(self.code, code, "{self:?}");
-        for word in words {
-            assert!(self.stderr.contains(word), "no {word:?} in {self:?}");
+        for fragment in fragments {
+            assert!(self.stderr.contains(fragment), "no {fragment:?} in {self:?}");
         }
         assert!(!self.stderr.contains("panicked"), "{self:?}");
     }
@@ -72,8 +72,8 @@ impl Reply {
     ///
     /// # Panics
     /// When it has not.
-    pub fn expect_failure(&self, words: &str) {
-        assert!(self.code != 0 && self.stderr.contains(words), "no failure with {words:?} in {self:?}");
+    pub fn expect_failure(&self, fragment: &str) {
+        assert!(self.code != 0 && self.stderr.contains(fragment), "no failure with {fragment:?} in {self:?}");
     }
 
     /// The data as JSON.
@@ -155,7 +155,7 @@ impl Cluster {
     ///
     /// # Panics
     /// When it does not start.
-    pub fn of(count: usize, tag: &str) -> Self {
+    pub fn new(count: usize, tag: &str) -> Self {
         let mut cluster = Cluster::hosts(count, tag);
         cluster.form();
         cluster
@@ -165,7 +165,7 @@ impl Cluster {
     ///
     /// # Panics
     /// When it does not start.
-    pub fn with_door(count: usize, tag: &str) -> Self {
+    pub fn with_ingress(count: usize, tag: &str) -> Self {
         let mut cluster = Cluster::hosts(count, tag);
         cluster.lab.start_daemon(0, &["init", "--front-door"]).expect("a daemon");
         cluster.wait_ready(0);
@@ -201,8 +201,8 @@ impl Cluster {
     ///
     /// # Panics
     /// When that is not so by the deadline.
-    pub fn wait_tolerance(&self, asked: usize) {
-        self.cli(asked, &["status", "--wait-tolerance", "1"]).ok();
+    pub fn wait_tolerance(&self, at: usize) {
+        self.cli(at, &["status", "--wait-tolerance", "1"]).ok();
     }
 
     /// The path of a file beside the hosts' data.
@@ -224,8 +224,8 @@ impl Cluster {
     /// # Panics
     /// When the command fails.
     pub fn token(&self, uses: u32) -> String {
-        let made = self.cli(0, &["token", "create", "--uses", &uses.to_string(), "-o", "json"]).ok().json();
-        made["token"].as_str().expect("a token").to_owned()
+        let created = self.cli(0, &["token", "create", "--uses", &uses.to_string(), "-o", "json"]).ok().json();
+        created["token"].as_str().expect("a token").to_owned()
     }
 
     /// `join` to the first host, in the background.
@@ -259,7 +259,7 @@ impl Cluster {
         }
         let socket = self.lab.host(at).admin_socket();
         poll::until(&format!("n{} serves a linearizable read (use stale reads without a quorum)", at + 1), || {
-            let response = http::try_ask(&socket, "GET", "/v1/tenants/default?consistency=linearizable", &[], "");
+            let response = http::try_request(&socket, "GET", "/v1/tenants/default?consistency=linearizable", &[], "");
             (!response.is_ok_and(|response| matches!(response.status, 503 | 504))).then_some(())
         });
     }
@@ -290,7 +290,7 @@ impl Cluster {
     ///
     /// # Panics
     /// When the CLI cannot be started, or the node reaches no quorum by the deadline.
-    pub fn cli(&self, at: usize, arguments: &[&str]) -> Reply {
+    pub fn cli(&self, at: usize, arguments: &[&str]) -> CommandOutput {
         self.read_barrier(at);
         self.cli_stale(at, arguments)
     }
@@ -299,31 +299,35 @@ impl Cluster {
     ///
     /// # Panics
     /// When the CLI cannot be started.
-    pub fn cli_stale(&self, at: usize, arguments: &[&str]) -> Reply {
+    pub fn cli_stale(&self, at: usize, arguments: &[&str]) -> CommandOutput {
         let output = self.client(at, arguments).stdin(Stdio::null()).output().expect("the CLI runs");
-        Reply::of(&output)
+        CommandOutput::from_output(&output)
     }
 
     /// Runs the CLI on the first host while a client outside of the cluster repeats `ask`, which must never fail.
     ///
     /// # Panics
     /// When it fails, or the CLI cannot be started.
-    pub fn unnoticed(&self, arguments: &[&str], mut ask: impl FnMut() -> io::Result<()> + Send) -> Reply {
+    pub fn cli_without_downtime(
+        &self,
+        arguments: &[&str],
+        mut probe: impl FnMut() -> io::Result<()> + Send,
+    ) -> CommandOutput {
         let mut command = self.client(0, arguments);
         let command = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut running = command.spawn().expect("the CLI runs");
-        let (answers, lost) = self.in_network(None, || {
-            let mut answers = 0;
-            while running.try_wait().expect("a child").is_none() {
-                if let Err(error) = ask() {
-                    return (answers, Some(error));
+        let mut child = command.spawn().expect("the CLI runs");
+        let (responses, failure) = self.in_network(None, || {
+            let mut responses = 0;
+            while child.try_wait().expect("a child").is_none() {
+                if let Err(error) = probe() {
+                    return (responses, Some(error));
                 }
-                answers += 1;
+                responses += 1;
             }
-            (answers, None)
+            (responses, None)
         });
-        let reply = Reply::of(&running.wait_with_output().expect("it ends"));
-        assert!(lost.is_none() && answers > 0, "{lost:?} after {answers} answers: {reply:?}");
+        let reply = CommandOutput::from_output(&child.wait_with_output().expect("it ends"));
+        assert!(failure.is_none() && responses > 0, "{failure:?} after {responses} answers: {reply:?}");
         reply
     }
 
@@ -343,15 +347,15 @@ impl Cluster {
     ///
     /// # Panics
     /// When it cannot be started.
-    pub fn run_on(&self, at: usize, program: &str, arguments: &[&str]) -> Reply {
+    pub fn run_on(&self, at: usize, program: &str, arguments: &[&str]) -> CommandOutput {
         let output = self.command_on(at, program).args(arguments).output().expect("the program runs");
-        Reply::of(&output)
+        CommandOutput::from_output(&output)
     }
 
     /// A command prepared for a host's network, to be run in the background.
     pub fn command_on(&self, at: usize, program: &str) -> Command {
         self.assert_private();
-        self.lab.on(at, Path::new(program))
+        self.lab.command_on(at, Path::new(program))
     }
 
     fn assert_private(&self) {
@@ -380,7 +384,7 @@ impl Cluster {
     pub fn wait_ready(&mut self, at: usize) {
         let what = format!("n{} is ready", at + 1);
         poll::until(&what, || {
-            if let Some(status) = self.lab.daemon_ended(at) {
+            if let Some(status) = self.lab.daemon_exit_status(at) {
                 panic!("the daemon of n{} ended with {status}:\n{}", at + 1, self.log(at));
             }
             self.get_stale(at, "/v1/status").map(drop)
@@ -398,8 +402,8 @@ impl Cluster {
     /// # Panics
     /// When it does not by the deadline.
     pub fn wait_alive(&self, at: usize, count: usize) -> Duration {
-        let words = || format!("n{} sees {count} nodes alive, not {:?}", at + 1, self.get_stale(at, "/v1/nodes"));
-        poll::until_or(|| (self.alive(at) == Some(count)).then_some(()), words).1
+        let message = || format!("n{} sees {count} nodes alive, not {:?}", at + 1, self.get_stale(at, "/v1/nodes"));
+        poll::until_or(|| (self.alive(at) == Some(count)).then_some(()), message).1
     }
 
     /// Waits until every one of the first `count` hosts sees all of them alive.
@@ -416,12 +420,12 @@ impl Cluster {
     ///
     /// # Panics
     /// When there is none by the deadline.
-    pub fn leader(&self, asked: usize) -> usize {
-        let look = || {
-            let status = self.get_stale(asked, "/v1/status")?;
+    pub fn leader(&self, at: usize) -> usize {
+        let current = || {
+            let status = self.get_stale(at, "/v1/status")?;
             status["leader"].as_str()?.strip_prefix('n')?.parse::<usize>().ok().map(|number| number - 1)
         };
-        poll::until("there is a leader", look).0
+        poll::until("there is a leader", current).0
     }
 
     /// A host that is not one of `others`.
@@ -437,24 +441,24 @@ impl Cluster {
     ///
     /// # Panics
     /// When it has not ended by the deadline.
-    pub fn daemon_fails(&mut self, at: usize, arguments: &[&str]) -> Reply {
-        let said = self.log(at).len();
+    pub fn daemon_fails(&mut self, at: usize, arguments: &[&str]) -> CommandOutput {
+        let log_start = self.log(at).len();
         self.lab.start_daemon(at, arguments).expect("a daemon");
         let what = format!("n{} {arguments:?} ends", at + 1);
-        let (status, _) = poll::until(&what, || self.lab.daemon_ended(at));
+        let (status, _) = poll::until(&what, || self.lab.daemon_exit_status(at));
         self.lab.kill_daemon(at);
-        let stderr = self.log(at).split_off(said);
-        Reply { code: status.code().unwrap_or(-1), stdout: String::new(), stderr }
+        let stderr = self.log(at).split_off(log_start);
+        CommandOutput { code: status.code().unwrap_or(-1), stdout: String::new(), stderr }
     }
 
     /// Runs a join that should fail, with additional environment. Returns its exit code and output.
     ///
     /// # Panics
     /// When it cannot be started.
-    pub fn join_fails(&self, at: usize, token: &str, environment: [(OsString, OsString); 2]) -> Reply {
+    pub fn join_fails(&self, at: usize, token: &str, environment: [(OsString, OsString); 2]) -> CommandOutput {
         let (peer, host) = (format!("{}:7420", self.lab.host(0).address), self.lab.host(at));
         let mut join = self.client(at, &["join", &peer, "--token", token, "--name", &host.name, "--data-dir"]);
-        Reply::of(&join.arg(&host.data_dir).envs(environment).output().expect("the program runs"))
+        CommandOutput::from_output(&join.arg(&host.data_dir).envs(environment).output().expect("the program runs"))
     }
 
     /// Stops a daemon by command, which announces its absence, and waits for its end.
@@ -463,16 +467,16 @@ impl Cluster {
     /// When it does not end.
     pub fn stop(&mut self, at: usize) {
         self.cli_stale(at, &["stop"]).ok();
-        assert_eq!(self.wait_ended(at), 0);
+        assert_eq!(self.wait_exit(at), 0);
     }
 
     /// Waits until a started daemon has ended by itself, and returns its exit code.
     ///
     /// # Panics
     /// When it still runs by the deadline.
-    pub fn wait_ended(&mut self, at: usize) -> i32 {
+    pub fn wait_exit(&mut self, at: usize) -> i32 {
         let what = format!("the daemon of n{} ends", at + 1);
-        let (status, _) = poll::until(&what, || self.lab.daemon_ended(at));
+        let (status, _) = poll::until(&what, || self.lab.daemon_exit_status(at));
         self.lab.kill_daemon(at);
         status.code().unwrap_or(-1)
     }

@@ -19,10 +19,10 @@ pub struct Module<'a> {
 /// The modules of a package below `root` (`lib.rs` or `main.rs`). `files` has the texts of its files by their paths in
 /// `src`. The result is empty if the root file is missing.
 pub fn modules<'a>(files: &'a BTreeMap<String, String>, root: &str) -> Vec<Module<'a>> {
-    let module = |path, (file, text): (&'a String, &'a String)| Module { path, file, code: shipped(text) };
-    let mut open: Vec<Module> = files.get_key_value(root).map(|root| module(vec![], root)).into_iter().collect();
+    let module = |path, (file, text): (&'a String, &'a String)| Module { path, file, code: non_test_tokens(text) };
+    let mut pending: Vec<Module> = files.get_key_value(root).map(|root| module(vec![], root)).into_iter().collect();
     let mut found = Vec::new();
-    while let Some(Module { path, file, code }) = open.pop() {
+    while let Some(Module { path, file, code }) = pending.pop() {
         let mut own: Vec<&str> = Vec::new();
         let mut rest = &code[..];
         while !rest.is_empty() {
@@ -30,13 +30,14 @@ pub fn modules<'a>(files: &'a BTreeMap<String, String>, root: &str) -> Vec<Modul
             let (item, after) = rest.split_at(length);
             match item {
                 ["mod", name, "{", inner @ .., "}"] => {
-                    open.push(Module { path: below(&path, name), file, code: inner.to_vec() });
+                    pending.push(Module { path: child_path(&path, name), file, code: inner.to_vec() });
                 }
                 ["mod", name, ";"] => {
-                    let path = below(&path, name);
-                    let place = path.join("/");
-                    let names = [format!("{place}.rs"), format!("{place}/mod.rs")];
-                    open.extend(names.iter().find_map(|name| files.get_key_value(name)).map(|file| module(path, file)));
+                    let path = child_path(&path, name);
+                    let stem = path.join("/");
+                    let names = [format!("{stem}.rs"), format!("{stem}/mod.rs")];
+                    pending
+                        .extend(names.iter().find_map(|name| files.get_key_value(name)).map(|file| module(path, file)));
                 }
                 _ => own.extend(item),
             }
@@ -48,14 +49,14 @@ pub fn modules<'a>(files: &'a BTreeMap<String, String>, root: &str) -> Vec<Modul
 }
 
 /// The path of an item in a module.
-pub fn below<'a>(module: &[&'a str], name: &'a str) -> Path<'a> {
+pub fn child_path<'a>(module: &[&'a str], name: &'a str) -> Path<'a> {
     let mut path = module.to_vec();
     path.push(name);
     path
 }
 
 /// The tokens of a file, without items that exist only in tests.
-fn shipped(text: &str) -> Vec<&str> {
+fn non_test_tokens(text: &str) -> Vec<&str> {
     let tokens = tokens(text);
     let mut found = Vec::new();
     let mut rest = &tokens[..];

@@ -8,13 +8,13 @@ use fabric::testing::scaled;
 
 use crate::project::root;
 use crate::tenants::words;
-use crate::{Cluster, Reply, poll};
+use crate::{Cluster, CommandOutput, poll};
 
 /// Time-out for a guest to boot under emulation on a busy host.
-pub const BOOT: Duration = Duration::from_secs(240);
+pub const BOOT_TIMEOUT: Duration = Duration::from_secs(240);
 /// Talks to the echo of a guest every 10 ms over one connection. It says how long each answer took that was late, and ends with
 /// the connection.
-const CALLER: &str = r#"$| = 1; socket(S, 2, 1, 0); setsockopt(S, 6, 1, 1);
+const ECHO_CLIENT: &str = r#"$| = 1; socket(S, 2, 1, 0); setsockopt(S, 6, 1, 1);
     connect(S, pack("SnC4x8", 2, 7, split(/\./, $ARGV[0]))) or die "no connection: $!\n"; print "connected\n";
     sub now { open(my $up, "/proc/uptime"); 1000 * (split " ", <$up>)[0] }
     while (1) { $began = now(); syswrite(S, "x"); sysread(S, $_, 1) or die "the connection has ended\n";
@@ -24,7 +24,7 @@ const CALLER: &str = r#"$| = 1; socket(S, 2, 1, 0); setsockopt(S, 6, 1, 1);
 ///
 /// # Panics
 /// When it has not been made.
-pub fn tiny() -> PathBuf {
+pub fn tiny_disk() -> PathBuf {
     let disk = root().join("target/guests/tiny.raw");
     assert!(disk.exists(), "there is no {}: scripts/setup virtual makes it", disk.display());
     disk
@@ -35,10 +35,10 @@ impl Cluster {
     ///
     /// # Panics
     /// When that fails.
-    pub fn tiny_as(&self, name: &str, options: &str) -> String {
+    pub fn convert_tiny_disk(&self, name: &str, options: &str) -> String {
         let mut convert = Command::new("qemu-img");
-        convert.args(["convert", "-f", "raw"]).args(words(options)).arg(tiny()).arg(self.path(name));
-        Reply::of(&convert.output().expect("qemu-img runs")).ok();
+        convert.args(["convert", "-f", "raw"]).args(words(options)).arg(tiny_disk()).arg(self.path(name));
+        CommandOutput::from_output(&convert.output().expect("qemu-img runs")).ok();
         self.path(name).display().to_string()
     }
 
@@ -48,28 +48,35 @@ impl Cluster {
     /// When it has not succeeded within [`BOOT`].
     pub fn in_guest(&self, at: usize, name: &str, line: &str) -> String {
         let run = || self.exec(at, name, &["/bin/sh", "-c", line]);
-        let words = || format!("{:?}\n{}", run(), self.cli(at, &["machine", "logs", name, "--tail", "40"]).stdout);
-        poll::until_every(Duration::from_millis(500), scaled(BOOT), || Some(run()).filter(|it| it.code == 0), words)
-            .0
-            .stdout
+        let message = || format!("{:?}\n{}", run(), self.cli(at, &["machine", "logs", name, "--tail", "40"]).stdout);
+        poll::until_every(
+            Duration::from_millis(500),
+            scaled(BOOT_TIMEOUT),
+            || Some(run()).filter(|it| it.code == 0),
+            message,
+        )
+        .0
+        .stdout
     }
 
     /// Starts the machine `caller` on the first node, and waits until it is connected to the echo of a guest.
     ///
     /// # Panics
     /// When it does not connect.
-    pub fn call(&self, guest: &str) {
+    pub fn start_echo_client(&self, guest: &str) {
         let machine = self.inspect(0, guest).expect("the guest is known");
         let address = machine["interfaces"][0]["addresses"][0].as_str().expect("an address").to_owned();
-        self.say("image from-host perl /usr/bin/perl");
+        self.run_ok("image from-host perl /usr/bin/perl");
         let line = words("machine create caller --image perl --node n1 --restart never --wait -- /usr/bin/perl -e");
-        self.cli(0, &[&line[..], &[CALLER, &address]].concat()).ok();
-        poll::within("the caller is connected", scaled(BOOT), || self.calls().starts_with("connected").then_some(()));
+        self.cli(0, &[&line[..], &[ECHO_CLIENT, &address]].concat()).ok();
+        poll::within("the caller is connected", scaled(BOOT_TIMEOUT), || {
+            self.echo_log().starts_with("connected").then_some(())
+        });
     }
 
     /// What the caller has said.
-    pub fn calls(&self) -> String {
-        let said = self.cli(0, &["machine", "logs", "caller"]);
-        said.stdout + &said.stderr
+    pub fn echo_log(&self) -> String {
+        let logs = self.cli(0, &["machine", "logs", "caller"]);
+        logs.stdout + &logs.stderr
     }
 }

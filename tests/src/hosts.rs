@@ -27,7 +27,7 @@ impl SmallDisk {
         SmallDisk(at.to_owned())
     }
 
-    fn filling(&self) -> PathBuf {
+    fn filler_path(&self) -> PathBuf {
         self.0.join("filling")
     }
 
@@ -36,7 +36,7 @@ impl SmallDisk {
     /// # Panics
     /// When the file cannot be created.
     pub fn fill(&self) {
-        let mut file = File::create(self.filling()).expect("a file");
+        let mut file = File::create(self.filler_path()).expect("a file");
         // Pages first, then the rest of the last one.
         for block in [&[0; 65_536][..], &[0; 512]] {
             while file.write_all(block).is_ok() {}
@@ -47,13 +47,13 @@ impl SmallDisk {
     ///
     /// # Panics
     /// When the file cannot be removed.
-    pub fn make_room(&self) {
-        std::fs::remove_file(self.filling()).expect("it was filled");
+    pub fn free_space(&self) {
+        std::fs::remove_file(self.filler_path()).expect("it was filled");
     }
 }
 
 /// C code that shifts the wall clock of a process, and no other clock.
-const CLOCK: &str = r#"
+const CLOCK_SHIM: &str = r#"
 #define _GNU_SOURCE
 #include <stdlib.h>
 #include <sys/syscall.h>
@@ -97,10 +97,10 @@ impl Cluster {
     /// When there is no C compiler.
     pub fn clock_ahead(&self, seconds: i64) -> [(OsString, OsString); 2] {
         let (source, object) = (self.path("clock.c"), self.path("clock.so"));
-        std::fs::write(&source, CLOCK).expect("a file");
+        std::fs::write(&source, CLOCK_SHIM).expect("a file");
         let mut compiler = Command::new("cc");
-        let made = compiler.args(["-shared", "-fPIC", "-o"]).arg(&object).arg(&source).status().expect("cc runs");
-        assert!(made.success(), "cc: {made}");
+        let status = compiler.args(["-shared", "-fPIC", "-o"]).arg(&object).arg(&source).status().expect("cc runs");
+        assert!(status.success(), "cc: {status}");
         [("LD_PRELOAD".into(), object.into()), ("STORY_CLOCK_AHEAD_S".into(), seconds.to_string().into())]
     }
 }

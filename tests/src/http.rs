@@ -9,7 +9,7 @@ use serde_json::Value;
 
 /// An answer of the admin port.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     /// HTTP status.
     pub status: u16,
     /// Header lines.
@@ -18,7 +18,7 @@ pub struct Answer {
     pub body: String,
 }
 
-impl Answer {
+impl Response {
     /// The body as JSON.
     ///
     /// # Panics
@@ -31,11 +31,11 @@ impl Answer {
     ///
     /// # Panics
     /// When no HTTP answer arrives by the deadline.
-    pub fn read(stream: &mut UnixStream) -> Answer {
-        Answer::try_read(stream).unwrap_or_else(|error| panic!("no answer: {error}"))
+    pub fn read(stream: &mut UnixStream) -> Response {
+        Response::try_read(stream).unwrap_or_else(|error| panic!("no answer: {error}"))
     }
 
-    fn try_read(stream: &mut UnixStream) -> io::Result<Answer> {
+    fn try_read(stream: &mut UnixStream) -> io::Result<Response> {
         stream.set_read_timeout(Some(deadline()))?;
         let mut bytes = Vec::new();
         // A port that refuses a body may reset the connection after its answer.
@@ -45,7 +45,7 @@ impl Answer {
             return Err(end.err().unwrap_or_else(|| io::Error::other(format!("no head in {text:?}"))));
         };
         let status = head.split(' ').nth(1).and_then(|word| word.parse().ok());
-        Ok(Answer { status: status.unwrap_or_default(), head: head.to_owned(), body: body.to_owned() })
+        Ok(Response { status: status.unwrap_or_default(), head: head.to_owned(), body: body.to_owned() })
     }
 }
 
@@ -63,15 +63,15 @@ pub fn open(socket: &Path, head: &str) -> UnixStream {
 ///
 /// # Panics
 /// When the connection fails, or no answer arrives.
-pub fn ask(socket: &Path, method: &str, path: &str, headers: &[&str], body: &str) -> Answer {
-    try_ask(socket, method, path, headers, body).unwrap_or_else(|error| panic!("{}: {error}", socket.display()))
+pub fn request(socket: &Path, method: &str, path: &str, headers: &[&str], body: &str) -> Response {
+    try_request(socket, method, path, headers, body).unwrap_or_else(|error| panic!("{}: {error}", socket.display()))
 }
 
 /// Like [`ask`], for a daemon that may be about to exit.
 ///
 /// # Errors
 /// When the connection fails or ends without an answer.
-pub fn try_ask(socket: &Path, method: &str, path: &str, headers: &[&str], body: &str) -> io::Result<Answer> {
+pub fn try_request(socket: &Path, method: &str, path: &str, headers: &[&str], body: &str) -> io::Result<Response> {
     let lines: String = headers.iter().map(|line| format!("{line}\r\n")).collect();
     let head = format!(
         "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Type: application/json\r\n\
@@ -80,7 +80,7 @@ pub fn try_ask(socket: &Path, method: &str, path: &str, headers: &[&str], body: 
     );
     let mut stream = UnixStream::connect(socket)?;
     stream.write_all(head.as_bytes())?;
-    Answer::try_read(&mut stream)
+    Response::try_read(&mut stream)
 }
 
 /// The body of a `GET` with status 200, if there is such an answer.

@@ -7,13 +7,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::code::{Module, Path, below, modules};
+use crate::code::{Module, Path, child_path, modules};
 
 /// Imported names, by the importing and the defining file.
 pub type Imports<'a> = BTreeMap<(&'a str, &'a str), BTreeSet<&'a str>>;
 
 /// Keywords that are followed by the name that they define.
-const DEFINES: [&str; 7] = ["fn", "struct", "enum", "trait", "type", "const", "static"];
+const ITEM_KEYWORDS: [&str; 7] = ["fn", "struct", "enum", "trait", "type", "const", "static"];
 
 /// A path that a module mentions.
 struct Mention<'a> {
@@ -23,7 +23,7 @@ struct Mention<'a> {
     path: Path<'a>,
     /// The name by which the module knows the imported item.
     alias: Option<&'a str>,
-    is_passed_on: bool,
+    is_reexport: bool,
 }
 
 /// The imports between a package's files. `files` has their texts by their paths in `src`; `root` is `lib.rs` or
@@ -31,44 +31,46 @@ struct Mention<'a> {
 pub fn imports<'a>(files: &'a BTreeMap<String, String>, root: &str) -> Imports<'a> {
     let modules = modules(files, root);
     let mentions: Vec<Mention> = modules.iter().flat_map(mentions).collect();
-    let homes = homes(&modules, &mentions);
+    let homes = origins(&modules, &mentions);
     let mut found = Imports::new();
-    for mention in mentions.iter().filter(|mention| !mention.is_passed_on) {
-        let home = (0..=mention.path.len()).rev().find_map(|length| homes.get(&mention.path[..length]).copied());
-        if let Some(home) = home.filter(|home| *home != mention.file) {
-            found.entry((mention.file, home)).or_default().extend(mention.path.last());
+    for mention in mentions.iter().filter(|mention| !mention.is_reexport) {
+        let origin = (0..=mention.path.len()).rev().find_map(|length| homes.get(&mention.path[..length]).copied());
+        if let Some(origin) = origin.filter(|origin| *origin != mention.file) {
+            found.entry((mention.file, origin)).or_default().extend(mention.path.last());
         }
     }
     found
 }
 
 /// The file that defines each module and each name in a module, including names that a module imports.
-fn homes<'a>(modules: &[Module<'a>], mentions: &[Mention<'a>]) -> BTreeMap<Path<'a>, &'a str> {
-    let mut homes: BTreeMap<Path, &str> = modules.iter().map(|module| (module.path.clone(), module.file)).collect();
+fn origins<'a>(modules: &[Module<'a>], mentions: &[Mention<'a>]) -> BTreeMap<Path<'a>, &'a str> {
+    let mut origins: BTreeMap<Path, &str> = modules.iter().map(|module| (module.path.clone(), module.file)).collect();
     for module in modules {
-        for pair in module.code.windows(2).filter(|pair| DEFINES.contains(&pair[0])) {
-            homes.entry(below(&module.path, pair[1])).or_insert(module.file);
+        for pair in module.code.windows(2).filter(|pair| ITEM_KEYWORDS.contains(&pair[0])) {
+            origins.entry(child_path(&module.path, pair[1])).or_insert(module.file);
         }
     }
     // An imported name may itself be imported: repeat until no new name is found.
     loop {
-        let known = homes.len();
+        let count = origins.len();
         for Mention { module, path, alias, .. } in mentions {
-            let taken: Vec<(Path, &str)> = match (alias, path.split_last()) {
-                (Some("*"), Some((_, above))) => {
+            let imported: Vec<(Path, &str)> = match (alias, path.split_last()) {
+                (Some("*"), Some((_, parent))) => {
                     let inside =
-                        homes.iter().filter(|(path, _)| path.starts_with(above) && path.len() == above.len() + 1);
-                    inside.map(|(path, home)| (below(module, path[above.len()]), *home)).collect()
+                        origins.iter().filter(|(path, _)| path.starts_with(parent) && path.len() == parent.len() + 1);
+                    inside.map(|(path, origin)| (child_path(module, path[parent.len()]), *origin)).collect()
                 }
-                (Some(alias), _) => homes.get(path).map(|home| (below(module, alias), *home)).into_iter().collect(),
+                (Some(alias), _) => {
+                    origins.get(path).map(|origin| (child_path(module, alias), *origin)).into_iter().collect()
+                }
                 (None, _) => continue,
             };
-            for (path, home) in taken {
-                homes.entry(path).or_insert(home);
+            for (path, origin) in imported {
+                origins.entry(path).or_insert(origin);
             }
         }
-        if homes.len() == known {
-            return homes;
+        if origins.len() == count {
+            return origins;
         }
     }
 }
@@ -77,12 +79,12 @@ fn homes<'a>(modules: &[Module<'a>], mentions: &[Mention<'a>]) -> BTreeMap<Path<
 fn mentions<'a>(module: &Module<'a>) -> Vec<Mention<'a>> {
     let mut found = Vec::new();
     let mut rest = &module.code[..];
-    let mut is_passed_on = false;
+    let mut is_reexport = false;
     while !rest.is_empty() {
         let to = |end: &str| rest.iter().position(|token| *token == end).map_or(rest.len(), |at| at + 1);
         let mut mention = |path: &[&'a str], alias| {
             let (file, path) = (module.file, absolute(&module.path, path));
-            found.push(Mention { module: module.path.clone(), file, path, alias, is_passed_on });
+            found.push(Mention { module: module.path.clone(), file, path, alias, is_reexport });
         };
         let length = match rest {
             // A visibility, as in `pub(in crate::x)`, is no import.
@@ -105,7 +107,7 @@ fn mentions<'a>(module: &Module<'a>) -> Vec<Mention<'a>> {
             }
             _ => 1,
         };
-        is_passed_on = rest[0] == "pub";
+        is_reexport = rest[0] == "pub";
         rest = &rest[length..];
     }
     found
@@ -155,39 +157,40 @@ fn absolute<'a>(module: &[&'a str], path: &[&'a str]) -> Path<'a> {
 }
 
 /// Circles of files that import from each other, directly or indirectly. Each circle is listed once.
-pub fn circles<'a>(imports: &Imports<'a>) -> BTreeSet<BTreeSet<&'a str>> {
-    let all: BTreeMap<&str, BTreeSet<&str>> = imports.keys().map(|&(file, _)| (file, reached(imports, file))).collect();
+pub fn cycles<'a>(imports: &Imports<'a>) -> BTreeSet<BTreeSet<&'a str>> {
+    let all: BTreeMap<&str, BTreeSet<&str>> =
+        imports.keys().map(|&(file, _)| (file, reachable(imports, file))).collect();
     let mut found = BTreeSet::new();
     for (file, others) in &all {
         let leading_back = others.iter().filter(|other| all.get(*other).is_some_and(|reached| reached.contains(file)));
-        let circle: BTreeSet<&str> = leading_back.copied().collect();
-        if !circle.is_empty() {
-            found.insert(circle);
+        let cycle: BTreeSet<&str> = leading_back.copied().collect();
+        if !cycle.is_empty() {
+            found.insert(cycle);
         }
     }
     found
 }
 
 /// Imports without which there would be no circle. There are few of them, since imports of many names are kept.
-pub fn closing<'a>(imports: &Imports<'a>) -> Imports<'a> {
+pub fn back_edges<'a>(imports: &Imports<'a>) -> Imports<'a> {
     let mut sorted: Vec<_> = imports.iter().collect();
     sorted.sort_by_key(|(_, names)| Reverse(names.len()));
-    let (mut kept, mut closing) = (Imports::new(), Imports::new());
+    let (mut acyclic, mut closing) = (Imports::new(), Imports::new());
     for (&(file, from), names) in sorted {
-        let side = if reached(&kept, from).contains(file) { &mut closing } else { &mut kept };
+        let side = if reachable(&acyclic, from).contains(file) { &mut closing } else { &mut acyclic };
         side.insert((file, from), names.clone());
     }
     closing
 }
 
 /// The files from which a file imports, directly or indirectly.
-fn reached<'a>(imports: &Imports<'a>, file: &'a str) -> BTreeSet<&'a str> {
+fn reachable<'a>(imports: &Imports<'a>, file: &'a str) -> BTreeSet<&'a str> {
     let mut found = BTreeSet::new();
-    let mut open = vec![file];
-    while let Some(file) = open.pop() {
+    let mut pending = vec![file];
+    while let Some(file) = pending.pop() {
         for (&(_, from), _) in imports.range((file, "")..).take_while(|(edge, _)| edge.0 == file) {
             if found.insert(from) {
-                open.push(from);
+                pending.push(from);
             }
         }
     }
@@ -203,7 +206,7 @@ mod tests {
     }
 
     /// Shows each import as `file < file: names`.
-    fn shown(texts: &[(&str, &str)]) -> Vec<String> {
+    fn render(texts: &[(&str, &str)]) -> Vec<String> {
         let files = files(texts);
         let imports = imports(&files, "lib.rs");
         let names = |names: &BTreeSet<&str>| names.iter().copied().collect::<Vec<_>>().join(" ");
@@ -211,8 +214,8 @@ mod tests {
     }
 
     #[test]
-    fn every_way_to_name_something_is_an_import() {
-        let found = shown(&[
+    fn all_path_forms_count_as_imports() {
+        let found = render(&[
             ("lib.rs", "mod a; pub mod b;"),
             ("a.rs", "pub struct One; pub const TWO: u8 = 2; pub fn three() {} pub(crate) fn four() {}"),
             ("b/mod.rs", "mod c; mod d; use std::{fmt, io::{self, Read}}; use crate::{a::{One as Uno, TWO}, b::c};"),
@@ -230,8 +233,8 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_imported_from_where_it_is_defined() {
-        let found = shown(&[
+    fn reexports_resolve_to_the_defining_file() {
+        let found = render(&[
             ("lib.rs", "mod a; mod b; mod c; pub use a::{Deep, One};"),
             ("a.rs", "mod deep; pub use deep::*; pub use crate::b::Two as One; pub struct Own;"),
             ("a/deep.rs", "pub struct Deep;"),
@@ -243,7 +246,7 @@ mod tests {
 
     #[test]
     fn tests_comments_and_strings_import_nothing() {
-        let found = shown(&[
+        let found = render(&[
             ("lib.rs", "mod a; mod b; mod c; #[cfg(test)] mod checks;"),
             ("a.rs", "pub fn f() {} // crate::b::g\n/* use crate::b::g; */ /// [`crate::b::g`]\n pub fn h<'b>() {}"),
             ("b.rs", r##"const A: &str = "\" crate::a::f"; const B: &str = r#"" crate::a::f"#; const C: char = '"';"##),
@@ -254,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn circles_are_found_with_what_closes_them() {
+    fn finds_cycles_and_their_back_edges() {
         let files = files(&[
             ("lib.rs", "mod a; mod b; mod c; mod d; mod e;"),
             ("a.rs", "use crate::b::{one, two}; use crate::d::six;"),
@@ -264,9 +267,9 @@ mod tests {
             ("e.rs", "use crate::d::six; pub fn seven() {}"),
         ]);
         let imports = imports(&files, "lib.rs");
-        let circles: Vec<Vec<&str>> = circles(&imports).into_iter().map(Vec::from_iter).collect();
+        let circles: Vec<Vec<&str>> = cycles(&imports).into_iter().map(Vec::from_iter).collect();
         assert_eq!(circles, [vec!["a.rs", "b.rs", "c.rs"], vec!["d.rs", "e.rs"]]);
-        let closing: Vec<_> = closing(&imports).into_keys().collect();
+        let closing: Vec<_> = back_edges(&imports).into_keys().collect();
         assert_eq!(closing, [("c.rs", "a.rs"), ("e.rs", "d.rs")]);
     }
 }

@@ -7,17 +7,17 @@ use std::time::Duration;
 use serde_json::Value;
 use smartnode_lab::processes;
 
-use crate::cluster::{Cluster, Reply, smartnode};
+use crate::cluster::{Cluster, CommandOutput, smartnode};
 use crate::poll;
 
 /// Name of the image that [`Cluster::pack`] creates.
 pub const IMAGE: &str = "base";
 
 /// A script that writes the time since boot to its disk, twenty times a second.
-pub const BEAT: &str = "while :; do read up rest < /proc/uptime; echo $up >> /beat; sleep 0.05; done";
+pub const HEARTBEAT: &str = "while :; do read up rest < /proc/uptime; echo $up >> /beat; sleep 0.05; done";
 
 /// A script that counts on its disk, one number a line, and continues there after a restart.
-pub const COUNT: &str = "n=0; [ -f /count ] && while read line; do n=$line; done < /count; \
+pub const COUNTER: &str = "n=0; [ -f /count ] && while read line; do n=$line; done < /count; \
      while :; do n=$((n+1)); echo $n >> /count; sleep 0.02; done";
 
 /// A script that runs and does nothing.
@@ -35,20 +35,20 @@ impl Cluster {
     ///
     /// # Panics
     /// When it cannot be packed.
-    pub fn pack(&self, at: usize) {
+    pub fn pack_image(&self, at: usize) {
         let programs = ["/bin/sh", "/bin/sleep", "/bin/cat", "/bin/dd", "/bin/ls", "/usr/bin/env"];
-        let words = [&["image", "from-host", IMAGE][..], &programs[..]].concat();
-        self.cli(at, &words).ok();
+        let args = [&["image", "from-host", IMAGE][..], &programs[..]].concat();
+        self.cli(at, &args).ok();
         // Waits until a second node has fetched it: before that, no machine can start elsewhere when this host fails.
-        let holders = |nodes: Value| {
-            let held = |node: &&Value| node["gossip"]["images"].as_u64() > Some(0);
-            let able = |node: &&Value| node["role"] == "voter" && node["liveness"] == "alive";
+        let is_replicated = |nodes: Value| {
+            let has_image = |node: &&Value| node["gossip"]["images"].as_u64() > Some(0);
+            let is_live_voter = |node: &&Value| node["role"] == "voter" && node["liveness"] == "alive";
             let nodes = nodes["items"].as_array()?.clone();
-            let voters = nodes.iter().filter(able).count();
-            (nodes.iter().filter(held).count() >= voters.min(2)).then_some(())
+            let voters = nodes.iter().filter(is_live_voter).count();
+            (nodes.iter().filter(has_image).count() >= voters.min(2)).then_some(())
         };
-        let look = || holders(self.get(at, "/v1/nodes")?);
-        poll::until("the image has a copy", look);
+        let check = || is_replicated(self.get(at, "/v1/nodes")?);
+        poll::until("the image has a copy", check);
     }
 
     /// Creates a machine that runs a shell script, and waits until it runs.
@@ -58,10 +58,10 @@ impl Cluster {
     pub fn create(&self, at: usize, name: &str, flags: &[&str], script: &str) -> Value {
         let head = ["machine", "create", name, "--image", IMAGE, "--wait", "-o", "json"];
         // Most tests need no network. The first release does not create one by default, and has no option for it.
-        let bare = !flags.contains(&"--network") && self.lab.host(at).program == smartnode();
+        let bare = !flags.contains(&"--network") && self.lab.host(at).binary == smartnode();
         let network: &[&str] = if bare { &["--network", "none"] } else { &[] };
-        let words = [&head[..], flags, network, &["--", "/bin/sh", "-c", script]].concat();
-        self.cli(at, &words).ok().json()
+        let args = [&head[..], flags, network, &["--", "/bin/sh", "-c", script]].concat();
+        self.cli(at, &args).ok().json()
     }
 
     /// A machine as a host reports it; `None` when the host does not answer or knows no such machine.
@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     /// Runs a program in a machine.
-    pub fn exec(&self, at: usize, name: &str, argv: &[&str]) -> Reply {
+    pub fn exec(&self, at: usize, name: &str, argv: &[&str]) -> CommandOutput {
         self.cli(at, &[&["machine", "exec", name, "--"][..], argv].concat())
     }
 
@@ -78,12 +78,18 @@ impl Cluster {
     ///
     /// # Panics
     /// When the condition is not met in time. The message has the last answer.
-    pub fn wait_machine(&self, at: usize, name: &str, what: &str, is: impl Fn(&Value) -> bool) -> (Value, Duration) {
+    pub fn wait_machine(
+        &self,
+        at: usize,
+        name: &str,
+        what: &str,
+        condition: impl Fn(&Value) -> bool,
+    ) -> (Value, Duration) {
         let mut last = Value::Null;
         poll::until_or(
             || {
                 last = self.inspect(at, name)?;
-                is(&last).then(|| last.clone())
+                condition(&last).then(|| last.clone())
             },
             || format!("{name}: {what}; n{} says {:?}", at + 1, self.cli_stale(at, &["machine", "inspect", name])),
         )
@@ -93,10 +99,10 @@ impl Cluster {
     ///
     /// # Panics
     /// When it does not by the deadline.
-    pub fn wait_elsewhere(&self, at: usize, name: &str, not: usize) -> (usize, Duration) {
-        let what = format!("runs elsewhere than on n{}", not + 1);
+    pub fn wait_elsewhere(&self, at: usize, name: &str, excluded: usize) -> (usize, Duration) {
+        let what = format!("runs elsewhere than on n{}", excluded + 1);
         let (machine, took) =
-            self.wait_machine(at, name, &what, |machine| is_running(machine) && owner(machine) != Some(not));
+            self.wait_machine(at, name, &what, |machine| is_running(machine) && owner(machine) != Some(excluded));
         (owner(&machine).expect("it runs somewhere"), took)
     }
 
@@ -113,14 +119,14 @@ impl Cluster {
     ///
     /// # Panics
     /// When there is none by the deadline.
-    pub fn copied(&self, at: usize, volume: &str, after: u64) -> (u64, String) {
-        let look = || {
+    pub fn wait_copy(&self, at: usize, volume: &str, after: u64) -> (u64, String) {
+        let check = || {
             let volume: Value = self.get(at, &format!("/v1/tenants/{}/volumes/{volume}", self.tenant()))?;
             let copy = volume["copies"].as_array()?.iter().find(|copy| copy["complete"] == true)?.clone();
-            let moment = copy["as_of_ms"].as_u64().filter(|moment| *moment > after)?;
-            Some((moment, copy["node"].as_str()?.to_owned()))
+            let as_of_ms = copy["as_of_ms"].as_u64().filter(|as_of_ms| *as_of_ms > after)?;
+            Some((as_of_ms, copy["node"].as_str()?.to_owned()))
         };
-        poll::until(&format!("volume {volume} has a younger copy"), look).0
+        poll::until(&format!("volume {volume} has a younger copy"), check).0
     }
 
     /// Waits until a copy has the whole present content of a volume, and returns its node. Rounds that began earlier
@@ -128,19 +134,19 @@ impl Cluster {
     ///
     /// # Panics
     /// When there is none in time.
-    pub fn saved(&self, at: usize, volume: &str) -> String {
-        let (moment, _) = self.copied(at, volume, 0);
-        let (moment, _) = self.copied(at, volume, moment);
-        self.copied(at, volume, moment).1
+    pub fn wait_synced(&self, at: usize, volume: &str) -> String {
+        let (as_of_ms, _) = self.wait_copy(at, volume, 0);
+        let (as_of_ms, _) = self.wait_copy(at, volume, as_of_ms);
+        self.wait_copy(at, volume, as_of_ms).1
     }
 
     /// Hosts on which a supervisor of the machine runs.
-    pub fn copies(&self, id: &str) -> Vec<usize> {
-        let lives = |at: &usize| {
+    pub fn supervisor_hosts(&self, id: &str) -> Vec<usize> {
+        let has_supervisor = |at: &usize| {
             let directory = self.lab.host(*at).data_dir.join("machines").join(id);
             !processes::supervisors_of(&directory).is_empty()
         };
-        (0..self.lab.hosts().len()).filter(lives).collect()
+        (0..self.lab.hosts().len()).filter(has_supervisor).collect()
     }
 
     /// Waits until the machine runs on exactly one host, its owner, and every live host names that owner.
@@ -148,35 +154,35 @@ impl Cluster {
     /// # Panics
     /// When that is not so by the deadline.
     pub fn expect_running_once(&self, at: usize, name: &str) -> usize {
-        let mut seen = String::new();
-        let look = || {
+        let mut last_state = String::new();
+        let check = || {
             let machine = self.inspect(at, name)?;
-            let copies = self.copies(machine["id"].as_str()?);
-            seen = format!("copies on {copies:?}, {machine}");
+            let copies = self.supervisor_hosts(machine["id"].as_str()?);
+            last_state = format!("copies on {copies:?}, {machine}");
             let on = owner(&machine)?;
             (is_running(&machine) && copies == [on]).then_some(on)
         };
-        let found = poll::until_or(look, || format!("{name} runs exactly once"));
+        let found = poll::until_or(check, || format!("{name} runs exactly once"));
         found.0
     }
 
     /// Paths of a machine's disks on a host: the one in use, and those set aside.
     fn disks(&self, at: usize, id: &str) -> Vec<PathBuf> {
         let data = &self.lab.host(at).data_dir;
-        let aside = std::fs::read_dir(data.join("quarantine")).into_iter().flatten().flatten();
-        let aside = aside
+        let quarantined = std::fs::read_dir(data.join("quarantine")).into_iter().flatten().flatten();
+        let quarantined = quarantined
             .map(|entry| entry.path())
             .filter(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(id)));
-        [data.join("machines").join(id)].into_iter().chain(aside).collect()
+        [data.join("machines").join(id)].into_iter().chain(quarantined).collect()
     }
 
     /// Whether a host has set a disk of the machine aside.
-    pub fn quarantined(&self, at: usize, id: &str) -> bool {
+    pub fn has_quarantined(&self, at: usize, id: &str) -> bool {
         self.disks(at, id).len() > 1
     }
 
     /// The times that [`BEAT`] has written on a host's disks, in hundredths of a second since boot.
-    pub fn beats(&self, at: usize, id: &str) -> Vec<u64> {
+    pub fn heartbeats(&self, at: usize, id: &str) -> Vec<u64> {
         let texts =
             self.disks(at, id).into_iter().filter_map(|disk| std::fs::read_to_string(disk.join("upper/beat")).ok());
         let mut beats: Vec<u64> =
@@ -189,7 +195,7 @@ impl Cluster {
     ///
     /// # Panics
     /// When the command in the machine fails.
-    pub fn counted(&self, at: usize, name: &str) -> Vec<u64> {
+    pub fn counter_values(&self, at: usize, name: &str) -> Vec<u64> {
         let text = self.exec(at, name, &["/bin/cat", "/count"]).ok().stdout;
         text.lines().map(|line| line.parse().expect("a number a line")).collect()
     }
@@ -198,12 +204,12 @@ impl Cluster {
     ///
     /// # Panics
     /// When a number is missing or repeated.
-    pub fn expect_count_past(&self, at: usize, name: &str, least: u64) {
-        poll::until(&format!("{name} counts past {least}"), || {
-            let numbers = self.counted(at, name);
-            let fault = (1..).zip(&numbers).find(|(want, is)| want != *is);
-            assert!(fault.is_none(), "{name}: want {:?}, found {:?}", fault.map(|f| f.0), fault.map(|f| f.1));
-            (numbers.len() as u64 > least).then_some(())
+    pub fn expect_count_past(&self, at: usize, name: &str, min: u64) {
+        poll::until(&format!("{name} counts past {min}"), || {
+            let numbers = self.counter_values(at, name);
+            let mismatch = (1..).zip(&numbers).find(|(want, actual)| want != *actual);
+            assert!(mismatch.is_none(), "{name}: want {:?}, found {:?}", mismatch.map(|f| f.0), mismatch.map(|f| f.1));
+            (numbers.len() as u64 > min).then_some(())
         });
     }
 }

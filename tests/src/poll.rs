@@ -7,20 +7,20 @@ use std::time::{Duration, Instant};
 use fabric::testing::deadline;
 
 /// Pause between two checks.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Set when the user interrupts the run.
-static ENDED: AtomicBool = AtomicBool::new(false);
+static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// Makes every wait of this process panic from now on, so that the test cleans up.
-pub fn end() {
-    ENDED.store(true, Ordering::Relaxed);
+pub fn interrupt() {
+    INTERRUPTED.store(true, Ordering::Relaxed);
 }
 
 /// Calls [`end`] at the first Ctrl-C or SIGTERM. So all hosts and files are removed before the exit.
 ///
 /// # Errors
 /// When signals cannot be heard.
-pub fn end_on_interrupt() -> anyhow::Result<()> {
+pub fn handle_signals() -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut signals =
@@ -29,15 +29,15 @@ pub fn end_on_interrupt() -> anyhow::Result<()> {
         runtime.block_on(async {
             tokio::select! { _ = signals.0.recv() => {}, _ = signals.1.recv() => {} }
         });
-        end();
+        interrupt();
         eprintln!("ending, and cleaning up");
     });
     Ok(())
 }
 
 /// Whether [`end`] was called.
-pub fn ended() -> bool {
-    ENDED.load(Ordering::Relaxed)
+pub fn is_interrupted() -> bool {
+    INTERRUPTED.load(Ordering::Relaxed)
 }
 
 /// Checks until `condition` returns a value. Returns it with the time that it took.
@@ -53,7 +53,7 @@ pub fn until<T>(what: &str, condition: impl FnMut() -> Option<T>) -> (T, Duratio
 /// # Panics
 /// When `limit` passes.
 pub fn within<T>(what: &str, limit: Duration, condition: impl FnMut() -> Option<T>) -> (T, Duration) {
-    until_every(PAUSE, limit, condition, || what.to_owned())
+    until_every(POLL_INTERVAL, limit, condition, || what.to_owned())
 }
 
 /// Like [`until`], with a message that is only computed when it is needed.
@@ -61,7 +61,7 @@ pub fn within<T>(what: &str, limit: Duration, condition: impl FnMut() -> Option<
 /// # Panics
 /// When the [`deadline`] passes.
 pub fn until_or<T>(condition: impl FnMut() -> Option<T>, message: impl FnOnce() -> String) -> (T, Duration) {
-    until_every(PAUSE, deadline(), condition, message)
+    until_every(POLL_INTERVAL, deadline(), condition, message)
 }
 
 /// Like [`until_or`], with another pause between two checks, for tests that measure the time.
@@ -72,17 +72,17 @@ pub fn until_every<T>(
     pause: Duration,
     limit: Duration,
     mut condition: impl FnMut() -> Option<T>,
-    words: impl FnOnce() -> String,
+    message: impl FnOnce() -> String,
 ) -> (T, Duration) {
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
         if let Some(value) = condition() {
-            return (value, begun.elapsed());
+            return (value, start.elapsed());
         }
-        if begun.elapsed() >= limit {
-            panic!("timed out after {limit:?}: {}", words());
+        if start.elapsed() >= limit {
+            panic!("timed out after {limit:?}: {}", message());
         }
-        assert!(!ended(), "ended by the user");
+        assert!(!is_interrupted(), "ended by the user");
         std::thread::sleep(pause);
     }
 }
@@ -92,10 +92,10 @@ pub fn until_every<T>(
 /// # Panics
 /// When it becomes false.
 pub fn stays(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while begun.elapsed() < limit {
-        assert!(condition(), "no longer so after {:?}: {what}", begun.elapsed());
-        assert!(!ended(), "ended by the user");
-        std::thread::sleep(PAUSE);
+    let start = Instant::now();
+    while start.elapsed() < limit {
+        assert!(condition(), "no longer so after {:?}: {what}", start.elapsed());
+        assert!(!is_interrupted(), "ended by the user");
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -15,7 +15,7 @@ const IMAGE: &str = "postgres";
 /// A script that serves the database in `/data` and creates it first if necessary. An unfinished creation is discarded.
 /// Its argument is the directory of the programs. After a crash one sync writes all files to the disk, instead of one
 /// each for 2,000 files. If `/wal` is mounted, the write-ahead log goes there.
-const SERVE: &str = r#"
+const SERVE_SCRIPT: &str = r#"
     cd /tmp
     as="setpriv --reuid=postgres --regid=postgres --init-groups"
     if [ ! -d /data/db ]; then
@@ -42,12 +42,12 @@ impl Cluster {
     /// When it is not installed, or cannot be packed.
     pub fn pack_postgres(&self, at: usize) {
         assert!(is_installed(), "PostgreSQL 15 is not installed: scripts/setup databases");
-        let own = ["bin/postgres", "bin/initdb", "lib/plpgsql.so", "lib/dict_snowball.so", "lib/amcheck.so"];
-        let own = own.map(|path| format!("{PACKAGE}/{path}"));
-        let own: Vec<&str> = own.iter().map(String::as_str).collect();
+        let files = ["bin/postgres", "bin/initdb", "lib/plpgsql.so", "lib/dict_snowball.so", "lib/amcheck.so"];
+        let files = files.map(|path| format!("{PACKAGE}/{path}"));
+        let files: Vec<&str> = files.iter().map(String::as_str).collect();
         let programs = ["/bin/sh", "/bin/mkdir", "/bin/chown", "/bin/mv", "/bin/rm", "/usr/bin/setpriv"];
         let data = ["/usr/share/postgresql/15", "/usr/share/zoneinfo", "/etc/passwd", "/etc/group"];
-        self.cli(at, &[&["image", "from-host", IMAGE][..], &programs, &own[..], &data].concat()).ok();
+        self.cli(at, &[&["image", "from-host", IMAGE][..], &programs, &files[..], &data].concat()).ok();
     }
 
     /// Creates a machine that serves a database at a published port, and waits until it answers. Its data is in
@@ -61,8 +61,8 @@ impl Cluster {
         let head = ["machine", "create", name, "--image", IMAGE, "--publish", &publish];
         // Docker's image uses SIGINT, too: with SIGTERM it would wait for all clients to disconnect.
         let stop = ["--stop-signal", "SIGINT", "--wait"];
-        let program = ["--", "/bin/sh", "-c", SERVE, IMAGE, PACKAGE];
-        self.cli(at, &[&head[..], &stop, network, flags, &program].concat()).ok();
+        let command = ["--", "/bin/sh", "-c", SERVE_SCRIPT, IMAGE, PACKAGE];
+        self.cli(at, &[&head[..], &stop, network, flags, &command].concat()).ok();
         poll::until(&format!("{name} answers"), || self.sql(at, port, "SELECT 1"));
     }
 
@@ -74,8 +74,8 @@ impl Cluster {
     /// Like [`Cluster::sql`], with another time-out.
     pub fn sql_within(&self, limit: Duration, at: usize, port: u16, statement: &str) -> Option<String> {
         let (limit, psql) = (limit.as_secs_f64().to_string(), format!("{PACKAGE}/bin/psql"));
-        let place = format!("host=127.0.0.1 port={port} user=postgres dbname=postgres");
-        let reply = self.run_on(at, "timeout", &[&limit, &psql, "-XqAt", "-d", &place, "-c", statement]);
+        let conninfo = format!("host=127.0.0.1 port={port} user=postgres dbname=postgres");
+        let reply = self.run_on(at, "timeout", &[&limit, &psql, "-XqAt", "-d", &conninfo, "-c", statement]);
         (reply.code == 0).then_some(reply.stdout)
     }
 
@@ -92,8 +92,8 @@ impl Cluster {
     /// # Panics
     /// When pgbench fails.
     pub fn fill_postgres(&self, at: usize, port: u16, scale: u32) {
-        let made = self.pgbench(at, port).args(["--initialize", "--quiet", "--scale", &scale.to_string()]).output();
-        let made = made.expect("pgbench runs");
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        let output = self.pgbench(at, port).args(["--initialize", "--quiet", "--scale", &scale.to_string()]).output();
+        let output = output.expect("pgbench runs");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
 }

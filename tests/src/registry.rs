@@ -19,11 +19,11 @@ impl Registry {
     ///
     /// # Panics
     /// When it does not answer by the deadline.
-    pub fn start(cluster: &Cluster, port: u16, login: &str) -> Self {
-        let (settings, pushed) = (cluster.path(&format!("registry-{port}")), cluster.path("pushed"));
+    pub fn start(cluster: &Cluster, port: u16, auth: &str) -> Self {
+        let (settings, storage) = (cluster.path(&format!("registry-{port}")), cluster.path("pushed"));
         let text = format!(
-            "version: 0.1\nlog: {{level: error}}\nstorage: {{filesystem: {{rootdirectory: {pushed:?}}}}}\n\
-             http: {{addr: \"127.0.0.1:{port}\"}}\n{login}"
+            "version: 0.1\nlog: {{level: error}}\nstorage: {{filesystem: {{rootdirectory: {storage:?}}}}}\n\
+             http: {{addr: \"127.0.0.1:{port}\"}}\n{auth}"
         );
         fs::write(&settings, text).expect("a file");
         let mut command = cluster.command_on(0, "docker-registry");
@@ -31,8 +31,8 @@ impl Registry {
         let process = command.spawn().expect("docker-registry: scripts/setup packages");
         let registry = Registry { process, port };
         let url = format!("http://127.0.0.1:{port}/v2/");
-        let answers = || (cluster.run_on(0, "curl", &["-s", "-o", "/dev/null", &url]).code == 0).then_some(());
-        poll::until("the registry answers", answers);
+        let responds = || (cluster.run_on(0, "curl", &["-s", "-o", "/dev/null", &url]).code == 0).then_some(());
+        poll::until("the registry answers", responds);
         registry
     }
 

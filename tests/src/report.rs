@@ -40,32 +40,32 @@ pub enum Bound {
 
 /// One aim of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Aim {
+pub struct Goal {
     /// The statistic that it is about.
     pub statistic: Statistic,
     /// The target.
     pub bound: Bound,
 }
 
-impl Aim {
+impl Goal {
     /// At most this much.
     pub fn at_most(statistic: Statistic, value: f64) -> Self {
-        Aim { statistic, bound: Bound::AtMost(value) }
+        Goal { statistic, bound: Bound::AtMost(value) }
     }
 
     /// At least this much.
     pub fn at_least(statistic: Statistic, value: f64) -> Self {
-        Aim { statistic, bound: Bound::AtLeast(value) }
+        Goal { statistic, bound: Bound::AtLeast(value) }
     }
 
     /// At most the figure of the first peer.
     pub fn at_most_peer(statistic: Statistic) -> Self {
-        Aim { statistic, bound: Bound::AtMostPeer }
+        Goal { statistic, bound: Bound::AtMostPeer }
     }
 
     /// At least the figure of the first peer.
     pub fn at_least_peer(statistic: Statistic) -> Self {
-        Aim { statistic, bound: Bound::AtLeastPeer }
+        Goal { statistic, bound: Bound::AtLeastPeer }
     }
 }
 
@@ -104,7 +104,7 @@ pub struct Row<T = Vec<f64>> {
     /// `ms`, `MiB`, `1/s`, ...
     pub unit: String,
     /// Its aims.
-    pub aims: Vec<Aim>,
+    pub aims: Vec<Goal>,
     /// The samples of smartnode, or their summary.
     pub ours: T,
     /// Results of other systems. Aims refer to the first one that was measured.
@@ -115,7 +115,7 @@ pub struct Row<T = Vec<f64>> {
 
 /// A summary of samples.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Spread {
+pub struct Summary {
     /// Number of samples.
     pub count: usize,
     /// The minimum.
@@ -130,7 +130,7 @@ pub struct Spread {
     pub max: f64,
 }
 
-impl Spread {
+impl Summary {
     /// Summarises samples, in any order. All figures are zero when there are none.
     pub fn of(samples: &[f64]) -> Self {
         let mut sorted = samples.to_vec();
@@ -139,7 +139,7 @@ impl Spread {
             let at = (percent * sorted.len()).div_ceil(100).max(1);
             sorted.get(at - 1).copied().unwrap_or(0.0)
         };
-        Spread { count: sorted.len(), min: rank(0), median: rank(50), p95: rank(95), p99: rank(99), max: rank(100) }
+        Summary { count: sorted.len(), min: rank(0), median: rank(50), p95: rank(95), p99: rank(99), max: rank(100) }
     }
 
     /// One of its figures.
@@ -155,10 +155,10 @@ impl Spread {
 
 impl Row {
     /// A row without samples yet.
-    pub fn new(id: &str, what: &str, unit: &str, aims: &[Aim]) -> Self {
-        let (id, what, unit) = (id.to_owned(), what.to_owned(), unit.to_owned());
+    pub fn new(id: &str, title: &str, unit: &str, aims: &[Goal]) -> Self {
+        let (id, title, unit) = (id.to_owned(), title.to_owned(), unit.to_owned());
         let (group, ours, peers, notes) = (String::new(), Vec::new(), Vec::new(), Vec::new());
-        Row { id, group, place: 0, what, unit, aims: aims.to_vec(), ours, peers, notes }
+        Row { id, group, place: 0, what: title, unit, aims: aims.to_vec(), ours, peers, notes }
     }
 
     /// Adds a peer: its samples, or the reason why there are none.
@@ -171,14 +171,14 @@ impl Row {
     }
 
     /// Adds a note.
-    pub fn note(&mut self, words: impl Into<String>) {
-        self.notes.push(words.into());
+    pub fn note(&mut self, text: impl Into<String>) {
+        self.notes.push(text.into());
     }
 
     /// The row without its raw samples.
-    pub fn summary(&self) -> Row<Spread> {
+    pub fn summary(&self) -> Row<Summary> {
         let peer = |peer: &Peer<Vec<f64>>| match peer {
-            Peer::Measured { name, got } => Peer::Measured { name: name.clone(), got: Spread::of(got) },
+            Peer::Measured { name, got } => Peer::Measured { name: name.clone(), got: Summary::of(got) },
             Peer::Missing { name, reason } => Peer::Missing { name: name.clone(), reason: reason.clone() },
         };
         Row {
@@ -188,7 +188,7 @@ impl Row {
             what: self.what.clone(),
             unit: self.unit.clone(),
             aims: self.aims.clone(),
-            ours: Spread::of(&self.ours),
+            ours: Summary::of(&self.ours),
             peers: self.peers.iter().map(peer).collect(),
             notes: self.notes.clone(),
         }
@@ -200,8 +200,8 @@ pub fn sort<T>(rows: &mut [Row<T>], groups: &[&str]) {
     rows.sort_by_key(|row| (groups.iter().position(|group| *group == row.group), row.place));
 }
 
-impl Row<Spread> {
-    fn first_peer(&self) -> Option<&Spread> {
+impl Row<Summary> {
+    fn first_peer(&self) -> Option<&Summary> {
         self.peers.iter().find_map(|peer| match peer {
             Peer::Measured { got, .. } => Some(got),
             Peer::Missing { .. } => None,
@@ -209,7 +209,7 @@ impl Row<Spread> {
     }
 
     /// Whether an aim is met. An aim that needs a peer is missed without one.
-    pub fn meets(&self, aim: Aim) -> bool {
+    pub fn meets(&self, aim: Goal) -> bool {
         let ours = self.ours.get(aim.statistic);
         let peer = || self.first_peer().map(|peer| peer.get(aim.statistic));
         self.ours.count > 0
@@ -223,60 +223,60 @@ impl Row<Spread> {
 
     /// The aims in words, each with its result.
     pub fn verdict(&self) -> String {
-        let words = self.aims.iter().map(|aim| {
+        let parts = self.aims.iter().map(|aim| {
             let name = self.peers.first().map_or("a peer", |peer| match peer {
                 Peer::Measured { name, .. } | Peer::Missing { name, .. } => name,
             });
             let bound = match aim.bound {
-                Bound::AtMost(value) => format!("≤ {}", self.figure(value)),
-                Bound::AtLeast(value) => format!("≥ {}", self.figure(value)),
+                Bound::AtMost(value) => format!("≤ {}", self.format_value(value)),
+                Bound::AtLeast(value) => format!("≥ {}", self.format_value(value)),
                 Bound::AtMostPeer => format!("≤ {name}'s"),
                 Bound::AtLeastPeer => format!("≥ {name}'s"),
             };
             let met = if self.meets(*aim) { "met" } else { "**missed**" };
-            format!("{} {bound}: {met}", word(aim.statistic))
+            format!("{} {bound}: {met}", statistic_name(aim.statistic))
         });
-        words.collect::<Vec<_>>().join("; ")
+        parts.collect::<Vec<_>>().join("; ")
     }
 
-    fn figure(&self, value: f64) -> String {
+    fn format_value(&self, value: f64) -> String {
         let digits = if value.fract() == 0.0 || value.abs() >= 100.0 { 0 } else { 2 };
         format!("{value:.digits$} {}", self.unit).trim_end().to_owned()
     }
 
     /// The median, and the other statistics of the aims.
-    fn figures(&self, spread: &Spread) -> String {
+    fn format_summary(&self, spread: &Summary) -> String {
         if spread.count == 1 {
-            return self.figure(spread.median);
+            return self.format_value(spread.median);
         }
-        let mut shown = vec![Statistic::Median];
-        shown.extend(self.aims.iter().map(|aim| aim.statistic));
-        if shown.iter().all(|statistic| *statistic == Statistic::Median) {
-            shown.push(Statistic::P95);
+        let mut statistics = vec![Statistic::Median];
+        statistics.extend(self.aims.iter().map(|aim| aim.statistic));
+        if statistics.iter().all(|statistic| *statistic == Statistic::Median) {
+            statistics.push(Statistic::P95);
         }
-        let mut words: Vec<String> = Vec::new();
-        for statistic in shown {
-            let next = format!("{} {}", word(statistic), self.figure(spread.get(statistic)));
-            if !words.contains(&next) {
-                words.push(next);
+        let mut parts: Vec<String> = Vec::new();
+        for statistic in statistics {
+            let next = format!("{} {}", statistic_name(statistic), self.format_value(spread.get(statistic)));
+            if !parts.contains(&next) {
+                parts.push(next);
             }
         }
-        format!("{} (n={})", words.join(", "), spread.count)
+        format!("{} (n={})", parts.join(", "), spread.count)
     }
 
     fn cells(&self) -> [String; 5] {
         let peers = self.peers.iter().map(|peer| match peer {
-            Peer::Measured { name, got } => format!("{name}: {}", self.figures(got)),
+            Peer::Measured { name, got } => format!("{name}: {}", self.format_summary(got)),
             Peer::Missing { name, reason } => format!("{name}: not measured, {reason}"),
         });
         let peers = peers.collect::<Vec<_>>().join("; ");
         let peers = if peers.is_empty() { "-".to_owned() } else { peers };
         let command = format!("make bench ROW={}", self.group);
-        [self.what.clone(), self.figures(&self.ours), self.verdict(), peers, command]
+        [self.what.clone(), self.format_summary(&self.ours), self.verdict(), peers, command]
     }
 }
 
-fn word(statistic: Statistic) -> &'static str {
+fn statistic_name(statistic: Statistic) -> &'static str {
     match statistic {
         Statistic::Median => "median",
         Statistic::P95 => "p95",
@@ -291,17 +291,17 @@ pub struct Results {
     /// The host on which the figures were measured.
     pub host: String,
     /// The rows, in the order of the run.
-    pub rows: Vec<Row<Spread>>,
+    pub rows: Vec<Row<Summary>>,
 }
 
 impl Results {
     /// Replaces all groups that were measured again. Rows that stay from another host get a note that names it.
-    pub fn renewed(self, host: String, fresh: Vec<Row<Spread>>) -> Self {
-        let elsewhere = (self.host != host).then(|| format!("measured on {}", self.host));
-        let measured = |row: &Row<Spread>| fresh.iter().any(|new| new.group == row.group);
+    pub fn merge(self, host: String, fresh: Vec<Row<Summary>>) -> Self {
+        let host_note = (self.host != host).then(|| format!("measured on {}", self.host));
+        let measured = |row: &Row<Summary>| fresh.iter().any(|new| new.group == row.group);
         let mut rows: Vec<_> = self.rows.into_iter().filter(|row| !measured(row)).collect();
         for row in rows.iter_mut().filter(|row| !row.notes.iter().any(|note| note.starts_with("measured on "))) {
-            row.notes.extend(elsewhere.clone());
+            row.notes.extend(host_note.clone());
         }
         rows.extend(fresh);
         Results { host, rows }
@@ -311,7 +311,7 @@ impl Results {
 const HEAD: [&str; 5] = ["what", "smartnode", "aim", "peer, same run", "command"];
 
 /// The table for a terminal, with a block for each row, since sentences do not fit into columns.
-pub fn text(rows: &[Row<Spread>]) -> String {
+pub fn text(rows: &[Row<Summary>]) -> String {
     let mut text = String::new();
     for row in rows {
         let [what, ours, aim, peers, command] = row.cells();
@@ -344,7 +344,7 @@ pub fn section(results: &Results) -> String {
             if !notes.contains(note) {
                 notes.push(note.clone());
             }
-            let at = notes.iter().position(|known| known == note).unwrap_or_default() + 1;
+            let at = notes.iter().position(|other| other == note).unwrap_or_default() + 1;
             let _ = write!(cells[0], " [{at}]");
         }
         text += &line(&cells);
@@ -360,7 +360,7 @@ pub fn section(results: &Results) -> String {
 }
 
 /// A page with a new generated section; `None` when the page has no marks.
-pub fn replaced(page: &str, results: &Results) -> Option<String> {
+pub fn replace_section(page: &str, results: &Results) -> Option<String> {
     let (before, rest) = page.split_once(BEGIN)?;
     let (_, after) = rest.split_once(END)?;
     Some(format!("{before}{}{}", section(results), after.strip_prefix('\n').unwrap_or(after)))
@@ -371,7 +371,7 @@ mod tests {
     use super::*;
 
     fn row() -> Row {
-        let aims = [Aim::at_most(Statistic::Median, 40.0), Aim::at_most_peer(Statistic::P95)];
+        let aims = [Goal::at_most(Statistic::Median, 40.0), Goal::at_most_peer(Statistic::P95)];
         let mut row = Row::new("join", "join a node", "ms", &aims);
         row.group = "join".into();
         row.ours = vec![30.0, 10.0, 20.0, 50.0];
@@ -382,17 +382,17 @@ mod tests {
     #[test]
     fn statistics_are_by_nearest_rank() {
         let hundred: Vec<f64> = (1..=100).rev().map(f64::from).collect();
-        let spread = Spread::of(&hundred);
+        let spread = Summary::of(&hundred);
         assert_eq!((spread.min, spread.median, spread.p95), (1.0, 50.0, 95.0));
         assert_eq!((spread.p99, spread.max, spread.count), (99.0, 100.0, 100));
-        let one = Spread::of(&[7.0]);
+        let one = Summary::of(&[7.0]);
         assert_eq!((one.min, one.median, one.p99, one.max), (7.0, 7.0, 7.0, 7.0));
-        assert_eq!(Spread::of(&[]).median, 0.0);
-        assert_eq!(Spread::of(&[3.0, 1.0, 2.0]).median, 2.0);
+        assert_eq!(Summary::of(&[]).median, 0.0);
+        assert_eq!(Summary::of(&[3.0, 1.0, 2.0]).median, 2.0);
     }
 
     #[test]
-    fn aims_look_at_their_statistic_and_at_the_peer() {
+    fn goals_compare_their_statistic_with_value_or_peer() {
         let summary = row().summary();
         assert!(summary.meets(summary.aims[0]), "the median is 20");
         assert!(!summary.meets(summary.aims[1]), "p95 is 50, the peer's 45");
@@ -404,9 +404,9 @@ mod tests {
         assert!(!alone.meets(alone.aims[1]), "without a peer nothing is proven");
         let mut none = row();
         none.ours.clear();
-        assert!(!none.summary().meets(Aim::at_most(Statistic::Max, 1.0)), "no samples prove nothing");
-        let more = Aim::at_least(Statistic::Median, 20.0);
-        assert!(summary.meets(more) && !summary.meets(Aim::at_least_peer(Statistic::Median)));
+        assert!(!none.summary().meets(Goal::at_most(Statistic::Max, 1.0)), "no samples prove nothing");
+        let more = Goal::at_least(Statistic::Median, 20.0);
+        assert!(summary.meets(more) && !summary.meets(Goal::at_least_peer(Statistic::Median)));
     }
 
     #[test]
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_come_as_they_are_measured() {
+    fn rows_sort_in_measurement_order() {
         let of = |group: &str, place: usize, id: &str| Row { group: group.into(), place, ..Row::new(id, "", "", &[]) };
         let mut rows = [
             of("idle", 1, "idle-cpu"),
@@ -437,27 +437,27 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_measured_anew_stays() {
+    fn merge_keeps_rows_that_were_not_remeasured() {
         let of = |group: &str, what: &str| Row { group: group.into(), ..Row::new("id", what, "", &[]) }.summary();
-        let known = Results { host: "old".into(), rows: vec![of("join", "kept"), of("idle", "gone")] };
-        let renewed = known.renewed("new".into(), vec![of("idle", "new")]);
-        let rows: Vec<_> = renewed.rows.iter().map(|row| (row.what.as_str(), row.notes.len())).collect();
-        assert_eq!((renewed.host.as_str(), rows), ("new", vec![("kept", 1), ("new", 0)]));
-        let again = renewed.renewed("third".into(), vec![]);
+        let previous = Results { host: "old".into(), rows: vec![of("join", "kept"), of("idle", "gone")] };
+        let merged = previous.merge("new".into(), vec![of("idle", "new")]);
+        let rows: Vec<_> = merged.rows.iter().map(|row| (row.what.as_str(), row.notes.len())).collect();
+        assert_eq!((merged.host.as_str(), rows), ("new", vec![("kept", 1), ("new", 0)]));
+        let again = merged.merge("third".into(), vec![]);
         assert_eq!(again.rows[0].notes, ["measured on old"]);
     }
 
     #[test]
-    fn the_section_is_replaced_whole_and_stays_so() {
+    fn section_replacement_is_complete_and_idempotent() {
         let mut noted = row();
         noted.note("one | two");
         let results = Results { host: "a host".into(), rows: vec![noted.summary()] };
         let page = format!("before\n\n{BEGIN}\nold\n{END}\nafter\n");
-        let once = replaced(&page, &results).unwrap();
+        let once = replace_section(&page, &results).unwrap();
         assert!(once.starts_with("before\n\n") && once.ends_with("\nafter\n") && !once.contains("old"), "{once}");
         assert!(once.contains("| join a node [1] | median 20 ms") && once.contains("1. one | two"), "{once}");
-        assert_eq!(replaced(&once, &results).unwrap(), once);
-        assert_eq!(replaced("no marks", &results), None);
+        assert_eq!(replace_section(&once, &results).unwrap(), once);
+        assert_eq!(replace_section("no marks", &results), None);
         let json = serde_json::to_string(&results).unwrap();
         assert_eq!(serde_json::from_str::<Results>(&json).unwrap(), results);
     }

@@ -12,7 +12,7 @@ use netvirt::tap::Tap;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep_until};
 
-use crate::{Cluster, Reply};
+use crate::{Cluster, CommandOutput};
 
 /// How a router translates (RFC 4787).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum Nat {
 pub struct Routers {
     /// Their namespaces, the outermost first.
     names: Vec<String>,
-    line: Option<Runtime>,
+    link: Option<Runtime>,
 }
 
 /// Runs a script of `sh -e`.
@@ -38,7 +38,7 @@ pub struct Routers {
 /// # Panics
 /// When it fails.
 pub fn shell(script: &str) -> String {
-    Reply::of(&Command::new("sh").args(["-ec", script]).output().expect("sh runs")).ok().stdout
+    CommandOutput::from_output(&Command::new("sh").args(["-ec", script]).output().expect("sh runs")).ok().stdout
 }
 
 /// Passes frames on after a delay.
@@ -57,7 +57,7 @@ async fn delay(from: Arc<Tap>, to: Arc<Tap>, by: Duration) {
 }
 
 /// A line between two interfaces of two namespaces, with this round-trip time.
-fn line(ends: [(&str, &str); 2], round_trip: Duration) -> Runtime {
+fn delayed_link(ends: [(&str, &str); 2], round_trip: Duration) -> Runtime {
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
     let inside = runtime.enter();
     let [one, other] = ends.map(|(namespace, name)| {
@@ -74,7 +74,7 @@ fn line(ends: [(&str, &str); 2], round_trip: Duration) -> Runtime {
 
 impl Routers {
     /// Narrows the line of the outermost router, whose other end is at this switch.
-    pub fn narrow(&self, switch: &str, at: usize, mtu: u16) {
+    pub fn set_mtu(&self, switch: &str, at: usize, mtu: u16) {
         shell(&format!("ip -n {} link set wan mtu {mtu}; ip -n {switch} link set w{at} mtu {mtu}", self.names[0]));
     }
 
@@ -87,7 +87,7 @@ impl Routers {
 
 impl Drop for Routers {
     fn drop(&mut self) {
-        self.line.take();
+        self.link.take();
         for name in &self.names {
             let _ = Command::new("ip").args(["netns", "delete", name]).status();
         }
@@ -99,24 +99,24 @@ impl Cluster {
     ///
     /// # Panics
     /// When the kernel refuses.
-    pub fn hide(&mut self, at: usize, kinds: &[Nat], round_trip: Duration) -> Routers {
+    pub fn put_behind_nat(&mut self, at: usize, kinds: &[Nat], round_trip: Duration) -> Routers {
         let (switch, host) = (self.lab.switch(), self.lab.host(at).namespace().expect("a namespace").to_owned());
         let names: Vec<String> = (0..kinds.len()).map(|n| format!("{host}r{n}")).collect();
-        let mut routers = Routers { names: names.clone(), line: None };
+        let mut routers = Routers { names: names.clone(), link: None };
         names.iter().for_each(|name| drop(shell(&format!("ip netns add {name}"))));
-        let (first, up) = (&names[0], format!("w{at}"));
+        let (first, uplink) = (&names[0], format!("w{at}"));
         shell(&format!("ip -n {host} link delete eth0"));
         match round_trip.is_zero() {
-            true => drop(shell(&format!("ip -n {switch} link add {up} type veth peer name wan netns {first}"))),
-            false => routers.line = Some(line([(&switch, &up), (first, "wan")], round_trip)),
+            true => drop(shell(&format!("ip -n {switch} link add {uplink} type veth peer name wan netns {first}"))),
+            false => routers.link = Some(delayed_link([(&switch, &uplink), (first, "wan")], round_trip)),
         }
-        shell(&format!("ip -n {switch} link set {up} master br0 up; ip -n {first} link set wan up"));
+        shell(&format!("ip -n {switch} link set {uplink} master br0 up; ip -n {first} link set wan up"));
         routers.readdress(101 + at as u8);
         for (n, (name, kind)) in names.iter().zip(kinds).enumerate() {
             let (inner, end, net) =
                 names.get(n + 1).map_or((&host, "eth0", "192.168.1"), |inner| (inner, "wan", "100.64.0"));
-            let how = if *kind == Nat::Symmetric { "fully-random" } else { "" };
-            let open = if *kind == Nat::FullCone {
+            let nat_flags = if *kind == Nat::Symmetric { "fully-random" } else { "" };
+            let forward = if *kind == Nat::FullCone {
                 format!("iifname wan udp dport 7420 dnat to {net}.2")
             } else {
                 String::new()
@@ -128,8 +128,8 @@ impl Cluster {
                 ip -n {inner} route add default via {net}.1
                 nsenter --net=/run/netns/{name} sh -c 'echo 1 > /proc/sys/net/ipv4/ip_forward'
                 nsenter --net=/run/netns/{name} nft 'table ip router {{
-                  chain comes {{ type nat hook prerouting priority dstnat; {open}; }}
-                  chain leaves {{ type nat hook postrouting priority srcnat; oifname wan masquerade {how}; }}
+                  chain comes {{ type nat hook prerouting priority dstnat; {forward}; }}
+                  chain leaves {{ type nat hook postrouting priority srcnat; oifname wan masquerade {nat_flags}; }}
                   chain own {{ type filter hook input priority 0; iifname wan drop; }}
                 }}'"
             ));

@@ -29,7 +29,7 @@ pub enum Runtime {
 ///
 /// # Panics
 /// When the node refuses a service.
-pub fn deploy_like(cluster: &Cluster, app: &str, names: impl Iterator<Item = String>) {
+pub fn deploy_clones(cluster: &Cluster, app: &str, names: impl Iterator<Item = String>) {
     let socket = cluster.lab.host(0).admin_socket();
     let mut spec = cluster.get(0, &format!("/v1/tenants/default/services/{app}")).expect("the app")["spec"].take();
     spec["replicas"] = 0.into();
@@ -38,8 +38,8 @@ pub fn deploy_like(cluster: &Cluster, app: &str, names: impl Iterator<Item = Str
         spec["machine"]["labels"] = json!({ "app": name });
         spec["machine"]["kv"] = json!(name);
         let body = json!({ "name": name, "spec": spec }).to_string();
-        let made = http::ask(&socket, "POST", "/v1/tenants/default/services", &[], &body);
-        assert!((200..300).contains(&made.status), "{made:?}");
+        let response = http::request(&socket, "POST", "/v1/tenants/default/services", &[], &body);
+        assert!((200..300).contains(&response.status), "{response:?}");
     }
 }
 
@@ -88,7 +88,7 @@ impl Runtime {
     ///
     /// # Errors
     /// When it is not installed.
-    pub fn program(self) -> Result<PathBuf> {
+    pub fn binary(self) -> Result<PathBuf> {
         let path = match self {
             Runtime::Ours => return Ok(smartnode()),
             Runtime::Workerd => "@cloudflare/workerd-linux-64/bin/workerd",
@@ -96,9 +96,9 @@ impl Runtime {
             Runtime::Bun => "@oven/bun-linux-x64/bin/bun",
         };
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("a package has a parent")?;
-        let program = root.join("target/tools/runtimes/node_modules").join(path);
-        ensure!(program.exists(), "it is not installed");
-        Ok(program)
+        let binary = root.join("target/tools/runtimes/node_modules").join(path);
+        ensure!(binary.exists(), "it is not installed");
+        Ok(binary)
     }
 
     /// Its process on the first host, which serves the app at a port of the loopback address. With `core` it may use
@@ -107,14 +107,14 @@ impl Runtime {
     /// # Errors
     /// When it is not installed.
     pub fn command(self, cluster: &Cluster, app: &App, port: u16, core: Option<usize>) -> Result<Command> {
-        let program = self.program()?;
+        let binary = self.binary()?;
         let mut command = match core {
             Some(core) => {
                 let mut command = cluster.command_on(0, "taskset");
-                command.args(["--cpu-list", &core.to_string()]).arg(program);
+                command.args(["--cpu-list", &core.to_string()]).arg(binary);
                 command
             }
-            None => cluster.command_on(0, program.to_str().context("a path")?),
+            None => cluster.command_on(0, binary.to_str().context("a path")?),
         };
         let port = port.to_string();
         match self {

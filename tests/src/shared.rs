@@ -127,8 +127,8 @@ pub fn serve(run_id: &str) -> anyhow::Result<()> {
         result => result?,
     };
     listener.set_nonblocking(true)?;
-    poll::end_on_interrupt()?;
-    let cluster = Cluster::of(NODES, "shared");
+    poll::handle_signals()?;
+    let cluster = Cluster::new(NODES, "shared");
     let (mut connections, mut leases, mut last_used) = (Vec::new(), 0, Instant::now());
     poll::within("the shared cluster is unused", Duration::MAX, || {
         while let Ok((mut connection, _)) = listener.accept() {

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::{Cluster, Reply};
+use crate::{Cluster, CommandOutput};
 
 /// Programs in the image `base` of each tenant.
 const PROGRAMS: [&str; 9] = [
@@ -45,9 +45,9 @@ impl<'a> Tenant<'a> {
     pub fn create(cluster: &'a Cluster, name: &'a str, flags: &str) -> Self {
         cluster.cli(0, &words(&format!("tenant create {name} {flags}"))).ok();
         cluster.cli(0, &[&["--tenant", name, "image", "from-host", "base"][..], &PROGRAMS].concat()).ok();
-        let made =
+        let created =
             cluster.cli(0, &words(&format!("token create --api --tenant {name} --role admin -o json"))).ok().json();
-        let token = made["token"].as_str().expect("a token").to_owned();
+        let token = created["token"].as_str().expect("a token").to_owned();
         let file =
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(cluster.path(&format!("{name}.token")));
         file.and_then(|mut file| file.write_all(token.as_bytes())).expect("a file");
@@ -67,18 +67,18 @@ impl<'a> Tenant<'a> {
     ///
     /// # Panics
     /// When the program cannot be started.
-    pub fn script(&self, line: &str, script: &str) -> Reply {
+    pub fn script(&self, line: &str, script: &str) -> CommandOutput {
         let shell = if script.is_empty() { vec![] } else { vec!["--", "/bin/sh", "-c", script] };
-        Reply::of(&self.command(&[words(line), shell].concat()).output().expect("the CLI runs"))
+        CommandOutput::from_output(&self.command(&[words(line), shell].concat()).output().expect("the CLI runs"))
     }
 
     /// Runs a command line.
-    pub fn cli(&self, line: &str) -> Reply {
+    pub fn cli(&self, line: &str) -> CommandOutput {
         self.script(line, "")
     }
 
     /// Creates a machine that runs a script, without waiting for it. It has no network unless the flags name one.
-    pub fn start(&self, name: &str, flags: &str, script: &str) -> Reply {
+    pub fn start(&self, name: &str, flags: &str, script: &str) -> CommandOutput {
         let network = if flags.contains("--network") { "" } else { "--network none" };
         self.script(&format!("machine create {name} --image base {network} {flags}"), script)
     }

@@ -32,14 +32,14 @@ impl Cluster {
     ///
     /// # Panics
     /// When `wg-quick` or `wg` refuses the configuration.
-    pub fn connect(&self, at: usize, configuration: &str) -> Tunnel {
+    pub fn connect_vpn(&self, at: usize, configuration: &str) -> Tunnel {
         let name = format!("wg{}n{at}", std::process::id());
         let mut command = self.command_on(at, "wireguard-go");
         command.args(["--foreground", &name]).env("WG_I_PREFER_BUGGY_USERSPACE_TO_POLISHED_KMOD", "1");
         let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("wireguard-go runs");
         let tunnel = Tunnel { name: name.clone(), process };
-        let is_there = || (self.run_on(at, "wg", &["show", &name]).code == 0).then_some(());
-        poll::until("wireguard-go has its device", is_there);
+        let exists = || (self.run_on(at, "wg", &["show", &name]).code == 0).then_some(());
+        poll::until("wireguard-go has its device", exists);
         let file = self.path(&format!("{name}.conf"));
         std::fs::write(&file, configuration).expect("a file");
         let (file, mtu) = (file.display(), setting(configuration, "MTU")[0]);

@@ -13,7 +13,7 @@ use crate::Cluster;
 
 /// A request that the server has got.
 #[derive(Debug, Clone, Default)]
-pub struct Asked {
+pub struct WebRequest {
     /// With its query.
     pub path: String,
     /// By their names in lower case.
@@ -22,36 +22,37 @@ pub struct Asked {
     pub body: String,
 }
 
-impl Asked {
+impl WebRequest {
     /// Its body as JSON; null if it is none.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_default()
     }
 }
 
-type Answer = dyn Fn(&Asked) -> (u16, String) + Send + Sync;
+type Handler = dyn Fn(&WebRequest) -> (u16, String) + Send + Sync;
 
 /// A server, which runs until the program ends.
 #[derive(Debug, Clone)]
-pub struct Web {
+pub struct WebServer {
     /// Where it listens.
     pub address: SocketAddr,
-    taken: Arc<Mutex<Vec<Asked>>>,
+    accepted: Arc<Mutex<Vec<WebRequest>>>,
 }
 
-fn read(from: &mut impl BufRead) -> io::Result<Asked> {
-    let mut lines = from.by_ref().lines();
+fn read(reader: &mut impl BufRead) -> io::Result<WebRequest> {
+    let mut lines = reader.by_ref().lines();
     let first = lines.next().ok_or(io::ErrorKind::UnexpectedEof)??;
-    let mut asked = Asked { path: first.split(' ').nth(1).unwrap_or_default().to_owned(), ..Asked::default() };
+    let mut request =
+        WebRequest { path: first.split(' ').nth(1).unwrap_or_default().to_owned(), ..WebRequest::default() };
     while let Some((name, value)) = lines.next().transpose()?.as_deref().and_then(|line| line.split_once(": ")) {
-        asked.headers.insert(name.to_lowercase(), value.to_owned());
+        request.headers.insert(name.to_lowercase(), value.to_owned());
     }
-    let mut body = vec![0; asked.headers.get("content-length").and_then(|length| length.parse().ok()).unwrap_or(0)];
-    from.read_exact(&mut body)?;
-    Ok(Asked { body: String::from_utf8_lossy(&body).into_owned(), ..asked })
+    let mut body = vec![0; request.headers.get("content-length").and_then(|length| length.parse().ok()).unwrap_or(0)];
+    reader.read_exact(&mut body)?;
+    Ok(WebRequest { body: String::from_utf8_lossy(&body).into_owned(), ..request })
 }
 
-impl Web {
+impl WebServer {
     /// On the loopback address of a host, or without one at the switch, which all hosts reach. `answer` gives a status and a body.
     ///
     /// # Panics
@@ -59,28 +60,28 @@ impl Web {
     pub fn start(
         cluster: &Cluster,
         at: Option<usize>,
-        answer: impl Fn(&Asked) -> (u16, String) + Send + Sync + 'static,
+        handler: impl Fn(&WebRequest) -> (u16, String) + Send + Sync + 'static,
     ) -> Self {
-        let place = if at.is_some() { "127.0.0.1:0" } else { "10.77.0.254:0" };
-        let listener = cluster.in_network(at, || TcpListener::bind(place)).expect("a port");
-        let web = Web { address: listener.local_addr().expect("an address"), taken: Arc::default() };
-        let (serving, answer): (Web, Arc<Answer>) = (web.clone(), Arc::new(answer));
+        let bind_address = if at.is_some() { "127.0.0.1:0" } else { "10.77.0.254:0" };
+        let listener = cluster.in_network(at, || TcpListener::bind(bind_address)).expect("a port");
+        let web = WebServer { address: listener.local_addr().expect("an address"), accepted: Arc::default() };
+        let (serving, handler): (WebServer, Arc<Handler>) = (web.clone(), Arc::new(handler));
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let (web, answer) = (serving.clone(), answer.clone());
-                thread::spawn(move || web.serve(&stream, &*answer));
+                let (web, handler) = (serving.clone(), handler.clone());
+                thread::spawn(move || web.serve(&stream, &*handler));
             }
         });
         web
     }
 
-    fn serve(&self, mut stream: &TcpStream, answer: &Answer) -> io::Result<()> {
-        let mut from = BufReader::new(stream);
+    fn serve(&self, mut stream: &TcpStream, handler: &Handler) -> io::Result<()> {
+        let mut reader = BufReader::new(stream);
         loop {
-            let asked = read(&mut from)?;
-            let (status, body) = answer(&asked);
+            let request = read(&mut reader)?;
+            let (status, body) = handler(&request);
             if status == 200 {
-                self.taken.lock().unwrap_or_else(PoisonError::into_inner).push(asked);
+                self.accepted.lock().unwrap_or_else(PoisonError::into_inner).push(request);
             }
             stream
                 .write_all(format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
@@ -93,12 +94,12 @@ impl Web {
     }
 
     /// The requests that it has answered with 200.
-    pub fn taken(&self) -> Vec<Asked> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn accepted(&self) -> Vec<WebRequest> {
+        self.accepted.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Their number.
     pub fn count(&self) -> usize {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner).len()
+        self.accepted.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
 }

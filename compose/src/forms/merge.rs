@@ -3,81 +3,86 @@
 use std::collections::BTreeMap;
 
 use super::{Items, Key, Shape};
-use crate::yaml::{Map, Mark, Node, Value};
+use crate::yaml::{Map, MergeTag, Node, Value};
 
 /// Joins two values in their long form.
 pub fn merge(shape: &Shape, former: Node, node: Node) -> Node {
-    if node.mark == Mark::Override {
+    if node.mark == MergeTag::Override {
         return node;
     }
-    let place = node.place.clone();
+    let location = node.location.clone();
     let value = match (shape, former.value, node.value) {
-        (Shape::Short(_, shape), one, other) => {
-            let (one, other) = (Node { value: one, ..former }, Node { value: other, ..node });
-            return merge(shape, one, other);
+        (Shape::Short(_, shape), base, overlay) => {
+            let (base, overlay) = (Node { value: base, ..former }, Node { value: overlay, ..node });
+            return merge(shape, base, overlay);
         }
         // A program without a value is that of the image again. Anywhere else, no value changes nothing.
         (Shape::Command, _, Value::Null) => Value::Null,
-        (_, one, Value::Null) => one,
-        (Shape::Keys(keys), Value::Map(one), Value::Map(other)) => {
-            Value::Map(entries(&|name| of(keys, name), one, other))
+        (_, base, Value::Null) => base,
+        (Shape::Keys(keys), Value::Map(base), Value::Map(overlay)) => {
+            Value::Map(merge_maps(&|name| shape_of(keys, name), base, overlay))
         }
-        (Shape::Driven(_), Value::Map(one), Value::Map(other)) if drivers_differ(&one, &other) => Value::Map(other),
-        (Shape::Driven(keys), Value::Map(one), Value::Map(other)) => {
-            Value::Map(entries(&|name| of(keys, name), one, other))
+        (Shape::WithDriver(_), Value::Map(base), Value::Map(overlay)) if drivers_differ(&base, &overlay) => {
+            Value::Map(overlay)
         }
-        (Shape::Named(shape), Value::Map(one), Value::Map(other)) => Value::Map(entries(&|_| **shape, one, other)),
-        (Shape::Pairs | Shape::Environment, Value::Map(mut one), Value::Map(other)) => {
-            for (name, node) in other {
+        (Shape::WithDriver(keys), Value::Map(base), Value::Map(overlay)) => {
+            Value::Map(merge_maps(&|name| shape_of(keys, name), base, overlay))
+        }
+        (Shape::Named(shape), Value::Map(base), Value::Map(overlay)) => {
+            Value::Map(merge_maps(&|_| **shape, base, overlay))
+        }
+        (Shape::Pairs | Shape::Environment, Value::Map(mut base), Value::Map(overlay)) => {
+            for (name, node) in overlay {
                 match node.mark {
-                    Mark::Reset => drop(one.remove(&name)),
-                    _ => drop(one.insert(name, node)),
+                    MergeTag::Reset => drop(base.remove(&name)),
+                    _ => drop(base.insert(name, node)),
                 }
             }
-            Value::Map(one)
+            Value::Map(base)
         }
-        (Shape::List(items), Value::List(mut one), Value::List(other)) => {
-            add(&mut one, other, items);
-            Value::List(one)
+        (Shape::List(items), Value::List(mut base), Value::List(overlay)) => {
+            merge_list(&mut base, overlay, items);
+            Value::List(base)
         }
-        (_, _, other) => other,
+        (_, _, overlay) => overlay,
     };
-    Node { place, mark: Mark::None, value }
+    Node { location, mark: MergeTag::None, value }
 }
 
-fn of(keys: &[Key], name: &str) -> Shape {
+fn shape_of(keys: &[Key], name: &str) -> Shape {
     keys.iter().find(|key| key.0 == name).map_or(Shape::Any, |key| key.1)
 }
 
-fn drivers_differ(one: &Map, other: &Map) -> bool {
+fn drivers_differ(base: &Map, overlay: &Map) -> bool {
     let driver = |map: &Map| map.get("driver").and_then(Node::text).map(str::to_owned);
-    matches!((driver(one), driver(other)), (Some(one), Some(other)) if one != other)
+    matches!((driver(base), driver(overlay)), (Some(base), Some(overlay)) if base != overlay)
 }
 
-fn entries(shape: &dyn Fn(&str) -> Shape, mut one: Map, other: Map) -> Map {
-    for (name, node) in other {
-        match (one.remove(&name), node.mark) {
-            (_, Mark::Reset) => {}
+fn merge_maps(shape: &dyn Fn(&str) -> Shape, mut base: Map, overlay: Map) -> Map {
+    for (name, node) in overlay {
+        match (base.remove(&name), node.mark) {
+            (_, MergeTag::Reset) => {}
             (Some(former), _) => {
                 let merged = merge(&shape(&name), former, node);
-                one.insert(name, merged);
+                base.insert(name, merged);
             }
             (None, _) => {
-                one.insert(name, node);
+                base.insert(name, node);
             }
         }
     }
-    one
+    base
 }
 
 /// Adds items to a list. Each one replaces the item with the same id, or goes to the end.
-pub fn add(list: &mut Vec<Node>, more: Vec<Node>, items: &Items) {
+pub fn merge_list(list: &mut Vec<Node>, more: Vec<Node>, items: &Items) {
     let numbered = list.iter().enumerate();
-    let mut places: BTreeMap<String, usize> = numbered.filter_map(|(at, node)| Some(((items.id)(node)?, at))).collect();
+    let mut indexes: BTreeMap<String, usize> =
+        numbered.filter_map(|(at, node)| Some(((items.id)(node)?, at))).collect();
     for node in more {
         let at = match (items.id)(&node) {
-            Some(id) => *places.entry(id).or_insert(list.len()),
-            None => list.iter().position(|other| *other == node).unwrap_or(list.len()),
+            Some(id) => *indexes.entry(id).or_insert(list.len()),
+            None => list.iter().position(|overlay| *overlay == node).unwrap_or(list.len()),
         };
         match list.get_mut(at) {
             Some(former) => *former = node,
@@ -87,16 +92,16 @@ pub fn add(list: &mut Vec<Node>, more: Vec<Node>, items: &Items) {
 }
 
 /// Removes values that are marked `!reset`, and all marks. Call it once nothing more is merged into the node.
-pub fn settle(node: &mut Node) {
-    node.mark = Mark::None;
+pub fn apply_resets(node: &mut Node) {
+    node.mark = MergeTag::None;
     match &mut node.value {
         Value::List(list) => {
-            list.retain(|item| item.mark != Mark::Reset);
-            list.iter_mut().for_each(settle);
+            list.retain(|item| item.mark != MergeTag::Reset);
+            list.iter_mut().for_each(apply_resets);
         }
         Value::Map(map) => {
-            map.retain(|_, item| item.mark != Mark::Reset);
-            map.values_mut().for_each(settle);
+            map.retain(|_, item| item.mark != MergeTag::Reset);
+            map.values_mut().for_each(apply_resets);
         }
         _ => {}
     }

@@ -10,9 +10,9 @@ pub(crate) mod short;
 pub mod values;
 
 use crate::budget::{Budget, VALUE_BYTES};
-use crate::problem::{Place, Problem, Result};
+use crate::problem::{ComposeError, Location, Result};
 use crate::variables::Variables;
-use crate::yaml::{Map, Mark, Node, Value};
+use crate::yaml::{Map, MergeTag, Node, Value};
 
 /// A key, the shape of its value, and how far the cluster supports it.
 pub type Key = (&'static str, Shape, Support);
@@ -21,17 +21,17 @@ pub type Key = (&'static str, Shape, Support);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Support {
     /// Supported. The plan warns of single values that are not.
-    Done,
+    Supported,
     /// Ignored without a warning: on a cluster, nobody misses the key's effect.
-    Moot,
+    Ignored,
     /// Ignored with a warning, which gives this reason or alternative.
-    Without(&'static str),
+    Warn(&'static str),
     /// An error, since the service cannot run as described: the reason, or an alternative.
-    Refused(&'static str),
+    Rejected(&'static str),
 }
 
 /// Turns a short form into the long one.
-pub type Lengthen = fn(Node, &Site<'_>) -> Result<Node>;
+pub type ExpandFn = fn(Node, &ParseContext<'_>) -> Result<Node>;
 
 /// The shape of a value.
 #[derive(Debug, Clone, Copy)]
@@ -68,20 +68,20 @@ pub enum Shape {
     Keys(&'static [Key]),
     /// A mapping with these keys and a `driver`. When files are merged, a mapping with another driver replaces the
     /// former one as a whole.
-    Driven(&'static [Key]),
+    WithDriver(&'static [Key]),
     /// A list.
     List(&'static Items),
     /// The first shape if the value is a mapping, else the second one.
     Either(&'static Shape, &'static Shape),
     /// A value of this shape, which also has a short form.
-    Short(Lengthen, &'static Shape),
+    Short(ExpandFn, &'static Shape),
 }
 
 /// The items of a list, and how two lists are merged.
 #[derive(Debug, Clone, Copy)]
 pub struct Items {
     /// Gives the long form of an item. A short one may stand for several, such as a range of ports.
-    pub long: fn(Node, &Site<'_>) -> Result<Vec<Node>>,
+    pub expand: fn(Node, &ParseContext<'_>) -> Result<Vec<Node>>,
     /// The shape of an item's long form.
     pub item: Shape,
     /// The id of an item. When files are merged, an item replaces the former one with the same id.
@@ -90,26 +90,26 @@ pub struct Items {
 
 /// A list of texts without duplicates. A single text is read as a list of one.
 pub const WORDS: Shape = Shape::Short(short::one_or_more, &Shape::List(&WORD));
-const WORD: Items = Items { long: as_is, item: Shape::Text, id: whole };
+const WORD: Items = Items { expand: as_is, item: Shape::Text, id: text_id };
 
 /// Long form of an item that has no short form.
-pub fn as_is(node: Node, _: &Site<'_>) -> Result<Vec<Node>> {
+pub fn as_is(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     Ok(vec![node])
 }
 
 /// Id of an item that is a text: the text itself.
-pub fn whole(node: &Node) -> Option<String> {
+pub fn text_id(node: &Node) -> Option<String> {
     node.text().map(str::to_owned)
 }
 
 /// Id of items that never replace each other. Equal items are still listed once.
-pub fn nothing(_: &Node) -> Option<String> {
+pub fn no_id(_: &Node) -> Option<String> {
     None
 }
 
 /// The context in which a file's values are read.
 #[derive(Debug, Clone, Copy)]
-pub struct Site<'a> {
+pub struct ParseContext<'a> {
     /// The folder that relative paths start from.
     pub folder: &'a str,
     /// The environment of this program, and the variables of files such as `.env`.
@@ -118,7 +118,7 @@ pub struct Site<'a> {
     pub budget: &'a Budget,
 }
 
-impl Site<'_> {
+impl ParseContext<'_> {
     /// The absolute path for one that a file names. `~` is the user's home.
     pub fn path(&self, path: &str) -> Result<String> {
         let home = self.variables.get("HOME").filter(|_| path == "~" || path.starts_with("~/"));
@@ -134,63 +134,71 @@ impl Site<'_> {
 ///
 /// # Errors
 /// The first value that does not have the expected shape.
-pub fn take(shape: &Shape, node: Node, site: &Site<'_>) -> Result<Node> {
+pub fn normalize(shape: &Shape, node: Node, context: &ParseContext<'_>) -> Result<Node> {
     // There is nothing to check in a value that is empty or marked `!reset`.
-    if node.mark == Mark::Reset || node.value == Value::Null {
+    if node.mark == MergeTag::Reset || node.value == Value::Null {
         return Ok(node);
     }
-    let Node { place, mark, value } = node;
+    let Node { location, mark, value } = node;
     let value = match shape {
         Shape::Any => value,
-        Shape::Short(long, shape) => return take(shape, long(Node { place, mark, value }, site)?, site),
-        Shape::Either(shape, _) if matches!(value, Value::Map(_)) => {
-            return take(shape, Node { place, mark, value }, site);
+        Shape::Short(expand, shape) => {
+            return normalize(shape, expand(Node { location, mark, value }, context)?, context);
         }
-        Shape::Either(_, shape) => return take(shape, Node { place, mark, value }, site),
-        Shape::Keys(keys) | Shape::Driven(keys) => Value::Map(keyed(keys, entries(&place, value)?, site)?),
+        Shape::Either(shape, _) if matches!(value, Value::Map(_)) => {
+            return normalize(shape, Node { location, mark, value }, context);
+        }
+        Shape::Either(_, shape) => return normalize(shape, Node { location, mark, value }, context),
+        Shape::Keys(keys) | Shape::WithDriver(keys) => {
+            Value::Map(normalize_keys(keys, expect_map(&location, value)?, context)?)
+        }
         Shape::Named(shape) => {
             let each = |(name, node): (String, Node)| {
-                let node = take(shape, node, site).map_err(|error| error.within(&name))?;
+                let node = normalize(shape, node, context).map_err(|error| error.within(&name))?;
                 Ok((name, node))
             };
-            Value::Map(entries(&place, value)?.into_iter().map(each).collect::<Result<_>>()?)
+            Value::Map(expect_map(&location, value)?.into_iter().map(each).collect::<Result<_>>()?)
         }
-        Shape::List(items) => Value::List(listed(items, &place, value, site)?),
-        Shape::Pairs => Value::Map(pairs(&place, value, &|_| Some(String::new()))?),
+        Shape::List(items) => Value::List(normalize_list(items, &location, value, context)?),
+        Shape::Pairs => Value::Map(pairs(&location, value, &|_| Some(String::new()))?),
         Shape::Environment => {
-            let pairs = pairs(&place, value, &|name| site.budget.substitute(|| site.variables.get(name).cloned()))?;
-            site.budget.check().map_err(|error| error.placed(&place))?;
+            let pairs =
+                pairs(&location, value, &|name| context.budget.substitute(|| context.variables.get(name).cloned()))?;
+            context.budget.check().map_err(|error| error.located(&location))?;
             Value::Map(pairs)
         }
         Shape::Command => {
             if let Value::Plain(line) | Value::Text(line) = &value {
-                site.budget.charge(line.split_whitespace().count() * VALUE_BYTES)?;
+                context.budget.charge(line.split_whitespace().count() * VALUE_BYTES)?;
             }
-            Value::List(values::command(&place, value)?)
+            Value::List(values::command(&location, value)?)
         }
-        scalar => values::scalar(scalar, &place, value, site)?,
+        scalar => values::scalar(scalar, &location, value, context)?,
     };
-    Ok(Node { place, mark, value })
+    Ok(Node { location, mark, value })
 }
 
-fn entries(place: &Place, value: Value) -> Result<Map> {
+fn expect_map(location: &Location, value: Value) -> Result<Map> {
     let hint = match &value {
         Value::Plain(text) if text.contains(':') => "write a plain space behind the colon",
         _ => "it has its keys in the lines below; or has this line to be indented further?",
     };
     match value {
         Value::Map(map) => Ok(map),
-        other => Err(Problem::at(place, format!("expected a mapping (KEY: VALUE), found {}", other.kind())).hint(hint)),
+        other => {
+            Err(ComposeError::at(location, format!("expected a mapping (KEY: VALUE), found {}", other.kind()))
+                .hint(hint))
+        }
     }
 }
 
-fn keyed(keys: &[Key], map: Map, site: &Site<'_>) -> Result<Map> {
+fn normalize_keys(keys: &[Key], map: Map, context: &ParseContext<'_>) -> Result<Map> {
     let each = |(name, node): (String, Node)| {
-        let known = keys.iter().find(|key| key.0 == name);
-        let node = match known {
-            Some((_, shape, _)) => take(shape, node, site).map_err(|error| error.within(&name))?,
+        let definition = keys.iter().find(|key| key.0 == name);
+        let node = match definition {
+            Some((_, shape, _)) => normalize(shape, node, context).map_err(|error| error.within(&name))?,
             None if name.starts_with("x-") => node,
-            None => return Err(unknown(&name, keys, &node.place)),
+            None => return Err(unknown_key(&name, keys, &node.location)),
         };
         Ok((name, node))
     };
@@ -198,74 +206,79 @@ fn keyed(keys: &[Key], map: Map, site: &Site<'_>) -> Result<Map> {
 }
 
 /// The error for an unknown key. It suggests the known key with the closest spelling.
-fn unknown(name: &str, keys: &[Key], place: &Place) -> Problem {
-    let near = keys.iter().map(|key| (strsim::damerau_levenshtein(name, key.0), key.0)).min();
-    let hint = match near {
+fn unknown_key(name: &str, keys: &[Key], location: &Location) -> ComposeError {
+    let closest = keys.iter().map(|key| (strsim::damerau_levenshtein(name, key.0), key.0)).min();
+    let hint = match closest {
         // Text copied from web pages and chats may have non-breaking spaces.
         _ if name.trim() != name => "a space beside it is no plain one: type it anew".to_owned(),
         Some((distance, key)) if distance * 3 <= name.len() => format!("did you mean `{key}`?"),
         _ => "keys of your own begin with x-; another key may have to be indented differently".to_owned(),
     };
-    Problem::at(place, format!("`{name}` is no key that is known here")).hint(hint)
+    ComposeError::at(location, format!("`{name}` is no key that is known here")).hint(hint)
 }
 
-fn listed(items: &Items, place: &Place, value: Value, site: &Site<'_>) -> Result<Vec<Node>> {
+fn normalize_list(items: &Items, location: &Location, value: Value, context: &ParseContext<'_>) -> Result<Vec<Node>> {
     let Value::List(list) = value else {
-        return Err(Problem::at(place, format!("expected a list (- ITEM), found {}", value.kind()))
+        return Err(ComposeError::at(location, format!("expected a list (- ITEM), found {}", value.kind()))
             .hint("write each item into a line of its own, behind a dash and a space"));
     };
     let mut all = Vec::with_capacity(list.len());
     for (at, node) in list.into_iter().enumerate() {
-        let within = |error: Problem| error.within(&format!("[{at}]"));
+        let within = |error: ComposeError| error.within(&format!("[{at}]"));
         if node.value == Value::Null {
-            return Err(within(Problem::at(&node.place, "an item is empty")));
+            return Err(within(ComposeError::at(&node.location, "an item is empty")));
         }
         let mut charged_bytes = node.size().memory_bytes;
-        for long in (items.long)(node, site).map_err(within)? {
+        for long in (items.expand)(node, context).map_err(within)? {
             let added_bytes = long.size().memory_bytes.saturating_sub(std::mem::take(&mut charged_bytes));
-            site.budget.charge(added_bytes).map_err(|error| within(error.placed(&long.place)))?;
-            all.push(take(&items.item, long, site).map_err(within)?);
+            context.budget.charge(added_bytes).map_err(|error| within(error.located(&long.location)))?;
+            all.push(normalize(&items.item, long, context).map_err(within)?);
         }
     }
-    let mut taken = vec![];
-    merge::add(&mut taken, all, items);
-    Ok(taken)
+    let mut unique = vec![];
+    merge::merge_list(&mut unique, all, items);
+    Ok(unique)
 }
 
 /// Reads `Pairs` or `Environment` in either form. `lone` gives the text for a name without one.
-fn pairs(place: &Place, value: Value, lone: &dyn Fn(&str) -> Option<String>) -> Result<Map> {
-    let given = |place: &Place, text: Option<String>| Node::new(place, text.map_or(Value::Null, Value::Text));
+fn pairs(location: &Location, value: Value, fallback: &dyn Fn(&str) -> Option<String>) -> Result<Map> {
+    let to_node =
+        |location: &Location, text: Option<String>| Node::new(location, text.map_or(Value::Null, Value::Text));
     match value {
         Value::Map(map) => {
-            let each = |(name, node): (String, Node)| match node.value {
-                _ if node.mark == Mark::Reset => Ok((name, node)),
-                Value::Null => {
-                    let text = lone(&name);
-                    Ok((name, given(&node.place, text)))
-                }
-                Value::Plain(text) | Value::Text(text) => Ok((name, given(&node.place, Some(text)))),
-                other => {
-                    Err(Problem::at(&node.place, format!("expected a text, found {}", other.kind())).within(&name))
-                }
-            };
+            let each =
+                |(name, node): (String, Node)| match node.value {
+                    _ if node.mark == MergeTag::Reset => Ok((name, node)),
+                    Value::Null => {
+                        let text = fallback(&name);
+                        Ok((name, to_node(&node.location, text)))
+                    }
+                    Value::Plain(text) | Value::Text(text) => Ok((name, to_node(&node.location, Some(text)))),
+                    other => Err(ComposeError::at(&node.location, format!("expected a text, found {}", other.kind()))
+                        .within(&name)),
+                };
             map.into_iter().map(each).collect()
         }
         Value::List(list) => {
             let each = |node: Node| {
                 let Some(text) = node.text() else {
-                    return Err(Problem::at(&node.place, format!("expected NAME=VALUE, found {}", node.value.kind()))
-                        .hint("without the dash, NAME: VALUE is good, too"));
+                    return Err(ComposeError::at(
+                        &node.location,
+                        format!("expected NAME=VALUE, found {}", node.value.kind()),
+                    )
+                    .hint("without the dash, NAME: VALUE is good, too"));
                 };
                 let (name, text) = match text.split_once('=') {
                     Some((name, text)) => (name, Some(text.to_owned())),
-                    None => (text, lone(text)),
+                    None => (text, fallback(text)),
                 };
-                Ok((name.to_owned(), given(&node.place, text)))
+                Ok((name.to_owned(), to_node(&node.location, text)))
             };
             list.into_iter().map(each).collect()
         }
-        other => {
-            Err(Problem::at(place, format!("expected NAME: VALUE or a list of NAME=VALUE, found {}", other.kind())))
-        }
+        other => Err(ComposeError::at(
+            location,
+            format!("expected NAME: VALUE or a list of NAME=VALUE, found {}", other.kind()),
+        )),
     }
 }

@@ -7,7 +7,7 @@ use crate::yaml::{Node, Value};
 
 /// A value whose keys are in the order of printing.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Printed {
+pub enum OrderedValue {
     /// None.
     Null,
     /// Yes or no.
@@ -19,25 +19,25 @@ pub enum Printed {
     /// A text.
     Text(String),
     /// Items.
-    List(Vec<Printed>),
+    List(Vec<OrderedValue>),
     /// Entries.
-    Map(Vec<(String, Printed)>),
+    Map(Vec<(String, OrderedValue)>),
 }
 
-impl Serialize for Printed {
+impl Serialize for OrderedValue {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Printed::Null => serializer.serialize_none(),
-            Printed::Flag(flag) => serializer.serialize_bool(*flag),
-            Printed::Count(count) => serializer.serialize_i64(*count),
-            Printed::Number(number) => serializer.serialize_f64(*number),
-            Printed::Text(text) => serializer.serialize_str(text),
-            Printed::List(list) => {
+            OrderedValue::Null => serializer.serialize_none(),
+            OrderedValue::Flag(flag) => serializer.serialize_bool(*flag),
+            OrderedValue::Count(count) => serializer.serialize_i64(*count),
+            OrderedValue::Number(number) => serializer.serialize_f64(*number),
+            OrderedValue::Text(text) => serializer.serialize_str(text),
+            OrderedValue::List(list) => {
                 let mut items = serializer.serialize_seq(Some(list.len()))?;
                 list.iter().try_for_each(|item| items.serialize_element(item))?;
                 items.end()
             }
-            Printed::Map(map) => {
+            OrderedValue::Map(map) => {
                 let mut entries = serializer.serialize_map(Some(map.len()))?;
                 map.iter().try_for_each(|(key, item)| entries.serialize_entry(key, item))?;
                 entries.end()
@@ -47,50 +47,54 @@ impl Serialize for Printed {
 }
 
 /// Prints a value in its long form.
-pub fn print(shape: &Shape, node: &Node) -> Printed {
+pub fn print(shape: &Shape, node: &Node) -> OrderedValue {
     match (shape, &node.value) {
         (Shape::Short(_, shape), _) => print(shape, node),
         (Shape::Either(shape, _), Value::Map(_)) => print(shape, node),
-        (_, Value::Null) => Printed::Null,
-        (_, Value::Flag(flag)) => Printed::Flag(*flag),
-        (_, Value::Count(count)) => Printed::Count(*count),
-        (_, Value::Number(number)) => of_number(*number),
-        (_, Value::Text(text)) => Printed::Text(text.replace('$', "$$")),
-        (_, Value::Plain(text)) => plain(text),
+        (_, Value::Null) => OrderedValue::Null,
+        (_, Value::Flag(flag)) => OrderedValue::Flag(*flag),
+        (_, Value::Count(count)) => OrderedValue::Count(*count),
+        (_, Value::Number(number)) => print_number(*number),
+        (_, Value::Text(text)) => OrderedValue::Text(text.replace('$', "$$")),
+        (_, Value::Plain(text)) => infer_scalar(text),
         (_, Value::List(list)) => {
             let item = if let Shape::List(items) = shape { items.item } else { Shape::Any };
-            Printed::List(list.iter().map(|node| print(&item, node)).collect())
+            OrderedValue::List(list.iter().map(|node| print(&item, node)).collect())
         }
-        (Shape::Keys(keys) | Shape::Driven(keys), Value::Map(_)) => Printed::Map(keyed(keys, node)),
+        (Shape::Keys(keys) | Shape::WithDriver(keys), Value::Map(_)) => OrderedValue::Map(print_keys(keys, node)),
         (_, Value::Map(map)) => {
             let item = if let Shape::Named(shape) = shape { **shape } else { Shape::Any };
-            Printed::Map(map.iter().map(|(key, node)| (key.clone(), print(&item, node))).collect())
+            OrderedValue::Map(map.iter().map(|(key, node)| (key.clone(), print(&item, node))).collect())
         }
     }
 }
 
-fn keyed(keys: &[Key], node: &Node) -> Vec<(String, Printed)> {
-    let known = keys.iter().filter_map(|(key, shape, _)| Some(((*key).to_owned(), print(shape, node.get(key)?))));
-    let own = node.map().into_iter().flatten().filter(|(key, _)| key.starts_with("x-"));
-    let own = own.map(|(key, node)| (key.clone(), print(&Shape::Any, node)));
-    let says_something = |(_, item): &(String, Printed)| *item != Printed::List(vec![]);
-    known.chain(own).filter(says_something).collect()
+fn print_keys(keys: &[Key], node: &Node) -> Vec<(String, OrderedValue)> {
+    let standard = keys.iter().filter_map(|(key, shape, _)| Some(((*key).to_owned(), print(shape, node.get(key)?))));
+    let extensions = node.map().into_iter().flatten().filter(|(key, _)| key.starts_with("x-"));
+    let extensions = extensions.map(|(key, node)| (key.clone(), print(&Shape::Any, node)));
+    let is_non_empty = |(_, item): &(String, OrderedValue)| *item != OrderedValue::List(vec![]);
+    standard.chain(extensions).filter(is_non_empty).collect()
 }
 
-fn of_number(number: f64) -> Printed {
-    if number.fract() == 0.0 && number.abs() < 1e15 { Printed::Count(number as i64) } else { Printed::Number(number) }
+fn print_number(number: f64) -> OrderedValue {
+    if number.fract() == 0.0 && number.abs() < 1e15 {
+        OrderedValue::Count(number as i64)
+    } else {
+        OrderedValue::Number(number)
+    }
 }
 
 /// Reads a text without quotes as YAML does, where no shape says what it is.
-fn plain(text: &str) -> Printed {
+fn infer_scalar(text: &str) -> OrderedValue {
     let is_decimal = |text: &str| text.trim_start_matches('-').starts_with(|first: char| first.is_ascii_digit());
     match text {
-        "true" | "True" | "TRUE" => Printed::Flag(true),
-        "false" | "False" | "FALSE" => Printed::Flag(false),
+        "true" | "True" | "TRUE" => OrderedValue::Flag(true),
+        "false" | "False" | "FALSE" => OrderedValue::Flag(false),
         _ => match (text.parse(), text.parse::<f64>()) {
-            (Ok(count), _) => Printed::Count(count),
-            (_, Ok(number)) if is_decimal(text) && number.is_finite() => of_number(number),
-            _ => Printed::Text(text.replace('$', "$$")),
+            (Ok(count), _) => OrderedValue::Count(count),
+            (_, Ok(number)) if is_decimal(text) && number.is_finite() => print_number(number),
+            _ => OrderedValue::Text(text.replace('$', "$$")),
         },
     }
 }

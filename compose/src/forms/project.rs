@@ -1,55 +1,56 @@
 //! The keys of a file, in the order in which Docker Compose prints them.
 
 use super::Shape::{Any, Flag, Keys, List, Named, Pairs, Path, Short, Text};
-use super::Support::{Done, Moot, Refused, Without};
-use super::{Items, Key, Shape, WORDS, nothing, short};
+use super::Support::{Ignored, Rejected, Supported, Warn};
+use super::{Items, Key, Shape, WORDS, no_id, short};
 use crate::forms::service::SERVICE;
 
 /// The keys of a file.
 pub const FILE: &[Key] = &[
-    ("version", Text, Moot),
-    ("name", Text, Done),
-    ("include", List(&INCLUDES), Done),
-    ("services", SERVICES, Done),
-    ("networks", Named(&Short(short::external, &Keys(NETWORK))), Done),
-    ("volumes", Named(&Short(short::external, &Keys(VOLUME))), Done),
-    ("secrets", Named(&Short(short::external, &Keys(SECRET))), Done),
-    ("configs", Named(&Short(short::external, &Keys(CONFIG))), Done),
-    ("models", Any, Refused("run the model as a service")),
+    ("version", Text, Ignored),
+    ("name", Text, Supported),
+    ("include", List(&INCLUDES), Supported),
+    ("services", SERVICES, Supported),
+    ("networks", Named(&Short(short::external, &Keys(NETWORK))), Supported),
+    ("volumes", Named(&Short(short::external, &Keys(VOLUME))), Supported),
+    ("secrets", Named(&Short(short::external, &Keys(SECRET))), Supported),
+    ("configs", Named(&Short(short::external, &Keys(CONFIG))), Supported),
+    ("models", Any, Rejected("run the model as a service")),
 ];
 
 /// All services of a file.
 pub const SERVICES: Shape = Named(&Keys(SERVICE));
 
-const INCLUDES: Items = Items { long: short::include, item: Keys(INCLUDE), id: nothing };
-const INCLUDE: &[Key] = &[("path", WORDS, Done), ("project_directory", Text, Done), ("env_file", WORDS, Done)];
+const INCLUDES: Items = Items { expand: short::include, item: Keys(INCLUDE), id: no_id };
+const INCLUDE: &[Key] =
+    &[("path", WORDS, Supported), ("project_directory", Text, Supported), ("env_file", WORDS, Supported)];
 
 const NO_DRIVERS: &str = "configs and secrets are kept by the cluster itself";
 
 const NETWORK: &[Key] = &[
-    ("name", Text, Done),
-    ("driver", Text, Done),
-    ("driver_opts", Named(&Text), Done),
-    ("ipam", Keys(IPAM), Done),
-    ("external", Flag, Done),
-    ("internal", Flag, Done),
-    ("attachable", Flag, Moot),
-    ("labels", Pairs, Moot),
-    ("enable_ipv4", Flag, Moot),
-    ("enable_ipv6", Flag, Done),
+    ("name", Text, Supported),
+    ("driver", Text, Supported),
+    ("driver_opts", Named(&Text), Supported),
+    ("ipam", Keys(IPAM), Supported),
+    ("external", Flag, Supported),
+    ("internal", Flag, Supported),
+    ("attachable", Flag, Ignored),
+    ("labels", Pairs, Ignored),
+    ("enable_ipv4", Flag, Ignored),
+    ("enable_ipv6", Flag, Supported),
 ];
 
 const IPAM: &[Key] = &[
-    ("driver", Text, Moot),
-    ("config", List(&Items { long: super::as_is, item: Keys(SUBNET), id: subnet }), Done),
-    ("options", Named(&Text), Moot),
+    ("driver", Text, Ignored),
+    ("config", List(&Items { expand: super::as_is, item: Keys(SUBNET), id: subnet }), Supported),
+    ("options", Named(&Text), Ignored),
 ];
 
 const SUBNET: &[Key] = &[
-    ("subnet", Text, Done),
-    ("gateway", Text, Without("the gateway is the first address")),
-    ("ip_range", Text, Without("addresses come from the whole subnet")),
-    ("aux_addresses", Named(&Text), Without("addresses come from the whole subnet")),
+    ("subnet", Text, Supported),
+    ("gateway", Text, Warn("the gateway is the first address")),
+    ("ip_range", Text, Warn("addresses come from the whole subnet")),
+    ("aux_addresses", Named(&Text), Warn("addresses come from the whole subnet")),
 ];
 
 fn subnet(node: &crate::yaml::Node) -> Option<String> {
@@ -57,30 +58,30 @@ fn subnet(node: &crate::yaml::Node) -> Option<String> {
 }
 
 const VOLUME: &[Key] = &[
-    ("name", Text, Done),
-    ("driver", Text, Done),
-    ("driver_opts", Named(&Text), Done),
-    ("external", Flag, Done),
-    ("labels", Pairs, Moot),
+    ("name", Text, Supported),
+    ("driver", Text, Supported),
+    ("driver_opts", Named(&Text), Supported),
+    ("external", Flag, Supported),
+    ("labels", Pairs, Ignored),
 ];
 
 const SECRET: &[Key] = &[
-    ("name", Text, Done),
-    ("file", Path, Done),
-    ("environment", Text, Done),
-    ("external", Flag, Done),
-    ("labels", Pairs, Moot),
-    ("driver", Text, Refused(NO_DRIVERS)),
-    ("driver_opts", Named(&Text), Refused(NO_DRIVERS)),
-    ("template_driver", Text, Refused(NO_DRIVERS)),
+    ("name", Text, Supported),
+    ("file", Path, Supported),
+    ("environment", Text, Supported),
+    ("external", Flag, Supported),
+    ("labels", Pairs, Ignored),
+    ("driver", Text, Rejected(NO_DRIVERS)),
+    ("driver_opts", Named(&Text), Rejected(NO_DRIVERS)),
+    ("template_driver", Text, Rejected(NO_DRIVERS)),
 ];
 
 const CONFIG: &[Key] = &[
-    ("name", Text, Done),
-    ("file", Path, Done),
-    ("environment", Text, Done),
-    ("content", Text, Done),
-    ("external", Flag, Done),
-    ("labels", Pairs, Moot),
-    ("template_driver", Text, Refused(NO_DRIVERS)),
+    ("name", Text, Supported),
+    ("file", Path, Supported),
+    ("environment", Text, Supported),
+    ("content", Text, Supported),
+    ("external", Flag, Supported),
+    ("labels", Pairs, Ignored),
+    ("template_driver", Text, Rejected(NO_DRIVERS)),
 ];

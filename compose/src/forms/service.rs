@@ -1,273 +1,283 @@
 //! The keys of a service, in the order in which Docker Compose prints them.
 
 use super::Shape::{
-    Any, Command, Count, Driven, Either, Environment, Flag, Keys, List, Mode, Named, Number, Pairs, Path, Short, Size,
-    Span, Text, Word,
+    Any, Command, Count, Either, Environment, Flag, Keys, List, Mode, Named, Number, Pairs, Path, Short, Size, Span,
+    Text, WithDriver, Word,
 };
-use super::Support::{Done, Moot, Refused, Without};
-use super::{Items, Key, WORDS, as_is, nothing, short, whole};
+use super::Support::{Ignored, Rejected, Supported, Warn};
+use super::{Items, Key, WORDS, as_is, no_id, short, text_id};
 use crate::yaml::{Node, Value};
 
-const RANGE: &str = "the cluster shares what a node has by deploy.resources";
-const OWN_SPACE: &str = "machines have spaces of their own, since they run on any node";
-const HOOK: &str = "put it into the program that the service starts";
+const RESOURCES_HINT: &str = "the cluster shares what a node has by deploy.resources";
+const NAMESPACE_HINT: &str = "machines have spaces of their own, since they run on any node";
+const HOOK_HINT: &str = "put it into the program that the service starts";
 
 /// The keys of a service.
 pub const SERVICE: &[Key] = &[
-    ("profiles", WORDS, Done),
-    ("annotations", Pairs, Moot),
-    ("attach", Flag, Moot),
-    ("build", Short(short::build, &Keys(BUILD)), Done),
-    ("develop", Any, Moot),
-    ("blkio_config", Any, Without(RANGE)),
-    ("cap_add", WORDS, Done),
-    ("cap_drop", WORDS, Done),
-    ("cgroup_parent", Text, Without(RANGE)),
-    ("cgroup", Text, Done),
-    ("cpu_count", Count, Without("say it as cpus")),
-    ("cpu_percent", Number, Without("say it as cpus")),
-    ("cpu_period", Count, Done),
-    ("cpu_quota", Count, Done),
-    ("cpu_rt_period", Text, Without(RANGE)),
-    ("cpu_rt_runtime", Text, Without(RANGE)),
-    ("cpus", Number, Done),
-    ("cpuset", Text, Without("machines use all cores of their node, as much as cpus allows")),
-    ("cpu_shares", Count, Without("say it as deploy.resources.reservations.cpus")),
-    ("command", Command, Done),
-    ("configs", FILES, Done),
-    ("container_name", Text, Done),
-    ("credential_spec", Any, Refused("it is for Windows")),
-    ("depends_on", Short(short::dependencies, &Named(&Keys(DEPENDENCY))), Done),
-    ("deploy", Keys(DEPLOY), Done),
-    ("device_cgroup_rules", WORDS, Without("name the devices themselves: devices")),
-    ("devices", List(&Items { long: short::device, item: Keys(DEVICE), id: target }), Done),
-    ("dns", WORDS, Without("other names are asked of the resolvers of the nodes")),
-    ("dns_opt", WORDS, Without("other names are asked of the resolvers of the nodes")),
-    ("dns_search", WORDS, Without("write names in full")),
-    ("domainname", Text, Done),
-    ("entrypoint", Command, Done),
-    ("provider", Any, Refused("only images are run")),
-    ("environment", Environment, Done),
-    ("env_file", Short(short::one_or_more, &List(&VARIABLES)), Done),
-    ("expose", WORDS, Moot),
-    ("extends", Short(short::extends, &Keys(EXTENDS)), Done),
-    ("external_links", WORDS, Without("put both into one network")),
-    ("extra_hosts", Short(short::hosts, &WORDS), Done),
-    ("group_add", WORDS, Without("name the group in user: USER:GROUP")),
-    ("gpus", Any, Refused("name the device files: devices")),
-    ("hostname", Text, Done),
-    ("healthcheck", Keys(HEALTH), Done),
-    ("image", Text, Done),
-    ("init", Flag, Done),
-    ("ipc", Text, Done),
-    ("isolation", Text, Moot),
-    ("labels", Pairs, Done),
-    ("label_file", PATHS, Done),
-    ("links", WORDS, Done),
-    ("logging", Driven(LOGGING), Done),
-    ("mem_limit", Size, Done),
-    ("mem_reservation", Size, Done),
-    ("memswap_limit", Size, Moot),
-    ("mem_swappiness", Text, Moot),
-    ("mac_address", Text, Without("the network gives each machine one")),
-    ("models", Any, Refused("run the model as a service")),
-    ("networks", Short(short::names, &Named(&Keys(INTERFACE))), Done),
-    ("network_mode", Text, Done),
-    ("oom_kill_disable", Flag, Without("give the service more memory")),
-    ("oom_score_adj", Count, Without("under pressure, whoever is furthest above its guarantee pays first")),
-    ("pid", Text, Done),
-    ("pids_limit", Count, Done),
-    ("platform", Text, Done),
-    ("ports", List(&Items { long: short::ports, item: Keys(PORT), id: published }), Done),
-    ("privileged", Flag, Done),
-    ("pull_policy", Text, Done),
-    ("pull_refresh_after", Text, Moot),
-    ("read_only", Flag, Done),
-    ("restart", Text, Done),
-    ("runtime", Text, Without("machines have one runtime")),
-    ("scale", Count, Done),
-    ("secrets", FILES, Done),
-    ("security_opt", WORDS, Done),
-    ("shm_size", Size, Done),
-    ("stdin_open", Flag, Done),
-    ("stop_grace_period", Span, Done),
-    ("stop_signal", Text, Done),
-    ("storage_opt", Any, Without("nodes keep disk space in reserve by themselves")),
-    ("sysctls", Pairs, Done),
-    ("tmpfs", WORDS, Done),
-    ("tty", Flag, Done),
-    ("ulimits", Named(&Either(&Keys(LIMITS), &Count)), Done),
-    ("use_api_socket", Flag, Refused("there is no Docker on the nodes")),
-    ("user", Text, Done),
-    ("userns_mode", Text, Without("root in a machine is nobody outside of it")),
-    ("uts", Text, Without(OWN_SPACE)),
-    ("volumes", List(&Items { long: short::mount, item: Keys(MOUNT), id: target }), Done),
-    ("volumes_from", WORDS, Done),
-    ("working_dir", Text, Done),
-    ("pre_start", HOOKS, Refused(HOOK)),
-    ("post_start", HOOKS, Refused(HOOK)),
-    ("pre_stop", HOOKS, Refused(HOOK)),
+    ("profiles", WORDS, Supported),
+    ("annotations", Pairs, Ignored),
+    ("attach", Flag, Ignored),
+    ("build", Short(short::build, &Keys(BUILD)), Supported),
+    ("develop", Any, Ignored),
+    ("blkio_config", Any, Warn(RESOURCES_HINT)),
+    ("cap_add", WORDS, Supported),
+    ("cap_drop", WORDS, Supported),
+    ("cgroup_parent", Text, Warn(RESOURCES_HINT)),
+    ("cgroup", Text, Supported),
+    ("cpu_count", Count, Warn("say it as cpus")),
+    ("cpu_percent", Number, Warn("say it as cpus")),
+    ("cpu_period", Count, Supported),
+    ("cpu_quota", Count, Supported),
+    ("cpu_rt_period", Text, Warn(RESOURCES_HINT)),
+    ("cpu_rt_runtime", Text, Warn(RESOURCES_HINT)),
+    ("cpus", Number, Supported),
+    ("cpuset", Text, Warn("machines use all cores of their node, as much as cpus allows")),
+    ("cpu_shares", Count, Warn("say it as deploy.resources.reservations.cpus")),
+    ("command", Command, Supported),
+    ("configs", FILES, Supported),
+    ("container_name", Text, Supported),
+    ("credential_spec", Any, Rejected("it is for Windows")),
+    ("depends_on", Short(short::dependencies, &Named(&Keys(DEPENDENCY))), Supported),
+    ("deploy", Keys(DEPLOY), Supported),
+    ("device_cgroup_rules", WORDS, Warn("name the devices themselves: devices")),
+    ("devices", List(&Items { expand: short::device, item: Keys(DEVICE), id: target }), Supported),
+    ("dns", WORDS, Warn("other names are asked of the resolvers of the nodes")),
+    ("dns_opt", WORDS, Warn("other names are asked of the resolvers of the nodes")),
+    ("dns_search", WORDS, Warn("write names in full")),
+    ("domainname", Text, Supported),
+    ("entrypoint", Command, Supported),
+    ("provider", Any, Rejected("only images are run")),
+    ("environment", Environment, Supported),
+    ("env_file", Short(short::one_or_more, &List(&ENV_FILES)), Supported),
+    ("expose", WORDS, Ignored),
+    ("extends", Short(short::extends, &Keys(EXTENDS)), Supported),
+    ("external_links", WORDS, Warn("put both into one network")),
+    ("extra_hosts", Short(short::hosts, &WORDS), Supported),
+    ("group_add", WORDS, Warn("name the group in user: USER:GROUP")),
+    ("gpus", Any, Rejected("name the device files: devices")),
+    ("hostname", Text, Supported),
+    ("healthcheck", Keys(HEALTH), Supported),
+    ("image", Text, Supported),
+    ("init", Flag, Supported),
+    ("ipc", Text, Supported),
+    ("isolation", Text, Ignored),
+    ("labels", Pairs, Supported),
+    ("label_file", PATHS, Supported),
+    ("links", WORDS, Supported),
+    ("logging", WithDriver(LOGGING), Supported),
+    ("mem_limit", Size, Supported),
+    ("mem_reservation", Size, Supported),
+    ("memswap_limit", Size, Ignored),
+    ("mem_swappiness", Text, Ignored),
+    ("mac_address", Text, Warn("the network gives each machine one")),
+    ("models", Any, Rejected("run the model as a service")),
+    ("networks", Short(short::names, &Named(&Keys(INTERFACE))), Supported),
+    ("network_mode", Text, Supported),
+    ("oom_kill_disable", Flag, Warn("give the service more memory")),
+    ("oom_score_adj", Count, Warn("under pressure, whoever is furthest above its guarantee pays first")),
+    ("pid", Text, Supported),
+    ("pids_limit", Count, Supported),
+    ("platform", Text, Supported),
+    ("ports", List(&Items { expand: short::ports, item: Keys(PORT), id: port_id }), Supported),
+    ("privileged", Flag, Supported),
+    ("pull_policy", Text, Supported),
+    ("pull_refresh_after", Text, Ignored),
+    ("read_only", Flag, Supported),
+    ("restart", Text, Supported),
+    ("runtime", Text, Warn("machines have one runtime")),
+    ("scale", Count, Supported),
+    ("secrets", FILES, Supported),
+    ("security_opt", WORDS, Supported),
+    ("shm_size", Size, Supported),
+    ("stdin_open", Flag, Supported),
+    ("stop_grace_period", Span, Supported),
+    ("stop_signal", Text, Supported),
+    ("storage_opt", Any, Warn("nodes keep disk space in reserve by themselves")),
+    ("sysctls", Pairs, Supported),
+    ("tmpfs", WORDS, Supported),
+    ("tty", Flag, Supported),
+    ("ulimits", Named(&Either(&Keys(LIMITS), &Count)), Supported),
+    ("use_api_socket", Flag, Rejected("there is no Docker on the nodes")),
+    ("user", Text, Supported),
+    ("userns_mode", Text, Warn("root in a machine is nobody outside of it")),
+    ("uts", Text, Warn(NAMESPACE_HINT)),
+    ("volumes", List(&Items { expand: short::mount, item: Keys(MOUNT), id: target }), Supported),
+    ("volumes_from", WORDS, Supported),
+    ("working_dir", Text, Supported),
+    ("pre_start", HOOKS, Rejected(HOOK_HINT)),
+    ("post_start", HOOKS, Rejected(HOOK_HINT)),
+    ("pre_stop", HOOKS, Rejected(HOOK_HINT)),
 ];
 
-const PATHS: super::Shape = Short(short::one_or_more, &List(&Items { long: as_is, item: Path, id: whole }));
+const PATHS: super::Shape = Short(short::one_or_more, &List(&Items { expand: as_is, item: Path, id: text_id }));
 
-const VARIABLES: Items = Items { long: short::variables, item: Keys(VARIABLES_KEYS), id: path };
-const VARIABLES_KEYS: &[Key] = &[("path", Path, Done), ("format", Word(&["raw"]), Done), ("required", Flag, Done)];
+const ENV_FILES: Items = Items { expand: short::env_file, item: Keys(ENV_FILE_KEYS), id: path };
+const ENV_FILE_KEYS: &[Key] =
+    &[("path", Path, Supported), ("format", Word(&["raw"]), Supported), ("required", Flag, Supported)];
 
-const EXTENDS: &[Key] = &[("file", Text, Done), ("service", Text, Done)];
+const EXTENDS: &[Key] = &[("file", Text, Supported), ("service", Text, Supported)];
 
 const BUILD: &[Key] = &[
-    ("context", Text, Done),
-    ("dockerfile", Text, Done),
-    ("dockerfile_inline", Text, Done),
-    ("entitlements", WORDS, Without("builds run with the rights of whoever starts them")),
-    ("args", Environment, Done),
-    ("ssh", Any, Done),
-    ("labels", Pairs, Done),
-    ("cache_from", WORDS, Done),
-    ("cache_to", WORDS, Moot),
-    ("no_cache", Flag, Done),
-    ("no_cache_filter", WORDS, Moot),
-    ("additional_contexts", Pairs, Done),
-    ("pull", Flag, Done),
-    ("extra_hosts", Short(short::hosts, &WORDS), Done),
-    ("isolation", Text, Moot),
-    ("network", Text, Done),
-    ("provenance", Text, Moot),
-    ("sbom", Text, Moot),
-    ("target", Text, Done),
-    ("secrets", FILES, Done),
-    ("shm_size", Size, Done),
-    ("tags", WORDS, Moot),
-    ("ulimits", Named(&Either(&Keys(LIMITS), &Count)), Moot),
-    ("platforms", WORDS, Moot),
-    ("privileged", Flag, Without("builds run with the rights of whoever starts them")),
+    ("context", Text, Supported),
+    ("dockerfile", Text, Supported),
+    ("dockerfile_inline", Text, Supported),
+    ("entitlements", WORDS, Warn("builds run with the rights of whoever starts them")),
+    ("args", Environment, Supported),
+    ("ssh", Any, Supported),
+    ("labels", Pairs, Supported),
+    ("cache_from", WORDS, Supported),
+    ("cache_to", WORDS, Ignored),
+    ("no_cache", Flag, Supported),
+    ("no_cache_filter", WORDS, Ignored),
+    ("additional_contexts", Pairs, Supported),
+    ("pull", Flag, Supported),
+    ("extra_hosts", Short(short::hosts, &WORDS), Supported),
+    ("isolation", Text, Ignored),
+    ("network", Text, Supported),
+    ("provenance", Text, Ignored),
+    ("sbom", Text, Ignored),
+    ("target", Text, Supported),
+    ("secrets", FILES, Supported),
+    ("shm_size", Size, Supported),
+    ("tags", WORDS, Ignored),
+    ("ulimits", Named(&Either(&Keys(LIMITS), &Count)), Ignored),
+    ("platforms", WORDS, Ignored),
+    ("privileged", Flag, Warn("builds run with the rights of whoever starts them")),
 ];
 
 const DEPENDENCY: &[Key] = &[
-    ("condition", Word(&["service_started", "service_healthy", "service_completed_successfully"]), Done),
-    ("restart", Flag, Moot),
-    ("required", Flag, Done),
+    ("condition", Word(&["service_started", "service_healthy", "service_completed_successfully"]), Supported),
+    ("restart", Flag, Ignored),
+    ("required", Flag, Supported),
 ];
 
 const DEPLOY: &[Key] = &[
-    ("mode", Word(&["replicated", "global", "replicated-job", "global-job"]), Done),
-    ("replicas", Count, Done),
-    ("labels", Pairs, Done),
-    ("update_config", Keys(UPDATE), Done),
-    ("rollback_config", Keys(UPDATE), Moot),
-    ("resources", Keys(RESOURCES), Done),
-    ("restart_policy", Keys(RESTART), Done),
-    ("placement", Keys(PLACEMENT), Done),
-    ("endpoint_mode", Text, Moot),
+    ("mode", Word(&["replicated", "global", "replicated-job", "global-job"]), Supported),
+    ("replicas", Count, Supported),
+    ("labels", Pairs, Supported),
+    ("update_config", Keys(UPDATE), Supported),
+    ("rollback_config", Keys(UPDATE), Ignored),
+    ("resources", Keys(RESOURCES), Supported),
+    ("restart_policy", Keys(RESTART), Supported),
+    ("placement", Keys(PLACEMENT), Supported),
+    ("endpoint_mode", Text, Ignored),
 ];
 
 const UPDATE: &[Key] = &[
-    ("parallelism", Count, Done),
-    ("delay", Span, Done),
-    ("failure_action", Word(&["continue", "pause", "rollback"]), Done),
-    ("monitor", Span, Done),
-    ("max_failure_ratio", Number, Without("an update ends at its first failure")),
-    ("order", Word(&["start-first", "stop-first"]), Done),
+    ("parallelism", Count, Supported),
+    ("delay", Span, Supported),
+    ("failure_action", Word(&["continue", "pause", "rollback"]), Supported),
+    ("monitor", Span, Supported),
+    ("max_failure_ratio", Number, Warn("an update ends at its first failure")),
+    ("order", Word(&["start-first", "stop-first"]), Supported),
 ];
 
 const RESOURCES: &[Key] = &[
-    ("limits", Keys(&[("cpus", Number, Done), ("memory", Size, Done), ("pids", Count, Done)]), Done),
-    ("reservations", Keys(RESERVATIONS), Done),
+    (
+        "limits",
+        Keys(&[("cpus", Number, Supported), ("memory", Size, Supported), ("pids", Count, Supported)]),
+        Supported,
+    ),
+    ("reservations", Keys(RESERVATIONS), Supported),
 ];
 
 const RESERVATIONS: &[Key] = &[
-    ("cpus", Number, Done),
-    ("memory", Size, Done),
-    ("generic_resources", Any, Refused("label the nodes that have it, and use placement.constraints")),
-    ("devices", Any, Refused("name the device files: devices")),
+    ("cpus", Number, Supported),
+    ("memory", Size, Supported),
+    ("generic_resources", Any, Rejected("label the nodes that have it, and use placement.constraints")),
+    ("devices", Any, Rejected("name the device files: devices")),
 ];
 
 const RESTART: &[Key] = &[
-    ("condition", Word(&["none", "on-failure", "any"]), Done),
-    ("delay", Span, Moot),
-    ("max_attempts", Count, Without("a program that fails is started again after ever longer pauses")),
-    ("window", Span, Moot),
+    ("condition", Word(&["none", "on-failure", "any"]), Supported),
+    ("delay", Span, Ignored),
+    ("max_attempts", Count, Warn("a program that fails is started again after ever longer pauses")),
+    ("window", Span, Ignored),
 ];
 
 const PLACEMENT: &[Key] = &[
-    ("constraints", WORDS, Done),
-    ("preferences", Any, Moot),
-    ("max_replicas_per_node", Count, Without("machines of a service are spread over nodes by themselves")),
+    ("constraints", WORDS, Supported),
+    ("preferences", Any, Ignored),
+    ("max_replicas_per_node", Count, Warn("machines of a service are spread over nodes by themselves")),
 ];
 
-const DEVICE: &[Key] = &[("source", Text, Done), ("target", Text, Done), ("permissions", Text, Done)];
+const DEVICE: &[Key] = &[("source", Text, Supported), ("target", Text, Supported), ("permissions", Text, Supported)];
 
 const HEALTH: &[Key] = &[
-    ("test", Short(short::test, &Command), Done),
-    ("timeout", Span, Done),
-    ("interval", Span, Done),
-    ("retries", Count, Done),
-    ("start_period", Span, Done),
-    ("start_interval", Span, Moot),
-    ("disable", Flag, Done),
+    ("test", Short(short::test, &Command), Supported),
+    ("timeout", Span, Supported),
+    ("interval", Span, Supported),
+    ("retries", Count, Supported),
+    ("start_period", Span, Supported),
+    ("start_interval", Span, Ignored),
+    ("disable", Flag, Supported),
 ];
 
-const LOGGING: &[Key] = &[("driver", Text, Done), ("options", Named(&Text), Moot)];
+const LOGGING: &[Key] = &[("driver", Text, Supported), ("options", Named(&Text), Ignored)];
 
 const INTERFACE: &[Key] = &[
-    ("aliases", WORDS, Done),
-    ("interface_name", Text, Without("interfaces are eth0, eth1, ... in the order of the networks' names")),
-    ("driver_opts", Named(&Text), Moot),
-    ("gw_priority", Count, Done),
-    ("ipv4_address", Text, Done),
-    ("ipv6_address", Text, Done),
-    ("link_local_ips", WORDS, Without("use ipv4_address or ipv6_address")),
-    ("mac_address", Text, Without("the network gives each machine one")),
-    ("priority", Count, Done),
+    ("aliases", WORDS, Supported),
+    ("interface_name", Text, Warn("interfaces are eth0, eth1, ... in the order of the networks' names")),
+    ("driver_opts", Named(&Text), Ignored),
+    ("gw_priority", Count, Supported),
+    ("ipv4_address", Text, Supported),
+    ("ipv6_address", Text, Supported),
+    ("link_local_ips", WORDS, Warn("use ipv4_address or ipv6_address")),
+    ("mac_address", Text, Warn("the network gives each machine one")),
+    ("priority", Count, Supported),
 ];
 
 const PORT: &[Key] = &[
-    ("name", Text, Moot),
-    ("mode", Text, Moot),
-    ("host_ip", Text, Done),
-    ("target", Count, Done),
-    ("published", Text, Done),
-    ("protocol", Text, Done),
-    ("app_protocol", Text, Moot),
+    ("name", Text, Ignored),
+    ("mode", Text, Ignored),
+    ("host_ip", Text, Supported),
+    ("target", Count, Supported),
+    ("published", Text, Supported),
+    ("protocol", Text, Supported),
+    ("app_protocol", Text, Ignored),
 ];
 
-const LIMITS: &[Key] = &[("soft", Count, Done), ("hard", Count, Done)];
+const LIMITS: &[Key] = &[("soft", Count, Supported), ("hard", Count, Supported)];
 
 const MOUNT: &[Key] = &[
-    ("type", Word(&["bind", "volume", "tmpfs", "cluster", "npipe", "image"]), Done),
-    ("source", Text, Done),
-    ("target", Text, Done),
-    ("read_only", Flag, Done),
-    ("consistency", Text, Moot),
-    ("bind", Any, Moot),
+    ("type", Word(&["bind", "volume", "tmpfs", "cluster", "npipe", "image"]), Supported),
+    ("source", Text, Supported),
+    ("target", Text, Supported),
+    ("read_only", Flag, Supported),
+    ("consistency", Text, Ignored),
+    ("bind", Any, Ignored),
     (
         "volume",
         Keys(&[
-            ("labels", Pairs, Moot),
-            ("nocopy", Flag, Without("an empty volume begins with what the image has there")),
-            ("subpath", Text, Done),
+            ("labels", Pairs, Ignored),
+            ("nocopy", Flag, Warn("an empty volume begins with what the image has there")),
+            ("subpath", Text, Supported),
         ]),
-        Done,
+        Supported,
     ),
-    ("tmpfs", Keys(&[("size", Size, Done), ("mode", Mode, Done)]), Done),
-    ("image", Any, Done),
+    ("tmpfs", Keys(&[("size", Size, Supported), ("mode", Mode, Supported)]), Supported),
+    ("image", Any, Supported),
 ];
 
 /// Configs and secrets in a service.
-const FILES: super::Shape = List(&Items { long: short::source, item: Keys(FILE), id: file });
-const FILE: &[Key] =
-    &[("source", Text, Done), ("target", Text, Done), ("uid", Text, Done), ("gid", Text, Done), ("mode", Mode, Done)];
+const FILES: super::Shape = List(&Items { expand: short::source, item: Keys(FILE), id: file });
+const FILE: &[Key] = &[
+    ("source", Text, Supported),
+    ("target", Text, Supported),
+    ("uid", Text, Supported),
+    ("gid", Text, Supported),
+    ("mode", Mode, Supported),
+];
 
-const HOOKS: super::Shape = List(&Items { long: as_is, item: Keys(HOOK_KEYS), id: nothing });
+const HOOKS: super::Shape = List(&Items { expand: as_is, item: Keys(HOOK_KEYS), id: no_id });
 const HOOK_KEYS: &[Key] = &[
-    ("command", Command, Done),
-    ("image", Text, Done),
-    ("user", Text, Done),
-    ("privileged", Flag, Done),
-    ("working_dir", Text, Done),
-    ("environment", Environment, Done),
-    ("per_replica", Flag, Done),
+    ("command", Command, Supported),
+    ("image", Text, Supported),
+    ("user", Text, Supported),
+    ("privileged", Flag, Supported),
+    ("working_dir", Text, Supported),
+    ("environment", Environment, Supported),
+    ("per_replica", Flag, Supported),
 ];
 
 fn target(node: &Node) -> Option<String> {
@@ -283,7 +293,7 @@ fn file(node: &Node) -> Option<String> {
 }
 
 /// Id of a published port: host address, host port, port of the machine and protocol.
-fn published(node: &Node) -> Option<String> {
+fn port_id(node: &Node) -> Option<String> {
     let target = match &node.get("target")?.value {
         Value::Count(target) => *target,
         _ => return None,
@@ -304,14 +314,14 @@ mod tests {
 
     /// The keys of a part of the specification's schema, which lies beside the repository.
     #[expect(clippy::disallowed_methods, reason = "this test reads the schema")]
-    fn specified(part: &str) -> BTreeSet<String> {
+    fn schema_keys(part: &str) -> BTreeSet<String> {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/compose/spec/compose-spec.schema.json");
         let schema: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
         schema.pointer(part).unwrap().as_object().unwrap().keys().cloned().collect()
     }
 
     #[test]
-    fn the_keys_are_those_of_the_specification() {
+    fn keys_match_the_compose_specification() {
         for (part, keys) in [
             ("/properties", FILE),
             ("/$defs/service/properties", SERVICE),
@@ -320,8 +330,8 @@ mod tests {
             ("/$defs/deployment/properties", DEPLOY),
             ("/$defs/deployment/properties/resources/properties/reservations/properties", RESERVATIONS),
         ] {
-            let known: BTreeSet<String> = keys.iter().map(|key| key.0.to_owned()).collect();
-            assert_eq!(known, specified(part), "{part}");
+            let defined: BTreeSet<String> = keys.iter().map(|key| key.0.to_owned()).collect();
+            assert_eq!(defined, schema_keys(part), "{part}");
         }
     }
 

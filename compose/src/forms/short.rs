@@ -2,84 +2,84 @@
 
 use std::ops::RangeInclusive;
 
-use super::Site;
+use super::ParseContext;
 use crate::budget::MAP_BYTES;
-use crate::problem::{Place, Problem, Result};
-use crate::yaml::{Map, Mark, Node, Value};
+use crate::problem::{ComposeError, Location, Result};
+use crate::yaml::{Map, MergeTag, Node, Value};
 
 /// Most ports that a service can publish.
 pub const PORTS_MAX: usize = 256;
 
-fn entry(place: &Place, key: &str, value: Value) -> (String, Node) {
-    (key.to_owned(), Node::new(place, value))
+fn entry(location: &Location, key: &str, value: Value) -> (String, Node) {
+    (key.to_owned(), Node::new(location, value))
 }
 
-fn text(place: &Place, key: &str, text: &str) -> (String, Node) {
-    entry(place, key, Value::Text(text.to_owned()))
+fn text(location: &Location, key: &str, text: &str) -> (String, Node) {
+    entry(location, key, Value::Text(text.to_owned()))
 }
 
 /// A mapping that replaces a text, at the same place and with the same mark.
-fn instead(node: &Node, entries: impl IntoIterator<Item = (String, Node)>) -> Node {
-    Node { place: node.place.clone(), mark: node.mark, value: Value::Map(entries.into_iter().collect()) }
+fn to_mapping(node: &Node, entries: impl IntoIterator<Item = (String, Node)>) -> Node {
+    Node { location: node.location.clone(), mark: node.mark, value: Value::Map(entries.into_iter().collect()) }
 }
 
 /// Adds defaults for keys that are absent.
-fn with(mut node: Node, defaults: &[(&str, Value)]) -> Node {
-    let place = node.place.clone();
+fn with_defaults(mut node: Node, defaults: &[(&str, Value)]) -> Node {
+    let location = node.location.clone();
     if let Value::Map(map) = &mut node.value {
         for (key, value) in defaults {
-            map.entry((*key).to_owned()).or_insert_with(|| Node::new(&place, value.clone()));
+            map.entry((*key).to_owned()).or_insert_with(|| Node::new(&location, value.clone()));
         }
     }
     node
 }
 
 /// Turns a single text into a list of one.
-pub fn one_or_more(node: Node, _: &Site<'_>) -> Result<Node> {
+pub fn one_or_more(node: Node, _: &ParseContext<'_>) -> Result<Node> {
     match node.value {
         Value::Plain(_) | Value::Text(_) => {
-            Ok(Node { place: node.place.clone(), mark: node.mark, value: Value::List(vec![node]) })
+            Ok(Node { location: node.location.clone(), mark: node.mark, value: Value::List(vec![node]) })
         }
         _ => Ok(node),
     }
 }
 
 /// Turns a list of names into a mapping from these names to nothing.
-pub fn names(node: Node, _: &Site<'_>) -> Result<Node> {
+pub fn names(node: Node, _: &ParseContext<'_>) -> Result<Node> {
     let Value::List(list) = &node.value else { return Ok(node) };
     let each = |item: &Node| match item.text() {
-        Some(name) => Ok(entry(&item.place, name, Value::Null)),
-        None => Err(Problem::at(&item.place, format!("expected a name, found {}", item.value.kind()))),
+        Some(name) => Ok(entry(&item.location, name, Value::Null)),
+        None => Err(ComposeError::at(&item.location, format!("expected a name, found {}", item.value.kind()))),
     };
     let entries = list.iter().map(each).collect::<Result<Vec<_>>>()?;
-    Ok(instead(&node, entries))
+    Ok(to_mapping(&node, entries))
 }
 
 /// `depends_on`. Without a condition, a dependency only has to be started.
-pub fn dependencies(node: Node, site: &Site<'_>) -> Result<Node> {
-    let mut node = names(node, site)?;
+pub fn dependencies(node: Node, context: &ParseContext<'_>) -> Result<Node> {
+    let mut node = names(node, context)?;
     if let Value::Map(map) = &mut node.value {
-        for item in map.values_mut().filter(|item| item.mark != Mark::Reset) {
+        for item in map.values_mut().filter(|item| item.mark != MergeTag::Reset) {
             if item.value == Value::Null {
                 item.value = Value::Map(Map::new());
             }
             if item.map().is_some_and(Map::is_empty) {
-                site.budget.charge(MAP_BYTES)?;
+                context.budget.charge(MAP_BYTES)?;
             }
             let started = Value::Text("service_started".into());
-            *item = with(item.clone(), &[("condition", started), ("required", Value::Flag(true))]);
+            *item = with_defaults(item.clone(), &[("condition", started), ("required", Value::Flag(true))]);
         }
     }
     Ok(node)
 }
 
 /// `build: FOLDER`. The context is a folder of this host, unless it is the address of a repository.
-pub fn build(node: Node, site: &Site<'_>) -> Result<Node> {
+pub fn build(node: Node, site: &ParseContext<'_>) -> Result<Node> {
     let mut node = match node.text() {
-        Some(context) => instead(&node, [text(&node.place, "context", context)]),
+        Some(context) => to_mapping(&node, [text(&node.location, "context", context)]),
         None => node,
     };
-    if let Some(Value::Plain(context) | Value::Text(context)) = at(&mut node, "context")
+    if let Some(Value::Plain(context) | Value::Text(context)) = value_mut(&mut node, "context")
         && !is_remote(context)
     {
         *context = site.path(context)?;
@@ -88,7 +88,7 @@ pub fn build(node: Node, site: &Site<'_>) -> Result<Node> {
 }
 
 /// Mutable access to the value of a key.
-fn at<'a>(node: &'a mut Node, key: &str) -> Option<&'a mut Value> {
+fn value_mut<'a>(node: &'a mut Node, key: &str) -> Option<&'a mut Value> {
     match &mut node.value {
         Value::Map(map) => map.get_mut(key).map(|node| &mut node.value),
         _ => None,
@@ -101,74 +101,75 @@ pub fn is_remote(path: &str) -> bool {
 }
 
 /// `extends: SERVICE`.
-pub fn extends(node: Node, _: &Site<'_>) -> Result<Node> {
+pub fn extends(node: Node, _: &ParseContext<'_>) -> Result<Node> {
     Ok(match node.text() {
-        Some(service) => instead(&node, [text(&node.place, "service", service)]),
+        Some(service) => to_mapping(&node, [text(&node.location, "service", service)]),
         None => node,
     })
 }
 
 /// `include: [FILE]`.
-pub fn include(node: Node, _: &Site<'_>) -> Result<Vec<Node>> {
+pub fn include(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     Ok(vec![match node.text() {
-        Some(path) => instead(&node, [text(&node.place, "path", path)]),
+        Some(path) => to_mapping(&node, [text(&node.location, "path", path)]),
         None => node,
     }])
 }
 
 /// `env_file: [FILE]`.
-pub fn variables(node: Node, _: &Site<'_>) -> Result<Vec<Node>> {
+pub fn env_file(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     let node = match node.text() {
-        Some(path) => instead(&node, [text(&node.place, "path", path)]),
+        Some(path) => to_mapping(&node, [text(&node.location, "path", path)]),
         None => node,
     };
-    Ok(vec![with(node, &[("required", Value::Flag(true))])])
+    Ok(vec![with_defaults(node, &[("required", Value::Flag(true))])])
 }
 
 /// `healthcheck.test: LINE`, which a shell runs.
-pub fn test(node: Node, _: &Site<'_>) -> Result<Node> {
+pub fn test(node: Node, _: &ParseContext<'_>) -> Result<Node> {
     Ok(match node.text() {
         Some(line) => {
-            let words = ["CMD-SHELL", line].map(|word| Node::of_text(&node.place, word));
-            Node { place: node.place.clone(), mark: node.mark, value: Value::List(words.into()) }
+            let args = ["CMD-SHELL", line].map(|word| Node::from_text(&node.location, word));
+            Node { location: node.location.clone(), mark: node.mark, value: Value::List(args.into()) }
         }
         None => node,
     })
 }
 
 /// `extra_hosts`: `NAME:ADDRESS`, `NAME=ADDRESS`, or a mapping with one address or several.
-pub fn hosts(node: Node, site: &Site<'_>) -> Result<Node> {
+pub fn hosts(node: Node, context: &ParseContext<'_>) -> Result<Node> {
     for (name, addresses) in node.map().into_iter().flatten() {
-        site.budget.charge(name.len() * addresses.list().len())?;
+        context.budget.charge(name.len() * addresses.list().len())?;
     }
     let lines: Vec<Node> = match &node.value {
         Value::Map(map) => map
             .iter()
             .flat_map(|(name, addresses)| {
                 let each = if addresses.text().is_some() { std::slice::from_ref(addresses) } else { addresses.list() };
-                each.iter()
-                    .map(move |one| Node::of_text(&one.place, format!("{name}={}", one.text().unwrap_or_default())))
+                each.iter().map(move |one| {
+                    Node::from_text(&one.location, format!("{name}={}", one.text().unwrap_or_default()))
+                })
             })
             .collect(),
         Value::List(list) => {
             let each = |item: &Node| match item.text() {
-                Some(line) if !line.contains('=') => Node::of_text(&item.place, line.replacen(':', "=", 1)),
+                Some(line) if !line.contains('=') => Node::from_text(&item.location, line.replacen(':', "=", 1)),
                 _ => item.clone(),
             };
             list.iter().map(each).collect()
         }
         _ => return Ok(node),
     };
-    Ok(Node { place: node.place.clone(), mark: node.mark, value: Value::List(lines) })
+    Ok(Node { location: node.location.clone(), mark: node.mark, value: Value::List(lines) })
 }
 
 /// `external: {name: NAME}`, the older form of `external: true` beside `name: NAME`.
-pub fn external(mut node: Node, _: &Site<'_>) -> Result<Node> {
+pub fn external(mut node: Node, _: &ParseContext<'_>) -> Result<Node> {
     let Value::Map(map) = &mut node.value else { return Ok(node) };
     let Some(external) = map.get("external").filter(|external| external.map().is_some()).cloned() else {
         return Ok(node);
     };
-    map.insert("external".into(), Node::new(&external.place, Value::Flag(true)));
+    map.insert("external".into(), Node::new(&external.location, Value::Flag(true)));
     if let Some(name) = external.get("name") {
         map.insert("name".into(), name.clone());
     }
@@ -176,28 +177,31 @@ pub fn external(mut node: Node, _: &Site<'_>) -> Result<Node> {
 }
 
 /// `configs: [NAME]` and `secrets: [NAME]`.
-pub fn source(node: Node, _: &Site<'_>) -> Result<Vec<Node>> {
+pub fn source(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     Ok(vec![match node.text() {
-        Some(name) => instead(&node, [text(&node.place, "source", name)]),
+        Some(name) => to_mapping(&node, [text(&node.location, "source", name)]),
         None => node,
     }])
 }
 
 /// `devices: [HOST:MACHINE:RIGHTS]`.
-pub fn device(node: Node, _: &Site<'_>) -> Result<Vec<Node>> {
+pub fn device(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     let node = match node.text() {
         Some(line) => {
             let parts: Vec<&str> = line.splitn(3, ':').collect();
-            let (source, target, rights) = match parts[..] {
-                [source, target, rights] => (source, target, rights),
+            let (source, target, permissions) = match parts[..] {
+                [source, target, permissions] => (source, target, permissions),
                 [source, target] if target.starts_with('/') => (source, target, "rwm"),
-                [source, rights] => (source, source, rights),
+                [source, permissions] => (source, source, permissions),
                 _ => (line, line, "rwm"),
             };
-            let place = &node.place;
-            let entries =
-                [text(place, "source", source), text(place, "target", target), text(place, "permissions", rights)];
-            instead(&node, entries)
+            let location = &node.location;
+            let entries = [
+                text(location, "source", source),
+                text(location, "target", target),
+                text(location, "permissions", permissions),
+            ];
+            to_mapping(&node, entries)
         }
         None => node,
     };
@@ -205,48 +209,48 @@ pub fn device(node: Node, _: &Site<'_>) -> Result<Vec<Node>> {
 }
 
 /// `volumes: [SOURCE:PATH:OPTIONS]`. A source that is a path names a folder or file of this host.
-pub fn mount(node: Node, site: &Site<'_>) -> Result<Vec<Node>> {
+pub fn mount(node: Node, context: &ParseContext<'_>) -> Result<Vec<Node>> {
     let node = match node.text() {
         Some(line) => {
-            let entries = mounted(&node.place, line)?;
-            instead(&node, entries)
+            let entries = parse_mount(&node.location, line)?;
+            to_mapping(&node, entries)
         }
         None => node,
     };
     let Some(target) = node.text_of("target") else {
-        return Err(Problem::at(&node.place, "target is missing: the path inside of the machines"));
+        return Err(ComposeError::at(&node.location, "target is missing: the path inside of the machines"));
     };
     if !target.starts_with('/') {
-        let words = format!("{target:?} is no path inside of machines, which begins with /");
-        return Err(Problem::at(&node.place, words).hint("write it as SOURCE:/PATH"));
+        let message = format!("{target:?} is no path inside of machines, which begins with /");
+        return Err(ComposeError::at(&node.location, message).hint("write it as SOURCE:/PATH"));
     }
     let kind = node.text_of("type").unwrap_or("volume").to_owned();
     let mut node = node;
     if kind == "bind" {
-        match at(&mut node, "source") {
-            Some(Value::Plain(source) | Value::Text(source)) if !is_of_windows(source) => {
-                *source = site.path(source)?
+        match value_mut(&mut node, "source") {
+            Some(Value::Plain(source) | Value::Text(source)) if !is_windows_path(source) => {
+                *source = context.path(source)?
             }
             Some(_) => {}
-            None => return Err(Problem::at(&node.place, "source is missing: the path on this host")),
+            None => return Err(ComposeError::at(&node.location, "source is missing: the path on this host")),
         }
     }
     let empty = |key: &'static str| (key, Value::Map(Map::new()));
     Ok(vec![match kind.as_str() {
-        "bind" => with(node, &[empty("bind")]),
-        "volume" => with(node, &[("type", Value::Text(kind)), empty("volume")]),
+        "bind" => with_defaults(node, &[empty("bind")]),
+        "volume" => with_defaults(node, &[("type", Value::Text(kind)), empty("volume")]),
         _ => node,
     }])
 }
 
 /// Whether a path is one of Windows: it begins with a drive letter or backslashes.
-pub fn is_of_windows(path: &str) -> bool {
+pub fn is_windows_path(path: &str) -> bool {
     let mut letters = path.chars();
     let drive = letters.next().is_some_and(|first| first.is_ascii_alphabetic()) && letters.next() == Some(':');
     drive || ["\\\\", ".\\", "..\\", "~\\"].iter().any(|start| path.starts_with(start))
 }
 
-fn mounted(place: &Place, line: &str) -> Result<Map> {
+fn parse_mount(location: &Location, line: &str) -> Result<Map> {
     let mut parts: Vec<&str> = line.splitn(5, ':').collect();
     // The colon behind a drive letter separates no fields, as in `C:\data:/data`.
     if matches!(parts[..], [drive, _, target, ..] if drive.len() == 1 && target.starts_with('/')) {
@@ -258,48 +262,50 @@ fn mounted(place: &Place, line: &str) -> Result<Map> {
         [source, target] => (Some(source), target, ""),
         [source, target, options] => (Some(source), target, options),
         _ => {
-            return Err(Problem::at(place, format!("{line:?} has too many colons")).hint("write it as SOURCE:/PATH:ro"));
+            return Err(
+                ComposeError::at(location, format!("{line:?} has too many colons")).hint("write it as SOURCE:/PATH:ro")
+            );
         }
     };
     if target.is_empty() || source.is_some_and(str::is_empty) {
-        return Err(Problem::at(place, format!("{line:?} has an empty part")).hint("write it as SOURCE:/PATH"));
+        return Err(ComposeError::at(location, format!("{line:?} has an empty part")).hint("write it as SOURCE:/PATH"));
     }
-    let is_path = |source: &str| source.starts_with(['.', '/', '~']) || is_of_windows(source);
+    let is_path = |source: &str| source.starts_with(['.', '/', '~']) || is_windows_path(source);
     let is_bind = source.is_some_and(is_path);
     let mut entries =
-        Map::from([text(place, "type", if is_bind { "bind" } else { "volume" }), text(place, "target", target)]);
-    entries.extend(source.map(|source| text(place, "source", source)));
+        Map::from([text(location, "type", if is_bind { "bind" } else { "volume" }), text(location, "target", target)]);
+    entries.extend(source.map(|source| text(location, "source", source)));
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
-            "ro" => entries.extend([entry(place, "read_only", Value::Flag(true))]),
+            "ro" => entries.extend([entry(location, "read_only", Value::Flag(true))]),
             "nocopy" => {
-                let nocopy = [entry(place, "nocopy", Value::Flag(true))];
-                entries.extend([entry(place, "volume", Value::Map(nocopy.into()))]);
+                let nocopy = [entry(location, "nocopy", Value::Flag(true))];
+                entries.extend([entry(location, "volume", Value::Map(nocopy.into()))]);
             }
             // `rw` is the default. The other options set SELinux labels, caching and mount propagation, which have no
             // meaning for a volume of the cluster.
             "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" | "shared"
             | "rshared" | "slave" | "rslave" => {}
-            _ => return Err(Problem::at(place, format!("the option {option:?} is unknown: ro, rw or nocopy"))),
+            _ => return Err(ComposeError::at(location, format!("the option {option:?} is unknown: ro, rw or nocopy"))),
         }
     }
     Ok(entries)
 }
 
 /// `ports: [[IP:][PUBLISHED:]PORT[/PROTOCOL]]`, with ranges on either side.
-pub fn ports(node: Node, _: &Site<'_>) -> Result<Vec<Node>> {
+pub fn ports(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>> {
     let Some(line) = node.text() else {
         let ingress = ("mode", Value::Text("ingress".into()));
-        return Ok(vec![with(node, &[ingress, ("protocol", Value::Text("tcp".into()))])]);
+        return Ok(vec![with_defaults(node, &[ingress, ("protocol", Value::Text("tcp".into()))])]);
     };
-    let wrong = || {
-        Problem::at(&node.place, format!("{line:?} is no port"))
+    let invalid = || {
+        ComposeError::at(&node.location, format!("{line:?} is no port"))
             .hint("write it as 80, 8080:80, 127.0.0.1:8080:80, 53:53/udp or 8000-8009:8000-8009")
     };
     let (rest, protocol) = line.split_once('/').unwrap_or((line, "tcp"));
     // `proxy` exists on this cluster alone: TCP with a PROXY protocol header, which carries the client's address.
     if !matches!(protocol, "tcp" | "udp" | "sctp" | "proxy") {
-        return Err(wrong());
+        return Err(invalid());
     }
     let (rest, target) = rest.rsplit_once(':').map_or((None, rest), |(rest, target)| (Some(rest), target));
     let (ip, published) = match rest.map(|rest| rest.rsplit_once(':').ok_or(rest)) {
@@ -310,33 +316,35 @@ pub fn ports(node: Node, _: &Site<'_>) -> Result<Vec<Node>> {
         Some(Err(published)) => (None, Some(published)),
     };
     if ip.is_some_and(|ip| ip.parse::<std::net::IpAddr>().is_err()) {
-        return Err(wrong());
+        return Err(invalid());
     }
-    let targets = range(target).ok_or_else(wrong)?;
+    let targets = range(target).ok_or_else(invalid)?;
     if targets.len() > PORTS_MAX {
-        let words = format!("{line:?} has {} ports, and a service can publish {PORTS_MAX}", targets.len());
-        return Err(Problem::at(&node.place, words).hint("use fewer, and set the program to the same ones"));
+        let message = format!("{line:?} has {} ports, and a service can publish {PORTS_MAX}", targets.len());
+        return Err(ComposeError::at(&node.location, message).hint("use fewer, and set the program to the same ones"));
     }
-    let outside = match published.filter(|published| !published.is_empty()) {
-        Some(published) => Some((published, range(published).ok_or_else(wrong)?)),
+    let host_ports = match published.filter(|published| !published.is_empty()) {
+        Some(published) => Some((published, range(published).ok_or_else(invalid)?)),
         None => None,
     };
-    let outside: Vec<Option<String>> = match outside {
+    let host_ports: Vec<Option<String>> = match host_ports {
         None => vec![None; targets.len()],
-        Some((_, outside)) if outside.len() == targets.len() => outside.map(|port| Some(port.to_string())).collect(),
+        Some((_, host_ports)) if host_ports.len() == targets.len() => {
+            host_ports.map(|port| Some(port.to_string())).collect()
+        }
         // With a single port of the machine, a range of host ports means any one of them.
         Some((published, _)) if targets.len() == 1 => vec![Some(published.to_owned())],
-        Some(_) => return Err(Problem::at(&node.place, format!("the ranges in {line:?} differ in length"))),
+        Some(_) => return Err(ComposeError::at(&node.location, format!("the ranges in {line:?} differ in length"))),
     };
-    let place = &node.place;
+    let location = &node.location;
     let each = |(target, published): (u16, Option<String>)| {
-        let target = entry(place, "target", Value::Count(target.into()));
-        let mut entries = vec![text(place, "mode", "ingress"), target, text(place, "protocol", protocol)];
-        entries.extend(ip.map(|ip| text(place, "host_ip", ip)));
-        entries.extend(published.map(|port| entry(place, "published", Value::Text(port))));
-        instead(&node, entries)
+        let target = entry(location, "target", Value::Count(target.into()));
+        let mut entries = vec![text(location, "mode", "ingress"), target, text(location, "protocol", protocol)];
+        entries.extend(ip.map(|ip| text(location, "host_ip", ip)));
+        entries.extend(published.map(|port| entry(location, "published", Value::Text(port))));
+        to_mapping(&node, entries)
     };
-    Ok(targets.zip(outside).map(each).collect())
+    Ok(targets.zip(host_ports).map(each).collect())
 }
 
 /// `8000` or `8000-8009`.
@@ -352,28 +360,33 @@ mod tests {
     use super::*;
     use crate::variables::Variables;
 
-    fn long(short: fn(Node, &Site<'_>) -> Result<Vec<Node>>, line: &str) -> Result<Vec<String>> {
-        let place = Place { file: "f".into(), line: 1, column: 1 };
+    fn expand(short: fn(Node, &ParseContext<'_>) -> Result<Vec<Node>>, line: &str) -> Result<Vec<String>> {
+        let location = Location { file: "f".into(), line: 1, column: 1 };
         let variables: Variables = [("HOME".to_owned(), "/home/u".to_owned())].into();
         let all = short(
-            Node::of_text(&place, line),
-            &Site { folder: "/p", variables: &variables, budget: &Default::default() },
+            Node::from_text(&location, line),
+            &ParseContext { folder: "/p", variables: &variables, budget: &Default::default() },
         )?;
-        let shown = |node: &Node| match &node.value {
+        let display = |node: &Node| match &node.value {
             Value::Flag(flag) => flag.to_string(),
             Value::Count(count) => count.to_string(),
             _ => node.text().unwrap_or("{}").to_owned(),
         };
         let each = |node: &Node| {
-            node.map().unwrap().iter().map(|(key, node)| format!("{key}={}", shown(node))).collect::<Vec<_>>().join(" ")
+            node.map()
+                .unwrap()
+                .iter()
+                .map(|(key, node)| format!("{key}={}", display(node)))
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         Ok(all.iter().map(each).collect())
     }
 
     #[test]
-    fn ports_have_many_forms() {
-        let ports = |line: &str| long(ports, line).map(|all| all.join("; "));
-        for (line, whole) in [
+    fn short_port_syntax_is_expanded() {
+        let ports = |line: &str| expand(ports, line).map(|all| all.join("; "));
+        for (line, expected) in [
             ("80", "mode=ingress protocol=tcp target=80"),
             ("8080:80", "mode=ingress protocol=tcp published=8080 target=80"),
             (":8080:80", "mode=ingress protocol=tcp published=8080 target=80"),
@@ -381,30 +394,30 @@ mod tests {
             ("127.0.0.1::80", "host_ip=127.0.0.1 mode=ingress protocol=tcp target=80"),
             ("9000-9100:80", "mode=ingress protocol=tcp published=9000-9100 target=80"),
         ] {
-            assert_eq!(ports(line).as_deref(), Ok(whole), "{line}");
+            assert_eq!(ports(line).as_deref(), Ok(expected), "{line}");
         }
-        assert_eq!(long(super::ports, "7000-7002:8000-8002").unwrap().len(), 3);
+        assert_eq!(expand(super::ports, "7000-7002:8000-8002").unwrap().len(), 3);
         let many = ports("10000-20000:10000-20000/udp").unwrap_err();
-        assert!(many.what.contains("has 10001 ports, and a service can publish 256"), "{many}");
+        assert!(many.message.contains("has 10001 ports, and a service can publish 256"), "{many}");
         for bad in ["", "x", "[]:80:80", "80:80:80:80", "0:80", "80/icmp", "70000", "1-3:1-2", "a:80:80", "9-8"] {
             assert!(ports(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn mounts_have_many_forms() {
-        let mount = |line: &str| long(mount, line).map(|all| all.join("; "));
-        for (line, whole) in [
+    fn short_mount_syntax_is_expanded() {
+        let mount = |line: &str| expand(mount, line).map(|all| all.join("; "));
+        for (line, expected) in [
             ("/data", "target=/data type=volume volume={}"),
             ("data:/data", "source=data target=/data type=volume volume={}"),
             ("./a/../b:/b:ro", "bind={} read_only=true source=/p/b target=/b type=bind"),
             ("~/m:/m:z,ro", "bind={} read_only=true source=/home/u/m target=/m type=bind"),
             (r"C:\data:/data", r"bind={} source=C:\data target=/data type=bind"),
         ] {
-            assert_eq!(mount(line).as_deref(), Ok(whole), "{line}");
+            assert_eq!(mount(line).as_deref(), Ok(expected), "{line}");
         }
         for (bad, cause) in [("a:b", "begins with /"), ("a:/b:ro:x", "colons"), (":/b", "empty"), ("a:/b:rox", "rox")] {
-            assert!(mount(bad).unwrap_err().what.contains(cause), "{bad}");
+            assert!(mount(bad).unwrap_err().message.contains(cause), "{bad}");
         }
     }
 }

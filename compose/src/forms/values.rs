@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::{Shape, Site};
-use crate::problem::{Place, Problem, Result};
+use super::{ParseContext, Shape};
+use crate::problem::{ComposeError, Location, Result};
 use crate::yaml::{Node, Value};
 
 /// Longest time, seconds: a hundred years.
@@ -13,29 +13,31 @@ const SECONDS_MAX: f64 = 3_155_760_000.0;
 ///
 /// # Errors
 /// When the value does not have this shape. The hint has a valid example.
-pub fn scalar(shape: &Shape, place: &Place, value: Value, site: &Site<'_>) -> Result<Value> {
+pub fn scalar(shape: &Shape, location: &Location, value: Value, context: &ParseContext<'_>) -> Result<Value> {
     let text = match value {
         Value::Plain(text) | Value::Text(text) => text,
         Value::Flag(_) | Value::Count(_) | Value::Number(_) => return Ok(value),
-        other => return Err(Problem::at(place, format!("expected a single value, found {}", other.kind()))),
+        other => return Err(ComposeError::at(location, format!("expected a single value, found {}", other.kind()))),
     };
     let trimmed = text.trim();
-    let (taken, expected) = match shape {
-        Shape::Path => (Some(Value::Text(site.path(&text)?)), ""),
+    let (parsed, expected) = match shape {
+        Shape::Path => (Some(Value::Text(context.path(&text)?)), ""),
         Shape::Word(words) => {
             let found = words.iter().find(|word| **word == trimmed);
-            let expected = || Problem::at(place, format!("{text:?} is none of: {}", words.join(", ")));
+            let expected = || ComposeError::at(location, format!("{text:?} is none of: {}", words.join(", ")));
             return found.map(|word| Value::Text((*word).to_owned())).ok_or_else(expected);
         }
         Shape::Flag => (flag(trimmed).map(Value::Flag), "true or false"),
         Shape::Count => (trimmed.parse().ok().map(Value::Count), "a whole number"),
         Shape::Number => (number(trimmed).map(Value::Number), "a number"),
         Shape::Size => (size(trimmed).map(|bytes| Value::Text(bytes.to_string())), "a size such as 512m or 1.5g"),
-        Shape::Span => (span(trimmed).map(|span| Value::Text(written(span))), "a time such as 30s or 1m30s"),
+        Shape::Span => {
+            (parse_duration(trimmed).map(|span| Value::Text(format_duration(span))), "a time such as 30s or 1m30s")
+        }
         Shape::Mode => (mode(trimmed).map(|mode| Value::Text(format!("{mode:04o}"))), "access rights such as 0440"),
         _ => return Ok(Value::Text(text)),
     };
-    taken.ok_or_else(|| Problem::at(place, format!("expected {expected}, found {text:?}")))
+    parsed.ok_or_else(|| ComposeError::at(location, format!("expected {expected}, found {text:?}")))
 }
 
 fn flag(text: &str) -> Option<bool> {
@@ -73,7 +75,7 @@ pub fn size(text: &str) -> Option<i64> {
 }
 
 /// Reads a time such as `1h5m30s20ms`. A number alone is in seconds.
-pub fn span(text: &str) -> Option<Duration> {
+pub fn parse_duration(text: &str) -> Option<Duration> {
     if let Ok(seconds) = text.parse::<u32>() {
         return Some(Duration::from_secs(seconds.into()));
     }
@@ -98,16 +100,16 @@ pub fn span(text: &str) -> Option<Duration> {
 }
 
 /// The form in which Docker Compose prints a time: `1h0m30s`, `1.5s`, `20ms`.
-fn written(span: Duration) -> String {
-    let (seconds, nanos) = (span.as_secs(), span.subsec_nanos());
-    let plain = |number: f64, unit: &str| format!("{number}{unit}");
+fn format_duration(duration: Duration) -> String {
+    let (seconds, nanos) = (duration.as_secs(), duration.subsec_nanos());
+    let with_unit = |number: f64, unit: &str| format!("{number}{unit}");
     match seconds {
         0 if nanos == 0 => "0s".to_owned(),
         0 if nanos < 1_000 => format!("{nanos}ns"),
-        0 if nanos < 1_000_000 => plain(f64::from(nanos) / 1e3, "µs"),
-        0 => plain(f64::from(nanos) / 1e6, "ms"),
+        0 if nanos < 1_000_000 => with_unit(f64::from(nanos) / 1e3, "µs"),
+        0 => with_unit(f64::from(nanos) / 1e6, "ms"),
         _ => {
-            let rest = plain((seconds % 60) as f64 + f64::from(nanos) / 1e9, "s");
+            let rest = with_unit((seconds % 60) as f64 + f64::from(nanos) / 1e9, "s");
             match (seconds / 3600, seconds / 60 % 60) {
                 (0, 0) => rest,
                 (0, minutes) => format!("{minutes}m{rest}"),
@@ -127,22 +129,24 @@ fn mode(text: &str) -> Option<u32> {
 ///
 /// # Errors
 /// For other values, and for a quote that is not closed.
-pub fn command(place: &Place, value: Value) -> Result<Vec<Node>> {
+pub fn command(location: &Location, value: Value) -> Result<Vec<Node>> {
     match value {
         Value::List(list) => {
             let each = |(at, node): (usize, Node)| match node.value {
-                Value::Plain(text) | Value::Text(text) => Ok(Node::of_text(&node.place, text)),
-                Value::Null => Ok(Node::of_text(&node.place, "")),
-                other => Err(Problem::at(&node.place, format!("expected a text, found {}", other.kind()))
+                Value::Plain(text) | Value::Text(text) => Ok(Node::from_text(&node.location, text)),
+                Value::Null => Ok(Node::from_text(&node.location, "")),
+                other => Err(ComposeError::at(&node.location, format!("expected a text, found {}", other.kind()))
                     .within(&format!("[{at}]"))),
             };
             list.into_iter().enumerate().map(each).collect()
         }
         Value::Plain(text) | Value::Text(text) => {
-            let words = split(&text).ok_or_else(|| Problem::at(place, "a quote is not closed"))?;
-            Ok(words.into_iter().map(|word| Node::of_text(place, word)).collect())
+            let words = split(&text).ok_or_else(|| ComposeError::at(location, "a quote is not closed"))?;
+            Ok(words.into_iter().map(|word| Node::from_text(location, word)).collect())
         }
-        other => Err(Problem::at(place, format!("expected a command or a list of words, found {}", other.kind()))),
+        other => {
+            Err(ComposeError::at(location, format!("expected a command or a list of words, found {}", other.kind())))
+        }
     }
 }
 
@@ -180,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_and_times_are_read_as_docker_reads_them() {
+    fn sizes_and_durations_parse_as_in_docker() {
         for (text, bytes) in
             [("512m", 512 << 20), ("1.5G", 3 << 29), ("64 MB", 64 << 20), ("2KiB", 2048), ("10", 10), ("-1", -1)]
         {
@@ -189,13 +193,13 @@ mod tests {
         for bad in ["", "m", "1x", "1.2.3", "99999999999p"] {
             assert_eq!(size(bad), None, "{bad}");
         }
-        for (text, again) in
+        for (text, expected) in
             [("90s", "1m30s"), ("1h", "1h0m0s"), ("1.5s", "1.5s"), ("20ms", "20ms"), ("10", "10s"), ("0s", "0s")]
         {
-            assert_eq!(span(text).map(written).as_deref(), Some(again), "{text}");
+            assert_eq!(parse_duration(text).map(format_duration).as_deref(), Some(expected), "{text}");
         }
         for bad in ["", "s", "5 s", "1y", "1e99h", "1m5"] {
-            assert_eq!(span(bad), None, "{bad}");
+            assert_eq!(parse_duration(bad), None, "{bad}");
         }
         assert_eq!(["0440", "440", "0o600", "8"].map(mode), [Some(0o440), Some(0o440), Some(0o600), None]);
     }
@@ -211,8 +215,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "[0-9a-z.'\"\\\\ µ-]{0,20}") {
-            let _ = (size(&text), span(&text), mode(&text), split(&text));
+        fn arbitrary_text_does_not_panic(text in "[0-9a-z.'\"\\\\ µ-]{0,20}") {
+            let _ = (size(&text), parse_duration(&text), mode(&text), split(&text));
         }
     }
 }

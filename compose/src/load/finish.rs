@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Project;
-use super::order::{Waits, order};
+use super::order::{DependencyGraph, topological_order};
 use crate::budget::{Budget, MAP_BYTES, VALUE_BYTES};
 use crate::files::{self, Files};
-use crate::problem::{Problem, Result};
+use crate::problem::{ComposeError, Result};
 use crate::variables::{Variables, dotenv};
 use crate::yaml::{Map, Node, Value};
 
@@ -25,36 +25,36 @@ pub fn finish(
     named: &[String],
     budget: &Budget,
 ) -> Result<Project> {
-    let place = project.root.place.clone();
+    let location = project.root.location.clone();
     let mut services = std::mem::take(
-        project.root.map_mut().entry("services".into()).or_insert_with(|| Node::new(&place, Value::Null)).map_mut(),
+        project.root.map_mut().entry("services".into()).or_insert_with(|| Node::new(&location, Value::Null)).map_mut(),
     );
-    project.left_out = choose(&mut services, profiles, named);
+    project.left_out = select_by_profile(&mut services, profiles, named);
     for (name, service) in &mut services {
-        let within = |error: Problem| error.within(name).within("services");
-        variables(disk, service, &project.variables, budget).map_err(within)?;
-        labels(disk, service, budget).map_err(within)?;
+        let within = |error: ComposeError| error.within(name).within("services");
+        load_env_files(disk, service, &project.variables, budget).map_err(within)?;
+        load_label_files(disk, service, budget).map_err(within)?;
         let implied_maps = 1 + service.items("links").len() + service.items("volumes_from").len();
         budget.charge(implied_maps * MAP_BYTES).map_err(within)?;
-        imply(service);
+        add_implied(service);
         check(&project.root, name, service).map_err(within)?;
     }
-    depend(&mut services, &project.left_out)?;
+    check_dependencies(&mut services, &project.left_out)?;
     let uses_default =
         services.values().any(|service| service.entries("networks").any(|(name, _)| name == DEFAULT_NETWORK));
     let root = project.root.map_mut();
-    root.insert("services".into(), Node::new(&place, Value::Map(services)));
-    root.insert("name".into(), Node::of_text(&place, project.name.clone()));
+    root.insert("services".into(), Node::new(&location, Value::Map(services)));
+    root.insert("name".into(), Node::from_text(&location, project.name.clone()));
     if uses_default {
-        let networks = root.entry("networks".into()).or_insert_with(|| Node::new(&place, Value::Null)).map_mut();
-        networks.entry(DEFAULT_NETWORK.into()).or_insert_with(|| Node::new(&place, Value::Null));
+        let networks = root.entry("networks".into()).or_insert_with(|| Node::new(&location, Value::Null)).map_mut();
+        networks.entry(DEFAULT_NETWORK.into()).or_insert_with(|| Node::new(&location, Value::Null));
     }
     for kind in ["networks", "volumes", "secrets", "configs"] {
         for (key, node) in root.get_mut(kind).map(Node::map_mut).into_iter().flatten() {
             let name = if node.is_set("external") { key.clone() } else { format!("{}_{key}", project.name) };
             budget.charge(MAP_BYTES + name.len())?;
-            let place = node.place.clone();
-            node.map_mut().entry("name".into()).or_insert_with(|| Node::of_text(&place, name));
+            let location = node.location.clone();
+            node.map_mut().entry("name".into()).or_insert_with(|| Node::from_text(&location, name));
         }
     }
     Ok(project)
@@ -62,14 +62,15 @@ pub fn finish(
 
 /// Removes services whose profiles are not enabled, and returns them with their profiles. Naming a service enables its
 /// profiles.
-fn choose(services: &mut Map, profiles: &[String], named: &[String]) -> BTreeMap<String, Vec<String>> {
-    let of_named = named.iter().filter_map(|name| services.get(name)).flat_map(|service| service.texts_of("profiles"));
-    let wanted: BTreeSet<String> = profiles.iter().cloned().chain(of_named).collect();
-    let is_wanted = |profile: &String| wanted.contains("*") || wanted.contains(profile);
+fn select_by_profile(services: &mut Map, profiles: &[String], named: &[String]) -> BTreeMap<String, Vec<String>> {
+    let from_named =
+        named.iter().filter_map(|name| services.get(name)).flat_map(|service| service.texts_of("profiles"));
+    let enabled: BTreeSet<String> = profiles.iter().cloned().chain(from_named).collect();
+    let is_enabled = |profile: &String| enabled.contains("*") || enabled.contains(profile);
     let mut left_out = BTreeMap::new();
     services.retain(|name, service| {
         let own = service.texts_of("profiles");
-        let is_chosen = own.is_empty() || own.iter().any(is_wanted);
+        let is_chosen = own.is_empty() || own.iter().any(is_enabled);
         if !is_chosen {
             left_out.insert(name.clone(), own);
         }
@@ -80,45 +81,47 @@ fn choose(services: &mut Map, profiles: &[String], named: &[String]) -> BTreeMap
 
 /// Adds the variables of `env_file` to `environment`, whose own entries take precedence. One without a value, which is
 /// not set here either, is removed from the service whatever the files say.
-fn variables(disk: &dyn Files, service: &mut Node, known: &Variables, budget: &Budget) -> Result<()> {
+fn load_env_files(disk: &dyn Files, service: &mut Node, project_vars: &Variables, budget: &Budget) -> Result<()> {
     let Some(files) = service.map_mut().remove("env_file") else { return Ok(()) };
     let own: Variables = texts(service, "environment");
     let mut all = Map::new();
     for file in files.list() {
-        let wrong = |words: String| Problem::at(&file.place, words).within("env_file");
-        let path = file.text_of("path").ok_or_else(|| wrong("path is missing".into()))?;
+        let invalid = |message: String| ComposeError::at(&file.location, message).within("env_file");
+        let path = file.text_of("path").ok_or_else(|| invalid("path is missing".into()))?;
         if disk.find(path).is_none() {
             if file.is_set("required") {
-                return Err(wrong(format!("there is no file {path}")).hint("with `required: false` it may be missing"));
+                return Err(
+                    invalid(format!("there is no file {path}")).hint("with `required: false` it may be missing")
+                );
             }
             continue;
         }
-        let text = files::text(disk, path).map_err(|error| wrong(error.to_string()))?;
-        let lookup = |name: &str| known.get(name).or_else(|| own.get(name)).cloned();
-        let read = match file.text_of("format") {
+        let text = files::read_text(disk, path).map_err(|error| invalid(error.to_string()))?;
+        let lookup = |name: &str| project_vars.get(name).or_else(|| own.get(name)).cloned();
+        let parsed = match file.text_of("format") {
             Some("raw") => dotenv::parse_raw(&text, budget)?,
-            _ => dotenv::parse_within(path, &text, &lookup, budget)?,
+            _ => dotenv::parse_with_budget(path, &text, &lookup, budget)?,
         };
-        budget.charge(read.len() * VALUE_BYTES)?;
-        all.extend(read.into_iter().map(|(name, value)| (name, Node::of_text(&file.place, value))));
+        budget.charge(parsed.len() * VALUE_BYTES)?;
+        all.extend(parsed.into_iter().map(|(name, value)| (name, Node::from_text(&file.location, value))));
     }
-    add(service, "environment", all);
+    add_missing(service, "environment", all);
     Ok(())
 }
 
 /// Adds the labels of `label_file` to `labels`, whose own entries take precedence.
-fn labels(disk: &dyn Files, service: &mut Node, budget: &Budget) -> Result<()> {
+fn load_label_files(disk: &dyn Files, service: &mut Node, budget: &Budget) -> Result<()> {
     let Some(files) = service.map_mut().remove("label_file") else { return Ok(()) };
     let mut all = Map::new();
     for file in files.list() {
         let Some(path) = file.text() else { continue };
-        let text = files::text(disk, path)
-            .map_err(|error| Problem::at(&file.place, error.to_string()).within("label_file"))?;
-        let read = dotenv::parse_within(path, &text, &|_| None, budget)?;
-        budget.charge(read.len() * VALUE_BYTES)?;
-        all.extend(read.into_iter().map(|(name, value)| (name, Node::of_text(&file.place, value))));
+        let text = files::read_text(disk, path)
+            .map_err(|error| ComposeError::at(&file.location, error.to_string()).within("label_file"))?;
+        let parsed = dotenv::parse_with_budget(path, &text, &|_| None, budget)?;
+        budget.charge(parsed.len() * VALUE_BYTES)?;
+        all.extend(parsed.into_iter().map(|(name, value)| (name, Node::from_text(&file.location, value))));
     }
-    add(service, "labels", all);
+    add_missing(service, "labels", all);
     Ok(())
 }
 
@@ -129,12 +132,12 @@ fn texts(service: &Node, key: &str) -> Variables {
 }
 
 /// Adds entries to the mapping of a key, unless it has them already.
-fn add(service: &mut Node, key: &str, more: Map) {
+fn add_missing(service: &mut Node, key: &str, more: Map) {
     if more.is_empty() {
         return;
     }
-    let place = service.place.clone();
-    let entries = service.map_mut().entry(key.into()).or_insert_with(|| Node::new(&place, Value::Null)).map_mut();
+    let location = service.location.clone();
+    let entries = service.map_mut().entry(key.into()).or_insert_with(|| Node::new(&location, Value::Null)).map_mut();
     for (name, node) in more {
         entries.entry(name).or_insert(node);
     }
@@ -142,44 +145,46 @@ fn add(service: &mut Node, key: &str, more: Map) {
 
 /// Writes out what a service implies: that it joins the default network, and that it starts after the services whose
 /// links, volumes or namespaces it uses.
-fn imply(service: &mut Node) {
-    let place = service.place.clone();
+fn add_implied(service: &mut Node) {
+    let location = service.location.clone();
     let mode = service.text_of("network_mode").unwrap_or("default");
     if service.get("networks").is_none() && matches!(mode, "default" | "bridge") {
-        let default = (DEFAULT_NETWORK.to_owned(), Node::new(&place, Value::Null));
-        service.map_mut().insert("networks".into(), Node::new(&place, Value::Map([default].into())));
+        let default = (DEFAULT_NETWORK.to_owned(), Node::new(&location, Value::Null));
+        service.map_mut().insert("networks".into(), Node::new(&location, Value::Map([default].into())));
     }
-    let first = |text: String| text.split(':').next().unwrap_or_default().to_owned();
-    let taken = service.texts_of("links").into_iter().chain(service.texts_of("volumes_from"));
-    let mut before: BTreeSet<String> = taken.filter(|text| !text.starts_with("container:")).map(first).collect();
+    let service_name = |text: String| text.split(':').next().unwrap_or_default().to_owned();
+    let references = service.texts_of("links").into_iter().chain(service.texts_of("volumes_from"));
+    let mut dependencies: BTreeSet<String> =
+        references.filter(|text| !text.starts_with("container:")).map(service_name).collect();
     for key in ["network_mode", "ipc", "pid"] {
-        before.extend(service.text_of(key).and_then(|mode| mode.strip_prefix("service:")).map(str::to_owned));
+        dependencies.extend(service.text_of(key).and_then(|mode| mode.strip_prefix("service:")).map(str::to_owned));
     }
     let started = || {
         let entries = [("condition", Value::Text("service_started".into())), ("required", Value::Flag(true))];
-        let entries = entries.map(|(key, value)| (key.to_owned(), Node::new(&place, value)));
-        Node::new(&place, Value::Map(entries.into()))
+        let entries = entries.map(|(key, value)| (key.to_owned(), Node::new(&location, value)));
+        Node::new(&location, Value::Map(entries.into()))
     };
-    let before: Map = before.into_iter().map(|name| (name, started())).collect();
-    add(service, "depends_on", before);
+    let dependencies: Map = dependencies.into_iter().map(|name| (name, started())).collect();
+    add_missing(service, "depends_on", dependencies);
 }
 
 /// Checks that a service has an image or a build, and that its networks, volumes, configs and secrets are declared.
 fn check(root: &Node, name: &str, service: &Node) -> Result<()> {
     if service.get("image").is_none() && service.get("build").is_none() {
-        let words = format!("{name} has neither an image nor a build");
-        return Err(Problem::at(&service.place, words).hint("add image: NAME, or build: FOLDER"));
+        let message = format!("{name} has neither an image nor a build");
+        return Err(ComposeError::at(&service.location, message).hint("add image: NAME, or build: FOLDER"));
     }
     let declared = |kind: &str, name: &str, node: &Node| {
         // The entry may be empty: a volume without options has no value.
         if root.get(kind).and_then(Node::map).is_some_and(|all| all.contains_key(name)) {
             return Ok(());
         }
-        let there = root.get(kind).and_then(Node::map).map(|all| all.keys().cloned().collect::<Vec<_>>().join(", "));
-        let there = there.unwrap_or_else(|| "none".to_owned());
-        Err(Problem::at(
-            &node.place,
-            format!("{name:?} is not declared below `{kind}:` of the file, which has: {there}"),
+        let available =
+            root.get(kind).and_then(Node::map).map(|all| all.keys().cloned().collect::<Vec<_>>().join(", "));
+        let available = available.unwrap_or_else(|| "none".to_owned());
+        Err(ComposeError::at(
+            &node.location,
+            format!("{name:?} is not declared below `{kind}:` of the file, which has: {available}"),
         )
         .hint(format!("declare it at the end of the file:\n{kind}:\n  {name}:"))
         .within(kind))
@@ -201,35 +206,37 @@ fn check(root: &Node, name: &str, service: &Node) -> Result<()> {
 }
 
 /// Checks that dependencies exist and make no circle. Optional dependencies that are missing are removed.
-fn depend(services: &mut Map, left_out: &BTreeMap<String, Vec<String>>) -> Result<()> {
+fn check_dependencies(services: &mut Map, left_out: &BTreeMap<String, Vec<String>>) -> Result<()> {
     let names: BTreeSet<String> = services.keys().cloned().collect();
-    let mut waits = Waits::new();
+    let mut graph = DependencyGraph::new();
     for (name, service) in services.iter_mut() {
-        let Some(first) = service.map_mut().get_mut("depends_on").map(Node::map_mut) else {
-            waits.insert(name.clone(), BTreeSet::new());
+        let Some(dependencies) = service.map_mut().get_mut("depends_on").map(Node::map_mut) else {
+            graph.insert(name.clone(), BTreeSet::new());
             continue;
         };
-        first.retain(|other, node| names.contains(other) || node.is_set("required"));
-        if let Some((other, node)) = first.iter().find(|(other, _)| !names.contains(*other)) {
-            let wrong =
-                |words: String| Problem::at(&node.place, words).within("depends_on").within(name).within("services");
+        dependencies.retain(|other, node| names.contains(other) || node.is_set("required"));
+        if let Some((other, node)) = dependencies.iter().find(|(other, _)| !names.contains(*other)) {
+            let invalid = |message: String| {
+                ComposeError::at(&node.location, message).within("depends_on").within(name).within("services")
+            };
             return Err(match left_out.get(other) {
-                Some(profiles) => wrong(format!("{other} is left out, since it belongs to a profile"))
+                Some(profiles) => invalid(format!("{other} is left out, since it belongs to a profile"))
                     .hint(format!("take it in: --profile {}", profiles.join(" or "))),
                 None => {
-                    let there: Vec<&str> = names.iter().map(String::as_str).collect();
-                    wrong(format!("there is no service {other}")).hint(format!("the file has {}", there.join(", ")))
+                    let available: Vec<&str> = names.iter().map(String::as_str).collect();
+                    invalid(format!("there is no service {other}"))
+                        .hint(format!("the file has {}", available.join(", ")))
                 }
             });
         }
-        waits.insert(name.clone(), first.keys().cloned().collect());
+        graph.insert(name.clone(), dependencies.keys().cloned().collect());
     }
-    let Err(circle) = order(&waits) else { return Ok(()) };
-    let place = circle.first().and_then(|name| services.get(name)).and_then(|service| service.get("depends_on"));
-    let words = format!("services wait for each other in a circle: {}", circle.join(" -> "));
-    let problem = match place {
-        Some(node) => Problem::at(&node.place, words),
-        None => Problem::new(words),
+    let Err(cycle) = topological_order(&graph) else { return Ok(()) };
+    let location = cycle.first().and_then(|name| services.get(name)).and_then(|service| service.get("depends_on"));
+    let message = format!("services wait for each other in a circle: {}", cycle.join(" -> "));
+    let problem = match location {
+        Some(node) => ComposeError::at(&node.location, message),
+        None => ComposeError::new(message),
     };
     Err(problem.hint("take one of them out of depends_on"))
 }

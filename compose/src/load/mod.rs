@@ -8,16 +8,16 @@ mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use sources::{Sources, Wishes, find};
+pub use sources::{LoadOptions, Sources, find};
 
 use crate::budget::{Budget, VALUE_BYTES};
 use crate::files::{self as disk, Files};
-use crate::forms::merge::{merge, settle};
+use crate::forms::merge::{apply_resets, merge};
 use crate::forms::project::FILE;
 use crate::forms::service::SERVICE;
 use crate::forms::short::is_remote;
-use crate::forms::{Shape, Site, take};
-use crate::problem::{Level, Place, Problem, Remark, Result};
+use crate::forms::{ParseContext, Shape, normalize};
+use crate::problem::{ComposeError, Diagnostic, Level, Location, Result};
 use crate::variables::{self, Variables, dotenv};
 use crate::yaml::{self, Map, Node, Value};
 
@@ -38,7 +38,7 @@ pub struct Project {
     /// Services that are left out because none of their profiles is enabled, each with its profiles.
     pub left_out: BTreeMap<String, Vec<String>>,
     /// Warnings and notes for the user.
-    pub remarks: Vec<Remark>,
+    pub remarks: Vec<Diagnostic>,
     /// The environment of this program, and the variables of files such as `.env`.
     pub variables: Variables,
 }
@@ -59,19 +59,19 @@ impl Project {
             return Ok(project);
         }
         let all = self.root.get("services");
-        let (mut kept, mut open) = (BTreeSet::new(), names.to_vec());
-        while let Some(name) = open.pop() {
+        let (mut selected, mut pending) = (BTreeSet::new(), names.to_vec());
+        while let Some(name) = pending.pop() {
             let Some(service) = all.and_then(|all| all.get(&name)) else {
-                let there: Vec<&str> = self.services().map(|(name, _)| name.as_str()).collect();
-                return Err(Problem::new(format!("there is no service {name}"))
-                    .hint(format!("the file has {}", there.join(", "))));
+                let available: Vec<&str> = self.services().map(|(name, _)| name.as_str()).collect();
+                return Err(ComposeError::new(format!("there is no service {name}"))
+                    .hint(format!("the file has {}", available.join(", "))));
             };
-            if kept.insert(name) {
-                open.extend(service.entries("depends_on").map(|(first, _)| first.clone()));
+            if selected.insert(name) {
+                pending.extend(service.entries("depends_on").map(|(dependency, _)| dependency.clone()));
             }
         }
         if let Some(services) = project.root.map_mut().get_mut("services") {
-            services.map_mut().retain(|name, _| kept.contains(name));
+            services.map_mut().retain(|name, _| selected.contains(name));
         }
         Ok(project)
     }
@@ -86,82 +86,89 @@ pub fn load(disk: &dyn Files, sources: Sources) -> Result<Project> {
     let budget = &Budget::default();
     let parsed = files.iter().map(|path| parse(disk, path, &folder, budget)).collect::<Result<Vec<_>>>()?;
     if parsed.iter().all(|(_, documents)| documents.is_empty()) {
-        return Err(Problem::new(format!("{} says nothing", files.join(", "))).hint("services: is where it begins"));
+        return Err(
+            ComposeError::new(format!("{} says nothing", files.join(", "))).hint("services: is where it begins")
+        );
     }
     let name = match name {
         Some(name) => name,
-        None => named(&parsed, &folder, &variables)?,
+        None => project_name(&parsed, &folder, &variables)?,
     };
     variables.insert(NAME_VARIABLE.to_owned(), name.clone());
-    let mut loader = Loader { disk, shown_from: folder.clone(), unset: BTreeMap::new(), bases: BTreeMap::new() };
-    let site = Site { folder: &folder, variables: &variables, budget };
-    let mut root = loader.model(parsed, &site, &[])?;
-    settle(&mut root);
-    let words = |name: &str| format!("the variable {name} is not set, and counts as empty");
-    let unset = loader.unset.iter().map(|(name, place)| Remark::at(Level::Warning, place, "", words(name)));
+    let mut loader = Loader { disk, display_root: folder.clone(), unset: BTreeMap::new(), bases: BTreeMap::new() };
+    let context = ParseContext { folder: &folder, variables: &variables, budget };
+    let mut root = loader.merge_files(parsed, &context, &[])?;
+    apply_resets(&mut root);
+    let message = |name: &str| format!("the variable {name} is not set, and counts as empty");
+    let unset = loader.unset.iter().map(|(name, location)| Diagnostic::at(Level::Warning, location, "", message(name)));
     let project = Project { remarks: unset.collect(), name, folder, root, left_out: BTreeMap::new(), variables };
     finish::finish(disk, project, &profiles, &services, budget)
 }
 
 /// The project's name: the key `name` of the last file that has one, else the folder's name. Letters that names do not have
 /// are left out, so that `MyShop` is `myshop`; only a name that is typed has to be right.
-fn named(parsed: &[(String, Vec<Node>)], folder: &str, variables: &Variables) -> Result<String> {
+fn project_name(parsed: &[(String, Vec<Node>)], folder: &str, variables: &Variables) -> Result<String> {
     let mut documents = parsed.iter().flat_map(|(_, documents)| documents).rev();
     let Some(node) = documents.find_map(|document| document.get("name")) else {
-        return Ok(sources::plain_name(disk::last(folder)));
+        return Ok(sources::normalize_name(disk::basename(folder)));
     };
     let mut node = node.clone();
-    variables::replace(&mut node, variables, &mut BTreeMap::new(), &Budget::default())?;
+    variables::interpolate_tree(&mut node, variables, &mut BTreeMap::new(), &Budget::default())?;
     let name = node.text().filter(|name| name.contains(|letter: char| letter.is_ascii_alphanumeric()));
-    Ok(sources::plain_name(name.unwrap_or_else(|| disk::last(folder))))
+    Ok(sources::normalize_name(name.unwrap_or_else(|| disk::basename(folder))))
 }
 
 /// The documents of a file, with its path.
-fn parse(disk: &dyn Files, path: &str, shown_from: &str, budget: &Budget) -> Result<(String, Vec<Node>)> {
-    let text = disk::text(disk, path)?;
+fn parse(disk: &dyn Files, path: &str, display_root: &str, budget: &Budget) -> Result<(String, Vec<Node>)> {
+    let text = disk::read_text(disk, path)?;
     budget.charge(text.len())?;
-    let shown = path.strip_prefix(shown_from).and_then(|rest| rest.strip_prefix('/')).unwrap_or(path);
-    Ok((path.to_owned(), yaml::parse(shown, &text, budget)?))
+    let display_path = path.strip_prefix(display_root).and_then(|rest| rest.strip_prefix('/')).unwrap_or(path);
+    Ok((path.to_owned(), yaml::parse(display_path, &text, budget)?))
 }
 
 struct Loader<'a> {
     disk: &'a dyn Files,
     /// Errors show paths relative to this folder.
-    shown_from: String,
-    unset: BTreeMap<String, Place>,
+    display_root: String,
+    unset: BTreeMap<String, Location>,
     /// The documents of extended files by path, so that a shared file is charged once. Valid for one set of variables.
     bases: BTreeMap<String, Vec<Node>>,
 }
 
 impl Loader<'_> {
     /// Merges files. `above` has the chain of files that include them, to detect circles.
-    fn model(&mut self, parsed: Vec<(String, Vec<Node>)>, site: &Site<'_>, above: &[String]) -> Result<Node> {
-        let mut whole: Option<Node> = None;
+    fn merge_files(
+        &mut self,
+        parsed: Vec<(String, Vec<Node>)>,
+        context: &ParseContext<'_>,
+        chain: &[String],
+    ) -> Result<Node> {
+        let mut merged: Option<Node> = None;
         for (path, documents) in parsed {
             for document in documents {
-                let layer = self.long(document, site)?;
+                let layer = self.expand(document, context)?;
                 // Files are included first, so that services can extend those that come with them.
-                let mut layer = self.include(layer, site, &[above, std::slice::from_ref(&path)].concat())?;
+                let mut layer = self.include(layer, context, &[chain, std::slice::from_ref(&path)].concat())?;
                 let services = services_of(&mut layer);
                 let names: Vec<String> = services.keys().cloned().collect();
                 for name in names {
-                    let earlier = whole.as_ref().and_then(|whole| whole.get("services")).and_then(Node::map);
-                    self.extend(services, &name, earlier, &path, site, &mut vec![])?;
+                    let earlier = merged.as_ref().and_then(|merged| merged.get("services")).and_then(Node::map);
+                    self.extend(services, &name, earlier, &path, context, &mut vec![])?;
                 }
-                whole = Some(match whole {
+                merged = Some(match merged {
                     Some(former) => merge(&Shape::Keys(FILE), former, layer),
                     None => layer,
                 });
             }
         }
-        let mut whole = whole.ok_or_else(|| Problem::new("the included file says nothing"))?;
-        services_of(&mut whole).values_mut().try_for_each(|service| build_here(service, site))?;
-        Ok(whole)
+        let mut merged = merged.ok_or_else(|| ComposeError::new("the included file says nothing"))?;
+        services_of(&mut merged).values_mut().try_for_each(|service| add_build_defaults(service, context))?;
+        Ok(merged)
     }
 
-    fn long(&mut self, mut document: Node, site: &Site<'_>) -> Result<Node> {
-        variables::replace(&mut document, site.variables, &mut self.unset, site.budget)?;
-        let mut document = take(&Shape::Keys(FILE), document, site)?;
+    fn expand(&mut self, mut document: Node, context: &ParseContext<'_>) -> Result<Node> {
+        variables::interpolate_tree(&mut document, context.variables, &mut self.unset, context.budget)?;
+        let mut document = normalize(&Shape::Keys(FILE), document, context)?;
         document.map_mut().remove("version");
         Ok(document)
     }
@@ -174,36 +181,37 @@ impl Loader<'_> {
         name: &str,
         earlier: Option<&Map>,
         path: &str,
-        site: &Site<'_>,
-        above: &mut Vec<(String, String)>,
+        context: &ParseContext<'_>,
+        chain: &mut Vec<(String, String)>,
     ) -> Result<()> {
         let Some(extends) = services.get(name).and_then(|service| service.get("extends")).cloned() else {
             return Ok(());
         };
-        let wrong =
-            |words: String| Problem::at(&extends.place, words).within("extends").within(name).within("services");
+        let invalid = |message: String| {
+            ComposeError::at(&extends.location, message).within("extends").within(name).within("services")
+        };
         let this = (path.to_owned(), name.to_owned());
-        if above.contains(&this) {
-            let circle: Vec<&str> = above.iter().chain([&this]).map(|(_, name)| name.as_str()).collect();
-            return Err(wrong(format!("services extend each other in a circle: {}", circle.join(" -> "))));
+        if chain.contains(&this) {
+            let cycle: Vec<&str> = chain.iter().chain([&this]).map(|(_, name)| name.as_str()).collect();
+            return Err(invalid(format!("services extend each other in a circle: {}", cycle.join(" -> "))));
         }
-        if above.len() >= CHAIN_MAX {
-            return Err(wrong(format!("nested too deeply; the limit is {CHAIN_MAX} levels")));
+        if chain.len() >= CHAIN_MAX {
+            return Err(invalid(format!("nested too deeply; the limit is {CHAIN_MAX} levels")));
         }
-        above.push(this);
-        let base = extends.text_of("service").ok_or_else(|| wrong("service is missing".into()))?;
+        chain.push(this);
+        let base = extends.text_of("service").ok_or_else(|| invalid("service is missing".into()))?;
         let found = match extends.text_of("file") {
             Some(file) if is_remote(file) || file.starts_with("remote:") => {
-                return Err(wrong(format!("{file} is not on this host: copy it, and name the copy")));
+                return Err(invalid(format!("{file} is not on this host: copy it, and name the copy")));
             }
-            Some(file) => self.extended(&site.path(file)?, base, site, above)?,
+            Some(file) => self.load_base(&context.path(file)?, base, context, chain)?,
             None => {
-                self.extend(services, base, earlier, path, site, above)?;
-                copy(services.get(base).or_else(|| earlier?.get(base)), site.budget)?
+                self.extend(services, base, earlier, path, context, chain)?;
+                copy(services.get(base).or_else(|| earlier?.get(base)), context.budget)?
             }
         };
-        let found = found.ok_or_else(|| wrong(format!("there is no service {base} there")))?;
-        above.pop();
+        let found = found.ok_or_else(|| invalid(format!("there is no service {base} there")))?;
+        chain.pop();
         if let Some(service) = services.remove(name) {
             let mut merged = merge(&Shape::Keys(SERVICE), found, service);
             merged.map_mut().remove("extends");
@@ -213,61 +221,62 @@ impl Loader<'_> {
     }
 
     /// Reads a service that is extended from another file. Its relative paths start from that file's folder.
-    fn extended(
+    fn load_base(
         &mut self,
         path: &str,
         name: &str,
-        site: &Site<'_>,
-        above: &mut Vec<(String, String)>,
+        context: &ParseContext<'_>,
+        chain: &mut Vec<(String, String)>,
     ) -> Result<Option<Node>> {
-        let site = Site { folder: disk::folder(path), ..*site };
+        let context = ParseContext { folder: disk::folder(path), ..*context };
         let mut layers = match self.bases.remove(path) {
             Some(layers) => layers,
             None => {
-                let (_, documents) = parse(self.disk, path, &self.shown_from, site.budget)?;
-                documents.into_iter().map(|document| self.long(document, &site)).collect::<Result<_>>()?
+                let (_, documents) = parse(self.disk, path, &self.display_root, context.budget)?;
+                documents.into_iter().map(|document| self.expand(document, &context)).collect::<Result<_>>()?
             }
         };
         let mut found = None;
         for layer in &mut layers {
-            site.budget.charge(VALUE_BYTES)?;
+            context.budget.charge(VALUE_BYTES)?;
             let services = services_of(layer);
-            self.extend(services, name, None, path, &site, above)?;
-            found = copy(services.get(name), site.budget)?.or(found);
+            self.extend(services, name, None, path, &context, chain)?;
+            found = copy(services.get(name), context.budget)?.or(found);
         }
         self.bases.insert(path.to_owned(), layers);
         Ok(found)
     }
 
     /// Merges a file over those that it includes.
-    fn include(&mut self, mut layer: Node, site: &Site<'_>, above: &[String]) -> Result<Node> {
+    fn include(&mut self, mut layer: Node, context: &ParseContext<'_>, chain: &[String]) -> Result<Node> {
         let Some(includes) = layer.map_mut().remove("include") else { return Ok(layer) };
         for include in includes.list() {
-            let wrong = |words: String| Problem::at(&include.place, words).within("include");
+            let invalid = |message: String| ComposeError::at(&include.location, message).within("include");
             let paths: Vec<String> =
-                include.texts_of("path").iter().map(|path| site.path(path)).collect::<Result<_>>()?;
-            let Some(first) = paths.first() else { return Err(wrong("path is missing".into())) };
+                include.texts_of("path").iter().map(|path| context.path(path)).collect::<Result<_>>()?;
+            let Some(first) = paths.first() else { return Err(invalid("path is missing".into())) };
             if let Some(remote) = include.texts_of("path").into_iter().find(|path| is_remote(path)) {
-                return Err(wrong(format!("{remote} is not on this host: copy it, and name the copy")));
+                return Err(invalid(format!("{remote} is not on this host: copy it, and name the copy")));
             }
-            if let Some(again) = paths.iter().find(|path| above.contains(path)) {
-                let words = format!("files include each other in a circle: {} -> {again}", above.join(" -> "));
-                return Err(wrong(words).hint("take this include out: the file is part of the project already"));
+            if let Some(repeated) = paths.iter().find(|path| chain.contains(path)) {
+                let message = format!("files include each other in a circle: {} -> {repeated}", chain.join(" -> "));
+                return Err(invalid(message).hint("take this include out: the file is part of the project already"));
             }
-            if above.len() > CHAIN_MAX {
-                return Err(wrong(format!("nested too deeply; the limit is {CHAIN_MAX} levels")));
+            if chain.len() > CHAIN_MAX {
+                return Err(invalid(format!("nested too deeply; the limit is {CHAIN_MAX} levels")));
             }
-            let folder = include.text_of("project_directory").map(|folder| site.path(folder)).transpose()?;
+            let folder = include.text_of("project_directory").map(|folder| context.path(folder)).transpose()?;
             let folder = folder.unwrap_or_else(|| disk::folder(first).to_owned());
-            let variables = self.variables(include, &folder, site)?;
+            let variables = self.variables(include, &folder, context)?;
             let parsed = paths
                 .iter()
-                .map(|path| parse(self.disk, path, &self.shown_from, site.budget))
+                .map(|path| parse(self.disk, path, &self.display_root, context.budget))
                 .collect::<Result<Vec<_>>>()?;
             let bases = std::mem::take(&mut self.bases);
-            let mut included = self.model(parsed, &Site { folder: &folder, variables: &variables, ..*site }, above)?;
+            let mut included =
+                self.merge_files(parsed, &ParseContext { folder: &folder, variables: &variables, ..*context }, chain)?;
             self.bases = bases;
-            settle(&mut included);
+            apply_resets(&mut included);
             included.map_mut().remove("name");
             layer = merge(&Shape::Keys(FILE), included, layer);
         }
@@ -275,18 +284,20 @@ impl Loader<'_> {
     }
 
     /// The variables for included files: the known ones, and those of the included project's own files of variables.
-    fn variables(&self, include: &Node, folder: &str, site: &Site<'_>) -> Result<Variables> {
+    fn variables(&self, include: &Node, folder: &str, context: &ParseContext<'_>) -> Result<Variables> {
         let named = include.texts_of("env_file");
-        let mut paths: Vec<String> = named.iter().map(|path| site.path(path)).collect::<Result<_>>()?;
-        let usual = disk::join(folder, ".env");
-        if named.is_empty() && self.disk.find(&usual) == Some(disk::Found::File) {
-            paths.push(usual);
+        let mut paths: Vec<String> = named.iter().map(|path| context.path(path)).collect::<Result<_>>()?;
+        let default_file = disk::join(folder, ".env");
+        if named.is_empty() && self.disk.find(&default_file) == Some(disk::FileKind::File) {
+            paths.push(default_file);
         }
-        site.budget.charge(site.variables.iter().map(|(name, value)| VALUE_BYTES + name.len() + value.len()).sum())?;
-        let mut all = site.variables.clone();
+        context
+            .budget
+            .charge(context.variables.iter().map(|(name, value)| VALUE_BYTES + name.len() + value.len()).sum())?;
+        let mut all = context.variables.clone();
         for path in paths.iter().filter(|path| *path != "/dev/null") {
-            let lookup = |name: &str| site.variables.get(name).cloned();
-            let own = dotenv::parse_within(path, &disk::text(self.disk, path)?, &lookup, site.budget)?;
+            let lookup = |name: &str| context.variables.get(name).cloned();
+            let own = dotenv::parse_with_budget(path, &disk::read_text(self.disk, path)?, &lookup, context.budget)?;
             for (name, value) in own {
                 all.entry(name).or_insert(value);
             }
@@ -298,27 +309,27 @@ impl Loader<'_> {
 /// Copies an extended service, if the budget allows it.
 fn copy(service: Option<&Node>, budget: &Budget) -> Result<Option<Node>> {
     let Some(service) = service else { return Ok(None) };
-    budget.copy(service.size()).map_err(|error| error.placed(&service.place))?;
+    budget.copy(service.size()).map_err(|error| error.located(&service.location))?;
     Ok(Some(service.clone()))
 }
 
 /// The services of a file.
 fn services_of(layer: &mut Node) -> &mut Map {
-    let place = layer.place.clone();
-    layer.map_mut().entry("services".into()).or_insert_with(|| Node::new(&place, Value::Null)).map_mut()
+    let location = layer.location.clone();
+    layer.map_mut().entry("services".into()).or_insert_with(|| Node::new(&location, Value::Null)).map_mut()
 }
 
 /// Writes out the defaults of a build: the project's folder as context, and its `Dockerfile`.
-fn build_here(service: &mut Node, site: &Site<'_>) -> Result<()> {
+fn add_build_defaults(service: &mut Node, context: &ParseContext<'_>) -> Result<()> {
     let Some(build) = service.get("build") else { return Ok(()) };
-    site.budget.charge(site.folder.len())?;
-    let place = build.place.clone();
+    context.budget.charge(context.folder.len())?;
+    let location = build.location.clone();
     let has_file = build.get("dockerfile").or(build.get("dockerfile_inline")).is_some();
-    let usual = |text: &str| Node::of_text(&place, text);
-    let build = service.map_mut().entry("build".into()).or_insert_with(|| usual("")).map_mut();
-    build.entry("context".into()).or_insert_with(|| usual(site.folder));
+    let text_node = |text: &str| Node::from_text(&location, text);
+    let build = service.map_mut().entry("build".into()).or_insert_with(|| text_node("")).map_mut();
+    build.entry("context".into()).or_insert_with(|| text_node(context.folder));
     if !has_file {
-        build.insert("dockerfile".into(), usual("Dockerfile"));
+        build.insert("dockerfile".into(), text_node("Dockerfile"));
     }
     Ok(())
 }

@@ -1,11 +1,11 @@
 //! Finds the files and variables of a project: from flags, `COMPOSE_...` variables, `.env` and the usual file names.
 
 use crate::files::{self, Files};
-use crate::problem::{Problem, Result};
+use crate::problem::{ComposeError, Result};
 use crate::variables::{Variables, dotenv};
 
 /// File names to look for, the preferred one first.
-const USUAL: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 /// Names of override files, which are merged over the main file.
 const OVERRIDES: [&str; 4] =
     ["compose.override.yaml", "compose.override.yml", "docker-compose.override.yml", "docker-compose.override.yaml"];
@@ -14,7 +14,7 @@ const STDIN: &str = "/dev/stdin";
 
 /// The user's flags and environment.
 #[derive(Debug, Clone, Default)]
-pub struct Wishes {
+pub struct LoadOptions {
     /// `--file`.
     pub files: Vec<String>,
     /// `--env-file`.
@@ -28,21 +28,21 @@ pub struct Wishes {
     /// Services that the user named.
     pub services: Vec<String>,
     /// The working directory, absolute.
-    pub here: String,
+    pub cwd: String,
     /// The environment of this program.
     pub environment: Variables,
 }
 
-impl Wishes {
+impl LoadOptions {
     /// Whether a project can be determined: by a flag, a variable, or a compose file in this folder or above.
-    pub fn mean_a_project(&self, disk: &dyn Files) -> bool {
+    pub fn identifies_project(&self, disk: &dyn Files) -> bool {
         let is_set = |name| self.environment.get(name).is_some_and(|value| !value.is_empty());
         !self.files.is_empty()
             || self.name.is_some()
             || self.folder.is_some()
             || is_set("COMPOSE_FILE")
             || is_set(super::NAME_VARIABLE)
-            || usual(disk, &self.here).is_ok()
+            || find_default_files(disk, &self.cwd).is_ok()
     }
 }
 
@@ -67,12 +67,12 @@ pub struct Sources {
 ///
 /// # Errors
 /// When there is no compose file, or a file of variables is missing or malformed.
-pub fn find(disk: &dyn Files, wishes: Wishes) -> Result<Sources> {
-    let Wishes { files, env_files, profiles, name, folder, services, here, environment } = wishes;
-    let folder = folder.map(|folder| files::join(&here, &folder));
+pub fn find(disk: &dyn Files, options: LoadOptions) -> Result<Sources> {
+    let LoadOptions { files, env_files, profiles, name, folder, services, cwd, environment } = options;
+    let folder = folder.map(|folder| files::join(&cwd, &folder));
     let mut variables = environment;
-    let set = |variables: &Variables, name: &str| variables.get(name).filter(|value| !value.is_empty()).cloned();
-    let listed = |text: Option<String>, by: &str| -> Vec<String> {
+    let non_empty = |variables: &Variables, name: &str| variables.get(name).filter(|value| !value.is_empty()).cloned();
+    let split_list = |text: Option<String>, by: &str| -> Vec<String> {
         text.iter()
             .flat_map(|text| text.split(by))
             .map(str::trim)
@@ -80,65 +80,68 @@ pub fn find(disk: &dyn Files, wishes: Wishes) -> Result<Sources> {
             .map(str::to_owned)
             .collect()
     };
-    let env_files = if env_files.is_empty() { listed(set(&variables, "COMPOSE_ENV_FILES"), ",") } else { env_files };
-    let reads_usual = set(&variables, "COMPOSE_DISABLE_ENV_FILE").is_none_or(|off| off == "false" || off == "0");
-    let reads_usual = reads_usual && env_files.is_empty();
-    let start = folder.clone().unwrap_or_else(|| here.clone());
-    if reads_usual {
-        add_usual(disk, &start, &mut variables)?;
+    let env_files =
+        if env_files.is_empty() { split_list(non_empty(&variables, "COMPOSE_ENV_FILES"), ",") } else { env_files };
+    let reads_dotenv = non_empty(&variables, "COMPOSE_DISABLE_ENV_FILE").is_none_or(|off| off == "false" || off == "0");
+    let reads_dotenv = reads_dotenv && env_files.is_empty();
+    let start = folder.clone().unwrap_or_else(|| cwd.clone());
+    if reads_dotenv {
+        load_dotenv(disk, &start, &mut variables)?;
     }
-    add(disk, &env_files.iter().map(|path| files::join(&here, path)).collect::<Vec<_>>(), &mut variables)?;
-    let parted = set(&variables, "COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".into());
-    let files = if files.is_empty() { listed(set(&variables, "COMPOSE_FILE"), &parted) } else { files };
+    load_env_files(disk, &env_files.iter().map(|path| files::join(&cwd, path)).collect::<Vec<_>>(), &mut variables)?;
+    let separator = non_empty(&variables, "COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".into());
+    let files = if files.is_empty() { split_list(non_empty(&variables, "COMPOSE_FILE"), &separator) } else { files };
     let files: Vec<String> = match files.is_empty() {
-        true => usual(disk, &start)?,
+        true => find_default_files(disk, &start)?,
         false => {
-            files.iter().map(|path| if path == "-" { STDIN.to_owned() } else { files::join(&here, path) }).collect()
+            files.iter().map(|path| if path == "-" { STDIN.to_owned() } else { files::join(&cwd, path) }).collect()
         }
     };
-    let beside = files.first().filter(|first| *first != STDIN).map_or(here, |first| files::folder(first).to_owned());
-    let folder = folder.unwrap_or(beside);
-    if reads_usual && folder != start {
-        add_usual(disk, &folder, &mut variables)?;
+    let file_folder =
+        files.first().filter(|first| *first != STDIN).map_or(cwd, |first| files::folder(first).to_owned());
+    let folder = folder.unwrap_or(file_folder);
+    if reads_dotenv && folder != start {
+        load_dotenv(disk, &folder, &mut variables)?;
     }
-    let name = name.or_else(|| set(&variables, super::NAME_VARIABLE));
-    if let Some(name) = name.as_ref().filter(|name| **name != plain_name(name)) {
-        let words =
+    let name = name.or_else(|| non_empty(&variables, super::NAME_VARIABLE));
+    if let Some(name) = name.as_ref().filter(|name| **name != normalize_name(name)) {
+        let message =
             format!("{name:?} is no name of a project: use a-z, 0-9, - and _, beginning with a letter or digit");
-        return Err(Problem::new(words));
+        return Err(ComposeError::new(message));
     }
-    let profiles = if profiles.is_empty() { listed(set(&variables, "COMPOSE_PROFILES"), ",") } else { profiles };
+    let profiles =
+        if profiles.is_empty() { split_list(non_empty(&variables, "COMPOSE_PROFILES"), ",") } else { profiles };
     Ok(Sources { files, folder, name, profiles, services, variables })
 }
 
 /// The compose file in `start` or in the nearest folder above that has one, with its override file.
-fn usual(disk: &dyn Files, start: &str) -> Result<Vec<String>> {
+fn find_default_files(disk: &dyn Files, start: &str) -> Result<Vec<String>> {
     let mut folder = start;
     loop {
-        let there =
+        let first_existing =
             |names: &[&str]| names.iter().map(|name| files::join(folder, name)).find(|path| disk.find(path).is_some());
-        if let Some(file) = there(&USUAL) {
-            return Ok([file].into_iter().chain(there(&OVERRIDES)).collect());
+        if let Some(file) = first_existing(&DEFAULT_FILES) {
+            return Ok([file].into_iter().chain(first_existing(&OVERRIDES)).collect());
         }
         if folder == "/" || folder == "." {
-            return Err(Problem::new(format!("there is no {} in {start} or above", USUAL[0]))
+            return Err(ComposeError::new(format!("there is no {} in {start} or above", DEFAULT_FILES[0]))
                 .hint("name the file: --file FILE"));
         }
         folder = files::folder(folder);
     }
 }
 
-fn add_usual(disk: &dyn Files, folder: &str, variables: &mut Variables) -> Result<()> {
+fn load_dotenv(disk: &dyn Files, folder: &str, variables: &mut Variables) -> Result<()> {
     let path = files::join(folder, ".env");
-    if disk.find(&path) == Some(files::Found::File) { add(disk, &[path], variables) } else { Ok(()) }
+    if disk.find(&path) == Some(files::FileKind::File) { load_env_files(disk, &[path], variables) } else { Ok(()) }
 }
 
 /// Adds variables from files unless they are set already. Later files override earlier ones.
-fn add(disk: &dyn Files, paths: &[String], variables: &mut Variables) -> Result<()> {
+fn load_env_files(disk: &dyn Files, paths: &[String], variables: &mut Variables) -> Result<()> {
     let mut all = Variables::new();
     for path in paths {
-        let known = |name: &str| variables.get(name).or_else(|| all.get(name)).cloned();
-        let own = dotenv::parse(path, &files::text(disk, path)?, &known)?;
+        let lookup = |name: &str| variables.get(name).or_else(|| all.get(name)).cloned();
+        let own = dotenv::parse(path, &files::read_text(disk, path)?, &lookup)?;
         all.extend(own);
     }
     for (name, value) in all {
@@ -148,10 +151,10 @@ fn add(disk: &dyn Files, paths: &[String], variables: &mut Variables) -> Result<
 }
 
 /// Turns a folder's name into a valid name of a project.
-pub fn plain_name(text: &str) -> String {
-    let is_plain =
+pub fn normalize_name(text: &str) -> String {
+    let is_allowed =
         |letter: &char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || matches!(letter, '-' | '_');
-    let plain: String = text.to_lowercase().chars().filter(is_plain).collect();
+    let plain: String = text.to_lowercase().chars().filter(is_allowed).collect();
     let plain = plain.trim_start_matches(['-', '_']);
     if plain.is_empty() { "default".to_owned() } else { plain.to_owned() }
 }
@@ -166,50 +169,53 @@ mod tests {
         all.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect()
     }
 
-    fn wishes(environment: &[(&str, &str)]) -> Wishes {
-        Wishes { here: "/p/sub".into(), environment: disk(environment), ..Wishes::default() }
+    fn options(environment: &[(&str, &str)]) -> LoadOptions {
+        LoadOptions { cwd: "/p/sub".into(), environment: disk(environment), ..LoadOptions::default() }
     }
 
     #[test]
-    fn the_nearest_usual_file_is_taken_with_its_override_and_variables() {
+    fn nearest_default_file_is_loaded_with_override_and_dotenv() {
         let disk = disk(&[
             ("/p/docker-compose.yml", ""),
             ("/p/docker-compose.override.yml", ""),
             ("/p/.env", "A=file\nB=${A}b"),
         ]);
-        let found = find(&disk, wishes(&[("A", "shell")])).unwrap();
+        let found = find(&disk, options(&[("A", "shell")])).unwrap();
         assert_eq!(found.files, ["/p/docker-compose.yml", "/p/docker-compose.override.yml"]);
         assert_eq!(
             (found.folder.as_str(), found.variables["A"].as_str(), found.variables["B"].as_str()),
             ("/p", "shell", "shellb")
         );
-        assert!(find(&BTreeMap::new(), wishes(&[])).unwrap_err().what.contains("no compose.yaml in /p/sub"));
-        assert!(wishes(&[]).mean_a_project(&disk) && !wishes(&[]).mean_a_project(&BTreeMap::new()));
-        assert!(wishes(&[("COMPOSE_PROJECT_NAME", "shop")]).mean_a_project(&BTreeMap::new()));
+        assert!(find(&BTreeMap::new(), options(&[])).unwrap_err().message.contains("no compose.yaml in /p/sub"));
+        assert!(options(&[]).identifies_project(&disk) && !options(&[]).identifies_project(&BTreeMap::new()));
+        assert!(options(&[("COMPOSE_PROJECT_NAME", "shop")]).identifies_project(&BTreeMap::new()));
     }
 
     #[test]
-    fn variables_say_what_was_not_typed() {
+    fn compose_variables_replace_missing_flags() {
         let disk =
             disk(&[("/p/sub/.env", "COMPOSE_FILE=../a.yml:b.yml\nCOMPOSE_PROFILES=x, y\nCOMPOSE_PROJECT_NAME=shop")]);
-        let found = find(&disk, wishes(&[])).unwrap();
+        let found = find(&disk, options(&[])).unwrap();
         assert_eq!((found.files, found.folder), (vec!["/p/a.yml".into(), "/p/sub/b.yml".into()], "/p".into()));
         assert_eq!((found.profiles, found.name.as_deref()), (vec!["x".into(), "y".into()], Some("shop")));
-        let typed = Wishes { files: vec!["-".into()], name: Some("Shop".into()), ..wishes(&[]) };
-        assert!(find(&disk, typed).unwrap_err().what.contains("no name of a project"));
+        let flags = LoadOptions { files: vec!["-".into()], name: Some("Shop".into()), ..options(&[]) };
+        assert!(find(&disk, flags).unwrap_err().message.contains("no name of a project"));
     }
 
     #[test]
-    fn later_files_of_variables_go_first() {
+    fn later_env_files_take_precedence() {
         let disk = disk(&[("/p/sub/a.env", "A=1\nB=1"), ("/p/sub/b.env", "A=2"), ("/p/sub/c.yaml", "")]);
-        let typed =
-            Wishes { files: vec!["c.yaml".into()], env_files: vec!["a.env".into(), "b.env".into()], ..wishes(&[]) };
-        let found = find(&disk, typed).unwrap();
+        let flags = LoadOptions {
+            files: vec!["c.yaml".into()],
+            env_files: vec!["a.env".into(), "b.env".into()],
+            ..options(&[])
+        };
+        let found = find(&disk, flags).unwrap();
         assert_eq!([found.variables["A"].as_str(), found.variables["B"].as_str()], ["2", "1"]);
     }
 
     #[test]
-    fn folders_give_names() {
-        assert_eq!(["My App_1", "__x", "ä!"].map(plain_name), ["myapp_1", "x", "default"]);
+    fn folder_names_are_normalized() {
+        assert_eq!(["My App_1", "__x", "ä!"].map(normalize_name), ["myapp_1", "x", "default"]);
     }
 }

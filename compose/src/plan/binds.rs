@@ -2,10 +2,10 @@
 //! with the folder's content, and a single file becomes part of the machine's spec.
 
 use super::machine::ServiceContext;
-use super::names::plain;
+use super::names::sanitize;
 use super::{Volume, hosts};
-use crate::files::{Found, last};
-use crate::forms::short::is_of_windows;
+use crate::files::{FileKind, basename};
+use crate::forms::short::is_windows_path;
 
 /// Limit for the files in a machine's spec together, in bytes.
 pub const FILES_BYTES_MAX: usize = 160 << 10;
@@ -21,45 +21,47 @@ pub enum BindSource {
     /// The content of a file.
     File(Vec<u8>),
     /// It is not needed.
-    Nothing,
+    Skip,
 }
 
 impl ServiceContext<'_> {
     /// Chooses what replaces a path of this host, which the service `owner` names.
-    pub fn bound(&self, source: &str, target: &str, owner: &str) -> Result<BindSource, String> {
-        if is_of_windows(source) {
+    pub fn resolve_bind(&self, source: &str, target: &str, owner: &str) -> Result<BindSource, String> {
+        if is_windows_path(source) {
             return Err(format!("{source} is a path of Windows: name one of this host, such as ./data"));
         }
-        if let Some(why) = hosts::refusal(source, self.service.text_of("image").unwrap_or_default()) {
+        if let Some(why) = hosts::mount_error(source, self.service.text_of("image").unwrap_or_default()) {
             return Err(why);
         }
-        let shown = source.strip_prefix(&format!("{}/", self.project.folder)).unwrap_or(source);
+        let display_path = source.strip_prefix(&format!("{}/", self.project.folder)).unwrap_or(source);
         match self.disk.find(source) {
-            Some(Found::Special) => {
-                Err(format!("{shown} is a socket or a device of this host, and machines see nothing of it"))
+            Some(FileKind::Special) => {
+                Err(format!("{display_path} is a socket or a device of this host, and machines see nothing of it"))
             }
-            Some(Found::File) => {
-                let bytes =
-                    self.disk.read(source, FILES_BYTES_MAX).map_err(|error| format!("cannot read {shown}: {error}"))?;
+            Some(FileKind::File) => {
+                let bytes = self
+                    .disk
+                    .read(source, FILES_BYTES_MAX)
+                    .map_err(|error| format!("cannot read {display_path}: {error}"))?;
                 if bytes.len() <= FILES_BYTES_MAX {
                     return Ok(BindSource::File(bytes));
                 }
                 Err(format!(
-                    "{shown} is larger than {} KiB: put it into a folder, or into the image",
+                    "{display_path} is larger than {} KiB: put it into a folder, or into the image",
                     FILES_BYTES_MAX >> 10
                 ))
             }
-            None if TIME_ZONE.contains(&source) => Ok(BindSource::Nothing),
-            None if is_file_name(source) && is_file_name(target) => Err(format!("there is no file {shown}")),
+            None if TIME_ZONE.contains(&source) => Ok(BindSource::Skip),
+            None if is_file_name(source) && is_file_name(target) => Err(format!("there is no file {display_path}")),
             found => {
                 let filled_from = found.filter(|_| !SCRATCH.contains(&source)).map(|_| source.to_owned());
-                let formerly = plain(&format!("{}-{owner}-from-{shown}", self.project.name));
+                let legacy_name = sanitize(&format!("{}-{owner}-from-{display_path}", self.project.name));
                 Ok(BindSource::Volume(Volume {
                     filled_from,
                     sources: [self.relative(source)].into(),
                     folder: Some(source.to_owned()),
-                    formerly: [(self.key.clone(), formerly)].into(),
-                    ..Volume::named(self.name_of_folder(source, shown))
+                    formerly: [(self.key.clone(), legacy_name)].into(),
+                    ..Volume::named(self.folder_volume_name(source, display_path))
                 }))
             }
         }
@@ -74,7 +76,7 @@ impl ServiceContext<'_> {
     }
 
     /// The warning for a single file that is mounted writable.
-    pub fn lost_writes(&self, source: &str) -> Option<String> {
+    pub fn lost_writes_warning(&self, source: &str) -> Option<String> {
         (!TIME_ZONE.contains(&source)).then(|| {
             format!(
                 "writes to {} are lost when the machine restarts, because each machine gets its own copy of a single \
@@ -85,20 +87,20 @@ impl ServiceContext<'_> {
     }
 
     /// The name of the volume for a folder. It is the same for all services, which find the same files there.
-    fn name_of_folder(&self, source: &str, shown: &str) -> String {
+    fn folder_volume_name(&self, source: &str, display_path: &str) -> String {
         let project = &self.project.name;
         // The path of the project itself differs between hosts.
-        let shown = if source == self.project.folder { "project" } else { shown };
-        let name = plain(&format!("{project}-{shown}"));
+        let display_path = if source == self.project.folder { "project" } else { display_path };
+        let name = sanitize(&format!("{project}-{display_path}"));
         let mut declared = self.project.root.entries("volumes");
-        let is_taken = declared.any(|(key, volume)| plain(volume.text_of("name").unwrap_or(key)) == name);
-        if is_taken { plain(&format!("{project}-from-{shown}")) } else { name }
+        let is_taken = declared.any(|(key, volume)| sanitize(volume.text_of("name").unwrap_or(key)) == name);
+        if is_taken { sanitize(&format!("{project}-from-{display_path}")) } else { name }
     }
 }
 
 /// Whether a path looks like a file's: it has an extension other than `.d`, since `conf.d` is usually a folder.
 fn is_file_name(path: &str) -> bool {
-    last(path).rsplit_once('.').is_some_and(|(name, kind)| !name.is_empty() && !kind.is_empty() && kind != "d")
+    basename(path).rsplit_once('.').is_some_and(|(name, kind)| !name.is_empty() && !kind.is_empty() && kind != "d")
 }
 
 #[cfg(test)]
@@ -106,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_told_from_folders_by_their_names() {
+    fn files_and_folders_are_distinguished_by_name() {
         assert!(["./nginx.conf", "/a/b.log"].into_iter().all(is_file_name));
         assert!(!["./data", "/etc/nginx/conf.d", "./.config", "a."].into_iter().any(is_file_name));
     }

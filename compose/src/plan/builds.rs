@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::is_unsaid;
-use super::names::plain;
+use super::is_default;
+use super::names::sanitize;
 use crate::load::Project;
 use crate::yaml::Node;
 
@@ -20,18 +20,18 @@ pub struct Build {
     /// The image's name in the cluster.
     pub image: String,
     /// The image's name in a registry. It is pulled from there if it exists, and only built if not.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub pulled: Option<String>,
     /// The build context: a folder, or the address of a repository.
     pub context: String,
     /// Path of the Dockerfile, relative to the context.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub dockerfile: String,
     /// Content of the Dockerfile, if the compose file has it inline.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub dockerfile_inline: String,
     /// Further arguments for the builder.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub arguments: Vec<String>,
 }
 
@@ -61,7 +61,7 @@ pub fn build(project: &Project, key: &str, service: &Node) -> Option<Build> {
     }
     Some(Build {
         service: key.to_owned(),
-        image: plain(&format!("{}-{key}", project.name)),
+        image: sanitize(&format!("{}-{key}", project.name)),
         pulled: service.text_of("image").map(str::to_owned),
         context: text("context"),
         dockerfile: text("dockerfile"),
@@ -93,10 +93,10 @@ impl Build {
     /// The arguments for one of [`BUILDERS`], which stores the image under its name. `dockerfile` is a path on this
     /// host.
     pub fn command(&self, dockerfile: Option<&str>) -> Vec<String> {
-        let mut words = vec!["build".to_owned(), "--tag".to_owned(), self.image.clone()];
-        words.extend(dockerfile.into_iter().flat_map(|path| ["--file".to_owned(), path.to_owned()]));
-        words.extend(self.arguments.iter().cloned());
-        words.push(self.context.clone());
-        words
+        let mut args = vec!["build".to_owned(), "--tag".to_owned(), self.image.clone()];
+        args.extend(dockerfile.into_iter().flat_map(|path| ["--file".to_owned(), path.to_owned()]));
+        args.extend(self.arguments.iter().cloned());
+        args.push(self.context.clone());
+        args
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 
 use super::machine::ServiceContext;
 use crate::budget::{Budget, VALUE_BYTES};
-use crate::files::{Files, Found};
+use crate::files::{FileKind, Files};
 use crate::problem::Result;
 use crate::yaml::Node;
 
@@ -15,7 +15,7 @@ pub struct MeteredFiles<'a> {
 }
 
 impl Files for MeteredFiles<'_> {
-    fn find(&self, path: &str) -> Option<Found> {
+    fn find(&self, path: &str) -> Option<FileKind> {
         self.disk.find(path)
     }
 
@@ -26,8 +26,8 @@ impl Files for MeteredFiles<'_> {
         Ok(content)
     }
 
-    fn is_program(&self, path: &str) -> bool {
-        self.disk.is_program(path)
+    fn is_executable(&self, path: &str) -> bool {
+        self.disk.is_executable(path)
     }
 }
 

@@ -1,12 +1,12 @@
 //! Advice for services that want to reach the host that they run on. Machines see nothing of it, and most of what such
 //! services do is there without them.
 
-use crate::files::last;
+use crate::files::basename;
 
 /// Sockets of Docker and similar engines.
 const SOCKETS: [&str; 4] = ["docker.sock", "podman.sock", "containerd.sock", "crio.sock"];
 /// Paths that have a meaning on their own host alone.
-const OF_HOSTS: [&str; 9] =
+const HOST_ONLY_PATHS: [&str; 9] =
     ["/boot", "/dev", "/lib/modules", "/proc", "/run", "/sys", "/tmp/.X11-unix", "/var/lib/docker", "/var/run"];
 
 /// What replaces a program that works with the host or its engine, by words in the names of images.
@@ -38,23 +38,23 @@ const ADVICE: [(&[&str], &str); 6] = [
 ];
 
 /// What does the same as this image.
-fn instead(image: &str) -> Option<&'static str> {
+fn alternative_for(image: &str) -> Option<&'static str> {
     // The registry and the owner say nothing about the program.
-    let program = last(image).split(['@', ':']).next().unwrap_or_default().to_ascii_lowercase();
-    ADVICE.iter().find(|(words, _)| words.iter().any(|word| program.contains(word))).map(|(_, advice)| *advice)
+    let name = basename(image).split(['@', ':']).next().unwrap_or_default().to_ascii_lowercase();
+    ADVICE.iter().find(|(keywords, _)| keywords.iter().any(|word| name.contains(word))).map(|(_, advice)| *advice)
 }
 
 /// Why a service with this image cannot mount a path of a host, and what to do; none for paths that it can.
-pub fn refusal(source: &str, image: &str) -> Option<String> {
-    if SOCKETS.contains(&last(source)) {
-        let other = "take this line out; most programs only use it for extras";
-        return Some(format!("the socket of Docker is not there: {}", instead(image).unwrap_or(other)));
+pub fn mount_error(source: &str, image: &str) -> Option<String> {
+    if SOCKETS.contains(&basename(source)) {
+        let fallback = "take this line out; most programs only use it for extras";
+        return Some(format!("the socket of Docker is not there: {}", alternative_for(image).unwrap_or(fallback)));
     }
     let is_below = |path: &str| source.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-    if source != "/" && !OF_HOSTS.iter().any(|path| is_below(path)) {
+    if source != "/" && !HOST_ONLY_PATHS.iter().any(|path| is_below(path)) {
         return None;
     }
-    let advice = match instead(image) {
+    let advice = match alternative_for(image) {
         Some(advice) => advice,
         None if is_below("/lib/modules") => "take this line out: modules are loaded on the nodes, by modprobe",
         None if is_below("/dev") => "write devices below `devices:`",
@@ -64,7 +64,7 @@ pub fn refusal(source: &str, image: &str) -> Option<String> {
 }
 
 /// Why a service cannot have the network of its host or of another container, and what to do.
-pub fn network_mode(mode: &str) -> String {
+pub fn network_mode_error(mode: &str) -> String {
     let advice = match mode.split_once(':') {
         Some((_, other)) => format!("put it into one network with {other}: they reach each other by their names"),
         None => "take this line out, and publish the ports of the program, such as ports: ['8080:80']".to_owned(),
@@ -77,8 +77,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_says_what_does_the_same() {
-        let of = |source, image| refusal(source, image).unwrap();
+    fn mount_error_suggests_an_alternative() {
+        let error_for = |source, image| mount_error(source, image).unwrap();
         let socket = "/var/run/docker.sock";
         for (image, advice) in [
             ("traefik:v3", "x-domains"),
@@ -86,14 +86,16 @@ mod tests {
             ("containrrr/watchtower", "pull_policy"),
             ("ghcr.io/goauthentik/server:2024.2", "take this line out"),
         ] {
-            let told = of(socket, image);
-            assert!(told.starts_with("the socket of Docker") && told.contains(advice), "{image}: {told}");
+            let message = error_for(socket, image);
+            assert!(message.starts_with("the socket of Docker") && message.contains(advice), "{image}: {message}");
         }
-        assert!(of("/proc", "prom/node-exporter:latest").contains("/metrics"));
-        assert!(of("/", "quay.io/prometheus/node-exporter").contains("/metrics"));
-        assert!(of("/lib/modules", "ghcr.io/wg-easy/wg-easy").contains("take this line out"));
-        assert!(of("/dev/dri", "jellyfin/jellyfin").contains("devices:"));
-        assert_eq!([refusal("/srv/media", "traefik"), refusal("/device", "a")], [None, None]);
-        assert!(network_mode("host").contains("ports:") && network_mode("service:vpn").contains("with vpn"));
+        assert!(error_for("/proc", "prom/node-exporter:latest").contains("/metrics"));
+        assert!(error_for("/", "quay.io/prometheus/node-exporter").contains("/metrics"));
+        assert!(error_for("/lib/modules", "ghcr.io/wg-easy/wg-easy").contains("take this line out"));
+        assert!(error_for("/dev/dri", "jellyfin/jellyfin").contains("devices:"));
+        assert_eq!([mount_error("/srv/media", "traefik"), mount_error("/device", "a")], [None, None]);
+        assert!(
+            network_mode_error("host").contains("ports:") && network_mode_error("service:vpn").contains("with vpn")
+        );
     }
 }

@@ -5,25 +5,25 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::names::plain;
-use super::{hosts, is_unsaid};
+use super::names::sanitize;
+use super::{hosts, is_default};
 use crate::files::Files;
 use crate::forms::short::PORTS_MAX;
 use crate::forms::values;
 use crate::load::Project;
-use crate::problem::{Level, Remark};
+use crate::problem::{Diagnostic, Level};
 use crate::yaml::{Node, Value};
 
 /// CPU that the cluster reserves for a machine by default. A service with a lower limit reserves only that limit.
-const USUAL_CPU_MILLIS: u32 = 100;
+const DEFAULT_CPU_MILLIS: u32 = 100;
 /// Memory that the cluster reserves for a machine by default, with the same rule.
-const USUAL_MEMORY_BYTES: u64 = 64 << 20;
+const DEFAULT_MEMORY_BYTES: u64 = 64 << 20;
 /// Longest host name, which is the kernel's limit.
 const HOST_NAME_BYTES_MAX: usize = 64;
 /// Labels that the plan sets itself.
-pub const OWN_LABELS: [&str; 4] = ["project", "service", "aliases", "compose"];
+pub const RESERVED_LABELS: [&str; 4] = ["project", "service", "aliases", "compose"];
 /// Most labels of a machine, and the longest key and value.
-const LABELS_MAX: (usize, usize, usize) = (32 - OWN_LABELS.len(), 63, 255);
+const LABELS_MAX: (usize, usize, usize) = (32 - RESERVED_LABELS.len(), 63, 255);
 
 /// The spec of a machine. Fields have the names of the admin API.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -31,78 +31,78 @@ const LABELS_MAX: (usize, usize, usize) = (32 - OWN_LABELS.len(), 63, 255);
 #[expect(missing_docs, reason = "each field is that of the admin API, and described there")]
 pub struct Machine {
     pub image: String,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub entrypoint: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub command: Vec<String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub env: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub unset_env: Vec<String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub hostname: String,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub workdir: String,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub user: String,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub tty: bool,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub stdin: bool,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub init: String,
     pub restart: String,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub stop_signal: String,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub stop_timeout_ms: Option<u64>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub health: Health,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub cpu_millis: Option<u32>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub memory_bytes: Option<u64>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub burst_cpu_millis: Option<u32>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub burst_memory_bytes: Option<u64>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub pids_max: Option<u64>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub node: Option<String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub networks: Vec<Attachment>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub publish: Vec<Publish>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub domains: Vec<String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub hosts: Vec<String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub volumes: Vec<String>,
     /// Files in memory, each with its text.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub files: BTreeMap<String, String>,
     /// Names of secrets by their paths in the machine.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub secrets: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub tmpfs: Vec<String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub shm_bytes: Option<u64>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub read_only: bool,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub ulimits: Vec<String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub sysctls: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub cap_add: Vec<String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub cap_drop: Vec<String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub devices: Vec<String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub no_new_privileges: bool,
     pub labels: BTreeMap<String, String>,
 }
@@ -113,7 +113,7 @@ pub struct Attachment {
     /// The network's name in the cluster.
     pub network: String,
     /// Fixed addresses of the machine in this network.
-    #[serde(default, skip_serializing_if = "is_unsaid")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub addresses: Vec<String>,
 }
 
@@ -121,14 +121,14 @@ pub struct Attachment {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Publish {
     /// Host address to listen on. Without one, the port is published on all of them.
-    #[serde(default, skip_serializing_if = "is_unsaid")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub ip: Option<String>,
     /// Port on every node.
     pub host_port: u16,
     /// Port in the machine.
     pub machine_port: u16,
     /// `udp`, or `proxy` for TCP with the PROXY protocol. Empty for plain TCP.
-    #[serde(default, skip_serializing_if = "is_unsaid")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub protocol: String,
 }
 
@@ -150,17 +150,17 @@ impl fmt::Display for Publish {
 #[serde(default)]
 #[expect(missing_docs, reason = "each field is that of the admin API, and described there")]
 pub struct Health {
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub test: Vec<String>,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub interval_ms: u64,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub timeout_ms: u64,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub start_period_ms: u64,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub retries: u64,
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub report_only: bool,
 }
 
@@ -181,7 +181,7 @@ pub enum MachineField {
 }
 
 /// Keys that correspond to exactly one field. Both planning and export use this list.
-pub const PLAIN: &[(&str, MachineField)] = &[
+pub const DIRECT_FIELDS: &[(&str, MachineField)] = &[
     ("cap_add", MachineField::Texts(|machine| &mut machine.cap_add)),
     ("cap_drop", MachineField::Texts(|machine| &mut machine.cap_drop)),
     ("command", MachineField::Texts(|machine| &mut machine.command)),
@@ -218,7 +218,7 @@ impl MachineField {
 
 /// The time in a key, in milliseconds.
 pub fn millis(node: &Node, key: &str) -> Option<u64> {
-    let span = node.text_of(key).and_then(values::span)?;
+    let span = node.text_of(key).and_then(values::parse_duration)?;
     u64::try_from(span.as_millis()).ok()
 }
 
@@ -255,66 +255,67 @@ impl ServiceContext<'_> {
     }
 
     /// Adds a remark about a key.
-    pub fn tell(&self, remarks: &mut Vec<Remark>, level: Level, key: &str, what: impl Into<String>) {
-        let place = self.service.get(key).map_or(&self.service.place, |node| &node.place);
-        remarks.push(Remark::at(level, place, self.path(key), what));
+    pub fn report(&self, diagnostics: &mut Vec<Diagnostic>, level: Level, key: &str, message: impl Into<String>) {
+        let location = self.service.get(key).map_or(&self.service.location, |node| &node.location);
+        diagnostics.push(Diagnostic::at(level, location, self.path(key), message));
     }
 
     /// Plans the machine, except for its mounts and the name of an image that is built.
-    pub fn machine(&self, aliases: BTreeSet<String>, remarks: &mut Vec<Remark>) -> Machine {
+    pub fn machine(&self, aliases: BTreeSet<String>, diagnostics: &mut Vec<Diagnostic>) -> Machine {
         let service = self.service;
         let mut machine = Machine {
             entrypoint: service.get("entrypoint").map(|_| service.texts_of("entrypoint")),
             init: if service.is_set("init") { "reaper".to_owned() } else { String::new() },
-            restart: self.restart(remarks),
+            restart: self.restart(diagnostics),
             health: self.health(),
             networks: self.networks(),
-            publish: self.publish(remarks),
+            publish: self.publish(diagnostics),
             domains: self.domains(),
-            hosts: self.hosts(remarks),
+            hosts: self.hosts(diagnostics),
             ulimits: self.ulimits(),
             devices: service.items("devices").iter().filter_map(device).collect(),
-            labels: self.labels(aliases, remarks),
+            labels: self.labels(aliases, diagnostics),
             ..Machine::default()
         };
-        for (key, field) in PLAIN {
+        for (key, field) in DIRECT_FIELDS {
             field.read(&mut machine, service, key);
         }
         let unset = service.entries("environment").filter(|(_, node)| node.value == Value::Null);
         machine.unset_env = unset.map(|(name, _)| name.clone()).collect();
-        self.name_host(&mut machine, remarks);
-        self.share(&mut machine);
-        self.confine(&mut machine, remarks);
-        self.placement(&mut machine, remarks);
+        self.set_hostname(&mut machine, diagnostics);
+        self.set_resources(&mut machine);
+        self.apply_isolation(&mut machine, diagnostics);
+        self.placement(&mut machine, diagnostics);
         machine
     }
 
     /// Adds the domain to the host name, of which the domain is a part here.
-    fn name_host(&self, machine: &mut Machine, remarks: &mut Vec<Remark>) {
+    fn set_hostname(&self, machine: &mut Machine, diagnostics: &mut Vec<Diagnostic>) {
         if let Some(domain) = self.service.text_of("domainname") {
             let host = if machine.hostname.is_empty() { self.key } else { &machine.hostname };
             machine.hostname = format!("{host}.{domain}");
         }
         if machine.hostname.len() > HOST_NAME_BYTES_MAX {
-            let what = format!("{} is too long: a host name has at most {HOST_NAME_BYTES_MAX} bytes", machine.hostname);
-            self.tell(remarks, Level::Refused, "hostname", what);
+            let message =
+                format!("{} is too long: a host name has at most {HOST_NAME_BYTES_MAX} bytes", machine.hostname);
+            self.report(diagnostics, Level::Refused, "hostname", message);
         }
     }
 
-    fn restart(&self, remarks: &mut Vec<Remark>) -> String {
-        let said = self.service.text_of("restart").unwrap_or_default();
-        if !matches!(said.split(':').next(), Some("" | "no" | "always" | "unless-stopped" | "on-failure")) {
-            let what = format!("{said:?} is none of: no, always, on-failure, unless-stopped");
-            self.tell(remarks, Level::Refused, "restart", what);
+    fn restart(&self, diagnostics: &mut Vec<Diagnostic>) -> String {
+        let configured = self.service.text_of("restart").unwrap_or_default();
+        if !matches!(configured.split(':').next(), Some("" | "no" | "always" | "unless-stopped" | "on-failure")) {
+            let message = format!("{configured:?} is none of: no, always, on-failure, unless-stopped");
+            self.report(diagnostics, Level::Refused, "restart", message);
         }
-        if said.starts_with("on-failure:") {
-            let what =
+        if configured.starts_with("on-failure:") {
+            let message =
                 "the number of attempts has no effect: a program that fails is started again after ever longer pauses";
-            self.tell(remarks, Level::Warning, "restart", what);
+            self.report(diagnostics, Level::Warning, "restart", message);
         }
         let policy = self.service.get("deploy").and_then(|deploy| deploy.get("restart_policy"));
         let condition = policy.and_then(|policy| policy.text_of("condition"));
-        let restart = match (said, condition) {
+        let restart = match (configured, condition) {
             (_, Some("none")) | ("no", None) => "never",
             (_, Some("on-failure")) => "on-failure",
             (restart, None) if restart.starts_with("on-failure") => "on-failure",
@@ -355,29 +356,29 @@ impl ServiceContext<'_> {
         let mut joined: Vec<(&String, &Node)> = self.service.entries("networks").collect();
         joined.sort_by_key(|(_, node)| std::cmp::Reverse((number(node, "gw_priority"), number(node, "priority"))));
         let each = |(key, node): (&String, &Node)| {
-            let named = self.project.root.get("networks").and_then(|networks| networks.get(key));
+            let declared = self.project.root.get("networks").and_then(|networks| networks.get(key));
             let addresses = ["ipv4_address", "ipv6_address"].iter().filter_map(|key| node.text_of(key));
             Attachment {
-                network: plain(named.and_then(|network| network.text_of("name")).unwrap_or(key)),
+                network: sanitize(declared.and_then(|network| network.text_of("name")).unwrap_or(key)),
                 addresses: addresses.map(str::to_owned).collect(),
             }
         };
         joined.into_iter().map(each).collect()
     }
 
-    fn publish(&self, remarks: &mut Vec<Remark>) -> Vec<Publish> {
+    fn publish(&self, diagnostics: &mut Vec<Diagnostic>) -> Vec<Publish> {
         let mut published = vec![];
         for port in self.service.items("ports") {
-            let mut tell = |level, what: String| {
-                remarks.push(Remark::at(level, &port.place, self.path("ports"), what));
+            let mut report = |level, message: String| {
+                diagnostics.push(Diagnostic::at(level, &port.location, self.path("ports"), message));
             };
             let target = port.count_of("target").and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
             let Some(machine_port) = target else {
-                tell(Level::Refused, "target has to be a port of the machines: 1 to 65535".to_owned());
+                report(Level::Refused, "target has to be a port of the machines: 1 to 65535".to_owned());
                 continue;
             };
-            let Some(outside) = port.text_of("published") else {
-                tell(Level::Info, format!("{machine_port} has no port outside: it is reached inside its networks"));
+            let Some(host_ports) = port.text_of("published") else {
+                report(Level::Info, format!("{machine_port} has no port outside: it is reached inside its networks"));
                 continue;
             };
             let protocol = match port.text_of("protocol") {
@@ -385,32 +386,33 @@ impl ServiceContext<'_> {
                 Some(named @ ("udp" | "proxy")) => named.to_owned(),
                 Some(other) => {
                     let why = "is reached inside its networks alone: only TCP and UDP are published";
-                    tell(Level::Warning, format!("{machine_port}/{other} {why}"));
+                    report(Level::Warning, format!("{machine_port}/{other} {why}"));
                     continue;
                 }
             };
-            let first = outside.split('-').next().and_then(|first| first.parse::<u16>().ok()).filter(|port| *port > 0);
+            let first =
+                host_ports.split('-').next().and_then(|first| first.parse::<u16>().ok()).filter(|port| *port > 0);
             match first {
                 Some(host_port) => {
                     let ip = port.text_of("host_ip").map(str::to_owned);
                     published.push(Publish { ip, host_port, machine_port, protocol });
                 }
-                None => tell(Level::Refused, format!("{outside:?} is no port")),
+                None => report(Level::Refused, format!("{host_ports:?} is no port")),
             }
         }
         if published.len() > PORTS_MAX {
-            let what = format!("{} ports are published, and {PORTS_MAX} are possible", published.len());
-            self.tell(remarks, Level::Refused, "ports", what);
+            let message = format!("{} ports are published, and {PORTS_MAX} are possible", published.len());
+            self.report(diagnostics, Level::Refused, "ports", message);
         }
         published
     }
 
-    fn hosts(&self, remarks: &mut Vec<Remark>) -> Vec<String> {
+    fn hosts(&self, diagnostics: &mut Vec<Diagnostic>) -> Vec<String> {
         let (good, bad): (Vec<String>, Vec<String>) =
             self.service.texts_of("extra_hosts").into_iter().partition(|entry| !entry.ends_with("=host-gateway"));
         if !bad.is_empty() {
-            let what = "machines do not reach the hosts that they run on: run what they need there as a service";
-            self.tell(remarks, Level::Warning, "extra_hosts", what);
+            let message = "machines do not reach the hosts that they run on: run what they need there as a service";
+            self.report(diagnostics, Level::Warning, "extra_hosts", message);
         }
         good
     }
@@ -428,39 +430,40 @@ impl ServiceContext<'_> {
     }
 
     /// Sets the resources that are reserved for the machine, and its limits.
-    fn share(&self, machine: &mut Machine) {
+    fn set_resources(&self, machine: &mut Machine) {
         let service = self.service;
         let resources = service.get("deploy").and_then(|deploy| deploy.get("resources"));
         let limits = resources.and_then(|resources| resources.get("limits")).unwrap_or(service);
-        let kept = resources.and_then(|resources| resources.get("reservations")).unwrap_or(service);
+        let reservations = resources.and_then(|resources| resources.get("reservations")).unwrap_or(service);
         let quota = service.count_of("cpu_quota").zip(service.count_of("cpu_period").or(Some(100_000)));
         let quota = quota.filter(|(quota, period)| *quota > 0 && *period > 0);
         let quota = quota.and_then(|(quota, period)| u32::try_from(quota.saturating_mul(1000) / period).ok());
         machine.burst_cpu_millis = cores(limits, "cpus").or(cores(service, "cpus")).or(quota);
         machine.burst_memory_bytes = bytes(limits, "memory").or(bytes(service, "mem_limit"));
         machine.pids_max = bytes(limits, "pids").or(bytes(service, "pids_limit"));
-        let reserved =
-            resources.and_then(|resources| resources.get("reservations")).and_then(|kept| cores(kept, "cpus"));
+        let reserved = resources
+            .and_then(|resources| resources.get("reservations"))
+            .and_then(|reservations| cores(reservations, "cpus"));
         // The default reservation may not exceed the limit.
-        let usual = machine.burst_cpu_millis.filter(|most| *most < USUAL_CPU_MILLIS);
-        machine.cpu_millis = reserved.or(usual);
-        let usual = machine.burst_memory_bytes.filter(|most| *most < USUAL_MEMORY_BYTES);
-        machine.memory_bytes = bytes(kept, "memory").or(bytes(service, "mem_reservation")).or(usual);
+        let default = machine.burst_cpu_millis.filter(|limit| *limit < DEFAULT_CPU_MILLIS);
+        machine.cpu_millis = reserved.or(default);
+        let default = machine.burst_memory_bytes.filter(|limit| *limit < DEFAULT_MEMORY_BYTES);
+        machine.memory_bytes = bytes(reservations, "memory").or(bytes(service, "mem_reservation")).or(default);
     }
 
     /// Sets options that reach beyond the machine's own namespaces, and refuses those that machines cannot have.
-    fn confine(&self, machine: &mut Machine, remarks: &mut Vec<Remark>) {
+    fn apply_isolation(&self, machine: &mut Machine, diagnostics: &mut Vec<Diagnostic>) {
         let service = self.service;
         if service.is_set("privileged") {
-            let what = "machines are never privileged: name what the program needs, by cap_add and devices";
-            self.tell(remarks, Level::Refused, "privileged", what);
+            let message = "machines are never privileged: name what the program needs, by cap_add and devices";
+            self.report(diagnostics, Level::Refused, "privileged", message);
         }
         for option in service.texts_of("security_opt") {
             match option.replace('=', ":").as_str() {
                 "no-new-privileges" | "no-new-privileges:true" => machine.no_new_privileges = true,
                 "no-new-privileges:false" => {}
-                _ => self.tell(
-                    remarks,
+                _ => self.report(
+                    diagnostics,
                     Level::Warning,
                     "security_opt",
                     format!("{option} has no effect: machines have one profile"),
@@ -469,35 +472,35 @@ impl ServiceContext<'_> {
         }
         let driver = service.get("logging").and_then(|logging| logging.text_of("driver")).unwrap_or("local");
         if !matches!(driver, "json-file" | "local" | "journald" | "none") {
-            let what = format!("{driver} gets nothing: logs are kept by the nodes, and read by smartnode logs");
-            self.tell(remarks, Level::Warning, "logging", what);
+            let message = format!("{driver} gets nothing: logs are kept by the nodes, and read by smartnode logs");
+            self.report(diagnostics, Level::Warning, "logging", message);
         }
         for key in ["ipc", "pid", "cgroup"] {
             let mode = service.text_of(key).unwrap_or_default();
             if mode == "host" || mode.contains(':') {
-                let what =
+                let message =
                     format!("{mode} is not possible: machines have spaces of their own, since they run on any node");
-                self.tell(remarks, Level::Refused, key, what);
+                self.report(diagnostics, Level::Refused, key, message);
             }
         }
         match service.text_of("network_mode") {
             Some("none") => machine.networks.clear(),
             Some("bridge" | "default") | None => {}
-            Some(mode) => self.tell(remarks, Level::Refused, "network_mode", hosts::network_mode(mode)),
+            Some(mode) => self.report(diagnostics, Level::Refused, "network_mode", hosts::network_mode_error(mode)),
         }
-        let is_own = |name: &&String| {
+        let is_namespaced = |name: &&String| {
             ["net.", "fs.mqueue.", "kernel.shm", "kernel.msg"].iter().any(|start| name.starts_with(start))
                 || *name == "kernel.sem"
         };
-        if let Some(name) = machine.sysctls.keys().find(|name| !is_own(name)) {
-            let what = format!("{name} is a setting of whole hosts: set it on the nodes");
-            self.tell(remarks, Level::Refused, "sysctls", what);
+        if let Some(name) = machine.sysctls.keys().find(|name| !is_namespaced(name)) {
+            let message = format!("{name} is a setting of whole hosts: set it on the nodes");
+            self.report(diagnostics, Level::Refused, "sysctls", message);
         }
     }
 
     /// Sets the node from placement constraints. Only a constraint to one node is supported; otherwise the scheduler
     /// chooses.
-    fn placement(&self, machine: &mut Machine, remarks: &mut Vec<Remark>) {
+    fn placement(&self, machine: &mut Machine, diagnostics: &mut Vec<Diagnostic>) {
         let placement = self.service.get("deploy").and_then(|deploy| deploy.get("placement"));
         for constraint in placement.map(|placement| placement.texts_of("constraints")).unwrap_or_default() {
             let parts: Vec<&str> = constraint.split("==").map(str::trim).collect();
@@ -505,8 +508,8 @@ impl ServiceContext<'_> {
                 ["node.hostname" | "node.id", node] => machine.node = Some(node.to_owned()),
                 ["node.platform.os", "linux"] => {}
                 _ => {
-                    let what = format!("{constraint:?} is not possible: node.hostname == NAME is");
-                    self.tell(remarks, Level::Refused, "deploy", what);
+                    let message = format!("{constraint:?} is not possible: node.hostname == NAME is");
+                    self.report(diagnostics, Level::Refused, "deploy", message);
                 }
             }
         }
@@ -519,30 +522,30 @@ impl ServiceContext<'_> {
         let labels = self.service.entries("labels").filter(|(key, _)| key.as_str() == "domain");
         let others = labels.filter_map(|(_, node)| node.text()).chain(self.service.text_of("x-domains"));
         for domain in others {
-            if !domains.iter().any(|known| known == domain) {
+            if !domains.iter().any(|existing| existing == domain) {
                 domains.push(domain.to_owned());
             }
         }
         domains
     }
 
-    fn labels(&self, aliases: BTreeSet<String>, remarks: &mut Vec<Remark>) -> BTreeMap<String, String> {
-        let (most, key_max, value_max) = LABELS_MAX;
+    fn labels(&self, aliases: BTreeSet<String>, diagnostics: &mut Vec<Diagnostic>) -> BTreeMap<String, String> {
+        let (count_max, key_max, value_max) = LABELS_MAX;
         let deploy = self.service.get("deploy").into_iter().flat_map(|deploy| deploy.entries("labels"));
         let mut labels = BTreeMap::new();
         for (key, node) in self.service.entries("labels").chain(deploy) {
             let value = node.text().unwrap_or_default();
-            let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
-            let is_key = !key.is_empty() && key.len() <= key_max && key.bytes().all(is_plain);
+            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
+            let is_key = !key.is_empty() && key.len() <= key_max && key.bytes().all(is_allowed);
             let is_value = value.len() <= value_max && !value.chars().any(char::is_control);
-            if labels.len() < most && is_key && is_value && !OWN_LABELS.contains(&key.as_str()) {
+            if labels.len() < count_max && is_key && is_value && !RESERVED_LABELS.contains(&key.as_str()) {
                 labels.insert(key.clone(), value.to_owned());
             } else {
-                let what = format!(
-                    "{key} is left out: labels here are short, at most {most}, and not {}",
-                    OWN_LABELS.join(", ")
+                let message = format!(
+                    "{key} is left out: labels here are short, at most {count_max}, and not {}",
+                    RESERVED_LABELS.join(", ")
                 );
-                remarks.push(Remark::at(Level::Warning, &node.place, self.path("labels"), what));
+                diagnostics.push(Diagnostic::at(Level::Warning, &node.location, self.path("labels"), message));
             }
         }
         labels.insert("project".into(), self.project.name.clone());

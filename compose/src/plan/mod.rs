@@ -5,12 +5,12 @@
 mod binds;
 mod builds;
 mod cost;
+mod diagnostics;
 mod hosts;
 mod machine;
 mod mounts;
 pub mod names;
-mod remarks;
-mod wanted;
+mod volume_options;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,26 +18,26 @@ use std::fmt;
 use serde::Serialize;
 
 pub use builds::{BUILDERS, Build};
-pub use machine::{Attachment, Health, Machine, OWN_LABELS, Publish};
-pub(crate) use machine::{MachineField, PLAIN};
-pub use wanted::Wanted;
+pub use machine::{Attachment, Health, Machine, Publish, RESERVED_LABELS};
+pub(crate) use machine::{DIRECT_FIELDS, MachineField};
+pub use volume_options::VolumeOptions;
 
 use crate::budget::{Budget, VALUE_BYTES};
 use crate::files::Files;
 use crate::forms::Shape;
 use crate::forms::project::FILE;
 use crate::load::Project;
-pub use crate::load::order::Waits;
-use crate::load::order::order;
-use crate::problem::{Level, Problem, Remark, Result};
+pub use crate::load::order::DependencyGraph;
+use crate::load::order::topological_order;
+use crate::problem::{ComposeError, Diagnostic, Level, Result};
 use crate::yaml::{Node, Value};
-use names::plain;
+use names::sanitize;
 
 /// The option of Docker's networks that sets their largest packet.
 pub(crate) const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 /// Whether a field has its default value, so that it need not be written out.
-fn is_unsaid<T: Default + PartialEq>(value: &T) -> bool {
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -57,7 +57,7 @@ pub struct Plan {
     /// Services, each behind its dependencies.
     pub services: Vec<Service>,
     /// Warnings and errors, in the order of the files.
-    pub remarks: Vec<Remark>,
+    pub remarks: Vec<Diagnostic>,
 }
 
 /// A network.
@@ -66,19 +66,19 @@ pub struct Network {
     /// The network's name in the cluster.
     pub name: String,
     /// Neither created nor deleted with the project: it has to exist already.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub external: bool,
     /// Subnets of the network. If empty, a free one is chosen when the network is created.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub subnets: Vec<String>,
     /// The network also has an IPv6 subnet.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub ipv6: bool,
     /// Largest packet, in bytes.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub mtu: Option<u16>,
     /// Machines in this network cannot reach addresses outside of it.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub internal: bool,
 }
 
@@ -88,14 +88,14 @@ pub struct Volume {
     /// The volume's name in the cluster. With a `#`, each machine of its service has a volume of its own.
     pub name: String,
     /// Neither created nor deleted with the project: it has to exist already.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub external: bool,
     /// A folder of this host whose content is copied into the new volume.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub filled_from: Option<String>,
     /// Size and copies that the files ask for.
     #[serde(flatten)]
-    pub wanted: Wanted,
+    pub wanted: VolumeOptions,
     /// The folder of this host that services mount as the volume, whether or not it exists.
     #[serde(skip)]
     pub folder: Option<String>,
@@ -117,7 +117,7 @@ impl Volume {
             name,
             external: false,
             filled_from: None,
-            wanted: Wanted::default(),
+            wanted: VolumeOptions::default(),
             folder: None,
             formerly: BTreeMap::new(),
             sources: BTreeSet::new(),
@@ -131,7 +131,7 @@ impl Volume {
     }
 
     /// Whether each machine of its service has a volume of its own.
-    pub fn is_own(&self) -> bool {
+    pub fn is_per_machine(&self) -> bool {
         self.name.contains('#')
     }
 }
@@ -142,7 +142,7 @@ pub struct Secret {
     /// The secret's name in the cluster.
     pub name: String,
     /// Neither created nor deleted with the project: it has to exist already.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub external: bool,
     /// The secret's content, which is never printed or serialized.
     #[serde(skip)]
@@ -165,23 +165,23 @@ pub struct Service {
     /// Number of machines.
     pub replicas: u32,
     /// One machine runs on every node, regardless of `replicas`.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub every_node: bool,
     /// How machines are replaced when the service changes.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub update: Update,
     /// An update needs new machines that pass their health check. Without `update_config` it goes on whatever the check
     /// says, as with Docker Compose.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub heeds_health: bool,
     /// Dependencies, each with the condition that it has to meet before this service starts.
-    #[serde(skip_serializing_if = "is_unsaid")]
-    pub after: BTreeMap<String, Until>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub after: BTreeMap<String, WaitCondition>,
     /// When the image is pulled.
     pub pull: Pull,
     /// Size and copies of volumes that have no name, such as those that the image declares.
-    #[serde(skip_serializing_if = "is_unsaid")]
-    pub unnamed: Wanted,
+    #[serde(skip_serializing_if = "is_default")]
+    pub unnamed: VolumeOptions,
     /// The spec that all machines share.
     pub machine: Machine,
 }
@@ -190,23 +190,23 @@ pub struct Service {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Update {
     /// Number of machines that are replaced at a time.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub parallelism: Option<u64>,
     /// `start-first` or `stop-first`.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub order: Option<String>,
     /// `rollback`, `pause` or `continue`.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub on_failure: Option<String>,
     /// Time for which a new machine has to stay healthy before the next one is replaced.
-    #[serde(skip_serializing_if = "is_unsaid")]
+    #[serde(skip_serializing_if = "is_default")]
     pub monitor_ms: Option<u64>,
 }
 
 /// The condition that a dependency has to meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Until {
+pub enum WaitCondition {
     /// Its machines run.
     Started,
     /// Its machines are ready.
@@ -230,19 +230,20 @@ pub enum Pull {
 impl Plan {
     /// Sorts services behind additional ones, while their own dependencies still hold. If that would make a circle, the
     /// order stays and the result is false.
-    pub fn reorder(&mut self, behind: &Waits) -> bool {
-        let first = |service: &Service| {
-            let more = behind.get(&service.key).into_iter().flatten();
+    pub fn reorder(&mut self, extra: &DependencyGraph) -> bool {
+        let dependencies = |service: &Service| {
+            let more = extra.get(&service.key).into_iter().flatten();
             service.after.keys().chain(more).cloned().collect::<BTreeSet<String>>()
         };
-        let waits: Waits = self.services.iter().map(|service| (service.key.clone(), first(service))).collect();
-        let Ok(ordered) = order(&waits) else { return false };
+        let graph: DependencyGraph =
+            self.services.iter().map(|service| (service.key.clone(), dependencies(service))).collect();
+        let Ok(ordered) = topological_order(&graph) else { return false };
         self.services.sort_by_key(|service| ordered.iter().position(|key| *key == service.key));
         true
     }
 
     /// Remarks that prevent the project from being started.
-    pub fn refused(&self) -> impl Iterator<Item = &Remark> {
+    pub fn errors(&self) -> impl Iterator<Item = &Diagnostic> {
         self.remarks.iter().filter(|remark| remark.level == Level::Refused)
     }
 }
@@ -253,7 +254,7 @@ impl Plan {
 /// # Errors
 /// When two objects would have the same name in the cluster, or the plan exceeds its memory limit.
 pub fn plan(disk: &dyn Files, project: &Project) -> Result<Plan> {
-    plan_of(disk, project, &[])
+    plan_services(disk, project, &[])
 }
 
 /// Plans only some services and their dependencies. Names and aliases are chosen as if all services were planned, so
@@ -261,27 +262,27 @@ pub fn plan(disk: &dyn Files, project: &Project) -> Result<Plan> {
 ///
 /// # Errors
 /// As for [`plan`], and for a name that no service has.
-pub fn plan_of(disk: &dyn Files, whole: &Project, services: &[String]) -> Result<Plan> {
-    let mut remarks = whole.remarks.clone();
-    let (aliases, awaited) = (names::aliases(whole, &mut remarks), awaited(whole));
-    let project = &whole.only(services)?;
+pub fn plan_services(disk: &dyn Files, full_project: &Project, services: &[String]) -> Result<Plan> {
+    let mut remarks = full_project.remarks.clone();
+    let (aliases, awaited) = (names::aliases(full_project, &mut remarks), one_shot_services(full_project));
+    let project = &full_project.only(services)?;
     let budget = &Budget::default();
     let disk = &cost::MeteredFiles { disk, budget };
     for (key, service) in project.services() {
         let charged = machine::ServiceContext { disk, project, key, service }.charge(budget);
-        charged.map_err(|error| error.placed(&service.place))?;
+        charged.map_err(|error| error.located(&service.location))?;
     }
     for (key, network) in project.root.entries("networks") {
         budget.charge(network.size().values * (VALUE_BYTES + key.len()))?;
     }
-    remarks::unsupported(&Shape::Keys(FILE), &project.root, "", &mut remarks);
-    let mut planned = mounts::StoragePlan::default();
-    let (mut services, mut builds, mut waits) = (BTreeMap::new(), vec![], Waits::new());
+    diagnostics::check_support(&Shape::Keys(FILE), &project.root, "", &mut remarks);
+    let mut storage = mounts::StoragePlan::default();
+    let (mut services, mut builds, mut graph) = (BTreeMap::new(), vec![], DependencyGraph::new());
     for (key, service) in project.services() {
-        let at = machine::ServiceContext { disk, project, key, service };
-        let mut machine = at.machine(aliases.get(key).cloned().unwrap_or_default(), &mut remarks);
-        at.mounts(&mut machine, &mut planned, &mut remarks);
-        budget.check().map_err(|error| error.placed(&service.place))?;
+        let context = machine::ServiceContext { disk, project, key, service };
+        let mut machine = context.machine(aliases.get(key).cloned().unwrap_or_default(), &mut remarks);
+        context.mounts(&mut machine, &mut storage, &mut remarks);
+        budget.check().map_err(|error| error.located(&service.location))?;
         if machine.restart == "always" && awaited.contains(key) {
             machine.restart = "on-failure".to_owned();
         }
@@ -289,105 +290,107 @@ pub fn plan_of(disk: &dyn Files, whole: &Project, services: &[String]) -> Result
             machine.image.clone_from(&build.image);
             builds.push(build);
         }
-        let after: BTreeMap<String, Until> = service.entries("depends_on").map(after).collect();
-        waits.insert(key.clone(), after.keys().cloned().collect());
-        services.insert(key.clone(), service_of(&at, machine, after, &mut remarks));
+        let after: BTreeMap<String, WaitCondition> = service.entries("depends_on").map(parse_dependency).collect();
+        graph.insert(key.clone(), after.keys().cloned().collect());
+        services.insert(key.clone(), service_of(&context, machine, after, &mut remarks));
     }
-    planned.check_writers(&services, &mut remarks);
+    storage.check_writers(&services, &mut remarks);
     check_ports(project, &services, &mut remarks);
-    let ordered = order(&waits).unwrap_or_else(|_| services.keys().cloned().collect());
+    let ordered = topological_order(&graph).unwrap_or_else(|_| services.keys().cloned().collect());
     let services: Vec<Service> = ordered.iter().filter_map(|key| services.remove(key)).collect();
-    unique(services.iter().map(|service| &service.name))?;
+    check_unique(services.iter().map(|service| &service.name))?;
     let networks = networks(project, &mut remarks);
-    unique(networks.iter().map(|network| &network.name))?;
-    remarks.sort_by(|one, other| (&one.place, &one.path, &one.what).cmp(&(&other.place, &other.path, &other.what)));
+    check_unique(networks.iter().map(|network| &network.name))?;
+    remarks.sort_by(|one, other| {
+        (&one.location, &one.path, &one.message).cmp(&(&other.location, &other.path, &other.message))
+    });
     remarks.dedup();
-    let (volumes, secrets) = planned.all();
+    let (volumes, secrets) = storage.into_parts();
     Ok(Plan { project: project.name.clone(), networks, volumes, secrets, builds, services, remarks })
 }
 
-fn unique<'a>(names: impl Iterator<Item = &'a String>) -> Result<()> {
+fn check_unique<'a>(names: impl Iterator<Item = &'a String>) -> Result<()> {
     let mut seen = BTreeSet::new();
     for name in names {
         if !seen.insert(name) {
-            let words = format!("two things of the project would be called {name} in the cluster");
-            return Err(Problem::new(words).hint("names there have a-z, 0-9 and -: rename one of them"));
+            let message = format!("two things of the project would be called {name} in the cluster");
+            return Err(ComposeError::new(message).hint("names there have a-z, 0-9 and -: rename one of them"));
         }
     }
     Ok(())
 }
 
-fn after((key, node): (&String, &Node)) -> (String, Until) {
+fn parse_dependency((key, node): (&String, &Node)) -> (String, WaitCondition) {
     let until = match node.text_of("condition") {
-        Some("service_healthy") => Until::Healthy,
-        Some("service_completed_successfully") => Until::Completed,
-        _ => Until::Started,
+        Some("service_healthy") => WaitCondition::Healthy,
+        Some("service_completed_successfully") => WaitCondition::Completed,
+        _ => WaitCondition::Started,
     };
     (key.clone(), until)
 }
 
 /// Services that others wait for until they have completed. They are not restarted after they have succeeded.
-fn awaited(project: &Project) -> BTreeSet<String> {
-    let waits = project.services().flat_map(|(_, service)| service.entries("depends_on")).map(after);
-    waits.filter(|(_, until)| *until == Until::Completed).map(|(key, _)| key).collect()
+fn one_shot_services(project: &Project) -> BTreeSet<String> {
+    let dependencies = project.services().flat_map(|(_, service)| service.entries("depends_on")).map(parse_dependency);
+    dependencies.filter(|(_, until)| *until == WaitCondition::Completed).map(|(key, _)| key).collect()
 }
 
 fn service_of(
-    at: &machine::ServiceContext<'_>,
+    context: &machine::ServiceContext<'_>,
     machine: Machine,
-    after: BTreeMap<String, Until>,
-    remarks: &mut Vec<Remark>,
+    after: BTreeMap<String, WaitCondition>,
+    diagnostics: &mut Vec<Diagnostic>,
 ) -> Service {
-    let (service, deploy) = (at.service, at.service.get("deploy"));
-    let of = |key: &str| deploy.and_then(|deploy| deploy.get(key));
+    let (service, deploy) = (context.service, context.service.get("deploy"));
+    let deploy_key = |key: &str| deploy.and_then(|deploy| deploy.get(key));
     let count = |node: Option<&Node>| {
         node.and_then(|node| match node.value {
             Value::Count(count) => u32::try_from(count).ok(),
             _ => None,
         })
     };
-    for (key, node) in [("deploy.replicas", of("replicas")), ("scale", service.get("scale"))] {
+    for (key, node) in [("deploy.replicas", deploy_key("replicas")), ("scale", service.get("scale"))] {
         if let Some(node) = node.filter(|node| matches!(node.value, Value::Count(..0))) {
-            remarks.push(Remark::at(Level::Refused, &node.place, at.path(key), "expected 0 or more"));
+            diagnostics.push(Diagnostic::at(Level::Refused, &node.location, context.path(key), "expected 0 or more"));
         }
     }
-    let mode = of("mode").and_then(Node::text).unwrap_or_default();
-    if let (Some(node), true) = (of("mode"), mode.ends_with("-job")) {
-        let what = "jobs are not run from compose files: use smartnode service create --job";
-        remarks.push(Remark::at(Level::Refused, &node.place, at.path("deploy.mode"), what));
+    let mode = deploy_key("mode").and_then(Node::text).unwrap_or_default();
+    if let (Some(node), true) = (deploy_key("mode"), mode.ends_with("-job")) {
+        let message = "jobs are not run from compose files: use smartnode service create --job";
+        diagnostics.push(Diagnostic::at(Level::Refused, &node.location, context.path("deploy.mode"), message));
     }
     if service.get("platform").is_some() && service.get("build").is_none() {
-        at.tell(remarks, Level::Info, "platform", "nodes take images for their own processors");
+        context.report(diagnostics, Level::Info, "platform", "nodes take images for their own processors");
     }
     Service {
-        key: at.key.clone(),
-        name: names::of_service(at.project, at.key),
-        replicas: count(of("replicas")).or(count(service.get("scale"))).unwrap_or(1),
+        key: context.key.clone(),
+        name: names::service_name(context.project, context.key),
+        replicas: count(deploy_key("replicas")).or(count(service.get("scale"))).unwrap_or(1),
         every_node: mode == "global",
-        update: of("update_config").map(update).unwrap_or_default(),
-        heeds_health: of("update_config").is_some(),
+        update: deploy_key("update_config").map(update).unwrap_or_default(),
+        heeds_health: deploy_key("update_config").is_some(),
         after,
-        pull: pull(at, remarks),
-        unnamed: Wanted::of(service, &format!("services.{}", at.key), remarks),
+        pull: pull(context, diagnostics),
+        unnamed: VolumeOptions::parse(service, &format!("services.{}", context.key), diagnostics),
         machine,
     }
 }
 
-fn pull(at: &machine::ServiceContext<'_>, remarks: &mut Vec<Remark>) -> Pull {
-    match at.service.text_of("pull_policy").unwrap_or_default() {
+fn pull(context: &machine::ServiceContext<'_>, diagnostics: &mut Vec<Diagnostic>) -> Pull {
+    match context.service.text_of("pull_policy").unwrap_or_default() {
         "" | "missing" | "if_not_present" => Pull::Missing,
         "never" => Pull::Never,
-        "build" if at.service.get("build").is_some() => Pull::Never,
+        "build" if context.service.get("build").is_some() => Pull::Never,
         // `daily` and the like limit the age of an image. Pulling it every time satisfies them, too.
         policy if matches!(policy, "always" | "refresh" | "daily" | "weekly") || policy.starts_with("every_") => {
             Pull::Always
         }
         policy => {
-            let (level, what) = match policy {
+            let (level, message) = match policy {
                 "build" => (Level::Warning, "has no effect: the service says nothing about a build".to_owned()),
                 _ => (Level::Refused, format!("{policy:?} is none of: always, missing, never, daily, weekly")),
             };
-            at.tell(remarks, level, "pull_policy", what);
+            context.report(diagnostics, level, "pull_policy", message);
             Pull::Missing
         }
     }
@@ -405,21 +408,21 @@ fn update(config: &Node) -> Update {
 }
 
 /// Refuses host ports that two services publish.
-fn check_ports(project: &Project, services: &BTreeMap<String, Service>, remarks: &mut Vec<Remark>) {
-    let is_everywhere = |port: &Publish| port.ip.as_deref().is_none_or(|ip| matches!(ip, "0.0.0.0" | "::"));
+fn check_ports(project: &Project, services: &BTreeMap<String, Service>, diagnostics: &mut Vec<Diagnostic>) {
+    let is_wildcard = |port: &Publish| port.ip.as_deref().is_none_or(|ip| matches!(ip, "0.0.0.0" | "::"));
     let mut published: Vec<(&String, &Publish)> = vec![];
     for (key, service) in services {
         for port in &service.machine.publish {
-            let meets = |(other, at): &&(&String, &Publish)| {
-                let is_same = at.ip == port.ip || is_everywhere(at) || is_everywhere(port);
-                let is_same = is_same && (at.protocol == "udp") == (port.protocol == "udp");
-                *other != key && at.host_port == port.host_port && is_same
+            let conflicts = |(other, other_port): &&(&String, &Publish)| {
+                let is_same = other_port.ip == port.ip || is_wildcard(other_port) || is_wildcard(port);
+                let is_same = is_same && (other_port.protocol == "udp") == (port.protocol == "udp");
+                *other != key && other_port.host_port == port.host_port && is_same
             };
-            if let Some((other, _)) = published.iter().find(meets) {
-                let what = format!("{other} publishes port {}, too: choose another one", port.host_port);
-                let Problem { place, path, what, .. } =
-                    project.problem(&["services", key, "ports"], &port.host_port.to_string(), what);
-                remarks.push(Remark { level: Level::Refused, place, path, what });
+            if let Some((other, _)) = published.iter().find(conflicts) {
+                let message = format!("{other} publishes port {}, too: choose another one", port.host_port);
+                let ComposeError { location, path, message, .. } =
+                    project.problem(&["services", key, "ports"], &port.host_port.to_string(), message);
+                diagnostics.push(Diagnostic { level: Level::Refused, location, path, message });
             }
             published.push((key, port));
         }
@@ -427,23 +430,23 @@ fn check_ports(project: &Project, services: &BTreeMap<String, Service>, remarks:
 }
 
 /// The networks that services join.
-fn networks(project: &Project, remarks: &mut Vec<Remark>) -> Vec<Network> {
+fn networks(project: &Project, diagnostics: &mut Vec<Diagnostic>) -> Vec<Network> {
     let joined: BTreeSet<&String> =
         project.services().flat_map(|(_, service)| service.entries("networks")).map(|(key, _)| key).collect();
     let declared = project.root.entries("networks").filter(|(key, _)| joined.contains(key));
-    declared.map(|(key, node)| network(key, node, remarks)).collect()
+    declared.map(|(key, node)| network(key, node, diagnostics)).collect()
 }
 
-fn network(key: &str, node: &Node, remarks: &mut Vec<Remark>) -> Network {
+fn network(key: &str, node: &Node, diagnostics: &mut Vec<Diagnostic>) -> Network {
     let driver = node.text_of("driver").unwrap_or_default();
     if !matches!(driver, "" | "bridge" | "overlay" | "default") {
-        let what = format!("the driver {driver} is not there: machines reach each other on all nodes by an overlay");
-        remarks.push(Remark::at(Level::Refused, &node.place, format!("networks.{key}.driver"), what));
+        let message = format!("the driver {driver} is not there: machines reach each other on all nodes by an overlay");
+        diagnostics.push(Diagnostic::at(Level::Refused, &node.location, format!("networks.{key}.driver"), message));
     }
     let mtu = node.get("driver_opts").and_then(|options| options.text_of(MTU_OPTION));
     let subnets = node.get("ipam").map(|ipam| ipam.items("config")).unwrap_or_default();
     Network {
-        name: plain(node.text_of("name").unwrap_or(key)),
+        name: sanitize(node.text_of("name").unwrap_or(key)),
         external: node.is_set("external"),
         subnets: subnets.iter().filter_map(|subnet| subnet.text_of("subnet")).map(str::to_owned).collect(),
         ipv6: node.is_set("enable_ipv6"),

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::binds::{BindSource, FILES_BYTES_MAX};
 use super::machine::{Machine, ServiceContext};
-use super::names::{self, plain};
-use super::{Secret, Service, Volume, Wanted};
-use crate::files::Found;
-use crate::problem::{Level, Place, Remark};
+use super::names::{self, sanitize};
+use super::{Secret, Service, Volume, VolumeOptions};
+use crate::files::FileKind;
+use crate::problem::{Diagnostic, Level, Location};
 use crate::yaml::Node;
 
 /// Longest secret, in bytes.
@@ -19,36 +19,36 @@ pub struct StoragePlan {
     volumes: BTreeMap<String, Volume>,
     secrets: BTreeMap<String, Secret>,
     /// Services that mount a volume writable, each with the place where the files say so.
-    writers: BTreeMap<String, Vec<(String, Place)>>,
+    writers: BTreeMap<String, Vec<(String, Location)>>,
 }
 
 impl StoragePlan {
     /// The volumes and secrets by name.
-    pub fn all(self) -> (Vec<Volume>, Vec<Secret>) {
+    pub fn into_parts(self) -> (Vec<Volume>, Vec<Secret>) {
         (self.volumes.into_values().collect(), self.secrets.into_values().collect())
     }
 
     /// Adds a volume that a service mounts. If another folder or volume has this name in the cluster, returns the folder.
     fn add(&mut self, volume: Volume) -> Option<String> {
-        let known = self.volumes.entry(volume.name.clone()).or_insert_with(|| volume.clone());
-        known.wanted = known.wanted.most(volume.wanted);
-        known.sources.extend(volume.sources);
+        let existing = self.volumes.entry(volume.name.clone()).or_insert_with(|| volume.clone());
+        existing.wanted = existing.wanted.max_each(volume.wanted);
+        existing.sources.extend(volume.sources);
         for (key, name) in volume.formerly {
-            known.formerly.entry(key).or_insert(name);
+            existing.formerly.entry(key).or_insert(name);
         }
-        (known.folder != volume.folder).then(|| known.folder.clone().or(volume.folder).unwrap_or_default())
+        (existing.folder != volume.folder).then(|| existing.folder.clone().or(volume.folder).unwrap_or_default())
     }
 
     /// Refuses volumes to which a machine on every node would write.
-    pub fn check_writers(&self, services: &BTreeMap<String, Service>, remarks: &mut Vec<Remark>) {
+    pub fn check_writers(&self, services: &BTreeMap<String, Service>, diagnostics: &mut Vec<Diagnostic>) {
         for (volume, writers) in &self.writers {
-            let is_everywhere = |key: &String| services.get(key).is_some_and(|service| service.every_node);
-            for (key, place) in writers.iter().filter(|(key, _)| is_everywhere(key)) {
-                let what = format!(
+            let is_global = |key: &String| services.get(key).is_some_and(|service| service.every_node);
+            for (key, location) in writers.iter().filter(|(key, _)| is_global(key)) {
+                let message = format!(
                     "machines that write to the volume {volume} run on one node, and this service has one on every node: use \
                      replicas in place of global"
                 );
-                remarks.push(Remark::at(Level::Refused, place, format!("services.{key}.volumes"), what));
+                diagnostics.push(Diagnostic::at(Level::Refused, location, format!("services.{key}.volumes"), message));
             }
         }
     }
@@ -56,16 +56,16 @@ impl StoragePlan {
 
 impl ServiceContext<'_> {
     /// Adds all mounts of the service to its machine.
-    pub fn mounts(&self, machine: &mut Machine, planned: &mut StoragePlan, remarks: &mut Vec<Remark>) {
+    pub fn mounts(&self, machine: &mut Machine, storage: &mut StoragePlan, diagnostics: &mut Vec<Diagnostic>) {
         machine.tmpfs = self.service.texts_of("tmpfs");
         for mount in self.service.items("volumes") {
-            self.mount(mount, self.key, mount.is_set("read_only"), machine, planned, remarks);
+            self.mount(mount, self.key, mount.is_set("read_only"), machine, storage, diagnostics);
         }
         for from in self.service.texts_of("volumes_from") {
             let (other, mode) = from.split_once(':').unwrap_or((from.as_str(), ""));
             let Some((key, service)) = self.project.services().find(|(key, _)| *key == other) else {
-                self.tell(
-                    remarks,
+                self.report(
+                    diagnostics,
                     Level::Refused,
                     "volumes_from",
                     format!("{from}: only services of the file are known"),
@@ -74,18 +74,18 @@ impl ServiceContext<'_> {
             };
             for mount in service.items("volumes") {
                 let read_only = mode == "ro" || mount.is_set("read_only");
-                self.mount(mount, key, read_only, machine, planned, remarks);
+                self.mount(mount, key, read_only, machine, storage, diagnostics);
             }
         }
-        self.configs(machine, remarks);
-        self.secrets(machine, planned, remarks);
+        self.configs(machine, diagnostics);
+        self.secrets(machine, storage, diagnostics);
         let bytes: usize = machine.files.values().map(String::len).sum();
         if bytes > FILES_BYTES_MAX {
-            let most = FILES_BYTES_MAX >> 10;
-            let what = format!(
-                "single files and configs have more than {most} KiB together, binary ones counted twice: put them into a folder"
+            let max_kib = FILES_BYTES_MAX >> 10;
+            let message = format!(
+                "single files and configs have more than {max_kib} KiB together, binary ones counted twice: put them into a folder"
             );
-            self.tell(remarks, Level::Refused, "volumes", what);
+            self.report(diagnostics, Level::Refused, "volumes", message);
         }
     }
 
@@ -96,76 +96,78 @@ impl ServiceContext<'_> {
         owner: &str,
         read_only: bool,
         machine: &mut Machine,
-        planned: &mut StoragePlan,
-        remarks: &mut Vec<Remark>,
+        storage: &mut StoragePlan,
+        diagnostics: &mut Vec<Diagnostic>,
     ) {
         let target = mount.text_of("target").unwrap_or_default();
         if owner != self.key && machine.volumes.iter().any(|mount| mount.split(':').nth(1) == Some(target)) {
             // What the service mounts itself comes before what another one has there.
             return;
         }
-        let mut tell = |level, what: String| remarks.push(Remark::at(level, &mount.place, self.path("volumes"), what));
+        let mut report = |level, message: String| {
+            diagnostics.push(Diagnostic::at(level, &mount.location, self.path("volumes"), message))
+        };
         let source = mount.text_of("source");
         let volume = match (mount.text_of("type").unwrap_or_default(), source) {
-            ("volume", None) => match self.unnamed(target, owner, machine) {
+            ("volume", None) => match self.anonymous_volume(target, owner, machine) {
                 Ok(volume) => volume,
-                Err(what) => return tell(Level::Refused, what),
+                Err(message) => return report(Level::Refused, message),
             },
-            ("volume", Some(source)) => match self.named(source) {
+            ("volume", Some(source)) => match self.named_volume(source) {
                 Ok(volume) => volume,
-                Err(what) => return tell(Level::Refused, what),
+                Err(message) => return report(Level::Refused, message),
             },
-            ("bind", Some(source)) => match self.bound(source, target, owner) {
+            ("bind", Some(source)) => match self.resolve_bind(source, target, owner) {
                 Ok(BindSource::Volume(volume)) => volume,
                 Ok(BindSource::File(text)) => {
-                    if let Some(warning) = self.lost_writes(source).filter(|_| !read_only) {
-                        tell(Level::Warning, warning);
+                    if let Some(warning) = self.lost_writes_warning(source).filter(|_| !read_only) {
+                        report(Level::Warning, warning);
                     }
-                    let options = [(read_only, "ro"), (self.disk.is_program(source), "mode=555")];
-                    let options = options.into_iter().filter(|(holds, _)| *holds).map(|(_, option)| option);
-                    let (key, text) = entry(target, &options.collect::<Vec<_>>().join(","), &text);
+                    let options = [(read_only, "ro"), (self.disk.is_executable(source), "mode=555")];
+                    let options = options.into_iter().filter(|(is_set, _)| *is_set).map(|(_, option)| option);
+                    let (key, text) = file_entry(target, &options.collect::<Vec<_>>().join(","), &text);
                     machine.files.insert(key, text);
                     return;
                 }
-                Ok(BindSource::Nothing) => return,
-                Err(what) => return tell(Level::Refused, what),
+                Ok(BindSource::Skip) => return,
+                Err(message) => return report(Level::Refused, message),
             },
-            ("tmpfs", _) => return machine.tmpfs.push(in_memory(mount, target)),
-            (kind, _) => return tell(Level::Refused, format!("mounts of the type {kind} are not possible here")),
+            ("tmpfs", _) => return machine.tmpfs.push(tmpfs_entry(mount, target)),
+            (kind, _) => return report(Level::Refused, format!("mounts of the type {kind} are not possible here")),
         };
         let subpath = match subpath_option(mount) {
             Ok(subpath) => subpath,
-            Err(what) => return tell(Level::Refused, what),
+            Err(message) => return report(Level::Refused, message),
         };
         machine.volumes.push(format!("{}:{target}{}{subpath}", volume.name, if read_only { ":ro" } else { "" }));
-        if !read_only && !volume.is_own() {
-            let writers = planned.writers.entry(volume.name.clone()).or_default();
+        if !read_only && !volume.is_per_machine() {
+            let writers = storage.writers.entry(volume.name.clone()).or_default();
             if !writers.iter().any(|(key, _)| key == self.key) {
-                writers.push((self.key.clone(), mount.place.clone()));
+                writers.push((self.key.clone(), mount.location.clone()));
             }
         }
-        let wanted = self.wanted(mount, &volume, remarks);
-        if let Some(other) = planned.add(Volume { wanted, ..volume }) {
-            let what =
+        let wanted = self.volume_options(mount, &volume, diagnostics);
+        if let Some(other) = storage.add(Volume { wanted, ..volume }) {
+            let message =
                 format!("{other:.255} would be one volume with something else in the cluster: rename the folder");
-            remarks.push(Remark::at(Level::Refused, &mount.place, self.path("volumes"), what));
+            diagnostics.push(Diagnostic::at(Level::Refused, &mount.location, self.path("volumes"), message));
         }
     }
 
     /// Size and copies of a volume: those of its declaration, those of the mount or, if it has no name, of the service.
-    fn wanted(&self, mount: &Node, volume: &Volume, remarks: &mut Vec<Remark>) -> Wanted {
-        let of_mount = volume.wanted.or(Wanted::of(mount, &self.path("volumes"), remarks));
-        if volume.folder.is_none() && !volume.is_own() {
-            return of_mount;
+    fn volume_options(&self, mount: &Node, volume: &Volume, diagnostics: &mut Vec<Diagnostic>) -> VolumeOptions {
+        let options = volume.wanted.or(VolumeOptions::parse(mount, &self.path("volumes"), diagnostics));
+        if volume.folder.is_none() && !volume.is_per_machine() {
+            return options;
         }
         // Mistakes there are told once, with the service.
-        of_mount.or(Wanted::of(self.service, "", &mut vec![]))
+        options.or(VolumeOptions::parse(self.service, "", &mut vec![]))
     }
 
     /// Plans a volume without a name: each machine has one of its own, and keeps it over changes. `volumes_from` takes
     /// that of the first machine.
-    fn unnamed(&self, target: &str, owner: &str, machine: &Machine) -> Result<Volume, String> {
-        let name = names::own_volume(&names::of_service(self.project, owner), target);
+    fn anonymous_volume(&self, target: &str, owner: &str, machine: &Machine) -> Result<Volume, String> {
+        let name = names::per_machine_volume(&names::service_name(self.project, owner), target);
         if machine.volumes.iter().any(|mount| mount.split(':').next() == Some(name.as_str())) {
             return Err(format!("{target} and another path would have one volume, {name}: give this volume a name"));
         }
@@ -173,15 +175,15 @@ impl ServiceContext<'_> {
     }
 
     /// Plans a volume that the files declare.
-    fn named(&self, source: &str) -> Result<Volume, String> {
+    fn named_volume(&self, source: &str) -> Result<Volume, String> {
         let declared = self.project.root.get("volumes").and_then(|volumes| volumes.get(source));
         let text = |key: &str| declared.and_then(|volume| volume.text_of(key));
         let option = |key: &str| declared.and_then(|volume| volume.get("driver_opts")).and_then(|all| all.text_of(key));
-        let name = plain(text("name").unwrap_or(source));
-        let mut mistakes = vec![];
-        let wanted = declared.map(|volume| Wanted::of(volume, "", &mut mistakes)).unwrap_or_default();
-        if let Some(mistake) = mistakes.pop() {
-            return Err(format!("volumes.{source}{}: {}", mistake.path, mistake.what));
+        let name = sanitize(text("name").unwrap_or(source));
+        let mut errors = vec![];
+        let wanted = declared.map(|volume| VolumeOptions::parse(volume, "", &mut errors)).unwrap_or_default();
+        if let Some(error) = errors.pop() {
+            return Err(format!("volumes.{source}{}: {}", error.path, error.message));
         }
         if let Some(driver) = text("driver").filter(|driver| *driver != "local") {
             return Err(format!(
@@ -207,50 +209,52 @@ impl ServiceContext<'_> {
             }
             _ => None,
         };
-        let filled_from = filled_from.filter(|folder| self.disk.find(folder) == Some(Found::Folder));
+        let filled_from = filled_from.filter(|folder| self.disk.find(folder) == Some(FileKind::Folder));
         let external = declared.is_some_and(|volume| volume.is_set("external"));
         let sources = [text("name").unwrap_or(source).to_owned()].into();
         Ok(Volume { external, filled_from, wanted, sources, ..Volume::named(name) })
     }
 
     /// Adds the service's configs as files.
-    fn configs(&self, machine: &mut Machine, remarks: &mut Vec<Remark>) {
+    fn configs(&self, machine: &mut Machine, diagnostics: &mut Vec<Diagnostic>) {
         for item in self.service.items("configs") {
-            let (target, options) = place_of(item, "/");
+            let (target, options) = target_and_options(item, "/");
             match self.declared("configs", item).map(|declared| self.content(declared)) {
                 Some(Ok(bytes)) => {
-                    let (key, text) = entry(&target, &options, &bytes);
+                    let (key, text) = file_entry(&target, &options, &bytes);
                     machine.files.insert(key, text);
                 }
-                Some(Err(what)) => remarks.push(Remark::at(Level::Refused, &item.place, self.path("configs"), what)),
+                Some(Err(message)) => {
+                    diagnostics.push(Diagnostic::at(Level::Refused, &item.location, self.path("configs"), message))
+                }
                 None => {}
             }
         }
     }
 
     /// Adds the service's secrets. The machine's spec has their names, never their content.
-    fn secrets(&self, machine: &mut Machine, planned: &mut StoragePlan, remarks: &mut Vec<Remark>) {
+    fn secrets(&self, machine: &mut Machine, storage: &mut StoragePlan, diagnostics: &mut Vec<Diagnostic>) {
         for item in self.service.items("secrets") {
             let Some(declared) = self.declared("secrets", item) else { continue };
             let secret = match self.secret(declared, item.text_of("source").unwrap_or_default()) {
                 Ok(secret) => secret,
-                Err(what) => {
-                    remarks.push(Remark::at(Level::Refused, &item.place, self.path("secrets"), what));
+                Err(message) => {
+                    diagnostics.push(Diagnostic::at(Level::Refused, &item.location, self.path("secrets"), message));
                     continue;
                 }
             };
-            let (target, options) = place_of(item, "/run/secrets/");
+            let (target, options) = target_and_options(item, "/run/secrets/");
             machine.secrets.insert(format!("{target}:{options}"), secret.name.clone());
-            let known = planned.secrets.entry(secret.name.clone()).or_insert_with(|| secret.clone());
-            if *known != secret {
-                let what = format!("two secrets would be called {} in the cluster: rename one of them", secret.name);
-                remarks.push(Remark::at(Level::Refused, &item.place, self.path("secrets"), what));
+            let existing = storage.secrets.entry(secret.name.clone()).or_insert_with(|| secret.clone());
+            if *existing != secret {
+                let message = format!("two secrets would be called {} in the cluster: rename one of them", secret.name);
+                diagnostics.push(Diagnostic::at(Level::Refused, &item.location, self.path("secrets"), message));
             }
         }
     }
 
     fn secret(&self, declared: &Node, source: &str) -> Result<Secret, String> {
-        let name = plain(declared.text_of("name").unwrap_or(source));
+        let name = sanitize(declared.text_of("name").unwrap_or(source));
         if declared.is_set("external") {
             return Ok(Secret { name, external: true, content: vec![] });
         }
@@ -291,41 +295,41 @@ impl ServiceContext<'_> {
 /// The mount option for `volume.subpath`; empty if the whole volume is mounted.
 fn subpath_option(mount: &Node) -> Result<String, String> {
     let options = mount.get("volume").filter(|_| mount.text_of("type") == Some("volume"));
-    let written = options.and_then(|options| options.text_of("subpath")).unwrap_or_default();
-    let subpath = crate::files::join(".", written);
+    let raw = options.and_then(|options| options.text_of("subpath")).unwrap_or_default();
+    let subpath = crate::files::join(".", raw);
     match subpath.split('/').next() {
         Some(".") => Ok(String::new()),
-        Some("" | "..") => Err(format!("invalid subpath {written:?}: expected a relative path inside the volume")),
+        Some("" | "..") => Err(format!("invalid subpath {raw:?}: expected a relative path inside the volume")),
         _ => Ok(format!(":subpath={subpath}")),
     }
 }
 
 /// The path of a config or secret in the machine, and the options of that file.
-fn place_of(item: &Node, folder: &str) -> (String, String) {
+fn target_and_options(item: &Node, folder: &str) -> (String, String) {
     let target = item.text_of("target").or(item.text_of("source")).unwrap_or_default();
     let target = if target.starts_with('/') { target.to_owned() } else { format!("{folder}{target}") };
-    let of = |key: &str| Some(format!("{key}={}", item.text_of(key)?));
+    let option = |key: &str| Some(format!("{key}={}", item.text_of(key)?));
     let mut options = vec!["ro".to_owned()];
-    options.extend(["mode", "uid", "gid"].iter().filter_map(|key| of(key)));
+    options.extend(["mode", "uid", "gid"].iter().filter_map(|key| option(key)));
     (target, options.join(","))
 }
 
 /// A file system in memory, as the field of a machine has it.
-fn in_memory(mount: &Node, target: &str) -> String {
+fn tmpfs_entry(mount: &Node, target: &str) -> String {
     let options = mount.get("tmpfs");
-    let of = |key: &str| options.and_then(|options| options.text_of(key)).map(|value| format!("{key}={value}"));
-    let options: Vec<String> = ["size", "mode"].iter().filter_map(|key| of(key)).collect();
+    let option = |key: &str| options.and_then(|options| options.text_of(key)).map(|value| format!("{key}={value}"));
+    let options: Vec<String> = ["size", "mode"].iter().filter_map(|key| option(key)).collect();
     format!("{target}:{}", options.join(",")).trim_end_matches(':').to_owned()
 }
 
 /// An entry for a machine's `files`: the path with its options, and the content. Binary content is written in
 /// hexadecimal digits.
-fn entry(path: &str, options: &str, bytes: &[u8]) -> (String, String) {
-    let (form, text) = match std::str::from_utf8(bytes) {
+fn file_entry(path: &str, options: &str, bytes: &[u8]) -> (String, String) {
+    let (encoding, text) = match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains('\0') => ("", text.to_owned()),
         _ => ("hex", bytes.iter().map(|byte| format!("{byte:02x}")).collect()),
     };
-    let options: Vec<&str> = [options, form].into_iter().filter(|option| !option.is_empty()).collect();
+    let options: Vec<&str> = [options, encoding].into_iter().filter(|option| !option.is_empty()).collect();
     let colon = if options.is_empty() { "" } else { ":" };
     (format!("{path}{colon}{}", options.join(",")), text)
 }
@@ -335,8 +339,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_text_is_written_in_digits() {
-        assert_eq!(entry("/a", "", b"x\n"), ("/a".into(), "x\n".into()));
-        assert_eq!(entry("/a", "ro", &[0, 255]), ("/a:ro,hex".into(), "00ff".into()));
+    fn binary_content_is_hex_encoded() {
+        assert_eq!(file_entry("/a", "", b"x\n"), ("/a".into(), "x\n".into()));
+        assert_eq!(file_entry("/a", "ro", &[0, 255]), ("/a:ro,hex".into(), "00ff".into()));
     }
 }

@@ -3,61 +3,61 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::load::Project;
-use crate::problem::{Level, Remark};
+use crate::problem::{Diagnostic, Level};
 
 /// Longest name of a service. The rest is for the number that its machines have behind it.
 const NAME_BYTES_MAX: usize = 56;
 /// Longest name of volumes that machines have of their own. The rest is for the number, or for the id of a node.
-const OWN_BYTES_MAX: usize = 52;
+const PER_MACHINE_BYTES_MAX: usize = 52;
 /// Limit for all aliases of a service together, in bytes.
 const ALIASES_BYTES_MAX: usize = 255;
 
 /// Turns a text into a valid name, of `a-z`, `0-9` and `-`. A name that is too long or empty ends in a hash of the
 /// whole text.
-pub fn plain(text: &str) -> String {
-    within(text, NAME_BYTES_MAX)
+pub fn sanitize(text: &str) -> String {
+    sanitize_to(text, NAME_BYTES_MAX)
 }
 
 /// The name of the volumes at a path that each machine of a service has of its own: the cluster puts the number of the
 /// machine in place of the `#`.
-pub fn own_volume(service: &str, path: &str) -> String {
-    format!("{}-#", within(&format!("{service}-at-{}", path.trim_matches('/')), OWN_BYTES_MAX))
+pub fn per_machine_volume(service: &str, path: &str) -> String {
+    format!("{}-#", sanitize_to(&format!("{service}-at-{}", path.trim_matches('/')), PER_MACHINE_BYTES_MAX))
 }
 
 /// A name of so many characters at most.
-fn within(text: &str, most: usize) -> String {
+fn sanitize_to(text: &str, len_max: usize) -> String {
     let letter = |letter: char| if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '-' };
     let name: String = text.chars().map(letter).collect();
     let name = name.trim_matches('-');
-    if !name.is_empty() && name.len() <= most {
+    if !name.is_empty() && name.len() <= len_max {
         return name.to_owned();
     }
-    let sum = format!("{:08x}", sum(text) as u32);
-    let kept = most - sum.len() - 1;
-    format!("{}-{sum}", name[..name.len().min(kept)].trim_matches('-')).trim_start_matches('-').to_owned()
+    let sum = format!("{:08x}", fnv1a(text) as u32);
+    let prefix_len = len_max - sum.len() - 1;
+    format!("{}-{sum}", name[..name.len().min(prefix_len)].trim_matches('-')).trim_start_matches('-').to_owned()
 }
 
 /// The FNV-1a hash of a text. It is not secure, but the same in every version of this program, which is all that names
 /// need.
-pub fn sum(text: &str) -> u64 {
+pub fn fnv1a(text: &str) -> u64 {
     let step = |sum: u64, byte: u8| (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     text.bytes().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
 /// The name of a service in the cluster.
-pub fn of_service(project: &Project, key: &str) -> String {
-    plain(&format!("{}-{key}", project.name))
+pub fn service_name(project: &Project, key: &str) -> String {
+    sanitize(&format!("{}-{key}", project.name))
 }
 
 /// The names in the cluster of all services of the files, including those that are left out.
-pub fn of_services(project: &Project) -> BTreeSet<String> {
+pub fn service_names(project: &Project) -> BTreeSet<String> {
     let keys = project.services().map(|(key, _)| key).chain(project.left_out.keys());
-    keys.map(|key| of_service(project, key)).collect()
+    keys.map(|key| service_name(project, key)).collect()
 }
 
 /// The aliases of each service: its key, its container and host name, its aliases in networks, and the names by which
 /// other services link to it.
-pub fn aliases(project: &Project, remarks: &mut Vec<Remark>) -> BTreeMap<String, BTreeSet<String>> {
+pub fn aliases(project: &Project, diagnostics: &mut Vec<Diagnostic>) -> BTreeMap<String, BTreeSet<String>> {
     let mut all: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (key, service) in project.services() {
         let own = all.entry(key.clone()).or_default();
@@ -75,28 +75,28 @@ pub fn aliases(project: &Project, remarks: &mut Vec<Remark>) -> BTreeMap<String,
         let (own, others): (BTreeSet<String>, BTreeSet<String>) =
             std::mem::take(names).into_iter().partition(|name| name == key);
         let mut bytes = 0;
-        let (kept, dropped): (Vec<String>, Vec<String>) = own.into_iter().chain(others).partition(|name| {
-            let fits = is_name(name) && bytes + name.len() < ALIASES_BYTES_MAX;
+        let (accepted, dropped): (Vec<String>, Vec<String>) = own.into_iter().chain(others).partition(|name| {
+            let fits = is_valid_alias(name) && bytes + name.len() < ALIASES_BYTES_MAX;
             bytes += if fits { name.len() + 1 } else { 0 };
             fits
         });
-        *names = kept.into_iter().map(|name| name.to_ascii_lowercase()).collect();
-        let place = project.services().find(|(name, _)| *name == key).map(|(_, service)| &service.place);
-        if let (Some(place), false) = (place, dropped.is_empty()) {
-            let what = format!(
+        *names = accepted.into_iter().map(|name| name.to_ascii_lowercase()).collect();
+        let location = project.services().find(|(name, _)| *name == key).map(|(_, service)| &service.location);
+        if let (Some(location), false) = (location, dropped.is_empty()) {
+            let message = format!(
                 "not found by {}: names have a-z, 0-9, -, _ and dots, and those of a service {ALIASES_BYTES_MAX} characters together",
                 dropped.join(", ")
             );
-            remarks.push(Remark::at(Level::Warning, place, format!("services.{key}"), what));
+            diagnostics.push(Diagnostic::at(Level::Warning, location, format!("services.{key}"), message));
         }
     }
     all
 }
 
 /// Whether a service can be found by a name, which may have several parts: `xmpp.meet.jitsi`.
-fn is_name(name: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    name.split('.').all(|part| (1..=63).contains(&part.len()) && part.bytes().all(is_plain))
+fn is_valid_alias(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    name.split('.').all(|part| (1..=63).contains(&part.len()) && part.bytes().all(is_allowed))
 }
 
 #[cfg(test)]
@@ -104,12 +104,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_those_of_the_fabric() {
-        assert_eq!(["shop-web", "My_App-db_1", "_x_"].map(plain), ["shop-web", "my-app-db-1", "x"]);
-        let long = plain(&"very-long-".repeat(9));
-        assert!(long.len() <= NAME_BYTES_MAX && long != plain(&"very-long-".repeat(8)), "{long}");
-        assert_eq!(plain("ä").len(), 8, "{}", plain("ä"));
-        assert_eq!(own_volume("shop-web", "/app/node_modules/"), "shop-web-at-app-node-modules-#");
-        assert_eq!(own_volume(&long, "/data").len(), OWN_BYTES_MAX + 2);
+    fn sanitized_names_are_valid_cluster_names() {
+        assert_eq!(["shop-web", "My_App-db_1", "_x_"].map(sanitize), ["shop-web", "my-app-db-1", "x"]);
+        let long = sanitize(&"very-long-".repeat(9));
+        assert!(long.len() <= NAME_BYTES_MAX && long != sanitize(&"very-long-".repeat(8)), "{long}");
+        assert_eq!(sanitize("ä").len(), 8, "{}", sanitize("ä"));
+        assert_eq!(per_machine_volume("shop-web", "/app/node_modules/"), "shop-web-at-app-node-modules-#");
+        assert_eq!(per_machine_volume(&long, "/data").len(), PER_MACHINE_BYTES_MAX + 2);
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{Lookup, Variables, fill};
+use super::{Lookup, Variables, interpolate};
 use crate::budget::{Budget, VALUE_BYTES};
-use crate::problem::{Place, Problem, Result};
+use crate::problem::{ComposeError, Location, Result};
 
 /// Reads a file of variables. Values may refer to other variables: `lookup` is asked first, then earlier lines of the
 /// file. A name without a value takes the value that `lookup` gives.
@@ -12,38 +12,39 @@ use crate::problem::{Place, Problem, Result};
 /// # Errors
 /// The first line that defines no variable or exceeds a size limit.
 pub fn parse(file: &str, text: &str, lookup: Lookup<'_>) -> Result<Variables> {
-    parse_within(file, text, lookup, &Budget::default())
+    parse_with_budget(file, text, lookup, &Budget::default())
 }
 
 /// Like [`parse`], with a budget that several files share.
-pub(crate) fn parse_within(file: &str, text: &str, lookup: Lookup<'_>, budget: &Budget) -> Result<Variables> {
+pub(crate) fn parse_with_budget(file: &str, text: &str, lookup: Lookup<'_>, budget: &Budget) -> Result<Variables> {
     budget.charge(text.len())?;
-    let mut found = Variables::new();
+    let mut variables = Variables::new();
     let mut rest = text;
     loop {
         rest = rest.trim_start();
         if rest.is_empty() {
-            return Ok(found);
+            return Ok(variables);
         }
         if rest.starts_with('#') {
-            rest = line(rest).1;
+            rest = split_line(rest).1;
             continue;
         }
         let before = &text[..text.len() - rest.len()];
         // Lines are counted only when there is an error: counting them for each variable would take minutes for long
         // files.
-        let place = || Place { file: file.into(), line: before.matches('\n').count() + 1, column: 1 };
-        let (name, value) = named(rest).map_err(|message| Problem::at(&place(), message))?;
-        let known = |name: &str| budget.substitute(|| lookup(name).or_else(|| found.get(name).cloned()));
+        let location = || Location { file: file.into(), line: before.matches('\n').count() + 1, column: 1 };
+        let (name, value) = split_name(rest).map_err(|message| ComposeError::at(&location(), message))?;
+        let resolve = |name: &str| budget.substitute(|| lookup(name).or_else(|| variables.get(name).cloned()));
         let parsed = match value {
-            Some(value) => read(value, &known).map(|(value, after)| (Some(value), after)),
-            None => Ok((budget.substitute(|| lookup(name)), line(rest).1)),
+            Some(value) => parse_value(value, &resolve).map(|(value, after)| (Some(value), after)),
+            None => Ok((budget.substitute(|| lookup(name)), split_line(rest).1)),
         };
-        budget.charge(VALUE_BYTES).map_err(|error| error.placed(&place()))?;
+        budget.charge(VALUE_BYTES).map_err(|error| error.located(&location()))?;
         let (value, after) = parsed.map_err(|message| {
-            Problem::at(&place(), format!("{name}: {message}")).hint("a value in single quotes is taken as it is")
+            ComposeError::at(&location(), format!("{name}: {message}"))
+                .hint("a value in single quotes is taken as it is")
         })?;
-        found.extend(value.map(|value| (name.to_owned(), value)));
+        variables.extend(value.map(|value| (name.to_owned(), value)));
         rest = after;
     }
 }
@@ -56,44 +57,44 @@ pub(crate) fn parse_raw(text: &str, budget: &Budget) -> Result<Variables> {
 }
 
 /// Splits a text into its first line and the rest.
-fn line(text: &str) -> (&str, &str) {
+fn split_line(text: &str) -> (&str, &str) {
     text.split_once('\n').unwrap_or((text, ""))
 }
 
 /// Splits a text into the name at its beginning and all that follows the `=` or `:`. The second part is none for a name
 /// without a value.
-fn named(text: &str) -> std::result::Result<(&str, Option<&str>), String> {
+fn split_name(text: &str) -> std::result::Result<(&str, Option<&str>), String> {
     let text = match text.strip_prefix("export") {
         Some(rest) if rest.starts_with([' ', '\t']) => rest.trim_start_matches([' ', '\t']),
         _ => text,
     };
     let end = text.find(['=', ':', '\n']).unwrap_or(text.len());
     let name = text[..end].trim();
-    let is_plain = |letter: char| letter.is_alphanumeric() || matches!(letter, '_' | '.' | '-' | '[' | ']');
-    if name.is_empty() || !name.chars().all(is_plain) {
-        let shown: String = name.chars().take(40).collect();
-        return Err(format!("{shown:?} is no name of a variable: expected NAME=value"));
+    let is_allowed = |letter: char| letter.is_alphanumeric() || matches!(letter, '_' | '.' | '-' | '[' | ']');
+    if name.is_empty() || !name.chars().all(is_allowed) {
+        let excerpt: String = name.chars().take(40).collect();
+        return Err(format!("{excerpt:?} is no name of a variable: expected NAME=value"));
     }
     let has_value = text[end..].starts_with(['=', ':']);
     Ok((name, has_value.then(|| text[end + 1..].trim_start_matches([' ', '\t', '\r']))))
 }
 
 /// Reads a value, and returns it with the text behind its line.
-fn read<'a>(text: &'a str, known: Lookup<'_>) -> std::result::Result<(String, &'a str), String> {
+fn parse_value<'a>(text: &'a str, resolve: Lookup<'_>) -> std::result::Result<(String, &'a str), String> {
     let quote = text.chars().next().filter(|first| matches!(first, '"' | '\''));
     let Some(quote) = quote else {
-        let (all, after) = line(text);
-        let is_comment = |at: usize| at == 0 || all[..at].ends_with([' ', '\t']);
-        let end = all.match_indices('#').map(|(at, _)| at).find(|at| is_comment(*at)).unwrap_or(all.len());
-        let value = all[..end].trim_end().replace("\\$", "$$");
-        return Ok((fill(&value, known, &mut BTreeSet::new())?, after));
+        let (raw, after) = split_line(text);
+        let is_comment = |at: usize| at == 0 || raw[..at].ends_with([' ', '\t']);
+        let end = raw.match_indices('#').map(|(at, _)| at).find(|at| is_comment(*at)).unwrap_or(raw.len());
+        let value = raw[..end].trim_end().replace("\\$", "$$");
+        return Ok((interpolate(&value, resolve, &mut BTreeSet::new())?, after));
     };
-    let (mut value, mut letters) = (String::new(), text[1..].char_indices());
+    let (mut value, mut chars) = (String::new(), text[1..].char_indices());
     let end = loop {
-        match letters.next() {
+        match chars.next() {
             None => return Err("its quote is not closed".into()),
             Some((at, letter)) if letter == quote => break at + 2,
-            Some((_, '\\')) if quote == '"' => match letters.next() {
+            Some((_, '\\')) if quote == '"' => match chars.next() {
                 Some((_, 'n')) => value.push('\n'),
                 Some((_, 'r')) => value.push('\r'),
                 Some((_, 't')) => value.push('\t'),
@@ -102,33 +103,33 @@ fn read<'a>(text: &'a str, known: Lookup<'_>) -> std::result::Result<(String, &'
                 Some((_, letter)) => value.extend(['\\', letter]),
                 None => {}
             },
-            Some((at, '\\')) if is_part(&text[at + 2..]) => {
+            Some((at, '\\')) if is_escaped_quote(&text[at + 2..]) => {
                 value.push('\'');
-                letters.next();
+                chars.next();
             }
             Some((_, letter)) => value.push(letter),
         }
     };
-    let (tail, after) = line(&text[end..]);
-    if !is_over(tail) {
+    let (tail, after) = split_line(&text[end..]);
+    if !is_blank_or_comment(tail) {
         return Err("something follows the closing quote".into());
     }
     match quote {
-        '"' => Ok((fill(&value, known, &mut BTreeSet::new())?, after)),
+        '"' => Ok((interpolate(&value, resolve, &mut BTreeSet::new())?, after)),
         _ => Ok((value, after)),
     }
 }
 
 /// Whether a text begins with a single quote that a backslash before it makes a part of the value: `'Let\'s go'`. Where
 /// nothing follows in the line, the quote closes the value: `'C:\data\'`.
-fn is_part(text: &str) -> bool {
+fn is_escaped_quote(text: &str) -> bool {
     let next =
         text.strip_prefix('\'').and_then(|rest| rest.chars().find(|next| *next == '\n' || !next.is_whitespace()));
     !matches!(next, None | Some('\n' | '#'))
 }
 
 /// Whether the rest of a line has nothing but a comment.
-fn is_over(rest: &str) -> bool {
+fn is_blank_or_comment(rest: &str) -> bool {
     let rest = rest.trim();
     rest.is_empty() || rest.starts_with('#')
 }
@@ -149,7 +150,7 @@ mod tests {
             F=${SHELL_A}-${B}\r\nG=\"two\nlines\"\r\nH= # nothing\r\nI=pa$$word";
         let found = parsed(text).unwrap();
         let all: Vec<(&str, &str)> = found.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        let wanted = [
+        let expected = [
             ("A", "1"),
             ("B", "two#2"),
             ("C", "x 1\n$A"),
@@ -161,11 +162,11 @@ mod tests {
             ("I", "pa$word"),
             ("SHELL_A", "a"),
         ];
-        assert_eq!(all, wanted);
+        assert_eq!(all, expected);
     }
 
     #[test]
-    fn passwords_and_names_are_taken_as_the_reference_parser_takes_them() {
+    fn special_characters_parse_as_in_the_reference_parser() {
         for (text, name, value) in [
             ("PW='Let\\'s go!'", "PW", "Let's go!"),
             ("PW='\\''", "PW", "'"),
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_variable_is_told_with_its_line() {
+    fn invalid_line_error_has_the_line_number() {
         for (text, cause) in [
             ("A=1\nB C=2", ".env:2:1: \"B C\" is no name"),
             ("\n\n=1", ".env:3:1"),
@@ -190,20 +191,20 @@ mod tests {
             ("A='x' y", "closing quote"),
             ("A=1\nB=${A", ".env:2:1: B: a } is missing"),
         ] {
-            let told = parsed(text).unwrap_err().to_string();
-            assert!(told.contains(cause), "{told}");
+            let error = parsed(text).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
         }
     }
 
     #[test]
-    fn raw_files_keep_every_sign() {
+    fn raw_format_keeps_every_character() {
         let found = parse_raw("#x\nA=\"$B\" # c\n", &Budget::default()).unwrap();
         assert_eq!(found.get("A").map(String::as_str), Some("\"$B\" # c"));
     }
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "[A=:'\"\\\\$#{} \nä]{0,30}") {
+        fn arbitrary_text_does_not_panic(text in "[A=:'\"\\\\$#{} \nä]{0,30}") {
             let _ = parsed(&text);
         }
     }

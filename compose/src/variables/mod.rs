@@ -5,7 +5,7 @@ pub mod dotenv;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::budget::Budget;
-use crate::problem::{Place, Problem, Result};
+use crate::problem::{ComposeError, Location, Result};
 use crate::yaml::{Node, Value};
 
 /// Variables by their names.
@@ -24,28 +24,28 @@ const HINT: &str = "set variables in the environment or in the file .env; for a 
 ///
 /// # Errors
 /// The first value with malformed variables, or with a required variable that is not set.
-pub fn replace(
+pub fn interpolate_tree(
     node: &mut Node,
     variables: &Variables,
-    unset: &mut BTreeMap<String, Place>,
+    unset: &mut BTreeMap<String, Location>,
     budget: &Budget,
 ) -> Result<()> {
     match &mut node.value {
         Value::Plain(text) | Value::Text(text) if text.contains('$') => {
             let mut missing = BTreeSet::new();
-            let filled = fill(text, &|name| budget.substitute(|| variables.get(name).cloned()), &mut missing);
-            budget.check().map_err(|error| error.placed(&node.place))?;
-            *text = filled.map_err(|message| Problem::at(&node.place, message).hint(HINT))?;
+            let expanded = interpolate(text, &|name| budget.substitute(|| variables.get(name).cloned()), &mut missing);
+            budget.check().map_err(|error| error.located(&node.location))?;
+            *text = expanded.map_err(|message| ComposeError::at(&node.location, message).hint(HINT))?;
             for name in missing.into_iter().take(UNSET_MAX.saturating_sub(unset.len())) {
-                let first = unset.entry(name).or_insert_with(|| node.place.clone());
-                *first = first.clone().min(node.place.clone());
+                let first = unset.entry(name).or_insert_with(|| node.location.clone());
+                *first = first.clone().min(node.location.clone());
             }
             Ok(())
         }
-        Value::List(items) => items.iter_mut().try_for_each(|item| replace(item, variables, unset, budget)),
+        Value::List(items) => items.iter_mut().try_for_each(|item| interpolate_tree(item, variables, unset, budget)),
         Value::Map(map) => map
             .iter_mut()
-            .try_for_each(|(key, item)| replace(item, variables, unset, budget).map_err(|it| it.within(key))),
+            .try_for_each(|(key, item)| interpolate_tree(item, variables, unset, budget).map_err(|it| it.within(key))),
         _ => Ok(()),
     }
 }
@@ -54,11 +54,15 @@ pub fn replace(
 ///
 /// # Errors
 /// A message: the mistake in the text, or the required variable that is not set.
-pub fn fill(text: &str, lookup: Lookup<'_>, unset: &mut BTreeSet<String>) -> std::result::Result<String, String> {
-    fill_at(text, lookup, unset, 0)
+pub fn interpolate(
+    text: &str,
+    lookup: Lookup<'_>,
+    unset: &mut BTreeSet<String>,
+) -> std::result::Result<String, String> {
+    interpolate_at(text, lookup, unset, 0)
 }
 
-fn fill_at(
+fn interpolate_at(
     text: &str,
     lookup: Lookup<'_>,
     unset: &mut BTreeSet<String>,
@@ -67,31 +71,31 @@ fn fill_at(
     if depth > DEPTH_MAX {
         return Err(format!("variables are nested more than {DEPTH_MAX} times"));
     }
-    let (mut filled, mut rest) = (String::with_capacity(text.len()), text);
+    let (mut expanded, mut rest) = (String::with_capacity(text.len()), text);
     while let Some((before, after)) = rest.split_once('$') {
-        filled.push_str(before);
+        expanded.push_str(before);
         if let Some(after) = after.strip_prefix('$') {
-            filled.push('$');
+            expanded.push('$');
             rest = after;
         } else if after.starts_with('{') {
-            let end = closing(after).ok_or_else(|| format!("a }} is missing in {:?}", shortened(text)))?;
-            filled.push_str(&braced(&after[1..end], lookup, unset, depth)?);
+            let end = closing_brace(after).ok_or_else(|| format!("a }} is missing in {:?}", excerpt(text)))?;
+            expanded.push_str(&eval_braced(&after[1..end], lookup, unset, depth)?);
             rest = &after[end + 1..];
         } else {
             let (name, after) = after.split_at(name_end(after));
             match name {
                 // A dollar sign that begins no variable stays: `$(date)`, `^a$`.
-                "" => filled.push('$'),
-                name => filled.push_str(&value(name, lookup, unset)),
+                "" => expanded.push('$'),
+                name => expanded.push_str(&value(name, lookup, unset)),
             }
             rest = after;
         }
     }
-    filled.push_str(rest);
-    Ok(filled)
+    expanded.push_str(rest);
+    Ok(expanded)
 }
 
-fn shortened(text: &str) -> String {
+fn excerpt(text: &str) -> String {
     text.chars().take(60).collect()
 }
 
@@ -112,32 +116,32 @@ fn name_end(text: &str) -> usize {
 }
 
 /// Position of the brace that closes the one at the beginning of a text.
-fn closing(text: &str) -> Option<usize> {
-    let mut open = 0;
-    let mut before = '$';
+fn closing_brace(text: &str) -> Option<usize> {
+    let mut depth = 0;
+    let mut previous = '$';
     for (at, letter) in text.char_indices() {
         match letter {
-            '{' if before == '$' => open += 1,
-            '}' if open == 1 => return Some(at),
-            '}' => open -= 1,
+            '{' if previous == '$' => depth += 1,
+            '}' if depth == 1 => return Some(at),
+            '}' => depth -= 1,
             _ => {}
         }
-        before = letter;
+        previous = letter;
     }
     None
 }
 
 /// The value of an expression in braces, such as `A:-b`.
-fn braced(
+fn eval_braced(
     text: &str,
     lookup: Lookup<'_>,
     unset: &mut BTreeSet<String>,
     depth: usize,
 ) -> std::result::Result<String, String> {
     let (name, rest) = text.split_at(name_end(text));
-    let wrong = || format!("${{{}}} is not written as variables are: ${{NAME}} or ${{NAME:-default}}", shortened(text));
+    let invalid = || format!("${{{}}} is not written as variables are: ${{NAME}} or ${{NAME:-default}}", excerpt(text));
     if name.is_empty() {
-        return Err(wrong());
+        return Err(invalid());
     }
     if rest.is_empty() {
         return Ok(value(name, lookup, unset));
@@ -148,16 +152,16 @@ fn braced(
         None => (lookup(name), rest),
     };
     let mut letters = rest.chars();
-    let (operator, other) = (letters.next(), letters.as_str());
+    let (operator, operand) = (letters.next(), letters.as_str());
     match (operator, found) {
         (Some('-' | '?'), Some(found)) => Ok(found),
-        (Some('-'), None) | (Some('+'), Some(_)) => fill_at(other, lookup, unset, depth + 1),
+        (Some('-'), None) | (Some('+'), Some(_)) => interpolate_at(operand, lookup, unset, depth + 1),
         (Some('+'), None) => Ok(String::new()),
         (Some('?'), None) => {
-            let why = fill_at(other, lookup, unset, depth + 1)?;
+            let why = interpolate_at(operand, lookup, unset, depth + 1)?;
             Err(format!("the variable {name} has to be set{}{why}", if why.is_empty() { "" } else { ": " }))
         }
-        _ => Err(wrong()),
+        _ => Err(invalid()),
     }
 }
 
@@ -167,18 +171,18 @@ mod tests {
 
     use super::*;
 
-    fn filled(text: &str) -> std::result::Result<String, String> {
+    fn expanded(text: &str) -> std::result::Result<String, String> {
         let lookup = |name: &str| match name {
             "A" => Some("a".to_owned()),
             "EMPTY" => Some(String::new()),
             _ => None,
         };
-        fill(text, &lookup, &mut BTreeSet::new())
+        interpolate(text, &lookup, &mut BTreeSet::new())
     }
 
     #[test]
-    fn variables_are_replaced_as_the_specification_says() {
-        for (text, whole) in [
+    fn interpolation_follows_the_specification() {
+        for (text, expected) in [
             ("$A-${A}b$$A", "a-ab$A"),
             ("${EMPTY:-b}${EMPTY-b}${NONE-c}", "bc"),
             ("${A:+b}${EMPTY:+b}${EMPTY+c}${NONE+d}", "bc"),
@@ -190,12 +194,12 @@ mod tests {
             ("awk '{print $2}' $(date) ^/x$", "awk '{print $2}' $(date) ^/x$"),
             ("$$2a$14$1l.Ioz $} 5$ ${NONE:-a$}", "$2a$14$1l.Ioz $} 5$ a$"),
         ] {
-            assert_eq!(filled(text).as_deref(), Ok(whole), "{text}");
+            assert_eq!(expanded(text).as_deref(), Ok(expected), "{text}");
         }
     }
 
     #[test]
-    fn what_is_no_variable_is_refused() {
+    fn malformed_and_unset_required_variables_are_rejected() {
         for (text, cause) in [
             ("${A", "missing"),
             ("${}", "not written"),
@@ -204,27 +208,27 @@ mod tests {
             ("${NONE?needed}", "NONE has to be set: needed"),
             ("${EMPTY:?}", "EMPTY has to be set"),
         ] {
-            assert!(filled(text).unwrap_err().contains(cause), "{text}: {:?}", filled(text));
+            assert!(expanded(text).unwrap_err().contains(cause), "{text}: {:?}", expanded(text));
         }
-        assert!(filled(&"${X:-".repeat(99)).is_err());
-        assert!(filled(&("${X:-".repeat(99) + &"}".repeat(99))).unwrap_err().contains("nested"));
+        assert!(expanded(&"${X:-".repeat(99)).is_err());
+        assert!(expanded(&("${X:-".repeat(99) + &"}".repeat(99))).unwrap_err().contains("nested"));
     }
 
     #[test]
-    fn unset_variables_are_told_where_they_stand_first() {
+    fn unset_variables_are_reported_at_first_use() {
         let mut root =
             crate::yaml::parse("f", "a:\n  - $X\n  - ${Y:-1}\nb: $X$Z\n", &Budget::default()).unwrap().remove(0);
         let mut unset = BTreeMap::new();
-        replace(&mut root, &Variables::new(), &mut unset, &Budget::default()).unwrap();
-        let told: Vec<String> = unset.iter().map(|(name, place)| format!("{name} {place}")).collect();
-        assert_eq!(told, ["X f:2:5", "Z f:4:1"]);
+        interpolate_tree(&mut root, &Variables::new(), &mut unset, &Budget::default()).unwrap();
+        let reported: Vec<String> = unset.iter().map(|(name, location)| format!("{name} {location}")).collect();
+        assert_eq!(reported, ["X f:2:5", "Z f:4:1"]);
         assert_eq!((root.items("a")[1].text(), root.text_of("b")), (Some("1"), Some("")));
     }
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "[$A{}:?+ä-]{0,20}") {
-            let _ = filled(&text);
+        fn arbitrary_text_does_not_panic(text in "[$A{}:?+ä-]{0,20}") {
+            let _ = expanded(&text);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Small projects that expand to large ones are refused during the expansion.
 
-use smartnode_compose::parcel::{Content, Parcel};
+use smartnode_compose::parcel::{Content, FileBundle};
 use smartnode_compose::plan::{Plan, plan};
 use smartnode_compose::{Result, Variables};
 
@@ -9,12 +9,12 @@ const MEMORY: &str = "the expanded project needs at least";
 
 /// Plans a project with the files `f0`, `f1` and so on. The variables `LONG` and `HOME` have 100,000 bytes.
 fn planned(compose: &str, files: &[String]) -> Result<Plan> {
-    let mut parcel = Parcel::default();
+    let mut bundle = FileBundle::default();
     for (n, text) in files.iter().enumerate() {
-        parcel.files.insert(format!("/p/f{n}"), Content { bytes: text.clone().into(), is_program: false });
+        bundle.files.insert(format!("/p/f{n}"), Content { bytes: text.clone().into(), is_executable: false });
     }
     let variables = Variables::from(["LONG", "HOME"].map(|name| (name.to_owned(), long())));
-    plan(&parcel, &parcel.load(compose, ("shop", "/p"), &variables)?)
+    plan(&bundle, &bundle.load(compose, ("shop", "/p"), &variables)?)
 }
 
 fn long() -> String {
@@ -33,7 +33,7 @@ fn services(count: usize, keys: &str) -> String {
 #[track_caller]
 fn assert_refused(compose: &str, files: &[String], expected: &str) {
     let problem = planned(compose, files).map(drop).unwrap_err();
-    assert!(problem.what.contains(expected), "{problem}");
+    assert!(problem.message.contains(expected), "{problem}");
 }
 
 #[test]

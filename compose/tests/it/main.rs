@@ -1,7 +1,7 @@
 //! Integration tests for reading, resolving and planning compose files.
 
-mod habits;
+mod compatibility;
+mod corpus;
 mod limits;
-mod outside;
 mod planning;
 mod resolving;

@@ -3,28 +3,28 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use smartnode_compose::export::{Running, export};
-use smartnode_compose::plan::names::of_services;
-use smartnode_compose::plan::{Plan, Pull, plan, plan_of};
-use smartnode_compose::{Level, Project, Result, Wishes, find, load};
+use smartnode_compose::export::{RunningService, export};
+use smartnode_compose::plan::names::service_names;
+use smartnode_compose::plan::{Plan, Pull, plan, plan_services};
+use smartnode_compose::{Level, LoadOptions, Project, Result, find, load};
 
 fn planned(files: &[(&str, &str)]) -> Result<Plan> {
     let disk: BTreeMap<String, String> =
         files.iter().map(|(path, text)| (format!("/p/{path}"), (*text).to_owned())).collect();
-    let wishes = Wishes { here: "/p".into(), name: Some("shop".into()), ..Wishes::default() };
-    plan(&disk, &load(&disk, find(&disk, wishes)?)?)
+    let options = LoadOptions { cwd: "/p".into(), name: Some("shop".into()), ..LoadOptions::default() };
+    plan(&disk, &load(&disk, find(&disk, options)?)?)
 }
 
-fn of(text: &str) -> Plan {
+fn plan_for(text: &str) -> Plan {
     planned(&[("compose.yaml", text)]).unwrap()
 }
 
-fn told(plan: &Plan, level: Level) -> Vec<String> {
+fn messages(plan: &Plan, level: Level) -> Vec<String> {
     plan.remarks.iter().filter(|remark| remark.level == level).map(ToString::to_string).collect()
 }
 
 #[test]
-fn a_service_becomes_machines_with_the_fields_of_the_api() {
+fn service_keys_map_to_api_machine_fields() {
     let text = "
 services:
   web:
@@ -53,7 +53,7 @@ networks:
   front:
   back: {ipam: {config: [{subnet: 10.5.0.0/24}]}, internal: true}
 ";
-    let plan = of(text);
+    let plan = plan_for(text);
     assert_eq!(plan.services.iter().map(|service| service.key.as_str()).collect::<Vec<_>>(), ["db", "web"]);
     let web = serde_json::to_value(&plan.services[1]).unwrap();
     let machine = json!({
@@ -85,7 +85,7 @@ networks:
 }
 
 #[test]
-fn folders_become_volumes_and_files_come_along() {
+fn folders_become_volumes_and_files_are_inlined() {
     let text = "
 services:
   web:
@@ -108,10 +108,10 @@ secrets: {key: {file: key.txt}, tls: {external: true}}
     let machine = &plan.services[0].machine;
     let mounts = ["kept:/data", "shop-site:/site:ro", "shop-new:/new", "shop-web-at-cache-#:/cache"];
     assert_eq!(machine.volumes, mounts);
-    let given = [("/etc/motd:ro,mode=0400", "hello"), ("/etc/web.conf", "port 80\n")];
-    assert_eq!(machine.files, given.map(|(path, text)| (path.to_owned(), text.to_owned())).into());
-    let named = [("/etc/tls.pem:ro,uid=5", "tls"), ("/run/secrets/key:ro", "shop-key")];
-    assert_eq!(machine.secrets, named.map(|(path, name)| (path.to_owned(), name.to_owned())).into());
+    let inline_files = [("/etc/motd:ro,mode=0400", "hello"), ("/etc/web.conf", "port 80\n")];
+    assert_eq!(machine.files, inline_files.map(|(path, text)| (path.to_owned(), text.to_owned())).into());
+    let secret_mounts = [("/etc/tls.pem:ro,uid=5", "tls"), ("/run/secrets/key:ro", "shop-key")];
+    assert_eq!(machine.secrets, secret_mounts.map(|(path, name)| (path.to_owned(), name.to_owned())).into());
     let secrets: Vec<_> =
         plan.secrets.iter().map(|it| (it.name.as_str(), it.external, it.content.as_slice())).collect();
     assert_eq!(secrets, [("shop-key", false, b"k".as_slice()), ("tls", true, b"".as_slice())]);
@@ -121,14 +121,14 @@ secrets: {key: {file: key.txt}, tls: {external: true}}
         plan.volumes.iter().map(|volume| (volume.name.as_str(), volume.filled_from.as_deref())).collect();
     let new = [("kept", None), ("shop-new", None), ("shop-site", Some("/p/site")), ("shop-web-at-cache-#", None)];
     assert_eq!(filled, new);
-    assert_eq!(told(&plan, Level::Refused), Vec::<String>::new());
+    assert_eq!(messages(&plan, Level::Refused), Vec::<String>::new());
 }
 
 #[test]
 fn a_writable_single_file_gets_a_warning_and_no_volume() {
     let text = "services: {a: {image: a, volumes: ['./state.json:/state.json', './a.conf:/a.conf:ro']}}";
     let plan = planned(&[("compose.yaml", text), ("state.json", "old"), ("a.conf", "")]).unwrap();
-    let warnings = told(&plan, Level::Warning);
+    let warnings = messages(&plan, Level::Warning);
     assert!(warnings.len() == 1 && warnings[0].contains("writes to ./state.json are lost"), "{warnings:?}");
     assert!(plan.services[0].machine.volumes.is_empty(), "files do not restrict placement");
 }
@@ -136,9 +136,9 @@ fn a_writable_single_file_gets_a_warning_and_no_volume() {
 #[test]
 fn a_subpath_must_be_inside_its_volume() {
     let text = "services: {a: {image: a, volumes: [{type: volume, source: d, target: /d, volume: {subpath: SUB}}]}}\nvolumes: {d: }";
-    assert_eq!(of(&text.replace("SUB", "./a/b/")).services[0].machine.volumes, ["shop-d:/d:subpath=a/b"]);
+    assert_eq!(plan_for(&text.replace("SUB", "./a/b/")).services[0].machine.volumes, ["shop-d:/d:subpath=a/b"]);
     for bad in ["/a", "a/../.."] {
-        assert!(told(&of(&text.replace("SUB", bad)), Level::Refused)[0].contains("invalid subpath"));
+        assert!(messages(&plan_for(&text.replace("SUB", bad)), Level::Refused)[0].contains("invalid subpath"));
     }
 }
 
@@ -165,12 +165,12 @@ volumes: {data: }
     assert!(worker.contains(&"shop-web-at-app-node-modules-1:/app/node_modules:ro".to_owned()), "{worker:?}");
     assert!(!worker.iter().any(|mount| mount.contains("shop-from-data")), "it has a /data itself");
     let media = plan.volumes.iter().find(|volume| volume.name == "shop-media").unwrap();
-    let formerly = [("web", "shop-web-from-media"), ("worker", "shop-worker-from-media")];
-    let formerly = formerly.map(|(key, name)| (key.to_owned(), name.to_owned()));
-    assert_eq!(media.formerly, formerly.into(), "as versions before 0.4 named them");
+    let legacy = [("web", "shop-web-from-media"), ("worker", "shop-worker-from-media")];
+    let legacy = legacy.map(|(key, name)| (key.to_owned(), name.to_owned()));
+    assert_eq!(media.formerly, legacy.into(), "as versions before 0.4 named them");
 
     let both = "services: {a: {image: a, volumes: ['./x_y:/a', './x-y:/b']}}";
-    assert!(told(&of(both), Level::Refused)[0].contains("rename the folder"));
+    assert!(messages(&plan_for(both), Level::Refused)[0].contains("rename the folder"));
 }
 
 #[test]
@@ -184,7 +184,7 @@ services:
     x-copies: 1
 volumes: {data: {driver_opts: {size: 40g}, x-copies: 2}}
 ";
-    let plan = of(text);
+    let plan = plan_for(text);
     let wanted: BTreeMap<&str, (u64, u64)> = plan
         .volumes
         .iter()
@@ -199,13 +199,13 @@ volumes: {data: {driver_opts: {size: 40g}, x-copies: 2}}
     assert_eq!(wanted["shop-big"], (gib(2048), 1));
     assert_eq!(plan.services[0].unnamed.copies, Some(1), "for what the image declares");
     let bad = "services: {a: {image: a, volumes: ['d:/d'], x-copies: 9}}\nvolumes: {d: {x-size: large}}";
-    let refused = told(&of(bad), Level::Refused).join("\n");
-    assert!(refused.contains("services.a.x-copies: expected a number of copies from 0 to 4"), "{refused}");
-    assert!(refused.contains("volumes.d.x-size: expected a size"), "{refused}");
+    let errors = messages(&plan_for(bad), Level::Refused).join("\n");
+    assert!(errors.contains("services.a.x-copies: expected a number of copies from 0 to 4"), "{errors}");
+    assert!(errors.contains("volumes.d.x-size: expected a size"), "{errors}");
 }
 
 #[test]
-fn what_cannot_be_is_told_where_it_stands() {
+fn unsupported_settings_are_reported_with_their_location() {
     let text = "
 services:
   web:
@@ -223,8 +223,8 @@ services:
   fifth: {image: e, ports: ['81:81/udp']}
 volumes: {data: }
 ";
-    let plan = of(text);
-    let refused = told(&plan, Level::Refused).join("\n");
+    let plan = plan_for(text);
+    let errors = messages(&plan, Level::Refused).join("\n");
     for cause in [
         "compose.yaml:5:5: services.web.privileged: machines are never privileged",
         "compose.yaml:7:5: services.web.network_mode: host is not possible",
@@ -237,27 +237,27 @@ volumes: {data: }
         "compose.yaml:13:66: services.third.scale: expected 0 or more",
         "compose.yaml:13:87: services.third.volumes: .\\conf is a path of Windows",
     ] {
-        assert!(refused.contains(cause), "no {cause:?} in\n{refused}");
+        assert!(errors.contains(cause), "no {cause:?} in\n{errors}");
     }
-    assert!(!refused.contains("fifth"), "TCP and UDP have ports of their own: {refused}");
-    assert!(!refused.contains("services.other.volumes"), "it shares the volume with web: {refused}");
-    let warned = told(&plan, Level::Warning).join("\n");
+    assert!(!errors.contains("fifth"), "TCP and UDP have ports of their own: {errors}");
+    assert!(!errors.contains("services.other.volumes"), "it shares the volume with web: {errors}");
+    let warnings = messages(&plan, Level::Warning).join("\n");
     for cause in
         ["services.web.cpuset: has no effect", "max_replicas_per_node: has no effect", "53/sctp is reached inside"]
     {
-        assert!(warned.contains(cause), "no {cause:?} in\n{warned}");
+        assert!(warnings.contains(cause), "no {cause:?} in\n{warnings}");
     }
-    assert!(!warned.contains("logging") && !warned.contains("attach"), "{warned}");
+    assert!(!warnings.contains("logging") && !warnings.contains("attach"), "{warnings}");
 }
 
 #[test]
-fn a_service_that_others_wait_for_ends_for_good() {
+fn awaited_one_shot_service_is_not_restarted() {
     let text = "
 services:
   web: {image: a, build: {context: web, args: {A: 1}}, depends_on: {migrate: {condition: service_completed_successfully}}}
   migrate: {image: a, restart: always}
 ";
-    let plan = of(text);
+    let plan = plan_for(text);
     assert_eq!(plan.services[0].machine.restart, "on-failure");
     assert_eq!(plan.services[1].machine.image, "shop-web");
     let command = plan.builds[0].command(Some("/p/web/Dockerfile")).join(" ");
@@ -266,7 +266,7 @@ services:
 }
 
 #[test]
-fn no_key_is_passed_over_in_silence() {
+fn no_key_is_silently_ignored() {
     let text = "
 services:
   web:
@@ -281,7 +281,7 @@ services:
 volumes: {data: }
 secrets: {npm: {file: npm.txt}, token: {environment: TOKEN}}
 ";
-    let plan = of(text);
+    let plan = plan_for(text);
     let command = plan.builds[0].command(None).join(" ");
     let secrets = "--ssh default --secret id=npm,src=/p/npm.txt --secret id=github,env=TOKEN /p";
     assert!(command.ends_with(secrets), "{command}");
@@ -289,27 +289,31 @@ secrets: {npm: {file: npm.txt}, token: {environment: TOKEN}}
     assert_eq!((service("web").update.monitor_ms, service("worker").pull), (Some(20_000), Pull::Always));
     assert_eq!((service("web").pull, service("web").heeds_health), (Pull::Never, true), "it is built");
     assert!(!service("worker").heeds_health, "no update_config asks for that");
-    let warned = told(&plan, Level::Warning).join("\n");
+    let warnings = messages(&plan, Level::Warning).join("\n");
     for cause in ["plain.pull_policy: has no effect", "restart: the number of attempts", "nocopy: has no effect"] {
-        assert!(warned.contains(cause), "no {cause:?} in\n{warned}");
+        assert!(warnings.contains(cause), "no {cause:?} in\n{warnings}");
     }
-    let refused = told(&plan, Level::Refused);
-    assert!(refused.len() == 1 && refused[0].contains("pull_policy: \"allways\" is none of"), "{refused:?}");
+    let errors = messages(&plan, Level::Refused);
+    assert!(errors.len() == 1 && errors[0].contains("pull_policy: \"allways\" is none of"), "{errors:?}");
 }
 
 /// Plans these services of a file, as `up` does.
-fn started(text: &str, services: &[&str]) -> (Project, Result<Plan>) {
+fn plan_selected(text: &str, services: &[&str]) -> (Project, Result<Plan>) {
     let disk: BTreeMap<String, String> = [("/p/compose.yaml".to_owned(), text.to_owned())].into();
     let services: Vec<String> = services.iter().map(|name| (*name).to_owned()).collect();
-    let wishes =
-        Wishes { here: "/p".into(), name: Some("shop".into()), services: services.clone(), ..Wishes::default() };
-    let project = load(&disk, find(&disk, wishes).unwrap()).unwrap();
-    let plan = plan_of(&disk, &project, &services);
+    let options = LoadOptions {
+        cwd: "/p".into(),
+        name: Some("shop".into()),
+        services: services.clone(),
+        ..LoadOptions::default()
+    };
+    let project = load(&disk, find(&disk, options).unwrap()).unwrap();
+    let plan = plan_services(&disk, &project, &services);
     (project, plan)
 }
 
 #[test]
-fn a_service_that_is_named_needs_nothing_that_is_of_others() {
+fn selected_service_excludes_unrelated_resources() {
     let text = "
 services:
   web: {image: a, ports: ['80:80'], networks: [front], depends_on: {migrate: {condition: service_completed_successfully}}}
@@ -319,26 +323,26 @@ networks: {front: , back: }
 volumes: {data: }
 secrets: {key: {external: true}}
 ";
-    let plan = |services: &[&str]| started(text, services).1;
-    let (whole, web) = (plan(&[]).unwrap(), plan(&["web"]).unwrap());
-    assert_eq!((whole.services.len(), whole.refused().count()), (3, 2), "{:?}", told(&whole, Level::Refused));
+    let plan = |services: &[&str]| plan_selected(text, services).1;
+    let (full, web) = (plan(&[]).unwrap(), plan(&["web"]).unwrap());
+    assert_eq!((full.services.len(), full.errors().count()), (3, 2), "{:?}", messages(&full, Level::Refused));
     assert_eq!(web.services.iter().map(|service| service.key.as_str()).collect::<Vec<_>>(), ["migrate", "web"]);
-    assert_eq!((web.refused().count(), web.networks.len(), web.volumes.len(), web.secrets.len()), (0, 2, 0, 0));
-    assert_eq!(plan(&["migrate"]).unwrap().services[0], whole.services[0], "it stays as it is with all others");
+    assert_eq!((web.errors().count(), web.networks.len(), web.volumes.len(), web.secrets.len()), (0, 2, 0, 0));
+    assert_eq!(plan(&["migrate"]).unwrap().services[0], full.services[0], "it stays as it is with all others");
     let unknown = plan(&["wep"]).unwrap_err();
-    assert!(unknown.what.contains("no service wep") && unknown.hint.unwrap().contains("migrate, proxy, web"));
+    assert!(unknown.message.contains("no service wep") && unknown.hint.unwrap().contains("migrate, proxy, web"));
 }
 
 #[test]
-fn a_service_that_is_named_needs_no_profile() {
+fn selected_service_needs_no_profile() {
     let text =
         "services: {web: {image: a}, admin: {image: b, profiles: [tools]}, shell: {image: c, profiles: [tools]}}";
     let keys = |services: &[&str]| {
-        let plan = started(text, services).1.unwrap();
+        let plan = plan_selected(text, services).1.unwrap();
         plan.services.iter().map(|service| service.key.clone()).collect::<Vec<_>>()
     };
     assert_eq!((keys(&[]), keys(&["admin"])), (vec!["web".to_owned()], vec!["admin".to_owned()]));
-    let all = of_services(&started(text, &[]).0);
+    let all = service_names(&plan_selected(text, &[]).0);
     assert_eq!(
         all.into_iter().collect::<Vec<_>>(),
         ["shop-admin", "shop-shell", "shop-web"],
@@ -347,15 +351,15 @@ fn a_service_that_is_named_needs_no_profile() {
 }
 
 #[test]
-fn names_that_meet_on_the_fabric_are_refused() {
+fn colliding_cluster_names_are_rejected() {
     let problem = planned(&[("compose.yaml", "services: {a-b: {image: x}, a_b: {image: x}}")]).unwrap_err();
-    assert!(problem.what.contains("shop-a-b"), "{problem}");
-    let plan = serde_json::to_value(of("services: {a: {image: x}}")).unwrap();
+    assert!(problem.message.contains("shop-a-b"), "{problem}");
+    let plan = serde_json::to_value(plan_for("services: {a: {image: x}}")).unwrap();
     assert_eq!(plan["volumes"], Value::Array(vec![]));
 }
 
 #[test]
-fn an_export_gives_the_same_machines_again() {
+fn export_round_trips_to_the_same_machines() {
     let text = "
 services:
   web:
@@ -383,14 +387,14 @@ volumes: {data: }
 configs: {motd: {content: \"hello\\n\"}}
 secrets: {key: {external: true}}
 ";
-    let first = of(text);
-    let running = first.services.iter().map(|service| Running {
+    let first = plan_for(text);
+    let running = first.services.iter().map(|service| RunningService {
         name: service.key.clone(),
         replicas: service.replicas,
         every_node: service.every_node,
         machine: service.machine.clone(),
     });
     let exported = serde_saphyr::to_string(&export("shop", &running.collect::<Vec<_>>(), &first.networks)).unwrap();
-    let again = of(&exported);
-    assert_eq!(again.services, first.services, "{exported}");
+    let replanned = plan_for(&exported);
+    assert_eq!(replanned.services, first.services, "{exported}");
 }

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use smartnode_compose::{Files, Level, Project, Result, Wishes, find, load};
+use smartnode_compose::{Files, Level, LoadOptions, Project, Result, find, load};
 
 /// Resolves files of the folder `/p`. The first one is named explicitly unless it has a usual name.
-fn resolved(files: &[(&str, &str)], change: impl FnOnce(&mut Wishes)) -> Result<Project> {
+fn resolved(files: &[(&str, &str)], change: impl FnOnce(&mut LoadOptions)) -> Result<Project> {
     let disk: BTreeMap<String, String> =
         files.iter().map(|(path, text)| (format!("/p/{path}"), (*text).to_owned())).collect();
-    let mut wishes = Wishes { here: "/p".into(), name: Some("shop".into()), ..Wishes::default() };
-    change(&mut wishes);
+    let mut options = LoadOptions { cwd: "/p".into(), name: Some("shop".into()), ..LoadOptions::default() };
+    change(&mut options);
     let disk: &dyn Files = &disk;
-    load(disk, find(disk, wishes)?)
+    load(disk, find(disk, options)?)
 }
 
 fn printed(files: &[(&str, &str)]) -> Value {
@@ -20,7 +20,7 @@ fn printed(files: &[(&str, &str)]) -> Value {
 }
 
 /// The error for a file.
-fn refused(text: &str) -> String {
+fn error_for(text: &str) -> String {
     resolved(&[("compose.yaml", text)], |_| {}).unwrap_err().to_string()
 }
 
@@ -51,7 +51,7 @@ volumes:
   data:
 "#;
     let port = |published: &str, target: u16, protocol: &str| json!({"mode": "ingress", "published": published, "target": target, "protocol": protocol});
-    let whole = json!({
+    let expected = json!({
         "name": "shop",
         "services": {
             "db": {
@@ -81,11 +81,11 @@ volumes:
         "volumes": {"data": {"name": "shop_data"}},
         "x-env": {"LEVEL": "info", "DEBUG": "yes"},
     });
-    assert_eq!(printed(&[("compose.yaml", text)]), whole);
+    assert_eq!(printed(&[("compose.yaml", text)]), expected);
 }
 
 #[test]
-fn an_override_adds_replaces_and_takes_away() {
+fn override_file_adds_replaces_and_resets() {
     let main = "
 services:
   web:
@@ -98,7 +98,7 @@ services:
     tmpfs: /run
 volumes: {x: , y: }
 ";
-    let over = "
+    let overlay = "
 services:
   web:
     command: three
@@ -108,7 +108,7 @@ services:
     cap_add: [CHOWN, KILL]
     tmpfs: !reset
 ";
-    let printed = printed(&[("compose.yaml", main), ("compose.override.yaml", over)]);
+    let printed = printed(&[("compose.yaml", main), ("compose.override.yaml", overlay)]);
     let web = &printed["services"]["web"];
     assert_eq!((&web["command"], &web["environment"]), (&json!(["three"]), &json!({"A": "1", "B": "2"})));
     assert_eq!((&web["ports"][0]["target"], &web["ports"][1]), (&json!(90), &Value::Null));
@@ -117,7 +117,7 @@ services:
 }
 
 #[test]
-fn services_extend_others_whose_paths_begin_at_their_file() {
+fn extended_service_paths_are_relative_to_its_file() {
     let main = "
 services:
   web:
@@ -164,7 +164,7 @@ services:
 }
 
 #[test]
-fn long_files_take_no_longer_for_each_line() {
+fn long_files_load_in_linear_time() {
     let hosts: String = (0..10_000).map(|number| format!("      - 'host{number}:10.0.0.1'\n")).collect();
     let text = format!("services:\n  web:\n    image: a$LAST\n    extra_hosts:\n{hosts}");
     let variables = "A=1\n".repeat(100_000) + "LAST=z\n";
@@ -178,7 +178,7 @@ fn profiles_choose_services() {
     let text = "services: {web: {image: a}, debug: {image: b, profiles: [debug]}}";
     let names = |profiles: &[&str]| {
         let wanted = profiles.iter().map(|profile| (*profile).to_owned()).collect();
-        let project = resolved(&[("compose.yaml", text)], |wishes| wishes.profiles = wanted).unwrap();
+        let project = resolved(&[("compose.yaml", text)], |options| options.profiles = wanted).unwrap();
         project.services().map(|(name, _)| name.clone()).collect::<Vec<_>>()
     };
     assert_eq!(
@@ -190,12 +190,12 @@ fn profiles_choose_services() {
         )
     );
     let needs = "services: {web: {image: a, depends_on: [db]}, db: {image: b, profiles: [data]}}";
-    assert!(refused(needs).contains("db is left out"), "{}", refused(needs));
+    assert!(error_for(needs).contains("db is left out"), "{}", error_for(needs));
 }
 
 #[test]
-fn what_is_wrong_is_told_with_its_place() {
-    for (text, told) in [
+fn errors_include_their_location() {
+    for (text, expected) in [
         ("services:\n  web:\n    imagee: a\n", "compose.yaml:3:5: services.web: `imagee` is no key"),
         ("services:\n  web:\n    image: a\n    ports: 80\n", "compose.yaml:4:5: services.web.ports: expected a list"),
         (
@@ -213,12 +213,12 @@ fn what_is_wrong_is_told_with_its_place() {
         ("services: {a: {image: a, network_mode: 'service:x'}}\n", "there is no service x"),
         ("- a\n", "expected a mapping"),
     ] {
-        assert!(refused(text).contains(told), "{}", refused(text));
+        assert!(error_for(text).contains(expected), "{}", error_for(text));
     }
 }
 
 #[test]
-fn what_the_cluster_refuses_has_a_place_in_the_file() {
+fn cluster_errors_map_to_a_file_location() {
     let text = "
 services:
   web: {image: a, ports: ['80:80', '81:80'], networks: [front_end]}
@@ -226,22 +226,22 @@ networks:
   front_end: {ipam: {config: [{subnet: 10.5.0.0/24}]}}
 ";
     let project = resolved(&[("compose.yaml", text)], |_| {}).unwrap();
-    for (keys, item, told) in [
+    for (keys, item, expected) in [
         ("services web ports", "81", "compose.yaml:3:36: services.web.ports: no"),
         ("services web user", "", "compose.yaml:3:3: services.web: no"),
         ("networks shop-front-end ipam config", "10.5.0.0/24", "compose.yaml:5:31: networks.front_end.ipam.config: no"),
     ] {
         let keys: Vec<&str> = keys.split(' ').collect();
-        assert_eq!(project.problem(&keys, item, "no").to_string(), told);
+        assert_eq!(project.problem(&keys, item, "no").to_string(), expected);
     }
 }
 
 #[test]
-fn variables_that_are_not_set_are_told_once() {
+fn unset_variable_is_reported_once() {
     let text = "services: {web: {image: 'a$TAG', command: 'b $TAG $COMPOSE_PROJECT_NAME', environment: ['C=$$d']}}";
     let project = resolved(&[("compose.yaml", text)], |_| {}).unwrap();
-    let told: Vec<String> = project.remarks.iter().map(ToString::to_string).collect();
-    assert_eq!(told, ["compose.yaml:1:18: the variable TAG is not set, and counts as empty"]);
+    let warnings: Vec<String> = project.remarks.iter().map(ToString::to_string).collect();
+    assert_eq!(warnings, ["compose.yaml:1:18: the variable TAG is not set, and counts as empty"]);
     assert_eq!(project.remarks[0].level, Level::Warning);
     let printed = serde_json::to_value(project.printed()).unwrap();
     let web = &printed["services"]["web"];

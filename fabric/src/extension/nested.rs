@@ -12,9 +12,9 @@ use crate::wire::Readable;
 /// `#[rkyv(with = Whole)]` archives a field as its frames, and so with its later fields. Without it they would be lost,
 /// because an archive holds the first format alone.
 #[derive(Debug)]
-pub struct Whole;
+pub struct WithExtension;
 
-impl<T: Extensible> ArchiveWith<T> for Whole {
+impl<T: Extensible> ArchiveWith<T> for WithExtension {
     type Archived = ArchivedVec<u8>;
     /// The resolver of the frames, and their length, which is known since they were serialized.
     type Resolver = (VecResolver, usize);
@@ -24,14 +24,14 @@ impl<T: Extensible> ArchiveWith<T> for Whole {
     }
 }
 
-impl<T: Extensible, S: Fallible + Allocator + Writer + ?Sized> SerializeWith<T, S> for Whole {
+impl<T: Extensible, S: Fallible + Allocator + Writer + ?Sized> SerializeWith<T, S> for WithExtension {
     fn serialize_with(field: &T, serializer: &mut S) -> Result<Self::Resolver, S::Error> {
         let frames = encode(field);
         Ok((ArchivedVec::<u8>::serialize_from_slice(frames.as_slice(), serializer)?, frames.len()))
     }
 }
 
-impl<T, D> DeserializeWith<ArchivedVec<u8>, T, D> for Whole
+impl<T, D> DeserializeWith<ArchivedVec<u8>, T, D> for WithExtension
 where
     T: Extensible,
     T::Archived: Readable<T>,

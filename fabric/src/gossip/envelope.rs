@@ -38,13 +38,13 @@ pub(super) enum EnvelopeError {
     #[error("{0} bytes, at most {MESSAGE_BYTES_MAX} are allowed")]
     Oversized(usize),
     #[error("cut short")]
-    Short,
+    Truncated,
     #[error("not a message of chitchat 0.11")]
-    Foreign,
+    UnknownFormat,
     #[error("more than {ENTRIES_MAX} digest entries")]
-    Entries,
+    TooManyEntries,
     #[error("a delta of more than {BLOCKS_MAX} blocks")]
-    Blocks,
+    TooManyBlocks,
     #[error("bytes after the end")]
     Trailing,
 }
@@ -62,7 +62,7 @@ impl Slot {
         let [ip @ .., high, low] = self.0;
         SocketAddr::new(IpAddr::V6(Ipv6Addr::from(ip)), u16::from_be_bytes([high, low]))
     }
-    pub fn of_address(address: SocketAddr) -> Option<Self> {
+    pub fn from_address(address: SocketAddr) -> Option<Self> {
         let IpAddr::V6(ip) = address.ip() else { return None };
         let mut slot = [0; 18];
         slot[..16].copy_from_slice(&ip.octets());
@@ -77,7 +77,7 @@ pub(super) struct Generations(BTreeMap<Slot, u64>);
 
 impl Generations {
     /// Notes a generation. False when a newer one is known.
-    pub fn note(&mut self, slot: Slot, generation: u64) -> bool {
+    pub fn record(&mut self, slot: Slot, generation: u64) -> bool {
         let newest = self.0.entry(slot).or_insert(generation);
         *newest = (*newest).max(generation);
         *newest == generation
@@ -94,7 +94,7 @@ impl Generations {
 
 /// Checks a message and drops digest entries that `admits` refuses or that a newer generation supersedes. `old` are
 /// earlier generations, which are added to the digest so that chitchat does not offer them to the peer.
-pub(super) fn sift(
+pub(super) fn sanitize(
     message: &[u8],
     generations: &mut Generations,
     old: &BTreeSet<(Slot, u64)>,
@@ -105,7 +105,7 @@ pub(super) fn sift(
     }
     let mut input = Input(message);
     if (input.u16()?, input.u8()?) != (45_139, 0) {
-        return Err(EnvelopeError::Foreign);
+        return Err(EnvelopeError::UnknownFormat);
     }
     let kind = input.u8()?;
     let mut out = message[..4].to_vec();
@@ -120,7 +120,7 @@ pub(super) fn sift(
         }
         1 | 2 => delta(&mut input)?,
         3 => {}
-        _ => return Err(EnvelopeError::Foreign),
+        _ => return Err(EnvelopeError::UnknownFormat),
     }
     if input.0.is_empty() { Ok(out) } else { Err(EnvelopeError::Trailing) }
 }
@@ -134,7 +134,7 @@ fn digest(
 ) -> Result<(), EnvelopeError> {
     let count = usize::from(input.u16()?);
     if count > ENTRIES_MAX {
-        return Err(EnvelopeError::Entries);
+        return Err(EnvelopeError::TooManyEntries);
     }
     let mut entries = Vec::with_capacity(count);
     for _ in 0..count {
@@ -145,15 +145,15 @@ fn digest(
         let ip = match input.u8()? {
             4 => input.bytes(4)?,
             6 => input.bytes(16)?,
-            _ => return Err(EnvelopeError::Foreign),
+            _ => return Err(EnvelopeError::UnknownFormat),
         };
         let (ip, port) = (<[u8; 16]>::try_from(ip).ok(), input.u16()?);
         input.bytes(24)?;
         let entry = &start[..start.len() - input.0.len()];
         // Only slots, our own form of addresses, are read. Anything else does not come from a node of this program.
-        let slot = ip.filter(|_| name == 0).and_then(|ip| Slot::of_address(SocketAddr::new(IpAddr::from(ip), port)));
+        let slot = ip.filter(|_| name == 0).and_then(|ip| Slot::from_address(SocketAddr::new(IpAddr::from(ip), port)));
         if let Some(slot) = slot.filter(|slot| admits(*slot, generation)) {
-            generations.note(slot, generation);
+            generations.record(slot, generation);
             entries.push((slot, generation, entry));
         }
     }
@@ -162,12 +162,12 @@ fn digest(
     let total = (entries.len() + old().count()).min(u16::MAX.into()) as u16;
     out.extend_from_slice(&total.to_le_bytes());
     entries.iter().for_each(|(_, _, entry)| out.extend_from_slice(entry));
-    old().take(usize::from(total) - entries.len()).for_each(|(slot, life)| had(out, *slot, *life));
+    old().take(usize::from(total) - entries.len()).for_each(|(slot, life)| push_up_to_date_entry(out, *slot, *life));
     Ok(())
 }
 
 /// The digest entry of a peer that has every version of a generation, with a heartbeat of zero, which brings no news.
-fn had(out: &mut Vec<u8>, slot: Slot, generation: u64) {
+fn push_up_to_date_entry(out: &mut Vec<u8>, slot: Slot, generation: u64) {
     let [ip @ .., high, low] = slot.0;
     out.extend_from_slice(&[0, 0]);
     out.extend_from_slice(&generation.to_le_bytes());
@@ -186,17 +186,17 @@ fn delta(input: &mut Input<'_>) -> Result<(), EnvelopeError> {
                 let length = input.u16()?;
                 input.bytes(length.into())?;
             }
-            _ => return Err(EnvelopeError::Foreign),
+            _ => return Err(EnvelopeError::UnknownFormat),
         }
     }
-    Err(EnvelopeError::Blocks)
+    Err(EnvelopeError::TooManyBlocks)
 }
 
 struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
     fn bytes(&mut self, count: usize) -> Result<&'a [u8], EnvelopeError> {
-        let (taken, rest) = self.0.split_at_checked(count).ok_or(EnvelopeError::Short)?;
+        let (taken, rest) = self.0.split_at_checked(count).ok_or(EnvelopeError::Truncated)?;
         self.0 = rest;
         Ok(taken)
     }
@@ -248,42 +248,45 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_an_address_and_back() {
-        let slot = Slot::of(NodeId::of_public_key(b"any"));
-        assert_eq!(Slot::of_address(slot.address()), Some(slot));
+    fn slot_round_trips_through_an_address() {
+        let slot = Slot::of(NodeId::from_public_key(b"any"));
+        assert_eq!(Slot::from_address(slot.address()), Some(slot));
     }
 
     #[test]
-    fn chitchat_reads_what_was_sifted() {
+    fn chitchat_parses_sanitized_messages() {
         let message = syn(&[entry(node(2), 3), entry(node(1), 5)]);
-        let sifted = sift(&message, &mut Generations::default(), &BTreeSet::new(), all).unwrap();
-        assert_eq!(sifted, message);
-        let read = ChitchatMessage::deserialize(&mut &sifted[..]).unwrap();
+        let sanitized = sanitize(&message, &mut Generations::default(), &BTreeSet::new(), all).unwrap();
+        assert_eq!(sanitized, message);
+        let read = ChitchatMessage::deserialize(&mut &sanitized[..]).unwrap();
         assert_eq!(read.serialize_to_vec(), message);
     }
 
     #[test]
-    fn only_the_newest_life_of_a_node_passes() {
+    fn only_the_newest_generation_passes() {
         let mut generations = Generations::default();
         let message = syn(&[entry(node(1), 5), entry(node(1), 7), entry(node(2), 3)]);
         let want = syn(&[entry(node(1), 7), entry(node(2), 3)]);
-        assert_eq!(sift(&message, &mut generations, &BTreeSet::new(), all), Ok(want));
+        assert_eq!(sanitize(&message, &mut generations, &BTreeSet::new(), all), Ok(want));
         // Nor does it pass later.
-        assert_eq!(sift(&syn(&[entry(node(1), 6)]), &mut generations, &BTreeSet::new(), all), Ok(syn(&[])));
+        assert_eq!(sanitize(&syn(&[entry(node(1), 6)]), &mut generations, &BTreeSet::new(), all), Ok(syn(&[])));
         // A refused entry does not count as the newest generation.
-        let sifted = sift(&syn(&[entry(node(1), u64::MAX)]), &mut generations, &BTreeSet::new(), |_, life| life < 100);
-        assert_eq!(sifted, Ok(syn(&[])));
+        let sanitized =
+            sanitize(&syn(&[entry(node(1), u64::MAX)]), &mut generations, &BTreeSet::new(), |_, generation| {
+                generation < 100
+            });
+        assert_eq!(sanitized, Ok(syn(&[])));
         assert_eq!(generations.newest(Slot::of(node(1))), Some(7));
     }
 
     #[test]
-    fn earlier_lives_are_not_offered_to_a_peer_that_lacks_them() {
+    fn old_generations_are_not_offered_to_peers() {
         let mut generations = Generations::default();
         let old = BTreeSet::from([(Slot::of(node(1)), 5), (Slot::of(node(1)), 6), (Slot::of(node(2)), 3)]);
-        let sifted = sift(&syn(&[entry(node(1), 7)]), &mut generations, &old, all).unwrap();
+        let sanitized = sanitize(&syn(&[entry(node(1), 7)]), &mut generations, &old, all).unwrap();
         // The newest generation stays as it was, and the two earlier ones are added as known. Node 2 has no newer
         // generation.
-        let read = format!("{:?}", ChitchatMessage::deserialize(&mut &sifted[..]).unwrap());
+        let read = format!("{:?}", ChitchatMessage::deserialize(&mut &sanitized[..]).unwrap());
         assert_eq!(read.matches("max_version: 18446744073709551615").count(), 2, "{read}");
         assert_eq!(read.matches("NodeDigest").count(), 3, "{read}");
     }
@@ -295,15 +298,18 @@ mod tests {
         bomb.extend([0, 2]);
         (0..=BLOCKS_MAX).for_each(|_| bomb.extend([1, 1, 0, 9]));
         bomb.push(0);
-        assert_eq!(sift(&bomb, &mut generations, &BTreeSet::new(), all), Err(EnvelopeError::Blocks));
+        assert_eq!(sanitize(&bomb, &mut generations, &BTreeSet::new(), all), Err(EnvelopeError::TooManyBlocks));
         let flood = syn(&vec![entry(node(1), 1); ENTRIES_MAX + 1]);
-        assert_eq!(sift(&flood, &mut generations, &BTreeSet::new(), all), Err(EnvelopeError::Entries));
+        assert_eq!(sanitize(&flood, &mut generations, &BTreeSet::new(), all), Err(EnvelopeError::TooManyEntries));
         let large = vec![0; MESSAGE_BYTES_MAX + 1];
-        assert_eq!(sift(&large, &mut generations, &BTreeSet::new(), all), Err(EnvelopeError::Oversized(large.len())));
-        assert_eq!(sift(b"garbage!", &mut generations, &BTreeSet::new(), all), Err(EnvelopeError::Foreign));
+        assert_eq!(
+            sanitize(&large, &mut generations, &BTreeSet::new(), all),
+            Err(EnvelopeError::Oversized(large.len()))
+        );
+        assert_eq!(sanitize(b"garbage!", &mut generations, &BTreeSet::new(), all), Err(EnvelopeError::UnknownFormat));
         let mut trailing = syn(&[]);
         trailing.push(0);
-        assert_eq!(sift(&trailing, &mut generations, &BTreeSet::new(), all), Err(EnvelopeError::Trailing));
+        assert_eq!(sanitize(&trailing, &mut generations, &BTreeSet::new(), all), Err(EnvelopeError::Trailing));
     }
 
     proptest! {
@@ -313,8 +319,8 @@ mod tests {
             let mut message = 45_139u16.to_le_bytes().to_vec();
             message.extend([0, kind]);
             message.extend(body);
-            if let Ok(sifted) = sift(&message, &mut Generations::default(), &BTreeSet::new(), all) {
-                let _ = ChitchatMessage::deserialize(&mut &sifted[..]);
+            if let Ok(sanitized) = sanitize(&message, &mut Generations::default(), &BTreeSet::new(), all) {
+                let _ = ChitchatMessage::deserialize(&mut &sanitized[..]);
             }
         }
     }

@@ -31,13 +31,13 @@ use crate::identity::NodeKey;
 use crate::ids::{ClusterId, NodeId};
 use crate::limits::CELL_NODES_MAX;
 use crate::membership::Members;
-use crate::membership::link::{GOSSIP, Uni};
+use crate::membership::link::{GOSSIP, MessageSender};
 use crate::model::NodeState;
 use crate::seams::{Clock, Seams};
 use crate::transport::StreamRouter;
 use envelope::Slot;
 use socket::{Shared, Transport};
-use statement::{Reader, StatementError};
+use statement::{StateCache, StatementError};
 pub use supplement::{Supplement, Supplements};
 
 /// Each node sends gossip to three others this often.
@@ -51,9 +51,9 @@ const DEAD_GRACE: Duration = Duration::from_secs(15 * 60);
 /// nodes are alive.
 const PHI: f64 = 60.0;
 /// A chitchat that broke is replaced after this time.
-const RESTART: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// Largest number of members unknown to chitchat that are greeted in one tick.
-const GREETINGS: usize = 3;
+const NEW_CONTACTS_MAX: usize = 3;
 /// Messages received and not yet handled; further ones are dropped.
 const MESSAGES_MAX: usize = 256;
 /// Each boot has this many sequence numbers for its statements before those of the next boot begin.
@@ -77,7 +77,7 @@ pub struct GossipCounters {
     /// States refused: malformed, forged, or older than the known one.
     pub states_refused: u64,
     /// States of a later version, passed on unread.
-    pub states_later: u64,
+    pub states_unsupported: u64,
     /// Times chitchat was replaced.
     pub restarts: u64,
 }
@@ -127,31 +127,31 @@ impl Gossip {
     pub fn start(
         config: GossipConfig,
         seams: &Seams,
-        link: Arc<dyn Uni>,
+        link: Arc<dyn MessageSender>,
         incoming: mpsc::Receiver<(NodeId, Bytes)>,
         members: watch::Receiver<Arc<Members>>,
     ) -> Self {
         let node = config.key.id();
         let shared = Arc::new(Shared::new((node, config.boot), seams.clock.clone(), link, members.clone(), incoming));
-        let (publish, wanted) = watch::channel(None);
-        let (announce, states) = watch::channel(Arc::default());
+        let (publish, own_state) = watch::channel(None);
+        let (states_tx, states) = watch::channel(Arc::default());
         let (publish_supplement, own_supplement) = watch::channel(Supplement::default());
-        let (announce_supplements, supplements) = watch::channel(Arc::default());
+        let (supplements_tx, supplements) = watch::channel(Arc::default());
         let task = Task {
             node,
             generation: config.boot,
             sequence: config.boot.saturating_mul(STATEMENTS_PER_STAMP),
             config,
             shared: shared.clone(),
-            wanted,
+            own_state,
             members,
-            announce,
-            reader: Reader::default(),
+            states_tx,
+            reader: StateCache::default(),
             own_supplement,
             supplements: Supplements::default(),
-            announce_supplements,
-            seen: BTreeMap::new(),
-            greeted: NodeId::default(),
+            supplements_tx,
+            last_versions: BTreeMap::new(),
+            last_contacted: NodeId::default(),
             clock: seams.clock.clone(),
         };
         tokio::spawn(task.run());
@@ -177,7 +177,7 @@ impl Gossip {
 
     /// Publishes what does not fit into this node's state.
     pub fn publish_supplement(&self, supplement: Supplement) {
-        self.publish_supplement.send_if_modified(|told| std::mem::replace(told, supplement) != *told);
+        self.publish_supplement.send_if_modified(|current| std::mem::replace(current, supplement) != *current);
     }
 
     /// The latest supplement of every node.
@@ -192,13 +192,13 @@ impl Gossip {
 }
 
 /// Why a run of chitchat ended.
-enum End {
+enum RunExit {
     /// The last user of gossip is gone, or the transport is closed.
     Stop,
     /// chitchat broke.
-    Broken,
+    Crashed,
     /// chitchat must start again, with this generation.
-    Renew(u64),
+    Restart(u64),
 }
 
 struct Task {
@@ -207,31 +207,31 @@ struct Task {
     generation: u64,
     sequence: u64,
     shared: Arc<Shared>,
-    wanted: watch::Receiver<Option<NodeState>>,
+    own_state: watch::Receiver<Option<NodeState>>,
     members: watch::Receiver<Arc<Members>>,
-    announce: watch::Sender<Arc<States>>,
-    reader: Reader,
+    states_tx: watch::Sender<Arc<States>>,
+    reader: StateCache,
     own_supplement: watch::Receiver<Supplement>,
     supplements: Supplements,
-    announce_supplements: watch::Sender<Arc<Supplements>>,
+    supplements_tx: watch::Sender<Arc<Supplements>>,
     /// chitchat's version of each value that was read.
-    seen: BTreeMap<(Slot, u64), u64>,
+    last_versions: BTreeMap<(Slot, u64), u64>,
     /// The last member that was greeted, so that each gets its turn.
-    greeted: NodeId,
+    last_contacted: NodeId,
     clock: Arc<dyn Clock>,
 }
 
 impl Task {
     async fn run(mut self) {
         loop {
-            match self.life().await {
-                End::Stop => return,
-                End::Renew(generation) => self.generation = generation,
-                End::Broken => {
-                    let blamed = self.shared.ban_last();
-                    tracing::warn!(node = ?blamed, "gossip broke and starts again; the last to be heard is not heard for a while");
+            match self.run_once().await {
+                RunExit::Stop => return,
+                RunExit::Restart(generation) => self.generation = generation,
+                RunExit::Crashed => {
+                    let banned = self.shared.ban_last();
+                    tracing::warn!(node = ?banned, "gossip broke and starts again; the last to be heard is not heard for a while");
                     self.generation += 1;
-                    tokio::time::sleep(RESTART).await;
+                    tokio::time::sleep(RESTART_DELAY).await;
                 }
             }
             self.shared.count(|counters| counters.restarts += 1);
@@ -239,60 +239,61 @@ impl Task {
     }
 
     /// Runs one chitchat, from start to end.
-    async fn life(&mut self) -> End {
-        self.seen.clear();
-        self.shared.begin(self.generation);
+    async fn run_once(&mut self) -> RunExit {
+        self.last_versions.clear();
+        self.shared.set_own_generation(self.generation);
         let id = ChitchatId::new("", self.generation, Slot::of(self.node).address());
-        let Ok(handle) = spawn_chitchat(self.chitchat(id), Vec::new(), &Transport(self.shared.clone())).await else {
-            return End::Broken;
+        let Ok(handle) = spawn_chitchat(self.chitchat_config(id), Vec::new(), &Transport(self.shared.clone())).await
+        else {
+            return RunExit::Crashed;
         };
-        let (news, _listening) = listen(&handle).await;
+        let (updates, _listener) = listen(&handle).await;
         let mut tick = tokio::time::interval(INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut ended = std::pin::pin!(handle.termination_watcher());
+        let mut exit = std::pin::pin!(handle.termination_watcher());
         // A new chitchat has none of this node's values yet, so they are published again.
-        self.wanted.mark_changed();
+        self.own_state.mark_changed();
         if *self.own_supplement.borrow() != Supplement::default() {
             self.own_supplement.mark_changed();
         }
         loop {
             tokio::select! {
                 biased;
-                changed = self.wanted.changed() => {
+                changed = self.own_state.changed() => {
                     if changed.is_err() {
-                        return End::Stop;
+                        return RunExit::Stop;
                     }
-                    self.say(&handle).await;
+                    self.publish_state(&handle).await;
                 }
-                Ok(()) = self.own_supplement.changed() => self.say_supplement(&handle).await,
-                ended = &mut ended => {
+                Ok(()) = self.own_supplement.changed() => self.publish_supplement(&handle).await,
+                exit = &mut exit => {
                     // chitchat ends in an orderly way when the transport is closed.
                     let closed = self.shared.inbox.lock().await.is_closed();
-                    return if closed || ended.is_ok() { End::Stop } else { End::Broken };
+                    return if closed || exit.is_ok() { RunExit::Stop } else { RunExit::Crashed };
                 }
-                () = news.notified() => self.read(&handle).await,
+                () = updates.notified() => self.read_updates(&handle).await,
                 // A node that knows no other yet greets the first members at once. Nodes that already gossip wait for
                 // their tick.
                 changed = self.members.changed() => {
                     if changed.is_err() {
-                        return End::Stop;
+                        return RunExit::Stop;
                     }
-                    if self.seen.len() <= 1 {
-                        self.greet(&handle).await;
+                    if self.last_versions.len() <= 1 {
+                        self.contact_new_members(&handle).await;
                     }
                 }
                 _ = tick.tick() => {
-                    self.greet(&handle).await;
-                    if let Some(generation) = self.outdated(&handle).await {
-                        return End::Renew(generation);
+                    self.contact_new_members(&handle).await;
+                    if let Some(generation) = self.restart_generation(&handle).await {
+                        return RunExit::Restart(generation);
                     }
-                    self.read(&handle).await;
+                    self.read_updates(&handle).await;
                 }
             }
         }
     }
 
-    fn chitchat(&self, chitchat_id: ChitchatId) -> ChitchatConfig {
+    fn chitchat_config(&self, chitchat_id: ChitchatId) -> ChitchatConfig {
         ChitchatConfig {
             listen_addr: chitchat_id.gossip_advertise_addr,
             chitchat_id,
@@ -313,85 +314,85 @@ impl Task {
     }
 
     /// Signs and publishes this node's state.
-    async fn say(&mut self, handle: &ChitchatHandle) {
-        let Some(mut state) = self.wanted.borrow_and_update().clone() else { return };
+    async fn publish_state(&mut self, handle: &ChitchatHandle) {
+        let Some(mut state) = self.own_state.borrow_and_update().clone() else { return };
         self.sequence += 1;
         (state.node, state.sequence) = (self.node, self.sequence);
         match statement::seal(&self.config.key, &state) {
             Ok(text) => handle.with_chitchat(|chitchat| chitchat.self_node_state().set(KEY, &text)).await,
             Err(error) => tracing::error!(%error, "this node's own state cannot be gossiped"),
         }
-        self.read(handle).await;
+        self.read_updates(handle).await;
     }
 
     /// Signs and publishes this node's supplement.
-    async fn say_supplement(&mut self, handle: &ChitchatHandle) {
+    async fn publish_supplement(&mut self, handle: &ChitchatHandle) {
         self.sequence += 1;
         let text = supplement::seal(&self.config.key, self.sequence, &self.own_supplement.borrow_and_update());
         handle.with_chitchat(|chitchat| chitchat.self_node_state().set(supplement::KEY, &text)).await;
-        self.read(handle).await;
+        self.read_updates(handle).await;
     }
 
     /// Reads every value that changed since the last time.
-    async fn read(&mut self, handle: &ChitchatHandle) {
-        let seen = &self.seen;
-        let (fresh, versions, lives) = handle
+    async fn read_updates(&mut self, handle: &ChitchatHandle) {
+        let last_versions = &self.last_versions;
+        let (updates, versions, generations) = handle
             .with_chitchat(|chitchat| {
-                let (mut fresh, mut versions, mut lives) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+                let (mut updates, mut versions, mut generations) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
                 for (id, state) in chitchat.node_states() {
-                    let Some(slot) = Slot::of_address(id.gossip_advertise_addr) else { continue };
-                    let place = (slot, id.generation_id);
-                    lives.insert(place);
+                    let Some(slot) = Slot::from_address(id.gossip_advertise_addr) else { continue };
+                    let key = (slot, id.generation_id);
+                    generations.insert(key);
                     let Some(value) = state.get_versioned(KEY) else { continue };
                     let supplement = state.get_versioned(supplement::KEY);
                     let version = value.version.max(supplement.map_or(0, |told| told.version));
-                    versions.insert(place, version);
-                    if seen.get(&place) != Some(&version) {
-                        fresh.push((place, value.value.clone(), supplement.map(|told| told.value.clone())));
+                    versions.insert(key, version);
+                    if last_versions.get(&key) != Some(&version) {
+                        updates.push((key, value.value.clone(), supplement.map(|told| told.value.clone())));
                     }
                 }
-                (fresh, versions, lives)
+                (updates, versions, generations)
             })
             .await;
-        self.shared.held(lives);
-        self.seen = versions;
+        self.shared.update_old_generations(generations);
+        self.last_versions = versions;
         let (mut changed, mut supplements_changed) = (false, false);
-        for (place, text, told) in fresh {
-            let Some(node) = self.shared.owner(place.0) else {
+        for (key, text, told) in updates {
+            let Some(node) = self.shared.owner(key.0) else {
                 // Not a member yet, or no longer: read again at the next tick.
-                self.seen.remove(&place);
+                self.last_versions.remove(&key);
                 continue;
             };
-            changed |= self.hear(node, place.1, &text);
-            supplements_changed |= self.hear_supplement(node, place.1, told.as_deref());
+            changed |= self.receive_state(node, key.1, &text);
+            supplements_changed |= self.receive_supplement(node, key.1, told.as_deref());
         }
         let members = self.members.borrow().clone();
-        let stays = |node: &NodeId| *node == self.node || members.contains_key(node);
-        changed |= self.reader.retain(stays);
-        supplements_changed |= self.supplements.retain(stays);
+        let keep = |node: &NodeId| *node == self.node || members.contains_key(node);
+        changed |= self.reader.retain(keep);
+        supplements_changed |= self.supplements.retain(keep);
         if changed {
-            self.announce.send_replace(Arc::new(self.reader.states().clone()));
+            self.states_tx.send_replace(Arc::new(self.reader.states().clone()));
         }
         if supplements_changed {
-            self.announce_supplements.send_replace(Arc::new(self.supplements.clone()));
+            self.supplements_tx.send_replace(Arc::new(self.supplements.clone()));
         }
     }
 
-    fn hear(&mut self, node: NodeId, generation: u64, text: &str) -> bool {
+    fn receive_state(&mut self, node: NodeId, generation: u64, text: &str) -> bool {
         match self.reader.offer(node, text) {
-            Ok(news) => {
+            Ok(changed) => {
                 // Peers have a later statement of this node than the node itself: its data directory was restored from
                 // a backup. Continue after that statement's number.
                 let own = self.reader.states().get(&self.node).map_or(0, |state| state.sequence);
                 if own > self.sequence {
                     self.sequence = own;
-                    self.wanted.mark_changed();
+                    self.own_state.mark_changed();
                     self.own_supplement.mark_changed();
                 }
-                news
+                changed
             }
-            Err(StatementError::Later) => {
-                self.shared.count(|counters| counters.states_later += 1);
+            Err(StatementError::NewerVersion) => {
+                self.shared.count(|counters| counters.states_unsupported += 1);
                 false
             }
             // A late statement of an earlier generation is no fault.
@@ -404,7 +405,7 @@ impl Task {
         }
     }
 
-    fn hear_supplement(&mut self, node: NodeId, generation: u64, text: Option<&str>) -> bool {
+    fn receive_supplement(&mut self, node: NodeId, generation: u64, text: Option<&str>) -> bool {
         // A supplement of an earlier generation no longer holds.
         if self.shared.newest(Slot::of(node)).is_some_and(|newest| newest > generation) {
             return false;
@@ -417,47 +418,48 @@ impl Task {
     }
 
     /// Greets members that chitchat does not know yet.
-    async fn greet(&mut self, handle: &ChitchatHandle) {
+    async fn contact_new_members(&mut self, handle: &ChitchatHandle) {
         let members = self.members.borrow_and_update().clone();
-        let known: Vec<Slot> = handle
+        let known_slots: Vec<Slot> = handle
             .with_chitchat(|chitchat| {
-                chitchat.node_states().keys().filter_map(|id| Slot::of_address(id.gossip_advertise_addr)).collect()
+                chitchat.node_states().keys().filter_map(|id| Slot::from_address(id.gossip_advertise_addr)).collect()
             })
             .await;
-        let known: BTreeSet<Slot> = known.into_iter().collect();
-        let stranger = |node: &NodeId| members[node].is_active() && !known.contains(&Slot::of(*node));
-        let after = members.keys().filter(|node| **node > self.greeted);
-        let before = members.keys().filter(|node| **node <= self.greeted);
-        let next: Vec<NodeId> = after.chain(before).filter(|node| stranger(node)).take(GREETINGS).copied().collect();
+        let known_slots: BTreeSet<Slot> = known_slots.into_iter().collect();
+        let is_new = |node: &NodeId| members[node].is_active() && !known_slots.contains(&Slot::of(*node));
+        let after = members.keys().filter(|node| **node > self.last_contacted);
+        let before = members.keys().filter(|node| **node <= self.last_contacted);
+        let next: Vec<NodeId> =
+            after.chain(before).filter(|node| is_new(node)).take(NEW_CONTACTS_MAX).copied().collect();
         for node in next {
-            self.greeted = node;
+            self.last_contacted = node;
             let _ = handle.gossip(Slot::of(node).address());
         }
-        self.shared.forget();
+        self.shared.prune();
     }
 
     /// The generation with which to start again, if that is needed: when peers know a later generation of this node, or
     /// when so many earlier generations of other nodes are kept here that they crowd out living nodes.
-    async fn outdated(&self, handle: &ChitchatHandle) -> Option<u64> {
+    async fn restart_generation(&self, handle: &ChitchatHandle) -> Option<u64> {
         let own = self.shared.newest(Slot::of(self.node)).filter(|newest| *newest > self.generation);
         if let Some(newest) = own {
             return Some(newest.saturating_add(1));
         }
         let nodes = handle.with_chitchat(|chitchat| chitchat.node_states().len()).await;
-        let living = self.members.borrow().len() + 1;
+        let live_nodes = self.members.borrow().len() + 1;
         let wall = self.clock.wall().as_millis() as u64;
-        (nodes > living + CELL_NODES_MAX).then(|| wall.max(self.generation.saturating_add(1)))
+        (nodes > live_nodes + CELL_NODES_MAX).then(|| wall.max(self.generation.saturating_add(1)))
     }
 }
 
 /// Notifies on every value that changes. The notification carries no data.
 async fn listen(handle: &ChitchatHandle) -> (Arc<Notify>, ListenerHandle) {
-    let news = Arc::new(Notify::new());
-    let wake = news.clone();
+    let updates = Arc::new(Notify::new());
+    let wake = updates.clone();
     let subscribe = |chitchat: &mut chitchat::Chitchat| {
         let wake = wake.clone();
         chitchat.subscribe_event(KEY, move |_| wake.notify_one())
     };
-    let listening = handle.with_chitchat(subscribe).await;
-    (news, listening)
+    let listener = handle.with_chitchat(subscribe).await;
+    (updates, listener)
 }

@@ -17,10 +17,10 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
 use super::GossipCounters;
-use super::envelope::{Generations, Slot, sift};
+use super::envelope::{Generations, Slot, sanitize};
 use crate::ids::NodeId;
 use crate::membership::Members;
-use crate::membership::link::{GOSSIP_SEND_TIMEOUT, Uni};
+use crate::membership::link::{GOSSIP_SEND_TIMEOUT, MessageSender};
 use crate::seams::Clock;
 
 /// Messages being sent at once.
@@ -30,7 +30,7 @@ const RATE_MAX: u32 = 64;
 /// See [`RATE_MAX`].
 const RATE_PERIOD: Duration = Duration::from_secs(1);
 /// Messages of a peer that broke chitchat are ignored for this long.
-const BAN: Duration = Duration::from_secs(300);
+const BAN_DURATION: Duration = Duration::from_secs(300);
 /// Generations are boot stamps in milliseconds; a generation this far ahead of this node's clock is refused.
 const FUTURE_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -41,7 +41,7 @@ pub(super) struct Shared {
     /// Boot stamp of this node.
     boot: u64,
     pub clock: Arc<dyn Clock>,
-    pub link: Arc<dyn Uni>,
+    pub link: Arc<dyn MessageSender>,
     pub members: watch::Receiver<Arc<Members>>,
     pub inbox: tokio::sync::Mutex<mpsc::Receiver<(NodeId, Bytes)>>,
     pub sends: Arc<Semaphore>,
@@ -55,7 +55,7 @@ struct State {
     old: BTreeSet<(Slot, u64)>,
     counters: GossipCounters,
     /// The sender of the message that chitchat is handling.
-    last: Option<NodeId>,
+    last_sender: Option<NodeId>,
     banned: BTreeMap<NodeId, Instant>,
     rates: BTreeMap<NodeId, (Instant, u32)>,
 }
@@ -64,7 +64,7 @@ impl Shared {
     pub fn new(
         (node, boot): (NodeId, u64),
         clock: Arc<dyn Clock>,
-        link: Arc<dyn Uni>,
+        link: Arc<dyn MessageSender>,
         members: watch::Receiver<Arc<Members>>,
         inbox: mpsc::Receiver<(NodeId, Bytes)>,
     ) -> Self {
@@ -95,7 +95,7 @@ impl Shared {
         self.members.borrow().get(node).map_or(0, |member| member.incarnation)
     }
 
-    fn active(&self, node: &NodeId) -> bool {
+    fn is_active(&self, node: &NodeId) -> bool {
         self.members.borrow().get(node).is_some_and(|member| member.is_active())
     }
 
@@ -110,25 +110,25 @@ impl Shared {
         self.state().generations.newest(slot)
     }
     /// Notes this node's own generation.
-    pub fn begin(&self, generation: u64) {
-        self.state().generations.note(Slot::of(self.node), generation);
+    pub fn set_own_generation(&self, generation: u64) {
+        self.state().generations.record(Slot::of(self.node), generation);
     }
     /// Notes which generations chitchat holds.
-    pub fn held(&self, lives: BTreeSet<(Slot, u64)>) {
+    pub fn update_old_generations(&self, stored: BTreeSet<(Slot, u64)>) {
         let mut guard = self.state();
         let state = &mut *guard;
-        state.old = lives;
-        state.old.retain(|(slot, life)| state.generations.newest(*slot).is_some_and(|newest| newest > *life));
+        state.old = stored;
+        state.old.retain(|(slot, old)| state.generations.newest(*slot).is_some_and(|newest| newest > *old));
     }
     /// Call this when chitchat broke: ignores the sender of the message that it was handling for a while.
     pub fn ban_last(&self) -> Option<NodeId> {
         let mut state = self.state();
-        let last = state.last.take()?;
-        state.banned.insert(last, Instant::now() + BAN);
+        let last = state.last_sender.take()?;
+        state.banned.insert(last, Instant::now() + BAN_DURATION);
         Some(last)
     }
     /// Forgets former members, and bans and rates that are over.
-    pub fn forget(&self) {
+    pub fn prune(&self) {
         let owned = |slot| self.owner(slot).is_some();
         let mut state = self.state();
         state.generations.retain(owned);
@@ -139,7 +139,7 @@ impl Shared {
 
     /// Checks a message and returns the part of it that chitchat may see.
     fn receive(&self, from: NodeId, bytes: &[u8]) -> anyhow::Result<ChitchatMessage> {
-        if !self.active(&from) {
+        if !self.is_active(&from) {
             return Err(anyhow!("from no member"));
         }
         let latest = (self.clock.wall() + FUTURE_MAX).as_millis() as u64;
@@ -163,12 +163,12 @@ impl Shared {
         // counts, too.
         let admits = |slot, generation| {
             let Some(node) = self.owner(slot) else { return false };
-            let known = if node == self.node { self.boot } else { self.incarnation(&node) };
-            generation <= latest.max(known.saturating_add(FUTURE_MAX.as_millis() as u64))
+            let boot = if node == self.node { self.boot } else { self.incarnation(&node) };
+            generation <= latest.max(boot.saturating_add(FUTURE_MAX.as_millis() as u64))
         };
-        let sifted = sift(bytes, &mut state.generations, &state.old, admits)?;
-        let message = ChitchatMessage::deserialize(&mut &sifted[..])?;
-        state.last = Some(from);
+        let sanitized = sanitize(bytes, &mut state.generations, &state.old, admits)?;
+        let message = ChitchatMessage::deserialize(&mut &sanitized[..])?;
+        state.last_sender = Some(from);
         Ok(message)
     }
 }
@@ -197,15 +197,15 @@ struct Socket(Arc<Shared>);
 impl chitchat::transport::Socket for Socket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         let shared = &self.0;
-        let node = Slot::of_address(to).and_then(|slot| shared.owner(slot)).filter(|node| shared.active(node));
+        let node = Slot::from_address(to).and_then(|slot| shared.owner(slot)).filter(|node| shared.is_active(node));
         let permit = shared.sends.clone().try_acquire_owned();
         let (Some(node), Ok(permit)) = (node, permit) else {
             shared.count(|counters| counters.dropped += 1);
             return Ok(());
         };
         let message = message.serialize_to_vec();
-        let sifted = sift(&message, &mut shared.state().generations, &BTreeSet::new(), |_, _| true);
-        let Ok(bytes) = sifted else {
+        let sanitized = sanitize(&message, &mut shared.state().generations, &BTreeSet::new(), |_, _| true);
+        let Ok(bytes) = sanitized else {
             shared.count(|counters| counters.dropped += 1);
             return Ok(());
         };

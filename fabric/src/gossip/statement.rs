@@ -42,13 +42,13 @@ pub(super) enum StatementError {
     #[error("{0} bytes, at most {GOSSIP_STATE_BYTES_MAX} are allowed")]
     Oversized(usize),
     #[error("not hexadecimal")]
-    Text,
+    InvalidHex,
     #[error("malformed: {0}")]
     Malformed(#[from] WireError),
     #[error("not signed by the node that it is about")]
     Forged,
     #[error("of a later version of this program")]
-    Later,
+    NewerVersion,
     #[error("a field is out of bounds")]
     Bounds,
     #[error("statement {sequence} after {held}")]
@@ -78,23 +78,23 @@ pub(super) fn open(node: NodeId, text: &str) -> Result<NodeState, StatementError
     if text.len() > 2 * GOSSIP_STATE_BYTES_MAX {
         return Err(StatementError::Oversized(text.len().div_ceil(2)));
     }
-    let statement: StatementV1 = wire::decode(&unhex(text).ok_or(StatementError::Text)?)?;
+    let statement: StatementV1 = wire::decode(&unhex(text).ok_or(StatementError::InvalidHex)?)?;
     let signed = [CONTEXT, &statement.state].concat();
-    if NodeId::of_public_key(&statement.public_key) != node
+    if NodeId::from_public_key(&statement.public_key) != node
         || !verify_signature(&statement.public_key, &signed, &statement.signature)
     {
         return Err(StatementError::Forged);
     }
     let state: NodeState = match wire::decode::<model::NodeStateV1>(&statement.state) {
         Ok(state) => state,
-        Err(WireError::Type { .. } | WireError::Protocol(_)) => return Err(StatementError::Later),
+        Err(WireError::Type { .. } | WireError::Protocol(_)) => return Err(StatementError::NewerVersion),
         Err(error) => return Err(error.into()),
     };
     if state.node != node {
         return Err(StatementError::Forged);
     }
-    let unfit_version = state.version.len() > VERSION_BYTES_MAX || state.version.chars().any(char::is_control);
-    if unfit_version || state.host_addresses.len() > HOST_ADDRESSES_MAX {
+    let invalid_version = state.version.len() > VERSION_BYTES_MAX || state.version.chars().any(char::is_control);
+    if invalid_version || state.host_addresses.len() > HOST_ADDRESSES_MAX {
         return Err(StatementError::Bounds);
     }
     Ok(state)
@@ -112,19 +112,19 @@ pub(super) fn unhex(text: &str) -> Option<Vec<u8>> {
 
 /// The latest accepted state of every node.
 #[derive(Debug, Default)]
-pub(super) struct Reader {
+pub(super) struct StateCache {
     states: BTreeMap<NodeId, Arc<NodeState>>,
 }
 
-impl Reader {
+impl StateCache {
     /// Takes a statement filed under `node`. Returns true when it is newer than the known one.
     pub fn offer(&mut self, node: NodeId, text: &str) -> Result<bool, StatementError> {
         let state = open(node, text)?;
-        if let Some(held) = self.states.get(&node) {
-            if state.sequence < held.sequence {
-                return Err(StatementError::Stale { sequence: state.sequence, held: held.sequence });
+        if let Some(cached) = self.states.get(&node) {
+            if state.sequence < cached.sequence {
+                return Err(StatementError::Stale { sequence: state.sequence, held: cached.sequence });
             }
-            if state.sequence == held.sequence {
+            if state.sequence == cached.sequence {
                 // The same statement twice, e.g. from the node's earlier and its present generation.
                 return Ok(false);
             }
@@ -153,15 +153,15 @@ pub(super) mod tests {
     use proptest::prelude::*;
 
     #[derive(Debug)]
-    pub struct Fixed(pub u8);
-    impl Entropy for Fixed {
+    pub struct FixedEntropy(pub u8);
+    impl Entropy for FixedEntropy {
         fn fill(&self, out: &mut [u8]) {
             out.fill(self.0);
         }
     }
 
     pub fn key(n: u8) -> NodeKey {
-        NodeKey::generate(&Fixed(n))
+        NodeKey::generate(&FixedEntropy(n))
     }
 
     pub fn state(node: NodeId, sequence: u64) -> NodeState {
@@ -185,7 +185,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_statement_is_believed_when_its_node_signed_it() {
+    fn statement_must_be_signed_by_its_node() {
         let (a, b) = (key(1), key(2));
         let text = seal(&a, &state(a.id(), 7)).unwrap();
         assert_eq!(open(a.id(), &text), Ok(state(a.id(), 7)));
@@ -198,17 +198,17 @@ pub(super) mod tests {
     #[test]
     fn only_newer_statements_replace_older_ones() {
         let a = key(1);
-        let mut reader = Reader::default();
-        let say = |sequence| seal(&a, &state(a.id(), sequence)).unwrap();
-        assert_eq!(reader.offer(a.id(), &say(5)), Ok(true));
-        assert_eq!(reader.offer(a.id(), &say(5)), Ok(false));
-        assert_eq!(reader.offer(a.id(), &say(4)), Err(StatementError::Stale { sequence: 4, held: 5 }));
-        assert_eq!(reader.offer(a.id(), &say(6)), Ok(true));
+        let mut reader = StateCache::default();
+        let statement = |sequence| seal(&a, &state(a.id(), sequence)).unwrap();
+        assert_eq!(reader.offer(a.id(), &statement(5)), Ok(true));
+        assert_eq!(reader.offer(a.id(), &statement(5)), Ok(false));
+        assert_eq!(reader.offer(a.id(), &statement(4)), Err(StatementError::Stale { sequence: 4, held: 5 }));
+        assert_eq!(reader.offer(a.id(), &statement(6)), Ok(true));
         assert_eq!(reader.states()[&a.id()].sequence, 6);
     }
 
     #[test]
-    fn what_does_not_fit_loses_images_and_then_is_refused() {
+    fn oversized_state_drops_images_or_is_rejected() {
         let a = key(1);
         let mut big = state(a.id(), 1);
         big.images = vec![Digest([3; 32]); 1_000];
@@ -227,13 +227,13 @@ pub(super) mod tests {
         let mut hostile = state(a.id(), 1);
         hostile.version = "\u{1b}[2J".into();
         assert_eq!(open(a.id(), &seal(&a, &hostile).unwrap()), Err(StatementError::Bounds));
-        let mut everywhere = state(a.id(), 1);
-        everywhere.host_addresses = vec![[192, 0, 2, 1].into(); HOST_ADDRESSES_MAX + 1];
-        assert_eq!(open(a.id(), &seal(&a, &everywhere).unwrap()), Err(StatementError::Bounds));
+        let mut many_addresses = state(a.id(), 1);
+        many_addresses.host_addresses = vec![[192, 0, 2, 1].into(); HOST_ADDRESSES_MAX + 1];
+        assert_eq!(open(a.id(), &seal(&a, &many_addresses).unwrap()), Err(StatementError::Bounds));
     }
 
     #[test]
-    fn a_later_version_is_told_apart() {
+    fn newer_format_returns_a_distinct_error() {
         let a = key(1);
         let mut frame = wire::encode(&state(a.id(), 1));
         frame[8] = 2;
@@ -242,7 +242,7 @@ pub(super) mod tests {
         let signature = a.sign(&[CONTEXT, &frame].concat());
         let statement = wire::encode(&StatementV1 { state: frame, public_key: a.public_key(), signature });
         let text: String = statement.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(open(a.id(), &text), Err(StatementError::Later));
+        assert_eq!(open(a.id(), &text), Err(StatementError::NewerVersion));
     }
 
     proptest! {

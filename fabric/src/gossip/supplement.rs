@@ -12,8 +12,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::statement::{StatementError, hex, unhex};
 use crate::identity::{NodeKey, verify_signature};
 use crate::ids::{MachineId, NodeId, VolumeId};
-use crate::limits::{ANCHORS_MAX, KERNEL_BYTES_MAX, RELAYED_TOLD_MAX};
-use crate::model::{Ailing, Hidden, HostFacts, Hypervisor, Pressure};
+use crate::limits::{ANCHORS_MAX, KERNEL_BYTES_MAX, RELAYED_REPORTED_MAX};
+use crate::model::{HostFacts, Hypervisor, NatInfo, NodeCondition, Pressure};
 use crate::wire::Record;
 use crate::{records, wire};
 
@@ -24,11 +24,11 @@ const CONTEXT: &[u8] = b"smartnode gossip supplement v1";
 /// A supplement names at most this many machines that are not ready; further ones count as ready.
 const UNREADY_MAX: usize = 64;
 /// A supplement names at most this many machines with problems.
-const AILING_MACHINES_MAX: usize = 32;
+const UNHEALTHY_MACHINES_MAX: usize = 32;
 /// A supplement names at most this many volumes with problems.
-const AILING_VOLUMES_MAX: usize = 16;
+const UNHEALTHY_VOLUMES_MAX: usize = 16;
 /// Largest statement: the machines and volumes, the facts of the host, the key and signature, and the frames.
-const BYTES_MAX: usize = 16 * (UNREADY_MAX + AILING_MACHINES_MAX + AILING_VOLUMES_MAX) + 1_152;
+const BYTES_MAX: usize = 16 * (UNREADY_MAX + UNHEALTHY_MACHINES_MAX + UNHEALTHY_VOLUMES_MAX) + 1_152;
 
 /// Information that a node publishes in addition to its state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct Supplement {
     /// How much the tasks of its host wait; none where the kernel does not measure it.
     pub pressure: Option<Pressure>,
     /// Its machines and volumes with problems. Nodes of feature level 3 do not understand a supplement that has some.
-    pub ailing: Ailing,
+    pub condition: NodeCondition,
     /// Facts of its host. The same holds for them.
     pub host: HostFacts,
 }
@@ -75,20 +75,20 @@ pub(super) struct SupplementV2 {
 records!(SupplementV1 = (51, 1), SupplementV2 = (51, 2));
 
 impl SupplementV1 {
-    fn signed(&self) -> Vec<u8> {
+    fn signing_input(&self) -> Vec<u8> {
         let unsigned = SupplementV1 { signature: vec![], ..self.clone() };
         [CONTEXT, &wire::encode(&unsigned)].concat()
     }
 }
 
 impl SupplementV2 {
-    fn signed(&self) -> Vec<u8> {
+    fn signing_input(&self) -> Vec<u8> {
         let unsigned = SupplementV2 { signature: vec![], ..self.clone() };
         [CONTEXT, &wire::encode(&unsigned)].concat()
     }
 
-    fn ailing(&self) -> Ailing {
-        Ailing {
+    fn condition(&self) -> NodeCondition {
+        NodeCondition {
             machines: self.machines.iter().copied().collect(),
             more_machines: self.more_machines,
             volumes: self.volumes.iter().copied().collect(),
@@ -101,29 +101,29 @@ impl SupplementV2 {
 /// Signs a supplement of this node.
 pub(super) fn seal(key: &NodeKey, sequence: u64, supplement: &Supplement) -> String {
     let unready = supplement.unready.iter().take(UNREADY_MAX).copied().collect();
-    let (pressure, public_key, ailing) = (supplement.pressure, key.public_key(), &supplement.ailing);
-    if *ailing == Ailing::default() && supplement.host == HostFacts::default() {
-        let mut told = SupplementV1 { sequence, unready, pressure, public_key, signature: vec![] };
-        told.signature = key.sign(&told.signed());
-        return hex(&wire::encode(&told));
+    let (pressure, public_key, condition) = (supplement.pressure, key.public_key(), &supplement.condition);
+    if *condition == NodeCondition::default() && supplement.host == HostFacts::default() {
+        let mut record = SupplementV1 { sequence, unready, pressure, public_key, signature: vec![] };
+        record.signature = key.sign(&record.signing_input());
+        return hex(&wire::encode(&record));
     }
-    let machines: Vec<MachineId> = ailing.machines.iter().take(AILING_MACHINES_MAX).copied().collect();
-    let left_out = (ailing.machines.len() - machines.len()) as u32;
-    let mut told = SupplementV2 {
+    let machines: Vec<MachineId> = condition.machines.iter().take(UNHEALTHY_MACHINES_MAX).copied().collect();
+    let omitted = (condition.machines.len() - machines.len()) as u32;
+    let mut record = SupplementV2 {
         sequence,
         unready,
         pressure,
         machines,
-        more_machines: ailing.more_machines.saturating_add(left_out),
-        volumes: ailing.volumes.iter().take(AILING_VOLUMES_MAX).copied().collect(),
-        clock_ahead_ms: ailing.clock_ahead_ms,
-        certificate_ends_ms: ailing.certificate_ends_ms,
+        more_machines: condition.more_machines.saturating_add(omitted),
+        volumes: condition.volumes.iter().take(UNHEALTHY_VOLUMES_MAX).copied().collect(),
+        clock_ahead_ms: condition.clock_ahead_ms,
+        certificate_ends_ms: condition.certificate_ends_ms,
         host: supplement.host.clone(),
         public_key,
         signature: vec![],
     };
-    told.signature = key.sign(&told.signed());
-    hex(&wire::encode(&told))
+    record.signature = key.sign(&record.signing_input());
+    hex(&wire::encode(&record))
 }
 
 /// Reads a supplement that is filed under `node`. Returns its sequence number, too.
@@ -131,28 +131,29 @@ fn open(node: NodeId, text: &str) -> Result<(u64, Supplement), StatementError> {
     if text.len() > 2 * BYTES_MAX {
         return Err(StatementError::Oversized(text.len().div_ceil(2)));
     }
-    let frame = unhex(text).ok_or(StatementError::Text)?;
+    let frame = unhex(text).ok_or(StatementError::InvalidHex)?;
     let (sequence, public_key, is_signed, supplement) = if wire::verify(&frame)?.0.version == SupplementV1::VERSION {
-        let told: SupplementV1 = wire::decode(&frame)?;
-        let is_signed = verify_signature(&told.public_key, &told.signed(), &told.signature);
-        let (unready, pressure) = (told.unready.into_iter().collect(), told.pressure);
-        (told.sequence, told.public_key, is_signed, Supplement { unready, pressure, ..Supplement::default() })
+        let record: SupplementV1 = wire::decode(&frame)?;
+        let is_signed = verify_signature(&record.public_key, &record.signing_input(), &record.signature);
+        let (unready, pressure) = (record.unready.into_iter().collect(), record.pressure);
+        (record.sequence, record.public_key, is_signed, Supplement { unready, pressure, ..Supplement::default() })
     } else {
-        let told: SupplementV2 = wire::decode(&frame)?;
-        let is_signed = verify_signature(&told.public_key, &told.signed(), &told.signature);
-        let (ailing, pressure) = (told.ailing(), told.pressure);
-        let supplement = Supplement { unready: told.unready.into_iter().collect(), pressure, ailing, host: told.host };
-        (told.sequence, told.public_key, is_signed, supplement)
+        let record: SupplementV2 = wire::decode(&frame)?;
+        let is_signed = verify_signature(&record.public_key, &record.signing_input(), &record.signature);
+        let (condition, pressure) = (record.condition(), record.pressure);
+        let supplement =
+            Supplement { unready: record.unready.into_iter().collect(), pressure, condition, host: record.host };
+        (record.sequence, record.public_key, is_signed, supplement)
     };
-    if NodeId::of_public_key(&public_key) != node || !is_signed {
+    if NodeId::from_public_key(&public_key) != node || !is_signed {
         return Err(StatementError::Forged);
     }
     let Pressure { cpu_percent, memory_percent, io_percent } = supplement.pressure.unwrap_or_default();
-    let HostFacts { kernel, hidden, hypervisor, .. } = &supplement.host;
-    let is_long = |it: &Hidden| it.anchors.len() > ANCHORS_MAX || it.relayed.len() > RELAYED_TOLD_MAX;
-    let is_plain = kernel.len() <= KERNEL_BYTES_MAX && kernel.bytes().all(|byte| byte.is_ascii_graphic());
-    let is_plain = is_plain && hypervisor.as_ref().is_none_or(Hypervisor::is_plain);
-    if cpu_percent.max(memory_percent).max(io_percent) > 100 || !is_plain || hidden.as_ref().is_some_and(is_long) {
+    let HostFacts { kernel, nat: hidden, hypervisor, .. } = &supplement.host;
+    let is_too_long = |it: &NatInfo| it.anchors.len() > ANCHORS_MAX || it.relayed.len() > RELAYED_REPORTED_MAX;
+    let is_valid = kernel.len() <= KERNEL_BYTES_MAX && kernel.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_valid = is_valid && hypervisor.as_ref().is_none_or(Hypervisor::is_valid);
+    if cpu_percent.max(memory_percent).max(io_percent) > 100 || !is_valid || hidden.as_ref().is_some_and(is_too_long) {
         return Err(StatementError::Bounds);
     }
     Ok((sequence, supplement))
@@ -172,7 +173,7 @@ struct LatestSupplement {
 impl Supplements {
     /// Whether this node has said that its machine is not ready. Only the node that runs the machine is believed.
     pub fn is_unready(&self, node: NodeId, machine: MachineId) -> bool {
-        self.0.get(&node).is_some_and(|held| held.supplement.unready.contains(&machine))
+        self.0.get(&node).is_some_and(|cached| cached.supplement.unready.contains(&machine))
     }
 
     /// How much the tasks of a node's host wait; none when the node does not say so.
@@ -181,8 +182,8 @@ impl Supplements {
     }
 
     /// A node's machines and volumes with problems; none when the node does not say so.
-    pub fn ailing(&self, node: NodeId) -> Option<&Ailing> {
-        Some(&self.0.get(&node)?.supplement.ailing)
+    pub fn condition(&self, node: NodeId) -> Option<&NodeCondition> {
+        Some(&self.0.get(&node)?.supplement.condition)
     }
 
     /// The facts of a node's host; none when the node tells nothing.
@@ -191,21 +192,21 @@ impl Supplements {
     }
 
     /// The nodes that say that they are behind NAT.
-    pub fn hidden(&self) -> impl Iterator<Item = (NodeId, &Hidden)> {
-        self.0.iter().filter_map(|(node, held)| Some((*node, held.supplement.host.hidden.as_ref()?)))
+    pub fn behind_nat(&self) -> impl Iterator<Item = (NodeId, &NatInfo)> {
+        self.0.iter().filter_map(|(node, cached)| Some((*node, cached.supplement.host.nat.as_ref()?)))
     }
 
     /// Takes the supplement that is filed under `node` in its present generation; none means that the node publishes
     /// none. Returns true when something has changed.
     pub(super) fn offer(&mut self, node: NodeId, text: Option<&str>) -> Result<bool, StatementError> {
         let Some(text) = text else { return Ok(self.0.remove(&node).is_some()) };
-        let held = self.0.get(&node);
-        if held.is_some_and(|held| held.text == text) {
+        let cached = self.0.get(&node);
+        if cached.is_some_and(|cached| cached.text == text) {
             return Ok(false);
         }
         let (sequence, supplement) = open(node, text)?;
-        if let Some(held) = held.filter(|held| sequence <= held.sequence) {
-            return Err(StatementError::Stale { sequence, held: held.sequence });
+        if let Some(cached) = cached.filter(|cached| sequence <= cached.sequence) {
+            return Err(StatementError::Stale { sequence, held: cached.sequence });
         }
         let before = self.0.insert(node, LatestSupplement { sequence, text: text.to_owned(), supplement });
         Ok(before.map(|before| before.supplement).unwrap_or_default() != self.0[&node].supplement)
@@ -228,101 +229,102 @@ mod tests {
         Supplement { unready: ids.iter().map(|id| MachineId([*id; 16])).collect(), ..Supplement::default() }
     }
 
-    fn waits(io_percent: u8) -> Supplement {
+    fn with_pressure(io_percent: u8) -> Supplement {
         Supplement { pressure: Some(Pressure { io_percent, ..Pressure::default() }), ..Supplement::default() }
     }
 
     #[test]
-    fn a_node_tells_of_its_own_machines_alone() {
+    fn node_reports_only_its_own_machines() {
         let (a, b) = (key(1), key(2));
-        let mut heard = Supplements::default();
+        let mut cache = Supplements::default();
         let first = seal(&a, 5, &unready(&[7]));
-        assert_eq!(heard.offer(b.id(), Some(&first)), Err(StatementError::Forged));
-        assert_eq!(heard.offer(a.id(), Some(&first)), Ok(true));
-        assert_eq!(heard.offer(a.id(), Some(&first)), Ok(false));
-        assert!(heard.is_unready(a.id(), MachineId([7; 16])) && !heard.is_unready(b.id(), MachineId([7; 16])));
-        let late = heard.offer(a.id(), Some(&seal(&a, 4, &unready(&[8]))));
+        assert_eq!(cache.offer(b.id(), Some(&first)), Err(StatementError::Forged));
+        assert_eq!(cache.offer(a.id(), Some(&first)), Ok(true));
+        assert_eq!(cache.offer(a.id(), Some(&first)), Ok(false));
+        assert!(cache.is_unready(a.id(), MachineId([7; 16])) && !cache.is_unready(b.id(), MachineId([7; 16])));
+        let late = cache.offer(a.id(), Some(&seal(&a, 4, &unready(&[8]))));
         assert_eq!(late, Err(StatementError::Stale { sequence: 4, held: 5 }));
-        assert_eq!(heard.offer(a.id(), Some(&seal(&a, 6, &unready(&[])))), Ok(true));
-        assert!(!heard.is_unready(a.id(), MachineId([7; 16])));
+        assert_eq!(cache.offer(a.id(), Some(&seal(&a, 6, &unready(&[])))), Ok(true));
+        assert!(!cache.is_unready(a.id(), MachineId([7; 16])));
     }
 
     #[test]
-    fn pressure_is_told_until_a_node_says_nothing_of_it() {
+    fn pressure_is_cached_until_the_supplement_is_removed() {
         let a = key(1);
-        let mut heard = Supplements::default();
-        assert_eq!(heard.pressure(a.id()), None);
-        assert_eq!(heard.offer(a.id(), Some(&seal(&a, 1, &waits(40)))), Ok(true));
-        assert_eq!(heard.pressure(a.id()), waits(40).pressure);
-        assert_eq!(heard.offer(a.id(), Some(&seal(&a, 2, &waits(40)))), Ok(false), "no news");
-        assert_eq!(heard.offer(a.id(), Some(&seal(&a, 3, &waits(101)))), Err(StatementError::Bounds));
-        assert_eq!(heard.pressure(a.id()), waits(40).pressure);
-        assert_eq!(heard.offer(a.id(), None), Ok(true));
-        assert_eq!(heard.pressure(a.id()), None);
+        let mut cache = Supplements::default();
+        assert_eq!(cache.pressure(a.id()), None);
+        assert_eq!(cache.offer(a.id(), Some(&seal(&a, 1, &with_pressure(40)))), Ok(true));
+        assert_eq!(cache.pressure(a.id()), with_pressure(40).pressure);
+        assert_eq!(cache.offer(a.id(), Some(&seal(&a, 2, &with_pressure(40)))), Ok(false), "no news");
+        assert_eq!(cache.offer(a.id(), Some(&seal(&a, 3, &with_pressure(101)))), Err(StatementError::Bounds));
+        assert_eq!(cache.pressure(a.id()), with_pressure(40).pressure);
+        assert_eq!(cache.offer(a.id(), None), Ok(true));
+        assert_eq!(cache.pressure(a.id()), None);
     }
 
     #[test]
-    fn what_is_not_well_is_told_and_cut_to_a_bound() {
+    fn node_condition_is_published_and_truncated() {
         let a = key(1);
-        let mut heard = Supplements::default();
+        let mut cache = Supplements::default();
         let machines: BTreeSet<MachineId> = (0..40).map(|id| MachineId([id; 16])).collect();
         let volumes = BTreeSet::from([VolumeId([3; 16])]);
         let (clock_ahead_ms, certificate_ends_ms) = (Some(-5_000), Some(7));
-        let ailing = Ailing { machines, more_machines: 1, volumes, clock_ahead_ms, certificate_ends_ms };
-        let text = seal(&a, 1, &Supplement { ailing: ailing.clone(), ..unready(&(0..=u8::MAX).collect::<Vec<_>>()) });
-        assert_eq!(heard.offer(a.id(), Some(&text)), Ok(true), "{} letters", text.len());
-        let told = heard.ailing(a.id()).unwrap();
-        assert_eq!((told.machines.len(), told.more_machines), (AILING_MACHINES_MAX, 9));
+        let condition = NodeCondition { machines, more_machines: 1, volumes, clock_ahead_ms, certificate_ends_ms };
+        let text =
+            seal(&a, 1, &Supplement { condition: condition.clone(), ..unready(&(0..=u8::MAX).collect::<Vec<_>>()) });
+        assert_eq!(cache.offer(a.id(), Some(&text)), Ok(true), "{} letters", text.len());
+        let record = cache.condition(a.id()).unwrap();
+        assert_eq!((record.machines.len(), record.more_machines), (UNHEALTHY_MACHINES_MAX, 9));
         assert_eq!(
-            (&told.volumes, told.clock_ahead_ms, told.certificate_ends_ms),
-            (&ailing.volumes, Some(-5_000), Some(7))
+            (&record.volumes, record.clock_ahead_ms, record.certificate_ends_ms),
+            (&condition.volumes, Some(-5_000), Some(7))
         );
         let mut forged: SupplementV2 = wire::decode(&unhex(&text).unwrap()).unwrap();
         (forged.machines, forged.sequence) = (vec![], 2);
-        assert_eq!(heard.offer(a.id(), Some(&hex(&wire::encode(&forged)))), Err(StatementError::Forged));
+        assert_eq!(cache.offer(a.id(), Some(&hex(&wire::encode(&forged)))), Err(StatementError::Forged));
         // Without problems it uses the first format again, which every version reads.
-        let well = seal(&a, 3, &unready(&[1]));
-        assert!(wire::decode::<SupplementV1>(&unhex(&well).unwrap()).is_ok());
-        assert_eq!(heard.offer(a.id(), Some(&well)), Ok(true));
-        assert_eq!(heard.ailing(a.id()), Some(&Ailing::default()));
+        let healthy = seal(&a, 3, &unready(&[1]));
+        assert!(wire::decode::<SupplementV1>(&unhex(&healthy).unwrap()).is_ok());
+        assert_eq!(cache.offer(a.id(), Some(&healthy)), Ok(true));
+        assert_eq!(cache.condition(a.id()), Some(&NodeCondition::default()));
     }
 
     #[test]
-    fn the_largest_facts_of_a_host_fit_and_other_text_than_a_kernels_is_refused() {
+    fn largest_host_facts_fit_and_invalid_kernel_is_rejected() {
         let (a, other) = (key(1), NodeId([2; 32]));
-        let (anchors, relayed) = (vec![other; ANCHORS_MAX], vec![(other, other); RELAYED_TOLD_MAX]);
-        let hidden = Hidden { address: "[2001:db8::1]:7420".parse().unwrap(), anchors, relayed };
+        let (anchors, relayed) = (vec![other; ANCHORS_MAX], vec![(other, other); RELAYED_REPORTED_MAX]);
+        let hidden = NatInfo { address: "[2001:db8::1]:7420".parse().unwrap(), anchors, relayed };
         let host = HostFacts {
             kernel: "6".repeat(KERNEL_BYTES_MAX),
             is_reboot_due: true,
-            hidden: Some(hidden.clone()),
+            nat: Some(hidden.clone()),
             hypervisor: Some(Hypervisor {
                 processor: "x".repeat(crate::model::PROCESSOR_BYTES_MAX),
                 ..Hypervisor::default()
             }),
         };
         let (machines, volumes) = (0..99).map(|id| (MachineId([id; 16]), VolumeId([id; 16]))).unzip();
-        let ailing = Ailing { machines, volumes, ..Ailing::default() };
-        let mut full = Supplement { host, ailing, ..unready(&(0..=u8::MAX).collect::<Vec<_>>()) };
-        let mut heard = Supplements::default();
-        assert_eq!(heard.offer(a.id(), Some(&seal(&a, 1, &full))), Ok(true));
-        assert_eq!(heard.hidden().collect::<Vec<_>>(), [(a.id(), &hidden)]);
+        let condition = NodeCondition { machines, volumes, ..NodeCondition::default() };
+        let mut full = Supplement { host, condition, ..unready(&(0..=u8::MAX).collect::<Vec<_>>()) };
+        let mut cache = Supplements::default();
+        assert_eq!(cache.offer(a.id(), Some(&seal(&a, 1, &full))), Ok(true));
+        assert_eq!(cache.behind_nat().collect::<Vec<_>>(), [(a.id(), &hidden)]);
         full.host.kernel = "\u{1b}[2J".into();
-        assert_eq!(heard.offer(a.id(), Some(&seal(&a, 2, &full))), Err(StatementError::Bounds));
+        assert_eq!(cache.offer(a.id(), Some(&seal(&a, 2, &full))), Err(StatementError::Bounds));
     }
 
     #[test]
-    fn lies_are_refused_and_silence_means_ready() {
+    fn forged_supplement_is_rejected_and_absent_means_ready() {
         let a = key(1);
-        let mut heard = Supplements::default();
+        let mut cache = Supplements::default();
         let many: Vec<u8> = (0..=u8::MAX).collect();
-        let text = seal(&a, 1, &Supplement { pressure: waits(100).pressure, ..unready(&many) });
-        assert_eq!(heard.offer(a.id(), Some(&text)), Ok(true), "{} letters", text.len());
+        let text = seal(&a, 1, &Supplement { pressure: with_pressure(100).pressure, ..unready(&many) });
+        assert_eq!(cache.offer(a.id(), Some(&text)), Ok(true), "{} letters", text.len());
         let mut forged: SupplementV1 = wire::decode(&unhex(&text).unwrap()).unwrap();
         forged.unready = vec![];
-        assert_eq!(heard.offer(a.id(), Some(&hex(&wire::encode(&forged)))), Err(StatementError::Forged));
-        assert_eq!(heard.offer(a.id(), Some("xy")), Err(StatementError::Text));
-        assert!(matches!(heard.offer(a.id(), Some(&"00".repeat(5_000))), Err(StatementError::Oversized(5_000))));
-        assert_eq!([heard.offer(a.id(), None), heard.offer(a.id(), None)], [Ok(true), Ok(false)]);
+        assert_eq!(cache.offer(a.id(), Some(&hex(&wire::encode(&forged)))), Err(StatementError::Forged));
+        assert_eq!(cache.offer(a.id(), Some("xy")), Err(StatementError::InvalidHex));
+        assert!(matches!(cache.offer(a.id(), Some(&"00".repeat(5_000))), Err(StatementError::Oversized(5_000))));
+        assert_eq!([cache.offer(a.id(), None), cache.offer(a.id(), None)], [Ok(true), Ok(false)]);
     }
 }

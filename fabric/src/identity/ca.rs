@@ -13,7 +13,7 @@ use super::{IdentityError, certificate};
 use crate::ids::{Digest, NodeId};
 use crate::limits::CERTIFICATE_BACKDATE;
 use crate::model::{Role, Tombstone};
-use crate::seams::{Entropy, draw};
+use crate::seams::{Entropy, random_bytes};
 
 /// Lifetime in a CA certificate. CAs are rotated by the list of trusted CAs, not by this date.
 const CA_TTL: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
@@ -33,9 +33,9 @@ impl fmt::Debug for CaKey {
 }
 
 /// A public key whose private key is on another node.
-struct Foreign([u8; 32]);
+struct RemotePublicKey([u8; 32]);
 
-impl PublicKeyData for Foreign {
+impl PublicKeyData for RemotePublicKey {
     fn der_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -62,7 +62,7 @@ fn serial(parts: &[&[u8]]) -> SerialNumber {
     SerialNumber::from_slice(&bytes)
 }
 
-fn validity(params: &mut CertificateParams, now: Duration, ttl: Duration) {
+fn set_validity(params: &mut CertificateParams, now: Duration, ttl: Duration) {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let now = now.min(TIME_MAX);
     params.not_before = epoch + Duration::from_secs(now.saturating_sub(CERTIFICATE_BACKDATE).as_secs());
@@ -72,9 +72,9 @@ fn validity(params: &mut CertificateParams, now: Duration, ttl: Duration) {
 impl CaKey {
     /// Draws a new CA. `now` is wall time since the Unix epoch.
     pub fn generate(entropy: &dyn Entropy, now: Duration) -> Self {
-        let pair = Pair::from_seed(draw(entropy));
+        let pair = Pair::from_seed(random_bytes(entropy));
         let mut params = Self::params(&pair);
-        validity(&mut params, now, CA_TTL);
+        set_validity(&mut params, now, CA_TTL);
         let certificate = params.self_signed(&pair).expect("these parameters make a certificate").der().to_vec();
         CaKey { pair, certificate }
     }
@@ -121,7 +121,7 @@ impl CaKey {
     /// A certificate (DER) for the node with `public_key`, valid from a few minutes before `now` (wall time since the
     /// Unix epoch) until `ttl` after it. The same inputs give the same bytes.
     pub fn issue(&self, public_key: &[u8; 32], role: Role, now: Duration, ttl: Duration) -> Vec<u8> {
-        let node = NodeId::of_public_key(public_key);
+        let node = NodeId::from_public_key(public_key);
         let names = vec![certificate::server_name(node), certificate::role_name(role)];
         let mut params = CertificateParams::new(names).expect("hexadecimal labels are DNS names");
         params.distinguished_name = rcgen::DistinguishedName::new();
@@ -130,9 +130,9 @@ impl CaKey {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let stamp = [now.as_nanos().to_le_bytes(), ttl.as_nanos().to_le_bytes()].concat();
         params.serial_number = Some(serial(&[b"node", public_key, &[role as u8], &stamp]));
-        validity(&mut params, now, ttl);
+        set_validity(&mut params, now, ttl);
         let issuer = Issuer::new(Self::params(&self.pair), &self.pair);
-        let certificate = params.signed_by(&Foreign(*public_key), &issuer);
+        let certificate = params.signed_by(&RemotePublicKey(*public_key), &issuer);
         certificate.expect("these parameters make a certificate").der().to_vec()
     }
 

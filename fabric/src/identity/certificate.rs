@@ -13,10 +13,10 @@ const ED25519_OID: &str = "1.3.101.112";
 
 /// The algorithm and the head of the signature's bit string. No signature covers these bytes, so the parser must
 /// compare them exactly.
-const BEFORE_SIGNATURE: [u8; 10] = *b"\x30\x05\x06\x03\x2b\x65\x70\x03\x41\x00";
+const SIGNATURE_PREFIX: [u8; 10] = *b"\x30\x05\x06\x03\x2b\x65\x70\x03\x41\x00";
 
 /// The contents of a certificate, not yet verified.
-pub(super) struct Parsed {
+pub(super) struct ParsedCertificate {
     /// Subject's raw Ed25519 public key.
     pub(super) public_key: [u8; 32],
     /// DNS names in order.
@@ -26,7 +26,7 @@ pub(super) struct Parsed {
     /// Seconds since the Unix epoch.
     pub(super) not_after: i64,
     /// The bytes that are signed.
-    pub(super) signed: Vec<u8>,
+    pub(super) signed_bytes: Vec<u8>,
     /// Their signature.
     pub(super) signature: Vec<u8>,
 }
@@ -47,13 +47,13 @@ pub(super) fn role_name(role: Role) -> String {
 }
 
 /// The node that a server name stands for; none when the name does not have the form of [`server_name`].
-pub(crate) fn node_of(name: &str) -> Option<NodeId> {
+pub(crate) fn parse_server_name(name: &str) -> Option<NodeId> {
     let (head, tail) = name.strip_suffix(".node.smartnode")?.split_once('.')?;
     format!("{head}{tail}").parse().ok().filter(|_| head.len() == 32)
 }
 
 /// Reads a certificate.
-pub(super) fn parse(der: &[u8]) -> Result<Parsed, IdentityError> {
+pub(super) fn parse(der: &[u8]) -> Result<ParsedCertificate, IdentityError> {
     if der.len() > CERTIFICATE_BYTES_MAX {
         return Err(IdentityError::Malformed("it is too large"));
     }
@@ -68,7 +68,7 @@ pub(super) fn parse(der: &[u8]) -> Result<Parsed, IdentityError> {
         return Err(IdentityError::Malformed("it is not of Ed25519"));
     }
     let signature = cert.signature_value.data.as_ref();
-    if der.strip_suffix(signature).is_none_or(|head| !head.ends_with(&BEFORE_SIGNATURE)) {
+    if der.strip_suffix(signature).is_none_or(|head| !head.ends_with(&SIGNATURE_PREFIX)) {
         return Err(IdentityError::Malformed("its signature is not in the canonical form"));
     }
     let public_key = tbs.subject_pki.subject_public_key.data.as_ref();
@@ -88,27 +88,27 @@ pub(super) fn parse(der: &[u8]) -> Result<Parsed, IdentityError> {
             _ => {}
         }
     }
-    Ok(Parsed {
+    Ok(ParsedCertificate {
         public_key: public_key.try_into().map_err(|_| IdentityError::Malformed("its key is not of 32 bytes"))?,
         names,
         not_before: tbs.validity.not_before.timestamp(),
         not_after: tbs.validity.not_after.timestamp(),
-        signed: tbs.as_ref().to_vec(),
+        signed_bytes: tbs.as_ref().to_vec(),
         signature: signature.to_vec(),
     })
 }
 
-impl Parsed {
+impl ParsedCertificate {
     /// The node and role that the certificate names. Both names must be exactly those that follow from the key and a
     /// role.
     pub(super) fn subject(&self) -> Result<(NodeId, Role), IdentityError> {
-        let node = NodeId::of_public_key(&self.public_key);
+        let node = NodeId::from_public_key(&self.public_key);
         let [name, role] = &self.names[..] else { return Err(IdentityError::Malformed("it names no node")) };
         if *name != server_name(node) {
-            let found = node_of(name).ok_or(IdentityError::Malformed("its name is not of a node"))?;
-            return Err(IdentityError::OtherNode { found, want: node });
+            let found = parse_server_name(name).ok_or(IdentityError::Malformed("its name is not of a node"))?;
+            return Err(IdentityError::WrongNode { found, want: node });
         }
-        let role = [Role::Voter, Role::Worker].into_iter().find(|known| *role == role_name(*known));
+        let role = [Role::Voter, Role::Worker].into_iter().find(|candidate| *role == role_name(*candidate));
         Ok((node, role.ok_or(IdentityError::Malformed("its role is unknown"))?))
     }
 }

@@ -59,9 +59,9 @@ impl Credentials {
     /// # Errors
     /// When the certificate is not for this key or not issued by this CA. An expired certificate is accepted.
     pub fn new(key: NodeKey, cert_der: Vec<u8>, ca: Vec<u8>) -> Result<Self, IdentityError> {
-        let peer = Trust::new([ca.clone()])?.verify_any_age(&cert_der)?;
+        let peer = Trust::new([ca.clone()])?.verify_allow_expired(&cert_der)?;
         if peer.id != key.id() {
-            return Err(IdentityError::OtherNode { found: peer.id, want: key.id() });
+            return Err(IdentityError::WrongNode { found: peer.id, want: key.id() });
         }
         let parsed = certificate::parse(&cert_der)?;
         let (not_before, not_after) = (parsed.not_before, parsed.not_after);

@@ -9,7 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::IdentityError;
 use crate::ids::NodeId;
 use crate::records;
-use crate::seams::{Disk, Entropy, draw};
+use crate::seams::{Disk, Entropy, random_bytes};
 use crate::wire;
 
 /// All bytes of a PKCS#8 v1 Ed25519 key before its seed (RFC 8410).
@@ -82,7 +82,7 @@ impl fmt::Debug for NodeKey {
 impl NodeKey {
     /// Draws a new key.
     pub fn generate(entropy: &dyn Entropy) -> Self {
-        NodeKey(Arc::new(Pair::from_seed(draw(entropy))))
+        NodeKey(Arc::new(Pair::from_seed(random_bytes(entropy))))
     }
 
     /// The key in `node.key`, or none when there is none yet.
@@ -126,7 +126,7 @@ impl NodeKey {
 
     /// The node's id: blake3 of the public key.
     pub fn id(&self) -> NodeId {
-        NodeId::of_public_key(&self.public_key())
+        NodeId::from_public_key(&self.public_key())
     }
 
     /// Ed25519 signature (64 bytes).

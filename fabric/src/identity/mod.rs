@@ -24,7 +24,7 @@ pub use credentials::{Credentials, FILE as CERTIFICATE_FILE};
 pub use key::{FILE as KEY_FILE, NodeKey};
 pub use trust::{FILE as TRUST_FILE, SharedTrust, Trust};
 
-pub(crate) use certificate::{node_of as wanted_node, server_name};
+pub(crate) use certificate::{parse_server_name as wanted_node, server_name};
 
 /// Why a key or certificate was refused.
 #[derive(Debug, Error)]
@@ -37,7 +37,7 @@ pub enum IdentityError {
     Untrusted,
     /// It names another node than the expected one, or than the one that its own key gives.
     #[error("certificate of node {found:?}, expected node {want:?}")]
-    OtherNode {
+    WrongNode {
         /// The node that the certificate names.
         found: NodeId,
         /// The expected node.
@@ -50,7 +50,7 @@ pub enum IdentityError {
     #[error("a worker answers there, which admits nobody: join by the address of a voter")]
     Worker,
     /// It has run out.
-    #[error("certificate expired {} ago: it must be renewed (or this node's clock is ahead)", words(.0))]
+    #[error("certificate expired {} ago: it must be renewed (or this node's clock is ahead)", format_duration(.0))]
     Expired(Duration),
     /// The token was made by another cluster than that of the answering node.
     #[error(
@@ -67,7 +67,7 @@ pub enum IdentityError {
     ForgedTombstone(NodeId),
     /// A limit was exceeded.
     #[error("{0}")]
-    Bound(&'static str),
+    LimitExceeded(&'static str),
     /// A stored record cannot be read.
     #[error("{file} is damaged")]
     Damaged {
@@ -88,7 +88,7 @@ pub enum IdentityError {
     },
 }
 
-fn words(span: &Duration) -> String {
+fn format_duration(span: &Duration) -> String {
     crate::human::duration(*span)
 }
 

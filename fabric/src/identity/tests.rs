@@ -10,7 +10,7 @@ fn ca() -> CaKey {
     CaKey::generate(&KernelEntropy, NOW)
 }
 
-fn trusting(ca: &CaKey) -> Trust {
+fn trust_store(ca: &CaKey) -> Trust {
     Trust::new([ca.cert_der().to_vec()]).unwrap()
 }
 
@@ -19,42 +19,42 @@ fn key() -> NodeKey {
 }
 
 #[test]
-fn a_certificate_tells_who_a_node_is() {
+fn certificate_identifies_node_and_role() {
     let (ca, key) = (ca(), key());
     let certificate = ca.issue(&key.public_key(), Role::Worker, NOW, TTL);
     assert_eq!(certificate, ca.issue(&key.public_key(), Role::Worker, NOW, TTL), "issuing is deterministic");
-    let peer = trusting(&ca).verify(&certificate, NOW).unwrap();
+    let peer = trust_store(&ca).verify(&certificate, NOW).unwrap();
     assert_eq!((peer.id, peer.role), (key.id(), Role::Worker));
 }
 
 #[test]
 fn another_clusters_certificate_is_refused() {
     let certificate = ca().issue(&key().public_key(), Role::Voter, NOW, TTL);
-    assert!(matches!(trusting(&ca()).verify(&certificate, NOW), Err(IdentityError::Untrusted)));
+    assert!(matches!(trust_store(&ca()).verify(&certificate, NOW), Err(IdentityError::Untrusted)));
 }
 
 #[test]
-fn age_is_judged_by_the_time_that_is_passed_in() {
+fn expiry_is_checked_against_the_given_time() {
     let ca = ca();
     let certificate = ca.issue(&key().public_key(), Role::Voter, NOW, TTL);
-    let trust = trusting(&ca);
+    let trust = trust_store(&ca);
     assert!(trust.verify(&certificate, NOW - Duration::from_secs(60)).is_ok(), "clocks differ a little");
     assert!(trust.verify(&certificate, NOW - 40 * DAY).is_ok(), "its issuer's clock was ahead, or ours is behind");
     assert!(matches!(trust.verify(&certificate, NOW + TTL + DAY), Err(IdentityError::Expired(ago)) if ago == DAY));
-    assert!(trust.verify_any_age(&certificate).is_ok());
+    assert!(trust.verify_allow_expired(&certificate).is_ok());
 }
 
 #[test]
-fn a_ca_certificate_is_no_node() {
+fn ca_certificate_is_rejected_as_node_certificate() {
     let ca = ca();
-    assert!(matches!(trusting(&ca).verify(ca.cert_der(), NOW), Err(IdentityError::Malformed(_))));
+    assert!(matches!(trust_store(&ca).verify(ca.cert_der(), NOW), Err(IdentityError::Malformed(_))));
 }
 
 #[test]
-fn every_changed_byte_of_a_certificate_is_refused_and_none_panics() {
+fn corrupt_certificates_are_rejected_without_panic() {
     let ca = ca();
     let certificate = ca.issue(&key().public_key(), Role::Voter, NOW, TTL);
-    let trust = trusting(&ca);
+    let trust = trust_store(&ca);
     for at in 0..certificate.len() {
         let mut bad = certificate.clone();
         bad[at] ^= 0x11;
@@ -64,29 +64,29 @@ fn every_changed_byte_of_a_certificate_is_refused_and_none_panics() {
 }
 
 #[test]
-fn a_removed_node_is_refused_and_forgeries_remove_nobody() {
+fn only_a_valid_tombstone_revokes_a_node() {
     let (ca, key) = (ca(), key());
     let certificate = ca.issue(&key.public_key(), Role::Voter, NOW, TTL);
-    let mut trust = trusting(&ca);
+    let mut trust = trust_store(&ca);
     let before = trust.digest();
     let forged = self::ca().tombstone(key.id(), 7);
     assert!(matches!(trust.merge([forged]), Err(IdentityError::ForgedTombstone(_))));
-    let stone = ca.tombstone(key.id(), 7);
-    assert_eq!(trust.merge([stone.clone()]).unwrap(), 1);
-    assert_eq!(trust.merge([stone]).unwrap(), 0);
+    let tombstone = ca.tombstone(key.id(), 7);
+    assert_eq!(trust.merge([tombstone.clone()]).unwrap(), 1);
+    assert_eq!(trust.merge([tombstone]).unwrap(), 0);
     assert_ne!(trust.digest(), before);
     assert!(matches!(trust.verify(&certificate, NOW), Err(IdentityError::Removed(id)) if id == key.id()));
 }
 
 #[test]
-fn what_is_saved_is_found_again() {
+fn identity_files_round_trip() {
     let directory = tempfile::tempdir().unwrap();
     let disk = Directory::open(directory.path()).unwrap();
     let key = NodeKey::load_or_generate(&disk, &KernelEntropy).unwrap();
     assert_eq!(NodeKey::load_or_generate(&disk, &KernelEntropy).unwrap().id(), key.id());
 
     let ca = ca();
-    let mut trust = trusting(&ca);
+    let mut trust = trust_store(&ca);
     trust.merge([ca.tombstone(self::key().id(), 9)]).unwrap();
     trust.save(&disk).unwrap();
     assert_eq!(Trust::load(&disk).unwrap().unwrap().digest(), trust.digest());
@@ -100,10 +100,10 @@ fn what_is_saved_is_found_again() {
 }
 
 #[test]
-fn a_ca_survives_the_ledger_and_its_parts_must_fit() {
+fn ca_is_restored_only_from_matching_parts() {
     let ca = ca();
-    let again = CaKey::from_parts(ca.cert_der().to_vec(), &ca.key_pkcs8()).unwrap();
-    assert_eq!(again.fingerprint(), ca.fingerprint());
+    let restored = CaKey::from_parts(ca.cert_der().to_vec(), &ca.key_pkcs8()).unwrap();
+    assert_eq!(restored.fingerprint(), ca.fingerprint());
     assert!(CaKey::from_parts(ca.cert_der().to_vec(), &self::ca().key_pkcs8()).is_err());
     assert!(CaKey::from_parts(ca.cert_der().to_vec(), b"nonsense").is_err());
 }
@@ -113,16 +113,16 @@ fn credentials_of_another_key_are_refused() {
     let ca = ca();
     let certificate = ca.issue(&key().public_key(), Role::Voter, NOW, TTL);
     let error = Credentials::new(key(), certificate, ca.cert_der().to_vec()).unwrap_err();
-    assert!(matches!(error, IdentityError::OtherNode { .. }));
+    assert!(matches!(error, IdentityError::WrongNode { .. }));
 }
 
 #[test]
-fn a_ca_survives_its_pem_file() {
+fn cas_round_trip_through_pem() {
     let (one, other) = (ca(), ca());
     let trust = Trust::new([one.cert_der().to_vec(), other.cert_der().to_vec()]).unwrap();
     let text = trust.to_pem();
-    let again = Trust::from_pem(&format!("a comment\n{text}")).unwrap();
-    assert_eq!(again.cas().collect::<Vec<_>>(), [one.cert_der(), other.cert_der()]);
+    let restored = Trust::from_pem(&format!("a comment\n{text}")).unwrap();
+    assert_eq!(restored.cas().collect::<Vec<_>>(), [one.cert_der(), other.cert_der()]);
     for bad in ["", "nonsense", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"] {
         assert!(Trust::from_pem(bad).is_err(), "{bad:?}");
     }
@@ -130,11 +130,11 @@ fn a_ca_survives_its_pem_file() {
 
 proptest::proptest! {
     #[test]
-    fn no_certificate_and_no_pem_file_panics(
+    fn arbitrary_der_and_pem_never_panic(
         der in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..400),
         text in "(-----BEGIN CERTIFICATE-----\n)?[A-Za-z0-9+/=\n -]{0,200}(\n-----END CERTIFICATE-----)?",
     ) {
-        let trust = trusting(&ca());
+        let trust = trust_store(&ca());
         proptest::prop_assert!(trust.verify(&der, NOW).is_err());
         proptest::prop_assert!(Trust::new([der]).is_err());
         let _ = Trust::from_pem(&text);
@@ -145,9 +145,9 @@ proptest::proptest! {
 fn clients_follow_a_rotation_only_forwards() {
     let cas = [ca(), ca(), ca()];
     let ders = |indexes: &[usize]| indexes.iter().map(|at| cas[*at].cert_der().to_vec()).collect::<Vec<_>>();
-    let updated = |known: &[usize], presented: &[usize]| {
+    let updated = |trusted: &[usize], presented: &[usize]| {
         let chain: Vec<_> = ders(presented).into_iter().flat_map(|ca| [vec![0u8].into(), ca.into()]).collect();
-        let trust = Trust::new(ders(known)).unwrap().updated_by(&chain)?;
+        let trust = Trust::new(ders(trusted)).unwrap().updated_by(&chain)?;
         Some(trust.cas().map(<[u8]>::to_vec).collect::<Vec<_>>())
     };
     assert_eq!(updated(&[0], &[0, 1]), Some(ders(&[0, 1])));

@@ -21,7 +21,7 @@ use crate::wire;
 pub const FILE: &str = "trust";
 
 /// The tag of a certificate in PEM.
-const CERTIFICATE: &str = "CERTIFICATE";
+const PEM_TAG: &str = "CERTIFICATE";
 
 /// The trust that transport, node and gossip share. It is locked only for moments, never across an await.
 pub type SharedTrust = Arc<RwLock<Trust>>;
@@ -71,11 +71,11 @@ impl Trust {
             return Ok(());
         }
         let parsed = certificate::parse(&der)?;
-        if !verify_signature(&parsed.public_key, &parsed.signed, &parsed.signature) {
+        if !verify_signature(&parsed.public_key, &parsed.signed_bytes, &parsed.signature) {
             return Err(IdentityError::Malformed("the CA has not signed itself"));
         }
         if self.cas.len() == CAS_MAX {
-            return Err(IdentityError::Bound("too many CAs are trusted"));
+            return Err(IdentityError::LimitExceeded("too many CAs are trusted"));
         }
         self.cas.push(Ca { der, fingerprint, public_key: parsed.public_key });
         Ok(())
@@ -113,9 +113,9 @@ impl Trust {
     pub fn updated_by(&self, chain: &[CertificateDer<'_>]) -> Option<Trust> {
         let presented = || chain.iter().skip(1).step_by(2);
         let common = presented().find(|ca| self.has_ca(Digest::of(ca)))?;
-        let known = self.cas().skip_while(|ca| *ca != common.as_ref()).map(<[u8]>::to_vec);
+        let trusted = self.cas().skip_while(|ca| *ca != common.as_ref()).map(<[u8]>::to_vec);
         let newer = presented().skip_while(|ca| *ca != common).map(|ca| ca.to_vec());
-        Trust::new(known.chain(newer).collect::<Vec<_>>()).ok().filter(|updated| updated.cas().ne(self.cas()))
+        Trust::new(trusted.chain(newer).collect::<Vec<_>>()).ok().filter(|updated| updated.cas().ne(self.cas()))
     }
 
     /// Trusts the CAs of a PEM file, as [`Trust::to_pem`] writes it.
@@ -124,14 +124,13 @@ impl Trust {
     /// When there is none in it, one is malformed, or there are more than `CAS_MAX`.
     pub fn from_pem(text: &str) -> Result<Self, IdentityError> {
         let blocks = pem::parse_many(text).map_err(|_| IdentityError::Malformed("it is no PEM text"))?;
-        let trust =
-            Trust::new(blocks.into_iter().filter(|block| block.tag() == CERTIFICATE).map(pem::Pem::into_contents))?;
+        let trust = Trust::new(blocks.into_iter().filter(|block| block.tag() == PEM_TAG).map(pem::Pem::into_contents))?;
         if trust.cas.is_empty() { Err(IdentityError::Malformed("there is no certificate in it")) } else { Ok(trust) }
     }
 
     /// The certificates of the trusted CAs as PEM, for clients on other hosts.
     pub fn to_pem(&self) -> String {
-        let blocks: Vec<_> = self.cas().map(|der| pem::Pem::new(CERTIFICATE, der)).collect();
+        let blocks: Vec<_> = self.cas().map(|der| pem::Pem::new(PEM_TAG, der)).collect();
         pem::encode_many_config(&blocks, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF))
     }
 
@@ -171,13 +170,13 @@ impl Trust {
     ///
     /// # Errors
     /// Says what is wrong with it.
-    pub fn verify_any_age(&self, der: &[u8]) -> Result<Peer, IdentityError> {
+    pub fn verify_allow_expired(&self, der: &[u8]) -> Result<Peer, IdentityError> {
         self.authenticate(der).map(|(peer, _)| peer)
     }
 
-    fn authenticate(&self, der: &[u8]) -> Result<(Peer, certificate::Parsed), IdentityError> {
+    fn authenticate(&self, der: &[u8]) -> Result<(Peer, certificate::ParsedCertificate), IdentityError> {
         let parsed = certificate::parse(der)?;
-        let signed_by = |ca: &Ca| verify_signature(&ca.public_key, &parsed.signed, &parsed.signature);
+        let signed_by = |ca: &Ca| verify_signature(&ca.public_key, &parsed.signed_bytes, &parsed.signature);
         if !self.cas.iter().any(signed_by) {
             return Err(IdentityError::Untrusted);
         }
@@ -197,21 +196,22 @@ impl Trust {
     /// At the first one that no trusted CA has signed; those before it are kept.
     pub fn merge(&mut self, tombstones: impl IntoIterator<Item = Tombstone>) -> Result<usize, IdentityError> {
         let mut added = 0;
-        for stone in tombstones {
-            if self.is_removed(stone.node) {
+        for tombstone in tombstones {
+            if self.is_removed(tombstone.node) {
                 continue;
             }
-            let message = tombstone_message(stone.node, stone.removed_ms);
-            let signed =
-                |ca: &Ca| ca.fingerprint == stone.ca && verify_signature(&ca.public_key, &message, &stone.signature);
+            let message = tombstone_message(tombstone.node, tombstone.removed_ms);
+            let signed = |ca: &Ca| {
+                ca.fingerprint == tombstone.ca && verify_signature(&ca.public_key, &message, &tombstone.signature)
+            };
             if !self.cas.iter().any(signed) {
-                return Err(IdentityError::ForgedTombstone(stone.node));
+                return Err(IdentityError::ForgedTombstone(tombstone.node));
             }
-            self.tombstones.insert(stone.node, stone);
+            self.tombstones.insert(tombstone.node, tombstone);
             added += 1;
             if self.tombstones.len() > TOMBSTONES_MAX {
-                let oldest = self.tombstones.values().min_by_key(|stone| (stone.removed_ms, stone.node));
-                let oldest = oldest.map(|stone| stone.node).expect("there are more than the bound");
+                let oldest = self.tombstones.values().min_by_key(|tombstone| (tombstone.removed_ms, tombstone.node));
+                let oldest = oldest.map(|tombstone| tombstone.node).expect("there are more than the bound");
                 self.tombstones.remove(&oldest);
             }
         }

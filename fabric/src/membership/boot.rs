@@ -47,8 +47,8 @@ mod tests {
     use std::time::Duration;
 
     #[derive(Debug)]
-    struct Stuck(u64);
-    impl Clock for Stuck {
+    struct FixedClock(u64);
+    impl Clock for FixedClock {
         fn boottime(&self) -> Duration {
             Duration::ZERO
         }
@@ -61,14 +61,14 @@ mod tests {
     fn stamps_grow_even_when_the_clock_goes_back() {
         let directory = tempfile::tempdir().unwrap();
         let disk = Directory::open(directory.path()).unwrap();
-        let stamps = [5_000, 5_000, 10, 9_000].map(|wall| boot_stamp(&disk, &Stuck(wall)).unwrap());
+        let stamps = [5_000, 5_000, 10, 9_000].map(|wall| boot_stamp(&disk, &FixedClock(wall)).unwrap());
         assert_eq!(stamps, [5_000, 5_001, 5_002, 9_000]);
         let good = disk.read(FILE).unwrap().unwrap();
         for at in 0..good.len() {
-            let mut rotten = good.clone();
-            rotten[at] ^= 1 << (at % 8);
-            disk.write(FILE, &rotten).unwrap();
-            let error = boot_stamp(&disk, &Stuck(1)).expect_err("a flipped bit is noticed");
+            let mut corrupt = good.clone();
+            corrupt[at] ^= 1 << (at % 8);
+            disk.write(FILE, &corrupt).unwrap();
+            let error = boot_stamp(&disk, &FixedClock(1)).expect_err("a flipped bit is noticed");
             assert!(error.kind() == io::ErrorKind::InvalidData && error.to_string().contains("boot"), "{error}");
         }
     }

@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::health::Health;
-use super::identity::{FUTURE_MAX, Guarded, Identity};
+use super::identity::{FUTURE_MAX, GuardedCodec, Identity};
 use super::timing::*;
 use super::{Change, Counters, Member, State};
 use crate::ids::NodeId;
@@ -38,11 +38,11 @@ pub enum Input {
     /// A datagram and its sender, as the transport authenticated it.
     Datagram(NodeId, Bytes),
     /// A peer to contact when this node lacks members.
-    Learn(NodeId, SocketAddr),
+    AddPeer(NodeId, SocketAddr),
     /// This node's new address.
-    Readdress(SocketAddr),
+    SetAddress(SocketAddr),
     /// The incarnation by which members know this node.
-    Outbid(u64),
+    Supersede(u64),
     /// The node was removed from the cluster.
     Remove(NodeId),
     /// Say goodbye, then fall silent.
@@ -64,27 +64,27 @@ pub struct Outgoing {
 enum Timer {
     Foca(foca::Timer<Identity>),
     /// A verdict (the end of a suspicion) that was postponed once.
-    Verdict(foca::Timer<Identity>),
+    PostponedDown(foca::Timer<Identity>),
     /// Tell a suspect that it is suspected.
-    Doubt(Identity, foca::Incarnation, u8),
+    NotifySuspect(Identity, foca::Incarnation, u8),
     /// Look for members.
-    Seek,
+    Discover,
     /// Spread news that came too soon after the last news.
     Spread,
 }
 
 /// Collects the actions that foca asks for.
 #[derive(Debug, Default)]
-struct Sink {
+struct Actions {
     send: Vec<(Identity, Bytes)>,
     timers: Vec<(Duration, foca::Timer<Identity>)>,
     touched: BTreeSet<NodeId>,
-    news: bool,
+    has_updates: bool,
     idle: bool,
     rejoined: bool,
 }
 
-impl foca::Runtime<Identity> for Sink {
+impl foca::Runtime<Identity> for Actions {
     fn notify(&mut self, notification: foca::Notification<'_, Identity>) {
         use foca::Notification::*;
         match notification {
@@ -93,7 +93,7 @@ impl foca::Runtime<Identity> for Sink {
             MemberUp(id) | MemberDown(id) | Rename(id, _) => drop(self.touched.insert(id.node)),
             Active | Defunct => {}
         }
-        self.news = true;
+        self.has_updates = true;
     }
     fn send_to(&mut self, to: Identity, data: &[u8]) {
         self.send.push((to, Bytes::copy_from_slice(data)));
@@ -105,25 +105,25 @@ impl foca::Runtime<Identity> for Sink {
 
 /// The state machine of one node's membership.
 pub struct Core {
-    foca: Foca<Identity, Guarded, StdRng, NoCustomBroadcast>,
-    guard: Guarded,
-    sink: Sink,
+    foca: Foca<Identity, GuardedCodec, StdRng, NoCustomBroadcast>,
+    guard: GuardedCodec,
+    actions: Actions,
     rng: StdRng,
     timers: BTreeMap<(Duration, u64), Timer>,
     timer_sequence: u64,
-    seek_at: (Duration, u64),
-    seek_pause: Duration,
-    seeks: u32,
+    discovery_timer: (Duration, u64),
+    discovery_delay: Duration,
+    discovery_count: u32,
     spread_at: Option<Duration>,
     spread_last: Duration,
     remind_at: Duration,
     members: BTreeMap<NodeId, Member>,
     suspects: BTreeMap<NodeId, (Identity, foca::Incarnation)>,
-    book: BTreeMap<NodeId, SocketAddr>,
+    address_book: BTreeMap<NodeId, SocketAddr>,
     health: Health,
-    tuned: (usize, u8),
+    tuned_for: (usize, u8),
     own_counter: foca::Incarnation,
-    left: bool,
+    has_left: bool,
     outgoing: Vec<Outgoing>,
     changes: Vec<Change>,
     counters: Counters,
@@ -147,34 +147,34 @@ impl Core {
         now: Now,
     ) -> Self {
         let own = Identity { node, address, incarnation };
-        let guard = Guarded::new(own.clone());
+        let guard = GuardedCodec::new(own.clone());
         let mut rng = StdRng::from_seed(seed);
         let foca_rng = StdRng::from_seed(rng.random());
         let mut core = Core {
             foca: Foca::new(own, config(1, 0), foca_rng, guard.clone()),
             guard,
-            sink: Sink::default(),
+            actions: Actions::default(),
             rng,
             timers: BTreeMap::new(),
             timer_sequence: 0,
-            seek_at: (now.elapsed, 0),
-            seek_pause: SEEK_MIN,
-            seeks: 0,
+            discovery_timer: (now.elapsed, 0),
+            discovery_delay: DISCOVERY_DELAY_MIN,
+            discovery_count: 0,
             spread_at: None,
             spread_last: Duration::ZERO,
             remind_at: Duration::ZERO,
             members: BTreeMap::new(),
             suspects: BTreeMap::new(),
-            book: peers.into_iter().filter(|(peer, _)| *peer != node).take(NODES_MAX).collect(),
+            address_book: peers.into_iter().filter(|(peer, _)| *peer != node).take(NODES_MAX).collect(),
             health: Health::default(),
-            tuned: (1, 0),
+            tuned_for: (1, 0),
             own_counter: 0,
-            left: false,
+            has_left: false,
             outgoing: Vec::new(),
             changes: Vec::new(),
             counters: Counters::default(),
         };
-        core.seek_at = core.arm(now.elapsed, Timer::Seek);
+        core.discovery_timer = core.arm(now.elapsed, Timer::Discover);
         core
     }
 
@@ -211,22 +211,22 @@ impl Core {
     /// Handles one input.
     pub fn handle(&mut self, now: Now, input: Input) {
         match input {
-            Input::Datagram(from, bytes) => self.datagram(now, from, &bytes),
-            Input::Learn(node, address) => self.learn(node, address),
-            Input::Readdress(address) => {
+            Input::Datagram(from, bytes) => self.handle_datagram(now, from, &bytes),
+            Input::AddPeer(node, address) => self.add_peer(node, address),
+            Input::SetAddress(address) => {
                 let own = self.foca.identity();
                 if address != own.address {
                     let moved = Identity { address, incarnation: own.incarnation + 1, ..own.clone() };
-                    self.come_back_as(now, moved);
+                    self.rejoin_as(now, moved);
                 }
             }
-            Input::Outbid(known) => {
+            Input::Supersede(observed) => {
                 let own = self.foca.identity();
                 // Any member can claim any incarnation, and all nodes would refuse this node beyond this one.
-                let latest = now.wall_ms.saturating_add(FUTURE_MAX.as_millis() as u64);
-                if (own.incarnation + 1..latest).contains(&known) {
-                    let later = Identity { incarnation: known + 1, ..own.clone() };
-                    self.come_back_as(now, later);
+                let limit = now.wall_ms.saturating_add(FUTURE_MAX.as_millis() as u64);
+                if (own.incarnation + 1..limit).contains(&observed) {
+                    let renewed = Identity { incarnation: observed + 1, ..own.clone() };
+                    self.rejoin_as(now, renewed);
                 }
             }
             Input::Remove(node) => self.remove(now, node),
@@ -234,11 +234,11 @@ impl Core {
         }
     }
 
-    fn come_back_as(&mut self, now: Now, identity: Identity) {
-        if !self.left {
-            let result = self.foca.change_identity(identity, &mut self.sink);
-            self.settle(now, result, true);
-            self.seek_now(now);
+    fn rejoin_as(&mut self, now: Now, identity: Identity) {
+        if !self.has_left {
+            let result = self.foca.change_identity(identity, &mut self.actions);
+            self.apply_actions(now, result, true);
+            self.discover_now(now);
         }
     }
 
@@ -251,11 +251,11 @@ impl Core {
                 break;
             }
             let timer = entry.remove();
-            let late = now.elapsed.saturating_sub(due) > LATE;
+            let late = now.elapsed.saturating_sub(due) > TIMER_LAG_MAX;
             if late && !matches!(timer, Timer::Foca(foca::Timer::RemoveDown(_))) {
-                self.health.distress();
+                self.health.mark_degraded();
             }
-            if !self.left {
+            if !self.has_left {
                 self.fire_one(now, timer, late);
             }
         }
@@ -265,30 +265,30 @@ impl Core {
         match timer {
             // foca would declare no node dead here, but would still tell the node that it is dead, which would then
             // rejoin under a new incarnation for nothing.
-            Timer::Foca(ref timer) | Timer::Verdict(ref timer) if self.is_moot(timer) => {}
-            Timer::Foca(verdict @ foca::Timer::ChangeSuspectToDown { .. }) if late => {
-                if let foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. } = &verdict {
-                    self.doubt(now, &member_id.clone(), *incarnation, 1);
+            Timer::Foca(ref timer) | Timer::PostponedDown(ref timer) if self.is_refuted(timer) => {}
+            Timer::Foca(expiry @ foca::Timer::ChangeSuspectToDown { .. }) if late => {
+                if let foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. } = &expiry {
+                    self.notify_suspect(now, &member_id.clone(), *incarnation, 1);
                 }
-                self.arm(now.elapsed + APPEAL, Timer::Verdict(verdict));
+                self.arm(now.elapsed + SUSPICION_GRACE, Timer::PostponedDown(expiry));
             }
-            Timer::Foca(timer) | Timer::Verdict(timer) => {
+            Timer::Foca(timer) | Timer::PostponedDown(timer) => {
                 let probe = matches!(timer, foca::Timer::ProbeRandomMember(_));
-                let forgets = matches!(timer, foca::Timer::RemoveDown(_));
-                let result = self.foca.handle_timer(timer, &mut self.sink);
+                let removes_member = matches!(timer, foca::Timer::RemoveDown(_));
+                let result = self.foca.handle_timer(timer, &mut self.actions);
                 if probe {
-                    let failed = self.sink.timers.iter().find_map(|(_, timer)| match timer {
+                    let failed = self.actions.timers.iter().find_map(|(_, timer)| match timer {
                         foca::Timer::ChangeSuspectToDown { member_id, .. } => Some(member_id.node),
                         _ => None,
                     });
                     self.counters.probes += 1;
                     self.counters.probes_failed += u64::from(failed.is_some());
-                    self.health.period(failed);
+                    self.health.end_period(failed);
                 }
-                self.settle(now, result, forgets);
+                self.apply_actions(now, result, removes_member);
             }
-            Timer::Doubt(suspect, counter, left) => self.doubt(now, &suspect, counter, left),
-            Timer::Seek => self.seek(now),
+            Timer::NotifySuspect(suspect, counter, remaining) => self.notify_suspect(now, &suspect, counter, remaining),
+            Timer::Discover => self.discover(now),
             Timer::Spread => {
                 self.spread_at = None;
                 self.spread(now);
@@ -297,64 +297,64 @@ impl Core {
     }
 
     /// Whether this is the verdict on a suspicion that has been refuted.
-    fn is_moot(&self, timer: &foca::Timer<Identity>) -> bool {
+    fn is_refuted(&self, timer: &foca::Timer<Identity>) -> bool {
         let foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         !self.is_suspected(member_id, *incarnation)
     }
 
     fn is_suspected(&self, id: &Identity, counter: foca::Incarnation) -> bool {
-        let accused = FocaMember::new(id.clone(), counter, foca::State::Suspect);
-        self.foca.iter_members().any(|member| *member == accused)
+        let suspect = FocaMember::new(id.clone(), counter, foca::State::Suspect);
+        self.foca.iter_members().any(|member| *member == suspect)
     }
 
-    fn datagram(&mut self, now: Now, from: NodeId, bytes: &[u8]) {
+    fn handle_datagram(&mut self, now: Now, from: NodeId, bytes: &[u8]) {
         self.counters.datagrams_in += 1;
         self.counters.bytes_in += bytes.len() as u64;
-        if self.left {
+        if self.has_left {
             return;
         }
         {
             let mut guard = self.guard.lock();
             (guard.sender, guard.wall_ms) = (from, now.wall_ms);
         }
-        let result = self.foca.handle_data(bytes, &mut self.sink);
+        let result = self.foca.handle_data(bytes, &mut self.actions);
         let suspect = self.members.get(&from).is_some_and(|member| member.state == State::Suspect);
         if suspect {
-            self.sink.touched.insert(from);
+            self.actions.touched.insert(from);
         }
-        self.settle(now, result, false);
+        self.apply_actions(now, result, false);
         if suspect {
-            self.remind(now, from);
+            self.remind_suspect(now, from);
         }
     }
 
     /// Tells a member that sends, and is suspected all the same, of the suspicion. Only its answer or a verdict ends a
     /// suspicion, and no verdict comes if the accuser has died or changed its identity meanwhile.
-    fn remind(&mut self, now: Now, node: NodeId) {
-        let accused =
+    fn remind_suspect(&mut self, now: Now, node: NodeId) {
+        let is_suspect =
             |member: &&FocaMember<Identity>| member.id().node == node && member.state() == foca::State::Suspect;
-        let Some(member) = self.foca.iter_members().find(accused).cloned() else { return };
+        let Some(member) = self.foca.iter_members().find(is_suspect).cloned() else { return };
         // A member that answers without refuting must not keep both sides sending.
         if now.elapsed >= self.remind_at {
             self.remind_at = now.elapsed + PROBE_PERIOD;
-            self.tell(&member.id().clone(), Message::Ping(0), &[member]);
+            self.send_updates(&member.id().clone(), Message::Ping(0), &[member]);
         }
     }
 
     /// Carries out the actions that foca asked for in a call, and publishes the changes.
-    fn settle(&mut self, now: Now, result: Result<(), foca::Error>, look_at_all: bool) {
+    fn apply_actions(&mut self, now: Now, result: Result<(), foca::Error>, sync_all: bool) {
         if let Err(error) = result {
             self.counters.refused += 1;
             tracing::debug!(%error, "membership refused a datagram or timer");
         }
-        for (to, bytes) in std::mem::take(&mut self.sink.send) {
+        for (to, bytes) in std::mem::take(&mut self.actions.send) {
             self.push(to.node, to.address, bytes);
         }
-        let mut touched = std::mem::take(&mut self.sink.touched);
-        for (after, timer) in std::mem::take(&mut self.sink.timers) {
+        let mut touched = std::mem::take(&mut self.actions.touched);
+        for (after, timer) in std::mem::take(&mut self.actions.timers) {
             if let foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. } = &timer {
                 touched.insert(member_id.node);
-                self.accuse(now, member_id, *incarnation);
+                self.start_suspicion(now, member_id, *incarnation);
             }
             if self.timers.len() < TIMERS_MAX || !matches!(timer, foca::Timer::RemoveDown(_)) {
                 self.arm(now.elapsed + after, Timer::Foca(timer));
@@ -364,45 +364,46 @@ impl Core {
             let mut guard = self.guard.lock();
             // Most statements tell nothing new. Looking at all members for each would be most of the work in a large
             // fabric.
-            let told = guard.told.drain(..).filter(|(id, state)| !is_shown(&self.members, id, State::from(*state)));
-            touched.extend(told.map(|(id, _)| id.node));
+            let updates =
+                guard.updates.drain(..).filter(|(id, state)| !is_published(&self.members, id, State::from(*state)));
+            touched.extend(updates.map(|(id, _)| id.node));
             guard.own_counter
         };
         if counter > self.own_counter {
-            self.health.distress();
+            self.health.mark_degraded();
         }
         self.own_counter = counter;
-        let (news, idle, rejoined) = (self.sink.news, self.sink.idle, self.sink.rejoined);
-        (self.sink.news, self.sink.idle, self.sink.rejoined) = (false, false, false);
+        let (has_updates, idle, rejoined) = (self.actions.has_updates, self.actions.idle, self.actions.rejoined);
+        (self.actions.has_updates, self.actions.idle, self.actions.rejoined) = (false, false, false);
         self.counters.rejoins += u64::from(rejoined);
-        match look_at_all {
-            true => self.look(now),
+        match sync_all {
+            true => self.sync_all_members(now),
             false if touched.is_empty() => {}
-            false => self.look_at(now, touched),
+            false => self.sync_members(now, touched),
         }
-        if news {
+        if has_updates {
             self.spread(now);
         }
         if idle || rejoined {
-            self.seek_now(now);
+            self.discover_now(now);
         }
         self.tune();
     }
 
     /// Publishes foca's present view of all nodes.
-    fn look(&mut self, now: Now) {
+    fn sync_all_members(&mut self, now: Now) {
         let members: Vec<FocaMember<Identity>> = self.foca.iter_membership_state().cloned().collect();
         let mut all: BTreeSet<NodeId> = members.iter().map(|member| member.id().node).collect();
-        all.retain(|node| self.is_other(node));
-        let unseen: Vec<NodeId> = self.members.keys().filter(|node| !all.contains(node)).copied().collect();
+        all.retain(|node| self.is_peer(node));
+        let forgotten: Vec<NodeId> = self.members.keys().filter(|node| !all.contains(node)).copied().collect();
         // Some nodes that the codec has decoded never became members.
-        self.guard.lock().known = all;
-        members.iter().for_each(|member| self.show(now, member));
-        unseen.into_iter().for_each(|node| self.unshow(node));
+        self.guard.lock().members = all;
+        members.iter().for_each(|member| self.publish_member(now, member));
+        forgotten.into_iter().for_each(|node| self.unpublish_member(node));
     }
 
     /// Publishes foca's present view of these nodes.
-    fn look_at(&mut self, now: Now, mut nodes: BTreeSet<NodeId>) {
+    fn sync_members(&mut self, now: Now, mut nodes: BTreeSet<NodeId>) {
         let mut found = Vec::with_capacity(nodes.len());
         for member in self.foca.iter_membership_state() {
             if nodes.remove(&member.id().node) {
@@ -412,19 +413,19 @@ impl Core {
                 }
             }
         }
-        found.iter().for_each(|member| self.show(now, member));
-        nodes.into_iter().for_each(|node| self.unshow(node));
+        found.iter().for_each(|member| self.publish_member(now, member));
+        nodes.into_iter().for_each(|node| self.unpublish_member(node));
     }
 
-    fn show(&mut self, now: Now, member: &FocaMember<Identity>) {
+    fn publish_member(&mut self, now: Now, member: &FocaMember<Identity>) {
         let (id, state) = (member.id(), State::from(member.state()));
-        if !self.is_other(&id.node) {
-            return self.unshow(id.node);
+        if !self.is_peer(&id.node) {
+            return self.unpublish_member(id.node);
         }
-        if self.suspects.get(&id.node).is_some_and(|told| (&told.0, State::Suspect) != (id, state)) {
+        if self.suspects.get(&id.node).is_some_and(|suspect| (&suspect.0, State::Suspect) != (id, state)) {
             self.suspects.remove(&id.node);
         }
-        if is_shown(&self.members, id, state) {
+        if is_published(&self.members, id, state) {
             return;
         }
         let old = self.members.get(&id.node);
@@ -433,34 +434,35 @@ impl Core {
         self.changes.push(Change { node: id.node, from, to: Some(state), incarnation: id.incarnation });
         let member = Member { address: id.address, incarnation: id.incarnation, state, since_ms };
         self.members.insert(id.node, member);
-        let few = BRIEFERS / self.members.len() as f64;
-        if from == Some(State::Down) && state != State::Down && self.rng.random_bool(few.min(1.0)) {
-            self.brief(id);
+        let probability = CATCH_UP_SENDERS / self.members.len() as f64;
+        if from == Some(State::Down) && state != State::Down && self.rng.random_bool(probability.min(1.0)) {
+            self.send_recent_deaths(id);
         }
     }
 
     /// Tells a member that is back which nodes died last: it may have missed the news, and foca's rosters name only
     /// living nodes.
-    fn brief(&mut self, back: &Identity) {
-        let since = |member: &FocaMember<Identity>| self.members.get(&member.id().node).map(|shown| shown.since_ms);
+    fn send_recent_deaths(&mut self, rejoined: &Identity) {
+        let since =
+            |member: &FocaMember<Identity>| self.members.get(&member.id().node).map(|published| published.since_ms);
         let dead = |member: &&FocaMember<Identity>| {
-            member.state() == foca::State::Down && member.id().node != back.node && self.is_other(&member.id().node)
+            member.state() == foca::State::Down && member.id().node != rejoined.node && self.is_peer(&member.id().node)
         };
         let mut dead: Vec<FocaMember<Identity>> = self.foca.iter_membership_state().filter(dead).cloned().collect();
         dead.sort_by_key(|member| std::cmp::Reverse(since(member)));
-        dead.truncate(BRIEFING);
+        dead.truncate(CATCH_UP_DEATHS_MAX);
         if !dead.is_empty() {
-            self.tell(back, Message::Gossip, &dead);
+            self.send_updates(rejoined, Message::Gossip, &dead);
         }
     }
 
     /// Whether this is another node of the cluster: foca also remembers removed nodes, and earlier runs of this node.
-    fn is_other(&self, node: &NodeId) -> bool {
+    fn is_peer(&self, node: &NodeId) -> bool {
         *node != self.foca.identity().node && !self.guard.lock().removed.contains(node)
     }
 
     /// Publishes that foca has forgotten a node.
-    fn unshow(&mut self, node: NodeId) {
+    fn unpublish_member(&mut self, node: NodeId) {
         self.suspects.remove(&node);
         if let Some(old) = self.members.remove(&node) {
             self.changes.push(Change { node, from: Some(old.state), to: None, incarnation: old.incarnation });
@@ -480,134 +482,138 @@ impl Core {
         }
         self.spread_last = now.elapsed;
         // Gossiping changes no member, so no view has to be published.
-        if self.foca.gossip(&mut self.sink).is_ok() {
-            for (to, bytes) in std::mem::take(&mut self.sink.send) {
+        if self.foca.gossip(&mut self.actions).is_ok() {
+            for (to, bytes) in std::mem::take(&mut self.actions.send) {
                 self.push(to.node, to.address, bytes);
             }
         }
     }
 
     /// A probe by this node has failed: tell the suspect repeatedly, so that it can refute the suspicion.
-    fn accuse(&mut self, now: Now, suspect: &Identity, counter: foca::Incarnation) {
-        let told = self.suspects.insert(suspect.node, (suspect.clone(), counter));
-        if told.is_none_or(|told| told != (suspect.clone(), counter)) {
-            self.doubt(now, suspect, counter, DOUBTS);
+    fn start_suspicion(&mut self, now: Now, suspect: &Identity, counter: foca::Incarnation) {
+        let previous = self.suspects.insert(suspect.node, (suspect.clone(), counter));
+        if previous.is_none_or(|previous| previous != (suspect.clone(), counter)) {
+            self.notify_suspect(now, suspect, counter, SUSPECT_PINGS);
         }
     }
 
     /// Sends a ping that carries the suspicion, so that the answer refutes it. (foca tells a suspect only by chance.)
-    fn doubt(&mut self, now: Now, suspect: &Identity, counter: foca::Incarnation, left: u8) {
-        if left == 0 || !self.is_suspected(suspect, counter) {
+    fn notify_suspect(&mut self, now: Now, suspect: &Identity, counter: foca::Incarnation, remaining: u8) {
+        if remaining == 0 || !self.is_suspected(suspect, counter) {
             return;
         }
-        let accusation = FocaMember::new(suspect.clone(), counter, foca::State::Suspect);
-        self.tell(suspect, Message::Ping(0), &[accusation]);
-        let pause = self.suspicion() / (u32::from(DOUBTS) + 1);
-        self.arm(now.elapsed + pause, Timer::Doubt(suspect.clone(), counter, left - 1));
+        let update = FocaMember::new(suspect.clone(), counter, foca::State::Suspect);
+        self.send_updates(suspect, Message::Ping(0), &[update]);
+        let pause = self.suspicion_timeout() / (u32::from(SUSPECT_PINGS) + 1);
+        self.arm(now.elapsed + pause, Timer::NotifySuspect(suspect.clone(), counter, remaining - 1));
     }
 
     /// Sends a message with exactly these statements. foca would choose them itself.
-    fn tell(&mut self, to: &Identity, message: Message<Identity>, statements: &[FocaMember<Identity>]) {
+    fn send_updates(&mut self, to: &Identity, message: Message<Identity>, updates: &[FocaMember<Identity>]) {
         let (src, src_incarnation) = (self.foca.identity().clone(), self.own_counter);
         let header = Header { src, src_incarnation, dst: to.clone(), message };
         let mut bytes = BytesMut::new();
         let encoded = PostcardCodec.encode_header(&header, &mut bytes).and_then(|()| {
-            bytes.put_u16(statements.len() as u16);
-            statements.iter().try_for_each(|statement| PostcardCodec.encode_member(statement, &mut bytes))
+            bytes.put_u16(updates.len() as u16);
+            updates.iter().try_for_each(|update| PostcardCodec.encode_member(update, &mut bytes))
         });
         if encoded.is_ok() {
             self.push(to.node, to.address, bytes.freeze());
         }
     }
 
-    fn learn(&mut self, node: NodeId, address: SocketAddr) {
-        let room = self.book.len() < NODES_MAX || self.book.contains_key(&node);
-        if !self.is_other(&node) || !room {
+    fn add_peer(&mut self, node: NodeId, address: SocketAddr) {
+        let has_capacity = self.address_book.len() < NODES_MAX || self.address_book.contains_key(&node);
+        if !self.is_peer(&node) || !has_capacity {
             return;
         }
-        let news = self.book.insert(node, address) != Some(address);
-        if news && self.foca.num_members() == 0 && !self.left {
-            self.knock(node, address);
+        let changed = self.address_book.insert(node, address) != Some(address);
+        if changed && self.foca.num_members() == 0 && !self.has_left {
+            self.announce_to(node, address);
         }
     }
 
-    fn knock(&mut self, node: NodeId, address: SocketAddr) {
+    fn announce_to(&mut self, node: NodeId, address: SocketAddr) {
         // The node's incarnation is not known, and not needed: a node accepts any announcement that names its id.
-        let result = self.foca.announce(Identity { node, address, incarnation: 0 }, &mut self.sink);
+        let result = self.foca.announce(Identity { node, address, incarnation: 0 }, &mut self.actions);
         debug_assert!(result.is_ok(), "an announcement fits a datagram");
-        for (to, bytes) in std::mem::take(&mut self.sink.send) {
+        for (to, bytes) in std::mem::take(&mut self.actions.send) {
             self.push(to.node, to.address, bytes);
         }
     }
 
-    fn seek_now(&mut self, now: Now) {
-        self.timers.remove(&self.seek_at);
-        self.seek_pause = SEEK_MIN;
-        self.seek_at = self.arm(now.elapsed, Timer::Seek);
+    fn discover_now(&mut self, now: Now) {
+        self.timers.remove(&self.discovery_timer);
+        self.discovery_delay = DISCOVERY_DELAY_MIN;
+        self.discovery_timer = self.arm(now.elapsed, Timer::Discover);
     }
 
     /// Contacts known peers that are not active members. Without any members, it contacts a few, ever more slowly.
     /// Otherwise it contacts one now and then, so that two parts of a cluster that forgot each other find together
     /// again.
-    fn seek(&mut self, now: Now) {
+    fn discover(&mut self, now: Now) {
         let alone = self.foca.num_members() == 0;
         // Looks at all members if the codec has decoded nodes that never became members. Other missed changes are rare,
         // and the cost of a look grows with the number of members.
-        let odd = self.guard.lock().known.len() != self.members.len();
-        self.seeks = self.seeks.wrapping_add(1);
-        if alone || odd || self.seeks.is_multiple_of(LOOK_EVERY) {
-            self.look(now);
+        let out_of_sync = self.guard.lock().members.len() != self.members.len();
+        self.discovery_count = self.discovery_count.wrapping_add(1);
+        if alone || out_of_sync || self.discovery_count.is_multiple_of(FULL_SYNC_EVERY) {
+            self.sync_all_members(now);
         }
         let active = |node: &NodeId| self.members.get(node).is_some_and(|member| member.state != State::Down);
-        let mut strangers: Vec<(NodeId, SocketAddr)> =
-            self.book.iter().filter(|(node, _)| !active(node)).map(|(node, address)| (*node, *address)).collect();
+        let mut candidates: Vec<(NodeId, SocketAddr)> = self
+            .address_book
+            .iter()
+            .filter(|(node, _)| !active(node))
+            .map(|(node, address)| (*node, *address))
+            .collect();
         for _ in 0..if alone { FAN_OUT } else { 1 } {
-            if !strangers.is_empty() {
-                let (node, address) = strangers.swap_remove(self.rng.random_range(0..strangers.len()));
-                self.knock(node, address);
+            if !candidates.is_empty() {
+                let (node, address) = candidates.swap_remove(self.rng.random_range(0..candidates.len()));
+                self.announce_to(node, address);
             }
         }
-        let pause = if alone { self.seek_pause } else { SEEK_MAX };
-        self.seek_pause = if alone { (pause * 2).min(SEEK_MAX) } else { SEEK_MIN };
+        let pause = if alone { self.discovery_delay } else { DISCOVERY_DELAY_MAX };
+        self.discovery_delay = if alone { (pause * 2).min(DISCOVERY_DELAY_MAX) } else { DISCOVERY_DELAY_MIN };
         // Up to a quarter longer, so that nodes that woke together do not contact peers at the same moments for ever.
         let jitter = pause.mul_f64(self.rng.random_range(0.0..0.25));
-        self.seek_at = self.arm(now.elapsed + pause + jitter, Timer::Seek);
+        self.discovery_timer = self.arm(now.elapsed + pause + jitter, Timer::Discover);
     }
 
     fn remove(&mut self, now: Now, node: NodeId) {
         if node == self.foca.identity().node || !self.guard.lock().removed.insert(node) {
             return;
         }
-        self.book.remove(&node);
-        let known = self.foca.iter_membership_state().find(|member| member.id().node == node).cloned();
-        let Some(known) = known else { return };
-        let down = FocaMember::new(known.id().clone(), known.incarnation(), foca::State::Down);
-        let result = self.foca.apply_many(std::iter::once(down), true, &mut self.sink);
-        self.settle(now, result, true);
+        self.address_book.remove(&node);
+        let entry = self.foca.iter_membership_state().find(|member| member.id().node == node).cloned();
+        let Some(entry) = entry else { return };
+        let down = FocaMember::new(entry.id().clone(), entry.incarnation(), foca::State::Down);
+        let result = self.foca.apply_many(std::iter::once(down), true, &mut self.actions);
+        self.apply_actions(now, result, true);
     }
 
     fn leave(&mut self, now: Now) {
-        if self.left {
+        if self.has_left {
             return;
         }
-        let result = self.foca.leave_cluster(&mut self.sink);
+        let result = self.foca.leave_cluster(&mut self.actions);
         // Tell more members, since this node sends no more answers after this. The remaining ones have to detect its
         // silence.
-        let again = self.foca.gossip(&mut self.sink);
-        self.settle(now, result.and(again), true);
-        self.left = true;
+        let gossip_result = self.foca.gossip(&mut self.actions);
+        self.apply_actions(now, result.and(gossip_result), true);
+        self.has_left = true;
         self.timers.clear();
     }
 
-    fn suspicion(&self) -> Duration {
-        SUSPICION * (1 + u32::from(self.health.multiplier()))
+    fn suspicion_timeout(&self) -> Duration {
+        SUSPICION_TIMEOUT * (1 + u32::from(self.health.multiplier()))
     }
 
     /// Adapts foca to the size of the fabric and to this node's health.
     fn tune(&mut self) {
         let want = ((self.foca.num_members() + 1).next_power_of_two(), self.health.multiplier());
-        if want != self.tuned {
-            self.tuned = want;
+        if want != self.tuned_for {
+            self.tuned_for = want;
             let accepted = self.foca.set_config(config(want.0, want.1));
             debug_assert!(accepted.is_ok(), "only what foca allows is changed");
         }
@@ -629,20 +635,21 @@ impl Core {
     /// Starts with these members (id, address, incarnation) known, as after a long time. For simulations of large
     /// fabrics, even with more nodes than are supported.
     pub fn preload(&mut self, now: Now, members: impl ExactSizeIterator<Item = (NodeId, SocketAddr, u64)>) {
-        let room = members.len().max(NODES_MAX);
-        self.guard.lock().room = room;
+        let capacity = members.len().max(NODES_MAX);
+        self.guard.lock().members_max = capacity;
         let alive =
             members.map(|(node, address, incarnation)| FocaMember::alive(Identity { node, address, incarnation }));
-        let result = self.foca.apply_many(alive, false, &mut self.sink);
-        self.settle(now, result, true);
+        let result = self.foca.apply_many(alive, false, &mut self.actions);
+        self.apply_actions(now, result, true);
         // A map that is built at once has no unused places, which saves gigabytes with thousands of cores.
         self.members = std::mem::take(&mut self.members).into_iter().collect();
     }
 }
 
 /// Whether the published member has this state, incarnation and address.
-fn is_shown(members: &BTreeMap<NodeId, Member>, id: &Identity, state: State) -> bool {
-    let same = |shown: &Member| (shown.state, shown.incarnation, shown.address) == (state, id.incarnation, id.address);
+fn is_published(members: &BTreeMap<NodeId, Member>, id: &Identity, state: State) -> bool {
+    let same =
+        |member: &Member| (member.state, member.incarnation, member.address) == (state, id.incarnation, id.address);
     members.get(&id.node).is_some_and(same)
 }
 

@@ -12,15 +12,15 @@ use crate::ids::NodeId;
 /// Highest multiplier.
 pub const MULTIPLIER_MAX: u8 = 8;
 /// The last probes that count.
-const PROBES: usize = 8;
+const PROBE_WINDOW: usize = 8;
 /// Once probes of this many different members have failed lately, the fault is more likely on this node.
-const MANY: usize = 3;
+const FAILED_MEMBERS_THRESHOLD: usize = 3;
 
 /// Health of this node.
 #[derive(Debug, Default, Clone)]
 pub struct Health {
     multiplier: u8,
-    distressed: bool,
+    degraded: bool,
     probes: VecDeque<Option<NodeId>>,
 }
 
@@ -31,18 +31,18 @@ impl Health {
     }
 
     /// Notes a bad sign: a timer fired late, or another node suspected this one.
-    pub fn distress(&mut self) {
-        self.distressed = true;
+    pub fn mark_degraded(&mut self) {
+        self.degraded = true;
     }
 
     /// A probe period has ended; `failed` is the member that did not answer.
-    pub fn period(&mut self, failed: Option<NodeId>) {
-        if self.probes.len() == PROBES {
+    pub fn end_period(&mut self, failed: Option<NodeId>) {
+        if self.probes.len() == PROBE_WINDOW {
             self.probes.pop_front();
         }
         self.probes.push_back(failed);
         let silent: BTreeSet<&NodeId> = self.probes.iter().flatten().collect();
-        let bad = std::mem::take(&mut self.distressed) || (failed.is_some() && silent.len() >= MANY);
+        let bad = std::mem::take(&mut self.degraded) || (failed.is_some() && silent.len() >= FAILED_MEMBERS_THRESHOLD);
         if bad {
             self.multiplier = (self.multiplier + 1).min(MULTIPLIER_MAX);
         } else if failed.is_none() {
@@ -60,28 +60,28 @@ mod tests {
     }
 
     #[test]
-    fn one_dead_member_is_no_doubt_about_ourselves() {
+    fn one_dead_member_does_not_raise_the_multiplier() {
         let mut health = Health::default();
-        (0..20).for_each(|_| health.period(node(1)));
+        (0..20).for_each(|_| health.end_period(node(1)));
         assert_eq!(health.multiplier(), 0);
     }
 
     #[test]
-    fn many_silent_members_are_and_answers_heal() {
+    fn multiplier_rises_with_many_failures_and_recovers() {
         let mut health = Health::default();
-        (0..20).for_each(|n| health.period(node(n)));
+        (0..20).for_each(|n| health.end_period(node(n)));
         assert_eq!(health.multiplier(), MULTIPLIER_MAX);
-        (0..8).for_each(|_| health.period(None));
+        (0..8).for_each(|_| health.end_period(None));
         assert_eq!(health.multiplier(), 0);
     }
 
     #[test]
-    fn late_timers_raise_it_once_a_period() {
+    fn late_timers_raise_the_multiplier_once_per_period() {
         let mut health = Health::default();
-        (0..5).for_each(|_| health.distress());
-        health.period(None);
+        (0..5).for_each(|_| health.mark_degraded());
+        health.end_period(None);
         assert_eq!(health.multiplier(), 1);
-        health.period(None);
+        health.end_period(None);
         assert_eq!(health.multiplier(), 0);
     }
 }

@@ -88,16 +88,16 @@ pub(super) struct Guard {
     /// Wall clock when the present datagram was received, Unix milliseconds.
     pub wall_ms: u64,
     /// Members that foca has or is about to have.
-    pub known: BTreeSet<NodeId>,
+    pub members: BTreeSet<NodeId>,
     /// Largest number of members.
-    pub room: usize,
+    pub members_max: usize,
     /// Incarnations in the far future that nodes have announced for themselves: their clocks were ahead when they
     /// started, or this node's clock is behind.
-    pub ahead: BTreeMap<NodeId, u64>,
+    pub future_incarnations: BTreeMap<NodeId, u64>,
     /// Nodes that were removed from the cluster.
     pub removed: BTreeSet<NodeId>,
     /// Statements that were decoded since the core last took them.
-    pub told: Vec<(Identity, foca::State)>,
+    pub updates: Vec<(Identity, foca::State)>,
     /// Statements replaced so far.
     pub refused: u64,
 }
@@ -106,54 +106,54 @@ impl Guard {
     fn admits(&self, id: &Identity) -> bool {
         // Statements about this node are always admitted, however many members there are: it could not refute a
         // suspicion otherwise.
-        let (known, own_word) = match id.node == self.own.node {
+        let (is_member, announced) = match id.node == self.own.node {
             true => (true, Some(self.own.incarnation)),
-            false => (self.known.contains(&id.node), self.ahead.get(&id.node).copied()),
+            false => (self.members.contains(&id.node), self.future_incarnations.get(&id.node).copied()),
         };
-        let plausible = self.is_near(id.incarnation) || own_word.is_some_and(|own| id.incarnation <= own);
-        plausible && (known || self.known.len() < self.room) && !self.removed.contains(&id.node)
+        let plausible = self.is_plausible(id.incarnation) || announced.is_some_and(|own| id.incarnation <= own);
+        plausible && (is_member || self.members.len() < self.members_max) && !self.removed.contains(&id.node)
     }
 
-    fn is_near(&self, incarnation: u64) -> bool {
+    fn is_plausible(&self, incarnation: u64) -> bool {
         incarnation <= self.wall_ms.saturating_add(FUTURE_MAX.as_millis() as u64)
     }
 
     /// Notes the incarnation that an authenticated node announces for itself.
-    fn hear(&mut self, id: &Identity) {
-        if self.is_near(id.incarnation) {
-            self.ahead.remove(&id.node);
-        } else if self.ahead.len() < self.room || self.ahead.contains_key(&id.node) {
-            self.ahead.insert(id.node, id.incarnation);
+    fn record_incarnation(&mut self, id: &Identity) {
+        if self.is_plausible(id.incarnation) {
+            self.future_incarnations.remove(&id.node);
+        } else if self.future_incarnations.len() < self.members_max || self.future_incarnations.contains_key(&id.node) {
+            self.future_incarnations.insert(id.node, id.incarnation);
         }
     }
 }
 
 /// The codec: postcard with the guard.
 #[derive(Debug, Clone)]
-pub(super) struct Guarded(Arc<Mutex<Guard>>);
+pub(super) struct GuardedCodec(Arc<Mutex<Guard>>);
 
-impl Guarded {
+impl GuardedCodec {
     pub fn new(own: Identity) -> Self {
         let guard = Guard {
             sender: own.node,
             own,
             own_counter: 0,
             wall_ms: 0,
-            known: BTreeSet::new(),
-            room: NODES_MAX,
-            ahead: BTreeMap::new(),
+            members: BTreeSet::new(),
+            members_max: NODES_MAX,
+            future_incarnations: BTreeMap::new(),
             removed: BTreeSet::new(),
-            told: Vec::new(),
+            updates: Vec::new(),
             refused: 0,
         };
-        Guarded(Arc::new(Mutex::new(guard)))
+        GuardedCodec(Arc::new(Mutex::new(guard)))
     }
     pub fn lock(&self) -> MutexGuard<'_, Guard> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Codec<Identity> for Guarded {
+impl Codec<Identity> for GuardedCodec {
     type Error = CodecError;
 
     fn encode_header(&mut self, header: &Header<Identity>, buf: impl BufMut) -> Result<(), CodecError> {
@@ -171,7 +171,7 @@ impl Codec<Identity> for Guarded {
         if header.src.node != guard.sender {
             return Err(CodecError::Forged);
         }
-        guard.hear(&header.src);
+        guard.record_incarnation(&header.src);
         let relayed = match &header.message {
             Message::PingReq { target: other, .. }
             | Message::IndirectPing { origin: other, .. }
@@ -180,10 +180,10 @@ impl Codec<Identity> for Guarded {
             _ => None,
         };
         // This node relays between members only. Otherwise a peer could make it send datagrams to any address.
-        if relayed.is_some_and(|other| !guard.known.contains(&other)) || !guard.admits(&header.src) {
+        if relayed.is_some_and(|other| !guard.members.contains(&other)) || !guard.admits(&header.src) {
             return Err(CodecError::Refused);
         }
-        guard.known.insert(header.src.node);
+        guard.members.insert(header.src.node);
         Ok(header)
     }
 
@@ -196,8 +196,8 @@ impl Codec<Identity> for Guarded {
         let mut guard = self.lock();
         if guard.admits(member.id()) {
             if member.id().node != guard.own.node {
-                guard.known.insert(member.id().node);
-                guard.told.push((member.id().clone(), member.state()));
+                guard.members.insert(member.id().node);
+                guard.updates.push((member.id().clone(), member.state()));
             }
             return Ok(member);
         }
@@ -213,36 +213,36 @@ mod tests {
     use foca::State;
 
     #[test]
-    fn who_started_with_its_clock_ahead_is_heard_on_its_own_word() {
+    fn future_incarnation_is_accepted_only_when_self_announced() {
         let identity =
             |n, incarnation| Identity { node: NodeId([n; 32]), address: ([10, 0, 0, n], 7420).into(), incarnation };
         let far = 40 * 24 * 3_600_000;
-        let mut guarded = Guarded::new(identity(1, 1));
-        let statement = |guarded: &mut Guarded, n, incarnation| {
+        let mut codec = GuardedCodec::new(identity(1, 1));
+        let statement = |codec: &mut GuardedCodec, n, incarnation| {
             let mut bytes = Vec::new();
             PostcardCodec.encode_member(&Member::alive(identity(n, incarnation)), &mut bytes).unwrap();
-            guarded.decode_member(&bytes[..]).unwrap().id().clone()
+            codec.decode_member(&bytes[..]).unwrap().id().clone()
         };
-        assert_eq!(statement(&mut guarded, 2, far), identity(1, 1), "others could shut it out by such words");
+        assert_eq!(statement(&mut codec, 2, far), identity(1, 1), "others could shut it out by such words");
         let header =
             Header { src: identity(2, far), src_incarnation: 0, dst: identity(1, 0), message: Message::Announce };
         let mut bytes = Vec::new();
         PostcardCodec.encode_header(&header, &mut bytes).unwrap();
-        guarded.lock().sender = NodeId([2; 32]);
-        guarded.decode_header(&bytes[..]).unwrap();
-        assert_eq!(statement(&mut guarded, 2, far), identity(2, far));
-        assert_eq!(statement(&mut guarded, 2, far + 1), identity(1, 1), "and no further");
+        codec.lock().sender = NodeId([2; 32]);
+        codec.decode_header(&bytes[..]).unwrap();
+        assert_eq!(statement(&mut codec, 2, far), identity(2, far));
+        assert_eq!(statement(&mut codec, 2, far + 1), identity(1, 1), "and no further");
     }
 
     #[test]
-    fn in_a_full_fabric_a_node_still_hears_what_is_said_of_itself() {
+    fn updates_about_self_bypass_the_member_limit() {
         let identity = |n| Identity { node: NodeId([n; 32]), address: ([10, 0, 0, n], 7420).into(), incarnation: 1 };
-        let mut guarded = Guarded::new(identity(1));
-        guarded.lock().room = 1;
+        let mut codec = GuardedCodec::new(identity(1));
+        codec.lock().members_max = 1;
         let mut decoded = |n| {
             let mut bytes = Vec::new();
             PostcardCodec.encode_member(&Member::new(identity(n), 4, State::Suspect), &mut bytes).unwrap();
-            guarded.decode_member(&bytes[..]).unwrap()
+            codec.decode_member(&bytes[..]).unwrap()
         };
         assert_eq!(decoded(2), Member::new(identity(2), 4, State::Suspect), "there is room for one");
         assert_eq!(decoded(1), Member::new(identity(1), 4, State::Suspect), "we have to refute it");

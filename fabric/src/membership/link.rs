@@ -29,7 +29,7 @@ pub trait Datagrams: Debug + Send + Sync {
 
 /// One-way reliable messages of at most `GOSSIP_MESSAGE_BYTES_MAX` to an authenticated peer.
 #[async_trait]
-pub trait Uni: Debug + Send + Sync {
+pub trait MessageSender: Debug + Send + Sync {
     /// Returns when the message has been handed over; the caller sets the time-out.
     async fn send(&self, to: NodeId, bytes: Bytes) -> Result<(), CallError>;
 }
@@ -38,14 +38,14 @@ impl Datagrams for Transport {
     fn send(&self, to: NodeId, address: SocketAddr, bytes: Bytes) {
         // Membership is the first to learn that a node has a new address.
         if self.address_of(to) != Some(address) {
-            self.learn(to, address);
+            self.set_peer_address(to, address);
         }
         self.send_datagram(to, bytes);
     }
 }
 
 #[async_trait]
-impl Uni for Transport {
+impl MessageSender for Transport {
     async fn send(&self, to: NodeId, bytes: Bytes) -> Result<(), CallError> {
         self.send_uni(to, GOSSIP, &bytes, GOSSIP_SEND_TIMEOUT).await
     }

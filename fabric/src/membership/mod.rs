@@ -31,20 +31,20 @@ use tokio::time::Instant;
 pub use self::boot::{FILE as BOOT_FILE, boot_stamp};
 pub use self::core::{Core, Input, Now, Outgoing};
 pub use self::health::{Health, MULTIPLIER_MAX};
-pub use self::timing::{PROBE_PERIOD, SUSPICION};
-use crate::events::{Events, Happening};
+pub use self::timing::{PROBE_PERIOD, SUSPICION_TIMEOUT};
+use crate::events::{Events, NewEvent};
 use crate::ids::NodeId;
-use crate::seams::{Clock, Seams, draw};
+use crate::seams::{Clock, Seams, random_bytes};
 use link::Datagrams;
 
 /// Commands that may wait for the driver. Further `learn` commands are dropped, since they are repeated anyway.
 const COMMANDS_MAX: usize = 1_024;
 /// A member that restarts again and again is reported only after it has not restarted for this long.
-const CAME_BACK: Duration = Duration::from_secs(10);
+const RESTART_EVENT_INTERVAL: Duration = Duration::from_secs(10);
 /// Suspicions of one member are reported at most this often.
-const DOUBTED: Duration = Duration::from_secs(60);
+const SUSPECT_EVENT_INTERVAL: Duration = Duration::from_secs(60);
 /// Datagrams handled in a row before timers get their turn.
-const BATCH: usize = 64;
+const BATCH_SIZE: usize = 64;
 
 /// State of a node in the view of membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
@@ -140,7 +140,7 @@ enum Command {
 pub struct Membership {
     commands: mpsc::Sender<Command>,
     members: watch::Receiver<Arc<Members>>,
-    revivals: watch::Receiver<u64>,
+    rejoins: watch::Receiver<u64>,
     counters: Arc<Mutex<Counters>>,
 }
 
@@ -156,18 +156,28 @@ impl Membership {
     ) -> Self {
         let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
         let (publish, members) = watch::channel(Arc::default());
-        let (revived, revivals) = watch::channel(0);
+        let (rejoins_tx, rejoins) = watch::channel(0);
         let counters = Arc::<Mutex<Counters>>::default();
         let start = Instant::now();
         let now = Now { elapsed: Duration::ZERO, wall_ms: seams.clock.wall().as_millis() as u64 };
         let MembershipConfig { node, address, incarnation, peers } = config;
-        let core = Core::new(node, address, incarnation, peers, draw(&*seams.entropy), now);
+        let core = Core::new(node, address, incarnation, peers, random_bytes(&*seams.entropy), now);
         let clock = seams.clock.clone();
-        let (came_back, doubted, counters_told) = (BTreeMap::new(), BTreeMap::new(), counters.clone());
-        let driver =
-            Driver { core, start, clock, link, publish, revived, events, came_back, doubted, counters: counters_told };
+        let (last_restarts, suspect_events, shared_counters) = (BTreeMap::new(), BTreeMap::new(), counters.clone());
+        let driver = Driver {
+            core,
+            start,
+            clock,
+            link,
+            publish,
+            rejoins_tx,
+            events,
+            last_restarts,
+            suspect_events,
+            counters: shared_counters,
+        };
         tokio::spawn(driver.run(inbox, incoming));
-        Membership { commands, members, revivals, counters }
+        Membership { commands, members, rejoins, counters }
     }
 
     /// Snapshots of the members, whenever one changes.
@@ -182,8 +192,8 @@ impl Membership {
     }
 
     /// Counts how often other nodes had declared this node dead and it came back.
-    pub fn revivals(&self) -> watch::Receiver<u64> {
-        self.revivals.clone()
+    pub fn rejoins(&self) -> watch::Receiver<u64> {
+        self.rejoins.clone()
     }
 
     /// The counters since the start.
@@ -193,19 +203,19 @@ impl Membership {
 
     /// Notes a peer to contact when this node lacks members. Never waits, and may drop the peer; repeat it now and
     /// then.
-    pub fn learn(&self, node: NodeId, address: SocketAddr) {
-        let _ = self.commands.try_send(Command::Input(Input::Learn(node, address)));
+    pub fn add_peer(&self, node: NodeId, address: SocketAddr) {
+        let _ = self.commands.try_send(Command::Input(Input::AddPeer(node, address)));
     }
 
     /// This node has a new address: it rejoins under a new incarnation.
-    pub async fn readdress(&self, address: SocketAddr) {
-        let _ = self.commands.send(Command::Input(Input::Readdress(address))).await;
+    pub async fn set_address(&self, address: SocketAddr) {
+        let _ = self.commands.send(Command::Input(Input::SetAddress(address))).await;
     }
 
     /// Members know this node by the incarnation `known`, perhaps from an earlier run. The node rejoins under a later
     /// one, since members would otherwise take it for the earlier run. Does nothing while its own incarnation is later.
-    pub async fn outbid(&self, known: u64) {
-        let _ = self.commands.send(Command::Input(Input::Outbid(known))).await;
+    pub async fn supersede(&self, observed: u64) {
+        let _ = self.commands.send(Command::Input(Input::Supersede(observed))).await;
     }
 
     /// The node was removed from the cluster (its tombstone is verified): forgets it, and ignores all statements about
@@ -229,12 +239,12 @@ struct Driver {
     clock: Arc<dyn Clock>,
     link: Arc<dyn Datagrams>,
     publish: watch::Sender<Arc<Members>>,
-    revived: watch::Sender<u64>,
+    rejoins_tx: watch::Sender<u64>,
     events: Events,
     /// When each member last restarted without having been dead.
-    came_back: BTreeMap<NodeId, Instant>,
+    last_restarts: BTreeMap<NodeId, Instant>,
     /// When a suspicion of each member was last reported, and whether the latest suspicion was.
-    doubted: BTreeMap<NodeId, (Instant, bool)>,
+    suspect_events: BTreeMap<NodeId, (Instant, bool)>,
     counters: Arc<Mutex<Counters>>,
 }
 
@@ -242,7 +252,7 @@ impl Driver {
     async fn run(mut self, mut commands: mpsc::Receiver<Command>, mut incoming: mpsc::Receiver<(NodeId, Bytes)>) {
         loop {
             let due = self.core.next_timer().map_or(Duration::from_secs(3600), |due| due);
-            let mut left = None;
+            let mut leave_ack = None;
             tokio::select! {
                 biased;
                 command = commands.recv() => match command {
@@ -250,7 +260,7 @@ impl Driver {
                     Some(Command::Input(input)) => self.core.handle(self.now(), input),
                     Some(Command::Leave(done)) => {
                         self.core.handle(self.now(), Input::Leave);
-                        left = Some(done);
+                        leave_ack = Some(done);
                     }
                 },
                 datagram = incoming.recv() => match datagram {
@@ -261,13 +271,13 @@ impl Driver {
                 () = tokio::time::sleep_until(self.start + due) => {}
             }
             // Waiting datagrams come before timers: a timer might declare a node dead whose answer is among them.
-            for _ in 0..BATCH {
+            for _ in 0..BATCH_SIZE {
                 let Ok((from, bytes)) = incoming.try_recv() else { break };
                 self.core.handle(self.now(), Input::Datagram(from, bytes));
             }
             self.core.fire(self.now());
             self.flush();
-            if let Some(done) = left {
+            if let Some(done) = leave_ack {
                 let _ = done.send(());
             }
         }
@@ -284,8 +294,8 @@ impl Driver {
         let changes = self.core.take_changes();
         let counters = self.core.counters();
         *self.counters.lock().unwrap_or_else(PoisonError::into_inner) = counters;
-        if *self.revived.borrow() != counters.rejoins {
-            self.revived.send_replace(counters.rejoins);
+        if *self.rejoins_tx.borrow() != counters.rejoins {
+            self.rejoins_tx.send_replace(counters.rejoins);
         }
         if changes.is_empty() {
             return;
@@ -297,33 +307,33 @@ impl Driver {
     }
 
     /// Whether a suspicion is reported: on slow hosts, members are suspected several times a second.
-    fn is_new_doubt(&mut self, node: NodeId) -> bool {
+    fn should_report_suspect(&mut self, node: NodeId) -> bool {
         let now = Instant::now();
-        let last = self.doubted.get(&node).map(|(at, _)| *at);
-        let is_new = last.is_none_or(|at| now.duration_since(at) >= DOUBTED);
-        self.doubted.insert(node, (last.filter(|_| !is_new).unwrap_or(now), is_new));
+        let last = self.suspect_events.get(&node).map(|(at, _)| *at);
+        let is_new = last.is_none_or(|at| now.duration_since(at) >= SUSPECT_EVENT_INTERVAL);
+        self.suspect_events.insert(node, (last.filter(|_| !is_new).unwrap_or(now), is_new));
         is_new
     }
 
     fn record(&mut self, change: Change) {
-        let (kind, words) = match (change.from, change.to) {
+        let (kind, status) = match (change.from, change.to) {
             (Some(State::Alive | State::Suspect), Some(State::Down)) => ("node-down", "is down"),
             (_, Some(State::Suspect)) => {
-                if !self.is_new_doubt(change.node) {
+                if !self.should_report_suspect(change.node) {
                     return;
                 }
                 ("node-suspect", "does not answer somebody")
             }
             (Some(State::Suspect), Some(State::Alive)) => {
-                if self.doubted.get(&change.node).is_some_and(|(_, told)| !told) {
+                if self.suspect_events.get(&change.node).is_some_and(|(_, reported)| !reported) {
                     return;
                 }
                 ("node-answers", "answers again")
             }
             (Some(State::Alive), Some(State::Alive)) => {
                 // Two daemons with the same key replace each other many times a second.
-                let last = self.came_back.insert(change.node, Instant::now());
-                if last.is_some_and(|last| last.elapsed() < CAME_BACK) {
+                let last = self.last_restarts.insert(change.node, Instant::now());
+                if last.is_some_and(|last| last.elapsed() < RESTART_EVENT_INTERVAL) {
                     return;
                 }
                 ("node-restarted", "came back in a new life or at a new address")
@@ -332,16 +342,16 @@ impl Driver {
             // People need no event when a node dies that this node never knew alive, or when a node is forgotten.
             (_, Some(State::Down)) => return,
             (_, None) => {
-                self.came_back.remove(&change.node);
-                self.doubted.remove(&change.node);
+                self.last_restarts.remove(&change.node);
+                self.suspect_events.remove(&change.node);
                 return;
             }
         };
-        tracing::info!(node = %change.node.short(), "node {words}");
-        self.events.record(Happening {
+        tracing::info!(node = %change.node.short(), "node {status}");
+        self.events.record(NewEvent {
             kind,
             subject: change.node.to_string(),
-            message: format!("node {} {words}", change.node.short()),
+            message: format!("node {} {status}", change.node.short()),
             data: vec![("incarnation".into(), change.incarnation.to_string())],
         });
     }

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::timing::SUSPICION;
+use super::timing::SUSPICION_TIMEOUT;
 use super::*;
 
 const WALL_MS: u64 = 1_700_000_000_000;
@@ -30,8 +30,8 @@ struct Host {
     running: bool,
     /// Until then nothing reaches the node, and its timers wait.
     paused_until: Duration,
-    side: u8,
-    lives: u64,
+    partition: u8,
+    boots: u64,
 }
 
 /// The network: events in order of (time, sequence).
@@ -61,7 +61,7 @@ impl World {
         };
         for n in 0..nodes {
             let core = world.boot(n, 1);
-            world.hosts.push(Host { core, running: true, paused_until: Duration::ZERO, side: 0, lives: 1 });
+            world.hosts.push(Host { core, running: true, paused_until: Duration::ZERO, partition: 0, boots: 1 });
         }
         world
     }
@@ -75,7 +75,7 @@ impl World {
     }
 
     /// A large fabric whose nodes know each other from the start.
-    fn settled(nodes: usize, seed: u64) -> Self {
+    fn preloaded(nodes: usize, seed: u64) -> Self {
         let mut world = World::new(nodes, seed);
         let now = world.clock();
         for n in 0..nodes {
@@ -88,9 +88,9 @@ impl World {
         world
     }
 
-    fn boot(&mut self, n: usize, life: u64) -> Core {
+    fn boot(&mut self, n: usize, boot: u64) -> Core {
         let peers = (0..3).map(|peer| (id(peer), address(peer)));
-        Core::new(id(n), address(n), WALL_MS + life, peers, self.rng.random(), self.clock())
+        Core::new(id(n), address(n), WALL_MS + boot, peers, self.rng.random(), self.clock())
     }
 
     fn clock(&self) -> Now {
@@ -99,18 +99,19 @@ impl World {
 
     fn all_alive(&self) -> bool {
         let running = self.hosts.iter().filter(|host| host.running).count();
-        let knows = |host: &Host| host.core.members().values().filter(|member| member.state == State::Alive).count();
-        self.hosts.iter().filter(|host| host.running).all(|host| knows(host) == running - 1)
+        let alive_count =
+            |host: &Host| host.core.members().values().filter(|member| member.state == State::Alive).count();
+        self.hosts.iter().filter(|host| host.running).all(|host| alive_count(host) == running - 1)
     }
 
     fn kill(&mut self, n: usize) {
         self.hosts[n].running = false;
     }
     fn restart(&mut self, n: usize) {
-        let life = self.hosts[n].lives + 1;
-        let core = self.boot(n, life);
-        let side = self.hosts[n].side;
-        self.hosts[n] = Host { core, running: true, paused_until: self.now, side, lives: life };
+        let boot = self.hosts[n].boots + 1;
+        let core = self.boot(n, boot);
+        let partition = self.hosts[n].partition;
+        self.hosts[n] = Host { core, running: true, paused_until: self.now, partition, boots: boot };
     }
     fn pause(&mut self, n: usize, time: Duration) {
         self.hosts[n].paused_until = self.now + time;
@@ -121,7 +122,7 @@ impl World {
             assert!(out.bytes.len() <= crate::limits::DATAGRAM_BYTES_MAX);
             let Some(&to) = self.by_id.get(&out.to) else { continue };
             let lost = self.rng.random_bool(self.loss) || address(to) != out.address;
-            if !lost && self.hosts[to].side == self.hosts[n].side {
+            if !lost && self.hosts[to].partition == self.hosts[n].partition {
                 self.sequence += 1;
                 let arrival = self.now + Duration::from_micros(self.rng.random_range(200..2_000));
                 self.queue.insert((arrival, self.sequence), (to, id(n), out.bytes));
@@ -175,7 +176,7 @@ impl World {
     }
 
     /// How long after `since` each running node learned of the death; panics when one does not know.
-    fn detection(&self, dead: usize, since: Duration) -> Vec<Duration> {
+    fn detection_times(&self, dead: usize, since: Duration) -> Vec<Duration> {
         let running = (0..self.hosts.len()).filter(|n| self.hosts[*n].running);
         running.map(|n| *self.deaths.get(&(n, id(dead))).expect("everybody knows") - since).collect()
     }
@@ -195,7 +196,7 @@ fn ten_nodes_join_within_seconds() {
 }
 
 #[test]
-fn a_kill_is_known_everywhere_within_two_and_a_half_seconds() {
+fn failure_is_detected_everywhere_within_2500_ms() {
     let mut slowest = Vec::new();
     for seed in 0..30 {
         let mut world = World::joined(10, seed);
@@ -203,7 +204,7 @@ fn a_kill_is_known_everywhere_within_two_and_a_half_seconds() {
         let killed = world.now;
         world.kill(4);
         world.run(ms(5_000));
-        slowest.push(world.detection(4, killed).into_iter().max().unwrap());
+        slowest.push(world.detection_times(4, killed).into_iter().max().unwrap());
         assert!(world.deaths.keys().all(|(_, dead)| *dead == id(4)), "seed {seed}");
     }
     let worst = *slowest.iter().max().unwrap();
@@ -213,35 +214,35 @@ fn a_kill_is_known_everywhere_within_two_and_a_half_seconds() {
     assert!(worst <= ms(4_500), "worst {worst:?}");
 }
 
-fn all() -> bool {
+fn is_full_run() -> bool {
     std::env::var_os(crate::limits::TEST_ALL).is_some()
 }
 
 fn large_fabric(nodes: usize) {
-    let mut world = World::settled(nodes, 3);
+    let mut world = World::preloaded(nodes, 3);
     world.run(ms(1_000));
     let killed = world.now;
     let dead = [5, nodes / 2, nodes - 1];
     dead.iter().for_each(|dead| world.kill(*dead));
     world.run(ms(5_000));
-    let all: Vec<Duration> = dead.iter().flat_map(|dead| world.detection(*dead, killed)).collect();
+    let all: Vec<Duration> = dead.iter().flat_map(|dead| world.detection_times(*dead, killed)).collect();
     eprintln!("{nodes} nodes: {:?} in the median, {:?} at worst", median(all.clone()), all.iter().max());
     assert_eq!(world.deaths.len(), 3 * (nodes - 3), "no false death");
 }
 
 #[test]
-fn two_hundred_nodes_know_within_five_seconds() {
+fn two_hundred_nodes_detect_failures_within_five_seconds() {
     large_fabric(200);
 }
 
 /// A fabric has up to 500 nodes. A test with a thousand takes a core a minute.
 #[test]
-fn many_nodes_know_within_five_seconds() {
-    large_fabric(if all() { 1_000 } else { 400 });
+fn large_cluster_detects_failures_within_five_seconds() {
+    large_fabric(if is_full_run() { 1_000 } else { 400 });
 }
 
 #[test]
-fn at_five_percent_loss_nobody_dies_in_ten_minutes() {
+fn five_percent_loss_causes_no_false_positives() {
     let mut world = World::joined(10, 7);
     world.loss = 0.05;
     world.run(Duration::from_secs(600));
@@ -255,7 +256,7 @@ fn at_five_percent_loss_nobody_dies_in_ten_minutes() {
 }
 
 #[test]
-fn a_pause_of_two_seconds_less_a_breath_is_no_death() {
+fn pause_under_two_seconds_is_tolerated() {
     let mut world = World::joined(10, 8);
     for round in 0..40 {
         world.pause(round % 10, ms(1_900));
@@ -265,36 +266,36 @@ fn a_pause_of_two_seconds_less_a_breath_is_no_death() {
 }
 
 #[test]
-fn a_pause_of_two_seconds_is_hardly_ever_a_death_though_datagrams_are_lost() {
-    let mut deadly = 0;
-    for seed in 0..if all() { 4 } else { 1 } {
+fn two_second_pause_with_loss_is_rarely_fatal() {
+    let mut false_positives = 0;
+    for seed in 0..if is_full_run() { 4 } else { 1 } {
         let mut world = World::joined(10, seed);
         world.loss = 0.05;
         for round in 0..50 {
             world.pause(round % 10, ms(2_000));
             world.run(ms(4_000));
-            deadly += u32::from(!std::mem::take(&mut world.deaths).is_empty());
+            false_positives += u32::from(!std::mem::take(&mut world.deaths).is_empty());
         }
     }
     // The ping and the requests of all three relays can be lost just before the pause.
-    assert!(deadly <= 1, "{deadly} rounds");
+    assert!(false_positives <= 1, "{false_positives} rounds");
 }
 
 #[test]
-fn who_is_back_is_told_who_died_meanwhile() {
-    let mut world = World::settled(100, 19);
+fn rejoining_node_receives_missed_failures() {
+    let mut world = World::preloaded(100, 19);
     world.run(ms(1_000));
     world.pause(7, ms(10_000));
     world.run(ms(500));
     world.kill(50);
     world.run_until(ms(20_000), |world| world.hosts[7].core.incarnation() > WALL_MS + 1);
-    let back = world.now;
+    let rejoined_at = world.now;
     world.run_until(ms(20_000), |world| world.hosts[7].core.members()[&id(50)].state == State::Down);
-    assert!(world.now - back < ms(500), "after {:?}: it had to find out itself", world.now - back);
+    assert!(world.now - rejoined_at < ms(500), "after {:?}: it had to find out itself", world.now - rejoined_at);
 }
 
 #[test]
-fn a_node_that_was_paused_long_condemns_nobody_and_comes_back() {
+fn long_paused_node_rejoins_without_marking_others_down() {
     let mut world = World::joined(10, 9);
     for n in 0..10 {
         world.pause(n, ms(10_000));
@@ -309,7 +310,7 @@ fn a_node_that_was_paused_long_condemns_nobody_and_comes_back() {
 }
 
 #[test]
-fn a_daemon_that_is_back_within_the_suspicion_time_is_not_declared_dead() {
+fn restart_within_suspicion_timeout_is_tolerated() {
     let mut world = World::joined(10, 10);
     for n in 0..10 {
         world.kill(n);
@@ -318,29 +319,29 @@ fn a_daemon_that_is_back_within_the_suspicion_time_is_not_declared_dead() {
         world.run(ms(4_000));
         assert_eq!(world.deaths, BTreeMap::new(), "node {n}");
         assert!(world.all_alive());
-        let seen = world.hosts[(n + 1) % 10].core.members()[&id(n)].incarnation;
-        assert_eq!(seen, WALL_MS + 2);
+        let incarnation = world.hosts[(n + 1) % 10].core.members()[&id(n)].incarnation;
+        assert_eq!(incarnation, WALL_MS + 2);
     }
 }
 
 #[test]
-fn a_suspicion_ends_though_its_accuser_has_come_back_before_the_verdict() {
+fn suspicion_clears_after_the_suspecting_node_rejoins() {
     for seed in 0..20 {
         let mut world = World::joined(2, seed);
-        world.hosts[1].side = 1;
+        world.hosts[1].partition = 1;
         world.run_until(ms(5_000), |world| world.hosts[0].core.members()[&id(1)].state == State::Suspect);
         // The suspect has heard none of the doubts, and foca drops the verdict with the accuser's identity.
-        world.run(SUSPICION - ms(10 + 10 * seed));
-        let (now, known) = (world.clock(), world.hosts[0].core.incarnation() + 1);
-        world.hosts[1].side = 0;
-        world.hosts[0].core.handle(now, Input::Outbid(known));
+        world.run(SUSPICION_TIMEOUT - ms(10 + 10 * seed));
+        let (now, observed) = (world.clock(), world.hosts[0].core.incarnation() + 1);
+        world.hosts[1].partition = 0;
+        world.hosts[0].core.handle(now, Input::Supersede(observed));
         world.run_until(ms(30_000), World::all_alive);
         assert!(world.all_alive(), "seed {seed}: {:?}", world.hosts[0].core.members()[&id(1)]);
     }
 }
 
 #[test]
-fn the_dead_come_back_in_a_new_life() {
+fn dead_node_rejoins_after_restart() {
     let mut world = World::joined(5, 11);
     world.kill(2);
     world.run(ms(5_000));
@@ -354,10 +355,10 @@ fn the_dead_come_back_in_a_new_life() {
 fn a_healed_partition_merges() {
     for seed in 0..5 {
         let mut world = World::joined(10, seed);
-        (0..4).for_each(|n| world.hosts[n].side = 1);
+        (0..4).for_each(|n| world.hosts[n].partition = 1);
         world.run(ms(20_000));
         assert_eq!(world.hosts[0].core.members()[&id(9)].state, State::Down);
-        (0..4).for_each(|n| world.hosts[n].side = 0);
+        (0..4).for_each(|n| world.hosts[n].partition = 0);
         let healed = world.now;
         world.run_until(ms(30_000), World::all_alive);
         assert!(world.all_alive(), "seed {seed}: not merged");
@@ -366,18 +367,18 @@ fn a_healed_partition_merges() {
 }
 
 #[test]
-fn everybody_alone_finds_together_again() {
+fn fully_isolated_nodes_rediscover_each_other() {
     let mut world = World::joined(5, 12);
-    (0..5).for_each(|n| world.hosts[n].side = n as u8);
+    (0..5).for_each(|n| world.hosts[n].partition = n as u8);
     world.run(Duration::from_secs(7_300));
     assert!(world.hosts.iter().all(|host| host.core.members().is_empty()), "the dead are forgotten after an hour");
-    (0..5).for_each(|n| world.hosts[n].side = 0);
+    (0..5).for_each(|n| world.hosts[n].partition = 0);
     world.run_until(ms(30_000), World::all_alive);
     assert!(world.all_alive());
 }
 
 #[test]
-fn a_leaver_is_down_at_once_and_stays_so() {
+fn leaving_node_is_marked_down_immediately() {
     let mut world = World::joined(10, 13);
     let clock = world.clock();
     world.hosts[3].core.handle(clock, Input::Leave);
@@ -385,45 +386,46 @@ fn a_leaver_is_down_at_once_and_stays_so() {
     world.kill(3);
     let left = world.now;
     world.run(ms(1_000));
-    assert!(world.detection(3, left).into_iter().max().unwrap() < ms(500));
+    assert!(world.detection_times(3, left).into_iter().max().unwrap() < ms(500));
 }
 
 #[test]
-fn a_moved_node_is_followed() {
+fn address_change_propagates() {
     let mut world = World::joined(4, 14);
-    let (clock, elsewhere) = (world.clock(), SocketAddr::from(([10, 9, 9, 9], 1)));
-    world.hosts[1].core.handle(clock, Input::Readdress(elsewhere));
+    let (clock, other_address) = (world.clock(), SocketAddr::from(([10, 9, 9, 9], 1)));
+    world.hosts[1].core.handle(clock, Input::SetAddress(other_address));
     world.flush(1);
     world.run(ms(1_000));
-    assert_eq!(world.hosts[0].core.members()[&id(1)].address, elsewhere);
+    assert_eq!(world.hosts[0].core.members()[&id(1)].address, other_address);
     assert_eq!(world.deaths, BTreeMap::new());
 }
 
 #[test]
-fn a_node_comes_back_above_a_copy_of_it_that_was_seen() {
+fn node_supersedes_the_incarnation_of_its_clone() {
     let mut world = World::joined(4, 18);
-    let (clock, elsewhere, copy) = (world.clock(), SocketAddr::from(([10, 9, 9, 9], 1)), WALL_MS + 3_600_000);
+    let (clock, other_address, copy) = (world.clock(), SocketAddr::from(([10, 9, 9, 9], 1)), WALL_MS + 3_600_000);
     for n in [0, 2, 3] {
-        world.hosts[n].core.preload(clock, [(id(1), elsewhere, copy)].into_iter());
+        world.hosts[n].core.preload(clock, [(id(1), other_address, copy)].into_iter());
     }
     world.run(ms(50));
-    assert_eq!(world.hosts[0].core.members()[&id(1)].address, elsewhere, "the copy started later");
+    assert_eq!(world.hosts[0].core.members()[&id(1)].address, other_address, "the copy started later");
     let clock = world.clock();
-    world.hosts[1].core.handle(clock, Input::Outbid(copy));
+    world.hosts[1].core.handle(clock, Input::Supersede(copy));
     world.flush(1);
-    let follow = |world: &World| [0, 2, 3].iter().all(|n| world.hosts[*n].core.members()[&id(1)].address == address(1));
-    world.run_until(ms(10_000), follow);
-    assert!(follow(&world) && world.all_alive());
+    let converged =
+        |world: &World| [0, 2, 3].iter().all(|n| world.hosts[*n].core.members()[&id(1)].address == address(1));
+    world.run_until(ms(10_000), converged);
+    assert!(converged(&world) && world.all_alive());
 
     let (clock, present) = (world.clock(), world.hosts[1].core.incarnation());
-    for known in [present, u64::MAX] {
-        world.hosts[1].core.handle(clock, Input::Outbid(known));
+    for observed in [present, u64::MAX] {
+        world.hosts[1].core.handle(clock, Input::Supersede(observed));
         assert_eq!(world.hosts[1].core.incarnation(), present, "it is as late, or nobody would follow");
     }
 }
 
 #[test]
-fn a_removed_node_is_gone_and_talk_of_it_is_ignored() {
+fn updates_about_removed_nodes_are_ignored() {
     let mut world = World::joined(4, 15);
     for n in 0..3 {
         let clock = world.clock();
@@ -436,7 +438,7 @@ fn a_removed_node_is_gone_and_talk_of_it_is_ignored() {
 }
 
 #[test]
-fn a_datagram_counts_only_from_its_true_sender() {
+fn datagram_with_forged_sender_is_rejected() {
     let mut world = World::joined(3, 16);
     let clock = world.clock();
     world.hosts[1].core.handle(clock, Input::Leave);

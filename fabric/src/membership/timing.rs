@@ -30,22 +30,22 @@ pub const PROBE_PERIOD: Duration = Duration::from_millis(300);
 /// A probe without an answer after this time is relayed. The time includes a handshake on a network with 30 ms.
 pub const PROBE_RTT: Duration = Duration::from_millis(125);
 /// Time from suspicion to death, when this node is healthy.
-pub const SUSPICION: Duration = Duration::from_millis(1_850);
+pub const SUSPICION_TIMEOUT: Duration = Duration::from_millis(1_850);
 /// How often a suspect is told of its suspicion while that lasts.
-pub const DOUBTS: u8 = 6;
+pub const SUSPECT_PINGS: u8 = 6;
 /// A timer that fires this late is a sign that this node is starved.
-pub const LATE: Duration = Duration::from_millis(150);
+pub const TIMER_LAG_MAX: Duration = Duration::from_millis(150);
 /// A verdict that is due late is postponed once by this time, and the suspect is asked again: its refutation may be
 /// waiting in this node's own queues.
-pub const APPEAL: Duration = Duration::from_millis(500);
+pub const SUSPICION_GRACE: Duration = Duration::from_millis(500);
 /// News is gossiped this often, when there is any.
 pub const GOSSIP_PERIOD: Duration = Duration::from_millis(100);
 /// Members that are told of news at once, and relays of a failed probe.
 pub const FAN_OUT: usize = 3;
 /// A node that comes back is told of recent deaths by this many members on average, so that hardly ever none tells it.
-pub const BRIEFERS: f64 = 6.0;
+pub const CATCH_UP_SENDERS: f64 = 6.0;
 /// Each of them tells of this many deaths, which fit a datagram.
-pub const BRIEFING: usize = 8;
+pub const CATCH_UP_DEATHS_MAX: usize = 8;
 /// News is spread at once, but not more often than this.
 pub const SPREAD_PERIOD: Duration = Duration::from_millis(20);
 /// This often, a random member is asked for its roster, and a random dead one whether it is still dead.
@@ -53,27 +53,27 @@ pub const ANNOUNCE_PERIOD: Duration = Duration::from_secs(10);
 /// Dead members are asked at this shorter interval, so that a healed partition merges within seconds.
 pub const ANNOUNCE_DOWN_PERIOD: Duration = Duration::from_secs(3);
 /// A node without members contacts known peers, first after this time,
-pub const SEEK_MIN: Duration = Duration::from_millis(250);
+pub const DISCOVERY_DELAY_MIN: Duration = Duration::from_millis(250);
 /// then less and less often, down to this interval, for ever. Known peers that are not members are contacted at this
 /// interval, too.
-pub const SEEK_MAX: Duration = Duration::from_secs(10);
+pub const DISCOVERY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// One search for peers in this many also looks at all members.
-pub const LOOK_EVERY: u32 = 6;
+pub const FULL_SYNC_EVERY: u32 = 6;
 /// Dead nodes are remembered this long. By then, old statements that they are alive must have vanished from gossip.
-pub const REMEMBER_DOWN: Duration = Duration::from_secs(3600);
+pub const DOWN_RETENTION: Duration = Duration::from_secs(3600);
 
 /// foca's configuration for a fabric of `members` at a health multiplier.
 pub(super) fn config(members: usize, multiplier: u8) -> Config {
-    let few = |n: usize| NonZeroUsize::new(n).expect("not zero");
-    let every = |frequency, num_members| Some(PeriodicParams { frequency, num_members: few(num_members) });
+    let non_zero = |n: usize| NonZeroUsize::new(n).expect("not zero");
+    let every = |frequency, num_members| Some(PeriodicParams { frequency, num_members: non_zero(num_members) });
     Config {
         probe_period: PROBE_PERIOD,
         probe_rtt: PROBE_RTT,
-        num_indirect_probes: few(FAN_OUT),
+        num_indirect_probes: non_zero(FAN_OUT),
         max_transmissions: transmissions(members),
-        suspect_to_down_after: SUSPICION * (1 + u32::from(multiplier)),
-        remove_down_after: Some(REMEMBER_DOWN),
-        max_packet_size: few(DATAGRAM_BYTES_MAX),
+        suspect_to_down_after: SUSPICION_TIMEOUT * (1 + u32::from(multiplier)),
+        remove_down_after: Some(DOWN_RETENTION),
+        max_packet_size: non_zero(DATAGRAM_BYTES_MAX),
         notify_down_members: true,
         periodic_announce: every(ANNOUNCE_PERIOD, 1),
         periodic_announce_to_down_members: every(ANNOUNCE_DOWN_PERIOD, 1),

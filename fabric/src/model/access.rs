@@ -42,12 +42,12 @@ impl AccessRoleV1 {
     ];
 
     /// Whether the role is for the whole cluster, and not for a tenant.
-    pub fn is_of_cluster(self) -> bool {
+    pub fn is_cluster_wide(self) -> bool {
         matches!(self, AccessRoleV1::Operator | AccessRoleV1::Auditor)
     }
 
     /// The role as people write it.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             AccessRoleV1::Viewer => "viewer",
             AccessRoleV1::Deployer => "deployer",
@@ -61,14 +61,14 @@ impl AccessRoleV1 {
 
 impl fmt::Display for AccessRoleV1 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.word())
+        f.pad(self.as_str())
     }
 }
 
 impl FromStr for AccessRoleV1 {
     type Err = AccessRoleError;
     fn from_str(text: &str) -> Result<Self, AccessRoleError> {
-        AccessRoleV1::ALL.into_iter().find(|role| role.word() == text).ok_or(AccessRoleError)
+        AccessRoleV1::ALL.into_iter().find(|role| role.as_str() == text).ok_or(AccessRoleError)
     }
 }
 
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_is_read_as_it_is_written() {
+    fn role_round_trips_through_text() {
         for role in AccessRole::ALL {
             assert_eq!(role.to_string().parse(), Ok(role));
         }

@@ -4,7 +4,7 @@ pub(super) mod rule;
 
 use std::net::IpAddr;
 
-use self::rule::{at_most, invalid, plain, texts};
+use self::rule::{arguments, at_most, invalid, is_name_byte};
 use super::firewall::FirewallRule;
 use super::{Attachment, MachineSpec, PortKind, Publish, Subnet};
 use crate::limits::*;
@@ -16,7 +16,7 @@ pub use self::rule::{Invalid, labels};
 /// # Errors
 /// When it is too long or has characters that a label's key may not have.
 pub fn zone(zone: &str) -> Result<(), Invalid> {
-    if zone.len() <= ZONE_BYTES_MAX && zone.bytes().all(plain) {
+    if zone.len() <= ZONE_BYTES_MAX && zone.bytes().all(is_name_byte) {
         return Ok(());
     }
     Err(invalid("zone", format!("{zone:?}"), "a zone has at most 63 of A-Z, a-z, 0-9, -, _, . and /"))
@@ -30,7 +30,7 @@ pub fn spec(spec: &MachineSpec) -> Result<(), Invalid> {
     if !spec.image.is_valid() {
         return Err(invalid("image", format!("{:?}", spec.image), "a name of an image"));
     }
-    texts("command", &spec.command, COMMAND_ARGS_MAX, COMMAND_BYTES_MAX)?;
+    arguments("command", &spec.command, COMMAND_ARGS_MAX, COMMAND_BYTES_MAX)?;
     if spec.command.first().is_some_and(String::is_empty) {
         return Err(invalid("command", "empty", "the program needs a name"));
     }
@@ -40,7 +40,7 @@ pub fn spec(spec: &MachineSpec) -> Result<(), Invalid> {
     attachments(&spec.networks)?;
     firewall(&spec.firewall)?;
     spec.options.check()?;
-    super::kinds::check_kind(spec)?;
+    super::vm_spec::check_kind(spec)?;
     publish(&spec.ports().collect::<Vec<_>>())
 }
 
@@ -54,17 +54,17 @@ fn publish(ports: &[(PortKind, Publish)]) -> Result<(), Invalid> {
                 "ports are 1 to 65535",
             ));
         }
-        let written = kind.written(port.host_port);
-        if PORTS_KEPT.contains(&port.host_port) {
-            return Err(invalid("publish", written, "ports of ssh and of the fabric itself are not to be had"));
+        let label = kind.format_port(port.host_port);
+        if RESERVED_PORTS.contains(&port.host_port) {
+            return Err(invalid("publish", label, "ports of ssh and of the fabric itself are not to be had"));
         }
-        let same = |(other_kind, other): &(PortKind, Publish)| {
-            (other_kind.on_hosts(), other.host_port) == (kind.on_hosts(), port.host_port)
-                && share_address(other.ip, port.ip)
+        let conflicts = |(other_kind, other): &(PortKind, Publish)| {
+            (other_kind.host_protocol(), other.host_port) == (kind.host_protocol(), port.host_port)
+                && addresses_overlap(other.ip, port.ip)
         };
-        if ports[..at].iter().any(same) {
+        if ports[..at].iter().any(conflicts) {
             let rule = "a port is published once at an address; none, 0.0.0.0 and :: mean all of them";
-            return Err(invalid("publish", written, rule));
+            return Err(invalid("publish", label, rule));
         }
     }
     Ok(())
@@ -72,9 +72,9 @@ fn publish(ports: &[(PortKind, Publish)]) -> Result<(), Invalid> {
 
 /// Whether two published ports of the same number conflict at these addresses of a host. None and the unspecified
 /// addresses mean all.
-pub fn share_address(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
-    let named = |ip: Option<IpAddr>| ip.map(|ip| ip.to_canonical()).filter(|ip| !ip.is_unspecified());
-    match (named(one), named(other)) {
+pub fn addresses_overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
+    let specific = |ip: Option<IpAddr>| ip.map(|ip| ip.to_canonical()).filter(|ip| !ip.is_unspecified());
+    match (specific(one), specific(other)) {
         (Some(one), Some(other)) => one == other,
         _ => true,
     }
@@ -128,8 +128,8 @@ fn attachments(networks: &[Attachment]) -> Result<(), Invalid> {
         if networks[..at].iter().any(|other| other.network == attachment.network) {
             return Err(invalid("networks", &attachment.network, "a machine is once in a network"));
         }
-        let of_kind = |v4| attachment.addresses.iter().filter(|address| address.is_ipv4() == v4).count();
-        if of_kind(true) > 1 || of_kind(false) > 1 {
+        let family_count = |v4| attachment.addresses.iter().filter(|address| address.is_ipv4() == v4).count();
+        if family_count(true) > 1 || family_count(false) > 1 {
             let rule = "a machine has one address of IPv4 and one of IPv6 in a network";
             return Err(invalid("networks", format!("{:?}", attachment.addresses), rule));
         }
@@ -170,8 +170,8 @@ const PREFIXES_V6: std::ops::RangeInclusive<u8> = 32..=126;
 /// # Errors
 /// Names the first field that breaks a rule.
 pub fn network(subnets: &[Subnet], mtu: Option<u16>, rules: &[FirewallRule]) -> Result<(), Invalid> {
-    let of_kind = |v4| subnets.iter().filter(|subnet| subnet.base().is_ipv4() == v4).count();
-    if subnets.is_empty() || of_kind(true) > 1 || of_kind(false) > 1 {
+    let family_count = |v4| subnets.iter().filter(|subnet| subnet.base().is_ipv4() == v4).count();
+    if subnets.is_empty() || family_count(true) > 1 || family_count(false) > 1 {
         let rule = "a network has a subnet of IPv4, one of IPv6, or one of each";
         return Err(invalid("subnets", format!("{subnets:?}"), rule));
     }
@@ -191,10 +191,10 @@ pub fn network(subnets: &[Subnet], mtu: Option<u16>, rules: &[FirewallRule]) -> 
         }
     }
     // RFC 791 and RFC 8200, section 5.
-    let least = if of_kind(false) > 0 { 1280 } else { 576 };
+    let mtu_min = if family_count(false) > 0 { 1280 } else { 576 };
     match mtu {
-        Some(mtu) if !(least..=NETWORK_MTU_MAX).contains(&mtu) => {
-            Err(invalid("mtu", mtu, format!("{least} to {NETWORK_MTU_MAX} bytes, or auto")))
+        Some(mtu) if !(mtu_min..=NETWORK_MTU_MAX).contains(&mtu) => {
+            Err(invalid("mtu", mtu, format!("{mtu_min} to {NETWORK_MTU_MAX} bytes, or auto")))
         }
         _ => firewall(rules),
     }
@@ -204,7 +204,7 @@ pub fn network(subnets: &[Subnet], mtu: Option<u16>, rules: &[FirewallRule]) -> 
 mod tests {
     use super::*;
 
-    fn good() -> MachineSpec {
+    fn valid_spec() -> MachineSpec {
         MachineSpec {
             command: vec!["/bin/sh".into()],
             env: vec![("A".into(), "b".into())],
@@ -212,13 +212,13 @@ mod tests {
         }
     }
 
-    fn place(network: &str, addresses: &[&str]) -> Attachment {
+    fn attachment(network: &str, addresses: &[&str]) -> Attachment {
         let addresses = addresses.iter().map(|text| text.parse().unwrap()).collect();
         Attachment { network: network.parse().unwrap(), addresses }
     }
 
     #[test]
-    fn a_network_has_room_and_takes_nobody_elses_addresses() {
+    fn network_rejects_invalid_subnets_and_mtus() {
         let check = |subnets: &[&str], mtu| {
             let subnets: Vec<Subnet> = subnets.iter().map(|text| text.parse().unwrap()).collect();
             network(&subnets, mtu, &[])
@@ -249,11 +249,11 @@ mod tests {
 
     #[test]
     fn a_plain_spec_passes() {
-        assert_eq!(spec(&good()), Ok(()));
+        assert_eq!(spec(&valid_spec()), Ok(()));
     }
 
     #[test]
-    fn each_broken_rule_names_its_field() {
+    fn validation_errors_name_the_field() {
         type Breaker = fn(&mut MachineSpec);
         let cases: [(&str, Breaker); 13] = [
             ("command", |s| s.command = vec!["x".into(); 257]),
@@ -264,14 +264,14 @@ mod tests {
             ("burst_memory", |s| s.resources.burst_memory_bytes = Some(1)),
             ("labels", |s| drop(s.labels.insert("bad key".into(), "v".into()))),
             ("publish", |s| s.publish = vec![Publish { ip: None, host_port: 0, machine_port: 1 }]),
-            ("networks", |s| s.networks = (0..9).map(|n| place(&format!("n{n}"), &[])).collect()),
-            ("networks", |s| s.networks = vec![place("a", &[]), place("a", &["10.0.0.2"])]),
-            ("networks", |s| s.networks = vec![place("a", &["10.0.0.2", "10.0.0.3"])]),
+            ("networks", |s| s.networks = (0..9).map(|n| attachment(&format!("n{n}"), &[])).collect()),
+            ("networks", |s| s.networks = vec![attachment("a", &[]), attachment("a", &["10.0.0.2"])]),
+            ("networks", |s| s.networks = vec![attachment("a", &["10.0.0.2", "10.0.0.3"])]),
             ("workdir", |s| s.options.workdir = "srv".into()),
             ("firewall", |s| s.firewall = vec!["deny in any".parse().unwrap(); FIREWALL_RULES_MAX + 1]),
         ];
         for (field, break_it) in cases {
-            let mut broken = good();
+            let mut broken = valid_spec();
             break_it(&mut broken);
             assert_eq!(spec(&broken).unwrap_err().field, field);
         }
@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn a_port_is_published_once_at_an_address() {
         let at = |ip: &str| (!ip.is_empty()).then(|| ip.parse().unwrap());
-        for (one, other, meet) in [
+        for (one, other, overlap) in [
             ("", "", true),
             ("", "10.0.0.1", true),
             ("0.0.0.0", "10.0.0.1", true),
@@ -291,13 +291,13 @@ mod tests {
             ("10.0.0.1", "10.0.0.2", false),
             ("10.0.0.1", "::1", false),
         ] {
-            assert_eq!(share_address(at(one), at(other)), meet, "{one} and {other}");
+            assert_eq!(addresses_overlap(at(one), at(other)), overlap, "{one} and {other}");
             let port = |ip| Publish { ip, host_port: 8080, machine_port: 80 };
-            let twice = MachineSpec { publish: vec![port(at(one)), port(at(other))], ..good() };
-            assert_eq!(spec(&twice).is_err(), meet, "{one} and {other} of one machine");
+            let twice = MachineSpec { publish: vec![port(at(one)), port(at(other))], ..valid_spec() };
+            assert_eq!(spec(&twice).is_err(), overlap, "{one} and {other} of one machine");
         }
         let port = Publish { ip: None, host_port: 53, machine_port: 53 };
-        let mut both = MachineSpec { publish: vec![port], ..good() };
+        let mut both = MachineSpec { publish: vec![port], ..valid_spec() };
         both.options.publish_udp = vec![port];
         assert_eq!(spec(&both), Ok(()), "once for each protocol");
         both.options.publish_udp.push(port);
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_is_a_plain_word() {
+    fn zone_names_are_validated() {
         let long = "z".repeat(64);
         for (text, good) in
             [("", true), ("eu-1/rack_2.b", true), ("rack 1", false), ("zürich", false), (long.as_str(), false)]

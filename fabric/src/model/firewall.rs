@@ -106,7 +106,7 @@ pub type FirewallRule = FirewallRuleV1;
 
 /// The first packet of an exchange, as rules see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Opening<'a> {
+pub struct NewFlow<'a> {
     /// Direction, as seen by the machine whose rules are checked.
     pub direction: Direction,
     /// Protocol of the packet.
@@ -141,27 +141,27 @@ pub enum RuleError {
 impl FirewallRuleV1 {
     /// Whether a decoded rule is valid. A rule that was parsed always is.
     pub fn is_valid(&self) -> bool {
-        let of_ports = matches!(self.protocol, Protocol::Tcp | Protocol::Udp);
+        let has_ports = matches!(self.protocol, Protocol::Tcp | Protocol::Udp);
         let ranges = self.ports.iter().all(|range| range.first <= range.last && range.first > 0);
         let peer = match &self.peer {
             Peer::Any => true,
             Peer::Subnet(subnet) => subnet.is_valid(),
             Peer::Tag(Tag { key, value }) => is_label(key, value),
         };
-        (of_ports || self.ports.is_empty()) && self.ports.len() <= PORT_RANGES_MAX && ranges && peer
+        (has_ports || self.ports.is_empty()) && self.ports.len() <= PORT_RANGES_MAX && ranges && peer
     }
 
     /// Whether this rule matches.
-    pub fn meets(&self, opening: &Opening<'_>) -> bool {
+    pub fn matches(&self, flow: &NewFlow<'_>) -> bool {
         let has_port = |port| self.ports.iter().any(|range| (range.first..=range.last).contains(&port));
         let peer = match &self.peer {
             Peer::Any => true,
-            Peer::Subnet(subnet) => subnet.contains(opening.peer),
-            Peer::Tag(Tag { key, value }) => opening.labels.is_some_and(|labels| labels.get(key) == Some(value)),
+            Peer::Subnet(subnet) => subnet.contains(flow.peer),
+            Peer::Tag(Tag { key, value }) => flow.labels.is_some_and(|labels| labels.get(key) == Some(value)),
         };
-        self.direction == opening.direction
-            && (self.protocol == Protocol::Any || self.protocol == opening.protocol)
-            && (self.ports.is_empty() || opening.port.is_some_and(has_port))
+        self.direction == flow.direction
+            && (self.protocol == Protocol::Any || self.protocol == flow.protocol)
+            && (self.ports.is_empty() || flow.port.is_some_and(has_port))
             && peer
     }
 }
@@ -170,34 +170,34 @@ impl FromStr for FirewallRuleV1 {
     type Err = RuleError;
 
     fn from_str(text: &str) -> Result<Self, RuleError> {
-        let refuse = || RuleError::Syntax(shown(text));
+        let invalid = || RuleError::Syntax(truncate(text));
         let mut words = text.split_whitespace().peekable();
         let action = match words.next() {
             Some("allow") => Action::Allow,
             Some("deny") => Action::Deny,
-            _ => return Err(refuse()),
+            _ => return Err(invalid()),
         };
         let (direction, preposition) = match words.next() {
             Some("in") => (Direction::In, "from"),
             Some("out") => (Direction::Out, "to"),
-            _ => return Err(refuse()),
+            _ => return Err(invalid()),
         };
         let protocol = match words.next() {
             Some("any") => Protocol::Any,
             Some("icmp") => Protocol::Icmp,
             Some("tcp") => Protocol::Tcp,
             Some("udp") => Protocol::Udp,
-            _ => return Err(refuse()),
+            _ => return Err(invalid()),
         };
         let ports = match words.next_if(|word| *word != preposition) {
             Some(_) if matches!(protocol, Protocol::Any | Protocol::Icmp) => return Err(RuleError::NoPorts),
-            Some(word) => ports(word)?,
+            Some(word) => parse_ports(word)?,
             None => Vec::new(),
         };
         let peer = match (words.next(), words.next(), words.next(), words.next()) {
             (None, ..) => Peer::Any,
-            (Some(word), Some(who), tag, None) if word == preposition => peer(who, tag)?,
-            _ => return Err(refuse()),
+            (Some(word), Some(selector), tag, None) if word == preposition => parse_peer(selector, tag)?,
+            _ => return Err(invalid()),
         };
         Ok(FirewallRuleV1 { action, direction, protocol, ports, peer })
     }
@@ -207,35 +207,35 @@ fn is_label(key: &str, value: &str) -> bool {
     labels(&Labels::from([(key.to_owned(), value.to_owned())])).is_ok()
 }
 
-fn shown(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
-fn ports(text: &str) -> Result<Vec<PortRange>, RuleError> {
-    let refuse = || RuleError::Ports(shown(text));
-    let number = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0).ok_or_else(refuse);
+fn parse_ports(text: &str) -> Result<Vec<PortRange>, RuleError> {
+    let invalid = || RuleError::Ports(truncate(text));
+    let number = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0).ok_or_else(invalid);
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let range = PortRangeV1 { first: number(first)?, last: number(last)? };
-        if range.first <= range.last { Ok(range) } else { Err(refuse()) }
+        if range.first <= range.last { Ok(range) } else { Err(invalid()) }
     };
     let ranges: Vec<PortRange> = text.split(',').take(PORT_RANGES_MAX + 1).map(range).collect::<Result<_, _>>()?;
-    if ranges.len() <= PORT_RANGES_MAX { Ok(ranges) } else { Err(refuse()) }
+    if ranges.len() <= PORT_RANGES_MAX { Ok(ranges) } else { Err(invalid()) }
 }
 
-fn peer(who: &str, tag: Option<&str>) -> Result<Peer, RuleError> {
-    let refuse = || RuleError::Peer(shown(tag.unwrap_or(who)));
-    match (who, tag) {
+fn parse_peer(selector: &str, tag: Option<&str>) -> Result<Peer, RuleError> {
+    let invalid = || RuleError::Peer(truncate(tag.unwrap_or(selector)));
+    match (selector, tag) {
         ("any", None) => Ok(Peer::Any),
         ("tag", Some(tag)) => {
-            let (key, value) = tag.split_once('=').ok_or_else(refuse)?;
+            let (key, value) = tag.split_once('=').ok_or_else(invalid)?;
             if !is_label(key, value) {
-                return Err(refuse());
+                return Err(invalid());
             }
             Ok(Peer::Tag(TagV1 { key: key.to_owned(), value: value.to_owned() }))
         }
-        (subnet, None) => subnet.parse().map(Peer::Subnet).map_err(|_| refuse()),
-        _ => Err(refuse()),
+        (subnet, None) => subnet.parse().map(Peer::Subnet).map_err(|_| invalid()),
+        _ => Err(invalid()),
     }
 }
 
@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_are_read_as_they_are_told() {
+    fn rules_round_trip_through_text() {
         for text in [
             "allow in tcp 80,443,8000-8099 from 10.0.0.0/24",
             "deny out any to tag role=db",
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_rule_says_what_is() {
+    fn invalid_rules_return_specific_errors() {
         let refused = |text: &str| text.parse::<FirewallRule>().unwrap_err();
         for text in
             ["", "allow", "permit in any", "allow up any", "allow in sctp", "allow in any from", "deny in any to any"]
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decoded_rule_that_nobody_could_write_is_told_apart() {
+    fn invalid_decoded_rules_are_detected() {
         let good: FirewallRule = "allow in tcp 80 from tag role=db".parse().unwrap();
         let ports = vec![PortRangeV1 { first: 9, last: 8 }];
         assert!(!FirewallRuleV1 { ports, ..good.clone() }.is_valid());

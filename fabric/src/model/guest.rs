@@ -9,7 +9,7 @@ pub const GUEST_ROLE: &str = "--in-vm";
 /// Name of the abstract socket at which the monitor of a virtual machine listens, in the machine's network namespace.
 pub const MONITOR_SOCKET: &[u8] = b"smartnode-monitor";
 /// The program that `exec` names to get the screen of a virtual machine: its input and output are those of VNC.
-pub const SCREEN_PROGRAM: &str = "smartnode-screen";
+pub const SCREEN_COMMAND: &str = "smartnode-screen";
 /// Label of a disk's image: its format as QEMU names it, or `iso`.
 pub const DISK_FORMAT_LABEL: &str = "smartnode.disk.format";
 /// Label of a disk's image: the bytes that a guest sees of it, 0 if unknown.
@@ -38,18 +38,18 @@ impl MachineKind {
 
 /// A network card of a virtual machine.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Card {
+pub struct GuestNic {
     /// Its hardware address.
     pub mac: [u8; 6],
     /// Bytes of the largest packet.
     pub mtu: u16,
     /// Its addresses.
-    pub addresses: Vec<CardAddress>,
+    pub addresses: Vec<NicAddress>,
 }
 
 /// An address of a card.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct CardAddress {
+pub struct NicAddress {
     /// The address.
     pub ip: IpAddr,
     /// Bits of its subnet.
@@ -58,9 +58,9 @@ pub struct CardAddress {
     pub gateway: Option<IpAddr>,
 }
 
-impl Card {
+impl GuestNic {
     /// Its IPv4 address.
-    pub fn v4(&self) -> Option<CardAddress> {
+    pub fn v4(&self) -> Option<NicAddress> {
         self.addresses.iter().copied().find(|address| address.ip.is_ipv4())
     }
 }
@@ -80,19 +80,19 @@ pub struct Hypervisor {
 
 impl Hypervisor {
     /// `KVM` or `emulation`.
-    pub fn means(&self) -> &'static str {
+    pub fn accelerator(&self) -> &'static str {
         if self.has_kvm { "KVM" } else { "emulation" }
     }
 
     /// Whether its text is one that a node makes.
-    pub fn is_plain(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         self.processor.len() <= PROCESSOR_BYTES_MAX && self.processor.bytes().all(|byte| matches!(byte, b' '..=b'~'))
     }
 }
 
 impl std::fmt::Display for Hypervisor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (Hypervisor { version: (major, minor), processor, .. }, means) = (self, self.means());
-        write!(f, "{means}, QEMU {major}.{minor}, {}UEFI, {processor}", if self.has_uefi { "" } else { "no " })
+        let (Hypervisor { version: (major, minor), processor, .. }, accelerator) = (self, self.accelerator());
+        write!(f, "{accelerator}, QEMU {major}.{minor}, {}UEFI, {processor}", if self.has_uefi { "" } else { "no " })
     }
 }

@@ -70,12 +70,12 @@ pub enum PortKind {
 impl PortKind {
     /// The kind as which a host counts its ports: a host has only one TCP port of each number, with or without PROXY
     /// protocol.
-    pub fn on_hosts(self) -> Self {
+    pub fn host_protocol(self) -> Self {
         if self == PortKind::Proxy { PortKind::Tcp } else { self }
     }
 
     /// A port in the form that people write: `80`, `53/udp`.
-    pub fn written(self, port: u16) -> String {
+    pub fn format_port(self, port: u16) -> String {
         match self {
             PortKind::Tcp | PortKind::Proxy => port.to_string(),
             PortKind::Udp => format!("{port}/udp"),
@@ -160,10 +160,10 @@ impl MachineSpecV1 {
 
     /// All published ports.
     pub fn ports(&self) -> impl Iterator<Item = (PortKind, Publish)> {
-        let of = |kind| move |port: &Publish| (kind, *port);
-        let udp = self.options.publish_udp.iter().map(of(PortKind::Udp));
-        let proxy = self.options.publish_proxy.iter().map(of(PortKind::Proxy));
-        self.publish.iter().map(of(PortKind::Tcp)).chain(udp).chain(proxy)
+        let with_kind = |kind| move |port: &Publish| (kind, *port);
+        let udp = self.options.publish_udp.iter().map(with_kind(PortKind::Udp));
+        let proxy = self.options.publish_proxy.iter().map(with_kind(PortKind::Proxy));
+        self.publish.iter().map(with_kind(PortKind::Tcp)).chain(udp).chain(proxy)
     }
 }
 
@@ -181,7 +181,7 @@ pub enum Desired {
 
 /// The former owner of a machine; kept until the new owner reports the machine running.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PreviousV1 {
+pub struct PreviousOwnerV1 {
     /// The former owner.
     pub node: NodeId,
     /// The epoch of its ownership.
@@ -213,7 +213,7 @@ pub struct PlacementV1 {
     /// The new owner starts from the image, because the machine's disk was lost with its former owner.
     pub fresh: bool,
     /// The former owner, until `confirmed`.
-    pub previous: Option<PreviousV1>,
+    pub previous: Option<PreviousOwnerV1>,
     /// The move that is under way.
     pub moving: Option<MoveV1>,
 }
@@ -249,10 +249,10 @@ pub struct MachineRecordV1 {
     /// Before this time (Unix milliseconds), the machine is neither placed nor tried again.
     pub not_before_ms: u64,
     /// Why the machine has no node or did not start, in the user's words.
-    pub waiting: Option<String>,
+    pub wait_reason: Option<String>,
     /// Exit code (or 128 + signal) of a program that ended by itself and is not to be restarted. The machine is to be
     /// stopped since then. A program that was killed with its supervisor or because of its lease has not ended.
-    pub ended: Option<i32>,
+    pub exit_code: Option<i32>,
     /// When it was created, Unix milliseconds.
     pub created_ms: u64,
     /// Ledger index of the last change.
@@ -278,8 +278,8 @@ impl MachineRecordV1 {
             placement: None,
             failures: 0,
             not_before_ms: 0,
-            waiting: None,
-            ended: None,
+            wait_reason: None,
+            exit_code: None,
             created_ms,
             revision: 0,
         }
@@ -434,7 +434,7 @@ impl Extensible for ImageRecordV1 {
 /// further field needs a new feature level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
-pub struct LaterQuota {
+pub struct QuotaExtension {
     /// Bytes of its volumes and snapshots, with their copies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_bytes: Option<u64>,
@@ -455,7 +455,7 @@ pub struct QuotaV1 {
     /// Limits that were added after the first format.
     #[rkyv(with = Skip)]
     #[serde(default)]
-    pub later: LaterQuota,
+    pub later: QuotaExtension,
 }
 /// Current version of a quota.
 pub type Quota = QuotaV1;
@@ -479,10 +479,10 @@ impl QuotaV1 {
     /// Sets one limit.
     pub fn set(&mut self, limit: Limit) {
         match limit {
-            LimitV1::CpuMillis(most) => self.cpu_millis = most,
-            LimitV1::MemoryBytes(most) => self.memory_bytes = most,
-            LimitV1::Machines(most) => self.machines = most,
-            LimitV1::VolumeBytes(most) => self.later.volume_bytes = most,
+            LimitV1::CpuMillis(max) => self.cpu_millis = max,
+            LimitV1::MemoryBytes(max) => self.memory_bytes = max,
+            LimitV1::Machines(max) => self.machines = max,
+            LimitV1::VolumeBytes(max) => self.later.volume_bytes = max,
         }
     }
 }
@@ -505,11 +505,11 @@ pub struct TenantRecordV1 {
 pub type TenantRecord = TenantRecordV1;
 
 impl Extensible for TenantRecordV1 {
-    type Extension = LaterQuota;
-    fn extension(&self) -> Option<&LaterQuota> {
+    type Extension = QuotaExtension;
+    fn extension(&self) -> Option<&QuotaExtension> {
         Some(&self.quota.later)
     }
-    fn extension_mut(&mut self) -> Option<&mut LaterQuota> {
+    fn extension_mut(&mut self) -> Option<&mut QuotaExtension> {
         Some(&mut self.quota.later)
     }
 }

@@ -39,9 +39,9 @@ impl Name {
 }
 
 fn valid(text: &str) -> bool {
-    let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
+    let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     (1..=NAME_BYTES_MAX).contains(&text.len())
-        && text.bytes().all(inner)
+        && text.bytes().all(is_allowed)
         && !text.starts_with('-')
         && !text.ends_with('-')
 }
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_keep_rfc_1123() {
+    fn names_follow_rfc_1123() {
         for good in ["a", "web-1", "0day", &"x".repeat(63)] {
             assert!(good.parse::<Name>().is_ok(), "{good}");
         }

@@ -78,15 +78,15 @@ impl Mac {
     /// Address of a machine's interface in a network, which stays the same on whichever node the machine runs. It has
     /// five bytes of a hash, so the ledger checks that no two machines of a network share one.
     pub fn of(machine: MachineId, network: Vni) -> Self {
-        let mut text = [0; 19];
-        text[..16].copy_from_slice(&machine.0);
-        text[16..].copy_from_slice(&network.to_be_bytes());
-        let [a, b, c, d, e, ..] = Digest::of(&text).0;
+        let mut input = [0; 19];
+        input[..16].copy_from_slice(&machine.0);
+        input[16..].copy_from_slice(&network.to_be_bytes());
+        let [a, b, c, d, e, ..] = Digest::of(&input).0;
         Mac([0x06, a, b, c, d, e])
     }
 
     /// Address of a network's gateway, for which every node answers.
-    pub fn of_gateway(network: Vni) -> Self {
+    pub fn for_gateway(network: Vni) -> Self {
         let [a, b, c] = network.to_be_bytes();
         Mac([0x02, 0, 0, a, b, c])
     }
@@ -99,8 +99,8 @@ impl Mac {
     /// The IPv6 address that follows from it in a subnet of 64 bits (RFC 4291, appendix A).
     pub fn address_in(self, base: Ipv6Addr) -> Ipv6Addr {
         let [a, b, c, d, e, f] = self.0;
-        let own = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
-        Ipv6Addr::from(u128::from(base) >> 64 << 64 | u128::from(own))
+        let interface_id = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
+        Ipv6Addr::from(u128::from(base) >> 64 << 64 | u128::from(interface_id))
     }
 
     /// The link-local IPv6 address that follows from it.
@@ -146,12 +146,12 @@ pub enum SubnetError {
         max: u8,
     },
     /// The address has bits outside the prefix.
-    #[error("{address} is not the first address of its subnet: did you mean {meant}?")]
+    #[error("{address} is not the first address of its subnet: did you mean {subnet}?")]
     HostBits {
         /// The address that was given.
         address: IpAddr,
         /// The subnet that contains the address.
-        meant: Subnet,
+        subnet: Subnet,
     },
 }
 
@@ -172,15 +172,15 @@ impl SubnetV1 {
         if prefix > max {
             return Err(SubnetError::Prefix { prefix, max });
         }
-        let meant = Self::around(base, prefix);
-        if meant.base == base { Ok(meant) } else { Err(SubnetError::HostBits { address: base, meant }) }
+        let subnet = Self::containing(base, prefix);
+        if subnet.base == base { Ok(subnet) } else { Err(SubnetError::HostBits { address: base, subnet }) }
     }
 
     /// The subnet with this prefix length that contains an address.
-    pub fn around(address: IpAddr, prefix: u8) -> Self {
+    pub fn containing(address: IpAddr, prefix: u8) -> Self {
         let (number, width) = bits(address);
-        let spare = u32::from(width.saturating_sub(prefix));
-        let first = number.checked_shr(spare).and_then(|top| top.checked_shl(spare)).unwrap_or(0);
+        let host_bits = u32::from(width.saturating_sub(prefix));
+        let first = number.checked_shr(host_bits).and_then(|top| top.checked_shl(host_bits)).unwrap_or(0);
         let base = match address {
             IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::from(first as u32)),
             IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::from(first)),
@@ -205,7 +205,7 @@ impl SubnetV1 {
 
     /// Whether the subnet contains an address.
     pub fn contains(&self, address: IpAddr) -> bool {
-        address.is_ipv4() == self.base.is_ipv4() && Self::around(address, self.prefix) == *self
+        address.is_ipv4() == self.base.is_ipv4() && Self::containing(address, self.prefix) == *self
     }
 
     /// Whether the two subnets share addresses.
@@ -227,8 +227,8 @@ impl SubnetV1 {
     /// The last address, which in an IPv4 subnet is the broadcast address (RFC 919).
     pub fn last(&self) -> IpAddr {
         let (first, width) = bits(self.base);
-        let spare = u32::from(width.saturating_sub(self.prefix));
-        let rest = 1u128.checked_shl(spare).map_or(u128::MAX, |size| size - 1);
+        let host_bits = u32::from(width.saturating_sub(self.prefix));
+        let rest = 1u128.checked_shl(host_bits).map_or(u128::MAX, |size| size - 1);
         match self.base {
             IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::from((first | rest) as u32)),
             IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::from(first | rest)),
@@ -242,21 +242,21 @@ impl SubnetV1 {
 
     /// Whether a machine may have this address: it is in the subnet, and is neither the first address (which names the
     /// subnet) nor the gateway's nor the broadcast address of IPv4.
-    pub fn may_be_assigned(&self, address: IpAddr) -> bool {
-        let to_all = address.is_ipv4() && self.last() == address;
-        self.contains(address) && self.base != address && self.gateway() != Some(address) && !to_all
+    pub fn is_assignable(&self, address: IpAddr) -> bool {
+        let is_broadcast = address.is_ipv4() && self.last() == address;
+        self.contains(address) && self.base != address && self.gateway() != Some(address) && !is_broadcast
     }
 }
 
 impl FromStr for SubnetV1 {
     type Err = SubnetError;
     fn from_str(text: &str) -> Result<Self, SubnetError> {
-        let refuse = || SubnetError::Syntax(text.chars().take(80).collect());
-        let (address, prefix) = text.split_once('/').ok_or_else(refuse)?;
+        let invalid = || SubnetError::Syntax(text.chars().take(80).collect());
+        let (address, prefix) = text.split_once('/').ok_or_else(invalid)?;
         if prefix.is_empty() || !prefix.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Err(refuse());
+            return Err(invalid());
         }
-        Self::new(address.parse().map_err(|_| refuse())?, prefix.parse().map_err(|_| refuse())?)
+        Self::new(address.parse().map_err(|_| invalid())?, prefix.parse().map_err(|_| invalid())?)
     }
 }
 
@@ -294,12 +294,12 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_has_an_address_of_its_own_in_each_network() {
+    fn machine_mac_is_stable_and_differs_per_network() {
         let (one, other) = (Vni::new(1).unwrap(), Vni::new(2).unwrap());
         let machine = MachineId([7; 16]);
         assert_eq!(Mac::of(machine, one), Mac::of(machine, one));
         assert_ne!(Mac::of(machine, one), Mac::of(machine, other));
-        for mac in [Mac::of(machine, one), Mac::of_gateway(one)] {
+        for mac in [Mac::of(machine, one), Mac::for_gateway(one)] {
             assert!(mac.is_unicast() && mac.0[0] & 2 == 2, "{mac} is local");
         }
         assert_eq!(Mac([0x34, 0x56, 0x78, 0x9a, 0xbc, 0xde]).link_local(), ip("fe80::3656:78ff:fe9a:bcde"));
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn subnets_are_read_and_shown_alike() {
+    fn subnets_round_trip_through_text() {
         for text in ["10.0.0.0/24", "0.0.0.0/0", "10.1.2.3/32", "fd00:1::/64", "::/0", "fd00::1/128"] {
             assert_eq!(subnet(text).to_string(), text);
             assert!(subnet(text).is_valid());
@@ -316,12 +316,15 @@ mod tests {
             assert!(matches!(text.parse::<Subnet>(), Err(SubnetError::Syntax(_))), "{text:?}");
         }
         assert_eq!("10.0.0.0/33".parse::<Subnet>(), Err(SubnetError::Prefix { prefix: 33, max: 32 }));
-        let meant = subnet("10.0.0.0/24");
-        assert_eq!("10.0.0.7/24".parse::<Subnet>(), Err(SubnetError::HostBits { address: ip("10.0.0.7"), meant }));
+        let expected = subnet("10.0.0.0/24");
+        assert_eq!(
+            "10.0.0.7/24".parse::<Subnet>(),
+            Err(SubnetError::HostBits { address: ip("10.0.0.7"), subnet: expected })
+        );
     }
 
     #[test]
-    fn addresses_lie_in_subnets_of_their_kind() {
+    fn subnet_membership_respects_range_and_family() {
         let (small, all) = (subnet("10.0.0.0/30"), subnet("0.0.0.0/0"));
         assert!(small.contains(ip("10.0.0.3")) && !small.contains(ip("10.0.0.4")));
         assert!(all.contains(ip("255.255.255.255")) && !all.contains(ip("::")));
@@ -332,7 +335,7 @@ mod tests {
         assert_eq!((small.last(), all.last()), (ip("10.0.0.3"), ip("255.255.255.255")));
         assert_eq!(subnet("fd00:1::/64").gateway(), Some(ip("fd00:1::1")));
         assert_eq!(subnet("10.1.2.3/32").gateway(), None);
-        let assignable = |of: &str, address: &str| subnet(of).may_be_assigned(ip(address));
+        let assignable = |of: &str, address: &str| subnet(of).is_assignable(ip(address));
         assert!(assignable("10.0.0.0/30", "10.0.0.2") && assignable("fd00:1::/126", "fd00:1::3"));
         for address in ["10.0.0.0", "10.0.0.1", "10.0.0.3", "10.0.0.4", "fd00::2"] {
             assert!(!assignable("10.0.0.0/30", address), "{address}");

@@ -153,7 +153,7 @@ pub struct Pressure {
 
 /// Problems that a node reports of itself. The node can be asked for the reasons. Empty while there are none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ailing {
+pub struct NodeCondition {
     /// Machines that are to run on the node and have a problem.
     pub machines: BTreeSet<MachineId>,
     /// The number of further such machines.
@@ -168,7 +168,7 @@ pub struct Ailing {
 
 /// How a node behind NAT is reached.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct Hidden {
+pub struct NatInfo {
     /// The address from which its packets come to other nodes.
     pub address: SocketAddr,
     /// Nodes that relay for it, at most `ANCHORS_MAX`.
@@ -185,7 +185,7 @@ pub struct HostFacts {
     /// Installed packages ask for a reboot.
     pub is_reboot_due: bool,
     /// None unless it is behind NAT.
-    pub hidden: Option<Hidden>,
+    pub nat: Option<NatInfo>,
     /// None unless it runs virtual machines.
     pub hypervisor: Option<super::Hypervisor>,
 }

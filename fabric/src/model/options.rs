@@ -4,31 +4,31 @@
 //! [`crate::extension`]). The ledger accepts a field only when every node of the cluster supports it (`FEATURE_LEVEL`).
 
 mod domain;
-mod forms;
-mod given;
 mod health;
 mod history;
 mod image;
+mod inline_file;
 mod secret;
+mod syntax;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::check::Invalid;
-use super::check::rule::{ENTRY_BYTES_MAX, LIST_MAX, at_most, invalid, list, texts};
-use super::guest::{Card, MachineKind};
+use super::check::rule::{ENTRY_BYTES_MAX, LIST_MAX, arguments, at_most, invalid, list};
+use super::guest::{GuestNic, MachineKind};
 use super::{Name, Publish};
 use crate::ids::Digest;
 use crate::limits::{COMMAND_ARGS_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX, ENV_MAX, OPTIONS_BYTES_MAX, PATH_BYTES_MAX};
 
 pub use domain::Domain;
-pub use forms::*;
-use given::has_many_bytes;
-pub use given::{GivenFile, check_files};
 pub use health::*;
-pub use history::{LeftDisk, MachineHistory, PastMove};
+pub use history::{AbandonedDisk, MachineHistory, PastMove};
 pub use image::ImageConfig;
-pub use secret::{SECRET_BYTES_MAX, SecretUse, check_secrets, secret_place};
+use inline_file::exceeds_level_3_limit;
+pub use inline_file::{InlineFile, check_files};
+pub use secret::{SECRET_BYTES_MAX, SecretRef, check_secrets, default_secret_mount};
+pub use syntax::*;
 
 /// Directory in a machine with the sockets of its node.
 pub const NODE_SOCKETS: &str = "/run/smartnode";
@@ -38,13 +38,13 @@ pub const KV_SOCKET: &str = "kv.sock";
 pub const GATEWAY_PORT: u16 = 7421;
 
 /// Beginning of the reason for which a machine waits, when its program is not in the image and so no node can start it.
-pub const NO_PROGRAM: &str = "its image has no program";
+pub const NO_EXECUTABLE: &str = "its image has no program";
 /// Bytes of a user with a group.
 const USER_BYTES_MAX: usize = 255;
 /// Bytes of a host name: the kernel's own bound.
 const HOST_NAME_BYTES_MAX: usize = 64;
 /// Longest time that a program may take to stop.
-const STOP_MAX: Duration = Duration::from_secs(600);
+const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// The fate of a machine whose node dies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -84,17 +84,17 @@ impl Init {
     }
 
     /// The init that a program needs: systemd and other init programs only run as pid 1.
-    pub fn of(program: &str) -> Self {
-        match program {
+    pub fn for_command(executable: &str) -> Self {
+        match executable {
             "/init" => Init::Program,
             "/sbin/init" | "/usr/sbin/init" | "/usr/local/sbin/init" => Init::Systemd,
-            _ if program.rsplit('/').next() == Some("systemd") => Init::Systemd,
+            _ if executable.rsplit('/').next() == Some("systemd") => Init::Systemd,
             _ => Init::Auto,
         }
     }
 
     /// Whether the machine's program is pid 1.
-    pub fn is_program(self) -> bool {
+    pub fn is_main_process(self) -> bool {
         matches!(self, Init::Program | Init::Systemd)
     }
 }
@@ -245,7 +245,7 @@ pub struct MachineOptions {
     pub cloud_init: String,
     /// The network cards of a virtual machine. A node fills them in when it starts the machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub cards: Vec<Card>,
+    pub cards: Vec<GuestNic>,
     /// Fields of later versions of the program.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
@@ -259,18 +259,18 @@ impl MachineOptions {
 
     /// The feature level that the cluster needs for these options, since nodes of earlier versions would ignore them.
     pub fn needs_level(&self) -> u32 {
-        let known_first = MachineOptions {
+        let level_2_only = MachineOptions {
             workdir: self.workdir.clone(),
             unknown: self.unknown.clone(),
             ..MachineOptions::default()
         };
         match self {
             _ if *self == MachineOptions::default() => 1,
-            _ if *self == known_first => 2,
+            _ if *self == level_2_only => 2,
             _ if !self.cpu_model.is_empty() || self.windows => 5,
             _ if self.has_subpaths() => 5,
-            _ if self.has_own_volumes() || self.engine || self.is_vm() => 4,
-            _ if !self.hostname.is_empty() || !self.unset_env.is_empty() || has_many_bytes(&self.files) => 4,
+            _ if self.has_per_replica_volumes() || self.engine || self.is_vm() => 4,
+            _ if !self.hostname.is_empty() || !self.unset_env.is_empty() || exceeds_level_3_limit(&self.files) => 4,
             _ => 3,
         }
     }
@@ -285,19 +285,19 @@ impl MachineOptions {
         if !absolute || workdir.len() > PATH_BYTES_MAX || workdir.contains('\0') {
             return Err(invalid("workdir", format!("{workdir:?}"), "an absolute path of at most 4095 bytes"));
         }
-        self.check_program()?;
-        self.check_surroundings()?;
+        self.check_process()?;
+        self.check_environment()?;
         let bytes = self.unknown.iter().map(|(key, value)| key.len() + value.to_string().len()).sum();
         at_most("options", bytes, OPTIONS_BYTES_MAX, "bytes")
     }
 
     /// Checks the program, its user and its stop.
-    fn check_program(&self) -> Result<(), Invalid> {
+    fn check_process(&self) -> Result<(), Invalid> {
         if self.engine_image.is_some() || (self.engine && self.entrypoint.is_some()) {
             return Err(invalid("engine", true, "the node chooses the entry point of such a machine"));
         }
         if let Some(entrypoint) = &self.entrypoint {
-            texts("entrypoint", entrypoint, COMMAND_ARGS_MAX, COMMAND_BYTES_MAX)?;
+            arguments("entrypoint", entrypoint, COMMAND_ARGS_MAX, COMMAND_BYTES_MAX)?;
             if entrypoint.first().is_some_and(String::is_empty) {
                 return Err(invalid("entrypoint", "empty", "the program needs a name"));
             }
@@ -312,7 +312,7 @@ impl MachineOptions {
         if !signal.is_empty() && signal_number(signal).is_none() {
             return Err(invalid("stop_signal", format!("{signal:?}"), "a signal such as SIGTERM, 15 or SIGRTMIN+3"));
         }
-        if self.stop_timeout_ms.is_some_and(|ms| Duration::from_millis(ms) > STOP_MAX) {
+        if self.stop_timeout_ms.is_some_and(|ms| Duration::from_millis(ms) > STOP_TIMEOUT_MAX) {
             let value = self.stop_timeout_ms.unwrap_or_default();
             return Err(invalid("stop_timeout_ms", value, "at most 10 minutes"));
         }
@@ -320,7 +320,7 @@ impl MachineOptions {
     }
 
     /// Checks the environment that the program finds in the machine.
-    fn check_surroundings(&self) -> Result<(), Invalid> {
+    fn check_environment(&self) -> Result<(), Invalid> {
         self.check_names()?;
         if self.shm_bytes.is_some_and(|bytes| !(4_096..=(64 << 40)).contains(&bytes)) {
             return Err(invalid("shm_bytes", self.shm_bytes.unwrap_or_default(), "4 KiB to 64 TiB"));
@@ -359,7 +359,7 @@ impl MachineOptions {
             let rule = "at most 64 of A-Z, a-z, 0-9, - and _, with dots between the parts";
             return Err(invalid("hostname", format!("{host:?}"), rule));
         }
-        texts("unset_env", &self.unset_env, ENV_MAX, ENV_BYTES_MAX)?;
+        arguments("unset_env", &self.unset_env, ENV_MAX, ENV_BYTES_MAX)?;
         match self.unset_env.iter().find(|name| name.is_empty() || name.contains('=')) {
             Some(name) => Err(invalid("unset_env", format!("{name:?}"), "names of environment variables")),
             None => Ok(()),
@@ -370,7 +370,7 @@ impl MachineOptions {
 fn sysctls(settings: &BTreeMap<String, String>) -> Result<(), Invalid> {
     at_most("sysctls", settings.len(), LIST_MAX, "settings")?;
     for (name, value) in settings {
-        if name.len() > ENTRY_BYTES_MAX || sysctl_of(name).is_none() {
+        if name.len() > ENTRY_BYTES_MAX || sysctl_namespace(name).is_none() {
             let rule = "a setting that each machine has of its own: net.*, fs.mqueue.*, kernel.shm*, kernel.msg* or kernel.sem";
             return Err(invalid("sysctls", format!("{name:?}"), rule));
         }
@@ -386,14 +386,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_at_its_default_leaves_itself_out() {
+    fn default_fields_are_omitted_from_json() {
         assert_eq!(serde_json::to_string(&MachineOptions::default()).unwrap(), "{}");
         let waits = MachineOptions { on_loss: OnLoss::Wait, ..MachineOptions::default() };
         assert_eq!(serde_json::to_string(&waits).unwrap(), r#"{"on_loss":"wait"}"#);
     }
 
     #[test]
-    fn every_field_survives_its_map() {
+    fn options_round_trip_through_json() {
         let text = r#"{"cap_add":["NET_ADMIN"],"entrypoint":[],"health":{"test":["TCP","80"]},"init":"systemd",
             "read_only":true,"stop_timeout_ms":1,"sysctls":{"net.core.somaxconn":"9"},"ulimits":["nofile=9"]}"#;
         let options: MachineOptions = serde_json::from_str(text).unwrap();
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn later_wishes_wait_for_the_nodes_that_can_grant_them() {
+    fn options_require_their_feature_level() {
         let plain = MachineOptions::default();
         assert_eq!(plain.needs_level(), 1);
         assert_eq!(MachineOptions { workdir: "/srv".into(), ..plain.clone() }.needs_level(), 2);
@@ -417,13 +417,14 @@ mod tests {
     }
 
     #[test]
-    fn programs_that_want_to_be_pid_1_are_known_by_name() {
-        let init = ["/usr/lib/systemd/systemd", "/sbin/init", "/init", "/usr/sbin/nginx", "init"].map(Init::of);
+    fn init_systems_are_detected_by_path() {
+        let init =
+            ["/usr/lib/systemd/systemd", "/sbin/init", "/init", "/usr/sbin/nginx", "init"].map(Init::for_command);
         assert_eq!(init, [Init::Systemd, Init::Systemd, Init::Program, Init::Auto, Init::Auto]);
     }
 
     #[test]
-    fn each_broken_option_names_its_field() {
+    fn validation_errors_name_the_option() {
         type Breaker = fn(&mut MachineOptions);
         let cases: [(&str, Breaker); 26] = [
             ("workdir", |o| o.workdir = "srv".into()),

@@ -30,7 +30,7 @@ pub struct NetworkRecordV1 {
     pub firewall: Vec<FirewallRule>,
     /// The last address that was assigned in each subnet, as the distance from its first address. The search for the
     /// next one begins after it, so that an address is reused as late as possible.
-    pub assigned: Vec<u64>,
+    pub last_assigned: Vec<u64>,
     /// When it was made, Unix milliseconds.
     pub created_ms: u64,
     /// Ledger index of the last change, except for assignments of addresses.
@@ -70,8 +70,8 @@ impl InterfaceV1 {
     /// All addresses that no other machine in the network may have, including the link-local one that follows from its
     /// hardware address.
     pub fn claims(&self, machine: MachineId) -> impl Iterator<Item = IpAddr> + '_ {
-        let own = IpAddr::V6(self.mac(machine).link_local());
-        self.addresses.iter().copied().chain([own])
+        let link_local = IpAddr::V6(self.mac(machine).link_local());
+        self.addresses.iter().copied().chain([link_local])
     }
 }
 

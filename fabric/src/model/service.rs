@@ -15,7 +15,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::check::rule::invalid;
 use super::check::{self, Invalid};
 use super::{MachineOptions, MachineSpec, MachineSpecV1, Restart, Vni};
-use crate::extension::{Extensible, Whole};
+use crate::extension::{Extensible, WithExtension};
 use crate::records;
 
 pub use record::*;
@@ -193,7 +193,7 @@ pub struct ServiceOptions {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ServiceSpecV1 {
     /// The spec of each of its machines.
-    #[rkyv(with = Whole)]
+    #[rkyv(with = WithExtension)]
     pub machine: MachineSpec,
     /// Number of machines; with scaling, the number to begin with.
     pub replicas: u32,
@@ -214,21 +214,21 @@ pub type ServiceSpec = ServiceSpecV1;
 
 /// A changed spec for a service.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct ServiceOrderV1 {
+pub struct ServiceSpecUpdateV1 {
     /// The whole new spec, made from the service's present one.
-    #[rkyv(with = Whole)]
+    #[rkyv(with = WithExtension)]
     pub spec: ServiceSpec,
     /// Resolves the image's name again, even if the name has not changed.
     pub pull: bool,
 }
 /// Current version of an order.
-pub type ServiceOrder = ServiceOrderV1;
+pub type ServiceSpecUpdate = ServiceSpecUpdateV1;
 
 /// A change of a service.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum ServiceChangeV1 {
     /// A new spec.
-    Spec(Box<ServiceOrder>),
+    Spec(Box<ServiceSpecUpdate>),
     /// Return to an earlier template: to this one, or to the one before the present.
     RollBack(Option<u64>),
     /// Continue a paused update.
@@ -289,38 +289,39 @@ impl ServiceSpecV1 {
     pub fn order_in(&self, has_groups: bool) -> UpdateOrder {
         let options = &self.machine.options;
         let writes = options.writes_to(None);
-        let is_alone = writes && !(has_groups && self.is_several());
-        if is_alone || options.has_own_volumes() || self.has_addresses() {
+        let is_sole_writer = writes && !(has_groups && self.is_replicated());
+        if is_sole_writer || options.has_per_replica_volumes() || self.has_fixed_addresses() {
             return UpdateOrder::StopFirst;
         }
-        let usual = if writes || self.machine.exclusive { UpdateOrder::StopFirst } else { UpdateOrder::StartFirst };
-        self.update.order.unwrap_or(usual)
+        let default_order =
+            if writes || self.machine.exclusive { UpdateOrder::StopFirst } else { UpdateOrder::StartFirst };
+        self.update.order.unwrap_or(default_order)
     }
 
     /// Whether it can have several machines at a time.
-    fn is_several(&self) -> bool {
+    fn is_replicated(&self) -> bool {
         self.every_node || self.replicas > 1 || self.scaling.is_some()
     }
 
     /// How the number of machines follows the load, if it does. At least one machine stays when no front door could
     /// have the first one started again. This is checked here too, because a service can return to earlier machines
     /// with published ports.
-    pub fn follows(&self) -> Option<Scaling> {
-        let least = u32::from(!self.is_behind_doors());
-        self.scaling.map(|scaling| Scaling { min: scaling.min.max(least), ..scaling })
+    pub fn effective_scaling(&self) -> Option<Scaling> {
+        let floor = u32::from(!self.is_ingress_only());
+        self.scaling.map(|scaling| Scaling { min: scaling.min.max(floor), ..scaling })
     }
 
     /// Whether the service has no machines while there are no requests. Its domains stay reserved for its tenant.
-    pub fn sleeps(&self) -> bool {
-        self.follows().is_some_and(|scaling| scaling.min == 0)
+    pub fn scales_to_zero(&self) -> bool {
+        self.effective_scaling().is_some_and(|scaling| scaling.min == 0)
     }
 
     /// Whether requests reach it through front doors only.
-    fn is_behind_doors(&self) -> bool {
+    fn is_ingress_only(&self) -> bool {
         !self.machine.options.domains.is_empty() && self.machine.ports().next().is_none()
     }
 
-    fn has_addresses(&self) -> bool {
+    fn has_fixed_addresses(&self) -> bool {
         self.machine.networks.iter().any(|network| !network.addresses.is_empty())
     }
 
@@ -339,15 +340,15 @@ impl ServiceSpecV1 {
     /// As [`ServiceSpecV1::check`].
     pub fn check_in(&self, has_groups: bool) -> Result<(), Invalid> {
         check::spec(&self.machine)?;
-        let several = self.is_several();
+        let is_replicated = self.is_replicated();
         if self.replicas > REPLICAS_MAX {
             return Err(invalid("replicas", self.replicas, format!("at most {REPLICAS_MAX}")));
         }
-        if several && self.has_addresses() {
+        if is_replicated && self.has_fixed_addresses() {
             return Err(invalid("networks", "an address", "several machines cannot share it: leave it out"));
         }
-        let writes = self.machine.options.writes_together();
-        if several && writes && !has_groups {
+        let writes = self.machine.options.writes_shared_volume();
+        if is_replicated && writes && !has_groups {
             return Err(invalid("volumes", "several machines", "only one can write to a volume: add :ro to read it"));
         }
         if self.every_node && writes {
@@ -363,7 +364,7 @@ impl ServiceSpecV1 {
         }
         if let Some(scaling) = &self.scaling {
             scaling.check()?;
-            if scaling.min == 0 && !self.is_behind_doors() {
+            if scaling.min == 0 && !self.is_ingress_only() {
                 let rule = "at least 1, unless front doors alone lead to it: with domains, and without published ports";
                 return Err(invalid("scaling", format!("0..{}", scaling.max), rule));
             }
@@ -372,7 +373,7 @@ impl ServiceSpecV1 {
             metric.check()?;
         }
         let Some(job) = &self.job else { return Ok(()) };
-        if several || self.replicas == 0 {
+        if is_replicated || self.replicas == 0 {
             return Err(invalid("job", "several machines", "a job has one machine at a time"));
         }
         if self.machine.restart != Restart::Never {
@@ -419,9 +420,9 @@ impl ScalingV1 {
 impl Metric {
     fn check(&self) -> Result<(), Invalid> {
         let Metric { name, target_millis, path, port } = self;
-        let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':');
-        let begins = name.starts_with(|c: char| is_word(c) && !c.is_ascii_digit());
-        if !begins || !name.chars().all(is_word) || name.len() > METRIC_NAME_BYTES_MAX {
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':');
+        let valid_start = name.starts_with(|c: char| is_name_char(c) && !c.is_ascii_digit());
+        if !valid_start || !name.chars().all(is_name_char) || name.len() > METRIC_NAME_BYTES_MAX {
             let rule = format!("a name such as queue_length: at most {METRIC_NAME_BYTES_MAX} letters, digits, _ and :");
             return Err(invalid("metric.name", format!("{name:?}"), rule));
         }
@@ -471,17 +472,17 @@ mod tests {
     }
 
     #[test]
-    fn what_a_machine_has_gained_survives_in_its_service() {
-        let mut later = spec();
-        later.machine.options.on_loss = OnLoss::Wait;
-        later.machine.options.unknown.insert("colour".into(), "red".into());
-        assert_eq!(decode::<ServiceSpec>(&encode(&later)), Ok(later.clone()));
-        later.options.unknown.insert("weight".into(), 7.into());
-        assert_eq!(decode::<ServiceSpec>(&encode(&later)), Ok(later));
+    fn machine_extension_fields_round_trip_in_a_service() {
+        let mut extended = spec();
+        extended.machine.options.on_loss = OnLoss::Wait;
+        extended.machine.options.unknown.insert("colour".into(), "red".into());
+        assert_eq!(decode::<ServiceSpec>(&encode(&extended)), Ok(extended.clone()));
+        extended.options.unknown.insert("weight".into(), 7.into());
+        assert_eq!(decode::<ServiceSpec>(&encode(&extended)), Ok(extended));
     }
 
     #[test]
-    fn machines_that_cannot_be_there_twice_are_stopped_first() {
+    fn machines_that_cannot_coexist_use_stop_first() {
         let mut alone = spec();
         assert_eq!(alone.order(), UpdateOrder::StartFirst);
         alone.machine.exclusive = true;
@@ -513,50 +514,53 @@ mod tests {
     }
 
     #[test]
-    fn what_breaks_a_rule_is_named() {
-        fn refused(change: fn(&mut ServiceSpec)) -> Result<(), &'static str> {
+    fn validation_errors_name_the_field() {
+        fn validate(change: fn(&mut ServiceSpec)) -> Result<(), &'static str> {
             let mut spec = spec();
             change(&mut spec);
             spec.check().map_err(|invalid| invalid.field)
         }
-        assert_eq!(refused(|_| ()), Ok(()));
-        assert_eq!(refused(|spec| spec.replicas = REPLICAS_MAX + 1), Err("replicas"));
-        assert_eq!(refused(|spec| spec.update.parallelism = 0), Err("parallelism"));
-        assert_eq!(refused(|spec| spec.update.drain_ms = u64::MAX), Err("drain_ms"));
-        assert_eq!(refused(|spec| spec.options.share = Some([90, 101])), Err("share"));
-        assert_eq!(refused(|spec| spec.scaling = Some(Scaling::between(3, 2, 60))), Err("scaling"));
-        assert_eq!(refused(|spec| spec.scaling = Some(Scaling::between(1, 2, 0))), Err("cpu_percent"));
-        assert_eq!(refused(|spec| spec.scaling = Some(Scaling::between(0, 2, 60))), Err("scaling"));
-        let led = |spec: &mut ServiceSpec| {
+        assert_eq!(validate(|_| ()), Ok(()));
+        assert_eq!(validate(|spec| spec.replicas = REPLICAS_MAX + 1), Err("replicas"));
+        assert_eq!(validate(|spec| spec.update.parallelism = 0), Err("parallelism"));
+        assert_eq!(validate(|spec| spec.update.drain_ms = u64::MAX), Err("drain_ms"));
+        assert_eq!(validate(|spec| spec.options.share = Some([90, 101])), Err("share"));
+        assert_eq!(validate(|spec| spec.scaling = Some(Scaling::between(3, 2, 60))), Err("scaling"));
+        assert_eq!(validate(|spec| spec.scaling = Some(Scaling::between(1, 2, 0))), Err("cpu_percent"));
+        assert_eq!(validate(|spec| spec.scaling = Some(Scaling::between(0, 2, 60))), Err("scaling"));
+        let with_ingress = |spec: &mut ServiceSpec| {
             spec.machine.options.domains = vec!["shop.example.org".into()];
             spec.scaling = Some(Scaling::between(0, 2, 60));
         };
-        assert_eq!(refused(led), Ok(()), "a front door starts its machines");
-        let by_none = Scaling { requests_per_second: Some(0), ..Scaling::between(1, 2, 60) };
-        assert_eq!(ServiceSpec { scaling: Some(by_none), ..spec() }.check().unwrap_err().field, "requests_per_second");
-        assert_eq!(refused(|spec| spec.job = Some(Job::default())), Err("restart"));
-        assert_eq!(refused(|spec| (spec.job, spec.replicas) = (Some(Job::default()), 2)), Err("job"));
+        assert_eq!(validate(with_ingress), Ok(()), "a front door starts its machines");
+        let zero_target = Scaling { requests_per_second: Some(0), ..Scaling::between(1, 2, 60) };
+        assert_eq!(
+            ServiceSpec { scaling: Some(zero_target), ..spec() }.check().unwrap_err().field,
+            "requests_per_second"
+        );
+        assert_eq!(validate(|spec| spec.job = Some(Job::default())), Err("restart"));
+        assert_eq!(validate(|spec| (spec.job, spec.replicas) = (Some(Job::default()), 2)), Err("job"));
         let long = |spec: &mut ServiceSpec| {
             spec.machine.restart = Restart::Never;
             spec.job = Some(Job { schedule: Some("*".repeat(200)), ..Job::default() });
         };
-        assert_eq!(refused(long), Err("schedule"));
+        assert_eq!(validate(long), Err("schedule"));
     }
 
     #[test]
-    fn a_metric_is_one_that_can_be_read() {
-        let refused = |name: &str, target_millis, path: &str, port| {
+    fn scaling_metric_is_validated() {
+        let validate = |name: &str, target_millis, path: &str, port| {
             let metric = Metric { name: name.into(), target_millis, path: path.into(), port };
             let options = ServiceOptions { metric: Some(metric), ..ServiceOptions::default() };
             ServiceSpec { options, ..spec() }.check().map_err(|invalid| invalid.field)
         };
-        assert_eq!(refused("app:queue_length", 1, "/metrics?all", Some(9_090)), Ok(()));
+        assert_eq!(validate("app:queue_length", 1, "/metrics?all", Some(9_090)), Ok(()));
         for name in ["", "queue length", "9lives", "queue{", "q".repeat(129).as_str()] {
-            assert_eq!(refused(name, 1, "/metrics", None), Err("metric.name"), "{name}");
+            assert_eq!(validate(name, 1, "/metrics", None), Err("metric.name"), "{name}");
         }
-        assert_eq!(refused("queue", 0, "/metrics", None), Err("metric.target"));
-        assert_eq!(refused("queue", 1, "metrics", None), Err("metric.path"));
-        assert_eq!(refused("queue", 1, "/a\r\nb: c", None), Err("metric.path"));
-        assert_eq!(refused("queue", 1, "/metrics", Some(0)), Err("metric.port"));
+        assert_eq!(validate("queue", 0, "/metrics", None), Err("metric.target"));
+        assert_eq!(validate("queue", 1, "metrics", None), Err("metric.path"));
+        assert_eq!(validate("queue", 1, "/a\r\nb: c", None), Err("metric.path"));
+        assert_eq!(validate("queue", 1, "/metrics", Some(0)), Err("metric.port"));
     }
 }

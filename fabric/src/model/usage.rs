@@ -47,7 +47,7 @@ impl Meter {
         Meter::Requests,
     ];
 
-    fn row(self) -> (&'static str, &'static str, u64) {
+    fn definition(self) -> (&'static str, &'static str, u64) {
         match self {
             Meter::Machine => ("machine", "Hours", HOUR_MS),
             Meter::CpuReserved => ("cpu-reserved", "Core-Hours", 1_000 * HOUR_MS),
@@ -62,24 +62,24 @@ impl Meter {
     }
 
     /// Its name in price lists and reports.
-    pub fn word(self) -> &'static str {
-        self.row().0
+    pub fn as_str(self) -> &'static str {
+        self.definition().0
     }
 
     /// The unit that has a price.
     pub fn unit(self) -> &'static str {
-        self.row().1
+        self.definition().1
     }
 
     /// An amount in that unit.
     pub fn quantity(self, amount: u64) -> f64 {
-        amount as f64 / self.row().2 as f64
+        amount as f64 / self.definition().2 as f64
     }
 
     /// What an amount costs, rounded to the nearest millionth of the currency.
     pub fn cost_micros(self, amount: u64, price_micros: u64) -> u64 {
-        let per = u128::from(self.row().2);
-        u64::try_from((u128::from(amount) * u128::from(price_micros) + per / 2) / per).unwrap_or(u64::MAX)
+        let per_unit = u128::from(self.definition().2);
+        u64::try_from((u128::from(amount) * u128::from(price_micros) + per_unit / 2) / per_unit).unwrap_or(u64::MAX)
     }
 }
 
@@ -90,7 +90,7 @@ pub fn add_amounts(sum: &mut Amounts, amounts: &Amounts) {
 
 /// What a line of a bill is about.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum BilledV1 {
+pub enum BilledKindV1 {
     /// A machine that belongs to no service.
     Machine,
     /// All machines of a service.
@@ -101,16 +101,16 @@ pub enum BilledV1 {
     Domain,
 }
 /// Current version of it.
-pub type Billed = BilledV1;
+pub type BilledKind = BilledKindV1;
 
-impl BilledV1 {
+impl BilledKindV1 {
     /// Its name in reports.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
-            BilledV1::Machine => "machine",
-            BilledV1::Service => "service",
-            BilledV1::Volume => "volume",
-            BilledV1::Domain => "domain",
+            BilledKindV1::Machine => "machine",
+            BilledKindV1::Service => "service",
+            BilledKindV1::Volume => "volume",
+            BilledKindV1::Domain => "domain",
         }
     }
 }
@@ -127,7 +127,7 @@ pub struct UsageRecordV1 {
     /// Who pays.
     pub tenant: Name,
     /// The kind of its line in the bill.
-    pub kind: BilledV1,
+    pub kind: BilledKindV1,
     /// The name of that line.
     pub name: String,
     /// What was counted.
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_price_is_for_an_hour_and_not_for_a_month() {
+    fn prices_are_per_hour() {
         let half_a_core_for_730_hours = 500 * 730 * HOUR_MS;
         assert_eq!(Meter::CpuReserved.cost_micros(half_a_core_for_730_hours, 20_000), 7_300_000);
         assert_eq!(Meter::Requests.cost_micros(u64::MAX, u64::MAX), u64::MAX);

@@ -1,8 +1,8 @@
 //! Volumes: file systems that exist independently of the machines that use them.
 
 mod damage;
-mod outside;
-mod own;
+mod external;
+mod per_replica;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use crate::ids::{NodeId, VolumeId};
 use crate::records;
 
 pub use damage::*;
-pub use outside::*;
+pub use external::*;
 
 /// Size of a volume that is created because a machine's spec names it.
-pub const VOLUME_BYTES: u64 = 10 << 30;
+pub const VOLUME_BYTES_DEFAULT: u64 = 10 << 30;
 /// Smallest and largest size.
 const VOLUME_BYTES_RANGE: std::ops::RangeInclusive<u64> = (16 << 20)..=(15 << 40);
 /// Sizes are multiples of this.
@@ -30,15 +30,15 @@ const VOLUME_STEP: u64 = 1 << 20;
 /// Most copies of a volume on other nodes.
 pub const VOLUME_COPIES_MAX: u32 = 4;
 /// Default time between two rounds of copies, milliseconds.
-pub const VOLUME_EVERY_MS: u64 = 10_000;
+pub const VOLUME_SYNC_INTERVAL_MS: u64 = 10_000;
 /// Most machines that share volumes with one another, directly or through others.
 pub const GROUP_MACHINES_MAX: usize = 64;
 /// Shortest and longest time between two rounds.
-const VOLUME_EVERY_RANGE: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
+const SYNC_INTERVAL_RANGE_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
 
 /// The content with which an epoch of a volume begins.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BeginningV1 {
+pub enum EpochOriginV1 {
     /// No content: the volume is new.
     Empty,
     /// The volume's content in this earlier epoch, at its end or at the last moment of it that was copied.
@@ -47,17 +47,17 @@ pub enum BeginningV1 {
     Volume(VolumeId),
 }
 /// Current version of a beginning.
-pub type Beginning = BeginningV1;
+pub type EpochOrigin = EpochOriginV1;
 
 /// The node that holds a volume's content: its home.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VolumeHomeV1 {
+pub struct VolumePrimaryV1 {
     /// The node.
     pub node: NodeId,
     /// Grows by one whenever the node changes, or the content is replaced as a whole.
     pub epoch: u64,
     /// The content with which the epoch begins.
-    pub begins: Beginning,
+    pub origin: EpochOrigin,
     /// The former home, which keeps its content until `settled`.
     pub from: Option<NodeId>,
     /// The content is complete and may have been written to, so the content that other nodes have from earlier epochs
@@ -69,7 +69,7 @@ pub struct VolumeHomeV1 {
     pub since_ms: u64,
 }
 /// Current version of a volume's home.
-pub type VolumeHome = VolumeHomeV1;
+pub type VolumePrimary = VolumePrimaryV1;
 
 /// A complete copy of a volume.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,11 +83,11 @@ pub struct VolumeCopyV1 {
 pub type VolumeCopy = VolumeCopyV1;
 
 /// Shortest and longest time between two scheduled backups, milliseconds.
-pub const BACKUP_EVERY_RANGE: std::ops::RangeInclusive<u64> = 60_000..=31_622_400_000;
+pub const BACKUP_INTERVAL_RANGE: std::ops::RangeInclusive<u64> = 60_000..=31_622_400_000;
 /// Most backups of a volume that are kept.
-pub const BACKUPS_KEPT_MAX: u32 = 1_000;
+pub const BACKUPS_RETAINED_MAX: u32 = 1_000;
 /// Longest destination of backups, in bytes.
-pub const BACKUP_PLACE_BYTES_MAX: usize = 1_024;
+pub const BACKUP_TARGET_BYTES_MAX: usize = 1_024;
 /// Most bytes of sealed credentials.
 const SEALED_BYTES_MAX: usize = 16 << 10;
 
@@ -96,10 +96,10 @@ const SEALED_BYTES_MAX: usize = 16 << 10;
 pub struct BackupPlanV1 {
     /// Their destination: a directory, or `s3://BUCKET/PREFIX`.
     #[serde(rename = "to")]
-    pub to: String,
+    pub target: String,
     /// Time between two backups, milliseconds.
     #[serde(rename = "every_ms")]
-    pub every_ms: u64,
+    pub interval_ms: u64,
     /// Number of latest backups that are kept.
     pub keep: u32,
     /// The destination with its credentials and the key for writing, encrypted with a key that only nodes with the CA
@@ -109,7 +109,7 @@ pub struct BackupPlanV1 {
     pub last_ms: Option<u64>,
     /// Time of the last attempt, Unix milliseconds; 0 for never.
     #[serde(rename = "tried_ms")]
-    pub tried_ms: u64,
+    pub last_attempt_ms: u64,
     /// Why the last backup failed, or is incomplete.
     pub problem: Option<String>,
 }
@@ -118,7 +118,7 @@ pub type BackupPlan = BackupPlanV1;
 
 impl std::fmt::Debug for BackupPlanV1 {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "BackupPlan({:?}, last: {:?}, problem: {:?})", self.to, self.last_ms, self.problem)
+        write!(f, "BackupPlan({:?}, last: {:?}, problem: {:?})", self.target, self.last_ms, self.problem)
     }
 }
 
@@ -136,11 +136,11 @@ pub struct VolumeRecordV1 {
     /// Number of copies that other nodes are to have.
     pub copies_wanted: u32,
     /// Time between two rounds of copies, milliseconds.
-    pub every_ms: u64,
+    pub interval_ms: u64,
     /// The volume of which this is a snapshot. A snapshot is never written to.
     pub snapshot_of: Option<VolumeId>,
     /// The node with its content; none before a machine has used the volume.
-    pub home: Option<VolumeHome>,
+    pub primary: Option<VolumePrimary>,
     /// Complete copies that are kept up to date.
     pub copies: Vec<VolumeCopy>,
     /// Its scheduled backups.
@@ -173,13 +173,13 @@ impl Extensible for VolumeRecordV1 {
 impl VolumeRecordV1 {
     /// The reported damage of the current primary content.
     pub fn damage(&self) -> Option<&VolumeDamage> {
-        self.options.damage.as_ref().filter(|damage| self.home.is_some_and(|home| home.epoch == damage.epoch))
+        self.options.damage.as_ref().filter(|damage| self.primary.is_some_and(|primary| primary.epoch == damage.epoch))
     }
 
     /// Like [`VolumeRecordV1::damage`], but content that the primary has lost counts too.
     pub fn damage_or_loss(&self) -> Option<VolumeDamage> {
         self.damage().cloned().or_else(|| {
-            let epoch = self.home.filter(|home| home.lost)?.epoch;
+            let epoch = self.primary.filter(|primary| primary.lost)?.epoch;
             let reason = "data of the placement group is missing or damaged".to_owned();
             Some(VolumeDamage { epoch, reason, is_mountable: false, repair: None })
         })
@@ -194,7 +194,7 @@ impl VolumeRecordV1 {
     pub fn new(
         (id, tenant, name): (VolumeId, Name, Name),
         size_bytes: u64,
-        (copies_wanted, every_ms): (u32, u64),
+        (copies_wanted, interval_ms): (u32, u64),
         created_ms: u64,
     ) -> Self {
         VolumeRecordV1 {
@@ -203,9 +203,9 @@ impl VolumeRecordV1 {
             name,
             size_bytes,
             copies_wanted,
-            every_ms,
+            interval_ms,
             snapshot_of: None,
-            home: None,
+            primary: None,
             copies: Vec::new(),
             backup: None,
             deleted: false,
@@ -252,11 +252,13 @@ impl VolumeMount {
             [source, path, "ro"] => (source, path, true),
             _ => return None,
         };
-        let is_source = source.parse::<Name>().is_ok() || own::is_own(source) || MountedFrom::parse(source).is_some();
+        let is_source = source.parse::<Name>().is_ok()
+            || per_replica::is_per_replica(source)
+            || MountSource::parse(source).is_some();
         // All kinds of mounts accept the same paths.
-        let is_place = TmpfsMount::parse(path).is_some() || (path == "/" && !read_only);
-        let is_good = is_source && is_place && (path != "/" || subpath.is_empty());
-        is_good.then(|| VolumeMount { source: source.into(), path: path.into(), read_only, subpath: subpath.into() })
+        let is_path = TmpfsMount::parse(path).is_some() || (path == "/" && !read_only);
+        let is_valid = is_source && is_path && (path != "/" || subpath.is_empty());
+        is_valid.then(|| VolumeMount { source: source.into(), path: path.into(), read_only, subpath: subpath.into() })
     }
 
     /// Whether the volume is the machine's disk.
@@ -295,8 +297,8 @@ impl MachineOptions {
 
     /// Whether the machine writes to this volume, or to any volume if none is given.
     pub fn writes_to(&self, volume: Option<&Name>) -> bool {
-        let is_asked = |mount: &VolumeMount| volume.is_none_or(|volume| mount.source == volume.as_str());
-        self.mounts().any(|mount| !mount.read_only && is_asked(&mount))
+        let is_match = |mount: &VolumeMount| volume.is_none_or(|volume| mount.source == volume.as_str());
+        self.mounts().any(|mount| !mount.read_only && is_match(&mount))
     }
 
     /// Checks the volumes that the machine uses.
@@ -304,8 +306,9 @@ impl MachineOptions {
     /// # Errors
     /// When one does not have the form `NAME:/PATH[:ro]`, or two have the same path.
     pub(super) fn check_volumes(&self) -> Result<(), Invalid> {
-        let names_volume =
-            |text: &str| VolumeMount::parse(text).is_some_and(|mount| mount.volume().is_some() || mount.is_own());
+        let names_volume = |text: &str| {
+            VolumeMount::parse(text).is_some_and(|mount| mount.volume().is_some() || mount.is_per_replica())
+        };
         list("volumes", &self.volumes, "NAME:/PATH[:ro]", names_volume)?;
         let paths: BTreeSet<String> = self.mounts().map(|mount| mount.path).collect();
         if paths.len() < self.volumes.len() {
@@ -324,7 +327,7 @@ pub fn volume_size(bytes: u64) -> u64 {
 ///
 /// # Errors
 /// Names the first field that breaks a rule.
-pub fn check_volume(size_bytes: u64, copies: u32, every_ms: u64) -> Result<(), Invalid> {
+pub fn check_volume(size_bytes: u64, copies: u32, interval_ms: u64) -> Result<(), Invalid> {
     let invalid = |field, value: String, rule: &str| Err(Invalid { field, value, rule: rule.to_owned() });
     if !VOLUME_BYTES_RANGE.contains(&size_bytes) || !size_bytes.is_multiple_of(VOLUME_STEP) {
         return invalid("size", human::bytes(size_bytes), "16 MiB to 15 TiB, in whole MiB");
@@ -332,8 +335,8 @@ pub fn check_volume(size_bytes: u64, copies: u32, every_ms: u64) -> Result<(), I
     if copies > VOLUME_COPIES_MAX {
         return invalid("copies", copies.to_string(), "at most 4");
     }
-    if !VOLUME_EVERY_RANGE.contains(&every_ms) {
-        return invalid("every", format!("{every_ms} ms"), "1 second to 24 hours");
+    if !SYNC_INTERVAL_RANGE_MS.contains(&interval_ms) {
+        return invalid("every", format!("{interval_ms} ms"), "1 second to 24 hours");
     }
     Ok(())
 }
@@ -344,13 +347,13 @@ pub fn check_volume(size_bytes: u64, copies: u32, every_ms: u64) -> Result<(), I
 /// Names the first field that breaks a rule.
 pub fn check_backup(plan: &BackupPlan) -> Result<(), Invalid> {
     let invalid = |field, value: String, rule: &str| Err(Invalid { field, value, rule: rule.to_owned() });
-    if plan.to.is_empty() || plan.to.len() > BACKUP_PLACE_BYTES_MAX || plan.sealed.len() > SEALED_BYTES_MAX {
-        return invalid("to", human::bytes(plan.to.len() as u64), "1 to 1024 bytes");
+    if plan.target.is_empty() || plan.target.len() > BACKUP_TARGET_BYTES_MAX || plan.sealed.len() > SEALED_BYTES_MAX {
+        return invalid("to", human::bytes(plan.target.len() as u64), "1 to 1024 bytes");
     }
-    if !BACKUP_EVERY_RANGE.contains(&plan.every_ms) {
-        return invalid("every", format!("{} ms", plan.every_ms), "1 minute to 366 days");
+    if !BACKUP_INTERVAL_RANGE.contains(&plan.interval_ms) {
+        return invalid("every", format!("{} ms", plan.interval_ms), "1 minute to 366 days");
     }
-    if !(1..=BACKUPS_KEPT_MAX).contains(&plan.keep) {
+    if !(1..=BACKUPS_RETAINED_MAX).contains(&plan.keep) {
         return invalid("keep", plan.keep.to_string(), "1 to 1000");
     }
     Ok(())
@@ -360,15 +363,16 @@ pub fn check_backup(plan: &BackupPlan) -> Result<(), Invalid> {
 const BACKUP_GRACE_MS: std::ops::RangeInclusive<u64> = 900_000..=43_200_000;
 
 /// The problem of scheduled backups, in words for people: the last one failed, or the next one is late.
-pub fn overdue(plan: &BackupPlan, now_ms: u64) -> Option<String> {
+pub fn backup_warning(plan: &BackupPlan, now_ms: u64) -> Option<String> {
     let last = plan.last_ms.map_or("none".to_owned(), |last| human::age(now_ms, last));
     if let Some(problem) = &plan.problem {
-        return Some(format!("backups to {}: {problem} (last backup: {last})", plan.to));
+        return Some(format!("backups to {}: {problem} (last backup: {last})", plan.target));
     }
-    let grace_ms = (plan.every_ms / 4).clamp(*BACKUP_GRACE_MS.start(), *BACKUP_GRACE_MS.end());
-    let late_ms = plan.last_ms?.saturating_add(plan.every_ms).saturating_add(grace_ms);
-    let every = human::duration(Duration::from_millis(plan.every_ms));
-    (now_ms > late_ms).then(|| format!("backups to {} are late (last backup: {last}, expected every {every})", plan.to))
+    let grace_ms = (plan.interval_ms / 4).clamp(*BACKUP_GRACE_MS.start(), *BACKUP_GRACE_MS.end());
+    let late_ms = plan.last_ms?.saturating_add(plan.interval_ms).saturating_add(grace_ms);
+    let every = human::duration(Duration::from_millis(plan.interval_ms));
+    (now_ms > late_ms)
+        .then(|| format!("backups to {} are late (last backup: {last}, expected every {every})", plan.target))
 }
 
 #[cfg(test)]
@@ -376,29 +380,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_that_failed_or_is_late_is_told() {
+    fn failed_or_late_backups_produce_a_warning() {
         const HOUR_MS: u64 = 3_600_000;
         let plan = BackupPlan {
-            to: "s3://b".into(),
-            every_ms: 24 * HOUR_MS,
+            target: "s3://b".into(),
+            interval_ms: 24 * HOUR_MS,
             keep: 7,
             sealed: vec![],
             last_ms: Some(HOUR_MS),
-            tried_ms: HOUR_MS,
+            last_attempt_ms: HOUR_MS,
             problem: None,
         };
-        assert_eq!(overdue(&plan, 31 * HOUR_MS), None, "it may take its time");
-        let late = overdue(&plan, 32 * HOUR_MS).unwrap();
+        assert_eq!(backup_warning(&plan, 31 * HOUR_MS), None, "it may take its time");
+        let late = backup_warning(&plan, 32 * HOUR_MS).unwrap();
         assert_eq!(late, "backups to s3://b are late (last backup: 1d ago, expected every 1d 0h)");
         let failed = BackupPlan { problem: Some("it is full".into()), ..plan.clone() };
-        assert_eq!(overdue(&failed, 3 * HOUR_MS).unwrap(), "backups to s3://b: it is full (last backup: 2h ago)");
-        assert!(overdue(&BackupPlan { last_ms: None, ..failed }, 0).unwrap().ends_with("(last backup: none)"));
+        assert_eq!(
+            backup_warning(&failed, 3 * HOUR_MS).unwrap(),
+            "backups to s3://b: it is full (last backup: 2h ago)"
+        );
+        assert!(backup_warning(&BackupPlan { last_ms: None, ..failed }, 0).unwrap().ends_with("(last backup: none)"));
         let never = BackupPlan { last_ms: None, ..plan };
-        assert_eq!(overdue(&never, 99 * HOUR_MS), None, "its volume may not be in use yet");
+        assert_eq!(backup_warning(&never, 99 * HOUR_MS), None, "its volume may not be in use yet");
     }
 
     #[test]
-    fn a_volume_is_named_as_in_docker_run() {
+    fn parses_docker_volume_syntax() {
         let mount = VolumeMount::parse("data:/var/lib/data:ro").unwrap();
         assert_eq!(
             (mount.volume().unwrap().as_str(), mount.path.as_str(), mount.read_only),
@@ -416,15 +423,15 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_is_told_by_the_mounts() {
-        let of = |texts: &[&str]| MachineOptions {
+    fn only_writable_mounts_count_as_writers() {
+        let with_volumes = |texts: &[&str]| MachineOptions {
             volumes: texts.iter().map(|text| (*text).to_owned()).collect(),
             ..MachineOptions::default()
         };
         let (a, b): (Name, Name) = ("a".parse().unwrap(), "b".parse().unwrap());
-        let both = of(&["a:/a:ro", "b:/b"]);
+        let both = with_volumes(&["a:/a:ro", "b:/b"]);
         assert!(both.writes_to(None) && both.writes_to(Some(&b)) && !both.writes_to(Some(&a)));
-        assert!(!of(&["a:/a:ro"]).writes_to(None) && !of(&[]).writes_to(None));
+        assert!(!with_volumes(&["a:/a:ro"]).writes_to(None) && !with_volumes(&[]).writes_to(None));
     }
 
     #[test]
@@ -443,21 +450,21 @@ mod tests {
     }
 
     #[test]
-    fn backups_have_limits_and_tell_no_secrets() {
+    fn backup_plan_is_validated_and_debug_hides_secrets() {
         let plan = BackupPlan {
-            to: "/mnt/backup".into(),
-            every_ms: 86_400_000,
+            target: "/mnt/backup".into(),
+            interval_ms: 86_400_000,
             keep: 7,
             sealed: vec![211; 9],
             last_ms: None,
-            tried_ms: 0,
+            last_attempt_ms: 0,
             problem: None,
         };
         assert_eq!(check_backup(&plan), Ok(()));
         assert!(!format!("{plan:?}").contains("211"));
         let field = |plan: BackupPlan| check_backup(&plan).unwrap_err().field;
-        assert_eq!(field(BackupPlan { to: String::new(), ..plan.clone() }), "to");
-        assert_eq!(field(BackupPlan { every_ms: 1_000, ..plan.clone() }), "every");
+        assert_eq!(field(BackupPlan { target: String::new(), ..plan.clone() }), "to");
+        assert_eq!(field(BackupPlan { interval_ms: 1_000, ..plan.clone() }), "every");
         assert_eq!(field(BackupPlan { keep: 0, ..plan }), "keep");
     }
 }

@@ -31,10 +31,10 @@ pub(super) struct Headroom {
 #[derive(Debug, Default)]
 struct Allocated {
     /// The file's blocks are allocated up to here.
-    to: u64,
+    end: u64,
     /// The disk was full: try again only when the file has grown past this, since each try may take the little space
     /// that is left.
-    refused_to: u64,
+    retry_at: u64,
 }
 
 impl Headroom {
@@ -43,12 +43,12 @@ impl Headroom {
     /// # Errors
     /// When another process has it open, or it cannot be used.
     pub(super) fn new(file: File, bytes: u64) -> io::Result<Self> {
-        let ours = file.try_clone()?;
+        let handle = file.try_clone()?;
         let inner = FileBackend::new(file).map_err(io::Error::other)?;
-        let length = ours.metadata()?.len();
-        let headroom = Headroom { inner, file: ours, bytes, allocated: Mutex::default() };
+        let length = handle.metadata()?.len();
+        let headroom = Headroom { inner, file: handle, bytes, allocated: Mutex::default() };
         // Holes in the present file are filled, too.
-        headroom.ahead(&mut headroom.allocated(), length);
+        headroom.preallocate(&mut headroom.allocated(), length);
         Ok(headroom)
     }
 
@@ -58,19 +58,21 @@ impl Headroom {
     }
 
     /// Reserves space after `end`, if possible.
-    fn ahead(&self, allocated: &mut Allocated, end: u64) {
-        let enough = end.saturating_add(self.bytes) <= allocated.to;
-        if self.bytes == 0 || enough || end < allocated.refused_to {
+    fn preallocate(&self, allocated: &mut Allocated, end: u64) {
+        let enough = end.saturating_add(self.bytes) <= allocated.end;
+        if self.bytes == 0 || enough || end < allocated.retry_at {
             return;
         }
         // Reserves more than is needed now, so that not every write has to allocate.
         let target = end.saturating_add(2 * self.bytes);
-        let (Ok(at), Ok(length)) = (i64::try_from(allocated.to), i64::try_from(target - allocated.to)) else { return };
+        let (Ok(at), Ok(length)) = (i64::try_from(allocated.end), i64::try_from(target - allocated.end)) else {
+            return;
+        };
         match fallocate(&self.file, FallocateFlags::FALLOC_FL_KEEP_SIZE, at, length) {
-            Ok(()) => allocated.to = target,
+            Ok(()) => allocated.end = target,
             // The file system does not support it, so no further attempt is made.
-            Err(Errno::EOPNOTSUPP) => allocated.to = u64::MAX,
-            Err(_) => allocated.refused_to = end.saturating_add(self.bytes),
+            Err(Errno::EOPNOTSUPP) => allocated.end = u64::MAX,
+            Err(_) => allocated.retry_at = end.saturating_add(self.bytes),
         }
     }
 }
@@ -88,9 +90,9 @@ impl StorageBackend for Headroom {
         if len <= before {
             // The file system has freed the blocks after the new end.
             let mut allocated = self.allocated();
-            allocated.to = allocated.to.min(len);
-            allocated.refused_to = 0;
-            self.ahead(&mut allocated, len);
+            allocated.end = allocated.end.min(len);
+            allocated.retry_at = 0;
+            self.preallocate(&mut allocated, len);
         }
         Ok(())
     }
@@ -98,7 +100,7 @@ impl StorageBackend for Headroom {
         self.inner.sync_data()
     }
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.ahead(&mut self.allocated(), offset.saturating_add(data.len() as u64));
+        self.preallocate(&mut self.allocated(), offset.saturating_add(data.len() as u64));
         self.inner.write(offset, data)
     }
     fn close(&self) -> io::Result<()> {
@@ -114,22 +116,22 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn small_disks_have_none_and_large_ones_a_bounded_one() {
+    fn headroom_is_zero_on_small_disks_and_capped() {
         assert_eq!([8 * MIB, 128 * MIB, 1 << 45].map(headroom), [0, 4 * MIB, HEADROOM_BYTES_MAX]);
     }
 
     #[test]
-    fn blocks_are_there_before_they_are_written() {
+    fn blocks_are_allocated_ahead_of_writes() {
         let file = tempfile::tempfile().unwrap();
-        let look = file.try_clone().unwrap();
-        let ahead = Headroom::new(file, MIB).unwrap();
-        let blocks = || look.metadata().unwrap().blocks() * 512;
+        let handle = file.try_clone().unwrap();
+        let backend = Headroom::new(file, MIB).unwrap();
+        let blocks = || handle.metadata().unwrap().blocks() * 512;
         assert!(blocks() > 0, "the temporary directory's file system cannot allocate ahead: TMPDIR=PATH names another");
-        ahead.set_len(64 * MIB).unwrap();
+        backend.set_len(64 * MIB).unwrap();
         assert!(blocks() >= MIB && blocks() < 8 * MIB, "a hole is not filled before its time");
-        ahead.write(10 * MIB, &[1; 4096]).unwrap();
+        backend.write(10 * MIB, &[1; 4096]).unwrap();
         assert!(blocks() >= 11 * MIB);
-        ahead.set_len(4 * MIB).unwrap();
-        assert_eq!((ahead.len().unwrap(), blocks() >= 5 * MIB), (4 * MIB, true));
+        backend.set_len(4 * MIB).unwrap();
+        assert_eq!((backend.len().unwrap(), blocks() >= 5 * MIB), (4 * MIB, true));
     }
 }

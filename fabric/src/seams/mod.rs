@@ -29,7 +29,7 @@ pub trait Entropy: Debug + Send + Sync {
 }
 
 /// Draws `N` random bytes.
-pub fn draw<const N: usize>(entropy: &dyn Entropy) -> [u8; N] {
+pub fn random_bytes<const N: usize>(entropy: &dyn Entropy) -> [u8; N] {
     let mut out = [0; N];
     entropy.fill(&mut out);
     out
@@ -76,12 +76,12 @@ pub trait Disk: Debug + Send + Sync {
     /// How long the next sync will take. Only the simulator's disk returns a time, because simulated time stands still
     /// during a call. A task whose syncs others need not wait for sleeps for this time first, so that the others go on,
     /// as they would beside a thread that syncs.
-    fn sync_takes(&self) -> Duration {
+    fn sync_latency(&self) -> Duration {
         Duration::ZERO
     }
     /// Identifies this directory: no copy of it has the same text while its host is up, and the text changes when the
     /// host restarts. None in the simulator, where directories are not copied and hosts keep their addresses.
-    fn place(&self) -> Option<String> {
+    fn instance_id(&self) -> Option<String> {
         None
     }
     /// Its path, for large files on which no decision depends. None in the simulator.
@@ -98,8 +98,8 @@ pub trait Udp: Debug + Send + Sync {
     /// When the address is not of this host, or is in use.
     fn bind(&self, listen: SocketAddr) -> io::Result<Arc<dyn quinn::AsyncUdpSocket>>;
     /// The address of this host from which packets to `towards` are sent; none while there is no route.
-    fn source(&self, towards: SocketAddr) -> Option<IpAddr> {
-        let _ = towards;
+    fn source(&self, destination: SocketAddr) -> Option<IpAddr> {
+        let _ = destination;
         None
     }
 }
@@ -119,9 +119,9 @@ pub struct Seams {
 
 /// Passes redb's calls to a boxed backend.
 #[derive(Debug)]
-struct Boxed(Box<dyn redb::StorageBackend>);
+struct BoxedBackend(Box<dyn redb::StorageBackend>);
 
-impl redb::StorageBackend for Boxed {
+impl redb::StorageBackend for BoxedBackend {
     fn len(&self) -> io::Result<u64> {
         self.0.len()
     }
@@ -156,7 +156,7 @@ pub fn open_database(
     prepare: impl FnOnce(&redb::Database) -> Result<(), redb::Error>,
 ) -> Result<redb::Database, redb::Error> {
     let open = |name: &str, fresh: bool| -> Result<redb::Database, redb::Error> {
-        let backend = Boxed(disk.storage(name, true)?);
+        let backend = BoxedBackend(disk.storage(name, true)?);
         if !fresh && redb::StorageBackend::len(&backend)? == 0 {
             // redb would create a new database in it. A file that was renamed into place was never empty.
             return Err(redb::Error::Corrupted("it is empty".into()));

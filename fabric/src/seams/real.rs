@@ -47,7 +47,7 @@ impl Entropy for KernelEntropy {
 }
 
 /// Receive buffer of a UDP socket, bytes.
-const SOCKET_BYTES: usize = 4 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
 /// UDP sockets of the host.
 #[derive(Debug, Default)]
@@ -58,15 +58,17 @@ impl Udp for HostUdp {
         let socket = std::net::UdpSocket::bind(listen)?;
         // A burst of frames of overlay networks must not cost packets of membership. With the privilege for it, the
         // buffer exceeds the host's usual limit; otherwise it is as large as that limit allows.
-        let _ = setsockopt(&socket, RcvBufForce, &SOCKET_BYTES).or_else(|_| setsockopt(&socket, RcvBuf, &SOCKET_BYTES));
+        let _ = setsockopt(&socket, RcvBufForce, &RECEIVE_BUFFER_BYTES)
+            .or_else(|_| setsockopt(&socket, RcvBuf, &RECEIVE_BUFFER_BYTES));
         Ok(Arc::new(Socket::new(socket)?))
     }
 
-    fn source(&self, towards: SocketAddr) -> Option<IpAddr> {
+    fn source(&self, destination: SocketAddr) -> Option<IpAddr> {
         // Connecting a UDP socket sends no packet. It only asks the kernel for the route.
-        let any: IpAddr = if towards.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let any: IpAddr =
+            if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = std::net::UdpSocket::bind((any, 0)).ok()?;
-        socket.connect(towards).ok()?;
+        socket.connect(destination).ok()?;
         Some(socket.local_addr().ok()?.ip())
     }
 }
@@ -112,7 +114,7 @@ impl Directory {
 
 /// A sync takes as long as the disk does. A worker thread of the daemon's runtime hands over its other tasks meanwhile,
 /// so that membership and Raft do not wait for a disk.
-fn off_the_workers<T>(work: impl FnOnce() -> T) -> T {
+fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
@@ -142,7 +144,7 @@ impl Disk for Directory {
     fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
         let path = self.path(name)?;
         let temporary = self.path(&format!("{name}.tmp"))?;
-        off_the_workers(|| {
+        run_blocking(|| {
             self.ensure_parent(&path)?;
             let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
             file.write_all(content)?;
@@ -154,7 +156,7 @@ impl Disk for Directory {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let path = self.path(name)?;
-        off_the_workers(|| match none_if_absent(std::fs::remove_file(&path))? {
+        run_blocking(|| match none_if_absent(std::fs::remove_file(&path))? {
             Some(()) => Self::sync_parent(&path),
             None => Ok(()),
         })
@@ -163,7 +165,7 @@ impl Disk for Directory {
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let to = self.path(to)?;
         let from = self.path(from)?;
-        off_the_workers(|| {
+        run_blocking(|| {
             std::fs::rename(from, &to)?;
             Self::sync_parent(&to)
         })
@@ -177,12 +179,12 @@ impl Disk for Directory {
         Some(&self.root)
     }
 
-    fn place(&self) -> Option<String> {
+    fn instance_id(&self) -> Option<String> {
         // Each start of a host has its own boot id, so copies on two hosts differ. Device and inode tell apart two
         // directories of one host.
-        let started = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let root = std::fs::metadata(&self.root).ok()?;
-        Some(format!("{} {}:{}", started.trim(), root.dev(), root.ino()))
+        Some(format!("{} {}:{}", boot_id.trim(), root.dev(), root.ino()))
     }
 
     fn storage(&self, name: &str, grows: bool) -> io::Result<Box<dyn redb::StorageBackend>> {
@@ -220,7 +222,7 @@ mod tests {
     const TABLE: TableDefinition<u64, u64> = TableDefinition::new("t");
 
     #[test]
-    fn a_file_is_replaced_whole_and_names_stay_inside() {
+    fn files_round_trip_and_cannot_escape_the_directory() {
         let temporary = tempfile::tempdir().unwrap();
         let disk = Directory::open(&temporary.path().join("data")).unwrap();
         assert_eq!(disk.read("a").unwrap(), None);
@@ -235,21 +237,21 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_told_from_its_copy() {
+    fn instance_id_differs_between_directories() {
         let temporary = tempfile::tempdir().unwrap();
-        let place = |name: &str| Directory::open(&temporary.path().join(name)).unwrap().place();
-        let [one, again, copy] = ["one", "one", "copy"].map(place);
-        assert!(one.is_some() && one == again && one != copy, "{one:?} {again:?} {copy:?}");
+        let instance_id = |name: &str| Directory::open(&temporary.path().join(name)).unwrap().instance_id();
+        let [one, reopened, copy] = ["one", "one", "copy"].map(instance_id);
+        assert!(one.is_some() && one == reopened && one != copy, "{one:?} {reopened:?} {copy:?}");
     }
 
     #[test]
-    fn packets_to_this_host_itself_go_out_from_where_they_go() {
+    fn loopback_destination_has_loopback_source() {
         let here: SocketAddr = ([127, 0, 0, 1], 9).into();
         assert_eq!(HostUdp.source(here), Some(here.ip()));
     }
 
     #[test]
-    fn a_database_is_made_once_and_found_again() {
+    fn database_persists_across_reopen() {
         let temporary = tempfile::tempdir().unwrap();
         let disk = Directory::open(temporary.path()).unwrap();
         let prepare = |db: &redb::Database| {

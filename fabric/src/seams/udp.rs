@@ -20,7 +20,7 @@ use tokio::io::unix::AsyncFd;
 #[derive(Debug)]
 pub(super) struct Socket {
     state: UdpSocketState,
-    arrivals: AsyncFd<UdpSocket>,
+    read_fd: AsyncFd<UdpSocket>,
     /// The send buffer was full.
     full: AtomicBool,
 }
@@ -37,17 +37,17 @@ impl Socket {
     /// When the kernel refuses.
     pub(super) fn new(socket: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
-        Ok(Socket { state, arrivals: watch(socket, Interest::READABLE)?, full: AtomicBool::new(false) })
+        Ok(Socket { state, read_fd: watch(socket, Interest::READABLE)?, full: AtomicBool::new(false) })
     }
 }
 
 impl AsyncUdpSocket for Socket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Room { socket: self, awaited: None })
+        Box::pin(WritePoller { socket: self, write_fd: None })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let sent = self.state.send(self.arrivals.get_ref().into(), transmit);
+        let sent = self.state.send(self.read_fd.get_ref().into(), transmit);
         if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             self.full.store(true, Ordering::Relaxed);
         }
@@ -61,16 +61,16 @@ impl AsyncUdpSocket for Socket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         loop {
-            let mut ready = ready!(self.arrivals.poll_read_ready(context))?;
-            let tried = ready.try_io(|socket| self.state.recv(socket.get_ref().into(), buffers, meta));
-            if let Ok(received) = tried {
+            let mut ready = ready!(self.read_fd.poll_read_ready(context))?;
+            let result = ready.try_io(|socket| self.state.recv(socket.get_ref().into(), buffers, meta));
+            if let Ok(received) = result {
                 return Poll::Ready(received);
             }
         }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.arrivals.get_ref().local_addr()
+        self.read_fd.get_ref().local_addr()
     }
 
     fn may_fragment(&self) -> bool {
@@ -88,26 +88,26 @@ impl AsyncUdpSocket for Socket {
 
 /// Lets one sender wait for space in the send buffer.
 #[derive(Debug)]
-struct Room {
+struct WritePoller {
     socket: Arc<Socket>,
     /// The socket under a second descriptor, while the send buffer is full.
-    awaited: Option<AsyncFd<UdpSocket>>,
+    write_fd: Option<AsyncFd<UdpSocket>>,
 }
 
-impl UdpPoller for Room {
+impl UdpPoller for WritePoller {
     fn poll_writable(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.socket.full.load(Ordering::Relaxed) {
-            let awaited = match self.awaited.take() {
-                Some(awaited) => awaited,
-                None => watch(self.socket.arrivals.get_ref().try_clone()?, Interest::WRITABLE)?,
+            let write_fd = match self.write_fd.take() {
+                Some(write_fd) => write_fd,
+                None => watch(self.socket.read_fd.get_ref().try_clone()?, Interest::WRITABLE)?,
             };
-            if awaited.poll_write_ready(context)?.is_pending() {
-                self.awaited = Some(awaited);
+            if write_fd.poll_write_ready(context)?.is_pending() {
+                self.write_fd = Some(write_fd);
                 return Poll::Pending;
             }
             self.socket.full.store(false, Ordering::Relaxed);
         }
-        self.awaited = None;
+        self.write_fd = None;
         Poll::Ready(Ok(()))
     }
 }
@@ -120,11 +120,11 @@ mod tests {
 
     #[tokio::test]
     #[expect(clippy::disallowed_methods, reason = "a socket of the host is what this is about")]
-    async fn who_had_no_room_is_told_of_it() {
+    async fn blocked_sender_wakes_when_writable() {
         let socket = Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap());
-        let mut room = socket.clone().create_io_poller();
+        let mut poller = socket.clone().create_io_poller();
         socket.full.store(true, Ordering::Relaxed);
-        poll_fn(|context| room.as_mut().poll_writable(context)).await.unwrap();
+        poll_fn(|context| poller.as_mut().poll_writable(context)).await.unwrap();
         assert!(!socket.full.load(Ordering::Relaxed));
     }
 }

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-use super::{read_digits, value_of, write_digits};
+use super::{decode_base32, digit_value, write_base32};
 use crate::ids::{ClusterId, Digest, TokenId};
 
 /// The beginning of every token, by which programs that search for leaked secrets recognize one.
@@ -67,7 +67,7 @@ impl ApiToken {
     }
 
     /// Whether the token was made by this cluster, if nobody has changed it.
-    pub fn is_of(&self, cluster: ClusterId) -> bool {
+    pub fn matches_cluster(&self, cluster: ClusterId) -> bool {
         cluster.0.starts_with(&self.cluster)
     }
 }
@@ -77,7 +77,7 @@ impl fmt::Display for ApiToken {
         let mut bytes = [&self.id.0[..], &self.secret, &self.cluster].concat();
         bytes.extend(checksum(&bytes));
         f.write_str(PREFIX)?;
-        write_digits(f, &bytes)
+        write_base32(f, &bytes)
     }
 }
 
@@ -86,9 +86,9 @@ impl FromStr for ApiToken {
 
     fn from_str(text: &str) -> Result<Self, ApiTokenError> {
         let body = text.trim().strip_prefix(PREFIX).ok_or(ApiTokenError)?;
-        let digits: Option<Vec<usize>> = body.chars().take(CHARS + 1).map(value_of).collect();
+        let digits: Option<Vec<usize>> = body.chars().take(CHARS + 1).map(digit_value).collect();
         let digits = digits.filter(|digits| digits.len() == CHARS).ok_or(ApiTokenError)?;
-        let bytes = read_digits(&digits);
+        let bytes = decode_base32(&digits);
         let (body, check) = bytes.split_at(BYTES - CHECK_BYTES);
         if checksum(body) != check {
             return Err(ApiTokenError);
@@ -114,16 +114,16 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_known_by_its_secret() {
+    fn token_matches_only_its_secret_and_cluster() {
         let hash = token().secret_hash();
-        assert!(token().has_secret(hash) && token().is_of(ClusterId([3; 16])));
+        assert!(token().has_secret(hash) && token().matches_cluster(ClusterId([3; 16])));
         assert!(!ApiToken { secret: [9; SECRET_BYTES], ..token() }.has_secret(hash));
-        assert!(!token().is_of(ClusterId([4; 16])));
+        assert!(!token().matches_cluster(ClusterId([4; 16])));
         assert!(!format!("{:?}", token()).contains("2, 2"), "the secret is not printed");
     }
 
     #[test]
-    fn neither_kind_of_token_is_taken_for_the_other() {
+    fn join_and_api_tokens_are_not_interchangeable() {
         let join = JoinToken { id: TokenId([1; 8]), secret: [2; 16], ca: Digest([3; 32]) }.to_string();
         assert_eq!(join.parse::<ApiToken>(), Err(ApiTokenError));
         assert_eq!(token().to_string().parse::<JoinToken>(), Err(TokenError::Api));
@@ -131,18 +131,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_token_survives_printing(id: [u8; 8], secret: [u8; SECRET_BYTES], cluster: [u8; 16]) {
+        fn token_round_trips_through_text(id: [u8; 8], secret: [u8; SECRET_BYTES], cluster: [u8; 16]) {
             let token = ApiToken::new(TokenId(id), secret, ClusterId(cluster));
             let text = token.to_string();
             prop_assert_eq!(text.len(), PREFIX.len() + CHARS);
-            prop_assert!(super::super::is_in(&text));
+            prop_assert!(super::super::contains_token(&text));
             prop_assert_eq!(format!(" {text}\n").parse(), Ok(token));
         }
 
         #[test]
         fn arbitrary_text_never_panics(text in "(snapi1-)?\\PC{0,90}") {
             prop_assert_eq!(text.parse::<ApiToken>(), Err(ApiTokenError));
-            let _ = super::super::is_in(&text);
+            let _ = super::super::contains_token(&text);
         }
 
         #[test]

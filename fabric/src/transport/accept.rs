@@ -8,27 +8,27 @@ use quinn::{Connection, Incoming};
 use tokio::time::timeout;
 
 use super::dial::{identify, install};
-use super::doors::Door;
 use super::fault::{self, CLOSE_REFUSED};
+use super::handshake_limit::HandshakePermit;
 use super::link::Link;
 use super::protocols::{Alpn, Class};
 use super::shared::Shared;
 use super::{join, socket};
-use crate::limits::{HANDSHAKE_REMAINS, HANDSHAKE_TIMEOUT};
+use crate::limits::{HANDSHAKE_LINGER, HANDSHAKE_TIMEOUT};
 
 /// Accepts connections until the endpoint is closed.
 pub(super) async fn run(shared: Arc<Shared>) {
     while let Some(incoming) = shared.endpoint.accept().await {
         // While many handshakes are under way, a client must first prove that it receives packets at its address, so
         // that forged addresses cannot use up the remaining slots.
-        if shared.doors.are_busy() && !incoming.remote_address_validated() && incoming.may_retry() {
+        if shared.handshakes.is_busy() && !incoming.remote_address_validated() && incoming.may_retry() {
             let _ = incoming.retry();
             continue;
         }
         let from = incoming.remote_address();
         // All relayed connections count as one address, since a relay could invent any number of addresses.
         let from = if socket::is_relayed(from) { Ipv4Addr::UNSPECIFIED.into() } else { from.ip() };
-        let Some(door) = shared.doors.open(from) else {
+        let Some(permit) = shared.handshakes.try_acquire(from) else {
             // The client tries again by itself in a second.
             incoming.ignore();
             continue;
@@ -36,12 +36,12 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let shared = shared.clone();
         tokio::spawn(async move {
             match accept_one(&shared, incoming).await {
-                Some((connection, alpn)) => welcome(shared, connection, alpn, door).await,
+                Some((connection, alpn)) => dispatch(shared, connection, alpn, permit).await,
                 None => {
                     // QUIC keeps the remains of a handshake for a while, so a broken handshake counts for that long,
                     // too: a burst of them must not be free.
-                    tokio::time::sleep(HANDSHAKE_REMAINS).await;
-                    drop(door);
+                    tokio::time::sleep(HANDSHAKE_LINGER).await;
+                    drop(permit);
                 }
             }
         });
@@ -53,7 +53,7 @@ async fn accept_one(shared: &Shared, incoming: Incoming) -> Option<(Connection, 
     let connection = match timeout(HANDSHAKE_TIMEOUT, incoming.into_future()).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
-            tracing::debug!(%from, me = ?shared.me.id, reason = fault::text(&error), "a handshake failed");
+            tracing::debug!(%from, me = ?shared.me.id, reason = fault::describe(&error), "a handshake failed");
             return None;
         }
         Err(_) => return None,
@@ -64,12 +64,12 @@ async fn accept_one(shared: &Shared, incoming: Incoming) -> Option<(Connection, 
 }
 
 /// Serves a connection by its protocol.
-async fn welcome(shared: Arc<Shared>, connection: Connection, alpn: Alpn, door: Door) {
+async fn dispatch(shared: Arc<Shared>, connection: Connection, alpn: Alpn, permit: HandshakePermit) {
     let class = match alpn {
         Alpn::Join | Alpn::Renew => {
             // The connection counts as a handshake until it is served, since strangers may use this protocol.
             join::serve(&shared, connection, alpn == Alpn::Renew).await;
-            return drop(door);
+            return drop(permit);
         }
         Alpn::Control => Class::Control,
         Alpn::Bulk => Class::Bulk,

@@ -45,7 +45,7 @@ impl std::fmt::Debug for JoinRequestV1 {
 
 /// The answer to a successful join.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct JoinAnswerV1 {
+pub struct JoinResponseV1 {
     /// The cluster.
     pub cluster: ClusterId,
     /// The joiner's certificate, DER.
@@ -64,7 +64,7 @@ pub struct JoinAnswerV1 {
     pub wall_ms: u64,
 }
 /// Current version of the answer to a join.
-pub type JoinAnswer = JoinAnswerV1;
+pub type JoinResponse = JoinResponseV1;
 
 /// A member's request for a new certificate.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub type RenewRequest = RenewRequestV1;
 
 /// The new certificate.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct RenewAnswerV1 {
+pub struct RenewResponseV1 {
     /// The certificate, DER.
     pub certificate: Vec<u8>,
     /// Certificate of the CA that issued it, DER.
@@ -88,12 +88,12 @@ pub struct RenewAnswerV1 {
     pub cas: Vec<Vec<u8>>,
 }
 /// Current version of the answer to a renewal.
-pub type RenewAnswer = RenewAnswerV1;
+pub type RenewResponse = RenewResponseV1;
 
-records!(JoinRequestV1 = (33, 1), JoinAnswerV1 = (34, 1), RenewRequestV1 = (35, 1), RenewAnswerV1 = (36, 1));
+records!(JoinRequestV1 = (33, 1), JoinResponseV1 = (34, 1), RenewRequestV1 = (35, 1), RenewResponseV1 = (36, 1));
 
 /// Admits a joiner. Proof, clock and limits have been checked; the token has not.
-pub type JoinHandler = Arc<dyn Fn(JoinRequest, SocketAddr) -> BoxFuture<Result<JoinAnswer, Refusal>> + Send + Sync>;
+pub type JoinHandler = Arc<dyn Fn(JoinRequest, SocketAddr) -> BoxFuture<Result<JoinResponse, Refusal>> + Send + Sync>;
 
 /// Renews the certificate of a member. The old certificate may have expired; the proof has been checked.
-pub type RenewHandler = Arc<dyn Fn(Peer, RenewRequest) -> BoxFuture<Result<RenewAnswer, Refusal>> + Send + Sync>;
+pub type RenewHandler = Arc<dyn Fn(Peer, RenewRequest) -> BoxFuture<Result<RenewResponse, Refusal>> + Send + Sync>;

@@ -13,7 +13,7 @@ use quinn::SendDatagramError;
 use thiserror::Error;
 use tokio::time::Instant;
 
-use super::link::{InUse, Link};
+use super::link::{Link, LinkGuard};
 use super::protocols::Class;
 use super::shared::Shared;
 use super::socket::Relay;
@@ -21,8 +21,8 @@ use super::{Transport, dial, fault};
 use crate::ids::NodeId;
 use crate::rpc::CallError;
 
-pub use super::handlers::{DataService, DataTaker};
-pub use super::link::POKE;
+pub use super::handlers::{DataService, DatagramHandler};
+pub use super::link::KEEPALIVE;
 
 /// Why a datagram was not sent.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
@@ -32,15 +32,15 @@ pub enum DataError {
     TooBig,
     /// The connection has ended, for this reason.
     #[error("the data connection has ended: {0}")]
-    Ended(String),
+    Closed(String),
 }
 
 impl From<SendDatagramError> for DataError {
     fn from(error: SendDatagramError) -> Self {
         match error {
             SendDatagramError::TooLarge => DataError::TooBig,
-            SendDatagramError::ConnectionLost(error) => DataError::Ended(fault::text(&error)),
-            other => DataError::Ended(other.to_string()),
+            SendDatagramError::ConnectionLost(error) => DataError::Closed(fault::describe(&error)),
+            other => DataError::Closed(other.to_string()),
         }
     }
 }
@@ -68,12 +68,12 @@ pub struct DataPath {
     link: Arc<Link>,
     relay: Arc<Relay>,
     /// Keeps the pool from closing the connection to make room for others.
-    _in_use: Arc<InUse>,
+    _in_use: Arc<LinkGuard>,
 }
 
 impl DataPath {
-    fn on(link: Arc<Link>, shared: &Shared) -> Self {
-        let in_use = Arc::new(InUse::of(&link));
+    fn new(link: Arc<Link>, shared: &Shared) -> Self {
+        let in_use = Arc::new(LinkGuard::new(&link));
         DataPath { link, relay: shared.relay.clone(), _in_use: in_use }
     }
 
@@ -94,7 +94,7 @@ impl DataPath {
     }
 
     /// Bytes that can be sent now without waiting.
-    pub fn room(&self) -> usize {
+    pub fn send_buffer_space(&self) -> usize {
         self.link.connection.datagram_send_buffer_space()
     }
 
@@ -107,7 +107,7 @@ impl DataPath {
             datagram_bytes,
             sent: stats.path.sent_packets,
             lost: stats.path.lost_packets,
-            dropped: stats.frame_rx.datagram.saturating_sub(self.link.taken()),
+            dropped: stats.frame_rx.datagram.saturating_sub(self.link.received_count()),
             relay: self.link.is_relayed().then(|| self.relay.via(self.peer())).flatten(),
         }
     }
@@ -132,21 +132,21 @@ impl Transport {
     ///
     /// # Errors
     /// [`CallError::Unreachable`] when there is no connection `within` that time.
-    pub async fn data(&self, to: NodeId, within: Duration) -> Result<DataPath, CallError> {
-        let link = dial::connect(&self.shared, to, Class::Data, Instant::now() + within).await;
+    pub async fn data_path(&self, to: NodeId, timeout: Duration) -> Result<DataPath, CallError> {
+        let link = dial::connect(&self.shared, to, Class::Data, Instant::now() + timeout).await;
         let link = link.map_err(|cause| CallError::Unreachable { node: to, cause })?;
         if link.is_relayed() {
-            let again = self.shared.pool().again(to, Class::Data);
-            if let Some((attempt, address)) = again {
+            let retry = self.shared.pool().retry_direct_if_due(to, Class::Data);
+            if let Some((attempt, address)) = retry {
                 tokio::spawn(dial::dial_directly(self.shared.clone(), to, Class::Data, attempt, address));
             }
         }
-        Ok(DataPath::on(link, &self.shared))
+        Ok(DataPath::new(link, &self.shared))
     }
 
     /// The data connection with a peer, if one is open now.
-    pub fn data_now(&self, to: NodeId) -> Option<DataPath> {
+    pub fn existing_data_path(&self, to: NodeId) -> Option<DataPath> {
         let link = self.shared.pool().ready(to, Class::Data)?;
-        Some(DataPath::on(link, &self.shared))
+        Some(DataPath::new(link, &self.shared))
     }
 }

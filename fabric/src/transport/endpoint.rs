@@ -9,17 +9,17 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, VarInt};
 
 use super::protocols::Alpn;
-use super::tls::{self, Shown, Wall};
+use super::tls::{self, NodeCertificate, WallClock};
 use crate::identity::{NodeKey, SharedTrust};
 use crate::limits::*;
-use crate::seams::{Entropy, Seams, draw};
+use crate::seams::{Entropy, Seams, random_bytes};
 
 /// Connection ids of eight random bytes.
 struct RandomIds(Arc<dyn Entropy>);
 
 impl ConnectionIdGenerator for RandomIds {
     fn generate_cid(&mut self) -> ConnectionId {
-        ConnectionId::new(&draw::<8>(&*self.0))
+        ConnectionId::new(&random_bytes::<8>(&*self.0))
     }
     fn cid_len(&self) -> usize {
         8
@@ -31,12 +31,12 @@ impl ConnectionIdGenerator for RandomIds {
 
 /// Settings of the endpoint. The reset key derives from the node's key, so that a peer notices this node's restart with
 /// the first packet that it sends on an old connection.
-fn settings(seams: &Seams, key: &NodeKey) -> EndpointConfig {
+fn endpoint_config(seams: &Seams, key: &NodeKey) -> EndpointConfig {
     let reset = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key.derive("smartnode stateless reset v1"));
     let mut config = EndpointConfig::new(Arc::new(reset));
     let entropy = seams.entropy.clone();
     config.cid_generator(move || Box::new(RandomIds(entropy.clone())));
-    config.rng_seed(Some(draw(&*seams.entropy)));
+    config.rng_seed(Some(random_bytes(&*seams.entropy)));
     // A peer has connections of several classes and probes them at the same time. A pause between resets (20 ms in
     // quinn) would leave all but one of them open. A reset costs an HMAC and is smaller than the packet that it answers
     // (RFC 9000, 10.3.3).
@@ -46,7 +46,7 @@ fn settings(seams: &Seams, key: &NodeKey) -> EndpointConfig {
 
 /// Settings of every connection. quinn's keep-alive is off: an unused connection is to end, and a used one is kept
 /// alive by its link. quinn reserves memory for each of the `streams` that the peer may open.
-fn connection(streams: u32) -> Arc<quinn::TransportConfig> {
+fn transport_config(streams: u32) -> Arc<quinn::TransportConfig> {
     let mut config = quinn::TransportConfig::default();
     let idle = IdleTimeout::try_from(IDLE_TIMEOUT).expect("the idle timeout is short");
     config
@@ -62,24 +62,24 @@ fn connection(streams: u32) -> Arc<quinn::TransportConfig> {
 }
 
 /// Settings of a connection that this node dials.
-pub(super) fn dialling(seams: &Seams, tls: QuicClientConfig) -> quinn::ClientConfig {
+pub(super) fn client_config(seams: &Seams, tls: QuicClientConfig) -> quinn::ClientConfig {
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
     let entropy = seams.entropy.clone();
-    config.transport_config(connection(PEER_STREAMS_MAX));
-    config.initial_dst_cid_provider(Arc::new(move || ConnectionId::new(&draw::<16>(&*entropy))));
+    config.transport_config(transport_config(PEER_STREAMS_MAX));
+    config.initial_dst_cid_provider(Arc::new(move || ConnectionId::new(&random_bytes::<16>(&*entropy))));
     config.token_store(Arc::new(quinn::NoneTokenStore));
     config
 }
 
 /// Settings of a dialled connection that carries only datagrams.
-pub(super) fn dialling_for_frames(seams: &Seams, tls: QuicClientConfig) -> quinn::ClientConfig {
-    let mut config = dialling(seams, tls);
-    config.transport_config(connection(0));
+pub(super) fn datagram_client_config(seams: &Seams, tls: QuicClientConfig) -> quinn::ClientConfig {
+    let mut config = client_config(seams, tls);
+    config.transport_config(transport_config(0));
     config
 }
 
 /// Settings of the connections that a member dials, by protocol.
-pub(super) struct Clients {
+pub(super) struct ClientConfigs {
     control: quinn::ClientConfig,
     bulk: quinn::ClientConfig,
     session: quinn::ClientConfig,
@@ -88,21 +88,21 @@ pub(super) struct Clients {
     renew: quinn::ClientConfig,
 }
 
-impl Clients {
-    pub(super) fn new(seams: &Seams, trust: &SharedTrust, shown: &Arc<Shown>) -> Self {
-        let tls = |alpn| tls::client(seams.clock.clone(), trust.clone(), shown.clone(), alpn);
-        let client = |alpn| dialling(seams, tls(alpn));
-        Clients {
+impl ClientConfigs {
+    pub(super) fn new(seams: &Seams, trust: &SharedTrust, certificate: &Arc<NodeCertificate>) -> Self {
+        let tls = |alpn| tls::client(seams.clock.clone(), trust.clone(), certificate.clone(), alpn);
+        let client = |alpn| client_config(seams, tls(alpn));
+        ClientConfigs {
             control: client(Alpn::Control),
             bulk: client(Alpn::Bulk),
             session: client(Alpn::Session),
             published: client(Alpn::Published),
-            data: dialling_for_frames(seams, tls(Alpn::Data)),
+            data: datagram_client_config(seams, tls(Alpn::Data)),
             renew: client(Alpn::Renew),
         }
     }
 
-    pub(super) fn of(&self, alpn: Alpn) -> quinn::ClientConfig {
+    pub(super) fn get(&self, alpn: Alpn) -> quinn::ClientConfig {
         match alpn {
             Alpn::Control => &self.control,
             Alpn::Bulk => &self.bulk,
@@ -115,15 +115,15 @@ impl Clients {
     }
 }
 
-fn accepting(seams: &Seams, key: &NodeKey, tls: QuicServerConfig) -> quinn::ServerConfig {
+fn server_config(seams: &Seams, key: &NodeKey, tls: QuicServerConfig) -> quinn::ServerConfig {
     let salt = ring::hkdf::Salt::new(ring::hkdf::HKDF_SHA256, b"smartnode retry tokens v1");
     let token_key = salt.extract(&key.derive("smartnode retry token v1"));
     let mut config = quinn::ServerConfig::new(Arc::new(tls), Arc::new(token_key));
     let mut tokens = quinn::ValidationTokenConfig::default();
     tokens.sent(0).log(Arc::new(quinn::NoneTokenLog));
     config
-        .transport_config(connection(PEER_STREAMS_MAX))
-        .time_source(Arc::new(Wall(seams.clock.clone())))
+        .transport_config(transport_config(PEER_STREAMS_MAX))
+        .time_source(Arc::new(WallClock(seams.clock.clone())))
         .validation_token_config(tokens)
         .max_incoming(HANDSHAKES_MAX)
         .incoming_buffer_size(64 * 1024)
@@ -138,17 +138,17 @@ pub(super) fn bind(
     key: &NodeKey,
     tls: Option<QuicServerConfig>,
 ) -> io::Result<quinn::Endpoint> {
-    on(seams, seams.udp.bind(listen)?, key, tls)
+    from_socket(seams, seams.udp.bind(listen)?, key, tls)
 }
 
 /// An endpoint on an existing socket.
-pub(super) fn on(
+pub(super) fn from_socket(
     seams: &Seams,
     socket: Arc<dyn quinn::AsyncUdpSocket>,
     key: &NodeKey,
     tls: Option<QuicServerConfig>,
 ) -> io::Result<quinn::Endpoint> {
-    let server = tls.map(|tls| accepting(seams, key, tls));
+    let server = tls.map(|tls| server_config(seams, key, tls));
     let runtime = Arc::new(quinn::TokioRuntime);
-    quinn::Endpoint::new_with_abstract_socket(settings(seams, key), server, socket, runtime)
+    quinn::Endpoint::new_with_abstract_socket(endpoint_config(seams, key), server, socket, runtime)
 }

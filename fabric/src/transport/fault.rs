@@ -32,7 +32,7 @@ pub(super) fn never_served(error: &ConnectionError) -> bool {
 }
 
 /// Whether the peer says that this node was removed from the cluster. Believe this only of an authenticated peer.
-pub(super) fn says_removed(error: &ConnectionError) -> bool {
+pub(super) fn indicates_removal(error: &ConnectionError) -> bool {
     match error {
         ConnectionError::ConnectionClosed(close) => u64::from(close.error_code) == ALERT_REVOKED,
         ConnectionError::ApplicationClosed(close) => close.error_code == CLOSE_REMOVED,
@@ -51,8 +51,8 @@ pub(super) fn is_foreign_protocol(error: &ConnectionError) -> bool {
 }
 
 /// The reason in words for people.
-pub(super) fn text(error: &ConnectionError) -> String {
-    let plain = |reason: &str| {
+pub(super) fn describe(error: &ConnectionError) -> String {
+    let sanitize = |reason: &str| {
         let reason = reason.strip_prefix("unexpected error: ").unwrap_or(reason);
         let reason: String = reason.chars().filter(|c| !c.is_control()).take(300).collect();
         if reason.is_empty() { error.to_string() } else { reason }
@@ -64,14 +64,14 @@ pub(super) fn text(error: &ConnectionError) -> String {
         ConnectionError::TransportError(error) if u64::from(error.code) == ALERT_REVOKED => {
             "it was removed from the cluster".into()
         }
-        ConnectionError::ConnectionClosed(_) if says_removed(error) => {
+        ConnectionError::ConnectionClosed(_) if indicates_removal(error) => {
             "the peer refused this node: it was removed from the cluster".into()
         }
-        ConnectionError::TransportError(error) => plain(&error.reason),
+        ConnectionError::TransportError(error) => sanitize(&error.reason),
         ConnectionError::ConnectionClosed(close) => {
-            format!("the peer refused this node: {}", plain(&String::from_utf8_lossy(&close.reason)))
+            format!("the peer refused this node: {}", sanitize(&String::from_utf8_lossy(&close.reason)))
         }
-        ConnectionError::ApplicationClosed(close) => plain(&String::from_utf8_lossy(&close.reason)),
+        ConnectionError::ApplicationClosed(close) => sanitize(&String::from_utf8_lossy(&close.reason)),
         ConnectionError::Reset => "the peer has restarted".into(),
         ConnectionError::TimedOut => "no answer".into(),
         ConnectionError::LocallyClosed => "this node closed the connection".into(),

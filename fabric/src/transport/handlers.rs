@@ -35,15 +35,15 @@ impl fmt::Debug for Handlers {
 /// Receives datagrams of overlay networks.
 pub trait DataService: Send + Sync {
     /// Makes the receiver for one connection with this peer, for as long as that lasts.
-    fn taker(&self, peer: NodeId) -> Box<dyn DataTaker>;
+    fn new_handler(&self, peer: NodeId) -> Box<dyn DatagramHandler>;
 }
 
 /// Receives the datagrams of one connection.
-pub trait DataTaker: Send {
+pub trait DatagramHandler: Send {
     /// Handles one datagram. Must not wait, since nothing else is read from this connection meanwhile.
-    fn take(&mut self, datagram: Bytes);
+    fn handle(&mut self, datagram: Bytes);
     /// Called when all datagrams that had arrived were handled. Returns the time after which to call it again even if
     /// no further datagram arrives. Zero means that it has more work; the connection is checked for new datagrams
     /// first.
-    fn rest(&mut self) -> Option<Duration>;
+    fn on_idle(&mut self) -> Option<Duration>;
 }

@@ -12,12 +12,12 @@ use quinn::{Connection, ConnectionError};
 use thiserror::Error;
 use tokio::time::{Instant, timeout};
 
-use super::dial::{handshake, member, shown_by};
-use super::link::silent;
+use super::dial::{handshake, identify_allow_expired, peer_certificate};
+use super::link::wait_unresponsive;
 use super::protocols::Alpn;
-use super::request::{self, AskError, Tag, call_error};
+use super::request::{self, RequestError, Tag, call_error};
 use super::shared::Shared;
-use super::{apart, endpoint, fault, questions, tls};
+use super::{endpoint, fault, inbound, tls, unpooled};
 use crate::identity::{IdentityError, NodeKey, Trust, verify_signature};
 use crate::ids::{Digest, NodeId};
 use crate::limits::*;
@@ -28,8 +28,8 @@ use crate::token::JoinToken;
 use crate::wire;
 
 pub use super::admission::{
-    JoinAnswer, JoinAnswerV1, JoinHandler, JoinRequest, JoinRequestV1, RenewAnswer, RenewAnswerV1, RenewHandler,
-    RenewRequest, RenewRequestV1,
+    JoinHandler, JoinRequest, JoinRequestV1, JoinResponse, JoinResponseV1, RenewHandler, RenewRequest, RenewRequestV1,
+    RenewResponse, RenewResponseV1,
 };
 
 const KIND_JOIN: Kind = 1;
@@ -91,7 +91,7 @@ pub enum JoinError {
     Refused(Refusal),
     /// The request was sent, and no answer came. It is safe to ask again.
     #[error("{peer} did not answer within {after:?}: try again, a join can be repeated")]
-    NoAnswer {
+    NoResponse {
         /// The address.
         peer: SocketAddr,
         /// The deadline.
@@ -99,7 +99,7 @@ pub enum JoinError {
     },
     /// The answer is malformed.
     #[error("{peer} answered with {cause}")]
-    Garbled {
+    Malformed {
         /// The address.
         peer: SocketAddr,
         /// The error.
@@ -121,16 +121,16 @@ fn human(skew: Duration) -> String {
 }
 
 /// The value that the proof signs. Only the two ends of the connection know it.
-fn exported(connection: &Connection) -> Option<Vec<u8>> {
+fn channel_binding(connection: &Connection) -> Option<Vec<u8>> {
     let mut out = [0; 32];
     connection.export_keying_material(&mut out, PROOF_LABEL, b"").ok()?;
     Some([PROOF_LABEL, &out].concat())
 }
 
 /// Difference of two clocks in milliseconds when it is too large, and whether this node's clock is ahead.
-fn skew(ours_ms: u64, theirs_ms: u64) -> Option<(Duration, bool)> {
-    let skew = Duration::from_millis(ours_ms.abs_diff(theirs_ms));
-    (skew > CLOCK_SKEW_MAX).then_some((skew, ours_ms > theirs_ms))
+fn skew(local_ms: u64, remote_ms: u64) -> Option<(Duration, bool)> {
+    let skew = Duration::from_millis(local_ms.abs_diff(remote_ms));
+    (skew > CLOCK_SKEW_MAX).then_some((skew, local_ms > remote_ms))
 }
 
 fn millis(wall: Duration) -> u64 {
@@ -143,50 +143,55 @@ fn millis(wall: Duration) -> u64 {
 ///
 /// # Errors
 /// See [`JoinError`].
-pub async fn ask(
+pub async fn request_join(
     seams: &Seams,
     peer: SocketAddr,
     token: &JoinToken,
     key: &NodeKey,
     joiner: Joiner,
-) -> Result<JoinAnswer, JoinError> {
-    let endpoint = own_socket(seams, peer, key)?;
-    let asked = match dial(&endpoint, seams, peer, token.ca).await {
-        Ok(connection) => ask_on(&connection, seams, token, key, joiner).await,
+) -> Result<JoinResponse, JoinError> {
+    let endpoint = ephemeral_endpoint(seams, peer, key)?;
+    let result = match dial(&endpoint, seams, peer, token.ca).await {
+        Ok(connection) => send_join(&connection, seams, token, key, joiner).await,
         Err(error) => Err(error),
     };
-    farewell(endpoint);
-    asked
+    close_endpoint(endpoint);
+    result
 }
 
 /// Returns which voter answers at `peer`. For a member that only knows addresses at which no node listens any more.
 ///
 /// # Errors
 /// See [`JoinError`].
-pub async fn who(seams: &Seams, peer: SocketAddr, trust: &Trust, key: &NodeKey) -> Result<NodeId, JoinError> {
-    let endpoint = own_socket(seams, peer, key)?;
-    let mut met = Err(JoinError::NotSmartnode { peer });
+pub async fn identify_voter(
+    seams: &Seams,
+    peer: SocketAddr,
+    trust: &Trust,
+    key: &NodeKey,
+) -> Result<NodeId, JoinError> {
+    let endpoint = ephemeral_endpoint(seams, peer, key)?;
+    let mut result = Err(JoinError::NotSmartnode { peer });
     for ca in trust.cas().map(Digest::of) {
-        met = dial(&endpoint, seams, peer, ca).await.and_then(|connection| {
-            let shown = shown_by(&connection, trust).ok_or(IdentityError::Untrusted);
-            let known = shown.and_then(|certificate| trust.verify(&certificate, seams.clock.wall()));
-            known.map(|peer| peer.id).map_err(|source| JoinError::Untrusted { peer, source })
+        result = dial(&endpoint, seams, peer, ca).await.and_then(|connection| {
+            let presented = peer_certificate(&connection, trust).ok_or(IdentityError::Untrusted);
+            let verified = presented.and_then(|certificate| trust.verify(&certificate, seams.clock.wall()));
+            verified.map(|peer| peer.id).map_err(|source| JoinError::Untrusted { peer, source })
         });
         // The peer may have a certificate of another trusted CA.
-        if !matches!(met, Err(JoinError::Untrusted { source: IdentityError::ForeignToken { .. }, .. })) {
+        if !matches!(result, Err(JoinError::Untrusted { source: IdentityError::ForeignToken { .. }, .. })) {
             break;
         }
     }
-    farewell(endpoint);
-    met
+    close_endpoint(endpoint);
+    result
 }
 
-fn own_socket(seams: &Seams, peer: SocketAddr, key: &NodeKey) -> Result<quinn::Endpoint, JoinError> {
+fn ephemeral_endpoint(seams: &Seams, peer: SocketAddr, key: &NodeKey) -> Result<quinn::Endpoint, JoinError> {
     let any: SocketAddr = if peer.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
     endpoint::bind(seams, any, key, None).map_err(JoinError::Socket)
 }
 
-fn farewell(endpoint: quinn::Endpoint) {
+fn close_endpoint(endpoint: quinn::Endpoint) {
     endpoint.close(fault::CLOSE_SHUTDOWN, b"done");
     // The goodbye takes some round trips, for which the caller need not wait.
     tokio::spawn(async move {
@@ -203,31 +208,31 @@ async fn dial(
 ) -> Result<Connection, JoinError> {
     let unreachable = |cause: String| JoinError::Unreachable { peer, cause };
     let verifier = Arc::new(tls::JoinVerifier::new(ca));
-    let config = endpoint::dialling(seams, tls::joiner(seams.clock.clone(), verifier.clone()));
+    let config = endpoint::client_config(seams, tls::joiner(seams.clock.clone(), verifier.clone()));
     let connecting = endpoint.connect_with(config, peer, "join.smartnode");
     let connecting = connecting.map_err(|error| unreachable(error.to_string()))?;
     match timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => Ok(connection),
         Ok(Err(error)) => {
             let fault = verifier.fault.lock().unwrap_or_else(PoisonError::into_inner).take();
-            Err(refused_server(peer, fault, &error))
+            Err(handshake_error(peer, fault, &error))
         }
         Err(_) => Err(unreachable(format!("no answer within {HANDSHAKE_TIMEOUT:?}"))),
     }
 }
 
-async fn ask_on(
+async fn send_join(
     connection: &Connection,
     seams: &Seams,
     token: &JoinToken,
     key: &NodeKey,
     joiner: Joiner,
-) -> Result<JoinAnswer, JoinError> {
+) -> Result<JoinResponse, JoinError> {
     let peer = connection.remote_address();
     let unreachable = |cause: String| JoinError::Unreachable { peer, cause };
-    let proof = exported(connection).map(|exported| key.sign(&exported));
+    let proof = channel_binding(connection).map(|exported| key.sign(&exported));
     let Joiner { name, address, capacity, zone, labels } = joiner;
-    let ours_ms = millis(seams.clock.wall());
+    let local_ms = millis(seams.clock.wall());
     let request = JoinRequest {
         token: token.id,
         secret: token.secret,
@@ -237,127 +242,127 @@ async fn ask_on(
         capacity,
         zone,
         labels,
-        wall_ms: ours_ms,
+        wall_ms: local_ms,
         proof: proof.ok_or_else(|| unreachable("TLS exports nothing".into()))?,
     };
     let deadline = Instant::now() + JOIN_TIMEOUT;
-    let answer = ask_while_heard(connection, KIND_JOIN, &wire::encode(&request), deadline).await;
-    let answer = answer.map_err(|error| match error {
-        AskError::NotSent { cause, .. } => unreachable(cause),
-        AskError::Late => JoinError::NoAnswer { peer, after: JOIN_TIMEOUT },
-        AskError::Broken(_) => JoinError::NoAnswer { peer, after: SILENCE },
-        AskError::Garbled(cause) => JoinError::Garbled { peer, cause },
-        AskError::Refused(refusal) => clock_or(refusal, ours_ms),
+    let response = call_while_alive(connection, KIND_JOIN, &wire::encode(&request), deadline).await;
+    let response = response.map_err(|error| match error {
+        RequestError::NotSent { cause, .. } => unreachable(cause),
+        RequestError::Timeout => JoinError::NoResponse { peer, after: JOIN_TIMEOUT },
+        RequestError::Broken(_) => JoinError::NoResponse { peer, after: ACK_TIMEOUT },
+        RequestError::Malformed(cause) => JoinError::Malformed { peer, cause },
+        RequestError::Refused(refusal) => to_join_error(refusal, local_ms),
     })?;
-    admitted(peer, token, key, &answer, ours_ms)
+    verify_response(peer, token, key, &response, local_ms)
 }
 
 /// Asks for as long as packets come back. A slow peer still acknowledges packets; a dead one is given up early, which
 /// leaves time for the next.
-async fn ask_while_heard(
+async fn call_while_alive(
     connection: &Connection,
     kind: Kind,
     body: &[u8],
     deadline: Instant,
-) -> Result<Vec<u8>, AskError> {
+) -> Result<Vec<u8>, RequestError> {
     tokio::select! {
         biased;
-        answer = request::ask(connection, kind, body, deadline) => answer,
-        () = silent(connection) => Err(AskError::Broken("it fell silent".into())),
+        response = request::call(connection, kind, body, deadline) => response,
+        () = wait_unresponsive(connection) => Err(RequestError::Broken("it fell silent".into())),
     }
 }
 
 /// Why there is no connection, from the verifier's result or the peer's reason.
-fn refused_server(peer: SocketAddr, fault: Option<IdentityError>, error: &ConnectionError) -> JoinError {
+fn handshake_error(peer: SocketAddr, fault: Option<IdentityError>, error: &ConnectionError) -> JoinError {
     match fault {
         Some(source) => JoinError::Untrusted { peer, source },
         None if fault::is_foreign_protocol(error) => JoinError::NotSmartnode { peer },
-        None => JoinError::Unreachable { peer, cause: fault::text(error) },
+        None => JoinError::Unreachable { peer, cause: fault::describe(error) },
     }
 }
 
 /// Turns a refusal because of the clock, which carries the server's time, into its own error.
-fn clock_or(refusal: Refusal, ours_ms: u64) -> JoinError {
-    let theirs_ms = refusal.value.as_ref().filter(|_| refusal.code == CLOCK_SKEW).and_then(|value| value.parse().ok());
-    match theirs_ms {
-        Some(theirs_ms) => {
-            JoinError::Clock { skew: Duration::from_millis(ours_ms.abs_diff(theirs_ms)), ahead: ours_ms > theirs_ms }
+fn to_join_error(refusal: Refusal, local_ms: u64) -> JoinError {
+    let remote_ms = refusal.value.as_ref().filter(|_| refusal.code == CLOCK_SKEW).and_then(|value| value.parse().ok());
+    match remote_ms {
+        Some(remote_ms) => {
+            JoinError::Clock { skew: Duration::from_millis(local_ms.abs_diff(remote_ms)), ahead: local_ms > remote_ms }
         }
         None => JoinError::Refused(refusal),
     }
 }
 
 /// Accepts an answer only when its certificate is for this key and from the token's CA.
-fn admitted(
+fn verify_response(
     peer: SocketAddr,
     token: &JoinToken,
     key: &NodeKey,
-    answer: &[u8],
-    ours_ms: u64,
-) -> Result<JoinAnswer, JoinError> {
-    let garbled = |cause: String| JoinError::Garbled { peer, cause };
-    let answer: JoinAnswer = wire::decode(answer).map_err(|error| garbled(error.to_string()))?;
-    if let Some((skew, ahead)) = skew(ours_ms, answer.wall_ms) {
+    response: &[u8],
+    local_ms: u64,
+) -> Result<JoinResponse, JoinError> {
+    let malformed = |cause: String| JoinError::Malformed { peer, cause };
+    let response: JoinResponse = wire::decode(response).map_err(|error| malformed(error.to_string()))?;
+    if let Some((skew, ahead)) = skew(local_ms, response.wall_ms) {
         return Err(JoinError::Clock { skew, ahead });
     }
-    let trust = Trust::new(answer.cas.clone()).map_err(|error| garbled(error.to_string()))?;
-    let subject = trust.verify_any_age(&answer.certificate).map_err(|error| garbled(error.to_string()))?;
-    if subject.id != key.id() || answer.node != key.id() || !answer.name.is_valid() {
-        return Err(garbled("a certificate of another node".into()));
+    let trust = Trust::new(response.cas.clone()).map_err(|error| malformed(error.to_string()))?;
+    let subject = trust.verify_allow_expired(&response.certificate).map_err(|error| malformed(error.to_string()))?;
+    if subject.id != key.id() || response.node != key.id() || !response.name.is_valid() {
+        return Err(malformed("a certificate of another node".into()));
     }
     if !trust.cas().any(|ca| Digest::of(ca) == token.ca) {
-        return Err(garbled("a list of CAs without the token's".into()));
+        return Err(malformed("a list of CAs without the token's".into()));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Asks a member for a new certificate.
-pub(super) async fn renew(shared: &Shared, to: NodeId, within: Duration) -> Result<RenewAnswer, CallError> {
-    let deadline = Instant::now() + within;
+pub(super) async fn renew(shared: &Shared, to: NodeId, time_limit: Duration) -> Result<RenewResponse, CallError> {
+    let deadline = Instant::now() + time_limit;
     let unreachable = |cause: String| CallError::Unreachable { node: to, cause };
     let address = shared.pool().address_of(to).ok_or_else(|| unreachable("its address is not known".into()))?;
-    let dialled = timeout(within.min(HANDSHAKE_TIMEOUT), handshake(shared, to, Alpn::Renew, address)).await;
+    let dialled = timeout(time_limit.min(HANDSHAKE_TIMEOUT), handshake(shared, to, Alpn::Renew, address)).await;
     let connection = dialled.map_err(|_| unreachable("no answer".into()))?.map_err(unreachable)?;
-    let exported = exported(&connection).ok_or_else(|| unreachable("TLS exports nothing".into()))?;
+    let exported = channel_binding(&connection).ok_or_else(|| unreachable("TLS exports nothing".into()))?;
     let request = RenewRequest { public_key: shared.key.public_key(), proof: shared.key.sign(&exported) };
-    let asked = ask_while_heard(&connection, KIND_RENEW, &wire::encode(&request), deadline).await;
+    let result = call_while_alive(&connection, KIND_RENEW, &wire::encode(&request), deadline).await;
     connection.close(fault::CLOSE_SHUTDOWN, b"done");
-    let answer = asked.map_err(|error| call_error(to, within, error))?;
-    wire::decode(&answer).map_err(|error| CallError::Garbled { node: to, cause: error.to_string() })
+    let response = result.map_err(|error| call_error(to, time_limit, error))?;
+    wire::decode(&response).map_err(|error| CallError::Malformed { node: to, cause: error.to_string() })
 }
 
 /// Serves a connection of the join or renewal protocol: one request, one answer. The renewal protocol also carries the
 /// requests of [`apart`].
-pub(super) async fn serve(shared: &Shared, connection: Connection, renewal: bool) {
+pub(super) async fn serve(shared: &Shared, connection: Connection, is_renewal: bool) {
     let Ok(_permit) = shared.joins.clone().try_acquire_owned() else {
         return connection.close(fault::CLOSE_REFUSED, b"too many joins at once: try again");
     };
     let Ok(Ok((mut send, mut recv))) = timeout(HANDSHAKE_TIMEOUT, connection.accept_bi()).await else { return };
-    let Some(question) = questions::accept(shared, None, &mut send, &mut recv, JOIN_BYTES_MAX).await else { return };
-    let answer = match (question.tag, question.kind, renewal) {
-        (Tag::Request, KIND_JOIN, false) => serve_join(shared, &connection, &question.body).await,
-        (Tag::Request, KIND_RENEW, true) => serve_renewal(shared, &connection, &question.body).await,
-        (Tag::Request, kind, true) => apart::serve(shared, &connection, kind, question.body).await,
+    let Some(incoming) = inbound::accept(shared, None, &mut send, &mut recv, JOIN_BYTES_MAX).await else { return };
+    let response = match (incoming.tag, incoming.kind, is_renewal) {
+        (Tag::Request, KIND_JOIN, false) => serve_join(shared, &connection, &incoming.body).await,
+        (Tag::Request, KIND_RENEW, true) => serve_renewal(shared, &connection, &incoming.body).await,
+        (Tag::Request, kind, true) => unpooled::serve(shared, &connection, kind, incoming.body).await,
         _ => Err(Refusal::new("unknown-request", "this protocol has no such request")),
     };
-    request::answer(&mut send, answer.as_deref(), HANDSHAKE_TIMEOUT).await;
+    request::respond(&mut send, response.as_deref(), HANDSHAKE_TIMEOUT).await;
     // The client closes when it has the answer.
     let _ = timeout(HANDSHAKE_TIMEOUT, connection.closed()).await;
 }
 
-fn garbled(error: wire::WireError) -> Refusal {
+fn malformed(error: wire::WireError) -> Refusal {
     Refusal::new("request-garbled", format!("the request cannot be read: {error}"))
 }
 
-fn proven(connection: &Connection, public_key: &[u8; 32], proof: &[u8]) -> Result<(), Refusal> {
-    let proven = exported(connection).is_some_and(|exported| verify_signature(public_key, &exported, proof));
+fn verify_proof(connection: &Connection, public_key: &[u8; 32], proof: &[u8]) -> Result<(), Refusal> {
+    let proven = channel_binding(connection).is_some_and(|exported| verify_signature(public_key, &exported, proof));
     let refusal = || Refusal::new("proof-failed", "the request is not signed by the key that it names");
     if proven { Ok(()) } else { Err(refusal()) }
 }
 
 async fn serve_join(shared: &Shared, connection: &Connection, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-    let request: JoinRequest = wire::decode(body).map_err(garbled)?;
-    proven(connection, &request.public_key, &request.proof)?;
+    let request: JoinRequest = wire::decode(body).map_err(malformed)?;
+    verify_proof(connection, &request.public_key, &request.proof)?;
     if !request.name.is_valid() {
         return Err(Refusal::new("invalid", "the node's name is not a name").field("name", &request.name));
     }
@@ -372,19 +377,19 @@ async fn serve_join(shared: &Shared, connection: &Connection, body: &[u8]) -> Re
     }
     let handler = shared.join.as_ref().ok_or_else(|| Refusal::new("no-joins", "this node admits nobody"))?;
     let admitted = timeout(JOIN_TIMEOUT, handler(request, connection.remote_address())).await;
-    let answer = admitted.unwrap_or_else(|_| Err(Refusal::new("timeout", "the ledger did not decide in time")))?;
-    Ok(wire::encode(&answer))
+    let response = admitted.unwrap_or_else(|_| Err(Refusal::new("timeout", "the ledger did not decide in time")))?;
+    Ok(wire::encode(&response))
 }
 
 async fn serve_renewal(shared: &Shared, connection: &Connection, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-    let request: RenewRequest = wire::decode(body).map_err(garbled)?;
-    proven(connection, &request.public_key, &request.proof)?;
-    let peer = member(shared, connection)?;
-    if peer.id != NodeId::of_public_key(&request.public_key) {
+    let request: RenewRequest = wire::decode(body).map_err(malformed)?;
+    verify_proof(connection, &request.public_key, &request.proof)?;
+    let peer = identify_allow_expired(shared, connection)?;
+    if peer.id != NodeId::from_public_key(&request.public_key) {
         return Err(Refusal::new("not-trusted", "the certificate is of another key"));
     }
     let handler = shared.renew.as_ref().ok_or_else(|| Refusal::new("no-renewals", "this node renews nobody"))?;
     let renewed = timeout(JOIN_TIMEOUT, handler(peer, request)).await;
-    let answer = renewed.unwrap_or_else(|_| Err(Refusal::new("timeout", "the ledger did not decide in time")))?;
-    Ok(wire::encode(&answer))
+    let response = renewed.unwrap_or_else(|_| Err(Refusal::new("timeout", "the ledger did not decide in time")))?;
+    Ok(wire::encode(&response))
 }

@@ -13,17 +13,17 @@ use tokio::time::{Instant, sleep};
 
 use super::protocols::Class;
 use super::{fault, request, socket};
-use crate::limits::{IDLE_TIMEOUT, PEER_STREAMS_MAX, PUBLISHED_STREAMS_MAX, SILENCE, STREAMS_OPEN_MAX};
+use crate::limits::{ACK_TIMEOUT, IDLE_TIMEOUT, PEER_STREAMS_MAX, PUBLISHED_STREAMS_MAX, STREAMS_OPEN_MAX};
 use crate::model::Name;
 use crate::rpc::Peer;
 use crate::shares::Shares;
 
 /// First byte of a datagram that only keeps a connection alive. Receivers never get it.
-pub const POKE: u8 = 0;
+pub const KEEPALIVE: u8 = 0;
 /// First byte of a datagram with content.
 pub(super) const DATAGRAM_CONTENT: u8 = 1;
 /// A connection is closed after this many checks in a row without a packet from the peer.
-const LOOKS: u32 = 4;
+const MISSED_CHECKS_MAX: u32 = 4;
 
 /// A connection with an authenticated peer.
 pub(super) struct Link {
@@ -38,10 +38,10 @@ pub(super) struct Link {
     /// Number of this node's requests and streams on the connection.
     uses: AtomicUsize,
     /// Something was sent since the last check of the keep-alive, which `spoken` notifies.
-    spoke: AtomicBool,
-    spoken: Notify,
+    has_sent: AtomicBool,
+    activity: Notify,
     /// Number of datagrams that were received.
-    taken: AtomicU64,
+    received_count: AtomicU64,
     /// Slots for streams that the peer holds open on the connection.
     pub(super) streams: Arc<Semaphore>,
     /// As many slots for streams that serve tenants.
@@ -59,17 +59,17 @@ impl fmt::Debug for Link {
 
 /// Keeps a connection alive until this is dropped.
 #[derive(Debug)]
-pub(super) struct InUse(Arc<Link>);
+pub(super) struct LinkGuard(Arc<Link>);
 
-impl InUse {
-    pub(super) fn of(link: &Arc<Link>) -> Self {
+impl LinkGuard {
+    pub(super) fn new(link: &Arc<Link>) -> Self {
         link.uses.fetch_add(1, Ordering::Relaxed);
         link.touch();
-        InUse(link.clone())
+        LinkGuard(link.clone())
     }
 }
 
-impl Drop for InUse {
+impl Drop for LinkGuard {
     fn drop(&mut self) {
         self.0.uses.fetch_sub(1, Ordering::Relaxed);
     }
@@ -77,16 +77,16 @@ impl Drop for InUse {
 
 impl Link {
     pub(super) fn new(connection: Connection, peer: Peer, class: Class, dialled: bool, certificate: Vec<u8>) -> Self {
-        let (uses, spoke, spoken, taken) = Default::default();
+        let (uses, has_sent, activity, received_count) = Default::default();
         if class == Class::Data {
             // The peer would not accept a stream.
             connection.set_max_concurrent_bi_streams(VarInt::from_u32(0));
             connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         }
-        let served = if class == Class::Published { PUBLISHED_STREAMS_MAX } else { STREAMS_OPEN_MAX };
+        let streams_max = if class == Class::Published { PUBLISHED_STREAMS_MAX } else { STREAMS_OPEN_MAX };
         if class == Class::Published {
             // QUIC admits some more streams than are served, so that a further one is refused with a reason.
-            connection.set_max_concurrent_bi_streams(VarInt::from_u32(served as u32 + PEER_STREAMS_MAX));
+            connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams_max as u32 + PEER_STREAMS_MAX));
         }
         Link {
             connection,
@@ -96,28 +96,28 @@ impl Link {
             since: Instant::now(),
             certificate,
             uses,
-            spoke,
-            spoken,
-            taken,
-            streams: Arc::new(Semaphore::new(served)),
-            shares: Shares::new(served, served),
-            memory: Arc::new(Semaphore::new(request::PERMITS_OF_LINK)),
+            has_sent,
+            activity,
+            received_count,
+            streams: Arc::new(Semaphore::new(streams_max)),
+            shares: Shares::new(streams_max, streams_max),
+            memory: Arc::new(Semaphore::new(request::PERMITS_PER_LINK)),
         }
     }
 
     /// Makes the keep-alive check whether the peer answers.
     pub(super) fn touch(&self) {
-        if !self.spoke.swap(true, Ordering::Relaxed) {
-            self.spoken.notify_one();
+        if !self.has_sent.swap(true, Ordering::Relaxed) {
+            self.activity.notify_one();
         }
     }
 
     /// How long the peer may acknowledge nothing while it is sent data. Requests on the control connection can be
     /// repeated on a new one, and other tasks wait for them, as machines wait for frames, so that time is short. A move
     /// or a session is lost with its connection.
-    fn patience(&self) -> Duration {
+    fn ack_timeout(&self) -> Duration {
         match self.class {
-            Class::Control | Class::Data => SILENCE,
+            Class::Control | Class::Data => ACK_TIMEOUT,
             Class::Bulk | Class::Session | Class::Published => IDLE_TIMEOUT,
         }
     }
@@ -145,20 +145,20 @@ impl Link {
 
     /// Sends a datagram that the peer has to acknowledge, unless other datagrams wait to be sent: it would displace
     /// them.
-    pub(super) fn poke(&self) {
+    pub(super) fn send_keepalive(&self) {
         if self.connection.datagram_send_buffer_space() > 0 {
-            let _ = self.connection.send_datagram(Bytes::from_static(&[POKE]));
+            let _ = self.connection.send_datagram(Bytes::from_static(&[KEEPALIVE]));
         }
     }
 
     /// Counts a received datagram.
-    pub(super) fn took(&self) {
-        self.taken.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn count_received(&self) {
+        self.received_count.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Number of received datagrams.
-    pub(super) fn taken(&self) -> u64 {
-        self.taken.load(Ordering::Relaxed)
+    pub(super) fn received_count(&self) -> u64 {
+        self.received_count.load(Ordering::Relaxed)
     }
 
     /// Sends a datagram, or drops it.
@@ -176,34 +176,34 @@ impl Link {
     /// has to acknowledge, and closes the connection if nothing comes back. QUIC alone waits three times as long as its
     /// last measured round trip suggests (RFC 9000, 10.1), which is minutes if the link was congested then.
     pub(super) async fn keep_alive<T>(&self) -> T {
-        let (mut silence, patience) = (Silence::default(), self.patience());
-        let pause = patience / LOOKS;
+        let (mut silence, ack_timeout) = (SilenceTimer::default(), self.ack_timeout());
+        let interval = ack_timeout / MISSED_CHECKS_MAX;
         loop {
             if !self.is_used() {
-                self.spoken.notified().await;
+                self.activity.notified().await;
             }
-            self.spoke.store(false, Ordering::Relaxed);
+            self.has_sent.store(false, Ordering::Relaxed);
             let before = self.connection.stats().udp_rx.datagrams;
-            sleep(pause).await;
-            let heard = self.connection.stats().udp_rx.datagrams != before;
-            if silence.lasts(heard, pause, patience) {
+            sleep(interval).await;
+            let has_received = self.connection.stats().udp_rx.datagrams != before;
+            if silence.tick(has_received, interval, ack_timeout) {
                 self.close(fault::CLOSE_SILENT, "no answer");
             }
-            if !heard {
-                self.poke();
+            if !has_received {
+                self.send_keepalive();
             }
         }
     }
 }
 
 /// Returns when a connection's peer has acknowledged nothing for `SILENCE`, although it was sent packets all the time.
-pub(super) async fn silent(connection: &Connection) {
-    let (mut silence, pause) = (Silence::default(), SILENCE / LOOKS);
+pub(super) async fn wait_unresponsive(connection: &Connection) {
+    let (mut silence, interval) = (SilenceTimer::default(), ACK_TIMEOUT / MISSED_CHECKS_MAX);
     loop {
         let before = connection.stats().udp_rx.datagrams;
-        let _ = connection.send_datagram(Bytes::from_static(&[POKE]));
-        sleep(pause).await;
-        if silence.lasts(connection.stats().udp_rx.datagrams != before, pause, SILENCE) {
+        let _ = connection.send_datagram(Bytes::from_static(&[KEEPALIVE]));
+        sleep(interval).await;
+        if silence.tick(connection.stats().udp_rx.datagrams != before, interval, ACK_TIMEOUT) {
             return;
         }
     }
@@ -211,13 +211,13 @@ pub(super) async fn silent(connection: &Connection) {
 
 /// How long consecutive checks have found no packet from the peer.
 #[derive(Default)]
-struct Silence(Duration);
+struct SilenceTimer(Duration);
 
-impl Silence {
+impl SilenceTimer {
     /// Notes a check after a `pause`. Returns whether the peer has been silent for `patience`.
-    fn lasts(&mut self, heard: bool, pause: Duration, patience: Duration) -> bool {
-        self.0 = if heard { Duration::ZERO } else { self.0 + pause };
-        self.0 >= patience
+    fn tick(&mut self, has_received: bool, interval: Duration, ack_timeout: Duration) -> bool {
+        self.0 = if has_received { Duration::ZERO } else { self.0 + interval };
+        self.0 >= ack_timeout
     }
 }
 
@@ -226,13 +226,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_is_given_up_after_looks_that_all_found_silence() {
-        let mut silence = Silence::default();
-        let pause = SILENCE / LOOKS;
-        for _ in 1..LOOKS {
-            assert!(!silence.lasts(false, pause, SILENCE));
+    fn peer_times_out_after_consecutive_missed_checks() {
+        let mut silence = SilenceTimer::default();
+        let interval = ACK_TIMEOUT / MISSED_CHECKS_MAX;
+        for _ in 1..MISSED_CHECKS_MAX {
+            assert!(!silence.tick(false, interval, ACK_TIMEOUT));
         }
-        assert!(silence.lasts(false, pause, SILENCE));
-        assert!(!silence.lasts(true, pause, SILENCE) && !silence.lasts(false, pause, SILENCE));
+        assert!(silence.tick(false, interval, ACK_TIMEOUT));
+        assert!(!silence.tick(true, interval, ACK_TIMEOUT) && !silence.tick(false, interval, ACK_TIMEOUT));
     }
 }

@@ -17,20 +17,19 @@
 
 mod accept;
 mod admission;
-mod apart;
+mod custom_cert;
 pub mod data;
 mod dial;
-mod doors;
 mod endpoint;
 mod fault;
-mod given;
 mod handlers;
+mod handshake_limit;
+mod inbound;
 pub mod join;
 mod link;
 mod nat;
 mod pool;
 mod protocols;
-mod questions;
 mod relay;
 mod request;
 mod serving;
@@ -38,6 +37,7 @@ mod shared;
 mod socket;
 mod stream;
 mod tls;
+mod unpooled;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -54,17 +54,17 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::identity::{Credentials, IdentityError, SharedTrust};
 use crate::ids::NodeId;
 use crate::limits::*;
-use crate::model::Hidden;
+use crate::model::NatInfo;
 use crate::rpc::{CallError, Kind, Peer, Router, Rpc};
 use crate::seams::Seams;
 use fault::{CLOSE_REFUSED, CLOSE_REMOVED, CLOSE_SHUTDOWN};
-use link::{InUse, Link};
-use pool::{Pool, Way};
-use request::{AskError, Tag, call_error};
+use link::{Link, LinkGuard};
+use pool::{Checkout, Pool};
+use request::{RequestError, Tag, call_error};
 use shared::Shared;
 use socket::Relay;
 
-pub use given::{GivenCertificate, GivenError};
+pub use custom_cert::{CustomCertError, CustomCertificate};
 pub use handlers::Handlers;
 pub use protocols::Class;
 pub use stream::{Stream, StreamReader, StreamRequest, StreamRouter, StreamWriter};
@@ -77,11 +77,11 @@ pub fn admin_client_tls(clock: Arc<dyn crate::seams::Clock>, cas: crate::identit
 
 /// TLS for the first visit to an admin port, by a client that knows only the fingerprint of the cluster's CA. The CA itself
 /// is the second certificate that the node shows.
-pub fn admin_first_client_tls(
+pub fn admin_pinned_client_tls(
     clock: Arc<dyn crate::seams::Clock>,
     ca: crate::ids::Digest,
 ) -> Arc<rustls::ClientConfig> {
-    Arc::new(tls::admin_first_client(clock, ca))
+    Arc::new(tls::admin_pinned_client(clock, ca))
 }
 
 /// Address of the transport.
@@ -152,11 +152,11 @@ impl Transport {
         trust: SharedTrust,
         handlers: Handlers,
     ) -> Result<Self, TransportError> {
-        let shown = Arc::new(tls::Shown::new(credentials));
-        let server = tls::server(seams.clock.clone(), trust.clone(), shown.clone());
-        let unbound = |source| TransportError::Bind { listen: config.listen, source };
-        let (relay, socket, parcels) = seams.udp.bind(config.listen).and_then(Relay::beside).map_err(unbound)?;
-        let endpoint = endpoint::on(seams, socket, &credentials.key, Some(server)).map_err(unbound)?;
+        let certificate = Arc::new(tls::NodeCertificate::new(credentials));
+        let server = tls::server(seams.clock.clone(), trust.clone(), certificate.clone());
+        let bind_error = |source| TransportError::Bind { listen: config.listen, source };
+        let (relay, socket, relay_queue) = seams.udp.bind(config.listen).and_then(Relay::wrap).map_err(bind_error)?;
+        let endpoint = endpoint::from_socket(seams, socket, &credentials.key, Some(server)).map_err(bind_error)?;
         let (datagrams, received) = mpsc::channel(DATAGRAMS_RECEIVED_MAX);
         let me = Peer { id: credentials.id(), role: credentials.role() };
         let Handlers { router, streams, join, renew, data } = handlers;
@@ -164,26 +164,26 @@ impl Transport {
             me,
             seams: seams.clone(),
             endpoint,
-            clients: endpoint::Clients::new(seams, &trust, &shown),
+            clients: endpoint::ClientConfigs::new(seams, &trust, &certificate),
             trust,
-            shown,
+            certificate,
             key: credentials.key.clone(),
             router,
             streams,
             join,
             renew,
-            apart: OnceLock::new(),
+            unpooled_router: OnceLock::new(),
             pool: Mutex::new(Pool::new(me.id)),
             datagrams,
             data,
             memory: Arc::new(Semaphore::new(request::PERMITS)),
-            doors: Arc::default(),
+            handshakes: Arc::default(),
             joins: Arc::new(Semaphore::new(JOINS_MAX)),
-            expelled: watch::Sender::new(false),
+            self_removed: watch::Sender::new(false),
             relay,
             nat: Mutex::default(),
         });
-        tokio::spawn(relay::run(Arc::downgrade(&shared), parcels));
+        tokio::spawn(relay::run(Arc::downgrade(&shared), relay_queue));
         tokio::spawn(accept::run(shared.clone()));
         Ok(Transport { shared, received: Arc::new(Mutex::new(Some(received))) })
     }
@@ -203,19 +203,19 @@ impl Transport {
 
     /// Presents another certificate from now on (after a renewal). Open connections stay open.
     pub fn set_credentials(&self, credentials: &Credentials) {
-        self.shared.shown.replace(credentials);
+        self.shared.certificate.replace(credentials);
     }
 
     /// TLS for an admin port that other hosts reach. It uses the certificate of [`Transport::set_credentials`], and the
     /// given one for clients that ask for a host by name.
-    pub fn admin_tls(&self, given: Option<Arc<GivenCertificate>>) -> Arc<rustls::ServerConfig> {
-        let certificates = given::AdminCertificates { own: self.shared.shown.clone(), given };
+    pub fn admin_tls(&self, custom: Option<Arc<CustomCertificate>>) -> Arc<rustls::ServerConfig> {
+        let certificates = custom_cert::AdminCertificates { node: self.shared.certificate.clone(), custom };
         Arc::new(tls::admin_server(self.shared.seams.clock.clone(), Arc::new(certificates)))
     }
 
     /// Notes a node's address, which the next dial uses.
-    pub fn learn(&self, node: NodeId, addr: SocketAddr) {
-        self.shared.pool().learn(node, addr);
+    pub fn set_peer_address(&self, node: NodeId, addr: SocketAddr) {
+        self.shared.pool().set_peer_address(node, addr);
     }
 
     /// A peer has moved to another address: closes the connections that were dialled to its former address, which are
@@ -226,8 +226,8 @@ impl Transport {
 
     /// This node has moved to another address: closes the connections that peers dialled to its former address, which
     /// are dead.
-    pub fn depart(&self) {
-        self.shared.pool().depart();
+    pub fn close_inbound(&self) {
+        self.shared.pool().close_inbound();
     }
 
     /// A node's address, if this node knows it.
@@ -236,21 +236,21 @@ impl Transport {
     }
 
     /// The address at which a node answers: for one behind NAT that from which its packets come.
-    pub fn answers_at(&self, node: NodeId) -> Option<SocketAddr> {
-        let is_hidden = self.shared.nat().hidden.contains_key(&node);
+    pub fn reachable_address(&self, node: NodeId) -> Option<SocketAddr> {
+        let is_behind_nat = self.shared.nat().nodes.contains_key(&node);
         let pool = self.shared.pool();
-        pool.observed(node).filter(|_| is_hidden).or_else(|| pool.address_of(node))
+        pool.observed_address(node).filter(|_| is_behind_nat).or_else(|| pool.address_of(node))
     }
 
     /// The address from which this node's packets have lately come to peers, if they know it by another one.
-    pub fn seen_at(&self) -> Option<SocketAddr> {
-        self.shared.nat().seen_at(Instant::now())
+    pub fn observed_address(&self) -> Option<SocketAddr> {
+        self.shared.nat().observed_address(Instant::now())
     }
 
     /// Sets which nodes are behind NAT, this one included, and the witnesses, which may tell that as voters do.
-    pub fn set_hidden(&self, hidden: BTreeMap<NodeId, Hidden>, witnesses: &[NodeId]) {
+    pub fn set_nat_nodes(&self, nodes: BTreeMap<NodeId, NatInfo>, witnesses: &[NodeId]) {
         let mut nat = self.shared.nat();
-        (nat.hidden, nat.witnesses) = (hidden, witnesses.iter().copied().collect());
+        (nat.nodes, nat.witnesses) = (nodes, witnesses.iter().copied().collect());
     }
 
     /// The receiver of peers' datagrams. Only the first call returns it.
@@ -266,18 +266,18 @@ impl Transport {
             return;
         }
         let mut pool = self.shared.pool();
-        match pool.way(to, Class::Control) {
-            Way::Ready(link) => {
+        match pool.checkout(to, Class::Control) {
+            Checkout::Ready(link) => {
                 drop(pool);
                 link.send_datagram(&datagram);
             }
-            Way::Wait(..) => pool.wait(to, datagram),
-            Way::Dial(attempt, address, _) => {
-                pool.wait(to, datagram);
+            Checkout::Wait(..) => pool.queue_datagram(to, datagram),
+            Checkout::Dial(attempt, address, _) => {
+                pool.queue_datagram(to, datagram);
                 drop(pool);
                 tokio::spawn(dial::dial(self.shared.clone(), to, Class::Control, attempt, address));
             }
-            Way::None(cause) => tracing::trace!(peer = ?to, cause, "a datagram was dropped"),
+            Checkout::Unavailable(cause) => tracing::trace!(peer = ?to, cause, "a datagram was dropped"),
         }
     }
 
@@ -286,10 +286,10 @@ impl Transport {
     /// # Errors
     /// [`CallError::Unreachable`] when it was not sent.
     pub async fn send_uni(&self, to: NodeId, kind: Kind, body: &[u8], timeout: Duration) -> Result<(), CallError> {
-        self.bounded(to, body, GOSSIP_MESSAGE_BYTES_MAX)?;
+        self.check_size(to, body, GOSSIP_MESSAGE_BYTES_MAX)?;
         let deadline = Instant::now() + timeout;
         let attempt = |link: Arc<Link>| async move {
-            let _in_use = InUse::of(&link);
+            let _in_use = LinkGuard::new(&link);
             request::send_message(&link.connection, kind, body, deadline).await
         };
         self.with_link(to, Class::Control, timeout, deadline, attempt).await
@@ -308,13 +308,13 @@ impl Transport {
         header: Vec<u8>,
         timeout: Duration,
     ) -> Result<Stream, CallError> {
-        self.bounded(to, &header, STREAM_HEADER_BYTES_MAX)?;
+        self.check_size(to, &header, STREAM_HEADER_BYTES_MAX)?;
         let deadline = Instant::now() + timeout;
         let header = &header[..];
         let attempt = |link: Arc<Link>| async move {
-            let in_use = InUse::of(&link);
+            let in_use = LinkGuard::new(&link);
             let (send, mut recv) = request::open(&link.connection, Tag::Stream, kind, header, deadline).await?;
-            request::read_answer(&mut recv, deadline, 0, false).await?;
+            request::read_response(&mut recv, deadline, 0, false).await?;
             Ok(Stream::new(send, recv, Some(in_use)))
         };
         self.with_link(to, class, timeout, deadline, attempt).await
@@ -324,13 +324,13 @@ impl Transport {
     ///
     /// # Errors
     /// Those of a call.
-    pub async fn renew(&self, to: NodeId, timeout: Duration) -> Result<join::RenewAnswer, CallError> {
+    pub async fn renew(&self, to: NodeId, timeout: Duration) -> Result<join::RenewResponse, CallError> {
         join::renew(&self.shared, to, timeout).await
     }
 
     /// Sets the router for requests by [`Transport::ask_at`]. Only the first call has an effect.
-    pub fn answer_apart(&self, router: Router) {
-        let _ = self.shared.apart.set(router);
+    pub fn set_unpooled_router(&self, router: Router) {
+        let _ = self.shared.unpooled_router.set(router);
     }
 
     /// Sends a request to the node `to` at an address, which need not be its known address. The node may be this one
@@ -338,27 +338,27 @@ impl Transport {
     ///
     /// # Errors
     /// Those of a call.
-    pub async fn ask_at(
+    pub async fn call_at(
         &self,
         to: NodeId,
         address: SocketAddr,
         kind: Kind,
         body: &[u8],
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<Vec<u8>, CallError> {
-        apart::ask(&self.shared, (to, address), kind, body, within).await
+        unpooled::call(&self.shared, (to, address), kind, body, time_limit).await
     }
 
     /// Returns once a member with a valid certificate has said that this node was removed from the cluster.
-    pub async fn expelled(&self) {
-        let mut news = self.shared.expelled.subscribe();
+    pub async fn wait_removed(&self) {
+        let mut receiver = self.shared.self_removed.subscribe();
         // The sender lives as long as `self`.
-        let _ = news.wait_for(|expelled| *expelled).await;
+        let _ = receiver.wait_for(|is_removed| *is_removed).await;
     }
 
     /// Closes all connections of a removed peer and refuses new ones at once.
-    pub fn cut(&self, node: NodeId) {
-        self.shared.pool().cut(node);
+    pub fn block_peer(&self, node: NodeId) {
+        self.shared.pool().block_peer(node);
     }
 
     /// Verifies the certificates of all open connections again, after trust has changed.
@@ -366,15 +366,15 @@ impl Transport {
         let now = self.shared.seams.clock.wall();
         let links = self.shared.pool().links();
         for link in links {
-            let judged =
+            let verified =
                 self.shared.trust.read().unwrap_or_else(PoisonError::into_inner).verify(&link.certificate, now);
-            if let Err(error) = judged {
+            if let Err(error) = verified {
                 let removed = matches!(error, IdentityError::Removed(_));
                 link.close(if removed { CLOSE_REMOVED } else { CLOSE_REFUSED }, &error.to_string());
                 self.shared.pool().remove(&link);
             }
             if self.shared.is_removed(link.peer.id) {
-                self.cut(link.peer.id);
+                self.block_peer(link.peer.id);
             }
         }
     }
@@ -384,8 +384,12 @@ impl Transport {
     pub fn close_untrusted(&self, members: &[Peer]) {
         let links = self.shared.pool().links();
         for link in links.iter().filter(|link| !members.contains(&link.peer)) {
-            let verified =
-                self.shared.trust.read().unwrap_or_else(PoisonError::into_inner).verify_any_age(&link.certificate);
+            let verified = self
+                .shared
+                .trust
+                .read()
+                .unwrap_or_else(PoisonError::into_inner)
+                .verify_allow_expired(&link.certificate);
             if matches!(verified, Err(IdentityError::Untrusted)) {
                 link.close(CLOSE_REFUSED, "the certificate's CA was retired");
                 self.shared.pool().remove(link);
@@ -420,7 +424,7 @@ impl Transport {
         let _ = timeout(Duration::from_secs(1), self.shared.endpoint.wait_idle()).await;
     }
 
-    fn bounded(&self, to: NodeId, body: &[u8], bytes_max: usize) -> Result<(), CallError> {
+    fn check_size(&self, to: NodeId, body: &[u8], bytes_max: usize) -> Result<(), CallError> {
         let cause = || format!("{} bytes were to be sent, at most {bytes_max} are allowed", body.len());
         if body.len() <= bytes_max { Ok(()) } else { Err(CallError::Unreachable { node: to, cause: cause() }) }
     }
@@ -437,15 +441,15 @@ impl Transport {
     ) -> Result<T, CallError>
     where
         F: Fn(Arc<Link>) -> Fut,
-        Fut: Future<Output = Result<T, AskError>>,
+        Fut: Future<Output = Result<T, RequestError>>,
     {
-        let mut again = true;
+        let mut can_retry = true;
         loop {
             let link = dial::connect(&self.shared, to, class, deadline).await;
             let link = link.map_err(|cause| CallError::Unreachable { node: to, cause })?;
             match attempt(link).await {
                 Ok(done) => return Ok(done),
-                Err(AskError::NotSent { dead: true, .. }) if again => again = false,
+                Err(RequestError::NotSent { retryable: true, .. }) if can_retry => can_retry = false,
                 Err(error) => return Err(call_error(to, timeout, error)),
             }
         }
@@ -455,7 +459,7 @@ impl Transport {
 #[async_trait]
 impl Rpc for Transport {
     async fn call(&self, to: NodeId, kind: Kind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError> {
-        self.bounded(to, &body, FRAME_BYTES_MAX)?;
+        self.check_size(to, &body, FRAME_BYTES_MAX)?;
         let deadline = Instant::now() + timeout;
         if to == self.shared.me.id {
             let served = timeout_at(deadline, self.shared.router.serve(self.shared.me, kind, body)).await;
@@ -463,8 +467,8 @@ impl Rpc for Transport {
         }
         let body = &body[..];
         let attempt = |link: Arc<Link>| async move {
-            let _in_use = InUse::of(&link);
-            request::ask(&link.connection, kind, body, deadline).await
+            let _in_use = LinkGuard::new(&link);
+            request::call(&link.connection, kind, body, deadline).await
         };
         self.with_link(to, Class::Control, timeout, deadline, attempt).await
     }

@@ -18,78 +18,78 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::ids::NodeId;
-use crate::limits::DIRECT_AGAIN;
-use crate::model::{Hidden, Role};
+use crate::limits::DIRECT_RETRY_INTERVAL;
+use crate::model::{NatInfo, Role};
 use crate::rpc::Peer;
 
 /// First byte of a datagram of the control connection that tells its receiver from where its packets come. Earlier versions
 /// ignore it.
-pub(super) const SEEN: u8 = 2;
+pub(super) const OBSERVED_ADDRESS: u8 = 2;
 /// A peer is told this often at most.
-pub(super) const TELL_AGAIN: Duration = Duration::from_secs(10);
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// What a peer has told counts for this long.
-const BELIEVED: Duration = Duration::from_secs(60);
+const OBSERVATION_TTL: Duration = Duration::from_secs(60);
 /// Longest pause between two tries of a direct connection. Each try costs some KiB.
-const TRY_PAUSE_MAX: Duration = Duration::from_secs(300);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
 /// The datagram that tells an address.
-pub(super) fn seen(address: SocketAddr) -> Bytes {
+pub(super) fn encode_observed(address: SocketAddr) -> Bytes {
     let ip = match address.ip() {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
         IpAddr::V6(ip) => ip,
     };
-    [&[SEEN][..], &ip.octets(), &address.port().to_be_bytes()].concat().into()
+    [&[OBSERVED_ADDRESS][..], &ip.octets(), &address.port().to_be_bytes()].concat().into()
 }
 
-fn read_seen(datagram: &[u8]) -> Option<SocketAddr> {
-    let (ip, port) = datagram.strip_prefix(&[SEEN])?.split_first_chunk::<16>()?;
+fn decode_observed(datagram: &[u8]) -> Option<SocketAddr> {
+    let (ip, port) = datagram.strip_prefix(&[OBSERVED_ADDRESS])?.split_first_chunk::<16>()?;
     Some(SocketAddr::new(IpAddr::from(*ip).to_canonical(), u16::from_be_bytes(port.try_into().ok()?)))
 }
 
 /// The pause after so many tries of a direct connection.
-pub(super) fn pause_after(tries: u32) -> Duration {
-    DIRECT_AGAIN.saturating_mul(1 << tries.min(16)).min(TRY_PAUSE_MAX)
+pub(super) fn retry_delay(tries: u32) -> Duration {
+    DIRECT_RETRY_INTERVAL.saturating_mul(1 << tries.min(16)).min(RETRY_DELAY_MAX)
 }
 
 /// What a node knows about NAT.
 #[derive(Debug, Default)]
-pub(super) struct Nat {
+pub(super) struct NatState {
     /// Where a peer has seen this node, that peer, and when.
-    seen: Option<(SocketAddr, NodeId, Instant)>,
+    observation: Option<(SocketAddr, NodeId, Instant)>,
     /// Hidden nodes, this one included.
-    pub(super) hidden: BTreeMap<NodeId, Hidden>,
+    pub(super) nodes: BTreeMap<NodeId, NatInfo>,
     /// Nodes that are believed although their certificate is a worker's.
     pub(super) witnesses: BTreeSet<NodeId>,
 }
 
-impl Nat {
+impl NatState {
     /// Takes a datagram that begins with [`SEEN`]. Some NATs show each peer another port, so one peer's word stays for as long
     /// as it repeats it. A worker is not believed: it could draw the connections to a voter through itself.
-    pub(super) fn hear(&mut self, Peer { id: peer, role }: Peer, datagram: &[u8], now: Instant) {
-        let is_believed = role == Role::Voter || self.witnesses.contains(&peer);
-        let Some(address) = read_seen(datagram).filter(|_| is_believed) else { return };
-        let gives_way = |(known, by, at): (SocketAddr, NodeId, Instant)| {
-            by == peer || known.ip() != address.ip() || now.duration_since(at) > BELIEVED / 2
+    pub(super) fn handle_report(&mut self, Peer { id: peer, role }: Peer, datagram: &[u8], now: Instant) {
+        let is_trusted = role == Role::Voter || self.witnesses.contains(&peer);
+        let Some(address) = decode_observed(datagram).filter(|_| is_trusted) else { return };
+        let is_replaceable = |(current, reporter, at): (SocketAddr, NodeId, Instant)| {
+            reporter == peer || current.ip() != address.ip() || now.duration_since(at) > OBSERVATION_TTL / 2
         };
-        if self.seen.is_none_or(gives_way) {
-            self.seen = Some((address, peer, now));
+        if self.observation.is_none_or(is_replaceable) {
+            self.observation = Some((address, peer, now));
         }
     }
 
     /// Where peers have lately seen this node, if that is not the address that they know.
-    pub(super) fn seen_at(&self, now: Instant) -> Option<SocketAddr> {
-        self.seen.filter(|(.., at)| now.duration_since(*at) < BELIEVED).map(|(address, ..)| address)
+    pub(super) fn observed_address(&self, now: Instant) -> Option<SocketAddr> {
+        self.observation.filter(|(.., at)| now.duration_since(*at) < OBSERVATION_TTL).map(|(address, ..)| address)
     }
 
     /// Whether one of two nodes is hidden.
     pub(super) fn is_between(&self, me: NodeId, peer: NodeId) -> bool {
-        self.hidden.contains_key(&me) || self.hidden.contains_key(&peer)
+        self.nodes.contains_key(&me) || self.nodes.contains_key(&peer)
     }
 
     /// The nodes that relay from `me` to a peer: the peer's anchors, or else its own.
     pub(super) fn relays(&self, me: NodeId, peer: NodeId) -> Vec<NodeId> {
-        let hidden = self.hidden.get(&peer).or_else(|| self.hidden.get(&me));
-        hidden.iter().flat_map(|it| &it.anchors).copied().filter(|node| ![me, peer].contains(node)).collect()
+        let nat = self.nodes.get(&peer).or_else(|| self.nodes.get(&me));
+        nat.iter().flat_map(|it| &it.anchors).copied().filter(|node| ![me, peer].contains(node)).collect()
     }
 }
 
@@ -97,29 +97,29 @@ impl Nat {
 mod tests {
     use super::*;
 
-    fn at(text: &str) -> SocketAddr {
+    fn address(text: &str) -> SocketAddr {
         text.parse().unwrap()
     }
 
     #[test]
-    fn an_address_stays_while_its_peer_repeats_it_and_ends_when_none_does() {
+    fn observed_address_is_sticky_until_it_expires() {
         let ([a, b], start) = ([1, 2].map(|n| Peer { id: NodeId([n; 32]), role: Role::Voter }), Instant::now());
-        let mut nat = Nat::default();
-        for garbage in [&[SEEN][..], &[SEEN; 18], &[SEEN; 20]] {
-            nat.hear(a, garbage, start);
+        let mut nat = NatState::default();
+        for garbage in [&[OBSERVED_ADDRESS][..], &[OBSERVED_ADDRESS; 18], &[OBSERVED_ADDRESS; 20]] {
+            nat.handle_report(a, garbage, start);
         }
-        nat.hear(Peer { role: Role::Worker, ..a }, &seen(at("192.0.2.1:5000")), start);
-        assert_eq!(nat.seen_at(start), None);
-        nat.hear(a, &seen(at("192.0.2.1:5000")), start);
-        nat.hear(b, &seen(at("192.0.2.1:6000")), start);
-        assert_eq!(nat.seen_at(start), Some(at("192.0.2.1:5000")));
-        nat.hear(b, &seen(at("[2001:db8::1]:6000")), start);
-        assert_eq!(nat.seen_at(start), Some(at("[2001:db8::1]:6000")), "the router has another address");
-        assert_eq!(nat.seen_at(start + BELIEVED), None);
+        nat.handle_report(Peer { role: Role::Worker, ..a }, &encode_observed(address("192.0.2.1:5000")), start);
+        assert_eq!(nat.observed_address(start), None);
+        nat.handle_report(a, &encode_observed(address("192.0.2.1:5000")), start);
+        nat.handle_report(b, &encode_observed(address("192.0.2.1:6000")), start);
+        assert_eq!(nat.observed_address(start), Some(address("192.0.2.1:5000")));
+        nat.handle_report(b, &encode_observed(address("[2001:db8::1]:6000")), start);
+        assert_eq!(nat.observed_address(start), Some(address("[2001:db8::1]:6000")), "the router has another address");
+        assert_eq!(nat.observed_address(start + OBSERVATION_TTL), None);
     }
 
     #[test]
-    fn tries_become_rare() {
-        assert_eq!([0, 1, 2, 99].map(|tries| pause_after(tries).as_secs()), [5, 10, 20, 300]);
+    fn direct_retries_back_off() {
+        assert_eq!([0, 1, 2, 99].map(|tries| retry_delay(tries).as_secs()), [5, 10, 20, 300]);
     }
 }

@@ -21,9 +21,9 @@ use crate::limits::*;
 
 /// Results of the attempts to reach a peer. Tasks that wait for a connection watch them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct News {
+pub(super) struct DialStatus {
     /// The last attempt that ended without a connection.
-    failed: u64,
+    last_failed: u64,
     /// The reason of that failure.
     cause: String,
     /// Connections installed so far. A change wakes the waiting tasks.
@@ -35,13 +35,13 @@ struct Slot {
     dialled: Option<Arc<Link>>,
     accepted: Option<Arc<Link>>,
     /// A relayed connection that a direct one has replaced. Its streams go on until they end.
-    aside: Option<Arc<Link>>,
+    draining: Option<Arc<Link>>,
     /// Number of the attempt under way.
     dialling: Option<u64>,
     waiting: VecDeque<Bytes>,
     /// When a relayed peer was last tried directly.
-    tried: Option<Instant>,
-    news: watch::Sender<News>,
+    last_direct_try: Option<Instant>,
+    status: watch::Sender<DialStatus>,
 }
 
 impl Slot {
@@ -56,25 +56,25 @@ impl Slot {
     }
 
     fn links(&self) -> impl Iterator<Item = &Arc<Link>> {
-        self.dialled.iter().chain(&self.accepted).chain(&self.aside)
+        self.dialled.iter().chain(&self.accepted).chain(&self.draining)
     }
 }
 
 /// How a task gets a connection.
-pub(super) enum Way {
+pub(super) enum Checkout {
     /// There is one already.
     Ready(Arc<Link>),
     /// Another task is dialling: wait for news about this attempt or a later one.
-    Wait(u64, watch::Receiver<News>),
+    Wait(u64, watch::Receiver<DialStatus>),
     /// Dial this address and report with [`Pool::failed`] or [`Pool::install`], then wait as above.
-    Dial(u64, SocketAddr, watch::Receiver<News>),
+    Dial(u64, SocketAddr, watch::Receiver<DialStatus>),
     /// There can be no connection, for this reason.
-    None(String),
+    Unavailable(String),
 }
 
 /// Why the pool refused a connection.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum InstallError {
     /// The peer was removed.
     Removed,
     /// `CONNECTIONS_MAX` are open and all in use.
@@ -82,7 +82,7 @@ pub(super) enum Refused {
 }
 
 /// Whether two addresses are the same. A socket for both families writes IPv4 addresses as IPv6.
-fn is_same(one: SocketAddr, other: SocketAddr) -> bool {
+fn is_same_address(one: SocketAddr, other: SocketAddr) -> bool {
     (one.ip().to_canonical(), one.port()) == (other.ip().to_canonical(), other.port())
 }
 
@@ -90,7 +90,7 @@ fn is_same(one: SocketAddr, other: SocketAddr) -> bool {
 #[derive(Debug)]
 pub(super) struct Pool {
     me: NodeId,
-    book: BTreeMap<NodeId, SocketAddr>,
+    addresses: BTreeMap<NodeId, SocketAddr>,
     slots: BTreeMap<(NodeId, Class), Slot>,
     removed: BTreeSet<NodeId>,
     attempts: u64,
@@ -99,47 +99,48 @@ pub(super) struct Pool {
 
 impl Pool {
     pub(super) fn new(me: NodeId) -> Self {
-        let (book, slots, removed) = Default::default();
-        Pool { me, book, slots, removed, attempts: 0, closed: false }
+        let (addresses, slots, removed) = Default::default();
+        Pool { me, addresses, slots, removed, attempts: 0, closed: false }
     }
 
-    pub(super) fn learn(&mut self, node: NodeId, addr: SocketAddr) {
-        if node != self.me && (self.book.contains_key(&node) || self.book.len() < ADDRESSES_MAX) {
-            self.book.insert(node, addr);
+    pub(super) fn set_peer_address(&mut self, node: NodeId, addr: SocketAddr) {
+        if node != self.me && (self.addresses.contains_key(&node) || self.addresses.len() < ADDRESSES_MAX) {
+            self.addresses.insert(node, addr);
         }
     }
 
     /// A peer has moved. Connections that were dialled to its former address are dead, and an attempt to dial it there
     /// would block the next one until it fails.
     pub(super) fn relocate(&mut self, node: NodeId, address: SocketAddr) {
-        self.learn(node, address);
+        self.set_peer_address(node, address);
         for class in Class::ALL {
             let Some(slot) = self.slots.get_mut(&(node, class)) else { continue };
             slot.dialling = None;
-            let dead = slot.dialled.iter().filter(|link| !link.is_relayed() && !is_same(link.address(), address));
+            let dead =
+                slot.dialled.iter().filter(|link| !link.is_relayed() && !is_same_address(link.address(), address));
             dead.for_each(|link| link.close(CLOSE_SUPERSEDED, "the peer has moved to another address"));
         }
     }
 
     /// This node has moved. Its packets now come from an address that the peers that dialled it do not expect.
-    pub(super) fn depart(&self) {
+    pub(super) fn close_inbound(&self) {
         let accepted = self.slots.values().filter_map(|slot| slot.accepted.as_ref());
         let dead = accepted.filter(|link| !link.is_relayed());
         dead.for_each(|link| link.close(CLOSE_SUPERSEDED, "this node has moved to another address"));
     }
 
     pub(super) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
-        self.book.get(&node).copied()
+        self.addresses.get(&node).copied()
     }
 
     /// The address from which the newest direct connection with a peer comes, if it is on another host than the known one.
-    pub(super) fn observed(&self, node: NodeId) -> Option<SocketAddr> {
-        let known = self.address_of(node)?.ip().to_canonical();
+    pub(super) fn observed_address(&self, node: NodeId) -> Option<SocketAddr> {
+        let known_ip = self.address_of(node)?.ip().to_canonical();
         let links = self.slots.range((node, Class::Control)..=(node, Class::Data)).flat_map(|(_, slot)| slot.links());
         let direct = links.filter(|link| link.is_live() && !link.is_relayed());
         let address = direct.max_by_key(|link| (!link.dialled, link.since))?.address();
         let ip = address.ip().to_canonical();
-        (ip != known).then(|| SocketAddr::new(ip, address.port()))
+        (ip != known_ip).then(|| SocketAddr::new(ip, address.port()))
     }
 
     /// An open connection, if there is one.
@@ -147,50 +148,50 @@ impl Pool {
         self.slots.get(&(to, class)).and_then(|slot| slot.pick(self.me < to))
     }
 
-    pub(super) fn way(&mut self, to: NodeId, class: Class) -> Way {
+    pub(super) fn checkout(&mut self, to: NodeId, class: Class) -> Checkout {
         if self.closed {
-            return Way::None("this node shuts down".into());
+            return Checkout::Unavailable("this node shuts down".into());
         }
         if to == self.me {
-            return Way::None("it is this node itself".into());
+            return Checkout::Unavailable("it is this node itself".into());
         }
         if self.removed.contains(&to) {
-            return Way::None("it was removed from the cluster".into());
+            return Checkout::Unavailable("it was removed from the cluster".into());
         }
         if let Some(link) = self.ready(to, class) {
-            return Way::Ready(link);
+            return Checkout::Ready(link);
         }
-        let address = self.book.get(&to).copied();
+        let address = self.addresses.get(&to).copied();
         let slot = self.slots.entry((to, class)).or_default();
         match (slot.dialling, address) {
-            (Some(attempt), _) => Way::Wait(attempt, slot.news.subscribe()),
+            (Some(attempt), _) => Checkout::Wait(attempt, slot.status.subscribe()),
             (None, Some(address)) => {
                 self.attempts += 1;
                 slot.dialling = Some(self.attempts);
-                Way::Dial(self.attempts, address, slot.news.subscribe())
+                Checkout::Dial(self.attempts, address, slot.status.subscribe())
             }
             (None, None) => {
-                self.tidy(to, class);
-                Way::None("its address is not known".into())
+                self.remove_if_empty(to, class);
+                Checkout::Unavailable("its address is not known".into())
             }
         }
     }
 
     /// Starts another attempt to reach a relayed peer directly, when it is time for one.
-    pub(super) fn again(&mut self, to: NodeId, class: Class) -> Option<(u64, SocketAddr)> {
+    pub(super) fn retry_direct_if_due(&mut self, to: NodeId, class: Class) -> Option<(u64, SocketAddr)> {
         let now = Instant::now();
         let slot = self.slots.get_mut(&(to, class)).filter(|slot| slot.dialling.is_none())?;
         // The peer could not be reached directly just before the first call.
-        let tried = slot.tried.get_or_insert(now);
-        if now.duration_since(*tried) < DIRECT_AGAIN {
+        let last_direct_try = slot.last_direct_try.get_or_insert(now);
+        if now.duration_since(*last_direct_try) < DIRECT_RETRY_INTERVAL {
             return None;
         }
-        *tried = now;
-        self.directly(to, class)
+        *last_direct_try = now;
+        self.start_direct_dial(to, class)
     }
 
     /// Starts an attempt to reach a peer directly, unless one is under way or has succeeded.
-    pub(super) fn directly(&mut self, to: NodeId, class: Class) -> Option<(u64, SocketAddr)> {
+    pub(super) fn start_direct_dial(&mut self, to: NodeId, class: Class) -> Option<(u64, SocketAddr)> {
         let address = self.address_of(to).filter(|_| self.ready(to, class).is_some_and(|link| link.is_relayed()))?;
         let slot = self.slots.get_mut(&(to, class)).filter(|slot| slot.dialling.is_none())?;
         self.attempts += 1;
@@ -199,21 +200,21 @@ impl Pool {
     }
 
     /// The member whose id begins with this tag.
-    pub(super) fn member(&self, tag: &[u8; 16]) -> Option<NodeId> {
+    pub(super) fn find_by_tag(&self, tag: &[u8; 16]) -> Option<NodeId> {
         let mut first = [0; 32];
         first[..16].copy_from_slice(tag);
-        let (node, _) = self.book.range(NodeId(first)..).next()?;
+        let (node, _) = self.addresses.range(NodeId(first)..).next()?;
         (node.0.starts_with(tag) && !self.removed.contains(node)).then_some(*node)
     }
 
     /// The cause, if the attempt for which a caller waits, or a later one, has failed.
-    pub(super) fn failure(attempt: u64, news: &watch::Receiver<News>) -> Option<String> {
-        let news = news.borrow();
-        (news.failed >= attempt).then(|| news.cause.clone())
+    pub(super) fn failure(attempt: u64, status: &watch::Receiver<DialStatus>) -> Option<String> {
+        let status = status.borrow();
+        (status.last_failed >= attempt).then(|| status.cause.clone())
     }
 
     /// Keeps a datagram until there is a connection, and drops the oldest if there are too many.
-    pub(super) fn wait(&mut self, to: NodeId, datagram: Bytes) {
+    pub(super) fn queue_datagram(&mut self, to: NodeId, datagram: Bytes) {
         let Some(slot) = self.slots.get_mut(&(to, Class::Control)) else { return };
         if slot.waiting.len() == DATAGRAMS_WAITING_MAX {
             slot.waiting.pop_front();
@@ -222,52 +223,52 @@ impl Pool {
     }
 
     /// Notes that an attempt has ended without a connection.
-    pub(super) fn failed(&mut self, to: NodeId, class: Class, attempt: u64, cause: String) {
+    pub(super) fn dial_failed(&mut self, to: NodeId, class: Class, attempt: u64, cause: String) {
         let Some(slot) = self.slots.get_mut(&(to, class)) else { return };
         if slot.dialling == Some(attempt) {
             slot.dialling = None;
             slot.waiting.clear();
         }
-        slot.news.send_modify(|news| {
-            news.failed = news.failed.max(attempt);
-            news.cause = cause;
+        slot.status.send_modify(|status| {
+            status.last_failed = status.last_failed.max(attempt);
+            status.cause = cause;
         });
-        self.tidy(to, class);
+        self.remove_if_empty(to, class);
     }
 
     /// Adds a new connection. Returns the datagrams that waited for it, which the caller must send on it.
-    pub(super) fn install(&mut self, link: &Arc<Link>) -> Result<VecDeque<Bytes>, Refused> {
+    pub(super) fn install(&mut self, link: &Arc<Link>) -> Result<VecDeque<Bytes>, InstallError> {
         let (peer, class) = (link.peer.id, link.class);
         if self.removed.contains(&peer) || self.closed {
-            return Err(Refused::Removed);
+            return Err(InstallError::Removed);
         }
         if self.count() >= CONNECTIONS_MAX && !self.evict() {
-            return Err(Refused::Full);
+            return Err(InstallError::Full);
         }
-        if !self.book.contains_key(&peer) && !link.is_relayed() {
-            self.learn(peer, link.address());
+        if !self.addresses.contains_key(&peer) && !link.is_relayed() {
+            self.set_peer_address(peer, link.address());
         }
         // If the peer has restarted, its answer to this packet ends the connections that it no longer knows. That
         // includes those of other classes, which are not used until a move or an image would fail on them.
         for class in Class::ALL {
-            self.slots.get(&(peer, class)).into_iter().flat_map(Slot::links).for_each(|other| other.poke());
+            self.slots.get(&(peer, class)).into_iter().flat_map(Slot::links).for_each(|other| other.send_keepalive());
         }
         let slot = self.slots.entry((peer, class)).or_default();
-        let place = if link.dialled {
+        let entry = if link.dialled {
             slot.dialling = None;
             &mut slot.dialled
         } else {
             &mut slot.accepted
         };
-        let replaced = match place.replace(link.clone()) {
-            Some(old) if old.is_relayed() && !link.is_relayed() && class != Class::Data => slot.aside.replace(old),
+        let replaced = match entry.replace(link.clone()) {
+            Some(old) if old.is_relayed() && !link.is_relayed() && class != Class::Data => slot.draining.replace(old),
             old => old,
         };
         if let Some(old) = replaced {
             old.close(CLOSE_SUPERSEDED, "replaced by a newer connection");
         }
         let waiting = std::mem::take(&mut slot.waiting);
-        slot.news.send_modify(|news| news.installed += 1);
+        slot.status.send_modify(|status| status.installed += 1);
         Ok(waiting)
     }
 
@@ -285,15 +286,15 @@ impl Pool {
     /// Removes a connection that has ended.
     pub(super) fn remove(&mut self, link: &Arc<Link>) {
         let Some(slot) = self.slots.get_mut(&(link.peer.id, link.class)) else { return };
-        for place in [&mut slot.dialled, &mut slot.accepted, &mut slot.aside] {
-            if place.as_ref().is_some_and(|kept| Arc::ptr_eq(kept, link)) {
-                *place = None;
+        for entry in [&mut slot.dialled, &mut slot.accepted, &mut slot.draining] {
+            if entry.as_ref().is_some_and(|current| Arc::ptr_eq(current, link)) {
+                *entry = None;
             }
         }
-        self.tidy(link.peer.id, link.class);
+        self.remove_if_empty(link.peer.id, link.class);
     }
 
-    fn tidy(&mut self, to: NodeId, class: Class) {
+    fn remove_if_empty(&mut self, to: NodeId, class: Class) {
         let empty = |slot: &Slot| slot.links().next().is_none() && slot.dialling.is_none();
         if self.slots.get(&(to, class)).is_some_and(empty) {
             self.slots.remove(&(to, class));
@@ -301,19 +302,19 @@ impl Pool {
     }
 
     /// Closes all connections of a removed peer, and refuses new ones from now on.
-    pub(super) fn cut(&mut self, node: NodeId) {
+    pub(super) fn block_peer(&mut self, node: NodeId) {
         if self.removed.len() < TOMBSTONES_MAX {
             self.removed.insert(node);
         }
-        self.book.remove(&node);
+        self.addresses.remove(&node);
         for class in Class::ALL {
             let Some(slot) = self.slots.remove(&(node, class)) else { continue };
             for link in slot.links() {
                 link.close(CLOSE_REMOVED, "removed from the cluster");
             }
-            slot.news.send_modify(|news| {
-                news.failed = u64::MAX;
-                news.cause = "it was removed from the cluster".into();
+            slot.status.send_modify(|status| {
+                status.last_failed = u64::MAX;
+                status.cause = "it was removed from the cluster".into();
             });
         }
     }

@@ -14,10 +14,10 @@ use bytes::{BufMut, BytesMut};
 
 use super::dial;
 use super::link::Link;
-use super::pool::Way;
+use super::pool::Checkout;
 use super::protocols::Class;
 use super::shared::Shared;
-use super::socket::{FROM, HALVES, ON, Parcel, Parcels, Tag, tag};
+use super::socket::{HALVES, NodeTag, RELAY_FROM, RELAY_TO, RelayPacket, RelayQueue, tag};
 use crate::ids::NodeId;
 use crate::limits::RELAYS_NEAR;
 
@@ -25,17 +25,18 @@ use crate::limits::RELAYS_NEAR;
 const SMALLEST_MTU: usize = 1_200;
 
 /// Sends waiting packets until the endpoint is closed.
-pub(super) async fn run(shared: Weak<Shared>, mut parcels: Parcels) {
-    while let Some(parcel) = parcels.0.recv().await {
+pub(super) async fn run(shared: Weak<Shared>, mut queue: RelayQueue) {
+    while let Some(item) = queue.0.recv().await {
         let Some(shared) = shared.upgrade() else { return };
-        match parcel {
-            Parcel::Own { to, packet } => {
-                let relays = shared.relay.via_tag(to).map_or_else(|| nearest(&shared, to), |relay| vec![relay]);
-                relays.into_iter().for_each(|relay| pass(&shared, relay, ON, to, &packet));
+        match item {
+            RelayPacket::Local { to, packet } => {
+                let relays =
+                    shared.relay.via_tag(to).map_or_else(|| relay_candidates(&shared, to), |relay| vec![relay]);
+                relays.into_iter().for_each(|relay| forward(&shared, relay, RELAY_TO, to, &packet));
             }
-            Parcel::Between { from, to, packet } => {
-                let member = shared.pool().member(&to);
-                member.into_iter().for_each(|node| pass(&shared, node, FROM, tag(from), &packet));
+            RelayPacket::Transit { from, to, packet } => {
+                let member = shared.pool().find_by_tag(&to);
+                member.into_iter().for_each(|node| forward(&shared, node, RELAY_FROM, tag(from), &packet));
             }
         }
     }
@@ -43,35 +44,36 @@ pub(super) async fn run(shared: Weak<Shared>, mut parcels: Parcels) {
 
 /// The anchors of a node behind NAT. Otherwise the members that answer fastest, and one of the others in turn, since members
 /// nearby may be cut off from the peer, too.
-fn nearest(shared: &Shared, except: Tag) -> Vec<NodeId> {
-    let peer = shared.pool().member(&except);
+fn relay_candidates(shared: &Shared, except: NodeTag) -> Vec<NodeId> {
+    let peer = shared.pool().find_by_tag(&except);
     let anchors = peer.map(|peer| shared.nat().relays(shared.me.id, peer)).unwrap_or_default();
     if !anchors.is_empty() {
         return anchors;
     }
     let links = shared.pool().links();
-    let near = |link: &&Arc<Link>| {
+    let is_candidate = |link: &&Arc<Link>| {
         link.class == Class::Control && link.is_live() && !link.is_relayed() && tag(link.peer.id) != except
     };
-    let mut nodes: Vec<_> = links.iter().filter(near).map(|link| (link.connection.rtt(), link.peer.id)).collect();
+    let mut nodes: Vec<_> =
+        links.iter().filter(is_candidate).map(|link| (link.connection.rtt(), link.peer.id)).collect();
     nodes.sort_unstable();
     nodes.dedup_by_key(|(_, node)| *node);
     let mut nodes: Vec<NodeId> = nodes.into_iter().map(|(_, node)| node).collect();
     let others = nodes.split_off(nodes.len().min(RELAYS_NEAR));
-    let turn = shared.relay.tries() % others.len().max(1);
-    nodes.extend(others.get(turn));
+    let index = shared.relay.tries() % others.len().max(1);
+    nodes.extend(others.get(index));
     nodes
 }
 
 /// Sends a packet on the direct data connection with a node. Without one the packet is dropped and a connection is
 /// made; QUIC will send the packet again.
-fn pass(shared: &Arc<Shared>, to: NodeId, kind: u8, about: Tag, packet: &[u8]) {
-    let way = shared.pool().way(to, Class::Data);
-    match way {
-        Way::Ready(link) if !link.is_relayed() => {
-            let mut datagram = BytesMut::with_capacity(1 + about.len() + packet.len());
+fn forward(shared: &Arc<Shared>, to: NodeId, kind: u8, peer_tag: NodeTag, packet: &[u8]) {
+    let checkout = shared.pool().checkout(to, Class::Data);
+    match checkout {
+        Checkout::Ready(link) if !link.is_relayed() => {
+            let mut datagram = BytesMut::with_capacity(1 + peer_tag.len() + packet.len());
             datagram.put_u8(kind);
-            datagram.put_slice(&about);
+            datagram.put_slice(&peer_tag);
             datagram.put_slice(packet);
             link.touch();
             // A datagram more in a full buffer would displace this node's own. One that is too large for the path is
@@ -80,7 +82,7 @@ fn pass(shared: &Arc<Shared>, to: NodeId, kind: u8, about: Tag, packet: &[u8]) {
                 return;
             }
             if packet.len() > SMALLEST_MTU
-                || link.connection.max_datagram_size().is_some_and(|most| most >= datagram.len())
+                || link.connection.max_datagram_size().is_some_and(|max| max >= datagram.len())
             {
                 let _ = link.connection.send_datagram(datagram.freeze());
                 return;
@@ -89,13 +91,13 @@ fn pass(shared: &Arc<Shared>, to: NodeId, kind: u8, about: Tag, packet: &[u8]) {
                 let _ = link.connection.send_datagram([&[kind], half].concat().into());
             }
         }
-        Way::Ready(_) => {
-            let again = shared.pool().again(to, Class::Data);
-            if let Some((attempt, address)) = again {
+        Checkout::Ready(_) => {
+            let retry = shared.pool().retry_direct_if_due(to, Class::Data);
+            if let Some((attempt, address)) = retry {
                 tokio::spawn(dial::dial_directly(shared.clone(), to, Class::Data, attempt, address));
             }
         }
-        Way::Dial(attempt, address, _) => {
+        Checkout::Dial(attempt, address, _) => {
             tokio::spawn(dial::dial_directly(shared.clone(), to, Class::Data, attempt, address));
         }
         _ => {}

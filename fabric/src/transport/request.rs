@@ -23,14 +23,14 @@ use crate::wire;
 
 pub(super) const TAG_REQUEST: u8 = 0;
 pub(super) const TAG_STREAM: u8 = 1;
-const STATUS_DONE: u8 = 0;
+const STATUS_OK: u8 = 0;
 const STATUS_REFUSED: u8 = 1;
 /// Bytes of one permit of the memory for requests.
 pub(super) const PERMIT_BYTES: usize = 1024;
 /// Permits for `REQUEST_BYTES_IN_FLIGHT_MAX`.
 pub(super) const PERMITS: usize = REQUEST_BYTES_IN_FLIGHT_MAX / PERMIT_BYTES;
 /// Permits for `REQUEST_BYTES_OF_LINK_MAX`.
-pub(super) const PERMITS_OF_LINK: usize = REQUEST_BYTES_OF_LINK_MAX / PERMIT_BYTES;
+pub(super) const PERMITS_PER_LINK: usize = REQUEST_BYTES_PER_LINK_MAX / PERMIT_BYTES;
 
 /// The purpose of a bidirectional stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,45 +43,45 @@ pub(super) enum Tag {
 
 /// Why a request has no answer.
 #[derive(Debug)]
-pub(super) enum AskError {
+pub(super) enum RequestError {
     /// The request was not served. `dead` means that the connection had ended before, so the request can be sent on
     /// another one.
-    NotSent { cause: String, dead: bool },
+    NotSent { cause: String, retryable: bool },
     /// No answer in time; the request may have been served.
-    Late,
+    Timeout,
     /// The connection broke; the request may have been served.
     Broken(String),
     /// The peer refused the request.
     Refused(Refusal),
     /// The answer is malformed.
-    Garbled(String),
+    Malformed(String),
 }
 
 /// The same error for a call to a node with this time-out.
-pub(super) fn call_error(node: NodeId, after: Duration, error: AskError) -> CallError {
+pub(super) fn call_error(node: NodeId, after: Duration, error: RequestError) -> CallError {
     match error {
-        AskError::NotSent { cause, .. } => CallError::Unreachable { node, cause },
-        AskError::Late => CallError::Timeout { node, after },
-        AskError::Broken(cause) => CallError::Broken { node, cause },
-        AskError::Refused(refusal) => CallError::Refused(refusal),
-        AskError::Garbled(cause) => CallError::Garbled { node, cause },
+        RequestError::NotSent { cause, .. } => CallError::Unreachable { node, cause },
+        RequestError::Timeout => CallError::Timeout { node, after },
+        RequestError::Broken(cause) => CallError::Broken { node, cause },
+        RequestError::Refused(refusal) => CallError::Refused(refusal),
+        RequestError::Malformed(cause) => CallError::Malformed { node, cause },
     }
 }
 
-fn not_sent(error: &ConnectionError) -> AskError {
-    AskError::NotSent { cause: fault::text(error), dead: !fault::never_served(error) }
+fn not_sent(error: &ConnectionError) -> RequestError {
+    RequestError::NotSent { cause: fault::describe(error), retryable: !fault::never_served(error) }
 }
 
 /// The error of a connection that broke after the whole request was sent.
-fn lost(error: &ConnectionError) -> AskError {
-    if fault::never_served(error) { not_sent(error) } else { AskError::Broken(fault::text(error)) }
+fn connection_lost(error: &ConnectionError) -> RequestError {
+    if fault::never_served(error) { not_sent(error) } else { RequestError::Broken(fault::describe(error)) }
 }
 
-fn unanswered(error: &ReadExactError) -> AskError {
+fn read_error(error: &ReadExactError) -> RequestError {
     match error {
-        ReadExactError::ReadError(ReadError::ConnectionLost(lost_by)) => lost(lost_by),
-        ReadExactError::ReadError(other) => AskError::Broken(other.to_string()),
-        ReadExactError::FinishedEarly(_) => AskError::Garbled("an answer that was cut short".into()),
+        ReadExactError::ReadError(ReadError::ConnectionLost(cause)) => connection_lost(cause),
+        ReadExactError::ReadError(other) => RequestError::Broken(other.to_string()),
+        ReadExactError::FinishedEarly(_) => RequestError::Malformed("an answer that was cut short".into()),
     }
 }
 
@@ -92,9 +92,9 @@ pub(super) async fn open(
     kind: Kind,
     body: &[u8],
     deadline: Instant,
-) -> Result<(SendStream, RecvStream), AskError> {
-    let late = || AskError::NotSent { cause: "it takes no more requests now".into(), dead: false };
-    let opened = timeout_at(deadline, connection.open_bi()).await.map_err(|_| late())?;
+) -> Result<(SendStream, RecvStream), RequestError> {
+    let timed_out = || RequestError::NotSent { cause: "it takes no more requests now".into(), retryable: false };
+    let opened = timeout_at(deadline, connection.open_bi()).await.map_err(|_| timed_out())?;
     let (mut send, recv) = opened.map_err(|error| not_sent(&error))?;
     let mut head = [0; 7];
     head[0] = if tag == Tag::Request { TAG_REQUEST } else { TAG_STREAM };
@@ -108,10 +108,10 @@ pub(super) async fn open(
         // The peer refused before it had read everything. Its answer tells the reason.
         Ok(Ok(()) | Err(WriteError::Stopped(_))) => {}
         Ok(Err(WriteError::ConnectionLost(error))) => return Err(not_sent(&error)),
-        Ok(Err(error)) => return Err(AskError::NotSent { cause: error.to_string(), dead: false }),
+        Ok(Err(error)) => return Err(RequestError::NotSent { cause: error.to_string(), retryable: false }),
         Err(_) => {
             let _ = send.reset(fault::RESET_UNFINISHED);
-            return Err(AskError::NotSent { cause: "it could not be sent in time".into(), dead: false });
+            return Err(RequestError::NotSent { cause: "it could not be sent in time".into(), retryable: false });
         }
     }
     if tag == Tag::Request {
@@ -121,32 +121,32 @@ pub(super) async fn open(
 }
 
 /// Reads a status with its body. With `whole`, nothing may follow them.
-pub(super) async fn read_answer(
+pub(super) async fn read_response(
     recv: &mut RecvStream,
     deadline: Instant,
     bytes_max: usize,
-    whole: bool,
-) -> Result<Vec<u8>, AskError> {
+    is_last: bool,
+) -> Result<Vec<u8>, RequestError> {
     let read = async {
         let mut head = [0; 5];
-        recv.read_exact(&mut head).await.map_err(|error| unanswered(&error))?;
+        recv.read_exact(&mut head).await.map_err(|error| read_error(&error))?;
         let length = u32::from_le_bytes([head[1], head[2], head[3], head[4]]) as usize;
         let bytes_max = if head[0] == STATUS_REFUSED { REFUSAL_BYTES_MAX } else { bytes_max };
         if head[0] > STATUS_REFUSED || length > bytes_max {
-            return Err(AskError::Garbled(format!("status {} and {length} bytes", head[0])));
+            return Err(RequestError::Malformed(format!("status {} and {length} bytes", head[0])));
         }
         let mut body = vec![0; length];
-        recv.read_exact(&mut body).await.map_err(|error| unanswered(&error))?;
+        recv.read_exact(&mut body).await.map_err(|error| read_error(&error))?;
         if head[0] == STATUS_REFUSED {
             let refusal = wire::decode::<Refusal>(&body);
-            return Err(refusal.map_or_else(|error| AskError::Garbled(error.to_string()), AskError::Refused));
+            return Err(refusal.map_or_else(|error| RequestError::Malformed(error.to_string()), RequestError::Refused));
         }
-        if whole {
-            expect_end(recv).await.map_err(|()| AskError::Garbled("bytes after the answer".into()))?;
+        if is_last {
+            expect_end(recv).await.map_err(|()| RequestError::Malformed("bytes after the answer".into()))?;
         }
         Ok(body)
     };
-    timeout_at(deadline, read).await.unwrap_or(Err(AskError::Late))
+    timeout_at(deadline, read).await.unwrap_or(Err(RequestError::Timeout))
 }
 
 /// Waits for the end of the stream. An error means that there was more data, or that the stream broke.
@@ -162,28 +162,28 @@ pub(super) async fn expect_end(recv: &mut RecvStream) -> Result<(), ()> {
 }
 
 /// Sends a request and returns its answer.
-pub(super) async fn ask(
+pub(super) async fn call(
     connection: &quinn::Connection,
     kind: Kind,
     body: &[u8],
     deadline: Instant,
-) -> Result<Vec<u8>, AskError> {
+) -> Result<Vec<u8>, RequestError> {
     let (_send, mut recv) = open(connection, Tag::Request, kind, body, deadline).await?;
-    read_answer(&mut recv, deadline, FRAME_BYTES_MAX, true).await
+    read_response(&mut recv, deadline, FRAME_BYTES_MAX, true).await
 }
 
 /// Writes a status with its body.
-pub(super) async fn write_answer(send: &mut SendStream, answer: Result<&[u8], &Refusal>) -> Result<(), WriteError> {
+pub(super) async fn write_response(send: &mut SendStream, response: Result<&[u8], &Refusal>) -> Result<(), WriteError> {
     let refusal;
-    let (status, body) = match answer {
-        Ok(body) if body.len() <= FRAME_BYTES_MAX => (STATUS_DONE, body),
+    let (status, body) = match response {
+        Ok(body) if body.len() <= FRAME_BYTES_MAX => (STATUS_OK, body),
         Ok(body) => {
             let message = format!("an answer of {} bytes, at most {FRAME_BYTES_MAX} are allowed", body.len());
             refusal = wire::encode(&Refusal::new("answer-too-large", message));
             (STATUS_REFUSED, &refusal[..])
         }
         Err(reason) => {
-            refusal = framed(reason);
+            refusal = encode_error(reason);
             (STATUS_REFUSED, &refusal[..])
         }
     };
@@ -194,7 +194,7 @@ pub(super) async fn write_answer(send: &mut SendStream, answer: Result<&[u8], &R
 }
 
 /// A refusal within `REFUSAL_BYTES_MAX`. One that is too long keeps only its code.
-fn framed(refusal: &Refusal) -> Vec<u8> {
+fn encode_error(refusal: &Refusal) -> Vec<u8> {
     let texts = [Some(&refusal.code), Some(&refusal.message), refusal.field.as_ref(), refusal.value.as_ref()];
     let bytes: usize = texts.into_iter().chain([refusal.hint.as_ref()]).flatten().map(String::len).sum();
     if bytes <= REFUSAL_BYTES_MAX / 2 {
@@ -205,8 +205,8 @@ fn framed(refusal: &Refusal) -> Vec<u8> {
 }
 
 /// Answers and ends the stream. If the peer does not read the answer in time, the stream is reset.
-pub(super) async fn answer(send: &mut SendStream, answer: Result<&[u8], &Refusal>, within: Duration) {
-    match timeout(within, write_answer(send, answer)).await {
+pub(super) async fn respond(send: &mut SendStream, answer: Result<&[u8], &Refusal>, time_limit: Duration) {
+    match timeout(time_limit, write_response(send, answer)).await {
         Ok(Ok(())) => drop(send.finish()),
         Ok(Err(_)) | Err(_) => drop(send.reset(fault::RESET_UNFINISHED)),
     }
@@ -218,8 +218,8 @@ pub(super) async fn send_message(
     kind: Kind,
     body: &[u8],
     deadline: Instant,
-) -> Result<(), AskError> {
-    let late = || AskError::NotSent { cause: "it could not be sent in time".into(), dead: false };
+) -> Result<(), RequestError> {
+    let timed_out = || RequestError::NotSent { cause: "it could not be sent in time".into(), retryable: false };
     let send = async {
         let mut send = connection.open_uni().await.map_err(|error| not_sent(&error))?;
         let head = [&kind.to_le_bytes()[..], &(body.len() as u32).to_le_bytes()].concat();
@@ -230,9 +230,9 @@ pub(super) async fn send_message(
         match write.await {
             Ok(()) => drop(send.finish()),
             Err(WriteError::ConnectionLost(error)) => return Err(not_sent(&error)),
-            Err(error) => return Err(AskError::NotSent { cause: error.to_string(), dead: false }),
+            Err(error) => return Err(RequestError::NotSent { cause: error.to_string(), retryable: false }),
         }
         Ok(())
     };
-    timeout_at(deadline, send).await.unwrap_or_else(|_| Err(late()))
+    timeout_at(deadline, send).await.unwrap_or_else(|_| Err(timed_out()))
 }

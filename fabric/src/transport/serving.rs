@@ -11,12 +11,12 @@ use quinn::ConnectionError;
 use tokio::time::{Instant, timeout};
 
 use super::fault::{self, CLOSE_REFUSED};
-use super::handlers::DataTaker;
-use super::link::{DATAGRAM_CONTENT, Link, POKE};
+use super::handlers::DatagramHandler;
+use super::link::{DATAGRAM_CONTENT, KEEPALIVE, Link};
 use super::protocols::Class;
 use super::shared::Shared;
-use super::socket::{self, Tag};
-use super::{nat, pool, questions};
+use super::socket::{self, NodeTag};
+use super::{inbound, nat, pool};
 use crate::limits::DATA_BURST;
 use crate::model::Role;
 
@@ -29,8 +29,8 @@ pub(super) fn install(shared: &Arc<Shared>, link: Link) {
             waiting.iter().for_each(|datagram| link.send_datagram(datagram));
             tokio::spawn(run(shared.clone(), link));
         }
-        Err(pool::Refused::Removed) => link.close(CLOSE_REFUSED, "removed from the cluster, or shutting down"),
-        Err(pool::Refused::Full) => link.close(CLOSE_REFUSED, "this node has too many connections"),
+        Err(pool::InstallError::Removed) => link.close(CLOSE_REFUSED, "removed from the cluster, or shutting down"),
+        Err(pool::InstallError::Full) => link.close(CLOSE_REFUSED, "this node has too many connections"),
     }
 }
 
@@ -41,18 +41,18 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>) {
         _ => serve(&link, &shared).await,
     };
     // Only a voter is believed that this node was removed: a worker's host is trusted with its own machines only.
-    if fault::says_removed(&reason) && link.peer.role == Role::Voter {
-        shared.expelled.send_replace(true);
+    if fault::indicates_removal(&reason) && link.peer.role == Role::Voter {
+        shared.self_removed.send_replace(true);
     }
     shared.pool().remove(&link);
-    tracing::debug!(peer = ?link.peer.id, class = ?link.class, reason = fault::text(&reason), "connection ended");
+    tracing::debug!(peer = ?link.peer.id, class = ?link.class, reason = fault::describe(&reason), "connection ended");
 }
 
 /// Serves the connection until it ends, and returns the reason.
 async fn serve(link: &Arc<Link>, shared: &Arc<Shared>) -> ConnectionError {
     let keep_alive = link.keep_alive::<ConnectionError>();
     tokio::pin!(keep_alive);
-    let mut told = None;
+    let mut last_report = None;
     loop {
         // Yields now and then, even if the peer floods this node.
         tokio::task::coop::consume_budget().await;
@@ -61,18 +61,18 @@ async fn serve(link: &Arc<Link>, shared: &Arc<Shared>) -> ConnectionError {
             reason = link.connection.closed() => return reason,
             stream = link.connection.accept_bi() => match stream {
                 Ok((send, recv)) => {
-                    tokio::spawn(questions::serve(shared.clone(), link.clone(), send, recv));
+                    tokio::spawn(inbound::serve(shared.clone(), link.clone(), send, recv));
                 }
                 Err(reason) => return reason,
             },
             stream = link.connection.accept_uni() => match stream {
                 Ok(recv) => {
-                    tokio::spawn(questions::receive_message(shared.clone(), link.clone(), recv));
+                    tokio::spawn(inbound::receive_message(shared.clone(), link.clone(), recv));
                 }
                 Err(reason) => return reason,
             },
             datagram = link.connection.read_datagram() => match datagram {
-                Ok(datagram) => take_datagram(link, shared, datagram, &mut told),
+                Ok(datagram) => handle_datagram(link, shared, datagram, &mut last_report),
                 Err(reason) => return reason,
             },
             never = &mut keep_alive => return never,
@@ -90,25 +90,27 @@ async fn serve_data(link: &Link, shared: &Shared) -> ConnectionError {
 }
 
 /// Tells a peer from where its packets come, if this node knows it by another address.
-fn tell_address(link: &Link, shared: &Shared) {
-    let (known, seen) = (shared.pool().address_of(link.peer.id), link.address());
-    if !link.is_relayed() && known.is_some_and(|known| known.ip().to_canonical() != seen.ip().to_canonical()) {
-        let _ = link.connection.send_datagram(nat::seen(seen));
+fn report_address(link: &Link, shared: &Shared) {
+    let (advertised, observed) = (shared.pool().address_of(link.peer.id), link.address());
+    if !link.is_relayed()
+        && advertised.is_some_and(|advertised| advertised.ip().to_canonical() != observed.ip().to_canonical())
+    {
+        let _ = link.connection.send_datagram(nat::encode_observed(observed));
     }
 }
 
 /// `told` is when the peer's address was last looked at. That happens only when the peer has sent content, so that an unused
 /// connection still ends.
-fn take_datagram(link: &Link, shared: &Shared, mut datagram: Bytes, told: &mut Option<Instant>) {
+fn handle_datagram(link: &Link, shared: &Shared, mut datagram: Bytes, last_report: &mut Option<Instant>) {
     match datagram.first().filter(|_| link.class == Class::Control) {
         Some(&DATAGRAM_CONTENT) => {}
-        Some(&nat::SEEN) => return shared.nat().hear(link.peer, &datagram, Instant::now()),
+        Some(&nat::OBSERVED_ADDRESS) => return shared.nat().handle_report(link.peer, &datagram, Instant::now()),
         _ => return,
     }
     // In a connection's first seconds, the known address may still be the one from which it has come.
-    if link.since.elapsed() < nat::TELL_AGAIN || told.is_none_or(|at| at.elapsed() > nat::TELL_AGAIN) {
-        *told = Some(Instant::now());
-        tell_address(link, shared);
+    if link.since.elapsed() < nat::REPORT_INTERVAL || last_report.is_none_or(|at| at.elapsed() > nat::REPORT_INTERVAL) {
+        *last_report = Some(Instant::now());
+        report_address(link, shared);
     }
     let _ = datagram.split_to(1);
     if shared.datagrams.try_send((link.peer.id, datagram)).is_err() {
@@ -119,38 +121,42 @@ fn take_datagram(link: &Link, shared: &Shared, mut datagram: Bytes, told: &mut O
 /// Passes the datagrams to a receiver until the connection ends, and returns the reason.
 async fn receive(link: &Link, shared: &Shared) -> ConnectionError {
     let Some(service) = &shared.data else { return link.connection.closed().await };
-    match take_all(link, shared, &mut *service.taker(link.peer.id)).await {
+    match receive_loop(link, shared, &mut *service.new_handler(link.peer.id)).await {
         Err(reason) => reason,
         Ok(never) => match never {},
     }
 }
 
-async fn take_all(link: &Link, shared: &Shared, taker: &mut dyn DataTaker) -> Result<Infallible, ConnectionError> {
-    let is_member = |tag: &Tag| shared.pool().member(tag).is_some();
+async fn receive_loop(
+    link: &Link,
+    shared: &Shared,
+    handler: &mut dyn DatagramHandler,
+) -> Result<Infallible, ConnectionError> {
+    let is_member = |tag: &NodeTag| shared.pool().find_by_tag(tag).is_some();
     let mut half = None;
-    let mut take = |datagram: Bytes, taker: &mut dyn DataTaker| {
-        link.took();
-        let Some(datagram) = socket::whole(&mut half, datagram) else { return };
-        let is_poke = datagram.first().is_none_or(|kind| *kind == POKE);
-        if !is_poke && !shared.relay.take(link.peer.id, &datagram, is_member) {
-            taker.take(datagram);
+    let mut dispatch = |datagram: Bytes, handler: &mut dyn DatagramHandler| {
+        link.count_received();
+        let Some(datagram) = socket::reassemble(&mut half, datagram) else { return };
+        let is_keepalive = datagram.first().is_none_or(|kind| *kind == KEEPALIVE);
+        if !is_keepalive && !shared.relay.handle(link.peer.id, &datagram, is_member) {
+            handler.handle(datagram);
         }
     };
-    let (connection, mut ask_after) = (&link.connection, None);
+    let (connection, mut idle_delay) = (&link.connection, None);
     loop {
-        let mut next = match ask_after {
+        let mut next = match idle_delay {
             None => Some(connection.read_datagram().await?),
             Some(Duration::ZERO) => connection.read_datagram().now_or_never().transpose()?,
             Some(after) => timeout(after, connection.read_datagram()).await.ok().transpose()?,
         };
-        let mut more = DATA_BURST;
+        let mut budget = DATA_BURST;
         while let Some(datagram) = next {
-            take(datagram, taker);
-            more -= 1;
-            next = if more > 0 { connection.read_datagram().now_or_never().transpose()? } else { None };
+            dispatch(datagram, handler);
+            budget -= 1;
+            next = if budget > 0 { connection.read_datagram().now_or_never().transpose()? } else { None };
         }
-        ask_after = taker.rest();
-        if more == 0 || ask_after == Some(Duration::ZERO) {
+        idle_delay = handler.on_idle();
+        if budget == 0 || idle_delay == Some(Duration::ZERO) {
             // Yields now and then, even if the peer floods this node.
             tokio::task::yield_now().await;
         }

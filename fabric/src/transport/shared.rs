@@ -7,14 +7,14 @@ use quinn::Endpoint;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::admission::{JoinHandler, RenewHandler};
-use super::doors::Doors;
-use super::endpoint::Clients;
+use super::endpoint::ClientConfigs;
 use super::handlers::DataService;
-use super::nat::Nat;
+use super::handshake_limit::HandshakeLimiter;
+use super::nat::NatState;
 use super::pool::Pool;
 use super::socket::Relay;
 use super::stream::StreamRouter;
-use super::tls::Shown;
+use super::tls::NodeCertificate;
 use crate::identity::{NodeKey, SharedTrust};
 use crate::ids::NodeId;
 use crate::rpc::{Peer, Router};
@@ -26,27 +26,27 @@ pub(super) struct Shared {
     pub(super) seams: Seams,
     pub(super) endpoint: Endpoint,
     pub(super) trust: SharedTrust,
-    pub(super) shown: Arc<Shown>,
-    pub(super) clients: Clients,
+    pub(super) certificate: Arc<NodeCertificate>,
+    pub(super) clients: ClientConfigs,
     pub(super) key: NodeKey,
     pub(super) router: Router,
     pub(super) streams: StreamRouter,
     pub(super) join: Option<JoinHandler>,
     pub(super) renew: Option<RenewHandler>,
     /// Handlers of requests that do not use the pool's connections.
-    pub(super) apart: OnceLock<Router>,
+    pub(super) unpooled_router: OnceLock<Router>,
     pub(super) pool: Mutex<Pool>,
     pub(super) datagrams: mpsc::Sender<(NodeId, Bytes)>,
     pub(super) data: Option<Arc<dyn DataService>>,
     /// Memory for requests of peers, in units of `request::PERMIT_BYTES`.
     pub(super) memory: Arc<Semaphore>,
     /// Peers' handshakes under way, by address.
-    pub(super) doors: Arc<Doors>,
+    pub(super) handshakes: Arc<HandshakeLimiter>,
     pub(super) joins: Arc<Semaphore>,
     /// Whether a member has said that this node was removed.
-    pub(super) expelled: watch::Sender<bool>,
+    pub(super) self_removed: watch::Sender<bool>,
     pub(super) relay: Arc<Relay>,
-    pub(super) nat: Mutex<Nat>,
+    pub(super) nat: Mutex<NatState>,
 }
 
 impl Shared {
@@ -54,7 +54,7 @@ impl Shared {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn nat(&self) -> MutexGuard<'_, Nat> {
+    pub(super) fn nat(&self) -> MutexGuard<'_, NatState> {
         self.nat.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -22,20 +22,20 @@ use crate::limits::{ADDRESSES_MAX, RELAY_AFTER, RELAY_PACKETS_MAX};
 
 /// First byte of a datagram with a packet to another node, and of one with a packet from another node. The tag of that
 /// node follows.
-pub(super) const ON: u8 = 0xf0;
-pub(super) const FROM: u8 = 0xf1;
+pub(super) const RELAY_TO: u8 = 0xf0;
+pub(super) const RELAY_FROM: u8 = 0xf1;
 /// First bytes of the halves of such a datagram. QUIC's smallest packet has 1,200 bytes, which a path with an MTU of 1,280 does not
 /// take inside another one.
 pub(super) const HALVES: [u8; 2] = [0xf2, 0xf3];
 /// First address of relayed peers, from a reserved range that no host uses (RFC 1112, 4).
-const FIRST: u32 = 0xf000_0000;
-const PORT: u16 = 1;
+const VIRTUAL_BASE: u32 = 0xf000_0000;
+const VIRTUAL_PORT: u16 = 1;
 
 /// The beginning of a node's id, which is enough to distinguish members.
-pub(super) type Tag = [u8; 16];
+pub(super) type NodeTag = [u8; 16];
 
-pub(super) fn tag(node: NodeId) -> Tag {
-    let mut tag = Tag::default();
+pub(super) fn tag(node: NodeId) -> NodeTag {
+    let mut tag = NodeTag::default();
     tag.copy_from_slice(&node.0[..16]);
     tag
 }
@@ -43,7 +43,9 @@ pub(super) fn tag(node: NodeId) -> Tag {
 /// Number of the relayed peer that an address stands for.
 fn number(address: SocketAddr) -> Option<usize> {
     match address.ip().to_canonical() {
-        IpAddr::V4(ip) if address.port() == PORT => u32::from(ip).checked_sub(FIRST).map(|number| number as usize),
+        IpAddr::V4(ip) if address.port() == VIRTUAL_PORT => {
+            u32::from(ip).checked_sub(VIRTUAL_BASE).map(|number| number as usize)
+        }
         _ => None,
     }
 }
@@ -54,7 +56,7 @@ pub(super) fn is_relayed(address: SocketAddr) -> bool {
 }
 
 /// Puts halves together, and returns other datagrams as they are. Halves of two datagrams make a packet that QUIC drops.
-pub(super) fn whole(first: &mut Option<Bytes>, datagram: Bytes) -> Option<Bytes> {
+pub(super) fn reassemble(first: &mut Option<Bytes>, datagram: Bytes) -> Option<Bytes> {
     match datagram.first() {
         Some(kind) if *kind == HALVES[0] => first.replace(datagram).and(None),
         Some(kind) if *kind == HALVES[1] => Some([&first.take()?[1..], &datagram[1..]].concat().into()),
@@ -63,24 +65,24 @@ pub(super) fn whole(first: &mut Option<Bytes>, datagram: Bytes) -> Option<Bytes>
 }
 
 /// A packet to be relayed.
-pub(super) enum Parcel {
+pub(super) enum RelayPacket {
     /// Sent by this node.
-    Own { to: Tag, packet: Bytes },
+    Local { to: NodeTag, packet: Bytes },
     /// Sent by one peer to another.
-    Between { from: NodeId, to: Tag, packet: Bytes },
+    Transit { from: NodeId, to: NodeTag, packet: Bytes },
 }
 
 /// Relayed peers. Each has a number, which makes its address.
 #[derive(Debug, Default)]
 struct RelayedPeers {
-    numbers: BTreeMap<Tag, usize>,
-    peers: Vec<(Tag, Option<(NodeId, Instant)>)>,
+    numbers: BTreeMap<NodeTag, usize>,
+    peers: Vec<(NodeTag, Option<(NodeId, Instant)>)>,
     /// How often a connection through relays was tried.
     tries: usize,
 }
 
 impl RelayedPeers {
-    fn number(&mut self, tag: Tag) -> Option<usize> {
+    fn number(&mut self, tag: NodeTag) -> Option<usize> {
         if let Some(number) = self.numbers.get(&tag) {
             return Some(*number);
         }
@@ -95,9 +97,9 @@ impl RelayedPeers {
 
 /// State that the endpoint's socket shares with the task that relays packets.
 pub(super) struct Relay {
-    parcels: mpsc::Sender<Parcel>,
-    arrived: mpsc::Sender<(usize, Bytes)>,
-    known: Mutex<RelayedPeers>,
+    outbound: mpsc::Sender<RelayPacket>,
+    inbound: mpsc::Sender<(usize, Bytes)>,
+    peer_table: Mutex<RelayedPeers>,
 }
 
 impl fmt::Debug for Relay {
@@ -107,30 +109,30 @@ impl fmt::Debug for Relay {
 }
 
 /// The queue of packets for the task that is started once there is an endpoint.
-pub(super) struct Parcels(pub(super) mpsc::Receiver<Parcel>);
+pub(super) struct RelayQueue(pub(super) mpsc::Receiver<RelayPacket>);
 
 impl Relay {
     /// Adds relayed packets to those of a socket.
-    pub(super) fn beside(socket: Arc<dyn AsyncUdpSocket>) -> io::Result<(Arc<Self>, Arc<Socket>, Parcels)> {
-        let (parcels, queue) = mpsc::channel(RELAY_PACKETS_MAX);
-        let (arrived, taken) = mpsc::channel(RELAY_PACKETS_MAX);
-        let relay = Arc::new(Relay { parcels, arrived, known: Mutex::default() });
-        let with_v6 = socket.local_addr()?.is_ipv6();
-        let socket = Socket { inner: socket, relay: relay.clone(), arrived: Mutex::new(taken), with_v6 };
-        Ok((relay, Arc::new(socket), Parcels(queue)))
+    pub(super) fn wrap(socket: Arc<dyn AsyncUdpSocket>) -> io::Result<(Arc<Self>, Arc<Socket>, RelayQueue)> {
+        let (outbound, queue) = mpsc::channel(RELAY_PACKETS_MAX);
+        let (inbound, inbound_rx) = mpsc::channel(RELAY_PACKETS_MAX);
+        let relay = Arc::new(Relay { outbound, inbound, peer_table: Mutex::default() });
+        let is_dual_stack = socket.local_addr()?.is_ipv6();
+        let socket = Socket { inner: socket, relay: relay.clone(), inbound: Mutex::new(inbound_rx), is_dual_stack };
+        Ok((relay, Arc::new(socket), RelayQueue(queue)))
     }
 
-    fn known(&self) -> MutexGuard<'_, RelayedPeers> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn peer_table(&self) -> MutexGuard<'_, RelayedPeers> {
+        self.peer_table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// An address at which quinn can dial a peer through relays. Forgets the peer's former relay.
     pub(super) fn address_of(&self, peer: NodeId) -> Option<SocketAddr> {
-        let mut known = self.known();
-        let number = known.number(tag(peer))?;
-        known.peers[number].1 = None;
-        known.tries += 1;
-        Some(SocketAddr::new(Ipv4Addr::from(FIRST + number as u32).into(), PORT))
+        let mut peer_table = self.peer_table();
+        let number = peer_table.number(tag(peer))?;
+        peer_table.peers[number].1 = None;
+        peer_table.tries += 1;
+        Some(SocketAddr::new(Ipv4Addr::from(VIRTUAL_BASE + number as u32).into(), VIRTUAL_PORT))
     }
 
     /// The node that relays packets of a peer.
@@ -138,43 +140,44 @@ impl Relay {
         self.via_tag(tag(peer))
     }
 
-    pub(super) fn via_tag(&self, tag: Tag) -> Option<NodeId> {
-        let known = self.known();
-        known.peers[*known.numbers.get(&tag)?].1.map(|(relay, _)| relay)
+    pub(super) fn via_tag(&self, tag: NodeTag) -> Option<NodeId> {
+        let peer_table = self.peer_table();
+        peer_table.peers[*peer_table.numbers.get(&tag)?].1.map(|(relay, _)| relay)
     }
 
     /// How often a connection through relays was tried.
     pub(super) fn tries(&self) -> usize {
-        self.known().tries
+        self.peer_table().tries
     }
 
     /// Queues a packet of the endpoint. When too many wait it is dropped, as in any network.
     fn send(&self, number: usize, packet: &[u8]) {
-        let to = self.known().peers.get(number).map(|(tag, _)| *tag);
+        let to = self.peer_table().peers.get(number).map(|(tag, _)| *tag);
         if let Some(to) = to {
-            let _full = self.parcels.try_send(Parcel::Own { to, packet: Bytes::copy_from_slice(packet) });
+            let _full = self.outbound.try_send(RelayPacket::Local { to, packet: Bytes::copy_from_slice(packet) });
         }
     }
 
     /// Handles a datagram from the data connection with `peer` if it is about other nodes, and returns `false` if it is
     /// not. A packet from another node counts only when `is_member` knows that node.
-    pub(super) fn take(&self, peer: NodeId, datagram: &Bytes, is_member: impl FnOnce(&Tag) -> bool) -> bool {
-        let Some((&kind, rest)) = datagram.split_first().filter(|(kind, _)| [ON, FROM].contains(kind)) else {
+    pub(super) fn handle(&self, peer: NodeId, datagram: &Bytes, is_member: impl FnOnce(&NodeTag) -> bool) -> bool {
+        let Some((&kind, rest)) = datagram.split_first().filter(|(kind, _)| [RELAY_TO, RELAY_FROM].contains(kind))
+        else {
             return false;
         };
         let Some((&other, _)) = rest.split_first_chunk::<16>() else { return true };
         let packet = datagram.slice(1 + other.len()..);
-        if kind == ON {
-            let _full = self.parcels.try_send(Parcel::Between { from: peer, to: other, packet });
+        if kind == RELAY_TO {
+            let _full = self.outbound.try_send(RelayPacket::Transit { from: peer, to: other, packet });
         } else if is_member(&other) {
-            let mut known = self.known();
-            if let Some(number) = known.number(other) {
-                let (relay, now) = (&mut known.peers[number].1, Instant::now());
+            let mut peer_table = self.peer_table();
+            if let Some(number) = peer_table.number(other) {
+                let (relay, now) = (&mut peer_table.peers[number].1, Instant::now());
                 // The present relay stays for as long as it brings packets, so that no other node can take its place.
                 if relay.is_none_or(|(by, at)| by == peer || now.duration_since(at) > RELAY_AFTER) {
                     *relay = Some((peer, now));
                 }
-                let _full = self.arrived.try_send((number, packet));
+                let _full = self.inbound.try_send((number, packet));
             }
         }
         true
@@ -186,15 +189,15 @@ impl Relay {
 pub(super) struct Socket {
     inner: Arc<dyn AsyncUdpSocket>,
     relay: Arc<Relay>,
-    arrived: Mutex<mpsc::Receiver<(usize, Bytes)>>,
+    inbound: Mutex<mpsc::Receiver<(usize, Bytes)>>,
     /// The socket is for both families, so IPv4 addresses are written as IPv6.
-    with_v6: bool,
+    is_dual_stack: bool,
 }
 
 impl Socket {
     fn address(&self, number: usize) -> SocketAddr {
-        let ip = Ipv4Addr::from(FIRST + number as u32);
-        SocketAddr::new(if self.with_v6 { ip.to_ipv6_mapped().into() } else { ip.into() }, PORT)
+        let ip = Ipv4Addr::from(VIRTUAL_BASE + number as u32);
+        SocketAddr::new(if self.is_dual_stack { ip.to_ipv6_mapped().into() } else { ip.into() }, VIRTUAL_PORT)
     }
 }
 
@@ -216,10 +219,10 @@ impl AsyncUdpSocket for Socket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let mut arrived = self.arrived.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inbound = self.inbound.lock().unwrap_or_else(PoisonError::into_inner);
         let mut count = 0;
         while count < buffers.len().min(meta.len())
-            && let Poll::Ready(Some((number, packet))) = arrived.poll_recv(cx)
+            && let Poll::Ready(Some((number, packet))) = inbound.poll_recv(cx)
         {
             let length = packet.len().min(buffers[count].len());
             buffers[count][..length].copy_from_slice(&packet[..length]);
@@ -227,7 +230,7 @@ impl AsyncUdpSocket for Socket {
             meta[count] = RecvMeta { addr, len: length, stride: length, ..RecvMeta::default() };
             count += 1;
         }
-        drop(arrived);
+        drop(inbound);
         if count > 0 { Poll::Ready(Ok(count)) } else { self.inner.poll_recv(cx, buffers, meta) }
     }
 
@@ -253,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_stands_for_a_peer_and_no_real_one_does() {
+    fn only_virtual_addresses_count_as_relayed() {
         let address = |text: &str| text.parse::<SocketAddr>().unwrap();
         assert_eq!(number(address("240.0.0.7:1")), Some(7));
         assert_eq!(number(address("[::ffff:240.0.1.0]:1")), Some(256));
@@ -263,13 +266,13 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_keeps_its_number_and_there_are_no_more_than_members() {
-        let mut known = RelayedPeers::default();
-        let of = |n: u32| tag(NodeId([n.to_be_bytes(); 8].concat().try_into().unwrap()));
-        assert_eq!([3, 4, 3].map(|n| known.number(of(n))), [Some(0), Some(1), Some(0)]);
+    fn peer_numbers_are_stable_and_bounded() {
+        let mut peer_table = RelayedPeers::default();
+        let tag_of = |n: u32| tag(NodeId([n.to_be_bytes(); 8].concat().try_into().unwrap()));
+        assert_eq!([3, 4, 3].map(|n| peer_table.number(tag_of(n))), [Some(0), Some(1), Some(0)]);
         for n in 5..5 + ADDRESSES_MAX as u32 {
-            known.number(of(n));
+            peer_table.number(tag_of(n));
         }
-        assert_eq!((known.peers.len(), known.number(of(1))), (ADDRESSES_MAX, None));
+        assert_eq!((peer_table.peers.len(), peer_table.number(tag_of(1))), (ADDRESSES_MAX, None));
     }
 }

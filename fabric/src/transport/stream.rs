@@ -11,10 +11,10 @@ use std::task::{Context, Poll};
 use quinn::{RecvStream, SendStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::link::{InUse, Link};
+use super::link::{Link, LinkGuard};
 use super::protocols::Class;
 use super::{fault, request};
-use crate::limits::ANSWER_WRITE_TIMEOUT;
+use crate::limits::RESPONSE_WRITE_TIMEOUT;
 use crate::model::Name;
 use crate::rpc::{BoxFuture, Kind, Peer, Refusal};
 use crate::shares::Shares;
@@ -23,7 +23,7 @@ use crate::shares::Shares;
 #[derive(Debug)]
 pub struct StreamReader {
     recv: RecvStream,
-    _in_use: Option<Arc<InUse>>,
+    _in_use: Option<Arc<LinkGuard>>,
 }
 
 /// The sending half of a [`Stream`]. If it is dropped before it was finished, the peer learns that the stream broke.
@@ -31,7 +31,7 @@ pub struct StreamReader {
 pub struct StreamWriter {
     send: SendStream,
     finished: bool,
-    _in_use: Option<Arc<InUse>>,
+    _in_use: Option<Arc<LinkGuard>>,
 }
 
 /// A stream of bytes in both directions. The halves can be used separately.
@@ -46,7 +46,7 @@ pub struct Stream {
 crate::declare_send_sync!(Stream);
 
 impl Stream {
-    pub(super) fn new(send: SendStream, recv: RecvStream, in_use: Option<InUse>) -> Self {
+    pub(super) fn new(send: SendStream, recv: RecvStream, in_use: Option<LinkGuard>) -> Self {
         let in_use = in_use.map(Arc::new);
         let writer = StreamWriter { send, finished: false, _in_use: in_use.clone() };
         Stream { reader: StreamReader { recv, _in_use: in_use }, writer }
@@ -160,14 +160,14 @@ impl StreamRequest {
     /// When the peer is gone.
     pub async fn accept(mut self) -> io::Result<Stream> {
         let (mut send, recv) = self.halves.take().ok_or(io::ErrorKind::NotConnected)?;
-        request::write_answer(&mut send, Ok(&[])).await.map_err(io::Error::from)?;
+        request::write_response(&mut send, Ok(&[])).await.map_err(io::Error::from)?;
         Ok(Stream::new(send, recv, None))
     }
 
     /// Refuses the stream.
     pub async fn refuse(mut self, refusal: Refusal) {
         if let Some((mut send, _recv)) = self.halves.take() {
-            request::answer(&mut send, Err(&refusal), ANSWER_WRITE_TIMEOUT).await;
+            request::respond(&mut send, Err(&refusal), RESPONSE_WRITE_TIMEOUT).await;
         }
     }
 }
@@ -233,7 +233,7 @@ impl StreamRouter {
         }
     }
 
-    pub(super) async fn message(&self, peer: Peer, kind: Kind, body: Vec<u8>) {
+    pub(super) async fn handle_message(&self, peer: Peer, kind: Kind, body: Vec<u8>) {
         match self.messages.get(&kind) {
             Some(handler) => handler(peer, body).await,
             None => tracing::debug!(peer = ?peer.id, kind, "a message of an unknown kind was dropped"),

@@ -1,15 +1,15 @@
 //! Two or three nodes on loopback, over real UDP.
 
-mod apart;
 mod data;
 mod idle;
+mod unpooled;
 
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::join::{JoinAnswer, JoinError, JoinHandler, JoinRequest, Joiner, RenewAnswer, RenewHandler};
+use super::join::{JoinError, JoinHandler, JoinRequest, JoinResponse, Joiner, RenewHandler, RenewResponse};
 use super::*;
 use crate::identity::{CaKey, IdentityError, NodeKey, Trust};
 use crate::ids::{ClusterId, Digest, TokenId};
@@ -24,7 +24,7 @@ use crate::wire;
 const ECHO: Kind = 50;
 const SLOW: Kind = 51;
 const PIPE: Kind = 52;
-const NOTE: Kind = 53;
+const MESSAGE: Kind = 53;
 const SILENT: Kind = 54;
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -34,9 +34,9 @@ fn loopback() -> SocketAddr {
 
 /// The kernel's clock, shifted by some time.
 #[derive(Debug)]
-struct Shifted(i64);
+struct SkewedClock(i64);
 
-impl Clock for Shifted {
+impl Clock for SkewedClock {
     fn boottime(&self) -> Duration {
         KernelClock.boottime()
     }
@@ -54,8 +54,8 @@ struct Cluster {
 struct Node {
     transport: Transport,
     trust: SharedTrust,
-    notes: mpsc::Receiver<(Peer, Vec<u8>)>,
-    frames: mpsc::UnboundedReceiver<data::Came>,
+    messages: mpsc::Receiver<(Peer, Vec<u8>)>,
+    frames: mpsc::UnboundedReceiver<data::HandlerCall>,
     served: Arc<AtomicUsize>,
     seams: Seams,
     key: NodeKey,
@@ -83,10 +83,10 @@ impl Cluster {
     }
 
     fn start_on(&self, key: NodeKey, listen: SocketAddr, age: Duration, udp: Arc<dyn Udp>) -> Node {
-        self.start_admitting((key, age), listen, udp, self.join_handler())
+        self.start_with_join_handler((key, age), listen, udp, self.join_handler())
     }
 
-    fn start_admitting(
+    fn start_with_join_handler(
         &self,
         (key, age): (NodeKey, Duration),
         listen: SocketAddr,
@@ -96,16 +96,16 @@ impl Cluster {
         let directory = tempfile::tempdir().unwrap();
         let seams = Seams { udp, ..crate::seams::real::seams(directory.path()).unwrap() };
         let trust = Arc::new(RwLock::new(Trust::new([self.ca.cert_der().to_vec()]).unwrap()));
-        let (note, notes) = mpsc::channel(16);
+        let (message, messages) = mpsc::channel(16);
         let (frame, frames) = mpsc::unbounded_channel();
         let served = Arc::new(AtomicUsize::new(0));
         let mut handlers = Handlers::default();
         serve_test_requests(&mut handlers.router, served.clone());
         handlers.streams.on(PIPE, pipe);
         handlers.streams.on(SILENT, silent);
-        handlers.streams.on_message(NOTE, move |peer, body| {
-            let note = note.clone();
-            async move { note.send((peer, body)).await.unwrap() }
+        handlers.streams.on_message(MESSAGE, move |peer, body| {
+            let message = message.clone();
+            async move { message.send((peer, body)).await.unwrap() }
         });
         handlers.join = Some(join);
         handlers.renew = Some(self.renew_handler());
@@ -113,14 +113,14 @@ impl Cluster {
         let config = TransportConfig { listen };
         let credentials = self.credentials(&key, age);
         let transport = Transport::start(&config, &seams, &credentials, trust.clone(), handlers).unwrap();
-        Node { transport, trust, notes, frames, served, seams, key, _directory: directory }
+        Node { transport, trust, messages, frames, served, seams, key, _directory: directory }
     }
 
     /// Two nodes that know each other's address.
     fn pair(&self) -> (Node, Node) {
         let (a, b) = (self.node(), self.node());
-        a.knows(&b);
-        b.knows(&a);
+        a.add_peer(&b);
+        b.add_peer(&a);
         (a, b)
     }
 
@@ -128,12 +128,12 @@ impl Cluster {
         JoinToken { id: TokenId([1; 8]), secret: [2; 16], ca: self.ca.fingerprint() }
     }
 
-    fn ca_again(&self) -> CaKey {
+    fn clone_ca(&self) -> CaKey {
         CaKey::from_parts(self.ca.cert_der().to_vec(), &self.ca.key_pkcs8()).unwrap()
     }
 
     fn join_handler(&self) -> JoinHandler {
-        let ca = Arc::new(self.ca_again());
+        let ca = Arc::new(self.clone_ca());
         Arc::new(move |request: JoinRequest, _| {
             let ca = ca.clone();
             Box::pin(async move {
@@ -141,12 +141,12 @@ impl Cluster {
                     return Err(Refusal::new("token-unknown", "this token does not exist"));
                 }
                 let now = KernelClock.wall();
-                Ok(JoinAnswer {
+                Ok(JoinResponse {
                     cluster: ClusterId([9; 16]),
                     certificate: ca.issue(&request.public_key, Role::Worker, now, CERTIFICATE_TTL),
                     ca: ca.cert_der().to_vec(),
                     cas: vec![ca.cert_der().to_vec()],
-                    node: NodeId::of_public_key(&request.public_key),
+                    node: NodeId::from_public_key(&request.public_key),
                     name: request.name,
                     peers: vec![],
                     wall_ms: now.as_millis() as u64,
@@ -156,12 +156,12 @@ impl Cluster {
     }
 
     fn renew_handler(&self) -> RenewHandler {
-        let ca = Arc::new(self.ca_again());
+        let ca = Arc::new(self.clone_ca());
         Arc::new(move |peer, request| {
             let ca = ca.clone();
             Box::pin(async move {
                 let certificate = ca.issue(&request.public_key, peer.role, KernelClock.wall(), CERTIFICATE_TTL);
-                Ok(RenewAnswer { certificate, ca: ca.cert_der().to_vec(), cas: vec![ca.cert_der().to_vec()] })
+                Ok(RenewResponse { certificate, ca: ca.cert_der().to_vec(), cas: vec![ca.cert_der().to_vec()] })
             })
         })
     }
@@ -206,16 +206,16 @@ impl Node {
         self.transport.local_addr().unwrap()
     }
 
-    fn knows(&self, other: &Node) {
-        self.transport.learn(other.id(), other.addr());
+    fn add_peer(&self, other: &Node) {
+        self.transport.set_peer_address(other.id(), other.addr());
     }
 
     async fn echo(&self, to: &Node, body: &[u8]) -> Result<Vec<u8>, CallError> {
         self.transport.call(to.id(), ECHO, body.to_vec(), 5 * SECOND).await
     }
 
-    fn remove(&self, stone: crate::model::Tombstone) {
-        self.trust.write().unwrap().merge([stone]).unwrap();
+    fn remove(&self, tombstone: crate::model::Tombstone) {
+        self.trust.write().unwrap().merge([tombstone]).unwrap();
         self.transport.enforce_trust();
     }
 
@@ -244,7 +244,7 @@ fn cause(error: CallError) -> String {
 }
 
 #[tokio::test]
-async fn two_nodes_ask_each_other_over_one_connection() {
+async fn calls_in_both_directions_share_one_connection() {
     let (a, b) = Cluster::new().pair();
     assert_eq!(a.echo(&b, b"hello").await.unwrap(), b"hello");
     assert_eq!(b.echo(&a, b"there").await.unwrap(), b"there");
@@ -255,10 +255,10 @@ async fn two_nodes_ask_each_other_over_one_connection() {
 }
 
 #[tokio::test]
-async fn a_peer_is_known_by_its_inbound_connection() {
+async fn peer_address_is_learned_from_inbound_connection() {
     let cluster = Cluster::new();
     let (a, b) = (cluster.node(), cluster.node());
-    a.knows(&b);
+    a.add_peer(&b);
     assert!(cause(b.echo(&a, b"x").await.unwrap_err()).contains("address is not known"));
     a.echo(&b, b"x").await.unwrap();
     assert_eq!(b.transport.address_of(a.id()), Some(a.addr()));
@@ -266,7 +266,7 @@ async fn a_peer_is_known_by_its_inbound_connection() {
 }
 
 #[tokio::test]
-async fn refused_timed_out_and_unreachable_are_told_apart() {
+async fn refused_timeout_and_unreachable_errors_are_distinct() {
     let (a, b) = Cluster::new().pair();
     let refused = a.echo(&b, b"refuse me").await.unwrap_err();
     assert!(matches!(refused, CallError::Refused(ref refusal) if refusal.hint.is_some()), "{refused:?}");
@@ -275,14 +275,14 @@ async fn refused_timed_out_and_unreachable_are_told_apart() {
     let slow = a.transport.call(b.id(), SLOW, vec![], Duration::from_millis(200)).await.unwrap_err();
     assert!(matches!(slow, CallError::Timeout { .. }), "{slow:?}");
 
-    let nobody = NodeKey::generate(&KernelEntropy).id();
-    a.transport.learn(nobody, ([127, 0, 0, 1], 9).into());
-    let gone = a.transport.call(nobody, ECHO, vec![], Duration::from_millis(300)).await.unwrap_err();
+    let absent = NodeKey::generate(&KernelEntropy).id();
+    a.transport.set_peer_address(absent, ([127, 0, 0, 1], 9).into());
+    let gone = a.transport.call(absent, ECHO, vec![], Duration::from_millis(300)).await.unwrap_err();
     assert!(matches!(gone, CallError::Unreachable { .. }), "{gone:?}");
 }
 
 #[tokio::test]
-async fn a_call_that_the_peers_death_interrupts_is_of_unknown_outcome() {
+async fn peer_shutdown_fails_an_in_flight_call() {
     let (a, b) = Cluster::new().pair();
     let (transport, to) = (a.transport.clone(), b.id());
     let call = tokio::spawn(async move { transport.call(to, SLOW, vec![], 20 * SECOND).await });
@@ -301,16 +301,19 @@ async fn an_oversized_body_is_refused_on_both_sides() {
     // When a peer sends too much anyway, the other side refuses it, and the connection goes on.
     a.echo(&b, b"x").await.unwrap();
     let link = a.transport.shared.pool().ready(b.id(), Class::Control).unwrap();
-    let asked = request::ask(&link.connection, ECHO, &huge, Instant::now() + 5 * SECOND).await;
-    assert!(matches!(asked, Err(AskError::Refused(ref refusal)) if refusal.code == "request-too-large"), "{asked:?}");
+    let result = request::call(&link.connection, ECHO, &huge, Instant::now() + 5 * SECOND).await;
+    assert!(
+        matches!(result, Err(RequestError::Refused(ref refusal)) if refusal.code == "request-too-large"),
+        "{result:?}"
+    );
     assert_eq!(a.echo(&b, b"x").await.unwrap(), b"x");
 }
 
 #[tokio::test]
-async fn concurrent_dials_settle_on_the_smaller_nodes_connection() {
+async fn concurrent_dials_prefer_the_lower_node_id() {
     for _ in 0..8 {
         let (a, b) = Cluster::new().pair();
-        let many = |from: &Node, to: &Node| {
+        let call_many = |from: &Node, to: &Node| {
             let (transport, to) = (from.transport.clone(), to.id());
             let calls = (0..20).map(move |_| {
                 let transport = transport.clone();
@@ -318,9 +321,9 @@ async fn concurrent_dials_settle_on_the_smaller_nodes_connection() {
             });
             futures_util::future::try_join_all(calls)
         };
-        let (there, back) = tokio::join!(many(&a, &b), many(&b, &a));
-        there.unwrap();
-        back.unwrap();
+        let (a_to_b, b_to_a) = tokio::join!(call_many(&a, &b), call_many(&b, &a));
+        a_to_b.unwrap();
+        b_to_a.unwrap();
         let smaller = if a.id() < b.id() { &a } else { &b };
         let both = a.links_to(&b) == 2 && b.links_to(&a) == 2;
         if both {
@@ -334,16 +337,16 @@ async fn concurrent_dials_settle_on_the_smaller_nodes_connection() {
 }
 
 #[tokio::test]
-async fn another_clusters_node_is_refused_and_both_are_told_why() {
+async fn node_from_another_cluster_is_rejected_with_reason() {
     let (ours, theirs) = (Cluster::new(), Cluster::new());
-    let (a, stranger) = (ours.node(), theirs.node());
-    a.knows(&stranger);
-    stranger.knows(&a);
-    assert!(cause(a.echo(&stranger, b"x").await.unwrap_err()).contains("another cluster"));
-    assert!(cause(stranger.echo(&a, b"x").await.unwrap_err()).contains("another cluster"));
+    let (a, outsider) = (ours.node(), theirs.node());
+    a.add_peer(&outsider);
+    outsider.add_peer(&a);
+    assert!(cause(a.echo(&outsider, b"x").await.unwrap_err()).contains("another cluster"));
+    assert!(cause(outsider.echo(&a, b"x").await.unwrap_err()).contains("another cluster"));
     // The stranger now trusts this cluster's CA, but is not a member: the member refuses it.
-    stranger.trust.write().unwrap().add_ca(ours.ca.cert_der().to_vec()).unwrap();
-    let refused = cause(stranger.echo(&a, b"x").await.unwrap_err());
+    outsider.trust.write().unwrap().add_ca(ours.ca.cert_der().to_vec()).unwrap();
+    let refused = cause(outsider.echo(&a, b"x").await.unwrap_err());
     assert!(refused.contains("refused this node") && refused.contains("another cluster"), "{refused}");
     assert_eq!(a.served.load(Ordering::Relaxed), 0);
 }
@@ -353,13 +356,13 @@ async fn another_node_at_the_address_is_refused() {
     let cluster = Cluster::new();
     let (a, b) = (cluster.node(), cluster.node());
     let wanted = NodeKey::generate(&KernelEntropy).id();
-    a.transport.learn(wanted, b.addr());
+    a.transport.set_peer_address(wanted, b.addr());
     let error = cause(a.transport.call(wanted, ECHO, vec![], 5 * SECOND).await.unwrap_err());
     assert!(error.contains(&b.id().short()), "{error}");
 }
 
 #[tokio::test]
-async fn a_removed_peer_is_cut_and_cannot_come_back() {
+async fn removed_peer_is_disconnected_and_blocked() {
     let cluster = Cluster::new();
     let (a, b) = cluster.pair();
     a.echo(&b, b"x").await.unwrap();
@@ -373,27 +376,27 @@ async fn a_removed_peer_is_cut_and_cannot_come_back() {
 }
 
 #[tokio::test]
-async fn only_connections_of_members_outlast_their_ca() {
+async fn only_member_connections_survive_ca_retirement() {
     let cluster = Cluster::new();
-    let ((a, member), stranger) = (cluster.pair(), cluster.node());
-    stranger.knows(&a);
-    member.knows(&a);
+    let ((a, member), outsider) = (cluster.pair(), cluster.node());
+    outsider.add_peer(&a);
+    member.add_peer(&a);
     member.echo(&a, b"x").await.unwrap();
-    stranger.echo(&a, b"x").await.unwrap();
+    outsider.echo(&a, b"x").await.unwrap();
     a.trust.write().unwrap().set_cas(vec![Cluster::new().ca.cert_der().to_vec()]).unwrap();
     a.transport.close_untrusted(&[Peer { id: member.id(), role: Role::Voter }]);
-    eventually("the stranger is disconnected", || stranger.links_to(&a) == 0).await;
-    stranger.echo(&a, b"x").await.unwrap_err();
+    eventually("the stranger is disconnected", || outsider.links_to(&a) == 0).await;
+    outsider.echo(&a, b"x").await.unwrap_err();
     member.echo(&a, b"x").await.unwrap();
 }
 
 #[tokio::test]
-async fn an_expired_certificate_opens_renewal_only() {
+async fn expired_certificate_allows_only_renewal() {
     let cluster = Cluster::new();
     let a = cluster.node();
     let old = cluster.start(NodeKey::generate(&KernelEntropy), loopback(), CERTIFICATE_TTL + 3600 * SECOND);
-    old.knows(&a);
-    a.knows(&old);
+    old.add_peer(&a);
+    a.add_peer(&old);
     let refused = cause(old.echo(&a, b"x").await.unwrap_err());
     assert!(refused.contains("expired"), "{refused}");
     assert!(cause(a.echo(&old, b"x").await.unwrap_err()).contains("expired"));
@@ -409,20 +412,20 @@ async fn a_restarted_peer_is_noticed_at_once() {
     let cluster = Cluster::new();
     let a = cluster.node();
     // A crash is simulated by a runtime that ends with all its tasks, without a goodbye.
-    let doomed = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let peer_runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let b = {
-        let _inside = doomed.enter();
+        let _inside = peer_runtime.enter();
         cluster.node()
     };
-    a.knows(&b);
+    a.add_peer(&b);
     a.echo(&b, b"x").await.unwrap();
     let (key, addr) = (b.key.clone(), b.addr());
     drop(b);
-    doomed.shutdown_background();
+    peer_runtime.shutdown_background();
     eventually("the port is free", || HostUdp.bind(addr).is_ok()).await;
-    let again = cluster.start(key, addr, Duration::ZERO);
+    let restarted = cluster.start(key, addr, Duration::ZERO);
     let started = Instant::now();
-    while a.echo(&again, b"x").await.is_err() {
+    while a.echo(&restarted, b"x").await.is_err() {
         assert!(started.elapsed() < scaled(2 * SECOND), "the old connection is still believed in");
     }
 }
@@ -450,7 +453,7 @@ async fn streams_carry_ten_megabytes() {
 }
 
 #[tokio::test]
-async fn a_refused_stream_and_a_broken_one_are_told() {
+async fn refused_and_broken_streams_return_errors() {
     let (a, b) = Cluster::new().pair();
     let refused = a.transport.open(b.id(), Class::Session, PIPE, b"refuse me".to_vec(), deadline()).await.unwrap_err();
     assert!(matches!(refused, CallError::Refused(ref refusal) if refusal.code == "no-such-pipe"), "{refused:?}");
@@ -465,7 +468,7 @@ async fn a_refused_stream_and_a_broken_one_are_told() {
 }
 
 #[tokio::test]
-async fn streams_that_stay_open_take_nothing_from_requests() {
+async fn open_streams_do_not_starve_requests() {
     let (a, b) = Cluster::new().pair();
     let open = |class| a.transport.open(b.id(), class, SILENT, vec![], 5 * SECOND);
     let mixed = open(Class::Control).await.unwrap_err();
@@ -493,9 +496,9 @@ async fn datagrams_and_messages_arrive_with_their_sender() {
     a.transport.send_datagram(b.id(), Bytes::from(vec![5; DATAGRAM_BYTES_MAX]));
     let (from, datagram) = timeout(deadline(), datagrams.recv()).await.unwrap().unwrap();
     assert_eq!((from, datagram.len()), (a.id(), DATAGRAM_BYTES_MAX));
-    a.transport.send_uni(b.id(), NOTE, &vec![6; 300_000], deadline()).await.unwrap();
-    let (peer, note) = timeout(deadline(), b.notes.recv()).await.unwrap().unwrap();
-    assert_eq!((peer.id, note.len()), (a.id(), 300_000));
+    a.transport.send_uni(b.id(), MESSAGE, &vec![6; 300_000], deadline()).await.unwrap();
+    let (peer, message) = timeout(deadline(), b.messages.recv()).await.unwrap().unwrap();
+    assert_eq!((peer.id, message.len()), (a.id(), 300_000));
 }
 
 /// Digests of the released records: if one byte changes, the record needs a new version.
@@ -514,7 +517,7 @@ fn golden_digests_of_the_records() {
         wall_ms: 5,
         proof: vec![6; 64],
     };
-    let answer = JoinAnswer {
+    let response = JoinResponse {
         cluster: ClusterId([9; 16]),
         certificate: vec![1],
         ca: vec![2],
@@ -525,8 +528,8 @@ fn golden_digests_of_the_records() {
         wall_ms: 5,
     };
     let renewal = join::RenewRequest { public_key: key, proof: vec![6; 64] };
-    let renewed = RenewAnswer { certificate: vec![1], ca: vec![2], cas: vec![vec![2]] };
-    let frames = [wire::encode(&request), wire::encode(&answer), wire::encode(&renewal), wire::encode(&renewed)];
+    let renewed = RenewResponse { certificate: vec![1], ca: vec![2], cas: vec![vec![2]] };
+    let frames = [wire::encode(&request), wire::encode(&response), wire::encode(&renewal), wire::encode(&renewed)];
     assert_eq!(wire::decode::<JoinRequest>(&frames[0]), Ok(request));
     assert_eq!(
         frames.map(|frame| Digest::of(&frame).short()),
@@ -545,52 +548,55 @@ fn joiner() -> Joiner {
 }
 
 #[tokio::test]
-async fn a_token_admits_and_the_new_certificate_works() {
+async fn join_returns_a_valid_certificate() {
     let cluster = Cluster::new();
     let (a, key) = (cluster.node(), NodeKey::generate(&KernelEntropy));
-    let answer = join::ask(&a.seams, a.addr(), &cluster.token(), &key, joiner()).await.unwrap();
-    assert_eq!((answer.node, answer.name.as_str()), (key.id(), "n2"));
-    let credentials = Credentials::new(key, answer.certificate, answer.ca).unwrap();
+    let response = join::request_join(&a.seams, a.addr(), &cluster.token(), &key, joiner()).await.unwrap();
+    assert_eq!((response.node, response.name.as_str()), (key.id(), "n2"));
+    let credentials = Credentials::new(key, response.certificate, response.ca).unwrap();
     assert_eq!(credentials.role(), Role::Worker);
 }
 
 #[tokio::test]
-async fn a_foreign_token_is_told_before_its_secret_is_sent() {
+async fn foreign_token_fails_before_sending_the_secret() {
     let (ours, theirs) = (Cluster::new(), Cluster::new());
     let (a, key) = (ours.node(), NodeKey::generate(&KernelEntropy));
-    let error = join::ask(&a.seams, a.addr(), &theirs.token(), &key, joiner()).await.unwrap_err();
+    let error = join::request_join(&a.seams, a.addr(), &theirs.token(), &key, joiner()).await.unwrap_err();
     let JoinError::Untrusted { source, .. } = error else { panic!("{error:?}") };
     assert!(matches!(source, IdentityError::ForeignToken { .. }));
     assert!(source.to_string().contains("of another cluster"));
 }
 
 #[tokio::test]
-async fn a_join_tells_refusals_clocks_and_silence_apart() {
+async fn join_distinguishes_refusal_clock_skew_and_unreachable() {
     let cluster = Cluster::new();
     let (a, key) = (cluster.node(), NodeKey::generate(&KernelEntropy));
     let bad = JoinToken { secret: [3; 16], ..cluster.token() };
-    let refused = join::ask(&a.seams, a.addr(), &bad, &key, joiner()).await.unwrap_err();
+    let refused = join::request_join(&a.seams, a.addr(), &bad, &key, joiner()).await.unwrap_err();
     assert!(matches!(refused, JoinError::Refused(ref refusal) if refusal.code == "token-unknown"), "{refused:?}");
 
     for (by, ahead) in [(3_600, true), (-240 - 3_600, false)] {
-        let seams = Seams { clock: Arc::new(Shifted(by)), ..a.seams.clone() };
-        let clock = join::ask(&seams, a.addr(), &cluster.token(), &key, joiner()).await.unwrap_err();
+        let seams = Seams { clock: Arc::new(SkewedClock(by)), ..a.seams.clone() };
+        let clock = join::request_join(&seams, a.addr(), &cluster.token(), &key, joiner()).await.unwrap_err();
         assert!(matches!(clock, JoinError::Clock { ahead: found, .. } if found == ahead), "{by}: {clock}");
     }
-    let silent = join::ask(&a.seams, ([127, 0, 0, 1], 9).into(), &cluster.token(), &key, joiner()).await;
+    let silent = join::request_join(&a.seams, ([127, 0, 0, 1], 9).into(), &cluster.token(), &key, joiner()).await;
     assert!(matches!(silent, Err(JoinError::Unreachable { .. })));
 }
 
 #[tokio::test]
-async fn a_member_cannot_skip_the_handshakes_checks_by_the_join_protocol() {
+async fn join_protocol_does_not_serve_regular_requests() {
     let cluster = Cluster::new();
     let a = cluster.node();
     let verifier = Arc::new(tls::JoinVerifier::new(cluster.ca.fingerprint()));
     let endpoint = endpoint::bind(&a.seams, loopback(), &a.key, None).unwrap();
-    let config = endpoint::dialling(&a.seams, tls::joiner(a.seams.clock.clone(), verifier));
+    let config = endpoint::client_config(&a.seams, tls::joiner(a.seams.clock.clone(), verifier));
     let connection = endpoint.connect_with(config, a.addr(), "join.smartnode").unwrap().await.unwrap();
-    let asked = request::ask(&connection, ECHO, b"x", Instant::now() + 5 * SECOND).await;
-    assert!(matches!(asked, Err(AskError::Refused(ref refusal)) if refusal.code == "unknown-request"), "{asked:?}");
+    let result = request::call(&connection, ECHO, b"x", Instant::now() + 5 * SECOND).await;
+    assert!(
+        matches!(result, Err(RequestError::Refused(ref refusal)) if refusal.code == "unknown-request"),
+        "{result:?}"
+    );
     assert_eq!(a.served.load(Ordering::Relaxed), 0);
 }
 

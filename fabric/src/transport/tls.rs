@@ -24,39 +24,39 @@ use crate::seams::Clock;
 
 /// The wall clock seam in the form that rustls and quinn need.
 #[derive(Debug, Clone)]
-pub(super) struct Wall(pub(super) Arc<dyn Clock>);
+pub(super) struct WallClock(pub(super) Arc<dyn Clock>);
 
-impl rustls::time_provider::TimeProvider for Wall {
+impl rustls::time_provider::TimeProvider for WallClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(self.0.wall()))
     }
 }
 
-impl quinn::TimeSource for Wall {
+impl quinn::TimeSource for WallClock {
     fn now(&self) -> std::time::SystemTime {
         std::time::SystemTime::UNIX_EPOCH + self.0.wall()
     }
 }
 
 /// The certificate that this node presents. A renewal replaces it without a new endpoint.
-pub(super) struct Shown(RwLock<Arc<CertifiedKey>>);
+pub(super) struct NodeCertificate(RwLock<Arc<CertifiedKey>>);
 
-impl fmt::Debug for Shown {
+impl fmt::Debug for NodeCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Shown")
     }
 }
 
-impl Shown {
+impl NodeCertificate {
     pub(super) fn new(credentials: &Credentials) -> Self {
-        Shown(RwLock::new(Self::certified(credentials)))
+        NodeCertificate(RwLock::new(Self::certified_key(credentials)))
     }
 
     pub(super) fn replace(&self, credentials: &Credentials) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Self::certified(credentials);
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Self::certified_key(credentials);
     }
 
-    fn certified(credentials: &Credentials) -> Arc<CertifiedKey> {
+    fn certified_key(credentials: &Credentials) -> Arc<CertifiedKey> {
         let key = PrivatePkcs8KeyDer::from(credentials.key.pkcs8());
         let key = rustls::crypto::ring::sign::any_eddsa_type(&key).expect("a node key is PKCS#8 Ed25519");
         let chain = credentials.all().flat_map(|it| [&it.cert_der, &it.ca]);
@@ -68,13 +68,13 @@ impl Shown {
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for NodeCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.current())
     }
 }
 
-impl ResolvesClientCert for Shown {
+impl ResolvesClientCert for NodeCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.current())
     }
@@ -85,7 +85,7 @@ impl ResolvesClientCert for Shown {
 
 /// An error for rustls. Its reason is for people on this node, and is also sent to the peer in the close frame. Removal
 /// has its own alert, since the removed node acts on it.
-fn refused(error: IdentityError) -> rustls::Error {
+fn tls_error(error: IdentityError) -> rustls::Error {
     match error {
         IdentityError::Removed(_) => rustls::Error::InvalidCertificate(rustls::CertificateError::Revoked),
         error => rustls::Error::General(error.to_string()),
@@ -128,7 +128,7 @@ struct PeerVerifier {
     trust: SharedTrust,
     provider: Arc<CryptoProvider>,
     /// Whether an expired certificate is accepted: for renewals.
-    any_age: bool,
+    allow_expired: bool,
 }
 
 impl PeerVerifier {
@@ -149,12 +149,13 @@ impl ServerCertVerifier for PeerVerifier {
         let now = Duration::from_secs(now.as_secs());
         let trust = self.trust();
         let certificate = trust.select(certificate, chain);
-        let judged = if self.any_age { trust.verify_any_age(certificate) } else { trust.verify(certificate, now) };
-        let peer = judged.map_err(refused)?;
+        let verified =
+            if self.allow_expired { trust.verify_allow_expired(certificate) } else { trust.verify(certificate, now) };
+        let peer = verified.map_err(tls_error)?;
         let want =
-            wanted_node(&name.to_str()).ok_or_else(|| refused(IdentityError::Malformed("no node was wanted")))?;
+            wanted_node(&name.to_str()).ok_or_else(|| tls_error(IdentityError::Malformed("no node was wanted")))?;
         if peer.id != want {
-            return Err(refused(IdentityError::OtherNode { found: peer.id, want }));
+            return Err(tls_error(IdentityError::WrongNode { found: peer.id, want }));
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -176,7 +177,7 @@ impl ClientCertVerifier for PeerVerifier {
         _: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let trust = self.trust();
-        trust.verify_any_age(trust.select(certificate, chain)).map_err(refused)?;
+        trust.verify_allow_expired(trust.select(certificate, chain)).map_err(tls_error)?;
         Ok(ClientCertVerified::assertion())
     }
     signatures!();
@@ -196,7 +197,7 @@ impl JoinVerifier {
         JoinVerifier { ca, provider: provider(), fault: Mutex::default() }
     }
 
-    fn judge(&self, chain: &[CertificateDer<'_>], leaf: &[u8], now: Duration) -> Result<(), IdentityError> {
+    fn verify(&self, chain: &[CertificateDer<'_>], leaf: &[u8], now: Duration) -> Result<(), IdentityError> {
         let ([newest] | [_, _, newest]) = chain else {
             return Err(IdentityError::Malformed("the peer shows no CA"));
         };
@@ -221,7 +222,7 @@ impl ServerCertVerifier for JoinVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if let Err(error) = self.judge(chain, certificate, Duration::from_secs(now.as_secs())) {
+        if let Err(error) = self.verify(chain, certificate, Duration::from_secs(now.as_secs())) {
             let text =
                 rustls::Error::General("the token's CA is not this cluster's, or the certificate is not good".into());
             *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
@@ -254,7 +255,7 @@ impl ServerCertVerifier for AdminVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let certificate = self.trust.select(certificate, chain);
-        let peer = self.trust.verify(certificate, Duration::from_secs(now.as_secs())).map_err(refused)?;
+        let peer = self.trust.verify(certificate, Duration::from_secs(now.as_secs())).map_err(tls_error)?;
         if peer.role != Role::Voter {
             return Err(rustls::Error::General(
                 "a worker answers, which serves its own host alone: ask a voter".into(),
@@ -266,14 +267,14 @@ impl ServerCertVerifier for AdminVerifier {
 }
 
 /// The TLS configuration of the accepting side for all protocols. The protocol then decides what a client may do.
-pub(super) fn server(clock: Arc<dyn Clock>, trust: SharedTrust, shown: Arc<Shown>) -> QuicServerConfig {
+pub(super) fn server(clock: Arc<dyn Clock>, trust: SharedTrust, certificate: Arc<NodeCertificate>) -> QuicServerConfig {
     let provider = provider();
-    let verifier = Arc::new(PeerVerifier { trust, provider: provider.clone(), any_age: true });
-    let mut config = rustls::ServerConfig::builder_with_details(provider, Arc::new(Wall(clock)))
+    let verifier = Arc::new(PeerVerifier { trust, provider: provider.clone(), allow_expired: true });
+    let mut config = rustls::ServerConfig::builder_with_details(provider, Arc::new(WallClock(clock)))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring has TLS 1.3")
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(shown);
+        .with_cert_resolver(certificate);
     config.alpn_protocols = Alpn::ALL.map(|alpn| alpn.name().to_vec()).to_vec();
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
@@ -282,7 +283,7 @@ pub(super) fn server(clock: Arc<dyn Clock>, trust: SharedTrust, shown: Arc<Shown
 
 /// TLS of the admin port for other hosts. The node presents a certificate; clients present tokens, not certificates.
 pub(super) fn admin_server(clock: Arc<dyn Clock>, certificate: Arc<dyn ResolvesServerCert>) -> rustls::ServerConfig {
-    let mut config = rustls::ServerConfig::builder_with_details(provider(), Arc::new(Wall(clock)))
+    let mut config = rustls::ServerConfig::builder_with_details(provider(), Arc::new(WallClock(clock)))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring has TLS 1.3")
         .with_no_client_auth()
@@ -299,7 +300,7 @@ pub(super) fn admin_client(clock: Arc<dyn Clock>, trust: Trust) -> rustls::Clien
 }
 
 /// The same for a client that knows only the fingerprint of the CA. The node's chain has the CA itself.
-pub(super) fn admin_first_client(clock: Arc<dyn Clock>, ca: Digest) -> rustls::ClientConfig {
+pub(super) fn admin_pinned_client(clock: Arc<dyn Clock>, ca: Digest) -> rustls::ClientConfig {
     admin_client_with(clock, Arc::new(JoinVerifier::new(ca)))
 }
 
@@ -312,10 +313,15 @@ fn admin_client_with(clock: Arc<dyn Clock>, verifier: Arc<dyn ServerCertVerifier
 }
 
 /// TLS of a node that dials a peer.
-pub(super) fn client(clock: Arc<dyn Clock>, trust: SharedTrust, shown: Arc<Shown>, alpn: Alpn) -> QuicClientConfig {
-    let any_age = alpn == Alpn::Renew;
-    let verifier = Arc::new(PeerVerifier { trust, provider: provider(), any_age });
-    finish(builder(clock).with_custom_certificate_verifier(verifier).with_client_cert_resolver(shown), alpn)
+pub(super) fn client(
+    clock: Arc<dyn Clock>,
+    trust: SharedTrust,
+    certificate: Arc<NodeCertificate>,
+    alpn: Alpn,
+) -> QuicClientConfig {
+    let allow_expired = alpn == Alpn::Renew;
+    let verifier = Arc::new(PeerVerifier { trust, provider: provider(), allow_expired });
+    finish(builder(clock).with_custom_certificate_verifier(verifier).with_client_cert_resolver(certificate), alpn)
 }
 
 /// TLS of a joining node, which has no certificate yet.
@@ -324,7 +330,7 @@ pub(super) fn joiner(clock: Arc<dyn Clock>, verifier: Arc<JoinVerifier>) -> Quic
 }
 
 fn builder(clock: Arc<dyn Clock>) -> rustls::client::danger::DangerousClientConfigBuilder {
-    rustls::ClientConfig::builder_with_details(provider(), Arc::new(Wall(clock)))
+    rustls::ClientConfig::builder_with_details(provider(), Arc::new(WallClock(clock)))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring has TLS 1.3")
         .dangerous()
@@ -351,18 +357,18 @@ mod tests {
     }
 
     /// Makes a handshake in memory with a client that trusts a CA, and with one that knows its fingerprint.
-    fn shake(node: &Credentials, trusted: &CaKey) -> Result<(), rustls::Error> {
+    fn handshake(node: &Credentials, trusted: &CaKey) -> Result<(), rustls::Error> {
         let clock: Arc<dyn Clock> = Arc::new(KernelClock);
         let trust = Trust::new([trusted.cert_der().to_vec()]).unwrap();
-        let first = shake_with(node, admin_first_client(clock.clone(), trusted.fingerprint()));
-        let second = shake_with(node, admin_client(clock, trust));
+        let first = handshake_with(node, admin_pinned_client(clock.clone(), trusted.fingerprint()));
+        let second = handshake_with(node, admin_client(clock, trust));
         assert_eq!(first.is_ok(), second.is_ok());
         second
     }
 
     /// Makes a handshake in memory. Returns the client's result.
-    fn shake_with(node: &Credentials, client: rustls::ClientConfig) -> Result<(), rustls::Error> {
-        let server = admin_server(Arc::new(KernelClock), Arc::new(Shown::new(node)));
+    fn handshake_with(node: &Credentials, client: rustls::ClientConfig) -> Result<(), rustls::Error> {
+        let server = admin_server(Arc::new(KernelClock), Arc::new(NodeCertificate::new(node)));
         let mut server = rustls::ServerConnection::new(Arc::new(server))?;
         let name = ServerName::try_from("admin.smartnode").unwrap();
         let mut client = rustls::ClientConnection::new(Arc::new(client), name)?;
@@ -386,22 +392,22 @@ mod tests {
         let [old, new, other] = [(); 3].map(|()| CaKey::generate(&KernelEntropy, KernelClock.wall()));
         let mut both = node(&old, Role::Voter);
         both.next = Some(Box::new(node(&new, Role::Voter)));
-        assert!(shake(&both, &new).is_err(), "the second certificate belongs to another key");
+        assert!(handshake(&both, &new).is_err(), "the second certificate belongs to another key");
         for role in [Role::Worker, Role::Voter] {
             let second = new.issue(&both.key.public_key(), role, KernelClock.wall(), Duration::from_secs(3600));
             both.next = Some(Box::new(Credentials::new(both.key.clone(), second, new.cert_der().to_vec()).unwrap()));
-            assert_eq!(shake(&both, &new).is_ok(), role == Role::Voter);
+            assert_eq!(handshake(&both, &new).is_ok(), role == Role::Voter);
         }
-        assert_eq!(shake(&both, &old), Ok(()));
-        assert!(shake(&both, &other).is_err());
+        assert_eq!(handshake(&both, &old), Ok(()));
+        assert!(handshake(&both, &other).is_err());
     }
 
     #[test]
-    fn a_client_of_the_admin_port_takes_voters_of_its_cluster_alone() {
+    fn admin_client_accepts_only_voters_of_its_cluster() {
         let (ca, other) =
             (CaKey::generate(&KernelEntropy, KernelClock.wall()), CaKey::generate(&KernelEntropy, KernelClock.wall()));
-        assert_eq!(shake(&node(&ca, Role::Voter), &ca), Ok(()));
-        let refused = |node: &Credentials| shake(node, &ca).unwrap_err().to_string();
+        assert_eq!(handshake(&node(&ca, Role::Voter), &ca), Ok(()));
+        let refused = |node: &Credentials| handshake(node, &ca).unwrap_err().to_string();
         assert!(refused(&node(&other, Role::Voter)).contains("another cluster"));
         assert!(refused(&node(&ca, Role::Worker)).contains("worker"));
     }

@@ -10,195 +10,205 @@ use crate::fixtures::*;
 
 const ME: u8 = 1;
 
-fn goes(bytes: &[u8]) -> Ingress {
-    ingress(&populated(), node(ME), bytes)
+fn outbound(bytes: &[u8]) -> OutboundAction {
+    decide_outbound(&populated(), node(ME), bytes)
 }
 
-fn dropped(bytes: &[u8]) -> Reason {
-    match goes(bytes) {
-        Ingress::Drop(reason) => reason,
+fn drop_reason(bytes: &[u8]) -> Reason {
+    match outbound(bytes) {
+        OutboundAction::Drop(reason) => reason,
         other => panic!("it went {other:?}"),
     }
 }
 
 /// Where a frame from node 2 goes on this node.
-fn comes(bytes: &[u8]) -> Egress {
-    egress(&populated(), node(ME), from(2), bytes, bytes.len())
+fn inbound(bytes: &[u8]) -> InboundAction {
+    decide_inbound(&populated(), node(ME), origin_node(2), bytes, bytes.len())
 }
 
-fn from(n: u8) -> Sent {
-    Sent { by: node(n), epoch: 1, forwarded: false }
+fn origin_node(n: u8) -> FrameOrigin {
+    FrameOrigin { peer: node(n), epoch: 1, forwarded: false }
 }
 
 #[test]
-fn a_frame_goes_to_the_node_of_its_target_and_stays_where_that_is_here() {
+fn unicast_goes_to_the_target_node_or_stays_local() {
     let (one, two, three) = (endpoint(1, 1, 1), endpoint(2, 2, 1), endpoint(3, 1, 1));
-    assert_eq!(goes(&data(&one, &two)), Ingress::To(node(2)));
-    assert_eq!(goes(&data(&one, &three)), Ingress::Here);
+    assert_eq!(outbound(&data(&one, &two)), OutboundAction::Unicast(node(2)));
+    assert_eq!(outbound(&data(&one, &three)), OutboundAction::Local);
     let gateway = (populated().gateway(), ip("9.9.9.9"));
-    assert_eq!(goes(&udp(gateway, (one.mac, one.addresses[0]), (1, 2), b"out")), Ingress::Here);
-    assert_eq!(dropped(&udp((two.mac, two.addresses[0]), gateway, (1, 2), b"in")), Reason::Answered);
-    let nobody = (Mac([6; 6]), ip("10.0.0.77"));
-    assert_eq!(dropped(&udp(nobody, (one.mac, one.addresses[0]), (1, 2), b"")), Reason::UnknownTarget);
+    assert_eq!(outbound(&udp(gateway, (one.mac, one.addresses[0]), (1, 2), b"out")), OutboundAction::Local);
+    assert_eq!(drop_reason(&udp((two.mac, two.addresses[0]), gateway, (1, 2), b"in")), Reason::Answered);
+    let unknown = (Mac([6; 6]), ip("10.0.0.77"));
+    assert_eq!(drop_reason(&udp(unknown, (one.mac, one.addresses[0]), (1, 2), b"")), Reason::UnknownTarget);
 }
 
 #[test]
-fn a_frame_to_all_goes_to_the_nodes_that_have_machines_there() {
+fn multicast_goes_to_nodes_with_endpoints() {
     let one = endpoint(1, 1, 1);
     let mdns = udp((Mac([1, 0, 0x5e, 0, 0, 0xfb]), ip("224.0.0.251")), (one.mac, one.addresses[0]), (5353, 5353), b"?");
-    assert_eq!(goes(&mdns), Ingress::All(vec![node(2)]));
-    assert_eq!(ingress(&with([one]), node(ME), &mdns), Ingress::Here);
+    assert_eq!(outbound(&mdns), OutboundAction::Broadcast(vec![node(2)]));
+    assert_eq!(decide_outbound(&network_with([one]), node(ME), &mdns), OutboundAction::Local);
 }
 
 #[test]
-fn who_has_an_address_is_answered_here() {
+fn address_resolution_is_handled_locally() {
     let (one, two, three) = (endpoint(1, 1, 1), endpoint(2, 2, 1), endpoint(3, 1, 1));
-    let (v4, v6) = cards(&one);
-    let of = |other: &Endpoint| (cards(other).0.1, cards(other).1.1);
-    let (two_v4, two_v6) = of(&two);
-    let Ingress::Answer(answer) = goes(&arp(true, v4, two_v4)) else { panic!("no answer") };
-    assert_eq!(answer, answers::arp(v4, two_v4, two.mac));
-    let Ingress::Answer(answer) = goes(&solicit(v6, two_v6)) else { panic!("no answer") };
-    assert_eq!(answer, answers::neighbor(v6, two_v6, two.mac));
+    let (v4, v6) = nic_addresses(&one);
+    let addresses_of = |other: &Endpoint| (nic_addresses(other).0.1, nic_addresses(other).1.1);
+    let (two_v4, two_v6) = addresses_of(&two);
+    let OutboundAction::Reply(reply) = outbound(&arp(true, v4, two_v4)) else { panic!("no answer") };
+    assert_eq!(reply, replies::arp(v4, two_v4, two.mac));
+    let OutboundAction::Reply(reply) = outbound(&solicit(v6, two_v6)) else { panic!("no answer") };
+    assert_eq!(reply, replies::neighbor(v6, two_v6, two.mac));
     // Machines on this node answer for themselves.
-    let (three_v4, three_v6) = of(&three);
+    let (three_v4, three_v6) = addresses_of(&three);
     for frame in [arp(true, v4, three_v4), arp(true, v4, Ipv4Addr::new(10, 0, 0, 1)), solicit(v6, three_v6)] {
-        assert_eq!(goes(&frame), Ingress::Here);
+        assert_eq!(outbound(&frame), OutboundAction::Local);
     }
-    let nobody: (Ipv4Addr, Ipv6Addr) = ("10.0.0.200".parse().unwrap(), "fd00::200".parse().unwrap());
-    for frame in [arp(true, v4, nobody.0), solicit(v6, nobody.1)] {
-        assert_eq!(dropped(&frame), Reason::UnknownTarget);
+    let unknown: (Ipv4Addr, Ipv6Addr) = ("10.0.0.200".parse().unwrap(), "fd00::200".parse().unwrap());
+    for frame in [arp(true, v4, unknown.0), solicit(v6, unknown.1)] {
+        assert_eq!(drop_reason(&frame), Reason::UnknownTarget);
     }
     // Announcements of one's own address, and answers that nobody asked for.
     for frame in [arp(true, v4, v4.1), arp(false, v4, two_v4), solicit(v6, v6.1)] {
-        assert_eq!(dropped(&frame), Reason::Answered);
+        assert_eq!(drop_reason(&frame), Reason::Answered);
     }
     // An answer to a machine here is delivered.
     for target in [three.mac, populated().gateway()] {
-        let mut answer = arp(false, v4, three_v4);
-        answer[..6].copy_from_slice(&target.0);
-        assert_eq!(goes(&answer), Ingress::Here);
+        let mut reply = arp(false, v4, three_v4);
+        reply[..6].copy_from_slice(&target.0);
+        assert_eq!(outbound(&reply), OutboundAction::Local);
     }
 }
 
 #[test]
-fn the_gateway_is_told_where_machines_of_other_nodes_are() {
-    let (two, three) = (cards(&endpoint(2, 2, 1)), cards(&endpoint(3, 1, 1)));
+fn gateway_resolves_remote_machines() {
+    let (two, three) = (nic_addresses(&endpoint(2, 2, 1)), nic_addresses(&endpoint(3, 1, 1)));
     let gateway = populated().gateway();
     let (v4, v6) = ((gateway, Ipv4Addr::new(10, 0, 0, 1)), (gateway, gateway.link_local()));
-    assert_eq!(goes(&arp(true, v4, two.0.1)), Ingress::Answer(answers::arp(v4, two.0.1, two.0.0)));
-    assert_eq!(goes(&solicit(v6, two.1.1)), Ingress::Answer(answers::neighbor(v6, two.1.1, two.1.0)));
+    assert_eq!(outbound(&arp(true, v4, two.0.1)), OutboundAction::Reply(replies::arp(v4, two.0.1, two.0.0)));
+    assert_eq!(outbound(&solicit(v6, two.1.1)), OutboundAction::Reply(replies::neighbor(v6, two.1.1, two.1.0)));
     for frame in [arp(true, v4, three.0.1), solicit(v6, three.1.1), arp(false, v4, two.0.1)] {
-        assert_eq!(dropped(&frame), Reason::Answered, "machines here answer for themselves");
+        assert_eq!(drop_reason(&frame), Reason::Answered, "machines here answer for themselves");
     }
 }
 
 #[test]
-fn the_address_of_a_service_is_here_on_every_node() {
+fn service_address_is_local_on_every_node() {
     let mut network = network();
     network.services = [ip("10.0.0.200"), ip("fd00::200")].into();
     network.replace(1, vec![endpoint(1, 1, 1), endpoint(2, 2, 1)]).unwrap();
     for n in [1, 2] {
-        let (v4, v6) = cards(&endpoint(n, n, 1));
+        let (v4, v6) = nic_addresses(&endpoint(n, n, 1));
         for frame in [arp(true, v4, Ipv4Addr::new(10, 0, 0, 200)), solicit(v6, "fd00::200".parse().unwrap())] {
-            assert_eq!(ingress(&network, node(n), &frame), Ingress::Here);
+            assert_eq!(decide_outbound(&network, node(n), &frame), OutboundAction::Local);
         }
     }
 }
 
 #[test]
-fn whoever_tries_an_address_before_taking_it_is_told_that_it_is_taken() {
+fn duplicate_address_probe_gets_a_reply() {
     let (one, two) = (endpoint(1, 1, 1), endpoint(2, 2, 1));
-    let two_v6 = cards(&two).1.1;
+    let two_v6 = nic_addresses(&two).1.1;
     let probe = solicit((one.mac, Ipv6Addr::UNSPECIFIED), two_v6);
-    let Ingress::Answer(answer) = goes(&probe) else { panic!("no answer") };
-    assert_eq!(answer, answers::neighbor((one.mac, Ipv6Addr::UNSPECIFIED), two_v6, two.mac));
-    let probe = arp(true, (one.mac, Ipv4Addr::UNSPECIFIED), cards(&two).0.1);
-    assert!(matches!(goes(&probe), Ingress::Answer(_)));
+    let OutboundAction::Reply(reply) = outbound(&probe) else { panic!("no answer") };
+    assert_eq!(reply, replies::neighbor((one.mac, Ipv6Addr::UNSPECIFIED), two_v6, two.mac));
+    let probe = arp(true, (one.mac, Ipv4Addr::UNSPECIFIED), nic_addresses(&two).0.1);
+    assert!(matches!(outbound(&probe), OutboundAction::Reply(_)));
 }
 
 #[test]
-fn addresses_and_routers_are_told_by_the_network() {
+fn dhcp_and_router_discovery_are_handled_locally() {
     let one = endpoint(1, 1, 1);
-    assert!(matches!(goes(&dhcp(&one, DhcpMessageType::Discover, None)), Ingress::Answer(_)));
-    assert_eq!(dropped(&dhcp(&one, DhcpMessageType::Release, None)), Reason::Answered);
-    assert!(matches!(goes(&router_solicit(cards(&one).1)), Ingress::Answer(_)));
-    assert!(matches!(goes(&router_solicit((one.mac, Ipv6Addr::UNSPECIFIED))), Ingress::Answer(_)));
-    let own = cards(&one).1;
+    assert!(matches!(outbound(&dhcp(&one, DhcpMessageType::Discover, None)), OutboundAction::Reply(_)));
+    assert_eq!(drop_reason(&dhcp(&one, DhcpMessageType::Release, None)), Reason::Answered);
+    assert!(matches!(outbound(&router_solicit(nic_addresses(&one).1)), OutboundAction::Reply(_)));
+    assert!(matches!(outbound(&router_solicit((one.mac, Ipv6Addr::UNSPECIFIED))), OutboundAction::Reply(_)));
+    let own = nic_addresses(&one).1;
     for kind in [130, 131, 132, 143] {
         for source in [own.1, Ipv6Addr::UNSPECIFIED, one.mac.link_local()] {
-            assert_eq!(dropped(&groups((one.mac, source), kind)), Reason::Answered);
+            assert_eq!(drop_reason(&mld((one.mac, source), kind)), Reason::Answered);
         }
     }
     let mut igmp = data(&one, &endpoint(2, 2, 1));
     igmp[23] = IpProtocol::Igmp.into();
-    assert_eq!(dropped(&igmp), Reason::Answered);
+    assert_eq!(drop_reason(&igmp), Reason::Answered);
 }
 
 #[test]
-fn a_link_local_address_of_ones_own_making_may_ask_and_no_more() {
+fn self_generated_link_local_address_allows_only_discovery() {
     let (one, two) = (endpoint(1, 1, 1), endpoint(2, 2, 1));
-    let made: Ipv6Addr = "fe80::1234:5678:9abc:def0".parse().unwrap();
-    assert!(matches!(goes(&router_solicit((one.mac, made))), Ingress::Answer(_)));
-    assert!(matches!(goes(&solicit((one.mac, made), cards(&two).1.1)), Ingress::Answer(_)));
+    let generated: Ipv6Addr = "fe80::1234:5678:9abc:def0".parse().unwrap();
+    assert!(matches!(outbound(&router_solicit((one.mac, generated))), OutboundAction::Reply(_)));
+    assert!(matches!(outbound(&solicit((one.mac, generated), nic_addresses(&two).1.1)), OutboundAction::Reply(_)));
     let gateway = populated().gateway().link_local();
     for taken in [two.mac.link_local(), gateway] {
-        assert_eq!(dropped(&router_solicit((one.mac, taken))), Reason::SpoofedAddress);
+        assert_eq!(drop_reason(&router_solicit((one.mac, taken))), Reason::SpoofedAddress);
     }
-    let sent = udp((two.mac, two.addresses[1]), (one.mac, made.into()), (1, 2), b"");
-    assert_eq!(dropped(&sent), Reason::SpoofedAddress);
+    let frame = udp((two.mac, two.addresses[1]), (one.mac, generated.into()), (1, 2), b"");
+    assert_eq!(drop_reason(&frame), Reason::SpoofedAddress);
 }
 
 #[test]
-fn packets_that_were_cut_go_where_whole_ones_go() {
+fn fragments_are_forwarded_like_whole_packets() {
     let (one, two) = (endpoint(1, 1, 1), endpoint(2, 2, 1));
-    let cut = |flags: u16, ports: (u16, u16), bytes: usize| {
+    let fragment = |flags: u16, ports: (u16, u16), bytes: usize| {
         let mut frame = udp((two.mac, two.addresses[0]), (one.mac, one.addresses[0]), ports, &vec![7; bytes]);
         frame[20..22].copy_from_slice(&flags.to_be_bytes());
-        goes(&frame)
+        outbound(&frame)
     };
-    const MORE: u16 = 0x2000;
-    assert_eq!(cut(MORE, (1, 2), 64), Ingress::To(node(2)));
-    assert_eq!(cut(185, (1, 68), 64), Ingress::To(node(2)), "no ports are there, whatever the bytes say");
-    assert_eq!(cut(MORE, (1, 68), 64), Ingress::Drop(Reason::RogueService));
-    assert_eq!(cut(MORE, (68, 67), 64), Ingress::Drop(Reason::Malformed));
+    const MORE_FRAGMENTS: u16 = 0x2000;
+    assert_eq!(fragment(MORE_FRAGMENTS, (1, 2), 64), OutboundAction::Unicast(node(2)));
+    assert_eq!(
+        fragment(185, (1, 68), 64),
+        OutboundAction::Unicast(node(2)),
+        "no ports are there, whatever the bytes say"
+    );
+    assert_eq!(fragment(MORE_FRAGMENTS, (1, 68), 64), OutboundAction::Drop(Reason::RogueService));
+    assert_eq!(fragment(MORE_FRAGMENTS, (68, 67), 64), OutboundAction::Drop(Reason::Malformed));
     // IPv6: after a fragment header, and after an authentication header.
     let mut frame = udp((two.mac, two.addresses[1]), (one.mac, one.addresses[1]), (1, 2), &[7; 64]);
     let udp_bytes = frame.split_off(54);
-    let behind = |next: u8, header: &[u8]| {
+    let with_header = |next: u8, header: &[u8]| {
         let mut frame = frame.clone();
         frame[20] = next;
         frame[19] += header.len() as u8;
         frame.extend_from_slice(header);
         frame.extend_from_slice(&udp_bytes);
-        goes(&frame)
+        outbound(&frame)
     };
     let udp = IpProtocol::Udp.into();
-    assert_eq!(behind(44, &[udp, 0, 0, 1, 0, 0, 0, 9]), Ingress::To(node(2)));
-    assert_eq!(behind(44, &[udp, 0, 1, 0, 0, 0, 0, 9]), Ingress::To(node(2)));
-    assert_eq!(behind(51, &[udp, 1, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2]), Ingress::To(node(2)));
+    assert_eq!(with_header(44, &[udp, 0, 0, 1, 0, 0, 0, 9]), OutboundAction::Unicast(node(2)));
+    assert_eq!(with_header(44, &[udp, 0, 1, 0, 0, 0, 0, 9]), OutboundAction::Unicast(node(2)));
+    assert_eq!(with_header(51, &[udp, 1, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2]), OutboundAction::Unicast(node(2)));
     let long: Vec<u8> = [[60u8, 0, 1, 4, 0, 0, 0, 0]; 9].concat();
-    assert_eq!(behind(60, &long), Ingress::Drop(Reason::Malformed), "a chain without an end");
+    assert_eq!(with_header(60, &long), OutboundAction::Drop(Reason::Malformed), "a chain without an end");
 }
 
 #[test]
-fn a_frame_is_judged_by_its_first_piece() {
+fn frame_is_validated_from_its_first_chunk() {
     let (one, two) = (endpoint(1, 1, 1), endpoint(2, 2, 1));
-    let whole = train(false, &[7; 20_000], 1_300);
+    let whole = gso_frame(false, &[7; 20_000], 1_300);
     let inner = &whole[crate::vnet::VNET_BYTES..];
-    let judged = |head: &[u8]| {
-        egress(&populated(), node(2), Sent { by: node(1), epoch: 1, forwarded: false }, head, inner.len())
+    let decide = |head: &[u8]| {
+        decide_inbound(
+            &populated(),
+            node(2),
+            FrameOrigin { peer: node(1), epoch: 1, forwarded: false },
+            head,
+            inner.len(),
+        )
     };
-    assert_eq!(judged(&inner[..1_300]), Egress::Deliver);
-    assert_eq!(judged(&inner[..33]), Egress::Drop(Reason::Malformed));
-    let short = egress(&populated(), node(ME), from(2), &data(&two, &one), 30);
-    assert_eq!(short, Egress::Drop(Reason::Malformed));
+    assert_eq!(decide(&inner[..1_300]), InboundAction::Deliver);
+    assert_eq!(decide(&inner[..33]), InboundAction::Drop(Reason::Malformed));
+    let short = decide_inbound(&populated(), node(ME), origin_node(2), &data(&two, &one), 30);
+    assert_eq!(short, InboundAction::Drop(Reason::Malformed));
 }
 
 #[test]
-fn a_machine_that_borrows_an_address_is_not_heard() {
+fn spoofed_source_addresses_are_dropped() {
     let (one, two) = (endpoint(1, 1, 1), endpoint(2, 2, 1));
-    let (own, other) = (cards(&one), cards(&two));
+    let (own, other) = (nic_addresses(&one), nic_addresses(&two));
     let target = (two.mac, two.addresses[0]);
     let spoofs = [
         (udp(target, (two.mac, two.addresses[0]), (1, 2), b""), Reason::NotOwner),
@@ -211,31 +221,31 @@ fn a_machine_that_borrows_an_address_is_not_heard() {
         (solicit((one.mac, other.1.1), own.1.1), Reason::SpoofedAddress),
     ];
     for (frame, reason) in spoofs {
-        assert_eq!(dropped(&frame), reason);
+        assert_eq!(drop_reason(&frame), reason);
     }
     // The frame's source address is right, but the one in its payload is not.
     let mut inside = arp(true, own.0, other.0.1);
     inside[22..28].copy_from_slice(&two.mac.0);
-    assert_eq!(dropped(&inside), Reason::SpoofedMac);
+    assert_eq!(drop_reason(&inside), Reason::SpoofedMac);
     let advert = |target_addr, lladdr: Mac| {
         let lladdr = Some(smoltcp::wire::RawHardwareAddress::from_bytes(&lladdr.0));
         let flags = NdiscNeighborFlags::OVERRIDE;
-        answers::discovery(other.1, own.1, NdiscRepr::NeighborAdvert { flags, target_addr, lladdr })
+        replies::discovery(other.1, own.1, NdiscRepr::NeighborAdvert { flags, target_addr, lladdr })
     };
-    assert_eq!(dropped(&advert(other.1.1, one.mac)), Reason::SpoofedAddress);
-    assert_eq!(dropped(&advert(own.1.1, two.mac)), Reason::SpoofedMac);
-    assert_eq!(dropped(&advert(own.1.1, one.mac)), Reason::Answered);
+    assert_eq!(drop_reason(&advert(other.1.1, one.mac)), Reason::SpoofedAddress);
+    assert_eq!(drop_reason(&advert(own.1.1, two.mac)), Reason::SpoofedMac);
+    assert_eq!(drop_reason(&advert(own.1.1, one.mac)), Reason::Answered);
 }
 
 #[test]
-fn no_machine_plays_the_network() {
+fn rogue_dhcp_servers_and_routers_are_dropped() {
     let (one, two) = (endpoint(1, 1, 1), endpoint(2, 2, 1));
-    let (own, other) = (cards(&one), cards(&two));
+    let (own, other) = (nic_addresses(&one), nic_addresses(&two));
     let source = (one.mac, one.addresses[0]);
     let server = udp((Mac::BROADCAST, ip("255.255.255.255")), source, (67, 68), b"take this");
-    assert_eq!(dropped(&server), Reason::RogueService);
+    assert_eq!(drop_reason(&server), Reason::RogueService);
     let server = udp((two.mac, two.addresses[1]), (one.mac, one.addresses[1]), (547, 546), b"take this");
-    assert_eq!(dropped(&server), Reason::RogueService);
+    assert_eq!(drop_reason(&server), Reason::RogueService);
     let advert = NdiscRepr::RouterAdvert {
         hop_limit: 64,
         flags: NdiscRouterFlags::empty(),
@@ -246,35 +256,35 @@ fn no_machine_plays_the_network() {
         mtu: None,
         prefix_info: None,
     };
-    let advert = answers::discovery(other.1, own.1, advert);
-    assert_eq!(dropped(&advert), Reason::RogueService);
+    let advert = replies::discovery(other.1, own.1, advert);
+    assert_eq!(drop_reason(&advert), Reason::RogueService);
     // After a header of options, past which a simple switch would not look (RFC 7113).
     let mut hidden = advert[..54].to_vec();
     hidden[20] = IpProtocol::Ipv6Opts.into();
     hidden[19] += 8;
     hidden.extend_from_slice(&[IpProtocol::Icmpv6.into(), 0, 1, 4, 0, 0, 0, 0]);
     hidden.extend_from_slice(&advert[54..]);
-    assert_eq!(dropped(&hidden), Reason::RogueService);
+    assert_eq!(drop_reason(&hidden), Reason::RogueService);
     // In the first of two fragments.
-    let mut cut = advert[..54].to_vec();
-    cut[20] = IpProtocol::Ipv6Frag.into();
-    cut[19] += 8;
-    cut.extend_from_slice(&[IpProtocol::Icmpv6.into(), 0, 0, 1, 0, 0, 0, 9]);
-    cut.extend_from_slice(&advert[54..]);
-    assert_eq!(dropped(&cut), Reason::Malformed);
+    let mut fragment = advert[..54].to_vec();
+    fragment[20] = IpProtocol::Ipv6Frag.into();
+    fragment[19] += 8;
+    fragment.extend_from_slice(&[IpProtocol::Icmpv6.into(), 0, 0, 1, 0, 0, 0, 9]);
+    fragment.extend_from_slice(&advert[54..]);
+    assert_eq!(drop_reason(&fragment), Reason::Malformed);
     // A hop limit below 255: it passed a router.
     let mut far = solicit(own.1, other.1.1);
     far[21] = 64;
-    assert_eq!(dropped(&far), Reason::Malformed);
+    assert_eq!(drop_reason(&far), Reason::Malformed);
 }
 
 #[test]
-fn other_protocols_and_tags_stay_out() {
+fn vlan_tags_and_unknown_protocols_are_dropped() {
     let (one, two) = (endpoint(1, 1, 1), endpoint(2, 2, 1));
     let other = |ethertype: u16| {
         let mut frame = data(&one, &two);
         frame[12..14].copy_from_slice(&ethertype.to_be_bytes());
-        dropped(&frame)
+        drop_reason(&frame)
     };
     assert_eq!(other(0x8100), Reason::Tagged);
     assert_eq!(other(0x88a8), Reason::Tagged);
@@ -282,28 +292,28 @@ fn other_protocols_and_tags_stay_out() {
 }
 
 #[test]
-fn a_frame_from_elsewhere_counts_by_its_senders_owner_and_epoch() {
+fn inbound_frame_requires_matching_owner_and_epoch() {
     let (one, two) = (endpoint(1, 1, 1), endpoint(2, 2, 1));
     let frame = data(&two, &one);
-    assert_eq!(comes(&frame), Egress::Deliver);
-    let judged = |sent| egress(&populated(), node(ME), sent, &frame, frame.len());
-    assert_eq!(judged(from(3)), Egress::Drop(Reason::NotOwner));
-    assert_eq!(judged(Sent { epoch: 0, ..from(2) }), Egress::Drop(Reason::StaleEpoch));
-    assert_eq!(judged(Sent { epoch: 2, ..from(2) }), Egress::Drop(Reason::NewerEpoch));
+    assert_eq!(inbound(&frame), InboundAction::Deliver);
+    let decide = |origin| decide_inbound(&populated(), node(ME), origin, &frame, frame.len());
+    assert_eq!(decide(origin_node(3)), InboundAction::Drop(Reason::NotOwner));
+    assert_eq!(decide(FrameOrigin { epoch: 0, ..origin_node(2) }), InboundAction::Drop(Reason::StaleEpoch));
+    assert_eq!(decide(FrameOrigin { epoch: 2, ..origin_node(2) }), InboundAction::Drop(Reason::NewerEpoch));
     let spoofed = udp((one.mac, one.addresses[0]), (two.mac, ip("10.0.0.13")), (1, 2), b"");
-    assert_eq!(comes(&spoofed), Egress::Drop(Reason::SpoofedAddress));
-    let stranger = udp((one.mac, one.addresses[0]), (Mac([6; 6]), two.addresses[0]), (1, 2), b"");
-    assert_eq!(comes(&stranger), Egress::Drop(Reason::NotOwner));
-    let to_nobody = udp((Mac([6; 6]), one.addresses[0]), (two.mac, two.addresses[0]), (1, 2), b"");
-    assert_eq!(comes(&to_nobody), Egress::Drop(Reason::UnknownTarget));
-    let to_all = udp((Mac::BROADCAST, ip("10.0.0.255")), (two.mac, two.addresses[0]), (1, 2), b"");
-    assert_eq!(comes(&to_all), Egress::Deliver);
+    assert_eq!(inbound(&spoofed), InboundAction::Drop(Reason::SpoofedAddress));
+    let unknown_source = udp((one.mac, one.addresses[0]), (Mac([6; 6]), two.addresses[0]), (1, 2), b"");
+    assert_eq!(inbound(&unknown_source), InboundAction::Drop(Reason::NotOwner));
+    let unknown_target = udp((Mac([6; 6]), one.addresses[0]), (two.mac, two.addresses[0]), (1, 2), b"");
+    assert_eq!(inbound(&unknown_target), InboundAction::Drop(Reason::UnknownTarget));
+    let broadcast = udp((Mac::BROADCAST, ip("10.0.0.255")), (two.mac, two.addresses[0]), (1, 2), b"");
+    assert_eq!(inbound(&broadcast), InboundAction::Deliver);
 }
 
 #[test]
-fn what_the_senders_own_node_answers_comes_from_nowhere_else() {
+fn inbound_discovery_and_dhcp_are_dropped() {
     let (one, two) = (endpoint(1, 1, 1), endpoint(2, 2, 1));
-    let (own, other) = (cards(&one), cards(&two));
+    let (own, other) = (nic_addresses(&one), nic_addresses(&two));
     for frame in [
         arp(true, other.0, own.0.1),
         arp(false, other.0, own.0.1),
@@ -311,52 +321,63 @@ fn what_the_senders_own_node_answers_comes_from_nowhere_else() {
         router_solicit(other.1),
         dhcp(&two, DhcpMessageType::Discover, None),
     ] {
-        assert_eq!(comes(&frame), Egress::Drop(Reason::Answered));
+        assert_eq!(inbound(&frame), InboundAction::Drop(Reason::Answered));
     }
 }
 
 #[test]
-fn a_frame_follows_a_machine_that_has_moved_once() {
+fn frame_to_moved_machine_is_forwarded_once() {
     let (one, two) = (endpoint(1, 1, 1), endpoint(2, 2, 1));
     let frame = data(&two, &one);
-    let gone_to = |at: u8| {
+    let moved_to = |at: u8| {
         let moved = Endpoint { node: node(at), epoch: 2, previous: Some(node(1)), ..one.clone() };
-        with([moved, two.clone()])
+        network_with([moved, two.clone()])
     };
-    let judged = |network: &Network, me: u8, sent: Sent| egress(network, node(me), sent, &frame, frame.len());
+    let decide =
+        |network: &Network, me: u8, origin: FrameOrigin| decide_inbound(network, node(me), origin, &frame, frame.len());
     // Machine 1 has moved from node 1 to node 3.
-    let here = gone_to(3);
-    assert_eq!(judged(&here, 1, from(2)), Egress::Forward(node(3)));
-    let after = Sent { by: node(1), epoch: 1, forwarded: true };
-    assert_eq!(judged(&here, 3, after), Egress::Deliver);
+    let after_move = moved_to(3);
+    assert_eq!(decide(&after_move, 1, origin_node(2)), InboundAction::Forward(node(3)));
+    let after = FrameOrigin { peer: node(1), epoch: 1, forwarded: true };
+    assert_eq!(decide(&after_move, 3, after), InboundAction::Deliver);
     // It is dropped when another node forwards it, on a node where the target never was, or when it would go in a circle.
-    assert_eq!(judged(&here, 3, Sent { by: node(4), ..after }), Egress::Drop(Reason::NotOwner));
-    assert_eq!(judged(&here, 4, from(2)), Egress::Drop(Reason::NotHere));
-    assert_eq!(judged(&here, 1, Sent { forwarded: true, ..from(2) }), Egress::Drop(Reason::NotOwner));
-    assert_eq!(judged(&gone_to(2), 1, from(2)), Egress::Drop(Reason::NotHere));
+    assert_eq!(decide(&after_move, 3, FrameOrigin { peer: node(4), ..after }), InboundAction::Drop(Reason::NotOwner));
+    assert_eq!(decide(&after_move, 4, origin_node(2)), InboundAction::Drop(Reason::NotHere));
+    assert_eq!(
+        decide(&after_move, 1, FrameOrigin { forwarded: true, ..origin_node(2) }),
+        InboundAction::Drop(Reason::NotOwner)
+    );
+    assert_eq!(decide(&moved_to(2), 1, origin_node(2)), InboundAction::Drop(Reason::NotHere));
 }
 
 #[test]
-fn a_route_carries_packets_between_endpoints_that_both_networks_know() {
-    let (mut network, one, far) = (populated(), endpoint(1, 1, 1), ip("10.5.0.7"));
-    let distant = Distant { vni: fabric::model::Vni::new(5).unwrap(), mac: Mac([6; 6]), node: node(2), epoch: 1 };
-    let leaves = |network: &Network, from| ingress(network, node(ME), &udp((ROUTER, far), from, (1, 2), b""));
-    let enters = |network: &Network, sent, (to, from)| {
+fn routing_requires_endpoints_known_to_both_networks() {
+    let (mut network, one, remote_ip) = (populated(), endpoint(1, 1, 1), ip("10.5.0.7"));
+    let remote = RoutedEndpoint { vni: fabric::model::Vni::new(5).unwrap(), mac: Mac([6; 6]), node: node(2), epoch: 1 };
+    let send =
+        |network: &Network, from| decide_outbound(network, node(ME), &udp((ROUTER, remote_ip), from, (1, 2), b""));
+    let receive = |network: &Network, origin, (to, from)| {
         let bytes = udp((one.mac, to), (ROUTER, from), (1, 2), b"");
-        egress(network, node(ME), sent, &bytes, bytes.len())
+        decide_inbound(network, node(ME), origin, &bytes, bytes.len())
     };
     let (own, gateway) = (one.addresses[0], network.gateway());
-    assert_eq!(leaves(&network, (gateway, own)), Ingress::Drop(Reason::UnknownTarget));
-    assert_eq!(enters(&network, from(2), (own, far)), Egress::Drop(Reason::NotOwner));
-    network.routes.endpoints.insert(far, distant);
+    assert_eq!(send(&network, (gateway, own)), OutboundAction::Drop(Reason::UnknownTarget));
+    assert_eq!(receive(&network, origin_node(2), (own, remote_ip)), InboundAction::Drop(Reason::NotOwner));
+    network.routes.endpoints.insert(remote_ip, remote);
     assert_eq!(
-        [gateway, one.mac].map(|mac| leaves(&network, (mac, own))),
-        [(); 2].map(|()| Ingress::Routed(distant, 1))
+        [gateway, one.mac].map(|mac| send(&network, (mac, own))),
+        [(); 2].map(|()| OutboundAction::Routed(remote, 1))
     );
-    assert_eq!(leaves(&network, (endpoint(3, 1, 1).mac, own)), Ingress::Drop(Reason::SpoofedAddress));
-    assert_eq!(leaves(&network, (gateway, endpoint(2, 2, 1).addresses[0])), Ingress::Drop(Reason::NotOwner));
-    assert_eq!(enters(&network, from(2), (own, far)), Egress::Deliver);
-    assert_eq!(enters(&network, from(3), (own, far)), Egress::Drop(Reason::NotOwner));
-    assert_eq!(enters(&network, Sent { epoch: 0, ..from(2) }, (own, far)), Egress::Drop(Reason::StaleEpoch));
-    assert_eq!(enters(&network, from(2), (ip("127.0.0.1"), far)), Egress::Drop(Reason::UnknownTarget));
+    assert_eq!(send(&network, (endpoint(3, 1, 1).mac, own)), OutboundAction::Drop(Reason::SpoofedAddress));
+    assert_eq!(send(&network, (gateway, endpoint(2, 2, 1).addresses[0])), OutboundAction::Drop(Reason::NotOwner));
+    assert_eq!(receive(&network, origin_node(2), (own, remote_ip)), InboundAction::Deliver);
+    assert_eq!(receive(&network, origin_node(3), (own, remote_ip)), InboundAction::Drop(Reason::NotOwner));
+    assert_eq!(
+        receive(&network, FrameOrigin { epoch: 0, ..origin_node(2) }, (own, remote_ip)),
+        InboundAction::Drop(Reason::StaleEpoch)
+    );
+    assert_eq!(
+        receive(&network, origin_node(2), (ip("127.0.0.1"), remote_ip)),
+        InboundAction::Drop(Reason::UnknownTarget)
+    );
 }

@@ -9,14 +9,14 @@ const QUANTUM_BYTES: usize = 16 * 1024;
 /// Each frame costs as much time as this many bytes, in addition to its own: about 20 us, while large frames take 0.7 s per
 /// Gbit (`make bench-overlay`). Counted by bytes alone, a flood of small packets left 3 % of its rate to another tenant's
 /// TCP stream.
-const FRAME_BYTES: usize = 4 * 1024;
+const FRAME_OVERHEAD_BYTES: usize = 4 * 1024;
 
 /// Items of several keys, queued in order for each key.
 #[derive(Debug)]
-pub struct Fair<K, T> {
+pub struct FairQueue<K, T> {
     queues: BTreeMap<K, Queue<T>>,
     /// Keys with items, in the order of their turns.
-    turns: VecDeque<K>,
+    rotation: VecDeque<K>,
     /// Bytes of all items.
     bytes: usize,
 }
@@ -29,17 +29,17 @@ struct Queue<T> {
     bytes: usize,
 }
 
-impl<K: Copy + Ord, T> Default for Fair<K, T> {
+impl<K: Copy + Ord, T> Default for FairQueue<K, T> {
     fn default() -> Self {
-        Fair { queues: BTreeMap::new(), turns: VecDeque::new(), bytes: 0 }
+        FairQueue { queues: BTreeMap::new(), rotation: VecDeque::new(), bytes: 0 }
     }
 }
 
-impl<K: Copy + Ord, T> Fair<K, T> {
+impl<K: Copy + Ord, T> FairQueue<K, T> {
     /// Adds an item of so many bytes. The caller limits how many wait.
     pub fn push(&mut self, key: K, bytes: usize, item: T) {
         let queue = self.queues.entry(key).or_insert_with(|| {
-            self.turns.push_back(key);
+            self.rotation.push_back(key);
             Queue { items: VecDeque::new(), credit: QUANTUM_BYTES, bytes: 0 }
         });
         queue.items.push_back((bytes, item));
@@ -50,13 +50,13 @@ impl<K: Copy + Ord, T> Fair<K, T> {
     /// Removes and returns the next item.
     pub fn pop(&mut self) -> Option<T> {
         loop {
-            let key = *self.turns.front()?;
+            let key = *self.rotation.front()?;
             let queue = self.queues.get_mut(&key)?;
             let bytes = queue.items.front().map(|(bytes, _)| *bytes)?;
-            let cost = bytes + FRAME_BYTES;
-            if queue.credit < cost && self.turns.len() > 1 {
+            let cost = bytes + FRAME_OVERHEAD_BYTES;
+            if queue.credit < cost && self.rotation.len() > 1 {
                 queue.credit += QUANTUM_BYTES;
-                self.turns.rotate_left(1);
+                self.rotation.rotate_left(1);
                 continue;
             }
             queue.credit = queue.credit.saturating_sub(cost);
@@ -66,7 +66,7 @@ impl<K: Copy + Ord, T> Fair<K, T> {
             if queue.items.is_empty() {
                 // A queue that ran empty saves up no credit.
                 self.queues.remove(&key);
-                self.turns.pop_front();
+                self.rotation.pop_front();
             }
             return Some(item);
         }
@@ -79,7 +79,7 @@ impl<K: Copy + Ord, T> Fair<K, T> {
 
     /// Whether no item is queued.
     pub fn is_empty(&self) -> bool {
-        self.turns.is_empty()
+        self.rotation.is_empty()
     }
 }
 
@@ -90,8 +90,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_floods_takes_nothing_from_the_others() {
-        let mut fair = Fair::default();
+    fn flooding_key_does_not_starve_others() {
+        let mut fair = FairQueue::default();
         (0..100).for_each(|_| fair.push('f', 64_000, 'f'));
         (0..40).for_each(|_| fair.push('s', 1_000, 's'));
         let order: String = std::iter::from_fn(|| fair.pop()).collect();
@@ -101,8 +101,8 @@ mod tests {
     }
 
     #[test]
-    fn small_frames_count_for_the_time_they_take() {
-        let mut fair = Fair::default();
+    fn small_frames_are_charged_per_frame_overhead() {
+        let mut fair = FairQueue::default();
         (0..1_000).for_each(|_| fair.push('f', 100, 'f'));
         (0..10).for_each(|_| fair.push('s', 64_000, 's'));
         let order: String = std::iter::from_fn(|| fair.pop()).collect();
@@ -115,14 +115,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_come_out_each_key_in_its_order(items in prop::collection::vec((0_u8..4, 1_usize..70_000), 0..200)) {
-            let mut fair = Fair::default();
+        fn all_items_are_dequeued_in_per_key_order(items in prop::collection::vec((0_u8..4, 1_usize..70_000), 0..200)) {
+            let mut fair = FairQueue::default();
             items.iter().enumerate().for_each(|(at, (key, bytes))| fair.push(*key, *bytes, (*key, at)));
             let out: Vec<(u8, usize)> = std::iter::from_fn(|| fair.pop()).collect();
             prop_assert_eq!(out.len(), items.len());
             for key in 0..4 {
-                let of: Vec<usize> = out.iter().filter(|(it, _)| *it == key).map(|(_, at)| *at).collect();
-                prop_assert!(of.is_sorted());
+                let indexes: Vec<usize> = out.iter().filter(|(it, _)| *it == key).map(|(_, at)| *at).collect();
+                prop_assert!(indexes.is_sorted());
             }
             prop_assert!(fair.is_empty());
             prop_assert_eq!(fair.bytes(0), (0, 0));

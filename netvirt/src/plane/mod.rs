@@ -7,8 +7,8 @@
 //! full, frames for that peer are dropped, and those for others are not held up.
 
 mod fair;
-mod health;
 mod lane;
+mod loss;
 mod rate;
 mod receive;
 
@@ -26,15 +26,17 @@ use fabric::model::{Mac, Vni};
 use fabric::rpc::BoxFuture;
 use fabric::seams::Clock;
 use fabric::transport::Transport;
-use fabric::transport::data::{DataPath, DataService, DataTaker, PathState};
+use fabric::transport::data::{DataPath, DataService, DatagramHandler, PathState};
 
 use self::lane::{Lane, Outgoing};
-use self::rate::Bucket;
-use crate::answers;
-use crate::directory::{Distant, Endpoint, Network, ROUTER, Refused};
+use self::rate::TokenBucket;
+use crate::directory::{Endpoint, EndpointError, Network, ROUTER, RoutedEndpoint};
 use crate::drops::{Drops, Reason};
-use crate::forward::{self, Egress, Ingress, Sent};
-use crate::limits::{BROADCAST_BURST, BROADCASTS_PER_SECOND, CHANGES_MAX, FRAME_BYTES_MAX, LANE_CONNECT, OUTBOX_BURST};
+use crate::forward::{self, FrameOrigin, InboundAction, OutboundAction};
+use crate::limits::{
+    BROADCAST_BURST, BROADCASTS_PER_SECOND, CHANGES_MAX, FRAME_BYTES_MAX, LANE_CONNECT_TIMEOUT, OUTBOX_BURST,
+};
+use crate::replies;
 use crate::tap::Tap;
 use crate::vnet::{VNET_BYTES, Vnet};
 
@@ -42,7 +44,7 @@ use crate::vnet::{VNET_BYTES, Vnet};
 pub trait Bridge: Send + Sync {
     /// Delivers a frame in pieces, of which the first begins with its [`Vnet`]. Must not block: a frame that cannot be
     /// delivered at once is dropped.
-    fn deliver(&self, pieces: &[&[u8]]);
+    fn deliver(&self, chunks: &[&[u8]]);
 }
 
 /// Connections with other nodes.
@@ -51,17 +53,17 @@ pub trait Paths: Send + Sync {
     fn path(&self, to: NodeId) -> BoxFuture<Result<DataPath, String>>;
 
     /// The open data connection to a node, if there is one.
-    fn now(&self, to: NodeId) -> Option<DataPath>;
+    fn existing(&self, to: NodeId) -> Option<DataPath>;
 }
 
 impl Paths for Transport {
     fn path(&self, to: NodeId) -> BoxFuture<Result<DataPath, String>> {
         let transport = self.clone();
-        Box::pin(async move { transport.data(to, LANE_CONNECT).await.map_err(|error| error.to_string()) })
+        Box::pin(async move { transport.data_path(to, LANE_CONNECT_TIMEOUT).await.map_err(|error| error.to_string()) })
     }
 
-    fn now(&self, to: NodeId) -> Option<DataPath> {
-        self.data_now(to)
+    fn existing(&self, to: NodeId) -> Option<DataPath> {
+        self.existing_data_path(to)
     }
 }
 
@@ -75,31 +77,31 @@ struct Port {
 
 struct Counts {
     drops: Mutex<Drops>,
-    broadcasts: Mutex<Bucket>,
+    broadcasts: Mutex<TokenBucket>,
 }
 
 impl Port {
-    fn count(&self, reason: Reason) {
+    fn count_drop(&self, reason: Reason) {
         self.counts.drops.lock().unwrap_or_else(PoisonError::into_inner).count(reason);
     }
 
     /// Whether the machines here may send another frame to all machines now.
-    fn may_send_to_all(&self, now: Duration) -> bool {
+    fn allow_broadcast(&self, now: Duration) -> bool {
         self.counts.broadcasts.lock().unwrap_or_else(PoisonError::into_inner).take(now)
     }
 
     /// Announces changed addresses to the machines here. Without this, a machine that spoke with the address's former owner
     /// would go on sending to that one's card for up to a minute.
-    fn tell_whose(&self, changed: &[(IpAddr, Mac)], me: NodeId) {
+    fn announce_changes(&self, changed: &[(IpAddr, Mac)], me: NodeId) {
         for machine in self.network.endpoints().filter(|endpoint| endpoint.node == me) {
             for (address, mac) in changed.iter().filter(|(_, mac)| *mac != machine.mac) {
-                self.tell(&answers::unasked(machine.mac, *address, *mac));
+                self.inject(&replies::unsolicited(machine.mac, *address, *mac));
             }
         }
     }
 
     /// Delivers a frame from the network itself to a machine here.
-    fn tell(&self, frame: &[u8]) {
+    fn inject(&self, frame: &[u8]) {
         self.bridge.deliver(&[&Vnet::default().to_bytes(), frame]);
     }
 }
@@ -112,7 +114,7 @@ struct Inner {
     /// Weak, since the transport behind it owns this plane as its data service.
     paths: OnceLock<Weak<dyn Paths>>,
     /// Dropped frames of networks that have no machine here.
-    strays: Mutex<Drops>,
+    unattributed_drops: Mutex<Drops>,
 }
 
 /// The overlay networks of a node. Clones share it.
@@ -129,8 +131,8 @@ impl Plane {
     /// The plane of node `me`, without networks. It receives frames from other nodes as a [`DataService`], and can send to
     /// them after [`Plane::connect`].
     pub fn new(me: NodeId, clock: Arc<dyn Clock>) -> Self {
-        let (ports, lanes, paths, strays) = Default::default();
-        Plane(Arc::new(Inner { me, clock, ports, lanes, paths, strays }))
+        let (ports, lanes, paths, unattributed_drops) = Default::default();
+        Plane(Arc::new(Inner { me, clock, ports, lanes, paths, unattributed_drops }))
     }
 
     /// Sets how other nodes are reached. Only the first call counts.
@@ -149,22 +151,22 @@ impl Plane {
         bridge: Arc<dyn Bridge>,
         revision: u64,
         endpoints: Vec<Endpoint>,
-    ) -> Result<bool, Refused> {
+    ) -> Result<bool, EndpointError> {
         let mut ports = self.0.ports.write().unwrap_or_else(PoisonError::into_inner);
-        let known = ports.get(&network.vni);
-        let mut next = known.map_or_else(|| network.clone(), |port| port.network.clone());
+        let existing = ports.get(&network.vni);
+        let mut next = existing.map_or_else(|| network.clone(), |port| port.network.clone());
         (next.tenant, next.subnets, next.mtu) = (network.tenant, network.subnets.clone(), network.mtu);
         next.services.clone_from(&network.services);
         next.routes.clone_from(&network.routes);
         if !next.replace(revision, endpoints)? {
             return Ok(false);
         }
-        let changed: Vec<_> = known.iter().flat_map(|port| next.changed(&port.network)).take(CHANGES_MAX).collect();
-        let counts = known.map_or_else(Counts::new, |port| port.counts.clone());
+        let changed: Vec<_> = existing.iter().flat_map(|port| next.changed(&port.network)).take(CHANGES_MAX).collect();
+        let counts = existing.map_or_else(Counts::new, |port| port.counts.clone());
         let port = Arc::new(Port { network: next, bridge, counts });
         ports.insert(network.vni, port.clone());
         drop(ports);
-        port.tell_whose(&changed, self.0.me);
+        port.announce_changes(&changed, self.0.me);
         Ok(true)
     }
 
@@ -175,23 +177,24 @@ impl Plane {
 
     /// Dropped frames of a network; with `None`, those of networks that have no machine here.
     pub fn drops(&self, vni: Option<Vni>) -> Drops {
-        let of = |drops: &Mutex<Drops>| drops.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let snapshot = |drops: &Mutex<Drops>| drops.lock().unwrap_or_else(PoisonError::into_inner).clone();
         match vni {
-            None => of(&self.0.strays),
-            Some(vni) => self.port(vni).map(|port| of(&port.counts.drops)).unwrap_or_default(),
+            None => snapshot(&self.0.unattributed_drops),
+            Some(vni) => self.port(vni).map(|port| snapshot(&port.counts.drops)).unwrap_or_default(),
         }
     }
 
     /// The other nodes of a network, each with the state of its connection; none where no connection is open.
-    pub fn ways(&self, vni: Vni) -> Vec<(NodeId, Option<PathState>)> {
+    pub fn path_states(&self, vni: Vni) -> Vec<(NodeId, Option<PathState>)> {
         let Some(port) = self.port(vni) else { return Vec::new() };
         let paths = self.0.paths.get().and_then(Weak::upgrade);
-        let way = |to: NodeId| (to, paths.as_ref().and_then(|paths| paths.now(to)).map(|path| path.state()));
-        port.network.nodes().iter().copied().filter(|node| *node != self.0.me).map(way).collect()
+        let path_state =
+            |to: NodeId| (to, paths.as_ref().and_then(|paths| paths.existing(to)).map(|path| path.state()));
+        port.network.nodes().iter().copied().filter(|node| *node != self.0.me).map(path_state).collect()
     }
 
-    fn stray(&self, reason: Reason) {
-        self.0.strays.lock().unwrap_or_else(PoisonError::into_inner).count(reason);
+    fn count_unattributed(&self, reason: Reason) {
+        self.0.unattributed_drops.lock().unwrap_or_else(PoisonError::into_inner).count(reason);
     }
 
     fn port(&self, vni: Vni) -> Option<Arc<Port>> {
@@ -206,12 +209,12 @@ impl Plane {
     ///
     /// # Errors
     /// When the device cannot be read any more.
-    pub async fn carry(&self, vni: Vni, tap: &Tap) -> io::Result<Infallible> {
+    pub async fn forward_from_tap(&self, vni: Vni, tap: &Tap) -> io::Result<Infallible> {
         let mut buffer = vec![0; FRAME_BYTES_MAX];
         loop {
             for _ in 0..OUTBOX_BURST {
                 let length = tap.read(&mut buffer).await?;
-                self.sent(vni, Bytes::copy_from_slice(&buffer[..length])).await;
+                self.send(vni, Bytes::copy_from_slice(&buffer[..length])).await;
             }
             // A network that floods must not keep other tasks waiting.
             tokio::task::yield_now().await;
@@ -219,53 +222,53 @@ impl Plane {
     }
 
     /// Runs `look` on the directory of a network that is here.
-    pub fn directory<T>(&self, vni: Vni, look: impl FnOnce(&Network) -> T) -> Option<T> {
-        self.port(vni).map(|port| look(&port.network))
+    pub fn with_network<T>(&self, vni: Vni, read: impl FnOnce(&Network) -> T) -> Option<T> {
+        self.port(vni).map(|port| read(&port.network))
     }
 
     /// Passes a frame to another network, on this node or another one.
-    async fn route(&self, port: Arc<Port>, target: Distant, epoch: u64, bytes: Bytes) {
+    async fn route(&self, port: Arc<Port>, target: RoutedEndpoint, epoch: u64, bytes: Bytes) {
         let (me, mut bytes) = (self.0.me, Vec::from(bytes));
         bytes[VNET_BYTES..][..12].copy_from_slice(&[target.mac.0, ROUTER.0].concat());
         if target.node != me {
             let frame = Outgoing { port: port.clone(), vni: target.vni, epoch, forwarded: false, bytes: bytes.into() };
             if !lane::push(self, target.node, frame).await {
-                port.count(Reason::Congested);
+                port.count_drop(Reason::Congested);
             }
             return;
         }
-        let Some(other) = self.port(target.vni) else { return port.count(Reason::Unreachable) };
-        let (sent, frame) = (Sent { by: me, epoch, forwarded: false }, &bytes[VNET_BYTES..]);
-        match forward::egress(&other.network, me, sent, frame, frame.len()) {
-            Egress::Drop(reason) => other.count(reason),
+        let Some(other) = self.port(target.vni) else { return port.count_drop(Reason::Unreachable) };
+        let (origin, frame) = (FrameOrigin { peer: me, epoch, forwarded: false }, &bytes[VNET_BYTES..]);
+        match forward::decide_inbound(&other.network, me, origin, frame, frame.len()) {
+            InboundAction::Drop(reason) => other.count_drop(reason),
             _ => other.bridge.deliver(&[&bytes]),
         }
     }
 
     /// Handles a frame that a machine here has sent into its network; `bytes` are a [`Vnet`] and the frame. Waits briefly
     /// while the queue to the target's node is full.
-    pub async fn sent(&self, vni: Vni, bytes: Bytes) {
+    pub async fn send(&self, vni: Vni, bytes: Bytes) {
         let Some(port) = self.port(vni) else { return };
-        let Some((_, frame)) = Vnet::parse(&bytes) else { return port.count(Reason::Malformed) };
-        match forward::ingress(&port.network, self.0.me, frame) {
-            Ingress::Here => {}
-            Ingress::Drop(reason) => port.count(reason),
-            Ingress::Answer(answer) => port.tell(&answer),
-            Ingress::To(node) => {
-                let Some(frame) = Outgoing::of(&port, bytes) else { return };
+        let Some((_, frame)) = Vnet::parse(&bytes) else { return port.count_drop(Reason::Malformed) };
+        match forward::decide_outbound(&port.network, self.0.me, frame) {
+            OutboundAction::Local => {}
+            OutboundAction::Drop(reason) => port.count_drop(reason),
+            OutboundAction::Reply(reply) => port.inject(&reply),
+            OutboundAction::Unicast(node) => {
+                let Some(frame) = Outgoing::from_local(&port, bytes) else { return };
                 if !lane::push(self, node, frame).await {
-                    port.count(Reason::Congested);
+                    port.count_drop(Reason::Congested);
                 }
             }
-            Ingress::Routed(target, epoch) => self.route(port, target, epoch, bytes).await,
-            Ingress::All(nodes) => {
-                if !port.may_send_to_all(self.0.clock.boottime()) {
-                    return port.count(Reason::Flood);
+            OutboundAction::Routed(target, epoch) => self.route(port, target, epoch, bytes).await,
+            OutboundAction::Broadcast(nodes) => {
+                if !port.allow_broadcast(self.0.clock.boottime()) {
+                    return port.count_drop(Reason::Flood);
                 }
                 for node in nodes {
-                    let Some(frame) = Outgoing::of(&port, bytes.clone()) else { return };
+                    let Some(frame) = Outgoing::from_local(&port, bytes.clone()) else { return };
                     if !lane::push_now(self, node, frame) {
-                        port.count(Reason::Congested);
+                        port.count_drop(Reason::Congested);
                     }
                 }
             }
@@ -275,14 +278,14 @@ impl Plane {
 
 impl Counts {
     fn new() -> Arc<Self> {
-        let broadcasts = Mutex::new(Bucket::new(BROADCASTS_PER_SECOND, BROADCAST_BURST));
+        let broadcasts = Mutex::new(TokenBucket::new(BROADCASTS_PER_SECOND, BROADCAST_BURST));
         Arc::new(Counts { drops: Mutex::default(), broadcasts })
     }
 }
 
 impl DataService for Plane {
-    fn taker(&self, peer: NodeId) -> Box<dyn DataTaker> {
-        Box::new(receive::Taker::new(self.clone(), peer))
+    fn new_handler(&self, peer: NodeId) -> Box<dyn DatagramHandler> {
+        Box::new(receive::PeerReceiver::new(self.clone(), peer))
     }
 }
 

@@ -4,34 +4,34 @@ use std::time::Duration;
 
 /// The tokens left to a port.
 #[derive(Debug, Clone, Copy)]
-pub struct Bucket {
+pub struct TokenBucket {
     per_second: u32,
     burst: u32,
     /// In thousandths of a frame.
-    left_milli: u64,
-    at: Duration,
+    tokens_milli: u64,
+    refilled_at: Duration,
 }
 
-impl Bucket {
+impl TokenBucket {
     /// A full bucket that gains `per_second` tokens a second, up to `burst`.
     pub fn new(per_second: u32, burst: u32) -> Self {
-        Bucket { per_second, burst, left_milli: u64::from(burst) * 1_000, at: Duration::ZERO }
+        TokenBucket { per_second, burst, tokens_milli: u64::from(burst) * 1_000, refilled_at: Duration::ZERO }
     }
 
     /// Takes a token for one frame; `false` when none is left. `now` must never go back.
     pub fn take(&mut self, now: Duration) -> bool {
-        let passed = now.saturating_sub(self.at).as_millis().min(u128::from(u32::MAX)) as u64;
-        if passed > 0 {
+        let elapsed_ms = now.saturating_sub(self.refilled_at).as_millis().min(u128::from(u32::MAX)) as u64;
+        if elapsed_ms > 0 {
             // A fraction of a millisecond counts the next time.
-            self.at += Duration::from_millis(passed);
-            let filled = self.left_milli + passed * u64::from(self.per_second);
-            self.left_milli = filled.min(u64::from(self.burst) * 1_000);
+            self.refilled_at += Duration::from_millis(elapsed_ms);
+            let filled = self.tokens_milli + elapsed_ms * u64::from(self.per_second);
+            self.tokens_milli = filled.min(u64::from(self.burst) * 1_000);
         }
-        let some = self.left_milli >= 1_000;
-        if some {
-            self.left_milli -= 1_000;
+        let has_token = self.tokens_milli >= 1_000;
+        if has_token {
+            self.tokens_milli -= 1_000;
         }
-        some
+        has_token
     }
 }
 
@@ -40,10 +40,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_passes_and_then_so_many_a_second() {
-        let mut bucket = Bucket::new(100, 10);
+    fn allows_a_burst_then_a_steady_rate() {
+        let mut bucket = TokenBucket::new(100, 10);
         let passes =
-            |bucket: &mut Bucket, ms: u64| (0..1_000).filter(|_| bucket.take(Duration::from_millis(ms))).count();
+            |bucket: &mut TokenBucket, ms: u64| (0..1_000).filter(|_| bucket.take(Duration::from_millis(ms))).count();
         assert_eq!(passes(&mut bucket, 50), 10);
         assert_eq!((passes(&mut bucket, 60), passes(&mut bucket, 75), passes(&mut bucket, 80)), (1, 1, 1));
         assert_eq!(passes(&mut bucket, 10_000), 10, "no more than a burst is kept");

@@ -7,114 +7,118 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use fabric::ids::NodeId;
-use fabric::transport::data::DataTaker;
+use fabric::transport::data::DatagramHandler;
 
-use super::fair::Fair;
+use super::fair::FairQueue;
 use super::lane::{self, Outgoing};
 use super::{Plane, Port};
 use crate::directory::Tenant;
 use crate::drops::Reason;
-use crate::forward::{self, Egress, Sent};
+use crate::forward::{self, FrameOrigin, InboundAction};
 use crate::limits::{INBOX_BURST, INBOX_BYTES_MAX, INBOX_SHARE_BYTES};
-use crate::superframe::{Arrived, Assembler, PieceHeader};
+use crate::superframe::{Assembler, ChunkHeader, Reassembled};
 use crate::vnet::VNET_BYTES;
 
 /// The receiver of one connection's datagrams.
-pub(super) struct Taker {
+pub(super) struct PeerReceiver {
     plane: Plane,
     peer: NodeId,
     assembler: Assembler,
-    came: Vec<Arrived>,
+    assembled: Vec<Reassembled>,
     /// Frames that wait to be checked.
-    waiting: Fair<Tenant, Arrived>,
+    waiting: FairQueue<Tenant, Reassembled>,
 }
 
-impl Taker {
+impl PeerReceiver {
     pub(super) fn new(plane: Plane, peer: NodeId) -> Self {
-        let (assembler, came, waiting) = Default::default();
-        Taker { plane, peer, assembler, came, waiting }
+        let (assembler, assembled, waiting) = Default::default();
+        PeerReceiver { plane, peer, assembler, assembled, waiting }
     }
 
     /// Queues the frames that have arrived.
     fn queue(&mut self) {
-        for arrived in std::mem::take(&mut self.came) {
-            let (header, cost) = (arrived.header(), arrived.cost());
+        for frame in std::mem::take(&mut self.assembled) {
+            let (header, cost) = (frame.header(), frame.cost());
             let Some(port) = self.plane.port(header.vni) else {
-                self.plane.stray(Reason::UnknownNetwork);
+                self.plane.count_unattributed(Reason::UnknownNetwork);
                 continue;
             };
             let tenant = port.network.tenant;
-            let (own, all) = self.waiting.bytes(tenant);
-            if own + cost > INBOX_SHARE_BYTES || all + cost > INBOX_BYTES_MAX {
-                self.count(header, Reason::Congested);
+            let (tenant_bytes, total_bytes) = self.waiting.bytes(tenant);
+            if tenant_bytes + cost > INBOX_SHARE_BYTES || total_bytes + cost > INBOX_BYTES_MAX {
+                self.count_drop(header, Reason::Congested);
             } else {
-                self.waiting.push(tenant, cost, arrived);
+                self.waiting.push(tenant, cost, frame);
             }
         }
     }
 
-    fn arrived(&self, arrived: Arrived) {
+    fn process(&self, arrived: Reassembled) {
         match arrived {
-            Arrived::Whole(header, pieces) => {
-                let pieces: Vec<&[u8]> = pieces.iter().map(|piece| &piece[..]).collect();
-                self.judge(header, &pieces);
+            Reassembled::Whole(header, chunks) => {
+                let chunks: Vec<&[u8]> = chunks.iter().map(|chunk| &chunk[..]).collect();
+                self.check_and_deliver(header, &chunks);
             }
-            Arrived::Parts(header, parts) => {
-                self.count(header, Reason::Incomplete);
-                parts.iter().for_each(|part| self.judge(header, &[part]));
+            Reassembled::Parts(header, parts) => {
+                self.count_drop(header, Reason::Incomplete);
+                parts.iter().for_each(|part| self.check_and_deliver(header, &[part]));
             }
-            Arrived::Lost(header) => self.count(header, Reason::Incomplete),
+            Reassembled::Lost(header) => self.count_drop(header, Reason::Incomplete),
         }
     }
 
-    fn count(&self, header: PieceHeader, reason: Reason) {
+    fn count_drop(&self, header: ChunkHeader, reason: Reason) {
         match self.plane.port(header.vni) {
-            Some(port) => port.count(reason),
-            None => self.plane.stray(reason),
+            Some(port) => port.count_drop(reason),
+            None => self.plane.count_unattributed(reason),
         }
     }
 
-    fn judge(&self, header: PieceHeader, pieces: &[&[u8]]) {
-        let Some(port) = self.plane.port(header.vni) else { return self.plane.stray(Reason::UnknownNetwork) };
-        let Some(head) = pieces.first().and_then(|first| first.get(VNET_BYTES..)) else {
-            return port.count(Reason::Malformed);
+    fn check_and_deliver(&self, header: ChunkHeader, chunks: &[&[u8]]) {
+        let Some(port) = self.plane.port(header.vni) else {
+            return self.plane.count_unattributed(Reason::UnknownNetwork);
         };
-        let length = pieces.iter().map(|piece| piece.len()).sum::<usize>() - VNET_BYTES;
-        let sent = Sent { by: self.peer, epoch: header.epoch, forwarded: header.forwarded };
-        match forward::egress(&port.network, self.plane.0.me, sent, head, length) {
-            Egress::Deliver => port.bridge.deliver(pieces),
-            Egress::Drop(reason) => port.count(reason),
-            Egress::Forward(to) => self.forward(port, header.epoch, to, pieces),
+        let Some(head) = chunks.first().and_then(|first| first.get(VNET_BYTES..)) else {
+            return port.count_drop(Reason::Malformed);
+        };
+        let length = chunks.iter().map(|chunk| chunk.len()).sum::<usize>() - VNET_BYTES;
+        let origin = FrameOrigin { peer: self.peer, epoch: header.epoch, forwarded: header.forwarded };
+        match forward::decide_inbound(&port.network, self.plane.0.me, origin, head, length) {
+            InboundAction::Deliver => port.bridge.deliver(chunks),
+            InboundAction::Drop(reason) => port.count_drop(reason),
+            InboundAction::Forward(to) => self.forward(port, header.epoch, to, chunks),
         }
     }
 
     /// Forwards a frame to the node to which its target machine has moved from here.
-    fn forward(&self, port: Arc<Port>, epoch: u64, to: NodeId, pieces: &[&[u8]]) {
+    fn forward(&self, port: Arc<Port>, epoch: u64, to: NodeId, chunks: &[&[u8]]) {
         let mut bytes = BytesMut::new();
-        pieces.iter().for_each(|piece| bytes.extend_from_slice(piece));
+        chunks.iter().for_each(|chunk| bytes.extend_from_slice(chunk));
         let frame =
             Outgoing { port: port.clone(), vni: port.network.vni, epoch, forwarded: true, bytes: bytes.freeze() };
         if !lane::push_now(&self.plane, to, frame) {
-            port.count(Reason::Congested);
+            port.count_drop(Reason::Congested);
         }
     }
 }
 
-impl DataTaker for Taker {
-    fn take(&mut self, datagram: Bytes) {
-        let Some((header, piece)) = PieceHeader::parse(&datagram) else { return self.plane.stray(Reason::Malformed) };
+impl DatagramHandler for PeerReceiver {
+    fn handle(&mut self, datagram: Bytes) {
+        let Some((header, chunk)) = ChunkHeader::parse(&datagram) else {
+            return self.plane.count_unattributed(Reason::Malformed);
+        };
         let now = self.plane.0.clock.boottime();
-        self.assembler.push(now, header, piece, &mut self.came);
+        self.assembler.push(now, header, chunk, &mut self.assembled);
         self.queue();
     }
 
-    fn rest(&mut self) -> Option<Duration> {
+    fn on_idle(&mut self) -> Option<Duration> {
         let now = self.plane.0.clock.boottime();
-        self.assembler.expire(now, &mut self.came);
+        self.assembler.expire(now, &mut self.assembled);
         self.queue();
         for _ in 0..INBOX_BURST {
-            let Some(arrived) = self.waiting.pop() else { break };
-            self.arrived(arrived);
+            let Some(frame) = self.waiting.pop() else { break };
+            self.process(frame);
         }
         if !self.waiting.is_empty() {
             return Some(Duration::ZERO);
@@ -123,12 +127,12 @@ impl DataTaker for Taker {
     }
 }
 
-impl Drop for Taker {
+impl Drop for PeerReceiver {
     fn drop(&mut self) {
-        self.assembler.end(&mut self.came);
+        self.assembler.finish(&mut self.assembled);
         self.queue();
-        while let Some(arrived) = self.waiting.pop() {
-            self.arrived(arrived);
+        while let Some(frame) = self.waiting.pop() {
+            self.process(frame);
         }
     }
 }

@@ -22,7 +22,7 @@ use super::Port;
 /// The table of the rules where the bridge forwards.
 pub(super) const TABLE: &str = "inet smartnode";
 /// The table of the rules at the bridge's ports.
-pub(super) const PORTS: &str = "bridge firewall";
+pub(super) const PORTS_TABLE: &str = "bridge firewall";
 /// The counter in each table of dropped packets.
 pub(super) const DENIED: &str = "denied";
 
@@ -31,12 +31,12 @@ const MAPS: [(&str, &str); 4] =
     [("from4", "ipv4_addr"), ("from6", "ipv6_addr"), ("to4", "ipv4_addr"), ("to6", "ipv6_addr")];
 /// Addresses of machines that have brought connections along from another node. An entry expires after the time that such a
 /// connection may be silent.
-const MOVED: &str = "  set moved4 { type ipv4_addr; flags timeout; timeout 10m; }
+const MIGRATED_SETS: &str = "  set moved4 { type ipv4_addr; flags timeout; timeout 10m; }
   set moved6 { type ipv6_addr; flags timeout; timeout 10m; }
   chain under-way { }
 ";
 /// Rules for TCP packets that do not open a connection.
-const UNDER_WAY: [&str; 4] =
+const MIDSTREAM_RULES: [&str; 4] =
     ["ip saddr @moved4 accept", "ip daddr @moved4 accept", "ip6 saddr @moved6 accept", "ip6 daddr @moved6 accept"];
 /// Rules that apply to every packet first.
 const FORWARD: [&str; 7] = [
@@ -61,7 +61,7 @@ const LINK: [&str; 4] = [
 
 /// The firewall rules of a machine on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Guarded {
+pub struct MachineFirewall {
     /// The machine.
     pub port: Port,
     /// Rules in the order in which they apply: the machine's own first, then the network's.
@@ -69,16 +69,16 @@ pub struct Guarded {
 }
 
 /// Labels of all machines of the network on all nodes, by address: they resolve the tags in rules.
-pub type Tagged = BTreeMap<IpAddr, Labels>;
+pub type LabelsByAddress = BTreeMap<IpAddr, Labels>;
 
 /// Replaces the whole firewall; the counters keep their values.
-pub(super) fn rules(guarded: &[Guarded], tagged: &Tagged) -> String {
-    let mut text = format!("table {TABLE} {{\n{MOVED}  counter {DENIED} {{ }}\n  chain deny {{ }}\n");
+pub(super) fn rules(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -> String {
+    let mut text = format!("table {TABLE} {{\n{MIGRATED_SETS}  counter {DENIED} {{ }}\n  chain deny {{ }}\n");
     for (map, kind) in MAPS {
         let _ = writeln!(text, "  map {map} {{ type {kind} : verdict; }}");
     }
     // Chains are numbered, so that their number never exceeds the most machines that were here at once.
-    for n in 0..guarded.len() {
+    for n in 0..firewalls.len() {
         let _ = writeln!(text, "  chain in-{n} {{ }}\n  chain out-{n} {{ }}");
     }
     let _ = writeln!(text, "  chain forward {{ type filter hook forward priority filter; policy accept; }}\n}}");
@@ -87,29 +87,29 @@ pub(super) fn rules(guarded: &[Guarded], tagged: &Tagged) -> String {
         let _ = writeln!(text, "flush map {TABLE} {map}");
     }
     let _ = writeln!(text, "add rule {TABLE} deny counter name {DENIED} drop");
-    for (chain, rules) in [("under-way", &UNDER_WAY[..]), ("forward", &FORWARD)] {
+    for (chain, rules) in [("under-way", &MIDSTREAM_RULES[..]), ("forward", &FORWARD)] {
         rules.iter().for_each(|rule| text += &format!("add rule {TABLE} {chain} {rule}\n"));
     }
-    for (n, of_machine) in guarded.iter().enumerate() {
-        for ip in addresses(&of_machine.port) {
+    for (n, firewall) in firewalls.iter().enumerate() {
+        for ip in addresses(&firewall.port) {
             let version = if ip.is_ipv4() { 4 } else { 6 };
             let _ = writeln!(text, "add element {TABLE} from{version} {{ {ip} : jump out-{n} }}");
             let _ = writeln!(text, "add element {TABLE} to{version} {{ {ip} : jump in-{n} }}");
         }
-        for rule in &of_machine.rules {
+        for rule in &firewall.rules {
             let chain = if rule.direction == Direction::In { "in" } else { "out" };
-            for judged in judged(rule, tagged) {
-                let _ = writeln!(text, "add rule {TABLE} {chain}-{n} {judged}");
+            for nft_rule in to_nft(rule, tagged) {
+                let _ = writeln!(text, "add rule {TABLE} {chain}-{n} {nft_rule}");
             }
         }
     }
-    text + &at_ports(guarded, tagged)
+    text + &port_rules(firewalls, tagged)
 }
 
 /// Accepts the TCP connections that a machine has brought along from another node. After ten silent minutes a connection is
 /// subject to the rules again.
-pub(super) fn moved(port: &Port) -> String {
-    let mut text = format!("table {TABLE} {{\n{MOVED}}}\n");
+pub(super) fn allow_migrated(port: &Port) -> String {
+    let mut text = format!("table {TABLE} {{\n{MIGRATED_SETS}}}\n");
     for ip in addresses(port) {
         let _ = writeln!(text, "add element {TABLE} moved{} {{ {ip} }}", if ip.is_ipv4() { 4 } else { 6 });
     }
@@ -122,54 +122,54 @@ fn addresses(port: &Port) -> impl Iterator<Item = IpAddr> {
 }
 
 /// The rules that the bridge's ports apply to packets for their machines.
-fn at_ports(guarded: &[Guarded], tagged: &Tagged) -> String {
+fn port_rules(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -> String {
     let mut text = format!(
-        "table {PORTS} {{
+        "table {PORTS_TABLE} {{
   counter {DENIED} {{ }}
   map to {{ type ifname : verdict; }}
   chain deny {{ }}
   chain forward {{ type filter hook forward priority filter; policy accept; }}
 "
     );
-    for n in 0..guarded.len() {
+    for n in 0..firewalls.len() {
         let _ = writeln!(text, "  chain to-{n} {{ }}");
     }
-    let _ = writeln!(text, "}}\nflush table {PORTS}\nflush map {PORTS} to");
-    let _ = writeln!(text, "add rule {PORTS} deny counter name {DENIED} drop");
-    let _ = writeln!(text, "add rule {PORTS} forward oifname vmap @to");
-    for (n, of_machine) in guarded.iter().enumerate() {
-        let mut rule = |words: &str| {
-            let _ = writeln!(text, "add rule {PORTS} to-{n} {words}");
+    let _ = writeln!(text, "}}\nflush table {PORTS_TABLE}\nflush map {PORTS_TABLE} to");
+    let _ = writeln!(text, "add rule {PORTS_TABLE} deny counter name {DENIED} drop");
+    let _ = writeln!(text, "add rule {PORTS_TABLE} forward oifname vmap @to");
+    for (n, firewall) in firewalls.iter().enumerate() {
+        let mut rule = |line: &str| {
+            let _ = writeln!(text, "add rule {PORTS_TABLE} to-{n} {line}");
         };
-        for ip in addresses(&of_machine.port) {
+        for ip in addresses(&firewall.port) {
             rule(&format!("{} daddr {ip} return", if ip.is_ipv4() { "ip" } else { "ip6" }));
         }
         // The port sends frames back to where they came from, but a machine does not expect its own broadcasts.
-        let port = of_machine.port.name();
+        let port = firewall.port.name();
         rule(&format!("iifname {port} ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 drop"));
         for needed in LINK {
             rule(needed);
         }
         rule("ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 goto deny");
-        for in_rule in of_machine.rules.iter().filter(|rule| rule.direction == Direction::In) {
-            judged(in_rule, tagged).for_each(|judged| rule(&judged));
+        for in_rule in firewall.rules.iter().filter(|rule| rule.direction == Direction::In) {
+            to_nft(in_rule, tagged).for_each(|nft_rule| rule(&nft_rule));
         }
-        let _ = writeln!(text, "add element {PORTS} to {{ {} : jump to-{n} }}", of_machine.port.name());
+        let _ = writeln!(text, "add element {PORTS_TABLE} to {{ {} : jump to-{n} }}", firewall.port.name());
     }
     text
 }
 
 /// A firewall rule in the syntax of `nft(8)`, for a chain of one machine.
-fn judged(rule: &FirewallRule, tagged: &Tagged) -> impl Iterator<Item = String> {
+fn to_nft(rule: &FirewallRule, tagged: &LabelsByAddress) -> impl Iterator<Item = String> {
     let verdict = if rule.action == Action::Allow { "return" } else { "goto deny" };
-    meets(rule, tagged).into_iter().map(move |matches| matches + verdict)
+    conditions(rule, tagged).into_iter().map(move |matches| matches + verdict)
 }
 
 /// The conditions of a rule: one for each IP version, when its peer has addresses of both.
-fn meets(rule: &FirewallRule, tagged: &Tagged) -> Vec<String> {
-    let end = if rule.direction == Direction::In { "saddr" } else { "daddr" };
+fn conditions(rule: &FirewallRule, tagged: &LabelsByAddress) -> Vec<String> {
+    let field = if rule.direction == Direction::In { "saddr" } else { "daddr" };
     let ports = || super::rules::set(&rule.ports);
-    let said = match rule.protocol {
+    let protocol = match rule.protocol {
         Protocol::Any => String::new(),
         Protocol::Icmp => "meta l4proto { icmp, ipv6-icmp } ".into(),
         Protocol::Tcp if rule.ports.is_empty() => "meta l4proto tcp ".into(),
@@ -179,16 +179,17 @@ fn meets(rule: &FirewallRule, tagged: &Tagged) -> Vec<String> {
     };
     let family = |is_v4: bool| if is_v4 { "ip" } else { "ip6" };
     match &rule.peer {
-        Peer::Any => vec![said],
-        Peer::Subnet(subnet) => vec![format!("{} {end} {subnet} {said}", family(subnet.base().is_ipv4()))],
+        Peer::Any => vec![protocol],
+        Peer::Subnet(subnet) => vec![format!("{} {field} {subnet} {protocol}", family(subnet.base().is_ipv4()))],
         Peer::Tag(Tag { key, value }) => {
-            let has = |labels: &Labels| labels.get(key) == Some(value);
-            let all = || tagged.iter().filter(|(_, labels)| has(labels)).map(|(ip, _)| ip);
-            let of = |is_v4: bool| {
+            let has_tag = |labels: &Labels| labels.get(key) == Some(value);
+            let all = || tagged.iter().filter(|(_, labels)| has_tag(labels)).map(|(ip, _)| ip);
+            let for_family = |is_v4: bool| {
                 let members: Vec<_> = all().filter(|ip| ip.is_ipv4() == is_v4).collect();
-                (!members.is_empty()).then(|| format!("{} {end} {} {said}", family(is_v4), super::rules::set(members)))
+                (!members.is_empty())
+                    .then(|| format!("{} {field} {} {protocol}", family(is_v4), super::rules::set(members)))
             };
-            [true, false].into_iter().filter_map(of).collect()
+            [true, false].into_iter().filter_map(for_family).collect()
         }
     }
 }
@@ -199,23 +200,24 @@ mod tests {
     use crate::directory::Endpoint;
     use crate::fixtures::{endpoint, machine};
 
-    fn guarded(n: u8, rules: &[&str]) -> Guarded {
+    fn firewall(n: u8, rules: &[&str]) -> MachineFirewall {
         let Endpoint { mac, addresses, .. } = endpoint(n, 1, 1);
-        Guarded {
+        MachineFirewall {
             port: Port { machine: machine(n), mac, addresses },
             rules: rules.iter().map(|rule| rule.parse().unwrap()).collect(),
         }
     }
 
-    fn lines(of: &[Guarded], tagged: &Tagged) -> Vec<String> {
-        let text = rules(of, tagged);
+    fn lines(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -> Vec<String> {
+        let text = rules(firewalls, tagged);
         let lines = text.lines().filter_map(|line| line.strip_prefix("add rule inet smartnode "));
         lines.filter(|line| line.starts_with("in-") || line.starts_with("out-")).map(str::to_owned).collect()
     }
 
     #[test]
-    fn what_is_for_a_group_meets_the_same_rules_at_each_port() {
-        let text = rules(&[guarded(1, &["allow in udp 5353", "deny out any", "deny in any"])], &Tagged::new());
+    fn multicast_is_filtered_at_each_port() {
+        let text =
+            rules(&[firewall(1, &["allow in udp 5353", "deny out any", "deny in any"])], &LabelsByAddress::new());
         let at_port: Vec<_> =
             text.lines().filter_map(|line| line.strip_prefix("add rule bridge firewall to-0 ")).collect();
         assert_eq!(at_port[..2], ["ip daddr 10.0.0.11 return", "ip6 daddr fd00::b return"]);
@@ -223,12 +225,12 @@ mod tests {
     }
 
     #[test]
-    fn rules_stand_in_their_order_and_in_their_direction() {
+    fn rules_keep_their_order_and_direction() {
         let one =
-            guarded(1, &["allow in tcp 80,8000-8099 from 10.0.0.0/24", "deny in any", "deny out udp to fd00::/64"]);
-        let two = guarded(2, &["deny in icmp"]);
+            firewall(1, &["allow in tcp 80,8000-8099 from 10.0.0.0/24", "deny in any", "deny out udp to fd00::/64"]);
+        let two = firewall(2, &["deny in icmp"]);
         assert_eq!(
-            lines(&[one, two], &Tagged::new()),
+            lines(&[one, two], &LabelsByAddress::new()),
             [
                 "in-0 ip saddr 10.0.0.0/24 tcp dport { 80, 8000-8099 } return",
                 "in-0 goto deny",
@@ -239,14 +241,14 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_means_the_machines_that_have_it_now() {
+    fn tag_expands_to_currently_labelled_machines() {
         let labels = |value: &str| Labels::from([("role".to_owned(), value.to_owned())]);
-        let tagged = Tagged::from([
+        let tagged = LabelsByAddress::from([
             ("10.0.0.12".parse().unwrap(), labels("db")),
             ("fd00::c".parse().unwrap(), labels("db")),
             ("10.0.0.13".parse().unwrap(), labels("web")),
         ]);
-        let one = guarded(1, &["allow out tcp 5432 to tag role=db", "deny out any to tag role=nobody"]);
+        let one = firewall(1, &["allow out tcp 5432 to tag role=db", "deny out any to tag role=nobody"]);
         assert_eq!(
             lines(&[one], &tagged),
             [
@@ -257,8 +259,8 @@ mod tests {
     }
 
     #[test]
-    fn every_address_leads_to_its_machines_chains() {
-        let text = rules(&[guarded(1, &[])], &Tagged::new());
+    fn every_address_maps_to_its_machine_chains() {
+        let text = rules(&[firewall(1, &[])], &LabelsByAddress::new());
         for element in
             ["from4 { 10.0.0.11 : jump out-0 }", "to4 { 10.0.0.11 : jump in-0 }", "to6 { fd00::b : jump in-0 }"]
         {

@@ -7,35 +7,37 @@
 
 use std::fmt::Write;
 
-use fabric::model::{Card, GUEST_PEER, Mac, Subnet};
+use fabric::model::{GUEST_PEER, GuestNic, Mac, Subnet};
 
 use super::links::Links;
-use super::{SwitchError, kernel, nft, quiet};
+use super::{SwitchError, disable_default_ipv6, kernel_error, nft};
 use crate::netns::Netns;
 use crate::tap::Tap;
 
 /// The hardware address of the bridges: the same on every node, since guests remember it.
-const OF_BRIDGE: Mac = Mac([0x02, b's', b'n', 0, 0, 1]);
+const BRIDGE_MAC: Mac = Mac([0x02, b's', b'n', 0, 0, 1]);
 /// That of `eth0`. With the guest's, the bridge would keep the guest's frames.
-pub(super) const OF_INTERFACE: Mac = Mac([0x02, b's', b'n', 0, 0, 2]);
+pub(super) const INTERFACE_MAC: Mac = Mac([0x02, b's', b'n', 0, 0, 2]);
 
 /// Makes the devices of a guest's cards, which lead nowhere until the machine is attached. `owner` is QEMU's user on the host.
 ///
 /// # Errors
 /// See [`SwitchError`].
-pub async fn make_cards(of_machine: &Netns, cards: &[Card], owner: u32) -> Result<(), SwitchError> {
-    of_machine.within(quiet).map_err(kernel("settings of the machine's network"))?;
-    nft(of_machine, &rules(cards)).await?;
-    let inside = Links::inside(of_machine)?;
-    for (number, card) in cards.iter().enumerate() {
+pub async fn create_nics(machine_ns: &Netns, nics: &[GuestNic], owner: u32) -> Result<(), SwitchError> {
+    machine_ns.within(disable_default_ipv6).map_err(kernel_error("settings of the machine's network"))?;
+    nft(machine_ns, &rules(nics)).await?;
+    let inside = Links::connect(machine_ns)?;
+    for (number, nic) in nics.iter().enumerate() {
         let (tap, bridge) = (format!("tap{number}"), format!("br{number}"));
-        of_machine.within(|| Tap::leave(&tap, owner)).map_err(kernel("making a card of a virtual machine"))?;
-        inside.make_bridge(&bridge, OF_BRIDGE).await?;
-        inside.take_all(&bridge).await?;
-        inside.plug(&tap, &bridge, card.mtu, true).await?;
-        inside.bring_up(&bridge, card.mtu, [(GUEST_PEER.into(), 32)].into_iter()).await?;
-        let guest: Vec<Subnet> = card.v4().map(|address| Subnet::around(address.ip, 32)).into_iter().collect();
-        inside.route_on(&bridge, &guest).await?;
+        machine_ns
+            .within(|| Tap::create_persistent(&tap, owner))
+            .map_err(kernel_error("making a card of a virtual machine"))?;
+        inside.create_bridge(&bridge, BRIDGE_MAC).await?;
+        inside.set_promiscuous(&bridge).await?;
+        inside.add_to_bridge(&tap, &bridge, nic.mtu, true).await?;
+        inside.bring_up(&bridge, nic.mtu, [(GUEST_PEER.into(), 32)].into_iter()).await?;
+        let guest: Vec<Subnet> = nic.v4().map(|address| Subnet::containing(address.ip, 32)).into_iter().collect();
+        inside.set_routes(&bridge, &guest).await?;
     }
     Ok(())
 }
@@ -44,20 +46,20 @@ pub async fn make_cards(of_machine: &Netns, cards: &[Card], owner: u32) -> Resul
 pub(super) async fn bridge_of(inside: &Links, interface: &str) -> Result<Option<String>, SwitchError> {
     let (tap, bridge) = (interface.replace("eth", "tap"), interface.replace("eth", "br"));
     // A container with NET_ADMIN may have devices of these names.
-    let is_ours = inside.address(&bridge).await?.is_some_and(|address| address == OF_BRIDGE.0);
+    let is_ours = inside.address(&bridge).await?.is_some_and(|address| address == BRIDGE_MAC.0);
     Ok((is_ours && inside.index(&tap).await?.is_some()).then_some(bridge))
 }
 
 /// The node talks to the guest alone. The guest sends its answers to its gateway, so the bridge takes a copy of every frame,
 /// and these count as its own. Their address cannot be rewritten: the kernel forbids that in a user namespace.
-fn rules(cards: &[Card]) -> String {
+fn rules(nics: &[GuestNic]) -> String {
     let mut echoes = String::new();
-    for card in cards {
+    for nic in nics {
         // The switch reflects frames, and a guest takes its own questions for those of a machine with the same address.
         let _ = writeln!(
             echoes,
             "iifname \"eth*\" ether saddr {} meta pkttype {{ broadcast, multicast }} drop",
-            Mac(card.mac)
+            Mac(nic.mac)
         );
     }
     format!(

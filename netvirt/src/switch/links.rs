@@ -15,7 +15,7 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage,
 use rtnetlink::{Error, Handle, LinkBridge, LinkBridgePort, LinkMacVlan, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{SwitchError, kernel, speaks};
+use super::{SwitchError, is_supported, kernel_error};
 use crate::limits::GROUPS_MAX;
 use crate::netns::Netns;
 
@@ -26,29 +26,30 @@ pub(super) struct Links {
     _connection: AbortOnDropHandle<()>,
 }
 
-fn refused(what: impl Into<String>) -> impl FnOnce(Error) -> SwitchError {
+fn netlink_error(what: impl Into<String>) -> impl FnOnce(Error) -> SwitchError {
     |source| SwitchError::Links { what: what.into(), source }
 }
 
 /// Whether the error says that the object exists already.
-fn is_there(error: &Error) -> bool {
+fn already_exists(error: &Error) -> bool {
     matches!(error, Error::NetlinkError(error) if error.raw_code() == -libc::EEXIST)
 }
 
 /// Whether the error says that there is no such interface.
-fn is_absent(error: &Error) -> bool {
+fn is_no_device(error: &Error) -> bool {
     matches!(error, Error::NetlinkError(error) if error.raw_code() == -libc::ENODEV)
 }
 
 /// The length of the prefix that means a single address.
-fn whole(address: IpAddr) -> u8 {
+fn host_prefix(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
 impl Links {
-    pub(super) fn inside(namespace: &Netns) -> Result<Self, SwitchError> {
-        let made = namespace.within(rtnetlink::new_connection).map_err(kernel("asking the kernel for interfaces"))?;
-        let (connection, handle, _) = made;
+    pub(super) fn connect(namespace: &Netns) -> Result<Self, SwitchError> {
+        let opened =
+            namespace.within(rtnetlink::new_connection).map_err(kernel_error("asking the kernel for interfaces"))?;
+        let (connection, handle, _) = opened;
         Ok(Links { handle, _connection: AbortOnDropHandle::new(tokio::spawn(connection)) })
     }
 
@@ -57,8 +58,8 @@ impl Links {
         let links = self.handle.link().get().match_name(name.to_owned()).execute();
         match std::pin::pin!(links).try_next().await {
             Ok(found) => Ok(found.map(|link| link.header.index)),
-            Err(error) if is_absent(&error) => Ok(None),
-            Err(error) => Err(refused(format!("looking for {name}"))(error)),
+            Err(error) if is_no_device(&error) => Ok(None),
+            Err(error) => Err(netlink_error(format!("looking for {name}"))(error)),
         }
     }
 
@@ -68,14 +69,14 @@ impl Links {
         let address = |it| if let LinkAttribute::Address(address) = it { Some(address) } else { None };
         match std::pin::pin!(links).try_next().await {
             Ok(found) => Ok(found.and_then(|link| link.attributes.into_iter().find_map(address))),
-            Err(error) if is_absent(&error) => Ok(None),
-            Err(error) => Err(refused(format!("looking for {name}"))(error)),
+            Err(error) if is_no_device(&error) => Ok(None),
+            Err(error) => Err(netlink_error(format!("looking for {name}"))(error)),
         }
     }
 
     pub(super) async fn names(&self) -> Result<Vec<String>, SwitchError> {
         let links: Vec<_> =
-            self.handle.link().get().execute().try_collect().await.map_err(refused("listing interfaces"))?;
+            self.handle.link().get().execute().try_collect().await.map_err(netlink_error("listing interfaces"))?;
         let name = |link: LinkMessage| {
             link.attributes
                 .into_iter()
@@ -87,58 +88,58 @@ impl Links {
     }
 
     /// Packets that an interface should have sent and has dropped.
-    pub(super) async fn dropped(&self, name: &str) -> Result<u64, SwitchError> {
+    pub(super) async fn tx_dropped(&self, name: &str) -> Result<u64, SwitchError> {
         let links = self.handle.link().get().match_name(name.to_owned()).execute();
-        let link = std::pin::pin!(links).try_next().await.map_err(refused(format!("looking at {name}")))?;
+        let link = std::pin::pin!(links).try_next().await.map_err(netlink_error(format!("looking at {name}")))?;
         let counts = link.into_iter().flat_map(|link| link.attributes);
         Ok(counts.map(|it| if let LinkAttribute::Stats64(counts) = it { counts.tx_dropped } else { 0 }).sum())
     }
 
-    async fn existing(&self, name: &str) -> Result<u32, SwitchError> {
+    async fn require_index(&self, name: &str) -> Result<u32, SwitchError> {
         self.index(name).await?.ok_or_else(|| SwitchError::Missing { name: name.to_owned() })
     }
 
     async fn set(&self, what: &str, link: LinkMessage) -> Result<(), SwitchError> {
-        self.handle.link().set(link).execute().await.map_err(refused(what))
+        self.handle.link().set(link).execute().await.map_err(netlink_error(what))
     }
 
     /// Makes a bridge that forwards multicast only to ports that want it (RFC 4541). The bridge itself sends the membership
     /// queries, since no router does.
-    pub(super) async fn make_bridge(&self, name: &str, mac: Mac) -> Result<(), SwitchError> {
+    pub(super) async fn create_bridge(&self, name: &str, mac: Mac) -> Result<(), SwitchError> {
         let bridge = LinkBridge::new(name).mcast_querier(true).mcast_query_use_ifaddr(true);
         let bridge = bridge.address(mac.0.to_vec()).down().build();
-        self.handle.link().add(bridge).execute().await.map_err(refused("making the bridge"))
+        self.handle.link().add(bridge).execute().await.map_err(netlink_error("making the bridge"))
     }
 
     /// Has an interface take frames for other addresses, too.
-    pub(super) async fn take_all(&self, name: &str) -> Result<(), SwitchError> {
-        let link = LinkUnspec::new_with_index(self.existing(name).await?).promiscuous(true).build();
+    pub(super) async fn set_promiscuous(&self, name: &str) -> Result<(), SwitchError> {
+        let link = LinkUnspec::new_with_index(self.require_index(name).await?).promiscuous(true).build();
         self.set("having an interface take all frames", link).await
     }
 
     /// Makes a pair of interfaces: `name` here, and `end` in another namespace.
-    pub(super) async fn make_pair(&self, name: &str, end: &str, other: &Netns) -> Result<(), SwitchError> {
+    pub(super) async fn create_veth(&self, name: &str, end: &str, other: &Netns) -> Result<(), SwitchError> {
         let pair = LinkVeth::new(name, end).build();
-        self.handle.link().add(pair).execute().await.map_err(refused(format!("making the interface {name}")))?;
-        self.hand_over(end, other).await
+        self.handle.link().add(pair).execute().await.map_err(netlink_error(format!("making the interface {name}")))?;
+        self.move_to_namespace(end, other).await
     }
 
     /// Makes a further card `end` on the LAN at the interface `parent`, in another namespace.
-    pub(super) async fn make_card(&self, parent: u32, end: &str, other: &Netns) -> Result<(), SwitchError> {
-        let card = LinkMacVlan::new(end, parent, MacVlanMode::Bridge).down().build();
-        self.handle.link().add(card).execute().await.map_err(refused("making a card on the LAN (macvlan)"))?;
-        self.hand_over(end, other).await
+    pub(super) async fn create_macvlan(&self, parent: u32, end: &str, other: &Netns) -> Result<(), SwitchError> {
+        let macvlan = LinkMacVlan::new(end, parent, MacVlanMode::Bridge).down().build();
+        self.handle.link().add(macvlan).execute().await.map_err(netlink_error("making a card on the LAN (macvlan)"))?;
+        self.move_to_namespace(end, other).await
     }
 
-    async fn hand_over(&self, end: &str, other: &Netns) -> Result<(), SwitchError> {
-        let index = self.existing(end).await?;
+    async fn move_to_namespace(&self, end: &str, other: &Netns) -> Result<(), SwitchError> {
+        let index = self.require_index(end).await?;
         let moved = LinkUnspec::new_with_index(index).setns_by_fd(other.as_fd().as_raw_fd()).build();
         self.set("moving an interface into a machine", moved).await
     }
 
     /// Renames an interface and sets its hardware address.
     pub(super) async fn rename(&self, from: &str, to: &str, mac: Mac) -> Result<(), SwitchError> {
-        let index = self.existing(from).await?;
+        let index = self.require_index(from).await?;
         let link = LinkUnspec::new_with_index(index).name(to).address(mac.0.to_vec()).build();
         self.set("naming a machine's interface", link).await
     }
@@ -150,12 +151,14 @@ impl Links {
         mtu: u16,
         addresses: impl Iterator<Item = (IpAddr, u8)>,
     ) -> Result<(), SwitchError> {
-        let index = self.existing(name).await?;
+        let index = self.require_index(name).await?;
         self.set("bringing an interface up", LinkUnspec::new_with_index(index).mtu(mtu.into()).up().build()).await?;
-        for (address, prefix) in addresses.filter(|(address, _)| speaks(address)) {
+        for (address, prefix) in addresses.filter(|(address, _)| is_supported(address)) {
             let added = self.handle.address().add(index, address, prefix).execute().await;
             match added {
-                Err(error) if !is_there(&error) => return Err(refused(format!("giving {name} {address}"))(error)),
+                Err(error) if !already_exists(&error) => {
+                    return Err(netlink_error(format!("giving {name} {address}"))(error));
+                }
                 _ => {}
             }
         }
@@ -163,59 +166,68 @@ impl Links {
     }
 
     /// Gives an interface these single addresses, beside those of its subnets, and takes away all other single ones.
-    pub(super) async fn hold(&self, name: &str, addresses: &BTreeSet<IpAddr>) -> Result<(), SwitchError> {
-        let index = self.existing(name).await?;
-        let known = self.handle.address().get().set_link_index_filter(index).execute();
-        let known: Vec<AddressMessage> = known.try_collect().await.map_err(refused("listing addresses"))?;
-        let mut missing: BTreeSet<IpAddr> = addresses.iter().copied().filter(speaks).collect();
-        for message in known {
+    pub(super) async fn set_host_addresses(&self, name: &str, addresses: &BTreeSet<IpAddr>) -> Result<(), SwitchError> {
+        let index = self.require_index(name).await?;
+        let current = self.handle.address().get().set_link_index_filter(index).execute();
+        let current: Vec<AddressMessage> = current.try_collect().await.map_err(netlink_error("listing addresses"))?;
+        let mut missing: BTreeSet<IpAddr> = addresses.iter().copied().filter(is_supported).collect();
+        for message in current {
             let address = |it: &AddressAttribute| if let AddressAttribute::Address(ip) = it { Some(*ip) } else { None };
             let Some(address) = message.attributes.iter().find_map(address) else { continue };
-            if message.header.prefix_len == whole(address) && !missing.remove(&address) {
+            if message.header.prefix_len == host_prefix(address) && !missing.remove(&address) {
                 let removed = self.handle.address().del(message).execute().await;
-                removed.map_err(refused(format!("taking {address} from {name}")))?;
+                removed.map_err(netlink_error(format!("taking {address} from {name}")))?;
             }
         }
         for address in missing {
-            let added = self.handle.address().add(index, address, whole(address)).execute().await;
-            added.map_err(refused(format!("giving {name} {address}")))?;
+            let added = self.handle.address().add(index, address, host_prefix(address)).execute().await;
+            added.map_err(netlink_error(format!("giving {name} {address}")))?;
         }
         Ok(())
     }
 
     /// Has a port of a bridge send frames back to where they came from: a service may lead a machine to itself.
-    pub(super) async fn reflect(&self, name: &str) -> Result<(), SwitchError> {
-        let port = LinkBridgePort::new(self.existing(name).await?).hairpin(true).build();
-        self.handle.link().set_port(port).execute().await.map_err(refused("having a port of the bridge reflect"))
+    pub(super) async fn enable_hairpin(&self, name: &str) -> Result<(), SwitchError> {
+        let port = LinkBridgePort::new(self.require_index(name).await?).hairpin(true).build();
+        self.handle.link().set_port(port).execute().await.map_err(netlink_error("having a port of the bridge reflect"))
     }
 
     /// Makes an interface a port of a bridge, without address learning. `leads_on` says that more machines are behind it:
     /// then it also gets all multicast, and frames for addresses that the bridge does not know.
-    pub(super) async fn plug(&self, name: &str, bridge: &str, mtu: u16, leads_on: bool) -> Result<(), SwitchError> {
-        let (index, bridge) = (self.existing(name).await?, self.existing(bridge).await?);
+    pub(super) async fn add_to_bridge(
+        &self,
+        name: &str,
+        bridge: &str,
+        mtu: u16,
+        is_uplink: bool,
+    ) -> Result<(), SwitchError> {
+        let (index, bridge) = (self.require_index(name).await?, self.require_index(bridge).await?);
         let link = LinkUnspec::new_with_index(index).controller(bridge).mtu(mtu.into()).build();
         self.set("plugging an interface into the bridge", link).await?;
-        let routes = if leads_on { BridgeMulticastRouterType::Permanent } else { BridgeMulticastRouterType::Disabled };
-        let groups = InfoBridgePort::MulticastMaxGroups(if leads_on { 0 } else { GROUPS_MAX }); // 0 means no limit
-        let port = LinkBridgePort::new(index).learning(false).flood(leads_on).hairpin(!leads_on).mcast_router(routes);
+        let router_type =
+            if is_uplink { BridgeMulticastRouterType::Permanent } else { BridgeMulticastRouterType::Disabled };
+        let groups = InfoBridgePort::MulticastMaxGroups(if is_uplink { 0 } else { GROUPS_MAX }); // 0 means no limit
+        let port =
+            LinkBridgePort::new(index).learning(false).flood(is_uplink).hairpin(!is_uplink).mcast_router(router_type);
         let port = port.append_info_data(groups).build();
-        self.handle.link().set_port(port).execute().await.map_err(refused("setting a port of the bridge"))?;
+        self.handle.link().set_port(port).execute().await.map_err(netlink_error("setting a port of the bridge"))?;
         self.set("bringing a port up", LinkUnspec::new_with_index(index).up().build()).await
     }
 
     /// Gives a port of a bridge all multicast, although it joins no groups.
-    pub(super) async fn hear_all(&self, name: &str) -> Result<(), SwitchError> {
-        let port = LinkBridgePort::new(self.existing(name).await?).mcast_router(BridgeMulticastRouterType::Permanent);
-        self.handle.link().set_port(port.build()).execute().await.map_err(refused("setting a port of the bridge"))
+    pub(super) async fn receive_all_multicast(&self, name: &str) -> Result<(), SwitchError> {
+        let port =
+            LinkBridgePort::new(self.require_index(name).await?).mcast_router(BridgeMulticastRouterType::Permanent);
+        self.handle.link().set_port(port.build()).execute().await.map_err(netlink_error("setting a port of the bridge"))
     }
 
     /// Routes these subnets to an interface, and removes the routes that earlier calls have made for others.
-    pub(super) async fn route_on(&self, name: &str, subnets: &[Subnet]) -> Result<(), SwitchError> {
-        let index = self.existing(name).await?;
-        let mut missing: Vec<Subnet> = subnets.iter().copied().filter(|subnet| speaks(&subnet.base())).collect();
-        let known = self.handle.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute();
-        let known: Vec<RouteMessage> = known.try_collect().await.map_err(refused("listing routes"))?;
-        for route in known.into_iter().filter(|route| route.header.protocol == RouteProtocol::Static) {
+    pub(super) async fn set_routes(&self, name: &str, subnets: &[Subnet]) -> Result<(), SwitchError> {
+        let index = self.require_index(name).await?;
+        let mut missing: Vec<Subnet> = subnets.iter().copied().filter(|subnet| is_supported(&subnet.base())).collect();
+        let current = self.handle.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute();
+        let current: Vec<RouteMessage> = current.try_collect().await.map_err(netlink_error("listing routes"))?;
+        for route in current.into_iter().filter(|route| route.header.protocol == RouteProtocol::Static) {
             let target = route.attributes.iter().find_map(|it| match it {
                 RouteAttribute::Destination(RouteAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
                 RouteAttribute::Destination(RouteAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
@@ -224,7 +236,7 @@ impl Links {
             let Some(target) = target.filter(|_| route.attributes.contains(&RouteAttribute::Oif(index))) else {
                 continue;
             };
-            let subnet = Subnet::around(target, route.header.destination_prefix_length);
+            let subnet = Subnet::containing(target, route.header.destination_prefix_length);
             missing.retain(|other| *other != subnet);
             if !subnets.contains(&subnet) {
                 self.handle
@@ -232,7 +244,7 @@ impl Links {
                     .del(route)
                     .execute()
                     .await
-                    .map_err(refused(format!("ending the route to {subnet}")))?;
+                    .map_err(netlink_error(format!("ending the route to {subnet}")))?;
             }
         }
         for subnet in missing {
@@ -246,23 +258,27 @@ impl Links {
                     .output_interface(index)
                     .build(),
             };
-            self.handle.route().add(route).execute().await.map_err(refused(format!("routing to {subnet}")))?;
+            self.handle.route().add(route).execute().await.map_err(netlink_error(format!("routing to {subnet}")))?;
         }
         Ok(())
     }
 
     /// Tells the bridge behind which port a hardware address is.
-    pub(super) async fn place(&self, port: &str, mac: Mac) -> Result<(), SwitchError> {
-        let index = self.existing(port).await?;
+    pub(super) async fn add_fdb_entry(&self, port: &str, mac: Mac) -> Result<(), SwitchError> {
+        let index = self.require_index(port).await?;
         let entry = self.handle.neighbours().add_bridge(index, &mac.0);
         let entry = entry.state(NeighbourState::Noarp).flags(NeighbourFlags::Controller).replace();
-        entry.execute().await.map_err(refused(format!("placing {mac} at {port}")))
+        entry.execute().await.map_err(netlink_error(format!("placing {mac} at {port}")))
     }
 
     /// Sets the default routes by these gateways.
-    pub(super) async fn route_by(&self, name: &str, gateways: impl Iterator<Item = IpAddr>) -> Result<(), SwitchError> {
-        let index = self.existing(name).await?;
-        for gateway in gateways.filter(speaks) {
+    pub(super) async fn add_default_routes(
+        &self,
+        name: &str,
+        gateways: impl Iterator<Item = IpAddr>,
+    ) -> Result<(), SwitchError> {
+        let index = self.require_index(name).await?;
+        for gateway in gateways.filter(is_supported) {
             let route = match gateway {
                 IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new().gateway(ip).output_interface(index).build(),
                 IpAddr::V6(ip) => {
@@ -270,7 +286,9 @@ impl Links {
                 }
             };
             match self.handle.route().add(route).execute().await {
-                Err(error) if !is_there(&error) => return Err(refused(format!("routing by {gateway}"))(error)),
+                Err(error) if !already_exists(&error) => {
+                    return Err(netlink_error(format!("routing by {gateway}"))(error));
+                }
                 _ => {}
             }
         }
@@ -278,19 +296,19 @@ impl Links {
     }
 
     /// Leads packets for one address to a gateway, even if the address is one of the loopback. They are sent from `own`.
-    pub(super) async fn lead(
+    pub(super) async fn add_host_route(
         &self,
         name: &str,
         to: Ipv4Addr,
         gateway: Ipv4Addr,
-        own: Ipv4Addr,
+        source: Ipv4Addr,
     ) -> Result<(), SwitchError> {
         // In this table, which the kernel reads first, all addresses of the loopback are the machine's own.
         let route = RouteMessageBuilder::<Ipv4Addr>::new().table_id(libc::RT_TABLE_LOCAL.into());
-        let route = route.destination_prefix(to, 32).gateway(gateway).pref_source(own);
-        let route = route.output_interface(self.existing(name).await?).build();
+        let route = route.destination_prefix(to, 32).gateway(gateway).pref_source(source);
+        let route = route.output_interface(self.require_index(name).await?).build();
         match self.handle.route().add(route).execute().await {
-            Err(error) if !is_there(&error) => Err(refused(format!("routing {to} by {gateway}"))(error)),
+            Err(error) if !already_exists(&error) => Err(netlink_error(format!("routing {to} by {gateway}"))(error)),
             _ => Ok(()),
         }
     }
@@ -299,7 +317,7 @@ impl Links {
     pub(super) async fn remove(&self, name: &str) -> Result<(), SwitchError> {
         let Some(index) = self.index(name).await? else { return Ok(()) };
         match self.handle.link().del(index).execute().await {
-            Err(error) if !is_absent(&error) => Err(refused(format!("removing {name}"))(error)),
+            Err(error) if !is_no_device(&error) => Err(netlink_error(format!("removing {name}"))(error)),
             _ => Ok(()),
         }
     }

@@ -16,13 +16,13 @@ const TABLE: &str = "bridge smartnode-loopback";
 
 /// The rules by which packets for the loopback's addresses only get to the name server of `gateway`, and not from the
 /// interface that leads to other nodes.
-pub(super) fn guard(gateway: Mac, to_others: &str) -> String {
+pub(super) fn guard(gateway: Mac, uplink: &str) -> String {
     format!(
         "table {TABLE} {{
   chain guard {{ type filter hook prerouting priority -250; policy accept; }}
 }}
 flush chain {TABLE} guard
-add rule {TABLE} guard iifname {to_others} ip daddr 127.0.0.0/8 drop
+add rule {TABLE} guard iifname {uplink} ip daddr 127.0.0.0/8 drop
 add rule {TABLE} guard ether daddr {gateway} ip daddr {RESOLVER} udp dport 53 accept
 add rule {TABLE} guard ether daddr {gateway} ip daddr {RESOLVER} tcp dport 53 accept
 add rule {TABLE} guard ip daddr 127.0.0.0/8 drop

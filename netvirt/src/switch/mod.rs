@@ -15,16 +15,16 @@
 //!
 //! The bridge also has the addresses of [`services`], and leads connections for them to machines on any node.
 
-mod exceptions;
+mod access;
+mod conntrack;
+mod egress;
 mod firewall;
-mod foreign;
 mod guests;
+mod host_firewall;
 mod links;
 mod loopback;
-mod outside;
 mod rules;
 mod services;
-mod tracking;
 
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
@@ -32,27 +32,27 @@ use std::net::IpAddr;
 use std::process::Stdio;
 use std::sync::Arc;
 
+use fabric::binaries;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::Mac;
-use fabric::programs;
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-pub use self::exceptions::attach_to_lan;
-pub use self::firewall::{Guarded, Tagged};
-pub use self::foreign::{closed, in_the_way, is_opened, remedy};
-pub use self::guests::make_cards;
+pub use self::access::attach_to_lan;
+pub use self::egress::{EgressGateway, EgressPolicy, host_subnets};
+pub use self::firewall::{LabelsByAddress, MachineFirewall};
+pub use self::guests::create_nics;
+pub use self::host_firewall::{blocking_chains, default_deny_chains, is_auto_configured, remedy};
 use self::links::Links;
-pub use self::outside::{Outside, Way, own_subnets};
 use self::rules::{FABRIC, TABLE};
 pub use self::services::{Service, ServiceMachine};
 use crate::directory::Network;
+use crate::dns::server as names;
 use crate::drops::Reason;
 use crate::limits::RULES_TIMEOUT;
-use crate::names::server as names;
 use crate::netns::Netns;
 use crate::plane::Bridge;
 use crate::tap::{self, Tap};
@@ -60,9 +60,9 @@ use crate::tap::{self, Tap};
 /// Name of the bridge.
 const BRIDGE: &str = "br0";
 /// The `br_netfilter` settings that pass the bridge's packets to the `inet` family.
-const BRIDGED: [&str; 2] = ["iptables", "ip6tables"];
+const BRIDGE_NF_FAMILIES: [&str; 2] = ["iptables", "ip6tables"];
 /// Prefix of the names of machines' ports.
-const PORT: &str = "m-";
+const PORT_PREFIX: &str = "m-";
 
 /// Prefix of the names of a node's networks: several nodes may share a host.
 pub fn prefix(node: NodeId) -> String {
@@ -70,15 +70,15 @@ pub fn prefix(node: NodeId) -> String {
 }
 
 /// A requirement of networks that this host lacks, followed by a colon and the remedy; none when it lacks nothing.
-pub fn lack() -> Option<&'static str> {
+pub fn missing_requirement() -> Option<&'static str> {
     // A program that is not found keeps its bare name.
-    let found = programs::find("nft").is_absolute();
-    if found { tap::lack() } else { Some("this host has no nft: install the package nftables") }
+    let found = binaries::find("nft").is_absolute();
+    if found { tap::missing_requirement() } else { Some("this host has no nft: install the package nftables") }
 }
 
 /// Removes all networks of a node and their connections to the outside from this host. For callers that end a node.
 pub fn remove_all(node: NodeId) {
-    Outside::remove(node);
+    EgressGateway::remove(node);
     for name in Netns::names(&prefix(node)).unwrap_or_default() {
         if let Err(error) = Netns::remove(&name) {
             tracing::warn!(%error, "the network namespace {name} was not removed");
@@ -116,7 +116,7 @@ pub enum SwitchError {
     Rules(String),
 }
 
-fn kernel(what: impl Into<String>) -> impl FnOnce(io::Error) -> SwitchError {
+fn kernel_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> SwitchError {
     |source| SwitchError::Kernel { what: what.into(), source }
 }
 
@@ -134,13 +134,13 @@ pub struct Port {
 impl Port {
     /// The name of its interface at the bridge. Names of interfaces have at most 15 bytes.
     fn name(&self) -> String {
-        name_of(self.machine)
+        port_name(self.machine)
     }
 }
 
-fn name_of(machine: MachineId) -> String {
+fn port_name(machine: MachineId) -> String {
     let [a, b, c, d, e, f, ..] = machine.0;
-    format!("{PORT}{a:02x}{b:02x}{c:02x}{d:02x}{e:02x}{f:02x}")
+    format!("{PORT_PREFIX}{a:02x}{b:02x}{c:02x}{d:02x}{e:02x}{f:02x}")
 }
 
 /// A network's bridge on this node.
@@ -160,31 +160,32 @@ impl Switch {
     /// # Errors
     /// See [`SwitchError`]; finished steps stay, so that another try continues from there.
     pub async fn open(name: &str, network: &Network, ports: &[Port]) -> Result<Self, SwitchError> {
-        let namespace = Netns::make(name).map_err(kernel(format!("making the network namespace {name}")))?;
-        let links = Links::inside(&namespace)?;
+        let namespace =
+            Netns::open_or_create(name).map_err(kernel_error(format!("making the network namespace {name}")))?;
+        let links = Links::connect(&namespace)?;
         // The rules are set before any machine can send.
         nft(&namespace, &(rules::base(network) + &loopback::guard(network.gateway(), FABRIC))).await?;
-        namespace.within(quiet).map_err(kernel("settings of the network namespace"))?;
-        judging(&namespace).await?;
+        namespace.within(disable_default_ipv6).map_err(kernel_error("settings of the network namespace"))?;
+        enable_br_netfilter(&namespace).await?;
         if links.index(BRIDGE).await?.is_none() {
-            links.make_bridge(BRIDGE, network.gateway()).await?;
+            links.create_bridge(BRIDGE, network.gateway()).await?;
             // If somebody deleted the bridge, its ports lead nowhere: they are removed, and their machines attached anew.
-            for port in links.names().await?.into_iter().filter(|name| name.starts_with(PORT)) {
+            for port in links.names().await?.into_iter().filter(|name| name.starts_with(PORT_PREFIX)) {
                 links.remove(&port).await?;
             }
         }
-        namespace.within(gateway).map_err(kernel("settings of the bridge"))?;
+        namespace.within(configure_gateway).map_err(kernel_error("settings of the bridge"))?;
         let addresses = network.subnets.iter().filter_map(|subnet| Some((subnet.gateway()?, subnet.prefix())));
         let resolver = resolver_of(network).map(|address| (address, 32));
         links.bring_up(BRIDGE, network.mtu, addresses.chain(resolver)).await?;
-        let tap = namespace.within(|| Tap::open(FABRIC)).map_err(kernel("making the TAP device"))?;
-        links.plug(FABRIC, BRIDGE, network.mtu, true).await?;
+        let tap = namespace.within(|| Tap::open(FABRIC)).map_err(kernel_error("making the TAP device"))?;
+        links.add_to_bridge(FABRIC, BRIDGE, network.mtu, true).await?;
         let switch = Switch { name: name.to_owned(), namespace, links, tap: Arc::new(tap), network: network.clone() };
         let wanted: Vec<String> = ports.iter().map(Port::name).collect();
         for name in switch.ports().await? {
             if !wanted.contains(&name) {
                 switch.unplug(&name).await?;
-            } else if let Err(error) = switch.links.reflect(&name).await {
+            } else if let Err(error) = switch.links.enable_hairpin(&name).await {
                 // A machine that does not run has no port yet. Others may have one that an earlier version has made.
                 tracing::debug!(%error, "the port {name} stays as it is");
             }
@@ -200,27 +201,27 @@ impl Switch {
     pub async fn attach(
         &self,
         port: &Port,
-        of_machine: &Netns,
+        machine_ns: &Netns,
         interface: &str,
         is_default: bool,
     ) -> Result<(), SwitchError> {
         let name = port.name();
         nft(&self.namespace, &rules::port(&name, port)).await?;
-        let (inside, is_guest) = self.connect(port, of_machine, interface).await?;
+        let (inside, is_guest) = self.connect(port, machine_ns, interface).await?;
         if is_guest {
-            self.links.plug(&name, BRIDGE, self.network.mtu, false).await?;
-            return self.links.place(&name, port.mac).await;
+            self.links.add_to_bridge(&name, BRIDGE, self.network.mtu, false).await?;
+            return self.links.add_fdb_entry(&name, port.mac).await;
         }
-        let own_ways = || no_probing(interface).and_then(|()| of_ipv6(interface, "accept_ra", "0"));
-        of_machine.within(own_ways).map_err(kernel(format!("settings of {interface}")))?;
+        let disable_autoconf = || disable_dad(interface).and_then(|()| set_ipv6_conf(interface, "accept_ra", "0"));
+        machine_ns.within(disable_autoconf).map_err(kernel_error(format!("settings of {interface}")))?;
         let prefix = |ip: IpAddr| Some((ip, self.network.subnet_of(ip)?.prefix()));
         inside.bring_up(interface, self.network.mtu, port.addresses.iter().copied().filter_map(prefix)).await?;
-        self.links.plug(&name, BRIDGE, self.network.mtu, false).await?;
-        self.links.place(&name, port.mac).await?;
+        self.links.add_to_bridge(&name, BRIDGE, self.network.mtu, false).await?;
+        self.links.add_fdb_entry(&name, port.mac).await?;
         if is_default {
             let gateways = self.network.subnets.iter().filter_map(|subnet| subnet.gateway());
-            inside.route_by(interface, gateways).await?;
-            self.lead_to_resolver(port, of_machine, &inside, interface).await?;
+            inside.add_default_routes(interface, gateways).await?;
+            self.route_to_resolver(port, machine_ns, &inside, interface).await?;
         }
         Ok(())
     }
@@ -229,47 +230,50 @@ impl Switch {
     ///
     /// # Errors
     /// See [`SwitchError`].
-    pub async fn expect(&self, port: &Port, of_machine: &Netns, interface: &str) -> Result<(), SwitchError> {
-        self.connect(port, of_machine, interface).await.map(drop)
+    pub async fn prepare_attach(&self, port: &Port, machine_ns: &Netns, interface: &str) -> Result<(), SwitchError> {
+        self.connect(port, machine_ns, interface).await.map(drop)
     }
 
     /// Makes the pair of interfaces. Returns the machine's links, and whether it is a virtual one.
-    async fn connect(&self, port: &Port, of_machine: &Netns, interface: &str) -> Result<(Links, bool), SwitchError> {
+    async fn connect(&self, port: &Port, machine_ns: &Netns, interface: &str) -> Result<(Links, bool), SwitchError> {
         let name = port.name();
         // The machine's end has a unique name until it is in the machine's namespace, where `interface` is free.
-        let (inside, end) = (Links::inside(of_machine)?, name.replace(PORT, "e-"));
+        let (inside, end) = (Links::connect(machine_ns)?, name.replace(PORT_PREFIX, "e-"));
         let is_inside = inside.index(&end).await?.is_some() || inside.index(interface).await?.is_some();
         if self.links.index(&name).await?.is_none() || !is_inside {
             // An interface that leads elsewhere is from the machine's last run: an open connection keeps that namespace
             // alive.
             self.links.remove(&name).await?;
-            self.links.make_pair(&name, &end, of_machine).await?;
+            self.links.create_veth(&name, &end, machine_ns).await?;
         }
-        let of_guest = guests::bridge_of(&inside, interface).await?;
+        let guest_bridge = guests::bridge_of(&inside, interface).await?;
         if inside.index(&end).await?.is_some() {
-            inside.rename(&end, interface, if of_guest.is_some() { guests::OF_INTERFACE } else { port.mac }).await?;
+            inside
+                .rename(&end, interface, if guest_bridge.is_some() { guests::INTERFACE_MAC } else { port.mac })
+                .await?;
         }
-        if let Some(bridge) = &of_guest {
-            inside.plug(interface, bridge, self.network.mtu, true).await?;
+        if let Some(bridge) = &guest_bridge {
+            inside.add_to_bridge(interface, bridge, self.network.mtu, true).await?;
         }
-        Ok((inside, of_guest.is_some()))
+        Ok((inside, guest_bridge.is_some()))
     }
 
     /// Makes the name server's second address lead to this network, if the machine has an IPv4 address in it.
-    async fn lead_to_resolver(
+    async fn route_to_resolver(
         &self,
         port: &Port,
-        of_machine: &Netns,
+        machine_ns: &Netns,
         inside: &Links,
         interface: &str,
     ) -> Result<(), SwitchError> {
-        let ends = port.addresses.iter().find_map(|own| match (own, self.network.subnet_of(*own)?.gateway()?) {
-            (IpAddr::V4(own), IpAddr::V4(gateway)) => Some((*own, gateway)),
-            _ => None,
-        });
-        let Some((own, gateway)) = ends else { return Ok(()) };
-        of_machine.within(|| of_loopback(interface)).map_err(kernel(format!("settings of {interface}")))?;
-        inside.lead(interface, loopback::RESOLVER, gateway, own).await
+        let ends =
+            port.addresses.iter().find_map(|source| match (source, self.network.subnet_of(*source)?.gateway()?) {
+                (IpAddr::V4(source), IpAddr::V4(gateway)) => Some((*source, gateway)),
+                _ => None,
+            });
+        let Some((source, gateway)) = ends else { return Ok(()) };
+        machine_ns.within(|| allow_localnet(interface)).map_err(kernel_error(format!("settings of {interface}")))?;
+        inside.add_host_route(interface, loopback::RESOLVER, gateway, source).await
     }
 
     /// Detaches a machine, if it is attached.
@@ -277,13 +281,13 @@ impl Switch {
     /// # Errors
     /// See [`SwitchError`].
     pub async fn detach(&self, machine: MachineId) -> Result<(), SwitchError> {
-        let name = name_of(machine);
+        let name = port_name(machine);
         if self.ports().await?.contains(&name) { self.unplug(&name).await } else { Ok(()) }
     }
 
     async fn unplug(&self, name: &str) -> Result<(), SwitchError> {
         self.links.remove(name).await?;
-        nft(&self.namespace, &rules::without(name)).await
+        nft(&self.namespace, &rules::remove_port(name)).await
     }
 
     /// Names of the ports that have rules.
@@ -299,15 +303,15 @@ impl Switch {
     ///
     /// # Errors
     /// When the rules of all ports, the bridge, or its port to other nodes are missing; [`Switch::open`] restores them.
-    pub async fn lacking(&self, ports: &[Port]) -> Result<Vec<Port>, SwitchError> {
+    pub async fn broken_ports(&self, ports: &[Port]) -> Result<Vec<Port>, SwitchError> {
         // Without this setting, neither the firewall nor the addresses of services work.
-        judging(&self.namespace).await?;
-        let (ruled, there) = (self.ports().await?, self.links.names().await?);
-        if let Some(name) = [BRIDGE, FABRIC].into_iter().find(|name| !there.iter().any(|it| it == name)) {
+        enable_br_netfilter(&self.namespace).await?;
+        let (with_rules, present) = (self.ports().await?, self.links.names().await?);
+        if let Some(name) = [BRIDGE, FABRIC].into_iter().find(|name| !present.iter().any(|it| it == name)) {
             return Err(SwitchError::Missing { name: name.to_owned() });
         }
-        let is_whole = |port: &&Port| ruled.contains(&port.name()) && there.contains(&port.name());
-        Ok(ports.iter().filter(|port| !is_whole(port)).cloned().collect())
+        let is_intact = |port: &&Port| with_rules.contains(&port.name()) && present.contains(&port.name());
+        Ok(ports.iter().filter(|port| !is_intact(port)).cloned().collect())
     }
 
     /// Counts of dropped frames, by reason: those that the rules refused, and those for other nodes that the TAP device's
@@ -315,10 +319,10 @@ impl Switch {
     ///
     /// # Errors
     /// When the counters cannot be read.
-    pub async fn dropped(&self) -> Result<Vec<(Reason, u64)>, SwitchError> {
+    pub async fn drop_counts(&self) -> Result<Vec<(Reason, u64)>, SwitchError> {
         let counts = rules::counts(&self.listing().await?);
         let mut counts = counts.ok_or_else(|| SwitchError::Rules(format!("its list of {TABLE} is none")))?;
-        counts.push((Reason::Congested, self.links.dropped(FABRIC).await?));
+        counts.push((Reason::Congested, self.links.tx_dropped(FABRIC).await?));
         Ok(counts)
     }
 
@@ -326,27 +330,32 @@ impl Switch {
     ///
     /// # Errors
     /// When the rules could not be set: the former ones stay in force.
-    pub async fn guard(&self, guarded: &[Guarded], tagged: &Tagged) -> Result<(), SwitchError> {
-        nft(&self.namespace, &firewall::rules(guarded, tagged)).await
+    pub async fn set_firewall(
+        &self,
+        firewalls: &[MachineFirewall],
+        tagged: &LabelsByAddress,
+    ) -> Result<(), SwitchError> {
+        nft(&self.namespace, &firewall::rules(firewalls, tagged)).await
     }
 
     /// Leads the addresses of these services to their machines, and no others.
     ///
     /// # Errors
     /// See [`SwitchError`]; another try completes it.
-    pub async fn serve(&self, services: &[Service]) -> Result<(), SwitchError> {
+    pub async fn set_services(&self, services: &[Service]) -> Result<(), SwitchError> {
         // An earlier daemon may have set the rules, so the kernel is asked which machines they know. Without rules, it
         // knows none.
-        let listing = run_nft(&self.namespace, &[&["--json", "list", "set"][..], &services::KNOWN].concat(), "").await;
-        let mut gone = listing.ok().and_then(|listing| services::known(&listing)).unwrap_or_default();
+        let listing =
+            run_nft(&self.namespace, &[&["--json", "list", "set"][..], &services::MARK_SET].concat(), "").await;
+        let mut removed = listing.ok().and_then(|listing| services::parse_marks(&listing)).unwrap_or_default();
         nft(&self.namespace, &services::rules(services)).await?;
         let addresses = services.iter().flat_map(|service| &service.addresses).copied();
         let addresses = addresses.chain(resolver_of(&self.network)).collect();
-        self.links.hold(BRIDGE, &addresses).await?;
-        let there = services::marks(services);
-        gone.retain(|mark| !there.contains(mark));
+        self.links.set_host_addresses(BRIDGE, &addresses).await?;
+        let present = services::marks(services);
+        removed.retain(|mark| !present.contains(mark));
         // Otherwise clients that are connecting would wait for a machine that has gone, and those of UDP stay with it.
-        let forget = || gone.iter().try_for_each(|mark| tracking::forget(*mark));
+        let forget = || removed.iter().try_for_each(|mark| conntrack::delete_by_mark(*mark));
         if let Err(error) = self.namespace.within(forget) {
             tracing::debug!(network = %self.name, %error, "connections to machines that have gone time out");
         }
@@ -359,32 +368,32 @@ impl Switch {
     ///
     /// # Errors
     /// See [`SwitchError`].
-    pub async fn welcome(&self, port: &Port) -> Result<(), SwitchError> {
-        nft(&self.namespace, &firewall::moved(port)).await
+    pub async fn allow_migrated(&self, port: &Port) -> Result<(), SwitchError> {
+        nft(&self.namespace, &firewall::allow_migrated(port)).await
     }
 
     /// Packets that the firewall has dropped.
     ///
     /// # Errors
     /// When the counters cannot be read.
-    pub async fn denied(&self) -> Result<u64, SwitchError> {
-        let mut all = 0;
-        for table in [firewall::TABLE, firewall::PORTS] {
-            let asked = ["--json", "list", "table"].into_iter().chain(table.split(' ')).collect::<Vec<_>>();
-            let listing = run_nft(&self.namespace, &asked, "").await?;
+    pub async fn denied_packets(&self) -> Result<u64, SwitchError> {
+        let mut total = 0;
+        for table in [firewall::TABLE, firewall::PORTS_TABLE] {
+            let args = ["--json", "list", "table"].into_iter().chain(table.split(' ')).collect::<Vec<_>>();
+            let listing = run_nft(&self.namespace, &args, "").await?;
             let counted = rules::packets(&listing, firewall::DENIED);
-            all += counted.ok_or_else(|| SwitchError::Rules("it counts nothing".into()))?;
+            total += counted.ok_or_else(|| SwitchError::Rules("it counts nothing".into()))?;
         }
-        Ok(all)
+        Ok(total)
     }
 
     /// Starts the name server at the network's gateways, and where programs expect one that know Docker's networks.
     ///
     /// # Errors
     /// When another program listens there.
-    pub fn names(&self) -> Result<names::Server, SwitchError> {
+    pub fn start_dns(&self) -> Result<names::Server, SwitchError> {
         let addresses: Vec<IpAddr> = self.gateways().into_iter().chain(resolver_of(&self.network)).collect();
-        names::Server::start(&self.namespace, &addresses).map_err(kernel("starting a network's name server"))
+        names::Server::start(&self.namespace, &addresses).map_err(kernel_error("starting a network's name server"))
     }
 
     /// Listens at the network's gateways for requests of its machines to this node.
@@ -399,11 +408,11 @@ impl Switch {
         };
         let gateways = self.gateways();
         let listeners = self.namespace.within(|| gateways.into_iter().map(listen).collect());
-        listeners.map_err(kernel(format!("listening on port {port} of a network's gateway")))
+        listeners.map_err(kernel_error(format!("listening on port {port} of a network's gateway")))
     }
 
     fn gateways(&self) -> Vec<IpAddr> {
-        self.network.subnets.iter().filter_map(|subnet| subnet.gateway()).filter(speaks).collect()
+        self.network.subnets.iter().filter_map(|subnet| subnet.gateway()).filter(is_supported).collect()
     }
 
     /// Sorted names of the interfaces in the network's namespace.
@@ -424,14 +433,16 @@ impl Switch {
     /// # Errors
     /// See [`SwitchError`].
     pub fn close(self) -> Result<(), SwitchError> {
-        Netns::remove(&self.name).map(drop).map_err(kernel(format!("removing the network namespace {}", self.name)))
+        Netns::remove(&self.name)
+            .map(drop)
+            .map_err(kernel_error(format!("removing the network namespace {}", self.name)))
     }
 }
 
 impl Bridge for Switch {
-    fn deliver(&self, pieces: &[&[u8]]) {
-        let pieces: Vec<IoSlice<'_>> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
-        if let Err(error) = self.tap.write(&pieces) {
+    fn deliver(&self, chunks: &[&[u8]]) {
+        let chunks: Vec<IoSlice<'_>> = chunks.iter().map(|chunk| IoSlice::new(chunk)).collect();
+        if let Err(error) = self.tap.write(&chunks) {
             tracing::debug!(network = %self.name, reason = %error, "a frame was not taken");
         }
     }
@@ -444,78 +455,80 @@ fn resolver_of(network: &Network) -> Option<IpAddr> {
 }
 
 /// Disables IPv6 on new interfaces of the namespace: as ports of the bridge they need no addresses.
-fn quiet() -> io::Result<()> {
-    of_ipv6("default", "disable_ipv6", "1")
+fn disable_default_ipv6() -> io::Result<()> {
+    set_ipv6_conf("default", "disable_ipv6", "1")
 }
 
 /// Has `br_netfilter` pass the bridge's packets to the firewall.
-async fn judging(namespace: &Netns) -> Result<(), SwitchError> {
-    let judge = |whether: &str| {
-        BRIDGED.into_iter().try_for_each(|kind| setting(&format!("bridge/bridge-nf-call-{kind}"), whether))
+async fn enable_br_netfilter(namespace: &Netns) -> Result<(), SwitchError> {
+    let set_nf_call = |enabled: &str| {
+        BRIDGE_NF_FAMILIES
+            .into_iter()
+            .try_for_each(|kind| write_sysctl(&format!("bridge/bridge-nf-call-{kind}"), enabled))
     };
-    if namespace.within(|| judge("1")).is_ok() {
+    if namespace.within(|| set_nf_call("1")).is_ok() {
         return Ok(());
     }
     // The output is not needed: the next attempt reports whether the module is there.
-    let _ = timeout(RULES_TIMEOUT, Command::new(programs::find("modprobe")).arg("br_netfilter").output()).await;
-    namespace.within(|| judge("1")).map_err(kernel("the firewall needs the kernel module br_netfilter"))?;
+    let _ = timeout(RULES_TIMEOUT, Command::new(binaries::find("modprobe")).arg("br_netfilter").output()).await;
+    namespace.within(|| set_nf_call("1")).map_err(kernel_error("the firewall needs the kernel module br_netfilter"))?;
     // Loading the module enabled this for the host's own bridges as well, which it should leave alone.
-    judge("0").map_err(kernel("settings of this host's bridges"))
+    set_nf_call("0").map_err(kernel_error("settings of this host's bridges"))
 }
 
 /// Configures the bridge for the gateway's addresses. No machine may have these, so duplicate address detection is off.
-fn gateway() -> io::Result<()> {
+fn configure_gateway() -> io::Result<()> {
     // The name server can listen at the addresses before the kernel has finished setting them up.
-    setting("ipv4/ip_nonlocal_bind", "1")?;
-    where_there_is(setting("ipv6/ip_nonlocal_bind", "1"))?;
+    write_sysctl("ipv4/ip_nonlocal_bind", "1")?;
+    ignore_not_found(write_sysctl("ipv6/ip_nonlocal_bind", "1"))?;
     // Otherwise the kernel drops packets for services, although they stay within the bridge.
-    setting("ipv4/ip_forward", "1")?;
-    of_loopback(BRIDGE)?;
-    of_ipv6(BRIDGE, "accept_ra", "0")?;
-    no_probing(BRIDGE)?;
-    of_ipv6(BRIDGE, "disable_ipv6", "0")
+    write_sysctl("ipv4/ip_forward", "1")?;
+    allow_localnet(BRIDGE)?;
+    set_ipv6_conf(BRIDGE, "accept_ra", "0")?;
+    disable_dad(BRIDGE)?;
+    set_ipv6_conf(BRIDGE, "disable_ipv6", "0")
 }
 
 /// Lets an interface send and receive packets of the loopback's addresses.
-fn of_loopback(interface: &str) -> io::Result<()> {
-    setting(&format!("ipv4/conf/{interface}/route_localnet"), "1")
+fn allow_localnet(interface: &str) -> io::Result<()> {
+    write_sysctl(&format!("ipv4/conf/{interface}/route_localnet"), "1")
 }
 
 /// Turns duplicate address detection off: the ledger already assigns each address only once.
-fn no_probing(interface: &str) -> io::Result<()> {
-    of_ipv6(interface, "accept_dad", "0")
+fn disable_dad(interface: &str) -> io::Result<()> {
+    set_ipv6_conf(interface, "accept_dad", "0")
 }
 
 /// Sets an IPv6 option of an interface. Does nothing where the interface has no IPv6: its packets are smaller than 1,280
 /// bytes (RFC 8200, 5), or the host was started without IPv6.
-fn of_ipv6(interface: &str, name: &str, value: &str) -> io::Result<()> {
-    where_there_is(setting(&format!("ipv6/conf/{interface}/{name}"), value))
+fn set_ipv6_conf(interface: &str, name: &str, value: &str) -> io::Result<()> {
+    ignore_not_found(write_sysctl(&format!("ipv6/conf/{interface}/{name}"), value))
 }
 
 /// Whether this host has the IP version of an address: it may have been started without IPv6.
-fn speaks(ip: &IpAddr) -> bool {
-    ip.is_ipv4() || value("ipv6/conf/all/disable_ipv6").is_ok()
+fn is_supported(ip: &IpAddr) -> bool {
+    ip.is_ipv4() || read_sysctl("ipv6/conf/all/disable_ipv6").is_ok()
 }
 
-fn where_there_is(done: io::Result<()>) -> io::Result<()> {
-    match done {
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
+        result => result,
     }
 }
 
 /// Writes a setting that the kernel's `ip-sysctl.rst` describes, in the network namespace of the calling thread.
-fn setting(name: &str, value: &str) -> io::Result<()> {
+fn write_sysctl(name: &str, value: &str) -> io::Result<()> {
     #[expect(clippy::disallowed_methods, reason = "a setting of the kernel, not a file")]
     let mut file = File::options().write(true).open(format!("/proc/sys/net/{name}"))?;
     file.write_all(value.as_bytes())
 }
 
 /// Reads a setting in the network namespace of the calling thread.
-fn value(name: &str) -> io::Result<String> {
+fn read_sysctl(name: &str) -> io::Result<String> {
     #[expect(clippy::disallowed_methods, reason = "a setting of the kernel, not a file")]
-    let value = std::fs::read_to_string(format!("/proc/sys/net/{name}"))?;
-    Ok(value.trim_end().to_owned())
+    let text = std::fs::read_to_string(format!("/proc/sys/net/{name}"))?;
+    Ok(text.trim_end().to_owned())
 }
 
 /// Names that have IPv6 settings in the network namespace of the calling thread: interfaces, `all` and `default`.
@@ -531,8 +544,8 @@ async fn nft(namespace: &Netns, rules: &str) -> Result<(), SwitchError> {
 
 /// Runs `nft` in a namespace and returns its output.
 async fn run_nft(namespace: &Netns, arguments: &[&str], input: &str) -> Result<Vec<u8>, SwitchError> {
-    let begin = || {
-        let mut command = Command::new(programs::find("nft"));
+    let spawn = || {
+        let mut command = Command::new(binaries::find("nft"));
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.kill_on_drop(true).spawn()
     };
@@ -540,19 +553,20 @@ async fn run_nft(namespace: &Netns, arguments: &[&str], input: &str) -> Result<V
         let is_absent = error.kind() == io::ErrorKind::NotFound;
         SwitchError::Rules(if is_absent { "it is missing: apt install nftables".into() } else { error.to_string() })
     };
-    let mut child = namespace.within(begin).map_err(failed)?;
-    let talk = async {
+    let mut child = namespace.within(spawn).map_err(failed)?;
+    let communicate = async {
         if let Some(mut stdin) = child.stdin.take() {
             stdin.write_all(input.as_bytes()).await?;
         }
         child.wait_with_output().await
     };
-    let done = timeout(RULES_TIMEOUT, talk).await.map_err(|late| failed(late.into()))?.map_err(failed)?;
-    if done.status.success() {
-        return Ok(done.stdout);
+    let output =
+        timeout(RULES_TIMEOUT, communicate).await.map_err(|elapsed| failed(elapsed.into()))?.map_err(failed)?;
+    if output.status.success() {
+        return Ok(output.stdout);
     }
-    let said = String::from_utf8_lossy(&done.stderr);
-    Err(SwitchError::Rules(said.lines().next().unwrap_or("it failed and said nothing").to_owned()))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(SwitchError::Rules(stderr.lines().next().unwrap_or("it failed and said nothing").to_owned()))
 }
 
 #[cfg(test)]

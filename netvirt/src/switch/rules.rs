@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::{Port, resolver_of};
 use crate::directory::Network;
 use crate::drops::Reason;
-use crate::limits::{BROADCAST_BURST, BROADCASTS_PER_SECOND, QUESTIONS_BURST, QUESTIONS_PER_SECOND};
+use crate::limits::{BROADCAST_BURST, BROADCASTS_PER_SECOND, DNS_QUERIES_PER_SECOND, DNS_QUERY_BURST};
 
 /// The table of a network's rules.
 pub(super) const TABLE: &str = "bridge smartnode";
@@ -47,7 +47,7 @@ pub(super) fn base(network: &Network) -> String {
         let _ = writeln!(
             text,
             "add rule {TABLE} passes {ip} daddr {server} udp dport 53 update @askers {{ iifname limit rate over \
-             {QUESTIONS_PER_SECOND}/second burst {QUESTIONS_BURST} packets }} goto flood"
+             {DNS_QUERIES_PER_SECOND}/second burst {DNS_QUERY_BURST} packets }} goto flood"
         );
     }
     let _ = writeln!(
@@ -107,7 +107,7 @@ pub(super) fn port(name: &str, port: &Port) -> String {
 }
 
 /// Removes the rules of a port.
-pub(super) fn without(name: &str) -> String {
+pub(super) fn remove_port(name: &str) -> String {
     format!("delete element {TABLE} ports {{ {name} }}\ndelete chain {TABLE} {name}\n")
 }
 
@@ -133,5 +133,5 @@ pub(super) fn ports(listing: &[u8]) -> Option<Vec<String>> {
     let listing: serde_json::Value = serde_json::from_slice(listing).ok()?;
     let chains = listing.get("nftables")?.as_array()?.iter().filter_map(|item| item.get("chain"));
     let names = chains.filter_map(|chain| chain.get("name")?.as_str());
-    Some(names.filter(|name| name.starts_with(super::PORT)).map(str::to_owned).collect())
+    Some(names.filter(|name| name.starts_with(super::PORT_PREFIX)).map(str::to_owned).collect())
 }

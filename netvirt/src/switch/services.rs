@@ -20,7 +20,7 @@ use super::rules::set;
 /// The table of the rules.
 const TABLE: &str = "inet services";
 /// The set of marks in it: see [`mark`].
-pub(super) const KNOWN: [&str; 3] = ["inet", "services", "known"];
+pub(super) const MARK_SET: [&str; 3] = ["inet", "services", "known"];
 /// Seed of the hash. The kernel would draw another one for each node and each change of the rules.
 const SEED: u32 = 0x736e;
 
@@ -41,7 +41,7 @@ pub struct ServiceMachine {
     /// Its addresses in the network.
     pub addresses: Vec<IpAddr>,
     /// Whether it gets new connections. If not, it keeps those that it has.
-    pub is_open: bool,
+    pub is_accepting: bool,
 }
 
 impl Service {
@@ -51,8 +51,9 @@ impl Service {
 
     /// The addresses of machines that get new connections.
     fn targets(&self, is_v4: bool) -> Vec<IpAddr> {
-        let open = self.machines.iter().filter(|machine| machine.is_open).flat_map(|machine| &machine.addresses);
-        open.copied().filter(|ip| ip.is_ipv4() == is_v4).collect()
+        let accepting =
+            self.machines.iter().filter(|machine| machine.is_accepting).flat_map(|machine| &machine.addresses);
+        accepting.copied().filter(|ip| ip.is_ipv4() == is_v4).collect()
     }
 }
 
@@ -71,10 +72,10 @@ pub(super) fn marks(services: &[Service]) -> BTreeSet<u32> {
 /// The rules for these services, which replace all earlier ones at once.
 pub(super) fn rules(services: &[Service]) -> String {
     let marks = marks(services);
-    let known = if marks.is_empty() { String::new() } else { format!(" elements = {};", set(marks)) };
+    let elements = if marks.is_empty() { String::new() } else { format!(" elements = {};", set(marks)) };
     let mut text = format!(
-        "table {TABLE} {{ }}\ndelete table {TABLE}\ntable {TABLE} {{\n  set {} {{ type mark;{known} }}\n",
-        KNOWN[2]
+        "table {TABLE} {{ }}\ndelete table {TABLE}\ntable {TABLE} {{\n  set {} {{ type mark;{elements} }}\n",
+        MARK_SET[2]
     );
     for (n, service) in services.iter().enumerate() {
         let _ = writeln!(text, "  chain to-{n} {{");
@@ -84,8 +85,8 @@ pub(super) fn rules(services: &[Service]) -> String {
                 [only] => writeln!(text, "    dnat {ip} to {only}"),
                 targets => {
                     let numbered = targets.iter().enumerate().map(|(n, target)| format!("{n} : {target}"));
-                    let (all, map) = (targets.len(), set(numbered));
-                    writeln!(text, "    dnat {ip} to jhash {ip} saddr . th sport mod {all} seed {SEED} map {map}")
+                    let (count, map) = (targets.len(), set(numbered));
+                    writeln!(text, "    dnat {ip} to jhash {ip} saddr . th sport mod {count} seed {SEED} map {map}")
                 }
             };
         }
@@ -93,10 +94,10 @@ pub(super) fn rules(services: &[Service]) -> String {
     }
     text += "  chain leads {\n    type nat hook prerouting priority dstnat; policy accept;\n";
     for (is_v4, ip) in [(true, "ip"), (false, "ip6")] {
-        let open = services.iter().enumerate().filter(|(_, service)| !service.targets(is_v4).is_empty());
-        let open = open.filter_map(|(n, service)| Some((n, service.address(is_v4)?)));
-        let led = open.flat_map(|(n, own)| ["tcp", "udp"].map(|kind| format!("{own} . {kind} : goto to-{n}")));
-        text += &by_map(&format!("{ip} daddr . meta l4proto vmap"), led);
+        let active = services.iter().enumerate().filter(|(_, service)| !service.targets(is_v4).is_empty());
+        let active = active.filter_map(|(n, service)| Some((n, service.address(is_v4)?)));
+        let entries = active.flat_map(|(n, vip)| ["tcp", "udp"].map(|kind| format!("{vip} . {kind} : goto to-{n}")));
+        text += &map_rule(&format!("{ip} daddr . meta l4proto vmap"), entries);
     }
     text += "  }\n  chain led {\n    type nat hook postrouting priority srcnat; policy accept;\n";
     for (is_v4, ip) in [(true, "ip"), (false, "ip6")] {
@@ -106,25 +107,25 @@ pub(super) fn rules(services: &[Service]) -> String {
         let marked = machines().filter_map(|(service, it)| {
             Some(format!("{} . {} : {}", service.address(is_v4)?, address(it)?, mark(it.machine)))
         });
-        text += &by_map(&format!("ct status dnat ct mark set ct original {ip} daddr . {ip} daddr map"), marked);
+        text += &map_rule(&format!("ct status dnat ct mark set ct original {ip} daddr . {ip} daddr map"), marked);
         // A machine that is led to itself sees the service's address as its client. It would send answers for its own
         // address to itself, and not back here.
-        let to_itself: BTreeMap<IpAddr, IpAddr> =
+        let hairpin: BTreeMap<IpAddr, IpAddr> =
             machines().filter_map(|(service, it)| Some((address(it)?, service.address(is_v4)?))).collect();
-        let to_itself = to_itself.into_iter().map(|(ip, own)| format!("{ip} . {ip} : {own}"));
-        text += &by_map(&format!("ct status dnat snat {ip} to {ip} saddr . {ip} daddr map"), to_itself);
+        let hairpin = hairpin.into_iter().map(|(ip, vip)| format!("{ip} . {ip} : {vip}"));
+        text += &map_rule(&format!("ct status dnat snat {ip} to {ip} saddr . {ip} daddr map"), hairpin);
     }
     text + "  }\n}\n"
 }
 
 /// A rule that ends with a map; none when the map would be empty, which `nft` refuses.
-fn by_map(rule: &str, elements: impl Iterator<Item = String>) -> String {
+fn map_rule(rule: &str, elements: impl Iterator<Item = String>) -> String {
     let elements: Vec<String> = elements.collect();
     if elements.is_empty() { String::new() } else { format!("    {rule} {}\n", set(elements)) }
 }
 
 /// The marks that the rules in force know, from `nft --json list set`.
-pub(super) fn known(listing: &[u8]) -> Option<BTreeSet<u32>> {
+pub(super) fn parse_marks(listing: &[u8]) -> Option<BTreeSet<u32>> {
     let listing: serde_json::Value = serde_json::from_slice(listing).ok()?;
     let found = listing.get("nftables")?.as_array()?.iter().find_map(|item| item.get("set"))?;
     let marks = found.get("elem").and_then(|elements| elements.as_array()).into_iter().flatten();
@@ -137,17 +138,17 @@ mod tests {
     use crate::fixtures::{endpoint, ip, machine};
 
     fn service(last: u8, machines: &[(u8, bool)]) -> Service {
-        let of = |(n, is_open): &(u8, bool)| ServiceMachine {
+        let backend = |(n, is_accepting): &(u8, bool)| ServiceMachine {
             machine: machine(*n),
             addresses: endpoint(*n, 1, 1).addresses,
-            is_open: *is_open,
+            is_accepting: *is_accepting,
         };
         let addresses = vec![ip(&format!("10.0.0.{last}")), ip(&format!("fd00::{last}"))];
-        Service { addresses, machines: machines.iter().map(of).collect() }
+        Service { addresses, machines: machines.iter().map(backend).collect() }
     }
 
     #[test]
-    fn new_connections_lead_to_machines_that_take_them() {
+    fn new_connections_go_only_to_accepting_machines() {
         let text = rules(&[service(200, &[(1, true), (2, false), (3, true)]), service(201, &[(4, true)])]);
         for rule in [
             "dnat ip to jhash ip saddr . th sport mod 2 seed 29550 map { 0 : 10.0.0.11, 1 : 10.0.0.13 }",
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_without_machines_is_led_nowhere() {
+    fn service_without_machines_has_no_dnat_rule() {
         for services in [&[][..], &[service(200, &[])], &[service(200, &[(1, false)])]] {
             let text = rules(services);
             assert!(!text.contains("vmap") && !text.contains("{  }"), "{text}");
@@ -172,13 +173,13 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_read_and_garbage_is_not() {
+    fn parses_marks_and_rejects_garbage() {
         let listing = br#"{"nftables": [{"metainfo": {"version": "1.0.6"}}, {"set": {"family": "inet", "name": "known",
             "table": "services", "type": "mark", "handle": 5, "elem": [2147483665, 2147483666, -1, "x"]}}]}"#;
-        assert_eq!(known(listing), Some([2_147_483_665, 2_147_483_666].into()));
-        assert_eq!(known(br#"{"nftables": [{"set": {"name": "known"}}]}"#), Some(BTreeSet::new()));
+        assert_eq!(parse_marks(listing), Some([2_147_483_665, 2_147_483_666].into()));
+        assert_eq!(parse_marks(br#"{"nftables": [{"set": {"name": "known"}}]}"#), Some(BTreeSet::new()));
         for garbage in [&b""[..], b"{}", b"[]", b"\xff"] {
-            assert_eq!(known(garbage), None);
+            assert_eq!(parse_marks(garbage), None);
         }
         assert_ne!(mark(MachineId([0; 16])), 0);
     }

@@ -1,24 +1,24 @@
-use super::rules::{base, counts, packets, port, ports, without};
+use super::rules::{base, counts, packets, port, ports, remove_port};
 use super::*;
 use crate::fixtures::{endpoint, machine, network};
 
-fn plugged(n: u8, addresses: &[&str]) -> Port {
+fn test_port(n: u8, addresses: &[&str]) -> Port {
     let addresses = addresses.iter().map(|text| text.parse().unwrap()).collect();
     Port { machine: machine(n), mac: endpoint(n, 1, 1).mac, addresses }
 }
 
 #[test]
-fn a_port_may_use_what_is_its_machines_and_nothing_else() {
-    let port_of = plugged(1, &["10.9.0.2", "fd09::2"]);
-    let text = port("m-010101010101", &port_of);
-    let (mac, own) = (port_of.mac, port_of.mac.link_local());
+fn port_rules_allow_only_the_machine_addresses() {
+    let machine_port = test_port(1, &["10.9.0.2", "fd09::2"]);
+    let text = port("m-010101010101", &machine_port);
+    let (mac, link_local) = (machine_port.mac, machine_port.mac.link_local());
     for rule in [
         format!("ether saddr != {mac} goto spoofed-mac"),
         format!("arp saddr ether != {mac} goto spoofed-mac"),
         "arp saddr ip != { 10.9.0.2, 0.0.0.0 } goto spoofed-address".into(),
         "\nadd rule bridge smartnode m-010101010101 ip saddr != { 10.9.0.2 } goto spoofed-address".into(),
-        format!("ip6 saddr != {{ fd09::2, {own} }} goto spoofed-address"),
-        format!("@th,64,128 != {{ 0xfd090000000000000000000000000002, {:#034x} }}", u128::from(own)),
+        format!("ip6 saddr != {{ fd09::2, {link_local} }} goto spoofed-address"),
+        format!("@th,64,128 != {{ 0xfd090000000000000000000000000002, {:#034x} }}", u128::from(link_local)),
     ] {
         assert!(text.contains(&rule), "{rule:?} is not in\n{text}");
     }
@@ -26,29 +26,29 @@ fn a_port_may_use_what_is_its_machines_and_nothing_else() {
 
 #[test]
 fn a_machine_without_an_ipv4_address_sends_no_ipv4() {
-    let text = port("m-010101010101", &plugged(1, &["fd09::2"]));
+    let text = port("m-010101010101", &test_port(1, &["fd09::2"]));
     assert!(text.contains("ether type ip goto spoofed-address") && !text.contains("{  }"), "{text}");
     assert!(text.contains("arp saddr ip != { 0.0.0.0 }"), "{text}");
 }
 
 #[test]
-fn names_of_ports_are_names_of_interfaces_and_all_different() {
-    let names: std::collections::BTreeSet<String> = (0..200).map(|n| plugged(n, &[]).name()).collect();
-    assert!(names.len() == 200 && names.iter().all(|name| name.len() <= 15 && name.starts_with(PORT)));
+fn port_names_are_valid_and_unique() {
+    let names: std::collections::BTreeSet<String> = (0..200).map(|n| test_port(n, &[]).name()).collect();
+    assert!(names.len() == 200 && names.iter().all(|name| name.len() <= 15 && name.starts_with(PORT_PREFIX)));
 }
 
 #[test]
-fn every_chain_that_a_rule_goes_to_is_there() {
-    let (base, rules) = (base(&network()), port("m-1", &plugged(1, &["10.9.0.2"])));
+fn every_goto_target_chain_exists() {
+    let (base, rules) = (base(&network()), port("m-1", &test_port(1, &["10.9.0.2"])));
     let targets = rules.split("goto ").skip(1).filter_map(|rest| rest.split_whitespace().next());
     for target in targets.filter(|target| *target != "m-1") {
         assert!(base.contains(&format!("  chain {target} {{")), "{target}");
     }
-    assert!(without("m-1").contains("delete chain bridge smartnode m-1"));
+    assert!(remove_port("m-1").contains("delete chain bridge smartnode m-1"));
 }
 
 #[test]
-fn questions_are_limited_wherever_the_name_server_is() {
+fn dns_is_rate_limited_at_every_server_address() {
     let text = base(&network());
     for server in ["ip daddr 10.0.0.1", "ip6 daddr fd00::1", "ip daddr 127.0.0.11"] {
         assert!(text.contains(&format!("passes {server} udp dport 53 update @askers")), "{server}\n{text}");
@@ -56,17 +56,17 @@ fn questions_are_limited_wherever_the_name_server_is() {
 }
 
 #[test]
-fn packets_for_a_loopback_only_get_to_the_name_server() {
-    let gateway = plugged(9, &[]).mac;
+fn loopback_destinations_reach_only_the_dns_server() {
+    let gateway = test_port(9, &[]).mac;
     let text = loopback::guard(gateway, FABRIC);
     let rules: Vec<&str> = text.lines().filter_map(|line| line.split_once(" guard ").map(|(_, rule)| rule)).collect();
     let [udp, tcp] = ["udp", "tcp"].map(|by| format!("ether daddr {gateway} ip daddr 127.0.0.11 {by} dport 53 accept"));
-    let (of_others, rest) = ("iifname fabric ip daddr 127.0.0.0/8 drop", "ip daddr 127.0.0.0/8 drop");
-    assert_eq!(rules[1..], [of_others, udp.as_str(), tcp.as_str(), rest], "{text}");
+    let (from_uplink, rest) = ("iifname fabric ip daddr 127.0.0.0/8 drop", "ip daddr 127.0.0.0/8 drop");
+    assert_eq!(rules[1..], [from_uplink, udp.as_str(), tcp.as_str(), rest], "{text}");
 }
 
 #[test]
-fn what_nft_lists_is_read_and_garbage_is_not() {
+fn parses_nft_listings_and_rejects_garbage() {
     let listing = br#"{"nftables": [{"metainfo": {"version": "1.0.6"}}, {"chain": {"family": "bridge", "name": "ingress"}},
         {"chain": {"family": "bridge", "name": "m-22a24ce4b60d"}}, {"counter": {"name": "flood", "packets": 7, "bytes": 1}},
         {"counter": {"name": "other", "packets": 3, "bytes": 1}}]}"#;

@@ -1,7 +1,7 @@
 //! Cuts trains and checks the parts as a network card would: lengths, sequence numbers, and the open checksum.
 
 use super::*;
-use crate::fixtures::{data, endpoint, pseudo, train};
+use crate::fixtures::{data, endpoint, gso_frame, pseudo_header_sum};
 
 fn split(whole: &[u8]) -> (Vnet, Vec<u8>) {
     let (vnet, inner) = Vnet::parse(whole).unwrap();
@@ -9,7 +9,7 @@ fn split(whole: &[u8]) -> (Vnet, Vec<u8>) {
 }
 
 #[test]
-fn a_header_is_read_and_written_alike() {
+fn header_round_trips() {
     let bytes = [1, 0x81, 66, 0, 0x78, 5, 34, 0, 16, 0];
     let (vnet, rest) = Vnet::parse(&bytes).unwrap();
     assert_eq!((vnet.to_bytes(), rest), (bytes, &[][..]));
@@ -17,27 +17,27 @@ fn a_header_is_read_and_written_alike() {
 }
 
 #[test]
-fn a_train_knows_its_headers_and_segments() {
+fn gso_layout_reports_header_and_segment_sizes() {
     for v6 in [false, true] {
-        let whole = train(v6, &[7; 5_000], 1_300);
+        let whole = gso_frame(v6, &[7; 5_000], 1_300);
         let (vnet, inner) = split(&whole);
-        assert!(vnet.is_sound(&inner, inner.len()));
-        let train = vnet.train(&inner, inner.len()).unwrap();
-        assert_eq!((train.head, train.segment), (inner.len() - 5_000, 1_300));
-        assert_eq!(vnet.train(&inner[..2_000], inner.len()), Some(train), "its first piece says as much");
-        assert_eq!(vnet.train(&inner[..2_000], 2_000), None);
-        assert_eq!(vnet.train(&inner[..60], inner.len()), None, "not all headers");
+        assert!(vnet.is_valid(&inner, inner.len()));
+        let layout = vnet.gso_layout(&inner, inner.len()).unwrap();
+        assert_eq!((layout.head, layout.segment), (inner.len() - 5_000, 1_300));
+        assert_eq!(vnet.gso_layout(&inner[..2_000], inner.len()), Some(layout), "its first piece says as much");
+        assert_eq!(vnet.gso_layout(&inner[..2_000], 2_000), None);
+        assert_eq!(vnet.gso_layout(&inner[..60], inner.len()), None, "not all headers");
     }
 }
 
 #[test]
-fn a_header_that_no_kernel_wrote_is_not_sound() {
-    let good = train(false, &[7; 3_000], 1_300);
+fn inconsistent_headers_are_invalid() {
+    let good = gso_frame(false, &[7; 3_000], 1_300);
     let changed = |at: usize, value: u8| {
         let mut bad = good.clone();
         bad[at] = value;
         let (vnet, inner) = split(&bad);
-        vnet.is_sound(&inner, inner.len())
+        vnet.is_valid(&inner, inner.len())
     };
     assert!(changed(0, 1), "as it was");
     let bad = [
@@ -56,57 +56,57 @@ fn a_header_that_no_kernel_wrote_is_not_sound() {
         assert!(!changed(at, value), "byte {at} = {value}");
     }
     // Segments without data.
-    let mut none = good.clone();
-    none[4..6].copy_from_slice(&[0, 0]);
-    let (vnet, inner) = split(&none);
-    assert!(!vnet.is_sound(&inner, inner.len()));
+    let mut empty = good.clone();
+    empty[4..6].copy_from_slice(&[0, 0]);
+    let (vnet, inner) = split(&empty);
+    assert!(!vnet.is_valid(&inner, inner.len()));
     // So many segments that one frame would become a flood.
-    let mut dust = train(false, &[7; 9_000], 1_300);
-    dust[4..6].copy_from_slice(&[1, 0]);
-    let (vnet, inner) = split(&dust);
-    assert!(!vnet.is_sound(&inner, inner.len()));
+    let mut tiny = gso_frame(false, &[7; 9_000], 1_300);
+    tiny[4..6].copy_from_slice(&[1, 0]);
+    let (vnet, inner) = split(&tiny);
+    assert!(!vnet.is_valid(&inner, inner.len()));
 }
 
 #[test]
-fn only_the_sum_of_tcp_or_udp_is_left_to_make() {
+fn only_tcp_and_udp_checksums_may_be_offloaded() {
     let (one, two) = (endpoint(1, 1, 1), endpoint(2, 2, 1));
     let frame = data(&one, &two);
-    let sound = |start: u16, offset: u16, header: u16| {
+    let is_valid = |start: u16, offset: u16, header: u16| {
         let vnet = Vnet { flags: 1, csum_start: start, csum_offset: offset, header_bytes: header, ..Vnet::default() };
-        vnet.is_sound(&frame, frame.len())
+        vnet.is_valid(&frame, frame.len())
     };
-    assert!(sound(34, 6, 42));
-    assert!(!sound(14, 12, 42), "the address of the sender");
-    assert!(!sound(34, 2, 42), "the port");
-    assert!(!sound(34, 16, 42), "that of another protocol");
-    assert!(!sound(34, 6, 900), "more headers than bytes");
+    assert!(is_valid(34, 6, 42));
+    assert!(!is_valid(14, 12, 42), "the address of the sender");
+    assert!(!is_valid(34, 2, 42), "the port");
+    assert!(!is_valid(34, 16, 42), "that of another protocol");
+    assert!(!is_valid(34, 6, 900), "more headers than bytes");
     let mut other = frame.clone();
     other[23] = 1;
     let vnet = Vnet { flags: 1, csum_start: 34, csum_offset: 6, ..Vnet::default() };
-    assert!(!vnet.is_sound(&other, other.len()), "ICMP has its own");
-    assert!(Vnet { flags: DATA_VALID, ..Vnet::default() }.is_sound(&frame, frame.len()));
+    assert!(!vnet.is_valid(&other, other.len()), "ICMP has its own");
+    assert!(Vnet { flags: DATA_VALID, ..Vnet::default() }.is_valid(&frame, frame.len()));
 }
 
 #[test]
-fn a_part_of_a_train_is_a_train_or_a_segment() {
+fn gso_parts_are_valid_frames() {
     for v6 in [false, true] {
-        let carried: Vec<u8> = (0..5_000u32).map(|n| n as u8).collect();
-        let (vnet, inner) = split(&train(v6, &carried, 1_300));
-        let whole = vnet.train(&inner, inner.len()).unwrap();
-        let (head, _) = inner.split_at(whole.head);
+        let payload: Vec<u8> = (0..5_000u32).map(|n| n as u8).collect();
+        let (vnet, inner) = split(&gso_frame(v6, &payload, 1_300));
+        let layout = vnet.gso_layout(&inner, inner.len()).unwrap();
+        let (head, _) = inner.split_at(layout.head);
         for (start, end) in [(0, 1_300), (1_300, 3_900), (2_600, 5_000), (3_900, 5_000)] {
-            let part = whole.part(head, start..end, &[&carried[start..end - 1], &carried[end - 1..end]]);
+            let part = layout.part(head, start..end, &[&payload[start..end - 1], &payload[end - 1..end]]);
             let (vnet, inner) = split(&part);
-            assert!(vnet.is_sound(&inner, inner.len()), "{start}..{end}");
-            assert_eq!(vnet.is_train(), end - start > 1_300);
-            assert_eq!(&inner[whole.head..], &carried[start..end]);
-            assert_eq!(usize::from(vnet.header_bytes), whole.head);
-            let tcp = &inner[whole.tcp_at..];
+            assert!(vnet.is_valid(&inner, inner.len()), "{start}..{end}");
+            assert_eq!(vnet.is_gso(), end - start > 1_300);
+            assert_eq!(&inner[layout.head..], &payload[start..end]);
+            assert_eq!(usize::from(vnet.header_bytes), layout.head);
+            let tcp = &inner[layout.tcp_at..];
             let sequence = u32::from_be_bytes(tcp[4..8].try_into().unwrap());
             assert_eq!(sequence, 0xffff_ff00u32.wrapping_add(start as u32));
-            assert_eq!(&tcp[16..18], &pseudo(&inner).to_be_bytes());
+            assert_eq!(&tcp[16..18], &pseudo_header_sum(&inner).to_be_bytes());
             assert_eq!(tcp[13] & CWR != 0, start == 0);
-            assert_eq!(tcp[13] & FIN_PSH != 0, end == carried.len());
+            assert_eq!(tcp[13] & FIN_PSH != 0, end == payload.len());
             if !v6 {
                 let packet = Ipv4Packet::new_checked(&inner[HEADER_BYTES..]).unwrap();
                 assert!(packet.verify_checksum());
@@ -118,9 +118,9 @@ fn a_part_of_a_train_is_a_train_or_a_segment() {
 
 #[test]
 fn a_tcp_header_longer_than_its_frame_is_refused() {
-    let mut frame = crate::fixtures::train(false, b"data", 2);
+    let mut frame = crate::fixtures::gso_frame(false, b"data", 2);
     let data_offset = VNET_BYTES + HEADER_BYTES + crate::frame::IPV4_BYTES + 12;
     frame[data_offset] = 0xf0;
     let (vnet, inner) = Vnet::parse(&frame).unwrap();
-    assert_eq!(vnet.train(inner, inner.len()), None);
+    assert_eq!(vnet.gso_layout(inner, inner.len()), None);
 }

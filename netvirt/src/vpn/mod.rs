@@ -6,7 +6,7 @@
 //! a gateway that takes a client over speaks first. To get through the client's NAT it needs a way in, so the client has one more
 //! peer for each gateway, with a key of that gateway alone: a *beacon*, which carries nothing but keep-alives.
 
-pub mod card;
+pub mod nic;
 mod tunnels;
 
 use std::io;
@@ -16,7 +16,7 @@ use boringtun::x25519::{PublicKey, StaticSecret};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::UdpSocket;
 
-pub use self::tunnels::{Key, Out, PACKET_BYTES_MAX, Tunnels};
+pub use self::tunnels::{Key, PACKET_BYTES_MAX, TunnelAction, Tunnels};
 
 /// The public key of a private one.
 pub fn public_key(private: Key) -> Key {
@@ -28,8 +28,8 @@ pub fn public_key(private: Key) -> Key {
 /// # Errors
 /// When the address is in use.
 #[expect(clippy::disallowed_methods, reason = "simulated hosts have no VPN clients")]
-pub fn bind(at: SocketAddr, buffer_bytes: usize) -> io::Result<UdpSocket> {
-    let socket = std::net::UdpSocket::bind(at)?;
+pub fn bind(address: SocketAddr, buffer_bytes: usize) -> io::Result<UdpSocket> {
+    let socket = std::net::UdpSocket::bind(address)?;
     socket.set_nonblocking(true)?;
     let _ = setsockopt(&socket, sockopt::RcvBufForce, &buffer_bytes);
     let _ = setsockopt(&socket, sockopt::SndBufForce, &buffer_bytes);

@@ -9,8 +9,8 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 
 pub fn ip(arguments: &str) {
-    let done = Command::new("ip").args(arguments.split_whitespace()).output().unwrap();
-    assert!(done.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&done.stderr));
+    let output = Command::new("ip").args(arguments.split_whitespace()).output().unwrap();
+    assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// A unique name for a namespace.
@@ -29,7 +29,7 @@ pub struct Host {
 impl Host {
     pub fn new(name: &str) -> Self {
         let name = unique(name);
-        let namespace = Netns::make(&name).unwrap();
+        let namespace = Netns::open_or_create(&name).unwrap();
         ip(&format!("-n {name} link set lo up"));
         Host { name, namespace }
     }
@@ -49,8 +49,8 @@ impl Host {
     pub async fn start(&self, program: &str, ready: &str) -> Child {
         let mut child = self.command(program).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let look = async { while !lines.next_line().await.unwrap().expect("it has ended").contains(ready) {} };
-        tokio::time::timeout(testing::deadline(), look).await.expect("it does not begin");
+        let wait_ready = async { while !lines.next_line().await.unwrap().expect("it has ended").contains(ready) {} };
+        tokio::time::timeout(testing::deadline(), wait_ready).await.expect("it does not begin");
         // The output is read to its end, since a process that writes to a closed pipe dies.
         tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
         child
@@ -65,18 +65,18 @@ impl Host {
 
     /// Runs a command inside; returns whether it succeeded, and its output.
     pub async fn try_run(&self, program: &str) -> (bool, String) {
-        let done = tokio::time::timeout(testing::deadline(), self.command(program).output())
+        let output = tokio::time::timeout(testing::deadline(), self.command(program).output())
             .await
             .expect("it does not end")
             .unwrap();
-        (done.status.success(), String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned())
+        (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     }
 
     /// Runs a command inside and returns its output.
     pub async fn run(&self, program: &str) -> String {
-        let (well, said) = self.try_run(program).await;
-        assert!(well, "{program}: {said}");
-        said
+        let (succeeded, text) = self.try_run(program).await;
+        assert!(succeeded, "{program}: {text}");
+        text
     }
 }
 

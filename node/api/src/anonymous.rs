@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use fabric::shares::Pace;
+use fabric::shares::RateLimiter;
 
-use crate::attempts::whose;
+use crate::attempts::client_key;
 use crate::failure::Failure;
 use crate::limits::{API_BURST, API_LOGINS_PER_SECOND, API_OPEN_DELAY_MAX, API_OPEN_READS_PER_SECOND};
 
@@ -17,11 +17,11 @@ enum Group {
 }
 
 /// The recent anonymous requests of all clients.
-pub struct AnonymousRate(Pace<(Option<IpAddr>, Group)>);
+pub struct AnonymousRate(RateLimiter<(Option<IpAddr>, Group)>);
 
 impl Default for AnonymousRate {
     fn default() -> Self {
-        AnonymousRate(Pace::new(API_BURST, API_OPEN_DELAY_MAX))
+        AnonymousRate(RateLimiter::new(API_BURST, API_OPEN_DELAY_MAX))
     }
 }
 
@@ -33,7 +33,7 @@ impl AnonymousRate {
             _ if path.starts_with("/v1/") => (Group::Login, API_LOGINS_PER_SECOND),
             _ => (Group::Console, API_OPEN_READS_PER_SECOND),
         };
-        if self.0.wait(&(client.map(whose), group), per_second).await {
+        if self.0.wait(&(client.map(client_key), group), per_second).await {
             return Ok(());
         }
         let message =

@@ -10,15 +10,15 @@ mod ca;
 mod deployments;
 mod history;
 mod images;
-mod kept;
 mod logins;
 mod networks;
 mod node_admin;
 mod reports;
+mod retained;
 mod secrets;
 mod settings;
+mod tenant_policy;
 pub(crate) mod views;
-mod walls;
 
 use std::net::IpAddr;
 
@@ -26,12 +26,12 @@ use async_trait::async_trait;
 use fabric::ids::{NodeId, OperationId, TokenId};
 use fabric::model::{Desired, Labels, MachineRecord, Name, Quota, ServiceChange, ServiceSpec, TenantRecord};
 use futures_util::stream::BoxStream;
-use smartnode_kv::ask::{AnswerV1, AskV1};
+use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 use tokio::sync::watch;
 
 use super::types::{
-    BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, GiveCertificate, LeaveCluster, MachineChange,
-    MoveMachine, Recovery, ServiceView, Volume, VolumeBackups, VolumeChange,
+    BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, LeaveCluster, MachineChange, MoveMachine,
+    PutCertificate, Recovery, ServiceView, Volume, VolumeBackups, VolumeChange,
 };
 
 pub use access::*;
@@ -39,15 +39,15 @@ pub use ca::*;
 pub use deployments::*;
 pub use history::*;
 pub use images::*;
-pub use kept::*;
 pub use logins::*;
 pub use networks::*;
 pub use node_admin::*;
 pub use reports::*;
+pub use retained::*;
 pub use secrets::*;
 pub use settings::*;
+pub use tenant_policy::*;
 pub use views::*;
-pub use walls::*;
 
 /// Machines, as the admin port uses them.
 #[async_trait]
@@ -118,7 +118,7 @@ pub trait OperationBackend: Send + Sync {
     /// Takes this node out of the cluster for good: drains it, removes it, and with `purge` deletes its data; the
     /// daemon then stops. With `force` it leaves also when machines or last copies of volumes cannot move: they are
     /// lost.
-    async fn leave(&self, write: &Write, asked: LeaveCluster) -> Result<OperationView>;
+    async fn leave(&self, write: &Write, params: LeaveCluster) -> Result<OperationView>;
     /// Cordons and moves every machine away, until the node is uncordoned.
     async fn drain(&self, write: &Write, node: &str) -> Result<OperationView>;
     /// Moves machines from full nodes to empty ones.
@@ -129,7 +129,7 @@ pub trait OperationBackend: Send + Sync {
         write: &Write,
         tenant: &Name,
         name: &Name,
-        wanted: &MoveMachine,
+        params: &MoveMachine,
     ) -> Result<OperationView>;
     /// Cancels the move of a machine; `no-move` and `stale-epoch` mean that it is too late.
     async fn cancel_move(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView>;
@@ -167,7 +167,7 @@ pub trait ServiceBackend: Send + Sync {
 #[async_trait]
 pub trait ClusterBackend: Send + Sync {
     /// Makes a join token.
-    async fn create_token(&self, write: &Write, token: NewToken) -> Result<MadeToken>;
+    async fn create_token(&self, write: &Write, token: NewToken) -> Result<IssuedJoinToken>;
     /// Live tokens.
     async fn list_tokens(&self, read: &Read, query: &Query) -> Result<Page<TokenView>>;
     /// Revokes a token.
@@ -213,18 +213,18 @@ pub trait DiskBackend: Send + Sync {
 
 /// Domains and certificates, as the admin port uses them.
 #[async_trait]
-pub trait DoorBackend: Send + Sync {
+pub trait IngressBackend: Send + Sync {
     /// Domains that lead to a tenant's machines, by name.
     async fn list_domains(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Domain>>;
     /// A tenant's certificates by domain.
     async fn list_certificates(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Certificate>>;
     /// Gives front doors the certificate of a domain.
-    async fn give_certificate(
+    async fn put_certificate(
         &self,
         write: &Write,
         tenant: &Name,
         domain: &str,
-        given: GiveCertificate,
+        upload: PutCertificate,
     ) -> Result<Certificate>;
     /// Deletes it.
     async fn delete_certificate(&self, write: &Write, tenant: &Name, domain: &str) -> Result<()>;
@@ -245,7 +245,7 @@ pub trait VolumeBackend: Send + Sync {
 #[async_trait]
 pub trait BackupBackend: Send + Sync {
     /// Sets or ends the schedule of the cluster's own backups; returns the schedule that then holds.
-    async fn schedule_backups(&self, write: &Write, asked: BackUpCluster) -> Result<Option<VolumeBackups>>;
+    async fn schedule_backups(&self, write: &Write, params: BackUpCluster) -> Result<Option<VolumeBackups>>;
     /// The schedule of the cluster's own backups.
     async fn scheduled_backups(&self) -> Result<Option<VolumeBackups>>;
     /// Backs a volume up, on the node that has it.
@@ -254,7 +254,7 @@ pub trait BackupBackend: Send + Sync {
         write: &Write,
         tenant: &Name,
         name: &Name,
-        asked: BackUpVolume,
+        params: BackUpVolume,
     ) -> Result<OperationView>;
     /// Makes a volume from the content of a backup, which the client sends.
     async fn import_volume(
@@ -278,17 +278,17 @@ pub trait Backend:
     + DenialBackend
     + DeploymentBackend
     + DiskBackend
-    + DoorBackend
+    + IngressBackend
     + HistoryBackend
     + ImageBackend
-    + KeptBackend
+    + RetainedBackend
     + LogBackend
     + LoginBackend
     + MachineBackend
     + NetworkBackend
     + NodeAdminBackend
     + OperationBackend
-    + ReachBackend
+    + ConnectivityBackend
     + CaBackend
     + SecretBackend
     + ServiceBackend
@@ -297,7 +297,7 @@ pub trait Backend:
     + StreamBackend
     + UsageBackend
     + VolumeBackend
-    + WallBackend
+    + TenantPolicyBackend
     + 'static
 {
     /// The caller for root at this node's own socket: an operator on a voter; on a worker, with rights to this node
@@ -317,12 +317,12 @@ pub trait Backend:
         None
     }
     /// Names that answers to this tenant may not have.
-    fn hidden_from(&self, tenant: &Name) -> Hidden {
+    fn hidden_from(&self, tenant: &Name) -> HiddenNames {
         let _ = tenant;
-        Hidden::default()
+        HiddenNames::default()
     }
     /// When a tenant was made, Unix milliseconds: what happened before is about another one of that name.
-    fn made_ms(&self, tenant: &Name) -> u64 {
+    fn tenant_created_ms(&self, tenant: &Name) -> u64 {
         let _ = tenant;
         0
     }
@@ -347,5 +347,5 @@ pub trait Backend:
     async fn backup(&self, images: bool) -> Result<BoxStream<'static, Vec<u8>>>;
 
     /// Reads or writes a key-value store of a tenant.
-    async fn ask_store(&self, tenant: &Name, name: &Name, ask: AskV1) -> Result<AnswerV1>;
+    async fn kv_request(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<KvResponseV1>;
 }

@@ -19,7 +19,7 @@ use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, UPGRADE}
 use axum::http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use fabric::identity::Trust;
 use fabric::seams::real::KernelEntropy;
-use fabric::seams::{Entropy, draw};
+use fabric::seams::{Entropy, random_bytes};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
@@ -34,7 +34,7 @@ use super::extract::IDEMPOTENCY_KEY;
 use super::failure::Failure;
 use super::handlers::streams::UPGRADE_PROTOCOL;
 use super::types::Problem;
-use crate::limits::{API_IMPORT_TIMEOUT, CLIENT_ANSWER_BYTES_MAX, CLIENT_LINE_BYTES_MAX, CLIENT_TIMEOUT};
+use crate::limits::{API_IMPORT_TIMEOUT, CLIENT_LINE_BYTES_MAX, CLIENT_RESPONSE_BYTES_MAX, CLIENT_TIMEOUT};
 
 pub use self::address::{ADMIN_PORT, Address, AddressError};
 pub use self::failover::merge_failures;
@@ -42,7 +42,7 @@ pub use self::trust::ca_with_fingerprint;
 
 /// Whether a token is a service's. A service asks the gateway of its own network, which is on the same host and has no TLS. Only
 /// tokens of services have dots.
-fn is_of_service(token: &str) -> bool {
+fn is_service_token(token: &str) -> bool {
     token.contains('.')
 }
 
@@ -108,7 +108,7 @@ impl Client {
 
     /// Like [`Client::trusting`], and calls `on_change` when the client learns of a CA rotation.
     pub fn trusting_with(mut self, cas: Trust, on_change: cluster_cas::OnCaChange) -> Self {
-        self.tls = Some(Tls::of_cluster(cas, on_change));
+        self.tls = Some(Tls::with_cluster_cas(cas, on_change));
         self
     }
 
@@ -116,13 +116,13 @@ impl Client {
     ///
     /// # Errors
     /// When this host has no CAs.
-    pub fn trusting_this_host(mut self) -> Result<Self, Failure> {
-        self.tls = Some(Tls::of_this_host()?);
+    pub fn trusting_system_cas(mut self) -> Result<Self, Failure> {
+        self.tls = Some(Tls::with_system_roots()?);
         Ok(self)
     }
 
     /// Another client of the same node.
-    pub fn another(&self) -> Self {
+    pub fn duplicate(&self) -> Self {
         Client { addresses: self.addresses.clone(), ..self.without_fallbacks() }
     }
 
@@ -149,7 +149,7 @@ impl Client {
         let (Address::Tls(_), Some(tls)) = (self.address(), &self.tls) else {
             return Err(std::io::Error::other("this address has no TLS"));
         };
-        Ok(Box::new(dial::encrypted(self.address(), tls).await.map_err(std::io::Error::other)?))
+        Ok(Box::new(dial::connect_tls(self.address(), tls).await.map_err(std::io::Error::other)?))
     }
 
     /// Asks for JSON.
@@ -157,8 +157,8 @@ impl Client {
     /// # Errors
     /// The problem that the node names; `unreachable`, `timeout`.
     pub async fn get<T: DeserializeOwned>(&mut self, path: &str) -> Result<T, Failure> {
-        let ask = ClientRequest { method: Method::GET, path: path.into(), body: Bytes::new(), headers: vec![] };
-        parse(&self.answer(ask).await?.1)
+        let request = ClientRequest { method: Method::GET, path: path.into(), body: Bytes::new(), headers: vec![] };
+        parse(&self.fetch(request).await?.1)
     }
 
     /// Asks for text.
@@ -174,8 +174,8 @@ impl Client {
     /// # Errors
     /// As [`Client::get`].
     pub async fn get_bytes(&mut self, path: &str) -> Result<Bytes, Failure> {
-        let ask = ClientRequest { method: Method::GET, path: path.into(), body: Bytes::new(), headers: vec![] };
-        Ok(self.answer(ask).await?.1)
+        let request = ClientRequest { method: Method::GET, path: path.into(), body: Bytes::new(), headers: vec![] };
+        Ok(self.fetch(request).await?.1)
     }
 
     /// Asks for JSON that may be absent (204).
@@ -183,8 +183,8 @@ impl Client {
     /// # Errors
     /// As [`Client::get`].
     pub async fn get_or_gone<T: DeserializeOwned>(&mut self, path: &str) -> Result<Option<T>, Failure> {
-        let ask = ClientRequest { method: Method::GET, path: path.into(), body: Bytes::new(), headers: vec![] };
-        let (status, body) = self.answer(ask).await?;
+        let request = ClientRequest { method: Method::GET, path: path.into(), body: Bytes::new(), headers: vec![] };
+        let (status, body) = self.fetch(request).await?;
         if status == 204 { Ok(None) } else { parse(&body).map(Some) }
     }
 
@@ -214,8 +214,8 @@ impl Client {
     /// # Errors
     /// As [`Client::get`].
     pub async fn send_bytes(&mut self, method: Method, path: &str, bytes: Vec<u8>) -> Result<(), Failure> {
-        let headers = self.headers_of_write("application/octet-stream");
-        self.answer(ClientRequest { method, path: path.into(), body: bytes.into(), headers }).await.map(drop)
+        let headers = self.write_headers("application/octet-stream");
+        self.fetch(ClientRequest { method, path: path.into(), body: bytes.into(), headers }).await.map(drop)
     }
 
     /// Sends a streamed body, once: it cannot be repeated. The answer may take as long as [`API_IMPORT_TIMEOUT`].
@@ -223,24 +223,24 @@ impl Client {
     /// # Errors
     /// As [`Client::get`].
     pub async fn upload<T: DeserializeOwned>(&mut self, path: &str, body: Body) -> Result<T, Failure> {
-        let headers = self.headers_of_write("application/octet-stream");
-        let ask = ClientRequest { method: Method::POST, path: path.into(), body: Bytes::new(), headers };
+        let headers = self.write_headers("application/octet-stream");
+        let request = ClientRequest { method: Method::POST, path: path.into(), body: Bytes::new(), headers };
         self.connection = None;
-        let asked = tokio::time::timeout(API_IMPORT_TIMEOUT, self.request(ask, Some(body))).await;
+        let result = tokio::time::timeout(API_IMPORT_TIMEOUT, self.request(request, Some(body))).await;
         self.connection = None;
-        let response = asked.map_err(|_| Failure::timeout(&format!("POST {path}"), API_IMPORT_TIMEOUT))??;
+        let response = result.map_err(|_| Failure::timeout(&format!("POST {path}"), API_IMPORT_TIMEOUT))??;
         if !response.status().is_success() {
-            return Err(refused(response).await);
+            return Err(read_failure(response).await);
         }
-        let collected = Limited::new(response.into_body(), CLIENT_ANSWER_BYTES_MAX).collect().await;
-        parse(&collected.map_err(|error| lost(&error.to_string()))?.to_bytes())
+        let collected = Limited::new(response.into_body(), CLIENT_RESPONSE_BYTES_MAX).collect().await;
+        parse(&collected.map_err(|error| connection_lost(&error.to_string()))?.to_bytes())
     }
 
     /// Headers of a write: the type of its body, and its idempotency key.
-    fn headers_of_write(&self, content: &'static str) -> Vec<(HeaderName, HeaderValue)> {
+    fn write_headers(&self, content: &'static str) -> Vec<(HeaderName, HeaderValue)> {
         let key = self.idempotency_key.clone().unwrap_or_else(|| {
-            let drawn: [u8; 16] = draw(&KernelEntropy as &dyn Entropy);
-            drawn.iter().map(|byte| format!("{byte:02x}")).collect()
+            let random: [u8; 16] = random_bytes(&KernelEntropy as &dyn Entropy);
+            random.iter().map(|byte| format!("{byte:02x}")).collect()
         });
         let key = HeaderValue::from_str(&key).ok().map(|key| (IDEMPOTENCY_KEY, key));
         [(CONTENT_TYPE, HeaderValue::from_static(content))].into_iter().chain(key).collect()
@@ -248,9 +248,9 @@ impl Client {
 
     async fn write<B: Serialize>(&mut self, method: Method, path: &str, body: &B) -> Result<Bytes, Failure> {
         let json = serde_json::to_vec(body).map_err(|error| Failure::internal(error.to_string()))?;
-        let headers = self.headers_of_write("application/json");
-        let ask = ClientRequest { method, path: path.into(), body: json.into(), headers };
-        Ok(self.answer(ask).await?.1)
+        let headers = self.write_headers("application/json");
+        let request = ClientRequest { method, path: path.into(), body: json.into(), headers };
+        Ok(self.fetch(request).await?.1)
     }
 
     /// Opens a streamed answer.
@@ -275,12 +275,15 @@ impl Client {
         self.open(ClientRequest { method: Method::POST, path: path.into(), body: json.into(), headers }).await
     }
 
-    async fn open(&mut self, ask: ClientRequest) -> Result<Lines, Failure> {
-        let response = self.within(self.timeout, ask).await?;
+    async fn open(&mut self, request: ClientRequest) -> Result<Lines, Failure> {
+        let response = self.request_with_timeout(self.timeout, request).await?;
         // The connection belongs to the stream from now on.
         self.connection = None;
-        let body =
-            if response.status().is_success() { response.into_body() } else { return Err(refused(response).await) };
+        let body = if response.status().is_success() {
+            response.into_body()
+        } else {
+            return Err(read_failure(response).await);
+        };
         Ok(Lines { body, buffer: vec![], searched: 0 })
     }
 
@@ -295,84 +298,92 @@ impl Client {
             (CONNECTION, HeaderValue::from_static("upgrade")),
             (UPGRADE, HeaderValue::from_static(UPGRADE_PROTOCOL)),
         ];
-        let ask = ClientRequest { method: Method::POST, path: path.into(), body: json.into(), headers };
-        let response = self.within(self.timeout, ask).await?;
+        let request = ClientRequest { method: Method::POST, path: path.into(), body: json.into(), headers };
+        let response = self.request_with_timeout(self.timeout, request).await?;
         self.connection = None;
         if response.status().as_u16() != 101 {
-            return Err(refused(response).await);
+            return Err(read_failure(response).await);
         }
         let upgraded = hyper::upgrade::on(response).await;
         upgraded.map(TokioIo::new).map_err(|error| Failure::unreachable(format!("the connection broke: {error}")))
     }
 
     /// Sends a request and reads the whole answer. If the connection breaks before that, the request is sent once more.
-    async fn answer(&mut self, ask: ClientRequest) -> Result<(u16, Bytes), Failure> {
-        let is_read = ask.method == Method::GET;
-        let failure = match self.once(ask.clone()).await {
+    async fn fetch(&mut self, request: ClientRequest) -> Result<(u16, Bytes), Failure> {
+        let is_read = request.method == Method::GET;
+        let failure = match self.fetch_once(request.clone()).await {
             Ok((status, body)) if status.is_success() => return Ok((status.as_u16(), body)),
             Ok((status, body)) if is_read => failure_of(status, &body),
             // After a 502, a load balancer would send the repeated write to another node.
             Ok((status, body)) => return Err(failure_of(status, &body)),
             Err(failure) => failure,
         };
-        if failure.refusal.code != LOST {
+        if failure.refusal.code != CONNECTION_LOST {
             return Err(failure);
         }
         tracing::debug!("lost the response; retrying the request");
         self.connection = None;
         let (status, body) = match is_read {
-            true => self.once(ask).await?,
+            true => self.fetch_once(request).await?,
             // The first error is the one that says that the write may have been applied.
-            false => self.without_fallbacks().once(ask).await.map_err(|_| failure)?,
+            false => self.without_fallbacks().fetch_once(request).await.map_err(|_| failure)?,
         };
         if status.is_success() { Ok((status.as_u16(), body)) } else { Err(failure_of(status, &body)) }
     }
 
-    async fn once(&mut self, ask: ClientRequest) -> Result<(StatusCode, Bytes), Failure> {
-        let response = self.within(self.timeout, ask).await?;
+    async fn fetch_once(&mut self, request: ClientRequest) -> Result<(StatusCode, Bytes), Failure> {
+        let response = self.request_with_timeout(self.timeout, request).await?;
         let status = response.status();
-        let collected = Limited::new(response.into_body(), CLIENT_ANSWER_BYTES_MAX).collect();
+        let collected = Limited::new(response.into_body(), CLIENT_RESPONSE_BYTES_MAX).collect();
         match tokio::time::timeout(self.timeout, collected).await {
             Ok(Ok(body)) => Ok((status, body.to_bytes())),
-            Ok(Err(error)) => Err(lost(&error.to_string())),
+            Ok(Err(error)) => Err(connection_lost(&error.to_string())),
             Err(_) => Err(Failure::timeout("the answer did not end", self.timeout)),
         }
     }
 
-    async fn within(&mut self, timeout: Duration, ask: ClientRequest) -> Result<Response<Incoming>, Failure> {
-        let what = format!("{} {}", ask.method, ask.path);
-        let asked = tokio::time::timeout(timeout, self.request(ask, None)).await;
-        let failed = match asked {
+    async fn request_with_timeout(
+        &mut self,
+        timeout: Duration,
+        request: ClientRequest,
+    ) -> Result<Response<Incoming>, Failure> {
+        let label = format!("{} {}", request.method, request.path);
+        let result = tokio::time::timeout(timeout, self.request(request, None)).await;
+        let failed = match result {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(failure)) => failure,
-            Err(_) => Failure::timeout(&what, timeout),
+            Err(_) => Failure::timeout(&label, timeout),
         };
         self.connection = None;
         Err(failed)
     }
 
     /// Sends a request. A `stream` takes the place of its own body.
-    async fn request(&mut self, ask: ClientRequest, stream: Option<Body>) -> Result<Response<Incoming>, Failure> {
-        if self.token.as_ref().is_some_and(|token| !is_of_service(token))
-            && let Some(open) = self.addresses.iter().find(|address| address.is_open())
+    async fn request(&mut self, parts: ClientRequest, stream: Option<Body>) -> Result<Response<Incoming>, Failure> {
+        if self.token.as_ref().is_some_and(|token| !is_service_token(token))
+            && let Some(insecure) = self.addresses.iter().find(|address| address.is_insecure())
         {
-            let words = format!("{open} has no TLS: others could read the token on the way");
-            return Err(Failure::new("tls-required", words).hint("ask https:// instead"));
+            let message = format!("{insecure} has no TLS: others could read the token on the way");
+            return Err(Failure::new("tls-required", message).hint("ask https:// instead"));
         }
         // Boxed, so that the TLS handshake does not enlarge the future of every command.
         let connection = Box::pin(self.take_connection()).await?;
         let (base_path, host) = (self.address().base_path(), dial::host_header(self.address(), self.tls.as_ref()));
-        let uri = format!("{base_path}{}", ask.path);
-        let mut request = Request::builder().method(ask.method).uri(uri).header(HOST, host);
+        let uri = format!("{base_path}{}", parts.path);
+        let mut request = Request::builder().method(parts.method).uri(uri).header(HOST, host);
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
-        for (name, value) in ask.headers {
+        for (name, value) in parts.headers {
             request = request.header(name, value);
         }
-        let request = request.body(stream.unwrap_or_else(|| Body::from(ask.body)));
-        let request = request.map_err(|error| Failure::invalid("request", ask.path, error.to_string()))?;
-        self.connection.insert(connection).send_request(request).await.map_err(|error| lost(&error.to_string()))
+        let request = request.body(stream.unwrap_or_else(|| Body::from(parts.body)));
+        let request = request.map_err(|error| Failure::invalid("request", parts.path, error.to_string()))?;
+        self.connection
+            .insert(connection)
+            .send_request(request)
+            .await
+            .map_err(|error| connection_lost(&error.to_string()))
     }
 
     /// The kept connection, or else a new one.
@@ -390,12 +401,12 @@ impl Client {
 }
 
 /// Code of a connection that broke before the whole answer was there.
-const LOST: &str = "unreachable-connection-lost";
+const CONNECTION_LOST: &str = "unreachable-connection-lost";
 
-fn lost(cause: &str) -> Failure {
+fn connection_lost(cause: &str) -> Failure {
     let mut failure = Failure::unreachable(format!("the connection to the daemon broke: {cause}"))
         .hint("look whether it was done before you repeat it: smartnode status");
-    failure.refusal.code = LOST.into();
+    failure.refusal.code = CONNECTION_LOST.into();
     failure
 }
 
@@ -406,9 +417,9 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     })
 }
 
-async fn refused(response: Response<Incoming>) -> Failure {
+async fn read_failure(response: Response<Incoming>) -> Failure {
     let status = response.status();
-    let body = Limited::new(response.into_body(), CLIENT_ANSWER_BYTES_MAX).collect().await;
+    let body = Limited::new(response.into_body(), CLIENT_RESPONSE_BYTES_MAX).collect().await;
     failure_of(status, &body.map(|body| body.to_bytes()).unwrap_or_default())
 }
 
@@ -418,7 +429,7 @@ fn failure_of(status: StatusCode, body: &[u8]) -> Failure {
         return problem.into();
     }
     let hint = match status.as_u16() {
-        502..=504 => return lost(&format!("a reverse proxy returned {status}")),
+        502..=504 => return connection_lost(&format!("a reverse proxy returned {status}")),
         413 => "raise the reverse proxy's body size limit (nginx: client_max_body_size 0)",
         _ => "check the URL's path and the reverse proxy's configuration",
     };
@@ -426,7 +437,7 @@ fn failure_of(status: StatusCode, body: &[u8]) -> Failure {
     match status {
         // Commands take `not-found` as proof that an object does not exist.
         StatusCode::NOT_FOUND => failure.hint(hint),
-        _ => Failure { class: super::failure::Class::of_status(status.as_u16()), ..failure.hint(hint) },
+        _ => Failure { class: super::failure::Class::from_status(status.as_u16()), ..failure.hint(hint) },
     }
 }
 
@@ -456,7 +467,7 @@ impl Lines {
                         self.buffer.extend_from_slice(&data);
                     }
                 }
-                Some(Err(error)) => return Err(lost(&error.to_string())),
+                Some(Err(error)) => return Err(connection_lost(&error.to_string())),
                 None if self.buffer.is_empty() => return Ok(None),
                 None => {
                     self.searched = 0;
@@ -478,7 +489,7 @@ impl Lines {
                         return Ok(Some(data));
                     }
                 }
-                Some(Err(error)) => return Err(lost(&error.to_string())),
+                Some(Err(error)) => return Err(connection_lost(&error.to_string())),
                 None => return Ok(None),
             }
         }
@@ -543,7 +554,7 @@ mod tests {
 
     #[tokio::test]
     async fn no_token_leaves_this_host_in_plain_text() {
-        for (address, is_open) in [
+        for (address, is_insecure) in [
             ("http://n1.invalid", true),
             ("http://10.0.0.1:7421", true),
             ("http://127.example.org", true),
@@ -554,7 +565,7 @@ mod tests {
             ("http://LocalHost:7421", false),
             ("unix:/run/a.sock", false),
         ] {
-            assert_eq!(address.parse::<Address>().unwrap().is_open(), is_open, "{address}");
+            assert_eq!(address.parse::<Address>().unwrap().is_insecure(), is_insecure, "{address}");
         }
         // It is refused before the name is looked up.
         let api = fabric::token::api::ApiToken::new(Default::default(), [7; 20], Default::default()).to_string();
@@ -563,17 +574,17 @@ mod tests {
             let refused = client.get_text("/v1/whoami").await.unwrap_err();
             assert_eq!(refused.refusal.code, "tls-required");
         }
-        assert!(is_of_service(&format!("acme.web.{}", "0a".repeat(32))), "it asks the gateway of its network");
+        assert!(is_service_token(&format!("acme.web.{}", "0a".repeat(32))), "it asks the gateway of its network");
     }
 
     proptest::proptest! {
         #[test]
-        fn no_address_panics(text in "(unix:|http://|https://)?.{0,40}") {
+        fn arbitrary_address_does_not_panic(text in "(unix:|http://|https://)?.{0,40}") {
             let _ = text.parse::<Address>();
         }
 
         #[test]
-        fn no_problem_panics(body in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200)) {
+        fn arbitrary_response_body_does_not_panic(body in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200)) {
             let _ = (parse::<Problem>(&body), parse::<crate::types::Event>(&body));
         }
     }

@@ -36,7 +36,7 @@ impl RequestTrace {
             return;
         }
         let tenant = match self.caller.as_ref().map(|caller| &caller.rights) {
-            Some(Rights::Tenant(tenant)) => backend.party(tenant).name.to_string(),
+            Some(Rights::Tenant(tenant)) => backend.limit_scope(tenant).name.to_string(),
             _ => String::new(),
         };
         backend.record_denial(DeniedRequest {
@@ -61,13 +61,14 @@ impl RequestTrace {
     /// Resources outside a token's scope are reported as not found, so such a 404 is a denial.
     fn may_be_out_of_scope(&self, backend: &dyn Backend) -> bool {
         let Some(Caller { rights: Rights::Tenant(own), services, .. }) = &self.caller else { return false };
-        let named = self.uri.path().strip_prefix("/v1/tenants/").and_then(|rest| rest.split('/').next()?.parse().ok());
-        !services.is_empty() || named.is_none_or(|tenant| !backend.is_below(&tenant, own))
+        let path_tenant =
+            self.uri.path().strip_prefix("/v1/tenants/").and_then(|rest| rest.split('/').next()?.parse().ok());
+        !services.is_empty() || path_tenant.is_none_or(|tenant| !backend.is_below(&tenant, own))
     }
 }
 
 fn sanitize(text: &str, bytes_max: usize) -> String {
-    if fabric::token::is_in(text) {
+    if fabric::token::contains_token(text) {
         return "(has a token)".to_owned();
     }
     text.chars().map(|c| if c.is_ascii_graphic() { c } else { '?' }).take(bytes_max).collect()

@@ -8,14 +8,15 @@ use std::sync::OnceLock;
 
 use fabric::limits::*;
 use fabric::model::{
-    BACKUP_EVERY_RANGE, BACKUP_PLACE_BYTES_MAX, BACKUPS_KEPT_MAX, REPLICAS_MAX, SECRET_BYTES_MAX, VOLUME_COPIES_MAX,
+    BACKUP_INTERVAL_RANGE, BACKUP_TARGET_BYTES_MAX, BACKUPS_RETAINED_MAX, REPLICAS_MAX, SECRET_BYTES_MAX,
+    VOLUME_COPIES_MAX,
 };
 use serde_json::{Value, json};
 use smartnode_kv::limits::{KEY_BYTES_MAX, METADATA_BYTES_MAX, TTL_MIN};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::openapi::{Info, License, OpenApi, SecurityRequirement};
 
-use super::gate::OPEN;
+use super::gate::PUBLIC_PATHS;
 use super::respond::PROBLEM_JSON;
 use crate::limits::{API_LABEL_FILTERS_MAX, API_LIST_MAX, IDEMPOTENCY_KEY_BYTES_MAX, REFERENCE_BYTES_MAX};
 use crate::types::MAX_OUTAGE_MS;
@@ -34,11 +35,11 @@ const PROBLEMS: [(&str, &str, &str); 7] = [
 /// The OpenAPI 3.1 document, generated from the code.
 pub fn openapi() -> &'static Value {
     static DOCUMENT: OnceLock<Value> = OnceLock::new();
-    DOCUMENT.get_or_init(|| complete(&described()))
+    DOCUMENT.get_or_init(|| complete(&base_document()))
 }
 
 /// The document as the handlers describe themselves.
-fn described() -> OpenApi {
+fn base_document() -> OpenApi {
     let mut api = crate::routes::annotations();
     let mut info = Info::new("smartnode", "v1");
     info.description = Some(
@@ -56,7 +57,7 @@ fn described() -> OpenApi {
 
 fn complete(api: &OpenApi) -> Value {
     let mut document = serde_json::to_value(api).unwrap_or_default();
-    for (field, rule) in all_fields() {
+    for (field, rule) in all_field_bounds() {
         if let Some(schema) =
             document.pointer_mut(&format!("/components/schemas/{}", field.replace('.', "/properties/")))
         {
@@ -90,23 +91,23 @@ fn entries(value: Option<&mut Value>) -> impl Iterator<Item = (&String, &mut Val
 }
 
 /// Puts `more` into a schema, field by field.
-fn merge(into: &mut Value, more: Value) {
-    match (into, more) {
-        (Value::Object(into), Value::Object(more)) => {
-            more.into_iter().for_each(|(key, value)| merge(into.entry(key).or_insert(Value::Null), value));
+fn merge(into: &mut Value, patch: Value) {
+    match (into, patch) {
+        (Value::Object(into), Value::Object(patch)) => {
+            patch.into_iter().for_each(|(key, value)| merge(into.entry(key).or_insert(Value::Null), value));
         }
-        (into, more) => *into = more,
+        (into, patch) => *into = patch,
     }
 }
 
 /// Adds the parts that follow the same rules for every route.
 fn describe(path: &str, method: &str, operation: &mut Value) {
-    let is_open = OPEN.contains(&path);
-    if is_open {
+    let is_public = PUBLIC_PATHS.contains(&path);
+    if is_public {
         operation["security"] = json!([]);
     }
     let parameters = operation.get_mut("parameters").and_then(Value::as_array_mut);
-    let mut takes = BTreeSet::new();
+    let mut parameter_names = BTreeSet::new();
     for parameter in parameters.into_iter().flatten() {
         let name = parameter["name"].as_str().unwrap_or_default().to_owned();
         let schema = &mut parameter["schema"];
@@ -115,9 +116,9 @@ fn describe(path: &str, method: &str, operation: &mut Value) {
             schema["type"] = kind;
         }
         merge(schema, parameter_rule(path, &name));
-        takes.insert(name);
+        parameter_names.insert(name);
     }
-    let has_input = !takes.is_empty() || operation.get("requestBody").is_some();
+    let has_input = !parameter_names.is_empty() || operation.get("requestBody").is_some();
     let Some(responses) = operation.get_mut("responses").and_then(Value::as_object_mut) else { return };
     for (_, response) in responses.iter_mut().filter(|(status, _)| status.starts_with(['4', '5'])) {
         if let Some(content) = response.get_mut("content").and_then(Value::as_object_mut)
@@ -127,21 +128,21 @@ fn describe(path: &str, method: &str, operation: &mut Value) {
         }
     }
     for (status, name, _) in PROBLEMS {
-        let may_be = match status {
-            "401" | "403" => !is_open,
+        let applies = match status {
+            "401" | "403" => !is_public,
             "404" => path.contains('{'),
             "409" => method != "get",
-            "412" => takes.contains("If-Match"),
+            "412" => parameter_names.contains("If-Match"),
             "422" => has_input,
             _ => true,
         };
-        if may_be && !responses.contains_key(status) {
+        if applies && !responses.contains_key(status) {
             responses.insert(status.to_owned(), json!({ "$ref": format!("#/components/responses/{name}") }));
         }
     }
-    if let Some(mut rehearsed) = responses.get("201").cloned() {
-        rehearsed["description"] = json!("A dry run: what would be made");
-        responses.insert("200".to_owned(), rehearsed);
+    if let Some(mut dry_run) = responses.get("201").cloned() {
+        dry_run["description"] = json!("A dry run: what would be made");
+        responses.insert("200".to_owned(), dry_run);
     }
 }
 
@@ -159,8 +160,8 @@ fn labels() -> Value {
 }
 
 fn cursor() -> Value {
-    let place = "[0-9a-f]{1,16}-[0-9a-f]{1,16}";
-    json!({ "pattern": format!("^({place}([.]{place})?)?$") })
+    let position = "[0-9a-f]{1,16}-[0-9a-f]{1,16}";
+    json!({ "pattern": format!("^({position}([.]{position})?)?$") })
 }
 
 /// The bounds of a parameter that its type does not express.
@@ -211,15 +212,15 @@ fn parameter_rule(path: &str, name: &str) -> Value {
 }
 
 /// The bounds of all fields.
-fn all_fields() -> impl Iterator<Item = (&'static str, Value)> {
-    let of_others = fields_of_volumes().into_iter().chain(fields_of_doors()).chain(fields_of_settings());
-    fields().into_iter().chain(option_bounds()).chain(fields_of_services()).chain(of_others)
+fn all_field_bounds() -> impl Iterator<Item = (&'static str, Value)> {
+    let others = volume_bounds().into_iter().chain(certificate_bounds()).chain(setting_bounds());
+    general_bounds().into_iter().chain(option_bounds()).chain(service_bounds()).chain(others)
 }
 
 /// The bounds of fields that their types do not express, as `fabric::model::check` and the types check them.
-fn fields() -> Vec<(&'static str, Value)> {
-    let between = |least: u64, most: u64| json!({ "minimum": least, "maximum": most });
-    let items = |most: usize| json!({ "maxItems": most });
+fn general_bounds() -> Vec<(&'static str, Value)> {
+    let between = |min: u64, max: u64| json!({ "minimum": min, "maximum": max });
+    let items = |max: usize| json!({ "maxItems": max });
     let (cores, memory) = (between(1, 1_024_000), between(4 << 20, 64 << 40));
     let day = json!({ "maximum": 24 * 3_600_000 });
     vec![
@@ -286,7 +287,7 @@ fn fields() -> Vec<(&'static str, Value)> {
 /// The bounds of options for the OpenAPI document, where their types do not express them: the domain checks them.
 fn option_bounds() -> Vec<(&'static str, Value)> {
     let list = || json!({ "maxItems": 64 });
-    let paths = |most: usize| json!({ "maxProperties": most, "propertyNames": { "pattern": "^/" } });
+    let paths = |max: usize| json!({ "maxProperties": max, "propertyNames": { "pattern": "^/" } });
     vec![
         ("MachineSpec.cap_add", list()),
         ("MachineSpec.cap_drop", list()),
@@ -314,8 +315,8 @@ fn option_bounds() -> Vec<(&'static str, Value)> {
 }
 
 /// The bounds of fields of services.
-fn fields_of_services() -> Vec<(&'static str, Value)> {
-    let some = json!({ "minimum": 1, "maximum": REPLICAS_MAX });
+fn service_bounds() -> Vec<(&'static str, Value)> {
+    let at_least_one = json!({ "minimum": 1, "maximum": REPLICAS_MAX });
     vec![
         ("CreateService.name", name()),
         ("Metric.name", json!({ "pattern": "^[a-zA-Z_:][a-zA-Z0-9_:]*$", "maxLength": 128 })),
@@ -324,19 +325,19 @@ fn fields_of_services() -> Vec<(&'static str, Value)> {
         ("Metric.target", json!({ "minimum": 0.001, "maximum": 1e12 })),
         ("RollBackService.to", json!({ "maximum": u64::MAX })),
         ("Scaling.cpu_percent", json!({ "minimum": 1, "maximum": 10_000 })),
-        ("Scaling.max", some.clone()),
+        ("Scaling.max", at_least_one.clone()),
         ("Scaling.min", json!({ "maximum": REPLICAS_MAX })),
         ("Scaling.requests_per_second", json!({ "minimum": 1, "maximum": 1_000_000 })),
         ("ServiceSpec.compose_sum", json!({ "maximum": u32::MAX })),
         ("ServiceSpec.replicas", json!({ "maximum": REPLICAS_MAX })),
         ("Share.from", json!({ "maximum": 100 })),
         ("Share.to", json!({ "maximum": 100 })),
-        ("UpdatePolicy.parallelism", some),
+        ("UpdatePolicy.parallelism", at_least_one),
     ]
 }
 
 /// The bounds of fields of certificates.
-fn fields_of_doors() -> [(&'static str, Value); 2] {
+fn certificate_bounds() -> [(&'static str, Value); 2] {
     [
         ("GiveCertificate.chain", json!({ "minLength": 1, "maxLength": 32 << 10 })),
         ("GiveCertificate.key", json!({ "minLength": 1, "maxLength": 8 << 10 })),
@@ -344,9 +345,9 @@ fn fields_of_doors() -> [(&'static str, Value); 2] {
 }
 
 /// The bounds of settings that operators make.
-fn fields_of_settings() -> [(&'static str, Value); 3] {
+fn setting_bounds() -> [(&'static str, Value); 3] {
     let after = json!({ "minimum": *BALANCE_AFTER_MS.start(), "maximum": *BALANCE_AFTER_MS.end() });
-    let limit = |most: u64| json!({ "type": ["integer", "null"], "minimum": 0, "maximum": most });
+    let limit = |max: u64| json!({ "type": ["integer", "null"], "minimum": 0, "maximum": max });
     let limits = json!({
         "propertyNames": { "enum": ["cpu_millis", "memory_bytes", "machines", "volume_bytes"] },
         "properties": { "machines": limit(u32::MAX.into()) },
@@ -356,23 +357,23 @@ fn fields_of_settings() -> [(&'static str, Value); 3] {
 }
 
 /// The bounds of fields of volumes.
-fn fields_of_volumes() -> [(&'static str, Value); 22] {
-    let between = |least: u64, most: u64| json!({ "minimum": least, "maximum": most });
+fn volume_bounds() -> [(&'static str, Value); 22] {
+    let between = |min: u64, max: u64| json!({ "minimum": min, "maximum": max });
     let copies = || json!({ "maximum": VOLUME_COPIES_MAX });
     // Sizes are rounded up before they are checked.
-    let (size, every) = (|| between((15 << 20) + 1, 15 << 40), || between(1_000, 24 * 3_600_000));
-    let kept = || between(1, BACKUPS_KEPT_MAX.into());
+    let (size, interval) = (|| between((15 << 20) + 1, 15 << 40), || between(1_000, 24 * 3_600_000));
+    let keep_count = || between(1, BACKUPS_RETAINED_MAX.into());
     let command = || json!({ "maxItems": 64, "items": { "type": "string", "maxLength": 4096 } });
-    let backup_every = || between(*BACKUP_EVERY_RANGE.start(), *BACKUP_EVERY_RANGE.end());
+    let backup_interval = || between(*BACKUP_INTERVAL_RANGE.start(), *BACKUP_INTERVAL_RANGE.end());
     [
-        ("BackUpCluster.every_ms", backup_every()),
-        ("BackUpCluster.keep", kept()),
+        ("BackUpCluster.every_ms", backup_interval()),
+        ("BackUpCluster.keep", keep_count()),
         ("BackUpVolume.after", command()),
         ("BackUpVolume.before", command()),
-        ("BackUpVolume.keep", kept()),
-        ("BackupPlace.to", json!({ "minLength": 1, "maxLength": BACKUP_PLACE_BYTES_MAX })),
+        ("BackUpVolume.keep", keep_count()),
+        ("BackupPlace.to", json!({ "minLength": 1, "maxLength": BACKUP_TARGET_BYTES_MAX })),
         ("CreateVolume.copies", copies()),
-        ("CreateVolume.every_ms", every()),
+        ("CreateVolume.every_ms", interval()),
         ("CreateVolume.host_path", json!({ "pattern": "^/", "maxLength": 1_024 })),
         ("CreateVolume.name", name()),
         ("CreateVolume.nfs", json!({ "pattern": ":/" })),
@@ -382,10 +383,10 @@ fn fields_of_volumes() -> [(&'static str, Value); 22] {
         ("RestoreVolume.snapshot", name()),
         ("ScheduleBackups.after", command()),
         ("ScheduleBackups.before", command()),
-        ("ScheduleBackups.every_ms", backup_every()),
-        ("ScheduleBackups.keep", kept()),
+        ("ScheduleBackups.every_ms", backup_interval()),
+        ("ScheduleBackups.keep", keep_count()),
         ("UpdateVolume.copies", copies()),
-        ("UpdateVolume.every_ms", every()),
+        ("UpdateVolume.every_ms", interval()),
         ("UpdateVolume.size_bytes", size()),
     ]
 }
@@ -400,20 +401,20 @@ mod tests {
     use crate::types::CreateMachine;
 
     #[test]
-    fn every_rule_is_about_a_field_that_exists() {
-        for (field, _) in all_fields() {
+    fn every_bound_refers_to_an_existing_field() {
+        for (field, _) in all_field_bounds() {
             let (schema, name) = field.split_once('.').unwrap();
             assert!(openapi()["components"]["schemas"][schema]["properties"][name].is_object(), "{field}");
         }
     }
 
     #[test]
-    fn every_route_describes_its_problems_and_asks_for_no_null() {
+    fn routes_declare_errors_and_have_no_nullable_parameters() {
         for (path, methods) in openapi()["paths"].as_object().unwrap() {
             for (method, operation) in methods.as_object().unwrap() {
                 let responses = operation["responses"].as_object().unwrap();
                 assert!(responses.contains_key("default"), "{method} {path}");
-                assert_eq!(responses.contains_key("401"), !OPEN.contains(&path.as_str()), "{method} {path}");
+                assert_eq!(responses.contains_key("401"), !PUBLIC_PATHS.contains(&path.as_str()), "{method} {path}");
                 for (status, response) in responses.iter().filter(|(status, _)| status.starts_with(['4', '5'])) {
                     let mut kinds = response["content"].as_object().into_iter().flat_map(|content| content.keys());
                     assert!(kinds.all(|kind| kind == PROBLEM_JSON), "{method} {path} {status}");
@@ -425,26 +426,26 @@ mod tests {
     }
 
     #[test]
-    fn the_bounds_that_are_described_are_those_that_are_kept() {
-        let is_taken = |field: &str, value: u64| {
+    fn documented_bounds_match_enforced_bounds() {
+        let is_accepted = |field: &str, value: u64| {
             let body = json!({ "name": "web", "spec": { "image": "http", field: value } });
             serde_json::from_value::<CreateMachine>(body).is_ok_and(|machine| machine.into_domain(None).is_ok())
         };
         let mut checked = 0;
-        for (field, rule) in all_fields() {
+        for (field, rule) in all_field_bounds() {
             let bounds = (rule["minimum"].as_u64(), rule["maximum"].as_u64());
             // The bounds of a burst depend on the guarantee.
             let field = field.strip_prefix("MachineSpec.").filter(|field| !field.starts_with("burst"));
-            let (Some(field), (Some(least), Some(most))) = (field, bounds) else { continue };
-            assert!(is_taken(field, least) && is_taken(field, most), "{field}");
-            assert!(!is_taken(field, least - 1) && !is_taken(field, most + 1), "{field}");
+            let (Some(field), (Some(min), Some(max))) = (field, bounds) else { continue };
+            assert!(is_accepted(field, min) && is_accepted(field, max), "{field}");
+            assert!(!is_accepted(field, min - 1) && !is_accepted(field, max + 1), "{field}");
             checked += 1;
         }
         assert_eq!(checked, 4);
     }
 
     #[test]
-    fn a_route_takes_what_is_described_for_it() {
+    fn route_accepts_its_documented_query_parameters() {
         let names = Shared::query_parameters(&Method::HEAD, "/v1/operations/{id}");
         assert_eq!(names, ["wait", "timeout_ms"]);
         assert!(Shared::query_parameters(&Method::GET, "/v1/version").is_empty());

@@ -11,38 +11,38 @@ use tower::ServiceExt;
 use super::backend::{Backend, Caller, Result};
 use super::extract::IDEMPOTENCY_KEY;
 use super::failure::Failure;
-use super::gate::redacted;
+use super::gate::redact_response;
 use super::handlers::Shared;
 use super::types::Problem;
-use crate::limits::CLIENT_ANSWER_BYTES_MAX;
+use crate::limits::CLIENT_RESPONSE_BYTES_MAX;
 
 pub use axum::http::Method;
 
 /// A client of a node within that node.
-pub struct Direct {
+pub struct DirectClient {
     router: Router,
     backend: Arc<dyn Backend>,
     caller: Caller,
 }
 
-impl Direct {
+impl DirectClient {
     /// For this caller.
     pub fn new(backend: Arc<dyn Backend>, caller: Caller) -> Self {
-        Direct { router: super::router::router(Shared::new(backend.clone(), Arc::default())), backend, caller }
+        DirectClient { router: super::router::router(Shared::new(backend.clone(), Arc::default())), backend, caller }
     }
 
     /// The body of the answer to a request with a body of JSON. `key` is its idempotency key.
     ///
     /// # Errors
     /// The problem that a client would get.
-    pub async fn ask(&self, method: Method, path: &str, body: Bytes, key: Option<&str>) -> Result<Bytes> {
+    pub async fn request(&self, method: Method, path: &str, body: Bytes, key: Option<&str>) -> Result<Bytes> {
         let request = Request::builder().method(method).uri(path).extension(self.caller.clone());
         let request = key.iter().fold(request, |request, key| request.header(IDEMPOTENCY_KEY, *key));
         let request =
             request.body(Body::from(body)).map_err(|error| Failure::invalid("path", path, error.to_string()))?;
         let Ok(response) = self.router.clone().oneshot(request).await;
-        let (head, body) = redacted(&*self.backend, &self.caller, response).await.into_parts();
-        let body = axum::body::to_bytes(body, CLIENT_ANSWER_BYTES_MAX).await;
+        let (head, body) = redact_response(&*self.backend, &self.caller, response).await.into_parts();
+        let body = axum::body::to_bytes(body, CLIENT_RESPONSE_BYTES_MAX).await;
         let body = body.map_err(|error| Failure::internal(format!("the answer to {path}: {error}")))?;
         if head.status.is_success() {
             return Ok(body);

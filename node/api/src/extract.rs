@@ -46,20 +46,20 @@ impl Params {
         };
         let route = parts.extensions.get::<MatchedPath>().filter(|_| !pairs.is_empty());
         let Some(route) = route else { return Ok(Params(pairs)) };
-        let known = S::query_parameters(&parts.method, route.as_str());
-        for (at, (key, value)) in pairs.iter().enumerate() {
-            if !known.contains(&key.as_str()) {
-                let words = format!("there is no query parameter {key:?} here");
-                let hint = match known.is_empty() {
+        let allowed = S::query_parameters(&parts.method, route.as_str());
+        for (index, (key, value)) in pairs.iter().enumerate() {
+            if !allowed.contains(&key.as_str()) {
+                let message = format!("there is no query parameter {key:?} here");
+                let hint = match allowed.is_empty() {
                     true => "leave it out".to_owned(),
-                    false => format!("known here: {}", known.join(", ")),
+                    false => format!("known here: {}", allowed.join(", ")),
                 };
-                return Err(Refusal::new("unknown-field", words).field(key, value).hint(hint).into());
+                return Err(Refusal::new("unknown-field", message).field(key, value).hint(hint).into());
             }
             // A repeated parameter is ambiguous.
-            if key != "label" && pairs[..at].iter().any(|(other, _)| other == key) {
-                let words = format!("the query parameter {key:?} is given more than once");
-                return Err(Refusal::new("invalid", words).field(key, value).into());
+            if key != "label" && pairs[..index].iter().any(|(other, _)| other == key) {
+                let message = format!("the query parameter {key:?} is given more than once");
+                return Err(Refusal::new("invalid", message).field(key, value).into());
             }
         }
         Ok(Params(pairs))
@@ -104,7 +104,7 @@ fn caller(parts: &Parts) -> Result<Caller, Failure> {
     let caller = parts.extensions.get::<Caller>().cloned();
     let caller = caller.ok_or_else(|| Failure::new("unauthenticated", "nobody asks"))?;
     let route = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
-    roles::operation(&caller, &parts.method, route)?;
+    roles::check_operation(&caller, &parts.method, route)?;
     Ok(caller)
 }
 
@@ -189,8 +189,8 @@ fn if_revision(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
         return Ok(None);
     }
     let digits = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text);
-    let refused = || Failure::invalid("If-Match", text, "an ETag of this API: a revision in double quotes");
-    digits.parse().map(Some).map_err(|_| refused())
+    let invalid = || Failure::invalid("If-Match", text, "an ETag of this API: a revision in double quotes");
+    digits.parse().map(Some).map_err(|_| invalid())
 }
 
 impl<S: Routes> FromRequestParts<S> for Write {
@@ -281,7 +281,7 @@ pub struct WaitParams {
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-pub struct PatienceParams {
+pub struct DeployTimeoutParams {
     /// The operation waits at most this long for each service, up to a day; absent stands for 60000.
     timeout_ms: Option<u64>,
 }
@@ -291,41 +291,43 @@ impl Params {
     ///
     /// # Errors
     /// `invalid` for a value that is no number.
-    pub fn long_patience(&self) -> Result<Duration, Failure> {
-        let asked = self.get("timeout_ms", "milliseconds")?;
-        Ok(asked.map_or(crate::limits::ORDER_PATIENCE, Duration::from_millis).min(crate::limits::ORDER_PATIENCE_MAX))
+    pub fn deploy_timeout(&self) -> Result<Duration, Failure> {
+        let requested = self.get("timeout_ms", "milliseconds")?;
+        Ok(requested
+            .map_or(crate::limits::DEPLOY_TIMEOUT, Duration::from_millis)
+            .min(crate::limits::DEPLOY_TIMEOUT_MAX))
     }
 
     /// How long to wait.
     ///
     /// # Errors
     /// `invalid` for a value that is no number.
-    pub fn patience(&self) -> Result<Duration, Failure> {
-        let asked = self.get("timeout_ms", "milliseconds")?.map_or(API_WAIT_MAX, Duration::from_millis);
-        Ok(asked.min(API_WAIT_MAX))
+    pub fn wait_timeout(&self) -> Result<Duration, Failure> {
+        let requested = self.get("timeout_ms", "milliseconds")?.map_or(API_WAIT_MAX, Duration::from_millis);
+        Ok(requested.min(API_WAIT_MAX))
     }
 }
 
 /// Segments of the path.
-pub struct At<T>(pub T);
+pub struct PathParams<T>(pub T);
 
-impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for At<T> {
+impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathParams<T> {
     type Rejection = Failure;
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
         match Path::<T>::from_request_parts(parts, state).await {
-            Ok(Path(value)) => Ok(At(value)),
+            Ok(Path(value)) => Ok(PathParams(value)),
             Err(error) => Err(Failure::invalid("path", parts.uri.path(), error.to_string())),
         }
     }
 }
 
 /// The JSON body; an empty one counts as `{}`.
-pub struct Input<T>(pub T);
+pub struct JsonBody<T>(pub T);
 
-impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Input<T> {
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     type Rejection = Failure;
     async fn from_request(request: Request<Body>, _: &S) -> Result<Self, Failure> {
-        parse_body(&body_of(request, API_BODY_BYTES_MAX).await?, API_JSON_ALLOWANCE_BYTES).map(Input)
+        parse_body(&read_body(request, API_BODY_BYTES_MAX).await?, API_JSON_ALLOWANCE_BYTES).map(JsonBody)
     }
 }
 
@@ -340,7 +342,7 @@ pub fn read_value<T: DeserializeOwned>(value: Value) -> Result<T, serde_json::Er
 }
 
 /// The start of an error message, which may quote a string as long as the body.
-fn shortened(error: &serde_json::Error) -> String {
+fn truncated_message(error: &serde_json::Error) -> String {
     let mut buffer = [0; 1_024];
     let mut cursor = std::io::Cursor::new(&mut buffer[..]);
     let ellipsis = if write!(cursor, "{error}").is_ok() { "" } else { "..." };
@@ -350,21 +352,21 @@ fn shortened(error: &serde_json::Error) -> String {
 
 /// Removes a position that refers to text which the client did not send.
 fn without_position(error: serde_json::Error) -> serde_json::Error {
-    let message = shortened(&error);
+    let message = truncated_message(&error);
     serde::de::Error::custom(message.rsplit_once(" at line ").map_or(message.as_str(), |(cause, _)| cause))
 }
 
 /// The same for a body that brings files.
-pub struct Bulk<T>(pub T);
+pub struct BulkBody<T>(pub T);
 
-impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Bulk<T> {
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for BulkBody<T> {
     type Rejection = Failure;
     async fn from_request(request: Request<Body>, _: &S) -> Result<Self, Failure> {
-        parse_body(&body_of(request, API_BULK_BYTES_MAX).await?, API_BULK_JSON_ALLOWANCE_BYTES).map(Bulk)
+        parse_body(&read_body(request, API_BULK_BYTES_MAX).await?, API_BULK_JSON_ALLOWANCE_BYTES).map(BulkBody)
     }
 }
 
-async fn body_of(request: Request<Body>, bytes_max: usize) -> Result<Bytes, Failure> {
+async fn read_body(request: Request<Body>, bytes_max: usize) -> Result<Bytes, Failure> {
     // The port has read it already, within its bounds.
     axum::body::to_bytes(request.into_body(), bytes_max).await.map_err(|_| too_large(bytes_max))
 }
@@ -372,7 +374,7 @@ async fn body_of(request: Request<Body>, bytes_max: usize) -> Result<Bytes, Fail
 /// Parses a JSON body, unless that would take too much memory. See [`json::check_memory`].
 pub fn parse_body<T: DeserializeOwned>(body: &[u8], allowance_bytes: usize) -> Result<T, Failure> {
     json::check_memory(body, allowance_bytes).map_err(too_many_values)?;
-    read(if body.is_empty() { b"{}" } else { body }).map_err(|error| not_understood(&error))
+    read(if body.is_empty() { b"{}" } else { body }).map_err(|error| invalid_json(&error))
 }
 
 fn too_many_values(error: json::TooManyValues) -> Failure {
@@ -401,20 +403,20 @@ pub fn body_too_large(size: &str, bytes_max: usize) -> Failure {
 }
 
 /// An error message longer than this loses its list of the expected fields.
-const WORDS_BYTES_MAX: usize = 300;
+const MESSAGE_BYTES_MAX: usize = 300;
 
 /// The failure for JSON that does not fit its type. serde names the field only within its message.
-pub fn not_understood(error: &serde_json::Error) -> Failure {
-    let mut words = shortened(error);
-    let field = words.split('`').nth(1).unwrap_or("").to_owned();
+pub fn invalid_json(error: &serde_json::Error) -> Failure {
+    let mut message = truncated_message(error);
+    let field = message.split('`').nth(1).unwrap_or("").to_owned();
     // A list of all fields of a machine would fill a screen.
-    if let Some(end) = words.find(", expected one of").filter(|_| words.len() > WORDS_BYTES_MAX) {
-        words.truncate(end);
+    if let Some(end) = message.find(", expected one of").filter(|_| message.len() > MESSAGE_BYTES_MAX) {
+        message.truncate(end);
     }
-    let unknown = words.starts_with("unknown field");
-    let mut refusal = Refusal::new(if unknown { "unknown-field" } else { "invalid" }, format!("body: {words}"))
+    let unknown = message.starts_with("unknown field");
+    let mut refusal = Refusal::new(if unknown { "unknown-field" } else { "invalid" }, format!("body: {message}"))
         .hint("the fields are described in /v1/openapi.json");
-    if unknown || words.starts_with("missing field") {
+    if unknown || message.starts_with("missing field") {
         refusal.field = Some(field);
     }
     refusal.into()
@@ -436,9 +438,9 @@ mod tests {
     }
 
     #[test]
-    fn the_field_is_found_in_the_words_of_the_parser() {
+    fn field_name_is_extracted_from_the_serde_error() {
         let error = serde_json::from_str::<CreateToken>("{\"colour\":1}").unwrap_err();
-        let failure = not_understood(&error);
+        let failure = invalid_json(&error);
         assert_eq!(
             (failure.refusal.code.as_str(), failure.refusal.field.as_deref()),
             ("unknown-field", Some("colour"))
@@ -446,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_number_may_have_a_point() {
+    fn integer_may_have_a_decimal_point() {
         let ttl = |text: &str| read::<CreateToken>(text.as_bytes()).map(|token| token.ttl_ms);
         assert_eq!(ttl("{\"ttl_ms\":60000.0}").unwrap(), ttl("{\"ttl_ms\":60000}").unwrap());
         assert!(ttl("{\"ttl_ms\":6.5}").is_err() && ttl("{\"ttl_ms\":1e300}").is_err());
@@ -461,23 +463,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_body_panics(body in prop::collection::vec(any::<u8>(), 0..200), text in "[{}\\[\\]\":,a-z0-9.-]{0,80}") {
+        fn arbitrary_bodies_do_not_panic(body in prop::collection::vec(any::<u8>(), 0..200), text in "[{}\\[\\]\":,a-z0-9.-]{0,80}") {
             for bytes in [body.as_slice(), text.as_bytes()] {
                 let _ = serde_json::from_slice::<CreateMachine>(bytes).map(|machine| machine.into_domain(None).is_ok());
                 let _ = serde_json::from_slice::<CreateImage>(bytes).map(|image| image.check().is_ok());
                 let _ = serde_json::from_slice::<CreateToken>(bytes).map(|token| token.check().is_ok());
                 let _ = serde_json::from_slice::<Exec>(bytes).map(|exec| exec.check().is_ok());
                 if let Err(error) = serde_json::from_slice::<CreateTenant>(bytes) {
-                    prop_assert!(not_understood(&error).refusal.message.starts_with("body: "));
+                    prop_assert!(invalid_json(&error).refusal.message.starts_with("body: "));
                 }
             }
         }
 
         #[test]
-        fn no_query_or_header_panics(query in "[a-z%=&0-9]{0,60}", header in prop::collection::vec(any::<u8>(), 0..20)) {
+        fn arbitrary_queries_and_headers_do_not_panic(query in "[a-z%=&0-9]{0,60}", header in prop::collection::vec(any::<u8>(), 0..20)) {
             if let Some(parts) = parts(&format!("/v1/nodes?{query}"), &header) {
                 let params = Params::of::<Shared>(&parts);
-                let _ = params.map(|params| (params.patience().is_ok(), params.flag("follow", true).is_ok()));
+                let _ = params.map(|params| (params.wait_timeout().is_ok(), params.flag("follow", true).is_ok()));
                 let _ = (if_revision(&parts.headers), idempotency(&parts));
             }
         }

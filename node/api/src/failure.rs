@@ -65,7 +65,7 @@ impl Class {
     }
 
     /// The exit code of the command line.
-    pub fn exit(self) -> u8 {
+    pub fn exit_code(self) -> u8 {
         match self {
             Class::Invalid | Class::TooLarge | Class::Method | Class::Gone | Class::Internal => 1,
             Class::NotFound => 3,
@@ -97,7 +97,7 @@ impl Class {
     }
 
     /// The class of an HTTP status, as a client reads it.
-    pub fn of_status(status: u16) -> Class {
+    pub fn from_status(status: u16) -> Class {
         match status {
             401 => Class::Unauthenticated,
             403 => Class::Denied,
@@ -118,7 +118,7 @@ impl Class {
 
     /// The class of a refusal's code. A code that is not listed is a conflict: the request was well-formed, and the
     /// ledger's state forbids it.
-    pub fn of_code(code: &str) -> Class {
+    pub fn from_code(code: &str) -> Class {
         match code {
             codes::INVALID | codes::FAILED | "unknown-field" | "tls-required" => Class::Invalid,
             "too-large" => Class::TooLarge,
@@ -178,7 +178,7 @@ impl Failure {
             "project" => "smartnode projects",
             _ => "check the name",
         };
-        let hint = in_lower_case(&name).unwrap_or_else(|| hint.to_owned());
+        let hint = lowercase_hint(&name).unwrap_or_else(|| hint.to_owned());
         Refusal::new("not-found", format!("there is no {kind} {name:?}")).field(kind, name).hint(hint).into()
     }
 
@@ -190,12 +190,12 @@ impl Failure {
     /// `invalid`: a field breaks a rule.
     pub fn invalid(field: &str, value: impl ToString, rule: impl Into<String>) -> Self {
         let (value, rule) = (value.to_string(), rule.into());
-        let shown: String = value.chars().take(80).collect();
+        let excerpt: String = value.chars().take(80).collect();
         // A rule that comes from a parser quotes the value already.
-        let message = if rule.contains(&shown) && !shown.is_empty() {
+        let message = if rule.contains(&excerpt) && !excerpt.is_empty() {
             format!("{field}: {rule}")
         } else {
-            format!("{field}: {shown:?} is not allowed, but {rule}")
+            format!("{field}: {excerpt:?} is not allowed, but {rule}")
         };
         Refusal::new("invalid", message).field(field, value).into()
     }
@@ -232,7 +232,7 @@ where
 {
     fn from(error: E) -> Self {
         let mut refusal = Refusal::from(error);
-        let class = Class::of_code(&refusal.code);
+        let class = Class::from_code(&refusal.code);
         if class == Class::Invalid && refusal.hint.is_none() {
             refusal.hint = Some(FIELDS_HINT.into());
         }
@@ -241,7 +241,7 @@ where
 }
 
 /// The hint for a text that would be a valid name in lower case.
-pub(crate) fn in_lower_case(text: &str) -> Option<String> {
+pub(crate) fn lowercase_hint(text: &str) -> Option<String> {
     let lower = text.to_lowercase();
     (lower != text && lower.parse::<Name>().is_ok()).then(|| format!("names are in lower case: {lower}"))
 }
@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_class_has_the_status_and_exit_code_of_the_design() {
+    fn codes_map_to_the_specified_status_and_exit_code() {
         let table = [
             ("not-found", 404, 3),
             ("denied", 403, 4),
@@ -269,9 +269,9 @@ mod tests {
             ("internal", 500, 1),
         ];
         for (code, status, exit) in table {
-            let class = Class::of_code(code);
-            assert_eq!((class.status(), class.exit()), (status, exit), "{code}");
-            assert_eq!(Class::of_status(status).exit(), exit, "a client reads {status} as the server meant it");
+            let class = Class::from_code(code);
+            assert_eq!((class.status(), class.exit_code()), (status, exit), "{code}");
+            assert_eq!(Class::from_status(status).exit_code(), exit, "a client reads {status} as the server meant it");
         }
     }
 }

@@ -6,14 +6,14 @@ mod ca;
 mod deployments;
 mod history;
 pub mod images;
-mod kept;
 mod node_admin;
 mod reach;
 mod reports;
+mod retained;
 mod secrets;
 mod services;
 mod settings;
-mod walls;
+mod tenant_policy;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,7 +28,7 @@ use fabric::model::*;
 use fabric::rpc::Refusal;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use smartnode_kv::ask::{AnswerV1, AskV1, PageV1};
+use smartnode_kv::request::{KvRequestV1, KvResponseV1, PageV1};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
@@ -39,8 +39,8 @@ use crate::failure::Failure;
 use crate::frames::ExecFrame;
 use crate::port::{AdminPort, PortConfig};
 use crate::types::{
-    BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, DomainMachine, GiveCertificate, LeaveCluster,
-    MachineChange, MachineMove, MoveMachine, Recovery, Secret, Volume, VolumeBackups, VolumeChange,
+    BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, DomainMachine, LeaveCluster, MachineChange,
+    MachineMove, MoveMachine, PutCertificate, Recovery, Secret, Volume, VolumeBackups, VolumeChange,
 };
 
 pub const OPERATOR: &str = "operator-token";
@@ -89,13 +89,13 @@ fn spec() -> MachineSpec {
     MachineSpec::new(name("http"))
 }
 
-fn node_record(of: &str) -> NodeRecord {
+fn node_record(node: &str) -> NodeRecord {
     NodeRecord {
         capacity: Capacity { cpu_millis: 2000, memory_bytes: 4 << 30, disk_bytes: 0 },
         address: "127.0.0.1:7420".into(),
         admitted_ms: 1,
         revision: 3,
-        ..NodeRecord::new((NodeId([of.as_bytes()[1]; 32]), [0; 32]), name(of), Role::Voter)
+        ..NodeRecord::new((NodeId([node.as_bytes()[1]; 32]), [0; 32]), name(node), Role::Voter)
     }
 }
 
@@ -120,7 +120,7 @@ impl Fake {
     pub fn observe(&self, machine: &str, observed: MachineState, exit_code: Option<i32>) {
         self.change(|state| {
             let record = state.machines.get_mut(&name(machine)).unwrap();
-            record.ended = exit_code.filter(|_| observed == MachineState::Exited);
+            record.exit_code = exit_code.filter(|_| observed == MachineState::Exited);
             let status = MachineStatus {
                 pid: Some(7),
                 started_ms: Some(2),
@@ -215,7 +215,7 @@ impl Fake {
 }
 
 fn page<T>(items: impl Iterator<Item = (String, T)>, query: &Query) -> Page<T> {
-    let mut rest = items.filter(|(key, _)| query.is_ahead(key)).map(|(_, item)| item);
+    let mut rest = items.filter(|(key, _)| query.is_after_cursor(key)).map(|(_, item)| item);
     let items: Vec<T> = rest.by_ref().take(query.limit).collect();
     Page { items, more: rest.next().is_some(), staleness_ms: 4, unreachable: vec![name("n3")], partial: false }
 }
@@ -224,12 +224,12 @@ fn one<T>(item: T) -> One<T> {
     One { item, staleness_ms: 4, unreachable: vec![] }
 }
 
-fn a_volume(tenant: &Name, volume: &Name) -> Volume {
+fn sample_volume(tenant: &Name, volume: &Name) -> Volume {
     Volume {
         tenant: tenant.to_string(),
         name: volume.to_string(),
         id: "0a".repeat(16),
-        size_bytes: VOLUME_BYTES,
+        size_bytes: VOLUME_BYTES_DEFAULT,
         host_path: None,
         nfs: None,
         damage: None,
@@ -242,7 +242,7 @@ fn a_volume(tenant: &Name, volume: &Name) -> Volume {
         ready: true,
         lost: false,
         copies_wanted: 0,
-        every_ms: VOLUME_EVERY_MS,
+        every_ms: VOLUME_SYNC_INTERVAL_MS,
         copies: vec![],
         snapshot_of: None,
         snapshot_group: vec![],
@@ -277,10 +277,10 @@ impl Backend for Fake {
         access::caller_of(token, from)
     }
     async fn is_valid(&self, caller: &Caller) -> bool {
-        caller.token != Some(access::OF_ROLE) || !self.state.lock().unwrap().access.revoked
+        caller.token != Some(access::ROLE_TOKEN_ID) || !self.state.lock().unwrap().access.revoked
     }
-    fn made_ms(&self, _: &Name) -> u64 {
-        self.state.lock().unwrap().access.made_ms
+    fn tenant_created_ms(&self, _: &Name) -> u64 {
+        self.state.lock().unwrap().access.created_ms
     }
     fn is_below(&self, _: &Name, _: &Name) -> bool {
         false
@@ -311,12 +311,12 @@ impl Backend for Fake {
             applied: 9,
             epoch: 1,
             tolerance: self.state.lock().unwrap().tolerance,
-            tolerance_words: "losing n1 stops writes: add two nodes".into(),
+            tolerance_message: "losing n1 stops writes: add two nodes".into(),
             voters: vec![VoterView { name: name("n1"), alive: true }],
             standbys: vec![],
             nodes: [1, 0, 0],
             machines: [0, 0],
-            troubles: Default::default(),
+            alerts: Default::default(),
             no_machines: None,
             balancing: None,
             feature_level: 1,
@@ -333,11 +333,11 @@ impl Backend for Fake {
     async fn backup(&self, _: bool) -> Result<BoxStream<'static, Vec<u8>>> {
         Ok(stream::empty().boxed())
     }
-    async fn ask_store(&self, _: &Name, _: &Name, ask: AskV1) -> Result<AnswerV1> {
-        Ok(match ask {
-            AskV1::Get { .. } => AnswerV1::Value(None),
-            AskV1::List { .. } => AnswerV1::Page(PageV1::default()),
-            AskV1::Put { .. } | AskV1::Delete { .. } => AnswerV1::Done,
+    async fn kv_request(&self, _: &Name, _: &Name, request: KvRequestV1) -> Result<KvResponseV1> {
+        Ok(match request {
+            KvRequestV1::Get { .. } => KvResponseV1::Value(None),
+            KvRequestV1::List { .. } => KvResponseV1::Page(PageV1::default()),
+            KvRequestV1::Put { .. } | KvRequestV1::Delete { .. } => KvResponseV1::Done,
         })
     }
 }
@@ -354,7 +354,7 @@ impl NetworkBackend for Fake {
             subnets,
             mtu,
             firewall,
-            assigned,
+            last_assigned: assigned,
             created_ms: 1,
             revision: 3,
         };
@@ -382,17 +382,17 @@ impl NetworkBackend for Fake {
         let path =
             PathView { to: "n2".into(), via: None, rtt: Some(Duration::from_millis(1)), mtu: 1400, sent: 9, lost: 0 };
         let node =
-            NetworkNodeView { node: "n1".into(), drops: vec![("flood".into(), 3)], paths: vec![path], trouble: None };
+            NetworkNodeView { node: "n1".into(), drops: vec![("flood".into(), 3)], paths: vec![path], problem: None };
         Ok(one(NetworkView { record, members: vec![member], nodes: vec![node], reach: Default::default() }))
     }
-    async fn trace(&self, _: &Read, _: &Name, machine: &Name, to: &str, sent: Sent) -> Result<TraceView> {
-        let hop = HopView { at: machine.to_string(), what: format!("{to} {sent:?}"), passes: true };
+    async fn trace(&self, _: &Read, _: &Name, machine: &Name, to: &str, sent: TraceProbe) -> Result<TraceView> {
+        let hop = HopView { at: machine.to_string(), detail: format!("{to} {sent:?}"), passes: true };
         Ok(TraceView { reaches: true, hops: vec![hop] })
     }
     async fn delete_network(&self, _: &Write, _: &Name, network: &Name) -> Result<()> {
         Err(Failure::new(codes::IN_USE, format!("network {network} is used by 1 machine")))
     }
-    async fn guard_network(
+    async fn set_network_firewall(
         &self,
         _: &Write,
         _: &Name,
@@ -404,7 +404,7 @@ impl NetworkBackend for Fake {
         record.firewall = rules;
         Ok(NetworkView { record: record.clone(), members: vec![], nodes: vec![], reach: Default::default() })
     }
-    async fn guard_machine(
+    async fn set_machine_firewall(
         &self,
         write: &Write,
         _: &Name,
@@ -423,9 +423,9 @@ impl MachineBackend for Fake {
         if let Some(failure) = state.failure.take() {
             return Err(failure);
         }
-        let known = write.idempotency.and_then(|key| state.outcomes.get(&key).cloned());
-        if let Some(known) = known {
-            let record = state.machines[&known].clone();
+        let existing = write.idempotency.and_then(|key| state.outcomes.get(&key).cloned());
+        if let Some(existing) = existing {
+            let record = state.machines[&existing].clone();
             return Ok(Self::view(&state, &record));
         }
         if state.machines.contains_key(&new.name) {
@@ -443,12 +443,12 @@ impl MachineBackend for Fake {
     async fn list_machines(&self, read: &Read, _: &Name, query: &Query) -> Result<Page<MachineView>> {
         let mut state = self.state.lock().unwrap();
         state.reads.push(read.clone());
-        let wanted = |view: &MachineView| {
-            query.takes(&view.record.spec.labels)
+        let matches = |view: &MachineView| {
+            query.matches_labels(&view.record.spec.labels)
                 && query.state.is_none_or(|state| view.status.as_ref().is_some_and(|status| status.state == state))
         };
         let views = state.machines.values().map(|record| (record.name.to_string(), Self::view(&state, record)));
-        Ok(page(views.filter(|(_, view)| wanted(view)), query))
+        Ok(page(views.filter(|(_, view)| matches(view)), query))
     }
     async fn machine(&self, read: &Read, _: &Name, machine: &Name) -> Result<One<MachineView>> {
         let mut state = self.state.lock().unwrap();
@@ -501,19 +501,19 @@ impl StreamBackend for Fake {
     }
     async fn exec(&self, _: &Read, _: &Name, machine: &Name, query: ExecQuery) -> Result<Duplex> {
         Self::find(&mut self.state.lock().unwrap(), machine)?;
-        let (near, mut far) = tokio::io::duplex(4096);
+        let (client, mut server) = tokio::io::duplex(4096);
         tokio::spawn(async move {
             // Echoes its input in capitals, and then exits with the number of arguments as its code.
-            while let Ok(Some(ExecFrame::Stdin(bytes))) = ExecFrame::read(&mut far).await {
+            while let Ok(Some(ExecFrame::Stdin(bytes))) = ExecFrame::read(&mut server).await {
                 if bytes.is_empty() {
                     break;
                 }
-                ExecFrame::Stdout(bytes.to_ascii_uppercase()).write(&mut far).await.unwrap();
+                ExecFrame::Stdout(bytes.to_ascii_uppercase()).write(&mut server).await.unwrap();
             }
-            ExecFrame::Stderr(b"bye".to_vec()).write(&mut far).await.unwrap();
-            ExecFrame::Exit(query.argv.len() as i32).write(&mut far).await.unwrap();
+            ExecFrame::Stderr(b"bye".to_vec()).write(&mut server).await.unwrap();
+            ExecFrame::Exit(query.argv.len() as i32).write(&mut server).await.unwrap();
         });
-        Ok(Box::new(near))
+        Ok(Box::new(client))
     }
     async fn console(&self, read: &Read, tenant: &Name, machine: &Name) -> Result<Duplex> {
         self.exec(read, tenant, machine, ExecQuery::default()).await
@@ -523,13 +523,13 @@ impl StreamBackend for Fake {
     }
     async fn connect(&self, _: &Read, _: &Name, machine: &Name, port: u16) -> Result<Duplex> {
         Self::find(&mut self.state.lock().unwrap(), machine)?;
-        let (near, mut far) = tokio::io::duplex(4096);
+        let (client, mut server) = tokio::io::duplex(4096);
         tokio::spawn(async move {
             let mut all = String::new();
-            far.read_to_string(&mut all).await.unwrap();
-            far.write_all(format!("{port}:{all}").as_bytes()).await.unwrap();
+            server.read_to_string(&mut all).await.unwrap();
+            server.write_all(format!("{port}:{all}").as_bytes()).await.unwrap();
         });
-        Ok(Box::new(near))
+        Ok(Box::new(client))
     }
     async fn events(&self, since: Option<String>, _: usize, _: bool) -> Result<BoxStream<'static, Result<EventView>>> {
         let since = since.map_or(FIRST_EVENT, |cursor| cursor.parse().unwrap_or(0));
@@ -560,11 +560,11 @@ impl OperationBackend for Fake {
         write: &Write,
         _: &Name,
         machine: &Name,
-        wanted: &MoveMachine,
+        request: &MoveMachine,
     ) -> Result<OperationView> {
-        wanted.max_outage()?;
+        request.max_outage()?;
         self.write(write, machine, |_| ())?;
-        let to = MachineMove { machine: machine.to_string(), to: wanted.to.clone(), ..MachineMove::default() };
+        let to = MachineMove { machine: machine.to_string(), to: request.to.clone(), ..MachineMove::default() };
         let view = OperationView { moves: vec![to], ..Self::operation_view("move", machine.as_str()) };
         self.state.lock().unwrap().operation = Some(view.clone());
         Ok(view)
@@ -587,10 +587,14 @@ impl OperationBackend for Fake {
 
 #[async_trait]
 impl ClusterBackend for Fake {
-    async fn create_token(&self, _: &Write, token: NewToken) -> Result<MadeToken> {
+    async fn create_token(&self, _: &Write, token: NewToken) -> Result<IssuedJoinToken> {
         let view =
             TokenView { id: TokenId([7; 8]), role: token.role, expires_ms: 1, uses_left: token.uses, created_ms: 0 };
-        Ok(MadeToken { view, token: "sn1-secret".into(), peers: vec!["10.0.0.1:7420".into(), "10.0.0.2:7420".into()] })
+        Ok(IssuedJoinToken {
+            view,
+            token: "sn1-secret".into(),
+            peers: vec!["10.0.0.1:7420".into(), "10.0.0.2:7420".into()],
+        })
     }
     async fn list_tokens(&self, _: &Read, query: &Query) -> Result<Page<TokenView>> {
         Ok(page(std::iter::empty(), query))
@@ -627,9 +631,9 @@ impl ClusterBackend for Fake {
     }
     async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>> {
         let read = Read { caller: write.caller.clone(), linearizable: false };
-        let mut answer = self.node(&read, node).await?;
-        answer.item.record.cordoned = cordoned;
-        Ok(answer)
+        let mut response = self.node(&read, node).await?;
+        response.item.record.cordoned = cordoned;
+        Ok(response)
     }
     async fn remove_node(&self, _: &Write, node: &str, force: bool) -> Result<()> {
         let refusal = Refusal::new(codes::IN_USE, format!("node {node} owns 2 machines"));
@@ -678,7 +682,7 @@ impl DiskBackend for Fake {
 }
 
 #[async_trait]
-impl DoorBackend for Fake {
+impl IngressBackend for Fake {
     async fn list_domains(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<Domain>> {
         let (path, machine, domain) = (String::new(), "web".to_owned(), "shop.example.org".to_owned());
         let machines = vec![DomainMachine { path, machine, node: Some("n1".into()), port: None, ready: true }];
@@ -688,11 +692,11 @@ impl DoorBackend for Fake {
     async fn list_certificates(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<Certificate>> {
         Ok(page(self.state.lock().unwrap().certificates.clone().into_iter(), query))
     }
-    async fn give_certificate(&self, _: &Write, _: &Name, domain: &str, _: GiveCertificate) -> Result<Certificate> {
+    async fn put_certificate(&self, _: &Write, _: &Name, domain: &str, _: PutCertificate) -> Result<Certificate> {
         let domain = domain.to_owned();
-        let given = Certificate { domain, given: true, until_ms: Some(9), trouble: None, revision: 1 };
-        self.state.lock().unwrap().certificates.insert(given.domain.clone(), given.clone());
-        Ok(given)
+        let certificate = Certificate { domain, given: true, until_ms: Some(9), error: None, revision: 1 };
+        self.state.lock().unwrap().certificates.insert(certificate.domain.clone(), certificate.clone());
+        Ok(certificate)
     }
     async fn delete_certificate(&self, _: &Write, _: &Name, domain: &str) -> Result<()> {
         let deleted = self.state.lock().unwrap().certificates.remove(domain);
@@ -703,20 +707,20 @@ impl DoorBackend for Fake {
 #[async_trait]
 impl VolumeBackend for Fake {
     async fn list_volumes(&self, _: &Read, tenant: &Name, query: &Query) -> Result<Page<Volume>> {
-        Ok(page(std::iter::once(("data".to_owned(), a_volume(tenant, &name("data")))), query))
+        Ok(page(std::iter::once(("data".to_owned(), sample_volume(tenant, &name("data")))), query))
     }
     async fn volume(&self, _: &Read, tenant: &Name, volume: &Name) -> Result<One<Volume>> {
-        Ok(one(a_volume(tenant, volume)))
+        Ok(one(sample_volume(tenant, volume)))
     }
     async fn change_volume(&self, _: &Write, tenant: &Name, volume: &Name, _: VolumeChange) -> Result<Volume> {
-        Ok(a_volume(tenant, volume))
+        Ok(sample_volume(tenant, volume))
     }
 }
 
 #[async_trait]
 impl BackupBackend for Fake {
-    async fn schedule_backups(&self, _: &Write, asked: BackUpCluster) -> Result<Option<VolumeBackups>> {
-        let BackUpCluster { place, every_ms, keep, .. } = asked;
+    async fn schedule_backups(&self, _: &Write, request: BackUpCluster) -> Result<Option<VolumeBackups>> {
+        let BackUpCluster { place, every_ms, keep, .. } = request;
         Ok(place.map(|place| VolumeBackups { to: place.to, every_ms, keep, last_ms: None, problem: None }))
     }
     async fn scheduled_backups(&self) -> Result<Option<VolumeBackups>> {
@@ -733,19 +737,19 @@ impl BackupBackend for Fake {
         new: CreateVolume,
         _: Archive,
     ) -> Result<Volume> {
-        Ok(Volume { size_bytes: new.size_bytes, ..a_volume(tenant, volume) })
+        Ok(Volume { size_bytes: new.size_bytes, ..sample_volume(tenant, volume) })
     }
 }
 
 /// A served fake node.
-pub struct Served {
+pub struct TestServer {
     pub fake: Arc<Fake>,
     pub port: AdminPort,
     pub directory: TempDir,
 }
 
-impl Served {
-    pub async fn new() -> Served {
+impl TestServer {
+    pub async fn new() -> TestServer {
         let directory = tempfile::tempdir().unwrap();
         let fake = Arc::new(Fake::default());
         let config = PortConfig {
@@ -756,7 +760,7 @@ impl Served {
             ..PortConfig::default()
         };
         let port = AdminPort::start(config, fake.clone()).await.unwrap();
-        Served { fake, port, directory }
+        TestServer { fake, port, directory }
     }
 
     /// Root's client at the unix socket. Tests run as root in the container; elsewhere the client shows a token.
@@ -778,20 +782,20 @@ impl Served {
     pub async fn raw(&self, request: &str) -> String {
         let mut stream = tokio::net::TcpStream::connect(self.port.tcp().unwrap()).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
     }
 
     /// The same for a request that the server does not read to its end: it may reset the connection after its answer.
-    pub async fn cut_off(&self, request: &str) -> String {
+    pub async fn raw_allowing_reset(&self, request: &str) -> String {
         let stream = tokio::net::TcpStream::connect(self.port.tcp().unwrap()).await.unwrap();
-        let (mut from, mut to) = stream.into_split();
+        let (mut reader, mut writer) = stream.into_split();
         let request = request.to_owned();
-        let writing = tokio::spawn(async move { to.write_all(request.as_bytes()).await });
-        let mut answer = vec![0; 64];
-        let count = from.read(&mut answer).await.unwrap_or(0);
-        writing.abort();
-        String::from_utf8_lossy(&answer[..count]).into_owned()
+        let write_task = tokio::spawn(async move { writer.write_all(request.as_bytes()).await });
+        let mut response = vec![0; 64];
+        let count = reader.read(&mut response).await.unwrap_or(0);
+        write_task.abort();
+        String::from_utf8_lossy(&response[..count]).into_owned()
     }
 }

@@ -71,36 +71,36 @@ impl ExecFrame {
     ///
     /// # Errors
     /// Of the stream; `InvalidData` for an unknown kind or a length beyond the bound.
-    pub async fn read<R: AsyncRead + Unpin + ?Sized>(from: &mut R) -> io::Result<Option<ExecFrame>> {
+    pub async fn read<R: AsyncRead + Unpin + ?Sized>(reader: &mut R) -> io::Result<Option<ExecFrame>> {
         let mut header = [0; 5];
-        if from.read(&mut header[..1]).await? == 0 {
+        if reader.read(&mut header[..1]).await? == 0 {
             return Ok(None);
         }
-        from.read_exact(&mut header[1..]).await?;
+        reader.read_exact(&mut header[1..]).await?;
         let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
         if length > FRAME_PAYLOAD_BYTES_MAX {
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a frame claims {length} bytes")));
         }
         let mut payload = vec![0; length];
-        from.read_exact(&mut payload).await?;
-        let garbled = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
+        reader.read_exact(&mut payload).await?;
+        let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
         Ok(Some(match header[0] {
             0 => ExecFrame::Stdin(payload),
             1 => ExecFrame::Stdout(payload),
             2 => ExecFrame::Stderr(payload),
             3 => ExecFrame::Exit(i32::from_be_bytes(
-                payload.try_into().map_err(|_| garbled("an exit code has four bytes"))?,
+                payload.try_into().map_err(|_| invalid("an exit code has four bytes"))?,
             )),
             4 => ExecFrame::Failed(String::from_utf8_lossy(&payload).into_owned()),
             5 => match payload[..] {
                 [a, b, c, d] => {
                     ExecFrame::Resize { rows: u16::from_be_bytes([a, b]), columns: u16::from_be_bytes([c, d]) }
                 }
-                _ => return Err(garbled("the size of a terminal has four bytes")),
+                _ => return Err(invalid("the size of a terminal has four bytes")),
             },
             6 => ExecFrame::Detach,
             7 => ExecFrame::Terminal,
-            _ => return Err(garbled("a frame of an unknown kind")),
+            _ => return Err(invalid("a frame of an unknown kind")),
         }))
     }
 }
@@ -110,12 +110,12 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn block<T>(future: impl Future<Output = T>) -> T {
+    fn block_on<T>(future: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
     }
 
     #[test]
-    fn frames_survive_the_stream() {
+    fn frames_round_trip() {
         let frames = [
             ExecFrame::Stdin(b"in".to_vec()),
             ExecFrame::Stdin(vec![]),
@@ -127,30 +127,30 @@ mod tests {
             ExecFrame::Terminal,
             ExecFrame::Exit(-1),
         ];
-        block(async {
+        block_on(async {
             let mut bytes = Vec::new();
             for frame in &frames {
                 frame.write(&mut bytes).await.unwrap();
             }
-            let mut from = bytes.as_slice();
+            let mut reader = bytes.as_slice();
             for frame in frames {
-                assert_eq!(ExecFrame::read(&mut from).await.unwrap(), Some(frame));
+                assert_eq!(ExecFrame::read(&mut reader).await.unwrap(), Some(frame));
             }
-            assert_eq!(ExecFrame::read(&mut from).await.unwrap(), None);
+            assert_eq!(ExecFrame::read(&mut reader).await.unwrap(), None);
         });
     }
 
     #[test]
-    fn a_claim_beyond_the_bound_is_refused_before_memory_is_taken() {
+    fn oversized_length_is_rejected_before_allocating() {
         let mut bytes: &[u8] = &[1, 0xff, 0xff, 0xff, 0xff];
-        assert_eq!(block(ExecFrame::read(&mut bytes)).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        assert_eq!(block_on(ExecFrame::read(&mut bytes)).unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
-            let mut from = bytes.as_slice();
-            block(async { while let Ok(Some(_)) = ExecFrame::read(&mut from).await {} });
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+            let mut reader = bytes.as_slice();
+            block_on(async { while let Ok(Some(_)) = ExecFrame::read(&mut reader).await {} });
         }
     }
 }

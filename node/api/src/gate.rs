@@ -13,8 +13,8 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
 use axum::response::IntoResponse;
 use fabric::ids::TokenId;
 use fabric::model::Name;
-use fabric::shares::{Pace, Share, Shares};
-use fabric::transport::GivenCertificate;
+use fabric::shares::{RateLimiter, Share, Shares};
+use fabric::transport::CustomCertificate;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use serde_json::Value;
@@ -23,33 +23,33 @@ use tokio::time::Instant;
 use tower::ServiceExt;
 
 use super::anonymous::AnonymousRate;
-use super::attempts::WrongTokens;
-use super::backend::{Backend, Caller, Party, Rights, SessionId};
+use super::attempts::FailedAttempts;
+use super::backend::{Backend, Caller, LimitScope, Rights, SessionId};
 use super::denials::RequestTrace;
 use super::extract::{body_too_large, too_large};
 use super::failure::{Class, Failure};
-use super::handlers::sessions::not_on_workers;
+use super::handlers::sessions::no_console_on_worker;
 use super::metrics::HttpMetrics;
 use super::redact::Redaction;
 use super::respond::PROBLEM_JSON;
-use super::sessions::{self, CODE, Credential, SESSION, Sessions};
+use super::sessions::{self, CODE_PREFIX, Credential, SESSION_PATH, Sessions};
 use crate::limits::*;
 
 /// Paths that need no token.
-pub const OPEN: [&str; 5] = ["/healthz", "/readyz", "/v1/login", "/v1/login/begin", "/v1/login/finish"];
+pub const PUBLIC_PATHS: [&str; 5] = ["/healthz", "/readyz", "/v1/login", "/v1/login/begin", "/v1/login/finish"];
 /// The path of the API's description, which is the same for everybody.
-pub const DOCUMENT: &str = "/v1/openapi.json";
+pub const OPENAPI_PATH: &str = "/v1/openapi.json";
 
 /// Answers a request for a file of the console by its path and its headers; none for other paths.
-pub type Pages = fn(&str, &HeaderMap) -> Option<Response<Body>>;
+pub type PageHandler = fn(&str, &HeaderMap) -> Option<Response<Body>>;
 
 /// Kinds of requests, which differ in their time-outs and in the size of their bodies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestKind {
     /// Most requests.
-    Usual,
+    Standard,
     /// Needs no token.
-    Open,
+    Public,
     /// Packs an image.
     Pack,
     /// Sends an archive or the content of a volume as its body.
@@ -63,26 +63,26 @@ enum RequestKind {
 impl RequestKind {
     fn of(parts: &Parts) -> Self {
         // What follows `/v1/tenants/NAME`.
-        let below: Vec<&str> = parts.uri.path().split('/').skip(4).collect();
-        let is_bulk = match below[..] {
+        let segments: Vec<&str> = parts.uri.path().split('/').skip(4).collect();
+        let is_bulk = match segments[..] {
             ["projects" | "apps" | "chunks", _] => parts.method == Method::PUT,
             ["chunks"] | ["projects", _, "down"] | ["images", _, "import"] => parts.method == Method::POST,
             _ => false,
         };
         match parts.uri.path().rsplit('/').next() {
-            _ if OPEN.contains(&parts.uri.path()) => RequestKind::Open,
+            _ if PUBLIC_PATHS.contains(&parts.uri.path()) => RequestKind::Public,
             _ if is_bulk => RequestKind::Bulk,
             Some("images") if parts.method == Method::POST => RequestKind::Pack,
             Some("archives" | "content") if parts.method == Method::POST => RequestKind::Import,
             Some("value") if parts.method == Method::PUT => RequestKind::Value,
-            _ => RequestKind::Usual,
+            _ => RequestKind::Standard,
         }
     }
 
     /// How long it may take until its answer begins.
-    fn patience(self) -> Duration {
+    fn timeout(self) -> Duration {
         match self {
-            RequestKind::Usual | RequestKind::Open | RequestKind::Value => API_REQUEST_TIMEOUT,
+            RequestKind::Standard | RequestKind::Public | RequestKind::Value => API_REQUEST_TIMEOUT,
             RequestKind::Pack | RequestKind::Bulk => API_PACK_TIMEOUT,
             RequestKind::Import => API_IMPORT_TIMEOUT,
         }
@@ -91,7 +91,7 @@ impl RequestKind {
     /// Bytes of its body.
     fn body_bytes_max(self) -> usize {
         match self {
-            RequestKind::Open => API_OPEN_BYTES_MAX,
+            RequestKind::Public => API_OPEN_BYTES_MAX,
             RequestKind::Value => VALUE_BYTES_MAX,
             _ => API_BODY_BYTES_MAX,
         }
@@ -100,7 +100,7 @@ impl RequestKind {
 
 /// The listener that a connection came through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Door {
+pub enum Transport {
     /// The unix socket, with the peer's uid by `SO_PEERCRED`.
     Unix {
         /// The peer's uid.
@@ -117,12 +117,12 @@ pub enum Door {
     },
 }
 
-impl Door {
+impl Transport {
     /// The client's address; none at the socket.
     fn client(self) -> Option<IpAddr> {
         match self {
-            Door::Unix { .. } => None,
-            Door::Tcp(from) | Door::Tls { from, .. } => Some(from),
+            Transport::Unix { .. } => None,
+            Transport::Tcp(from) | Transport::Tls { from, .. } => Some(from),
         }
     }
 }
@@ -136,25 +136,25 @@ pub struct Gate {
     /// Names besides loopback's under which browsers may reach the TCP port.
     pub names: Vec<String>,
     /// The certificate that clients see who ask for a host by name. Its names are the port's, too.
-    pub given: Option<Arc<GivenCertificate>>,
+    pub custom_cert: Option<Arc<CustomCertificate>>,
     /// The files of the console.
-    pub pages: Option<Pages>,
+    pub pages: Option<PageHandler>,
     /// Sessions of browsers.
     pub sessions: Arc<Sessions>,
     /// Counters.
     pub metrics: Arc<HttpMetrics>,
     /// Requests under way by the token that they have shown.
-    pub requests: Arc<Shares<TokenId>>,
+    pub token_requests: Arc<Shares<TokenId>>,
     /// The same by tenant.
-    pub of_tenants: Arc<Shares<Name>>,
+    pub tenant_requests: Arc<Shares<Name>>,
     /// The rate of requests by tenant.
-    pub pace: Pace<Name>,
+    pub tenant_rate: RateLimiter<Name>,
     /// Requests with files under way, by the tenant of their caller.
     pub bulk: Arc<Shares<Option<Name>>>,
     /// The rate of requests without a token.
     pub anonymous: AnonymousRate,
     /// Wrong tokens of other hosts.
-    pub wrong: Mutex<WrongTokens>,
+    pub auth_failures: Mutex<FailedAttempts>,
 }
 
 /// The name that the certificates of all voters have, by which clients such as curl can check them.
@@ -170,14 +170,14 @@ fn without_port(authority: &str) -> String {
 }
 
 impl Gate {
-    fn is_our_name(&self, door: Door, authority: &str) -> bool {
+    fn is_allowed_host(&self, transport: Transport, authority: &str) -> bool {
         let host = without_port(authority);
         // Only the address itself counts: a foreign name may resolve to it, too.
-        if let Door::Tls { local, .. } = door {
+        if let Transport::Tls { local, .. } = transport {
             let bare = host.trim_start_matches('[').trim_end_matches(']');
             if bare.parse() == Ok(local)
                 || bare == VOTER_NAME
-                || self.given.as_ref().is_some_and(|given| given.is_for(bare))
+                || self.custom_cert.as_ref().is_some_and(|cert| cert.covers_host(bare))
             {
                 return true;
             }
@@ -188,11 +188,11 @@ impl Gate {
 
     /// Refuses pages of other sites: by `Host` those whose name resolves to this host (DNS rebinding), by `Origin`
     /// those that simply send requests here.
-    fn meant_for_us(&self, door: Door, headers: &HeaderMap) -> Result<(), Failure> {
+    fn check_host_and_origin(&self, transport: Transport, headers: &HeaderMap) -> Result<(), Failure> {
         let text = |value: &HeaderValue| value.to_str().unwrap_or("").to_owned();
-        if !matches!(door, Door::Unix { .. }) {
+        if !matches!(transport, Transport::Unix { .. }) {
             let host = headers.get(HOST).map(text).unwrap_or_default();
-            if headers.get_all(HOST).iter().count() != 1 || !self.is_our_name(door, &host) {
+            if headers.get_all(HOST).iter().count() != 1 || !self.is_allowed_host(transport, &host) {
                 return Err(fabric::rpc::Refusal::new("denied", format!("this port does not serve the host {host:?}"))
                     .field("Host", host)
                     .hint("use 127.0.0.1, or add the name to admin_names in smartnode.toml")
@@ -201,7 +201,7 @@ impl Gate {
         }
         if let Some(origin) = headers.get(ORIGIN).map(text) {
             let authority = origin.split_once("://").map_or("", |(_, authority)| authority);
-            if !self.is_our_name(door, authority) {
+            if !self.is_allowed_host(transport, authority) {
                 return Err(fabric::rpc::Refusal::new("denied", format!("pages of {origin} may not use this port"))
                     .field("Origin", origin)
                     .hint("open the page from this port itself, or add its name to admin_names in smartnode.toml")
@@ -212,43 +212,55 @@ impl Gate {
     }
 
     /// What a request shows, and the session by which it does.
-    fn shown(&self, door: Door, request: &Request<Incoming>) -> Result<(Credential, Option<SessionId>), Failure> {
-        const HOW: &str = "send Authorization: Bearer TOKEN (the command line: --token-file FILE), \
+    fn credential(
+        &self,
+        transport: Transport,
+        request: &Request<Incoming>,
+    ) -> Result<(Credential, Option<SessionId>), Failure> {
+        const AUTH_HINT: &str = "send Authorization: Bearer TOKEN (the command line: --token-file FILE), \
                            or use the unix socket as root";
         let headers = request.headers();
         if let Some(value) = headers.get(AUTHORIZATION) {
             let token = value.to_str().ok().and_then(|text| text.strip_prefix("Bearer ")).map(str::trim);
             let token = token.filter(|token| !token.is_empty());
-            let token = token.ok_or_else(|| Failure::new("unauthenticated", "this is no bearer token").hint(HOW))?;
-            if !token.starts_with(CODE) || (request.method(), request.uri().path()) != (&Method::POST, SESSION) {
+            let token =
+                token.ok_or_else(|| Failure::new("unauthenticated", "this is no bearer token").hint(AUTH_HINT))?;
+            if !token.starts_with(CODE_PREFIX)
+                || (request.method(), request.uri().path()) != (&Method::POST, SESSION_PATH)
+            {
                 return Ok((Credential::Token(token.to_owned()), None));
             }
-            let void =
+            let invalid_code =
                 || Failure::new("unauthenticated", "this code was used, or its time is over").hint("smartnode ui");
-            return Ok((self.sessions.redeem(token).ok_or_else(|| self.count_wrong(door, void()))?, None));
+            return Ok((
+                self.sessions.redeem(token).ok_or_else(|| self.record_auth_failure(transport, invalid_code()))?,
+                None,
+            ));
         }
-        if let Some(key) = sessions::key_in(headers) {
-            let over = || Failure::new("unauthenticated", "this session is over").hint("log in again");
-            return self.sessions.find(key, headers).map(|(id, credential)| (credential, Some(id))).ok_or_else(over);
+        if let Some(key) = sessions::extract_key(headers) {
+            let expired = || Failure::new("unauthenticated", "this session is over").hint("log in again");
+            return self.sessions.find(key, headers).map(|(id, credential)| (credential, Some(id))).ok_or_else(expired);
         }
-        match door {
-            Door::Unix { uid: 0 } => Ok((Credential::Root, None)),
-            Door::Unix { uid } => {
-                Err(Failure::new("unauthenticated", format!("user {uid} needs a token here")).hint(HOW))
+        match transport {
+            Transport::Unix { uid: 0 } => Ok((Credential::Root, None)),
+            Transport::Unix { uid } => {
+                Err(Failure::new("unauthenticated", format!("user {uid} needs a token here")).hint(AUTH_HINT))
             }
-            Door::Tcp(_) | Door::Tls { .. } => {
-                Err(Failure::new("unauthenticated", "the TCP port always needs a token").hint(HOW))
+            Transport::Tcp(_) | Transport::Tls { .. } => {
+                Err(Failure::new("unauthenticated", "the TCP port always needs a token").hint(AUTH_HINT))
             }
         }
     }
 
-    async fn who(&self, door: Door, request: &mut Request<Incoming>) -> Result<Caller, Failure> {
-        let (credential, session) = self.shown(door, request)?;
+    async fn authenticate(&self, transport: Transport, request: &mut Request<Incoming>) -> Result<Caller, Failure> {
+        let (credential, session) = self.credential(transport, request)?;
         let caller = match &credential {
             Credential::Root => self.backend.root(),
             Credential::Token(token) => {
-                let known = self.backend.authenticate(token, door.client()).await;
-                known.map_err(|failure| if session.is_some() { failure } else { self.count_wrong(door, failure) })?
+                let result = self.backend.authenticate(token, transport.client()).await;
+                result.map_err(|failure| {
+                    if session.is_some() { failure } else { self.record_auth_failure(transport, failure) }
+                })?
             }
         };
         request.extensions_mut().insert(credential);
@@ -259,121 +271,126 @@ impl Gate {
     fn page(&self, request: &Request<Incoming>) -> Option<Result<Response<Body>, Failure>> {
         let pages = self.pages.filter(|_| matches!(*request.method(), Method::GET | Method::HEAD))?;
         let page = pages(request.uri().path(), request.headers())?;
-        Some(if self.backend.root().rights == Rights::Operator { Ok(page) } else { Err(not_on_workers()) })
+        Some(if self.backend.root().rights == Rights::Operator { Ok(page) } else { Err(no_console_on_worker()) })
     }
 
     /// Counts a wrong token, and tells a host that sends many of them to wait.
-    fn count_wrong(&self, door: Door, failure: Failure) -> Failure {
-        let from = door.client().filter(|from| failure.class == Class::Unauthenticated && !from.is_loopback());
+    fn record_auth_failure(&self, transport: Transport, failure: Failure) -> Failure {
+        let from = transport.client().filter(|from| failure.class == Class::Unauthenticated && !from.is_loopback());
         let Some(from) = from else { return failure };
-        let count = self.wrong.lock().unwrap_or_else(PoisonError::into_inner).count(from, Instant::now());
-        if !WrongTokens::are_too_many(count) {
+        let count = self.auth_failures.lock().unwrap_or_else(PoisonError::into_inner).count(from, Instant::now());
+        if !FailedAttempts::exceeds_limit(count) {
             return failure;
         }
-        if count == API_WRONG_TOKENS_MAX + 1 {
+        if count == API_AUTH_FAILURES_MAX + 1 {
             tracing::warn!(%from, "many wrong tokens come from this address");
         }
         Failure::new("busy", "too many wrong tokens have come from your address").hint("wait a minute")
     }
 
     /// Takes one of the places of a caller's tenant, and waits for its turn.
-    async fn turn(&self, caller: Option<&Caller>) -> Result<Option<Share<Name>>, Failure> {
+    async fn acquire_tenant_slot(&self, caller: Option<&Caller>) -> Result<Option<Share<Name>>, Failure> {
         let Some(Rights::Tenant(tenant)) = caller.map(|caller| &caller.rights) else { return Ok(None) };
-        let Party { name, per_second } = self.backend.party(tenant);
+        let LimitScope { name, per_second } = self.backend.limit_scope(tenant);
         let busy = || {
             Failure::new("busy", "the tokens of this tenant make too many requests")
                 .hint("wait a moment, then ask again")
         };
-        let share = self.of_tenants.take(&name).ok_or_else(busy)?;
+        let slot = self.tenant_requests.take(&name).ok_or_else(busy)?;
         match per_second {
-            Some(per_second) if !self.pace.wait(&name, per_second).await => Err(busy()),
-            _ => Ok(Some(share)),
+            Some(per_second) if !self.tenant_rate.wait(&name, per_second).await => Err(busy()),
+            _ => Ok(Some(slot)),
         }
     }
 
-    async fn place_for_files(&self, caller: &Caller) -> Result<Share<Option<Name>>, Failure> {
-        let tenant =
-            if let Rights::Tenant(tenant) = &caller.rights { Some(self.backend.party(tenant).name) } else { None };
-        let place = tokio::time::timeout(API_WAIT_MAX, self.bulk.wait(&tenant)).await;
-        place.map_err(|_| Failure::new("busy", "too many requests with files are under way").hint("ask again"))
+    async fn acquire_upload_slot(&self, caller: &Caller) -> Result<Share<Option<Name>>, Failure> {
+        let tenant = if let Rights::Tenant(tenant) = &caller.rights {
+            Some(self.backend.limit_scope(tenant).name)
+        } else {
+            None
+        };
+        let slot = tokio::time::timeout(API_WAIT_MAX, self.bulk.wait(&tenant)).await;
+        slot.map_err(|_| Failure::new("busy", "too many requests with files are under way").hint("ask again"))
     }
 
-    async fn answer(
+    async fn handle(
         &self,
-        door: Door,
+        transport: Transport,
         mut request: Request<Incoming>,
         trace: &mut RequestTrace,
     ) -> Result<Response<Body>, Failure> {
-        self.meant_for_us(door, request.headers())?;
-        without_token(request.uri())?;
-        let (page, open) = (self.page(&request), OPEN.contains(&request.uri().path()));
-        if (open || page.is_some()) && !matches!(door, Door::Unix { uid: 0 }) {
-            self.anonymous.admit(door.client(), request.uri().path()).await?;
+        self.check_host_and_origin(transport, request.headers())?;
+        reject_token_in_url(request.uri())?;
+        let (page, is_public) = (self.page(&request), PUBLIC_PATHS.contains(&request.uri().path()));
+        if (is_public || page.is_some()) && !matches!(transport, Transport::Unix { uid: 0 }) {
+            self.anonymous.admit(transport.client(), request.uri().path()).await?;
         }
         if let Some(page) = page {
             return page;
         }
-        let caller = if open { None } else { Some(self.who(door, &mut request).await?) };
+        let caller = if is_public { None } else { Some(self.authenticate(transport, &mut request).await?) };
         trace.caller.clone_from(&caller);
         let token = caller.as_ref().and_then(|caller| caller.token);
-        let _share = token.map(|token| self.requests.take(&token).ok_or_else(too_many)).transpose()?;
-        let _turn = self.turn(caller.as_ref()).await?;
+        let _token_slot =
+            token.map(|token| self.token_requests.take(&token).ok_or_else(too_many_requests)).transpose()?;
+        let _tenant_slot = self.acquire_tenant_slot(caller.as_ref()).await?;
         let (mut parts, body) = request.into_parts();
         if let Some(caller) = &caller {
             parts.extensions.insert(caller.clone());
         }
-        let work = RequestKind::of(&parts);
-        let _place = match (work, &caller) {
-            (RequestKind::Bulk, Some(caller)) => Some(self.place_for_files(caller).await?),
+        let kind = RequestKind::of(&parts);
+        let _upload_slot = match (kind, &caller) {
+            (RequestKind::Bulk, Some(caller)) => Some(self.acquire_upload_slot(caller).await?),
             _ => None,
         };
         let body = match parts.method {
             Method::GET | Method::HEAD => Body::empty(),
             // The handler reads the body piece by piece.
-            _ if work == RequestKind::Import => Body::new(body),
-            _ if work == RequestKind::Bulk => Body::from(read_body(body, API_BULK_BYTES_MAX, API_BULK_TIMEOUT).await?),
-            _ => Body::from(read_body(body, work.body_bytes_max(), API_BODY_TIMEOUT).await?),
+            _ if kind == RequestKind::Import => Body::new(body),
+            _ if kind == RequestKind::Bulk => Body::from(read_body(body, API_BULK_BYTES_MAX, API_BULK_TIMEOUT).await?),
+            _ => Body::from(read_body(body, kind.body_bytes_max(), API_BODY_TIMEOUT).await?),
         };
         let (method, uri) = (parts.method.clone(), parts.uri.clone());
-        let caller = caller.filter(|_| parts.uri.path() != DOCUMENT);
-        let patience = work.patience();
+        let caller = caller.filter(|_| parts.uri.path() != OPENAPI_PATH);
+        let timeout = kind.timeout();
         let request = Request::from_parts(parts, body);
-        match tokio::time::timeout(patience, self.router.clone().oneshot(request)).await {
+        match tokio::time::timeout(timeout, self.router.clone().oneshot(request)).await {
             Ok(Ok(response)) => Ok(match &caller {
-                Some(caller) => redacted(&*self.backend, caller, response).await,
+                Some(caller) => redact_response(&*self.backend, caller, response).await,
                 None => response,
             }),
             Ok(Err(never)) => match never {},
-            Err(_) => Err(Failure::timeout(&format!("{method} {}", uri.path()), patience)),
+            Err(_) => Err(Failure::timeout(&format!("{method} {}", uri.path()), timeout)),
         }
     }
 
     /// Serves one request.
-    pub async fn serve(&self, door: Door, request: Request<Incoming>) -> Response<Body> {
+    pub async fn serve(&self, transport: Transport, request: Request<Incoming>) -> Response<Body> {
         let mut trace = RequestTrace::of(&request);
-        let mut response = self.answer(door, request, &mut trace).await.unwrap_or_else(IntoResponse::into_response);
-        trace.finish(&*self.backend, &response, &|| match door {
-            Door::Unix { uid } => format!("uid {uid}"),
-            Door::Tcp(from) | Door::Tls { from, .. } => from.to_canonical().to_string(),
+        let mut response =
+            self.handle(transport, request, &mut trace).await.unwrap_or_else(IntoResponse::into_response);
+        trace.finish(&*self.backend, &response, &|| match transport {
+            Transport::Unix { uid } => format!("uid {uid}"),
+            Transport::Tcp(from) | Transport::Tls { from, .. } => from.to_canonical().to_string(),
         });
         if response.body().size_hint().exact().is_none() {
             // Otherwise nginx holds events and lines of logs back.
             response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
         }
-        self.metrics.answered(response.status().as_u16());
+        self.metrics.record_response(response.status().as_u16());
         response
     }
 }
 
-fn too_many() -> Failure {
-    let words = format!("this token has too many requests under way: at most {API_REQUESTS_OF_TOKEN_MAX}");
-    Failure::new("busy", words).hint("wait for their answers, then ask again")
+fn too_many_requests() -> Failure {
+    let message = format!("this token has too many requests under way: at most {API_REQUESTS_PER_TOKEN_MAX}");
+    Failure::new("busy", message).hint("wait for their answers, then ask again")
 }
 
 /// Refuses a request whose address has a token in it: servers and proxies write addresses to their logs.
-fn without_token(uri: &Uri) -> Result<(), Failure> {
+fn reject_token_in_url(uri: &Uri) -> Result<(), Failure> {
     let parts = [uri.authority().map(|it| it.as_str()), uri.path_and_query().map(|it| it.as_str())];
-    if !parts.into_iter().flatten().any(fabric::token::is_in) {
+    if !parts.into_iter().flatten().any(fabric::token::contains_token) {
         return Ok(());
     }
     Err(Failure::new("invalid", "the address of this request has a token in it, where others may read it")
@@ -381,7 +398,7 @@ fn without_token(uri: &Uri) -> Result<(), Failure> {
 }
 
 /// Takes from an answer in JSON what its caller may not read.
-pub async fn redacted(backend: &dyn Backend, caller: &Caller, response: Response<Body>) -> Response<Body> {
+pub async fn redact_response(backend: &dyn Backend, caller: &Caller, response: Response<Body>) -> Response<Body> {
     let kind = response.headers().get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     if kind != b"application/json" && kind != PROBLEM_JSON.as_bytes() {
         return response;
@@ -390,12 +407,12 @@ pub async fn redacted(backend: &dyn Backend, caller: &Caller, response: Response
     let (mut parts, body) = response.into_parts();
     // The handler has put the whole answer together already.
     let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
-    let Ok(mut answer) = serde_json::from_slice::<Value>(&bytes) else {
+    let Ok(mut json) = serde_json::from_slice::<Value>(&bytes) else {
         return Response::from_parts(parts, Body::from(bytes));
     };
-    redaction.value(&mut answer);
+    redaction.value(&mut json);
     parts.headers.remove(CONTENT_LENGTH);
-    Response::from_parts(parts, Body::from(answer.to_string()))
+    Response::from_parts(parts, Body::from(json.to_string()))
 }
 
 /// The whole body, within its bounds of size and time.
@@ -420,8 +437,8 @@ pub async fn read_body(mut body: Incoming, bytes_max: usize, timeout: Duration) 
     match tokio::time::timeout(timeout, read).await {
         Ok(result) => result,
         Err(_) => {
-            let words = format!("the body did not arrive within {}", fabric::human::duration(timeout));
-            Err(Failure::new("slow-request", words).hint("send it at once"))
+            let message = format!("the body did not arrive within {}", fabric::human::duration(timeout));
+            Err(Failure::new("slow-request", message).hint("send it at once"))
         }
     }
 }

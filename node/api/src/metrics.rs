@@ -14,7 +14,7 @@ pub const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; char
 
 /// Labels of the counter of answers.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct AnswerLabels {
+pub struct ResponseLabels {
     /// The HTTP status.
     status: u16,
 }
@@ -23,7 +23,7 @@ pub struct AnswerLabels {
 #[derive(Debug)]
 pub struct HttpMetrics {
     registry: Registry,
-    answers: Family<AnswerLabels, Counter>,
+    responses: Family<ResponseLabels, Counter>,
     /// Open connections.
     pub connections: Gauge<i64, AtomicI64>,
     /// Connections refused because there were too many.
@@ -33,20 +33,20 @@ pub struct HttpMetrics {
 impl Default for HttpMetrics {
     fn default() -> Self {
         let mut registry = Registry::with_prefix("smartnode_http");
-        let answers = Family::<AnswerLabels, Counter>::default();
+        let responses = Family::<ResponseLabels, Counter>::default();
         let connections = Gauge::default();
         let refused = Counter::default();
-        registry.register("answers", "Answers of the admin port", answers.clone());
+        registry.register("answers", "Answers of the admin port", responses.clone());
         registry.register("connections", "Open connections of the admin port", connections.clone());
         registry.register("connections_refused", "Connections refused at the bound", refused.clone());
-        HttpMetrics { registry, answers, connections, refused }
+        HttpMetrics { registry, responses, connections, refused }
     }
 }
 
 impl HttpMetrics {
     /// Counts an answer.
-    pub fn answered(&self, status: u16) {
-        self.answers.get_or_create(&AnswerLabels { status }).inc();
+    pub fn record_response(&self, status: u16) {
+        self.responses.get_or_create(&ResponseLabels { status }).inc();
     }
 
     /// The node's text, these counters, and the end mark.

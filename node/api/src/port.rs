@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use fabric::rpc::Refusal;
 use fabric::shares::Shares;
-use fabric::transport::GivenCertificate;
+use fabric::transport::CustomCertificate;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ServerConfig;
@@ -27,11 +27,11 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::attempts::{WrongTokens, whose};
+use super::attempts::{FailedAttempts, client_key};
 use super::backend::Backend;
 use super::failure::Failure;
-use super::gate::{Door, Gate, Pages};
-use super::handlers::{Remote, Shared};
+use super::gate::{Gate, PageHandler, Transport};
+use super::handlers::{RemoteAddress, Shared};
 use super::metrics::HttpMetrics;
 use super::router::router;
 use super::types::Problem;
@@ -47,11 +47,11 @@ pub struct PortConfig {
     /// TLS for clients on other hosts: needed, and used, only when `listen` is no loopback address.
     pub tls: Option<Arc<ServerConfig>>,
     /// The certificate of `tls` that an operator has given. Its names need no mention in `names`.
-    pub given: Option<Arc<GivenCertificate>>,
+    pub custom_cert: Option<Arc<CustomCertificate>>,
     /// Further names that the Host header may have. The first one is shown to people who are to use the port.
     pub names: Vec<String>,
     /// The files of the console.
-    pub pages: Option<Pages>,
+    pub pages: Option<PageHandler>,
 }
 
 /// Why the admin port cannot listen.
@@ -114,7 +114,7 @@ impl AdminPort {
         let metrics = Arc::new(HttpMetrics::default());
         let bound = tcp.as_ref().and_then(|listener| listener.local_addr().ok());
         let remote = bound.filter(|_| tls.is_some());
-        let remote = remote.map(|bound| Remote { name: config.names.first().cloned(), port: bound.port() });
+        let remote = remote.map(|bound| RemoteAddress { name: config.names.first().cloned(), port: bound.port() });
         let mut shared = Shared::new(backend.clone(), metrics.clone());
         shared.remote = remote;
         shared.address = bound.map(|bound| format!("{}://{bound}", if tls.is_some() { "https" } else { "http" }));
@@ -124,20 +124,20 @@ impl AdminPort {
             router: router(shared),
             backend,
             names: config.names,
-            given: config.given,
+            custom_cert: config.custom_cert,
             metrics,
-            requests: Shares::new(API_TOKEN_REQUESTS_MAX, API_REQUESTS_OF_TOKEN_MAX),
-            of_tenants: Shares::new(API_TENANT_REQUESTS_MAX, API_TENANT_REQUESTS_MAX),
-            pace: fabric::shares::Pace::new(API_BURST, API_BURST),
+            token_requests: Shares::new(API_TOKEN_REQUESTS_MAX, API_REQUESTS_PER_TOKEN_MAX),
+            tenant_requests: Shares::new(API_TENANT_REQUESTS_MAX, API_TENANT_REQUESTS_MAX),
+            tenant_rate: fabric::shares::RateLimiter::new(API_BURST, API_BURST),
             bulk: Shares::new(API_BULK_REQUESTS_MAX, API_BULK_REQUESTS_MAX),
             anonymous: Default::default(),
-            wrong: WrongTokens::default().into(),
+            auth_failures: FailedAttempts::default().into(),
         });
         let port =
             AdminPort { tcp: bound, socket: config.socket, stop: CancellationToken::new(), tasks: TaskTracker::new() };
         let server = Server { gate, stop: port.stop.clone(), tasks: port.tasks.clone() };
         if let Some(listener) = tcp {
-            port.tasks.spawn(server.clone().accept_tcp(listener, tls.map(Handshakes::new)));
+            port.tasks.spawn(server.clone().accept_tcp(listener, tls.map(LimitedAcceptor::new)));
         }
         if let Some(listener) = unix {
             port.tasks.spawn(server.accept_unix(listener));
@@ -154,7 +154,7 @@ impl AdminPort {
     pub async fn stop(&self) {
         self.stop.cancel();
         self.tasks.close();
-        let _ = tokio::time::timeout(API_DRAIN, self.tasks.wait()).await;
+        let _ = tokio::time::timeout(API_DRAIN_TIMEOUT, self.tasks.wait()).await;
         if let Some(path) = &self.socket {
             let _ = std::fs::remove_file(path);
         }
@@ -176,23 +176,23 @@ async fn bind_tcp(address: SocketAddr, tls: bool) -> Result<TcpListener, PortErr
 
 /// Replaces the socket of a daemon that died, never that of one that answers.
 async fn bind_unix(path: &Path) -> Result<UnixListener, PortError> {
-    let refused = |source| PortError::Socket { path: path.to_owned(), source };
+    let socket_error = |source| PortError::Socket { path: path.to_owned(), source };
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        std::fs::create_dir_all(parent).map_err(refused)?;
+        std::fs::create_dir_all(parent).map_err(socket_error)?;
     }
-    if let Ok(there) = std::fs::symlink_metadata(path) {
+    if let Ok(existing) = std::fs::symlink_metadata(path) {
         // A file that is no socket belongs to something else, and stays.
-        if !there.file_type().is_socket() {
-            return Err(refused(std::io::ErrorKind::AlreadyExists.into()));
+        if !existing.file_type().is_socket() {
+            return Err(socket_error(std::io::ErrorKind::AlreadyExists.into()));
         }
         if tokio::net::UnixStream::connect(path).await.is_ok() {
             return Err(PortError::SocketInUse { path: path.to_owned() });
         }
-        std::fs::remove_file(path).map_err(refused)?;
+        std::fs::remove_file(path).map_err(socket_error)?;
     }
-    let listener = UnixListener::bind(path).map_err(refused)?;
+    let listener = UnixListener::bind(path).map_err(socket_error)?;
     // Every user may connect; all but root need a token.
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666)).map_err(refused)?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666)).map_err(socket_error)?;
     Ok(listener)
 }
 
@@ -204,8 +204,8 @@ struct Server {
 }
 
 impl Server {
-    async fn accept_tcp(self, listener: TcpListener, tls: Option<Handshakes>) {
-        let places = Arc::new(Semaphore::new(API_TCP_CONNECTIONS_MAX));
+    async fn accept_tcp(self, listener: TcpListener, tls: Option<LimitedAcceptor>) {
+        let slots = Arc::new(Semaphore::new(API_TCP_CONNECTIONS_MAX));
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -220,11 +220,11 @@ impl Server {
                     // hold its connection forever.
                     let _ = nix::sys::socket::setsockopt(&stream, nix::sys::socket::sockopt::KeepAlive, &true);
                     match &tls {
-                        None => self.admit(stream, Door::Tcp(client.ip()), places.clone().try_acquire_owned().ok()),
+                        None => self.admit(stream, Transport::Tcp(client.ip()), slots.clone().try_acquire_owned().ok()),
                         Some(tls) => self.admit_tls(stream, client.ip().to_canonical(), tls),
                     }
                 }
-                Err(error) => self.rest(&error).await,
+                Err(error) => self.back_off(&error).await,
             }
         }
     }
@@ -241,42 +241,42 @@ impl Server {
             match accepted {
                 Ok((stream, _)) => match stream.peer_cred() {
                     Ok(peer) => {
-                        let places = if peer.uid() == 0 { &roots } else { &users };
-                        let place = places.clone().try_acquire_owned().ok();
-                        self.admit(stream, Door::Unix { uid: peer.uid() }, place);
+                        let slots = if peer.uid() == 0 { &roots } else { &users };
+                        let slot = slots.clone().try_acquire_owned().ok();
+                        self.admit(stream, Transport::Unix { uid: peer.uid() }, slot);
                     }
                     Err(error) => tracing::debug!(%error, "a connection without credentials was dropped"),
                 },
-                Err(error) => self.rest(&error).await,
+                Err(error) => self.back_off(&error).await,
             }
         }
     }
 
     /// Pauses after a failed accept. Most likely the process is out of file descriptors, and accepting again at once
     /// would spin.
-    async fn rest(&self, error: &io::Error) {
+    async fn back_off(&self, error: &io::Error) {
         tracing::warn!(%error, "the admin port cannot accept a connection");
-        tokio::time::sleep(API_ACCEPT_REST).await;
+        tokio::time::sleep(API_ACCEPT_RETRY_DELAY).await;
     }
 
     /// Handshakes under way have a limit of their own and a short time-out, so that slow ones do not use up the
     /// connections of other clients. No host gets all places of either kind.
-    fn admit_tls(&self, stream: TcpStream, from: IpAddr, tls: &Handshakes) {
-        let (Ok(local), Some(place)) = (stream.local_addr(), tls.under_way.take(&whose(from))) else {
+    fn admit_tls(&self, stream: TcpStream, from: IpAddr, tls: &LimitedAcceptor) {
+        let (Ok(local), Some(slot)) = (stream.local_addr(), tls.handshakes.take(&client_key(from))) else {
             self.gate.metrics.refused.inc();
             return;
         };
-        let (server, acceptor, connections) = (self.clone(), tls.acceptor.clone(), tls.done.clone());
+        let (server, acceptor, connections) = (self.clone(), tls.acceptor.clone(), tls.connections.clone());
         self.tasks.spawn(async move {
-            let shaken = tokio::select! {
+            let handshake = tokio::select! {
                 biased;
                 () = server.stop.cancelled() => return,
-                shaken = timeout(API_HANDSHAKE_TIMEOUT, shake_hands(acceptor, stream)) => shaken,
+                handshake = timeout(API_HANDSHAKE_TIMEOUT, tls_handshake(acceptor, stream)) => handshake,
             };
-            let place = connections.take(place.whose());
-            match shaken {
+            let slot = connections.take(slot.owner());
+            match handshake {
                 Ok(Ok(Some(stream))) => {
-                    server.admit(stream, Door::Tls { from, local: local.ip().to_canonical() }, place);
+                    server.admit(stream, Transport::Tls { from, local: local.ip().to_canonical() }, slot);
                 }
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => tracing::debug!(%error, "a TLS handshake at the admin port failed"),
@@ -286,38 +286,38 @@ impl Server {
     }
 
     /// Serves a connection that has got a place. The others are closed.
-    fn admit<S, P>(&self, stream: S, door: Door, place: Option<P>)
+    fn admit<S, P>(&self, stream: S, transport: Transport, slot: Option<P>)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
         P: Send + 'static,
     {
-        let Some(place) = place else {
+        let Some(slot) = slot else {
             self.gate.metrics.refused.inc();
             return;
         };
         let (gate, stop) = (self.gate.clone(), self.stop.clone());
         self.tasks.spawn(async move {
-            let _place = place;
+            let _slot = slot;
             gate.metrics.connections.inc();
-            connection(gate.clone(), stop, stream, door).await;
+            serve_connection(gate.clone(), stop, stream, transport).await;
             gate.metrics.connections.dec();
         });
     }
 }
 
 /// TLS of the TCP port, with the limits of handshakes under way and of connections, by the client's address.
-struct Handshakes {
+struct LimitedAcceptor {
     acceptor: TlsAcceptor,
-    under_way: Arc<Shares<IpAddr>>,
-    done: Arc<Shares<IpAddr>>,
+    handshakes: Arc<Shares<IpAddr>>,
+    connections: Arc<Shares<IpAddr>>,
 }
 
-impl Handshakes {
+impl LimitedAcceptor {
     fn new(config: Arc<ServerConfig>) -> Self {
-        Handshakes {
+        LimitedAcceptor {
             acceptor: config.into(),
-            under_way: Shares::new(API_HANDSHAKES_MAX, API_HANDSHAKES_MAX),
-            done: Shares::new(API_TCP_CONNECTIONS_MAX, API_TCP_CONNECTIONS_MAX),
+            handshakes: Shares::new(API_HANDSHAKES_MAX, API_HANDSHAKES_MAX),
+            connections: Shares::new(API_TCP_CONNECTIONS_MAX, API_TCP_CONNECTIONS_MAX),
         }
     }
 }
@@ -326,7 +326,7 @@ impl Handshakes {
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// Does the TLS handshake. A client that speaks plain HTTP gets an error in plain HTTP, and the result is none.
-async fn shake_hands(acceptor: TlsAcceptor, mut stream: TcpStream) -> io::Result<Option<TlsStream<TcpStream>>> {
+async fn tls_handshake(acceptor: TlsAcceptor, mut stream: TcpStream) -> io::Result<Option<TlsStream<TcpStream>>> {
     let mut first = [0];
     if stream.peek(&mut first).await? == 1 && first[0] != TLS_HANDSHAKE {
         let refusal = Refusal::new("tls-required", "this port speaks TLS, and plain HTTP came");
@@ -343,31 +343,31 @@ async fn shake_hands(acceptor: TlsAcceptor, mut stream: TcpStream) -> io::Result
     acceptor.accept(stream).await.map(Some)
 }
 
-async fn connection<S>(gate: Arc<Gate>, stop: CancellationToken, stream: S, door: Door)
+async fn serve_connection<S>(gate: Arc<Gate>, stop: CancellationToken, stream: S, transport: Transport)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let service = service_fn(|request| {
         let gate = gate.clone();
-        async move { Ok::<_, Infallible>(gate.serve(door, request).await) }
+        async move { Ok::<_, Infallible>(gate.serve(transport, request).await) }
     });
-    let served = hyper::server::conn::http1::Builder::new()
+    let conn = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(API_HEAD_TIMEOUT)
         .max_buf_size(API_HEAD_BYTES_MAX)
         .max_headers(64)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
-    tokio::pin!(served);
-    let ended = tokio::select! {
+    tokio::pin!(conn);
+    let result = tokio::select! {
         biased;
-        ended = &mut served => ended,
+        result = &mut conn => result,
         () = stop.cancelled() => {
-            served.as_mut().graceful_shutdown();
-            served.await
+            conn.as_mut().graceful_shutdown();
+            conn.await
         }
     };
-    if let Err(error) = ended {
-        tracing::debug!(%error, ?door, "a connection of the admin port ended early");
+    if let Err(error) = result {
+        tracing::debug!(%error, ?transport, "a connection of the admin port ended early");
     }
 }

@@ -8,32 +8,32 @@ use std::collections::BTreeSet;
 use fabric::model::{AccessRole, Name};
 use serde_json::Value;
 
-use super::backend::{Backend, Caller, Hidden, Rights};
+use super::backend::{Backend, Caller, HiddenNames, Rights};
 use super::failure::Failure;
 use super::types::{Event, Problem};
 
 /// What stands in place of a name.
 pub const HIDDEN: &str = "-";
 /// The reason for a refusal that concerns a tenant above. The original would tell what others use.
-const ABOVE: &str = "a tenant above this one has no more room for it";
+const PARENT_QUOTA_MESSAGE: &str = "a tenant above this one has no more room for it";
 /// The cluster as the cause of an event.
-const BY_ITSELF: &str = "fabric";
+const SYSTEM_ACTOR: &str = "fabric";
 /// The cause of an event where that is nobody of the tenant.
 const OPERATOR: &str = "an operator";
 
 /// What precedes the last output of a program, where a reason quotes it.
-const OUTPUT: &str = "; its last output: ";
+const OUTPUT_MARKER: &str = "; its last output: ";
 /// The same in the notes and errors of operations.
 pub const LAST_LINES: &str = "The last lines of ";
 
 /// Fields with text for people.
-const TEXTS: [&str; 13] = [
+const TEXT_FIELDS: [&str; 13] = [
     "at", "detail", "failure", "hint", "message", "phase", "problem", "reason", "title", "trouble", "value", "waiting",
     "what",
 ];
 
 /// Words from which on a reason tells how many nodes there are or what they have free, each with what stands in their place.
-const OF_NODES: [(&str, &str); 8] = [
+const CAPACITY_MARKERS: [(&str, &str); 8] = [
     (", the freest node", ": no node has room for it"),
     ("; the freest node", ": no node has room for it"),
     ("no node takes new machines", "no node takes new machines"),
@@ -45,24 +45,25 @@ const OF_NODES: [(&str, &str); 8] = [
 ];
 
 /// A text without the figures of nodes.
-fn without_figures(text: &str) -> String {
-    let first = OF_NODES.into_iter().filter_map(|(mark, instead)| Some((text.find(mark)?, instead))).min();
-    let Some((at, instead)) = first else { return text.to_owned() };
+fn strip_capacity(text: &str) -> String {
+    let first =
+        CAPACITY_MARKERS.into_iter().filter_map(|(mark, replacement)| Some((text.find(mark)?, replacement))).min();
+    let Some((at, replacement)) = first else { return text.to_owned() };
     // These figures stand before their mark: "it has 1 CPU and 2 GiB free of the".
     let at =
-        text[..at].rfind(" has ").filter(|_| instead.ends_with("little room")).map_or(at, |has| has + " has".len());
-    format!("{}{instead}", &text[..at])
+        text[..at].rfind(" has ").filter(|_| replacement.ends_with("little room")).map_or(at, |has| has + " has".len());
+    format!("{}{replacement}", &text[..at])
 }
 
 /// Things of tenants, as texts call them.
-const KINDS: [&str; 7] = ["image", "machine", "member", "network", "secret", "service", "volume"];
+const RESOURCE_KINDS: [&str; 7] = ["image", "machine", "member", "network", "secret", "service", "volume"];
 
 /// Whether the next word of a text is the name of something of a tenant, which a node may have, too: `machine "web1`, or
 /// `smartnode machine logs web1`.
-fn is_about_own(before: &str) -> bool {
+fn precedes_resource_name(before: &str) -> bool {
     let mut words = before.trim_end_matches([' ', '"']).rsplit(' ');
     let last = [words.next(), words.next(), words.next()].map(Option::unwrap_or_default);
-    KINDS.contains(&last[0]) || (last[2] == "smartnode" && KINDS.contains(&last[1]))
+    RESOURCE_KINDS.contains(&last[0]) || (last[2] == "smartnode" && RESOURCE_KINDS.contains(&last[1]))
 }
 
 /// The tenant of a credential, as the audit names it: `member acme/anna`, `token acme/ID` or `service acme/web`. None for
@@ -84,7 +85,7 @@ pub fn problem(redaction: Option<&Redaction>, failure: &Failure) -> Value {
 #[derive(Debug, Default)]
 pub struct Redaction {
     nodes: BTreeSet<String>,
-    above: Vec<Name>,
+    ancestors: Vec<Name>,
     hides_contents: bool,
 }
 
@@ -93,8 +94,8 @@ impl Redaction {
     pub fn of(backend: &dyn Backend, caller: &Caller) -> Option<Self> {
         match &caller.rights {
             Rights::Tenant(tenant) => {
-                let Hidden { nodes, above } = backend.hidden_from(tenant);
-                Some(Redaction { nodes: nodes.into_iter().collect(), above, hides_contents: false })
+                let HiddenNames { nodes, ancestors: above } = backend.hidden_from(tenant);
+                Some(Redaction { nodes: nodes.into_iter().collect(), ancestors: above, hides_contents: false })
             }
             _ if caller.role == AccessRole::Auditor => Some(Redaction { hides_contents: true, ..Self::default() }),
             _ => None,
@@ -107,7 +108,7 @@ impl Redaction {
             Value::Array(items) => items.iter_mut().for_each(|item| self.value(item)),
             Value::Object(fields) => {
                 fields.iter_mut().for_each(|(key, value)| self.field(key, value));
-                if fields.get("detail").is_some_and(|detail| detail == ABOVE) {
+                if fields.get("detail").is_some_and(|detail| detail == PARENT_QUOTA_MESSAGE) {
                     fields.remove("value");
                 }
             }
@@ -125,7 +126,7 @@ impl Redaction {
             ("cloud_init" | "compose", value) if self.hides_contents => *value = HIDDEN.into(),
             // Users choose the keys of these.
             ("compose" | "env" | "files" | "labels" | "secrets" | "sysctls", Value::Object(_)) => {}
-            (key, Value::String(text)) if TEXTS.contains(&key) => *text = self.text(text),
+            (key, Value::String(text)) if TEXT_FIELDS.contains(&key) => *text = self.text(text),
             (_, value) if self.hides_contents => self.value(value),
             ("nodes" | "unreachable", Value::Array(names)) => names.clear(),
             ("node" | "node_id" | "moving_to" | "via", Value::String(name)) => HIDDEN.clone_into(name),
@@ -137,13 +138,13 @@ impl Redaction {
 
     /// Whether a credential is an operator's, or that of a tenant above.
     fn is_foreign(&self, credential: &str) -> bool {
-        tenant_of(credential).is_none_or(|tenant| self.above.contains(&tenant))
+        tenant_of(credential).is_none_or(|tenant| self.ancestors.contains(&tenant))
     }
 
     /// Takes from an event which operator, or who of another tenant, has caused it.
     pub fn event(&self, mut event: Event, is_own: impl Fn(&Name) -> bool) -> Event {
         if let Some(actor) = event.actor.take() {
-            if actor == BY_ITSELF || tenant_of(&actor).is_some_and(|tenant| is_own(&tenant)) {
+            if actor == SYSTEM_ACTOR || tenant_of(&actor).is_some_and(|tenant| is_own(&tenant)) {
                 event.actor = Some(actor);
             } else {
                 event.message = event.message.replacen(&actor, OPERATOR, 1);
@@ -157,20 +158,20 @@ impl Redaction {
     /// Replaces names in a text for people, or cuts off what it quotes of a program's output.
     pub fn text(&self, text: &str) -> String {
         if self.hides_contents {
-            let cut = [OUTPUT, LAST_LINES].into_iter().filter_map(|mark| text.find(mark)).min();
+            let cut = [OUTPUT_MARKER, LAST_LINES].into_iter().filter_map(|mark| text.find(mark)).min();
             return text[..cut.unwrap_or(text.len())].trim_end().to_owned();
         }
-        let is_of_word = |c: char| c.is_alphanumeric() || matches!(c, '-' | '.' | ':' | '_');
-        let (text, mut out) = (without_figures(text), String::with_capacity(text.len()));
-        for piece in text.split_inclusive(|c| !is_of_word(c)) {
-            let word = piece.trim_end_matches(|c| !is_of_word(c) || matches!(c, '.' | ':'));
-            let rest = &piece[word.len()..];
-            if out.ends_with("tenant ") && self.above.iter().any(|name| name.as_str() == word) {
-                return ABOVE.to_owned();
+        let is_word_char = |c: char| c.is_alphanumeric() || matches!(c, '-' | '.' | ':' | '_');
+        let (text, mut out) = (strip_capacity(text), String::with_capacity(text.len()));
+        for segment in text.split_inclusive(|c| !is_word_char(c)) {
+            let word = segment.trim_end_matches(|c| !is_word_char(c) || matches!(c, '.' | ':'));
+            let rest = &segment[word.len()..];
+            if out.ends_with("tenant ") && self.ancestors.iter().any(|name| name.as_str() == word) {
+                return PARENT_QUOTA_MESSAGE.to_owned();
             }
             match self.nodes.contains(word) {
-                false => out.push_str(piece),
-                true if is_about_own(&out) => out.push_str(piece),
+                false => out.push_str(segment),
+                true if precedes_resource_name(&out) => out.push_str(segment),
                 true if out.ends_with("node ") => {
                     out.pop();
                     out.push_str(rest);
@@ -191,14 +192,14 @@ mod tests {
 
     use super::*;
 
-    fn of_tenant() -> Redaction {
+    fn for_tenant() -> Redaction {
         let nodes = ["n1", "n2", "10.0.0.2:7420"].map(str::to_owned).into();
-        Redaction { nodes, above: vec!["corp".parse().unwrap()], ..Redaction::default() }
+        Redaction { nodes, ancestors: vec!["corp".parse().unwrap()], ..Redaction::default() }
     }
 
     #[test]
-    fn sentences_stay_sentences_without_the_names_of_nodes() {
-        for (said, shown) in [
+    fn messages_stay_readable_without_node_names() {
+        for (input, expected) in [
             ("machine web is on n1, which does not answer", "machine web is on a node, which does not answer"),
             ("its node n2 is down", "its node is down"),
             ("node n2: 128 MiB are left", "node: 128 MiB are left"),
@@ -206,48 +207,48 @@ mod tests {
             ("n10 and n1-a are machines", "n10 and n1-a are machines"),
             ("there is no machine \"n1\"", "there is no machine \"n1\""),
             ("smartnode machine logs n1", "smartnode machine logs n1"),
-            ("the quota of tenant corp is exceeded: 12 of 10 machines", ABOVE),
+            ("the quota of tenant corp is exceeded: 12 of 10 machines", PARENT_QUOTA_MESSAGE),
             ("the quota of tenant corp-a is exceeded", "the quota of tenant corp-a is exceeded"),
             ("needs 9 GiB guaranteed, the freest node n1 has 7 GiB", "needs 9 GiB guaranteed: no node has room for it"),
             ("pinned to n1: it has 1 CPU and 2 GiB free of the 2 CPU", "pinned to a node: it has too little room"),
             ("no node takes new machines: 3 alive, 3 of them cordoned", "no node takes new machines"),
             ("", ""),
         ] {
-            assert_eq!(of_tenant().text(said), shown, "{said}");
+            assert_eq!(for_tenant().text(input), expected, "{input}");
         }
     }
 
     #[test]
-    fn an_answer_keeps_its_shape_and_what_users_have_written() {
-        let mut answer = json!({
+    fn response_keeps_its_shape_and_user_data() {
+        let mut response = json!({
             "name": "n1", "placement": { "node": "n1", "epoch": 2 }, "unreachable": ["n2"], "waiting": "n2 is full",
             "spec": { "env": { "node": "n1" }, "labels": { "to": "n2" } }, "moves": [{ "from": "n1", "to": "n2" }],
             "from": ["10.0.0.0/8"], "made_by": "root@n1",
         });
-        of_tenant().value(&mut answer);
-        let shown = json!({
+        for_tenant().value(&mut response);
+        let expected = json!({
             "name": "n1", "placement": { "node": "-", "epoch": 2 }, "unreachable": [], "waiting": "a node is full",
             "spec": { "env": { "node": "n1" }, "labels": { "to": "n2" } }, "moves": [{ "from": "-", "to": "-" }],
             "from": ["10.0.0.0/8"], "made_by": "an operator",
         });
-        assert_eq!(answer, shown);
-        for (maker, shown) in [
+        assert_eq!(response, expected);
+        for (creator, expected) in [
             ("member acme/anna", "member acme/anna"),
             ("member corp/eve", OPERATOR),
             ("token 0a1b2c3d4e5f6071 (ops)", OPERATOR),
         ] {
-            let mut token = json!({ "made_by": maker });
-            of_tenant().value(&mut token);
-            assert_eq!(token, json!({ "made_by": shown }));
+            let mut token = json!({ "made_by": creator });
+            for_tenant().value(&mut token);
+            assert_eq!(token, json!({ "made_by": expected }));
         }
         let mut refusal = json!({ "code": "quota", "detail": "the quota of tenant corp is exceeded", "value": "12" });
-        of_tenant().value(&mut refusal);
-        assert_eq!(refusal, json!({ "code": "quota", "detail": ABOVE }));
+        for_tenant().value(&mut refusal);
+        assert_eq!(refusal, json!({ "code": "quota", "detail": PARENT_QUOTA_MESSAGE }));
     }
 
     #[test]
-    fn an_event_names_only_people_of_the_tenant() {
-        let shown = |actor: &str| {
+    fn event_hides_actors_outside_the_tenant() {
+        let message_for = |actor: &str| {
             let event = Event {
                 cursor: "1-1".into(),
                 at_ms: 1,
@@ -258,36 +259,36 @@ mod tests {
                 actor: Some(actor.into()),
                 message: format!("{actor}: create machine web"),
             };
-            of_tenant().event(event, |tenant| tenant.as_str() == "acme").message
+            for_tenant().event(event, |tenant| tenant.as_str() == "acme").message
         };
         for own in ["member acme/anna", "token acme/0a1b2c3d4e5f6071 (ci)", "service acme/web", "fabric"] {
-            assert_eq!(shown(own), format!("{own}: create machine web"));
+            assert_eq!(message_for(own), format!("{own}: create machine web"));
         }
         for other in ["root@n1", "token 0a1b2c3d4e5f6071", "member corp/anna", "admin.token of n2"] {
-            assert_eq!(shown(other), "an operator: create machine web");
+            assert_eq!(message_for(other), "an operator: create machine web");
         }
     }
 
     #[test]
     fn an_auditor_sees_nodes_and_no_contents() {
-        let mut answer = json!({
+        let mut response = json!({
             "node": "n1", "spec": { "env": { "KEY": "hunter2" }, "files": { "/a": "hunter2" } },
             "history": [{ "machine": { "cloud_init": "password: hunter2" } }],
             "runs": [{ "last_lines": ["hunter2"], "failure": "it ended with 1; its last output: hunter2" }],
         });
-        Redaction { hides_contents: true, ..Redaction::default() }.value(&mut answer);
-        let shown = json!({
+        Redaction { hides_contents: true, ..Redaction::default() }.value(&mut response);
+        let expected = json!({
             "node": "n1", "spec": { "env": { "KEY": "-" }, "files": { "/a": "-" } },
             "history": [{ "machine": { "cloud_init": "-" } }],
             "runs": [{ "last_lines": [], "failure": "it ended with 1" }],
         });
-        assert_eq!(answer, shown);
+        assert_eq!(response, expected);
     }
 
     proptest::proptest! {
         #[test]
-        fn no_text_panics(text in "(node |tenant |n1|corp|\\PC){0,30}") {
-            let _ = of_tenant().text(&text);
+        fn arbitrary_text_does_not_panic(text in "(node |tenant |n1|corp|\\PC){0,30}") {
+            let _ = for_tenant().text(&text);
         }
     }
 }

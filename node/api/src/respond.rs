@@ -5,7 +5,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use super::backend::Deploying;
+use super::backend::DeployOutcome;
 use super::failure::{Class, Failure};
 use super::types::{Operation, Problem};
 
@@ -80,11 +80,11 @@ impl IntoResponse for Accepted {
     }
 }
 
-impl IntoResponse for Deploying {
+impl IntoResponse for DeployOutcome {
     fn into_response(self) -> Response {
         match self {
-            Deploying::Planned(plan) => Tagged::ok(plan.revision, plan).into_response(),
-            Deploying::Begun(operation) => Accepted((*operation).into()).into_response(),
+            DeployOutcome::Planned(plan) => Tagged::ok(plan.revision, plan).into_response(),
+            DeployOutcome::Started(operation) => Accepted((*operation).into()).into_response(),
         }
     }
 }

@@ -12,11 +12,11 @@ use fabric::model::{MachineOptions, Name};
 use super::backend::{Backend, Caller, Read, Rights};
 use super::failure::Failure;
 
-const AS_OPERATOR: &str = "run it as root on a node with role voter, or name an operator's token by --token-file";
+const OPERATOR_HINT: &str = "run it as root on a node with role voter, or name an operator's token by --token-file";
 
 /// Fields of a service's specification that a token for this service alone may change. The others reach things that other
 /// services have, too, such as volumes, secrets and names in networks.
-const OF_SERVICE: [&str; 18] = [
+const SERVICE_SCOPED_FIELDS: [&str; 18] = [
     "burst_cpu_millis",
     "burst_memory_bytes",
     "command",
@@ -41,10 +41,10 @@ const OF_SERVICE: [&str; 18] = [
 ///
 /// # Errors
 /// `denied`.
-pub fn operator(caller: &Caller) -> Result<(), Failure> {
+pub fn require_operator(caller: &Caller) -> Result<(), Failure> {
     match caller.rights {
         Rights::Operator => Ok(()),
-        _ => Err(Failure::denied(format!("{} is not an operator", caller.subject)).hint(AS_OPERATOR)),
+        _ => Err(Failure::denied(format!("{} is not an operator", caller.subject)).hint(OPERATOR_HINT)),
     }
 }
 
@@ -53,13 +53,13 @@ pub fn operator(caller: &Caller) -> Result<(), Failure> {
 ///
 /// # Errors
 /// `denied`; the hint names the fields.
-pub fn machine(caller: &Caller, had: &MachineOptions, wanted: &MachineOptions) -> Result<(), Failure> {
-    let is_new = (&had.cap_add, &had.devices) != (&wanted.cap_add, &wanted.devices);
-    if caller.rights == Rights::Operator || !is_new || !wanted.is_privileged() {
+pub fn check_privileges(caller: &Caller, current: &MachineOptions, desired: &MachineOptions) -> Result<(), Failure> {
+    let is_new = (&current.cap_add, &current.devices) != (&desired.cap_add, &desired.devices);
+    if caller.rights == Rights::Operator || !is_new || !desired.is_privileged() {
         return Ok(());
     }
-    let words = format!("{} may not give machines devices or further capabilities", caller.subject);
-    Err(Failure::denied(words).hint("leave out devices and cap_add, or ask an operator"))
+    let message = format!("{} may not give machines devices or further capabilities", caller.subject);
+    Err(Failure::denied(message).hint("leave out devices and cap_add, or ask an operator"))
 }
 
 /// The choice of a node, if the request names one: operators, and root of any node. Tenants do not learn which nodes there
@@ -67,7 +67,7 @@ pub fn machine(caller: &Caller, had: &MachineOptions, wanted: &MachineOptions) -
 ///
 /// # Errors
 /// `denied`.
-pub fn choose_node(caller: &Caller, is_named: bool) -> Result<(), Failure> {
+pub fn check_node_choice(caller: &Caller, is_named: bool) -> Result<(), Failure> {
     if !is_named || !matches!(caller.rights, Rights::Tenant(_)) {
         return Ok(());
     }
@@ -78,11 +78,11 @@ pub fn choose_node(caller: &Caller, is_named: bool) -> Result<(), Failure> {
 ///
 /// # Errors
 /// `denied`.
-pub fn cluster_read(caller: &Caller) -> Result<(), Failure> {
+pub fn check_cluster_read(caller: &Caller) -> Result<(), Failure> {
     match caller.rights {
         Rights::Operator | Rights::Node(_) => Ok(()),
         Rights::Tenant(_) => {
-            Err(Failure::denied(format!("{} may not see the cluster", caller.subject)).hint(AS_OPERATOR))
+            Err(Failure::denied(format!("{} may not see the cluster", caller.subject)).hint(OPERATOR_HINT))
         }
     }
 }
@@ -91,42 +91,42 @@ pub fn cluster_read(caller: &Caller) -> Result<(), Failure> {
 ///
 /// # Errors
 /// `denied`.
-pub fn this_node(caller: &Caller) -> Result<(), Failure> {
-    cluster_read(caller)
+pub fn check_daemon_access(caller: &Caller) -> Result<(), Failure> {
+    check_cluster_read(caller)
 }
 
 /// Writes about a node: operators, and root of that node.
 ///
 /// # Errors
 /// `denied`; `not-found`.
-pub async fn about_node(backend: &dyn Backend, caller: &Caller, node: &str) -> Result<(), Failure> {
-    let Rights::Node(own) = caller.rights else { return operator(caller) };
+pub async fn check_node_write(backend: &dyn Backend, caller: &Caller, node: &str) -> Result<(), Failure> {
+    let Rights::Node(own) = caller.rights else { return require_operator(caller) };
     let read = Read { caller: caller.clone(), linearizable: false };
     if backend.node(&read, node).await?.item.record.id == own {
         return Ok(());
     }
-    Err(Failure::denied(format!("{} may command that node alone, not {node:?}", caller.subject)).hint(AS_OPERATOR))
+    Err(Failure::denied(format!("{} may command that node alone, not {node:?}", caller.subject)).hint(OPERATOR_HINT))
 }
 
 /// Things of tenants in general: operators and tokens of tenants. Root on a worker has the rights of neither.
 ///
 /// # Errors
 /// `denied`.
-pub fn some_tenant(caller: &Caller) -> Result<(), Failure> {
-    if matches!(caller.rights, Rights::Tenant(_)) { Ok(()) } else { operator(caller) }
+pub fn check_any_tenant(caller: &Caller) -> Result<(), Failure> {
+    if matches!(caller.rights, Rights::Tenant(_)) { Ok(()) } else { require_operator(caller) }
 }
 
 /// Everything of a tenant: operators, and tokens of it or of a tenant above it.
 ///
 /// # Errors
 /// `denied` for root of a worker. For others `not-found`, as for a tenant that does not exist.
-pub fn tenant(backend: &dyn Backend, caller: &Caller, tenant: &Name) -> Result<(), Failure> {
+pub fn check_tenant(backend: &dyn Backend, caller: &Caller, tenant: &Name) -> Result<(), Failure> {
     match &caller.rights {
         Rights::Operator => Ok(()),
         Rights::Tenant(root) if root == tenant || backend.is_below(tenant, root) => Ok(()),
         Rights::Tenant(_) => Err(Failure::not_found("tenant", tenant)),
         Rights::Node(_) => {
-            Err(Failure::denied(format!("{} has no rights in tenant {tenant}", caller.subject)).hint(AS_OPERATOR))
+            Err(Failure::denied(format!("{} has no rights in tenant {tenant}", caller.subject)).hint(OPERATOR_HINT))
         }
     }
 }
@@ -136,7 +136,12 @@ pub fn tenant(backend: &dyn Backend, caller: &Caller, tenant: &Name) -> Result<(
 ///
 /// # Errors
 /// `not-found`, as for a thing that does not exist.
-pub fn item(backend: &dyn Backend, caller: &Caller, tenant: &Name, (kind, name): (&str, &Name)) -> Result<(), Failure> {
+pub fn check_resource(
+    backend: &dyn Backend,
+    caller: &Caller,
+    tenant: &Name,
+    (kind, name): (&str, &Name),
+) -> Result<(), Failure> {
     let is_own = match kind {
         _ if caller.services.is_empty() => true,
         "image" => true,
@@ -151,12 +156,12 @@ pub fn item(backend: &dyn Backend, caller: &Caller, tenant: &Name, (kind, name):
 ///
 /// # Errors
 /// `denied`, with the field.
-pub fn service_fields<'a>(caller: &Caller, mut changed: impl Iterator<Item = &'a String>) -> Result<(), Failure> {
-    match changed.find(|field| !caller.services.is_empty() && !OF_SERVICE.contains(&field.as_str())) {
+pub fn check_service_fields<'a>(caller: &Caller, mut changed: impl Iterator<Item = &'a String>) -> Result<(), Failure> {
+    match changed.find(|field| !caller.services.is_empty() && !SERVICE_SCOPED_FIELDS.contains(&field.as_str())) {
         None => Ok(()),
         Some(field) => {
-            let words = format!("{} is for single services, and may not change their {field}", caller.subject);
-            Err(Failure::denied(words).hint("use a token for the whole tenant"))
+            let message = format!("{} is for single services, and may not change their {field}", caller.subject);
+            Err(Failure::denied(message).hint("use a token for the whole tenant"))
         }
     }
 }

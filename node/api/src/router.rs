@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use super::extract::Routes;
 use super::failure::{Class, Failure};
-use super::gate::DOCUMENT;
+use super::gate::OPENAPI_PATH;
 use super::handlers::Shared;
 use super::routes::table;
 
@@ -66,8 +66,8 @@ async fn no_such_path(request: Request) -> Failure {
 }
 
 async fn no_such_method(request: Request) -> Failure {
-    let words = format!("{} is not possible at {}", request.method(), request.uri().path());
-    let refusal = Refusal::new("no-such-method", words).hint("the methods are described in /v1/openapi.json");
+    let message = format!("{} is not possible at {}", request.method(), request.uri().path());
+    let refusal = Refusal::new("no-such-method", message).hint("the methods are described in /v1/openapi.json");
     Failure { class: Class::Method, refusal: Box::new(refusal) }
 }
 
@@ -75,7 +75,7 @@ async fn no_such_method(request: Request) -> Failure {
 pub fn router(shared: Shared) -> Router {
     static ROUTES: OnceLock<Router<Shared>> = OnceLock::new();
     let routes = ROUTES.get_or_init(|| {
-        table().route(DOCUMENT, get(document)).method_not_allowed_fallback(no_such_method).fallback(no_such_path)
+        table().route(OPENAPI_PATH, get(document)).method_not_allowed_fallback(no_such_method).fallback(no_such_path)
     });
     routes.clone().with_state(shared)
 }

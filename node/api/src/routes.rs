@@ -4,9 +4,9 @@ use axum::Router;
 use axum::routing::MethodRouter;
 
 use super::handlers::{
-    Shared, access, apps, backup, ca, chunks, cluster, disks, doors, history, images, kept, kv, logins, logs, machines,
-    networks, nodes, projects, reach, secrets, service, sessions, sinks, streams, tenants, terminals, usage, volumes,
-    walls,
+    Shared, access, apps, backup, ca, chunks, cluster, disks, history, images, ingress, kv, logins, logs, machines,
+    networks, nodes, projects, reach, retained, secrets, service, sessions, sinks, streams, tenant_policy, tenants,
+    terminals, usage, volumes,
 };
 
 macro_rules! routes {
@@ -39,27 +39,27 @@ routes! {
     "/v1/alarms/mute" => post(sinks::mute);
     "/v1/api-tokens" => get(access::list_tokens), post(access::create_token);
     "/v1/api-tokens/{id}" => delete(access::revoke_token);
-    "/v1/audit" => get(walls::audit);
-    "/v1/audit/denied" => get(walls::denied);
-    "/v1/backup" => post(backup::backup), put(backup::schedule), get(backup::scheduled);
-    "/v1/balance" => post(nodes::balance), put(nodes::balance_after);
+    "/v1/audit" => get(tenant_policy::audit);
+    "/v1/audit/denied" => get(tenant_policy::denied);
+    "/v1/backup" => post(backup::backup), put(backup::schedule), get(backup::get_schedule);
+    "/v1/balance" => post(nodes::balance), put(nodes::set_auto_balance);
     "/v1/disks" => get(disks::list);
     "/v1/disks/{id}" => delete(disks::delete);
     "/v1/disks/{id}/restore" => post(disks::restore);
     "/v1/events" => get(streams::events);
-    "/v1/history" => get(history::of_cluster);
-    "/v1/kept-volumes" => get(kept::list), post(kept::adopt);
-    "/v1/kept-volumes/{id}" => delete(kept::delete);
-    "/v1/kept-volumes/{id}/restore" => post(kept::restore);
-    "/v1/login" => get(logins::ways);
+    "/v1/history" => get(history::for_cluster);
+    "/v1/kept-volumes" => get(retained::list), post(retained::adopt);
+    "/v1/kept-volumes/{id}" => delete(retained::delete);
+    "/v1/kept-volumes/{id}/restore" => post(retained::restore);
+    "/v1/login" => get(logins::methods);
     "/v1/login/begin" => post(logins::begin);
     "/v1/login/finish" => post(logins::finish);
     "/v1/nodes" => get(nodes::list);
     "/v1/nodes/{node}" => get(nodes::inspect), patch(nodes::update), delete(nodes::remove);
     "/v1/nodes/{node}/cordon" => post(nodes::cordon);
     "/v1/nodes/{node}/drain" => post(nodes::drain);
-    "/v1/nodes/{node}/history" => get(history::of_node);
-    "/v1/nodes/{node}/tenant" => put(walls::dedicate);
+    "/v1/nodes/{node}/history" => get(history::for_node);
+    "/v1/nodes/{node}/tenant" => put(tenant_policy::dedicate);
     "/v1/nodes/{node}/uncordon" => post(nodes::uncordon);
     "/v1/relocate" => post(nodes::relocate);
     "/v1/operations" => get(cluster::list_operations);
@@ -73,7 +73,7 @@ routes! {
     "/v1/self/recover" => post(backup::recover);
     "/v1/self/stop" => post(cluster::stop);
     "/v1/session" => post(sessions::begin), delete(sessions::end);
-    "/v1/session/codes" => post(sessions::make_code);
+    "/v1/session/codes" => post(sessions::create_code);
     "/v1/sinks" => get(sinks::list);
     "/v1/sinks/{name}" => put(sinks::put), delete(sinks::delete);
     "/v1/sinks/{name}/test" => post(sinks::test);
@@ -90,14 +90,14 @@ routes! {
     "/v1/tenants/{tenant}/apps/{name}/traffic" => put(apps::traffic);
     "/v1/tenants/{tenant}/archives" => post(images::import);
     "/v1/tenants/{tenant}/budget" => put(usage::set_budget), delete(usage::delete_budget);
-    "/v1/tenants/{tenant}/certificates" => get(doors::list_certificates);
-    "/v1/tenants/{tenant}/certificates/{domain}" => put(doors::give_certificate), delete(doors::delete_certificate);
+    "/v1/tenants/{tenant}/certificates" => get(ingress::list_certificates);
+    "/v1/tenants/{tenant}/certificates/{domain}" => put(ingress::put_certificate), delete(ingress::delete_certificate);
     "/v1/tenants/{tenant}/chunks" => post(chunks::missing);
     "/v1/tenants/{tenant}/chunks/{digest}" => put(chunks::put);
-    "/v1/tenants/{tenant}/domains" => get(doors::list);
-    "/v1/tenants/{tenant}/domains/{domain}/login" => put(logins::set_door);
+    "/v1/tenants/{tenant}/domains" => get(ingress::list);
+    "/v1/tenants/{tenant}/domains/{domain}/login" => put(logins::set_ingress_login);
     "/v1/tenants/{tenant}/floating/{name}" => put(reach::put_floating), delete(reach::delete_floating);
-    "/v1/tenants/{tenant}/history" => get(history::of_tenant);
+    "/v1/tenants/{tenant}/history" => get(history::for_tenant);
     "/v1/tenants/{tenant}/images" => get(images::list), post(images::create);
     "/v1/tenants/{tenant}/images/{name}" => get(images::inspect), delete(images::delete);
     "/v1/tenants/{tenant}/images/{name}/archive" => get(images::export);
@@ -115,9 +115,9 @@ routes! {
     "/v1/tenants/{tenant}/machines/{name}/console" => post(streams::console), get(terminals::console_by_websocket);
     "/v1/tenants/{tenant}/machines/{name}/copy" => post(streams::copy);
     "/v1/tenants/{tenant}/machines/{name}/exec" => post(streams::exec), get(terminals::exec_by_websocket);
-    "/v1/tenants/{tenant}/machines/{name}/firewall" => put(networks::guard_machine);
+    "/v1/tenants/{tenant}/machines/{name}/firewall" => put(networks::set_machine_firewall);
     "/v1/tenants/{tenant}/machines/{name}/forward" => post(streams::forward);
-    "/v1/tenants/{tenant}/machines/{name}/history" => get(history::of_machine);
+    "/v1/tenants/{tenant}/machines/{name}/history" => get(history::for_machine);
     "/v1/tenants/{tenant}/machines/{name}/logs" => get(streams::logs);
     "/v1/tenants/{tenant}/machines/{name}/move" => post(machines::move_machine), delete(machines::cancel_move);
     "/v1/tenants/{tenant}/machines/{name}/restart" => post(machines::restart);
@@ -128,10 +128,10 @@ routes! {
     "/v1/tenants/{tenant}/members/{name}" => put(access::put_member), delete(access::remove_member);
     "/v1/tenants/{tenant}/networks" => get(networks::list), post(networks::create);
     "/v1/tenants/{tenant}/networks/{name}" => get(networks::inspect), delete(networks::delete);
-    "/v1/tenants/{tenant}/networks/{name}/firewall" => put(networks::guard);
+    "/v1/tenants/{tenant}/networks/{name}/firewall" => put(networks::set_firewall);
     "/v1/tenants/{tenant}/networks/{name}/routes" => put(reach::set_routes);
-    "/v1/tenants/{tenant}/owned-domains" => get(walls::owned);
-    "/v1/tenants/{tenant}/owned-domains/{domain}" => put(walls::own), delete(walls::release);
+    "/v1/tenants/{tenant}/owned-domains" => get(tenant_policy::list_domains);
+    "/v1/tenants/{tenant}/owned-domains/{domain}" => put(tenant_policy::claim), delete(tenant_policy::release);
     "/v1/tenants/{tenant}/projects" => get(projects::list);
     "/v1/tenants/{tenant}/projects/{name}" => get(projects::inspect), put(projects::put), delete(projects::delete);
     "/v1/tenants/{tenant}/projects/{name}/down" => post(projects::down);
@@ -141,7 +141,7 @@ routes! {
     "/v1/tenants/{tenant}/secrets/{name}" => get(secrets::inspect), put(secrets::set), delete(secrets::delete);
     "/v1/tenants/{tenant}/services" => get(service::list), post(service::create);
     "/v1/tenants/{tenant}/services/{name}" => get(service::inspect), patch(service::update), delete(service::delete);
-    "/v1/tenants/{tenant}/services/{name}/history" => get(history::of_service);
+    "/v1/tenants/{tenant}/services/{name}/history" => get(history::for_service);
     "/v1/tenants/{tenant}/services/{name}/logs" => get(streams::service_logs);
     "/v1/tenants/{tenant}/services/{name}/resume" => post(service::resume);
     "/v1/tenants/{tenant}/services/{name}/rotate-token" => post(service::rotate_token);
@@ -151,7 +151,7 @@ routes! {
     "/v1/tenants/{tenant}/volumes/{name}" => get(volumes::inspect), patch(volumes::update), delete(volumes::delete);
     "/v1/tenants/{tenant}/volumes/{name}/backup" => post(volumes::back_up);
     "/v1/tenants/{tenant}/volumes/{name}/content" => post(volumes::import);
-    "/v1/tenants/{tenant}/volumes/{name}/move" => post(kept::move_volume);
+    "/v1/tenants/{tenant}/volumes/{name}/move" => post(retained::move_volume);
     "/v1/tenants/{tenant}/volumes/{name}/repair" => post(volumes::repair);
     "/v1/tenants/{tenant}/volumes/{name}/restore" => post(volumes::restore);
     "/v1/tenants/{tenant}/volumes/{name}/schedule" => post(volumes::schedule);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use axum::http::header::{COOKIE, SEC_WEBSOCKET_PROTOCOL};
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use fabric::seams::real::KernelEntropy;
 use tokio::time::Instant;
 
@@ -20,13 +20,13 @@ use crate::backend::SessionId;
 use crate::limits::{SESSION_CODE_TTL, SESSION_TTL, SESSIONS_MAX};
 
 /// The path at which sessions begin and end.
-pub const SESSION: &str = "/v1/session";
+pub const SESSION_PATH: &str = "/v1/session";
 /// The beginning of every code.
-pub const CODE: &str = "sncode1-";
+pub const CODE_PREFIX: &str = "sncode1-";
 /// The header with the key of a session.
 const KEY_HEADER: &str = "smartnode-session";
 /// The beginning of every key.
-const KEY: &str = "key-";
+const KEY_PREFIX: &str = "key-";
 
 /// What a caller has shown.
 #[derive(Clone, PartialEq, Eq)]
@@ -41,7 +41,7 @@ struct Entry {
     credential: Credential,
     /// The tenant of the credential, or the credential's own name.
     holder: String,
-    ends: Instant,
+    expires_at: Instant,
 }
 
 /// Sessions or codes by the hashes of their secrets.
@@ -53,20 +53,20 @@ impl Table {
     fn add(&mut self, secret: &str, (credential, holder): (Credential, String), ttl: Duration) {
         let now = Instant::now();
         if self.0.len() >= SESSIONS_MAX {
-            self.0.retain(|_, entry| entry.ends > now);
+            self.0.retain(|_, entry| entry.expires_at > now);
         }
         if self.0.len() >= SESSIONS_MAX {
             let mut counts = BTreeMap::<&str, usize>::new();
             self.0.values().for_each(|entry| *counts.entry(&entry.holder).or_default() += 1);
-            let rank = |entry: &Entry| (counts[entry.holder.as_str()], std::cmp::Reverse(entry.ends));
+            let rank = |entry: &Entry| (counts[entry.holder.as_str()], std::cmp::Reverse(entry.expires_at));
             let oldest = self.0.iter().max_by_key(|(_, entry)| rank(entry)).map(|(id, _)| *id);
             oldest.and_then(|id| self.0.remove(&id));
         }
-        self.0.insert(id_of(secret), Entry { credential, holder, ends: now + ttl });
+        self.0.insert(id_of(secret), Entry { credential, holder, expires_at: now + ttl });
     }
 
     fn get(&self, id: SessionId) -> Option<&Entry> {
-        self.0.get(&id).filter(|entry| entry.ends > Instant::now())
+        self.0.get(&id).filter(|entry| entry.expires_at > Instant::now())
     }
 }
 
@@ -75,7 +75,7 @@ fn id_of(secret: &str) -> SessionId {
 }
 
 fn random<const BYTES: usize>() -> String {
-    draw::<BYTES>(&KernelEntropy).iter().map(|byte| format!("{byte:02x}")).collect()
+    random_bytes::<BYTES>(&KernelEntropy).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
@@ -83,9 +83,9 @@ fn lock(table: &Mutex<Table>) -> MutexGuard<'_, Table> {
 }
 
 /// The key of a session in a request. Browsers cannot give a websocket any header but its protocols.
-pub fn key_in(headers: &HeaderMap) -> Option<&str> {
-    let named = headers.get(KEY_HEADER).or_else(|| headers.get(SEC_WEBSOCKET_PROTOCOL))?;
-    named.to_str().ok()?.split(',').map(str::trim).find(|word| word.starts_with(KEY))
+pub fn extract_key(headers: &HeaderMap) -> Option<&str> {
+    let header = headers.get(KEY_HEADER).or_else(|| headers.get(SEC_WEBSOCKET_PROTOCOL))?;
+    header.to_str().ok()?.split(',').map(str::trim).find(|word| word.starts_with(KEY_PREFIX))
 }
 
 /// The sessions and codes of one port.
@@ -103,8 +103,8 @@ impl Sessions {
     }
 
     /// Makes a code that stands for a credential once.
-    pub fn make_code(&self, credential: Credential, holder: String) -> String {
-        let code = format!("{CODE}{}", random::<24>());
+    pub fn create_code(&self, credential: Credential, holder: String) -> String {
+        let code = format!("{CODE_PREFIX}{}", random::<24>());
         lock(&self.codes).add(&code, (credential, holder), SESSION_CODE_TTL);
         code
     }
@@ -112,12 +112,12 @@ impl Sessions {
     /// Uses a code up.
     pub fn redeem(&self, code: &str) -> Option<Credential> {
         let entry = lock(&self.codes).0.remove(&id_of(code))?;
-        (entry.ends > Instant::now()).then_some(entry.credential)
+        (entry.expires_at > Instant::now()).then_some(entry.credential)
     }
 
     /// Begins a session. Returns its key, and the value of `Set-Cookie`.
     pub fn begin(&self, credential: Credential, holder: String, is_https: bool) -> (String, String) {
-        let (key, value) = (format!("{KEY}{}", random::<24>()), random::<24>());
+        let (key, value) = (format!("{KEY_PREFIX}{}", random::<24>()), random::<24>());
         lock(&self.open).add(&format!("{key} {value}"), (credential, holder), SESSION_TTL);
         // Without a path it holds for the directory of the request, whatever a proxy has put before that.
         let (name, seconds, secure) = (self.cookie(), SESSION_TTL.as_secs(), if is_https { "; Secure" } else { "" });
@@ -127,9 +127,10 @@ impl Sessions {
     /// The session of a request with this key.
     pub fn find(&self, key: &str, headers: &HeaderMap) -> Option<(SessionId, Credential)> {
         let cookies = headers.get_all(COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-        let own = |cookie| std::str::from_utf8(cookie).ok()?.trim().strip_prefix(self.cookie())?.strip_prefix('=');
+        let cookie_value =
+            |cookie| std::str::from_utf8(cookie).ok()?.trim().strip_prefix(self.cookie())?.strip_prefix('=');
         let open = lock(&self.open);
-        let mut ids = cookies.filter_map(own).map(|value| id_of(&format!("{key} {value}")));
+        let mut ids = cookies.filter_map(cookie_value).map(|value| id_of(&format!("{key} {value}")));
         ids.find_map(|id| Some((id, open.get(id)?.credential.clone())))
     }
 
@@ -155,9 +156,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn codes_and_sessions_end_in_time() {
+    async fn codes_and_sessions_expire() {
         let sessions = Sessions::default();
-        let [early, late] = [(); 2].map(|()| sessions.make_code(Credential::Root, "root".into()));
+        let [early, late] = [(); 2].map(|()| sessions.create_code(Credential::Root, "root".into()));
         let (key, cookie) = sessions.begin(Credential::Root, "root".into(), true);
         assert!(sessions.redeem(&early).is_some() && sessions.redeem(&early).is_none() && cookie.ends_with("; Secure"));
         tokio::time::advance(SESSION_CODE_TTL).await;
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_begins_most_sessions_loses_its_own() {
+    async fn full_table_evicts_from_the_largest_holder() {
         let sessions = Sessions::default();
         let (key, cookie) = sessions.begin(Credential::Root, "root".into(), false);
         tokio::time::advance(Duration::from_secs(1)).await;

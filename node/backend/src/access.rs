@@ -10,37 +10,37 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::ids::TokenId;
 use fabric::model::{AccessRole, Name, Role};
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use fabric::token::api::ApiToken;
 use fabric::token::{JoinToken, TokenError};
-use raft_store::command::{AccessAsk, ApiTokenOrder, Command, Outcome};
+use raft_store::command::{AccessCommand, ApiTokenSpec, Command, Outcome};
 use raft_store::state::{ApiTokenRecord, MemberRecord, State};
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{self, TenantMember};
 
-use super::cluster::told_before;
-use super::{COPY_AGE, COPY_PATIENCE, NodeBackend};
+use super::cluster::token_already_issued;
+use super::{CACHE_AGE_MAX, NodeBackend, REFRESH_TIMEOUT};
 
 /// A node whose replica may be older than this accepts no tokens of the ledger: they may have been revoked meanwhile.
 const REPLICA_AGE_MAX: Duration = Duration::from_secs(300);
 /// The same for what a token has opened, on a node outside Raft: each check would cost a copy of the ledger.
-const OPENED_COPY_AGE: Duration = Duration::from_secs(10);
+const RECHECK_CACHE_AGE: Duration = Duration::from_secs(10);
 
-const ANOTHER: &str = "ask its creator for another one";
+const NEW_TOKEN_HINT: &str = "ask its creator for another one";
 
-fn refused(message: impl Into<String>, hint: &str) -> Failure {
+fn unauthenticated(message: impl Into<String>, hint: &str) -> Failure {
     Failure::new("unauthenticated", message).hint(hint)
 }
 
 /// What a text that is no API token seems to be.
 fn not_a_token(text: &str) -> Failure {
     match text.parse::<JoinToken>() {
-        Err(TokenError::Prefix | TokenError::Api) => refused(
+        Err(TokenError::Prefix | TokenError::Api) => unauthenticated(
             "this token opens nothing here",
             "use an API token, the one in <data-dir>/admin.token, or the unix socket as root",
         ),
-        _ => refused(
+        _ => unauthenticated(
             "this is a join token: it admits hosts to the cluster, and opens no API",
             "make an API token: smartnode token create --api",
         ),
@@ -50,16 +50,17 @@ fn not_a_token(text: &str) -> Failure {
 /// The caller that a token stands for, by this state; `from` is the client's address.
 fn caller_of(state: &State, token: &ApiToken, from: Option<IpAddr>, now_ms: u64) -> Result<Caller> {
     let record = state.api_tokens.get(&token.id).filter(|record| token.has_secret(record.secret_hash));
-    let known = record.and_then(|record| Some((record, state.role_of(record)?)));
-    let (record, role) = known.ok_or_else(|| refused("this token was revoked, or never existed", ANOTHER))?;
+    let found = record.and_then(|record| Some((record, state.role_of(record)?)));
+    let (record, role) =
+        found.ok_or_else(|| unauthenticated("this token was revoked, or never existed", NEW_TOKEN_HINT))?;
     if record.expires_ms <= now_ms {
-        return Err(refused(format!("the time of token {} is over", record.id), ANOTHER));
+        return Err(unauthenticated(format!("the time of token {} is over", record.id), NEW_TOKEN_HINT));
     }
-    let is_from_there = |from: IpAddr| record.from.iter().any(|subnet| subnet.contains(from.to_canonical()));
-    if !record.from.is_empty() && !from.is_some_and(is_from_there) {
-        let place = from.map_or_else(|| "this socket".to_owned(), |from| from.to_canonical().to_string());
-        let words = format!("token {} is not accepted from {place}", record.id);
-        return Err(refused(words, "use it where it was made for"));
+    let is_allowed = |from: IpAddr| record.from.iter().any(|subnet| subnet.contains(from.to_canonical()));
+    if !record.from.is_empty() && !from.is_some_and(is_allowed) {
+        let source = from.map_or_else(|| "this socket".to_owned(), |from| from.to_canonical().to_string());
+        let message = format!("token {} is not accepted from {source}", record.id);
+        return Err(unauthenticated(message, "use it where it was made for"));
     }
     let rights = record.tenant.clone().map_or(Rights::Operator, Rights::Tenant);
     let subject = subject_of(record);
@@ -73,7 +74,7 @@ fn caller_of(state: &State, token: &ApiToken, from: Option<IpAddr>, now_ms: u64)
 }
 
 /// Whether the token of a caller still gives the same rights, by this state.
-fn still_holds(state: &State, caller: &Caller, now_ms: u64) -> bool {
+fn is_still_valid(state: &State, caller: &Caller, now_ms: u64) -> bool {
     let Some(id) = caller.token else { return true };
     let record = state.api_tokens.get(&id).filter(|record| record.expires_ms > now_ms);
     record.and_then(|record| state.role_of(record)) == Some(caller.role)
@@ -108,26 +109,26 @@ fn token_view(record: &ApiTokenRecord, role: AccessRole) -> types::ApiToken {
         name: text(&record.name),
         services: record.services.iter().map(ToString::to_string).collect(),
         from: record.from.iter().map(ToString::to_string).collect(),
-        made_by: record.made_by.clone(),
+        made_by: record.created_by.clone(),
         created_ms: record.created_ms,
         expires_ms: record.expires_ms,
     }
 }
 
 /// The record that the ledger makes of an order.
-fn record_of(order: ApiTokenOrder, now_ms: u64) -> ApiTokenRecord {
+fn record_of(spec: ApiTokenSpec, now_ms: u64) -> ApiTokenRecord {
     ApiTokenRecord {
-        id: order.id,
-        secret_hash: order.secret_hash,
-        tenant: order.tenant,
-        member: order.member,
-        role: order.role,
-        name: order.name,
-        services: order.services,
-        from: order.from,
-        made_by: order.made_by,
+        id: spec.id,
+        secret_hash: spec.secret_hash,
+        tenant: spec.tenant,
+        member: spec.member,
+        role: spec.role,
+        name: spec.name,
+        services: spec.services,
+        from: spec.from,
+        created_by: spec.created_by,
         created_ms: now_ms,
-        expires_ms: now_ms + order.ttl_ms,
+        expires_ms: now_ms + spec.ttl_ms,
         revision: 0,
     }
 }
@@ -142,7 +143,7 @@ fn may_see(state: &State, caller: &Caller, token: &ApiTokenRecord) -> bool {
 }
 
 /// What answers to a tenant may not name, by this state.
-pub(super) fn hidden_from(state: &State, tenant: &Name) -> Hidden {
+pub(super) fn hidden_from(state: &State, tenant: &Name) -> HiddenNames {
     let mut nodes = Vec::new();
     for node in state.nodes.values() {
         let host = node.address.rsplit_once(':').map_or("", |(host, _)| host);
@@ -153,17 +154,17 @@ pub(super) fn hidden_from(state: &State, tenant: &Name) -> Hidden {
     nodes.extend(state.former_nodes.values().map(|node| node.name.to_string()));
     nodes.retain(|name| !name.is_empty());
     let own = state.tenants.get(tenant);
-    let above = std::iter::successors(own, |below| state.tenants.get(below.parent.as_ref()?)).skip(1);
-    let above = above.take(raft_store::limits::TENANT_DEPTH_MAX).map(|tenant| tenant.name.clone()).collect();
-    Hidden { nodes, above }
+    let ancestors = std::iter::successors(own, |child| state.tenants.get(child.parent.as_ref()?)).skip(1);
+    let ancestors = ancestors.take(raft_store::limits::TENANT_DEPTH_MAX).map(|tenant| tenant.name.clone()).collect();
+    HiddenNames { nodes, ancestors }
 }
 
 impl NodeBackend {
     /// Whether tokens may have been revoked of which this node has not heard. A node outside Raft fetches the ledger first if its
     /// copy is older than `age`.
-    async fn is_cut_off(&self, age: Duration) -> bool {
+    async fn may_miss_revocations(&self, age: Duration) -> bool {
         let ledger = &self.cluster.ledger;
-        let _ = tokio::time::timeout(COPY_PATIENCE, ledger.refresh(age)).await;
+        let _ = tokio::time::timeout(REFRESH_TIMEOUT, ledger.refresh(age)).await;
         !self.can_verify_tokens() && ledger.linearizable().await.is_err()
     }
 
@@ -173,49 +174,49 @@ impl NodeBackend {
     }
 
     /// The caller who holds a token of the ledger.
-    pub(super) async fn holder(&self, text: &str, from: Option<IpAddr>) -> Result<Caller> {
+    pub(super) async fn authenticate_api_token(&self, text: &str, from: Option<IpAddr>) -> Result<Caller> {
         let token: ApiToken = text.parse().map_err(|_| not_a_token(text))?;
-        if !token.is_of(self.cluster.id) {
-            return Err(refused("this token is another cluster's", "look at which address you ask"));
+        if !token.matches_cluster(self.cluster.id) {
+            return Err(unauthenticated("this token is another cluster's", "look at which address you ask"));
         }
         if self.cluster.role == Role::Worker {
-            return Err(refused("this node is a worker, which does not know tokens", "ask a voter"));
+            return Err(unauthenticated("this node is a worker, which does not know tokens", "ask a voter"));
         }
-        if self.is_cut_off(COPY_AGE).await {
-            let words = "this node is cut off from the others, and cannot know whether your token still holds";
-            return Err(Failure::new("no-leader", words).hint("ask another node"));
+        if self.may_miss_revocations(CACHE_AGE_MAX).await {
+            let message = "this node is cut off from the others, and cannot know whether your token still holds";
+            return Err(Failure::new("no-leader", message).hint("ask another node"));
         }
         let now_ms = self.cluster.ledger.now_ms();
         self.cluster.ledger.read(|state| caller_of(state, &token, from, now_ms))
     }
 
     /// Whether the token of a caller still gives the same rights, as far as this node can know.
-    pub(super) async fn may_go_on(&self, caller: &Caller) -> bool {
+    pub(super) async fn revalidate_caller(&self, caller: &Caller) -> bool {
         if caller.token.is_none() {
             return true;
         }
-        let is_cut_off = self.is_cut_off(OPENED_COPY_AGE).await;
+        let is_stale = self.may_miss_revocations(RECHECK_CACHE_AGE).await;
         let now_ms = self.cluster.ledger.now_ms();
-        !is_cut_off && self.cluster.ledger.read(|state| still_holds(state, caller, now_ms))
+        !is_stale && self.cluster.ledger.read(|state| is_still_valid(state, caller, now_ms))
     }
 
     /// An address at which other hosts reach this node, as it stands in a URL.
     fn host(&self) -> String {
-        match self.cluster.advertise.now().ip() {
+        match self.cluster.advertise.current().ip() {
             IpAddr::V4(address) => address.to_string(),
             IpAddr::V6(address) => format!("[{address}]"),
         }
     }
 
-    async fn ask_access(&self, write: &Write, ask: AccessAsk) -> Result<Outcome> {
-        self.write(write, Command::Access(Box::new(ask))).await
+    async fn write_access(&self, write: &Write, command: AccessCommand) -> Result<Outcome> {
+        self.write(write, Command::Access(Box::new(command))).await
     }
 }
 
 #[async_trait]
 impl AccessBackend for NodeBackend {
     async fn list_members(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<TenantMember>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         self.check_tenant(tenant)?;
         let members: Vec<TenantMember> = self
             .cluster
@@ -225,8 +226,9 @@ impl AccessBackend for NodeBackend {
     }
 
     async fn put_member(&self, write: &Write, tenant: &Name, name: &Name, role: AccessRole) -> Result<TenantMember> {
-        let outcome =
-            self.ask_access(write, AccessAsk::PutMember { tenant: tenant.clone(), name: name.clone(), role }).await?;
+        let outcome = self
+            .write_access(write, AccessCommand::PutMember { tenant: tenant.clone(), name: name.clone(), role })
+            .await?;
         let key = (tenant.clone(), name.clone());
         let found = self.cluster.ledger.read(|state| state.members.get(&key).cloned());
         let found = found.map(|record| member_view(&self.cluster.ledger.as_written(&outcome, record)));
@@ -237,8 +239,8 @@ impl AccessBackend for NodeBackend {
     }
 
     async fn remove_member(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
-        let ask = AccessAsk::RemoveMember { tenant: tenant.clone(), name: name.clone() };
-        self.ask_access(write, ask).await.map(drop)
+        let command = AccessCommand::RemoveMember { tenant: tenant.clone(), name: name.clone() };
+        self.write_access(write, command).await.map(drop)
     }
 
     async fn list_api_tokens(
@@ -247,23 +249,23 @@ impl AccessBackend for NodeBackend {
         query: &Query,
         tenant: Option<&Name>,
     ) -> Result<Page<types::ApiToken>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         tenant.map_or(Ok(()), |tenant| self.check_tenant(tenant))?;
         let now_ms = self.cluster.ledger.now_ms();
         let live: Vec<types::ApiToken> = self.cluster.ledger.read(|state| {
-            let is_asked_for = |token: &&ApiTokenRecord| {
+            let is_listed = |token: &&ApiTokenRecord| {
                 token.expires_ms > now_ms
                     && (tenant.is_none() || token.tenant.as_ref() == tenant)
                     && may_see(state, &read.caller, token)
             };
-            let tokens = state.api_tokens.values().filter(is_asked_for);
+            let tokens = state.api_tokens.values().filter(is_listed);
             tokens.filter_map(|token| Some(token_view(token, state.role_of(token)?))).collect()
         });
         Ok(self.page(query, live.into_iter().map(|token| (token.id.clone(), token))))
     }
 
     async fn api_token(&self, read: &Read, id: TokenId) -> Result<One<types::ApiToken>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let found = self.cluster.ledger.read(|state| {
             let record = state.api_tokens.get(&id).filter(|record| may_see(state, &read.caller, record))?;
             Some(token_view(record, state.role_of(record)?))
@@ -271,11 +273,11 @@ impl AccessBackend for NodeBackend {
         found.map(|token| self.one(token)).ok_or_else(|| Failure::not_found("token", id))
     }
 
-    async fn create_api_token(&self, write: &Write, new: NewApiToken) -> Result<MadeApiToken> {
+    async fn create_api_token(&self, write: &Write, new: NewApiToken) -> Result<IssuedApiToken> {
         let entropy = &*self.context.seams.entropy;
         let fingerprint = self.newest_ca()?.to_string();
-        let token = ApiToken::new(TokenId(draw(entropy)), draw(entropy), self.cluster.id);
-        let order = ApiTokenOrder {
+        let token = ApiToken::new(TokenId(random_bytes(entropy)), random_bytes(entropy), self.cluster.id);
+        let spec = ApiTokenSpec {
             id: token.id,
             secret_hash: token.secret_hash(),
             tenant: new.tenant,
@@ -285,26 +287,26 @@ impl AccessBackend for NodeBackend {
             services: new.services,
             from: new.from,
             ttl_ms: new.ttl_ms,
-            made_by: write.caller.subject.clone(),
+            created_by: write.caller.subject.clone(),
         };
-        let command = Command::Access(Box::new(AccessAsk::CreateToken(order.clone())));
+        let command = Command::Access(Box::new(AccessCommand::CreateToken(spec.clone())));
         let applied = self.write_at(write, command).await?;
         let is_recorded = self.cluster.ledger.read(|state| state.api_tokens.contains_key(&token.id));
         // The answer to a repeated request names the ledger entry of the first one, which made the token.
         if !is_recorded && applied.outcome != (Outcome::Done { revision: applied.index }) {
-            return Err(told_before().into());
+            return Err(token_already_issued().into());
         }
         // After a dry run there is no record, and after others it may reach this node a moment later.
-        let made = record_of(order, self.cluster.ledger.now_ms());
+        let expected = record_of(spec, self.cluster.ledger.now_ms());
         let view = self.cluster.ledger.read(|state| {
-            let record = state.api_tokens.get(&token.id).unwrap_or(&made);
+            let record = state.api_tokens.get(&token.id).unwrap_or(&expected);
             token_view(record, state.role_of(record).unwrap_or(AccessRole::Viewer))
         });
-        Ok(MadeApiToken { view, token: token.to_string(), fingerprint, host: self.host() })
+        Ok(IssuedApiToken { view, token: token.to_string(), fingerprint, host: self.host() })
     }
 
     async fn revoke_api_token(&self, write: &Write, id: TokenId) -> Result<()> {
-        self.ask_access(write, AccessAsk::RevokeToken { id }).await.map(drop)
+        self.write_access(write, AccessCommand::RevokeToken { id }).await.map(drop)
     }
 }
 
@@ -325,7 +327,7 @@ mod tests {
 
     /// A ledger with the tenant acme and one token, made on the first day.
     fn with_token(token: &ApiToken, member: Option<&str>, from: &[&str]) -> State {
-        let order = ApiTokenOrder {
+        let spec = ApiTokenSpec {
             id: token.id,
             secret_hash: token.secret_hash(),
             tenant: Some(name("acme")),
@@ -335,10 +337,10 @@ mod tests {
             services: vec![],
             from: from.iter().map(|subnet| subnet.parse().unwrap()).collect(),
             ttl_ms: DAY_MS,
-            made_by: "root@n1".into(),
+            created_by: "root@n1".into(),
         };
         let mut state = State::default();
-        let record = record_of(order, DAY_MS);
+        let record = record_of(spec, DAY_MS);
         if let Some(member) = member {
             let key = (name("acme"), name(member));
             let (tenant, name) = key.clone();
@@ -354,24 +356,24 @@ mod tests {
     }
 
     #[test]
-    fn a_token_opens_what_its_role_allows_until_it_ends() {
+    fn token_grants_its_role_until_it_expires() {
         let state = with_token(&token(), None, &[]);
         let caller = caller_of(&state, &token(), None, DAY_MS + 1).unwrap();
         assert_eq!((caller.role, caller.rights), (AccessRole::Deployer, Rights::Tenant(name("acme"))));
         assert_eq!(caller.subject, "token acme/0101010101010101");
-        let words = |state: &State, token: &ApiToken, now_ms| {
+        let message = |state: &State, token: &ApiToken, now_ms| {
             let failure = caller_of(state, token, None, now_ms).unwrap_err();
             assert_eq!(failure.class, Class::Unauthenticated);
             failure.refusal.message
         };
-        assert!(words(&state, &token(), 2 * DAY_MS).contains("is over"));
+        assert!(message(&state, &token(), 2 * DAY_MS).contains("is over"));
         let forged = ApiToken { secret: [9; 20], ..token() };
-        assert!(words(&state, &forged, DAY_MS).contains("revoked, or never existed"));
-        assert!(words(&State::default(), &token(), DAY_MS).contains("revoked, or never existed"));
+        assert!(message(&state, &forged, DAY_MS).contains("revoked, or never existed"));
+        assert!(message(&State::default(), &token(), DAY_MS).contains("revoked, or never existed"));
     }
 
     #[test]
-    fn a_member_s_token_follows_the_member() {
+    fn member_token_uses_the_current_member_role() {
         let mut state = with_token(&token(), Some("anna"), &[]);
         let caller = caller_of(&state, &token(), None, DAY_MS).unwrap();
         assert_eq!((caller.role, caller.subject.as_str()), (AccessRole::Admin, "member acme/anna"));
@@ -380,18 +382,18 @@ mod tests {
     }
 
     #[test]
-    fn what_a_token_has_opened_ends_with_its_time_and_its_role() {
+    fn session_ends_on_token_expiry_or_role_change() {
         let mut state = with_token(&token(), Some("anna"), &[]);
         let caller = caller_of(&state, &token(), None, DAY_MS).unwrap();
-        assert!(still_holds(&state, &caller, 2 * DAY_MS - 1) && !still_holds(&state, &caller, 2 * DAY_MS));
+        assert!(is_still_valid(&state, &caller, 2 * DAY_MS - 1) && !is_still_valid(&state, &caller, 2 * DAY_MS));
         let (key, _) = state.members.get_min().cloned().unwrap();
         state.members[&key].role = AccessRole::Viewer;
-        assert!(!still_holds(&state, &caller, DAY_MS));
-        assert!(still_holds(&State::default(), &Caller::new("root@n1", Rights::Operator), DAY_MS));
+        assert!(!is_still_valid(&state, &caller, DAY_MS));
+        assert!(is_still_valid(&State::default(), &Caller::new("root@n1", Rights::Operator), DAY_MS));
     }
 
     #[test]
-    fn a_token_is_accepted_only_from_where_it_is_for() {
+    fn token_is_accepted_only_from_allowed_subnets() {
         let state = with_token(&token(), None, &["203.0.113.0/24"]);
         for (from, is_accepted) in [
             (Some("203.0.113.9"), true),
@@ -406,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_learns_neither_of_nodes_nor_of_tenants_above() {
+    fn nodes_and_ancestors_are_hidden_from_tenants() {
         let mut state = State::default();
         for (tenant, parent) in [("corp", None), ("acme", Some("corp")), ("other", None)] {
             let (tenant, parent) = (name(tenant), parent.map(name));
@@ -414,20 +416,22 @@ mod tests {
                 TenantRecord { name: tenant.clone(), parent, quota: Quota::default(), created_ms: 1, revision: 1 };
             state.tenants.insert(tenant, record);
         }
-        let (here, gone) = (NodeId([1; 32]), NodeId([2; 32]));
-        let record =
-            NodeRecord { address: "10.0.0.1:7420".into(), ..NodeRecord::new((here, [1; 32]), name("n1"), Role::Voter) };
-        state.nodes.insert(here, record);
-        state.former_nodes.insert(gone, FormerNodeRecord { node: gone, name: name("n2"), removed_ms: 1 });
-        let Hidden { nodes, above } = hidden_from(&state, &name("acme"));
-        assert_eq!(above, [name("corp")]);
-        for known in ["n1", "10.0.0.1:7420", "10.0.0.1", &here.short(), "n2"] {
-            assert!(nodes.iter().any(|hidden| hidden == known), "{known}");
+        let (current, removed) = (NodeId([1; 32]), NodeId([2; 32]));
+        let record = NodeRecord {
+            address: "10.0.0.1:7420".into(),
+            ..NodeRecord::new((current, [1; 32]), name("n1"), Role::Voter)
+        };
+        state.nodes.insert(current, record);
+        state.former_nodes.insert(removed, FormerNodeRecord { node: removed, name: name("n2"), removed_ms: 1 });
+        let HiddenNames { nodes, ancestors } = hidden_from(&state, &name("acme"));
+        assert_eq!(ancestors, [name("corp")]);
+        for expected in ["n1", "10.0.0.1:7420", "10.0.0.1", &current.short(), "n2"] {
+            assert!(nodes.iter().any(|hidden| hidden == expected), "{expected}");
         }
     }
 
     #[test]
-    fn a_join_token_is_told_apart() {
+    fn join_token_gets_a_specific_error() {
         let join = JoinToken { id: TokenId([1; 8]), secret: [2; 16], ca: fabric::ids::Digest([3; 32]) }.to_string();
         let refused = not_a_token(&join).refusal;
         assert!(refused.message.contains("join token") && !refused.message.contains(&join), "{refused:?}");

@@ -15,7 +15,7 @@ use fabric::model::Role;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use smartnode_api::backend::Result;
 use smartnode_api::failure::Failure;
-use smartnode_backup::audit::{index_of, line};
+use smartnode_backup::audit::{index_of, to_line};
 use smartnode_member::cluster::pause;
 use smartnode_storage::stream::blocking;
 
@@ -30,13 +30,13 @@ const FILE_BYTES_MAX: u64 = 128 << 20;
 /// The last whole line of a file is within so many bytes of its end.
 const TAIL_BYTES: u64 = 64 << 10;
 /// Pause between two looks at the ledger.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Held while the files are changed or opened.
-static FILING: Mutex<()> = Mutex::new(());
+static FILE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The length of a file up to its last whole line, and the index in that line.
-fn end_of(file: &mut File) -> io::Result<(u64, u64)> {
+fn scan_tail(file: &mut File) -> io::Result<(u64, u64)> {
     let begin = file.metadata()?.len().saturating_sub(TAIL_BYTES);
     let mut tail = Vec::new();
     file.seek(SeekFrom::Start(begin))?;
@@ -52,13 +52,13 @@ fn end_of(file: &mut File) -> io::Result<(u64, u64)> {
 }
 
 /// A file that is open at its beginning, with the length of its whole lines.
-type Opened = (File, u64);
+type AuditFile = (File, u64);
 
 /// The files that there are, and the index of their last entry.
-fn opened(directory: &Path) -> io::Result<(Vec<Opened>, u64)> {
+fn open_files(directory: &Path) -> io::Result<(Vec<AuditFile>, u64)> {
     let (mut files, mut last) = (Vec::new(), 0);
     for mut file in FILES.iter().filter_map(|name| File::open(directory.join(name)).ok()) {
-        let (length, index) = end_of(&mut file)?;
+        let (length, index) = scan_tail(&mut file)?;
         file.rewind()?;
         files.push((file, length));
         last = last.max(index);
@@ -67,7 +67,7 @@ fn opened(directory: &Path) -> io::Result<(Vec<Opened>, u64)> {
 }
 
 /// The next piece of a file, and the rest.
-async fn piece(mut file: io::Take<File>) -> io::Result<Option<(Bytes, io::Take<File>)>> {
+async fn read_chunk(mut file: io::Take<File>) -> io::Result<Option<(Bytes, io::Take<File>)>> {
     let read = move || {
         let mut bytes = Vec::new();
         file.by_ref().take(TAIL_BYTES).read_to_end(&mut bytes)?;
@@ -85,15 +85,15 @@ impl NodeBackend {
     fn audit_after(&self, index: u64) -> String {
         let audit = self.cluster.ledger.read(|state| state.audit.clone());
         let new = audit.iter().rev().take_while(|entry| entry.index > index).count();
-        audit.iter().skip(audit.len() - new).map(|entry| line(entry)).collect()
+        audit.iter().skip(audit.len() - new).map(|entry| to_line(entry)).collect()
     }
 
-    fn file_audit(&self, directory: &Path) -> io::Result<()> {
-        let _filing = FILING.lock();
+    fn append_audit(&self, directory: &Path) -> io::Result<()> {
+        let _guard = FILE_LOCK.lock();
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        let ([older, newer], last) = (FILES.map(|name| directory.join(name)), opened(directory)?.1);
+        let ([older, newer], last) = (FILES.map(|name| directory.join(name)), open_files(directory)?.1);
         let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&newer)?;
-        let length = end_of(&mut file)?.0;
+        let length = scan_tail(&mut file)?.0;
         file.set_len(length)?;
         file.write_all(self.audit_after(last).as_bytes())?;
         if length > FILE_BYTES_MAX {
@@ -104,29 +104,29 @@ impl NodeBackend {
     }
 
     /// See [`smartnode_api::backend::WallBackend::audit`].
-    pub(super) async fn whole_audit(&self) -> Result<BoxStream<'static, io::Result<Bytes>>> {
+    pub(super) async fn stream_audit(&self) -> Result<BoxStream<'static, io::Result<Bytes>>> {
         let (backend, directory) = (self.clone(), self.audit_directory());
         let read = move || {
-            let _filing = FILING.lock();
-            let (files, last) = directory.as_deref().map(opened).transpose()?.unwrap_or_default();
+            let _guard = FILE_LOCK.lock();
+            let (files, last) = directory.as_deref().map(open_files).transpose()?.unwrap_or_default();
             Ok((files, backend.audit_after(last)))
         };
         let read = blocking(read).await.map_err(io::Error::other).and_then(|read| read);
         let (files, rest) = read.map_err(|error| Failure::internal(format!("the audit cannot be read: {error}")))?;
-        let filed = stream::iter(files).flat_map(|(file, length)| stream::try_unfold(file.take(length), piece));
-        Ok(filed.chain(stream::iter([Ok(Bytes::from(rest))])).boxed())
+        let archived = stream::iter(files).flat_map(|(file, length)| stream::try_unfold(file.take(length), read_chunk));
+        Ok(archived.chain(stream::iter([Ok(Bytes::from(rest))])).boxed())
     }
 }
 
 /// Adds new entries to the files until the node stops.
-pub async fn keep(backend: NodeBackend) {
-    let (Some(directory), mut filed) = (backend.audit_directory(), 0) else { return };
-    while pause(&backend.cluster, LOOK).await {
+pub async fn run_archiver(backend: NodeBackend) {
+    let (Some(directory), mut archived) = (backend.audit_directory(), 0) else { return };
+    while pause(&backend.cluster, POLL_INTERVAL).await {
         let count = backend.cluster.ledger.read(|state| state.settings.audit_count);
-        if count != filed && !backend.hosting.room.borrow().full {
+        if count != archived && !backend.hosting.disk_space.borrow().full {
             let (backend, directory) = (backend.clone(), directory.clone());
-            match blocking(move || backend.file_audit(&directory)).await {
-                Ok(Ok(())) => filed = count,
+            match blocking(move || backend.append_audit(&directory)).await {
+                Ok(Ok(())) => archived = count,
                 failed => tracing::debug!(?failed, "the audit is not kept on the disk now"),
             }
         }

@@ -16,13 +16,13 @@ use raft_store::state::State;
 use smartnode_api::failure::Failure;
 use smartnode_backup::{BackupChunk, BackupEnd, BackupHeader, BackupStores};
 use smartnode_kv::Replica;
-use smartnode_machines::cleanup::driver::named_by;
+use smartnode_machines::cleanup::driver::referenced_images;
 use smartnode_machines::hosting::Hosting;
 use smartnode_member::cluster::Cluster;
 use tokio::sync::mpsc;
 
 /// Frames that are buffered for a slow client.
-const FRAMES_WAITING: usize = 4;
+const FRAMES_BUFFERED: usize = 4;
 /// Feature level of the first version that could read backups.
 const FIRST_LEVEL: u32 = 3;
 /// Feature level of the first version that could read backups with key-value stores.
@@ -30,17 +30,17 @@ const STORES_LEVEL: u32 = 4;
 
 /// Whether apps have data in key-value stores, or may write some.
 fn has_stores(state: &State, kv: &Replica) -> bool {
-    let names_one = |options: &MachineOptions| !options.kv.is_empty();
-    kv.is_begun()
-        || state.machines.values().any(|machine| names_one(&machine.spec.options))
-        || state.services.values().any(|service| names_one(&service.spec.machine.options))
+    let uses_kv = |options: &MachineOptions| !options.kv.is_empty();
+    kv.is_created()
+        || state.machines.values().any(|machine| uses_kv(&machine.spec.options))
+        || state.services.values().any(|service| uses_kv(&service.spec.machine.options))
 }
 
 /// Makes a backup of this node's replica of the ledger and of all key-value stores, with the content of images if asked for.
 ///
 /// # Errors
 /// When this node has only a part of the ledger.
-pub async fn make(
+pub async fn create(
     (cluster, hosting): (&Cluster, &Hosting),
     kv: &Replica,
     images: bool,
@@ -53,12 +53,12 @@ pub async fn make(
         return Err(refusal.hint("smartnode status names the voters: run the command on one of them").into());
     }
     let kv = has_stores(&state, kv).then(|| kv.clone());
-    let first = if kv.is_some() { STORES_LEVEL } else { FIRST_LEVEL };
-    let level = state.settings.feature_level.max(first);
+    let min_level = if kv.is_some() { STORES_LEVEL } else { FIRST_LEVEL };
+    let level = state.settings.feature_level.max(min_level);
     let header = BackupHeader {
         cluster: cluster.id,
         readable_by: format!("{}.{}.0", level / 1_000, level % 1_000),
-        made_ms: cluster.ledger.now_ms(),
+        created_ms: cluster.ledger.now_ms(),
         node: cluster.name.clone(),
         epoch: state.settings.epoch,
         term: cluster.ledger.status().term,
@@ -66,7 +66,7 @@ pub async fn make(
         current,
         images,
     };
-    let (frames, made) = mpsc::channel(FRAMES_WAITING);
+    let (frames, receiver) = mpsc::channel(FRAMES_BUFFERED);
     let (cluster, hosting) = (cluster.clone(), hosting.clone());
     tokio::spawn(async move {
         let out = FrameSink { frames, count: 0, hash: blake3::Hasher::new() };
@@ -74,7 +74,7 @@ pub async fn make(
             tracing::warn!("a client went away before it had its backup");
         }
     });
-    Ok(stream::unfold(made, |mut made| async move { Some((made.recv().await?, made)) }).boxed())
+    Ok(stream::unfold(receiver, |mut receiver| async move { Some((receiver.recv().await?, receiver)) }).boxed())
 }
 
 /// Sends the frames of a backup to its receiver, and counts and hashes them.
@@ -105,13 +105,13 @@ async fn write(
         out.put(record).await?;
     }
     let (mut missing, mut sent) = (Vec::new(), BTreeSet::new());
-    let wanted = if header.images { named_by(state) } else { BTreeSet::new() };
+    let wanted = if header.images { referenced_images(state) } else { BTreeSet::new() };
     for image in wanted {
-        let given = match hosting.image(image, cluster).await {
+        let included = match hosting.ensure_image(image, cluster).await {
             Ok(_) => put_image(&mut out, image, &mut sent, hosting).await?,
             Err(_) => false,
         };
-        if !given {
+        if !included {
             tracing::warn!(%image, "no node gives this image: it is not in the backup");
             missing.push(image);
         }
@@ -126,7 +126,7 @@ async fn write(
 
 /// Sends the content of all key-value stores. None if the receiver has gone.
 async fn put_stores(out: &mut FrameSink, kv: &Replica) -> Option<Result<(), Refusal>> {
-    let mut contents = match kv.contents().await {
+    let mut contents = match kv.export().await {
         Ok(contents) => contents,
         Err(refusal) => return Some(Err(refusal)),
     };

@@ -13,7 +13,7 @@ use smartnode_api::types::{CaImpact, CaStatus};
 use super::NodeBackend;
 
 fn usable_old_tokens(state: &State, now_ms: u64) -> Vec<String> {
-    let ids = state.settings.later.ca_rotation.iter().flat_map(|rotation| &rotation.old_tokens);
+    let ids = state.settings.extension.ca_rotation.iter().flat_map(|rotation| &rotation.old_tokens);
     let tokens = ids.filter_map(|id| state.tokens.get(id));
     let usable = tokens.filter(|token| token.expires_ms > now_ms && token.admitted.len() < token.uses as usize);
     usable.map(|token| token.id.to_string()).collect()
@@ -62,7 +62,7 @@ fn impact(state: &State, new: &CaRecord, pending_nodes: &[String], now_ms: u64) 
     );
     add(
         "domain-login",
-        Some(policies(PolicyKind::Door)),
+        Some(policies(PolicyKind::IngressLogin)),
         "Browser sessions older than the new CA end",
         "users log in again",
     );
@@ -128,7 +128,7 @@ impl NodeBackend {
 #[async_trait]
 impl CaBackend for NodeBackend {
     async fn ca_status(&self, read: &Read) -> Result<One<CaStatus>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         Ok(self.one(self.describe_ca()?))
     }
 

@@ -15,9 +15,9 @@ use futures_util::{StreamExt, stream};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api::backend::Result;
 use smartnode_api::failure::Failure;
-use smartnode_member::asks;
+use smartnode_member::rpc;
 use smartnode_member::starting::{Starting, started};
-use smartnode_storage::images::service::NO_ROOM;
+use smartnode_storage::images::service::DISK_FULL;
 use smartnode_storage::stream::blocking;
 use smartnode_storage::uploads::{self, Uploads};
 use tokio::time::Instant;
@@ -30,10 +30,10 @@ pub const CHUNK: Kind = 376;
 /// The directory of all chunks, in the data directory.
 const DIRECTORY: &str = "uploads";
 /// Interval between two removals of old chunks.
-const SWEEP: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Bytes of the chunks of tenants, each with the time when they were measured.
-pub(super) type Uploaded = tokio::sync::Mutex<std::collections::BTreeMap<Name, (u64, Instant)>>;
+pub(super) type UploadUsage = tokio::sync::Mutex<std::collections::BTreeMap<Name, (u64, Instant)>>;
 
 /// [`CHUNK`], and its answer.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -55,25 +55,26 @@ pub fn register(router: &mut Router, starting: &Starting<NodeBackend>) {
 }
 
 async fn serve(starting: Starting<NodeBackend>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {
-    asks::operator(peer)?;
-    let UploadedChunkV1 { tenant, digest, content } = asks::read(&body)?;
+    rpc::require_voter(peer)?;
+    let UploadedChunkV1 { tenant, digest, content } = rpc::read(&body)?;
     let backend = started(&starting)?;
-    let answer = match content {
-        Some(content) => backend.keep_here(&tenant, content).await.map(|_| None),
-        None => backend.chunk_here(&tenant, digest).await,
+    let response = match content {
+        Some(content) => backend.store_local_chunk(&tenant, content).await.map(|_| None),
+        None => backend.read_local_chunk(&tenant, digest).await,
     };
-    Ok(wire::encode(&UploadedChunkV1 { tenant, digest, content: answer.map_err(|failure| *failure.refusal)? }))
+    Ok(wire::encode(&UploadedChunkV1 { tenant, digest, content: response.map_err(|failure| *failure.refusal)? }))
 }
 
 /// Removes old chunks until the node stops.
 pub async fn sweep(backend: NodeBackend) {
     let Some(root) = backend.uploads_root() else { return };
-    while backend.cluster.shutdown.run_until_cancelled(tokio::time::sleep(SWEEP)).await.is_some() {
-        let kept = if backend.hosting.room.borrow().full { uploads::KEPT_WHEN_SHORT } else { uploads::KEPT };
+    while backend.cluster.shutdown.run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
+        let retention =
+            if backend.hosting.disk_space.borrow().full { uploads::LOW_SPACE_RETENTION } else { uploads::RETENTION };
         // A wrong host clock makes files look older than they are.
-        let kept = kept + Duration::from_millis(backend.cluster.ledger.clock_skew_ms().unsigned_abs());
+        let retention = retention + Duration::from_millis(backend.cluster.ledger.clock_skew_ms().unsigned_abs());
         let root = root.clone();
-        let _ = blocking(move || uploads::sweep(&root, kept)).await;
+        let _ = blocking(move || uploads::sweep(&root, retention)).await;
     }
 }
 
@@ -88,81 +89,80 @@ impl NodeBackend {
         tenant: &Name,
         work: impl FnOnce(Uploads) -> T + Send + 'static,
     ) -> Result<T> {
-        let made = self.cluster.ledger.read(|state| state.tenants.get(tenant).map(|tenant| tenant.created_ms));
-        let owner = format!("{tenant}.{}", made.ok_or_else(|| Failure::not_found("tenant", tenant))?);
+        let created_ms = self.cluster.ledger.read(|state| state.tenants.get(tenant).map(|tenant| tenant.created_ms));
+        let owner = format!("{tenant}.{}", created_ms.ok_or_else(|| Failure::not_found("tenant", tenant))?);
         let root = self.uploads_root().ok_or_else(|| Failure::internal("this node keeps no files"))?;
-        blocking(move || work(Uploads::of(&root, &owner))).await.map_err(|error| Failure::internal(error.to_string()))
+        blocking(move || work(Uploads::new(&root, &owner))).await.map_err(|error| Failure::internal(error.to_string()))
     }
 
     /// Counts more bytes among the chunks of a guarded tenant, unless they would be more than its share of this node's disk.
-    async fn count_upload(&self, tenant: &Name, more: u64) -> Result<()> {
-        let Some(most) = self.cluster.ledger.bounds_of(tenant).and_then(|bounds| bounds.node_disk_bytes) else {
+    async fn count_upload(&self, tenant: &Name, added: u64) -> Result<()> {
+        let Some(limit) = self.cluster.ledger.bounds_of(tenant).and_then(|bounds| bounds.node_disk_bytes) else {
             return Ok(());
         };
-        let mut counted = self.uploaded.lock().await;
-        counted.retain(|_, (_, at)| at.elapsed() < SWEEP);
-        if !counted.contains_key(tenant) {
-            counted
-                .insert(tenant.clone(), (self.with_uploads(tenant, |uploads| uploads.bytes()).await?, Instant::now()));
+        let mut usage = self.uploaded.lock().await;
+        usage.retain(|_, (_, at)| at.elapsed() < SWEEP_INTERVAL);
+        if !usage.contains_key(tenant) {
+            usage.insert(tenant.clone(), (self.with_uploads(tenant, |uploads| uploads.bytes()).await?, Instant::now()));
         }
-        let Some((bytes, _)) = counted.get_mut(tenant).filter(|(bytes, _)| bytes + more <= most) else {
-            let words = format!(
+        let Some((bytes, _)) = usage.get_mut(tenant).filter(|(bytes, _)| bytes + added <= limit) else {
+            let message = format!(
                 "the uploads of tenant {tenant} within a day would be more than {} (node_disk_bytes)",
-                fabric::human::bytes(most)
+                fabric::human::bytes(limit)
             );
-            return Err(Failure::new(fabric::codes::QUOTA, words).hint("have the limit raised"));
+            return Err(Failure::new(fabric::codes::QUOTA, message).hint("have the limit raised"));
         };
-        *bytes += more;
+        *bytes += added;
         Ok(())
     }
 
-    async fn keep_here(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
+    async fn store_local_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
         self.count_upload(tenant, (content.len() as u64).next_multiple_of(4_096)).await?;
         self.with_uploads(tenant, move |uploads| uploads.put(&content)).await?.map_err(|error| match error.kind() {
-            io::ErrorKind::StorageFull => Failure::new(NO_ROOM, "the disk of the node has no room for these files"),
+            io::ErrorKind::StorageFull => Failure::new(DISK_FULL, "the disk of the node has no room for these files"),
             _ => Failure::internal(format!("a chunk cannot be written: {error}")),
         })
     }
 
-    async fn chunk_here(&self, tenant: &Name, digest: Digest) -> Result<Option<Vec<u8>>> {
+    async fn read_local_chunk(&self, tenant: &Name, digest: Digest) -> Result<Option<Vec<u8>>> {
         self.with_uploads(tenant, move |uploads| uploads.read(&digest)).await
     }
 
     /// The other live voters, in the same order each time for one tenant.
-    fn keepers(&self, tenant: &Name) -> Vec<NodeId> {
+    fn chunk_peers(&self, tenant: &Name) -> Vec<NodeId> {
         let alive = self.cluster.membership.active();
         let mut nodes: Vec<NodeId> = self.cluster.ledger.read(|state| {
-            let able = state.nodes.values().filter(|node| node.role == Role::Voter && node.id != self.cluster.me);
-            able.map(|node| node.id).filter(|node| alive.contains_key(node)).collect()
+            let voters = state.nodes.values().filter(|node| node.role == Role::Voter && node.id != self.cluster.me);
+            voters.map(|node| node.id).filter(|node| alive.contains_key(node)).collect()
         });
         nodes.sort_by_cached_key(|node| Digest::of(&[&node.0, tenant.as_str().as_bytes()].concat()));
         nodes
     }
 
     /// Keeps a chunk here, and on the first of two other voters that takes it.
-    pub(super) async fn keep_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
+    pub(super) async fn replicate_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
         let digest = Digest::of(&content);
-        let given = wire::encode(&UploadedChunkV1 { tenant: tenant.clone(), digest, content: Some(content.clone()) });
-        let elsewhere = async {
-            for node in self.keepers(tenant).into_iter().take(2) {
-                if self.cluster.call(node, CHUNK, given.clone(), CALL_TIMEOUT).await.is_ok() {
+        let request = wire::encode(&UploadedChunkV1 { tenant: tenant.clone(), digest, content: Some(content.clone()) });
+        let remote = async {
+            for node in self.chunk_peers(tenant).into_iter().take(2) {
+                if self.cluster.call(node, CHUNK, request.clone(), CALL_TIMEOUT).await.is_ok() {
                     return;
                 }
             }
         };
-        tokio::join!(self.keep_here(tenant, content), elsewhere).0
+        tokio::join!(self.store_local_chunk(tenant, content), remote).0
     }
 
     /// Has another voter fetch an image that was just made here, so that it outlives this node from the start.
     pub(super) async fn copy_image(&self, tenant: &Name, digest: Digest) {
-        if let Some(node) = self.keepers(tenant).first() {
+        if let Some(node) = self.chunk_peers(tenant).first() {
             let fetch = smartnode_machines::images::fetch(&self.cluster, &self.hosting, *node, digest);
             let _ = tokio::time::timeout(CALL_TIMEOUT, fetch).await;
         }
     }
 
     /// Those of some chunks that are not here.
-    pub(super) async fn lacking(&self, tenant: &Name, mut chunks: Vec<Digest>) -> Result<Vec<Digest>> {
+    pub(super) async fn chunks_missing_locally(&self, tenant: &Name, mut chunks: Vec<Digest>) -> Result<Vec<Digest>> {
         self.with_uploads(tenant, move |uploads| {
             chunks.retain(|digest| !uploads.has(digest));
             chunks
@@ -172,21 +172,21 @@ impl NodeBackend {
 
     /// The content of a chunk. If it is not here, another voter gives it, and it is here afterwards.
     pub(super) async fn chunk(&self, tenant: &Name, digest: Digest) -> Result<Vec<u8>> {
-        if let Some(content) = self.chunk_here(tenant, digest).await? {
+        if let Some(content) = self.read_local_chunk(tenant, digest).await? {
             return Ok(content);
         }
-        let ask = wire::encode(&UploadedChunkV1 { tenant: tenant.clone(), digest, content: None });
-        for node in self.keepers(tenant) {
-            let answer = self.cluster.call(node, CHUNK, ask.clone(), CALL_TIMEOUT).await;
+        let request = wire::encode(&UploadedChunkV1 { tenant: tenant.clone(), digest, content: None });
+        for node in self.chunk_peers(tenant) {
+            let response = self.cluster.call(node, CHUNK, request.clone(), CALL_TIMEOUT).await;
             let content =
-                answer.and_then(|answer| asks::read::<UploadedChunkV1>(&answer)).ok().and_then(|it| it.content);
+                response.and_then(|response| rpc::read::<UploadedChunkV1>(&response)).ok().and_then(|it| it.content);
             if let Some(content) = content.filter(|content| Digest::of(content) == digest) {
-                self.keep_here(tenant, content.clone()).await?;
+                self.store_local_chunk(tenant, content.clone()).await?;
                 return Ok(content);
             }
         }
-        let words = format!("no node that answers has the chunk {}", digest.short());
-        Err(Failure::new(codes::NOT_FOUND, words).hint("repeat the command: it sends what is missing"))
+        let message = format!("no node that answers has the chunk {}", digest.short());
+        Err(Failure::new(codes::NOT_FOUND, message).hint("repeat the command: it sends what is missing"))
     }
 
     /// The files with these chunks, which are fetched if need be.
@@ -198,7 +198,7 @@ impl NodeBackend {
     }
 
     /// The content of chunks, one after the other.
-    pub(super) fn joined(&self, tenant: &Name, chunks: Vec<Digest>) -> smartnode_api::backend::Archive {
+    pub(super) fn concat_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> smartnode_api::backend::Archive {
         let (backend, tenant) = (self.clone(), tenant.clone());
         let read = move |digest| {
             let (backend, tenant) = (backend.clone(), tenant.clone());

@@ -7,7 +7,7 @@ use fabric::ids::{Digest, NodeId, TokenId};
 use fabric::limits::WRITE_TIMEOUT;
 use fabric::model::{DEFAULT_NETWORK, Name, NodeRecord, Quota, Role, TenantRecord};
 use fabric::rpc::Refusal;
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use fabric::token::JoinToken;
 use raft_store::codes;
 use raft_store::command::{Command, NodePatch, Outcome, VolumeCommand};
@@ -17,12 +17,12 @@ use smartnode_api::failure::Failure;
 use smartnode_member::admission;
 use tokio::time::Instant;
 
-use super::default_network::is_bare;
-use super::flows::LAST_VOTER_HINT;
+use super::default_network::has_only_default_network;
+use super::operations::LAST_VOTER_HINT;
 use super::{NodeBackend, views};
 
 /// Pause between two attempts to remove a node that is still a voter.
-const SEAT_LOOK: Duration = Duration::from_millis(100);
+const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Peers named in a join command.
 const JOIN_PEERS_MAX: usize = 3;
 
@@ -42,9 +42,9 @@ impl NodeBackend {
         });
         let supplements = self.cluster.gossip.supplements();
         let mut others: Vec<_> = voters.iter().filter(|node| active.contains_key(node)).collect();
-        others.sort_by_key(|node| supplements.host(**node).is_some_and(|host| host.hidden.is_some()));
+        others.sort_by_key(|node| supplements.host(**node).is_some_and(|host| host.nat.is_some()));
         let others = others.into_iter().map(|node| active[node]);
-        let all = std::iter::once(self.cluster.advertise.now()).chain(others);
+        let all = std::iter::once(self.cluster.advertise.current()).chain(others);
         all.take(JOIN_PEERS_MAX).map(|address| address.to_string()).collect()
     }
 
@@ -56,7 +56,7 @@ impl NodeBackend {
         loop {
             match self.write(write, command.clone()).await {
                 Err(failure) if failure.refusal.code == codes::VOTES && Instant::now() < deadline => {
-                    tokio::time::sleep(SEAT_LOOK).await;
+                    tokio::time::sleep(REMOVE_RETRY_DELAY).await;
                 }
                 Err(mut failure) if failure.refusal.code == codes::LAST_VOTER => {
                     failure.refusal.hint = Some(LAST_VOTER_HINT.to_owned());
@@ -70,10 +70,10 @@ impl NodeBackend {
 
 #[async_trait]
 impl ClusterBackend for NodeBackend {
-    async fn create_token(&self, write: &Write, new: NewToken) -> Result<MadeToken> {
+    async fn create_token(&self, write: &Write, new: NewToken) -> Result<IssuedJoinToken> {
         let entropy = &*self.context.seams.entropy;
         let ca = self.newest_ca()?;
-        let token = JoinToken { id: TokenId(draw(entropy)), secret: draw(entropy), ca };
+        let token = JoinToken { id: TokenId(random_bytes(entropy)), secret: random_bytes(entropy), ca };
         let command = Command::CreateToken {
             id: token.id,
             secret_hash: token.secret_hash(),
@@ -86,7 +86,7 @@ impl ClusterBackend for NodeBackend {
         let recorded = self.cluster.ledger.read(|state| state.tokens.get(&token.id).map(token_view));
         // The answer to a repeated request names the ledger entry of the first one, which made the token.
         if recorded.is_none() && applied.outcome != (Outcome::Done { revision: applied.index }) {
-            return Err(told_before().into());
+            return Err(token_already_issued().into());
         }
         let view = recorded.unwrap_or(TokenView {
             id: token.id,
@@ -97,11 +97,11 @@ impl ClusterBackend for NodeBackend {
         });
         // A CA rotation may have started before the write.
         let token = JoinToken { ca: self.newest_ca()?, ..token };
-        Ok(MadeToken { view, token: token.to_string(), peers: self.join_peers() })
+        Ok(IssuedJoinToken { view, token: token.to_string(), peers: self.join_peers() })
     }
 
     async fn list_tokens(&self, read: &Read, query: &Query) -> Result<Page<TokenView>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let now_ms = self.cluster.ledger.now_ms();
         let live: Vec<TokenView> = self
             .cluster
@@ -115,17 +115,17 @@ impl ClusterBackend for NodeBackend {
     }
 
     async fn list_nodes(&self, read: &Read, query: &Query) -> Result<Page<NodeView>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let mut records: Vec<_> = self.cluster.ledger.read(|state| state.nodes.values().cloned().collect());
         records.sort_by(|a, b| a.name.cmp(&b.name));
-        let labelled = records.into_iter().filter(|record| query.takes(&record.labels));
+        let labelled = records.into_iter().filter(|record| query.matches_labels(&record.labels));
         let ledger = self.cluster.ledger.status();
         let view = |record: NodeRecord| (record.name.to_string(), views::node(&self.cluster, &ledger, record));
         Ok(self.page(query, labelled.map(view)))
     }
 
     async fn node(&self, read: &Read, node: &str) -> Result<One<NodeView>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         Ok(self.one(views::node(&self.cluster, &self.cluster.ledger.status(), views::find_node(&self.cluster, node)?)))
     }
 
@@ -152,12 +152,15 @@ impl ClusterBackend for NodeBackend {
         parent: Option<Name>,
         quota: Quota,
     ) -> Result<TenantRecord> {
-        let (of, below) = (name.clone(), parent.clone());
+        let (tenant, parent_name) = (name.clone(), parent.clone());
         let command = match quota.later.volume_bytes {
-            None => Command::CreateTenant { name: of, parent: below, quota },
-            Some(volume_bytes) => {
-                Command::Volume(Box::new(VolumeCommand::LimitTenant { name: of, parent: below, quota, volume_bytes }))
-            }
+            None => Command::CreateTenant { name: tenant, parent: parent_name, quota },
+            Some(volume_bytes) => Command::Volume(Box::new(VolumeCommand::LimitTenant {
+                name: tenant,
+                parent: parent_name,
+                quota,
+                volume_bytes,
+            })),
         };
         let outcome = self.write(write, command).await?;
         let found = self.cluster.ledger.read(|state| state.tenants.get(&name).cloned());
@@ -166,25 +169,25 @@ impl ClusterBackend for NodeBackend {
     }
 
     async fn list_tenants(&self, read: &Read, query: &Query) -> Result<Page<TenantRecord>> {
-        self.fresh(read).await?;
-        let seen: Vec<TenantRecord> = self.cluster.ledger.read(|state| {
-            let is_seen = |tenant: &&TenantRecord| match &read.caller.rights {
+        self.prepare_read(read).await?;
+        let visible: Vec<TenantRecord> = self.cluster.ledger.read(|state| {
+            let is_visible = |tenant: &&TenantRecord| match &read.caller.rights {
                 Rights::Tenant(root) => state.is_within(&tenant.name, root),
                 _ => true,
             };
-            state.tenants.values().filter(is_seen).cloned().collect()
+            state.tenants.values().filter(is_visible).cloned().collect()
         });
-        Ok(self.page(query, seen.into_iter().map(|tenant| (tenant.name.to_string(), tenant))))
+        Ok(self.page(query, visible.into_iter().map(|tenant| (tenant.name.to_string(), tenant))))
     }
 
     async fn tenant(&self, read: &Read, name: &Name) -> Result<One<TenantRecord>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let found = self.cluster.ledger.read(|state| state.tenants.get(name).cloned());
         found.map(|tenant| self.one(tenant)).ok_or_else(|| Failure::not_found("tenant", name))
     }
 
     async fn delete_tenant(&self, write: &Write, name: &Name) -> Result<()> {
-        if self.cluster.ledger.read(|state| is_bare(state, name)) {
+        if self.cluster.ledger.read(|state| has_only_default_network(state, name)) {
             let network = DEFAULT_NETWORK.parse().expect("it is a name");
             let command = Command::DeleteNetwork { tenant: name.clone(), name: network, expected_revision: None };
             let write = Write { idempotency: None, ..write.clone() };
@@ -200,7 +203,7 @@ impl ClusterBackend for NodeBackend {
 
 /// The refusal of a repeated request for a token. The secret was drawn for the first answer and is stored nowhere, so a
 /// repeated request can neither get it again nor get another one.
-pub(super) fn told_before() -> Refusal {
+pub(super) fn token_already_issued() -> Refusal {
     Refusal::new(codes::EXISTS, "this request has made its token before, and only that answer had the secret")
         .hint("make another with a new key, and revoke the one that nobody has: smartnode token list")
 }
@@ -216,6 +219,6 @@ fn token_view(token: &TokenRecord) -> TokenView {
 }
 
 /// The refusal of a request that only root on this node may make.
-pub(super) fn only_here(what: &str) -> Refusal {
-    Refusal::new("denied", format!("{what} is for the root of this node"))
+pub(super) fn local_root_only(action: &str) -> Refusal {
+    Refusal::new("denied", format!("{action} is for the root of this node"))
 }

@@ -14,10 +14,10 @@ use super::NodeBackend;
 
 /// Private subnets. Those that other programs seldom choose by themselves come first.
 fn candidates() -> impl Iterator<Item = Subnet> {
-    let of = |a, b, c, prefix| Subnet::new(IpAddr::V4(Ipv4Addr::new(a, b, c, 0)), prefix).ok();
-    let first = (72..=87).chain(0..=255).filter_map(move |b| of(10, b, 0, 16));
-    let second = (16..=31).filter_map(move |b| of(172, b, 0, 16));
-    first.chain(second).chain((0..=255).filter_map(move |c| of(192, 168, c, 24)))
+    let subnet = |a, b, c, prefix| Subnet::new(IpAddr::V4(Ipv4Addr::new(a, b, c, 0)), prefix).ok();
+    let first = (72..=87).chain(0..=255).filter_map(move |b| subnet(10, b, 0, 16));
+    let second = (16..=31).filter_map(move |b| subnet(172, b, 0, 16));
+    first.chain(second).chain((0..=255).filter_map(move |c| subnet(192, 168, c, 24)))
 }
 
 fn candidates_v6() -> impl Iterator<Item = Subnet> {
@@ -25,16 +25,16 @@ fn candidates_v6() -> impl Iterator<Item = Subnet> {
 }
 
 /// The first private subnet that overlaps with none of those `taken`, and in which no host has an address.
-fn free(
-    mut among: impl Iterator<Item = Subnet>,
+fn first_free(
+    mut subnets: impl Iterator<Item = Subnet>,
     taken: &[Subnet],
     is_host: impl Fn(&Subnet) -> bool,
 ) -> Option<Subnet> {
-    among.find(|subnet| !taken.iter().any(|other| other.overlaps(subnet)) && !is_host(subnet))
+    subnets.find(|subnet| !taken.iter().any(|other| other.overlaps(subnet)) && !is_host(subnet))
 }
 
 /// Whether a tenant has nothing but its `default` network, which is made without being asked for.
-pub(super) fn is_bare(state: &State, tenant: &Name) -> bool {
+pub(super) fn has_only_default_network(state: &State, tenant: &Name) -> bool {
     let mut networks = state.networks_of(tenant);
     networks.next().is_some_and(|network| network.name.as_str() == DEFAULT_NETWORK)
         && networks.next().is_none()
@@ -53,15 +53,15 @@ impl NodeBackend {
         spec: &MachineSpec,
     ) -> Result<MachineSpec> {
         let mut spec = spec.clone();
-        let Some(at) = spec.networks.iter().position(|place| place.network.as_str() == DEFAULT_NETWORK) else {
+        let Some(index) = spec.networks.iter().position(|it| it.network.as_str() == DEFAULT_NETWORK) else {
             return Ok(spec);
         };
-        let name = spec.networks[at].network.clone();
+        let name = spec.networks[index].network.clone();
         if self.cluster.ledger.read(|state| state.network_by_name(tenant, &name).is_some()) {
             return Ok(spec);
         }
         if write.dry_run {
-            spec.networks.remove(at);
+            spec.networks.remove(index);
             return Ok(spec);
         }
         let network =
@@ -84,9 +84,9 @@ impl NodeBackend {
             let revision = self.attach_network(write, tenant, new, interface).await?;
             return Ok((Outcome::Done { revision }, new.subnets.clone()));
         }
-        let (names_none, mut refused) = (new.subnets.is_empty(), Vec::new());
+        let (is_auto, mut refused) = (new.subnets.is_empty(), Vec::new());
         loop {
-            let subnets = match names_none {
+            let subnets = match is_auto {
                 true => self.free_subnets(tenant, new, &refused)?,
                 false => new.subnets.clone(),
             };
@@ -104,8 +104,8 @@ impl NodeBackend {
             });
             match self.write(&Write { idempotency, ..write.clone() }, command).await {
                 // The ledger knows of another network, or of a node's address, that this node does not know yet.
-                Err(failure) if names_none && failure.refusal.code == codes::OVERLAP => refused.extend(subnets),
-                made => return made.map(|outcome| (outcome, subnets)),
+                Err(failure) if is_auto && failure.refusal.code == codes::OVERLAP => refused.extend(subnets),
+                result => return result.map(|outcome| (outcome, subnets)),
             }
         }
     }
@@ -116,13 +116,13 @@ impl NodeBackend {
         taken.extend(refused);
         self.cluster.ledger.read(|state| taken.extend(state.networks_of(tenant).flat_map(|network| &network.subnets)));
         let nodes = self.cluster.node_addresses(&*self.hosting.host);
-        let addresses = || nodes.known.iter().chain(nodes.told.values().flatten());
+        let addresses = || nodes.trusted.iter().chain(nodes.gossiped.values().flatten());
         let is_host = |subnet: &Subnet| addresses().any(|address| subnet.contains(*address));
-        let v6 = new.ipv6.then(|| free(candidates_v6(), &taken, is_host));
-        std::iter::once(free(candidates(), &taken, is_host)).chain(v6).collect::<Option<_>>().ok_or_else(|| {
+        let v6 = new.ipv6.then(|| first_free(candidates_v6(), &taken, is_host));
+        std::iter::once(first_free(candidates(), &taken, is_host)).chain(v6).collect::<Option<_>>().ok_or_else(|| {
             let network = &new.name;
-            let words = "this host and the tenant's networks use all private subnets";
-            Failure::new(codes::OVERLAP, format!("{words}, so the network {network} cannot be made"))
+            let reason = "this host and the tenant's networks use all private subnets";
+            Failure::new(codes::OVERLAP, format!("{reason}, so the network {network} cannot be made"))
                 .hint(format!("smartnode network create {network} --subnet SUBNET, or --network none for no network"))
         })
     }
@@ -133,12 +133,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subnet_is_free_that_neither_hosts_nor_networks_use() {
+    fn free_subnet_avoids_hosts_and_networks() {
         let subnet = |text: &str| text.parse::<Subnet>().unwrap();
         let host: IpAddr = "10.73.5.1".parse().unwrap();
         let found = |taken: &[&str]| {
             let taken: Vec<Subnet> = taken.iter().map(|text| subnet(text)).collect();
-            free(candidates(), &taken, |subnet| subnet.contains(host)).map(|subnet| subnet.to_string())
+            first_free(candidates(), &taken, |subnet| subnet.contains(host)).map(|subnet| subnet.to_string())
         };
         assert_eq!(found(&[]).as_deref(), Some("10.72.0.0/16"));
         assert_eq!(found(&["10.72.9.0/24"]).as_deref(), Some("10.74.0.0/16"), "the host is in the one between");

@@ -8,21 +8,21 @@ use async_trait::async_trait;
 use fabric::codes;
 use fabric::ids::Digest;
 use fabric::model::Name;
-use raft_store::command::{Deployed, DeploymentKey};
+use raft_store::command::{DeploymentKey, DeploymentKind};
 use raft_store::state::{DeploymentRecord, is_deployment_name};
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
-use smartnode_api::limits::ORDER_PATIENCE;
+use smartnode_api::limits::DEPLOY_TIMEOUT;
 use smartnode_api::types::{App, AppChange, Project, ProjectChange, ProjectService, ProjectVersion};
-use smartnode_deploy::project::{self, Version, Wishes};
-use smartnode_deploy::{Accepted, Job, app, unpack};
+use smartnode_deploy::project::{self, ProjectSpec, Version};
+use smartnode_deploy::{DeployJob, PreparedDeployment, app, unpack};
 
 use super::NodeBackend;
-use super::orders::{is_overtaken, view};
-use super::site::NodeSite;
+use super::deploy_context::NodeDeployContext;
+use super::executor::{should_replan, view};
 
 /// How often a request is planned anew.
-const TRIES: u32 = 4;
+const ATTEMPTS_MAX: u32 = 4;
 
 /// A change of either kind.
 enum Change {
@@ -31,53 +31,52 @@ enum Change {
 }
 
 fn project_key(tenant: &Name, name: &str) -> Result<DeploymentKey> {
-    if !is_deployment_name(Deployed::Project, name) {
+    if !is_deployment_name(DeploymentKind::Project, name) {
         return Err(Failure::invalid(
             "project",
             name,
             "up to 255 of a-z, 0-9, - and _, beginning with a letter or digit",
         ));
     }
-    Ok(DeploymentKey { tenant: tenant.clone(), kind: Deployed::Project, name: name.to_owned() })
+    Ok(DeploymentKey { tenant: tenant.clone(), kind: DeploymentKind::Project, name: name.to_owned() })
 }
 
 /// A project; none if it has neither services nor versions, and nothing is under way.
-fn shown(name: &str, services: Vec<ProjectService>, record: Option<&DeploymentRecord>) -> Option<Project> {
+fn project_view(name: &str, services: Vec<ProjectService>, record: Option<&DeploymentRecord>) -> Option<Project> {
     let versions = record.iter().flat_map(|record| &record.versions).map(|version| ProjectVersion {
         number: version.number,
-        made_by: version.made_by.clone(),
-        created_ms: version.made_ms,
-        worked: version.has_worked,
+        made_by: version.created_by.clone(),
+        created_ms: version.created_ms,
+        worked: version.succeeded,
     });
     let project = Project {
         name: name.to_owned(),
         services,
         versions: versions.collect(),
-        operation: record.and_then(|record| Some(view(record, record.orders.last()?).into())),
+        operation: record.and_then(|record| Some(view(record, record.requests.last()?).into())),
         compose: None,
         revision: record.map_or(0, |record| record.revision),
     };
-    let is_there = !project.services.is_empty() || !project.versions.is_empty();
-    (is_there || record.is_some_and(|record| record.running().is_some())).then_some(project)
+    let exists = !project.services.is_empty() || !project.versions.is_empty();
+    (exists || record.is_some_and(|record| record.running().is_some())).then_some(project)
 }
 
 async fn accept(
-    job: &Job<'_>,
+    job: &DeployJob<'_>,
     name: &str,
-    known: Option<&DeploymentRecord>,
+    existing: Option<&DeploymentRecord>,
     change: &Change,
-    is_dry: bool,
-) -> Result<Accepted> {
+    dry_run: bool,
+) -> Result<PreparedDeployment> {
     match change {
         Change::Project(change) => {
-            let versions = known.iter().flat_map(|known| &known.versions);
-            let versions =
-                versions.map(|it| Version { number: it.number, wishes: &it.wishes, has_worked: it.has_worked });
-            project::accept(job, name, &versions.collect::<Vec<_>>(), change.clone(), is_dry).await
+            let versions = existing.iter().flat_map(|existing| &existing.versions);
+            let versions = versions.map(|it| Version { number: it.number, spec: &it.spec, succeeded: it.succeeded });
+            project::accept(job, name, &versions.collect::<Vec<_>>(), change.clone(), dry_run).await
         }
         Change::App(change) => {
-            let last = known.and_then(DeploymentRecord::running).map_or(0, |order| order.version);
-            app::accept(job, name, u32::try_from(last).unwrap_or(0), change.clone(), is_dry).await
+            let last = existing.and_then(DeploymentRecord::running).map_or(0, |request| request.version);
+            app::accept(job, name, u32::try_from(last).unwrap_or(0), change.clone(), dry_run).await
         }
     }
 }
@@ -87,9 +86,9 @@ impl NodeBackend {
         self.cluster.ledger.read(|state| state.deployments.get(key).cloned())
     }
 
-    async fn reader(&self, read: &Read, tenant: &Name) -> Result<NodeSite<'static>> {
-        self.fresh(read).await?;
-        Ok(NodeSite::new(self.clone(), &read.caller, tenant, None))
+    async fn deploy_context(&self, read: &Read, tenant: &Name) -> Result<NodeDeployContext<'static>> {
+        self.prepare_read(read).await?;
+        Ok(NodeDeployContext::new(self.clone(), &read.caller, tenant, None))
     }
 
     async fn change_deployment(
@@ -97,36 +96,38 @@ impl NodeBackend {
         write: &Write,
         key: DeploymentKey,
         change: Change,
-        patience: Duration,
-    ) -> Result<Deploying> {
+        timeout: Duration,
+    ) -> Result<DeployOutcome> {
         let mut tries = 1;
         loop {
             // A plan that missed an acknowledged write could undo it, or find nothing to do.
-            let site = self.reader(&Read { caller: write.caller.clone(), linearizable: true }, &key.tenant).await?;
+            let ctx =
+                self.deploy_context(&Read { caller: write.caller.clone(), linearizable: true }, &key.tenant).await?;
             self.check_tenant(&key.tenant)?;
-            if let Some(id) = self.order_id(write, &key)
-                && let Some(repeated) = self.order_view(id).await
+            if let Some(id) = self.deployment_operation_id(write, &key)
+                && let Some(repeated) = self.deployment_operation(id).await
             {
-                return Ok(Deploying::Begun(Box::new(repeated)));
+                return Ok(DeployOutcome::Started(Box::new(repeated)));
             }
-            let known = self.deployment(&key);
-            let revision = known.as_ref().map_or(0, |known| known.revision);
+            let existing = self.deployment(&key);
+            let revision = existing.as_ref().map_or(0, |existing| existing.revision);
             if let Some(planned) = write.if_revision.filter(|planned| *planned != revision) {
-                let words = format!(
+                let message = format!(
                     "{} {} has changed since that plan: revision {revision}, not {planned}",
-                    key.kind.word(),
+                    key.kind.as_str(),
                     key.name
                 );
-                return Err(Failure::new(codes::REVISION, words).hint("repeat the command"));
+                return Err(Failure::new(codes::REVISION, message).hint("repeat the command"));
             }
             let accepted =
-                accept(&Job { site: &site, patience }, &key.name, known.as_deref(), &change, write.dry_run).await?;
+                accept(&DeployJob { context: &ctx, timeout }, &key.name, existing.as_deref(), &change, write.dry_run)
+                    .await?;
             if write.dry_run {
-                return Ok(Deploying::Planned(smartnode_api::types::DeploymentPlan { revision, ..accepted.plan }));
+                return Ok(DeployOutcome::Planned(smartnode_api::types::DeploymentPlan { revision, ..accepted.plan }));
             }
-            match self.begin_order(write, (key.clone(), known.as_deref()), accepted, patience).await {
-                Err(failure) if tries < TRIES && is_overtaken(write, &failure) => tries += 1,
-                begun => return begun.map(|view| Deploying::Begun(Box::new(view))),
+            match self.start_deployment(write, (key.clone(), existing.as_deref()), accepted, timeout).await {
+                Err(failure) if tries < ATTEMPTS_MAX && should_replan(write, &failure) => tries += 1,
+                started => return started.map(|view| DeployOutcome::Started(Box::new(view))),
             }
         }
     }
@@ -135,31 +136,31 @@ impl NodeBackend {
 #[async_trait]
 impl DeploymentBackend for NodeBackend {
     async fn list_projects(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Project>> {
-        let site = self.reader(read, tenant).await?;
-        let mut all = project::services(&Job { site: &site, patience: ORDER_PATIENCE }, None).await?;
+        let ctx = self.deploy_context(read, tenant).await?;
+        let mut all = project::services(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, None).await?;
         let projects: BTreeMap<String, Project> = self.cluster.ledger.read(|state| {
-            let records = state.deployments_of(tenant).filter(|record| record.key.kind == Deployed::Project);
+            let records = state.deployments_of(tenant).filter(|record| record.key.kind == DeploymentKind::Project);
             let records: BTreeMap<&str, _> = records.map(|record| (record.key.name.as_str(), record)).collect();
             records.keys().for_each(|name| _ = all.entry((*name).to_owned()).or_default());
-            let named = |(name, services): (String, _)| {
-                shown(&name, services, records.get(name.as_str()).copied()).map(|project| (name, project))
+            let entry = |(name, services): (String, _)| {
+                project_view(&name, services, records.get(name.as_str()).copied()).map(|project| (name, project))
             };
-            all.into_iter().filter_map(named).collect()
+            all.into_iter().filter_map(entry).collect()
         });
         Ok(self.page(query, projects.into_iter()))
     }
 
     async fn project(&self, read: &Read, tenant: &Name, name: &str) -> Result<One<Project>> {
-        let (key, site) = (project_key(tenant, name)?, self.reader(read, tenant).await?);
-        let mut services = project::services(&Job { site: &site, patience: ORDER_PATIENCE }, Some(name)).await?;
+        let (key, ctx) = (project_key(tenant, name)?, self.deploy_context(read, tenant).await?);
+        let mut services = project::services(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, Some(name)).await?;
         let record = self.deployment(&key);
-        let project = shown(name, services.remove(name).unwrap_or_default(), record.as_deref());
+        let project = project_view(name, services.remove(name).unwrap_or_default(), record.as_deref());
         let mut project = project.ok_or_else(|| Failure::not_found("project", name))?;
         if let Some(record) = record {
-            let wishes = record.versions.last().map(|last| unpack::<Wishes>(&last.wishes)).transpose()?;
-            project.compose = wishes.map(|wishes| wishes.source.compose);
-            if let Some(order) = record.running() {
-                project.operation = self.order_view(order.id).await.map(Into::into);
+            let spec = record.versions.last().map(|last| unpack::<ProjectSpec>(&last.spec)).transpose()?;
+            project.compose = spec.map(|spec| spec.source.compose);
+            if let Some(request) = record.running() {
+                project.operation = self.deployment_operation(request.id).await.map(Into::into);
             }
         }
         Ok(self.one(project))
@@ -170,20 +171,22 @@ impl DeploymentBackend for NodeBackend {
         write: &Write,
         (tenant, name): (&Name, &str),
         change: ProjectChange,
-        patience: Duration,
-    ) -> Result<Deploying> {
-        self.change_deployment(write, project_key(tenant, name)?, Change::Project(change), patience).await
+        timeout: Duration,
+    ) -> Result<DeployOutcome> {
+        self.change_deployment(write, project_key(tenant, name)?, Change::Project(change), timeout).await
     }
 
     async fn list_apps(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<App>> {
-        let site = self.reader(read, tenant).await?;
-        let apps = app::list(&Job { site: &site, patience: ORDER_PATIENCE }, |labels| query.takes(labels)).await?;
+        let ctx = self.deploy_context(read, tenant).await?;
+        let apps =
+            app::list(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, |labels| query.matches_labels(labels))
+                .await?;
         Ok(self.page(query, apps.into_iter().map(|app| (app.name.clone(), app))))
     }
 
     async fn app(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<App>> {
-        let site = self.reader(read, tenant).await?;
-        Ok(self.one(app::inspect(&Job { site: &site, patience: ORDER_PATIENCE }, name.as_str()).await?))
+        let ctx = self.deploy_context(read, tenant).await?;
+        Ok(self.one(app::inspect(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, name.as_str()).await?))
     }
 
     async fn change_app(
@@ -191,21 +194,21 @@ impl DeploymentBackend for NodeBackend {
         write: &Write,
         (tenant, name): (&Name, &Name),
         change: AppChange,
-        patience: Duration,
-    ) -> Result<Deploying> {
-        let key = DeploymentKey { tenant: tenant.clone(), kind: Deployed::App, name: name.to_string() };
-        self.change_deployment(write, key, Change::App(change), patience).await
+        timeout: Duration,
+    ) -> Result<DeployOutcome> {
+        let key = DeploymentKey { tenant: tenant.clone(), kind: DeploymentKind::App, name: name.to_string() };
+        self.change_deployment(write, key, Change::App(change), timeout).await
     }
 
     async fn missing_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> Result<Vec<Digest>> {
-        self.lacking(tenant, chunks).await
+        self.chunks_missing_locally(tenant, chunks).await
     }
 
     async fn put_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
-        self.keep_chunk(tenant, content).await
+        self.replicate_chunk(tenant, content).await
     }
 
     fn joined_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> Archive {
-        self.joined(tenant, chunks)
+        self.concat_chunks(tenant, chunks)
     }
 }

@@ -16,21 +16,21 @@ use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::Disk;
 use smartnode_machines::cleanup::driver::QUARANTINE;
-use smartnode_machines::disks::{self, DELETE, DISKS, DeleteAskV1, DisksV1};
-use smartnode_machines::operations::{Begun, Request};
+use smartnode_machines::disks::{self, DELETE, DISKS, DeleteRequestV1, DisksV1};
+use smartnode_machines::operations::{BeginOutcome, IdempotentRequest};
 use smartnode_member::liveness::liveness;
-use smartnode_runtime::KeptDisk;
+use smartnode_runtime::QuarantinedDisk;
 
 use super::NodeBackend;
 use super::orphans::Orphan;
 
 /// Time-out for the nodes' answers to a request for all disks.
-const DEADLINE: Duration = Duration::from_secs(1);
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A quarantined disk, and the node that has it.
 struct DiskOnNode {
     node: NodeId,
-    kept: KeptDisk,
+    disk: QuarantinedDisk,
 }
 
 impl NodeBackend {
@@ -38,115 +38,116 @@ impl NodeBackend {
     async fn find_disks(&self, caller: &Caller) -> (Vec<DiskOnNode>, Vec<Name>) {
         let nodes: Vec<(NodeId, Name)> =
             self.cluster.ledger.read(|state| state.nodes.values().map(|node| (node.id, node.name.clone())).collect());
-        let asked = nodes.into_iter().map(|(node, name)| async move { (node, name, self.ask_for_disks(node).await) });
-        let (mut found, mut silent) = (Vec::new(), Vec::new());
-        for (node, name, answer) in join_all(asked).await {
-            match answer {
-                Some(disks) => found.extend(disks.into_iter().map(|kept| DiskOnNode { node, kept })),
-                None => silent.push(name),
+        let calls = nodes.into_iter().map(|(node, name)| async move { (node, name, self.query_disks(node).await) });
+        let (mut found, mut unreachable) = (Vec::new(), Vec::new());
+        for (node, name, response) in join_all(calls).await {
+            match response {
+                Some(disks) => found.extend(disks.into_iter().map(|disk| DiskOnNode { node, disk })),
+                None => unreachable.push(name),
             }
         }
         // A tenant that was created after the disk was quarantined has only the name in common with the disk's own tenant.
-        let was_there = |tenant: &Name, at_ms: u64| {
-            self.cluster.ledger.read(|state| state.tenants.get(tenant).is_some_and(|known| known.created_ms <= at_ms))
+        let existed_at = |tenant: &Name, at_ms: u64| {
+            self.cluster.ledger.read(|state| state.tenants.get(tenant).is_some_and(|it| it.created_ms <= at_ms))
         };
-        found.retain(|found| match (&caller.rights, self.tenant_of(&found.kept)) {
+        found.retain(|found| match (&caller.rights, self.tenant_of(&found.disk)) {
             (Rights::Operator, _) => true,
             (Rights::Tenant(root), Some(tenant)) => {
-                self.is_below(&tenant, root) && was_there(&tenant, found.kept.since_ms)
+                self.is_below(&tenant, root) && existed_at(&tenant, found.disk.since_ms)
             }
             _ => false,
         });
         if caller.rights != Rights::Operator {
-            let orphans = found.iter().filter_map(|DiskOnNode { node, kept }| {
-                let exists = self.cluster.ledger.read(|state| state.machines.get(&kept.machine).is_some());
-                Some(Orphan { node: *node, id: kept.id.clone(), tenant: self.tenant_of(kept).filter(|_| !exists)? })
+            let orphans = found.iter().filter_map(|DiskOnNode { node, disk }| {
+                let exists = self.cluster.ledger.read(|state| state.machines.get(&disk.machine).is_some());
+                Some(Orphan { node: *node, id: disk.id.clone(), tenant: self.tenant_of(disk).filter(|_| !exists)? })
             });
             let orphans = orphans.collect();
             let foreign = self.foreign_orphans(orphans).await;
-            found.retain(|found| !foreign.contains(&found.kept.id));
+            found.retain(|found| !foreign.contains(&found.disk.id));
         }
-        (found, silent)
+        (found, unreachable)
     }
 
-    async fn ask_for_disks(&self, node: NodeId) -> Option<Vec<KeptDisk>> {
+    async fn query_disks(&self, node: NodeId) -> Option<Vec<QuarantinedDisk>> {
         if node == self.cluster.me {
-            return self.hosting.runtime.kept_disks().await.ok();
+            return self.hosting.runtime.quarantined_disks().await.ok();
         }
         // A dead node would only delay the answer until the deadline.
         if liveness(&self.cluster, node).0 == Liveness::Down {
             return None;
         }
-        let answer = self.cluster.transport.call(node, DISKS, Vec::new(), DEADLINE).await.ok()?;
-        Some(wire::decode::<DisksV1>(&answer).ok()?.disks)
+        let response = self.cluster.transport.call(node, DISKS, Vec::new(), RPC_TIMEOUT).await.ok()?;
+        Some(wire::decode::<DisksV1>(&response).ok()?.disks)
     }
 
     /// The tenant of a disk by its launch record or, if that is damaged, by the ledger.
-    fn tenant_of(&self, kept: &KeptDisk) -> Option<Name> {
-        let launched = kept.launch.as_ref().map(|(tenant, ..)| tenant.clone());
-        launched.or_else(|| self.cluster.ledger.read(|state| Some(state.machines.get(&kept.machine)?.tenant.clone())))
+    fn tenant_of(&self, disk: &QuarantinedDisk) -> Option<Name> {
+        let launched = disk.launch.as_ref().map(|(tenant, ..)| tenant.clone());
+        launched.or_else(|| self.cluster.ledger.read(|state| Some(state.machines.get(&disk.machine)?.tenant.clone())))
     }
 
-    fn show_disk(&self, DiskOnNode { node, kept }: &DiskOnNode) -> Disk {
-        let known = self.cluster.ledger.read(|state| Some(state.machines.get(&kept.machine)?.name.clone()));
-        let exists = known.is_some();
-        let name = known.or_else(|| kept.launch.as_ref().map(|(_, name, _)| name.clone()));
+    fn show_disk(&self, DiskOnNode { node, disk }: &DiskOnNode) -> Disk {
+        let current_name = self.cluster.ledger.read(|state| Some(state.machines.get(&disk.machine)?.name.clone()));
+        let exists = current_name.is_some();
+        let name = current_name.or_else(|| disk.launch.as_ref().map(|(_, name, _)| name.clone()));
         Disk {
-            id: kept.id.clone(),
-            machine: name.map_or_else(|| kept.machine.to_string(), |name| name.to_string()),
-            machine_id: kept.machine.to_string(),
+            id: disk.id.clone(),
+            machine: name.map_or_else(|| disk.machine.to_string(), |name| name.to_string()),
+            machine_id: disk.machine.to_string(),
             exists,
-            tenant: self.tenant_of(kept).map(|tenant| tenant.to_string()),
-            image: kept.launch.as_ref().map(|(.., image)| image.to_string()),
+            tenant: self.tenant_of(disk).map(|tenant| tenant.to_string()),
+            image: disk.launch.as_ref().map(|(.., image)| image.to_string()),
             node: self.cluster.node_name(*node),
-            size_bytes: kept.bytes,
-            since_ms: self.cluster.ledger.time_of(kept.since_ms),
-            until_ms: self.cluster.ledger.time_of(kept.since_ms) + QUARANTINE.as_millis() as u64,
+            size_bytes: disk.bytes,
+            since_ms: self.cluster.ledger.time_of(disk.since_ms),
+            until_ms: self.cluster.ledger.time_of(disk.since_ms) + QUARANTINE.as_millis() as u64,
         }
     }
 
     async fn find_disk(&self, caller: &Caller, id: &str) -> Result<DiskOnNode> {
-        let (found, silent) = self.find_disks(caller).await;
-        if let Some(found) = found.into_iter().find(|found| found.kept.id == id) {
+        let (found, unreachable) = self.find_disks(caller).await;
+        if let Some(found) = found.into_iter().find(|found| found.disk.id == id) {
             return Ok(found);
         }
-        let silent: Vec<&str> = silent.iter().map(Name::as_str).collect();
-        Err(Failure::not_found("disk", id).hint(match silent.is_empty() {
+        let unreachable: Vec<&str> = unreachable.iter().map(Name::as_str).collect();
+        Err(Failure::not_found("disk", id).hint(match unreachable.is_empty() {
             true => "smartnode disk list".to_owned(),
-            false => format!("it may be on {}, from where no answer came: smartnode disk list", silent.join(", ")),
+            false => format!("it may be on {}, from where no answer came: smartnode disk list", unreachable.join(", ")),
         }))
     }
 
     /// The machine that is to get a disk: the one that had it, or another one of the same tenant.
-    fn heir(&self, kept: &KeptDisk, to: Option<&Name>) -> Result<MachineRecord> {
-        let tenant = self.tenant_of(kept);
+    fn restore_target(&self, disk: &QuarantinedDisk, to: Option<&Name>) -> Result<MachineRecord> {
+        let tenant = self.tenant_of(disk);
         let found = self.cluster.ledger.read(|state| match to {
-            None => state.machines.get(&kept.machine).cloned(),
+            None => state.machines.get(&disk.machine).cloned(),
             Some(name) => state.machine_by_name(tenant.as_ref()?, name).cloned(),
         });
-        match (found, to, &kept.launch) {
+        match (found, to, &disk.launch) {
             (Some(record), ..) if record.desired == Desired::Deleted => {
                 Err(Failure::new(codes::DELETED, format!("machine {} is being deleted", record.name)))
             }
             (Some(record), ..) if record.spec.options.disk().is_some() => {
-                let words = format!("the disk of machine {} is a volume, and stays in its place", record.name);
-                Err(Failure::new(codes::IN_USE, words).hint("name a machine that was made without --copies: --to NAME"))
+                let message = format!("the disk of machine {} is a volume, and stays in its place", record.name);
+                Err(Failure::new(codes::IN_USE, message)
+                    .hint("name a machine that was made without --copies: --to NAME"))
             }
             (Some(record), ..) => Ok(record),
             (None, Some(name), _) => Err(Failure::not_found("machine", name)),
             (None, None, Some((tenant, name, image))) => {
-                let restore = format!("smartnode disk restore {} --to {name}", kept.id);
-                let again = self.cluster.ledger.read(|state| state.machine_by_name(tenant, name).is_some());
+                let restore = format!("smartnode disk restore {} --to {name}", disk.id);
+                let is_recreated = self.cluster.ledger.read(|state| state.machine_by_name(tenant, name).is_some());
                 Err(Failure::new(codes::NOT_FOUND, format!("the machine {name} that had this disk is deleted")).hint(
-                    match again {
+                    match is_recreated {
                         true => format!("to give it to the present machine {name}: {restore}"),
                         false => format!("create {name} again from the image {image}, then: {restore}"),
                     },
                 ))
             }
             (None, None, None) => {
-                let words = "the machine that had this disk is deleted, and its launch record is damaged";
-                Err(Failure::new(codes::NOT_FOUND, words).hint("copy the files from quarantine/ on its node"))
+                let message = "the machine that had this disk is deleted, and its launch record is damaged";
+                Err(Failure::new(codes::NOT_FOUND, message).hint("copy the files from quarantine/ on its node"))
             }
         }
     }
@@ -155,35 +156,35 @@ impl NodeBackend {
 #[async_trait]
 impl DiskBackend for NodeBackend {
     async fn list_disks(&self, read: &Read, query: &Query, tenant: Option<&Name>) -> Result<Page<Disk>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let (found, unreachable) = self.find_disks(&read.caller).await;
         let of_tenant = |disk: &Disk| tenant.is_none_or(|tenant| disk.tenant.as_deref() == Some(tenant.as_str()));
-        let shown = found.iter().map(|found| self.show_disk(found)).filter(of_tenant);
-        let sorted: BTreeMap<String, Disk> = shown.map(|disk| (disk.key(), disk)).collect();
+        let disks = found.iter().map(|found| self.show_disk(found)).filter(of_tenant);
+        let sorted: BTreeMap<String, Disk> = disks.map(|disk| (disk.key(), disk)).collect();
         Ok(Page { unreachable, ..self.page(query, sorted.into_iter()) })
     }
 
     async fn restore_disk(&self, write: &Write, id: &str, to: Option<&Name>) -> Result<OperationView> {
-        let words = [id, to.map_or("", Name::as_str)];
-        let request = write.idempotency.map(|key| Request::new(&write.caller.subject, key, &words));
+        let args = [id, to.map_or("", Name::as_str)];
+        let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &args));
         // After a restore the disk is no longer in quarantine, so a repeated request gets the operation of the first one.
-        let before = self.context.operations.repeated(request)?;
-        if let Some(view) = before.filter(|view| view.state != OperationState::Failed) {
+        let previous = self.context.operations.repeated(request)?;
+        if let Some(view) = previous.filter(|view| view.state != OperationState::Failed) {
             return Ok(view);
         }
-        let DiskOnNode { node, kept } = self.find_disk(&write.caller, id).await?;
-        self.turn_to_write(&write.caller).await?;
-        let (record, actor) = (self.heir(&kept, to)?, self.actor(&write.caller)?);
+        let DiskOnNode { node, disk } = self.find_disk(&write.caller, id).await?;
+        self.throttle_write(&write.caller).await?;
+        let (record, actor) = (self.restore_target(&disk, to)?, self.actor(&write.caller)?);
         let (context, tenant, name) = (self.context.clone(), record.tenant.clone(), record.name.clone());
-        self.begin((write, request), ("restore", Some(&tenant), name.as_str()), move |progress| async move {
-            let restored = disks::restore(&context, actor, &record, (node, kept.id), &progress).await;
-            progress.ended(restored);
+        self.spawn_operation((write, request), ("restore", Some(&tenant), name.as_str()), move |progress| async move {
+            let restored = disks::restore(&context, actor, &record, (node, disk.id), &progress).await;
+            progress.finish(restored);
         })
     }
 
     async fn delete_disk(&self, write: &Write, id: &str) -> Result<()> {
         let request = write.idempotency.filter(|_| !write.dry_run);
-        let request = request.map(|key| Request::new(&write.caller.subject, key, &["delete", id]));
+        let request = request.map(|key| IdempotentRequest::new(&write.caller.subject, key, &["delete", id]));
         if self.context.operations.repeated(request)?.is_some() {
             return Ok(());
         }
@@ -191,18 +192,18 @@ impl DiskBackend for NodeBackend {
         if write.dry_run {
             return Ok(());
         }
-        let tenant = self.tenant_of(&found.kept);
-        let DiskOnNode { node, kept } = found;
+        let tenant = self.tenant_of(&found.disk);
+        let DiskOnNode { node, disk } = found;
         if node == self.cluster.me {
-            self.hosting.runtime.delete_disk(&kept.id).await?;
+            self.hosting.runtime.delete_disk(&disk.id).await?;
         } else {
-            let question = wire::encode(&DeleteAskV1 { disk: kept.id });
-            self.cluster.call(node, DELETE, question, CALL_TIMEOUT).await?;
+            let body = wire::encode(&DeleteRequestV1 { disk: disk.id });
+            self.cluster.call(node, DELETE, body, CALL_TIMEOUT).await?;
         }
         // A repeated request would not find the disk, so the deletion is registered as an operation. If there is no
         // room for that, the disk is deleted nonetheless.
         if request.is_some()
-            && let Ok(Begun::New(progress)) = self.context.operations.begin_once(request, "delete", tenant, id)
+            && let Ok(BeginOutcome::New(progress)) = self.context.operations.begin_once(request, "delete", tenant, id)
         {
             progress.done();
         }
@@ -213,6 +214,6 @@ impl DiskBackend for NodeBackend {
         let record = self.record(tenant, name)?;
         let command = Command::UseDisk { machine: record.id, own: false, expected_revision: write.if_revision };
         let outcome = self.write(write, command).await?;
-        Ok(self.written(&outcome, record).await)
+        Ok(self.written_view(&outcome, record).await)
     }
 }

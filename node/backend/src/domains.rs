@@ -6,42 +6,42 @@ use fabric::codes;
 use fabric::ids::Digest;
 use fabric::model::Name;
 use fabric::rpc::Refusal;
-use fabric::seams::draw;
-use raft_store::command::{Command, Proof, WallAsk};
+use fabric::seams::random_bytes;
+use raft_store::command::{Command, OwnershipProof, TenantPolicyCommand};
 use raft_store::state::DomainRecord;
 use smartnode_api::backend::{Result, Rights, Write};
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{DomainProof, OwnedDomain};
 use smartnode_member::cluster::pause;
-use smartnode_storage::registry::page;
+use smartnode_storage::registry::fetch_page;
 use tokio::time::timeout;
 
 use super::NodeBackend;
 
 /// The name of the TXT record, before the domain.
-const RECORD: &str = "_smartnode";
+const TXT_PREFIX: &str = "_smartnode";
 /// The path of the page.
-const PAGE: &str = "/.well-known/smartnode";
+const PAGE_PATH: &str = "/.well-known/smartnode";
 /// Most bytes of the page, and how long it may take.
 const PAGE_BYTES_MAX: usize = 4_096;
-const PAGE_PATIENCE: Duration = Duration::from_secs(10);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The leader looks for all proofs this often.
-const AGAIN: Duration = Duration::from_secs(6 * 3600);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
 pub(super) fn view(record: &DomainRecord) -> OwnedDomain {
     let proof = match record.proof {
-        Proof::Granted => DomainProof::Granted,
-        Proof::Dns => DomainProof::Dns,
-        Proof::Http => DomainProof::Http,
+        OwnershipProof::Granted => DomainProof::Granted,
+        OwnershipProof::Dns => DomainProof::Dns,
+        OwnershipProof::Http => DomainProof::Http,
     };
     OwnedDomain { name: record.host.clone(), proof, created_ms: record.created_ms, lapsed_ms: record.lapsed_ms }
 }
 
 /// What a look for a proof has found.
 #[derive(PartialEq, Eq)]
-enum Found {
-    Proof(Proof),
-    Nothing,
+enum ProofLookup {
+    Proof(OwnershipProof),
+    Missing,
     /// No resolver has answered.
     Unknown,
 }
@@ -49,33 +49,34 @@ enum Found {
 impl NodeBackend {
     /// The text that proves a domain for one tenant of this cluster. It is no secret: it counts by where it stands.
     fn proof_text(&self, tenant: &Name, host: &str) -> String {
-        let (cluster, made) =
+        let (cluster, created_ms) =
             self.cluster.ledger.read(|it| (it.settings.cluster_id, it.tenants.get(tenant).map(|it| it.created_ms)));
-        let digest = Digest::of(format!("{cluster} {tenant} {} {host}", made.unwrap_or(0)).as_bytes());
+        let digest = Digest::of(format!("{cluster} {tenant} {} {host}", created_ms.unwrap_or(0)).as_bytes());
         format!("smartnode-{}", &digest.to_string()[..32])
     }
 
-    async fn look_for_proof(&self, tenant: &Name, host: &str) -> Found {
-        let (wanted, id) = (self.proof_text(tenant, host), u16::from_le_bytes(draw(&*self.context.seams.entropy)));
-        let texts = netvirt::names::texts::texts(&format!("{RECORD}.{host}"), id).await;
-        if texts.iter().flatten().any(|text| text.trim() == wanted) {
-            return Found::Proof(Proof::Dns);
+    async fn find_proof(&self, tenant: &Name, host: &str) -> ProofLookup {
+        let (expected, id) =
+            (self.proof_text(tenant, host), u16::from_le_bytes(random_bytes(&*self.context.seams.entropy)));
+        let records = netvirt::dns::txt::lookup_txt(&format!("{TXT_PREFIX}.{host}"), id).await;
+        if records.iter().flatten().any(|text| text.trim() == expected) {
+            return ProofLookup::Proof(OwnershipProof::Dns);
         }
-        let (address, reach) = (format!("http://{host}{PAGE}"), self.reach_of_tenant(tenant));
-        let page = timeout(PAGE_PATIENCE, page(&address, &reach, PAGE_BYTES_MAX)).await.ok().flatten();
+        let (address, reach) = (format!("http://{host}{PAGE_PATH}"), self.tenant_egress(tenant));
+        let page = timeout(PAGE_TIMEOUT, fetch_page(&address, &reach, PAGE_BYTES_MAX)).await.ok().flatten();
         // A page that has more, such as one that repeats what it was asked, proves nothing.
-        match page.is_some_and(|page| page.trim_start_matches('\u{feff}').trim() == wanted) {
-            true => Found::Proof(Proof::Http),
-            false if texts.is_some() => Found::Nothing,
-            false => Found::Unknown,
+        match page.is_some_and(|page| page.trim_start_matches('\u{feff}').trim() == expected) {
+            true => ProofLookup::Proof(OwnershipProof::Http),
+            false if records.is_some() => ProofLookup::Missing,
+            false => ProofLookup::Unknown,
         }
     }
 
     /// Whether a domain that was proven has lost its proof. One that leads to a node by now needs no page any more.
-    async fn has_lapsed(&self, domain: &DomainRecord, found: &Found) -> bool {
+    async fn has_lapsed(&self, domain: &DomainRecord, found: &ProofLookup) -> bool {
         match (domain.proof, found) {
-            (Proof::Dns, Found::Nothing | Found::Proof(Proof::Http)) => true,
-            (Proof::Http, Found::Nothing) => {
+            (OwnershipProof::Dns, ProofLookup::Missing | ProofLookup::Proof(OwnershipProof::Http)) => true,
+            (OwnershipProof::Http, ProofLookup::Missing) => {
                 let (found, nodes) =
                     (tokio::net::lookup_host((domain.host.as_str(), 0)).await, self.addresses_of_nodes());
                 !found.into_iter().flatten().any(|address| nodes.contains(&address.ip()))
@@ -85,38 +86,39 @@ impl NodeBackend {
     }
 
     /// See [`smartnode_api::backend::WallBackend::own_domain`].
-    pub(super) async fn prove(&self, write: &Write, tenant: &Name, host: &str) -> Result<OwnedDomain> {
-        let ask = |ask| self.write(write, Command::Wall(Box::new(ask)));
-        let known =
+    pub(super) async fn verify_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<OwnedDomain> {
+        let submit = |submit| self.write(write, Command::Wall(Box::new(submit)));
+        let existing =
             || self.cluster.ledger.read(|state| state.domains.get(host).filter(|it| it.tenant == *tenant).cloned());
         let found = match write.caller.rights {
-            Rights::Operator => Found::Proof(Proof::Granted),
+            Rights::Operator => ProofLookup::Proof(OwnershipProof::Granted),
             _ => {
-                self.cluster.ledger.read(|state| state.check_claim(tenant, host, Proof::Dns))?;
-                self.look_for_proof(tenant, host).await
+                self.cluster.ledger.read(|state| state.check_claim(tenant, host, OwnershipProof::Dns))?;
+                self.find_proof(tenant, host).await
             }
         };
         let (tenant, host) = (tenant.clone(), host.to_owned());
-        match (known(), found) {
-            (Some(known), found)
-                if self.has_lapsed(&known, &found).await && !matches!(found, Found::Proof(Proof::Granted)) =>
+        match (existing(), found) {
+            (Some(existing), found)
+                if self.has_lapsed(&existing, &found).await
+                    && !matches!(found, ProofLookup::Proof(OwnershipProof::Granted)) =>
             {
-                ask(WallAsk::Lapse { tenant: tenant.clone(), host: host.clone() }).await?;
+                submit(TenantPolicyCommand::ProofLost { tenant: tenant.clone(), host: host.clone() }).await?;
             }
-            (_, Found::Proof(proof)) => {
-                ask(WallAsk::Claim { tenant: tenant.clone(), host: host.clone(), proof }).await?;
-                let asked = DomainRecord { host, tenant, proof, created_ms: self.cluster.now_ms(), lapsed_ms: None };
-                return Ok(view(&known().unwrap_or(asked)));
+            (_, ProofLookup::Proof(proof)) => {
+                submit(TenantPolicyCommand::Claim { tenant: tenant.clone(), host: host.clone(), proof }).await?;
+                let claimed = DomainRecord { host, tenant, proof, created_ms: self.cluster.now_ms(), lapsed_ms: None };
+                return Ok(view(&existing().unwrap_or(claimed)));
             }
-            (Some(known), _) if known.lapsed_ms.is_none() => return Ok(view(&known)),
+            (Some(existing), _) if existing.lapsed_ms.is_none() => return Ok(view(&existing)),
             _ => {}
         }
         let text = self.proof_text(&tenant, &host);
         let refusal =
             Refusal::new(codes::UNPROVEN, format!("nothing shows that {host} is the tenant's")).field("domain", &text);
         Err(Failure::from(refusal).hint(format!(
-            "add the TXT record {RECORD}.{host} with the text {text} (it also proves all names below), or serve that text at \
-             http://{host}{PAGE} (for this name alone). Then repeat this"
+            "add the TXT record {TXT_PREFIX}.{host} with the text {text} (it also proves all names below), or serve that text at \
+             http://{host}{PAGE_PATH} (for this name alone). Then repeat this"
         )))
     }
 }
@@ -124,20 +126,24 @@ impl NodeBackend {
 /// Looks for the proofs of all domains from time to time, while this node leads. Returns when the node stops.
 pub async fn watch(backend: NodeBackend) {
     let cluster = &backend.cluster;
-    while pause(cluster, AGAIN).await {
+    while pause(cluster, RECHECK_INTERVAL).await {
         let is_leader = cluster.ledger.status().leader == Some(cluster.me);
         let domains = cluster.ledger.read(|state| state.domains.clone());
-        for domain in domains.values().filter(|domain| is_leader && domain.proof != Proof::Granted) {
-            let look = cluster.shutdown.run_until_cancelled(backend.look_for_proof(&domain.tenant, &domain.host));
-            let (Some(found), tenant, host) = (look.await, domain.tenant.clone(), domain.host.clone()) else { return };
-            let is_there = cluster.ledger.read(|state| state.domains.get(&host) == Some(domain));
-            let ask = match (backend.has_lapsed(domain, &found).await, domain.lapsed_ms, found) {
-                (true, None, _) => WallAsk::Lapse { tenant, host },
-                (false, Some(_), Found::Proof(proof)) if is_there => WallAsk::Claim { tenant, host, proof },
+        for domain in domains.values().filter(|domain| is_leader && domain.proof != OwnershipProof::Granted) {
+            let lookup = cluster.shutdown.run_until_cancelled(backend.find_proof(&domain.tenant, &domain.host));
+            let (Some(found), tenant, host) = (lookup.await, domain.tenant.clone(), domain.host.clone()) else {
+                return;
+            };
+            let is_unchanged = cluster.ledger.read(|state| state.domains.get(&host) == Some(domain));
+            let command = match (backend.has_lapsed(domain, &found).await, domain.lapsed_ms, found) {
+                (true, None, _) => TenantPolicyCommand::ProofLost { tenant, host },
+                (false, Some(_), ProofLookup::Proof(proof)) if is_unchanged => {
+                    TenantPolicyCommand::Claim { tenant, host, proof }
+                }
                 _ => continue,
             };
             // The next look finds the same.
-            let _ = cluster.submit(Command::Wall(Box::new(ask))).await;
+            let _ = cluster.submit(Command::Wall(Box::new(command))).await;
         }
     }
 }

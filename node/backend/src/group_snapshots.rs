@@ -2,7 +2,7 @@
 
 use fabric::ids::VolumeId;
 use fabric::model::{Name, VolumeRecord};
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use raft_store::codes;
 use raft_store::command::{GroupAction, GroupCommand, VolumeCommand};
 use smartnode_api::backend::{Result, Write};
@@ -17,16 +17,18 @@ pub(super) fn group_command(tenant: &Name, name: &Name, action: GroupAction) -> 
 
 impl NodeBackend {
     /// The command that snapshots the group of volume `of`. `first` is the snapshot of that volume.
-    pub(super) async fn snapshot_group(&self, first: &VolumeRecord, of: &Name) -> Result<VolumeCommand> {
+    pub(super) async fn snapshot_group(&self, first: &VolumeRecord, source: &Name) -> Result<VolumeCommand> {
         // A stale replica could miss a member.
         self.cluster.ledger.linearizable().await?;
-        let mut sources = vec![(of.clone(), first.id)];
+        let mut sources = vec![(source.clone(), first.id)];
         self.cluster.ledger.read(|state| {
-            let group = state.volume_by_name(&first.tenant, of).map(|volume| backup::group_of(state, volume));
+            let group = state.volume_by_name(&first.tenant, source).map(|volume| backup::group_of(state, volume));
             let others = group.into_iter().flatten().skip(1);
-            sources.extend(others.map(|other| (other.name.clone(), VolumeId(draw(&*self.context.seams.entropy)))));
+            sources
+                .extend(others.map(|other| (other.name.clone(), VolumeId(random_bytes(&*self.context.seams.entropy)))));
         });
-        let action = GroupAction::Snapshot { sources, copies: first.copies_wanted, every_ms: first.every_ms };
+        let action =
+            GroupAction::Snapshot { sources, copies: first.copies_wanted, sync_interval_ms: first.interval_ms };
         Ok(group_command(&first.tenant, &first.name, action))
     }
 

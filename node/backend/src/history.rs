@@ -11,12 +11,12 @@ use fabric::{records, wire};
 use futures_util::future::join_all;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api::backend::{HistoryBackend, HistoryOf, Liveness, Read, Result};
+use smartnode_api::backend::{HistoryBackend, HistoryScope, Liveness, Read, Result};
 use smartnode_api::failure::Failure;
 use smartnode_api::types::History;
-use smartnode_machines::history::{Figures, Reading, STEP_MS, Span, Subject, add};
-use smartnode_member::asks;
+use smartnode_machines::history::{Reading, STEP_MS, Span, Subject, UsageValues, add};
 use smartnode_member::liveness::liveness;
+use smartnode_member::rpc;
 use smartnode_member::starting::{Starting, started};
 use smartnode_runtime::Meters;
 use tokio::sync::watch;
@@ -26,11 +26,11 @@ use super::NodeBackend;
 /// Asks a node for its part of a history.
 pub const HISTORY: Kind = 377;
 /// How long a client waits for nodes.
-const DEADLINE: Duration = Duration::from_secs(1);
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The question of [`HISTORY`]. It is about the last of tenant, service and machine that it names, or about all machines.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
-pub struct HistoryAskV1 {
+pub struct HistoryRequestV1 {
     tenant: Option<Name>,
     service: Option<Name>,
     machine: Option<MachineId>,
@@ -40,9 +40,9 @@ pub struct HistoryAskV1 {
 
 /// Its answer: the known points by their numbers.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct HistoryAnswerV1(Vec<(u64, [u64; 5])>);
+pub struct HistoryResponseV1(Vec<(u64, [u64; 5])>);
 
-records!(HistoryAskV1 = (574, 1), HistoryAnswerV1 = (575, 1));
+records!(HistoryRequestV1 = (574, 1), HistoryResponseV1 = (575, 1));
 
 /// The tenant and the service of a machine. Workers know a machine's service only by its label.
 fn groups(state: &State, machine: MachineId) -> Vec<Subject> {
@@ -54,18 +54,18 @@ fn groups(state: &State, machine: MachineId) -> Vec<Subject> {
 
 /// Takes a sample whenever a step of the wall clock ends, so that those of all nodes are about the same time. Its meters also go
 /// to `read`. Never returns.
-pub async fn sample(backend: NodeBackend, read: watch::Sender<BTreeMap<MachineId, Meters>>) {
+pub async fn sample(backend: NodeBackend, latest: watch::Sender<BTreeMap<MachineId, Meters>>) {
     let NodeBackend { cluster, hosting, traffic, .. } = &backend;
     loop {
         tokio::time::sleep(Duration::from_millis(STEP_MS - cluster.now_ms() % STEP_MS)).await;
-        let ended = ((cluster.now_ms() + STEP_MS / 2) / STEP_MS).saturating_sub(1);
+        let step = ((cluster.now_ms() + STEP_MS / 2) / STEP_MS).saturating_sub(1);
         let reading = Reading {
             meters: hosting.runtime.meters().await.into_iter().collect(),
-            steady_ms: cluster.started.elapsed().as_millis() as u64,
-            requests: traffic.door.told.of_door(cluster.me),
+            monotonic_ms: cluster.started.elapsed().as_millis() as u64,
+            requests: traffic.ingress.rates.of_node(cluster.me),
         };
-        read.send_replace(reading.meters.clone());
-        cluster.ledger.read(|state| hosting.history.note(ended, reading, |machine| groups(state, machine)));
+        latest.send_replace(reading.meters.clone());
+        cluster.ledger.read(|state| hosting.history.record(step, reading, |machine| groups(state, machine)));
     }
 }
 
@@ -76,70 +76,71 @@ pub fn register(router: &mut Router, starting: &Starting<NodeBackend>) {
 }
 
 async fn serve(starting: Starting<NodeBackend>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {
-    asks::operator(peer)?;
-    Ok(wire::encode(&HistoryAnswerV1(started(&starting)?.own_points(asks::read(&body)?))))
+    rpc::require_voter(peer)?;
+    Ok(wire::encode(&HistoryResponseV1(started(&starting)?.local_points(rpc::read(&body)?))))
 }
 
 /// The question about something, and since when its tenant exists: an earlier one of its name may have been somebody else's.
-fn question(state: &State, of: &HistoryOf) -> Result<(HistoryAskV1, u64)> {
-    let about = |tenant: &Name| HistoryAskV1 { tenant: Some(tenant.clone()), ..HistoryAskV1::default() };
-    match of {
-        HistoryOf::Cluster | HistoryOf::Node(_) => Ok((HistoryAskV1::default(), 0)),
-        HistoryOf::Tenant(tenant) => {
+fn build_request(state: &State, scope: &HistoryScope) -> Result<(HistoryRequestV1, u64)> {
+    let for_tenant = |tenant: &Name| HistoryRequestV1 { tenant: Some(tenant.clone()), ..HistoryRequestV1::default() };
+    match scope {
+        HistoryScope::Cluster | HistoryScope::Node(_) => Ok((HistoryRequestV1::default(), 0)),
+        HistoryScope::Tenant(tenant) => {
             let record = state.tenants.get(tenant).ok_or_else(|| Failure::not_found("tenant", tenant))?;
-            Ok((about(tenant), state.time_of(record.created_ms)))
+            Ok((for_tenant(tenant), state.time_of(record.created_ms)))
         }
-        HistoryOf::Service(tenant, name) => {
+        HistoryScope::Service(tenant, name) => {
             state.services.get(&(tenant.clone(), name.clone())).ok_or_else(|| Failure::not_found("service", name))?;
-            let (_, made_ms) = question(state, &HistoryOf::Tenant(tenant.clone()))?;
-            Ok((HistoryAskV1 { service: Some(name.clone()), ..about(tenant) }, made_ms))
+            let (_, created_ms) = build_request(state, &HistoryScope::Tenant(tenant.clone()))?;
+            Ok((HistoryRequestV1 { service: Some(name.clone()), ..for_tenant(tenant) }, created_ms))
         }
-        HistoryOf::Machine(tenant, name) => {
+        HistoryScope::Machine(tenant, name) => {
             let record = state.machine_by_name(tenant, name).ok_or_else(|| Failure::not_found("machine", name))?;
-            Ok((HistoryAskV1 { machine: Some(record.id), ..about(tenant) }, 0))
+            Ok((HistoryRequestV1 { machine: Some(record.id), ..for_tenant(tenant) }, 0))
         }
     }
 }
 
 impl NodeBackend {
-    fn own_points(&self, ask: HistoryAskV1) -> Vec<(u64, Figures)> {
-        let subject = match (ask.tenant, ask.service, ask.machine) {
+    fn local_points(&self, request: HistoryRequestV1) -> Vec<(u64, UsageValues)> {
+        let subject = match (request.tenant, request.service, request.machine) {
             (_, _, Some(machine)) => Subject::Machine(machine),
             (Some(tenant), Some(service), _) => Subject::Service(tenant, service),
             (Some(tenant), ..) => Subject::Tenant(tenant),
             _ => Subject::All,
         };
-        self.hosting.history.read(&subject, Span { tier: ask.tier, samples: ask.samples })
+        self.hosting.history.read(&subject, Span { tier: request.tier, samples: request.samples })
     }
 
-    async fn points_of(&self, node: NodeId, ask: &HistoryAskV1) -> Option<Vec<(u64, Figures)>> {
+    async fn points_of(&self, node: NodeId, request: &HistoryRequestV1) -> Option<Vec<(u64, UsageValues)>> {
         if node == self.cluster.me {
-            return Some(self.own_points(ask.clone()));
+            return Some(self.local_points(request.clone()));
         }
         if liveness(&self.cluster, node).0 == Liveness::Down {
             return None;
         }
-        let answer = self.cluster.call(node, HISTORY, wire::encode(ask), DEADLINE).await.ok()?;
-        asks::read(&answer).ok().map(|HistoryAnswerV1(points)| points)
+        let response = self.cluster.call(node, HISTORY, wire::encode(request), RPC_TIMEOUT).await.ok()?;
+        rpc::read(&response).ok().map(|HistoryResponseV1(points)| points)
     }
 }
 
 #[async_trait]
 impl HistoryBackend for NodeBackend {
-    async fn history(&self, read: &Read, of: &HistoryOf, from_ms: u64) -> Result<History> {
-        self.fresh(read).await?;
-        let (ask, made_ms) = self.cluster.ledger.read(|state| question(state, of))?;
+    async fn history(&self, read: &Read, scope: &HistoryScope, from_ms: u64) -> Result<History> {
+        self.prepare_read(read).await?;
+        let (request, created_ms) = self.cluster.ledger.read(|state| build_request(state, scope))?;
         let span = Span::until(from_ms, self.cluster.now_ms());
-        let ask = HistoryAskV1 { tier: span.tier, samples: span.samples, ..ask };
-        let nodes: Vec<NodeId> = match of {
-            HistoryOf::Node(node) => vec![*node],
+        let request = HistoryRequestV1 { tier: span.tier, samples: span.samples, ..request };
+        let nodes: Vec<NodeId> = match scope {
+            HistoryScope::Node(node) => vec![*node],
             _ => self.cluster.ledger.read(|state| state.nodes.keys().copied().collect()),
         };
-        let answers = join_all(nodes.iter().map(|node| self.points_of(*node, &ask))).await;
-        let (mut sums, mut unreachable) = (BTreeMap::<u64, Figures>::new(), Vec::new());
-        let is_wanted =
-            |(point, _): &(u64, Figures)| span.points().contains(point) && *point >= made_ms.div_ceil(span.step_ms());
-        for (node, points) in nodes.into_iter().zip(answers) {
+        let responses = join_all(nodes.iter().map(|node| self.points_of(*node, &request))).await;
+        let (mut sums, mut unreachable) = (BTreeMap::<u64, UsageValues>::new(), Vec::new());
+        let is_wanted = |(point, _): &(u64, UsageValues)| {
+            span.points().contains(point) && *point >= created_ms.div_ceil(span.step_ms())
+        };
+        for (node, points) in nodes.into_iter().zip(responses) {
             match points {
                 Some(points) => {
                     points.into_iter().filter(is_wanted).for_each(|(at, it)| add(sums.entry(at).or_default(), it));

@@ -22,30 +22,31 @@ use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{self, InspectedImage, PullImage, RegistryLogin, SourceLayer};
 use smartnode_machines::images;
-use smartnode_machines::operations::{Progress, Request};
+use smartnode_machines::operations::{IdempotentRequest, Progress};
 use smartnode_storage::images::service::{
-    Credentials, ImageDetails, Import, Platform, Progress as Taken, Pull, Reach, Reference, Tell,
+    Credentials, ImageDetails, ImportOptions, Platform, Progress as Taken, ProgressFn, PullRequest, Reference,
+    RegistryPolicy,
 };
 use tokio::sync::watch;
 
 use super::{NodeBackend, views};
 
 /// Pause between two reports of a pull's progress.
-const TOLD: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Nodes that fetch an image at the same time.
-const PREFETCH_AT_ONCE: usize = 16;
+const PREFETCH_CONCURRENCY: usize = 16;
 /// Nodes whose failure an operation names.
 const NAMED_FAILURES_MAX: usize = 8;
 
 /// The result of work that goes on after its request was answered.
-type Refused<T> = std::result::Result<T, Refusal>;
+type TaskResult<T> = std::result::Result<T, Refusal>;
 
 /// A pull, with the tenant and the name that the image is for.
 struct PullJob {
     actor: Actor,
     tenant: Name,
     name: Name,
-    pull: Pull,
+    pull: PullRequest,
 }
 
 pub(super) fn reference(text: &str) -> Result<Reference> {
@@ -73,12 +74,13 @@ fn credentials(login: RegistryLogin) -> Credentials {
 
 /// Whether a token for single services may pull an image under a name: the one that follows from its reference, or one that it
 /// has already. Other services may use what has another name, or will.
-fn may_name(name: &Name, reference: &Reference, known: Option<&ImageRecord>) -> bool {
-    *name == reference.ledger_name() || known.is_some_and(|known| known.source.reference == reference.to_string())
+fn may_name(name: &Name, reference: &Reference, existing: Option<&ImageRecord>) -> bool {
+    *name == reference.ledger_name()
+        || existing.is_some_and(|existing| existing.source.reference == reference.to_string())
 }
 
 /// The progress of a pull, in words and in thousandths.
-fn how_far(Taken { bytes_done, bytes_total }: Taken) -> (String, u32) {
+fn pull_progress(Taken { bytes_done, bytes_total }: Taken) -> (String, u32) {
     let done = human::bytes(bytes_done);
     match bytes_done.saturating_mul(1000).checked_div(bytes_total) {
         Some(permille) => (format!("{done} of {}", human::bytes(bytes_total)), permille.min(1000) as u32),
@@ -87,7 +89,7 @@ fn how_far(Taken { bytes_done, bytes_total }: Taken) -> (String, u32) {
 }
 
 /// An image with its details, as the API shows it.
-fn inspected(view: ImageView, details: ImageDetails) -> InspectedImage {
+fn inspect_view(view: ImageView, details: ImageDetails) -> InspectedImage {
     let config = details.config;
     let variant = if config.variant.is_empty() { String::new() } else { format!("/{}", config.variant) };
     InspectedImage {
@@ -107,7 +109,7 @@ fn inspected(view: ImageView, details: ImageDetails) -> InspectedImage {
             labels: config.labels,
         },
         origin: details.origin.map(|origin| types::ImageOrigin {
-            named: origin.named,
+            named: origin.resolved_digest,
             manifest: origin.manifest,
             config: origin.config,
             layers: origin
@@ -115,7 +117,7 @@ fn inspected(view: ImageView, details: ImageDetails) -> InspectedImage {
                 .into_iter()
                 .map(|layer| SourceLayer { digest: layer.digest, size_bytes: layer.size })
                 .collect(),
-            left_out: origin.left_out,
+            left_out: origin.skipped,
         }),
     }
 }
@@ -156,16 +158,16 @@ impl NodeBackend {
     ///
     /// # Errors
     /// `denied` when that of the reference is not among them.
-    fn reach_of(&self, caller: &Caller, tenant: &Name, reference: &Reference) -> Result<Reach> {
-        let reach = if caller.rights == Rights::Operator { Reach::Any } else { self.reach_of_tenant(tenant) };
-        let judge = if reference.address().starts_with("http://") { reach.without_tls() } else { reach.clone() };
-        if judge.allows(&reference.host()) {
+    fn allowed_registries(&self, caller: &Caller, tenant: &Name, reference: &Reference) -> Result<RegistryPolicy> {
+        let reach = if caller.rights == Rights::Operator { RegistryPolicy::Any } else { self.tenant_egress(tenant) };
+        let effective = if reference.address().starts_with("http://") { reach.without_tls() } else { reach.clone() };
+        if effective.allows(&reference.host()) {
             return Ok(reach);
         }
-        let words = format!("the registry {} is not open to tenant {tenant}", reference.registry());
+        let message = format!("the registry {} is not open to tenant {tenant}", reference.registry());
         let hint =
             format!("name a public one with TLS, or ask an operator: smartnode tenant update {tenant} --reach SUBNET");
-        Err(Failure::denied(words).hint(hint))
+        Err(Failure::denied(message).hint(hint))
     }
 
     /// Images that a tenant has pulled or been given. Of others it gets nothing, though they are on the same nodes.
@@ -179,72 +181,76 @@ impl NodeBackend {
     /// Adds the nodes that have each image. Also returns the names of nodes that did not answer.
     async fn with_copies(&self, records: Vec<ImageRecord>) -> (Vec<ImageView>, Vec<Name>) {
         let digests: BTreeSet<Digest> = records.iter().map(|record| record.digest).collect();
-        let (copies, silent) = images::copies(&self.cluster, &self.hosting, &digests).await;
+        let (copies, unreachable) = images::copies(&self.cluster, &self.hosting, &digests).await;
         let views = records.into_iter().map(|record| {
             let nodes = copies.get(&record.digest).into_iter().flatten();
             let mut nodes: Vec<String> = nodes.map(|node| self.cluster.node_name(*node)).collect();
             nodes.sort();
             ImageView { record, nodes }
         });
-        let silent = silent.into_iter().filter_map(|node| self.cluster.node_name(node).parse().ok());
-        (views.collect(), silent.collect())
+        let unreachable = unreachable.into_iter().filter_map(|node| self.cluster.node_name(node).parse().ok());
+        (views.collect(), unreachable.collect())
     }
 
     /// Pulls an image, and reports the progress.
-    async fn pull_and_tell(self, wanted: PullJob, progress: Progress) {
-        let (far, mut news) = watch::channel(Taken { bytes_done: 0, bytes_total: 0 });
-        let tell: Tell = Arc::new(move |now| {
-            far.send_replace(now);
+    async fn pull_with_progress(self, job: PullJob, progress: Progress) {
+        let (sender, mut updates) = watch::channel(Taken { bytes_done: 0, bytes_total: 0 });
+        let report: ProgressFn = Arc::new(move |now| {
+            sender.send_replace(now);
         });
-        let telling = async {
-            while news.changed().await.is_ok() {
-                let (words, permille) = how_far(*news.borrow_and_update());
-                progress.phase(&words, permille);
-                tokio::time::sleep(TOLD).await;
+        let reporting = async {
+            while updates.changed().await.is_ok() {
+                let (message, permille) = pull_progress(*updates.borrow_and_update());
+                progress.phase(&message, permille);
+                tokio::time::sleep(PROGRESS_INTERVAL).await;
             }
             std::future::pending::<Infallible>().await
         };
         let pulled = tokio::select! {
             biased;
             () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the pull was cancelled")),
-            pulled = self.pull_and_name(wanted, tell) => pulled,
-            never = telling => match never {},
+            pulled = self.pull_and_register(job, report) => pulled,
+            never = reporting => match never {},
         };
-        progress.ended(pulled);
+        progress.finish(pulled);
     }
 
-    async fn pull_and_name(&self, PullJob { actor, tenant, name, pull }: PullJob, tell: Tell) -> Refused<()> {
+    async fn pull_and_register(
+        &self,
+        PullJob { actor, tenant, name, pull }: PullJob,
+        report: ProgressFn,
+    ) -> TaskResult<()> {
         let text = pull.reference.to_string();
-        let known = self.image_record(&tenant, &name).ok().filter(|known| known.source.reference == text);
-        if let Some(known) = known.as_ref().filter(|_| pull.platform.is_none())
-            && self.hosting.images.newest(pull.clone()).await? == known.source.named
+        let existing = self.image_record(&tenant, &name).ok().filter(|existing| existing.source.reference == text);
+        if let Some(existing) = existing.as_ref().filter(|_| pull.platform.is_none())
+            && self.hosting.images.resolve_digest(pull.clone()).await? == existing.source.named
         {
             return Ok(());
         }
-        let tenant_created_ms = self.made_ms(&tenant);
-        let mut details = self.hosting.images.pull(&tenant, pull, tell).await?;
-        if let Some(known) = known
-            && self.is_made_of_the_same(known.digest, &details).await
+        let tenant_created_ms = self.tenant_created_ms(&tenant);
+        let mut details = self.hosting.images.pull(&tenant, pull, report).await?;
+        if let Some(existing) = existing
+            && self.has_same_manifest(existing.digest, &details).await
         {
             // The registry has a new index, but the same manifest for this platform. The old digest stays, so that
             // machines have no reason to restart.
-            details.digest = known.digest;
+            details.digest = existing.digest;
         }
         // Another customer may have taken the tenant's name during a long download.
         self.cluster.ledger.linearizable().await?;
-        if tenant_created_ms != 0 && self.made_ms(&tenant) != tenant_created_ms {
+        if tenant_created_ms != 0 && self.tenant_created_ms(&tenant) != tenant_created_ms {
             return Err(Refusal::new("not-found", format!("tenant {tenant} was deleted during the pull")));
         }
-        let command = named(tenant, name, &details);
+        let command = register_command(tenant, name, &details);
         let applied = self.cluster.ledger.write(actor, None, command).await?;
-        self.cluster.caught_up(applied.index).await;
+        self.cluster.catch_up(applied.index).await;
         Ok(())
     }
 
-    async fn is_made_of_the_same(&self, known: Digest, fresh: &ImageDetails) -> bool {
+    async fn has_same_manifest(&self, existing: Digest, fresh: &ImageDetails) -> bool {
         let Some(fresh) = fresh.origin.as_ref().filter(|origin| !origin.manifest.is_empty()) else { return false };
-        let had = self.hosting.images.describe(known, self.cluster.holders(known)).await;
-        had.is_ok_and(|had| had.origin.is_some_and(|had| had.manifest == fresh.manifest))
+        let old = self.hosting.images.describe(existing, self.cluster.image_sources(existing)).await;
+        old.is_ok_and(|old| old.origin.is_some_and(|old| old.manifest == fresh.manifest))
     }
 
     /// The named nodes or, if none are named, all live nodes that run machines of the tenant and get its images without one.
@@ -254,42 +260,44 @@ impl NodeBackend {
         }
         let alive = self.cluster.membership.active();
         Ok(self.cluster.ledger.read(|state| {
-            let is_guarded = state.bounds_of(tenant).is_some_and(|bounds| bounds.is_guarded);
-            let able =
-                state.nodes.values().filter(|node| node.capacity.memory_bytes > 0 && state.is_for(node.id, tenant));
-            let able = able.filter(|node| !is_guarded || node.role == fabric::model::Role::Voter).map(|node| node.id);
-            able.filter(|node| *node == self.cluster.me || alive.contains_key(node)).collect()
+            let is_restricted = state.bounds_of(tenant).is_some_and(|bounds| bounds.is_restricted);
+            let eligible =
+                state.nodes.values().filter(|node| node.capacity.memory_bytes > 0 && state.is_in_pool(node.id, tenant));
+            let eligible =
+                eligible.filter(|node| !is_restricted || node.role == fabric::model::Role::Voter).map(|node| node.id);
+            eligible.filter(|node| *node == self.cluster.me || alive.contains_key(node)).collect()
         }))
     }
 
     /// Makes nodes fetch an image, some at a time, so that those that have it already can give it to the others.
-    async fn spread(&self, digest: Digest, nodes: Vec<NodeId>, progress: &Progress) -> Refused<()> {
-        let (all, mut done, mut failures) = (nodes.len(), 0, Vec::new());
+    async fn distribute_image(&self, digest: Digest, nodes: Vec<NodeId>, progress: &Progress) -> TaskResult<()> {
+        let (total, mut done, mut failures) = (nodes.len(), 0, Vec::new());
         let fetches = stream::iter(nodes)
             .map(|node| async move { (node, images::fetch(&self.cluster, &self.hosting, node, digest).await) });
-        let mut fetches = std::pin::pin!(fetches.buffer_unordered(PREFETCH_AT_ONCE));
+        let mut fetches = std::pin::pin!(fetches.buffer_unordered(PREFETCH_CONCURRENCY));
         while let Some((node, fetched)) = fetches.next().await {
             done += 1;
-            progress.phase(&format!("{done} of {}", human::count(all, "node")), (done * 1000 / all) as u32);
+            progress.phase(&format!("{done} of {}", human::count(total, "node")), (done * 1000 / total) as u32);
             failures.extend(fetched.err().map(|refusal| (self.cluster.node_name(node), refusal)));
         }
         let Some((_, first)) = failures.first() else { return Ok(()) };
-        let words =
+        let messages =
             failures.iter().take(NAMED_FAILURES_MAX).map(|(node, refusal)| format!("{node}: {}", refusal.message));
-        Err(Refusal { message: words.collect::<Vec<_>>().join("; "), ..first.clone() })
+        Err(Refusal { message: messages.collect::<Vec<_>>().join("; "), ..first.clone() })
     }
 }
 
 /// The command that names an image that was pulled or imported.
-fn named(tenant: Name, name: Name, details: &ImageDetails) -> Command {
+fn register_command(tenant: Name, name: Name, details: &ImageDetails) -> Command {
     let origin = details.origin.clone().unwrap_or_default();
     let (digest, size_bytes) = (details.digest, details.size_bytes);
-    let image = PulledImage { digest, size_bytes, reference: origin.reference, named: origin.named };
+    let image =
+        PulledImage { digest, size_bytes, reference: origin.reference, resolved_digest: origin.resolved_digest };
     Command::PutPulledImage { tenant, name, image: Box::new(image) }
 }
 
 /// The name of an image that was imported without one: the name that a pull would give it, or one made from its digest.
-fn name_of(details: &ImageDetails) -> Name {
+fn default_name(details: &ImageDetails) -> Name {
     let reference = details.origin.as_ref().and_then(|origin| origin.reference.parse::<Reference>().ok());
     reference.map_or_else(
         || format!("image-{}", details.digest.short()).parse().expect("letters, digits and a dash are a name"),
@@ -329,7 +337,7 @@ impl ImageBackend for NodeBackend {
         query: &Query,
         wanted: Option<&str>,
     ) -> Result<Page<ImageView>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         self.check_tenant(tenant)?;
         let full = wanted.map(reference).transpose()?.map(|reference| reference.to_string());
         let own: Vec<ImageRecord> = self.cluster.ledger.read(|state| {
@@ -346,62 +354,64 @@ impl ImageBackend for NodeBackend {
     }
 
     async fn image(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<InspectedImage>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let age = self.read_age();
         let record = self.image_record(tenant, name)?;
-        let details = self.hosting.images.describe(record.digest, self.cluster.holders(record.digest)).await?;
+        let details = self.hosting.images.describe(record.digest, self.cluster.image_sources(record.digest)).await?;
         let (mut views, unreachable) = self.with_copies(vec![record]).await;
         let view = views.pop().ok_or_else(|| Failure::not_found("image", name))?;
-        Ok(One { unreachable, staleness_ms: age.ms(), ..self.one(inspected(view, details)) })
+        Ok(One { unreachable, staleness_ms: age.ms(), ..self.one(inspect_view(view, details)) })
     }
 
-    async fn pull_image(&self, write: &Write, tenant: &Name, name: &Name, asked: PullImage) -> Result<OperationView> {
+    async fn pull_image(&self, write: &Write, tenant: &Name, name: &Name, params: PullImage) -> Result<OperationView> {
         self.check_tenant(tenant)?;
         self.check_formats()?;
-        let text = match asked.reference {
+        let text = match params.reference {
             Some(text) => text,
             None => self.image_record(tenant, name)?.source.reference,
         };
         if text.is_empty() {
-            let words = format!("image {name} is from no registry");
-            return Err(Refusal::new("invalid", words).field("reference", "").hint("name what to pull").into());
+            let detail = format!("image {name} is from no registry");
+            return Err(Refusal::new("invalid", detail).field("reference", "").hint("name what to pull").into());
         }
         let reference = reference(&text)?;
-        let reach = self.reach_of(&write.caller, tenant, &reference)?;
+        let reach = self.allowed_registries(&write.caller, tenant, &reference)?;
         if !write.caller.services.is_empty()
             && !may_name(name, &reference, self.image_record(tenant, name).ok().as_ref())
         {
-            let words =
+            let detail =
                 format!("{} is for single services, and may not choose the name of an image", write.caller.subject);
-            return Err(Failure::denied(words).hint(format!("pull it as {}", reference.ledger_name())));
+            return Err(Failure::denied(detail).hint(format!("pull it as {}", reference.ledger_name())));
         }
-        let platform = platform(asked.platform.as_deref())?;
+        let platform = platform(params.platform.as_deref())?;
         let actor = self.actor(&write.caller)?;
-        let words = ["pull", tenant.as_str(), name.as_str(), &text];
-        let request = write.idempotency.map(|key| Request::new(&write.caller.subject, key, &words));
+        let detail = ["pull", tenant.as_str(), name.as_str(), &text];
+        let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &detail));
         let subject = reference.familiar();
         let own = Some(self.images_used_by(tenant));
-        let pull = Pull { reference, credentials: credentials(asked.login), platform, reach, own };
-        self.turn_to_write(&write.caller).await?;
-        let wanted = PullJob { actor, tenant: tenant.clone(), name: name.clone(), pull };
+        let pull =
+            PullRequest { reference, credentials: credentials(params.login), platform, policy: reach, reusable: own };
+        self.throttle_write(&write.caller).await?;
+        let job = PullJob { actor, tenant: tenant.clone(), name: name.clone(), pull };
         let backend = self.clone();
-        self.begin((write, request), ("pull", Some(tenant), subject.as_str()), |progress| {
-            backend.pull_and_tell(wanted, progress)
+        self.spawn_operation((write, request), ("pull", Some(tenant), subject.as_str()), |progress| {
+            backend.pull_with_progress(job, progress)
         })
     }
 
     async fn check_image(&self, read: &Read, tenant: &Name, name: &Name, login: RegistryLogin) -> Result<types::Image> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let record = self.image_record(tenant, name)?;
         if record.source.named.is_empty() {
-            let words = format!("image {name} was not pulled from a registry");
-            return Err(Refusal::new("conflict", words).hint("smartnode image pull").into());
+            let message = format!("image {name} was not pulled from a registry");
+            return Err(Refusal::new("conflict", message).hint("smartnode image pull").into());
         }
         let reference = reference(&record.source.reference)?;
-        let reach = self.reach_of(&read.caller, tenant, &reference)?;
-        let pull = Pull { reference, credentials: credentials(login), platform: None, reach, own: None };
-        let moved = self.hosting.images.newest(pull).await? != record.source.named;
-        Ok(types::Image { update_available: Some(moved), ..record.into() })
+        let reach = self.allowed_registries(&read.caller, tenant, &reference)?;
+        let pull =
+            PullRequest { reference, credentials: credentials(login), platform: None, policy: reach, reusable: None };
+        let has_update = self.hosting.images.resolve_digest(pull).await? != record.source.named;
+        Ok(types::Image { update_available: Some(has_update), ..record.into() })
     }
 
     async fn prefetch_image(
@@ -413,13 +423,13 @@ impl ImageBackend for NodeBackend {
     ) -> Result<OperationView> {
         let (digest, nodes) = (self.image_record(tenant, name)?.digest, self.nodes_for_images(tenant, &nodes)?);
         let backend = self.clone();
-        self.begin((write, None), ("prefetch", Some(tenant), name.as_str()), move |progress| async move {
-            let spread = tokio::select! {
+        self.spawn_operation((write, None), ("prefetch", Some(tenant), name.as_str()), move |progress| async move {
+            let result = tokio::select! {
                 biased;
                 () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "nodes are asked no more")),
-                spread = backend.spread(digest, nodes, &progress) => spread,
+                result = backend.distribute_image(digest, nodes, &progress) => result,
             };
-            progress.ended(spread);
+            progress.finish(result);
         })
     }
 
@@ -427,16 +437,16 @@ impl ImageBackend for NodeBackend {
         &self,
         write: &Write,
         tenant: &Name,
-        asked: ImportImage,
+        params: ImportImage,
         archive: Archive,
     ) -> Result<ImageRecord> {
         self.check_tenant(tenant)?;
         self.check_formats()?;
-        let import = Import { name: asked.image, platform: platform(asked.platform.as_deref())? };
+        let import = ImportOptions { name: params.image, platform: platform(params.platform.as_deref())? };
         let details = self.hosting.images.import(tenant, archive, import, Arc::new(|_| ())).await?;
-        let name = asked.name.unwrap_or_else(|| name_of(&details));
+        let name = params.name.unwrap_or_else(|| default_name(&details));
         // After a dry run the image has no name, and garbage collection removes it.
-        let outcome = self.write(write, named(tenant.clone(), name.clone(), &details)).await?;
+        let outcome = self.write(write, register_command(tenant.clone(), name.clone(), &details)).await?;
         Ok(self.written_image(write, &outcome, (tenant, name), (details.digest, details.size_bytes)))
     }
 
@@ -446,7 +456,7 @@ impl ImageBackend for NodeBackend {
         tenant: &Name,
         name: &Name,
     ) -> Result<BoxStream<'static, io::Result<Bytes>>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let record = self.image_record(tenant, name)?;
         Ok(images::archive(&self.cluster, &self.hosting, record.digest).await?)
     }
@@ -466,7 +476,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_for_one_service_replaces_no_image_of_others() {
+    fn service_token_cannot_replace_other_images() {
         let reference: Reference = "registry.example.org/web:2".parse().unwrap();
         let image = |name: Name, reference: &str| {
             let source = ImageSource { reference: reference.into(), ..ImageSource::default() };
@@ -481,26 +491,26 @@ mod tests {
     }
 
     #[test]
-    fn a_pull_tells_how_far_it_is() {
-        let told = |bytes_done, bytes_total| how_far(Taken { bytes_done, bytes_total });
-        assert_eq!(told(0, 0), ("asking the registry".to_owned(), 0));
-        assert_eq!(told(12 << 20, 80 << 20), ("12 MiB of 80 MiB".to_owned(), 150));
+    fn pull_progress_shows_bytes_and_permille() {
+        let progress = |bytes_done, bytes_total| pull_progress(Taken { bytes_done, bytes_total });
+        assert_eq!(progress(0, 0), ("asking the registry".to_owned(), 0));
+        assert_eq!(progress(12 << 20, 80 << 20), ("12 MiB of 80 MiB".to_owned(), 150));
     }
 
     #[test]
-    fn an_image_without_a_name_gets_one() {
-        let of = |reference: &str| {
+    fn unnamed_image_gets_a_default_name() {
+        let name = |reference: &str| {
             let origin = Some(OriginV1 { reference: reference.into(), ..OriginV1::default() });
             let (digest, config) = (Digest::of(b"image"), ImageConfig::default());
-            name_of(&ImageDetails { digest, size_bytes: 1, entries: 1, config, origin }).to_string()
+            default_name(&ImageDetails { digest, size_bytes: 1, entries: 1, config, origin }).to_string()
         };
         let pulled: Reference = "nginx:1.27".parse().unwrap();
-        assert_eq!(of("docker.io/library/nginx:1.27"), pulled.ledger_name().to_string());
-        assert_eq!(of(""), format!("image-{}", Digest::of(b"image").short()));
+        assert_eq!(name("docker.io/library/nginx:1.27"), pulled.ledger_name().to_string());
+        assert_eq!(name(""), format!("image-{}", Digest::of(b"image").short()));
     }
 
     #[test]
-    fn what_a_client_sends_becomes_credentials() {
+    fn registry_login_converts_to_credentials() {
         let login = |user: Option<&str>, password: Option<&str>, token: Option<&str>| {
             credentials(RegistryLogin {
                 user: user.map(Into::into),
@@ -510,7 +520,7 @@ mod tests {
         };
         assert_eq!(login(None, None, None), Credentials::Anonymous);
         assert_eq!(login(None, None, Some("t")), Credentials::IdentityToken("t".into()));
-        let known = Credentials::Password { user: "me".into(), password: String::new() };
-        assert_eq!(login(Some("me"), None, None), known);
+        let expected = Credentials::Password { user: "me".into(), password: String::new() };
+        assert_eq!(login(Some("me"), None, None), expected);
     }
 }

@@ -11,47 +11,47 @@ mod ca;
 pub mod chunks;
 mod cluster;
 mod default_network;
+mod deletion_wait;
 pub mod denials;
+mod deploy_context;
 mod deployments;
 mod disks;
 pub mod domains;
-mod doors;
-mod flows;
+mod events;
+pub mod executor;
 mod group_snapshots;
 mod guest_image;
-pub mod guests;
-mod happenings;
 pub mod history;
 mod images;
-mod kept;
-mod later;
-mod leaving;
+mod ingress;
 pub mod local_token;
 mod logins;
 mod logs;
 mod machines;
 mod networks;
 mod node_admin;
-pub mod orders;
+mod operations;
 mod orphans;
 mod policies;
 mod protections;
 mod reach;
 mod recovery;
 mod repair;
+mod retained;
 mod retention;
 mod secrets;
+pub mod service_api;
 mod services;
 mod settings;
 pub mod sinks;
-mod site;
 mod snapshot_restore;
 mod status;
 mod streams;
+mod tenant_policy;
+mod upgrade_hint;
 pub mod usage;
 mod views;
 mod volumes;
-mod walls;
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -60,28 +60,30 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::ids::NodeId;
 use fabric::model::{AccessRole, Name, Role};
-use fabric::shares::Pace;
+use fabric::shares::RateLimiter;
 use futures_util::stream::BoxStream;
-use raft_store::command::{Actor, Command, Deploy, DeployAsk, DeploymentKey, Envelope, Outcome, Turn};
+use raft_store::command::{
+    Actor, Command, DeployAction, DeployCommand, DeploymentKey, Envelope, FencingToken, Outcome,
+};
 use raft_store::ledger::{Applied, LedgerError};
 use raft_store::state::{EntryContext, State};
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::Recovery;
-use smartnode_kv::ask::{AnswerV1, AskV1};
+use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 use smartnode_machines::context::Context;
 use smartnode_machines::hosting::Hosting;
-use smartnode_machines::operations::{Begun, Progress, Request};
+use smartnode_machines::operations::{BeginOutcome, IdempotentRequest, Progress};
 use smartnode_machines::usage::UsageMeter;
 use smartnode_member::cluster::Cluster;
-use smartnode_outward::Post;
+use smartnode_outward::SinkTransport;
 use smartnode_traffic::context as traffic;
 use tokio::sync::watch;
 
 /// A read on a node outside Raft fetches the ledger if the node's copy is older than this.
-const COPY_AGE: Duration = Duration::from_secs(1);
+const CACHE_AGE_MAX: Duration = Duration::from_secs(1);
 /// Time-out for fetching that copy.
-const COPY_PATIENCE: Duration = Duration::from_millis(500);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A tenant may make its writes of this long at once. Further ones wait, for as long at most.
 const WRITE_BURST: Duration = Duration::from_secs(20);
@@ -96,13 +98,13 @@ pub struct NodeBackend {
     changes: watch::Receiver<u64>,
     token: Arc<crate::local_token::CachedToken>,
     /// The order that all writes are for, and the turn of this node in it.
-    turn: Option<(DeploymentKey, Turn)>,
+    fence: Option<(DeploymentKey, FencingToken)>,
     /// The rate of writes by tenant.
-    writes: Arc<Pace<Name>>,
+    writes: Arc<RateLimiter<Name>>,
     /// The rate of requests with service tokens, by tenant.
-    service_requests: Arc<Pace<Name>>,
-    uploaded: Arc<chunks::Uploaded>,
-    post: Arc<dyn Post>,
+    service_requests: Arc<RateLimiter<Name>>,
+    uploaded: Arc<chunks::UploadUsage>,
+    sink_transport: Arc<dyn SinkTransport>,
     /// Apart from that of front doors, whose visitors must not keep people from the admin port.
     oidc: Arc<smartnode_outward::oidc::Oidc>,
     usage: Arc<Mutex<UsageMeter>>,
@@ -117,10 +119,11 @@ impl NodeBackend {
         context: Arc<Context>,
         traffic: Arc<traffic::Context>,
         changes: watch::Receiver<u64>,
-        post: Arc<dyn Post>,
+        sink_transport: Arc<dyn SinkTransport>,
     ) -> Self {
         let (cluster, hosting) = (context.cluster.clone(), context.hosting.clone());
-        let (writes, token, uploaded) = (Arc::new(Pace::new(WRITE_BURST, WRITE_BURST)), Arc::default(), Arc::default());
+        let (writes, token, uploaded) =
+            (Arc::new(RateLimiter::new(WRITE_BURST, WRITE_BURST)), Arc::default(), Arc::default());
         NodeBackend {
             denials: Arc::new(denials::load(&*context.seams.disk)),
             cluster,
@@ -129,11 +132,14 @@ impl NodeBackend {
             traffic,
             changes,
             token,
-            turn: None,
+            fence: None,
             writes,
-            service_requests: Arc::new(Pace::new(smartnode_api::limits::API_BURST, smartnode_api::limits::API_BURST)),
+            service_requests: Arc::new(RateLimiter::new(
+                smartnode_api::limits::API_BURST,
+                smartnode_api::limits::API_BURST,
+            )),
             uploaded,
-            post,
+            sink_transport,
             oidc: Arc::default(),
             usage: Arc::default(),
         }
@@ -163,66 +169,66 @@ impl NodeBackend {
     async fn write_at(&self, write: &Write, command: Command) -> Result<Applied> {
         let actor = self.actor(&write.caller)?;
         if write.dry_run {
-            return self.rehearse(actor, command);
+            return self.dry_run_command(actor, command);
         }
-        self.turn_to_write(&write.caller).await?;
-        let leaving = self.until_free(&actor, write.idempotency, &command).await;
-        let (at_ms, asked) = (self.cluster.now_ms(), command.clone());
-        let envelope = Envelope { actor: actor.clone(), idempotency: None, at_ms, command: asked };
-        let command = match self.turn.clone() {
-            Some((key, turn)) => {
-                let ask = DeployAsk::Step { turn, frame: fabric::extension::encode(&envelope) };
-                Command::Deploy(Box::new(Deploy { key, ask }))
+        self.throttle_write(&write.caller).await?;
+        let blocker = self.wait_for_deletions(&actor, write.idempotency, &command).await;
+        let (at_ms, original) = (self.cluster.now_ms(), command.clone());
+        let envelope = Envelope { actor: actor.clone(), idempotency: None, at_ms, command: original };
+        let command = match self.fence.clone() {
+            Some((key, token)) => {
+                let step = DeployAction::Step { token, frame: fabric::extension::encode(&envelope) };
+                Command::Deploy(Box::new(DeployCommand { key, action: step }))
             }
             None => command,
         };
         let applied = match self.cluster.ledger.write(actor, write.idempotency, command).await {
             Err(LedgerError::Refused(refusal)) => {
-                let refusal = leaving::with_name(refusal, leaving);
-                let copy = |state: &State| later::can_help(state, &refusal).then(|| state.clone());
+                let refusal = deletion_wait::with_blocker_hint(refusal, blocker);
+                let copy = |state: &State| upgrade_hint::can_help(state, &refusal).then(|| state.clone());
                 return Err(match self.cluster.ledger.read(copy) {
-                    Some(state) => later::with_upgrade(refusal, state, envelope).into(),
+                    Some(state) => upgrade_hint::with_upgrade(refusal, state, envelope).into(),
                     None => refusal.into(),
                 });
             }
             applied => applied?,
         };
-        self.cluster.caught_up(applied.index).await;
+        self.cluster.catch_up(applied.index).await;
         Ok(applied)
     }
 
     /// The ledger's earlier answer to a repeated request. Only requests that do more than one write need to ask for it.
-    fn answered(&self, write: &Write, command: &Command) -> Result<Option<Outcome>> {
+    fn replayed_outcome(&self, write: &Write, command: &Command) -> Result<Option<Outcome>> {
         let Some(key) = write.idempotency.filter(|_| !write.dry_run) else { return Ok(None) };
         let (actor, command) = (self.actor(&write.caller)?, command.clone());
         let envelope = Envelope { actor, idempotency: Some(key), at_ms: 0, command };
-        Ok(self.cluster.ledger.read(|state| state.remembered(&envelope)).transpose()?)
+        Ok(self.cluster.ledger.read(|state| state.cached_response(&envelope)).transpose()?)
     }
 
     /// The outcome of a command, found by applying it to a copy of the state.
-    fn rehearse(&self, actor: Actor, command: Command) -> Result<Applied> {
+    fn dry_run_command(&self, actor: Actor, command: Command) -> Result<Applied> {
         let mut copy: State = self.cluster.ledger.read(State::clone);
         let entry = EntryContext { index: copy.settings.index + 1, term: 0, at_ms: self.cluster.ledger.stamp_ms() };
         let envelope = Envelope { actor, idempotency: None, at_ms: entry.at_ms, command };
         match copy.apply(entry, &envelope) {
             Ok(outcome) => Ok(Applied { index: entry.index, outcome }),
-            Err(refusal) => Err(later::with_upgrade(refusal, copy, envelope).into()),
+            Err(refusal) => Err(upgrade_hint::with_upgrade(refusal, copy, envelope).into()),
         }
     }
 
     /// Starts work in the background, as an operation that the client can follow. A repeated request gets the operation
     /// of the first one. A dry run ends before the work.
-    fn begin<Work: Future<Output = ()> + Send + 'static>(
+    fn spawn_operation<Work: Future<Output = ()> + Send + 'static>(
         &self,
-        (write, request): (&Write, Option<Request>),
+        (write, request): (&Write, Option<IdempotentRequest>),
         (kind, tenant, subject): (&str, Option<&Name>, &str),
         work: impl FnOnce(Progress) -> Work,
     ) -> Result<OperationView> {
         self.check_operations(&write.caller)?;
         let request = request.filter(|_| !write.dry_run);
         let progress = match self.context.operations.begin_once(request, kind, tenant.cloned(), subject)? {
-            Begun::New(progress) => progress,
-            Begun::Known(view) => return Ok(*view),
+            BeginOutcome::New(progress) => progress,
+            BeginOutcome::Existing(view) => return Ok(*view),
         };
         let view = progress.view();
         if write.dry_run {
@@ -236,19 +242,19 @@ impl NodeBackend {
     /// If the client asks for a linearizable read, waits until this node's replica has every write that was
     /// acknowledged before. Otherwise a node outside Raft, or one that the leader does not reach, fetches the ledger if
     /// its copy is old. If that fails, the answer comes from the old copy, with its age.
-    async fn fresh(&self, read: &Read) -> Result<()> {
+    async fn prepare_read(&self, read: &Read) -> Result<()> {
         if read.linearizable {
             self.cluster.ledger.linearizable().await?;
         } else {
-            let _ = tokio::time::timeout(COPY_PATIENCE, self.cluster.ledger.refresh(COPY_AGE)).await;
+            let _ = tokio::time::timeout(REFRESH_TIMEOUT, self.cluster.ledger.refresh(CACHE_AGE_MAX)).await;
         }
         Ok(())
     }
 
     /// Refuses unknown tenants, since an empty list would hide that a tenant does not exist. A worker knows no tenants.
     fn check_tenant(&self, tenant: &Name) -> Result<()> {
-        let known = self.cluster.ledger.read(|state| state.tenants.contains_key(tenant));
-        if known || self.cluster.role == Role::Worker {
+        let exists = self.cluster.ledger.read(|state| state.tenants.contains_key(tenant));
+        if exists || self.cluster.role == Role::Worker {
             return Ok(());
         }
         Err(Failure::not_found("tenant", tenant))
@@ -270,7 +276,7 @@ impl NodeBackend {
     fn page<T>(&self, query: &Query, all: impl Iterator<Item = (String, T)>) -> Page<T> {
         let limit = query.limit.max(1);
         let mut items: Vec<T> =
-            all.filter(|(key, _)| query.is_ahead(key)).take(limit + 1).map(|(_, item)| item).collect();
+            all.filter(|(key, _)| query.is_after_cursor(key)).take(limit + 1).map(|(_, item)| item).collect();
         let more = items.len() > limit;
         items.truncate(limit);
         let partial = self.cluster.role == Role::Worker;
@@ -320,12 +326,12 @@ impl Backend for NodeBackend {
         let local = crate::local_token::authenticate(&*self.context.seams.disk, &self.token, self, token);
         match local {
             Some(caller) => Ok(caller),
-            None => self.holder(token, from).await,
+            None => self.authenticate_api_token(token, from).await,
         }
     }
 
     async fn is_valid(&self, caller: &Caller) -> bool {
-        self.may_go_on(caller).await
+        self.revalidate_caller(caller).await
     }
 
     fn service_of(&self, tenant: &Name, machine: &Name) -> Option<Name> {
@@ -335,11 +341,11 @@ impl Backend for NodeBackend {
         })
     }
 
-    fn hidden_from(&self, tenant: &Name) -> Hidden {
+    fn hidden_from(&self, tenant: &Name) -> HiddenNames {
         self.cluster.ledger.read(|state| access::hidden_from(state, tenant))
     }
 
-    fn made_ms(&self, tenant: &Name) -> u64 {
+    fn tenant_created_ms(&self, tenant: &Name) -> u64 {
         self.cluster.ledger.read(|state| state.tenants.get(tenant).map_or(0, |tenant| tenant.created_ms))
     }
 
@@ -360,13 +366,13 @@ impl Backend for NodeBackend {
     }
 
     async fn status(&self, read: &Read) -> Result<StatusView> {
-        self.fresh(read).await?;
-        let troubles = status::troubles(&self.cluster, &self.hosting, &read.caller.rights).await;
-        Ok(StatusView { troubles, ..status::view(&self.cluster, &*self.hosting.runtime) })
+        self.prepare_read(read).await?;
+        let alerts = status::alerts(&self.cluster, &self.hosting, &read.caller.rights).await;
+        Ok(StatusView { alerts, ..status::view(&self.cluster, &*self.hosting.runtime) })
     }
 
     async fn metrics(&self) -> Result<String> {
-        Ok(status::metrics(&self.cluster, &self.hosting, &self.traffic.door.measures).await)
+        Ok(status::metrics(&self.cluster, &self.hosting, &self.traffic.ingress.metrics).await)
     }
 
     async fn recover(&self, write: &Write, dead: &[String]) -> Result<Recovery> {
@@ -375,10 +381,10 @@ impl Backend for NodeBackend {
     }
 
     async fn backup(&self, images: bool) -> Result<BoxStream<'static, Vec<u8>>> {
-        backup::make((&self.cluster, &self.hosting), &self.traffic.kv, images).await
+        backup::create((&self.cluster, &self.hosting), &self.traffic.kv, images).await
     }
 
-    async fn ask_store(&self, tenant: &Name, name: &Name, ask: AskV1) -> Result<AnswerV1> {
-        Ok(smartnode_traffic::kv::ask(&self.traffic, tenant, name, ask).await?)
+    async fn kv_request(&self, tenant: &Name, name: &Name, request: KvRequestV1) -> Result<KvResponseV1> {
+        Ok(smartnode_traffic::kv::request(&self.traffic, tenant, name, request).await?)
     }
 }

@@ -5,7 +5,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use fabric::seams::{Disk, Entropy, draw};
+use fabric::seams::{Disk, Entropy, random_bytes};
 use smartnode_api::backend::{Backend, Caller};
 use tokio::time::Instant;
 
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 pub const FILE: &str = "admin.token";
 const BYTES: usize = 32;
 /// The file is read again after this time, so that a new token needs no restart and not every request reads the file.
-const FRESH: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The hash of the token, and when it was read from the file.
 #[derive(Debug, Default)]
@@ -21,17 +21,17 @@ pub struct CachedToken(Mutex<Option<(Instant, blake3::Hash)>>);
 
 impl CachedToken {
     fn expected(&self, disk: &dyn Disk) -> Option<blake3::Hash> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((read, hash)) = *known
-            && read.elapsed() < FRESH
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((read_at, hash)) = *cache
+            && read_at.elapsed() < CACHE_TTL
         {
             return Some(hash);
         }
-        *known = None;
+        *cache = None;
         let content = disk.read(FILE).ok()??;
         let expected = std::str::from_utf8(&content).ok()?.trim();
         let hash = (!expected.is_empty()).then(|| blake3::hash(expected.as_bytes()))?;
-        *known = Some((Instant::now(), hash));
+        *cache = Some((Instant::now(), hash));
         Some(hash)
     }
 }
@@ -41,18 +41,18 @@ impl CachedToken {
 /// # Errors
 /// When the disk fails.
 pub fn ensure(disk: &dyn Disk, entropy: &dyn Entropy) -> std::io::Result<()> {
-    let there = disk.read(FILE)?;
-    if there.is_some_and(|content| content.len() >= BYTES * 2) {
+    let existing = disk.read(FILE)?;
+    if existing.is_some_and(|content| content.len() >= BYTES * 2) {
         return Ok(());
     }
-    let secret: [u8; BYTES] = draw(entropy);
+    let secret: [u8; BYTES] = random_bytes(entropy);
     let text: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
     disk.write(FILE, format!("{text}\n").as_bytes())
 }
 
 /// The caller who has `token`; none if it is not this node's.
-pub fn authenticate(disk: &dyn Disk, known: &CachedToken, backend: &dyn Backend, token: &str) -> Option<Caller> {
-    let expected = known.expected(disk)?;
+pub fn authenticate(disk: &dyn Disk, cache: &CachedToken, backend: &dyn Backend, token: &str) -> Option<Caller> {
+    let expected = cache.expected(disk)?;
     // Hashes compare in constant time, whatever the lengths.
     (expected == blake3::hash(token.trim().as_bytes())).then(|| {
         let root = backend.root();

@@ -4,16 +4,16 @@
 use async_trait::async_trait;
 use fabric::ids::TokenId;
 use fabric::model::{AccessRole, Name, Role};
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use raft_store::command::{Grant, Policy, PolicyKey, PolicyKind, Provider};
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::redact::HIDDEN;
-use smartnode_api::types::{self, BeginLogin, BegunLogin, DoorLogin, FinishLogin, LoggedIn, Sso, parse_name};
+use smartnode_api::types::{self, BeginLogin, FinishLogin, IngressLogin, LoginResult, PendingLogin, Sso, parse_name};
 use smartnode_door::login::SESSION_SECONDS;
 use smartnode_machines::secrets::policies;
 use smartnode_outward::oidc::{self, LoginError, Person, Registration};
-use smartnode_traffic::door::passes::{CLIENT_SECRET, LOGIN_LEVEL, grants, no_grant, registration};
+use smartnode_traffic::ingress::sessions::{CLIENT_SECRET, LOGIN_LEVEL, grants, no_grant, registration};
 
 use super::NodeBackend;
 
@@ -22,14 +22,14 @@ const TOKENS_MAX: usize = 10;
 /// Most grants.
 const GRANTS_MAX: usize = 1_000;
 
-fn none() -> Failure {
+fn no_provider() -> Failure {
     Failure::new("not-found", "this cluster has no provider of logins")
         .hint("log in with a token; an operator adds one by smartnode sso set")
 }
 
 fn failure(error: LoginError) -> Failure {
     match error {
-        LoginError::Away(reason) => Failure::unreachable(format!("the login provider is unavailable: {reason}"))
+        LoginError::Unavailable(reason) => Failure::unreachable(format!("the login provider is unavailable: {reason}"))
             .hint("API tokens work without the provider"),
         error => Failure::denied(format!("login refused: {error}")),
     }
@@ -37,7 +37,7 @@ fn failure(error: LoginError) -> Failure {
 
 fn grant(types::Grant { group, role, tenant }: types::Grant) -> Result<Grant> {
     let (role, tenant) = (AccessRole::from(role), tenant.map(|tenant| parse_name("tenant", &tenant)).transpose()?);
-    if role.is_of_cluster() != tenant.is_none() || group.is_empty() {
+    if role.is_cluster_wide() != tenant.is_none() || group.is_empty() {
         return Err(Failure::invalid(
             "grants",
             group,
@@ -48,19 +48,19 @@ fn grant(types::Grant { group, role, tenant }: types::Grant) -> Result<Grant> {
 }
 
 /// The name of a person's token.
-fn name_of(person: &Person) -> Option<Name> {
+fn token_name(person: &Person) -> Option<Name> {
     let plain = person.name.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' });
     plain.take(48).collect::<String>().trim_matches('-').parse().ok()
 }
 
 impl NodeBackend {
-    fn known_provider(&self) -> Result<Provider> {
-        let known = self.cluster.ledger.read(|state| state.provider().cloned());
-        known.filter(|_| self.cluster.role == Role::Voter).ok_or_else(none)
+    fn configured_provider(&self) -> Result<Provider> {
+        let current = self.cluster.ledger.read(|state| state.provider().cloned());
+        current.filter(|_| self.cluster.role == Role::Voter).ok_or_else(no_provider)
     }
 
     fn provider(&self) -> Result<(Provider, Registration)> {
-        let provider = self.known_provider()?;
+        let provider = self.configured_provider()?;
         let client = self.cluster.ledger.read(|state| registration(state, &provider))?;
         Ok((provider, client))
     }
@@ -76,14 +76,14 @@ impl NodeBackend {
             Failure::denied(format!("login refused: {}", no_grant(person, named.as_ref())))
                 .hint("ask an operator to compare these claims with the grants: smartnode sso show")
         })?;
-        let name = name_of(person);
+        let name = token_name(person);
         let id = &blake3::hash(format!("{} {}", provider.issuer, person.subject).as_bytes()).to_hex()[..12];
         let caller = Caller::new(format!("sso {} ({id})", name.as_ref().map_or("", Name::as_str)), Rights::Operator);
         // Users can change their name at the provider, so only the ID identifies their tokens.
         let suffix = format!(" ({id})");
         let is_own = |creator: &str| creator.starts_with("sso ") && creator.ends_with(&suffix);
         let mut earlier: Vec<(u64, TokenId)> = self.cluster.ledger.read(|state| {
-            state.api_tokens.values().filter(|it| is_own(&it.made_by)).map(|it| (it.revision, it.id)).collect()
+            state.api_tokens.values().filter(|it| is_own(&it.created_by)).map(|it| (it.revision, it.id)).collect()
         });
         earlier.sort_unstable();
         let write = Write { caller, idempotency: None, if_revision: None, dry_run: false };
@@ -100,19 +100,19 @@ impl NodeBackend {
 #[async_trait]
 impl LoginBackend for NodeBackend {
     fn has_sso(&self) -> bool {
-        self.known_provider().is_ok()
+        self.configured_provider().is_ok()
     }
 
     async fn sso(&self, read: &Read) -> Result<Sso> {
-        self.fresh(read).await?;
-        let Provider { issuer, client_id, sealed, scopes, groups_claim, grants } = self.known_provider()?;
-        let shown = |it: Grant| types::Grant {
+        self.prepare_read(read).await?;
+        let Provider { issuer, client_id, sealed, scopes, groups_claim, grants } = self.configured_provider()?;
+        let to_api = |it: Grant| types::Grant {
             group: it.group,
             role: it.role.into(),
             tenant: it.tenant.map(|name| name.to_string()),
         };
         let (client_secret, grants) =
-            ((!sealed.is_empty()).then(|| HIDDEN.to_owned()), grants.into_iter().map(shown).collect());
+            ((!sealed.is_empty()).then(|| HIDDEN.to_owned()), grants.into_iter().map(to_api).collect());
         Ok(Sso { issuer, client_id, client_secret, scopes: Some(scopes), groups_claim: Some(groups_claim), grants })
     }
 
@@ -135,19 +135,20 @@ impl LoginBackend for NodeBackend {
         let grants = grants.into_iter().map(grant).collect::<Result<Vec<_>>>()?;
         grants.iter().flat_map(|grant| &grant.tenant).try_for_each(|tenant| self.check_tenant(tenant))?;
         // Grants can be changed while the provider is down, and its secret goes to no other one.
-        let known = self.known_provider().ok().filter(|known| known.issuer == issuer);
-        if known.is_none() {
+        let current = self.configured_provider().ok().filter(|current| current.issuer == issuer);
+        if current.is_none() {
             self.oidc.check(&issuer).await.map_err(failure)?;
         }
         let entropy = &*self.context.seams.entropy;
         let sealed = match client_secret {
             None => Vec::new(),
             Some(same) if same == HIDDEN => {
-                known.ok_or_else(|| Failure::invalid("client_secret", same, "another provider needs its own"))?.sealed
+                current.ok_or_else(|| Failure::invalid("client_secret", same, "another provider needs its own"))?.sealed
             }
-            Some(secret) => {
-                self.cluster.ledger.read(|state| policies::close(state, CLIENT_SECRET, secret.into_bytes(), entropy))?
-            }
+            Some(secret) => self
+                .cluster
+                .ledger
+                .read(|state| policies::encrypt(state, CLIENT_SECRET, secret.into_bytes(), entropy))?,
         };
         let groups_claim = groups_claim.unwrap_or_else(|| "groups".to_owned());
         self.set_policy(
@@ -158,33 +159,33 @@ impl LoginBackend for NodeBackend {
         .await
     }
 
-    async fn begin_login(&self, BeginLogin { redirect_uri }: BeginLogin) -> Result<BegunLogin> {
+    async fn begin_login(&self, BeginLogin { redirect_uri }: BeginLogin) -> Result<PendingLogin> {
         let (_, client) = self.provider()?;
-        let new_verifier = || oidc::verifier(draw(&*self.context.seams.entropy));
+        let new_verifier = || oidc::verifier(random_bytes(&*self.context.seams.entropy));
         let verifier = new_verifier();
         if let Some(redirect) = redirect_uri {
             let url = self.oidc.begin(&client, &redirect, &verifier).await.map_err(failure)?;
             let redirect_rejected = redirect == types::LOOPBACK_REDIRECT
                 && self.oidc.rejects_redirect(&client, &redirect, &new_verifier()).await;
             let state = Some(oidc::state(&verifier));
-            return Ok(BegunLogin { url, state, verifier, redirect_rejected, ..BegunLogin::default() });
+            return Ok(PendingLogin { url, state, verifier, redirect_rejected, ..PendingLogin::default() });
         }
         let uses_pkce = self.cluster.ledger.read(|state| state.settings.feature_level >= LOGIN_LEVEL);
-        let begun = self.oidc.begin_device(&client, uses_pkce.then_some(verifier.as_str())).await.map_err(failure)?;
-        Ok(BegunLogin {
-            url: begun.verification_uri_complete.unwrap_or(begun.verification_uri),
-            verifier: begun.device_code,
+        let device = self.oidc.begin_device(&client, uses_pkce.then_some(verifier.as_str())).await.map_err(failure)?;
+        Ok(PendingLogin {
+            url: device.verification_uri_complete.unwrap_or(device.verification_uri),
+            verifier: device.device_code,
             state: None,
             redirect_rejected: false,
-            user_code: Some(begun.user_code),
-            interval_ms: Some(begun.interval.unwrap_or(5).clamp(1, 60) * 1_000),
+            user_code: Some(device.user_code),
+            interval_ms: Some(device.interval.unwrap_or(5).clamp(1, 60) * 1_000),
         })
     }
 
     async fn finish_login(
         &self,
         FinishLogin { verifier, code, redirect_uri, tenant }: FinishLogin,
-    ) -> Result<LoggedIn> {
+    ) -> Result<LoginResult> {
         let ((provider, client), now_ms) = (self.provider()?, self.cluster.ledger.now_ms());
         let person = match (code, redirect_uri) {
             (Some(code), Some(redirect)) => self.oidc.finish(&client, [&redirect, &verifier, &code], now_ms).await,
@@ -192,18 +193,18 @@ impl LoginBackend for NodeBackend {
             _ => return Err(Failure::invalid("code", "...", "a browser shows both code and redirect_uri")),
         };
         match person {
-            Err(LoginError::Pending(slow_down)) => Ok(LoggedIn { token: None, slow_down }),
+            Err(LoginError::Pending(slow_down)) => Ok(LoginResult { token: None, slow_down }),
             Err(error) => {
                 tracing::info!(%error, "failed to complete an SSO login");
                 Err(failure(error))
             }
             Ok(person) => {
-                Ok(LoggedIn { token: Some(self.token_for(&provider, &person, tenant).await?), slow_down: false })
+                Ok(LoginResult { token: Some(self.token_for(&provider, &person, tenant).await?), slow_down: false })
             }
         }
     }
 
-    async fn set_door_login(&self, write: &Write, tenant: &Name, host: &str, login: DoorLogin) -> Result<()> {
+    async fn set_ingress_login(&self, write: &Write, tenant: &Name, host: &str, login: IngressLogin) -> Result<()> {
         self.set_domain_login(write, tenant, host, login).await
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 use async_trait::async_trait;
 use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{Desired, Labels, MachineRecord, MachineState, MachineStatus, Name};
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -20,13 +20,13 @@ use smartnode_machines::observed::observe;
 use smartnode_member::cluster::Cluster;
 use smartnode_member::liveness::liveness;
 use smartnode_runtime::Observed;
-use smartnode_tend::caretaker;
-use smartnode_traffic::publish::taken;
+use smartnode_tend::rescheduler;
+use smartnode_traffic::publish::conflicts;
 
 use super::{NodeBackend, unexpected, views};
 
 /// Maximum number of machines in the metrics.
-const MEASURED_MAX: usize = 1_000;
+const METRIC_MACHINES_MAX: usize = 1_000;
 
 impl NodeBackend {
     pub(super) fn record(&self, tenant: &Name, name: &Name) -> Result<MachineRecord> {
@@ -35,11 +35,11 @@ impl NodeBackend {
     }
 
     /// A machine's record and its present owner.
-    pub(super) fn owned(&self, tenant: &Name, name: &Name) -> Result<(MachineRecord, NodeId)> {
+    pub(super) fn record_and_owner(&self, tenant: &Name, name: &Name) -> Result<(MachineRecord, NodeId)> {
         let record = self.record(tenant, name)?;
         let Some(placement) = record.placement else {
-            let why = record.waiting.clone().unwrap_or_else(|| "it has no node yet".into());
-            return Err(Failure::new("not-placed", format!("machine {name} is not running anywhere: {why}"))
+            let reason = record.wait_reason.clone().unwrap_or_else(|| "it has no node yet".into());
+            return Err(Failure::new("not-placed", format!("machine {name} is not running anywhere: {reason}"))
                 .hint(format!("smartnode machine inspect {name}")));
         };
         Ok((record, placement.node))
@@ -53,16 +53,16 @@ impl NodeBackend {
 
     /// The machine as a write left it. If this node's replica lacks the machine, because it is behind
     /// or the machine is gone already, uses `known`: a write that succeeded must not end in an error.
-    pub(super) fn written_record(&self, outcome: &Outcome, known: MachineRecord) -> MachineRecord {
-        let found = self.cluster.ledger.read(|state| state.machines.get(&known.id).cloned());
-        let is_gone = found.is_none() && known.desired == Desired::Deleted;
-        let record = self.cluster.ledger.as_written(outcome, found.unwrap_or(known));
+    pub(super) fn written_record(&self, outcome: &Outcome, fallback: MachineRecord) -> MachineRecord {
+        let found = self.cluster.ledger.read(|state| state.machines.get(&fallback.id).cloned());
+        let is_gone = found.is_none() && fallback.desired == Desired::Deleted;
+        let record = self.cluster.ledger.as_written(outcome, found.unwrap_or(fallback));
         MachineRecord { placement: record.placement.filter(|_| !is_gone), ..record }
     }
 
     /// The same, with the machine's current status.
-    pub(super) async fn written(&self, outcome: &Outcome, known: MachineRecord) -> MachineView {
-        self.view(self.written_record(outcome, known)).await
+    pub(super) async fn written_view(&self, outcome: &Outcome, fallback: MachineRecord) -> MachineView {
+        self.view(self.written_record(outcome, fallback)).await
     }
 
     /// The machine that a write addresses. A repeated request finds its machine even after that was deleted.
@@ -78,7 +78,7 @@ impl NodeBackend {
     async fn place(&self, id: MachineId) {
         let record = self.cluster.ledger.read(|state| state.machines.get(&id).cloned());
         if let Some(record) = record.filter(|record| record.placement.is_none() && record.desired == Desired::Running) {
-            caretaker::driver::place(&self.cluster, &self.hosting, &[id], &BTreeMap::from([(id, record)])).await;
+            rescheduler::driver::place(&self.cluster, &self.hosting, &[id], &BTreeMap::from([(id, record)])).await;
         }
     }
 
@@ -90,10 +90,10 @@ impl NodeBackend {
 
     /// The number of the machine's run if its owner reports that run as ended. The ledger may learn of the end later,
     /// and must not mistake it for the end of the run that is asked for now.
-    async fn run_that_is_over(&self, record: &MachineRecord) -> Option<u64> {
+    async fn finished_run(&self, record: &MachineRecord) -> Option<u64> {
         let mut observed = observe(&self.cluster, &self.hosting, std::slice::from_ref(record)).await;
         let status = observed.statuses.remove(&record.id)?;
-        is_over(record, &status).then_some(record.restarts)
+        has_finished(record, &status).then_some(record.restarts)
     }
 }
 
@@ -102,7 +102,7 @@ impl MachineBackend for NodeBackend {
     async fn create_machine(&self, write: &Write, tenant: &Name, new: NewMachine) -> Result<MachineView> {
         self.check_protections(tenant, None, &new.spec)?;
         let command = Command::CreateMachine {
-            id: MachineId(draw(&*self.context.seams.entropy)),
+            id: MachineId(random_bytes(&*self.context.seams.entropy)),
             tenant: tenant.clone(),
             name: new.name.clone(),
             spec: Box::new(self.with_default_network(write, tenant, &new.spec).await?),
@@ -111,25 +111,25 @@ impl MachineBackend for NodeBackend {
         let outcome = self.write(write, command).await?;
         let Outcome::Created { id, .. } = outcome else { return Err(unexpected(&outcome)) };
         let (key, image) = ((id, tenant.clone(), new.name), self.digest_of(tenant, &new.spec.image));
-        let made = MachineRecord::new(key, new.spec, image, self.cluster.now_ms());
-        let known = MachineRecord { desired: new.desired, ..made };
+        let created = MachineRecord::new(key, new.spec, image, self.cluster.now_ms());
+        let fallback = MachineRecord { desired: new.desired, ..created };
         if write.dry_run {
             let waiting = Some("a dry run: nothing was made".into());
-            return Ok(views::machine(&self.cluster, MachineRecord { waiting, ..known }, None));
+            return Ok(views::machine(&self.cluster, MachineRecord { wait_reason: waiting, ..fallback }, None));
         }
         self.place(id).await;
-        Ok(self.written(&outcome, known).await)
+        Ok(self.written_view(&outcome, fallback).await)
     }
 
     async fn list_machines(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<MachineView>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let age = self.read_age();
         self.check_tenant(tenant)?;
         let node =
             query.node.as_deref().map(|node| views::find_node(&self.cluster, node)).transpose()?.map(|node| node.id);
         let wanted = |record: &&MachineRecord| {
-            let on = node.is_none_or(|node| record.placement.is_some_and(|placement| placement.node == node));
-            on && query.is_ahead(record.name.as_str()) && query.takes(&record.spec.labels)
+            let is_on_node = node.is_none_or(|node| record.placement.is_some_and(|placement| placement.node == node));
+            is_on_node && query.is_after_cursor(record.name.as_str()) && query.matches_labels(&record.spec.labels)
         };
         let records: Vec<MachineRecord> = self.cluster.ledger.read(|state| {
             let all = state.machines_of(tenant).filter(wanted);
@@ -154,7 +154,7 @@ impl MachineBackend for NodeBackend {
     }
 
     async fn machine(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<MachineView>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let age = self.read_age();
         let record = self.record(tenant, name)?;
         let mut observed = observe(&self.cluster, &self.hosting, std::slice::from_ref(&record)).await;
@@ -165,9 +165,14 @@ impl MachineBackend for NodeBackend {
 
     async fn set_desired(&self, write: &Write, tenant: &Name, name: &Name, desired: Desired) -> Result<MachineView> {
         let record = self.write_target(write, tenant, name)?;
-        let runs = desired == Desired::Running && record.desired == Desired::Running;
-        let over = if runs { self.run_that_is_over(&record).await } else { None };
-        let command = Command::SetDesired { machine: record.id, desired, over, expected_revision: write.if_revision };
+        let is_running = desired == Desired::Running && record.desired == Desired::Running;
+        let finished = if is_running { self.finished_run(&record).await } else { None };
+        let command = Command::SetDesired {
+            machine: record.id,
+            desired,
+            exited_run: finished,
+            expected_revision: write.if_revision,
+        };
         let outcome = self.write(write, command).await?;
         if desired == Desired::Deleted
             && !write.dry_run
@@ -175,17 +180,17 @@ impl MachineBackend for NodeBackend {
             && liveness(&self.cluster, owner.node).0 == Liveness::Down
         {
             // If this fails, the caretaker does it at its next sweep.
-            caretaker::driver::free(&self.cluster, record.id, owner.node, owner.epoch).await;
+            rescheduler::driver::forget_lost(&self.cluster, record.id, owner.node, owner.epoch).await;
         }
         // The ledger removes a machine without a node at once. Its last view then comes from this record, and names no node.
         let placement = record.placement.filter(|_| desired != Desired::Deleted);
-        Ok(self.written(&outcome, MachineRecord { desired, placement, ..record }).await)
+        Ok(self.written_view(&outcome, MachineRecord { desired, placement, ..record }).await)
     }
 
     async fn update_labels(&self, write: &Write, tenant: &Name, name: &Name, labels: Labels) -> Result<MachineView> {
         let record = self.write_target(write, tenant, name)?;
-        let gone = record.spec.labels.keys().filter(|key| !labels.contains_key(*key)).cloned().collect();
-        let patch = LabelPatch { set: labels, remove: gone };
+        let removed = record.spec.labels.keys().filter(|key| !labels.contains_key(*key)).cloned().collect();
+        let patch = LabelPatch { set: labels, remove: removed };
         let command = Command::UpdateLabels { machine: record.id, patch, expected_revision: write.if_revision };
         let outcome = self.write(write, command).await?;
         // Labels are only in the ledger, so the owner is not asked.
@@ -213,24 +218,24 @@ impl MachineBackend for NodeBackend {
         let wanted = self.with_default_network(write, tenant, &spec).await?;
         let update = Box::new(MachineUpdate { spec: wanted, restart, pull, keep_disk });
         let outcome = self.write(write, Command::UpdateMachine { machine: record.id, update, revision }).await?;
-        let known = MachineRecord { spec, image, ..record };
+        let fallback = MachineRecord { spec, image, ..record };
         if write.dry_run {
-            return Ok(views::machine(&self.cluster, known, None));
+            return Ok(views::machine(&self.cluster, fallback, None));
         }
         // A machine that fitted on no node may be smaller now.
-        self.place(known.id).await;
-        Ok(self.written(&outcome, known).await)
+        self.place(fallback.id).await;
+        Ok(self.written_view(&outcome, fallback).await)
     }
 
     async fn restart(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
         let record = self.write_target(write, tenant, name)?;
         let command = Command::RestartMachine { machine: record.id, expected_revision: write.if_revision };
         let outcome = self.write(write, command).await?;
-        Ok(self.written(&outcome, record).await)
+        Ok(self.written_view(&outcome, record).await)
     }
 
     async fn closed_ports(&self, machine: &MachineRecord) -> Option<String> {
-        taken::anywhere(&self.cluster, &self.hosting, machine).await
+        conflicts::check_cluster(&self.cluster, &self.hosting, machine).await
     }
 }
 
@@ -242,15 +247,15 @@ struct MachineLabels {
 }
 
 /// Adds the CPU time and the memory of each machine that is up on this node.
-pub(super) fn measure(registry: &mut Registry, cluster: &Cluster, observed: &[Observed]) {
+pub(super) fn add_metrics(registry: &mut Registry, cluster: &Cluster, observed: &[Observed]) {
     let (cpu, memory) =
         (Family::<MachineLabels, Counter<f64, AtomicU64>>::default(), Family::<MachineLabels, Gauge>::default());
     cluster.ledger.read(|state| {
-        for machine in observed.iter().filter(|machine| machine.is_up()).take(MEASURED_MAX) {
+        for machine in observed.iter().filter(|machine| machine.is_up()).take(METRIC_MACHINES_MAX) {
             let Some(record) = state.machines.get(&machine.id) else { continue };
-            let whose = MachineLabels { tenant: record.tenant.to_string(), machine: record.name.to_string() };
-            cpu.get_or_create(&whose).inc_by(machine.status.cpu_micros as f64 / 1e6);
-            memory.get_or_create(&whose).set(machine.status.memory_bytes as i64);
+            let labels = MachineLabels { tenant: record.tenant.to_string(), machine: record.name.to_string() };
+            cpu.get_or_create(&labels).inc_by(machine.status.cpu_micros as f64 / 1e6);
+            memory.get_or_create(&labels).set(machine.status.memory_bytes as i64);
         }
     });
     registry.register("machine_cpu_seconds", "CPU time that a machine has used in its present run", cpu);
@@ -258,7 +263,7 @@ pub(super) fn measure(registry: &mut Registry, cluster: &Cluster, observed: &[Ob
 }
 
 /// Whether the last run that was asked for has ended, as the machine's owner observes.
-fn is_over(record: &MachineRecord, status: &MachineStatus) -> bool {
+fn has_finished(record: &MachineRecord, status: &MachineStatus) -> bool {
     matches!(status.state, MachineState::Exited | MachineState::Failed)
         && record.placement.is_some_and(|placement| placement.epoch == status.epoch)
         && record.restarts == status.requested_restarts
@@ -270,16 +275,19 @@ mod tests {
     use smartnode_member::fixtures;
 
     #[test]
-    fn a_run_is_over_only_when_no_later_one_was_asked_for() {
+    fn run_is_finished_only_without_pending_restart() {
         let record = fixtures::machine(1, Some(fixtures::placed(NodeId([1; 32]), 1)));
-        let of = |state| fixtures::status(record.id, state);
-        assert!(is_over(&record, &of(MachineState::Exited)) && is_over(&record, &of(MachineState::Failed)));
+        let status = |state| fixtures::status(record.id, state);
+        assert!(
+            has_finished(&record, &status(MachineState::Exited))
+                && has_finished(&record, &status(MachineState::Failed))
+        );
         for state in [MachineState::Running, MachineState::Restarting, MachineState::Frozen, MachineState::Stopped] {
-            assert!(!is_over(&record, &of(state)), "{state:?}");
+            assert!(!has_finished(&record, &status(state)), "{state:?}");
         }
-        let exited = of(MachineState::Exited);
-        assert!(!is_over(&MachineRecord { restarts: 1, ..record.clone() }, &exited), "it is about to be started");
-        assert!(!is_over(&record, &MachineStatus { epoch: 2, ..exited.clone() }), "another placement");
-        assert!(!is_over(&MachineRecord { placement: None, ..record.clone() }, &exited));
+        let exited = status(MachineState::Exited);
+        assert!(!has_finished(&MachineRecord { restarts: 1, ..record.clone() }, &exited), "it is about to be started");
+        assert!(!has_finished(&record, &MachineStatus { epoch: 2, ..exited.clone() }), "another placement");
+        assert!(!has_finished(&MachineRecord { placement: None, ..record.clone() }, &exited));
     }
 }

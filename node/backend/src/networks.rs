@@ -16,14 +16,14 @@ use raft_store::state::State;
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::parse_name;
-use smartnode_member::asks::{NETWORK, NetworkAnswerV1, NetworkAskV1, NetworkPathV1};
 use smartnode_member::liveness::liveness;
-use smartnode_traffic::overlay::trace::{self, To, Way};
+use smartnode_member::rpc::{NETWORK, NetworkPathV1, NetworkRequestV1, NetworkResponseV1};
+use smartnode_traffic::overlay::trace::{self, NodeLink, TraceTarget};
 
 use super::{NodeBackend, reach, views};
 
 /// Time-out for nodes to report on a network.
-const DEADLINE: Duration = Duration::from_secs(1);
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A network with its members.
 fn view(state: &State, record: NetworkRecord) -> NetworkView {
@@ -34,8 +34,8 @@ fn view(state: &State, record: NetworkRecord) -> NetworkView {
         node: machine.placement.and_then(|placement| Some(state.nodes.get(&placement.node)?.name.clone())),
     });
     let mut members: Vec<MemberView> = members.collect();
-    members.sort_by(|one, other| one.machine.cmp(&other.machine));
-    NetworkView { reach: reach::of(state, &record), record, members, nodes: Vec::new() }
+    members.sort_by(|a, b| a.machine.cmp(&b.machine));
+    NetworkView { reach: reach::of_network(state, &record), record, members, nodes: Vec::new() }
 }
 
 impl NodeBackend {
@@ -58,20 +58,20 @@ impl NodeBackend {
             let placements = state.members_of(vni).filter_map(|(machine, _)| machine.placement);
             placements.map(|placement| placement.node).collect()
         });
-        let (mut told, mut unreachable) = (Vec::new(), Vec::new());
-        let asked = nodes.into_iter().map(|node| async move { (node, self.ask_network(node, vni).await) });
-        for (node, answer) in join_all(asked).await {
+        let (mut reports, mut unreachable) = (Vec::new(), Vec::new());
+        let calls = nodes.into_iter().map(|node| async move { (node, self.query_network(node, vni).await) });
+        for (node, response) in join_all(calls).await {
             let name = self.cluster.node_name(node);
-            match answer {
-                Some(answer) => told.push(self.network_node(name, answer)),
+            match response {
+                Some(response) => reports.push(self.network_node(name, response)),
                 None => unreachable.extend(name.parse()),
             }
         }
-        told.sort_by(|one, other| one.node.cmp(&other.node));
-        (told, unreachable)
+        reports.sort_by(|a, b| a.node.cmp(&b.node));
+        (reports, unreachable)
     }
 
-    async fn ask_network(&self, node: NodeId, vni: Vni) -> Option<NetworkAnswerV1> {
+    async fn query_network(&self, node: NodeId, vni: Vni) -> Option<NetworkResponseV1> {
         if node == self.cluster.me {
             return Some(self.traffic.overlay.report(vni).await);
         }
@@ -79,12 +79,12 @@ impl NodeBackend {
         if matches!(liveness(&self.cluster, node).0, Liveness::Down) {
             return None;
         }
-        let question = wire::encode(&NetworkAskV1 { vni });
-        let answer = self.cluster.transport.call(node, NETWORK, question, DEADLINE).await.ok()?;
-        wire::decode(&answer).ok()
+        let request = wire::encode(&NetworkRequestV1 { vni });
+        let response = self.cluster.transport.call(node, NETWORK, request, RPC_TIMEOUT).await.ok()?;
+        wire::decode(&response).ok()
     }
 
-    fn network_node(&self, node: String, answer: NetworkAnswerV1) -> NetworkNodeView {
+    fn network_node(&self, node: String, response: NetworkResponseV1) -> NetworkNodeView {
         let path = |path: NetworkPathV1| PathView {
             to: self.cluster.node_name(path.to),
             via: path.via.map(|relay| self.cluster.node_name(relay)),
@@ -93,24 +93,24 @@ impl NodeBackend {
             sent: path.sent,
             lost: path.lost,
         };
-        let paths = answer.paths.into_iter().map(path).collect();
-        NetworkNodeView { node, drops: answer.drops, paths, trouble: answer.trouble }
+        let paths = response.paths.into_iter().map(path).collect();
+        NetworkNodeView { node, drops: response.drops, paths, problem: response.egress_problem }
     }
 
     /// The path from the sender's node to the receiver's.
-    async fn way(&self, nodes: [Option<NodeId>; 2], vni: Option<Vni>) -> Way {
-        let ([Some(from), Some(to)], Some(vni)) = (nodes, vni) else { return Way::Bridge };
+    async fn node_link(&self, nodes: [Option<NodeId>; 2], vni: Option<Vni>) -> NodeLink {
+        let ([Some(from), Some(to)], Some(vni)) = (nodes, vni) else { return NodeLink::Bridge };
         if from == to {
-            return Way::Bridge;
+            return NodeLink::Bridge;
         }
         if matches!(liveness(&self.cluster, to).0, Liveness::Down) {
-            return Way::Down;
+            return NodeLink::TargetDown;
         }
-        let Some(answer) = self.ask_network(from, vni).await else { return Way::Silent };
-        let known = answer.paths.iter().find(|path| path.to == to).cloned();
+        let Some(response) = self.query_network(from, vni).await else { return NodeLink::SourceUnreachable };
+        let found = response.paths.iter().find(|path| path.to == to).cloned();
         let unused = NetworkPathV1 { to, via: None, rtt_us: None, mtu: 0, sent: 0, lost: 0 };
-        let answer = NetworkAnswerV1 { paths: vec![known.unwrap_or(unused)], ..NetworkAnswerV1::default() };
-        self.network_node(String::new(), answer).paths.pop().map_or(Way::Silent, Way::Path)
+        let response = NetworkResponseV1 { paths: vec![found.unwrap_or(unused)], ..NetworkResponseV1::default() };
+        self.network_node(String::new(), response).paths.pop().map_or(NodeLink::SourceUnreachable, NodeLink::Path)
     }
 }
 
@@ -126,7 +126,7 @@ impl NetworkBackend for NodeBackend {
             vni: Vni::new(Vni::MAX).expect("the largest one is one"),
             tenant: tenant.clone(),
             name: new.name,
-            assigned: vec![0; subnets.len()],
+            last_assigned: vec![0; subnets.len()],
             subnets,
             mtu: new.mtu,
             firewall: new.firewall,
@@ -137,54 +137,54 @@ impl NetworkBackend for NodeBackend {
     }
 
     async fn list_networks(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<NetworkView>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         self.check_tenant(tenant)?;
         let all = self.cluster.ledger.read(|state| {
-            let ahead = state.networks_of(tenant).filter(|record| query.is_ahead(record.name.as_str()));
-            let some = ahead.take(query.limit + 1).cloned();
-            some.map(|record| view(state, record)).collect::<Vec<_>>()
+            let remaining = state.networks_of(tenant).filter(|record| query.is_after_cursor(record.name.as_str()));
+            let records = remaining.take(query.limit + 1).cloned();
+            records.map(|record| view(state, record)).collect::<Vec<_>>()
         });
         Ok(self.page(query, all.into_iter().map(|view| (view.record.name.to_string(), view))))
     }
 
     async fn network(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<NetworkView>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let age = self.read_age();
         let view = self.network_view(tenant, name)?;
         let (nodes, unreachable) = self.network_nodes(view.record.vni).await;
         Ok(One { unreachable, staleness_ms: age.ms(), ..self.one(NetworkView { nodes, ..view }) })
     }
 
-    async fn trace(&self, read: &Read, tenant: &Name, name: &Name, to: &str, sent: Sent) -> Result<TraceView> {
-        self.fresh(read).await?;
+    async fn trace(&self, read: &Read, tenant: &Name, name: &Name, to: &str, probe: TraceProbe) -> Result<TraceView> {
+        self.prepare_read(read).await?;
         let from = self.record(tenant, name)?;
         let to = match to.parse::<IpAddr>() {
-            Ok(address) => To::Address(address),
+            Ok(address) => TraceTarget::Address(address),
             Err(_) => {
                 // Full names are accepted as by the network's name server.
                 let to = to.strip_suffix(&format!(".{tenant}.internal")).unwrap_or(to);
                 let to = parse_name("to", to)?;
-                let beside = self.cluster.ledger.read(|state| {
-                    let beside = from.interfaces.iter().flat_map(|own| state.members_of(own.vni));
-                    trace::called(&beside.map(|(machine, _)| machine).collect::<Vec<_>>(), &to).cloned()
+                let neighbour = self.cluster.ledger.read(|state| {
+                    let neighbour = from.interfaces.iter().flat_map(|own| state.members_of(own.vni));
+                    trace::resolve_name(&neighbour.map(|(machine, _)| machine).collect::<Vec<_>>(), &to).cloned()
                 });
-                To::Machine(Box::new(beside.map_or_else(|| self.record(tenant, &to), Ok)?))
+                TraceTarget::Machine(Box::new(neighbour.map_or_else(|| self.record(tenant, &to), Ok)?))
             }
         };
-        let found = match self.cluster.ledger.read(|state| trace::find(state, &from, &to)) {
-            Ok(found) => found,
+        let endpoints = match self.cluster.ledger.read(|state| trace::find(state, &from, &to)) {
+            Ok(endpoints) => endpoints,
             Err(hop) => return Ok(TraceView { reaches: hop.passes, hops: vec![hop] }),
         };
-        if found.vni().is_none() && self.cluster.node_addresses(&*self.hosting.host).contains(&found.target()) {
-            let what = "no network reaches a node of the cluster";
-            let hop = HopView { at: found.target().to_string(), what: what.into(), passes: false };
+        if endpoints.vni().is_none() && self.cluster.node_addresses(&*self.hosting.host).contains(&endpoints.target()) {
+            let detail = "no network reaches a node of the cluster";
+            let hop = HopView { at: endpoints.target().to_string(), detail: detail.into(), passes: false };
             return Ok(TraceView { reaches: false, hops: vec![hop] });
         }
         let owner = |machine: &MachineRecord| machine.placement.map(|placement| placement.node);
-        let nodes = [owner(&from), found.machine().and_then(owner)];
+        let nodes = [owner(&from), endpoints.machine().and_then(owner)];
         let names = nodes.map(|node| node.map(|node| self.cluster.node_name(node)));
-        let way = self.way(nodes, found.vni()).await;
-        Ok(trace::hops(&from, &found, sent, [names[0].as_deref(), names[1].as_deref()], &way))
+        let link = self.node_link(nodes, endpoints.vni()).await;
+        Ok(trace::hops(&from, &endpoints, probe, [names[0].as_deref(), names[1].as_deref()], &link))
     }
 
     async fn delete_network(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
@@ -193,7 +193,7 @@ impl NetworkBackend for NodeBackend {
         self.write(write, command).await.map(drop)
     }
 
-    async fn guard_network(
+    async fn set_network_firewall(
         &self,
         write: &Write,
         tenant: &Name,
@@ -210,7 +210,7 @@ impl NetworkBackend for NodeBackend {
         self.written_network(&outcome, tenant, name)
     }
 
-    async fn guard_machine(
+    async fn set_machine_firewall(
         &self,
         write: &Write,
         tenant: &Name,

@@ -8,9 +8,9 @@ use raft_store::state::NODE_LOCKS_LEVEL;
 use smartnode_api::backend::{NodeAdminBackend, NodeView, One, OperationState, OperationView, Result, Write};
 use smartnode_api::failure::Failure;
 use smartnode_api::types::UpdateNode;
-use smartnode_machines::moving::many;
-use smartnode_machines::operations::Request;
-use smartnode_machines::volumes::leaving::{self, Selection};
+use smartnode_machines::migration::batch;
+use smartnode_machines::operations::IdempotentRequest;
+use smartnode_machines::volumes::evacuation::{self, Selection};
 
 use super::{NodeBackend, views};
 
@@ -43,7 +43,7 @@ impl NodeAdminBackend for NodeBackend {
 
     async fn relocate(&self, write: &Write, node: Option<&str>) -> Result<OperationView> {
         let arguments = ["relocate", node.unwrap_or_default()];
-        let request = write.idempotency.map(|key| Request::new(&write.caller.subject, key, &arguments));
+        let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &arguments));
         if let Some(view) =
             self.context.operations.repeated(request)?.filter(|view| view.state != OperationState::Failed)
         {
@@ -59,16 +59,17 @@ impl NodeAdminBackend for NodeBackend {
         if write.dry_run {
             let (mut taken, mut moves, mut volumes) = (Default::default(), Vec::new(), Vec::new());
             for node in nodes {
-                let groups = self.cluster.ledger.read(|state| many::parties(state, state.misplaced_machines(node)));
+                let groups =
+                    self.cluster.ledger.read(|state| batch::move_groups(state, state.misplaced_machines(node)));
                 moves.extend(self.plan_moves(node, &groups, &mut taken));
-                volumes.extend(leaving::rehearse(&self.cluster, node, Selection::Misplaced));
+                volumes.extend(evacuation::dry_run(&self.cluster, node, Selection::Misplaced));
             }
-            return self.rehearsed("relocate", (None, &subject), (moves, volumes));
+            return self.dry_run_operation("relocate", (None, &subject), (moves, volumes));
         }
         let context = self.context.clone();
-        self.begin((write, request), ("relocate", None, subject.as_str()), move |progress| async move {
-            let result = many::relocate(&context, &nodes, &progress).await;
-            progress.ended(result);
+        self.spawn_operation((write, request), ("relocate", None, subject.as_str()), move |progress| async move {
+            let result = batch::relocate(&context, &nodes, &progress).await;
+            progress.finish(result);
         })
     }
 }

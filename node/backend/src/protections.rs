@@ -7,7 +7,7 @@ use raft_store::command::{Policy, PolicyKey, PolicyKind};
 use raft_store::state::{INHERITED_LOGIN_LEVEL, State};
 use smartnode_api::backend::{Caller, Result, Rights, Write};
 use smartnode_api::failure::Failure;
-use smartnode_api::types::DoorLogin;
+use smartnode_api::types::IngressLogin;
 
 use super::NodeBackend;
 
@@ -85,15 +85,15 @@ impl NodeBackend {
         write: &Write,
         tenant: &Name,
         host: &str,
-        login: DoorLogin,
+        login: IngressLogin,
     ) -> Result<()> {
         self.cluster.ledger.linearizable().await?;
         self.check_tenant(tenant)?;
         let mut state = self.cluster.ledger.read(State::clone);
-        let key = PolicyKey::new(PolicyKind::Door, Some(tenant), host);
-        if login == DoorLogin::Members {
+        let key = PolicyKey::new(PolicyKind::IngressLogin, Some(tenant), host);
+        if login == IngressLogin::Members {
             check_login(&state, &write.caller, tenant, host)?;
-            return self.set_policy(write, key, Some(Policy::Door)).await;
+            return self.set_policy(write, key, Some(Policy::IngressLogin)).await;
         }
         // Deleting comes first. Otherwise the requirements of two tenants would each prevent the other's removal.
         state.policies.remove(&key);

@@ -8,14 +8,14 @@ use base64::engine::general_purpose::STANDARD;
 use fabric::ids::NodeId;
 use fabric::model::{AccessRole, INTERNAL_DOMAIN, Name, NetworkRecord};
 use netvirt::vpn::public_key;
-use raft_store::command::{self, Policy, PolicyAsk, PolicyKey, PolicyKind};
+use raft_store::command::{self, Policy, PolicyCommand, PolicyKey, PolicyKind};
 use raft_store::state::{GATEWAYS_MAX, PolicyRecord, State};
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{
-    CreateVpnClient, Floating, NetworkReach, NetworkRoute, PutFloating, VpnClient, VpnGateway, parse_name,
+    CreateVpnClient, FloatingAddress, NetworkReach, NetworkRoute, PutFloating, VpnClient, VpnGateway, parse_name,
 };
-use smartnode_traffic::vpn::{address_beside, private_key};
+use smartnode_traffic::vpn::{gateway_address, private_key};
 
 use super::{NodeBackend, views};
 
@@ -24,7 +24,7 @@ const CLIENT_MTU: u16 = 1_280;
 /// That of Ethernet.
 const LAN_MTU: u16 = 1_500;
 
-fn texts<T: ToString>(items: impl IntoIterator<Item = T>) -> Vec<String> {
+fn to_strings<T: ToString>(items: impl IntoIterator<Item = T>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()
 }
 
@@ -32,22 +32,32 @@ fn addresses(texts: &[String]) -> Result<Vec<IpAddr>> {
     texts.iter().map(|text| text.parse().map_err(|_| Failure::invalid("addresses", text, "an IP address"))).collect()
 }
 
-fn floating(record: &PolicyRecord) -> Option<Floating> {
+fn floating(record: &PolicyRecord) -> Option<FloatingAddress> {
     let Policy::Floating(it) = &record.policy else { return None };
-    Some(Floating { name: record.key.name.clone(), addresses: texts(&it.addresses), machines: texts(&it.machines) })
+    Some(FloatingAddress {
+        name: record.key.name.clone(),
+        addresses: to_strings(&it.addresses),
+        machines: to_strings(&it.machines),
+    })
 }
 
 /// What a network has beside its machines.
-pub(super) fn of(state: &State, network: &NetworkRecord) -> NetworkReach {
+pub(super) fn of_network(state: &State, network: &NetworkRecord) -> NetworkReach {
     let route = |(tenant, name): &(Name, Name)| {
-        let other = state.routed_from(network).filter(|other| (&other.tenant, &other.name) == (tenant, name));
-        NetworkRoute { to: format!("{tenant}/{name}"), subnets: texts(other.flat_map(|other| &other.subnets)) }
+        let other = state.peered_networks(network).filter(|other| (&other.tenant, &other.name) == (tenant, name));
+        NetworkRoute { to: format!("{tenant}/{name}"), subnets: to_strings(other.flat_map(|other| &other.subnets)) }
     };
     NetworkReach {
         attached: state.lan_of(network).map(str::to_owned),
         routes: state.routes_of(network).iter().map(route).collect(),
-        floating: state.placed_in(PolicyKind::Floating, network).into_iter().filter_map(|it| floating(it)).collect(),
-        vpn_clients: texts(state.placed_in(PolicyKind::Client, network).into_iter().map(|it| &it.key.name)),
+        floating: state
+            .policies_on_network(PolicyKind::Floating, network)
+            .into_iter()
+            .filter_map(|it| floating(it))
+            .collect(),
+        vpn_clients: to_strings(
+            state.policies_on_network(PolicyKind::Client, network).into_iter().map(|it| &it.key.name),
+        ),
     }
 }
 
@@ -60,7 +70,7 @@ fn client(state: &State, record: &PolicyRecord) -> Option<VpnClient> {
         let address: SocketAddr = state.nodes.get(node)?.address.parse().ok()?;
         Some(VpnGateway {
             node: state.name_of(*node),
-            endpoint: address_beside(address).to_string(),
+            endpoint: gateway_address(address).to_string(),
             public_key: key(Some(*node)),
         })
     };
@@ -69,13 +79,13 @@ fn client(state: &State, record: &PolicyRecord) -> Option<VpnClient> {
         name: record.key.name.clone(),
         network: client.network.to_string(),
         public_key: STANDARD.encode(client.key),
-        addresses: texts(&client.addresses),
+        addresses: to_strings(&client.addresses),
         labels: client.labels.clone(),
         made_by: client.owner.clone(),
         peer_key: key(None),
         gateways: client.gateways.iter().filter_map(gateway).collect(),
-        allowed: texts([network].into_iter().chain(state.routed_from(network)).flat_map(|it| &it.subnets)),
-        dns: texts(server).into_iter().chain([format!("{tenant}.{INTERNAL_DOMAIN}")]).collect(),
+        allowed: to_strings([network].into_iter().chain(state.peered_networks(network)).flat_map(|it| &it.subnets)),
+        dns: to_strings(server).into_iter().chain([format!("{tenant}.{INTERNAL_DOMAIN}")]).collect(),
         mtu: network.mtu.map_or(CLIENT_MTU, |mtu| mtu.min(CLIENT_MTU)),
     })
 }
@@ -91,49 +101,49 @@ impl NodeBackend {
     ) -> Result<u64> {
         let key = PolicyKey::new(PolicyKind::Lan, Some(tenant), new.name.as_str());
         let (interface, subnets, mtu) = (interface.to_owned(), new.subnets.clone(), new.mtu.unwrap_or(LAN_MTU));
-        self.ask_policy(write, PolicyAsk::Attach { key, interface, subnets, mtu }).await
+        self.write_policy(write, PolicyCommand::Attach { key, interface, subnets, mtu }).await
     }
 
     /// The named nodes, or else living members of the ledger that are not behind NAT, if there are any. Only members have the keys.
     fn gateways(&self, named: &[String], key: &[u8; 32]) -> Result<Vec<NodeId>> {
         let status = self.cluster.ledger.status();
-        let mut able: Vec<NodeId> = status.voters.iter().chain(&status.standbys).copied().collect();
+        let mut eligible: Vec<NodeId> = status.voters.iter().chain(&status.standbys).copied().collect();
         if !named.is_empty() {
             let find = |name: &String| {
                 let node =
-                    views::find_node(&self.cluster, name).ok().map(|node| node.id).filter(|id| able.contains(id));
+                    views::find_node(&self.cluster, name).ok().map(|node| node.id).filter(|id| eligible.contains(id));
                 node.ok_or_else(|| Failure::invalid("gateways", name, "the name of a voter or standby"))
             };
             let all: Vec<NodeId> = named.iter().map(find).collect::<Result<_>>()?;
-            let is_twice = (1..all.len()).any(|at| all[..at].contains(&all[at]));
-            return if is_twice {
+            let has_duplicate = (1..all.len()).any(|at| all[..at].contains(&all[at]));
+            return if has_duplicate {
                 Err(Failure::invalid("gateways", named.join(","), "each node once"))
             } else {
                 Ok(all)
             };
         }
         let (supplements, alive) = (self.cluster.gossip.supplements(), self.cluster.membership.active());
-        let is_open = |node: &NodeId| supplements.host(*node).is_none_or(|host| host.hidden.is_none());
-        if able.iter().any(is_open) {
-            able.retain(is_open);
+        let is_public = |node: &NodeId| supplements.host(*node).is_none_or(|host| host.nat.is_none());
+        if eligible.iter().any(is_public) {
+            eligible.retain(is_public);
         }
         // Clients spread over the gateways by their keys.
         let is_down = |node: &NodeId| *node != self.cluster.me && !alive.contains_key(node);
-        able.sort_by_key(|node| (is_down(node), !status.voters.contains(node), node.0[0] ^ key[0]));
-        able.truncate(GATEWAYS_MAX);
-        Ok(able)
+        eligible.sort_by_key(|node| (is_down(node), !status.voters.contains(node), node.0[0] ^ key[0]));
+        eligible.truncate(GATEWAYS_MAX);
+        Ok(eligible)
     }
 
     /// The record that a write has made, as the API shows it. After a dry run there is none, and the answer is `empty`.
-    fn recorded<T>(
+    fn written_policy<T>(
         &self,
         write: &Write,
         key: &PolicyKey,
         show: impl Fn(&State, &PolicyRecord) -> Option<T>,
-        empty: T,
+        fallback: T,
     ) -> Result<T> {
         if write.dry_run {
-            return Ok(empty);
+            return Ok(fallback);
         }
         let found = self.cluster.ledger.read(|state| show(state, state.policies.get(key)?));
         found.ok_or_else(|| {
@@ -143,7 +153,7 @@ impl NodeBackend {
 }
 
 #[async_trait]
-impl ReachBackend for NodeBackend {
+impl ConnectivityBackend for NodeBackend {
     async fn create_vpn_client(&self, write: &Write, tenant: &Name, new: CreateVpnClient) -> Result<VpnClient> {
         let name = parse_name("name", &new.name)?;
         let key = STANDARD.decode(new.public_key.trim()).ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
@@ -156,10 +166,10 @@ impl ReachBackend for NodeBackend {
         }
         let (network, addresses) = (parse_name("network", &new.network)?, addresses(&new.addresses)?);
         let gateways = self.gateways(&new.gateways, &key)?;
-        let made = command::VpnClient { network, key, addresses, labels: new.labels, gateways, owner: String::new() };
+        let policy = command::VpnClient { network, key, addresses, labels: new.labels, gateways, owner: String::new() };
         let record = PolicyKey::new(PolicyKind::Client, Some(tenant), name.as_str());
-        self.set_policy(write, record.clone(), Some(Policy::Client(made))).await?;
-        self.recorded(
+        self.set_policy(write, record.clone(), Some(Policy::Client(policy))).await?;
+        self.written_policy(
             write,
             &record,
             client,
@@ -168,13 +178,13 @@ impl ReachBackend for NodeBackend {
     }
 
     async fn list_vpn_clients(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<VpnClient>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         self.check_tenant(tenant)?;
         let all: Vec<VpnClient> = self.cluster.ledger.read(|state| {
             let ahead = state
                 .policies_in(PolicyKind::Client, Some(tenant))
                 .into_iter()
-                .filter(|it| query.is_ahead(&it.key.name));
+                .filter(|it| query.is_after_cursor(&it.key.name));
             ahead.take(query.limit + 1).filter_map(|record| client(state, record)).collect()
         });
         Ok(self.page(query, all.into_iter().map(|client| (client.name.clone(), client))))
@@ -193,17 +203,23 @@ impl ReachBackend for NodeBackend {
         self.set_policy(write, key, None).await
     }
 
-    async fn put_floating(&self, write: &Write, tenant: &Name, name: &Name, new: PutFloating) -> Result<Floating> {
+    async fn put_floating(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        name: &Name,
+        new: PutFloating,
+    ) -> Result<FloatingAddress> {
         let machines = new.machines.iter().map(|machine| parse_name("machines", machine)).collect::<Result<_>>()?;
-        let made = command::Floating {
+        let policy = command::FloatingAddress {
             network: parse_name("network", &new.network)?,
             addresses: addresses(&new.addresses)?,
             machines,
         };
         let key = PolicyKey::new(PolicyKind::Floating, Some(tenant), name.as_str());
-        self.set_policy(write, key.clone(), Some(Policy::Floating(made))).await?;
-        let wished = Floating { name: name.to_string(), addresses: new.addresses, machines: new.machines };
-        self.recorded(write, &key, |_, record| floating(record), wished)
+        self.set_policy(write, key.clone(), Some(Policy::Floating(policy))).await?;
+        let requested = FloatingAddress { name: name.to_string(), addresses: new.addresses, machines: new.machines };
+        self.written_policy(write, &key, |_, record| floating(record), requested)
     }
 
     async fn delete_floating(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
@@ -223,7 +239,7 @@ impl ReachBackend for NodeBackend {
             Some(Policy::Routes(to)),
         )
         .await?;
-        let reach = self.cluster.ledger.read(|state| Some(of(state, state.network_by_name(tenant, name)?)));
+        let reach = self.cluster.ledger.read(|state| Some(of_network(state, state.network_by_name(tenant, name)?)));
         reach.ok_or_else(|| Failure::not_found("network", name))
     }
 }

@@ -11,14 +11,14 @@ use smartnode_member::cluster::Cluster;
 
 /// The node with this name or id, by this node's replica of the ledger. If that is too old to know the node, it is
 /// found by its id in the membership.
-fn named(cluster: &Cluster, text: &str) -> Result<NodeId, Failure> {
-    let is_it = |node: &&NodeId| node.short() == text || node.to_string() == text;
+fn resolve_node(cluster: &Cluster, text: &str) -> Result<NodeId, Failure> {
+    let matches_id = |node: &&NodeId| node.short() == text || node.to_string() == text;
     let found = cluster.ledger.read(|state| {
         let by_name = text.parse::<Name>().ok().and_then(|name| state.node_by_name(&name)).map(|node| node.id);
-        by_name.or_else(|| state.nodes.keys().find(is_it).copied())
+        by_name.or_else(|| state.nodes.keys().find(matches_id).copied())
     });
     let members = cluster.membership.members();
-    let found = found.or_else(|| members.borrow().keys().find(is_it).copied());
+    let found = found.or_else(|| members.borrow().keys().find(matches_id).copied());
     found.ok_or_else(|| Failure::not_found("node", text))
 }
 
@@ -27,25 +27,25 @@ fn named(cluster: &Cluster, text: &str) -> Result<NodeId, Failure> {
 ///
 /// # Errors
 /// When a majority may still exist, or another node has to do the recovery.
-pub async fn recover(cluster: &Cluster, actor: Actor, dead: &[String], rehearse: bool) -> Result<Recovery, Failure> {
-    let gone = dead.iter().map(|text| named(cluster, text)).collect::<Result<BTreeSet<_>, _>>()?;
+pub async fn recover(cluster: &Cluster, actor: Actor, dead: &[String], dry_run: bool) -> Result<Recovery, Failure> {
+    let dead_ids = dead.iter().map(|text| resolve_node(cluster, text)).collect::<Result<BTreeSet<_>, _>>()?;
     // The names are read first, since the recovered ledger does not have them any more.
-    let dead = gone.iter().map(|node| cluster.node_name(*node)).collect();
-    let impact = cluster.ledger.read(|state| state.removal_impact(&gone));
-    let found = match rehearse {
-        true => cluster.ledger.plan_recovery(gone).await?,
-        false => cluster.ledger.recover(actor, gone).await?,
+    let dead = dead_ids.iter().map(|node| cluster.node_name(*node)).collect();
+    let impact = cluster.ledger.read(|state| state.removal_impact(&dead_ids));
+    let plan = match dry_run {
+        true => cluster.ledger.plan_recovery(dead_ids).await?,
+        false => cluster.ledger.recover(actor, dead_ids).await?,
     };
     Ok(Recovery {
-        epoch: found.epoch,
-        last_index: found.last,
-        last_ms: found.last_ms,
-        unsettled: found.unsettled,
-        silent_ms: found.silent_for.map(|silent| silent.as_millis() as u64),
+        epoch: plan.epoch,
+        last_index: plan.last,
+        last_ms: plan.last_ms,
+        unsettled: plan.uncommitted,
+        silent_ms: plan.silent_for.map(|silent| silent.as_millis() as u64),
         dead,
         lost_volumes: impact.lost_volumes.into_iter().collect(),
         reverted_volumes: impact.reverted_volumes.into_iter().collect(),
         blocked_machines: impact.blocked_machines.into_iter().collect(),
-        survivors: found.survivors.into_iter().map(|node| cluster.node_name(node)).collect(),
+        survivors: plan.survivors.into_iter().map(|node| cluster.node_name(node)).collect(),
     })
 }

@@ -6,7 +6,7 @@ use raft_store::state::State;
 use smartnode_api::backend::Liveness;
 use smartnode_api::types::VolumeDamage;
 use smartnode_machines::hosting::Hosting;
-use smartnode_machines::volumes::near;
+use smartnode_machines::volumes::locality;
 use smartnode_member::cluster::Cluster;
 use smartnode_member::liveness::liveness;
 
@@ -27,5 +27,5 @@ pub(super) async fn source(cluster: &Cluster, hosting: &Hosting, volume: Option<
     let volume = volume?;
     let mut nodes = cluster.ledger.read(|state| state.resume_plan(volume).nodes);
     nodes.retain(|node| *node == cluster.me || liveness(cluster, *node).0 != Liveness::Down);
-    near::newest(cluster, hosting, volume.id, nodes).await
+    locality::newest(cluster, hosting, volume.id, nodes).await
 }

@@ -6,9 +6,9 @@ use fabric::ids::NodeId;
 use fabric::model::VolumeRecord;
 use raft_store::command::UNDELETE_LEVEL;
 use smartnode_api::types::DeletionForecast;
-use smartnode_machines::volumes::seen::VolumeSeen;
+use smartnode_machines::volumes::status::VolumeStatus;
 use smartnode_member::cluster::Cluster;
-use smartnode_member::room::says_full;
+use smartnode_member::disk_space::reports_full;
 
 /// Why a node may not retain its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,21 +22,21 @@ enum Obstacle {
 pub fn forecast(
     cluster: &Cluster,
     volume: &VolumeRecord,
-    reports: &BTreeMap<NodeId, Vec<VolumeSeen>>,
+    reports: &BTreeMap<NodeId, Vec<VolumeStatus>>,
 ) -> DeletionForecast {
     let (holders, level) = cluster.ledger.read(|state| (state.good_nodes(volume), state.settings.feature_level));
-    let Some(primary) = volume.home.filter(|_| !holders.is_empty()).map(|home| home.node) else {
+    let Some(primary) = volume.primary.filter(|_| !holders.is_empty()).map(|it| it.node) else {
         let message = match volume.options.outside {
             Some(_) => "The files are not deleted",
             None => "The volume has no content to retain",
         };
         return DeletionForecast { restorable: false, message: message.to_owned() };
     };
-    let gossip = cluster.gossiped();
+    let gossip = cluster.gossip_states();
     let obstacle = |node: NodeId| match reports.get(&node) {
         None => Some(Obstacle::Unreachable),
-        Some(_) if gossip.get(&node).is_some_and(|status| says_full(status)) => Some(Obstacle::DiskFull),
-        Some(report) if report.iter().any(|seen| seen.volume == volume.id && seen.epoch > 0) => None,
+        Some(_) if gossip.get(&node).is_some_and(|status| reports_full(status)) => Some(Obstacle::DiskFull),
+        Some(report) if report.iter().any(|entry| entry.volume == volume.id && entry.epoch > 0) => None,
         Some(_) => Some(Obstacle::Damaged),
     };
     let problem = obstacle(primary);

@@ -2,58 +2,58 @@
 
 use async_trait::async_trait;
 use fabric::model::Name;
-use fabric::seams::draw;
-use raft_store::command::{Command, Resealed, SecretAsk, SecretKey};
+use fabric::seams::random_bytes;
+use raft_store::command::{Command, Resealed, SecretCommand, SecretKey};
 use raft_store::state::{SecretRecord, State};
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{RotatedSecrets, Secret};
-use smartnode_machines::secrets::{self, SealAskV1};
+use smartnode_machines::secrets::{self, SealRequestV1};
 
 use super::NodeBackend;
 
 /// Values that were encrypted again are written to the ledger in batches. A batch ends with the value that reaches this size.
-const PART_BYTES: usize = 64 << 10;
+const BATCH_BYTES: usize = 64 << 10;
 /// Upper bound for the size of a value's other fields.
-const VALUE_BYTES: usize = 256;
+const VALUE_OVERHEAD_BYTES: usize = 256;
 
-fn command(ask: SecretAsk) -> Command {
-    Command::Secret(Box::new(ask))
+fn command(request: SecretCommand) -> Command {
+    Command::Secret(Box::new(request))
 }
 
-fn shown(state: &State, record: &SecretRecord) -> Secret {
-    let present = record.version();
+fn secret_view(state: &State, record: &SecretRecord) -> Secret {
+    let current = record.version();
     let numbers = record.versions.iter().map(|version| version.number);
     Secret {
         name: record.name.to_string(),
-        version: present,
-        earlier: numbers.filter(|number| *number != present).collect(),
+        version: current,
+        earlier: numbers.filter(|number| *number != current).collect(),
         used_by: state.users_of_secret(&record.tenant, &record.name).into_iter().collect(),
         created_ms: record.created_ms,
-        changed_ms: record.versions.last().map_or(record.created_ms, |version| version.made_ms),
+        changed_ms: record.versions.last().map_or(record.created_ms, |version| version.created_ms),
         revision: record.revision,
     }
 }
 
 impl NodeBackend {
-    fn known_secret(&self, tenant: &Name, name: &Name) -> Option<Secret> {
-        self.cluster.ledger.read(|state| state.secret(tenant, name).map(|record| shown(state, record)))
+    fn find_secret(&self, tenant: &Name, name: &Name) -> Option<Secret> {
+        self.cluster.ledger.read(|state| state.secret(tenant, name).map(|record| secret_view(state, record)))
     }
 
     /// Encrypts all values again that are not encrypted with the newest key. Returns their number.
-    async fn renew_secrets(&self, write: &Write) -> Result<u64> {
+    async fn reencrypt_secrets(&self, write: &Write) -> Result<u64> {
         let outdated = self.cluster.ledger.read(secrets::outdated);
         let (mut renewed, mut bytes, mut values) = (0, 0, Vec::<Resealed>::new());
-        let mut left = outdated.iter().peekable();
-        while let Some((tenant, used)) = left.next() {
-            if let Some(value) = secrets::renewed(&self.context, tenant, used) {
-                (renewed, bytes) = (renewed + 1, bytes + value.sealed.len() + VALUE_BYTES);
+        let mut remaining = outdated.iter().peekable();
+        while let Some((tenant, used)) = remaining.next() {
+            if let Some(value) = secrets::reseal(&self.context, tenant, used) {
+                (renewed, bytes) = (renewed + 1, bytes + value.sealed.len() + VALUE_OVERHEAD_BYTES);
                 values.push(value);
             }
-            if bytes >= PART_BYTES || (left.peek().is_none() && !values.is_empty()) {
+            if bytes >= BATCH_BYTES || (remaining.peek().is_none() && !values.is_empty()) {
                 let key = self.cluster.ledger.read(State::secret_key);
-                let ask = SecretAsk::Reseal { key, values: std::mem::take(&mut values) };
-                self.write(write, command(ask)).await?;
+                let request = SecretCommand::Reseal { key, values: std::mem::take(&mut values) };
+                self.write(write, command(request)).await?;
                 bytes = 0;
             }
         }
@@ -64,38 +64,38 @@ impl NodeBackend {
 #[async_trait]
 impl SecretBackend for NodeBackend {
     async fn list_secrets(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Secret>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         self.check_tenant(tenant)?;
         let all: Vec<_> = self.cluster.ledger.read(|state| {
             let own = state.secrets.values().filter(|record| record.tenant == *tenant);
             own.map(|record| (record.name.to_string(), record.clone())).collect()
         });
         let Page { items, more, staleness_ms, unreachable, partial } = self.page(query, all.into_iter());
-        let items = self.cluster.ledger.read(|state| items.iter().map(|record| shown(state, record)).collect());
+        let items = self.cluster.ledger.read(|state| items.iter().map(|record| secret_view(state, record)).collect());
         Ok(Page { items, more, staleness_ms, unreachable, partial })
     }
 
     async fn secret(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<Secret>> {
-        self.fresh(read).await?;
-        let known = self.known_secret(tenant, name);
-        known.map(|secret| self.one(secret)).ok_or_else(|| Failure::not_found("secret", name))
+        self.prepare_read(read).await?;
+        let existing = self.find_secret(tenant, name);
+        existing.map(|secret| self.one(secret)).ok_or_else(|| Failure::not_found("secret", name))
     }
 
     async fn set_secret(&self, write: &Write, tenant: &Name, name: &Name, value: Vec<u8>) -> Result<Secret> {
-        let ask = SealAskV1 { tenant: tenant.clone(), name: name.clone(), value };
-        let sealed = secrets::seal(&self.context, &ask).await?;
-        let before = self.known_secret(tenant, name);
-        if let Some(same) = before.clone().filter(|known| Some(known.version) == sealed.known_as) {
+        let request = SealRequestV1 { tenant: tenant.clone(), name: name.clone(), value };
+        let sealed = secrets::seal(&self.context, &request).await?;
+        let before = self.find_secret(tenant, name);
+        if let Some(same) = before.clone().filter(|existing| Some(existing.version) == sealed.unchanged_version) {
             return Ok(same);
         }
-        let ask = SecretAsk::Set {
+        let request = SecretCommand::Set {
             tenant: tenant.clone(),
             name: name.clone(),
             key: sealed.key,
             sealed: sealed.sealed,
             expected_revision: write.if_revision,
         };
-        let applied = self.write_at(write, command(ask)).await?;
+        let applied = self.write_at(write, command(request)).await?;
         if write.dry_run {
             let now_ms = self.cluster.now_ms();
             return Ok(match before {
@@ -118,28 +118,28 @@ impl SecretBackend for NodeBackend {
         }
         let found = ledger.read(|state| state.secret(tenant, name).map(|record| record.without_values()));
         let record = ledger.as_written(&applied.outcome, found.ok_or_else(|| Failure::not_found("secret", name))?);
-        Ok(ledger.read(|state| shown(state, &record)))
+        Ok(ledger.read(|state| secret_view(state, &record)))
     }
 
     async fn delete_secret(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let (tenant, name, expected_revision) = (tenant.clone(), name.clone(), write.if_revision);
-        self.write(write, command(SecretAsk::Delete { tenant, name, expected_revision })).await.map(drop)
+        self.write(write, command(SecretCommand::Delete { tenant, name, expected_revision })).await.map(drop)
     }
 
     async fn rotate_secrets(&self, write: &Write) -> Result<RotatedSecrets> {
         secrets::check_key(&self.cluster)?;
         self.cluster.ledger.linearizable().await?;
         let key = self.cluster.ledger.read(State::secret_key) + 1;
-        let part = Some(draw(&*self.context.seams.entropy));
+        let part = Some(random_bytes(&*self.context.seams.entropy));
         // The idempotency key is left out: each request draws another key part, so the ledger would refuse a repeated
         // request as another one with the same key.
-        let once = Write { idempotency: None, if_revision: None, ..write.clone() };
-        self.write(&once, command(SecretAsk::Rotate(SecretKey { number: key, part }))).await?;
+        let unkeyed = Write { idempotency: None, if_revision: None, ..write.clone() };
+        self.write(&unkeyed, command(SecretCommand::Rotate(SecretKey { number: key, part }))).await?;
         if write.dry_run {
             let values =
                 self.cluster.ledger.read(|state| state.secrets.values().map(|it| it.versions.len()).sum::<usize>());
             return Ok(RotatedSecrets { key, values: values as u64 });
         }
-        Ok(RotatedSecrets { key, values: self.renew_secrets(&once).await? })
+        Ok(RotatedSecrets { key, values: self.reencrypt_secrets(&unkeyed).await? })
     }
 }

@@ -6,23 +6,23 @@ use std::net::IpAddr;
 use async_trait::async_trait;
 use fabric::ids::MachineId;
 use fabric::model::{
-    Desired, MachineRecord, MachineStatus, Name, ServiceChange, ServiceOrder, ServiceRecord, ServiceSpec,
+    Desired, MachineRecord, MachineStatus, Name, ServiceChange, ServiceRecord, ServiceSpec, ServiceSpecUpdate,
 };
-use raft_store::command::{Command, ServiceAsk};
+use raft_store::command::{Command, ServiceCommand};
 use raft_store::state::State;
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{MachineState, ServiceMachine, ServiceMetric, ServiceView, decimal};
 use smartnode_machines::observed::observe;
-use smartnode_settings::due;
+use smartnode_settings::cron;
 use smartnode_tend::services::driver::blocked_replacements;
-use smartnode_tend::services::metric::Told;
-use smartnode_tend::services::{Condition, every_node_count, judge};
+use smartnode_tend::services::metric::MetricTotal;
+use smartnode_tend::services::{Condition, condition_of, every_node_count};
 
 use super::{NodeBackend, views};
 
 /// Maximum number of machines whose owners are asked for one answer.
-const LOOKED_AT_MAX: usize = 10_000;
+const POLLED_MAX: usize = 10_000;
 
 impl NodeBackend {
     fn service_record(&self, tenant: &Name, name: &Name) -> Result<ServiceRecord> {
@@ -34,7 +34,7 @@ impl NodeBackend {
     async fn statuses_of(&self, services: &[ServiceRecord]) -> (BTreeMap<MachineId, MachineStatus>, Vec<Name>) {
         let machines: Vec<MachineRecord> = self.cluster.ledger.read(|state| {
             let members = services.iter().flat_map(|service| service.members.keys());
-            members.filter_map(|id| state.machines.get(id)).take(LOOKED_AT_MAX).cloned().collect()
+            members.filter_map(|id| state.machines.get(id)).take(POLLED_MAX).cloned().collect()
         });
         let found = observe(&self.cluster, &self.hosting, &machines).await;
         (found.statuses, found.unreachable)
@@ -51,7 +51,7 @@ impl NodeBackend {
 
     fn service_view(&self, mut record: ServiceRecord, statuses: &BTreeMap<MachineId, MachineStatus>) -> ServiceView {
         if let Some(refusal) = blocked_replacements(&self.cluster, &record).into_values().next() {
-            record.waiting.get_or_insert(refusal.message);
+            record.wait_reason.get_or_insert(refusal.message);
         }
         let now_ms = self.cluster.ledger.time().as_millis() as u64;
         self.cluster.ledger.read(|state| {
@@ -59,10 +59,10 @@ impl NodeBackend {
             let machine = |id: &MachineId| {
                 let (machine, member) = (state.machines.get(id)?, record.members.get(id)?);
                 let status = statuses.get(id);
-                let condition = judge(machine, status);
-                let reason = condition.trouble().map(str::to_owned).or_else(|| machine.waiting.clone());
+                let condition = condition_of(machine, status);
+                let reason = condition.problem().map(str::to_owned).or_else(|| machine.wait_reason.clone());
                 let node = machine.placement.map(|placement| placement.node);
-                let state = match (status, machine.ended) {
+                let state = match (status, machine.exit_code) {
                     (_, Some(_)) => MachineState::Exited,
                     (Some(status), _) => status.state.into(),
                     (None, _) if node.is_none() => MachineState::Pending,
@@ -74,13 +74,13 @@ impl NodeBackend {
                     state,
                     ready: condition == Condition::Ready,
                     template: member.template,
-                    leaving: member.leaving_ms.is_some() || machine.desired == Desired::Deleted,
+                    leaving: member.drain_start_ms.is_some() || machine.desired == Desired::Deleted,
                     health: status.and_then(|status| status.details.health).map(Into::into),
                     reason: reason.filter(|_| condition != Condition::Ready),
                 })
             };
             let mut machines: Vec<ServiceMachine> = record.members.keys().filter_map(machine).collect();
-            machines.sort_by(|one, other| (one.name.len(), &one.name).cmp(&(other.name.len(), &other.name)));
+            machines.sort_by(|a, b| (a.name.len(), &a.name).cmp(&(b.name.len(), &b.name)));
             let wanted = match (&record.spec.job, record.spec.every_node) {
                 (Some(_), _) => record.runs.iter().filter(|run| run.ended_ms.is_none()).count() as u32,
                 (None, true) => every_node_count(state, &record, now_ms) as u32,
@@ -90,7 +90,7 @@ impl NodeBackend {
             // Without statuses the owners were not asked, so the metric is unknown.
             let metric = record.spec.options.metric.as_ref().filter(|_| !statuses.is_empty()).map(|metric| {
                 let members = record.members.keys().filter_map(|id| state.machines.get(id));
-                let Told { sum, machines, unknown } = Told::of(&record, members, statuses);
+                let MetricTotal { sum, machines, unknown } = MetricTotal::of(&record, members, statuses);
                 let average = sum.checked_div(machines).map(decimal);
                 ServiceMetric { average, target: decimal(metric.target_millis), unknown }
             });
@@ -109,29 +109,30 @@ impl ServiceBackend for NodeBackend {
         name: &Name,
         spec: ServiceSpec,
     ) -> Result<ServiceView> {
-        check_times(&spec)?;
+        check_schedule(&spec)?;
         self.check_protections(tenant, None, &spec.machine)?;
         let machine = self.with_default_network(write, tenant, &spec.machine).await?;
-        let order = ServiceOrder { spec: ServiceSpec { machine, ..spec }, pull: false };
-        let ask = Box::new(ServiceAsk::Create(Box::new(order.clone())));
-        let outcome = self.write(write, Command::Service { tenant: tenant.clone(), name: name.clone(), ask }).await?;
+        let request = ServiceSpecUpdate { spec: ServiceSpec { machine, ..spec }, pull: false };
+        let action = Box::new(ServiceCommand::Create(Box::new(request.clone())));
+        let outcome =
+            self.write(write, Command::Service { tenant: tenant.clone(), name: name.clone(), command: action }).await?;
         let record = self.service_record(tenant, name).unwrap_or_else(|_| {
             // After a dry run the ledger has no record of the service.
-            let image = self.digest_of(tenant, &order.spec.machine.image);
-            ServiceRecord::new((tenant.clone(), name.clone()), order.spec, image, self.cluster.now_ms())
+            let image = self.digest_of(tenant, &request.spec.machine.image);
+            ServiceRecord::new((tenant.clone(), name.clone()), request.spec, image, self.cluster.now_ms())
         });
         let mut record = self.cluster.ledger.as_written(&outcome, record);
-        record.waiting = self.exceeded_limit(write, &record);
+        record.wait_reason = self.exceeded_limit(write, &record);
         Ok(self.service_view(record, &BTreeMap::new()))
     }
 
     async fn list_services(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<ServiceView>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         self.check_tenant(tenant)?;
         let age = self.read_age();
         let records: Vec<ServiceRecord> = self.cluster.ledger.read(|state| {
             let wanted = |service: &&ServiceRecord| {
-                query.is_ahead(service.name.as_str()) && query.takes(&service.spec.machine.labels)
+                query.is_after_cursor(service.name.as_str()) && query.matches_labels(&service.spec.machine.labels)
             };
             state.services_of(tenant).filter(wanted).take(query.limit + 1).cloned().collect()
         });
@@ -141,7 +142,7 @@ impl ServiceBackend for NodeBackend {
     }
 
     async fn service(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<ServiceView>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let record = self.service_record(tenant, name)?;
         let age = self.read_age();
         let (statuses, unreachable) = self.statuses_of(std::slice::from_ref(&record)).await;
@@ -156,54 +157,56 @@ impl ServiceBackend for NodeBackend {
         mut change: ServiceChange,
     ) -> Result<ServiceView> {
         let mut record = self.service_record(tenant, name)?;
-        if let ServiceChange::Spec(order) = &mut change {
-            let (before, after) = (&record.spec.machine, &order.spec.machine);
-            if (order.pull || after.image != before.image) && self.digest_of(tenant, &after.image) != record.image {
+        if let ServiceChange::Spec(request) = &mut change {
+            let (before, after) = (&record.spec.machine, &request.spec.machine);
+            if (request.pull || after.image != before.image) && self.digest_of(tenant, &after.image) != record.image {
                 super::guest_image::check_new_image("service", name.as_str(), before, after)?;
             }
             self.check_protections(tenant, Some(before), after)?;
-            check_times(&order.spec)?;
-            order.spec.machine = self.with_default_network(write, tenant, &order.spec.machine).await?;
+            check_schedule(&request.spec)?;
+            request.spec.machine = self.with_default_network(write, tenant, &request.spec.machine).await?;
         }
-        let ask = ServiceAsk::Change { change: change.clone(), expected_revision: write.if_revision };
-        let command = Command::Service { tenant: tenant.clone(), name: name.clone(), ask: Box::new(ask) };
+        let action = ServiceCommand::Change { change: change.clone(), expected_revision: write.if_revision };
+        let command = Command::Service { tenant: tenant.clone(), name: name.clone(), command: Box::new(action) };
         let outcome = self.write(write, command).await?;
         let is_new_spec = matches!(change, ServiceChange::Spec(_));
         match change {
             // After a dry run the ledger still has the old spec.
-            ServiceChange::Spec(order) if write.dry_run => {
-                if order.pull || order.spec.machine.image != record.spec.machine.image {
-                    record.image = self.digest_of(tenant, &order.spec.machine.image);
+            ServiceChange::Spec(request) if write.dry_run => {
+                if request.pull || request.spec.machine.image != record.spec.machine.image {
+                    record.image = self.digest_of(tenant, &request.spec.machine.image);
                 }
-                record.spec = order.spec;
+                record.spec = request.spec;
             }
             _ => record = self.cluster.ledger.as_written(&outcome, self.service_record(tenant, name).unwrap_or(record)),
         }
         if is_new_spec {
-            record.waiting = self.exceeded_limit(write, &record);
+            record.wait_reason = self.exceeded_limit(write, &record);
         }
         Ok(self.service_view(record, &BTreeMap::new()))
     }
 
     async fn delete_service(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
-        let ask = Box::new(ServiceAsk::Delete { expected_revision: write.if_revision });
-        self.write(write, Command::Service { tenant: tenant.clone(), name: name.clone(), ask }).await.map(drop)
+        let action = Box::new(ServiceCommand::Delete { expected_revision: write.if_revision });
+        self.write(write, Command::Service { tenant: tenant.clone(), name: name.clone(), command: action })
+            .await
+            .map(drop)
     }
 }
 
 /// A service's own addresses in the networks of its machines.
 fn addresses_of(state: &State, service: &ServiceRecord) -> BTreeMap<Name, Vec<IpAddr>> {
-    let places = service.spec.machine.networks.iter();
-    let own = places.filter_map(|place| {
-        let network = state.network_by_name(&service.tenant, &place.network)?;
+    let attachments = service.spec.machine.networks.iter();
+    let own = attachments.filter_map(|attachment| {
+        let network = state.network_by_name(&service.tenant, &attachment.network)?;
         Some((network.name.clone(), service.options.addresses.get(&network.vni)?.clone()))
     });
     own.collect()
 }
 
 /// Refuses jobs without a valid time zone, or with a schedule that never comes: they would wait for ever.
-fn check_times(spec: &ServiceSpec) -> Result<()> {
+fn check_schedule(spec: &ServiceSpec) -> Result<()> {
     let Some(job) = &spec.job else { return Ok(()) };
-    due::zone(job)?;
+    cron::zone(job)?;
     Ok(())
 }

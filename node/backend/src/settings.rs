@@ -2,30 +2,30 @@
 
 use async_trait::async_trait;
 use fabric::model::{Limit, Name, TenantRecord};
-use raft_store::command::{Command, SettingAsk};
+use raft_store::command::{Command, SettingCommand};
 use raft_store::state::Usage;
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
-use smartnode_api::types::Used;
+use smartnode_api::types::QuotaUsage;
 
 use super::NodeBackend;
 
-fn command(ask: SettingAsk) -> Command {
-    Command::Setting(Box::new(ask))
+fn command(action: SettingCommand) -> Command {
+    Command::Setting(Box::new(action))
 }
 
 #[async_trait]
 impl SettingBackend for NodeBackend {
-    fn used(&self, tenant: &Name) -> Used {
+    fn quota_usage(&self, tenant: &Name) -> QuotaUsage {
         let usage = self.cluster.ledger.read(|state| state.usage(tenant));
         let Usage { cpu_millis, memory_bytes, machines, volume_bytes } = usage;
-        Used { cpu_millis, memory_bytes, machines, volume_bytes }
+        QuotaUsage { cpu_millis, memory_bytes, machines, volume_bytes }
     }
 
     async fn limit_tenant(&self, write: &Write, tenant: &Name, limits: Vec<Limit>) -> Result<TenantRecord> {
         let (name, expected_revision) = (tenant.clone(), write.if_revision);
         let outcome = self
-            .write(write, command(SettingAsk::Quota { tenant: name, limits: limits.clone(), expected_revision }))
+            .write(write, command(SettingCommand::Quota { tenant: name, limits: limits.clone(), expected_revision }))
             .await?;
         let found = self.cluster.ledger.read(|state| state.tenants.get(tenant).cloned());
         let found = found.map(|record| self.cluster.ledger.as_written(&outcome, record));
@@ -36,6 +36,6 @@ impl SettingBackend for NodeBackend {
     }
 
     async fn balance_after(&self, write: &Write, after_ms: Option<u64>) -> Result<()> {
-        self.write(write, command(SettingAsk::Balance { after_ms })).await.map(drop)
+        self.write(write, command(SettingCommand::Balance { after_ms })).await.map(drop)
     }
 }

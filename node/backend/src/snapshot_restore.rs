@@ -8,9 +8,9 @@ use smartnode_api::backend::{Liveness, OperationState, Result, Write};
 use smartnode_api::failure::Failure;
 use smartnode_api::limits::API_WAIT_MAX;
 use smartnode_api::types::SNAPSHOT_IN_TRANSIT;
-use smartnode_machines::operations::Request;
-use smartnode_machines::volumes::carry::{carry, settled};
-use smartnode_machines::volumes::seen::{self, VolumeSeen};
+use smartnode_machines::operations::IdempotentRequest;
+use smartnode_machines::volumes::status::{self, VolumeStatus};
+use smartnode_machines::volumes::volume_move::{move_volume, wait_settled};
 use smartnode_member::liveness::liveness;
 
 use super::NodeBackend;
@@ -29,7 +29,7 @@ impl NodeBackend {
         let snapshot = ledger.read(|state| state.volume_by_name(tenant, from).cloned());
         let snapshot = snapshot.ok_or_else(|| Failure::not_found("snapshot", from))?;
         let report = self.probe_for_restore(source.node, &snapshot).await?;
-        if snapshot.damage().is_some() || report.is_none_or(|seen| seen.epoch == 0) {
+        if snapshot.damage().is_some() || report.is_none_or(|it| it.epoch == 0) {
             let message = format!("cannot restore snapshot {from}: its data is damaged or missing");
             return Err(Failure::new("damaged", message).hint("choose another snapshot: smartnode snapshot list"));
         }
@@ -44,12 +44,12 @@ impl NodeBackend {
     }
 
     /// Requests a node's report on the snapshot. Membership alone would miss a node that has only just died.
-    async fn probe_for_restore(&self, node: NodeId, snapshot: &VolumeRecord) -> Result<Option<VolumeSeen>> {
+    async fn probe_for_restore(&self, node: NodeId, snapshot: &VolumeRecord) -> Result<Option<VolumeStatus>> {
         for _ in 0..PROBE_ATTEMPTS {
             if node != self.cluster.me && liveness(&self.cluster, node).0 == Liveness::Down {
                 break;
             }
-            let mut reports = seen::at(&self.cluster, &self.hosting, [(node, vec![snapshot.id])].into()).await;
+            let mut reports = status::query_all(&self.cluster, &self.hosting, [(node, vec![snapshot.id])].into()).await;
             if let Some(mut report) = reports.remove(&node) {
                 return Ok(report.pop());
             }
@@ -63,14 +63,14 @@ impl NodeBackend {
 
     /// The transfer outlives the request, and a repeated request waits for the same transfer.
     async fn transfer_snapshot(&self, write: &Write, snapshot: &VolumeRecord, to: NodeId) -> Result<()> {
-        let scope = format!("snapshot transfer from epoch {} to {to}", snapshot.home.map_or(0, |home| home.epoch));
-        let request = Request::new(&scope, IdempotencyKey(snapshot.id.0), &[]);
+        let scope = format!("snapshot transfer from epoch {} to {to}", snapshot.primary.map_or(0, |it| it.epoch));
+        let request = IdempotentRequest::new(&scope, IdempotencyKey(snapshot.id.0), &[]);
         let (context, record) = (self.context.clone(), snapshot.clone());
         let subject = ("move-volume", Some(&snapshot.tenant), snapshot.name.as_str());
-        let started = self.begin((write, Some(request)), subject, move |progress| async move {
+        let started = self.spawn_operation((write, Some(request)), subject, move |progress| async move {
             progress.phase("sync", 100);
-            let result = carry(&context, &record, to).await;
-            progress.ended(result);
+            let result = move_volume(&context, &record, to).await;
+            progress.finish(result);
         })?;
         let operations = &self.context.operations;
         let finished = || operations.get(started.id).filter(|view| view.state != OperationState::Running);
@@ -86,6 +86,6 @@ impl NodeBackend {
         }
         // The transfer may have finished before this replica saw the snapshot's new primary.
         self.cluster.ledger.linearizable().await?;
-        Ok(settled(&self.cluster, snapshot).await?)
+        Ok(wait_settled(&self.cluster, snapshot).await?)
     }
 }

@@ -8,19 +8,19 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use smartnode_api::backend::{Liveness, Rights, StatusView, VoterView};
 use smartnode_api::failure::Failure;
-use smartnode_api::types::{TroubleKind, Troubles};
-use smartnode_door::measures::Measures;
+use smartnode_api::types::{AlertKind, AlertSummary};
+use smartnode_door::metrics::IngressMetrics;
 use smartnode_machines::hosting::Hosting;
-use smartnode_machines::moving::balancing;
+use smartnode_machines::migration::balancing;
 use smartnode_member::clock;
 use smartnode_member::cluster::Cluster;
 use smartnode_member::liveness::liveness;
 use smartnode_runtime::Runtime;
-use smartnode_tend::troubles::look;
+use smartnode_tend::alerts::collector;
 
 /// The label of metrics that are counted by kind.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Kind {
+struct KindLabel {
     kind: &'static str,
 }
 
@@ -65,14 +65,14 @@ pub fn view(cluster: &Cluster, runtime: &dyn Runtime) -> StatusView {
         .map(|voter| VoterView { name: name(*voter), alive: alive(*voter) })
         .collect();
     voters.sort_by(|a, b| a.name.cmp(&b.name));
-    let behind = |(node, hidden): (_, &fabric::model::Hidden)| smartnode_api::types::BehindNat {
+    let nat_view = |(node, hidden): (_, &fabric::model::NatInfo)| smartnode_api::types::BehindNat {
         node: cluster.node_name(node),
         public_address: hidden.address.to_string(),
         anchors: hidden.anchors.iter().map(|anchor| cluster.node_name(*anchor)).collect(),
         relayed: hidden.relayed.iter().map(|(to, via)| (cluster.node_name(*to), cluster.node_name(*via))).collect(),
     };
     let mut behind_nat: Vec<_> =
-        cluster.gossip.supplements().hidden().filter(|(node, _)| alive(*node)).map(behind).collect();
+        cluster.gossip.supplements().behind_nat().filter(|(node, _)| alive(*node)).map(nat_view).collect();
     behind_nat.sort_by(|a, b| a.node.cmp(&b.node));
     StatusView {
         behind_nat,
@@ -81,20 +81,20 @@ pub fn view(cluster: &Cluster, runtime: &dyn Runtime) -> StatusView {
         name: cluster.name.clone(),
         address: cluster.advertise.to_string(),
         role: cluster.role,
-        raft: ledger.part,
+        raft: ledger.role,
         leader: ledger.leader.map(name),
         term: ledger.term,
         applied: ledger.applied,
         epoch,
         tolerance: ledger.tolerance.unwrap_or(0),
-        tolerance_words: ledger.tolerance_words,
+        tolerance_message: ledger.tolerance_message,
         voters,
         standbys: ledger.standbys.iter().map(|node| name(*node)).collect(),
         nodes,
         machines: [machines, unplaced],
-        troubles: Troubles::default(),
+        alerts: AlertSummary::default(),
         no_machines: runtime.unsupported().map(str::to_owned),
-        balancing: balancing::shown(cluster),
+        balancing: balancing::status(cluster),
         feature_level,
         started_ms: cluster.started_ms,
         staleness_ms: super::staleness_ms(cluster),
@@ -102,12 +102,12 @@ pub fn view(cluster: &Cluster, runtime: &dyn Runtime) -> StatusView {
 }
 
 /// The problems of the cluster that a caller with these rights may see.
-pub async fn troubles(cluster: &Cluster, hosting: &Hosting, rights: &Rights) -> Troubles {
-    look::shown(cluster, look::look(cluster, hosting).await, rights)
+pub async fn alerts(cluster: &Cluster, hosting: &Hosting, rights: &Rights) -> AlertSummary {
+    collector::visible_to(cluster, collector::collect(cluster, hosting).await, rights)
 }
 
 /// The metrics as OpenMetrics text. Families are made anew at each scrape, so that nothing is counted twice.
-pub async fn metrics(cluster: &Cluster, hosting: &Hosting, doors: &Measures) -> String {
+pub async fn metrics(cluster: &Cluster, hosting: &Hosting, ingress: &IngressMetrics) -> String {
     let runtime = &*hosting.runtime;
     let mut registry = Registry::with_prefix("smartnode");
     let mut gauge = |name: &str, help: &str, value: i64| {
@@ -145,15 +145,15 @@ pub async fn metrics(cluster: &Cluster, hosting: &Hosting, doors: &Measures) -> 
     gauge("membership_datagrams_out", "Membership datagrams sent", swim.datagrams_out as i64);
     gauge("membership_refused", "Membership datagrams refused", swim.refused as i64);
     gauge("membership_health", "Local health: 0 is good", i64::from(swim.health));
-    let unwell = Family::<Kind, Gauge>::default();
-    let troubles = look::look(cluster, hosting).await.unwell.troubles;
-    for kind in TroubleKind::ALL {
-        let count = troubles.iter().filter(|trouble| trouble.kind == kind).count();
-        unwell.get_or_create(&Kind { kind: kind.word() }).set(count as i64);
+    let by_kind = Family::<KindLabel, Gauge>::default();
+    let alerts = collector::collect(cluster, hosting).await.report.alerts;
+    for kind in AlertKind::ALL {
+        let count = alerts.iter().filter(|alert| alert.kind == kind).count();
+        by_kind.get_or_create(&KindLabel { kind: kind.as_str() }).set(count as i64);
     }
-    registry.register("unwell", "What is not well in the cluster, as smartnode status lists it", unwell);
-    super::machines::measure(&mut registry, cluster, &observed);
-    doors.register(&mut registry);
+    registry.register("unwell", "What is not well in the cluster, as smartnode status lists it", by_kind);
+    super::machines::add_metrics(&mut registry, cluster, &observed);
+    ingress.register(&mut registry);
     let mut text = String::new();
     if encode(&mut text, &registry).is_err() {
         tracing::warn!("metrics were not encoded");

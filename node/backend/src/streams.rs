@@ -4,47 +4,47 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::codes;
-use fabric::events::{EventId, Events, Expired};
+use fabric::events::{EventId, Events, ExpiredCursor};
 use fabric::model::{MachineRecord, Name};
 use fabric::rpc::Refusal;
 use fabric::transport::Class;
 use fabric::wire;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use raft_store::command::Entrance;
-use raft_store::ledger::Part;
+use raft_store::command::MachineAccess;
+use raft_store::ledger::LedgerRole;
 use raft_store::state::State;
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_machines::sessions;
 use smartnode_machines::sessions::logs::Reader;
-use smartnode_member::asks::{CONNECT, ConnectAskV1};
 use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc::{CONNECT, ConnectRequestV1};
 use smartnode_runtime::log::Selection;
-use smartnode_runtime::session::{Files, Program, Request};
-use smartnode_runtime::terminal::Window;
+use smartnode_runtime::session::{CopySpec, ExecSpec, Request};
+use smartnode_runtime::terminal::WindowSize;
 use tokio::sync::watch;
 
 use super::NodeBackend;
-use super::happenings::{Cursor, Merge, told};
+use super::events::{Cursor, EventMerger, from_audit};
 
 /// How long an owner may take to open a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A spare (a node outside Raft) fetches the ledger this often to look for events.
-const SPARE_LOOK: Duration = Duration::from_secs(1);
+const SPARE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of events that are read from one source at once.
-const EVENTS_AT_ONCE: usize = 256;
+const EVENT_BATCH_MAX: usize = 256;
 
 /// The error for a stream into a machine that the machine's owner did not open. The owner names the machine by its id,
 /// which is replaced by the name that users know. The hint says how to start the machine.
-fn named(failure: impl Into<Failure>, machine: &MachineRecord) -> Failure {
+fn explain_failure(failure: impl Into<Failure>, machine: &MachineRecord) -> Failure {
     let (mut failure, name) = (failure.into(), &machine.name);
     let refusal = &mut failure.refusal;
     refusal.message = refusal.message.replace(&machine.id.short(), name.as_str());
     let verb = match refusal.code.as_str() {
         // The request was for the machine alone, so it is the machine that was not found.
         codes::NOT_FOUND => {
-            let words = format!("machine {name} has not started yet: its node prepares its image and its disk");
-            return Failure::new("not-started", words).hint(format!("smartnode machine start {name} --wait"));
+            let message = format!("machine {name} has not started yet: its node prepares its image and its disk");
+            return Failure::new("not-started", message).hint(format!("smartnode machine start {name} --wait"));
         }
         codes::OUTDATED => "restart",
         // Nodes up to version 0.3 have no code for that.
@@ -58,16 +58,16 @@ fn named(failure: impl Into<Failure>, machine: &MachineRecord) -> Failure {
 impl NodeBackend {
     /// Opens a session in a machine, wherever it is.
     async fn open_session(&self, read: &Read, tenant: &Name, name: &Name, request: Request) -> Result<Duplex> {
-        self.fresh(read).await?;
-        let (record, owner) = self.owned(tenant, name)?;
-        let by = match request {
-            Request::Console => Entrance::Console,
-            Request::Files(_) => Entrance::Copy,
-            _ => Entrance::Exec,
+        self.prepare_read(read).await?;
+        let (record, owner) = self.record_and_owner(tenant, name)?;
+        let kind = match request {
+            Request::Console => MachineAccess::Console,
+            Request::CopyFiles(_) => MachineAccess::Copy,
+            _ => MachineAccess::Exec,
         };
-        self.enter(&read.caller, &record, by).await?;
+        self.admit_session(&read.caller, &record, kind).await?;
         let opened = sessions::open(&self.context, owner, record.id, request).await;
-        opened.map_err(|error| named(error, &record))
+        opened.map_err(|error| explain_failure(error, &record))
     }
 }
 
@@ -80,22 +80,22 @@ impl StreamBackend for NodeBackend {
         name: &Name,
         query: LogQuery,
     ) -> Result<BoxStream<'static, Result<LogLine>>> {
-        self.fresh(read).await?;
-        let (record, owner) = self.owned(tenant, name)?;
+        self.prepare_read(read).await?;
+        let (record, owner) = self.record_and_owner(tenant, name)?;
         let LogQuery { tail, follow, since_ms, until_ms } = query;
         let tail = tail.map(|tail| u32::try_from(tail).unwrap_or(u32::MAX));
         let selection = Selection { tail, follow, since_ms, until_ms, ..Selection::default() };
         let reader = Reader::open(&self.context, owner, record.id, selection).await;
-        let reader = reader.map_err(|error| named(error, &record))?;
+        let reader = reader.map_err(|error| explain_failure(error, &record))?;
         let lines = stream::unfold(reader, |mut reader| async { reader.next().await.map(|line| (line, reader)) });
         Ok(lines.boxed())
     }
 
     async fn exec(&self, read: &Read, tenant: &Name, name: &Name, query: ExecQuery) -> Result<Duplex> {
         let ExecQuery { argv, stdin, env, user, workdir, terminal } = query;
-        let terminal = terminal.map(|(rows, columns)| Window { rows, columns });
-        let program = Program { argv, stdin, env, user, workdir, terminal };
-        self.open_session(read, tenant, name, Request::Program(program)).await
+        let terminal = terminal.map(|(rows, columns)| WindowSize { rows, columns });
+        let command = ExecSpec { argv, stdin, env, user, workdir, terminal };
+        self.open_session(read, tenant, name, Request::Exec(command)).await
     }
 
     async fn console(&self, read: &Read, tenant: &Name, name: &Name) -> Result<Duplex> {
@@ -104,20 +104,26 @@ impl StreamBackend for NodeBackend {
 
     async fn copy(&self, read: &Read, tenant: &Name, name: &Name, query: CopyQuery) -> Result<Duplex> {
         let CopyQuery { path, into, follow, unpack, owners } = query;
-        self.open_session(read, tenant, name, Request::Files(Files { path, into, follow, unpack, owners })).await
+        self.open_session(
+            read,
+            tenant,
+            name,
+            Request::CopyFiles(CopySpec { path, upload: into, follow, unpack, keep_owners: owners }),
+        )
+        .await
     }
 
     async fn connect(&self, read: &Read, tenant: &Name, name: &Name, port: u16) -> Result<Duplex> {
-        self.fresh(read).await?;
-        let (record, owner) = self.owned(tenant, name)?;
-        self.enter(&read.caller, &record, Entrance::Forward).await?;
+        self.prepare_read(read).await?;
+        let (record, owner) = self.record_and_owner(tenant, name)?;
+        self.admit_session(&read.caller, &record, MachineAccess::Forward).await?;
         if owner == self.cluster.me {
             let connected = self.hosting.runtime.connect(record.id, port).await;
-            return Ok(Box::new(connected.map_err(|error| named(error, &record))?));
+            return Ok(Box::new(connected.map_err(|error| explain_failure(error, &record))?));
         }
-        let header = wire::encode(&ConnectAskV1 { machine: record.id, port });
+        let header = wire::encode(&ConnectRequestV1 { machine: record.id, port });
         let opened = self.cluster.open(owner, Class::Session, CONNECT, header, OPEN_TIMEOUT).await;
-        Ok(Box::new(opened.map_err(|error| named(error, &record))?))
+        Ok(Box::new(opened.map_err(|error| explain_failure(error, &record))?))
     }
 
     async fn events(
@@ -127,15 +133,15 @@ impl StreamBackend for NodeBackend {
         follow: bool,
     ) -> Result<BoxStream<'static, Result<EventView>>> {
         let (cluster, ring) = (self.cluster.clone(), self.cluster.events.clone());
-        let asked = since
+        let requested = since
             .map(|text| text.parse::<Cursor>().map_err(|error| Failure::invalid("since", &text, error.to_string())));
-        let asked = asked.transpose()?;
+        let requested = requested.transpose()?;
         // A spare fetches the ledger. A worker gets no copy, and only shows events that it has seen itself.
-        let _ = cluster.ledger.refresh(SPARE_LOOK).await;
-        if let Some(cursor) = asked {
+        let _ = cluster.ledger.refresh(SPARE_POLL_INTERVAL).await;
+        if let Some(cursor) = requested {
             check_epoch(&cluster, cursor).await?;
         }
-        let cursor = asked.map_or_else(
+        let cursor = requested.map_or_else(
             || {
                 let (epoch, index) = cluster.ledger.read(|state| {
                     let before =
@@ -147,19 +153,19 @@ impl StreamBackend for NodeBackend {
                 Cursor { epoch, index, local: Some(EventId { sequence, ..oldest }) }
             },
             // The local events of another daemon are not known here: local events begin with the next one of this daemon.
-            |asked| Cursor {
-                local: asked.local.filter(|id| id.boot == ring.latest().boot).or(Some(ring.latest())),
-                ..asked
+            |requested| Cursor {
+                local: requested.local.filter(|id| id.boot == ring.latest().boot).or(Some(ring.latest())),
+                ..requested
             },
         );
         let (ledger, local) = (cluster.ledger.changed(), ring.changed());
-        let mut reading =
-            EventReader { cluster, events: ring, merge: Merge::new(cursor), ledger, local, follow, ended: false };
-        reading.read()?;
+        let mut reader =
+            EventReader { cluster, events: ring, merge: EventMerger::new(cursor), ledger, local, follow, ended: false };
+        reader.read()?;
         // Root of a worker has rights in no tenant, and sees what happens to the machines of its node.
         let is_worker = self.cluster.role == fabric::model::Role::Worker;
-        let shown = move |view: EventView| EventView { tenant: view.tenant.filter(|_| !is_worker), ..view };
-        Ok(stream::unfold(reading, next_event).map(move |event| event.map(shown)).boxed())
+        let unscope = move |view: EventView| EventView { tenant: view.tenant.filter(|_| !is_worker), ..view };
+        Ok(stream::unfold(reader, next_event).map(move |event| event.map(unscope)).boxed())
     }
 }
 
@@ -167,7 +173,7 @@ impl StreamBackend for NodeBackend {
 struct EventReader {
     cluster: Cluster,
     events: Events,
-    merge: Merge,
+    merge: EventMerger,
     ledger: watch::Receiver<u64>,
     local: watch::Receiver<EventId>,
     follow: bool,
@@ -181,15 +187,15 @@ impl EventReader {
         self.ledger.borrow_and_update();
         self.local.borrow_and_update();
         let cursor = self.merge.cursor();
-        let (ledger, local) = self.merge.dry();
+        let (ledger, local) = self.merge.needs_refill();
         if ledger {
-            let (mut told, read_to) = self.cluster.ledger.read(|state| read_audit(state, cursor))?;
-            told.iter_mut().for_each(|(_, event)| event.at_ms = self.cluster.ledger.time_of(event.stamp_ms));
-            self.merge.add_ledger(told, read_to);
+            let (mut batch, read_to) = self.cluster.ledger.read(|state| read_audit(state, cursor))?;
+            batch.iter_mut().for_each(|(_, event)| event.at_ms = self.cluster.ledger.time_of(event.stamp_ms));
+            self.merge.add_ledger(batch, read_to);
         }
         if local && let Some(id) = cursor.local {
-            let events = self.events.since(id, EVENTS_AT_ONCE);
-            let oldest = |expired: Expired| {
+            let events = self.events.since(id, EVENT_BATCH_MAX);
+            let oldest = |expired: ExpiredCursor| {
                 let oldest = Cursor { local: Some(expired.oldest), ..cursor };
                 expired_cursor(cursor, oldest, "happenings of this node behind it are no longer kept")
             };
@@ -206,38 +212,38 @@ impl EventReader {
             () = self.cluster.shutdown.cancelled() => None,
             changed = self.ledger.changed() => changed.ok(),
             changed = self.local.changed() => changed.ok(),
-            () = tokio::time::sleep(SPARE_LOOK), if self.cluster.ledger.status().part == Part::Spare => {
-                let _ = self.cluster.ledger.refresh(SPARE_LOOK).await;
+            () = tokio::time::sleep(SPARE_POLL_INTERVAL), if self.cluster.ledger.status().role == LedgerRole::Spare => {
+                let _ = self.cluster.ledger.refresh(SPARE_POLL_INTERVAL).await;
                 Some(())
             }
         }
     }
 }
 
-async fn next_event(mut reading: EventReader) -> Option<(Result<EventView>, EventReader)> {
-    if reading.ended {
+async fn next_event(mut reader: EventReader) -> Option<(Result<EventView>, EventReader)> {
+    if reader.ended {
         return None;
     }
     loop {
-        let before = reading.merge.cursor();
+        let before = reader.merge.cursor();
         // Both sources are read before an event is sent, so that events come in the order of time.
-        if let Err(failure) = reading.read() {
+        if let Err(failure) = reader.read() {
             // The client was too slow, and its position has expired: the stream ends with that error.
-            reading.ended = true;
-            return Some((Err(failure), reading));
+            reader.ended = true;
+            return Some((Err(failure), reader));
         }
-        if let Some(view) = reading.merge.pop() {
-            return Some((Ok(view), reading));
+        if let Some(view) = reader.merge.pop() {
+            return Some((Ok(view), reader));
         }
-        if reading.merge.cursor() != before {
+        if reader.merge.cursor() != before {
             // Only refusals were read; events may follow them.
             tokio::task::consume_budget().await;
             continue;
         }
-        if !reading.follow {
+        if !reader.follow {
             return None;
         }
-        reading.changed().await?;
+        reader.changed().await?;
     }
 }
 
@@ -273,16 +279,16 @@ fn read_audit(state: &State, cursor: Cursor) -> Result<(Vec<(u64, EventView)>, u
     let name_of = |node: fabric::ids::NodeId| {
         state.nodes.get(&node).map_or_else(|| node.short().to_string(), |record| record.name.to_string())
     };
-    let (mut told_of, mut read_to) = (Vec::new(), cursor.index);
-    for entry in entries.take(EVENTS_AT_ONCE) {
+    let (mut events, mut read_to) = (Vec::new(), cursor.index);
+    for entry in entries.take(EVENT_BATCH_MAX) {
         read_to = entry.index;
-        told_of.extend(told(entry, name_of).map(|view| (entry.index, view)));
+        events.extend(from_audit(entry, name_of).map(|view| (entry.index, view)));
     }
-    Ok((told_of, read_to))
+    Ok((events, read_to))
 }
 
-fn expired_cursor(cursor: Cursor, oldest: Cursor, why: &str) -> Failure {
-    let refusal = Refusal::new("expired-cursor", format!("event cursor {cursor} has expired: {why}"));
+fn expired_cursor(cursor: Cursor, oldest: Cursor, reason: &str) -> Failure {
+    let refusal = Refusal::new("expired-cursor", format!("event cursor {cursor} has expired: {reason}"));
     refusal
         .field("since", cursor)
         .hint(format!("the oldest cursor is {oldest}: go on from it, or begin without one"))
@@ -296,23 +302,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_that_does_not_run_is_named_and_can_be_started() {
+    fn stopped_machine_error_has_name_and_start_hint() {
         let machine = smartnode_member::fixtures::machine(3, None);
         let state = |id| RuntimeError::State { id, state: "stopped".into(), hint: "it must be running".into() };
-        let failure = named(state(machine.id), &machine);
+        let failure = explain_failure(state(machine.id), &machine);
         assert_eq!(failure.refusal.message, format!("machine {} is stopped: it must be running", machine.name));
         assert_eq!(failure.refusal.hint, Some(format!("smartnode machine start {} --wait", machine.name)));
         // The same from another node, as its refusal.
-        let told = Refusal::from(state(machine.id));
-        assert_eq!(named(told, &machine), failure);
-        let unknown = named(Refusal::from(RuntimeError::NotFound(machine.id)), &machine);
+        let remote = Refusal::from(state(machine.id));
+        assert_eq!(explain_failure(remote, &machine), failure);
+        let unknown = explain_failure(Refusal::from(RuntimeError::NotFound(machine.id)), &machine);
         assert!(unknown.refusal.message.contains("has not started yet"), "{unknown}");
         let restart = Some(format!("smartnode machine restart {} --wait", machine.name));
-        let outdated = named(RuntimeError::Outdated { id: machine.id, what: "console" }, &machine);
+        let outdated = explain_failure(RuntimeError::Outdated { id: machine.id, what: "console" }, &machine);
         assert_eq!((outdated.refusal.code.as_str(), &outdated.refusal.hint), (codes::OUTDATED, &restart));
-        let words = "machine 1 is running since before this node was upgraded: restart it to get a console";
-        assert_eq!(named(Refusal::new("state", words), &machine).refusal.hint, restart, "of version 0.3");
-        let unsupported = named(RuntimeError::Unsupported("no".into()), &machine);
+        let message = "machine 1 is running since before this node was upgraded: restart it to get a console";
+        assert_eq!(explain_failure(Refusal::new("state", message), &machine).refusal.hint, restart, "of version 0.3");
+        let unsupported = explain_failure(RuntimeError::Unsupported("no".into()), &machine);
         assert_eq!(unsupported.refusal.hint, None);
     }
 }

@@ -38,7 +38,7 @@ pub fn find_node(cluster: &Cluster, text: &str) -> Result<NodeRecord, Failure> {
 }
 
 /// A node's role in Raft by the ledger's status. The role that the node itself has gossiped may be from before its death.
-fn part(node: NodeId, ledger: &LedgerStatus) -> RaftRole {
+fn raft_role(node: NodeId, ledger: &LedgerStatus) -> RaftRole {
     match ledger {
         _ if ledger.leader == Some(node) => RaftRole::Leader,
         _ if ledger.voters.contains(&node) || ledger.witnesses.contains(&node) => RaftRole::Voter,
@@ -50,14 +50,14 @@ fn part(node: NodeId, ledger: &LedgerStatus) -> RaftRole {
 /// Everything about a node.
 pub fn node(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -> NodeView {
     let (liveness, liveness_since_ms) = liveness(cluster, record.id);
-    let state = cluster.gossiped().get(&record.id).map(|state| {
-        let raft = if ledger.voters.is_empty() { state.raft } else { part(record.id, ledger) };
+    let state = cluster.gossip_states().get(&record.id).map(|state| {
+        let raft = if ledger.voters.is_empty() { state.raft } else { raft_role(record.id, ledger) };
         NodeState { raft, ..NodeState::clone(state) }
     });
     let (free, machines, last_copies) = cluster.ledger.read(|ledger| {
-        let last_copies = ledger.only_on(record.id).map(|volume| format!("{}/{}", volume.tenant, volume.name));
+        let last_copies = ledger.last_copies_on(record.id).map(|volume| format!("{}/{}", volume.tenant, volume.name));
         let last_copies: Vec<String> = last_copies.take(LAST_COPIES_MAX).collect();
-        (ledger.free(record.id), ledger.machines_on(record.id).count() as u32, last_copies)
+        (ledger.free_capacity(record.id), ledger.machines_on(record.id).count() as u32, last_copies)
     });
     let pressure = cluster.gossip.supplements().pressure(record.id);
     let host = cluster.gossip.supplements().host(record.id).cloned().unwrap_or_default();
@@ -93,9 +93,9 @@ pub fn machine(cluster: &Cluster, mut record: MachineRecord, status: Option<Mach
     let now_ms = cluster.ledger.now_ms();
     let left_ms = record.not_before_ms.saturating_sub(now_ms);
     // After that time the machine is being tried, or waits for something else.
-    if let Some(why) = record.waiting.as_mut().filter(|_| record.failures > 0 && left_ms > 0) {
+    if let Some(reason) = record.wait_reason.as_mut().filter(|_| record.failures > 0 && left_ms > 0) {
         let left = human::duration(Duration::from_millis(left_ms));
-        why.push_str(&format!("; attempt {} in {left}", record.failures + 1));
+        reason.push_str(&format!("; attempt {} in {left}", record.failures + 1));
     }
     let (node, pinned, moving_to, image_reference, filling) = cluster.ledger.read(|state| {
         let placement = record.placement;
@@ -104,22 +104,22 @@ pub fn machine(cluster: &Cluster, mut record: MachineRecord, status: Option<Mach
             record.spec.pinned.map(|node| name_of(state, node)),
             placement.and_then(|placement| placement.moving).map(|moving| name_of(state, moving.to)),
             image_reference(state, &record.tenant, &record.spec.image),
-            volumes::filling(state, &record),
+            volumes::filling_reason(state, &record),
         )
     });
     match record.desired {
-        Desired::Deleted => record.waiting = node.as_ref().map(|node| format!("being deleted: waits for {node}")),
-        Desired::Running if filling.is_some() => record.waiting = filling,
+        Desired::Deleted => record.wait_reason = node.as_ref().map(|node| format!("being deleted: waits for {node}")),
+        Desired::Running if filling.is_some() => record.wait_reason = filling,
         _ => {}
     }
-    let status = ended(&record, status);
+    let status = with_exit_status(&record, status);
     MachineView { record, node, pinned, moving_to, image_reference, status }
 }
 
 /// The status of a machine whose program has run to its end. The ledger knows that even if the node is gone, or got the
 /// machine by a later move.
-fn ended(record: &MachineRecord, status: Option<MachineStatus>) -> Option<MachineStatus> {
-    let Some(code) = record.ended else { return status };
+fn with_exit_status(record: &MachineRecord, status: Option<MachineStatus>) -> Option<MachineStatus> {
+    let Some(code) = record.exit_code else { return status };
     let mut status = status.unwrap_or_else(|| MachineStatus {
         requested_restarts: record.restarts,
         ..MachineStatus::new(record.id, record.epoch, MachineState::Stopped)
@@ -137,11 +137,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dead_node_leads_no_more_whatever_it_said() {
+    fn raft_role_comes_from_ledger_status() {
         let node = |number: u8| NodeId([number; 32]);
         let ledger = LedgerStatus {
             witnesses: vec![],
-            part: RaftRole::Leader,
+            role: RaftRole::Leader,
             leader: Some(node(2)),
             term: 2,
             applied: 0,
@@ -152,11 +152,11 @@ mod tests {
             standbys: vec![node(3)],
             unreachable: vec![node(1)],
             tolerance: None,
-            tolerance_words: String::new(),
+            tolerance_message: String::new(),
             staleness: None,
             halted: None,
         };
-        let parts = [1, 2, 3, 4].map(|number| part(node(number), &ledger));
-        assert_eq!(parts, [RaftRole::Voter, RaftRole::Leader, RaftRole::Standby, RaftRole::Spare]);
+        let roles = [1, 2, 3, 4].map(|number| raft_role(node(number), &ledger));
+        assert_eq!(roles, [RaftRole::Voter, RaftRole::Leader, RaftRole::Standby, RaftRole::Spare]);
     }
 }

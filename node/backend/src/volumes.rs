@@ -4,45 +4,49 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{Name, Outside, VolumeRecord, volume_size};
-use fabric::seams::draw;
+use fabric::model::{ExternalSource, Name, VolumeRecord, volume_size};
+use fabric::seams::random_bytes;
 use raft_store::command::{Command, MountVolume, Outcome, VolumeCommand};
 use smartnode_api::backend::*;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{CreateVolume, UpdateVolume, Volume, VolumeChange, VolumeCopy};
-use smartnode_machines::volumes::following::{self, shortfall};
-use smartnode_machines::volumes::outside;
-use smartnode_machines::volumes::seen::{self, VolumeSeen};
+use smartnode_machines::volumes::copy_lag::{self, shortfall};
+use smartnode_machines::volumes::external;
 use smartnode_machines::volumes::sizes;
+use smartnode_machines::volumes::status::{self, VolumeStatus};
 use smartnode_member::liveness::liveness;
 
 use super::{NodeBackend, repair, retention, views};
 
 /// The nodes that have a volume or a copy of it.
-fn concerned(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
-    volume.home.iter().map(|home| home.node).chain(volume.copies.iter().map(|copy| copy.node))
+fn nodes_of(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
+    volume.primary.iter().map(|primary| primary.node).chain(volume.copies.iter().map(|copy| copy.node))
 }
 
 /// Reports of nodes about volumes.
-type NodeReports = BTreeMap<NodeId, Vec<VolumeSeen>>;
+type NodeReports = BTreeMap<NodeId, Vec<VolumeStatus>>;
 
 /// The copies of a volume as its home reports them or, if the home is silent, as their own nodes do.
-fn copies(volume: &VolumeRecord, told: &NodeReports, name_of: impl Fn(NodeId) -> String) -> Vec<VolumeCopy> {
-    let by = |node: NodeId| told.get(&node)?.iter().find(|seen| seen.volume == volume.id);
-    let of_home = volume.home.and_then(|home| by(home.node)).map(|seen| seen.copies.as_slice()).unwrap_or_default();
+fn copies(volume: &VolumeRecord, reports: &NodeReports, name_of: impl Fn(NodeId) -> String) -> Vec<VolumeCopy> {
+    let report_of = |node: NodeId| reports.get(&node)?.iter().find(|report| report.volume == volume.id);
+    let from_primary = volume
+        .primary
+        .and_then(|primary| report_of(primary.node))
+        .map(|report| report.copies.as_slice())
+        .unwrap_or_default();
     let complete: BTreeSet<NodeId> = volume.copies.iter().map(|copy| copy.node).collect();
-    let nodes = complete.iter().copied().chain(of_home.iter().map(|copy| copy.node));
+    let nodes = complete.iter().copied().chain(from_primary.iter().map(|copy| copy.node));
     let nodes: BTreeSet<NodeId> = nodes.collect();
     let copy = |node: NodeId| {
-        let known = of_home.iter().find(|copy| copy.node == node);
+        let tracked = from_primary.iter().find(|copy| copy.node == node);
         VolumeCopy {
             node: name_of(node),
-            as_of_ms: known.and_then(|copy| copy.at_ms).or_else(|| by(node)?.at_ms),
-            behind_bytes: known.map_or(0, |copy| copy.behind),
-            pause_us: known.map_or(0, |copy| copy.pause_us),
+            as_of_ms: tracked.and_then(|copy| copy.at_ms).or_else(|| report_of(node)?.at_ms),
+            behind_bytes: tracked.map_or(0, |copy| copy.behind),
+            pause_us: tracked.map_or(0, |copy| copy.pause_us),
             // A copy that was damaged since is reported by its own node, with epoch 0.
-            complete: complete.contains(&node) && by(node).is_none_or(|seen| seen.epoch > 0),
-            problem: known.filter(|copy| copy.lag.is_some()).and_then(|copy| following::reason(copy, &name_of)),
+            complete: complete.contains(&node) && report_of(node).is_none_or(|report| report.epoch > 0),
+            problem: tracked.filter(|copy| copy.lag.is_some()).and_then(|copy| copy_lag::reason(copy, &name_of)),
         }
     };
     nodes.into_iter().map(copy).collect()
@@ -50,24 +54,26 @@ fn copies(volume: &VolumeRecord, told: &NodeReports, name_of: impl Fn(NodeId) ->
 
 impl NodeBackend {
     /// Asks the nodes that have these volumes or copies of them. Also returns the names of nodes that did not answer.
-    async fn told_of(&self, volumes: &[VolumeRecord]) -> (NodeReports, Vec<Name>) {
-        let mut asked: BTreeMap<NodeId, Vec<VolumeId>> = BTreeMap::new();
+    async fn volume_reports(&self, volumes: &[VolumeRecord]) -> (NodeReports, Vec<Name>) {
+        let mut queries: BTreeMap<NodeId, Vec<VolumeId>> = BTreeMap::new();
         for volume in volumes {
-            concerned(volume)
+            nodes_of(volume)
                 .filter(|node| !self.cluster.is_removed(*node))
-                .for_each(|node| asked.entry(node).or_default().push(volume.id));
+                .for_each(|node| queries.entry(node).or_default().push(volume.id));
         }
-        let nodes: Vec<NodeId> = asked.keys().copied().collect();
+        let nodes: Vec<NodeId> = queries.keys().copied().collect();
         // A dead node would only cost the deadline.
-        asked.retain(|node, _| *node == self.cluster.me || liveness(&self.cluster, *node).0 != Liveness::Down);
-        let told = seen::at(&self.cluster, &self.hosting, asked).await;
-        let silent = nodes.into_iter().filter(|node| !told.contains_key(node));
-        let silent = silent.filter_map(|node| self.cluster.node_name(node).parse().ok()).collect();
-        (told, silent)
+        queries.retain(|node, _| *node == self.cluster.me || liveness(&self.cluster, *node).0 != Liveness::Down);
+        let reports = status::query_all(&self.cluster, &self.hosting, queries).await;
+        let unreachable = nodes.into_iter().filter(|node| !reports.contains_key(node));
+        let unreachable = unreachable.filter_map(|node| self.cluster.node_name(node).parse().ok()).collect();
+        (reports, unreachable)
     }
 
-    pub(super) fn show_volume(&self, volume: &VolumeRecord, told: &NodeReports) -> Volume {
-        let home = volume.home.and_then(|home| told.get(&home.node)?.iter().find(|seen| seen.volume == volume.id));
+    pub(super) fn show_volume(&self, volume: &VolumeRecord, reports: &NodeReports) -> Volume {
+        let primary = volume
+            .primary
+            .and_then(|primary| reports.get(&primary.node)?.iter().find(|report| report.volume == volume.id));
         let (machines, source) = self.cluster.ledger.read(|state| {
             let machines = state.users_of(volume).iter().map(|user| user.name.to_string()).collect();
             let source = volume
@@ -76,12 +82,14 @@ impl NodeBackend {
             (machines, source)
         });
         let (now_ms, name_of) = (self.cluster.ledger.stamp_ms(), |node| self.cluster.node_name(node));
-        let short = home.and_then(|seen| shortfall(volume, (&seen.copies, seen.short_since_ms), now_ms, name_of));
-        let problems = [home.and_then(|seen| seen.problem.clone()), short.map(|short| short.words(now_ms, name_of))];
+        let short =
+            primary.and_then(|report| shortfall(volume, (&report.copies, report.short_since_ms), now_ms, name_of));
+        let problems =
+            [primary.and_then(|report| report.problem.clone()), short.map(|short| short.message(now_ms, name_of))];
         let problems = problems.into_iter().flatten().collect::<Vec<_>>().join("; ");
         let (host, nfs) = match volume.options.outside.clone() {
-            Some(Outside::HostPath { node, path }) => (Some((node, path)), None),
-            Some(Outside::Nfs(export)) => (None, Some(export)),
+            Some(ExternalSource::HostPath { node, path }) => (Some((node, path)), None),
+            Some(ExternalSource::Nfs(export)) => (None, Some(export)),
             None => (None, None),
         };
         let with_time =
@@ -92,24 +100,24 @@ impl NodeBackend {
             name: volume.name.to_string(),
             id: volume.id.to_string(),
             size_bytes: volume.size_bytes,
-            present_bytes: home.and_then(|seen| seen.size_bytes).filter(|bytes| *bytes < volume.size_bytes),
+            present_bytes: primary.and_then(|report| report.size_bytes).filter(|bytes| *bytes < volume.size_bytes),
             problem: Some(problems).filter(|problems| !problems.is_empty()),
-            used_bytes: home.map(|seen| seen.bytes),
+            used_bytes: primary.map(|report| report.bytes),
             host_path: host.map(|(_, path)| path),
             nfs,
-            node: volume.home.map(|home| home.node).or(host_node).map(|node| self.cluster.node_name(node)),
-            ready: volume.home.is_none_or(|home| home.settled),
+            node: volume.primary.map(|primary| primary.node).or(host_node).map(|node| self.cluster.node_name(node)),
+            ready: volume.primary.is_none_or(|primary| primary.settled),
             lost: self.cluster.ledger.read(|state| state.is_lost(volume)),
             damage: self.cluster.ledger.read(|state| repair::describe(state, volume)),
             copies_wanted: volume.copies_wanted,
-            every_ms: volume.every_ms,
-            copies: copies(volume, told, |node| self.cluster.node_name(node)).into_iter().map(with_time).collect(),
+            every_ms: volume.interval_ms,
+            copies: copies(volume, reports, |node| self.cluster.node_name(node)).into_iter().map(with_time).collect(),
             snapshot_of: source,
             snapshot_group: self.snapshot_group_names(volume),
             backup_group: volume.options.backup_group,
             backups: volume.backup.as_deref().cloned().map(Into::into),
             on_delete: None,
-            epoch: volume.home.map(|home| home.epoch),
+            epoch: volume.primary.map(|primary| primary.epoch),
             machines,
             created_ms: volume.created_ms,
             revision: volume.revision,
@@ -120,7 +128,7 @@ impl NodeBackend {
     async fn write_volume(&self, write: &Write, request: VolumeCommand) -> Result<Option<Outcome>> {
         let command = Command::Volume(Box::new(request.clone()));
         if matches!(request, VolumeCommand::Restore { .. } | VolumeCommand::Group(_))
-            && self.answered(write, &command)?.is_none()
+            && self.replayed_outcome(write, &command)?.is_none()
         {
             let needs_transfer = match &request {
                 VolumeCommand::Restore { tenant, name, from, .. } => {
@@ -137,76 +145,80 @@ impl NodeBackend {
     }
 
     /// The record of a new volume.
-    pub(super) fn imagined_volume(&self, tenant: &Name, name: &Name, new: &CreateVolume) -> VolumeRecord {
-        let key = (VolumeId(draw(&*self.context.seams.entropy)), tenant.clone(), name.clone());
+    pub(super) fn new_volume_record(&self, tenant: &Name, name: &Name, new: &CreateVolume) -> VolumeRecord {
+        let key = (VolumeId(random_bytes(&*self.context.seams.entropy)), tenant.clone(), name.clone());
         VolumeRecord::new(key, new.size_bytes, (new.copies, new.every_ms), self.cluster.now_ms())
     }
 
     /// The command that creates a volume whose content no node keeps. Its record gets the real path of a folder.
-    async fn outside(&self, made: &mut VolumeRecord, new: &CreateVolume) -> Result<VolumeCommand> {
+    async fn external_volume(&self, record: &mut VolumeRecord, new: &CreateVolume) -> Result<VolumeCommand> {
         let outside = match (&new.host_path, &new.node) {
             (Some(path), Some(node)) => {
-                Outside::HostPath { node: views::find_node(&self.cluster, node)?.id, path: path.clone() }
+                ExternalSource::HostPath { node: views::find_node(&self.cluster, node)?.id, path: path.clone() }
             }
-            _ => Outside::Nfs(new.nfs.clone().unwrap_or_default()),
+            _ => ExternalSource::Nfs(new.nfs.clone().unwrap_or_default()),
         };
-        let (id, tenant, name) = (made.id, made.tenant.clone(), made.name.clone());
-        let mut ask = MountVolume { id, tenant, name, outside };
+        let (id, tenant, name) = (record.id, record.tenant.clone(), record.name.clone());
+        let mut request = MountVolume { id, tenant, name, external: outside };
         // Nodes of earlier versions would not understand the question about a folder.
-        let command = Command::Volume(Box::new(VolumeCommand::Mount(Box::new(ask.clone()))));
+        let command = Command::Volume(Box::new(VolumeCommand::Mount(Box::new(request.clone()))));
         self.cluster.ledger.read(|state| state.check_level(&command))?;
-        if let Outside::HostPath { node, path } = &mut ask.outside {
-            *path = outside::look(&self.cluster, &self.hosting, *node, path).await?;
+        if let ExternalSource::HostPath { node, path } = &mut request.external {
+            *path = external::resolve_folder(&self.cluster, &self.hosting, *node, path).await?;
         }
-        (made.size_bytes, made.options.outside) = (0, Some(ask.outside.clone()));
-        Ok(VolumeCommand::Mount(Box::new(ask)))
+        (record.size_bytes, record.options.outside) = (0, Some(request.external.clone()));
+        Ok(VolumeCommand::Mount(Box::new(request)))
     }
 }
 
 #[async_trait]
 impl VolumeBackend for NodeBackend {
     async fn list_volumes(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Volume>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         self.check_tenant(tenant)?;
         let all = self.cluster.ledger.read(|state| {
             let all = state.volumes_of(tenant).map(|volume| (volume.name.to_string(), volume.clone()));
             all.collect::<Vec<_>>()
         });
         let Page { items, more, staleness_ms, partial, .. } = self.page(query, all.into_iter());
-        let (told, unreachable) = self.told_of(&items).await;
-        let items = items.iter().map(|volume| self.show_volume(volume, &told)).collect();
+        let (reports, unreachable) = self.volume_reports(&items).await;
+        let items = items.iter().map(|volume| self.show_volume(volume, &reports)).collect();
         Ok(Page { items, more, staleness_ms, unreachable, partial })
     }
 
     async fn volume(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<Volume>> {
-        self.fresh(read).await?;
+        self.prepare_read(read).await?;
         let found = self.cluster.ledger.read(|state| state.volume_by_name(tenant, name).cloned());
         let volume = found.ok_or_else(|| Failure::not_found("volume", name))?;
         let age = self.read_age();
-        let (told, unreachable) = self.told_of(std::slice::from_ref(&volume)).await;
-        let on_delete = Some(retention::forecast(&self.cluster, &volume, &told));
-        Ok(One { item: Volume { on_delete, ..self.show_volume(&volume, &told) }, staleness_ms: age.ms(), unreachable })
+        let (reports, unreachable) = self.volume_reports(std::slice::from_ref(&volume)).await;
+        let on_delete = Some(retention::forecast(&self.cluster, &volume, &reports));
+        Ok(One {
+            item: Volume { on_delete, ..self.show_volume(&volume, &reports) },
+            staleness_ms: age.ms(),
+            unreachable,
+        })
     }
 
     /// Changes a volume. Returns it as it is afterwards or, if it was deleted, as it was before.
     async fn change_volume(&self, write: &Write, tenant: &Name, name: &Name, change: VolumeChange) -> Result<Volume> {
-        let known = || self.cluster.ledger.read(|state| state.volume_by_name(tenant, name).cloned());
-        let (mut volume, revision) = (known(), write.if_revision);
+        let lookup = || self.cluster.ledger.read(|state| state.volume_by_name(tenant, name).cloned());
+        let (mut volume, revision) = (lookup(), write.if_revision);
         let grows = matches!(&change, VolumeChange::Update(update) if update.size_bytes.is_some()) && !write.dry_run;
         let command = match change {
-            VolumeChange::Create { new, of } => {
-                let mut made = self.imagined_volume(tenant, name, &new);
-                let command = match of {
-                    _ if new.is_outside() => self.outside(&mut made, &new).await?,
-                    Some(of) if new.group => self.snapshot_group(&made, &of).await?,
-                    of => creation(&made, of, new.snapshot),
+            VolumeChange::Create { new, source } => {
+                let mut record = self.new_volume_record(tenant, name, &new);
+                let command = match source {
+                    _ if new.is_external() => self.external_volume(&mut record, &new).await?,
+                    Some(source) if new.group => self.snapshot_group(&record, &source).await?,
+                    source => create_command(&record, source, new.snapshot),
                 };
-                volume = Some(made);
+                volume = Some(record);
                 command
             }
             VolumeChange::Schedule(schedule) => {
                 let volume = volume.as_ref().ok_or_else(|| Failure::not_found("volume", name))?;
-                self.schedule_of(volume, schedule, revision)?
+                self.schedule_command(volume, schedule, revision)?
             }
             VolumeChange::Restore { from, group } => self.restore_command(write, tenant, name, from, group).await?,
             VolumeChange::Repair(request) => VolumeCommand::Repair {
@@ -216,34 +228,36 @@ impl VolumeBackend for NodeBackend {
                 to: repair::source(&self.cluster, &self.hosting, volume.as_ref()).await,
                 expected_revision: revision,
             },
-            change => asked(tenant.clone(), name.clone(), change, revision),
+            change => change_command(tenant.clone(), name.clone(), change, revision),
         };
         let outcome = self.write_volume(write, command).await?;
         if let Some(outcome) = outcome.filter(|_| !write.dry_run) {
-            volume = known().or(volume).map(|volume| self.cluster.ledger.as_written(&outcome, volume));
+            volume = lookup().or(volume).map(|volume| self.cluster.ledger.as_written(&outcome, volume));
         }
         // A repeated deletion finds no volume. It must not fail, since the first one has succeeded.
-        let volume = volume.unwrap_or_else(|| self.imagined_volume(tenant, name, &CreateVolume::named(name.as_str())));
-        let present_bytes = if grows { sizes::grown(&self.cluster, &self.hosting, &volume).await } else { None };
+        let volume =
+            volume.unwrap_or_else(|| self.new_volume_record(tenant, name, &CreateVolume::named(name.as_str())));
+        let present_bytes =
+            if grows { sizes::wait_for_growth(&self.cluster, &self.hosting, &volume).await } else { None };
         Ok(Volume { present_bytes, ..self.show_volume(&volume, &NodeReports::new()) })
     }
 }
 
-fn creation(made: &VolumeRecord, of: Option<Name>, snapshot: bool) -> VolumeCommand {
+fn create_command(record: &VolumeRecord, source: Option<Name>, snapshot: bool) -> VolumeCommand {
     VolumeCommand::Create {
-        id: made.id,
-        tenant: made.tenant.clone(),
-        name: made.name.clone(),
-        size_bytes: made.size_bytes,
-        copies: made.copies_wanted,
-        every_ms: made.every_ms,
-        of,
+        id: record.id,
+        tenant: record.tenant.clone(),
+        name: record.name.clone(),
+        size_bytes: record.size_bytes,
+        copies: record.copies_wanted,
+        sync_interval_ms: record.interval_ms,
+        source,
         snapshot,
     }
 }
 
 /// The command for a change of an existing volume.
-fn asked(tenant: Name, name: Name, change: VolumeChange, expected_revision: Option<u64>) -> VolumeCommand {
+fn change_command(tenant: Name, name: Name, change: VolumeChange, expected_revision: Option<u64>) -> VolumeCommand {
     let UpdateVolume { size_bytes, copies, every_ms } = match change {
         VolumeChange::Update(update) => update,
         VolumeChange::Delete => return VolumeCommand::Delete { tenant, name, expected_revision },
@@ -253,31 +267,32 @@ fn asked(tenant: Name, name: Name, change: VolumeChange, expected_revision: Opti
         | VolumeChange::Schedule(_) => UpdateVolume::default(),
     };
     let size_bytes = size_bytes.map(volume_size);
-    VolumeCommand::Change { tenant, name, size_bytes, copies, every_ms, expected_revision }
+    VolumeCommand::Change { tenant, name, size_bytes, copies, sync_interval_ms: every_ms, expected_revision }
 }
 
 #[cfg(test)]
 mod tests {
-    use fabric::model::{Beginning, VolumeHome, VolumeOptions};
+    use fabric::model::{EpochOrigin, VolumeOptions, VolumePrimary};
 
     use super::*;
-    use smartnode_machines::volumes::following::{CopySeen, Lag};
-    use smartnode_machines::volumes::seen::VolumeSeenV1;
+    use smartnode_machines::volumes::copy_lag::{CopyStatus, Lag};
+    use smartnode_machines::volumes::status::VolumeStatusV1;
 
     #[test]
-    fn copies_tell_their_age_where_their_home_cannot() {
+    fn copies_report_their_age_without_the_primary() {
         let node = |number: u8| NodeId([number; 32]);
-        let (begins, from) = (Beginning::Empty, None);
-        let home = VolumeHome { node: node(1), epoch: 2, begins, from, settled: true, lost: false, since_ms: 0 };
+        let (begins, from) = (EpochOrigin::Empty, None);
+        let primary =
+            VolumePrimary { node: node(1), epoch: 2, origin: begins, from, settled: true, lost: false, since_ms: 0 };
         let volume = VolumeRecord {
             id: VolumeId([1; 16]),
             tenant: "default".parse().unwrap(),
             name: "data".parse().unwrap(),
             size_bytes: 1 << 30,
             copies_wanted: 2,
-            every_ms: 10_000,
+            interval_ms: 10_000,
             snapshot_of: None,
-            home: Some(home),
+            primary: Some(primary),
             copies: vec![fabric::model::VolumeCopy { node: node(2), epoch: 2 }],
             backup: None,
             deleted: false,
@@ -285,26 +300,26 @@ mod tests {
             revision: 1,
             options: VolumeOptions::default(),
         };
-        let seen = |at_ms, copies| {
-            let seen = VolumeSeenV1 { volume: volume.id, epoch: 2, at_ms, bytes: 0, copies: vec![] };
-            vec![VolumeSeen { copies, ..seen.into() }]
+        let report = |at_ms, copies| {
+            let report = VolumeStatusV1 { volume: volume.id, epoch: 2, at_ms, bytes: 0, copies: vec![] };
+            vec![VolumeStatus { copies, ..report.into() }]
         };
-        let of = |told: NodeReports| {
-            let copies = copies(&volume, &told, |node| node.0[0].to_string());
+        let summary = |reports: NodeReports| {
+            let copies = copies(&volume, &reports, |node| node.0[0].to_string());
             copies.into_iter().map(|copy| (copy.node, copy.as_of_ms, copy.complete)).collect::<Vec<_>>()
         };
-        let begun = CopySeen { node: node(3), at_ms: None, behind: 9, pause_us: 0, bytes: 0, lag: None };
-        let good = CopySeen { node: node(2), at_ms: Some(70), behind: 0, pause_us: 5, bytes: 1, lag: None };
-        let told = of([(node(1), seen(None, vec![good.clone(), begun]))].into());
-        assert_eq!(told, [("2".to_owned(), Some(70), true), ("3".to_owned(), None, false)]);
-        assert_eq!(of([(node(2), seen(Some(60), vec![]))].into()), [("2".to_owned(), Some(60), true)]);
+        let syncing = CopyStatus { node: node(3), at_ms: None, behind: 9, pause_us: 0, bytes: 0, lag: None };
+        let good = CopyStatus { node: node(2), at_ms: Some(70), behind: 0, pause_us: 5, bytes: 1, lag: None };
+        let reports = summary([(node(1), report(None, vec![good.clone(), syncing]))].into());
+        assert_eq!(reports, [("2".to_owned(), Some(70), true), ("3".to_owned(), None, false)]);
+        assert_eq!(summary([(node(2), report(Some(60), vec![]))].into()), [("2".to_owned(), Some(60), true)]);
 
         // The disk of n2 is full, and n2 has lost its copy since it was restarted.
         let lag = Lag { since_ms: 70, last_ms: 90, code: "disk-full".into(), reason: String::new() };
-        let full = CopySeen { behind: 4096, lag: Some(lag), ..good };
-        let lost = vec![VolumeSeen { epoch: 0, ..seen(None, vec![])[0].clone() }];
-        let told = copies(&volume, &[(node(1), seen(None, vec![full])), (node(2), lost)].into(), |_| "n2".into());
-        assert_eq!((told[0].behind_bytes, told[0].complete), (4096, false));
-        assert_eq!(told[0].problem.as_deref(), Some("the disk of n2 is full"));
+        let full = CopyStatus { behind: 4096, lag: Some(lag), ..good };
+        let lost = vec![VolumeStatus { epoch: 0, ..report(None, vec![])[0].clone() }];
+        let reports = copies(&volume, &[(node(1), report(None, vec![full])), (node(2), lost)].into(), |_| "n2".into());
+        assert_eq!((reports[0].behind_bytes, reports[0].complete), (4096, false));
+        assert_eq!(reports[0].problem.as_deref(), Some("the disk of n2 is full"));
     }
 }

@@ -28,7 +28,7 @@ use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
 use raft_store::snapshot::{Reader, SnapshotEnd, SnapshotError};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_kv::{PushV1, name_of};
+use smartnode_kv::{PushV1, parse_store_id};
 use smartnode_settings::VERSION;
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::images::manifest::ImageManifestV1;
@@ -43,7 +43,7 @@ pub struct BackupHeaderV1 {
     /// Lowest version of smartnode that can read the backup.
     pub readable_by: String,
     /// When it was made, Unix milliseconds.
-    pub made_ms: u64,
+    pub created_ms: u64,
     /// The node that made it.
     pub node: Name,
     /// The cluster's epoch.
@@ -102,7 +102,7 @@ pub enum BackupError {
     Unreadable(#[from] io::Error),
     /// It is no backup of a cluster.
     #[error("this is no backup of a smartnode cluster")]
-    Foreign,
+    NotABackup,
     /// A later version of the program wrote it.
     #[error("this backup needs smartnode {needs}, and this is {VERSION}")]
     Newer {
@@ -120,15 +120,15 @@ pub enum BackupError {
     Image(#[from] ImageError),
     /// Frames are missing, or in another order.
     #[error("the backup is not whole: {0}")]
-    Whole(&'static str),
+    Incomplete(&'static str),
 }
 
 impl From<BackupError> for CliError {
     fn from(error: BackupError) -> Self {
-        let told = CliError::of(Exit::Failed, &error);
+        let cli_error = CliError::of(Exit::Failed, &error);
         match error {
-            BackupError::Newer { .. } => told.hint("install that version on this host, and repeat the command"),
-            _ => told,
+            BackupError::Newer { .. } => cli_error.hint("install that version on this host, and repeat the command"),
+            _ => cli_error,
         }
     }
 }
@@ -152,7 +152,7 @@ pub struct Backup {
 
 /// Content of a backup, by name.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub struct Contents {
+pub struct BackupSummary {
     /// The cluster.
     pub cluster: ClusterId,
     /// When it was made, Unix milliseconds.
@@ -179,20 +179,24 @@ pub struct Contents {
 
 impl Backup {
     /// Lists its content by name.
-    pub fn contents(&self) -> Contents {
+    pub fn summary(&self) -> BackupSummary {
         let Backup { header, state, images, stores, stores_problem, .. } = self;
-        let full = |tenant: &Name, name: &Name| format!("{tenant}/{name}");
-        let bare = state.images.values().filter(|image| !images.contains(&image.digest));
-        Contents {
+        let qualified = |tenant: &Name, name: &Name| format!("{tenant}/{name}");
+        let without_files = state.images.values().filter(|image| !images.contains(&image.digest));
+        BackupSummary {
             cluster: header.cluster,
-            made_ms: header.made_ms,
+            made_ms: header.created_ms,
             made_by: header.node.to_string(),
             current: header.current,
             nodes: state.nodes.values().map(|node| node.name.to_string()).collect(),
-            machines: state.machines.values().map(|machine| full(&machine.tenant, &machine.name)).collect(),
-            images: state.images.values().map(|image| full(&image.tenant, &image.name)).collect(),
-            images_without_files: bare.map(|image| full(&image.tenant, &image.name)).collect(),
-            stores: stores.iter().filter_map(|store| name_of(store)).map(|(of, name)| full(&of, &name)).collect(),
+            machines: state.machines.values().map(|machine| qualified(&machine.tenant, &machine.name)).collect(),
+            images: state.images.values().map(|image| qualified(&image.tenant, &image.name)).collect(),
+            images_without_files: without_files.map(|image| qualified(&image.tenant, &image.name)).collect(),
+            stores: stores
+                .iter()
+                .filter_map(|store| parse_store_id(store))
+                .map(|(of, name)| qualified(&of, &name))
+                .collect(),
             stores_problem: stores_problem.clone(),
         }
     }
@@ -216,10 +220,10 @@ pub enum Part {
 /// See [`BackupError`]; those of `take`.
 pub fn read<E: From<BackupError>>(
     from: &mut dyn Read,
-    mut take: impl FnMut(Part) -> Result<(), E>,
+    mut on_part: impl FnMut(Part) -> Result<(), E>,
 ) -> Result<Backup, E> {
     let mut frames = Frames { from, count: 0, hash: blake3::Hasher::new() };
-    let header = read_header(&frames.counted()?)?;
+    let header = read_header(&frames.read_counted()?)?;
     let state = frames.state()?;
     let (mut chunks, mut images) = (BTreeSet::new(), BTreeSet::new());
     let (mut stores, mut stores_problem) = (BTreeSet::new(), None);
@@ -229,28 +233,28 @@ pub fn read<E: From<BackupError>>(
             BackupChunkV1::TYPE => {
                 let BackupChunk { data } = wire::decode(&frame).map_err(BackupError::from)?;
                 if data.len() > CHUNK_BYTES {
-                    return Err(BackupError::Whole("a part of an image is too large").into());
+                    return Err(BackupError::Incomplete("a part of an image is too large").into());
                 }
                 chunks.insert(Digest::of(&data));
-                take(Part::Chunk(data))?;
+                on_part(Part::Chunk(data))?;
             }
             // Image records of both formats have this type.
             ImageManifestV1::TYPE => {
                 let image = Image::read(&frame).map_err(BackupError::from)?;
-                if !image.named().iter().all(|chunk| chunks.contains(chunk)) {
-                    return Err(BackupError::Whole("an image lacks a part of its files").into());
+                if !image.referenced_chunks().iter().all(|chunk| chunks.contains(chunk)) {
+                    return Err(BackupError::Incomplete("an image lacks a part of its files").into());
                 }
                 images.insert(Digest::of(&frame));
-                take(Part::Image(Box::new(image)))?;
+                on_part(Part::Image(Box::new(image)))?;
             }
             PushV1::TYPE => {
                 let part: PushV1 = wire::decode(&frame).map_err(BackupError::from)?;
                 stores.insert(part.store.clone());
-                take(Part::Store(part))?;
+                on_part(Part::Store(part))?;
             }
             BackupStoresV1::TYPE => {
-                let ended: BackupStores = wire::decode(&frame).map_err(BackupError::from)?;
-                stores_problem = ended.problem;
+                let trailer: BackupStores = wire::decode(&frame).map_err(BackupError::from)?;
+                stores_problem = trailer.problem;
             }
             _ => {
                 let missing = frames.end(&frame)?;
@@ -262,17 +266,17 @@ pub fn read<E: From<BackupError>>(
 }
 
 fn read_header(frame: &[u8]) -> Result<BackupHeader, BackupError> {
-    let later = |needs: &str| BackupError::Newer { needs: needs.to_owned() };
+    let too_new = |needs: &str| BackupError::Newer { needs: needs.to_owned() };
     let header: BackupHeader = wire::decode(frame).map_err(|error| match error {
         WireError::Protocol(_) | WireError::Type { found_type: BackupHeaderV1::TYPE, .. } => {
-            later("of a later version")
+            too_new("of a later version")
         }
-        WireError::Type { .. } => BackupError::Foreign,
+        WireError::Type { .. } => BackupError::NotABackup,
         error => error.into(),
     })?;
     match feature_level_of(&header.readable_by) {
         Some(level) if level <= FEATURE_LEVEL => Ok(header),
-        _ => Err(later(&format!("{} or later", header.readable_by))),
+        _ => Err(too_new(&format!("{} or later", header.readable_by))),
     }
 }
 
@@ -288,7 +292,7 @@ impl Frames<'_> {
         let mut head = [0; HEADER_BYTES];
         self.from.read_exact(&mut head)?;
         let length = wire::frame_bytes(&head).map_err(|error| match error {
-            WireError::Magic(_) if self.count == 0 => BackupError::Foreign,
+            WireError::Magic(_) if self.count == 0 => BackupError::NotABackup,
             error => error.into(),
         })?;
         let mut frame = head.to_vec();
@@ -302,7 +306,7 @@ impl Frames<'_> {
         self.hash.update(frame);
     }
 
-    fn counted(&mut self) -> Result<Vec<u8>, BackupError> {
+    fn read_counted(&mut self) -> Result<Vec<u8>, BackupError> {
         let frame = self.frame()?;
         self.count(&frame);
         Ok(frame)
@@ -311,7 +315,7 @@ impl Frames<'_> {
     fn state(&mut self) -> Result<State, BackupError> {
         let mut reader = Reader::default();
         loop {
-            let frame = self.counted()?;
+            let frame = self.read_counted()?;
             let is_last = wire::verify(&frame)?.0.kind == SnapshotEnd::TYPE;
             reader.push(&frame)?;
             if is_last {
@@ -324,20 +328,20 @@ impl Frames<'_> {
     fn end(&mut self, frame: &[u8]) -> Result<Vec<Digest>, BackupError> {
         let end: BackupEnd = wire::decode(frame)?;
         if (end.frames, end.digest.0) != (self.count, *self.hash.finalize().as_bytes()) {
-            return Err(BackupError::Whole("its end speaks of other records"));
+            return Err(BackupError::Incomplete("its end speaks of other records"));
         }
         // Decryption checks the end of the file only when it is read to the end.
         match self.from.read(&mut [0])? {
             0 => Ok(end.missing),
-            _ => Err(BackupError::Whole("there is something behind its end")),
+            _ => Err(BackupError::Incomplete("there is something behind its end")),
         }
     }
 }
 
 /// Follows a backup that is passed on in pieces, and keeps its header, the problem of its stores, and its end.
 #[derive(Debug, Default)]
-pub struct Passing {
-    rest: Vec<u8>,
+pub struct BackupScanner {
+    buffer: Vec<u8>,
     /// Its header, once that has passed.
     pub header: Option<BackupHeader>,
     /// Why some content of key-value stores is missing.
@@ -346,20 +350,20 @@ pub struct Passing {
     pub end: Option<BackupEnd>,
 }
 
-impl Passing {
+impl BackupScanner {
     /// Reads the next piece. Returns the frames that it completes.
     ///
     /// # Errors
     /// When it is no backup.
-    pub fn saw(&mut self, piece: &[u8]) -> Result<Vec<Vec<u8>>, BackupError> {
-        self.rest.extend_from_slice(piece);
+    pub fn push(&mut self, chunk: &[u8]) -> Result<Vec<Vec<u8>>, BackupError> {
+        self.buffer.extend_from_slice(chunk);
         let mut frames = Vec::new();
-        while let Some(head) = self.rest.first_chunk::<HEADER_BYTES>() {
+        while let Some(head) = self.buffer.first_chunk::<HEADER_BYTES>() {
             let length = wire::frame_bytes(head)?;
-            if self.rest.len() < length {
+            if self.buffer.len() < length {
                 break;
             }
-            let frame: Vec<u8> = self.rest.drain(..length).collect();
+            let frame: Vec<u8> = self.buffer.drain(..length).collect();
             match wire::verify(&frame)?.0.kind {
                 BackupHeaderV1::TYPE => self.header = Some(wire::decode(&frame)?),
                 BackupStoresV1::TYPE => self.stores_problem = wire::decode::<BackupStores>(&frame)?.problem,
@@ -385,7 +389,7 @@ mod tests {
         BackupHeader {
             cluster: ClusterId([7; 16]),
             readable_by: "0.3.0".into(),
-            made_ms: 5,
+            created_ms: 5,
             node: "n1".parse().unwrap(),
             epoch: 1,
             term: 4,
@@ -424,21 +428,21 @@ mod tests {
     }
 
     #[test]
-    fn what_went_in_comes_out() {
+    fn backup_round_trips() {
         let (bytes, state, image) = backup(&header());
         let (read, parts) = read_all(&bytes).unwrap();
-        let contents = read.contents();
+        let contents = read.summary();
         assert_eq!((contents.stores, contents.stores_problem), (vec!["acme/shop".into()], Some("n2 is away".into())));
         assert_eq!((read.header, read.images, parts), (header(), [image].into(), 3));
         assert_eq!(read.state.digest(), state.digest());
-        let mut passing = Passing::default();
-        let frames: Vec<u8> = bytes.chunks(33).flat_map(|piece| passing.saw(piece).unwrap().concat()).collect();
+        let mut scanner = BackupScanner::default();
+        let frames: Vec<u8> = bytes.chunks(33).flat_map(|chunk| scanner.push(chunk).unwrap().concat()).collect();
         assert!(frames == bytes);
-        assert_eq!((passing.header, passing.end.map(|end| end.missing)), (Some(header()), Some(vec![])));
+        assert_eq!((scanner.header, scanner.end.map(|end| end.missing)), (Some(header()), Some(vec![])));
     }
 
     #[test]
-    fn no_part_of_a_backup_passes_for_the_whole() {
+    fn truncated_or_corrupted_backup_is_rejected() {
         let (bytes, ..) = backup(&header());
         for length in (0..bytes.len()).step_by(7).chain([bytes.len() - 1]) {
             assert!(matches!(read_all(&bytes[..length]), Err(BackupError::Unreadable(_))), "{length}");
@@ -453,13 +457,13 @@ mod tests {
     }
 
     #[test]
-    fn a_later_format_names_the_version_that_reads_it() {
+    fn newer_format_reports_the_required_version() {
         let later = BackupHeader { readable_by: "0.9.0".into(), ..header() };
         let error = read_all(&backup(&later).0).unwrap_err();
         assert!(error.to_string().contains("smartnode 0.9.0 or later"), "{error}");
         assert!(matches!(
             read_all(b"PK something else that is much longer than a header is"),
-            Err(BackupError::Foreign)
+            Err(BackupError::NotABackup)
         ));
     }
 }

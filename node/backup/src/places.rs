@@ -5,36 +5,37 @@ use std::sync::Arc;
 use fabric::human::with_causes;
 use fabric::rpc::Refusal;
 use futures_util::{Stream, StreamExt, pin_mut};
-use smartnode_storage::vault::{
-    Archive, Backup, CLUSTER, Holder, Repository, Store, Surroundings, VaultError, WriteKey, Writer,
+use smartnode_storage::repository::{
+    Archive, Backup, BackupEnv, CLUSTER_PREFIX, LockHolder, RepoError, Repository, Store, WriteKey, Writer,
 };
 
-use super::{BackupHeader, Passing};
+use super::{BackupHeader, BackupScanner};
 
 /// A backup that was stored.
 #[derive(Debug)]
-pub struct Made {
+pub struct StoredBackup {
     /// When it was made, Unix milliseconds.
-    pub made_ms: u64,
+    pub created_ms: u64,
     /// The part of the request that failed all the same: missing content, or older backups that were not removed.
-    pub rest: Option<Refusal>,
+    pub warning: Option<Refusal>,
 }
 
 /// Joins the problems of a backup that was stored: `failed`, and `stay`, the reason why older backups were not removed.
-pub fn rest(failed: Option<Refusal>, stay: Option<VaultError>) -> Option<Refusal> {
-    let stay = stay.map(Refusal::from);
-    let stay = stay.map(|refusal| Refusal { message: format!("older ones stay: {}", refusal.message), ..refusal });
-    match (failed, stay) {
-        (Some(failed), Some(stay)) => {
-            Some(Refusal { message: format!("{}; {}", failed.message, stay.message), ..failed })
+pub fn merge_warnings(failed: Option<Refusal>, prune_error: Option<RepoError>) -> Option<Refusal> {
+    let prune_error = prune_error.map(Refusal::from);
+    let prune_error =
+        prune_error.map(|refusal| Refusal { message: format!("older ones stay: {}", refusal.message), ..refusal });
+    match (failed, prune_error) {
+        (Some(failed), Some(prune_error)) => {
+            Some(Refusal { message: format!("{}; {}", failed.message, prune_error.message), ..failed })
         }
-        (failed, stay) => failed.or(stay),
+        (failed, prune_error) => failed.or(prune_error),
     }
 }
 
 /// Options of a backup.
 #[derive(Debug, Clone, Copy)]
-pub struct Order {
+pub struct BackupOptions {
     /// The place may have no backups of this cluster yet.
     pub first: bool,
     /// How many backups are kept; none keeps all.
@@ -44,16 +45,16 @@ pub struct Order {
 /// Locks the backups of a cluster for writing.
 async fn begin(
     header: &BackupHeader,
-    (store, key, around): (&Arc<dyn Store>, &WriteKey, &Surroundings),
-    (holder, first): (&Holder, bool),
+    (store, key, env): (&Arc<dyn Store>, &WriteKey, &BackupEnv),
+    (holder, first): (&LockHolder, bool),
 ) -> Result<Writer, Refusal> {
-    let folder = format!("{CLUSTER}{}", header.cluster);
-    let repository = match Repository::open(store, &folder, key, around).await? {
+    let folder = format!("{CLUSTER_PREFIX}{}", header.cluster);
+    let repository = match Repository::open(store, &folder, key, env).await? {
         Some(repository) => repository,
-        None if first => Repository::begin(store, &folder, key, around).await?,
+        None if first => Repository::create(store, &folder, key, env).await?,
         None => {
-            let words = "the backups of this cluster are gone: is the disk or bucket another one?";
-            return Err(Refusal::new("backup", words).hint("to begin anew, run smartnode backup --to once by hand"));
+            let message = "the backups of this cluster are gone: is the disk or bucket another one?";
+            return Err(Refusal::new("backup", message).hint("to begin anew, run smartnode backup --to once by hand"));
         }
     };
     Ok(Writer::begin(repository, holder).await?)
@@ -64,38 +65,38 @@ async fn begin(
 /// # Errors
 /// Why no backup was stored: among others, errors of the pieces, and pieces that end too early.
 pub async fn put<E: From<Refusal>>(
-    pieces: impl Stream<Item = Result<Vec<u8>, E>>,
-    place: (&Arc<dyn Store>, &WriteKey, &Surroundings),
-    holder: &Holder,
-    Order { first, keep }: Order,
-) -> Result<Made, E> {
-    pin_mut!(pieces);
-    let (mut passing, mut archive, mut writer) = (Passing::default(), Archive::default(), None);
-    while let Some(piece) = pieces.next().await {
-        let frames = passing.saw(&piece?).map_err(|error| Refusal::internal(with_causes(&error)))?;
+    chunks: impl Stream<Item = Result<Vec<u8>, E>>,
+    target: (&Arc<dyn Store>, &WriteKey, &BackupEnv),
+    holder: &LockHolder,
+    BackupOptions { first, keep }: BackupOptions,
+) -> Result<StoredBackup, E> {
+    pin_mut!(chunks);
+    let (mut scanner, mut archive, mut writer) = (BackupScanner::default(), Archive::default(), None);
+    while let Some(chunk) = chunks.next().await {
+        let frames = scanner.push(&chunk?).map_err(|error| Refusal::internal(with_causes(&error)))?;
         for frame in frames {
             if writer.is_none() {
-                let header = passing.header.as_ref().ok_or_else(|| Refusal::internal("a backup has no header"))?;
-                writer = Some(begin(header, place, (holder, first)).await?);
+                let header = scanner.header.as_ref().ok_or_else(|| Refusal::internal("a backup has no header"))?;
+                writer = Some(begin(header, target, (holder, first)).await?);
             }
             let Some(writer) = &mut writer else { continue };
             archive.add(writer, &frame).await.map_err(Refusal::from)?;
         }
     }
-    let Passing { header, end, stores_problem, .. } = passing;
+    let BackupScanner { header, end, stores_problem, .. } = scanner;
     let (Some(header), Some(_), Some(mut writer)) = (header, end, writer) else {
         return Err(Refusal::new("unreachable", "the node stopped before the backup was whole").into());
     };
-    let about = Backup { cluster: header.cluster.to_string(), made_ms: header.made_ms, ..Backup::default() };
-    let made = archive.keep(&mut writer, about).await.map_err(Refusal::from)?;
-    let stay = match keep {
-        Some(keep) => writer.prune(keep as usize, Some(&made)).await.err(),
+    let metadata = Backup { cluster: header.cluster.to_string(), made_ms: header.created_ms, ..Backup::default() };
+    let stored = archive.finish(&mut writer, metadata).await.map_err(Refusal::from)?;
+    let prune_error = match keep {
+        Some(keep) => writer.prune(keep as usize, Some(&stored)).await.err(),
         None => None,
     };
-    if let Err(error) = writer.end().await {
+    if let Err(error) = writer.close().await {
         tracing::info!(%error, "the lock of the backups goes by its age");
     }
-    let lacks =
+    let incomplete =
         stores_problem.map(|problem| Refusal::new("backup", format!("it lacks what apps keep in env.KV: {problem}")));
-    Ok(Made { made_ms: made.made_ms, rest: rest(lacks, stay) })
+    Ok(StoredBackup { created_ms: stored.made_ms, warning: merge_warnings(incomplete, prune_error) })
 }

@@ -14,7 +14,7 @@ use smartnode_api::types::{DeniedRequest, List};
 use smartnode_backup::audit::Chain;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::files::cannot;
+use super::files::file_error;
 use super::flags::Global;
 use super::output;
 use super::session::Session;
@@ -50,20 +50,23 @@ pub enum AuditCommand {
     },
 }
 
-fn verify(file: &Path, has: Option<Digest>) -> Result<Chain> {
-    let unread = |error: io::Error| cannot("read", file, &error);
+fn verify(file: &Path, required_hash: Option<Digest>) -> Result<Chain> {
+    let read_error = |error: io::Error| file_error("read", file, &error);
     let source: Box<dyn Read> =
-        if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file).map_err(unread)?) };
-    let (mut source, mut chain, mut missing) = (BufReader::new(source), Chain::default(), has);
-    let broken = |words: String| CliError::new(Exit::Failed, words).hint("compare it with the export of another voter");
+        if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file).map_err(read_error)?) };
+    let (mut source, mut chain, mut missing) = (BufReader::new(source), Chain::default(), required_hash);
+    let broken =
+        |message: String| CliError::new(Exit::Failed, message).hint("compare it with the export of another voter");
     for number in 1.. {
         let mut line = Vec::new();
-        if source.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).map_err(unread)? == 0 {
+        if source.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).map_err(read_error)? == 0 {
             break;
         }
         let Some(line) = str::from_utf8(&line).ok().filter(|line| !line.contains('\0')) else {
-            let words = format!("{}:{number}: this line is not UTF-8", file.display());
-            return Err(CliError::new(Exit::Usage, words).hint("save the file as UTF-8; PowerShell's > writes UTF-16"));
+            let message = format!("{}:{number}: this line is not UTF-8", file.display());
+            return Err(
+                CliError::new(Exit::Usage, message).hint("save the file as UTF-8; PowerShell's > writes UTF-16")
+            );
         };
         let line = line.trim_start_matches('\u{feff}').trim();
         if !line.is_empty() {
@@ -100,18 +103,18 @@ async fn list_denied(global: &Global, node: Option<String>, caller: Option<Strin
     let mut session = Session::new(global.clone())?;
     let list: List<DeniedRequest> = session.client.get(&path).await?;
     let callers: Vec<String> = list.items.iter().map(|entry| entry.caller.escape_default().to_string()).collect();
-    output::one(global.output, &list, &callers.join("\n"), || {
+    output::object(global.output, &list, &callers.join("\n"), || {
         let rows: Vec<_> = list.items.iter().map(denied_row).collect();
         output::table(&["last", "node", "caller", "from", "result", "count", "request"], &rows)
     })?;
     if !list.unreachable.is_empty() {
-        session.say(&format!("warning: the list is incomplete: no response from {}", list.unreachable.join(", ")));
+        session.info(&format!("warning: the list is incomplete: no response from {}", list.unreachable.join(", ")));
     }
     if list.partial {
-        session.say(output::WORKER);
+        session.info(output::WORKER_NOTE);
     }
     if list.items.len() == last {
-        session.say("older entries may exist: use --last, --node or --caller");
+        session.info("older entries may exist: use --last, --node or --caller");
     }
     Ok(())
 }
@@ -124,14 +127,14 @@ pub async fn run(global: &Global, command: AuditCommand) -> Result<()> {
     let AuditCommand::Verify { file, has } = command else {
         let mut lines = Session::new(global.clone())?.client.lines("/v1/audit", None).await?;
         while let Some(bytes) = lines.bytes().await? {
-            if !output::is_taken(io::stdout(), bytes)? {
+            if !output::try_write(io::stdout(), bytes)? {
                 break;
             }
         }
         return Ok(());
     };
     let chain = verify(&file, has)?;
-    let begin = if chain.from_start { "from the founding of the cluster on" } else { "without the oldest ones" };
-    let words = || format!("{} entries are whole, {begin}\nhead: {}\n", chain.entries, chain.head);
-    output::one(global.output, &chain, &chain.head.to_string(), words)
+    let coverage = if chain.from_start { "from the founding of the cluster on" } else { "without the oldest ones" };
+    let text = || format!("{} entries are whole, {coverage}\nhead: {}\n", chain.entries, chain.head);
+    output::object(global.output, &chain, &chain.head.to_string(), text)
 }

@@ -2,7 +2,7 @@
 //! key.
 #![expect(clippy::disallowed_methods, reason = "reads and writes files of the user, which no seam covers")]
 
-mod places;
+mod targets;
 
 use std::fs::File;
 use std::io::{self, BufReader, IsTerminal, Read, Write};
@@ -14,20 +14,20 @@ use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient,
 use clap::Args;
 use fabric::human;
 use smartnode_api::failure::Failure;
-use smartnode_api::types::MakeBackup;
+use smartnode_api::types::CreateBackup;
 use smartnode_backup as backup;
-use smartnode_backup::Passing;
+use smartnode_backup::BackupScanner;
 use smartnode_settings::config::{NodeArgs, NodeOptions, text};
 use smartnode_settings::error::{CliError, Exit};
 
-use self::places::{FromArgs, ToArgs};
+use self::targets::{BackupTargetArgs, RestoreTargetArgs};
 use super::daemon::Restore;
-use super::files::{Unfinished, cannot};
+use super::files::{AtomicFile, file_error};
 use super::flags::{Global, Output};
 use super::output;
 use super::progress::Progress;
 use super::session::Session;
-use super::stdin::{line, unseen};
+use super::stdin::{line, prompt_hidden};
 
 /// Highest scrypt work factor that is accepted, which takes 4 GiB of memory. The encrypting host chooses the factor by
 /// its own speed, and slower hosts must be able to decrypt, too.
@@ -49,7 +49,7 @@ pub struct BackupArgs {
     #[arg(long, value_name = "PATH", value_parser = text::path(), conflicts_with = "recipients", requires = "file")]
     passphrase_file: Option<PathBuf>,
     #[command(flatten)]
-    place: ToArgs,
+    place: BackupTargetArgs,
 }
 
 /// A backup of a cluster.
@@ -65,7 +65,7 @@ pub struct SourceArgs {
     #[arg(long, value_name = "PATH", value_parser = text::path(), conflicts_with = "passphrase_file", requires = "file")]
     identity: Option<PathBuf>,
     #[command(flatten)]
-    place: FromArgs,
+    place: RestoreTargetArgs,
 }
 
 /// `restore`.
@@ -85,27 +85,27 @@ pub struct RestoreArgs {
 
 /// `backup`.
 pub async fn run(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
-    let asked = MakeBackup { images: args.images };
-    let Some(name) = args.file.clone() else { return places::run(session, args.images, args.place).await };
+    let request = CreateBackup { images: args.images };
+    let Some(name) = args.file.clone() else { return targets::run(session, args.images, args.place).await };
     if name == Path::new("-") {
         if io::stdout().is_terminal() {
             return Err(CliError::new(Exit::Usage, "a backup cannot be shown on a terminal").hint("name a file for it"));
         }
-        let (_, passing) = receive(session, &asked, encryptor(&args)?, io::stdout()).await?;
-        warn(session, &passing);
+        let (_, summary) = receive(session, &request, encryptor(&args)?, io::stdout()).await?;
+        warn(session, &summary);
         return Ok(());
     }
     let encryptor = encryptor(&args)?;
-    let (unfinished, file) = Unfinished::create(&name, 0o600)?;
+    let (unfinished, file) = AtomicFile::create(&name, 0o600)?;
     let received = tokio::select! {
         biased;
         Ok(()) = tokio::signal::ctrl_c() => Err(CliError::new(Exit::Interrupted, "interrupted: there is no backup")),
-        received = receive(session, &asked, encryptor, file) => received,
+        received = receive(session, &request, encryptor, file) => received,
     };
-    let (file, passing) = received?;
-    unfinished.keep(&file)?;
-    warn(session, &passing);
-    session.say_done(&format!(
+    let (file, summary) = received?;
+    unfinished.commit(&file)?;
+    warn(session, &summary);
+    session.report_done(&format!(
         "the backup is in {}; to verify it: smartnode restore --check {}",
         name.display(),
         name.display()
@@ -115,38 +115,38 @@ pub async fn run(session: &mut Session, args: BackupArgs) -> Result<(), CliError
 /// Receives a backup from the node, and writes it to `out` encrypted.
 async fn receive<W: Write>(
     session: &mut Session,
-    asked: &MakeBackup,
+    request: &CreateBackup,
     encryptor: Encryptor,
     out: W,
-) -> Result<(W, Passing), CliError> {
+) -> Result<(W, BackupScanner), CliError> {
     let progress = Progress::new(session.global.quiet);
-    progress.say("receiving the backup");
-    let mut answer = session.client.download("/v1/backup", asked).await?;
-    let (mut encrypted, mut passing) = (encryptor.wrap_output(out)?, Passing::default());
-    while let Some(piece) = answer.bytes().await? {
-        passing.saw(&piece)?;
-        encrypted.write_all(&piece)?;
+    progress.update("receiving the backup");
+    let mut response = session.client.download("/v1/backup", request).await?;
+    let (mut encrypted, mut summary) = (encryptor.wrap_output(out)?, BackupScanner::default());
+    while let Some(chunk) = response.bytes().await? {
+        summary.push(&chunk)?;
+        encrypted.write_all(&chunk)?;
     }
-    if passing.end.is_none() {
+    if summary.end.is_none() {
         return Err(Failure::unreachable("the node stopped before the backup was whole").into());
     }
     let mut out = encrypted.finish()?;
     out.flush()?;
-    Ok((out, passing))
+    Ok((out, summary))
 }
 
 /// Warns of data that a complete backup may still lack.
-fn warn(session: &Session, passing: &Passing) {
-    if passing.header.as_ref().is_some_and(|header| !header.current) {
-        session.say("warning: no majority of the voters answers, so the backup may lack the last changes");
+fn warn(session: &Session, summary: &BackupScanner) {
+    if summary.header.as_ref().is_some_and(|header| !header.current) {
+        session.info("warning: no majority of the voters answers, so the backup may lack the last changes");
     }
-    if let Some(problem) = &passing.stores_problem {
-        session.say(&format!("warning: the backup lacks what apps keep in env.KV, or some of it: {problem}"));
+    if let Some(problem) = &summary.stores_problem {
+        session.info(&format!("warning: the backup lacks what apps keep in env.KV, or some of it: {problem}"));
     }
-    let missing = passing.end.as_ref().map_or(0, |end| end.missing.len());
+    let missing = summary.end.as_ref().map_or(0, |end| end.missing.len());
     if missing > 0 {
         session
-            .say(&format!("warning: {} could not be included: no node has the files", human::count(missing, "image")));
+            .info(&format!("warning: {} could not be included: no node has the files", human::count(missing, "image")));
     }
 }
 
@@ -173,34 +173,34 @@ enum Prompts {
     Twice,
 }
 
-fn passphrase(file: Option<&Path>, typed: Prompts) -> Result<SecretString, CliError> {
-    let given = match file {
+fn passphrase(file: Option<&Path>, prompts: Prompts) -> Result<SecretString, CliError> {
+    let input = match file {
         Some(path) => first_line(path)?,
         None if io::stdin().is_terminal() => {
-            let given = unseen("passphrase of the backup")?;
-            if typed == Prompts::Twice && unseen("the same passphrase again")? != given {
+            let input = prompt_hidden("passphrase of the backup")?;
+            if prompts == Prompts::Twice && prompt_hidden("the same passphrase again")? != input {
                 return Err(CliError::new(Exit::Usage, "the two passphrases differ; nothing was done"));
             }
-            given
+            input
         }
         None => {
             return Err(CliError::new(Exit::Usage, "cannot ask for the passphrase: stdin is not a terminal")
                 .hint("name a file that holds it: --passphrase-file PATH"));
         }
     };
-    if given.is_empty() {
+    if input.is_empty() {
         return Err(CliError::new(Exit::Usage, "the passphrase is empty"));
     }
-    Ok(SecretString::from(given))
+    Ok(SecretString::from(input))
 }
 
 /// Reads a passphrase from a file. A file that other users can read is refused, as for tokens.
 fn first_line(path: &Path) -> Result<String, CliError> {
     let read = File::open(path).and_then(|file| Ok((file.metadata()?, line(BufReader::new(file))?)));
-    let (meta, line) = read.map_err(|error| cannot("read the passphrase in", path, &error))?;
+    let (meta, line) = read.map_err(|error| file_error("read the passphrase in", path, &error))?;
     if meta.is_file() && meta.mode() & 0o077 != 0 {
-        let words = format!("other users of this host may have access to the passphrase in {}", path.display());
-        return Err(CliError::new(Exit::Denied, words).hint(format!("chmod 600 {}", path.display())));
+        let message = format!("other users of this host may have access to the passphrase in {}", path.display());
+        return Err(CliError::new(Exit::Denied, message).hint(format!("chmod 600 {}", path.display())));
     }
     Ok(line)
 }
@@ -209,36 +209,36 @@ fn first_line(path: &Path) -> Result<String, CliError> {
 pub async fn restore(global: &Global, args: RestoreArgs, restore: Restore) -> Result<(), CliError> {
     let source = args.source.open(global.quiet).await?;
     let open = || source.read();
-    let only_looks = args.check || global.dry_run;
+    let check_only = args.check || global.dry_run;
     let warn = |backup: &backup::Backup| {
         for warning in backup.restore_warnings(output::now_ms()).iter().filter(|_| !global.quiet) {
             let _ = writeln!(anstream::stderr(), "warning: {warning}");
         }
     };
-    let backup = if only_looks {
+    let backup = if check_only {
         backup::read(&mut *open()?, |_| Ok::<_, CliError>(())).inspect(warn)?
     } else {
         let options = NodeOptions::resolve(&global.place, args.node)?;
         restore(&options, &open, args.even_if_alive, &warn).await?
     };
-    let contents = backup.contents();
-    if only_looks || global.output != Output::Table {
+    let contents = backup.summary();
+    if check_only || global.output != Output::Table {
         output::inspect(global.output, &contents, &contents.cluster.to_string())?;
     }
     if global.quiet {
         return Ok(());
     }
-    let mut words = format!("the backup is whole; it was made {}", human::age(output::now_ms(), contents.made_ms));
-    if !only_looks {
-        let place = global.place.data_dir.as_ref().map(|path| format!(" --data-dir {}", path.display()));
-        words = format!(
+    let mut message = format!("the backup is whole; it was made {}", human::age(output::now_ms(), contents.made_ms));
+    if !check_only {
+        let data_dir_flag = global.place.data_dir.as_ref().map(|path| format!(" --data-dir {}", path.display()));
+        message = format!(
             "this host is the first node of the cluster again, as of {}. To start it: smartnode start --detach{} (or, with its \
              service: systemctl start smartnode)\nother hosts join by a new token: smartnode token create",
             human::age(output::now_ms(), contents.made_ms),
-            place.unwrap_or_default()
+            data_dir_flag.unwrap_or_default()
         );
     }
-    let _ = writeln!(anstream::stderr(), "{words}");
+    let _ = writeln!(anstream::stderr(), "{message}");
     Ok(())
 }
 
@@ -257,8 +257,8 @@ impl Source {
     /// When the backup cannot be read, or the keys do not decrypt it.
     pub fn read(&self) -> Result<Box<dyn Read>, CliError> {
         match self {
-            Source::Encrypted(file, keys) => opened(file, keys),
-            Source::Unpacked(file) => Ok(places::reopened(file)?),
+            Source::Encrypted(file, keys) => decrypt(file, keys),
+            Source::Unpacked(file) => Ok(targets::reopen(file)?),
         }
     }
 }
@@ -271,7 +271,7 @@ impl SourceArgs {
     pub async fn open(&self, quiet: bool) -> Result<Source, CliError> {
         match (&self.file, &self.place.from) {
             (Some(file), _) => Ok(Source::Encrypted(file.clone(), keys(file, self)?)),
-            (None, Some(from)) => Ok(Source::Unpacked(self.place.unpacked(from, quiet).await?)),
+            (None, Some(from)) => Ok(Source::Unpacked(self.place.extract(from, quiet).await?)),
             (None, None) => {
                 Err(CliError::new(Exit::Usage, "no backup is named").hint("name its file, or --from PLACE"))
             }
@@ -281,7 +281,7 @@ impl SourceArgs {
 
 /// The keys that may decrypt the backup. Asks for a passphrase if it was encrypted with one.
 fn keys(file: &Path, args: &SourceArgs) -> Result<Vec<Box<dyn Identity>>, CliError> {
-    let takes_passphrase = locked(file)?.is_scrypt();
+    let takes_passphrase = open_encrypted(file)?.is_scrypt();
     let Some(path) = &args.identity else {
         if !takes_passphrase {
             return Err(CliError::new(Exit::Usage, "this backup was encrypted to a recipient, not with a passphrase")
@@ -292,24 +292,24 @@ fn keys(file: &Path, args: &SourceArgs) -> Result<Vec<Box<dyn Identity>>, CliErr
         return Ok(vec![Box::new(key)]);
     };
     let read = File::open(path).and_then(|file| IdentityFile::from_buffer(BufReader::new(file)));
-    let file = read.map_err(|error| cannot("read the secret key in", path, &error))?;
+    let file = read.map_err(|error| file_error("read the secret key in", path, &error))?;
     file.into_identities().map_err(|error| CliError::of(Exit::Usage, &error))
 }
 
 /// Opens the encrypted backup.
-fn locked(path: &Path) -> Result<Decryptor<BufReader<File>>, CliError> {
-    let file = File::open(path).map_err(|error| cannot("read", path, &error))?;
+fn open_encrypted(path: &Path) -> Result<Decryptor<BufReader<File>>, CliError> {
+    let file = File::open(path).map_err(|error| file_error("read", path, &error))?;
     if !file.metadata()?.is_file() {
         return Err(CliError::new(Exit::Usage, "a backup is read twice, so it has to be a file"));
     }
     Decryptor::new_buffered(BufReader::new(file)).map_err(|error| {
-        let words = format!("{} is no backup of a smartnode cluster, or damaged: {error}", path.display());
-        CliError::new(Exit::Failed, words)
+        let message = format!("{} is no backup of a smartnode cluster, or damaged: {error}", path.display());
+        CliError::new(Exit::Failed, message)
     })
 }
 
-fn opened(path: &Path, keys: &[Box<dyn Identity>]) -> Result<Box<dyn Read>, CliError> {
-    let decrypted = locked(path)?.decrypt(keys.iter().map(|key| &**key as &dyn Identity));
+fn decrypt(path: &Path, keys: &[Box<dyn Identity>]) -> Result<Box<dyn Read>, CliError> {
+    let decrypted = open_encrypted(path)?.decrypt(keys.iter().map(|key| &**key as &dyn Identity));
     match decrypted {
         Ok(reader) => Ok(Box::new(reader)),
         Err(DecryptError::DecryptionFailed | DecryptError::KeyDecryptionFailed | DecryptError::NoMatchingKeys) => {
@@ -330,7 +330,7 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         source: SourceArgs,
     }
@@ -345,16 +345,16 @@ mod tests {
 
     fn read(directory: &Path, passphrase: &str) -> Result<String, CliError> {
         let backup = directory.join("backup").display().to_string();
-        let line = Line::parse_from(["restore", &backup, "--passphrase-file", passphrase]);
+        let line = TestCli::parse_from(["restore", &backup, "--passphrase-file", passphrase]);
         let mut text = String::new();
         let source = line.source;
         let file = source.file.clone().unwrap();
-        opened(&file, &keys(&file, &source)?)?.read_to_string(&mut text)?;
+        decrypt(&file, &keys(&file, &source)?)?.read_to_string(&mut text)?;
         Ok(text)
     }
 
     #[test]
-    fn only_its_passphrase_opens_a_backup_and_a_cut_one_is_noticed() {
+    fn wrong_passphrase_and_truncated_backup_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         let mut recipient = scrypt::Recipient::new(SecretString::from(" two words ".to_owned()));

@@ -70,12 +70,12 @@ fn impact(status: &CaStatus) -> String {
 /// With `--wait`, waits until every node that is up has installed the change.
 async fn wait(session: &mut Session, mut status: CaStatus) -> Result<CaStatus> {
     let (printer, deadline) = (Progress::new(session.global.quiet), Instant::now() + session.global.timeout);
-    while session.waits() && status.pending_nodes.len() > status.offline_nodes.len() {
+    while session.should_wait() && status.pending_nodes.len() > status.offline_nodes.len() {
         if Instant::now() >= deadline {
             return Err(CliError::new(Exit::Timeout, format!("timed out with nodes {}", progress(&status)))
                 .hint("the cluster keeps trying, and the leader logs the cause; check with: smartnode ca status"));
         }
-        printer.say(&format!("nodes: {}", progress(&status)));
+        printer.update(&format!("nodes: {}", progress(&status)));
         sleep(POLL_INTERVAL).await;
         match session.client.get(CURRENT_STATUS_PATH).await {
             Ok(current) => status = current,
@@ -96,10 +96,11 @@ async fn retire(session: &mut Session, force: bool) -> Result<CaStatus> {
     let retired: CaStatus = session.write(Method::POST, "/v1/ca/retire", &request).await?;
     let status = CaStatus { impact: retired.impact.clone(), ..wait(session, retired).await? };
     if !session.global.dry_run {
-        session
-            .say("Retired the old CA. Earlier cluster backups would restore it, so create a new one: smartnode backup");
+        session.info(
+            "Retired the old CA. Earlier cluster backups would restore it, so create a new one: smartnode backup",
+        );
         if !status.pending_nodes.is_empty() {
-            session.say(&format!("warning: still trusted by {} until updated", status.pending_nodes.join(", ")));
+            session.info(&format!("warning: still trusted by {} until updated", status.pending_nodes.join(", ")));
         }
     }
     Ok(status)
@@ -120,11 +121,11 @@ pub async fn run(session: &mut Session, command: CaCommand) -> Result<()> {
             let started = session.write(Method::POST, "/v1/ca/rotate", &json!({})).await?;
             let status = wait(session, started).await?;
             // A context learns the new CA from a handshake, so this needs a new connection.
-            let _ = session.client.another().get::<CaStatus>(STATUS_PATH).await;
+            let _ = session.client.duplicate().get::<CaStatus>(STATUS_PATH).await;
             status
         }
         CaCommand::Retire { force } => retire(session, force).await?,
     };
     let text = || if is_preview { String::new() } else { summary(&status) };
-    output::one(session.global.output, &status, &status.fingerprint, text)
+    output::object(session.global.output, &status, &status.fingerprint, text)
 }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use serde_json::{Map, Value, json};
-use smartnode_settings::units::{self, NotUnderstood};
+use smartnode_settings::units::{self, ParseValueError};
 
 /// A new value, or `none` to remove the present one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,23 +14,23 @@ pub fn or_none<T, E>(text: &str, parse: fn(&str) -> Result<T, E>) -> Result<OrNo
 }
 
 /// A number of cores, or `none`.
-pub fn cores(text: &str) -> Result<OrNone<u32>, NotUnderstood> {
+pub fn cores(text: &str) -> Result<OrNone<u32>, ParseValueError> {
     or_none(text, units::cpu_millis)
 }
 
 /// A size, or `none`.
-pub fn size(text: &str) -> Result<OrNone<u64>, NotUnderstood> {
+pub fn size(text: &str) -> Result<OrNone<u64>, ParseValueError> {
     or_none(text, units::size)
 }
 
 /// A domain, or `none`.
-pub fn domain(text: &str) -> Result<OrNone<String>, NotUnderstood> {
+pub fn domain(text: &str) -> Result<OrNone<String>, ParseValueError> {
     or_none(text, units::domain)
 }
 
 /// The items of a list that replaces the present one; none if no item was given.
-pub fn list<T: Serialize>(given: Vec<OrNone<T>>) -> Option<Value> {
-    (!given.is_empty()).then(|| json!(given.into_iter().filter_map(|item| item.0).collect::<Vec<_>>()))
+pub fn list<T: Serialize>(items: Vec<OrNone<T>>) -> Option<Value> {
+    (!items.is_empty()).then(|| json!(items.into_iter().filter_map(|item| item.0).collect::<Vec<_>>()))
 }
 
 /// A change of a map: entries to set and entries to remove.
@@ -47,13 +47,13 @@ pub fn value(text: &str) -> Value {
 
 /// Describes a change: the changed fields, each group with how it changes, and further effects. `dry` if nothing was
 /// changed.
-pub fn summary(name: &str, fields: [(&[String], &str); 2], more: Option<&str>, dry: bool) -> String {
-    let plain = |field: &String| field.trim_end_matches("_millis").trim_end_matches("_bytes").replace('_', "-");
-    let all = |fields: &[String]| fields.iter().map(plain).collect::<Vec<_>>().join(", ");
+pub fn summary(name: &str, fields: [(&[String], &str); 2], extra: Option<&str>, dry_run: bool) -> String {
+    let flag_name = |field: &String| field.trim_end_matches("_millis").trim_end_matches("_bytes").replace('_', "-");
+    let join = |fields: &[String]| fields.iter().map(flag_name).collect::<Vec<_>>().join(", ");
     let changed = fields.into_iter().filter(|(fields, _)| !fields.is_empty());
     let parts: Vec<String> =
-        changed.map(|(fields, how)| format!("{} {how}", all(fields))).chain(more.map(str::to_owned)).collect();
-    match (parts.is_empty(), dry) {
+        changed.map(|(fields, how)| format!("{} {how}", join(fields))).chain(extra.map(str::to_owned)).collect();
+    match (parts.is_empty(), dry_run) {
         (true, _) => format!("{name} is so already"),
         (false, true) => format!("{name} would change: {}", parts.join("; ")),
         (false, false) => format!("{name} changes: {}", parts.join("; ")),

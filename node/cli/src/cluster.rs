@@ -13,13 +13,13 @@ use smartnode_settings::units;
 
 use super::daemon_process::DaemonProcess;
 use super::flags::Output;
-use super::node::volumes;
+use super::node::format_volumes;
 use super::output;
 use super::progress::Progress;
 use super::session::Session;
 
 /// Problems that `status` shows unless it is asked for all.
-const TROUBLES_SHOWN: usize = 10;
+const ALERTS_SHOWN: usize = 10;
 
 /// `stop`.
 #[derive(Debug, Args)]
@@ -53,8 +53,8 @@ pub struct StatusArgs {
 
 /// `version`.
 pub fn version(output: Output) -> Result<()> {
-    let version = Version::of_this_program();
-    output::one(output, &version, &version.version, || {
+    let version = Version::current();
+    output::object(output, &version, &version.version, || {
         format!("smartnode {} (API {}, wire protocol {})\n", version.version, version.api, version.protocol)
     })
 }
@@ -62,50 +62,50 @@ pub fn version(output: Output) -> Result<()> {
 /// `status`.
 pub async fn status(session: &mut Session, args: StatusArgs) -> Result<()> {
     let tolerance = args.wait_tolerance.map(|wanted| format!("wait_tolerance={wanted}"));
-    let well = (args.check && session.global.wait).then(|| "wait_well=true".to_owned());
-    let waits: Vec<String> = tolerance.into_iter().chain(well).collect();
+    let healthy = (args.check && session.global.wait).then(|| "wait_well=true".to_owned());
+    let waits: Vec<String> = tolerance.into_iter().chain(healthy).collect();
     let status: Status = match waits.as_slice() {
         [] => session.client.get("/v1/status").await?,
         waits => {
-            let answer = session.wait_for(&format!("/v1/status?{}", waits.join("&")), "smartnode status").await?;
-            answer.ok_or_else(|| CliError::new(Exit::Failed, "the node sent an empty answer"))?
+            let response = session.wait_for(&format!("/v1/status?{}", waits.join("&")), "smartnode status").await?;
+            response.ok_or_else(|| CliError::new(Exit::Failed, "the node sent an empty answer"))?
         }
     };
-    let shown = if args.check { usize::MAX } else { TROUBLES_SHOWN };
+    let limit = if args.check { usize::MAX } else { ALERTS_SHOWN };
     let tenant = session.global.tenant.clone().unwrap_or_else(|| "default".to_owned());
-    output::one(session.global.output, &status, &status.node, || status_text(&status, shown, &tenant))?;
+    output::object(session.global.output, &status, &status.node, || status_text(&status, limit, &tenant))?;
     if status.role == Role::Worker {
-        session.say(&format!("{}: the nodes and machines above are those that it knows", output::WORKER));
+        session.info(&format!("{}: the nodes and machines above are those that it knows", output::WORKER_NOTE));
     }
-    match judge(&status).filter(|_| args.check) {
-        Some(words) => Err(CliError::new(Exit::Failed, words)),
+    match check_failure(&status).filter(|_| args.check) {
+        Some(message) => Err(CliError::new(Exit::Failed, message)),
         None => Ok(()),
     }
 }
 
 /// The reason for which `status --check` fails; none if all is well. A node that does not answer counts as a failure.
-fn judge(status: &Status) -> Option<String> {
-    let troubles = status.not_well().len().max(status.unwell_count as usize);
-    match (troubles, status.unreachable.as_slice()) {
+fn check_failure(status: &Status) -> Option<String> {
+    let alerts = status.all_alerts().len().max(status.alert_count as usize);
+    match (alerts, status.unreachable.as_slice()) {
         (0, []) => None,
-        (0, silent) => Some(format!("{} did not say whether all is well there", silent.join(", "))),
+        (0, unreachable) => Some(format!("{} did not say whether all is well there", unreachable.join(", "))),
         (1, _) => Some("1 thing is not well".to_owned()),
         (many, _) => Some(format!("{many} things are not well")),
     }
 }
 
 /// What holds up an upgrade. The load of a host does not: any tenant can raise it, and so does the upgrade itself.
-pub fn obstacle(mut status: Status) -> Option<String> {
-    let listed = status.unwell.len();
-    for troubles in [&mut status.unwell, &mut status.troubles] {
-        troubles.retain(|trouble| trouble.code != "overload");
+pub fn upgrade_blocker(mut status: Status) -> Option<String> {
+    let listed = status.alerts.len();
+    for alerts in [&mut status.alerts, &mut status.legacy_alerts] {
+        alerts.retain(|alert| alert.code != "overload");
     }
-    status.unwell_count = status.unwell_count.saturating_sub((listed - status.unwell.len()) as u32);
-    let first = status.not_well().first().map(|it| format!("{} {}: {}", it.kind.word(), it.name, it.reason));
-    first.or_else(|| judge(&status))
+    status.alert_count = status.alert_count.saturating_sub((listed - status.alerts.len()) as u32);
+    let first = status.all_alerts().first().map(|it| format!("{} {}: {}", it.kind.as_str(), it.name, it.reason));
+    first.or_else(|| check_failure(&status))
 }
 
-fn status_text(status: &Status, shown: usize, tenant: &str) -> String {
+fn status_text(status: &Status, limit: usize, tenant: &str) -> String {
     let voters: Vec<_> = status
         .voters
         .iter()
@@ -132,24 +132,24 @@ fn status_text(status: &Status, shown: usize, tenant: &str) -> String {
     let up = Duration::from_millis(output::now_ms().saturating_sub(status.started_ms));
     rows.push(("daemon", format!("version {}, up {}", status.version, human::duration(up))));
     let lines: String = rows.iter().map(|(key, value)| format!("{key:<9} {value}\n")).collect();
-    let silent = match status.unreachable.as_slice() {
+    let unreachable = match status.unreachable.as_slice() {
         [] => String::new(),
         names => format!("no answer from {}: whether all is well there is not known\n", names.join(", ")),
     };
-    let troubles = troubles_text(status, shown, tenant, output::now_ms());
-    format!("{}\n{troubles}{silent}\n{lines}", status.summary)
+    let alerts = alerts_text(status, limit, tenant, output::now_ms());
+    format!("{}\n{alerts}{unreachable}\n{lines}", status.summary)
 }
 
 /// A line for each problem with its next step, and the number of further problems.
-fn troubles_text(status: &Status, shown: usize, tenant: &str, now_ms: u64) -> String {
-    let (listed, mut text) = (status.not_well(), String::new());
+fn alerts_text(status: &Status, limit: usize, tenant: &str, now_ms: u64) -> String {
+    let (listed, mut text) = (status.all_alerts(), String::new());
     // The first line of the output says this already.
-    let all: Vec<&Trouble> = listed.iter().filter(|trouble| !trouble.reason.ends_with(&status.summary)).collect();
-    for Trouble { kind, name, reason, since_ms, next, .. } in all.iter().take(shown) {
-        text.push_str(&format!("{} {name}: {reason}", kind.word()));
+    let all: Vec<&Alert> = listed.iter().filter(|alert| !alert.reason.ends_with(&status.summary)).collect();
+    for Alert { kind, name, reason, since_ms, next, .. } in all.iter().take(limit) {
+        text.push_str(&format!("{} {name}: {reason}", kind.as_str()));
         if let Some(since_ms) = since_ms {
-            let lasts = Duration::from_millis(now_ms.saturating_sub(*since_ms));
-            text.push_str(&format!(" (for {})", human::duration(lasts)));
+            let age = Duration::from_millis(now_ms.saturating_sub(*since_ms));
+            text.push_str(&format!(" (for {})", human::duration(age)));
         }
         if !next.is_empty() {
             // Commands are shown without the tenant that this client uses by default.
@@ -157,7 +157,7 @@ fn troubles_text(status: &Status, shown: usize, tenant: &str, now_ms: u64) -> St
         }
         text.push('\n');
     }
-    let more = all.len() - all.len().min(shown) + (status.unwell_count as usize).saturating_sub(listed.len());
+    let more = all.len() - all.len().min(limit) + (status.alert_count as usize).saturating_sub(listed.len());
     if more > 0 {
         text.push_str(&format!("{more} more: smartnode status --check\n"));
     }
@@ -165,11 +165,11 @@ fn troubles_text(status: &Status, shown: usize, tenant: &str, now_ms: u64) -> St
 }
 
 /// How a node behind NAT is reached.
-fn nat_text(it: &smartnode_api::types::BehindNat) -> String {
-    let relayed: Vec<String> = it.relayed.iter().map(|(to, via)| format!("to {to} through {via}")).collect();
-    let ways = if relayed.is_empty() { "all ways direct".to_owned() } else { relayed.join(", ") };
-    let anchors = if it.anchors.is_empty() { "no node".to_owned() } else { it.anchors.join(" and ") };
-    format!("{} from {}, anchored at {anchors}; {ways}", it.node, it.public_address)
+fn nat_text(nat: &smartnode_api::types::BehindNat) -> String {
+    let relayed: Vec<String> = nat.relayed.iter().map(|(to, via)| format!("to {to} through {via}")).collect();
+    let paths = if relayed.is_empty() { "all ways direct".to_owned() } else { relayed.join(", ") };
+    let anchors = if nat.anchors.is_empty() { "no node".to_owned() } else { nat.anchors.join(" and ") };
+    format!("{} from {}, anchored at {anchors}; {paths}", nat.node, nat.public_address)
 }
 
 fn balancing_text(Balancing { after_ms, paused }: &Balancing) -> String {
@@ -184,15 +184,15 @@ async fn wait_until_gone(session: &mut Session, process: Option<DaemonProcess>) 
     let deadline = tokio::time::Instant::now() + session.global.timeout;
     loop {
         // Each attempt uses a new connection: an old one may outlive the listener.
-        let mut client = session.client.another();
+        let mut client = session.client.duplicate();
         client.timeout = Duration::from_secs(1);
         let has_exited = process.is_none_or(DaemonProcess::has_exited);
         match client.get_text("/healthz").await {
             // The port closes first. Only when the process has ended may another daemon use its directory.
-            Err(failure) if failure.class == Class::Unreachable && has_exited && session.daemon_has_ended() => {
+            Err(failure) if failure.class == Class::Unreachable && has_exited && session.daemon_has_exited() => {
                 return Ok(());
             }
-            _ => progress.say("the daemon is stopping"),
+            _ => progress.update("the daemon is stopping"),
         }
         if tokio::time::Instant::now() >= deadline {
             return Err(CliError::new(Exit::Timeout, "the daemon has not stopped yet")
@@ -208,10 +208,10 @@ pub async fn stop(session: &mut Session, args: StopArgs) -> Result<()> {
     let body = StopNode { absence_ms: args.absence.as_millis() as u64 };
     session.write_only(Method::POST, "/v1/self/stop", &body).await?;
     if session.global.dry_run {
-        return session.say_done("the daemon would stop; its machines would keep running");
+        return session.report_done("the daemon would stop; its machines would keep running");
     }
     wait_until_gone(session, process).await?;
-    session.say_done(&format!(
+    session.report_done(&format!(
         "the daemon has stopped; its machines keep running. To keep them here, run smartnode start within {}",
         human::duration(args.absence)
     ))
@@ -225,21 +225,24 @@ fn is_last(status: &Status) -> bool {
 
 /// The question before a node leaves. It names the volumes whose only copy the node has. The cluster ends with its last
 /// node.
-fn farewell(is_last: bool, machines: u32, last: &[String], args: &LeaveArgs) -> String {
+fn leave_prompt(is_last: bool, machines: u32, last: &[String], args: &LeaveArgs) -> String {
     let data = if args.purge { " and delete its data" } else { "" };
     if !is_last {
         let leave = format!("emove this node from its cluster for good{data}");
         // Without --force, volumes move to other nodes, or the node stays.
         return match args.force && !last.is_empty() {
             true => {
-                format!("The only copy of {} ends with it where no other node can take it. R{leave}", volumes(last))
+                format!(
+                    "The only copy of {} ends with it where no other node can take it. R{leave}",
+                    format_volumes(last)
+                )
             }
             false => format!("R{leave}"),
         };
     }
     let mut ends = vec!["its cluster".to_owned()];
     ends.extend((machines > 0).then(|| human::count(machines as usize, "machine")));
-    ends.extend((!last.is_empty()).then(|| volumes(last)));
+    ends.extend((!last.is_empty()).then(|| format_volumes(last)));
     let ends = match &ends[..] {
         [only] => format!("{only} ends"),
         [first @ .., last] => format!("{} and {last} end", first.join(", ")),
@@ -249,59 +252,63 @@ fn farewell(is_last: bool, machines: u32, last: &[String], args: &LeaveArgs) -> 
 }
 
 /// Describes machines and volumes that a forced leave has ended, since the drain could not move them.
-fn ended_with(left: &Operation) -> String {
-    let stayed = left.moves.iter().filter(|machine| machine.reason.is_some());
-    let machines: Vec<String> = stayed.map(|it| format!("{}/{}", it.tenant, it.machine)).collect();
-    let stayed = left.volumes.iter().filter(|volume| volume.reason.is_some());
-    let lost: Vec<String> = stayed.map(|it| format!("{}/{}", it.tenant, it.volume)).collect();
-    let mut words = String::new();
+fn losses_text(operation: &Operation) -> String {
+    let stuck = operation.moves.iter().filter(|machine| machine.reason.is_some());
+    let machines: Vec<String> = stuck.map(|it| format!("{}/{}", it.tenant, it.machine)).collect();
+    let stuck = operation.volumes.iter().filter(|volume| volume.reason.is_some());
+    let lost: Vec<String> = stuck.map(|it| format!("{}/{}", it.tenant, it.volume)).collect();
+    let mut message = String::new();
     if !machines.is_empty() {
-        words.push_str(&format!("; it took machines along that could not move: {}", machines.join(", ")));
+        message.push_str(&format!("; it took machines along that could not move: {}", machines.join(", ")));
     }
     if !lost.is_empty() {
-        words.push_str(&format!("; with it ended the only copy of {}", volumes(&lost)));
+        message.push_str(&format!("; with it ended the only copy of {}", format_volumes(&lost)));
     }
-    words
+    message
 }
 
 /// `leave`.
 pub async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> {
     let status: Status = session.client.get("/v1/status").await?;
     let is_last = is_last(&status);
-    let node: Answer<Node> = session.client.get(&format!("/v1/nodes/{}", segment(&status.node))).await?;
+    let node: ItemResponse<Node> = session.client.get(&format!("/v1/nodes/{}", segment(&status.node))).await?;
     crate::node::warn_of_removal(session, &node.item);
-    let last = node.item.last_copies;
-    crate::kept::tell_of_node(session, &node.item.name).await;
-    session.confirm(&farewell(is_last, status.machines.total, &last, &args))?;
+    let last_copies = node.item.last_copies;
+    crate::retained::warn_before_removal(session, &node.item.name).await;
+    session.confirm(&leave_prompt(is_last, status.machines.total, &last_copies, &args))?;
     let process = session.daemon_process().await;
     let body = LeaveCluster { purge: args.purge, force: args.force };
     let operation: Operation = session.write(Method::POST, "/v1/self/leave", &body).await?;
     if session.global.dry_run {
-        return session.say_done(if is_last { "the cluster would end" } else { "this node would leave its cluster" });
+        return session.report_done(if is_last {
+            "the cluster would end"
+        } else {
+            "this node would leave its cluster"
+        });
     }
     let lost = match session.follow(operation).await {
         // The daemon ends when it is no longer a member, perhaps before its last answer arrives.
-        Err(error) if error.exit == Exit::Unreachable && !session.answers().await => String::new(),
-        left => ended_with(&left?),
+        Err(error) if error.exit == Exit::Unreachable && !session.is_reachable().await => String::new(),
+        left => losses_text(&left?),
     };
     wait_until_gone(session, process).await?;
     if session.is_member() {
-        let words = "the daemon has stopped, but this node is still a member of its cluster";
-        return Err(CliError::new(Exit::Failed, words)
+        let message = "the daemon has stopped, but this node is still a member of its cluster";
+        return Err(CliError::new(Exit::Failed, message)
             .hint("start it again and repeat: smartnode start --detach && smartnode leave"));
     }
-    let mut words = match is_last {
+    let mut message = match is_last {
         true => "the cluster has ended with its last node".to_owned(),
         false => format!("this node has left its cluster{lost}"),
     };
-    if is_last && !last.is_empty() {
-        words.push_str(&format!("; with it ended {}", volumes(&last)));
+    if is_last && !last_copies.is_empty() {
+        message.push_str(&format!("; with it ended {}", format_volumes(&last_copies)));
     }
-    let left = if args.purge { session.data_left() } else { vec![] };
+    let left = if args.purge { session.leftover_files() } else { vec![] };
     if let Some((directory, names)) = left.split_first() {
-        words.push_str(&format!("; files in {directory} that are not the node's were kept: {}", names.join(", ")));
+        message.push_str(&format!("; files in {directory} that are not the node's were kept: {}", names.join(", ")));
     }
-    session.say_done(&words)
+    session.report_done(&message)
 }
 
 #[cfg(test)]
@@ -311,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_tells_what_keeps_the_cluster_from_balancing() {
+    fn status_shows_why_balancing_is_paused() {
         let text =
             |paused: Option<&str>| balancing_text(&Balancing { after_ms: 300_000, paused: paused.map(str::to_owned) });
         assert_eq!(text(None), "automatic, once the nodes have been uneven for 5m 0s");
@@ -319,19 +326,22 @@ mod tests {
     }
 
     #[test]
-    fn whoever_removes_the_last_node_is_told_what_ends_with_it() {
+    fn leave_prompt_lists_what_will_be_lost() {
         let args = |purge, force| LeaveArgs { purge, force };
         let last = ["default/a".to_owned()];
-        assert_eq!(farewell(false, 3, &last, &args(false, false)), "Remove this node from its cluster for good");
-        let words =
+        assert_eq!(leave_prompt(false, 3, &last, &args(false, false)), "Remove this node from its cluster for good");
+        let message =
             "This is the last node: its cluster and 3 machines end with it. Remove it for good and delete its data";
-        assert_eq!(farewell(true, 3, &[], &args(true, false)), words);
-        let words = "This is the last node: its cluster ends with it. Remove it for good";
-        assert_eq!(farewell(true, 0, &[], &args(false, false)), words);
+        assert_eq!(leave_prompt(true, 3, &[], &args(true, false)), message);
+        let message = "This is the last node: its cluster ends with it. Remove it for good";
+        assert_eq!(leave_prompt(true, 0, &[], &args(false, false)), message);
         assert!(
-            farewell(true, 2, &last, &args(false, true)).contains("its cluster, 2 machines and volume default/a end")
+            leave_prompt(true, 2, &last, &args(false, true))
+                .contains("its cluster, 2 machines and volume default/a end")
         );
-        assert!(farewell(false, 0, &last, &args(false, true)).starts_with("The only copy of volume default/a ends"));
+        assert!(
+            leave_prompt(false, 0, &last, &args(false, true)).starts_with("The only copy of volume default/a ends")
+        );
     }
 
     fn status(changes: serde_json::Value) -> Status {
@@ -346,41 +356,41 @@ mod tests {
     }
 
     #[test]
-    fn status_names_what_is_not_well_with_what_helps_and_counts_the_rest() {
+    fn status_lists_alerts_with_hints_and_counts_the_rest() {
         let db = json!({ "kind": "machine", "name": "default/db", "reason": "its node n2 is down", "since_ms": 1_000,
             "next": "smartnode --tenant default machine inspect db" });
         let n3 = json!({ "kind": "node", "name": "n3", "reason": "128 MiB of memory are left" });
-        let told = status(json!({ "unwell": [db, n3], "unwell_count": 5 }));
+        let unhealthy = status(json!({ "unwell": [db, n3], "unwell_count": 5 }));
         let first = "machine default/db: its node n2 is down (for 3.0s). Next: smartnode machine inspect db\n";
-        assert_eq!(troubles_text(&told, 1, "default", 4_000), format!("{first}4 more: smartnode status --check\n"));
-        let all = troubles_text(&told, 9, "acme", 4_000);
+        assert_eq!(alerts_text(&unhealthy, 1, "default", 4_000), format!("{first}4 more: smartnode status --check\n"));
+        let all = alerts_text(&unhealthy, 9, "acme", 4_000);
         assert!(
             all.contains("smartnode --tenant default machine") && all.contains("node n3: 128 MiB of memory are left\n")
         );
-        assert_eq!(judge(&told).unwrap(), "5 things are not well");
+        assert_eq!(check_failure(&unhealthy).unwrap(), "5 things are not well");
         let voters = json!({ "kind": "cluster", "name": "voters", "reason": "2 of 3 vote; in one sentence" });
-        assert_eq!(troubles_text(&status(json!({ "unwell": [voters], "unwell_count": 1 })), 9, "default", 0), "");
+        assert_eq!(alerts_text(&status(json!({ "unwell": [voters], "unwell_count": 1 })), 9, "default", 0), "");
         // Nodes of earlier versions use another field, and later versions may send unknown kinds.
         let earlier = status(json!({ "troubles": [{ "kind": "moon", "name": "it", "reason": "it is full" }] }));
-        assert_eq!(troubles_text(&earlier, 9, "default", 0), "other it: it is full\n");
+        assert_eq!(alerts_text(&earlier, 9, "default", 0), "other it: it is full\n");
     }
 
     #[test]
-    fn a_check_fails_unless_every_node_has_said_that_all_is_well() {
-        assert_eq!(judge(&status(json!({}))), None);
-        let silent = judge(&status(json!({ "unreachable": ["n2"] })));
-        assert_eq!(silent.unwrap(), "n2 did not say whether all is well there");
+    fn check_fails_if_a_node_is_unreachable() {
+        assert_eq!(check_failure(&status(json!({}))), None);
+        let unreachable = check_failure(&status(json!({ "unreachable": ["n2"] })));
+        assert_eq!(unreachable.unwrap(), "n2 did not say whether all is well there");
     }
 
     #[test]
-    fn load_alone_holds_up_no_upgrade() {
-        let trouble = |code| json!({ "kind": "node", "name": "n1", "code": code, "reason": code });
-        let of = |listed: &[&str], count: u32| {
-            let all: Vec<_> = listed.iter().map(|code| trouble(code.to_string())).collect();
-            obstacle(status(json!({ "unwell": all, "troubles": all, "unwell_count": count })))
+    fn overload_alone_does_not_block_an_upgrade() {
+        let alert = |code| json!({ "kind": "node", "name": "n1", "code": code, "reason": code });
+        let blocker = |listed: &[&str], count: u32| {
+            let all: Vec<_> = listed.iter().map(|code| alert(code.to_string())).collect();
+            upgrade_blocker(status(json!({ "unwell": all, "troubles": all, "unwell_count": count })))
         };
-        assert_eq!(of(&["overload"], 1), None);
-        assert_eq!(of(&["overload", "disk"], 2).unwrap(), "node n1: disk");
-        assert_eq!(of(&["overload"], 2).unwrap(), "1 thing is not well");
+        assert_eq!(blocker(&["overload"], 1), None);
+        assert_eq!(blocker(&["overload", "disk"], 2).unwrap(), "node n1: disk");
+        assert_eq!(blocker(&["overload"], 2).unwrap(), "1 thing is not well");
     }
 }

@@ -16,9 +16,9 @@ use super::daemon::{InitArgs, JoinArgs, StartArgs};
 use super::debug::DebugCommand;
 use super::disk::DiskCommand;
 use super::domain::DomainCommand;
-use super::door::{CertificateCommand, DoorCommand};
 use super::flags::Global;
 use super::image::ImageCommand;
+use super::ingress::{CertificateCommand, IngressCommand};
 use super::login::ContextCommand;
 use super::machine::MachineCommand;
 use super::member::{CanIArgs, MemberCommand};
@@ -152,7 +152,7 @@ pub enum Command {
     AppServer(Box<AppServerArgs>),
     /// Show the domains by which front doors lead HTTP and HTTPS to machines
     #[command(subcommand, visible_alias = "ingress")]
-    Door(DoorCommand),
+    Door(IngressCommand),
     /// Manage the domains that a tenant owns
     #[command(subcommand)]
     Domain(DomainCommand),
@@ -243,7 +243,7 @@ pub enum Command {
 
 impl Command {
     /// Replaces a short form by the full command.
-    pub fn in_full(self) -> Self {
+    pub fn expand(self) -> Self {
         match self {
             Command::Exec(args) => Command::Machine(MachineCommand::Exec(args)),
             Command::Service(command) => command.into_unit().map_or_else(Command::Service, Command::Unit),

@@ -23,7 +23,7 @@ const FILE: &str = "contexts.toml";
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// In place of a file with CAs: those that this host trusts.
-pub const CAS_OF_THIS_HOST: &str = "system";
+pub const SYSTEM_CAS: &str = "system";
 
 /// A table of `contexts.toml`.
 #[derive(Debug, Default, Deserialize)]
@@ -46,8 +46,8 @@ pub struct Context {
 /// # Errors
 /// When the user has no home.
 pub fn directory() -> Result<PathBuf, CliError> {
-    let named = std::env::var_os("XDG_CONFIG_HOME").filter(|value| !value.is_empty()).map(PathBuf::from);
-    let directory = named.or_else(|| Some(text::home()?.join(".config")));
+    let from_env = std::env::var_os("XDG_CONFIG_HOME").filter(|value| !value.is_empty()).map(PathBuf::from);
+    let directory = from_env.or_else(|| Some(text::home()?.join(".config")));
     let directory = directory.map(|directory| directory.join("smartnode"));
     directory.ok_or_else(|| CliError::new(Exit::Usage, "cannot look for contexts: HOME is not set"))
 }
@@ -58,14 +58,14 @@ pub fn directory() -> Result<PathBuf, CliError> {
 /// When a file is invalid.
 pub fn all(directory: &Path) -> Result<BTreeMap<String, Context>, CliError> {
     let path = directory.join(FILE);
-    let refused = |path: &Path, words: String| CliError::new(Exit::Usage, format!("{}: {words}", path.display()));
+    let invalid = |path: &Path, message: String| CliError::new(Exit::Usage, format!("{}: {message}", path.display()));
     let mut all = match text::read(&path, FILE_BYTES_MAX) {
-        Ok(text) => text::parse::<BTreeMap<String, Context>>(&text).map_err(|words| refused(&path, words))?,
+        Ok(text) => text::parse::<BTreeMap<String, Context>>(&text).map_err(|message| invalid(&path, message))?,
         Err(_) => BTreeMap::new(),
     };
     for name in saved::names(directory) {
         if let Some((path, text)) = saved::read(directory, &name)? {
-            all.insert(name, text::parse(&text).map_err(|words| refused(&path, words))?);
+            all.insert(name, text::parse(&text).map_err(|message| invalid(&path, message))?);
         }
     }
     Ok(all)
@@ -87,10 +87,10 @@ pub fn current(global: &Global) -> Option<String> {
 pub fn apply(global: Global) -> Result<Global, CliError> {
     let Some(name) = global.context.clone().or_else(|| current(&global)) else { return Ok(global) };
     let directory = directory()?;
-    let refused = |path: &Path, words: String| CliError::new(Exit::Usage, format!("{}: {words}", path.display()));
+    let invalid = |path: &Path, message: String| CliError::new(Exit::Usage, format!("{}: {message}", path.display()));
     if let Some((path, text)) = saved::read(&directory, &name)? {
         let context = text::parse(&text).and_then(|context| fill(global, &path, context));
-        return context.map_err(|words| refused(&path, words));
+        return context.map_err(|message| invalid(&path, message));
     }
     let path = directory.join(FILE);
     let text = text::read(&path, FILE_BYTES_MAX).map_err(|error| {
@@ -98,7 +98,7 @@ pub fn apply(global: Global) -> Result<Global, CliError> {
             "smartnode context login https://HOST --name {name}, or add a table [{name}] with the keys admin, ca and token_file"
         ))
     })?;
-    merge(global, &name, &path, &text).map_err(|words| refused(&path, words))
+    merge(global, &name, &path, &text).map_err(|message| invalid(&path, message))
 }
 
 /// Refuses a command that acts on the node that receives it, if failover could select another node.
@@ -113,19 +113,19 @@ pub fn require_single_address(global: &Global) -> Result<(), CliError> {
 
 fn merge(global: Global, name: &str, path: &Path, text: &str) -> Result<Global, String> {
     let mut contexts: BTreeMap<String, Context> = text::parse(text)?;
-    let known = match contexts.is_empty() {
+    let names = match contexts.is_empty() {
         true => "none".to_owned(),
         false => contexts.keys().cloned().collect::<Vec<_>>().join(", "),
     };
     let context =
-        contexts.remove(name).ok_or_else(|| format!("there is no context {name:?}; the file defines: {known}"))?;
+        contexts.remove(name).ok_or_else(|| format!("there is no context {name:?}; the file defines: {names}"))?;
     fill(global, path, context)
 }
 
 /// Fills in the flags that were not given. Paths begin at the file of the context.
 fn fill(mut global: Global, path: &Path, context: Context) -> Result<Global, String> {
     let admin = context.admin.map(|text| match text.strip_prefix("unix:") {
-        Some(socket) => format!("unix:{}", text::beside(path, socket.into()).display()),
+        Some(socket) => format!("unix:{}", text::resolve_path(path, socket.into()).display()),
         None => text,
     });
     let admin = admin.map(|text| text.parse::<Address>().map_err(|error| error.to_string())).transpose()?;
@@ -135,15 +135,15 @@ fn fill(mut global: Global, path: &Path, context: Context) -> Result<Global, Str
     }
     endpoints::check_fallbacks(admin.as_ref(), &fallbacks).map_err(|error| error.cause)?;
     // If the user named another admin port, the CA and the token of the context's port do not fit.
-    if global.admin.as_ref().is_none_or(|named| admin.as_ref() == Some(named) || fallbacks.contains(named)) {
-        let place = |named: Option<PathBuf>| {
-            named.map(|named| if named == Path::new(CAS_OF_THIS_HOST) { named } else { text::beside(path, named) })
+    if global.admin.as_ref().is_none_or(|value| admin.as_ref() == Some(value) || fallbacks.contains(value)) {
+        let resolve = |value: Option<PathBuf>| {
+            value.map(|value| if value == Path::new(SYSTEM_CAS) { value } else { text::resolve_path(path, value) })
         };
         if global.admin.is_none() {
             (global.admin, global.fallbacks) = (admin, fallbacks);
         }
-        global.ca = global.ca.or(place(context.ca));
-        global.token_file = global.token_file.or(place(context.token_file));
+        global.ca = global.ca.or(resolve(context.ca));
+        global.token_file = global.token_file.or(resolve(context.token_file));
     }
     global.tenant = global.tenant.or(context.tenant);
     Ok(global)
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_fills_in_what_no_flag_says() {
+    fn context_fills_in_unset_flags() {
         let merged = merge(global(&[]), "lab", TEXT).unwrap();
         assert_eq!(merged.admin, Some(Address::Tls("10.0.0.1:7421".into())));
         assert_eq!((merged.ca, merged.tenant.as_deref()), (Some("/ca.pem".into()), Some("acme")));
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_that_is_not_there_names_those_that_are() {
+    fn unknown_context_error_lists_the_defined_ones() {
         assert!(merge(global(&[]), "none", TEXT).unwrap_err().contains("lab, other"));
         assert!(merge(global(&[]), "lab", "[lab]\nadmn = \"x\"").unwrap_err().contains("admn"));
         assert!(merge(global(&[]), "lab", "[lab]\nadmin = \"x\"").unwrap_err().contains("https://"));
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_found_beside_the_contexts_and_at_home() {
+    fn paths_resolve_against_context_file_and_home() {
         let text = "[lab]\nadmin = \"https://n1\"\nca = \"lab/ca.pem\"\ntoken-file = \"~/lab.token\"";
         let merged = merge(global(&[]), "lab", text).unwrap();
         assert_eq!(merged.admin, Some(Address::Tls("n1:7421".into())));
@@ -196,9 +196,9 @@ mod tests {
     }
 
     #[test]
-    fn a_context_may_trust_whom_this_host_trusts() {
+    fn context_can_use_the_system_trust_store() {
         let merged = merge(global(&[]), "lab", "[lab]\nadmin = \"https://n1\"\nca = \"system\"").unwrap();
-        assert_eq!(merged.ca.as_deref(), Some(Path::new(CAS_OF_THIS_HOST)));
+        assert_eq!(merged.ca.as_deref(), Some(Path::new(SYSTEM_CAS)));
     }
 
     #[test]
@@ -225,7 +225,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_file_panics(text in "(?s)(\\[lab\\]\n)?.{0,100}") {
+        fn arbitrary_file_does_not_panic(text in "(?s)(\\[lab\\]\n)?.{0,100}") {
             let _ = merge(global(&[]), "lab", &text);
         }
     }

@@ -14,7 +14,7 @@ use smartnode_api::backend::Duplex;
 use smartnode_api::client::segment;
 use smartnode_api::frames::ExecFrame;
 use smartnode_api::types::CopyFiles;
-use smartnode_runtime::files::{Copied, Manner, Tree, pack_some, unpack};
+use smartnode_runtime::files::{CopyStats, Tree, UnpackOptions, pack_filtered, unpack};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -22,12 +22,12 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::session::Session;
-use super::terminal::{SILENCE, broken, explained, silent};
+use super::terminal::{HEARTBEAT_TIMEOUT, connection_lost, explain_old_node, heartbeat_lost};
 
 /// Bytes of an archive in one message.
-const PART_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// Most bytes of a machine's error message that are shown.
-const SAID_BYTES_MAX: usize = 4096;
+const STDERR_BYTES_MAX: usize = 4096;
 
 /// `machine cp`.
 #[derive(Debug, Args)]
@@ -46,25 +46,25 @@ pub struct CopyArgs {
 
 /// The source or the target of a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum End {
+enum Location {
     /// Absolute path in a machine.
     Machine { name: String, path: String },
     /// Path of this host.
-    Here(String),
+    Local(String),
     /// An archive on standard input or output.
     Archive,
 }
 
-impl End {
+impl Location {
     /// Parses an argument like docker: a path of this host that contains a colon needs a slash before it.
-    fn of(text: &str) -> Self {
+    fn parse(text: &str) -> Self {
         match text.split_once(':') {
-            _ if text == "-" => End::Archive,
+            _ if text == "-" => Location::Archive,
             Some((name, path)) if !name.is_empty() && !name.contains('/') => {
                 let slash = if path.starts_with('/') { "" } else { "/" };
-                End::Machine { name: name.to_owned(), path: format!("{slash}{path}") }
+                Location::Machine { name: name.to_owned(), path: format!("{slash}{path}") }
             }
-            _ => End::Here(text.to_owned()),
+            _ => Location::Local(text.to_owned()),
         }
     }
 }
@@ -72,18 +72,18 @@ impl End {
 /// `machine cp`.
 pub async fn run(session: &mut Session, args: CopyArgs) -> Result<()> {
     let CopyArgs { from, to, follow_link: follow, archive: owners } = args;
-    match (End::of(&from), End::of(&to)) {
-        (End::Machine { .. }, End::Machine { .. }) => {
+    match (Location::parse(&from), Location::parse(&to)) {
+        (Location::Machine { .. }, Location::Machine { .. }) => {
             let hint = format!("smartnode machine cp {from} - | smartnode machine cp - {to}");
             Err(CliError::new(Exit::Usage, "cannot copy between two machines in one step").hint(hint))
         }
-        (End::Machine { name, path }, end) => {
+        (Location::Machine { name, path }, location) => {
             let files = CopyFiles { path, follow, ..CopyFiles::default() };
-            take(session, &name, &files, end, owners).await
+            copy_out(session, &name, &files, location, owners).await
         }
-        (end, End::Machine { name, path }) => {
-            let files = CopyFiles { path, into: true, unpack: end == End::Archive, owners, follow: false };
-            give(session, &name, &files, end, follow).await
+        (location, Location::Machine { name, path }) => {
+            let files = CopyFiles { path, into: true, unpack: location == Location::Archive, owners, follow: false };
+            copy_in(session, &name, &files, location, follow).await
         }
         _ => Err(CliError::new(Exit::Usage, "one of the two paths must be in a machine")
             .hint(format!("write it as MACHINE:PATH, such as: smartnode machine cp {from} web:/tmp"))),
@@ -92,28 +92,28 @@ pub async fn run(session: &mut Session, args: CopyArgs) -> Result<()> {
 
 async fn open(session: &mut Session, name: &str, files: &CopyFiles) -> Result<Duplex> {
     let path = session.tenant_path(&format!("machines/{}/copy", segment(name)));
-    let stream = session.client.upgrade(&path, files).await.map_err(explained)?;
+    let stream = session.client.upgrade(&path, files).await.map_err(explain_old_node)?;
     Ok(Box::new(stream))
 }
 
 /// A pair of sockets: one end for async code, the other one for a blocking thread.
-fn joined() -> io::Result<(UnixStream, BlockingStream)> {
-    let (near, far) = BlockingStream::pair()?;
-    near.set_nonblocking(true)?;
-    Ok((UnixStream::from_std(near)?, far))
+fn socket_pair() -> io::Result<(UnixStream, BlockingStream)> {
+    let (async_end, blocking_end) = BlockingStream::pair()?;
+    async_end.set_nonblocking(true)?;
+    Ok((UnixStream::from_std(async_end)?, blocking_end))
 }
 
-fn tell(session: &Session, Copied { files, bytes, left_out }: Copied) {
+fn print_summary(session: &Session, CopyStats { files, bytes, skipped: left_out }: CopyStats) {
     let plural = if files == 1 { "" } else { "s" };
-    session.say(&format!("copied {files} file{plural}, {}", human::bytes(bytes)));
+    session.info(&format!("copied {files} file{plural}, {}", human::bytes(bytes)));
     if left_out > 0 {
-        session.say(&format!("left out {left_out} devices and sockets"));
+        session.info(&format!("left out {left_out} devices and sockets"));
     }
 }
 
 /// Copies files out of a machine.
-async fn take(session: &mut Session, name: &str, files: &CopyFiles, to: End, owners: bool) -> Result<()> {
-    let End::Here(to) = to else {
+async fn copy_out(session: &mut Session, name: &str, files: &CopyFiles, to: Location, owners: bool) -> Result<()> {
+    let Location::Local(to) = to else {
         if io::stdout().is_terminal() {
             return Err(CliError::new(Exit::Usage, "refusing to write a tar archive to a terminal")
                 .hint(format!("smartnode machine cp {name}:{} - > files.tar", files.path)));
@@ -121,76 +121,80 @@ async fn take(session: &mut Session, name: &str, files: &CopyFiles, to: End, own
         let stream = open(session, name, files).await?;
         return receive(stream, &mut tokio::io::stdout()).await;
     };
-    let (tree, target) = place(&to).map_err(|error| unusable(&to, &error))?;
+    let (tree, target) = destination(&to).map_err(|error| copy_error(&to, &error))?;
     let stream = open(session, name, files).await?;
-    let (mut near, far) = joined()?;
-    let manner = Manner { keep_names: false, owners, set_ids: owners };
-    let unpacked = spawn_blocking(move || unpack(&tree, &target, manner, far));
-    receive(stream, &mut near).await?;
-    drop(near);
-    let copied = unpacked.await.map_err(io::Error::from)?.map_err(|error| unusable(&to, &error))?;
-    tell(session, copied);
+    let (mut async_end, blocking_end) = socket_pair()?;
+    let options = UnpackOptions { keep_names: false, owners, set_ids: owners };
+    let unpacked = spawn_blocking(move || unpack(&tree, &target, options, blocking_end));
+    receive(stream, &mut async_end).await?;
+    drop(async_end);
+    let copied = unpacked.await.map_err(io::Error::from)?.map_err(|error| copy_error(&to, &error))?;
+    print_summary(session, copied);
     Ok(())
 }
 
-fn unusable(path: &str, error: &io::Error) -> CliError {
+fn copy_error(path: &str, error: &io::Error) -> CliError {
     CliError::new(Exit::Failed, format!("cannot copy to {path}: {error}"))
 }
 
 /// The directory that receives the files, and the target in it. Symbolic links in the user's own path are followed, but
 /// not those that come with the files.
-fn place(to: &str) -> io::Result<(Tree, String)> {
+fn destination(to: &str) -> io::Result<(Tree, String)> {
     let path = std::fs::canonicalize(to).unwrap_or_else(|_| to.into());
     if path.is_dir() {
-        return Ok((Tree::below(&path)?, String::new()));
+        return Ok((Tree::no_symlinks(&path)?, String::new()));
     }
-    let above = path.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let Some(name) = path.file_name().and_then(|name| name.to_str()) else {
         return Err(io::Error::other("there is no such directory"));
     };
     // A slash after the name demands a directory.
     let slash = if to.ends_with('/') { "/" } else { "" };
-    Ok((Tree::below(above)?, format!("{name}{slash}")))
+    Ok((Tree::no_symlinks(parent)?, format!("{name}{slash}")))
 }
 
 /// Passes on the output of a machine until its end, or until the reader closes its side. Returns the error of the
 /// machine, if there is one.
 async fn receive(mut from: impl AsyncRead + Unpin, to: &mut (impl AsyncWrite + Unpin)) -> Result<()> {
-    let mut said = Vec::new();
+    let mut stderr = Vec::new();
     loop {
-        match timeout(SILENCE, ExecFrame::read(&mut from)).await.map_err(|_| silent())?.map_err(broken)? {
+        match timeout(HEARTBEAT_TIMEOUT, ExecFrame::read(&mut from))
+            .await
+            .map_err(|_| heartbeat_lost())?
+            .map_err(connection_lost)?
+        {
             Some(ExecFrame::Stdout(bytes)) => match to.write_all(&bytes).await {
                 Err(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => {
                     return Ok(());
                 }
                 written => written?,
             },
-            Some(ExecFrame::Stderr(bytes)) if said.len() < SAID_BYTES_MAX => said.extend(bytes),
+            Some(ExecFrame::Stderr(bytes)) if stderr.len() < STDERR_BYTES_MAX => stderr.extend(bytes),
             Some(ExecFrame::Exit(0)) => return Ok(to.flush().await?),
             Some(ExecFrame::Exit(_)) => {
-                return Err(CliError::new(Exit::Failed, String::from_utf8_lossy(&said).trim().to_owned()));
+                return Err(CliError::new(Exit::Failed, String::from_utf8_lossy(&stderr).trim().to_owned()));
             }
             Some(ExecFrame::Failed(why)) => return Err(CliError::new(Exit::Failed, why)),
             Some(_) => {}
-            None => return Err(broken(io::ErrorKind::UnexpectedEof.into())),
+            None => return Err(connection_lost(io::ErrorKind::UnexpectedEof.into())),
         }
     }
 }
 
 /// Copies files into a machine.
-async fn give(session: &mut Session, name: &str, files: &CopyFiles, from: End, follow: bool) -> Result<()> {
-    let End::Here(from) = from else {
+async fn copy_in(session: &mut Session, name: &str, files: &CopyFiles, from: Location, follow: bool) -> Result<()> {
+    let Location::Local(from) = from else {
         let stream = open(session, name, files).await?;
         return exchange(stream, tokio::io::stdin(), async { Ok(()) }).await;
     };
     // A dot at the end of the path has a meaning, and `Path` would drop it.
-    let path = if from.starts_with('/') { from } else { format!("{}/{from}", here()?) };
+    let path = if from.starts_with('/') { from } else { format!("{}/{from}", current_dir()?) };
     std::fs::symlink_metadata(&path).map_err(|error| {
         let exit = if error.kind() == io::ErrorKind::NotFound { Exit::NotFound } else { Exit::Failed };
         CliError::new(exit, format!("cannot copy {path}: {error}"))
     })?;
     let copied = send(session, name, files, (path, follow), None).await?;
-    tell(session, copied);
+    print_summary(session, copied);
     Ok(())
 }
 
@@ -205,25 +209,25 @@ pub async fn send(
     files: &CopyFiles,
     (path, follow): (String, bool),
     wanted: Option<BTreeSet<PathBuf>>,
-) -> Result<Copied> {
+) -> Result<CopyStats> {
     let stream = open(session, name, files).await?;
-    let (near, far) = joined()?;
+    let (async_end, blocking_end) = socket_pair()?;
     let packed = spawn_blocking(move || {
         let is_wanted = |name: &Path| wanted.as_ref().is_none_or(|wanted| wanted.contains(name));
-        pack_some(&Tree::here()?, &path, follow, &is_wanted, BufWriter::new(far))
+        pack_filtered(&Tree::process_root()?, &path, follow, &is_wanted, BufWriter::new(blocking_end))
     });
-    let mut copied = Copied::default();
-    let made = async {
+    let mut copied = CopyStats::default();
+    let packing = async {
         copied = packed.await.map_err(io::Error::from)??;
         Ok::<_, CliError>(())
     };
-    exchange(stream, near, made).await?;
+    exchange(stream, async_end, packing).await?;
     Ok(copied)
 }
 
-fn here() -> io::Result<String> {
-    let named = std::env::current_dir()?.into_os_string().into_string();
-    named.map_err(|_| io::Error::other("the name of this directory is no text: name the files from / on"))
+fn current_dir() -> io::Result<String> {
+    let path = std::env::current_dir()?.into_os_string().into_string();
+    path.map_err(|_| io::Error::other("the name of this directory is no text: name the files from / on"))
 }
 
 /// Sends an archive while the machine unpacks it. The end of the archive is sent only when `made` confirms that the
@@ -231,35 +235,35 @@ fn here() -> io::Result<String> {
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite,
     mut archive: impl AsyncRead + Unpin,
-    made: impl Future<Output = Result<()>>,
+    packing: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     let (from, mut to) = tokio::io::split(stream);
-    let mut nothing = tokio::io::sink();
-    let answer = receive(from, &mut nothing);
-    tokio::pin!(answer);
+    let mut sink = tokio::io::sink();
+    let response = receive(from, &mut sink);
+    tokio::pin!(response);
     let sending = async {
-        let mut part = vec![0; PART_BYTES];
+        let mut chunk = vec![0; CHUNK_BYTES];
         loop {
-            let count = archive.read(&mut part).await?;
+            let count = archive.read(&mut chunk).await?;
             if count == 0 {
                 break;
             }
-            if ExecFrame::Stdin(part[..count].to_vec()).write(&mut to).await.is_err() {
+            if ExecFrame::Stdin(chunk[..count].to_vec()).write(&mut to).await.is_err() {
                 // The other half of the stream reports why the machine stopped reading.
                 return std::future::pending().await;
             }
         }
-        made.await?;
+        packing.await?;
         // An empty frame ends the archive. The other half reports errors here, too.
         let _ = ExecFrame::Stdin(vec![]).write(&mut to).await;
         Ok::<_, CliError>(())
     };
     tokio::select! {
         biased;
-        answered = &mut answer => return answered,
+        result = &mut response => return result,
         sent = sending => sent?,
     }
-    answer.await
+    response.await
 }
 
 #[cfg(test)]
@@ -267,28 +271,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_are_read_as_docker_reads_them() {
-        let machine = |name: &str, path: &str| End::Machine { name: name.into(), path: path.into() };
-        for (text, end) in [
+    fn locations_are_parsed_like_docker() {
+        let machine = |name: &str, path: &str| Location::Machine { name: name.into(), path: path.into() };
+        for (text, location) in [
             ("web:/srv/a:b", machine("web", "/srv/a:b")),
             ("web:etc", machine("web", "/etc")),
             ("web:", machine("web", "/")),
-            ("-", End::Archive),
-            ("file", End::Here("file".into())),
-            ("./a:b", End::Here("./a:b".into())),
-            ("/a:b", End::Here("/a:b".into())),
+            ("-", Location::Archive),
+            ("file", Location::Local("file".into())),
+            ("./a:b", Location::Local("./a:b".into())),
+            ("/a:b", Location::Local("/a:b".into())),
         ] {
-            assert_eq!(End::of(text), end, "{text}");
+            assert_eq!(Location::parse(text), location, "{text}");
         }
     }
 
     #[test]
-    fn what_comes_lands_in_the_directory_that_was_named() {
+    fn destination_splits_into_directory_and_name() {
         let directory = tempfile::tempdir().unwrap();
         let at = |rest: &str| format!("{}{rest}", directory.path().display());
-        assert_eq!(place(&at("")).unwrap().1, "");
-        assert_eq!(place(&at("/new")).unwrap().1, "new");
-        assert_eq!(place(&at("/new/")).unwrap().1, "new/");
-        assert_eq!(place(&at("/none/new")).unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(destination(&at("")).unwrap().1, "");
+        assert_eq!(destination(&at("/new")).unwrap().1, "new");
+        assert_eq!(destination(&at("/new/")).unwrap().1, "new/");
+        assert_eq!(destination(&at("/none/new")).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 }

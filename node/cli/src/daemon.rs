@@ -26,18 +26,18 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::flags::Global;
-use super::logfile::repeats::{self, Repeats};
+use super::logfile::dedup::{self, DedupLayer};
 use super::logfile::{self, LogFile};
 use super::progress::Progress;
-use super::session::{is_used, own_token};
-use super::stdin::join_token_of_stdin;
+use super::session::{is_locked, local_token};
+use super::stdin::read_join_token;
 
 /// Environment variable that is set for a daemon in the background, which leaves the session of the terminal.
-const DETACHED: &str = "SMARTNODE_DETACHED";
+const DETACHED_ENV: &str = "SMARTNODE_DETACHED";
 /// Most bytes of the log that are shown when a daemon did not get ready.
 const LOG_TAIL_BYTES: u64 = 4096;
 /// Interval between two checks whether a daemon in the background is ready.
-const LOOK: Duration = Duration::from_millis(50);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Functions of a node, which `main` passes in so that this package does not depend on the node itself.
 #[derive(Debug, Clone, Copy)]
@@ -49,16 +49,16 @@ pub struct Daemon {
 }
 
 /// Opens a backup at its beginning. It is called twice, since a backup is read twice.
-pub type Open<'a> = &'a dyn Fn() -> Result<Box<dyn Read>>;
+pub type OpenBackup<'a> = &'a dyn Fn() -> Result<Box<dyn Read>>;
 
 /// Restores a backup into a data directory, which then belongs to the first node of a cluster. The flag allows that
 /// nodes of the old cluster still answer. The callback receives the verified backup before anything is written.
 pub type Restore =
-    for<'a> fn(&'a NodeOptions, Open<'a>, bool, &'a dyn Fn(&Backup)) -> LocalBoxFuture<'a, Result<Backup>>;
+    for<'a> fn(&'a NodeOptions, OpenBackup<'a>, bool, &'a dyn Fn(&Backup)) -> LocalBoxFuture<'a, Result<Backup>>;
 
 /// The options of a daemon to start.
 #[derive(Debug)]
-pub struct NodeRun {
+pub struct DaemonLaunch {
     /// The options as typed.
     pub node: NodeArgs,
     /// Whether the daemon runs in the background.
@@ -109,15 +109,15 @@ pub struct JoinArgs {
 
 impl InitArgs {
     /// Converts the flags of `init`.
-    pub fn into_node(self) -> NodeRun {
-        NodeRun { node: self.run.node, detach: self.run.detach, start: Start::Init }
+    pub fn into_launch(self) -> DaemonLaunch {
+        DaemonLaunch { node: self.run.node, detach: self.run.detach, start: Start::Init }
     }
 }
 
 impl StartArgs {
     /// Converts the flags of `start`.
-    pub fn into_node(self) -> NodeRun {
-        NodeRun { node: self.run.node, detach: self.run.detach, start: Start::Start { peers: self.peers } }
+    pub fn into_launch(self) -> DaemonLaunch {
+        DaemonLaunch { node: self.run.node, detach: self.run.detach, start: Start::Start { peers: self.peers } }
     }
 }
 
@@ -127,35 +127,35 @@ impl JoinArgs {
     ///
     /// # Errors
     /// When standard input holds no token.
-    pub fn into_node(self, patience: Duration) -> Result<NodeRun> {
+    pub fn into_launch(self, timeout: Duration) -> Result<DaemonLaunch> {
         let token = match self.token.trim() {
-            "-" => join_token_of_stdin()?,
-            typed => text::pasted(typed),
+            "-" => read_join_token()?,
+            typed => text::clean_pasted(typed),
         };
         if token.is_empty() {
             return Err(CliError::new(Exit::Usage, "the join token is empty")
                 .hint("create one on a member: smartnode token create"));
         }
-        let start = Start::Join { peers: self.peers, token, patience };
-        Ok(NodeRun { node: self.run.node, detach: self.run.detach, start })
+        let start = Start::Join { peers: self.peers, token, timeout };
+        Ok(DaemonLaunch { node: self.run.node, detach: self.run.detach, start })
     }
 }
 
 /// `init`, `join` and `start`.
-pub fn run(global: &Global, run: NodeRun, daemon: fn(NodeOptions, Start) -> BoxFuture<Result<()>>) -> Result<()> {
+pub fn run(global: &Global, run: DaemonLaunch, daemon: fn(NodeOptions, Start) -> BoxFuture<Result<()>>) -> Result<()> {
     let options = NodeOptions::resolve(&global.place, run.node)?;
     if run.detach {
         return detach(global, &options, &run.start);
     }
     let mut file = None;
-    if std::env::var_os(DETACHED).is_some() {
+    if std::env::var_os(DETACHED_ENV).is_some() {
         // This only fails for the leader of a process group, which then does not belong to a terminal either.
         let _ = nix::unistd::setsid();
-        file = Some(LogFile::of_process(&options.data_dir)?);
+        file = Some(LogFile::for_process(&options.data_dir)?);
     }
-    log(options.log_format, file);
+    init_logging(options.log_format, file);
     raise_open_files();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(worker_threads()).enable_all().build()?;
     runtime.block_on(daemon(options, run.start))
 }
 
@@ -171,25 +171,23 @@ fn raise_open_files() {
 
 /// Number of threads for the daemon's tasks: half of the cores, since the host's main purpose is to run machines. Most
 /// of the CPU time of an idle daemon goes into waking more threads than there is work for.
-fn workers() -> usize {
+fn worker_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))
 }
 
 /// Sets up the log. It goes to stderr or, in the background, to a file. `SMARTNODE_LOG` sets the filter (`debug`,
 /// `info,openraft=debug`), and also turns off the suppression of repeated lines.
-fn log(format: LogFormat, file: Option<LogFile>) {
-    let chosen = EnvFilter::try_from_env("SMARTNODE_LOG").ok();
-    let held_back = Repeats::new(chosen.is_some());
-    let filter = chosen.unwrap_or_else(|| EnvFilter::new(repeats::USUAL));
+fn init_logging(format: LogFormat, file: Option<LogFile>) {
+    let env_filter = EnvFilter::try_from_env("SMARTNODE_LOG").ok();
+    let dedup = DedupLayer::new(env_filter.is_some());
+    let filter = env_filter.unwrap_or_else(|| EnvFilter::new(dedup::DEFAULT_FILTER));
     let ansi = file.is_none() && std::io::IsTerminal::is_terminal(&std::io::stderr());
     let writer = match file {
         Some(file) => BoxMakeWriter::new(Mutex::new(file)),
         None => BoxMakeWriter::new(std::io::stderr),
     };
-    let (lines, log) = (
-        tracing_subscriber::fmt::layer().with_writer(writer),
-        tracing_subscriber::registry().with(filter).with(held_back),
-    );
+    let (lines, log) =
+        (tracing_subscriber::fmt::layer().with_writer(writer), tracing_subscriber::registry().with(filter).with(dedup));
     match format {
         LogFormat::Text => log.with(lines.with_ansi(ansi)).init(),
         LogFormat::Json => log.with(lines.json()).init(),
@@ -199,7 +197,7 @@ fn log(format: LogFormat, file: Option<LogFile>) {
 /// Starts the same command without `--detach`, and waits until the daemon is ready.
 fn detach(global: &Global, options: &NodeOptions, start: &Start) -> Result<()> {
     // A daemon that is already running would answer the check for readiness in place of the new one.
-    if is_used(&options.data_dir) {
+    if is_locked(&options.data_dir) {
         return Err(CliError::in_use(&options.data_dir));
     }
     std::fs::DirBuilder::new()
@@ -209,18 +207,18 @@ fn detach(global: &Global, options: &NodeOptions, start: &Start) -> Result<()> {
         .map_err(|error| CliError::unusable(&options.data_dir, &error))?;
     let log = options.data_dir.join(LOG_FILE);
     let mut file = logfile::open(&log).map_err(|error| CliError::unusable(&options.data_dir, &error))?;
-    let begin = file.seek(SeekFrom::End(0))?;
+    let log_offset = file.seek(SeekFrom::End(0))?;
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(arguments_of_the_daemon(std::env::args_os().skip(1)));
+    command.args(daemon_args(std::env::args_os().skip(1)));
     // The token is passed in the environment: standard input may have been read already, and other users can see
     // arguments.
     if let Start::Join { token, .. } = start {
         command.env("SMARTNODE_TOKEN", token);
     }
-    command.env(DETACHED, "1").stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
+    command.env(DETACHED_ENV, "1").stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
     let child = command.spawn()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let status = runtime.block_on(wait_ready(global, options, child, &log, begin))?;
+    let status = runtime.block_on(wait_ready(global, options, child, &log, log_offset))?;
     if !global.quiet {
         let _ = writeln!(
             anstream::stderr(),
@@ -238,17 +236,17 @@ fn detach(global: &Global, options: &NodeOptions, start: &Start) -> Result<()> {
 }
 
 /// The arguments of this process without `--detach` and the token.
-fn arguments_of_the_daemon(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
-    let mut kept = vec![];
+fn daemon_args(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut args = vec![];
     let mut is_token = false;
     for argument in arguments {
         let hidden = is_token || argument == "--detach" || argument.as_encoded_bytes().starts_with(b"--token=");
         is_token = !is_token && argument == "--token";
         if !hidden && !is_token {
-            kept.push(argument);
+            args.push(argument);
         }
     }
-    kept
+    args
 }
 
 async fn wait_ready(
@@ -256,7 +254,7 @@ async fn wait_ready(
     options: &NodeOptions,
     mut child: Child,
     log: &Path,
-    begin: u64,
+    log_offset: u64,
 ) -> Result<Status> {
     let progress = Progress::new(global.quiet);
     let deadline = tokio::time::Instant::now() + global.timeout;
@@ -272,49 +270,51 @@ async fn wait_ready(
                 Some(7) => Exit::Unreachable,
                 _ => Exit::Failed,
             };
-            let words = format!("the daemon ended ({status}). The end of its log:\n{}", tail(log, begin));
-            return Err(CliError::new(exit, words.trim_end()).hint(format!("the whole log: {}", log.display())));
+            let message = format!("the daemon ended ({status}). The end of its log:\n{}", tail(log, log_offset));
+            return Err(CliError::new(exit, message.trim_end()).hint(format!("the whole log: {}", log.display())));
         }
-        let mut client = Client::new(Address::Unix(socket.clone()), own_token(&options.data_dir));
+        let mut client = Client::new(Address::Unix(socket.clone()), local_token(&options.data_dir));
         client.timeout = Duration::from_secs(2);
         match client.get_text("/readyz").await {
             Ok(_) => match client.get("/v1/status").await {
                 Ok(status) => return Ok(status),
-                Err(failure) => progress.say(&failure.refusal.message),
+                Err(failure) => progress.update(&failure.refusal.message),
             },
-            Err(failure) if failure.refusal.code == "unreachable" => progress.say(&starting(&tail(log, begin))),
-            Err(failure) => progress.say(&failure.refusal.message),
+            Err(failure) if failure.refusal.code == "unreachable" => {
+                progress.update(&startup_status(&tail(log, log_offset)))
+            }
+            Err(failure) => progress.update(&failure.refusal.message),
         }
         if tokio::time::Instant::now() >= deadline {
-            let said = tail(log, begin);
-            let words = match said.trim() {
+            let log_tail = tail(log, log_offset);
+            let message = match log_tail.trim() {
                 "" => "the daemon is not ready yet, and its log is empty".to_owned(),
-                said => format!("the daemon is not ready yet. The end of its log:\n{said}"),
+                log_tail => format!("the daemon is not ready yet. The end of its log:\n{log_tail}"),
             };
-            return Err(CliError::new(Exit::Timeout, words.trim_end()).hint(format!(
+            return Err(CliError::new(Exit::Timeout, message.trim_end()).hint(format!(
                 "it is still starting (process {}); to check: smartnode status; the whole log: {}",
                 child.id(),
                 log.display()
             )));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
 }
 
 /// Describes a daemon that is not ready yet, with the last warning in its log.
-fn starting(said: &str) -> String {
-    let trouble = said.lines().rev().find_map(|line| line.split_once(" WARN ")?.1.split_once(": "));
-    trouble.map_or_else(|| "starting".to_owned(), |(_, words)| format!("starting: {words}"))
+fn startup_status(log_tail: &str) -> String {
+    let warning = log_tail.lines().rev().find_map(|line| line.split_once(" WARN ")?.1.split_once(": "));
+    warning.map_or_else(|| "starting".to_owned(), |(_, message)| format!("starting: {message}"))
 }
 
 /// The log since the position `begin`, at most its last 4 KiB.
-fn tail(log: &Path, begin: u64) -> String {
+fn tail(log: &Path, log_offset: u64) -> String {
     let read = || -> std::io::Result<Vec<u8>> {
         let mut file = OpenOptions::new().read(true).open(log)?;
         let end = file.seek(SeekFrom::End(0))?;
         // If the log was rotated meanwhile, the new file is read from its beginning.
-        let begin = if begin > end { 0 } else { begin };
-        file.seek(SeekFrom::Start(begin.max(end.saturating_sub(LOG_TAIL_BYTES))))?;
+        let log_offset = if log_offset > end { 0 } else { log_offset };
+        file.seek(SeekFrom::Start(log_offset.max(end.saturating_sub(LOG_TAIL_BYTES))))?;
         let mut bytes = Vec::new();
         file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
         Ok(bytes)
@@ -331,27 +331,27 @@ mod tests {
     use smartnode_settings::error::Exit;
 
     #[test]
-    fn no_daemon_begins_in_the_background_where_another_is() {
+    fn detach_fails_if_the_data_directory_is_locked() {
         let directory = tempfile::tempdir().unwrap();
         let file = std::fs::File::create(directory.path().join(smartnode_settings::config::LOCK_FILE)).unwrap();
         let lock = nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockExclusiveNonblock).unwrap();
         let cli = Cli::try_parse_from(["smartnode", "version"]).unwrap();
-        let place = smartnode_settings::config::PlaceArgs { data_dir: Some(directory.path().into()), config: None };
+        let place = smartnode_settings::config::PathArgs { data_dir: Some(directory.path().into()), config: None };
         let options = NodeOptions::resolve(&place, smartnode_settings::config::NodeArgs::default()).unwrap();
         let error = detach(&cli.global, &options, &Start::Start { peers: vec![] }).unwrap_err();
         assert_eq!(error.exit, Exit::Conflict, "{error}");
         assert!(!directory.path().join(LOG_FILE).exists(), "nothing was begun");
         drop(lock);
-        assert!(!is_used(directory.path()));
+        assert!(!is_locked(directory.path()));
     }
 
     #[test]
-    fn a_data_directory_that_cannot_be_made_is_named() {
+    fn error_names_an_uncreatable_data_directory() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("file"), "").unwrap();
         let cli = Cli::try_parse_from(["smartnode", "version"]).unwrap();
         let data = directory.path().join("file/data");
-        let place = smartnode_settings::config::PlaceArgs { data_dir: Some(data.clone()), config: None };
+        let place = smartnode_settings::config::PathArgs { data_dir: Some(data.clone()), config: None };
         let options = NodeOptions::resolve(&place, smartnode_settings::config::NodeArgs::default()).unwrap();
         let error = detach(&cli.global, &options, &Start::Init).unwrap_err();
         assert!(error.cause.contains(data.to_str().unwrap()), "{error}");
@@ -361,17 +361,17 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_takes_its_time_says_why() {
-        assert_eq!(starting(""), "starting");
-        let trouble = "this peer did not admit us peer=192.0.2.1:7420 reason=cannot reach 192.0.2.1:7420: no answer";
-        let log = format!("15.1Z  WARN smartnode::founding: {trouble}\n15.2Z  INFO smartnode::founding: more\n");
-        assert_eq!(starting(&log), format!("starting: {trouble}"));
+    fn startup_status_shows_the_last_warning() {
+        assert_eq!(startup_status(""), "starting");
+        let warning = "this peer did not admit us peer=192.0.2.1:7420 reason=cannot reach 192.0.2.1:7420: no answer";
+        let log = format!("15.1Z  WARN smartnode::founding: {warning}\n15.2Z  INFO smartnode::founding: more\n");
+        assert_eq!(startup_status(&log), format!("starting: {warning}"));
     }
 
     #[test]
-    fn the_background_process_shows_no_token() {
+    fn daemon_args_omit_the_token() {
         let typed = ["join", "n1:7420", "--detach", "--token", "sn1-x", "--zone", "a", "--token=sn1-y"];
-        let kept = arguments_of_the_daemon(typed.iter().map(Into::into));
+        let kept = daemon_args(typed.iter().map(Into::into));
         assert_eq!(kept, ["join", "n1:7420", "--zone", "a"]);
     }
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::Subcommand;
-use fabric::{human, programs};
+use fabric::{binaries, human};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::Serialize;
@@ -22,8 +22,8 @@ use smartnode_settings::error::{CliError, Exit};
 
 use super::flags::Global;
 use super::output;
-use super::session::{Session, own_token};
-use crate::doctor::command::{PATIENCE, events, examine};
+use super::session::{Session, local_token};
+use crate::doctor::command::{REQUEST_TIMEOUT, events, examine};
 use crate::doctor::facts;
 use crate::doctor::redact::Secrets;
 
@@ -35,7 +35,7 @@ const BYTES_MAX: usize = 64 << 20;
 const TENANTS_MAX: usize = 50;
 
 /// Requests to the daemon about the whole cluster, each with the file for its answer.
-const ANSWERS: [(&str, &str); 5] = [
+const CLUSTER_REQUESTS: [(&str, &str); 5] = [
     ("version.json", "/v1/version"),
     ("status.json", "/v1/status"),
     ("nodes.json", "/v1/nodes?limit=1000"),
@@ -43,7 +43,7 @@ const ANSWERS: [(&str, &str); 5] = [
     ("tenants.json", "/v1/tenants?limit=1000"),
 ];
 /// Requests for each tenant.
-const OF_TENANTS: [&str; 3] = ["machines", "networks", "images"];
+const TENANT_RESOURCES: [&str; 3] = ["machines", "networks", "images"];
 /// Commands that describe the host.
 const COMMANDS: [&str; 9] = [
     "uname -a",
@@ -71,7 +71,7 @@ pub enum DebugCommand {
 
 /// A file of the bundle.
 #[derive(Debug, Serialize)]
-struct Part {
+struct BundleFile {
     path: String,
     bytes: usize,
     #[serde(skip)]
@@ -84,20 +84,20 @@ struct Bundle {
     /// The path of the bundle.
     file: PathBuf,
     /// The files in it.
-    files: Vec<Part>,
+    files: Vec<BundleFile>,
     /// The files that are missing, with the reason.
     missing: Vec<String>,
 }
 
 impl Bundle {
     fn add(&mut self, path: &str, content: Vec<u8>) {
-        let (bytes, taken) = (content.len(), self.files.iter().map(|part| part.bytes).sum::<usize>());
+        let (bytes, used) = (content.len(), self.files.iter().map(|part| part.bytes).sum::<usize>());
         match bytes {
             0 => self.missing.push(format!("{path}: empty, or not to be read")),
-            _ if taken + bytes > BYTES_MAX => {
+            _ if used + bytes > BYTES_MAX => {
                 self.missing.push(format!("{path}: {} are too much", human::bytes(bytes as u64)))
             }
-            _ => self.files.push(Part { path: path.to_owned(), bytes, content }),
+            _ => self.files.push(BundleFile { path: path.to_owned(), bytes, content }),
         }
     }
 
@@ -121,16 +121,16 @@ pub async fn run(global: &Global, command: DebugCommand) -> Result<(), CliError>
     if !global.dry_run {
         write(&bundle, now_s)?;
     }
-    output::one(global.output, &bundle, &bundle.file.to_string_lossy(), || bundle.text())?;
+    output::object(global.output, &bundle, &bundle.file.to_string_lossy(), || bundle.text())?;
     if !global.quiet {
         let file = bundle.file.display();
-        let words = match global.dry_run {
+        let message = match global.dry_run {
             true => format!("dry run: {file} was not written"),
             false => {
                 format!("wrote {file}. Tokens, keys and values of environments are left out; to check: tar -xzf {file}")
             }
         };
-        let _ = writeln!(anstream::stderr(), "\n{words}");
+        let _ = writeln!(anstream::stderr(), "\n{message}");
     }
     Ok(())
 }
@@ -138,65 +138,69 @@ pub async fn run(global: &Global, command: DebugCommand) -> Result<(), CliError>
 async fn gather(global: &Global) -> Bundle {
     let data_dir = global.place.resolve().map_or_else(|_| DATA_DIR.into(), |(data_dir, _)| data_dir);
     let (mut bundle, mut secrets) = (Bundle::default(), Secrets::default());
-    let mut answers = vec![("doctor.json".to_owned(), json!(examine(global).await))];
+    let mut responses = vec![("doctor.json".to_owned(), json!(examine(global).await))];
     match Session::new(global.clone()) {
         Ok(mut session) => {
-            session.client.timeout = PATIENCE;
-            answers.extend(ask(&mut session.client, &mut bundle.missing).await);
+            session.client.timeout = REQUEST_TIMEOUT;
+            responses.extend(query_daemon(&mut session.client, &mut bundle.missing).await);
         }
         Err(error) => bundle.missing.push(format!("what the daemon knows: {}", error.cause)),
     }
-    if let Some(token) = own_token(&data_dir) {
+    if let Some(token) = local_token(&data_dir) {
         secrets.add(&token);
     }
-    answers.iter().for_each(|(_, answer)| secrets.add_environments(answer));
-    for (path, mut answer) in answers {
-        secrets.hide_in(&mut answer);
-        bundle.add(&path, serde_json::to_vec_pretty(&answer).unwrap_or_default());
+    responses.iter().for_each(|(_, response)| secrets.add_environments(response));
+    for (path, mut response) in responses {
+        secrets.redact_json(&mut response);
+        bundle.add(&path, serde_json::to_vec_pretty(&response).unwrap_or_default());
     }
     let config = global.place.config.as_deref().unwrap_or(Path::new(CONFIG_FILE));
     let texts = [
         ("smartnode.toml", fs::read(config).unwrap_or_default()),
-        ("host.txt", host()),
+        ("host.txt", host_info()),
         ("smartnode.log", log(&data_dir)),
         ("journal.log", journal()),
     ];
     for (path, text) in texts {
-        bundle.add(path, secrets.hide(&String::from_utf8_lossy(&text)).into_bytes());
+        bundle.add(path, secrets.redact(&String::from_utf8_lossy(&text)).into_bytes());
     }
     bundle
 }
 
 /// The answers of the daemon, by file.
-async fn ask(client: &mut Client, missing: &mut Vec<String>) -> Vec<(String, Value)> {
-    let mut asked: Vec<(String, String)> = ANSWERS.map(|(file, path)| (file.to_owned(), path.to_owned())).into();
+async fn query_daemon(client: &mut Client, missing: &mut Vec<String>) -> Vec<(String, Value)> {
+    let mut requests: Vec<(String, String)> =
+        CLUSTER_REQUESTS.map(|(file, path)| (file.to_owned(), path.to_owned())).into();
     let tenants = client.get::<Value>("/v1/tenants?limit=1000").await.unwrap_or_default();
     let tenants = tenants["items"].as_array().into_iter().flatten().filter_map(|tenant| tenant["name"].as_str());
     for tenant in tenants.take(TENANTS_MAX) {
-        let file = |what: &str| {
-            (format!("tenants/{tenant}/{what}.json"), format!("/v1/tenants/{}/{what}?limit=1000", segment(tenant)))
+        let file = |resource: &str| {
+            (
+                format!("tenants/{tenant}/{resource}.json"),
+                format!("/v1/tenants/{}/{resource}?limit=1000", segment(tenant)),
+            )
         };
-        asked.extend(OF_TENANTS.map(file));
+        requests.extend(TENANT_RESOURCES.map(file));
     }
-    let mut answers = vec![];
-    for (file, path) in asked {
+    let mut responses = vec![];
+    for (file, path) in requests {
         match client.get::<Value>(&path).await {
-            Ok(answer) => answers.push((file, answer)),
+            Ok(response) => responses.push((file, response)),
             Err(failure) => missing.push(format!("{file}: {}", failure.refusal.message)),
         }
     }
-    answers.push(("events.json".to_owned(), events::<Value>(client).await.into()));
-    answers
+    responses.push(("events.json".to_owned(), events::<Value>(client).await.into()));
+    responses
 }
 
 /// The output of all [`COMMANDS`]. Some print useful output although they fail.
-fn host() -> Vec<u8> {
-    let said = COMMANDS.into_iter().filter_map(|command| {
+fn host_info() -> Vec<u8> {
+    let outputs = COMMANDS.into_iter().filter_map(|command| {
         let (program, arguments) = command.split_once(' ')?;
-        let output = Command::new(programs::find(program)).args(arguments.split(' ')).stdin(Stdio::null()).output();
+        let output = Command::new(binaries::find(program)).args(arguments.split(' ')).stdin(Stdio::null()).output();
         Some([format!("$ {command}\n").into_bytes(), output.ok()?.stdout, b"\n".to_vec()].concat())
     });
-    said.flatten().collect()
+    outputs.flatten().collect()
 }
 
 /// The end of the log file of a daemon that runs in the background.
@@ -209,18 +213,18 @@ fn log(data_dir: &Path) -> Vec<u8> {
         file.take(LOG_BYTES_MAX).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
-    end([LOG_FILE_OLD, LOG_FILE].map(|name| read(name).unwrap_or_default()).concat())
+    tail([LOG_FILE_OLD, LOG_FILE].map(|name| read(name).unwrap_or_default()).concat())
 }
 
 /// The end of the journal of a daemon that systemd runs.
 fn journal() -> Vec<u8> {
     let arguments = ["--unit=smartnode", "--no-pager", "--quiet", "--output=short-iso", "--lines=100000"];
-    end(facts::output("journalctl", &arguments).unwrap_or_default())
+    tail(facts::output("journalctl", &arguments).unwrap_or_default())
 }
 
 /// The last [`LOG_BYTES_MAX`] of a log, starting with a whole line: the rest of a cut token would not be recognized as
 /// a secret.
-fn end(mut log: Vec<u8>) -> Vec<u8> {
+fn tail(mut log: Vec<u8>) -> Vec<u8> {
     let cut = log.len().saturating_sub(LOG_BYTES_MAX as usize);
     if cut > 0 {
         let line = log[cut..].iter().position(|byte| *byte == b'\n').map_or(log.len(), |at| cut + at + 1);
@@ -232,19 +236,19 @@ fn end(mut log: Vec<u8>) -> Vec<u8> {
 /// Writes the archive. Only this user can read it.
 fn write(bundle: &Bundle, now_s: u64) -> Result<(), CliError> {
     let file = &bundle.file;
-    let refused = |error: io::Error| {
-        let words = format!("cannot write {}: {error}", file.display());
-        CliError::new(Exit::Failed, words).hint("name another file: smartnode debug bundle FILE")
+    let write_error = |error: io::Error| {
+        let message = format!("cannot write {}: {error}", file.display());
+        CliError::new(Exit::Failed, message).hint("name another file: smartnode debug bundle FILE")
     };
-    let out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).map_err(refused)?;
+    let out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).map_err(write_error)?;
     pack(&bundle.files, now_s, out).map_err(|error| {
         // Half an archive is of no use.
         let _ = fs::remove_file(file);
-        refused(error)
+        write_error(error)
     })
 }
 
-fn pack(files: &[Part], now_s: u64, out: impl Write) -> io::Result<()> {
+fn pack(files: &[BundleFile], now_s: u64, out: impl Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(GzEncoder::new(out, Compression::default()));
     for part in files {
         let mut header = tar::Header::new_gnu();
@@ -261,16 +265,16 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use clap::Parser;
-    use smartnode_api::fake::Served;
+    use smartnode_api::fake::TestServer;
 
     use super::*;
     use crate::Cli;
 
     #[test]
-    fn a_log_begins_with_a_whole_line() {
-        assert_eq!(end(b"one\ntwo\n".to_vec()), b"one\ntwo\n");
+    fn truncated_log_starts_at_a_line_boundary() {
+        assert_eq!(tail(b"one\ntwo\n".to_vec()), b"one\ntwo\n");
         let long = [vec![b'x'; LOG_BYTES_MAX as usize], b"\nlast\n".to_vec()].concat();
-        assert_eq!(end(long), b"last\n");
+        assert_eq!(tail(long), b"last\n");
     }
 
     #[tokio::test]
@@ -279,8 +283,8 @@ mod tests {
         let token = "0123456789abcdef0123456789abcdef";
         fs::write(data.path().join("admin.token"), token).unwrap();
         fs::write(data.path().join(LOG_FILE), format!("INFO asked with {token}\nINFO next\n")).unwrap();
-        let words = ["smartnode", "version", "--quiet", "-o", "name", "--data-dir", data.path().to_str().unwrap()];
-        let global = Cli::try_parse_from(words).unwrap().global;
+        let args = ["smartnode", "version", "--quiet", "-o", "name", "--data-dir", data.path().to_str().unwrap()];
+        let global = Cli::try_parse_from(args).unwrap().global;
         let file = data.path().join("bundle.tar.gz");
         run(&global, DebugCommand::Bundle { file: Some(file.clone()) }).await.unwrap();
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
@@ -299,10 +303,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_daemon_knows_is_asked_for_every_tenant() {
-        let (served, mut missing) = (Served::new().await, vec![]);
-        let answers = ask(&mut served.root(), &mut missing).await;
-        let has = |file: &str| answers.iter().any(|(path, _)| path == file);
+    async fn query_daemon_collects_status_nodes_and_events() {
+        let (served, mut missing) = (TestServer::new().await, vec![]);
+        let responses = query_daemon(&mut served.root(), &mut missing).await;
+        let has = |file: &str| responses.iter().any(|(path, _)| path == file);
         assert!(has("status.json") && has("nodes.json") && has("events.json"), "{missing:?}");
     }
 }

@@ -14,7 +14,7 @@ use super::output::{self, Row};
 use super::session::Session;
 
 /// Time for which lists of machines mention a disk that was left behind: nodes keep it for the same time.
-const REMARKED_MS: u64 = 7 * 24 * 3_600_000;
+const DISK_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
 /// `disk`.
 #[derive(Debug, Subcommand)]
@@ -57,12 +57,12 @@ pub fn on_loss(text: &str) -> Result<OnLoss, String> {
 }
 
 /// An addition to a machine's state in lists, about its deletion or its old disk.
-pub fn remark(machine: &Machine, now_ms: u64) -> Option<String> {
+pub fn state_note(machine: &Machine, now_ms: u64) -> Option<String> {
     if machine.desired == Desired::Deleted {
         // In all other states the output has this reason already.
         return machine.waiting.clone().filter(|_| machine.status.state == MachineState::Running);
     }
-    let left = machine.left_disk.as_ref().filter(|left| now_ms.saturating_sub(left.since_ms) < REMARKED_MS)?;
+    let left = machine.left_disk.as_ref().filter(|left| now_ms.saturating_sub(left.since_ms) < DISK_RETENTION_MS)?;
     Some(format!("its old disk was left on {} {}", left.node, human::age(now_ms, left.since_ms)))
 }
 
@@ -93,19 +93,19 @@ pub async fn run(session: &mut Session, command: DiskCommand) -> Result<(), CliE
         DiskCommand::Restore { id, to } => {
             let path = format!("/v1/disks/{}/restore", segment(&id));
             let operation: Operation = session.write(Method::POST, &path, &RestoreDisk { to }).await?;
-            let operation = if session.waits() { session.follow(operation).await? } else { operation };
-            output::one(output, &operation, &operation.id, || format!("{}\n", operation.id))
+            let operation = if session.should_wait() { session.follow(operation).await? } else { operation };
+            output::object(output, &operation, &operation.id, || format!("{}\n", operation.id))
         }
         DiskCommand::Delete { id } => {
             session.confirm(&format!("Delete the disk {id}"))?;
             session.write_only(Method::DELETE, &format!("/v1/disks/{}", segment(&id)), &json!({})).await?;
-            session.say_done(&format!("disk {id} is deleted"))
+            session.report_done(&format!("disk {id} is deleted"))
         }
         DiskCommand::Abandon { machine } => {
             session.confirm(&format!("Start the machine {machine} without its disk"))?;
             let path = session.tenant_path(&format!("machines/{}/abandon-disk", segment(&machine)));
             let machine: Machine = session.write(Method::POST, &path, &json!({})).await?;
-            output::one(output, &machine, &machine.name, || format!("{}\n", machine.name))
+            output::object(output, &machine, &machine.name, || format!("{}\n", machine.name))
         }
     }
 }
@@ -119,8 +119,8 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
     let mut disks = list_all::<Disk>(session, "/v1/disks", &query).await?;
     if matches!(output, Output::Table | Output::Name) && !disks.unreachable.is_empty() {
         // The usual message of lists is about machines.
-        let silent = std::mem::take(&mut disks.unreachable);
-        session.say(&format!("no answer from {}: disks that they keep are missing here", silent.join(", ")));
+        let unreachable = std::mem::take(&mut disks.unreachable);
+        session.info(&format!("no answer from {}: disks that they keep are missing here", unreachable.join(", ")));
     }
     output::list(output, &disks)
 }
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_has_a_row_that_says_whose_it_is_and_how_long_it_is_kept() {
+    fn disk_row_shows_owner_and_remaining_retention() {
         let hour = 3_600_000;
         let disk = Disk {
             id: "0a1b2c3d4e".into(),

@@ -5,8 +5,8 @@ use smartnode_settings::error::{CliError, Exit};
 
 use super::commands::{Cli, Command};
 use super::daemon::Daemon;
-use super::door::CertificateCommand;
 use super::flags::Output;
+use super::ingress::CertificateCommand;
 use super::machine::MachineCommand;
 use super::member::MemberCommand;
 use super::network::NetworkCommand;
@@ -15,16 +15,16 @@ use super::session::Session;
 use super::tenant::TenantCommand;
 use super::token::TokenCommand;
 use super::{
-    app, backup, cluster, compose, daemon, debug, demo, disk, doctor, door, image, login, machine, member, network,
+    app, backup, cluster, compose, daemon, debug, demo, disk, doctor, image, ingress, login, machine, member, network,
     node, output, recover, run, secret, service, streams, tenant, token, unit, volume,
 };
 
 /// Runs a command. Returns its exit code: 0, or that of the program that `exec` has run.
 pub fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
     if cli.global.dry_run {
-        can_rehearse(&cli.command)?;
+        check_dry_run(&cli.command)?;
     }
-    if cli.global.idempotency_key.is_some() && !is_known_by_key(&cli.command) {
+    if cli.global.idempotency_key.is_some() && !supports_idempotency_key(&cli.command) {
         return Err(CliError::new(Exit::Usage, "this command does not accept --idempotency-key; nothing was done")
             .hint("only commands that change the cluster accept it: run this one without it"));
     }
@@ -34,14 +34,14 @@ pub fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
         );
     }
     if cli.global.tenant_is_typed && matches!(&cli.command, Command::Token(token) if token.admits_hosts()) {
-        let words = "a join token admits hosts to the whole cluster, not users to a tenant; none was made";
-        return Err(CliError::new(Exit::Usage, words)
+        let message = "a join token admits hosts to the whole cluster, not users to a tenant; none was made";
+        return Err(CliError::new(Exit::Usage, message)
             .hint("to admit a host, run it without --tenant; to let somebody use the tenant, add --api --role ROLE"));
     }
     match cli.command {
-        Command::Init(init) => daemon::run(&cli.global, init.into_node(), daemon.run).map(|()| 0),
-        Command::Join(join) => daemon::run(&cli.global, join.into_node(cli.global.timeout)?, daemon.run).map(|()| 0),
-        Command::Start(start) => daemon::run(&cli.global, start.into_node(), daemon.run).map(|()| 0),
+        Command::Init(init) => daemon::run(&cli.global, init.into_launch(), daemon.run).map(|()| 0),
+        Command::Join(join) => daemon::run(&cli.global, join.into_launch(cli.global.timeout)?, daemon.run).map(|()| 0),
+        Command::Start(start) => daemon::run(&cli.global, start.into_launch(), daemon.run).map(|()| 0),
         Command::Version => cluster::version(cli.global.output).map(|()| 0),
         Command::Completion { shell } => {
             // The script is generated in memory, since the generator panics when its output is closed.
@@ -51,27 +51,27 @@ pub fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
         }
         Command::Manual { directory } => Ok(clap_mangen::generate_to(Cli::command(), directory).map(|()| 0)?),
         Command::Unit(unit) => unit::run(unit, &cli.global).map(|()| 0),
-        Command::Context(command) => here(login::run(&cli.global, command)).map(|()| 0),
+        Command::Context(command) => block_on(login::run(&cli.global, command)).map(|()| 0),
         Command::Config(config) => compose::config(&cli.global, &config).map(|()| 0),
-        Command::Audit(command) => here(super::audit::run(&cli.global, command)).map(|()| 0),
-        Command::Doctor => here(doctor::command::run(&cli.global)),
-        Command::Debug(debug) => here(debug::run(&cli.global, debug)).map(|()| 0),
-        Command::Restore(restore) => here(backup::restore(&cli.global, restore, daemon.restore)).map(|()| 0),
-        Command::Demo { app } => here(demo::command::run(&cli.global, app)).map(|()| 0),
-        Command::AppServer(args) => here(app::serve(*args)).map(|()| 0),
+        Command::Audit(command) => block_on(super::audit::run(&cli.global, command)).map(|()| 0),
+        Command::Doctor => block_on(doctor::command::run(&cli.global)),
+        Command::Debug(debug) => block_on(debug::run(&cli.global, debug)).map(|()| 0),
+        Command::Restore(restore) => block_on(backup::restore(&cli.global, restore, daemon.restore)).map(|()| 0),
+        Command::Demo { app } => block_on(demo::command::run(&cli.global, app)).map(|()| 0),
+        Command::AppServer(args) => block_on(app::serve(*args)).map(|()| 0),
         Command::App(command) if app::local_name(&command).is_some() => {
-            here(app::here(&cli.global, command)).map(|()| 0)
+            block_on(app::run_local(&cli.global, command)).map(|()| 0)
         }
         Command::CounterServer { port, file } => Ok(demo::counter::serve(port, &file).map(|()| 0)?),
         command => {
             let session = Session::new(cli.global)?;
-            here(client(session, command))
+            block_on(run_client(session, command))
         }
     }
 }
 
 /// Refuses `--dry-run` for commands without a dry run, since they would change something.
-pub fn can_rehearse(command: &Command) -> Result<(), CliError> {
+pub fn check_dry_run(command: &Command) -> Result<(), CliError> {
     let name = match command {
         Command::Init(_) => "init",
         Command::Join(_) => "join",
@@ -98,7 +98,7 @@ pub fn can_rehearse(command: &Command) -> Result<(), CliError> {
 }
 
 /// Whether a command is a single request to the ledger, which recognizes a repeated request by its key.
-pub fn is_known_by_key(command: &Command) -> bool {
+pub fn supports_idempotency_key(command: &Command) -> bool {
     match command {
         Command::Token(command) => !matches!(command, TokenCommand::List(_)),
         Command::Member(command) => !matches!(command, MemberCommand::List(_)),
@@ -107,18 +107,18 @@ pub fn is_known_by_key(command: &Command) -> bool {
             use NodeCommand::{Add, Balance, Inspect, List, Upgrade};
             !matches!(command, List(_) | Inspect(_) | Add(_) | Upgrade(_) | Balance(BalanceArgs { auto: None }))
         }
-        Command::Image(command) => command.is_known_by_key(),
+        Command::Image(command) => command.supports_idempotency_key(),
         Command::Certificate(command) => !matches!(command, CertificateCommand::List),
         Command::Run(run) => run.is_one_request(),
         Command::Network(command) => {
             use NetworkCommand::{Inspect, List, Trace};
             !matches!(command, List(_) | Inspect { .. } | Trace(_))
         }
-        Command::Service(command) => command.is_known_by_key(),
+        Command::Service(command) => command.supports_idempotency_key(),
         Command::Ca(command) => !matches!(command, super::ca::CaCommand::Status { .. }),
-        Command::Secret(command) => command.is_known_by_key(),
-        Command::Volume(command) => !command.only_reads(),
-        Command::Snapshot(command) => !command.only_reads(),
+        Command::Secret(command) => command.supports_idempotency_key(),
+        Command::Volume(command) => !command.is_read_only(),
+        Command::Snapshot(command) => !command.is_read_only(),
         Command::Machine(command) => {
             use MachineCommand::*;
             matches!(
@@ -131,19 +131,19 @@ pub fn is_known_by_key(command: &Command) -> bool {
 }
 
 /// Runs a future on the present thread.
-pub fn here<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
+pub fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| CliError::new(Exit::Failed, format!("the program cannot start: {error}")))?;
-    let done = runtime.block_on(work);
+    let result = runtime.block_on(work);
     // A read of standard input that is still blocked must not keep the program from ending.
     runtime.shutdown_background();
-    done
+    result
 }
 
 /// Runs a command that talks to a node.
-pub async fn client(mut session: Session, command: Command) -> Result<u8, CliError> {
+pub async fn run_client(mut session: Session, command: Command) -> Result<u8, CliError> {
     let session = &mut session;
     if matches!(command, Command::Stop(_) | Command::Leave(_) | Command::Recover(_)) {
         super::context::require_single_address(&session.global)?;
@@ -181,9 +181,9 @@ pub async fn client(mut session: Session, command: Command) -> Result<u8, CliErr
         Command::Image(image) => image::run(session, image).await,
         Command::Service(service) => service::run(session, service).await,
         Command::Disk(disk) => disk::run(session, disk).await,
-        Command::Door(door) => door::run(session, door).await,
+        Command::Door(door) => ingress::run(session, door).await,
         Command::Domain(command) => super::domain::run(session, command).await,
-        Command::Certificate(certificate) => door::certificate(session, certificate).await,
+        Command::Certificate(certificate) => ingress::certificate(session, certificate).await,
         Command::Network(network) => network::run(session, network).await,
         Command::Ca(command) => super::ca::run(session, command).await,
         Command::Secret(secret) => secret::run(session, secret).await,

@@ -40,32 +40,32 @@ impl Row for OwnedDomain {
         self.name.clone()
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
-        let (below, proof) = match self.proof {
+        let (subdomains, proof) = match self.proof {
             DomainProof::Granted => ("yes", "given by an operator"),
             DomainProof::Dns => ("yes", "DNS"),
             DomainProof::Http => ("no", "HTTP"),
         };
-        let gone = self.lapsed_ms.map(|since| format!(", gone {}", human::age(now_ms, since))).unwrap_or_default();
-        vec![self.name.clone(), below.to_owned(), format!("{proof}{gone}"), human::age(now_ms, self.created_ms)]
+        let lapsed = self.lapsed_ms.map(|since| format!(", gone {}", human::age(now_ms, since))).unwrap_or_default();
+        vec![self.name.clone(), subdomains.to_owned(), format!("{proof}{lapsed}"), human::age(now_ms, self.created_ms)]
     }
 }
 
 /// `domain`.
 pub async fn run(session: &mut Session, command: DomainCommand) -> Result<()> {
-    let (output, all) = (session.global.output, session.tenant_path("owned-domains"));
+    let (output, path) = (session.global.output, session.tenant_path("owned-domains"));
     match command {
         DomainCommand::Add { name } => {
             let domain: OwnedDomain =
-                session.write(Method::PUT, &format!("{all}/{}", segment(&name)), &json!({})).await?;
-            output::one(output, &domain, &domain.name, || format!("{}\n", domain.name))
+                session.write(Method::PUT, &format!("{path}/{}", segment(&name)), &json!({})).await?;
+            output::object(output, &domain, &domain.name, || format!("{}\n", domain.name))
         }
         DomainCommand::List(_) => {
-            output::list(output, &list_all::<OwnedDomain>(session, &all, &list_query(&ListArgs::default())).await?)
+            output::list(output, &list_all::<OwnedDomain>(session, &path, &list_query(&ListArgs::default())).await?)
         }
         DomainCommand::Remove { name } => {
             session.confirm(&format!("Give up the domain {name}"))?;
-            session.write_only(Method::DELETE, &format!("{all}/{}", segment(&name)), &json!({})).await?;
-            session.say_done(&format!("domain {name} is released"))
+            session.write_only(Method::DELETE, &format!("{path}/{}", segment(&name)), &json!({})).await?;
+            session.report_done(&format!("domain {name} is released"))
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_settings::units::{self, NotUnderstood};
+use smartnode_settings::units::{self, ParseValueError};
 
 /// Most bytes of a file with variables.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -14,7 +14,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 ///
 /// # Errors
 /// When the text is neither.
-pub fn variable(text: &str) -> Result<(String, String), NotUnderstood> {
+pub fn variable(text: &str) -> Result<(String, String), ParseValueError> {
     match std::env::var(text) {
         Ok(value) if !text.contains('=') => Ok((text.to_owned(), value)),
         _ => units::key_value(text),
@@ -23,7 +23,7 @@ pub fn variable(text: &str) -> Result<(String, String), NotUnderstood> {
 
 /// Parses a file with one variable per line. Quotes are part of the value. `K` alone is left out if this process has no
 /// such variable.
-fn of_file(text: &str) -> Result<Vec<(String, String)>, NotUnderstood> {
+fn parse_file(text: &str) -> Result<Vec<(String, String)>, ParseValueError> {
     let lines = text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.filter(|line| line.contains('=') || std::env::var(line).is_ok()).map(variable).collect()
 }
@@ -32,16 +32,16 @@ fn of_file(text: &str) -> Result<Vec<(String, String)>, NotUnderstood> {
 ///
 /// # Errors
 /// When a file cannot be read.
-pub fn gathered(files: &[PathBuf], typed: Vec<(String, String)>) -> Result<BTreeMap<String, String>> {
+pub fn collect(files: &[PathBuf], flags: Vec<(String, String)>) -> Result<BTreeMap<String, String>> {
     let mut all = BTreeMap::new();
     for path in files {
-        let refused = |why: &dyn std::error::Error| {
+        let read_error = |why: &dyn std::error::Error| {
             CliError::new(Exit::Usage, format!("cannot read the variables in {}: {why}", path.display()))
         };
-        let text = text::read(path, FILE_BYTES_MAX).map_err(|error| refused(&error))?;
-        all.extend(of_file(&text).map_err(|error| refused(&error))?);
+        let text = text::read(path, FILE_BYTES_MAX).map_err(|error| read_error(&error))?;
+        all.extend(parse_file(&text).map_err(|error| read_error(&error))?);
     }
-    all.extend(typed);
+    all.extend(flags);
     Ok(all)
 }
 
@@ -54,31 +54,31 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_without_a_value_has_the_one_from_here() {
+    fn variable_without_value_is_inherited() {
         assert_eq!(variable("A=b=c").unwrap(), pair("A", "b=c"));
         assert_eq!(variable("PATH").unwrap(), pair("PATH", &std::env::var("PATH").unwrap()));
         assert!(variable("NOT_SET_ANYWHERE").is_err());
     }
 
     #[test]
-    fn a_file_means_what_it_means_to_docker() {
+    fn env_file_is_parsed_like_docker() {
         let text = "# of the shop\nA=1\r\n\n  B=\"two words\" # three\nC=\nPATH\nNOT_SET_ANYWHERE\n";
         let path = std::env::var("PATH").unwrap();
         let read = [pair("A", "1"), pair("B", "\"two words\" # three"), pair("C", ""), pair("PATH", &path)];
-        assert_eq!(of_file(text).unwrap(), read);
-        assert!(of_file("=x").is_err());
+        assert_eq!(parse_file(text).unwrap(), read);
+        assert!(parse_file("=x").is_err());
     }
 
     #[test]
-    fn what_is_typed_counts_more_than_a_file() {
+    fn flags_override_env_files() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("shop.env");
         #[expect(clippy::disallowed_methods, reason = "a file of the test")]
         let written = std::fs::write(&file, "A=1\nB=2\n");
         written.unwrap();
-        let all = gathered(std::slice::from_ref(&file), vec![pair("B", "3")]).unwrap();
+        let all = collect(std::slice::from_ref(&file), vec![pair("B", "3")]).unwrap();
         assert_eq!(all, [pair("A", "1"), pair("B", "3")].into());
-        let missing = gathered(&[directory.path().join("none")], vec![]).unwrap_err();
+        let missing = collect(&[directory.path().join("none")], vec![]).unwrap_err();
         assert!(missing.exit == Exit::Usage && missing.cause.contains("none"), "{missing}");
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use smartnode_settings::error::{CliError, Exit};
 
 /// The error for a file of the user that cannot be used.
-pub fn cannot(verb: &str, path: &Path, error: &io::Error) -> CliError {
+pub fn file_error(verb: &str, path: &Path, error: &io::Error) -> CliError {
     let exit = match error.kind() {
         io::ErrorKind::NotFound => Exit::NotFound,
         io::ErrorKind::PermissionDenied => Exit::Denied,
@@ -19,24 +19,24 @@ pub fn cannot(verb: &str, path: &Path, error: &io::Error) -> CliError {
 }
 
 /// A temporary file that is renamed when it is complete, and removed otherwise.
-pub struct Unfinished {
+pub struct AtomicFile {
     path: PathBuf,
-    whole: PathBuf,
+    target: PathBuf,
 }
 
-impl Unfinished {
+impl AtomicFile {
     /// Creates a temporary file that will get the name `whole`.
     ///
     /// # Errors
     /// When the directory is not writable.
-    pub fn create(whole: &Path, mode: u32) -> Result<(Self, File), CliError> {
-        let mut path = whole.to_owned().into_os_string();
+    pub fn create(target: &Path, mode: u32) -> Result<(Self, File), CliError> {
+        let mut path = target.to_owned().into_os_string();
         path.push(format!(".{}.tmp", std::process::id()));
-        let unfinished = Unfinished { path: path.into(), whole: whole.to_owned() };
-        let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&unfinished.path);
+        let guard = AtomicFile { path: path.into(), target: target.to_owned() };
+        let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&guard.path);
         match file {
-            Ok(file) => Ok((unfinished, file)),
-            Err(error) => Err(cannot("write", whole, &error)),
+            Ok(file) => Ok((guard, file)),
+            Err(error) => Err(file_error("write", target, &error)),
         }
     }
 
@@ -44,13 +44,13 @@ impl Unfinished {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn keep(self, file: &File) -> Result<(), CliError> {
-        let named = file.sync_all().and_then(|()| fs::rename(&self.path, &self.whole));
-        named.map_err(|error| cannot("write", &self.whole, &error))
+    pub fn commit(self, file: &File) -> Result<(), CliError> {
+        let renamed = file.sync_all().and_then(|()| fs::rename(&self.path, &self.target));
+        renamed.map_err(|error| file_error("write", &self.target, &error))
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for AtomicFile {
     fn drop(&mut self) {
         // After the renaming there is no such file, and this does nothing.
         let _ = fs::remove_file(&self.path);

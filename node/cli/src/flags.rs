@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use smartnode_api::client::Address;
 use smartnode_api::limits::IDEMPOTENCY_KEY_BYTES_MAX;
-use smartnode_settings::config::{PlaceArgs, text};
+use smartnode_settings::config::{PathArgs, text};
 use smartnode_settings::units;
 
 /// Format of the data on stdout.
@@ -35,7 +35,7 @@ pub enum Output {
 pub struct Global {
     /// Data directory and configuration.
     #[command(flatten)]
-    pub place: PlaceArgs,
+    pub place: PathArgs,
     /// Use the cluster to which `context login` has given this name, or that ~/.config/smartnode/contexts.toml defines under it
     #[arg(long, global = true, env = "SMARTNODE_CONTEXT", value_name = "NAME")]
     pub context: Option<String>,
@@ -83,9 +83,10 @@ pub struct Global {
 }
 
 fn idempotency_key(text: &str) -> Result<String, String> {
-    let fits =
+    let is_valid =
         (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
-    fits.then(|| text.to_owned())
+    is_valid
+        .then(|| text.to_owned())
         .ok_or_else(|| format!("expected 1 to {IDEMPOTENCY_KEY_BYTES_MAX} printable ASCII characters without spaces"))
 }
 

@@ -17,9 +17,9 @@ const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█']
 const COLUMNS: [&str; 5] = ["name", "of", "average", "most", "course"];
 
 /// Bars for the highest value of each part. Unknown times are dots.
-fn course(points: &[Option<f64>], most: f64) -> String {
-    let bar = |part: &[Option<f64>]| match part.iter().flatten().copied().reduce(f64::max) {
-        Some(value) => BARS[((value / most * 7.0).round() as usize).min(7)],
+fn sparkline(points: &[Option<f64>], max: f64) -> String {
+    let bar = |bucket: &[Option<f64>]| match bucket.iter().flatten().copied().reduce(f64::max) {
+        Some(value) => BARS[((value / max * 7.0).round() as usize).min(7)],
         None => '·',
     };
     points.chunks(points.len().div_ceil(WIDTH).max(1)).map(bar).collect()
@@ -27,42 +27,42 @@ fn course(points: &[Option<f64>], most: f64) -> String {
 
 /// A line for each figure.
 fn rows(name: &str, history: &History) -> Vec<Vec<String>> {
-    let row = |of: &str, points: Vec<Option<f64>>, show: &dyn Fn(f64) -> String| {
-        let known: Vec<f64> = points.iter().flatten().copied().collect();
-        let most = known.iter().copied().reduce(f64::max);
-        let average = most.map(|_| known.iter().sum::<f64>() / known.len() as f64);
-        let [average, shown] = [average, most].map(|value| value.map_or_else(|| "-".to_owned(), show));
-        vec![name.to_owned(), of.to_owned(), average, shown, course(&points, most.unwrap_or(0.0))]
+    let row = |metric: &str, points: Vec<Option<f64>>, show: &dyn Fn(f64) -> String| {
+        let values: Vec<f64> = points.iter().flatten().copied().collect();
+        let max = values.iter().copied().reduce(f64::max);
+        let average = max.map(|_| values.iter().sum::<f64>() / values.len() as f64);
+        let [average, peak] = [average, max].map(|value| value.map_or_else(|| "-".to_owned(), show));
+        vec![name.to_owned(), metric.to_owned(), average, peak, sparkline(&points, max.unwrap_or(0.0))]
     };
-    let real = |points: &[Option<u64>]| points.iter().map(|point| point.map(|value| value as f64)).collect();
+    let to_f64 = |points: &[Option<u64>]| points.iter().map(|point| point.map(|value| value as f64)).collect();
     let rate = |value: f64| format!("{}/s", human::bytes(value as u64));
     vec![
-        row("cpu", real(&history.cpu_millis), &|value| human::cpu(value as u64)),
-        row("memory", real(&history.memory_bytes), &|value| human::bytes(value as u64)),
-        row("disk", real(&history.disk_bytes_per_second), &rate),
-        row("network", real(&history.network_bytes_per_second), &rate),
+        row("cpu", to_f64(&history.cpu_millis), &|value| human::cpu(value as u64)),
+        row("memory", to_f64(&history.memory_bytes), &|value| human::bytes(value as u64)),
+        row("disk", to_f64(&history.disk_bytes_per_second), &rate),
+        row("network", to_f64(&history.network_bytes_per_second), &rate),
         row("requests", history.requests_per_second.clone(), &|value| format!("{value:.1}/s")),
     ]
 }
 
 /// Prints the history of these machines; without names, the sum of the tenant's.
 pub async fn run(session: &mut Session, names: &[String], since: Duration) -> Result<()> {
-    let mut asked: Vec<_> = names.iter().map(|name| (name.clone(), format!("machines/{}/", segment(name)))).collect();
-    if asked.is_empty() {
-        asked.push((session.global.tenant().to_owned(), String::new()));
+    let mut targets: Vec<_> = names.iter().map(|name| (name.clone(), format!("machines/{}/", segment(name)))).collect();
+    if targets.is_empty() {
+        targets.push((session.global.tenant().to_owned(), String::new()));
     }
     let mut all = BTreeMap::<String, History>::new();
-    for (name, path) in asked {
+    for (name, path) in targets {
         // No node remembers more than a week, and the API takes six digits.
         let path = session.tenant_path(&format!("{path}history?since={}s", since.as_secs().min(999_999)));
         let history: History = session.client.get(&path).await?;
         if history.partial {
-            session.say(&format!("some nodes do not answer: their part of {name} is missing"));
+            session.info(&format!("some nodes do not answer: their part of {name} is missing"));
         }
         all.insert(name, history);
     }
     let table = || output::table(&COLUMNS, &all.iter().flat_map(|(name, it)| rows(name, it)).collect::<Vec<_>>());
-    output::one(session.global.output, &all, &all.keys().cloned().collect::<Vec<_>>().join("\n"), table)
+    output::object(session.global.output, &all, &all.keys().cloned().collect::<Vec<_>>().join("\n"), table)
 }
 
 #[cfg(test)]
@@ -70,11 +70,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_times_count_for_no_average() {
+    fn missing_points_are_excluded_from_the_average() {
         let history = History { cpu_millis: vec![Some(0), None, Some(1_000)], ..History::default() };
         let rows = rows("web", &history);
         assert_eq!(rows[0], ["web", "cpu", "0.5 CPU", "1 CPU", "▁·█"]);
         assert_eq!(rows[1], ["web", "memory", "-", "-", ""]);
-        assert_eq!(course(&[Some(0.0); 360], 0.0), "▁".repeat(WIDTH));
+        assert_eq!(sparkline(&[Some(0.0); 360], 0.0), "▁".repeat(WIDTH));
     }
 }

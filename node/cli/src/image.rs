@@ -17,16 +17,16 @@ use serde_json::json;
 use smartnode_api::client::segment;
 use smartnode_api::limits::API_PACK_TIMEOUT;
 use smartnode_api::types::{
-    Answer, CheckImage, CreateImage, Image, InspectedImage, Operation, PrefetchImage, RegistryLogin,
+    CheckImage, CreateImage, Image, InspectedImage, ItemResponse, Operation, PrefetchImage, RegistryLogin,
 };
 use smartnode_settings::error::Result;
 use smartnode_storage::registry::Reference;
 
 pub use self::archive::import;
 pub use self::login::for_image;
-use self::lookup::path_of;
-pub use self::lookup::{familiar, find};
-pub use self::pull::{PullPolicy, ensured, renewed};
+use self::lookup::image_path;
+pub use self::lookup::{find, short_reference};
+pub use self::pull::{PullPolicy, ensure_image, pull_again};
 use super::flags::{ListArgs, PlainListArgs};
 use super::lists::{list_all, list_query};
 use super::output::{self, Row};
@@ -118,7 +118,7 @@ pub enum ImageCommand {
 
 impl ImageCommand {
     /// Whether a command is a single request to the ledger, which recognizes a repeated request by its key.
-    pub fn is_known_by_key(&self) -> bool {
+    pub fn supports_idempotency_key(&self) -> bool {
         matches!(self, ImageCommand::Import { .. } | ImageCommand::FromHost { .. } | ImageCommand::Delete { .. })
     }
 }
@@ -129,7 +129,7 @@ impl Row for Image {
         self.name.clone()
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
-        let mut from = self.reference.as_deref().map_or_else(|| "-".to_owned(), familiar);
+        let mut from = self.reference.as_deref().map_or_else(|| "-".to_owned(), short_reference);
         if self.update_available == Some(true) {
             from.push_str(" (update available)");
         }
@@ -161,35 +161,35 @@ pub async fn run(session: &mut Session, command: ImageCommand) -> Result<()> {
         }
         ImageCommand::FromHost { name, paths } => from_host(session, name, paths).await,
         ImageCommand::Export { name, file } => {
-            let path = path_of(session, &name, "/archive").await?;
+            let path = image_path(session, &name, "/archive").await?;
             archive::export(session, &path, &file).await
         }
         ImageCommand::List { check, .. } => {
             let path = session.tenant_path("images");
             let mut images = list_all::<Image>(session, &path, &list_query(&ListArgs::default())).await?;
             if check {
-                look_for_newer(session, &mut images.items).await;
+                check_updates(session, &mut images.items).await;
             }
             output::list(session.global.output, &images)
         }
         ImageCommand::Inspect { name } => {
-            let path = path_of(session, &name, "").await?;
-            let image: Answer<InspectedImage> = session.client.get(&path).await?;
+            let path = image_path(session, &name, "").await?;
+            let image: ItemResponse<InspectedImage> = session.client.get(&path).await?;
             output::inspect(session.global.output, &image, &image.item.image.name)
         }
         ImageCommand::Prefetch { name, nodes } => {
-            let path = path_of(session, &name, "/prefetch").await?;
+            let path = image_path(session, &name, "/prefetch").await?;
             let operation: Operation = session.write(Method::POST, &path, &PrefetchImage { nodes }).await?;
             if !session.global.dry_run {
-                session.follow_to_its_end(operation).await?;
+                session.follow_or_cancel(operation).await?;
             }
-            session.say_done(&format!("the nodes have image {name}"))
+            session.report_done(&format!("the nodes have image {name}"))
         }
         ImageCommand::Delete { name } => {
-            let path = path_of(session, &name, "").await?;
+            let path = image_path(session, &name, "").await?;
             session.confirm(&format!("Delete the image {name} of tenant {}", session.global.tenant()))?;
             session.write_only(Method::DELETE, &path, &json!({})).await?;
-            session.say_done(&format!("image {name} is deleted"))
+            session.report_done(&format!("image {name} is deleted"))
         }
         ImageCommand::Login(args) => login::login(session, args).await,
         ImageCommand::Logout { registry } => login::logout(session, &registry),
@@ -197,10 +197,10 @@ pub async fn run(session: &mut Session, command: ImageCommand) -> Result<()> {
 }
 
 async fn from_host(session: &mut Session, name: String, paths: Vec<String>) -> Result<()> {
-    let paths = if session.is_here() { paths.into_iter().map(absolute).collect() } else { paths };
+    let paths = if session.is_local() { paths.into_iter().map(absolute).collect() } else { paths };
     let progress = Progress::new(session.global.quiet);
     let verb = if session.global.dry_run { "checking" } else { "packing" };
-    progress.say(&format!("{verb} {}", paths.join(", ")));
+    progress.update(&format!("{verb} {}", paths.join(", ")));
     let path = session.tenant_path("images");
     session.client.timeout = API_PACK_TIMEOUT;
     let image: Image = session.write(Method::POST, &path, &CreateImage { name, from_host: paths }).await?;
@@ -212,31 +212,32 @@ async fn from_host(session: &mut Session, name: String, paths: Vec<String>) -> R
 fn print(session: &Session, image: &Image) -> Result<()> {
     if session.global.dry_run {
         let size = human::bytes(image.size_bytes);
-        session.say(&format!("image {} would hold {size} and have the digest {}", image.name, image.digest));
+        session.info(&format!("image {} would hold {size} and have the digest {}", image.name, image.digest));
     }
-    output::one(session.global.output, image, &image.name, || format!("{}\n", image.name))
+    output::object(session.global.output, image, &image.name, || format!("{}\n", image.name))
 }
 
 /// Makes a path absolute. The node is on this host and reads the same files, but has another working directory.
 fn absolute(path: String) -> String {
-    let whole = std::path::absolute(&path).ok().and_then(|whole| whole.into_os_string().into_string().ok());
-    whole.unwrap_or(path)
+    let resolved = std::path::absolute(&path).ok().and_then(|resolved| resolved.into_os_string().into_string().ok());
+    resolved.unwrap_or(path)
 }
 
 /// Asks the registries whether the names of images stand for newer ones by now. If one does not answer, the others are
 /// still asked.
-async fn look_for_newer(session: &mut Session, images: &mut [Image]) {
+async fn check_updates(session: &mut Session, images: &mut [Image]) {
     let progress = Progress::new(session.global.quiet);
     let mut logins: BTreeMap<String, RegistryLogin> = BTreeMap::new();
     for image in images {
         let Some(Ok(reference)) = image.reference.as_deref().map(str::parse::<Reference>) else { continue };
-        progress.say(&format!("asking {} for {}", reference.registry(), reference.familiar()));
-        let login = logins.entry(reference.registry().to_owned()).or_insert_with(|| login::of(session, &reference));
+        progress.update(&format!("asking {} for {}", reference.registry(), reference.familiar()));
+        let login =
+            logins.entry(reference.registry().to_owned()).or_insert_with(|| login::for_reference(session, &reference));
         let path = session.tenant_path(&format!("images/{}/check", segment(&image.name)));
         let body = CheckImage { login: login.clone() };
         match session.client.send::<_, Image>(Method::POST, &path, &body).await {
             Ok(checked) => image.update_available = checked.update_available,
-            Err(failure) => session.say(&format!("no news of {}: {}", reference.familiar(), failure.refusal.message)),
+            Err(failure) => session.info(&format!("no news of {}: {}", reference.familiar(), failure.refusal.message)),
         }
     }
 }
@@ -246,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_says_where_copies_are_and_what_is_out_of_date() {
+    fn row_shows_nodes_and_available_updates() {
         let mut image = Image {
             tenant: "default".into(),
             name: "nginx-1-27-0a1b2c3d4e".into(),

@@ -12,44 +12,44 @@ pub struct Unit {
     /// The file.
     pub path: PathBuf,
     /// The program that it starts; none when the unit is masked.
-    pub program: Option<PathBuf>,
+    pub binary: Option<PathBuf>,
 }
 
 /// The program in a unit's last `ExecStart=`.
-pub fn program_of(text: &str) -> Option<&Path> {
+pub fn exec_start_binary(text: &str) -> Option<&Path> {
     let command = text.lines().filter_map(|line| line.trim().strip_prefix("ExecStart=")).next_back()?;
     let command = command.trim_start_matches(['@', '-', ':', '+', '!', ' ']);
-    let program = match command.strip_prefix('"') {
+    let binary = match command.strip_prefix('"') {
         Some(quoted) => quoted.split('"').next(),
         None => command.split_whitespace().next(),
     };
-    program.filter(|program| !program.is_empty()).map(Path::new)
+    binary.filter(|binary| !binary.is_empty()).map(Path::new)
 }
 
 /// Whether a package's unit equals the one that `unit install` would write, so that nothing needs to be written. A unit
 /// that is `there` already overrides the package's, and is updated instead.
-pub fn is_packaged(wanted: &str, there: Option<&str>, packaged: &str) -> bool {
-    there.is_none() && packaged == wanted
+pub fn is_packaged(wanted: &str, existing: Option<&str>, packaged: &str) -> bool {
+    existing.is_none() && packaged == wanted
 }
 
 /// The reasons why a host does not use `this` program, each with a solution. `units` are in the order in which systemd
 /// searches them; `first_in_path` is the program that a shell finds.
-pub fn obstacles(this: &Path, units: &[Unit], first_in_path: Option<&Path>) -> Vec<String> {
+pub fn conflicts(this: &Path, units: &[Unit], first_in_path: Option<&Path>) -> Vec<String> {
     let mut found = vec![];
     if let Some((used, hidden)) = units.split_first()
-        && used.program.as_deref() != Some(this)
+        && used.binary.as_deref() != Some(this)
     {
-        let (unit, this_program) = (used.path.display(), this.display());
-        found.push(match &used.program {
+        let (unit, this_binary) = (used.path.display(), this.display());
+        found.push(match &used.binary {
             None => format!("{unit} is masked. To use it: systemctl unmask smartnode"),
             Some(other) => {
-                let switch = match hidden.iter().any(|unit| unit.program.as_deref() == Some(this)) {
+                let switch = match hidden.iter().any(|unit| unit.binary.as_deref() == Some(this)) {
                     true => "unit uninstall",
                     false => "unit install",
                 };
                 format!(
-                    "systemd runs {}, not {this_program}, because of {unit}. To change that: \
-                     {this_program} {switch} && systemctl restart smartnode",
+                    "systemd runs {}, not {this_binary}, because of {unit}. To change that: \
+                     {this_binary} {switch} && systemctl restart smartnode",
                     other.display()
                 )
             }
@@ -69,13 +69,13 @@ mod tests {
     const OWN: &str = "/etc/systemd/system/smartnode.service";
     const PACKAGED: &str = "/usr/lib/systemd/system/smartnode.service";
 
-    fn unit(path: &str, program: &str) -> Unit {
-        Unit { path: path.into(), program: (!program.is_empty()).then(|| program.into()) }
+    fn unit(path: &str, binary: &str) -> Unit {
+        Unit { path: path.into(), binary: (!binary.is_empty()).then(|| binary.into()) }
     }
 
     #[test]
-    fn the_program_is_found_in_any_form_of_the_line() {
-        for (text, program) in [
+    fn parses_all_forms_of_exec_start() {
+        for (text, binary) in [
             (include_str!("../../../contrib/smartnode.service"), Some("/usr/local/bin/smartnode")),
             ("[Service]\nExecStart=-/opt/smartnode start", Some("/opt/smartnode")),
             ("ExecStart=\"/opt/my nodes/smartnode\" start", Some("/opt/my nodes/smartnode")),
@@ -84,7 +84,7 @@ mod tests {
             ("ExecStartPre=/bin/a", None),
             ("", None),
         ] {
-            assert_eq!(program_of(text), program.map(Path::new), "{text}");
+            assert_eq!(exec_start_binary(text), binary.map(Path::new), "{text}");
         }
     }
 
@@ -96,23 +96,23 @@ mod tests {
     }
 
     #[test]
-    fn units_and_programs_that_go_first_are_told() {
+    fn shadowing_units_and_binaries_are_reported() {
         let this = Path::new("/usr/bin/smartnode");
         let packaged = unit(PACKAGED, "/usr/bin/smartnode");
-        assert!(obstacles(this, std::slice::from_ref(&packaged), Some(this)).is_empty());
-        assert!(obstacles(this, &[], None).is_empty());
+        assert!(conflicts(this, std::slice::from_ref(&packaged), Some(this)).is_empty());
+        assert!(conflicts(this, &[], None).is_empty());
         let custom = unit(OWN, "/usr/bin/smartnode");
-        assert!(obstacles(this, &[custom, packaged.clone()], Some(this)).is_empty(), "it runs the same program");
+        assert!(conflicts(this, &[custom, packaged.clone()], Some(this)).is_empty(), "it runs the same program");
 
         let older = Path::new("/usr/local/bin/smartnode");
-        let told = obstacles(this, &[unit(OWN, "/usr/local/bin/smartnode"), packaged.clone()], Some(older));
-        assert_eq!(told.len(), 2, "{told:?}");
-        assert!(told[0].contains(OWN) && told[0].contains("/usr/bin/smartnode unit uninstall"), "{told:?}");
-        assert!(told[1].contains("/usr/local/bin/smartnode before /usr/bin/smartnode"), "{told:?}");
+        let found = conflicts(this, &[unit(OWN, "/usr/local/bin/smartnode"), packaged.clone()], Some(older));
+        assert_eq!(found.len(), 2, "{found:?}");
+        assert!(found[0].contains(OWN) && found[0].contains("/usr/bin/smartnode unit uninstall"), "{found:?}");
+        assert!(found[1].contains("/usr/local/bin/smartnode before /usr/bin/smartnode"), "{found:?}");
 
-        let told = obstacles(older, std::slice::from_ref(&packaged), Some(older));
-        assert!(told[0].contains("/usr/local/bin/smartnode unit install"), "{told:?}");
-        let told = obstacles(this, &[unit(OWN, ""), packaged], None);
-        assert!(told[0].contains("unmask"), "{told:?}");
+        let found = conflicts(older, std::slice::from_ref(&packaged), Some(older));
+        assert!(found[0].contains("/usr/local/bin/smartnode unit install"), "{found:?}");
+        let found = conflicts(this, &[unit(OWN, ""), packaged], None);
+        assert!(found[0].contains("unmask"), "{found:?}");
     }
 }

@@ -8,6 +8,7 @@
 //! (`flags`, `session`, `output`, `progress`, `lists`, `files`, `stdin`) import no command.
 
 mod app;
+mod argv;
 mod audit;
 mod backup;
 mod ca;
@@ -15,39 +16,41 @@ mod changes;
 mod cluster;
 mod commands;
 mod compose;
+mod container_flags;
 mod context;
 mod copy;
 mod daemon;
 mod daemon_process;
 mod debug;
 pub mod demo;
+mod deployment;
 mod disk;
 mod dispatch;
 mod doctor;
 mod domain;
-mod door;
 mod environment;
 mod files;
 mod flags;
 mod history;
 mod hosts;
 mod image;
-mod inside;
+mod ingress;
 mod installed;
-mod kept;
 mod lists;
 mod logfile;
 mod login;
 mod machine;
 mod member;
-mod moving;
+mod merged_logs;
+mod migration;
 mod network;
 mod node;
-mod order;
 mod output;
 mod overview;
 mod progress;
 mod recover;
+mod repository;
+mod retained;
 mod run;
 mod search;
 mod secret;
@@ -61,7 +64,6 @@ mod tenant;
 mod terminal;
 #[cfg(test)]
 mod tests;
-mod together;
 mod token;
 mod top;
 mod ui;
@@ -69,11 +71,9 @@ mod unit;
 mod update;
 mod upload;
 mod usage;
-mod vault;
 mod volume;
 mod vpn;
 mod waiting;
-mod words;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -83,30 +83,30 @@ use clap::{CommandFactory, FromArgMatches};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 pub use self::commands::{Cli, Command};
-pub use self::daemon::{Daemon, Open, Restore};
-use self::dispatch::{dispatch, here};
+pub use self::daemon::{Daemon, OpenBackup, Restore};
+use self::dispatch::{block_on, dispatch};
 
 /// Parses arguments, the first of which is the program's own name.
 fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Cli, clap::Error> {
-    let mut matches = words::read(&arguments.collect::<Vec<_>>())?;
+    let mut matches = argv::parse(&arguments.collect::<Vec<_>>())?;
     let tenant_is_typed = matches.value_source("tenant") == Some(ValueSource::CommandLine);
     let mut cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut Cli::command()))?;
     cli.global.tenant_is_typed = tenant_is_typed;
-    cli.command = cli.command.in_full();
+    cli.command = cli.command.expand();
     Ok(cli)
 }
 
 /// Parses the arguments of this process, and runs the command. `daemon` runs a node.
 pub fn main(daemon: Daemon) -> ExitCode {
     if let Some(args) = app::server_args(std::env::args_os()) {
-        return ended(here(app::serve(args)).map(|()| 0), false);
+        return exit_code(block_on(app::serve(args)).map(|()| 0), false);
     }
     let cli = match parse(std::env::args_os()) {
         Ok(cli) => cli,
-        Err(error) if fabric::token::is_in(&error.to_string()) => {
-            let words = "the command line has a token where none belongs; it is not repeated here";
-            return ended(
-                Err(CliError::new(Exit::Usage, words).hint("--token-file FILE, or - for standard input")),
+        Err(error) if fabric::token::contains_token(&error.to_string()) => {
+            let message = "the command line has a token where none belongs; it is not repeated here";
+            return exit_code(
+                Err(CliError::new(Exit::Usage, message).hint("--token-file FILE, or - for standard input")),
                 false,
             );
         }
@@ -118,11 +118,11 @@ pub fn main(daemon: Daemon) -> ExitCode {
         }
     };
     let quiet = cli.global.quiet;
-    ended(dispatch(cli, daemon), quiet)
+    exit_code(dispatch(cli, daemon), quiet)
 }
 
-fn ended(done: Result<u8, CliError>, quiet: bool) -> ExitCode {
-    match done {
+fn exit_code(result: Result<u8, CliError>, quiet: bool) -> ExitCode {
+    match result {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
             error.print(quiet);

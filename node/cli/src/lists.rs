@@ -19,11 +19,11 @@ pub fn list_query(args: &ListArgs) -> String {
 pub async fn list_all<T: DeserializeOwned>(session: &mut Session, path: &str, query: &str) -> Result<List<T>> {
     let mut all: List<T> = session.client.get(&format!("{path}?{query}")).await?;
     while let Some(cursor) = all.next_cursor.take() {
-        let part: List<T> = session.client.get(&format!("{path}?{query}&cursor={}", segment(&cursor))).await?;
-        all.items.extend(part.items);
-        all.staleness_ms = all.staleness_ms.max(part.staleness_ms);
-        all.unreachable.extend(part.unreachable);
-        all.next_cursor = part.next_cursor;
+        let page: List<T> = session.client.get(&format!("{path}?{query}&cursor={}", segment(&cursor))).await?;
+        all.items.extend(page.items);
+        all.staleness_ms = all.staleness_ms.max(page.staleness_ms);
+        all.unreachable.extend(page.unreachable);
+        all.next_cursor = page.next_cursor;
     }
     all.unreachable.sort();
     all.unreachable.dedup();

@@ -5,7 +5,7 @@
 //! logger, such as panics and messages of libraries. Its size is checked when the next line is written.
 #![expect(clippy::disallowed_methods, reason = "writes the process's own log, which no seam covers")]
 
-pub mod repeats;
+pub mod dedup;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -36,7 +36,7 @@ pub struct LogFile {
     redirect: fn(&File) -> io::Result<()>,
 }
 
-fn outputs(file: &File) -> io::Result<()> {
+fn redirect_stdio(file: &File) -> io::Result<()> {
     nix::unistd::dup2_stdout(file)?;
     Ok(nix::unistd::dup2_stderr(file)?)
 }
@@ -46,8 +46,8 @@ impl LogFile {
     ///
     /// # Errors
     /// When the file cannot be opened.
-    pub fn of_process(data_dir: &Path) -> io::Result<Self> {
-        Self::new(data_dir, LOG_BYTES_MAX, outputs)
+    pub fn for_process(data_dir: &Path) -> io::Result<Self> {
+        Self::new(data_dir, LOG_BYTES_MAX, redirect_stdio)
     }
 
     fn new(data_dir: &Path, bytes_max: u64, redirect: fn(&File) -> io::Result<()>) -> io::Result<Self> {
@@ -57,7 +57,7 @@ impl LogFile {
         Ok(LogFile { path, old: data_dir.join(LOG_FILE_OLD), file, bytes_max, redirect })
     }
 
-    fn put_aside(&mut self) -> io::Result<()> {
+    fn rotate(&mut self) -> io::Result<()> {
         std::fs::rename(&self.path, &self.old)?;
         self.file = open(&self.path)?;
         (self.redirect)(&self.file)
@@ -69,7 +69,7 @@ impl Write for LogFile {
         // The size is read from the file, since others write to it as well. If the rotation fails, the log continues in
         // the same file.
         if self.file.metadata().is_ok_and(|meta| meta.len() >= self.bytes_max) {
-            let _ = self.put_aside();
+            let _ = self.rotate();
         }
         self.file.write(line)
     }
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_full_files_are_the_most_there_is() {
+    fn rotation_keeps_at_most_two_files() {
         let temporary = tempfile::tempdir().unwrap();
         let read = |name: &str| std::fs::read_to_string(temporary.path().join(name)).unwrap();
         let mut log = LogFile::new(temporary.path(), 10, |_| Ok(())).unwrap();

@@ -12,12 +12,12 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::context::endpoints::{Endpoints, LoginUrl};
 use super::context::saved::{self, Login};
-use super::context::{CAS_OF_THIS_HOST, all, current, directory};
+use super::context::{SYSTEM_CAS, all, current, directory};
 use super::flags::Global;
 use super::member;
 use super::output::{self, Row};
-use super::session::{named_cas, named_token};
-use super::stdin::{first_line_of_stdin, unseen};
+use super::session::{read_ca_file, read_token_file};
+use super::stdin::{prompt_hidden, read_stdin_line};
 
 /// `context`.
 #[derive(Debug, Subcommand)]
@@ -87,7 +87,7 @@ impl Row for ContextRow {
 }
 
 /// A name for the context of an address: `cluster` for https://cluster.example.org, and the whole IP address.
-fn name_of(address: &Address) -> String {
+fn default_name(address: &Address) -> String {
     let authority = match address {
         Address::Unix(_) => "local",
         Address::Tcp(_) | Address::Tls(_) => address.host(),
@@ -107,14 +107,14 @@ pub async fn run(global: &Global, command: ContextCommand) -> Result<()> {
         ContextCommand::Login(args) => login(global, args).await,
         ContextCommand::List => {
             let (used, contexts) = (global.context.clone().or_else(|| current(global)), all(&directory()?)?);
-            let shown = contexts.into_iter().map(|(name, context)| ContextRow {
+            let rows = contexts.into_iter().map(|(name, context)| ContextRow {
                 in_use: used.as_ref() == Some(&name),
                 name,
                 admin: context.admin,
                 fallbacks: context.fallbacks,
                 tenant: context.tenant,
             });
-            let (items, unreachable) = (shown.collect(), Vec::new());
+            let (items, unreachable) = (rows.collect(), Vec::new());
             output::list(
                 global.output,
                 &List { items, next_cursor: None, staleness_ms: 0, unreachable, partial: false },
@@ -123,32 +123,32 @@ pub async fn run(global: &Global, command: ContextCommand) -> Result<()> {
         ContextCommand::Use { name } => {
             let directory = directory()?;
             let known = all(&directory)?;
-            if !known.contains_key(&name) || !saved::is_name(&name) {
+            if !known.contains_key(&name) || !saved::is_valid_name(&name) {
                 let names = known.into_keys().collect::<Vec<_>>().join(", ");
                 return Err(CliError::new(Exit::NotFound, format!("there is no context {name:?}"))
                     .hint(if names.is_empty() { "smartnode context login https://HOST".into() } else { names }));
             }
-            saved::choose(&directory, Some(&name))?;
-            say(global, &in_use(global, &name));
+            saved::set_current(&directory, Some(&name))?;
+            report(global, &selection_note(global, &name));
             Ok(())
         }
         ContextCommand::Remove { name } => {
             saved::remove(&directory()?, &name)?;
-            say(global, &format!("the context {name} is removed; its token is valid until it ends or is revoked"));
+            report(global, &format!("the context {name} is removed; its token is valid until it ends or is revoked"));
             Ok(())
         }
     }
 }
 
-fn say(global: &Global, words: &str) {
+fn report(global: &Global, message: &str) {
     if !global.quiet {
         use std::io::Write;
-        let _ = writeln!(anstream::stderr(), "{words}");
+        let _ = writeln!(anstream::stderr(), "{message}");
     }
 }
 
 /// What a choice means on this host.
-fn in_use(global: &Global, name: &str) -> String {
+fn selection_note(global: &Global, name: &str) -> String {
     match global.place.resolve() {
         Ok((data_dir, _)) if is_member(&data_dir) => {
             format!("this host is a node, which commands use; for the other cluster: smartnode --context {name}")
@@ -158,23 +158,23 @@ fn in_use(global: &Global, name: &str) -> String {
 }
 
 async fn login(global: &Global, LoginArgs { urls, name, fingerprint, sso, sso_flow }: LoginArgs) -> Result<()> {
-    let name = name.unwrap_or_else(|| name_of(urls[0].address()));
-    if !saved::is_name(&name) {
+    let name = name.unwrap_or_else(|| default_name(urls[0].address()));
+    if !saved::is_valid_name(&name) {
         return Err(CliError::new(Exit::Usage, "the name of a context has letters, digits, '-', '_' and '.'")
             .hint("choose one: --name NAME"));
     }
-    let named = global.ca.as_deref().filter(|path| path.as_os_str() != CAS_OF_THIS_HOST);
-    let ca = named.filter(|_| fingerprint.is_none()).map(named_cas).transpose()?;
+    let ca_file = global.ca.as_deref().filter(|path| path.as_os_str() != SYSTEM_CAS);
+    let ca = ca_file.filter(|_| fingerprint.is_none()).map(read_ca_file).transpose()?;
     let endpoints = Endpoints::resolve(&urls, fingerprint, ca).await?;
     if let Some(warning) = &endpoints.warning {
-        say(global, &format!("warning: {warning}"));
+        report(global, &format!("warning: {warning}"));
     }
     let client = |token: Option<String>| endpoints.client(token);
     let token = match global.token_file.as_deref().filter(|path| path.as_os_str() != "-") {
         _ if sso => super::sso::log_in(&mut client(None)?, global.tenant.clone(), sso_flow).await?,
-        Some(path) => named_token(path)?,
-        None if stdin().is_terminal() => text::pasted(&unseen("API token")?),
-        None => text::pasted(&first_line_of_stdin()?),
+        Some(path) => read_token_file(path)?,
+        None if stdin().is_terminal() => text::clean_pasted(&prompt_hidden("API token")?),
+        None => text::clean_pasted(&read_stdin_line()?),
     };
     if token.is_empty() {
         return Err(CliError::new(Exit::Usage, "there was no token to read")
@@ -187,8 +187,8 @@ async fn login(global: &Global, LoginArgs { urls, name, fingerprint, sso, sso_fl
     let mut fallbacks: Vec<String> = endpoints.addresses.iter().map(Address::to_string).collect();
     let admin = fallbacks.remove(0);
     saved::save(&directory, &name, &Login { admin, fallbacks, ca, token, tenant })?;
-    saved::choose(&directory, Some(&name))?;
-    say(global, &format!("logged in as {}. {}", member::words(&me), in_use(global, &name)));
+    saved::set_current(&directory, Some(&name))?;
+    report(global, &format!("logged in as {}. {}", member::describe_caller(&me), selection_note(global, &name)));
     Ok(())
 }
 
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_context_is_called_after_its_host() {
+    fn context_is_named_after_its_host() {
         for (url, name) in [
             ("https://cluster.example.org", "cluster"),
             ("https://n1:8443", "n1"),
@@ -206,8 +206,8 @@ mod tests {
             ("http://127.0.0.1:7421", "127.0.0.1"),
             ("unix:/run/a.sock", "local"),
         ] {
-            let made = name_of(&url.parse().unwrap());
-            assert!(made == name && saved::is_name(&made), "{url}: {made}");
+            let actual = default_name(&url.parse().unwrap());
+            assert!(actual == name && saved::is_valid_name(&actual), "{url}: {actual}");
         }
     }
 }

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
 use smartnode_api::client::segment;
-use smartnode_api::types::{Answer, Desired, Firewall, Machine, MachineSpec, MachineState};
+use smartnode_api::types::{Desired, Firewall, ItemResponse, Machine, MachineSpec, MachineState};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -17,14 +17,14 @@ use self::create::CreateArgs;
 use super::copy::{self, CopyArgs};
 use super::flags::ListArgs;
 use super::lists::{list_all, list_query};
-use super::moving::{self, MoveArgs};
+use super::migration::{self, MoveArgs};
 use super::output::{self, Row};
 use super::session::Session;
 use super::streams::{self, LogsArgs};
 use super::terminal::{self, ExecArgs};
 use super::top::{self, TopArgs};
 use super::update::{self, UpdateArgs};
-use super::waiting::{wait, wait_anew};
+use super::waiting::{wait, wait_for_restart};
 use super::{disk, image};
 
 /// Most characters of a reason in a list. `machine inspect` shows it in full.
@@ -143,27 +143,27 @@ impl Row for Machine {
         self.name.clone()
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
-        let mut state = format!("{:?}", seen(self)).to_lowercase();
+        let mut state = format!("{:?}", display_state(self)).to_lowercase();
         if let Some(to) = self.placement.as_ref().and_then(|placement| placement.moving_to.as_ref()) {
             state.push_str(&format!(" (moving to {to})"));
         } else if let Some(why) = self.status.reason.as_ref().or_else(|| {
             // The reason for an earlier wait no longer applies to a running machine.
             self.waiting.as_ref().filter(|_| self.status.state != MachineState::Running)
         }) {
-            state.push_str(&format!(" ({})", brief(why)));
+            state.push_str(&format!(" ({})", truncate(why)));
         }
-        if let Some(remark) = disk::remark(self, now_ms) {
-            state.push_str(&format!(" ({remark})"));
+        if let Some(note) = disk::state_note(self, now_ms) {
+            state.push_str(&format!(" ({note})"));
         }
         vec![
             self.name.clone(),
             state,
             self.placement.as_ref().map_or_else(|| "-".into(), |placement| placement.node.clone()),
-            self.image_reference.as_deref().map_or_else(|| self.spec.image.clone(), image::familiar),
+            self.image_reference.as_deref().map_or_else(|| self.spec.image.clone(), image::short_reference),
             human::cpu(self.spec.cpu_millis.into()),
             human::bytes(self.spec.memory_bytes),
             Some(self.status.memory_bytes).filter(|used| *used > 0).map_or_else(|| "-".into(), human::bytes),
-            caps(&self.spec),
+            burst_limits(&self.spec),
             self.status.restarts.to_string(),
             human::age(now_ms, self.created_ms),
             ports(&self.spec),
@@ -172,7 +172,7 @@ impl Row for Machine {
 }
 
 /// The state to show. Its node does not report a machine before the image and the disk are there.
-fn seen(machine: &Machine) -> MachineState {
+fn display_state(machine: &Machine) -> MachineState {
     let is_new = machine.placement.as_ref().is_some_and(|placement| !placement.confirmed);
     match machine.status.state {
         MachineState::Unknown if is_new && machine.desired == Desired::Running => MachineState::Preparing,
@@ -181,7 +181,7 @@ fn seen(machine: &Machine) -> MachineState {
 }
 
 /// The beginning of a reason. A long one, such as the output of a health check, would widen the whole table.
-fn brief(why: &str) -> String {
+fn truncate(why: &str) -> String {
     match why.char_indices().nth(REASON_CHARS) {
         Some((end, _)) => format!("{}...", &why[..end]),
         None => why.to_owned(),
@@ -195,14 +195,14 @@ pub fn ports(spec: &MachineSpec) -> String {
 }
 
 /// Limits for a machine's use of idle resources; `-` if it may use all that its node offers.
-fn caps(spec: &MachineSpec) -> String {
+fn burst_limits(spec: &MachineSpec) -> String {
     let cpu = spec.burst_cpu_millis.map(|millis| human::cpu(millis.into()));
     let caps: Vec<String> = cpu.into_iter().chain(spec.burst_memory_bytes.map(human::bytes)).collect();
     if caps.is_empty() { "-".into() } else { caps.join(", ") }
 }
 
-fn path(session: &Session, name: &str, rest: &str) -> String {
-    session.tenant_path(&format!("machines/{}{rest}", segment(name)))
+fn path(session: &Session, name: &str, suffix: &str) -> String {
+    session.tenant_path(&format!("machines/{}{suffix}", segment(name)))
 }
 
 /// `machine`. Returns the exit code, which for `exec` is that of the program.
@@ -214,14 +214,14 @@ pub async fn run(session: &mut Session, command: MachineCommand) -> Result<u8> {
         }
         MachineCommand::List(args) => list(session, args).await,
         MachineCommand::Inspect(args) => {
-            let machine: Answer<Machine> = session.client.get(&path(session, &args.name, "")).await?;
+            let machine: ItemResponse<Machine> = session.client.get(&path(session, &args.name, "")).await?;
             output::inspect(session.global.output, &machine, &machine.item.name)
         }
         MachineCommand::Update(args) => update::run(session, *args).await,
         MachineCommand::Top(args) => top::run(session, args).await,
-        MachineCommand::Start(args) => each(session, &args.names, Verb::Start).await,
-        MachineCommand::Stop(args) => each(session, &args.names, Verb::Stop).await,
-        MachineCommand::Restart(args) => each(session, &args.names, Verb::Restart).await,
+        MachineCommand::Start(args) => apply_all(session, &args.names, Verb::Start).await,
+        MachineCommand::Stop(args) => apply_all(session, &args.names, Verb::Stop).await,
+        MachineCommand::Restart(args) => apply_all(session, &args.names, Verb::Restart).await,
         MachineCommand::Delete(args) => delete(session, &args).await,
         MachineCommand::Exec(args) => {
             let path = path(session, &args.name, "/exec");
@@ -238,26 +238,26 @@ pub async fn run(session: &mut Session, command: MachineCommand) -> Result<u8> {
         }
         MachineCommand::Forward { name, ports } => {
             // Makes sure that the machine exists before a client connects.
-            let _: Answer<Machine> = session.client.get(&path(session, &name, "")).await?;
+            let _: ItemResponse<Machine> = session.client.get(&path(session, &name, "")).await?;
             streams::forward(session, &path(session, &name, "/forward"), &name, ports).await
         }
         MachineCommand::Firewall { name, rules, clear: false } if rules.is_empty() => {
-            let machine: Answer<Machine> = session.client.get(&path(session, &name, "")).await?;
+            let machine: ItemResponse<Machine> = session.client.get(&path(session, &name, "")).await?;
             let rules = &machine.item.spec.firewall;
-            output::one(session.global.output, rules, &machine.item.name, || output::lines(rules))
+            output::object(session.global.output, rules, &machine.item.name, || output::lines(rules))
         }
         MachineCommand::Firewall { name, rules, .. } => {
             let path = path(session, &name, "/firewall");
             let machine: Machine = session.write(Method::PUT, &path, &Firewall { rules }).await?;
             print(session, &machine)
         }
-        MachineCommand::Move(args) => moving::run(session, args).await,
+        MachineCommand::Move(args) => migration::run(session, args).await,
     }?;
     Ok(0)
 }
 
 fn print(session: &Session, machine: &Machine) -> Result<()> {
-    output::one(session.global.output, machine, &machine.name, || format!("{}\n", machine.name))
+    output::object(session.global.output, machine, &machine.name, || format!("{}\n", machine.name))
 }
 
 /// `machine list`.
@@ -284,21 +284,21 @@ enum Verb {
 
 /// Applies an action to each machine, one after the other. A failure does not stop the others, and the command fails
 /// with the last one. Several machines are printed as a list, a single one as an object.
-async fn each(session: &mut Session, names: &[String], verb: Verb) -> Result<()> {
+async fn apply_all(session: &mut Session, names: &[String], verb: Verb) -> Result<()> {
     if let [name] = names {
-        let machine = ask(session, name, verb).await?;
+        let machine = apply(session, name, verb).await?;
         return print(session, &machine);
     }
     let (mut done, mut failed) = (Vec::new(), None::<CliError>);
     for name in names {
-        match ask(session, name, verb).await {
+        match apply(session, name, verb).await {
             Ok(machine) => done.push(machine),
             Err(error) => {
-                let over = matches!(error.exit, Exit::Interrupted | Exit::Unreachable);
+                let is_fatal = matches!(error.exit, Exit::Interrupted | Exit::Unreachable);
                 if let Some(earlier) = failed.replace(error) {
                     earlier.print(session.global.quiet);
                 }
-                if over {
+                if is_fatal {
                     break;
                 }
             }
@@ -306,19 +306,19 @@ async fn each(session: &mut Session, names: &[String], verb: Verb) -> Result<()>
     }
     let printed: Vec<String> = done.iter().map(|machine| machine.name.clone()).collect();
     if !printed.is_empty() {
-        output::one(session.global.output, &done, &printed.join("\n"), || output::lines(&printed))?;
+        output::object(session.global.output, &done, &printed.join("\n"), || output::lines(&printed))?;
     }
     failed.map_or(Ok(()), Err)
 }
 
-async fn ask(session: &mut Session, name: &str, verb: Verb) -> Result<Machine> {
+async fn apply(session: &mut Session, name: &str, verb: Verb) -> Result<Machine> {
     match verb {
-        Verb::Start => desire(session, name, "/start", "running").await,
-        Verb::Stop => desire(session, name, "/stop", "stopped").await,
+        Verb::Start => set_desired_state(session, name, "/start", "running").await,
+        Verb::Stop => set_desired_state(session, name, "/stop", "stopped").await,
         Verb::Restart => restart(session, name).await,
         Verb::Delete => {
             let machine: Machine = session.write(Method::DELETE, &path(session, name, ""), &json!({})).await?;
-            if session.waits() {
+            if session.should_wait() {
                 wait(session, name, "gone").await?;
             }
             Ok(machine)
@@ -326,18 +326,18 @@ async fn ask(session: &mut Session, name: &str, verb: Verb) -> Result<Machine> {
     }
 }
 
-async fn desire(session: &mut Session, name: &str, verb: &str, wanted: &str) -> Result<Machine> {
+async fn set_desired_state(session: &mut Session, name: &str, verb: &str, wanted: &str) -> Result<Machine> {
     let machine: Machine = session.write(Method::POST, &path(session, name, verb), &json!({})).await?;
-    match session.waits() {
+    match session.should_wait() {
         true => Ok(wait(session, name, wanted).await?.unwrap_or(machine)),
         false => Ok(machine),
     }
 }
 
 async fn restart(session: &mut Session, name: &str) -> Result<Machine> {
-    let before: Answer<Machine> = session.client.get(&path(session, name, "")).await?;
+    let before: ItemResponse<Machine> = session.client.get(&path(session, name, "")).await?;
     let machine: Machine = session.write(Method::POST, &path(session, name, "/restart"), &json!({})).await?;
-    if session.waits() { wait_anew(session, &before.item).await } else { Ok(machine) }
+    if session.should_wait() { wait_for_restart(session, &before.item).await } else { Ok(machine) }
 }
 
 async fn delete(session: &mut Session, args: &DeleteArgs) -> Result<()> {
@@ -349,7 +349,7 @@ async fn delete(session: &mut Session, args: &DeleteArgs) -> Result<()> {
     if !args.force {
         session.confirm(&format!("Delete the {which} of tenant {} and {disks}", session.global.tenant()))?;
     }
-    each(session, names, Verb::Delete).await
+    apply_all(session, names, Verb::Delete).await
 }
 
 #[cfg(test)]
@@ -359,7 +359,7 @@ mod tests {
     use super::*;
 
     /// The column `state` of a machine that is on a node.
-    fn told(confirmed: bool, state: &str, reason: Option<&str>) -> String {
+    fn state_cell(confirmed: bool, state: &str, reason: Option<&str>) -> String {
         let placement =
             json!({"node": "n1", "node_id": "", "epoch": 1, "since_ms": 1, "confirmed": confirmed, "fresh": false});
         let status = json!({
@@ -373,10 +373,10 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_told_in_few_words() {
-        assert_eq!(told(false, "unknown", None), "preparing");
-        assert_eq!(told(true, "unknown", None), "unknown");
+    fn state_column_shows_preparing_and_truncates_reasons() {
+        assert_eq!(state_cell(false, "unknown", None), "preparing");
+        assert_eq!(state_cell(true, "unknown", None), "unknown");
         let reason = "ü".repeat(200);
-        assert_eq!(told(true, "running", Some(&reason)), format!("running ({}...)", "ü".repeat(REASON_CHARS)));
+        assert_eq!(state_cell(true, "running", Some(&reason)), format!("running ({}...)", "ü".repeat(REASON_CHARS)));
     }
 }

@@ -6,7 +6,7 @@ use fabric::human;
 use fabric::model::AccessRole;
 use serde_json::json;
 use smartnode_api::client::segment;
-use smartnode_api::types::{PutMember, TenantMember, Verdict, WhoAmI};
+use smartnode_api::types::{AccessDecision, PutMember, TenantMember, WhoAmI};
 use smartnode_settings::error::{Exit, Result};
 
 use super::flags::{ListArgs, PlainListArgs};
@@ -58,7 +58,7 @@ impl Row for TenantMember {
     }
 }
 
-fn at(name: &str) -> String {
+fn member_path(name: &str) -> String {
     format!("members/{}", segment(name))
 }
 
@@ -67,12 +67,12 @@ pub async fn run(session: &mut Session, command: MemberCommand) -> Result<()> {
     let output = session.global.output;
     match command {
         MemberCommand::Add { name, role } => {
-            let (path, body) = (session.tenant_path(&at(&name)), PutMember { role: role.into() });
+            let (path, body) = (session.tenant_path(&member_path(&name)), PutMember { role: role.into() });
             let member: TenantMember = session.write(Method::PUT, &path, &body).await?;
             if !session.global.dry_run {
-                session.say(&format!("for a token of {name}: smartnode token create --api --member {name}"));
+                session.info(&format!("for a token of {name}: smartnode token create --api --member {name}"));
             }
-            output::one(output, &member, &member.name, || format!("{}\n", member.name))
+            output::object(output, &member, &member.name, || format!("{}\n", member.name))
         }
         MemberCommand::List(_) => {
             let (path, query) = (session.tenant_path("members"), list_query(&ListArgs::default()));
@@ -80,9 +80,9 @@ pub async fn run(session: &mut Session, command: MemberCommand) -> Result<()> {
         }
         MemberCommand::Remove { name } => {
             session.confirm(&format!("Remove the member {name}, with all tokens of {name}"))?;
-            let path = session.tenant_path(&at(&name));
+            let path = session.tenant_path(&member_path(&name));
             session.write_only(Method::DELETE, &path, &json!({})).await?;
-            session.say_done(&format!("{name} is no member any more"))
+            session.report_done(&format!("{name} is no member any more"))
         }
     }
 }
@@ -90,14 +90,14 @@ pub async fn run(session: &mut Session, command: MemberCommand) -> Result<()> {
 /// `whoami`.
 pub async fn whoami(session: &mut Session) -> Result<()> {
     let me: WhoAmI = session.client.get("/v1/whoami").await?;
-    output::one(session.global.output, &me, &me.subject, || format!("{}\n", words(&me)))
+    output::object(session.global.output, &me, &me.subject, || format!("{}\n", describe_caller(&me)))
 }
 
 /// A caller in one line.
-pub fn words(me: &WhoAmI) -> String {
+pub fn describe_caller(me: &WhoAmI) -> String {
     let role = me.role.map_or_else(|| "root of a worker".to_owned(), |role| AccessRole::from(role).to_string());
-    let place = me.tenant.as_ref().map_or_else(String::new, |tenant| format!(" in tenant {tenant}"));
-    format!("{}: {role}{place}", me.subject)
+    let scope = me.tenant.as_ref().map_or_else(String::new, |tenant| format!(" in tenant {tenant}"));
+    format!("{}: {role}{scope}", me.subject)
 }
 
 /// `can-i`. Returns the exit code.
@@ -105,8 +105,8 @@ pub async fn can_i(session: &mut Session, CanIArgs { verb, resource }: CanIArgs)
     let tenant =
         session.global.tenant.as_ref().map_or_else(String::new, |tenant| format!("&tenant={}", segment(tenant)));
     let path = format!("/v1/whoami/can?verb={}&resource={}{tenant}", segment(&verb), segment(&resource));
-    let verdict: Verdict = session.client.get(&path).await?;
-    output::one(session.global.output, &verdict, if verdict.allowed { "yes" } else { "no" }, || {
+    let verdict: AccessDecision = session.client.get(&path).await?;
+    output::object(session.global.output, &verdict, if verdict.allowed { "yes" } else { "no" }, || {
         match &verdict.reason {
             _ if verdict.allowed => "yes\n".to_owned(),
             Some(reason) => format!("no: {reason}\n"),
@@ -118,14 +118,14 @@ pub async fn can_i(session: &mut Session, CanIArgs { verb, resource }: CanIArgs)
 
 #[cfg(test)]
 mod tests {
-    use smartnode_api::fake::Served;
+    use smartnode_api::fake::TestServer;
 
     use super::*;
     use crate::commands::Command;
     use crate::dispatch;
 
     #[test]
-    fn people_get_in_by_these_commands() {
+    fn access_commands_parse() {
         let fingerprint = "ab".repeat(32);
         for line in [
             "token create --api --role deployer --service web --ttl 90d --from 10.0.0.0/8 --name ci --tenant acme",
@@ -142,24 +142,24 @@ mod tests {
             "context logout lab",
             "start --admin-listen 0.0.0.0:7421 --admin-tls tls.crt,tls.key",
         ] {
-            let words = std::iter::once("smartnode").chain(line.split(' ')).map(Into::into);
-            crate::parse(words).unwrap_or_else(|error| panic!("{line}: {error}"));
+            let args = std::iter::once("smartnode").chain(line.split(' ')).map(Into::into);
+            crate::parse(args).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
     }
 
     /// Runs a command line at a fake node with a token.
-    async fn run(served: &Served, token: &str, line: &str) -> Result<u8> {
-        let words = std::iter::once("smartnode").chain(line.split(' ')).map(Into::into);
-        let cli = crate::parse(words).unwrap();
+    async fn run(served: &TestServer, token: &str, line: &str) -> Result<u8> {
+        let args = std::iter::once("smartnode").chain(line.split(' ')).map(Into::into);
+        let cli = crate::parse(args).unwrap();
         assert!(!matches!(cli.command, Command::Context(_)), "that needs a home");
         let mut session = Session::new(cli.global)?;
         session.client = served.tcp(Some(token));
-        dispatch::client(session, cli.command).await
+        dispatch::run_client(session, cli.command).await
     }
 
     #[tokio::test]
-    async fn a_script_learns_from_the_exit_code_whether_it_may() {
-        let served = Served::new().await;
+    async fn exit_code_reflects_permissions() {
+        let served = TestServer::new().await;
         for (token, line, code) in [
             ("viewer-token", "can-i list machines", 0),
             ("viewer-token", "can-i exec machine/web", Exit::Denied as u8),

@@ -6,7 +6,7 @@ use fabric::human;
 use serde_json::json;
 use smartnode_api::client::segment;
 use smartnode_api::types::{
-    Answer, CreateNetwork, Firewall, Floating, Network, NetworkReach, PutFloating, SetRoutes, Trace,
+    CreateNetwork, Firewall, FloatingAddress, ItemResponse, Network, NetworkReach, PutFloating, SetRoutes, Trace,
 };
 use smartnode_settings::error::{CliError, Exit};
 
@@ -155,52 +155,52 @@ pub async fn run(session: &mut Session, command: NetworkCommand) -> Result<(), C
         NetworkCommand::Create(CreateNetworkArgs { name, subnets, mtu, firewall, attach }) => {
             let body = CreateNetwork { name, subnets, ipv6: false, mtu: mtu.0, firewall, attach };
             let network: Network = session.write(Method::POST, &session.tenant_path("networks"), &body).await?;
-            output::one(output, &network, &network.name, || format!("{}\n", network.name))
+            output::object(output, &network, &network.name, || format!("{}\n", network.name))
         }
         NetworkCommand::List(_) => {
             let path = session.tenant_path("networks");
             output::list(output, &list_all::<Network>(session, &path, &list_query(&ListArgs::default())).await?)
         }
         NetworkCommand::Inspect { name } => {
-            let network: Answer<Network> = session.client.get(&path(session, &name)).await?;
+            let network: ItemResponse<Network> = session.client.get(&path(session, &name)).await?;
             output::inspect(output, &network, &network.item.name)
         }
         NetworkCommand::Trace(args) => trace(session, &args).await,
         NetworkCommand::Firewall { name, rules, clear: false } if rules.is_empty() => {
-            let network: Answer<Network> = session.client.get(&path(session, &name)).await?;
+            let network: ItemResponse<Network> = session.client.get(&path(session, &name)).await?;
             let rules = &network.item.firewall;
-            output::one(output, rules, &network.item.name, || output::lines(rules))
+            output::object(output, rules, &network.item.name, || output::lines(rules))
         }
         NetworkCommand::Firewall { name, rules, .. } => {
             let path = format!("{}/firewall", path(session, &name));
             let network: Network = session.write(Method::PUT, &path, &Firewall { rules }).await?;
-            output::one(output, &network, &network.name, || format!("{}\n", network.name))
+            output::object(output, &network, &network.name, || format!("{}\n", network.name))
         }
         NetworkCommand::Routes { name, to, clear } => {
             let reach = match to.is_empty() && !clear {
-                true => session.client.get::<Answer<Network>>(&path(session, &name)).await?.item.reach,
+                true => session.client.get::<ItemResponse<Network>>(&path(session, &name)).await?.item.reach,
                 false => {
                     session.write(Method::PUT, &format!("{}/routes", path(session, &name)), &SetRoutes { to }).await?
                 }
             };
-            output::one(output, &reach.routes, &name, || routes_text(&reach))
+            output::object(output, &reach.routes, &name, || routes_text(&reach))
         }
         NetworkCommand::Float(FloatArgs { name, machines, network, addresses }) => {
             let path = session.tenant_path(&format!("floating/{}", segment(&name)));
-            let floating: Floating =
+            let floating: FloatingAddress =
                 session.write(Method::PUT, &path, &PutFloating { network, machines, addresses }).await?;
-            output::one(output, &floating, &name, || output::lines(&floating.addresses))
+            output::object(output, &floating, &name, || output::lines(&floating.addresses))
         }
         NetworkCommand::Unfloat { name } => {
             session
                 .write_only(Method::DELETE, &session.tenant_path(&format!("floating/{}", segment(&name))), &json!({}))
                 .await?;
-            session.say_done(&format!("the floating address {name} is deleted"))
+            session.report_done(&format!("the floating address {name} is deleted"))
         }
         NetworkCommand::Delete { name } => {
             session.confirm(&format!("Delete the network {name} of tenant {}", session.global.tenant()))?;
             session.write_only(Method::DELETE, &path(session, &name), &json!({})).await?;
-            session.say_done(&format!("network {name} is deleted"))
+            session.report_done(&format!("network {name} is deleted"))
         }
     }
 }
@@ -215,14 +215,14 @@ fn routes_text(reach: &NetworkReach) -> String {
 
 /// Traces a packet. Fails if the packet would not arrive, so that scripts can use the exit code.
 async fn trace(session: &mut Session, args: &TraceArgs) -> Result<(), CliError> {
-    let sent = match (args.tcp, args.udp) {
+    let protocol_query = match (args.tcp, args.udp) {
         (Some(port), _) => format!("&protocol=tcp&port={port}"),
         (_, Some(port)) => format!("&protocol=udp&port={port}"),
         _ => String::new(),
     };
-    let path = format!("machines/{}/trace?to={}{sent}", segment(&args.from), segment(&args.to));
+    let path = format!("machines/{}/trace?to={}{protocol_query}", segment(&args.from), segment(&args.to));
     let trace: Trace = session.client.get(&session.tenant_path(&path)).await?;
-    output::one(session.global.output, &trace, if trace.reaches { "reaches" } else { "ends" }, || {
+    output::object(session.global.output, &trace, if trace.reaches { "reaches" } else { "ends" }, || {
         let row = |hop: &smartnode_api::types::Hop| {
             vec![if hop.passes { "passes" } else { "ends" }.to_owned(), hop.at.clone(), hop.what.clone()]
         };

@@ -8,14 +8,14 @@ use fabric::human;
 use serde_json::json;
 use smartnode_api::client::segment;
 use smartnode_api::types::{
-    Answer, BalanceNodes, DedicateNode, Dedication, Node, Operation, Pressure, Role, UpdateNode,
+    BalanceNodes, DedicateNode, Dedication, ItemResponse, Node, Operation, Pressure, Role, UpdateNode,
 };
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
 use super::flags::ListArgs;
 use super::lists::{list_all, list_query};
-use super::moving;
+use super::migration;
 use super::output::{self, Row};
 use super::session::Session;
 
@@ -72,7 +72,7 @@ pub enum NodeCommand {
 
 async fn dedicate(session: &mut Session, node: &str, end: bool) -> Result<(), CliError> {
     let tenant = session.global.tenant.clone().filter(|_| !end);
-    let words = match (&tenant, end) {
+    let message = match (&tenant, end) {
         (Some(tenant), _) => format!("{node} is dedicated to tenant {tenant}"),
         (None, true) => format!("{node} is for all tenants"),
         (None, false) => {
@@ -80,8 +80,8 @@ async fn dedicate(session: &mut Session, node: &str, end: bool) -> Result<(), Cl
         }
     };
     let dedication: Dedication = session.write(Method::PUT, &path(node, "/tenant"), &DedicateNode { tenant }).await?;
-    dedication.warnings.iter().for_each(|warning| session.say(&format!("warning: {warning}")));
-    session.say_done(&words)
+    dedication.warnings.iter().for_each(|warning| session.info(&format!("warning: {warning}")));
+    session.report_done(&message)
 }
 
 /// `node update`.
@@ -109,13 +109,13 @@ async fn update(session: &mut Session, args: UpdateArgs) -> Result<(), CliError>
     if body == UpdateNode::default() {
         return Err(CliError::new(Exit::Usage, "nothing to update").hint("add --zone, --label or --remove-label"));
     }
-    let node: Answer<Node> = session.write(Method::PATCH, &path(&args.node, ""), &body).await?;
-    output::one(session.global.output, &node, &node.item.name, || format!("{}\n", node.item.name))
+    let node: ItemResponse<Node> = session.write(Method::PATCH, &path(&args.node, ""), &body).await?;
+    output::object(session.global.output, &node, &node.item.name, || format!("{}\n", node.item.name))
 }
 
 /// Prints a warning if removing the node ends a tenant's isolation.
 pub fn warn_of_removal(session: &Session, node: &Node) {
-    node.removal_warning.iter().for_each(|warning| session.say(&format!("warning: {warning}")));
+    node.removal_warning.iter().for_each(|warning| session.info(&format!("warning: {warning}")));
 }
 
 /// `node balance`.
@@ -175,8 +175,8 @@ impl Row for Node {
             state.push_str(",cordoned");
         }
         // A host that cannot run machines offers no capacity.
-        let none = self.capacity.memory_bytes == 0 || self.role == Role::Witness;
-        let of = |free: String, all: String| format!("{free} of {all}");
+        let no_capacity = self.capacity.memory_bytes == 0 || self.role == Role::Witness;
+        let ratio = |free: String, all: String| format!("{free} of {all}");
         vec![
             self.name.clone(),
             state,
@@ -185,28 +185,28 @@ impl Row for Node {
             self.gossip.as_ref().map_or_else(|| "-".into(), |gossip| gossip.version.clone()),
             if self.zone.is_empty() { "-".into() } else { self.zone.clone() },
             self.machines.to_string(),
-            if none {
+            if no_capacity {
                 "-".into()
             } else {
-                of(human::cpu(self.free.cpu_millis.into()), human::cpu(self.capacity.cpu_millis.into()))
+                ratio(human::cpu(self.free.cpu_millis.into()), human::cpu(self.capacity.cpu_millis.into()))
             },
-            if none {
+            if no_capacity {
                 "-".into()
             } else {
-                of(human::bytes(self.free.memory_bytes), human::bytes(self.capacity.memory_bytes))
+                ratio(human::bytes(self.free.memory_bytes), human::bytes(self.capacity.memory_bytes))
             },
             self.gossip.as_ref().and_then(|gossip| gossip.pressure).map_or_else(|| "-".into(), pressure),
             self.address.clone(),
             self.id.chars().take(10).collect(),
             self.gossip.as_ref().map(|it| it.kernel.clone()).filter(|it| !it.is_empty()).unwrap_or_else(|| "-".into()),
-            due(self),
+            maintenance(self),
             self.dedicated_to.clone().unwrap_or_else(|| "-".into()),
         ]
     }
 }
 
 /// What `node upgrade` would be good for: a program that is older than this one, a reboot for which packages ask.
-fn due(node: &Node) -> String {
+fn maintenance(node: &Node) -> String {
     let is_old = |version: &str| super::hosts::is_older(version, env!("CARGO_PKG_VERSION"));
     let due = node.gossip.iter().flat_map(|it| [("upgrade", is_old(&it.version)), ("reboot", it.reboot_due)]);
     let due: Vec<&str> = due.filter_map(|(what, is_due)| is_due.then_some(what)).collect();
@@ -214,69 +214,72 @@ fn due(node: &Node) -> String {
 }
 
 /// Most volumes that a message lists.
-const NAMED_MAX: usize = 8;
+const LISTED_MAX: usize = 8;
 
 /// Lists volumes: `volume default/a`, or `volumes default/a, default/b and 3 more`.
-pub fn volumes(names: &[String]) -> String {
-    let (named, more) = names.split_at(names.len().min(NAMED_MAX));
+pub fn format_volumes(names: &[String]) -> String {
+    let (listed, more) = names.split_at(names.len().min(LISTED_MAX));
     let kind = if names.len() == 1 { "volume" } else { "volumes" };
     match more.len() {
-        0 => format!("{kind} {}", named.join(", ")),
-        more => format!("{kind} {} and {more} more", named.join(", ")),
+        0 => format!("{kind} {}", listed.join(", ")),
+        more => format!("{kind} {} and {more} more", listed.join(", ")),
     }
 }
 
 /// The resource for which the tasks of a host wait most.
-fn pressure(of: Pressure) -> String {
-    let all = [("cpu", of.cpu_percent), ("memory", of.memory_percent), ("io", of.io_percent)];
+fn pressure(stats: Pressure) -> String {
+    let all = [("cpu", stats.cpu_percent), ("memory", stats.memory_percent), ("io", stats.io_percent)];
     match all.into_iter().max_by_key(|(_, percent)| *percent) {
         Some((name, percent @ 1..)) => format!("{name} {percent} %"),
         _ => "none".into(),
     }
 }
 
-fn path(node: &str, rest: &str) -> String {
-    format!("/v1/nodes/{}{rest}", segment(node))
+fn path(node: &str, suffix: &str) -> String {
+    format!("/v1/nodes/{}{suffix}", segment(node))
 }
 
 /// `node`.
 pub async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliError> {
     let output = session.global.output;
-    let none = json!({});
+    let empty_body = json!({});
     match command {
         NodeCommand::List(args) => {
             output::list(output, &list_all::<Node>(session, "/v1/nodes", &list_query(&args)).await?)
         }
         NodeCommand::Inspect(args) => {
-            let node: Answer<Node> = session.client.get(&path(&args.node, "")).await?;
+            let node: ItemResponse<Node> = session.client.get(&path(&args.node, "")).await?;
             output::inspect(output, &node, &node.item.name)
         }
         NodeCommand::Add(args) => super::hosts::add(session, args).await,
         NodeCommand::Upgrade(args) => super::hosts::upgrade(session, args).await,
         NodeCommand::Cordon(args) => {
-            let node: Answer<Node> = session.write(Method::POST, &path(&args.node, "/cordon"), &none).await?;
-            output::one(output, &node, &node.item.name, || format!("{}\n", node.item.name))
+            let node: ItemResponse<Node> =
+                session.write(Method::POST, &path(&args.node, "/cordon"), &empty_body).await?;
+            output::object(output, &node, &node.item.name, || format!("{}\n", node.item.name))
         }
         NodeCommand::Uncordon(args) => {
-            let node: Answer<Node> = session.write(Method::POST, &path(&args.node, "/uncordon"), &none).await?;
-            output::one(output, &node, &node.item.name, || format!("{}\n", node.item.name))
+            let node: ItemResponse<Node> =
+                session.write(Method::POST, &path(&args.node, "/uncordon"), &empty_body).await?;
+            output::object(output, &node, &node.item.name, || format!("{}\n", node.item.name))
         }
         NodeCommand::Drain(args) => {
-            let operation: Operation = session.write(Method::POST, &path(&args.node, "/drain"), &none).await?;
-            moving::finish(session, operation).await
+            let operation: Operation = session.write(Method::POST, &path(&args.node, "/drain"), &empty_body).await?;
+            migration::finish(session, operation).await
         }
         NodeCommand::Update(args) => update(session, args).await,
         NodeCommand::Relocate { node } => {
             let query = node.map(|node| format!("?node={}", segment(&node))).unwrap_or_default();
-            let operation: Operation = session.write(Method::POST, &format!("/v1/relocate{query}"), &none).await?;
-            moving::finish(session, operation).await
+            let operation: Operation =
+                session.write(Method::POST, &format!("/v1/relocate{query}"), &empty_body).await?;
+            migration::finish(session, operation).await
         }
         NodeCommand::Dedicate { node, end } => dedicate(session, &node, end).await,
-        NodeCommand::Balance(BalanceArgs { auto: None }) => moving::balance(session).await,
+        NodeCommand::Balance(BalanceArgs { auto: None }) => migration::balance(session).await,
         NodeCommand::Balance(BalanceArgs { auto: Some(wanted) }) => {
             let set: BalanceNodes = session.write(Method::PUT, "/v1/balance", &wanted).await?;
             let after = set.after_ms.map(|after_ms| human::duration(Duration::from_millis(after_ms)));
-            session.say_done(&match after {
+            session.report_done(&match after {
                 Some(after) => format!("the cluster balances its nodes itself once they have been uneven for {after}"),
                 None => "the cluster does not balance its nodes itself any more".to_owned(),
             })
@@ -284,24 +287,26 @@ pub async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliE
         NodeCommand::Remove { node, force } => {
             // A worker does not know the other nodes. The answer to the request will say that a worker may not remove
             // them.
-            let known = session.client.get::<Answer<Node>>(&path(&node, "")).await;
-            known.iter().for_each(|known| warn_of_removal(session, &known.item));
-            let last = known.map(|known| known.item.last_copies).unwrap_or_default();
-            crate::kept::tell_of_node(session, &node).await;
-            session.confirm(&match last.is_empty() {
+            let lookup = session.client.get::<ItemResponse<Node>>(&path(&node, "")).await;
+            lookup.iter().for_each(|lookup| warn_of_removal(session, &lookup.item));
+            let last_copies = lookup.map(|lookup| lookup.item.last_copies).unwrap_or_default();
+            crate::retained::warn_before_removal(session, &node).await;
+            session.confirm(&match last_copies.is_empty() {
                 true => format!("Remove the node {node} for good"),
                 false => {
                     format!(
                         "{node} has the only copy of {}, which ends with it. Remove the node for good",
-                        volumes(&last)
+                        format_volumes(&last_copies)
                     )
                 }
             })?;
             let query = if force { "?force=true" } else { "" };
-            session.write_only(Method::DELETE, &path(&node, query), &none).await?;
-            session.say_done(&match last.is_empty() {
+            session.write_only(Method::DELETE, &path(&node, query), &empty_body).await?;
+            session.report_done(&match last_copies.is_empty() {
                 true => format!("node {node} is removed"),
-                false => format!("node {node} is removed, and with it the only copy of {}", volumes(&last)),
+                false => {
+                    format!("node {node} is removed, and with it the only copy of {}", format_volumes(&last_copies))
+                }
             })
         }
     }
@@ -312,16 +317,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_names_what_tasks_wait_for_most() {
+    fn pressure_column_shows_the_most_contended_resource() {
         let shown =
             |cpu_percent, memory_percent, io_percent| pressure(Pressure { cpu_percent, memory_percent, io_percent });
         assert_eq!([shown(0, 0, 0), shown(7, 0, 42), shown(100, 99, 0)], ["none", "io 42 %", "cpu 100 %"]);
     }
 
     #[test]
-    fn so_many_volumes_are_named() {
+    fn long_volume_list_is_truncated() {
         let names = |count: usize| (0..count).map(|n| format!("default/v{n}")).collect::<Vec<_>>();
-        assert_eq!([volumes(&names(1)), volumes(&names(2))], ["volume default/v0", "volumes default/v0, default/v1"]);
-        assert!(volumes(&names(11)).ends_with("default/v7 and 3 more"));
+        assert_eq!(
+            [format_volumes(&names(1)), format_volumes(&names(2))],
+            ["volume default/v0", "volumes default/v0, default/v1"]
+        );
+        assert!(format_volumes(&names(11)).ends_with("default/v7 and 3 more"));
     }
 }

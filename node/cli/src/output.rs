@@ -21,7 +21,7 @@ pub trait Row {
 }
 
 /// The note on answers of a worker.
-pub const WORKER: &str = "this node is a worker and knows only its own part of the cluster";
+pub const WORKER_NOTE: &str = "this node is a worker and knows only its own part of the cluster";
 
 /// The wall clock, for computing ages.
 pub fn now_ms() -> u64 {
@@ -33,16 +33,16 @@ pub fn now_ms() -> u64 {
 /// # Errors
 /// When stdout fails. A reader that has closed the pipe is no error.
 pub fn print(text: &str) -> Result<(), CliError> {
-    is_read(text).map(drop)
+    try_print(text).map(drop)
 }
 
 /// Like [`print`], for endless output: returns false when the reader has closed the pipe.
 ///
 /// # Errors
 /// As for [`print`].
-pub fn is_read(text: &str) -> Result<bool, CliError> {
+pub fn try_print(text: &str) -> Result<bool, CliError> {
     let out = anstream::stdout().lock();
-    if out.is_terminal() { is_taken(out, escape::coloured(text)) } else { is_taken(out, text) }
+    if out.is_terminal() { try_write(out, escape::coloured(text)) } else { try_write(out, text) }
 }
 
 /// Like [`is_read`], for a machine's output: files and pipes receive it unchanged.
@@ -50,7 +50,7 @@ pub fn is_read(text: &str) -> Result<bool, CliError> {
 /// # Errors
 /// As for [`print`].
 pub fn write_log(out: impl Write + IsTerminal, text: &str) -> Result<bool, CliError> {
-    if out.is_terminal() { is_taken(out, escape::coloured(text)) } else { is_taken(out, text) }
+    if out.is_terminal() { try_write(out, escape::coloured(text)) } else { try_write(out, text) }
 }
 
 /// Writes a line to stderr, with control characters escaped.
@@ -62,7 +62,7 @@ pub fn diagnostic(text: &str) {
 ///
 /// # Errors
 /// As for [`print`].
-pub fn is_taken(mut out: impl Write, text: impl AsRef<[u8]>) -> Result<bool, CliError> {
+pub fn try_write(mut out: impl Write, text: impl AsRef<[u8]>) -> Result<bool, CliError> {
     match out.write_all(text.as_ref()).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
@@ -93,7 +93,7 @@ pub fn document<T: Serialize>(value: &T) -> String {
 ///
 /// # Errors
 /// When stdout fails.
-pub fn one<T: Serialize>(
+pub fn object<T: Serialize>(
     output: Output,
     value: &T,
     name: &str,
@@ -137,7 +137,7 @@ pub fn list<T: Row + Serialize>(output: Output, list: &List<T>) -> Result<(), Cl
         let _ = writeln!(anstream::stderr(), "no answer from {names}: the state of their machines is missing");
     }
     if list.partial {
-        let _ = writeln!(anstream::stderr(), "{WORKER}: for the whole list, run the command on a voter");
+        let _ = writeln!(anstream::stderr(), "{WORKER_NOTE}: for the whole list, run the command on a voter");
     }
     Ok(())
 }

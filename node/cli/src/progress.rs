@@ -28,13 +28,13 @@ impl Progress {
     }
 
     /// Shows the present state.
-    pub fn say(&self, words: &str) {
-        let words = &smartnode_settings::escape::plain(words.strip_prefix("not yet: ").unwrap_or(words));
-        let last = self.last.replace(words.to_owned());
+    pub fn update(&self, message: &str) {
+        let message = &smartnode_settings::escape::plain(message.strip_prefix("not yet: ").unwrap_or(message));
+        let last = self.last.replace(message.to_owned());
         match &self.bar {
-            Some(bar) => bar.set_message(words.to_owned()),
-            None if self.quiet || gist(&last) == gist(words) => {}
-            None => drop(writeln!(anstream::stderr(), "{words}")),
+            Some(bar) => bar.set_message(message.to_owned()),
+            None if self.quiet || stable_words(&last) == stable_words(message) => {}
+            None => drop(writeln!(anstream::stderr(), "{message}")),
         }
     }
 
@@ -45,7 +45,7 @@ impl Progress {
         let outage = operation.predicted_outage_ms.map(|ms| format!(", outage about {}", span(ms))).unwrap_or_default();
         let measured = operation.outage_ms.map(|ms| format!(", it was down for {}", span(ms))).unwrap_or_default();
         let (kind, subject, phase) = (&operation.kind, &operation.subject, &operation.phase);
-        self.say(&match operation.state {
+        self.update(&match operation.state {
             OperationState::Running => format!("{kind} {subject}: {phase}, {percent} %{outage}"),
             OperationState::Done => format!("{kind} {subject}: done{measured}"),
             OperationState::Failed => format!("{kind} {subject}: failed at {phase}"),
@@ -55,7 +55,7 @@ impl Progress {
 }
 
 /// The text without durations, percentages and sizes. A change of these alone is not worth another line.
-fn gist(words: &str) -> Vec<&str> {
+fn stable_words(words: &str) -> Vec<&str> {
     const UNITS: [&str; 7] = ["%", "B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let words: Vec<&str> = words.split([' ', ',', ';', '(', ')']).filter(|word| !word.is_empty()).collect();
     let is_measured = |at: usize| {
@@ -75,11 +75,11 @@ impl Drop for Progress {
 
 #[cfg(test)]
 mod tests {
-    use super::gist;
+    use super::stable_words;
 
     #[test]
-    fn a_count_that_goes_on_is_no_news_and_a_new_state_is() {
-        let same = |one: &str, other: &str| gist(one) == gist(other);
+    fn changing_measurements_do_not_count_as_a_new_state() {
+        let same = |one: &str, other: &str| stable_words(one) == stable_words(other);
         let waits =
             |attempt: u32, left: &str| format!("machine web is restarting: it ended; attempt {attempt} in {left}");
         assert!(same(&waits(2, "3.4s"), &waits(2, "900ms")) && same(&waits(2, "1m 20s"), &waits(2, "59s")));

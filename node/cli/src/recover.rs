@@ -33,20 +33,20 @@ pub async fn run(session: &mut Session, args: RecoverArgs) -> Result<(), CliErro
     let (path, output) = ("/v1/self/recover", session.global.output);
     let body = RecoverLedger { dead: args.dead };
     let plan: Recovery = session.client.send(Method::POST, &format!("{path}?dry_run=true"), &body).await?;
-    let words = plan_text(&plan, output::now_ms());
+    let summary = plan_text(&plan, output::now_ms());
     if session.global.dry_run {
-        return output::one(output, &plan, &plan.epoch.to_string(), || words + "\n");
+        return output::object(output, &plan, &plan.epoch.to_string(), || summary + "\n");
     }
-    session.confirm_cost(&words, &format!("Recover the cluster without {}", plan.dead.join(", ")))?;
+    session.confirm_cost(&summary, &format!("Recover the cluster without {}", plan.dead.join(", ")))?;
     let progress = Progress::new(session.global.quiet);
-    progress.say("rebuilding the ledger");
-    let done: Recovery = session.client.send(Method::POST, path, &body).await?;
+    progress.update("rebuilding the ledger");
+    let recovery: Recovery = session.client.send(Method::POST, path, &body).await?;
     drop(progress);
-    output::one(output, &done, &done.epoch.to_string(), || {
+    output::object(output, &recovery, &recovery.epoch.to_string(), || {
         format!(
             "the ledger goes on in epoch {}, with one voter until others have caught up: smartnode status\n\
              to replace the lost nodes: smartnode token create\n",
-            done.epoch
+            recovery.epoch
         )
     })
 }
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_says_what_is_kept_and_what_may_be_lost() {
+    fn plan_shows_what_is_kept_and_may_be_lost() {
         let plan = Recovery {
             epoch: 1,
             last_index: 40,

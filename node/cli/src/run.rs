@@ -4,7 +4,7 @@ mod once;
 
 use clap::Args;
 use fabric::ids::Digest;
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use fabric::seams::real::KernelEntropy;
 use smartnode_settings::error::CliError;
 use smartnode_storage::registry::Reference;
@@ -14,9 +14,9 @@ use super::machine::create::{self, MachineFlags};
 use super::session::Session;
 
 /// Most characters of the image's name in a generated name.
-const IMAGE_LETTERS: usize = 40;
+const IMAGE_CHARS_MAX: usize = 40;
 /// Number of hexadecimal digits that make a generated name unique.
-const DIGITS: usize = 5;
+const SUFFIX_DIGITS: usize = 5;
 
 /// `run`.
 #[derive(Debug, Args)]
@@ -43,30 +43,30 @@ impl RunArgs {
 
 /// Generates a name for a machine. With an idempotency key the name is always the same, so a repeated command means the
 /// same machine.
-fn drawn(image: &str, key: Option<&str>) -> String {
-    let mark = key.map_or_else(|| Digest(draw(&KernelEntropy)), |key| Digest::of(key.as_bytes())).to_string();
+fn generate_name(image: &str, key: Option<&str>) -> String {
+    let suffix = key.map_or_else(|| Digest(random_bytes(&KernelEntropy)), |key| Digest::of(key.as_bytes())).to_string();
     let repository = image.parse::<Reference>().map(|reference| reference.repository().to_owned());
     let repository = repository.unwrap_or_else(|_| "machine".to_owned());
     let last = repository.rsplit('/').next().unwrap_or_default();
     let label: String =
-        last.chars().take(IMAGE_LETTERS).map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
-    format!("{}-{}", label.trim_end_matches('-'), &mark[..DIGITS])
+        last.chars().take(IMAGE_CHARS_MAX).map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
+    format!("{}-{}", label.trim_end_matches('-'), &suffix[..SUFFIX_DIGITS])
 }
 
 /// `run`. Returns the exit code, which with `--like` is that of the program.
 pub async fn run(session: &mut Session, args: RunArgs) -> Result<u8, CliError> {
     if let Some(service) = args.once.like {
-        let name = args.name.unwrap_or_else(|| drawn(&format!("{service}-run"), None));
+        let name = args.name.unwrap_or_else(|| generate_name(&format!("{service}-run"), None));
         return once::run(session, &service, &name, (args.flags, args.argv), args.once.detach).await;
     }
     let mut argv = args.argv.into_iter();
     let image = argv.next().unwrap_or_default();
     let command: Vec<String> = argv.enumerate().filter(|(at, word)| *at > 0 || word != "--").map(|it| it.1).collect();
-    let name = args.name.unwrap_or_else(|| drawn(&image, session.global.idempotency_key.as_deref()));
+    let name = args.name.unwrap_or_else(|| generate_name(&image, session.global.idempotency_key.as_deref()));
     let is_shell = args.flags.inside.tty && args.flags.inside.interactive && !args.once.detach;
     create::create(session, name.clone(), &image, args.flags, command).await?;
     if is_shell && !session.global.dry_run {
-        session.say(&format!("it runs in the background; to attach to it: smartnode machine console {name}"));
+        session.info(&format!("it runs in the background; to attach to it: smartnode machine console {name}"));
     }
     Ok(0)
 }
@@ -76,12 +76,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_without_a_name_is_called_after_its_image() {
+    fn unnamed_machine_is_named_after_its_image() {
         for (image, name) in [("nginx:1.27", "nginx-"), ("ghcr.io/owner/my_app", "my-app-"), ("No Image", "machine-")] {
-            let drawn = drawn(image, None);
-            assert!(drawn.starts_with(name) && drawn.parse::<fabric::model::Name>().is_ok(), "{drawn}");
+            let generated = generate_name(image, None);
+            assert!(generated.starts_with(name) && generated.parse::<fabric::model::Name>().is_ok(), "{generated}");
         }
-        assert_eq!(drawn("nginx", Some("k")), drawn("nginx", Some("k")));
-        assert_ne!(drawn("nginx", None), drawn("nginx", None));
+        assert_eq!(generate_name("nginx", Some("k")), generate_name("nginx", Some("k")));
+        assert_ne!(generate_name("nginx", None), generate_name("nginx", None));
     }
 }

@@ -6,13 +6,13 @@ use axum::http::Method;
 use clap::Args;
 use fabric::human;
 use smartnode_api::client::segment;
-use smartnode_api::types::{FoundLines, LogRetention};
+use smartnode_api::types::{LogMatches, LogRetention};
 use smartnode_settings::error::Result;
 use smartnode_settings::units;
 
 use super::output;
 use super::session::Session;
-use super::streams::stamp;
+use super::streams::format_timestamp;
 
 /// `log-retention`.
 #[derive(Debug, Args)]
@@ -25,27 +25,32 @@ pub struct RetentionArgs {
     length: Option<Duration>,
 }
 
-fn size(text: &str) -> Result<u64, units::NotUnderstood> {
+fn size(text: &str) -> Result<u64, units::ParseValueError> {
     if text == "0" { Ok(0) } else { units::size(text) }
 }
 
 /// `logs --search`, with the parameters of its request.
-pub async fn search(session: &mut Session, asked: [(&str, Option<String>); 5]) -> Result<()> {
+pub async fn search(session: &mut Session, params: [(&str, Option<String>); 5]) -> Result<()> {
     let query: Vec<String> =
-        asked.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", segment(&value?)))).collect();
-    let found: FoundLines = session.client.get(&format!("{}?{}", session.tenant_path("logs"), query.join("&"))).await?;
+        params.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", segment(&value?)))).collect();
+    let found: LogMatches = session.client.get(&format!("{}?{}", session.tenant_path("logs"), query.join("&"))).await?;
     let width = found.lines.iter().map(|line| line.machine.len()).max().unwrap_or(0);
-    let text =
-        || found.lines.iter().map(|it| format!("{}  {:width$}  {}\n", stamp(it.at_ms), it.machine, it.text)).collect();
+    let text = || {
+        found
+            .lines
+            .iter()
+            .map(|it| format!("{}  {:width$}  {}\n", format_timestamp(it.at_ms), it.machine, it.text))
+            .collect()
+    };
     let mut names: Vec<&str> = found.lines.iter().map(|line| &line.machine[..]).collect();
     names.sort_unstable();
     names.dedup();
-    output::one(session.global.output, &found, &names.join("\n"), text)?;
+    output::object(session.global.output, &found, &names.join("\n"), text)?;
     if let Some(before_ms) = found.more_before_ms {
-        session.say(&format!("there may be earlier lines: --until {}", stamp(before_ms)));
+        session.info(&format!("there may be earlier lines: --until {}", format_timestamp(before_ms)));
     }
     if found.partial {
-        session.say("nodes that keep logs do not answer: lines may be missing");
+        session.info("nodes that keep logs do not answer: lines may be missing");
     }
     Ok(())
 }
@@ -53,14 +58,14 @@ pub async fn search(session: &mut Session, asked: [(&str, Option<String>); 5]) -
 /// `log-retention`.
 pub async fn retention(session: &mut Session, RetentionArgs { size, length }: RetentionArgs) -> Result<()> {
     let path = session.tenant_path("log-retention");
-    let mut kept: LogRetention = session.client.get(&path).await?;
+    let mut policy: LogRetention = session.client.get(&path).await?;
     if size.is_some() || length.is_some() {
-        let for_ms = length.map_or(kept.for_ms, |length| length.as_millis() as u64);
-        kept = session
-            .write(Method::PUT, &path, &LogRetention { size_bytes: size.unwrap_or(kept.size_bytes), for_ms })
+        let for_ms = length.map_or(policy.for_ms, |length| length.as_millis() as u64);
+        policy = session
+            .write(Method::PUT, &path, &LogRetention { size_bytes: size.unwrap_or(policy.size_bytes), for_ms })
             .await?;
     }
-    let words =
-        format!("{} for {}", human::bytes(kept.size_bytes), human::duration(Duration::from_millis(kept.for_ms)));
-    output::one(session.global.output, &kept, &words, || format!("{words}\n"))
+    let summary =
+        format!("{} for {}", human::bytes(policy.size_bytes), human::duration(Duration::from_millis(policy.for_ms)));
+    output::object(session.global.output, &policy, &summary, || format!("{summary}\n"))
 }

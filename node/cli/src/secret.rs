@@ -8,10 +8,10 @@ use std::io::{self, Read};
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
-use fabric::model::{Name, SECRET_BYTES_MAX, SecretUse, secret_place};
+use fabric::model::{Name, SECRET_BYTES_MAX, SecretRef, default_secret_mount};
 use serde_json::{Value, json};
 use smartnode_api::client::segment;
-use smartnode_api::types::{Answer, RotatedSecrets, Secret, SetSecret};
+use smartnode_api::types::{ItemResponse, RotatedSecrets, Secret, SetSecret};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::flags::ListArgs;
@@ -51,7 +51,7 @@ pub enum SecretCommand {
 
 impl SecretCommand {
     /// Whether the command is a single request to the ledger, which recognizes a repeated request by its key.
-    pub fn is_known_by_key(&self) -> bool {
+    pub fn supports_idempotency_key(&self) -> bool {
         matches!(self, SecretCommand::Set { .. } | SecretCommand::Delete { .. })
     }
 }
@@ -67,7 +67,7 @@ pub struct SecretArg {
 ///
 /// # Errors
 /// When the name is invalid.
-pub fn given(text: &str) -> std::result::Result<SecretArg, String> {
+pub fn parse_arg(text: &str) -> std::result::Result<SecretArg, String> {
     let (name, file) = match text.split_once('=') {
         Some((name, file)) => (name, Some(file.to_owned()).filter(|file| !file.is_empty())),
         None => (text, None),
@@ -84,7 +84,7 @@ pub fn given(text: &str) -> std::result::Result<SecretArg, String> {
 pub struct SecretFlags {
     /// Secret as file /run/secrets/NAME, with the value that it has now; with =FILE it is given its value first, and - reads
     /// standard input (repeatable)
-    #[arg(long = "secret", value_name = "NAME[=FILE]", value_parser = given)]
+    #[arg(long = "secret", value_name = "NAME[=FILE]", value_parser = parse_arg)]
     secrets: Vec<SecretArg>,
     /// Secret to remove (repeatable)
     #[arg(long = "remove-secret", value_name = "NAME")]
@@ -96,27 +96,27 @@ impl SecretFlags {
     ///
     /// # Errors
     /// Errors of the API; also when a secret to be removed is not there.
-    pub async fn change(self, session: &mut Session, present: &BTreeMap<String, String>) -> Result<Option<Value>> {
-        let places = |name: &Name| {
-            let uses = |text: &String| SecretUse::parse(text).is_some_and(|used| used.name == *name);
-            let places = present.iter().filter(|(_, text)| uses(text)).map(|(place, _)| place.clone());
-            places.collect::<Vec<_>>()
+    pub async fn patch(self, session: &mut Session, current: &BTreeMap<String, String>) -> Result<Option<Value>> {
+        let mount_paths = |name: &Name| {
+            let uses = |text: &String| SecretRef::parse(text).is_some_and(|used| used.name == *name);
+            let mount_paths = current.iter().filter(|(_, text)| uses(text)).map(|(target, _)| target.clone());
+            mount_paths.collect::<Vec<_>>()
         };
         let mut change = serde_json::Map::new();
         for name in &self.removed_secrets {
-            let there = places(name);
-            if there.is_empty() {
+            let targets = mount_paths(name);
+            if targets.is_empty() {
                 return Err(CliError::new(Exit::NotFound, format!("it has no secret {name}")));
             }
-            change.extend(there.into_iter().map(|place| (place, Value::Null)));
+            change.extend(targets.into_iter().map(|target| (target, Value::Null)));
         }
-        for given in self.secrets {
-            let mut there = places(&given.name);
-            if there.is_empty() {
-                there.push(secret_place(given.name.as_str()));
+        for arg in self.secrets {
+            let mut targets = mount_paths(&arg.name);
+            if targets.is_empty() {
+                targets.push(default_secret_mount(arg.name.as_str()));
             }
-            if let Some(used) = used(session, &given).await? {
-                change.extend(there.into_iter().map(|place| (place, json!(used))));
+            if let Some(used) = versioned_ref(session, &arg).await? {
+                change.extend(targets.into_iter().map(|target| (target, json!(used))));
             }
         }
         Ok((!change.is_empty()).then_some(Value::Object(change)))
@@ -127,11 +127,11 @@ impl SecretFlags {
 ///
 /// # Errors
 /// Errors of the API.
-pub async fn of_spec(session: &mut Session, given: &[SecretArg]) -> Result<BTreeMap<String, String>> {
+pub async fn for_spec(session: &mut Session, input: &[SecretArg]) -> Result<BTreeMap<String, String>> {
     let mut secrets = BTreeMap::new();
-    for given in given {
-        if let Some(used) = used(session, given).await? {
-            secrets.insert(secret_place(given.name.as_str()), used);
+    for input in input {
+        if let Some(used) = versioned_ref(session, input).await? {
+            secrets.insert(default_secret_mount(input.name.as_str()), used);
         }
     }
     Ok(secrets)
@@ -139,14 +139,14 @@ pub async fn of_spec(session: &mut Session, given: &[SecretArg]) -> Result<BTree
 
 /// The reference to a secret with its present version, as in a spec. If there is a file, the secret is set first.
 /// Returns none if a dry run would have set it.
-async fn used(session: &mut Session, given: &SecretArg) -> Result<Option<String>> {
-    let name = &given.name;
-    let secret = match &given.file {
-        None => present(session, name.as_str()).await?,
-        Some(file) => set(session, name.as_str(), &SetSecret::of(read(file)?)).await?,
+async fn versioned_ref(session: &mut Session, arg: &SecretArg) -> Result<Option<String>> {
+    let name = &arg.name;
+    let secret = match &arg.file {
+        None => get(session, name.as_str()).await?,
+        Some(file) => set(session, name.as_str(), &SetSecret::from_bytes(read(file)?)).await?,
     };
-    let is_there = given.file.is_none() || !session.global.dry_run;
-    Ok(is_there.then(|| SecretUse { name: name.clone(), version: Some(secret.version) }.to_string()))
+    let exists = arg.file.is_none() || !session.global.dry_run;
+    Ok(exists.then(|| SecretRef { name: name.clone(), version: Some(secret.version) }.to_string()))
 }
 
 fn path(session: &Session, name: &str) -> String {
@@ -157,8 +157,8 @@ fn path(session: &Session, name: &str) -> String {
 ///
 /// # Errors
 /// Errors of the API.
-pub async fn present(session: &mut Session, name: &str) -> Result<Secret> {
-    Ok(session.client.get::<Answer<Secret>>(&path(session, name)).await?.item)
+pub async fn get(session: &mut Session, name: &str) -> Result<Secret> {
+    Ok(session.client.get::<ItemResponse<Secret>>(&path(session, name)).await?.item)
 }
 
 /// Sets the value of a secret.
@@ -181,7 +181,7 @@ pub async fn delete(session: &mut Session, name: &str) -> Result<()> {
 ///
 /// # Errors
 /// Errors of the API.
-pub async fn all(session: &mut Session) -> Result<smartnode_api::types::List<Secret>> {
+pub async fn list(session: &mut Session) -> Result<smartnode_api::types::List<Secret>> {
     let path = session.tenant_path("secrets");
     list_all::<Secret>(session, &path, &list_query(&ListArgs::default())).await
 }
@@ -189,10 +189,10 @@ pub async fn all(session: &mut Session) -> Result<smartnode_api::types::List<Sec
 /// The content of a file, or of standard input.
 fn read(file: &str) -> Result<Vec<u8>> {
     // One byte more than allowed is read, so that the API refuses a value that is too long.
-    let (mut value, most) = (Vec::new(), SECRET_BYTES_MAX as u64 + 1);
+    let (mut value, limit) = (Vec::new(), SECRET_BYTES_MAX as u64 + 1);
     let read = match file {
-        "-" => io::stdin().lock().take(most).read_to_end(&mut value),
-        path => File::open(path).and_then(|file| file.take(most).read_to_end(&mut value)),
+        "-" => io::stdin().lock().take(limit).read_to_end(&mut value),
+        path => File::open(path).and_then(|file| file.take(limit).read_to_end(&mut value)),
     };
     read.map_err(|error| CliError::new(Exit::Usage, format!("cannot read {file}: {error}")))?;
     Ok(value)
@@ -217,30 +217,30 @@ pub async fn run(session: &mut Session, command: SecretCommand) -> Result<()> {
     let output = session.global.output;
     match command {
         SecretCommand::Set { name, file } => {
-            let secret = set(session, &name, &SetSecret::of(read(&file)?)).await?;
+            let secret = set(session, &name, &SetSecret::from_bytes(read(&file)?)).await?;
             for user in &secret.used_by {
                 if let Some((kind, user)) = user.split_once(' ') {
                     let command = format!("smartnode {kind} update {user} --secret {name}");
-                    session.say(&format!("{kind} {user} keeps the value that it has until you run: {command}"));
+                    session.info(&format!("{kind} {user} keeps the value that it has until you run: {command}"));
                 }
             }
-            output::one(output, &secret, &name, || format!("{name}\n"))
+            output::object(output, &secret, &name, || format!("{name}\n"))
         }
-        SecretCommand::List => output::list(output, &all(session).await?),
+        SecretCommand::List => output::list(output, &list(session).await?),
         SecretCommand::Inspect { name } => {
-            let secret: Answer<Secret> = session.client.get(&path(session, &name)).await?;
+            let secret: ItemResponse<Secret> = session.client.get(&path(session, &name)).await?;
             output::inspect(output, &secret, &name)
         }
         SecretCommand::Delete { name } => {
             session.confirm(&format!("Delete secret {name} of tenant {}", session.global.tenant()))?;
             delete(session, &name).await?;
-            session.say_done(&format!("secret {name} is deleted"))
+            session.report_done(&format!("secret {name} is deleted"))
         }
         SecretCommand::Rotate => {
             let rotated: RotatedSecrets = session.write(Method::POST, "/v1/secrets/rotate", &json!({})).await?;
             let RotatedSecrets { key, values } = rotated;
-            let words = || format!("key {key} encrypts all {values} values now\n");
-            output::one(output, &rotated, &key.to_string(), words)
+            let text = || format!("key {key} encrypts all {values} values now\n");
+            output::object(output, &rotated, &key.to_string(), text)
         }
     }
 }
@@ -250,11 +250,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_named_with_its_file_or_without() {
-        let named = |text: &str| given(text).map(|given| (given.name.to_string(), given.file));
-        assert_eq!(named("db"), Ok(("db".into(), None)));
-        assert_eq!(named("db=-"), Ok(("db".into(), Some("-".into()))));
-        assert_eq!(named("db=/a=b"), Ok(("db".into(), Some("/a=b".into()))));
-        assert!(named("db=").unwrap_err().contains("db=FILE") && named("=x").is_err() && named("D B").is_err());
+    fn secret_argument_has_an_optional_file() {
+        let parse = |text: &str| parse_arg(text).map(|arg| (arg.name.to_string(), arg.file));
+        assert_eq!(parse("db"), Ok(("db".into(), None)));
+        assert_eq!(parse("db=-"), Ok(("db".into(), Some("-".into()))));
+        assert_eq!(parse("db=/a=b"), Ok(("db".into(), Some("/a=b".into()))));
+        assert!(parse("db=").unwrap_err().contains("db=FILE") && parse("=x").is_err() && parse("D B").is_err());
     }
 }

@@ -8,7 +8,7 @@ use fabric::human;
 use serde_json::{Value, json};
 use smartnode_api::client::segment;
 use smartnode_api::types::{
-    Answer, CreateService, MachineSpec, RollBackService, RolloutState, Service, ServiceChanges, ServiceSpec,
+    CreateService, ItemResponse, MachineSpec, RollBackService, RolloutState, Service, ServiceChanges, ServiceSpec,
     UpdateService, UpdatedService,
 };
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -41,7 +41,7 @@ impl ServiceCommand {
     }
 
     /// Whether the command is a single request to the ledger, which recognizes a repeated request by its key.
-    pub fn is_known_by_key(&self) -> bool {
+    pub fn supports_idempotency_key(&self) -> bool {
         !matches!(self, ServiceCommand::List(_) | ServiceCommand::Inspect { .. } | ServiceCommand::Logs(_))
     }
 }
@@ -56,7 +56,7 @@ impl Row for Service {
             self.name.clone(),
             if self.spec.job.is_some() { "-".into() } else { format!("{}/{}", self.ready, self.wanted) },
             state(self, now_ms),
-            self.image_reference.as_deref().map_or_else(|| self.spec.machine.image.clone(), image::familiar),
+            self.image_reference.as_deref().map_or_else(|| self.spec.machine.image.clone(), image::short_reference),
             machine::ports(&self.spec.machine),
             human::age(now_ms, self.created_ms),
         ]
@@ -65,34 +65,36 @@ impl Row for Service {
 
 /// Describes the state of a service.
 fn state(service: &Service, now_ms: u64) -> String {
-    let because = |why: Option<&String>| why.map_or_else(String::new, |why| format!(" ({why})"));
+    let suffix = |why: Option<&String>| why.map_or_else(String::new, |why| format!(" ({why})"));
     if let Some(job) = &service.spec.job {
         let last = service.runs.last();
-        let words = match last.map(|run| (run.ended_ms, &run.failure)) {
+        let text = match last.map(|run| (run.ended_ms, &run.failure)) {
             None if job.schedule.is_some() => format!("job, runs at {}", job.schedule.as_deref().unwrap_or_default()),
             None => "job, about to begin".into(),
             Some((None, _)) => "job, running".into(),
             Some((Some(ended), None)) => format!("job, done {}", human::age(now_ms, ended)),
-            Some((Some(ended), why)) => format!("job, failed {}{}", human::age(now_ms, ended), because(why.as_ref())),
+            Some((Some(ended), why)) => format!("job, failed {}{}", human::age(now_ms, ended), suffix(why.as_ref())),
         };
         let (schedule, time_zone) = (job.schedule.clone(), job.time_zone.clone());
-        let next =
-            smartnode_settings::due::next_of(&fabric::model::Job { schedule, time_zone, ..Default::default() }, now_ms);
+        let next = smartnode_settings::cron::next_of(
+            &fabric::model::Job { schedule, time_zone, ..Default::default() },
+            now_ms,
+        );
         let wait = |next: u64| human::duration(std::time::Duration::from_millis(next.saturating_sub(now_ms)));
-        return next.map_or(words.clone(), |next| format!("{words}; next in {}", wait(next)));
+        return next.map_or(text.clone(), |next| format!("{text}; next in {}", wait(next)));
     }
     let reason = service.rollout.reason.as_ref();
     match service.rollout.state {
-        RolloutState::Done => format!("as wanted{}", because(service.waiting.as_ref())),
-        RolloutState::Running => format!("making machines{}", because(service.waiting.as_ref())),
-        RolloutState::Paused => format!("update paused{}", because(reason)),
-        RolloutState::RollingBack => format!("rolling back{}", because(reason)),
-        RolloutState::RolledBack => format!("rolled back{}", because(reason)),
+        RolloutState::Done => format!("as wanted{}", suffix(service.waiting.as_ref())),
+        RolloutState::Running => format!("making machines{}", suffix(service.waiting.as_ref())),
+        RolloutState::Paused => format!("update paused{}", suffix(reason)),
+        RolloutState::RollingBack => format!("rolling back{}", suffix(reason)),
+        RolloutState::RolledBack => format!("rolled back{}", suffix(reason)),
     }
 }
 
-fn path(session: &Session, name: &str, rest: &str) -> String {
-    session.tenant_path(&format!("services/{}{rest}", segment(name)))
+fn path(session: &Session, name: &str, suffix: &str) -> String {
+    session.tenant_path(&format!("services/{}{suffix}", segment(name)))
 }
 
 /// `service`.
@@ -108,15 +110,17 @@ pub async fn run(session: &mut Session, command: ServiceCommand) -> Result<()> {
         }
         ServiceCommand::Inspect { name } => {
             let name = name.unwrap_or_default();
-            let service: Answer<Service> = session.client.get(&path(session, &name, "")).await?;
+            let service: ItemResponse<Service> = session.client.get(&path(session, &name, "")).await?;
             output::inspect(session.global.output, &service, &service.item.name)
         }
         ServiceCommand::Update(args) => update(session, *args).await,
         ServiceCommand::Scale(args) => scale(session, &args).await,
-        ServiceCommand::Rollback { name, to } => ask(session, &name, "/rollback", &json!(RollBackService { to })).await,
-        ServiceCommand::Resume { name } => ask(session, &name, "/resume", &json!({})).await,
+        ServiceCommand::Rollback { name, to } => {
+            post_action(session, &name, "/rollback", &json!(RollBackService { to })).await
+        }
+        ServiceCommand::Resume { name } => post_action(session, &name, "/resume", &json!({})).await,
         ServiceCommand::RotateToken { name } => rotate_token(session, &name).await,
-        ServiceCommand::Run { name } => ask(session, &name, "/run", &json!({})).await,
+        ServiceCommand::Run { name } => post_action(session, &name, "/run", &json!({})).await,
         ServiceCommand::Delete { names, force } => delete(session, &names, force).await,
         ServiceCommand::Logs(args) => logs::run(session, args).await,
         // These are commands for the systemd unit, and were converted before.
@@ -125,23 +129,23 @@ pub async fn run(session: &mut Session, command: ServiceCommand) -> Result<()> {
 }
 
 fn print(session: &Session, service: &Service) -> Result<()> {
-    output::one(session.global.output, service, &service.name, || format!("{}\n", service.name))
+    output::object(session.global.output, service, &service.name, || format!("{}\n", service.name))
 }
 
 /// Waits until all machines are ready, or until a job has run.
 async fn wait(session: &mut Session, service: Service) -> Result<Service> {
-    if !session.waits() {
+    if !session.should_wait() {
         return Ok(service);
     }
-    let look = format!("smartnode service inspect {}", service.name);
-    let answer = wait_for_service::<Answer<Service>>(session, &service.name, &look).await?;
-    Ok(answer.map_or(service, |answer| answer.item))
+    let status_command = format!("smartnode service inspect {}", service.name);
+    let response = wait_for_service::<ItemResponse<Service>>(session, &service.name, &status_command).await?;
+    Ok(response.map_or(service, |response| response.item))
 }
 
 async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
     let scaling = args.scaling.scaling();
     let CreateArgs { name, image, mut flags, command } = args.machine;
-    if flags.guest.is_vm() && !flags.disk.are_given() && !flags.inside.volumes.iter().any(|it| it.ends_with(":/")) {
+    if flags.guest.is_vm() && !flags.disk.wants_volume() && !flags.inside.volumes.iter().any(|it| it.ends_with(":/")) {
         flags.inside.volumes.push(format!("{name}-disk-#:/"));
     }
     let Some(machine) = machine::create::spec(session, (&name, &image), flags, command).await? else { return Ok(()) };
@@ -155,21 +159,21 @@ async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
         ..ServiceSpec::new(MachineSpec { api: args.api, ..machine })
     };
     let collection = session.tenant_path("services");
-    let made: Service = session.write(Method::POST, &collection, &CreateService { name, spec }).await?;
-    warn_if_blocked(session, &made);
-    let made = wait(session, made).await?;
-    print(session, &made)
+    let created: Service = session.write(Method::POST, &collection, &CreateService { name, spec }).await?;
+    warn_if_blocked(session, &created);
+    let created = wait(session, created).await?;
+    print(session, &created)
 }
 
 fn warn_if_blocked(session: &Session, service: &Service) {
     if let Some(reason) = &service.waiting {
-        session.say(&format!("warning: some machines of {} cannot be created: {reason}", service.name));
+        session.info(&format!("warning: some machines of {} cannot be created: {reason}", service.name));
     }
 }
 
-fn told(name: &str, changes: &ServiceChanges, dry: bool) -> String {
+fn describe_changes(name: &str, changes: &ServiceChanges, dry_run: bool) -> String {
     let replaced = "by replacing its machines in turn";
-    summary(name, [(&changes.at_once[..], "at once"), (&changes.by_replacement[..], replaced)], None, dry)
+    summary(name, [(&changes.at_once[..], "at once"), (&changes.by_replacement[..], replaced)], None, dry_run)
 }
 
 /// Makes sure that the cluster has the image that a change names, or with `pull` the newest version of the present one.
@@ -177,11 +181,11 @@ fn told(name: &str, changes: &ServiceChanges, dry: bool) -> String {
 async fn fetch_image(session: &mut Session, name: &str, body: &mut UpdateService) -> Result<bool> {
     if let Some(Value::String(wanted)) = body.spec.get_mut("machine").and_then(|machine| machine.get_mut("image")) {
         let policy = if body.pull { PullPolicy::Always } else { PullPolicy::Missing };
-        let Some(image) = image::ensured(session, wanted, policy).await? else { return Ok(false) };
+        let Some(image) = image::ensure_image(session, wanted, policy).await? else { return Ok(false) };
         *wanted = image;
     } else if body.pull {
-        let Answer { item, .. } = session.client.get::<Answer<Service>>(&path(session, name, "")).await?;
-        image::renewed(session, &item.spec.machine.image, item.image_reference.as_deref()).await?;
+        let ItemResponse { item, .. } = session.client.get::<ItemResponse<Service>>(&path(session, name, "")).await?;
+        image::pull_again(session, &item.spec.machine.image, item.image_reference.as_deref()).await?;
     }
     Ok(true)
 }
@@ -189,11 +193,11 @@ async fn fetch_image(session: &mut Session, name: &str, body: &mut UpdateService
 async fn change(session: &mut Session, name: &str, body: &UpdateService) -> Result<()> {
     let path = path(session, name, "");
     let updated: UpdatedService = session.write(Method::PATCH, &path, body).await?;
-    session.say(&told(name, &updated.changes, session.global.dry_run));
+    session.info(&describe_changes(name, &updated.changes, session.global.dry_run));
     let UpdatedService { service, changes } = updated;
     warn_if_blocked(session, &service);
     let updated = UpdatedService { service: wait(session, service).await?, changes };
-    output::one(session.global.output, &updated, name, || format!("{name}\n"))
+    output::object(session.global.output, &updated, name, || format!("{name}\n"))
 }
 
 async fn update(session: &mut Session, mut args: UpdateServiceArgs) -> Result<()> {
@@ -206,8 +210,8 @@ async fn update(session: &mut Session, mut args: UpdateServiceArgs) -> Result<()
         return Ok(());
     }
     if secrets != SecretFlags::default() {
-        let service: Answer<Service> = session.client.get(&path(session, &name, "")).await?;
-        if let Some(secrets) = secrets.change(session, &service.item.spec.machine.secrets).await? {
+        let service: ItemResponse<Service> = session.client.get(&path(session, &name, "")).await?;
+        if let Some(secrets) = secrets.patch(session, &service.item.spec.machine.secrets).await? {
             body.spec.entry("machine".to_owned()).or_insert_with(|| json!({}))["secrets"] = secrets;
         }
     }
@@ -216,8 +220,10 @@ async fn update(session: &mut Session, mut args: UpdateServiceArgs) -> Result<()
 
 async fn scale(session: &mut Session, args: &ScaleArgs) -> Result<()> {
     if args.lacks_range() {
-        let words = "--cpu, --requests and --metric choose a number within a range, and none was named";
-        return Err(CliError::new(Exit::Usage, words).hint("name it: smartnode service scale web=2..10 --requests 200"));
+        let message = "--cpu, --requests and --metric choose a number within a range, and none was named";
+        return Err(
+            CliError::new(Exit::Usage, message).hint("name it: smartnode service scale web=2..10 --requests 200")
+        );
     }
     for (name, wanted) in &args.services {
         change(session, name, &args.body(*wanted)).await?;
@@ -225,7 +231,7 @@ async fn scale(session: &mut Session, args: &ScaleArgs) -> Result<()> {
     Ok(())
 }
 
-async fn ask(session: &mut Session, name: &str, verb: &str, body: &Value) -> Result<()> {
+async fn post_action(session: &mut Session, name: &str, verb: &str, body: &Value) -> Result<()> {
     let service: Service = session.write(Method::POST, &path(session, name, verb), body).await?;
     let service = wait(session, service).await?;
     print(session, &service)
@@ -239,7 +245,7 @@ async fn rotate_token(session: &mut Session, name: &str) -> Result<()> {
         _ => ("a rolling update gives its machines the new token", true),
     };
     let verb = if session.global.dry_run { "would revoke" } else { "revoked" };
-    session.say(&format!("{verb} the token of {name}; {next}"));
+    session.info(&format!("{verb} the token of {name}; {next}"));
     let service = if is_replacing { wait(session, service).await? } else { service };
     print(session, &service)
 }
@@ -254,15 +260,15 @@ async fn delete(session: &mut Session, names: &[String], force: bool) -> Result<
         session.confirm(&format!("Delete the {which} of tenant {tenant}, {whose} machines and the disks of these"))?;
     }
     for name in names {
-        let before: Answer<Service> = session.client.get(&path(session, name, "")).await?;
+        let before: ItemResponse<Service> = session.client.get(&path(session, name, "")).await?;
         session.write_only(Method::DELETE, &path(session, name, ""), &json!({})).await?;
-        if session.waits() {
+        if session.should_wait() {
             for machine in &before.item.machines {
                 let gone = session.tenant_path(&format!("machines/{}?wait=gone", segment(&machine.name)));
                 session.wait_for::<Value>(&gone, "smartnode machine list").await?;
             }
         }
-        session.say_done(&format!("service {name} is deleted"))?;
+        session.report_done(&format!("service {name} is deleted"))?;
     }
     Ok(())
 }
@@ -272,27 +278,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_follows_from_a_change_is_said() {
+    fn summary_shows_how_changes_are_applied() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let changes =
             ServiceChanges { at_once: names(&["replicas"]), by_replacement: names(&["image", "memory_bytes"]) };
-        let said = told("web", &changes, true);
-        assert_eq!(said, "web would change: replicas at once; image, memory by replacing its machines in turn");
-        assert_eq!(told("web", &ServiceChanges::default(), false), "web is so already");
+        let text = describe_changes("web", &changes, true);
+        assert_eq!(text, "web would change: replicas at once; image, memory by replacing its machines in turn");
+        assert_eq!(describe_changes("web", &ServiceChanges::default(), false), "web is so already");
     }
 
     #[test]
-    fn a_service_says_how_it_is() {
-        let service = |more: Value| -> Service {
-            let mut whole = json!({
+    fn state_column_describes_rollouts_and_jobs() {
+        let service = |overrides: Value| -> Service {
+            let mut fields = json!({
                 "tenant": "acme", "name": "web", "spec": {"machine": {"image": "http"}}, "image_digest": "", "template": 1,
                 "rollout": {"state": "rolled-back", "since_ms": 1, "reason": "web-4: no luck"}, "wanted": 3, "ready": 3,
                 "machines": [], "created_ms": 1, "revision": 1,
             });
-            for (field, value) in more.as_object().unwrap() {
-                whole[field] = value.clone();
+            for (field, value) in overrides.as_object().unwrap() {
+                fields[field] = value.clone();
             }
-            serde_json::from_value(whole).unwrap()
+            serde_json::from_value(fields).unwrap()
         };
         assert_eq!(service(json!({})).cells(1)[1..3], ["3/3", "rolled back (web-4: no luck)"]);
         let job = json!({"machine": {"image": "http"}, "job": {"schedule": "@daily"}});

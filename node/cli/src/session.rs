@@ -16,12 +16,12 @@ use smartnode_api::types::{Operation, OperationState};
 use smartnode_settings::config::{CA_FILE, LOCK_FILE, text};
 use smartnode_settings::error::{CliError, Exit};
 
-use super::context::CAS_OF_THIS_HOST;
+use super::context::SYSTEM_CAS;
 use super::daemon_process::DaemonProcess;
 use super::flags::{Global, Output};
 use super::output;
 use super::progress::Progress;
-use super::stdin::first_line_of_stdin;
+use super::stdin::read_stdin_line;
 
 /// Largest token file.
 const TOKEN_FILE_BYTES_MAX: u64 = 4096;
@@ -37,47 +37,47 @@ pub struct Session {
     /// The client of the admin port.
     pub client: Client,
     /// Data directory of the asked node, if that is on this host.
-    own_data: Option<PathBuf>,
+    local_data_dir: Option<PathBuf>,
 }
 
 fn read_token(path: &Path) -> io::Result<String> {
-    text::read(path, TOKEN_FILE_BYTES_MAX).map(|text| text::pasted(&text))
+    text::read(path, TOKEN_FILE_BYTES_MAX).map(|text| text::clean_pasted(&text))
 }
 
 /// Directory of a container's secrets. All programs in the container may read them.
-const SECRETS_OF_A_CONTAINER: &str = "/run/secrets";
+const CONTAINER_SECRETS_DIR: &str = "/run/secrets";
 
 /// Reads the token from a file that the user has named. A file that other users can read is refused, as ssh does with
 /// keys.
 ///
 /// # Errors
 /// When there is no token in it, or it is a token itself.
-pub fn named_token(path: &Path) -> Result<String, CliError> {
+pub fn read_token_file(path: &Path) -> Result<String, CliError> {
     use std::os::unix::fs::MetadataExt;
-    if fabric::token::is_in(&path.to_string_lossy()) {
+    if fabric::token::contains_token(&path.to_string_lossy()) {
         return Err(CliError::new(Exit::Usage, "--token-file takes the name of a file, and got a token")
             .hint("write the token into a file that only you can read, or pipe it in: --token-file -"));
     }
-    let is_open = std::fs::metadata(path).is_ok_and(|meta| meta.is_file() && meta.mode() & 0o077 != 0);
-    if is_open && !path.starts_with(SECRETS_OF_A_CONTAINER) {
-        let words = format!("other users of this host may have access to the token file {}", path.display());
-        return Err(CliError::new(Exit::Denied, words).hint(format!("chmod 600 {}", path.display())));
+    let is_exposed = std::fs::metadata(path).is_ok_and(|meta| meta.is_file() && meta.mode() & 0o077 != 0);
+    if is_exposed && !path.starts_with(CONTAINER_SECRETS_DIR) {
+        let message = format!("other users of this host may have access to the token file {}", path.display());
+        return Err(CliError::new(Exit::Denied, message).hint(format!("chmod 600 {}", path.display())));
     }
-    let refused = |words| CliError::new(Exit::Usage, words);
+    let usage_error = |message| CliError::new(Exit::Usage, message);
     match read_token(path) {
-        Ok(token) if token.is_empty() => Err(refused(format!("the token file {} is empty", path.display()))),
+        Ok(token) if token.is_empty() => Err(usage_error(format!("the token file {} is empty", path.display()))),
         Ok(token) => Ok(token),
-        Err(error) => Err(refused(format!("cannot read the token file {}: {error}", path.display()))),
+        Err(error) => Err(usage_error(format!("cannot read the token file {}: {error}", path.display()))),
     }
 }
 
 /// The operator's token of this host's node, if this user may read it.
-pub fn own_token(data_dir: &Path) -> Option<String> {
+pub fn local_token(data_dir: &Path) -> Option<String> {
     read_token(&data_dir.join(TOKEN_FILE)).ok().filter(|token| !token.is_empty())
 }
 
 /// Whether a daemon uses the data directory. False if this user may not see that.
-pub fn is_used(data_dir: &Path) -> bool {
+pub fn is_locked(data_dir: &Path) -> bool {
     let Ok(file) = std::fs::File::open(data_dir.join(LOCK_FILE)) else { return false };
     nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockSharedNonblock).is_err()
 }
@@ -86,20 +86,20 @@ pub fn is_used(data_dir: &Path) -> bool {
 ///
 /// # Errors
 /// When there are none.
-pub fn named_cas(path: &Path) -> Result<Trust, CliError> {
+pub fn read_ca_file(path: &Path) -> Result<Trust, CliError> {
     const HINT: &str = "copy ca.pem from a node's data directory, and pass it with --ca; \
                         for a reverse proxy, use --ca system, and SSL_CERT_FILE for a company CA";
     let text = text::read(path, CA_FILE_BYTES_MAX).map_err(|error| {
         CliError::new(Exit::Usage, format!("cannot read the cluster's CA in {}: {error}", path.display())).hint(HINT)
     })?;
-    Trust::from_pem(&plain_pem(&text)).map_err(|error| {
+    Trust::from_pem(&normalize_pem(&text)).map_err(|error| {
         CliError::new(Exit::Usage, format!("{} is no CA certificate of a cluster: {error}", path.display())).hint(HINT)
     })
 }
 
 /// Removes additions from a PEM that was copied from a mail or another format: indentation, blank lines and escaped
 /// line ends.
-fn plain_pem(text: &str) -> String {
+fn normalize_pem(text: &str) -> String {
     let text = text.replace("\\n", "\n");
     let lines = text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty());
     lines.collect::<Vec<_>>().join("\n")
@@ -113,43 +113,43 @@ impl Session {
     pub fn new(global: Global) -> Result<Self, CliError> {
         let global = super::context::apply(global)?;
         let (data_dir, socket) = global.place.resolve()?;
-        let own = Address::Unix(socket);
-        let address = global.admin.clone().unwrap_or_else(|| own.clone());
-        let own_data = match &address {
-            address if *address == own => Some(data_dir.clone()),
+        let local = Address::Unix(socket);
+        let address = global.admin.clone().unwrap_or_else(|| local.clone());
+        let local_data_dir = match &address {
+            address if *address == local => Some(data_dir.clone()),
             // A socket is in the data directory of its node, unless it was configured elsewhere.
             Address::Unix(socket) => socket.parent().filter(|dir| dir.join(LOCK_FILE).exists()).map(Path::to_owned),
             _ => None,
         };
         let token = match &global.token_file {
-            Some(path) if path == Path::new("-") => Some(text::pasted(&first_line_of_stdin()?)),
-            Some(path) => Some(named_token(path)?),
+            Some(path) if path == Path::new("-") => Some(text::clean_pasted(&read_stdin_line()?)),
+            Some(path) => Some(read_token_file(path)?),
             // Root needs no token at the socket. Other users can use the node's own token if they can read it.
             None if matches!(address, Address::Unix(_)) && nix::unistd::geteuid().is_root() => None,
             // The token of this host's node must not be sent to another node.
-            None if matches!(address, Address::Tls(_)) || address.is_open() => None,
-            None => own_token(&data_dir),
+            None if matches!(address, Address::Tls(_)) || address.is_insecure() => None,
+            None => local_token(&data_dir),
         };
         let mut client = match &address {
             Address::Tls(_) => match &global.ca {
-                Some(ca) if ca.as_os_str() == CAS_OF_THIS_HOST => Client::new(address, token).trusting_this_host()?,
+                Some(ca) if ca.as_os_str() == SYSTEM_CAS => Client::new(address, token).trusting_system_cas()?,
                 Some(ca) => {
                     let path = ca.clone();
                     let save = move |cas: &Trust| super::context::saved::update_ca(&path, &cas.to_pem());
-                    Client::new(address, token).trusting_with(named_cas(ca)?, Box::new(save))
+                    Client::new(address, token).trusting_with(read_ca_file(ca)?, Box::new(save))
                 }
-                None => Client::new(address, token).trusting(named_cas(&data_dir.join(CA_FILE))?),
+                None => Client::new(address, token).trusting(read_ca_file(&data_dir.join(CA_FILE))?),
             },
             _ => Client::new(address, token),
         };
         client.idempotency_key.clone_from(&global.idempotency_key);
-        Ok(Session { client: client.with_fallbacks(global.fallbacks.clone()), global, own_data })
+        Ok(Session { client: client.with_fallbacks(global.fallbacks.clone()), global, local_data_dir })
     }
 
     /// Prints a message to stderr, unless `--quiet` was given.
-    pub fn say(&self, words: &str) {
+    pub fn info(&self, message: &str) {
         if !self.global.quiet {
-            output::diagnostic(words);
+            output::diagnostic(message);
         }
     }
 
@@ -157,15 +157,15 @@ impl Session {
     ///
     /// # Errors
     /// When stdout fails.
-    pub fn say_done(&self, words: &str) -> Result<(), CliError> {
+    pub fn report_done(&self, message: &str) -> Result<(), CliError> {
         let done = !self.global.dry_run;
         match self.global.output {
             Output::Json | Output::Yaml | Output::Csv | Output::Focus => {
-                output::inspect(self.global.output, &serde_json::json!({ "done": done, "message": words }), "")
+                output::inspect(self.global.output, &serde_json::json!({ "done": done, "message": message }), "")
             }
             Output::Table | Output::Name => {
                 if done {
-                    self.say(words);
+                    self.info(message);
                 }
                 Ok(())
             }
@@ -175,37 +175,37 @@ impl Session {
     /// The daemon's process, if it runs on this host. A socket alone does not prove that: SSH can forward it.
     pub async fn daemon_process(&self) -> Option<DaemonProcess> {
         match self.client.address() {
-            Address::Unix(socket) if !self.daemon_has_ended() => DaemonProcess::listening_on(socket).await,
+            Address::Unix(socket) if !self.daemon_has_exited() => DaemonProcess::listening_on(socket).await,
             _ => None,
         }
     }
 
     /// Whether no daemon uses the data directory any more. True if it is not on this host.
-    pub fn daemon_has_ended(&self) -> bool {
-        self.own_data.as_deref().is_none_or(|data_dir| !is_used(data_dir))
+    pub fn daemon_has_exited(&self) -> bool {
+        self.local_data_dir.as_deref().is_none_or(|data_dir| !is_locked(data_dir))
     }
 
     /// Whether the asked node is on this host, and so reads the same files.
-    pub fn is_here(&self) -> bool {
-        self.own_data.is_some()
+    pub fn is_local(&self) -> bool {
+        self.local_data_dir.is_some()
     }
 
     /// Whether the node on this host is a member of a cluster. False if the asked node is elsewhere.
     pub fn is_member(&self) -> bool {
-        self.own_data.as_deref().is_some_and(smartnode_settings::config::is_member)
+        self.local_data_dir.as_deref().is_some_and(smartnode_settings::config::is_member)
     }
 
     /// Whether the daemon answers at all.
-    pub async fn answers(&self) -> bool {
-        let mut client = self.client.another();
+    pub async fn is_reachable(&self) -> bool {
+        let mut client = self.client.duplicate();
         client.timeout = Duration::from_secs(1);
         client.get_text("/healthz").await.is_ok()
     }
 
     /// The path of the data directory and the names of the files left in it; empty if nothing is left, or if it is not
     /// on this host.
-    pub fn data_left(&self) -> Vec<String> {
-        let Some(data_dir) = &self.own_data else { return vec![] };
+    pub fn leftover_files(&self) -> Vec<String> {
+        let Some(data_dir) = &self.local_data_dir else { return vec![] };
         let entries = std::fs::read_dir(data_dir).into_iter().flatten().flatten();
         let mut left: Vec<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
         left.sort();
@@ -215,9 +215,9 @@ impl Session {
         left
     }
 
-    fn say_dry(&self) {
+    fn report_dry_run(&self) {
         if self.global.dry_run {
-            self.say("dry run: the request is valid; nothing was changed");
+            self.info("dry run: the request is valid; nothing was changed");
         }
     }
 
@@ -237,9 +237,9 @@ impl Session {
         body: &B,
     ) -> Result<T, CliError> {
         let path = self.with_dry_run(path);
-        let answer = self.client.send(method, &path, body).await?;
-        self.say_dry();
-        Ok(answer)
+        let response = self.client.send(method, &path, body).await?;
+        self.report_dry_run();
+        Ok(response)
     }
 
     /// Sends a write whose answer has no data of interest.
@@ -249,7 +249,7 @@ impl Session {
     pub async fn write_only<B: Serialize>(&mut self, method: Method, path: &str, body: &B) -> Result<(), CliError> {
         let path = self.with_dry_run(path);
         self.client.send_only(method, &path, body).await?;
-        self.say_dry();
+        self.report_dry_run();
         Ok(())
     }
 
@@ -263,7 +263,7 @@ impl Session {
     }
 
     /// Whether to wait for the result: never in a dry run.
-    pub fn waits(&self) -> bool {
+    pub fn should_wait(&self) -> bool {
         self.global.wait && !self.global.dry_run
     }
 
@@ -282,7 +282,7 @@ impl Session {
     ///
     /// # Errors
     /// `usage` if stdin is not a terminal, `failed` if the answer is no.
-    pub fn confirm(&self, what: &str) -> Result<(), CliError> {
+    pub fn confirm(&self, question: &str) -> Result<(), CliError> {
         if self.global.yes || self.global.dry_run {
             return Ok(());
         }
@@ -290,8 +290,8 @@ impl Session {
             return Err(CliError::new(Exit::Usage, "cannot ask for confirmation: stdin is not a terminal")
                 .hint("to confirm, repeat the command with --yes"));
         }
-        let _ = write!(anstream::stderr(), "{what}? [y/N] ");
-        match first_line_of_stdin()?.to_ascii_lowercase().as_str() {
+        let _ = write!(anstream::stderr(), "{question}? [y/N] ");
+        match read_stdin_line()?.to_ascii_lowercase().as_str() {
             "y" | "yes" => Ok(()),
             _ => Err(CliError::new(Exit::Failed, "nothing was done")),
         }
@@ -303,34 +303,38 @@ impl Session {
     ///
     /// # Errors
     /// Errors of the API; `timeout` with the last reason.
-    pub async fn wait_for<T: DeserializeOwned>(&mut self, path: &str, look: &str) -> Result<Option<T>, CliError> {
+    pub async fn wait_for<T: DeserializeOwned>(
+        &mut self,
+        path: &str,
+        status_command: &str,
+    ) -> Result<Option<T>, CliError> {
         tokio::select! {
             biased;
-            interrupted = interrupted(look) => Err(interrupted),
-            waited = self.wait_on(path) => waited,
+            interrupted = interrupted(status_command) => Err(interrupted),
+            waited = self.long_poll(path) => waited,
         }
     }
 
-    async fn wait_on<T: DeserializeOwned>(&mut self, path: &str) -> Result<Option<T>, CliError> {
+    async fn long_poll<T: DeserializeOwned>(&mut self, path: &str) -> Result<Option<T>, CliError> {
         let progress = Progress::new(self.global.quiet);
         let deadline = tokio::time::Instant::now() + self.global.timeout;
         // Short requests keep the shown progress up to date.
         let step = API_WAIT_MAX.min(Duration::from_secs(1));
         loop {
-            let left = deadline.saturating_duration_since(tokio::time::Instant::now());
-            let patience = left.min(step).as_millis();
-            match self.client.get_or_gone(&format!("{path}&timeout_ms={patience}")).await {
-                Err(failure) if failure.class == Class::Timeout && !left.is_zero() => {
-                    progress.say(&failure.refusal.message);
+            let remaining = deadline.saturating_duration_since(tokio::time::Instant::now());
+            let timeout = remaining.min(step).as_millis();
+            match self.client.get_or_gone(&format!("{path}&timeout_ms={timeout}")).await {
+                Err(failure) if failure.class == Class::Timeout && !remaining.is_zero() => {
+                    progress.update(&failure.refusal.message);
                 }
-                Err(mut failure) if failure.class == Class::Timeout && left.is_zero() => {
+                Err(mut failure) if failure.class == Class::Timeout && remaining.is_zero() => {
                     let last = failure.refusal.message;
                     let last = last.strip_prefix("not yet: ").unwrap_or(&last);
-                    let patience = fabric::human::duration(self.global.timeout);
-                    failure.refusal.message = format!("timed out after {patience}: {last}");
+                    let timeout = fabric::human::duration(self.global.timeout);
+                    failure.refusal.message = format!("timed out after {timeout}: {last}");
                     return Err(failure.into());
                 }
-                answer => return Ok(answer?),
+                response => return Ok(response?),
             }
         }
     }
@@ -340,7 +344,7 @@ impl Session {
     /// # Errors
     /// The error of the operation; errors of the API; `timeout`.
     pub async fn follow(&mut self, operation: Operation) -> Result<Operation, CliError> {
-        let look = match operation.kind.as_str() {
+        let status_command = match operation.kind.as_str() {
             "move" | "restore" => format!("smartnode machine inspect {}", operation.subject),
             "balance" | "relocate" => "smartnode node list".to_owned(),
             "backup" | "move-volume" | "restore-volume" => format!("smartnode volume inspect {}", operation.subject),
@@ -349,8 +353,8 @@ impl Session {
         let deadline = tokio::time::Instant::now() + self.global.timeout;
         tokio::select! {
             biased;
-            interrupted = interrupted(&look) => Err(interrupted),
-            followed = self.follow_on(operation, Some(deadline)) => followed,
+            interrupted = interrupted(&status_command) => Err(interrupted),
+            followed = self.poll_operation(operation, Some(deadline)) => followed,
         }
     }
 
@@ -359,62 +363,67 @@ impl Session {
     ///
     /// # Errors
     /// The error of the operation; errors of the API.
-    pub async fn follow_to_its_end(&mut self, operation: Operation) -> Result<Operation, CliError> {
+    pub async fn follow_or_cancel(&mut self, operation: Operation) -> Result<Operation, CliError> {
         let path = format!("/v1/operations/{}", operation.id);
-        let words = format!("interrupted: {} of {} is stopped", operation.kind, operation.subject);
+        let message = format!("interrupted: {} of {} is stopped", operation.kind, operation.subject);
         tokio::select! {
             biased;
             Ok(()) = tokio::signal::ctrl_c() => {}
-            followed = self.follow_on(operation, None) => return followed,
+            followed = self.poll_operation(operation, None) => return followed,
         }
         // If the node is not reachable any more, this client cannot cancel the operation.
-        let _ = self.client.another().send_only(Method::DELETE, &path, &serde_json::json!({})).await;
-        Err(CliError::new(Exit::Interrupted, words))
+        let _ = self.client.duplicate().send_only(Method::DELETE, &path, &serde_json::json!({})).await;
+        Err(CliError::new(Exit::Interrupted, message))
     }
 
-    async fn follow_on(
+    async fn poll_operation(
         &mut self,
         operation: Operation,
         deadline: Option<tokio::time::Instant>,
     ) -> Result<Operation, CliError> {
         let progress = Progress::new(self.global.quiet);
-        let mut seen = operation;
-        while seen.state == OperationState::Running {
-            progress.operation(&seen);
+        let mut current = operation;
+        while current.state == OperationState::Running {
+            progress.operation(&current);
             if deadline.is_some_and(|deadline| tokio::time::Instant::now() >= deadline) {
-                let words =
-                    format!("{} of {} has not finished yet; its phase is {}", seen.kind, seen.subject, seen.phase);
-                return Err(CliError::new(Exit::Timeout, words).hint("it continues; to wait longer, use --timeout 10m"));
+                let message = format!(
+                    "{} of {} has not finished yet; its phase is {}",
+                    current.kind, current.subject, current.phase
+                );
+                return Err(
+                    CliError::new(Exit::Timeout, message).hint("it continues; to wait longer, use --timeout 10m")
+                );
             }
-            let path = format!("/v1/operations/{}?wait=done&timeout_ms=200", seen.id);
-            seen = match self.client.get(&path).await {
+            let path = format!("/v1/operations/{}?wait=done&timeout_ms=200", current.id);
+            current = match self.client.get(&path).await {
                 Ok(operation) => operation,
                 Err(failure) if failure.class == Class::Timeout => {
-                    self.client.get(&format!("/v1/operations/{}", seen.id)).await?
+                    self.client.get(&format!("/v1/operations/{}", current.id)).await?
                 }
                 Err(failure) => return Err(failure.into()),
             };
         }
-        progress.operation(&seen);
+        progress.operation(&current);
         drop(progress);
-        match (seen.state, seen.error.clone()) {
-            (OperationState::Done, _) => Ok(seen),
+        match (current.state, current.error.clone()) {
+            (OperationState::Done, _) => Ok(current),
             (OperationState::Cancelled, _) => {
-                Err(CliError::new(Exit::Conflict, format!("{} of {} was cancelled", seen.kind, seen.subject)))
+                Err(CliError::new(Exit::Conflict, format!("{} of {} was cancelled", current.kind, current.subject)))
             }
             (_, Some(problem)) => Err(Failure::from(problem).into()),
-            _ => Err(CliError::new(Exit::Failed, format!("{} of {} failed", seen.kind, seen.subject))),
+            _ => Err(CliError::new(Exit::Failed, format!("{} of {} failed", current.kind, current.subject))),
         }
     }
 }
 
 /// Returns when the user interrupts a wait. That does not cancel the request.
-async fn interrupted(look: &str) -> CliError {
+async fn interrupted(status_command: &str) -> CliError {
     if tokio::signal::ctrl_c().await.is_err() {
         // Without a signal handler, the interrupt ends this program anyway.
         std::future::pending::<()>().await;
     }
-    CliError::new(Exit::Interrupted, "stopped waiting; the request is still being carried out").hint(look.to_owned())
+    CliError::new(Exit::Interrupted, "stopped waiting; the request is still being carried out")
+        .hint(status_command.to_owned())
 }
 
 #[cfg(test)]
@@ -422,7 +431,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_read_however_it_was_copied() {
+    fn pasted_pem_is_normalized() {
         let pem = "-----BEGIN CERTIFICATE-----\nAAAA\nBBBB\n-----END CERTIFICATE-----";
         for copied in [
             pem.replace('\n', "\r\n"),
@@ -432,12 +441,12 @@ mod tests {
             pem.replace('\n', "\\n"),
             format!("\n{pem}\n\n"),
         ] {
-            assert_eq!(plain_pem(&copied), pem, "{copied:?}");
+            assert_eq!(normalize_pem(&copied), pem, "{copied:?}");
         }
     }
 
     #[test]
-    fn a_token_file_is_read_however_it_was_saved() {
+    fn token_file_tolerates_bom_quotes_and_whitespace() {
         use std::os::unix::fs::OpenOptionsExt;
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("token");
@@ -448,11 +457,11 @@ mod tests {
         };
         for content in [&b"abcd"[..], b"\xef\xbb\xbf\"ab\r\ncd\"\r\n", b"\n abcd \n\n"] {
             save(content);
-            assert_eq!(named_token(&path).as_deref(), Ok("abcd"), "{content:?}");
+            assert_eq!(read_token_file(&path).as_deref(), Ok("abcd"), "{content:?}");
         }
         for (content, cause) in [(&b"\xff\xfea\0"[..], "UTF-16"), (&b"\n"[..], "is empty")] {
             save(content);
-            let error = named_token(&path).unwrap_err();
+            let error = read_token_file(&path).unwrap_err();
             assert!(error.exit == Exit::Usage && error.cause.contains(cause), "{error}");
         }
     }

@@ -17,10 +17,10 @@ use tokio::time::{Instant, sleep};
 use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
-use super::stdin::first_line_of_stdin;
+use super::stdin::read_stdin_line;
 
 /// Pause between two looks at a sink that is tested.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `sink`.
 #[derive(Debug, Subcommand)]
@@ -93,12 +93,12 @@ pub enum AlarmCommand {
 }
 
 fn topic() -> impl TypedValueParser<Value = Topic> {
-    let of =
+    let parse =
         |word: String| Topic::ALL.into_iter().find(|(name, _)| *name == word).map_or(Topic::Alarms, |(_, topic)| topic);
-    PossibleValuesParser::new(Topic::ALL.map(|(name, _)| name)).map(of)
+    PossibleValuesParser::new(Topic::ALL.map(|(name, _)| name)).map(parse)
 }
 
-fn named(tenant: Option<&String>, name: &str) -> String {
+fn qualified_name(tenant: Option<&String>, name: &str) -> String {
     tenant.map_or_else(|| name.to_owned(), |tenant| format!("{tenant}/{name}"))
 }
 
@@ -109,32 +109,32 @@ impl Row for Sink {
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let topics = Topic::ALL.into_iter().filter(|(_, topic)| self.topics.contains(topic)).map(|(name, _)| name);
-        let gets: Vec<&str> =
+        let subscriptions: Vec<&str> =
             topics.chain(self.kinds.iter().map(String::as_str)).chain(self.commands.then_some("(commands)")).collect();
-        let state = match (&self.trouble, &self.dropped) {
+        let state = match (&self.error, &self.dropped) {
             (Some(reason), _) => format!("failing: {reason}"),
             (None, Some(drops)) => format!("last drop {}: {}", human::age(now_ms, drops.last_ms), drops.reason),
             (None, None) => "ok".to_owned(),
         };
         let dropped = self.dropped.as_ref().map_or(0, |drops| drops.count).to_string();
-        let name = named(self.tenant.as_ref(), &self.name);
-        vec![name, self.target.clone(), self.format.clone(), gets.join(", "), dropped, state]
+        let name = qualified_name(self.tenant.as_ref(), &self.name);
+        vec![name, self.target.clone(), self.format.clone(), subscriptions.join(", "), dropped, state]
     }
 }
 
 /// The query that names the tenant of the command line, if there is one.
-pub fn whose(session: &Session) -> String {
+pub fn tenant_query(session: &Session) -> String {
     session.global.tenant.as_deref().map(|tenant| format!("tenant={}", segment(tenant))).unwrap_or_default()
 }
 
-fn at(session: &Session, path: &str) -> String {
-    format!("/v1/{path}?{}", whose(session)).trim_end_matches('?').to_owned()
+fn api_path(session: &Session, path: &str) -> String {
+    format!("/v1/{path}?{}", tenant_query(session)).trim_end_matches('?').to_owned()
 }
 
 async fn test(session: &mut Session, name: &str) -> Result<()> {
-    let path = at(session, &format!("sinks/{}/test", segment(name)));
-    let asked: Sink = session.write(Method::POST, &path, &json!({})).await?;
-    let (deadline, query) = (Instant::now() + session.global.timeout, whose(session));
+    let path = api_path(session, &format!("sinks/{}/test", segment(name)));
+    let tested: Sink = session.write(Method::POST, &path, &json!({})).await?;
+    let (deadline, query) = (Instant::now() + session.global.timeout, tenant_query(session));
     let failed = |reason: String| {
         CliError::new(Exit::Failed, format!("test of sink {name} failed: {}", reason.replace('\n', " ")))
     };
@@ -142,18 +142,18 @@ async fn test(session: &mut Session, name: &str) -> Result<()> {
         let all = list_all::<Sink>(session, "/v1/sinks", &query).await?.items;
         match all
             .into_iter()
-            .find(|it| (&it.name, &it.tenant) == (&asked.name, &asked.tenant) && it.revision >= asked.revision)
+            .find(|it| (&it.name, &it.tenant) == (&tested.name, &tested.tenant) && it.revision >= tested.revision)
         {
             Some(Sink { test_error: Some(reason), .. }) => return Err(failed(reason)),
-            Some(sink) if sink.sent_to >= asked.revision => break,
-            Some(Sink { trouble: Some(reason), .. }) => return Err(failed(reason).hint("the cluster keeps trying")),
+            Some(sink) if sink.sent_to >= tested.revision => break,
+            Some(Sink { error: Some(reason), .. }) => return Err(failed(reason).hint("the cluster keeps trying")),
             _ if Instant::now() > deadline => {
                 return Err(CliError::new(Exit::Timeout, format!("sink {name} has not got the test yet")));
             }
-            _ => sleep(LOOK).await,
+            _ => sleep(POLL_INTERVAL).await,
         }
     }
-    session.say_done(&format!("sink {name} has got the test"))
+    session.report_done(&format!("sink {name} has got the test"))
 }
 
 /// `sink`.
@@ -161,9 +161,9 @@ pub async fn run(session: &mut Session, command: SinkCommand) -> Result<()> {
     let output = session.global.output;
     match command {
         SinkCommand::Create(CreateSinkArgs { name, address, format, topics, kinds, commands }) => {
-            let address = if address == "-" { text::pasted(&first_line_of_stdin()?) } else { address };
+            let address = if address == "-" { text::clean_pasted(&read_stdin_line()?) } else { address };
             let (path, body) = (
-                at(session, &format!("sinks/{}", segment(&name))),
+                api_path(session, &format!("sinks/{}", segment(&name))),
                 PutSink { address, format, topics, kinds, commands },
             );
             let sink: Sink = session.write(Method::PUT, &path, &body).await?;
@@ -173,19 +173,21 @@ pub async fn run(session: &mut Session, command: SinkCommand) -> Result<()> {
                 } else {
                     ""
                 };
-                session.say(&format!("{secret}to try it: smartnode sink test {name}"));
+                session.info(&format!("{secret}to try it: smartnode sink test {name}"));
             }
-            output::one(output, &sink, &sink.name, || format!("{}\n", sink.secret.as_ref().unwrap_or(&sink.name)))
+            output::object(output, &sink, &sink.name, || format!("{}\n", sink.secret.as_ref().unwrap_or(&sink.name)))
         }
         SinkCommand::List => {
-            let query = whose(session);
+            let query = tenant_query(session);
             output::list(output, &list_all::<Sink>(session, "/v1/sinks", &query).await?)
         }
         SinkCommand::Test { name } => test(session, &name).await,
         SinkCommand::Delete { name } => {
             session.confirm(&format!("Delete the sink {name}"))?;
-            session.write_only(Method::DELETE, &at(session, &format!("sinks/{}", segment(&name))), &json!({})).await?;
-            session.say_done(&format!("sink {name} is deleted"))
+            session
+                .write_only(Method::DELETE, &api_path(session, &format!("sinks/{}", segment(&name))), &json!({}))
+                .await?;
+            session.report_done(&format!("sink {name} is deleted"))
         }
     }
 }
@@ -195,10 +197,10 @@ fn table(Alarms { items, count, mutes }: &Alarms) -> String {
     let left =
         |until_ms: u64| human::duration(Duration::from_secs(until_ms.saturating_sub(now_ms).div_ceil(60_000) * 60));
     let rows = items.iter().map(|alarm| {
-        let (it, or_none) = (&alarm.trouble, |text: Option<String>| text.unwrap_or_else(|| "-".to_owned()));
+        let (it, or_none) = (&alarm.alert, |text: Option<String>| text.unwrap_or_else(|| "-".to_owned()));
         let (since, muted) =
             (or_none(it.since_ms.map(|since| human::age(now_ms, since))), or_none(alarm.muted_until_ms.map(left)));
-        vec![format!("{}/{}", it.kind.word(), it.name), it.code.clone(), since, muted, it.reason.clone()]
+        vec![format!("{}/{}", it.kind.as_str(), it.name), it.code.clone(), since, muted, it.reason.clone()]
     });
     let mut text = match count {
         0 => "all is well\n".to_owned(),
@@ -220,20 +222,20 @@ fn table(Alarms { items, count, mutes }: &Alarms) -> String {
 pub async fn alarm(session: &mut Session, command: AlarmCommand) -> Result<()> {
     let (what, length, why) = match command {
         AlarmCommand::List => {
-            let alarms: Alarms = session.client.get(&at(session, "alarms")).await?;
+            let alarms: Alarms = session.client.get(&api_path(session, "alarms")).await?;
             let names: Vec<String> =
-                alarms.items.iter().map(|it| format!("{}/{}", it.trouble.kind.word(), it.trouble.name)).collect();
-            return output::one(session.global.output, &alarms, &names.join("\n"), || table(&alarms));
+                alarms.items.iter().map(|it| format!("{}/{}", it.alert.kind.as_str(), it.alert.name)).collect();
+            return output::object(session.global.output, &alarms, &names.join("\n"), || table(&alarms));
         }
         AlarmCommand::Mute { what, length, why } => (what, length, why.unwrap_or_default()),
         AlarmCommand::Unmute { what } => (what, Duration::ZERO, String::new()),
     };
-    let words = if length.is_zero() {
+    let message = if length.is_zero() {
         format!("{what} is told again")
     } else {
         format!("{what} is muted for {}", human::duration(length))
     };
     let body = MuteAlarms { what, for_ms: length.as_millis() as u64, why };
-    session.write_only(Method::POST, &at(session, "alarms/mute"), &body).await?;
-    session.say_done(&words)
+    session.write_only(Method::POST, &api_path(session, "alarms/mute"), &body).await?;
+    session.report_done(&message)
 }

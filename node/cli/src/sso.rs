@@ -15,7 +15,7 @@ use smartnode_settings::config::text;
 use smartnode_settings::error::Result;
 
 pub use self::flows::{Flow, log_in};
-use super::files::cannot;
+use super::files::file_error;
 use super::output;
 use super::session::Session;
 
@@ -61,37 +61,38 @@ pub struct SetSsoArgs {
 
 fn grant(text: &str) -> Result<Grant, String> {
     // The names of groups in LDAP have "=" in them.
-    let (group, given) = text.rsplit_once('=').ok_or("expected GROUP=ROLE@TENANT, GROUP=operator or GROUP=auditor")?;
-    let (role, tenant) = given.split_once('@').map_or((given, None), |(role, tenant)| (role, Some(tenant.to_owned())));
+    let (group, target) = text.rsplit_once('=').ok_or("expected GROUP=ROLE@TENANT, GROUP=operator or GROUP=auditor")?;
+    let (role, tenant) =
+        target.split_once('@').map_or((target, None), |(role, tenant)| (role, Some(tenant.to_owned())));
     let role = role.parse::<AccessRole>().map_err(|error| error.to_string())?;
     Ok(Grant { group: group.to_owned(), role: role.into(), tenant })
 }
 
 async fn set(session: &mut Session, args: SetSsoArgs) -> Result<()> {
-    let known: Sso = match session.client.get("/v1/sso").await {
+    let current: Sso = match session.client.get("/v1/sso").await {
         Err(failure) if failure.class == Class::NotFound => Sso::default(),
-        known => known?,
+        current => current?,
     };
     let read = |file: PathBuf| {
         text::read(&file, SECRET_BYTES_MAX)
             .map(|it| it.trim().to_owned())
-            .map_err(|error| cannot("read", &file, &error))
+            .map_err(|error| file_error("read", &file, &error))
     };
-    let issuer = args.issuer.unwrap_or_else(|| known.issuer.clone());
+    let issuer = args.issuer.unwrap_or_else(|| current.issuer.clone());
     let sso = Sso {
-        client_id: args.client_id.unwrap_or(known.client_id),
+        client_id: args.client_id.unwrap_or(current.client_id),
         client_secret: args
             .client_secret_file
             .map(read)
             .transpose()?
-            .or(known.client_secret.filter(|_| issuer == known.issuer)),
+            .or(current.client_secret.filter(|_| issuer == current.issuer)),
         issuer,
-        scopes: args.scopes.or(known.scopes),
-        groups_claim: args.groups_claim.or(known.groups_claim),
-        grants: if args.grants.is_empty() { known.grants } else { args.grants },
+        scopes: args.scopes.or(current.scopes),
+        groups_claim: args.groups_claim.or(current.groups_claim),
+        grants: if args.grants.is_empty() { current.grants } else { args.grants },
     };
     session.write_only(Method::PUT, "/v1/sso", &sso).await?;
-    session.say_done(if sso.grants.is_empty() {
+    session.report_done(if sso.grants.is_empty() {
         "nobody gets in yet: --grant gives groups roles"
     } else {
         "people log in by: smartnode context login URL --sso"
@@ -109,7 +110,7 @@ pub async fn run(session: &mut Session, command: SsoCommand) -> Result<()> {
         SsoCommand::Delete => {
             session.confirm("Delete the provider of logins")?;
             session.write_only(Method::DELETE, "/v1/sso", &json!({})).await?;
-            session.say_done("people get in by tokens alone")
+            session.report_done("people get in by tokens alone")
         }
     }
 }

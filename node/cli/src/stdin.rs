@@ -24,24 +24,24 @@ pub fn line(from: impl BufRead) -> io::Result<String> {
 ///
 /// # Errors
 /// When the terminal cannot be used.
-pub fn unseen(question: &str) -> io::Result<String> {
+pub fn prompt_hidden(question: &str) -> io::Result<String> {
     let stdin = io::stdin();
-    let shown = tcgetattr(&stdin)?;
-    let mut hidden = shown.clone();
+    let original = tcgetattr(&stdin)?;
+    let mut hidden = original.clone();
     hidden.local_flags.remove(LocalFlags::ECHO);
     let _ = write!(anstream::stderr(), "{question}: ");
     tcsetattr(&stdin, SetArg::TCSAFLUSH, &hidden)?;
-    let typed = line(stdin.lock());
-    tcsetattr(&stdin, SetArg::TCSAFLUSH, &shown)?;
+    let input = line(stdin.lock());
+    tcsetattr(&stdin, SetArg::TCSAFLUSH, &original)?;
     let _ = writeln!(anstream::stderr());
-    typed
+    input
 }
 
 /// Reads the first line of standard input.
 ///
 /// # Errors
 /// When reading fails.
-pub fn first_line_of_stdin() -> Result<String, CliError> {
+pub fn read_stdin_line() -> Result<String, CliError> {
     Ok(line(io::stdin().lock())?.trim().to_owned())
 }
 
@@ -50,10 +50,10 @@ pub fn first_line_of_stdin() -> Result<String, CliError> {
 ///
 /// # Errors
 /// When reading fails.
-pub fn join_token_of_stdin() -> Result<String, CliError> {
-    let mut token = text::pasted(&first_line_of_stdin()?);
+pub fn read_join_token() -> Result<String, CliError> {
+    let mut token = text::clean_pasted(&read_stdin_line()?);
     while !io::stdin().is_terminal() && matches!(token.parse::<JoinToken>(), Err(TokenError::Length(_))) {
-        let more = text::pasted(&first_line_of_stdin()?);
+        let more = text::clean_pasted(&read_stdin_line()?);
         if more.is_empty() {
             break;
         }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use clap::Args;
 use fabric::ids::NodeId;
-use netvirt::proxy::{self, Patience};
+use netvirt::proxy::{self, ProxyTimeouts};
 use serde_json::json;
 use smartnode_api::client::{Client, segment};
 use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{Event, LogLine, Moment, Problem};
+use smartnode_api::types::{Event, LogLine, Problem, TimeArg};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::limits::FORWARDS_MAX;
 use tokio::net::TcpListener;
@@ -40,10 +40,10 @@ pub struct LogsArgs {
     #[arg(short = 'n', long, value_name = "LINES")]
     pub tail: Option<u64>,
     /// Only what it has printed in so long, or since a time: 10m, or 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, value_name = "TIME", value_parser = time_arg)]
     pub since: Option<String>,
     /// Only what it had printed until then
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, value_name = "TIME", value_parser = time_arg)]
     pub until: Option<String>,
     /// Print the time before each line
     #[arg(short, long)]
@@ -51,26 +51,26 @@ pub struct LogsArgs {
 }
 
 /// Checks a time, and passes it on as text: the node interprets it by its own clock.
-pub fn moment(text: &str) -> Result<String, String> {
-    let refused = |()| "expected a duration such as 10m, or a time such as 2026-01-31T12:00:00Z".to_owned();
-    text.parse::<Moment>().map(|_| text.to_owned()).map_err(refused)
+pub fn time_arg(text: &str) -> Result<String, String> {
+    let invalid = |()| "expected a duration such as 10m, or a time such as 2026-01-31T12:00:00Z".to_owned();
+    text.parse::<TimeArg>().map(|_| text.to_owned()).map_err(invalid)
 }
 
 /// Formats a time for people, in UTC.
-pub fn stamp(at_ms: u64) -> String {
+pub fn format_timestamp(at_ms: u64) -> String {
     let time = jiff::Timestamp::from_millisecond(i64::try_from(at_ms).unwrap_or(0)).unwrap_or_default();
     format!("{time:.3}")
 }
 
 /// Prints an event. Returns false when the reader has closed the pipe.
 fn print_event(output: Output, event: &Event) -> Result<bool> {
-    output::is_read(&match output {
+    output::try_print(&match output {
         Output::Table => {
             let tenant = event.tenant.as_deref().map(|tenant| format!("{tenant}/")).unwrap_or_default();
             // A removed node has no name any more.
             let id = || event.subject.parse::<NodeId>().map_or_else(|_| event.subject.clone(), |id| id.short());
             let subject = event.node.clone().unwrap_or_else(id);
-            format!("{}  {:<18}  {tenant}{subject}  {}\n", stamp(event.at_ms), event.kind, event.message)
+            format!("{}  {:<18}  {tenant}{subject}  {}\n", format_timestamp(event.at_ms), event.kind, event.message)
         }
         Output::Name => format!("{}\n", event.cursor),
         // One document per line, so that a reader can process it at once.
@@ -80,11 +80,11 @@ fn print_event(output: Output, event: &Event) -> Result<bool> {
 }
 
 /// The reason why a stream of events ended.
-enum End {
+enum StreamEnd {
     /// All events were sent.
-    Whole,
+    Complete,
     /// The reader of the output has closed the pipe.
-    Unread,
+    PipeClosed,
     /// The connection failed.
     Broken(Failure),
 }
@@ -97,10 +97,10 @@ pub async fn events(session: &mut Session, args: EventsArgs) -> Result<()> {
     let mut lost_since: Option<tokio::time::Instant> = None;
     loop {
         let failure = match read_events(session, &path, &mut cursor, &mut lost_since).await? {
-            End::Unread => return Ok(()),
-            End::Whole if !args.follow => return Ok(()),
-            End::Whole => Failure::unreachable("the node ended the stream"),
-            End::Broken(failure) => failure,
+            StreamEnd::PipeClosed => return Ok(()),
+            StreamEnd::Complete if !args.follow => return Ok(()),
+            StreamEnd::Complete => Failure::unreachable("the node ended the stream"),
+            StreamEnd::Broken(failure) => failure,
         };
         let since = *lost_since.get_or_insert_with(tokio::time::Instant::now);
         if !args.follow || failure.class != Class::Unreachable || since.elapsed() > session.global.timeout {
@@ -109,7 +109,7 @@ pub async fn events(session: &mut Session, args: EventsArgs) -> Result<()> {
             let Some(cursor) = cursor else { return Err(error) };
             return Err(error.hint(format!("continue on any other node: smartnode events --follow --since {cursor}")));
         }
-        session.say("connection lost; connecting again");
+        session.info("connection lost; connecting again");
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
@@ -120,22 +120,22 @@ async fn read_events(
     path: &str,
     cursor: &mut Option<String>,
     lost_since: &mut Option<tokio::time::Instant>,
-) -> Result<End> {
+) -> Result<StreamEnd> {
     let mut lines = match session.client.lines(path, cursor.as_deref()).await {
         Ok(lines) => lines,
-        Err(failure) => return Ok(End::Broken(failure)),
+        Err(failure) => return Ok(StreamEnd::Broken(failure)),
     };
     loop {
         match lines.event::<Event>().await {
             Ok(Some(event)) => {
                 *lost_since = None;
                 if !print_event(session.global.output, &event)? {
-                    return Ok(End::Unread);
+                    return Ok(StreamEnd::PipeClosed);
                 }
                 *cursor = Some(event.cursor);
             }
-            Ok(None) => return Ok(End::Whole),
-            Err(failure) => return Ok(End::Broken(failure)),
+            Ok(None) => return Ok(StreamEnd::Complete),
+            Err(failure) => return Ok(StreamEnd::Broken(failure)),
         }
     }
 }
@@ -143,10 +143,10 @@ async fn read_events(
 /// `machine logs`.
 pub async fn logs(session: &mut Session, path: &str, args: LogsArgs) -> Result<()> {
     let tail = args.tail.map(|lines| ("tail", lines.to_string()));
-    let moments = [("since", args.since), ("until", args.until)].map(|(key, moment)| Some((key, moment?)));
-    let wanted: String =
-        moments.into_iter().chain([tail]).flatten().map(|(key, value)| format!("&{key}={}", segment(&value))).collect();
-    let path = format!("{path}?follow={}{wanted}", args.follow);
+    let bounds = [("since", args.since), ("until", args.until)].map(|(key, time)| Some((key, time?)));
+    let params: String =
+        bounds.into_iter().chain([tail]).flatten().map(|(key, value)| format!("&{key}={}", segment(&value))).collect();
+    let path = format!("{path}?follow={}{params}", args.follow);
     print_log(&mut session.client, &path, session.global.output, args.timestamps).await
 }
 
@@ -154,7 +154,7 @@ pub async fn logs(session: &mut Session, path: &str, args: LogsArgs) -> Result<(
 pub async fn print_log(client: &mut Client, path: &str, output: Output, timestamps: bool) -> Result<()> {
     let mut lines = client.lines(path, None).await?;
     // Whether a line of stdout and one of stderr is incomplete: very long lines come in pieces.
-    let mut begun = [false; 2];
+    let mut mid_line = [false; 2];
     while let Some(line) = lines.next().await? {
         let Ok(parsed) = serde_json::from_slice::<LogLine>(&line) else {
             let problem = serde_json::from_slice::<Problem>(&line);
@@ -163,18 +163,19 @@ pub async fn print_log(client: &mut Client, path: &str, output: Output, timestam
             return Err(problem.map_or_else(unreadable, Failure::from).into());
         };
         let is_stderr = parsed.stream == "stderr";
-        let has_begun = std::mem::replace(&mut begun[usize::from(is_stderr)], parsed.continues);
-        let stamp = if timestamps && !has_begun { format!("{} ", stamp(parsed.at_ms)) } else { String::new() };
+        let is_continuation = std::mem::replace(&mut mid_line[usize::from(is_stderr)], parsed.continues);
+        let stamp =
+            if timestamps && !is_continuation { format!("{} ", format_timestamp(parsed.at_ms)) } else { String::new() };
         let end = if parsed.continues { "" } else { "\n" };
         let text = format!("{stamp}{}{end}", parsed.text);
-        let is_read = match output {
-            Output::Json => output::is_read(&(String::from_utf8_lossy(&line).into_owned() + "\n"))?,
-            Output::Yaml => output::is_read(&output::document(&parsed))?,
+        let is_open = match output {
+            Output::Json => output::try_print(&(String::from_utf8_lossy(&line).into_owned() + "\n"))?,
+            Output::Yaml => output::try_print(&output::document(&parsed))?,
             _ if is_stderr => output::write_log(std::io::stderr(), &text)?,
             // Not by `is_read`, which takes colours and control characters out of what goes into a file.
             _ => output::write_log(std::io::stdout(), &text)?,
         };
-        if !is_read {
+        if !is_open {
             return Ok(());
         }
     }
@@ -188,11 +189,11 @@ pub async fn forward(session: &mut Session, path: &str, name: &str, (local, port
             .hint(format!("use any free port: smartnode machine forward {name} 0:{port}"))
     })?;
     let address = listener.local_addr()?;
-    let shape = json!({ "local": address.to_string(), "machine": name, "port": port });
-    output::one(session.global.output, &shape, &address.to_string(), || {
+    let info = json!({ "local": address.to_string(), "machine": name, "port": port });
+    output::object(session.global.output, &info, &address.to_string(), || {
         format!("{address} is forwarded to port {port} of {name}; stop with Ctrl-C\n")
     })?;
-    let places = std::sync::Arc::new(tokio::sync::Semaphore::new(FORWARDS_MAX));
+    let permits = std::sync::Arc::new(tokio::sync::Semaphore::new(FORWARDS_MAX));
     loop {
         let (stream, _) = tokio::select! {
             biased;
@@ -200,15 +201,15 @@ pub async fn forward(session: &mut Session, path: &str, name: &str, (local, port
             accepted = listener.accept() => accepted?,
         };
         let _ = stream.set_nodelay(true);
-        let Ok(place) = places.clone().try_acquire_owned() else { continue };
-        let mut client = session.client.another();
+        let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
+        let mut client = session.client.duplicate();
         let path = format!("{path}?port={port}");
         let quiet = session.global.quiet;
         tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             match client.upgrade(&path, &json!({})).await {
                 // Either end may close the connection at any time, which is no error in TCP.
-                Ok(tunnel) => drop(proxy::join(stream, tunnel, Patience::DEFAULT).await),
+                Ok(tunnel) => drop(proxy::join(stream, tunnel, ProxyTimeouts::DEFAULT).await),
                 Err(failure) => CliError::from(failure).print(quiet),
             }
         });

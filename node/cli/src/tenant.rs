@@ -8,7 +8,7 @@ use fabric::human;
 use fabric::model::Bound;
 use serde_json::{Value, json};
 use smartnode_api::client::segment;
-use smartnode_api::types::{Answer, Tenant, UpdateTenant};
+use smartnode_api::types::{ItemResponse, Tenant, UpdateTenant};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::changes::{OrNone, cores, or_none, size};
@@ -65,15 +65,15 @@ fn number(text: &str) -> Result<OrNone<u32>, String> {
 
 /// A further limit. Its name may have dashes, and lack the word `bytes`.
 fn limit(text: &str) -> Result<(String, Option<u64>), String> {
-    let (name, most) = text.split_once('=').ok_or("expected NAME=MOST, such as services=500")?;
+    let (name, max) = text.split_once('=').ok_or("expected NAME=MOST, such as services=500")?;
     let name = name.trim().to_ascii_lowercase().replace('-', "_");
-    let bound = Bound::named(&name).or_else(|| Bound::named(&format!("{name}_bytes")));
+    let bound = Bound::from_name(&name).or_else(|| Bound::from_name(&format!("{name}_bytes")));
     let bound = bound.ok_or_else(|| format!("expected one of {}", Bound::ALL.map(|it| it.1).join(", ")))?;
-    let most = match bound.is_of_bytes() {
-        true => size(most.trim()).map_err(|error| error.to_string())?.0,
-        false => number(most.trim())?.0.map(u64::from),
+    let max = match bound.is_in_bytes() {
+        true => size(max.trim()).map_err(|error| error.to_string())?.0,
+        false => number(max.trim())?.0.map(u64::from),
     };
-    Ok((bound.name().to_owned(), most))
+    Ok((bound.name().to_owned(), max))
 }
 
 /// What a tenant may have, together with the tenants below it.
@@ -107,13 +107,13 @@ pub struct LimitFlags {
 
 impl LimitFlags {
     /// What the flags change.
-    fn change(mut self) -> UpdateTenant {
-        let listed = |items: Vec<String>| {
+    fn into_update(mut self) -> UpdateTenant {
+        let expand = |items: Vec<String>| {
             let all =
                 items.iter().flat_map(|item| if item == "all" { vec!["0.0.0.0/0", "::/0"] } else { vec![item.trim()] });
             all.filter(|item| *item != "none").map(str::to_owned).collect()
         };
-        let (ports, reach) = (self.ports.take().map(listed), self.reach.take().map(listed));
+        let (ports, reach) = (self.ports.take().map(expand), self.reach.take().map(expand));
         UpdateTenant {
             limits: self.limit.drain(..).collect(),
             ports,
@@ -127,38 +127,43 @@ impl LimitFlags {
     /// The quota fields for the given flags. Null removes a limit.
     fn quota(self) -> BTreeMap<String, Value> {
         let fields = [
-            ("machines", self.machines.map(|most| json!(most.0))),
-            ("cpu_millis", self.cpu.map(|most| json!(most.0))),
-            ("memory_bytes", self.memory.map(|most| json!(most.0))),
-            ("volume_bytes", self.volumes.map(|most| json!(most.0))),
+            ("machines", self.machines.map(|max| json!(max.0))),
+            ("cpu_millis", self.cpu.map(|max| json!(max.0))),
+            ("memory_bytes", self.memory.map(|max| json!(max.0))),
+            ("volume_bytes", self.volumes.map(|max| json!(max.0))),
         ];
         fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
     }
 }
 
 /// A tenant's use of one resource, and its limit.
-struct Share {
-    of: &'static str,
+struct QuotaUsage {
+    resource: &'static str,
     used: u64,
-    most: Option<u64>,
-    words: fn(u64) -> String,
+    max: Option<u64>,
+    format: fn(u64) -> String,
 }
 
-fn shares(Tenant { quota, used, .. }: &Tenant) -> [Share; 4] {
+fn quota_usage(Tenant { quota, used, .. }: &Tenant) -> [QuotaUsage; 4] {
     let machines = (u64::from(used.machines), quota.machines.map(u64::from));
-    let share = |of, (used, most): (u64, Option<u64>), words: fn(u64) -> String| Share { of, used, most, words };
+    let usage = |resource, (used, max): (u64, Option<u64>), format: fn(u64) -> String| QuotaUsage {
+        resource,
+        used,
+        max,
+        format,
+    };
     [
-        share("machines", machines, |count| count.to_string()),
-        share("cpu", (used.cpu_millis, quota.cpu_millis), human::cpu),
-        share("memory", (used.memory_bytes, quota.memory_bytes), human::bytes),
-        share("volumes", (used.volume_bytes, quota.volume_bytes), human::bytes),
+        usage("machines", machines, |count| count.to_string()),
+        usage("cpu", (used.cpu_millis, quota.cpu_millis), human::cpu),
+        usage("memory", (used.memory_bytes, quota.memory_bytes), human::bytes),
+        usage("volumes", (used.volume_bytes, quota.volume_bytes), human::bytes),
     ]
 }
 
-impl Share {
+impl QuotaUsage {
     fn text(&self) -> String {
-        let used = (self.words)(self.used);
-        self.most.map_or_else(|| used.clone(), |most| format!("{used} of {}", (self.words)(most)))
+        let used = (self.format)(self.used);
+        self.max.map_or_else(|| used.clone(), |max| format!("{used} of {}", (self.format)(max)))
     }
 }
 
@@ -169,18 +174,19 @@ impl Row for Tenant {
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let mut cells = vec![self.name.clone(), self.parent.clone().unwrap_or_else(|| "-".into())];
-        cells.extend(shares(self).iter().map(Share::text));
+        cells.extend(quota_usage(self).iter().map(QuotaUsage::text));
         cells.push(human::age(now_ms, self.created_ms));
         cells
     }
 }
 
 /// A warning if the tenant uses more than its new limits; none otherwise.
-fn beyond(tenant: &Tenant) -> Option<String> {
-    let is_over = |share: &Share| share.most.is_some_and(|most| share.used > most);
-    let over = shares(tenant).into_iter().filter(is_over).map(|share| format!("{} {}", share.of, share.text()));
-    let further = tenant.walls.limits.iter().filter(|(_, it)| it.most.is_some_and(|most| it.used > Some(most)));
-    let over = over.chain(further.map(|(name, _)| name.clone())).collect::<Vec<_>>().join(", ");
+fn over_quota_warning(tenant: &Tenant) -> Option<String> {
+    let is_over = |usage: &QuotaUsage| usage.max.is_some_and(|max| usage.used > max);
+    let over =
+        quota_usage(tenant).into_iter().filter(is_over).map(|usage| format!("{} {}", usage.resource, usage.text()));
+    let extra = tenant.policy.limits.iter().filter(|(_, it)| it.most.is_some_and(|max| it.used > Some(max)));
+    let over = over.chain(extra.map(|(name, _)| name.clone())).collect::<Vec<_>>().join(", ");
     (!over.is_empty()).then(|| format!("{} uses more than that ({over}): it keeps it, and gets no more", tenant.name))
 }
 
@@ -193,34 +199,34 @@ pub async fn run(session: &mut Session, command: TenantCommand) -> Result<(), Cl
     let output = session.global.output;
     match command {
         TenantCommand::Create { name, parent, limits } => {
-            let mut body = json!(limits.change());
+            let mut body = json!(limits.into_update());
             (body["name"], body["parent"]) = (json!(name), json!(parent));
             let tenant: Tenant = session.write(Method::POST, "/v1/tenants", &body).await?;
-            output::one(output, &tenant, &tenant.name, || format!("{}\n", tenant.name))
+            output::object(output, &tenant, &tenant.name, || format!("{}\n", tenant.name))
         }
         TenantCommand::Update { name, require_dedicated, limits } => {
-            let body = UpdateTenant { require_dedicated, ..limits.change() };
+            let body = UpdateTenant { require_dedicated, ..limits.into_update() };
             if body == UpdateTenant::default() {
                 return Err(
                     CliError::new(Exit::Usage, "nothing to change was named").hint("smartnode tenant update --help")
                 );
             }
             let tenant: Tenant = session.write(Method::PATCH, &path(&name), &body).await?;
-            beyond(&tenant).iter().for_each(|words| session.say(words));
-            output::one(output, &tenant, &tenant.name, || format!("{}\n", tenant.name))
+            over_quota_warning(&tenant).iter().for_each(|warning| session.info(warning));
+            output::object(output, &tenant, &tenant.name, || format!("{}\n", tenant.name))
         }
         TenantCommand::List(_) => {
             let query = list_query(&ListArgs::default());
             output::list(output, &list_all::<Tenant>(session, "/v1/tenants", &query).await?)
         }
         TenantCommand::Inspect { name } => {
-            let tenant: Answer<Tenant> = session.client.get(&path(&name)).await?;
+            let tenant: ItemResponse<Tenant> = session.client.get(&path(&name)).await?;
             output::inspect(output, &tenant, &name)
         }
         TenantCommand::Delete { name } => {
             session.confirm(&format!("Delete the tenant {name}"))?;
             session.write_only(Method::DELETE, &path(&name), &json!({})).await?;
-            session.say_done(&format!("tenant {name} is deleted"))
+            session.report_done(&format!("tenant {name} is deleted"))
         }
     }
 }
@@ -228,44 +234,44 @@ pub async fn run(session: &mut Session, command: TenantCommand) -> Result<(), Cl
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use smartnode_api::types::{Quota, Used};
+    use smartnode_api::types::{Quota, QuotaUsage};
 
     use super::*;
 
     #[derive(Debug, Parser)]
-    struct Typed {
+    struct TestCli {
         #[command(flatten)]
         limits: LimitFlags,
     }
 
     #[test]
-    fn flags_become_the_limits_that_they_name() {
-        let quota = |line: &str| json!(Typed::try_parse_from(line.split(' ')).unwrap().limits.quota());
+    fn limit_flags_map_to_request_fields() {
+        let quota = |line: &str| json!(TestCli::try_parse_from(line.split(' ')).unwrap().limits.quota());
         let all =
             json!({"machines": 20, "cpu_millis": 8_000, "memory_bytes": 16_u64 << 30, "volume_bytes": 100_u64 << 30});
         assert_eq!(quota("x --machines 20 --cpu 8 --memory 16GiB --volumes 100GiB"), all);
         assert_eq!(quota("x --memory none"), json!({"memory_bytes": null}));
         assert_eq!(quota("x"), json!({}));
-        assert!(Typed::try_parse_from(["x", "--machines", "many"]).is_err());
+        assert!(TestCli::try_parse_from(["x", "--machines", "many"]).is_err());
         let line = "x --limit machine-disk=1g --limit Services=none --ports 80,90-99 --reach none --guarded=false";
         let all = json!({"limits": {"machine_disk_bytes": 1 << 30, "services": null}, "ports": ["80", "90-99"], "reach": [], "guarded": false});
-        assert_eq!(json!(Typed::try_parse_from(line.split(' ')).unwrap().limits.change()), all);
+        assert_eq!(json!(TestCli::try_parse_from(line.split(' ')).unwrap().limits.into_update()), all);
     }
 
     #[test]
-    fn what_is_used_stands_beside_what_is_allowed() {
+    fn row_shows_usage_against_quota() {
         let tenant = Tenant {
             name: "acme".into(),
             parent: None,
             quota: Quota { machines: Some(20), memory_bytes: Some(2 << 30), ..Quota::default() },
-            used: Used { machines: 3, cpu_millis: 1_500, memory_bytes: 3 << 30, volume_bytes: 0 },
-            walls: Default::default(),
+            used: QuotaUsage { machines: 3, cpu_millis: 1_500, memory_bytes: 3 << 30, volume_bytes: 0 },
+            policy: Default::default(),
             created_ms: 0,
             revision: 1,
         };
         assert_eq!(tenant.cells(0)[2..6], ["3 of 20", "1.5 CPU", "3 GiB of 2 GiB", "0 B"]);
-        let words = "acme uses more than that (memory 3 GiB of 2 GiB): it keeps it, and gets no more";
-        assert_eq!(beyond(&tenant).unwrap(), words);
-        assert_eq!(beyond(&Tenant { quota: Quota::default(), ..tenant }), None);
+        let expected = "acme uses more than that (memory 3 GiB of 2 GiB): it keeps it, and gets no more";
+        assert_eq!(over_quota_warning(&tenant).unwrap(), expected);
+        assert_eq!(over_quota_warning(&Tenant { quota: Quota::default(), ..tenant }), None);
     }
 }

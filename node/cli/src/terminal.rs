@@ -12,9 +12,9 @@ use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use smartnode_api::failure::Failure;
 use smartnode_api::frames::ExecFrame;
 use smartnode_api::types::{Exec, Window};
-use smartnode_runtime::terminal::{self, window_of};
+use smartnode_runtime::terminal::{self, window_size};
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_settings::limits::EXEC_BEAT;
+use smartnode_settings::limits::EXEC_HEARTBEAT;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
@@ -23,13 +23,13 @@ use super::environment::variable;
 use super::session::Session;
 
 /// The keys that detach from a running program: Ctrl-P Ctrl-Q.
-const LEAVE: [u8; 2] = [16, 17];
+const DETACH_KEYS: [u8; 2] = [16, 17];
 /// Most bytes of input in one message.
 const INPUT_BYTES: usize = 16 * 1024;
 /// Silence after which a node counts as lost. Nodes send a heartbeat every [`EXEC_BEAT`].
-pub const SILENCE: Duration = Duration::from_secs(4 * EXEC_BEAT.as_secs());
+pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4 * EXEC_HEARTBEAT.as_secs());
 /// Time for which a detaching client waits for the node's answer.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(2);
+const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `machine exec`.
 #[derive(Debug, Args)]
@@ -62,7 +62,7 @@ pub async fn exec(session: &mut Session, path: &str, args: ExecArgs) -> Result<u
     // A program with a terminal does not notice the end of a pipe or a file, and would wait for more input.
     let has_terminal = args.tty && io::stdin().is_terminal();
     if args.tty && !has_terminal {
-        session.say("standard input is not a terminal, so the program gets none");
+        session.info("standard input is not a terminal, so the program gets none");
     }
     let mut env: BTreeMap<String, String> = args.environment.into_iter().collect();
     if has_terminal && let Ok(kind) = std::env::var("TERM") {
@@ -74,20 +74,20 @@ pub async fn exec(session: &mut Session, path: &str, args: ExecArgs) -> Result<u
         env,
         user: args.user.unwrap_or_default(),
         workdir: args.workdir.unwrap_or_default(),
-        terminal: has_terminal.then(|| window().unwrap_or_else(|| shown(terminal::Window::default()))),
+        terminal: has_terminal.then(|| window().unwrap_or_else(|| to_api_window(terminal::WindowSize::default()))),
     };
-    let stream = session.client.upgrade(path, &body).await.map_err(explained)?;
-    let keys = if has_terminal { Raw::begin() } else { None };
-    let ended = converse(stream, keys, has_terminal).await?;
+    let stream = session.client.upgrade(path, &body).await.map_err(explain_old_node)?;
+    let raw_mode = if has_terminal { RawMode::enable() } else { None };
+    let exit_code = relay(stream, raw_mode, has_terminal).await?;
     // Without a terminal, the program ends with the connection.
     if has_terminal {
-        say_left(session, ended);
+        report_detached(session, exit_code);
     }
-    Ok(ended.unwrap_or(0))
+    Ok(exit_code.unwrap_or(0))
 }
 
 /// The error for a refused session. Nodes of earlier versions refuse a field or a path that they do not know.
-pub fn explained(failure: Failure) -> CliError {
+pub fn explain_old_node(failure: Failure) -> CliError {
     let refusal = &failure.refusal;
     let is_unknown = match refusal.code.as_str() {
         "unknown-field" | "no-such-path" => true,
@@ -104,146 +104,150 @@ pub fn explained(failure: Failure) -> CliError {
 
 /// `machine console`: shows the output of the machine's main program from now on, and passes on input.
 pub async fn console(session: &mut Session, path: &str) -> Result<()> {
-    let mut stream = session.client.upgrade(path, &serde_json::json!({})).await.map_err(explained)?;
-    let first = timeout(SILENCE, ExecFrame::read(&mut stream)).await.map_err(|_| silent())?.map_err(broken)?;
-    let keys = match first {
+    let mut stream = session.client.upgrade(path, &serde_json::json!({})).await.map_err(explain_old_node)?;
+    let first = timeout(HEARTBEAT_TIMEOUT, ExecFrame::read(&mut stream))
+        .await
+        .map_err(|_| heartbeat_lost())?
+        .map_err(connection_lost)?;
+    let raw_mode = match first {
         Some(ExecFrame::Terminal) => {
-            session.say("attached: press Ctrl-P Ctrl-Q to detach");
-            Raw::begin()
+            session.info("attached: press Ctrl-P Ctrl-Q to detach");
+            RawMode::enable()
         }
         Some(ExecFrame::Failed(why)) => return Err(CliError::new(Exit::Failed, why)),
         _ => {
-            session.say("attached: press Ctrl-C to detach");
+            session.info("attached: press Ctrl-C to detach");
             None
         }
     };
-    let ended = converse(stream, keys, true).await?;
-    say_left(session, ended);
-    if let Some(code) = ended {
-        session.say(&format!("the machine has stopped: its program exited with code {code}"));
+    let exit_code = relay(stream, raw_mode, true).await?;
+    report_detached(session, exit_code);
+    if let Some(code) = exit_code {
+        session.info(&format!("the machine has stopped: its program exited with code {code}"));
     }
     Ok(())
 }
 
-fn say_left(session: &Session, ended: Option<u8>) {
-    if ended.is_none() {
-        session.say("detached: the program keeps running");
+fn report_detached(session: &Session, exit_code: Option<u8>) {
+    if exit_code.is_none() {
+        session.info("detached: the program keeps running");
     }
 }
 
 /// The error for a broken connection.
-pub fn broken(error: io::Error) -> CliError {
+pub fn connection_lost(error: io::Error) -> CliError {
     Failure::unreachable(format!("lost the connection to the machine: {error}")).into()
 }
 
 /// The error for a node that was silent for too long.
-pub fn silent() -> CliError {
-    let words = format!("lost the connection to the machine: nothing has come from its node for {SILENCE:?}");
-    Failure::unreachable(words).into()
+pub fn heartbeat_lost() -> CliError {
+    let message =
+        format!("lost the connection to the machine: nothing has come from its node for {HEARTBEAT_TIMEOUT:?}");
+    Failure::unreachable(message).into()
 }
 
 /// The terminal in raw mode, in which it passes on all keys. Dropping this restores its settings.
-pub struct Raw {
-    before: Termios,
+pub struct RawMode {
+    original: Termios,
 }
 
-impl Raw {
+impl RawMode {
     /// Switches to raw mode. Returns none if standard input is not a terminal.
-    pub fn begin() -> Option<Self> {
+    pub fn enable() -> Option<Self> {
         let stdin = io::stdin();
-        let before = tcgetattr(&stdin).ok().filter(|_| stdin.is_terminal())?;
-        let mut raw = before.clone();
+        let original = tcgetattr(&stdin).ok().filter(|_| stdin.is_terminal())?;
+        let mut raw = original.clone();
         cfmakeraw(&mut raw);
         tcsetattr(&stdin, SetArg::TCSADRAIN, &raw).ok()?;
-        Some(Raw { before })
+        Some(RawMode { original })
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
         // An error means that the terminal is gone.
-        let _ = tcsetattr(io::stdin(), SetArg::TCSADRAIN, &self.before);
+        let _ = tcsetattr(io::stdin(), SetArg::TCSADRAIN, &self.original);
     }
 }
 
-fn shown(window: terminal::Window) -> Window {
+fn to_api_window(window: terminal::WindowSize) -> Window {
     Window { rows: window.rows, columns: window.columns }
 }
 
 /// The size of this terminal.
 fn window() -> Option<Window> {
-    window_of(io::stdout()).or_else(|| window_of(io::stdin())).map(shown)
+    window_size(io::stdout()).or_else(|| window_size(io::stdin())).map(to_api_window)
 }
 
 /// Filters the keys that detach from the typed input.
 #[derive(Debug, Default)]
-struct Keys {
+struct DetachFilter {
     /// The first key of [`LEAVE`] was typed. It is passed on with the next key, unless that is the second one.
     is_held: bool,
 }
 
-impl Keys {
+impl DetachFilter {
     /// The frames for the machine. An empty frame ends the input.
-    fn take(&mut self, typed: &[u8]) -> Vec<ExecFrame> {
-        let mut passed = Vec::with_capacity(typed.len() + 1);
-        let mut leaves = false;
+    fn feed(&mut self, typed: &[u8]) -> Vec<ExecFrame> {
+        let mut forwarded = Vec::with_capacity(typed.len() + 1);
+        let mut detaches = false;
         for key in typed {
             let was_held = std::mem::take(&mut self.is_held);
-            leaves = was_held && *key == LEAVE[1];
-            if leaves {
+            detaches = was_held && *key == DETACH_KEYS[1];
+            if detaches {
                 break;
             }
             if was_held {
-                passed.push(LEAVE[0]);
+                forwarded.push(DETACH_KEYS[0]);
             }
-            if *key == LEAVE[0] {
+            if *key == DETACH_KEYS[0] {
                 self.is_held = true;
             } else {
-                passed.push(*key);
+                forwarded.push(*key);
             }
         }
-        let is_told = !passed.is_empty() || typed.is_empty();
-        let input = is_told.then_some(ExecFrame::Stdin(passed));
-        input.into_iter().chain(leaves.then_some(ExecFrame::Detach)).collect()
+        let has_frame = !forwarded.is_empty() || typed.is_empty();
+        let input = has_frame.then_some(ExecFrame::Stdin(forwarded));
+        input.into_iter().chain(detaches.then_some(ExecFrame::Detach)).collect()
     }
 }
 
 /// Passes on input and output. Returns the program's exit code, or none after detaching or when the reader has closed
 /// the pipe. `keys` is the terminal, if standard input is one. `beats` says that the node sends heartbeats, so silence
 /// is an error.
-async fn converse<S>(stream: S, keys: Option<Raw>, beats: bool) -> Result<Option<u8>>
+async fn relay<S>(stream: S, raw_mode: Option<RawMode>, has_heartbeats: bool) -> Result<Option<u8>>
 where
     S: AsyncRead + AsyncWrite,
 {
     let (mut from, mut to) = tokio::io::split(stream);
-    let output = show(&mut from, beats.then_some(SILENCE));
+    let output = forward_output(&mut from, has_heartbeats.then_some(HEARTBEAT_TIMEOUT));
     tokio::pin!(output);
     tokio::select! {
         biased;
-        () = killed(), if keys.is_some() => Err(CliError::new(Exit::Interrupted, "interrupted by a signal")),
-        ended = &mut output => ended,
-        () = pass_on(&mut to, keys.is_some()) => {
+        () = termination_signal(), if raw_mode.is_some() => Err(CliError::new(Exit::Interrupted, "interrupted by a signal")),
+        result = &mut output => result,
+        () = forward_input(&mut to, raw_mode.is_some()) => {
             // The node ends the stream after it has received the message.
-            let _ = timeout(LEAVE_PATIENCE, output).await;
+            let _ = timeout(DETACH_TIMEOUT, output).await;
             Ok(None)
         }
     }
 }
 
 /// Waits for a signal that would end this program at once, without restoring the terminal or deleting what it has made.
-pub async fn killed() {
+pub async fn termination_signal() {
     let kinds = [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()];
     let [mut terminated, mut hung_up, mut interrupted] = kinds.map(|kind| signal(kind).ok());
     tokio::select! {
         biased;
-        () = comes(&mut terminated) => {}
-        () = comes(&mut hung_up) => {}
-        () = comes(&mut interrupted) => {}
+        () = recv_signal(&mut terminated) => {}
+        () = recv_signal(&mut hung_up) => {}
+        () = recv_signal(&mut interrupted) => {}
     }
 }
 
 /// Waits for a signal, if its handler could be installed.
-async fn comes(signal: &mut Option<Signal>) {
+async fn recv_signal(signal: &mut Option<Signal>) {
     match signal {
         Some(signal) => {
             signal.recv().await;
@@ -253,7 +257,7 @@ async fn comes(signal: &mut Option<Signal>) {
 }
 
 /// Writes output of the program. Returns false if the reader has closed the pipe, as `head` does.
-async fn is_taken(out: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<bool> {
+async fn try_write(out: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<bool> {
     let written = match out.write_all(bytes).await {
         Ok(()) => out.flush().await,
         failed => failed,
@@ -265,36 +269,36 @@ async fn is_taken(out: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<b
 }
 
 /// Shows the program's output. Returns its exit code, or none if the reader has closed the pipe.
-async fn show(from: &mut (impl AsyncRead + Unpin), patience: Option<Duration>) -> Result<Option<u8>> {
+async fn forward_output(from: &mut (impl AsyncRead + Unpin), idle_timeout: Option<Duration>) -> Result<Option<u8>> {
     let (mut stdout, mut stderr) = (tokio::io::stdout(), tokio::io::stderr());
     loop {
         let next = ExecFrame::read(from);
-        let frame = match patience {
-            Some(patience) => timeout(patience, next).await.map_err(|_| silent())?,
+        let frame = match idle_timeout {
+            Some(idle_timeout) => timeout(idle_timeout, next).await.map_err(|_| heartbeat_lost())?,
             None => next.await,
         };
-        let is_read = match frame.map_err(broken)? {
-            Some(ExecFrame::Stdout(bytes)) => is_taken(&mut stdout, &bytes).await?,
-            Some(ExecFrame::Stderr(bytes)) => is_taken(&mut stderr, &bytes).await?,
+        let is_open = match frame.map_err(connection_lost)? {
+            Some(ExecFrame::Stdout(bytes)) => try_write(&mut stdout, &bytes).await?,
+            Some(ExecFrame::Stderr(bytes)) => try_write(&mut stderr, &bytes).await?,
             Some(ExecFrame::Exit(code)) => return Ok(Some(u8::try_from(code).unwrap_or(1))),
             Some(ExecFrame::Failed(why)) => return Err(CliError::new(Exit::Failed, why)),
             Some(_) => true,
             None => return Err(Failure::unreachable("the connection to the machine ended without an exit code").into()),
         };
-        if !is_read {
+        if !is_open {
             return Ok(None);
         }
     }
 }
 
 /// Sends the typed input, and the new size of the terminal when it changes. Returns when the user detaches.
-async fn pass_on(to: &mut (impl AsyncWrite + Unpin), is_typed: bool) {
-    let sized = || window().map(|Window { rows, columns }| ExecFrame::Resize { rows, columns });
-    let mut resized = if is_typed { signal(SignalKind::window_change()).ok() } else { None };
-    let (mut stdin, mut buffer, mut keys) = (tokio::io::stdin(), vec![0; INPUT_BYTES], Keys::default());
+async fn forward_input(to: &mut (impl AsyncWrite + Unpin), is_terminal: bool) {
+    let resize_frame = || window().map(|Window { rows, columns }| ExecFrame::Resize { rows, columns });
+    let mut resized = if is_terminal { signal(SignalKind::window_change()).ok() } else { None };
+    let (mut stdin, mut buffer, mut filter) = (tokio::io::stdin(), vec![0; INPUT_BYTES], DetachFilter::default());
     let mut is_open = true;
     // A console takes the size of the client that connected last.
-    let mut frames: Vec<ExecFrame> = sized().filter(|_| is_typed).into_iter().collect();
+    let mut frames: Vec<ExecFrame> = resize_frame().filter(|_| is_terminal).into_iter().collect();
     loop {
         for frame in &frames {
             if frame.write(to).await.is_err() {
@@ -307,11 +311,11 @@ async fn pass_on(to: &mut (impl AsyncWrite + Unpin), is_typed: bool) {
         }
         frames = tokio::select! {
             biased;
-            () = comes(&mut resized) => sized().into_iter().collect(),
+            () = recv_signal(&mut resized) => resize_frame().into_iter().collect(),
             read = stdin.read(&mut buffer), if is_open => {
                 let typed = &buffer[..read.unwrap_or(0)];
                 is_open = !typed.is_empty();
-                if is_typed { keys.take(typed) } else { vec![ExecFrame::Stdin(typed.to_vec())] }
+                if is_terminal { filter.feed(typed) } else { vec![ExecFrame::Stdin(typed.to_vec())] }
             }
         };
     }
@@ -322,24 +326,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_reaches_the_program_but_those_that_leave_it() {
+    fn all_keys_are_forwarded_except_the_detach_sequence() {
         let typed = |text: &[u8]| ExecFrame::Stdin(text.to_vec());
-        let mut keys = Keys::default();
-        assert_eq!(keys.take(b"ls\x03\x11"), [typed(b"ls\x03\x11")]);
+        let mut keys = DetachFilter::default();
+        assert_eq!(keys.feed(b"ls\x03\x11"), [typed(b"ls\x03\x11")]);
         // The next key decides, no matter when it comes.
-        assert!(keys.take(b"\x10").is_empty());
-        assert_eq!(keys.take(b"x"), [typed(b"\x10x")]);
-        assert_eq!(keys.take(b"\x10\x10"), [typed(b"\x10")]);
-        assert_eq!(keys.take(b"\x11"), [ExecFrame::Detach]);
-        assert_eq!(Keys::default().take(b"a\x10\x11b"), [typed(b"a"), ExecFrame::Detach]);
-        assert_eq!(Keys::default().take(b""), [typed(b"")], "the end of the input");
+        assert!(keys.feed(b"\x10").is_empty());
+        assert_eq!(keys.feed(b"x"), [typed(b"\x10x")]);
+        assert_eq!(keys.feed(b"\x10\x10"), [typed(b"\x10")]);
+        assert_eq!(keys.feed(b"\x11"), [ExecFrame::Detach]);
+        assert_eq!(DetachFilter::default().feed(b"a\x10\x11b"), [typed(b"a"), ExecFrame::Detach]);
+        assert_eq!(DetachFilter::default().feed(b""), [typed(b"")], "the end of the input");
     }
 
     #[tokio::test]
-    async fn a_reader_that_has_had_enough_ends_the_output() {
+    async fn closed_pipe_ends_output_without_an_error() {
         let (mut near, far) = tokio::io::duplex(16);
-        assert_eq!(is_taken(&mut near, b"line").await, Ok(true));
+        assert_eq!(try_write(&mut near, b"line").await, Ok(true));
         drop(far);
-        assert_eq!(is_taken(&mut near, b"line").await, Ok(false));
+        assert_eq!(try_write(&mut near, b"line").await, Ok(false));
     }
 }

@@ -3,7 +3,7 @@
 use clap::CommandFactory;
 use clap::error::ErrorKind;
 use smartnode_api::failure::Failure;
-use smartnode_api::fake::{Served, name};
+use smartnode_api::fake::{TestServer, name};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::session::Session;
@@ -12,7 +12,7 @@ use crate::machine::MachineCommand;
 use crate::node::NodeCommand;
 
 /// No test runs a node.
-const NOBODY: Daemon = Daemon { run: |_, _| unreachable!(), restore: |_, _, _, _| unreachable!() };
+const NO_DAEMON: Daemon = Daemon { run: |_, _| unreachable!(), restore: |_, _, _, _| unreachable!() };
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     super::parse(std::iter::once("smartnode").chain(line.split_whitespace()).map(Into::into))
@@ -136,14 +136,14 @@ const VERBS: &[&str] = &[
 ];
 
 #[test]
-fn every_verb_of_this_version_is_there() {
+fn all_commands_parse() {
     for line in VERBS {
         parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
     }
 }
 
 #[test]
-fn services_and_jobs_are_asked_for() {
+fn service_and_job_commands_parse() {
     for line in [
         "unit install",
         "unit uninstall --unit-dir /tmp",
@@ -168,7 +168,7 @@ fn services_and_jobs_are_asked_for() {
 }
 
 #[test]
-fn secrets_are_kept_and_used() {
+fn secret_and_ca_commands_parse() {
     for line in [
         "secret create db -",
         "secret set db key.txt",
@@ -189,7 +189,7 @@ fn secrets_are_kept_and_used() {
 }
 
 #[test]
-fn domains_lead_through_front_doors() {
+fn ingress_commands_parse() {
     for line in [
         "start --front-door --acme-directory https://acme.example/directory --acme-contact me@example.org",
         "start --front-door=8080,8443 --trusted-proxy 10.0.0.0/8 --trusted-proxy 192.0.2.1",
@@ -205,7 +205,7 @@ fn domains_lead_through_front_doors() {
 }
 
 #[test]
-fn images_come_and_go() {
+fn image_commands_parse() {
     for line in [
         "image pull nginx:1.27 --name web --platform linux/arm64",
         "image import - --name app --image app:2",
@@ -223,7 +223,7 @@ fn images_come_and_go() {
 }
 
 #[test]
-fn applications_are_managed_from_their_directory() {
+fn compose_commands_parse() {
     for line in [
         "up -f compose.yaml -f more.yaml --profile debug --env-file x.env -p shop --build --remove-orphans -d web",
         "up --pull always --wait",
@@ -240,7 +240,7 @@ fn applications_are_managed_from_their_directory() {
 }
 
 #[test]
-fn machines_are_reached_into() {
+fn exec_console_and_copy_commands_parse() {
     for line in [
         "machine exec -it -u 1000:1000 -w /srv -e A=b --env PATH web sh",
         "machine create web --image i -it",
@@ -255,7 +255,7 @@ fn machines_are_reached_into() {
 }
 
 #[test]
-fn volumes_are_made_copied_and_kept() {
+fn volume_and_snapshot_commands_parse() {
     for line in [
         "machine create db --image i -v data:/var/lib/data --volume conf:/etc/db:ro",
         "volume create data --size 20GiB --copies 2 --every 5s",
@@ -295,7 +295,7 @@ fn volumes_are_made_copied_and_kept() {
 }
 
 #[test]
-fn no_verb_of_a_later_version_is_there() {
+fn planned_commands_are_absent() {
     for line in ["machine resize web", "tenant quota acme"] {
         assert!(parse(line).is_err(), "{line} is of a later version");
     }
@@ -309,8 +309,8 @@ fn no_verb_of_a_later_version_is_there() {
 }
 
 #[test]
-fn hands_that_know_docker_kubectl_and_incus_are_understood() {
-    for (typed, meant) in [
+fn docker_kubectl_and_incus_aliases_are_accepted() {
+    for (alias, canonical) in [
         ("machine ls -l a=b", "machine list --label a=b"),
         ("machine ps", "machine list"),
         ("machine rm -f a b", "machine delete --force a b"),
@@ -349,14 +349,14 @@ fn hands_that_know_docker_kubectl_and_incus_are_understood() {
     ] {
         let command =
             |line: &str| format!("{:?}", parse(line).unwrap_or_else(|error| panic!("{line}: {error}")).command);
-        assert_eq!(command(typed), command(meant), "{typed}");
+        assert_eq!(command(alias), command(canonical), "{alias}");
     }
     assert!(matches!(parse("stop").unwrap().command, Command::Stop(_)), "without a name it is the daemon's");
 }
 
 #[test]
-fn a_word_that_means_nothing_here_is_told_with_what_does_the_same() {
-    for (line, words) in [
+fn unsupported_command_or_flag_suggests_an_alternative() {
+    for (line, expected) in [
         ("images", "smartnode image list"),
         ("run --rm nginx", "smartnode machine delete"),
         ("run --cpus 2 nginx", "--burst-cpu"),
@@ -366,7 +366,7 @@ fn a_word_that_means_nothing_here_is_told_with_what_does_the_same() {
         ("status web", "unexpected argument 'web'"),
     ] {
         let error = parse(line).unwrap_err();
-        assert!(error.use_stderr() && error.to_string().contains(words), "{line}: {error}");
+        assert!(error.use_stderr() && error.to_string().contains(expected), "{line}: {error}");
     }
     for line in ["help", "help run", "machine help create", "help rm", "rm --help"] {
         assert_eq!(parse(line).unwrap_err().kind(), ErrorKind::DisplayHelp, "{line}");
@@ -374,9 +374,9 @@ fn a_word_that_means_nothing_here_is_told_with_what_does_the_same() {
 }
 
 #[test]
-fn a_join_token_for_a_tenant_is_refused_when_the_tenant_was_typed() {
+fn join_token_rejects_an_explicit_tenant_flag() {
     for line in ["token create --tenant acme", "--tenant acme token create --uses 2"] {
-        let error = dispatch::dispatch(parse(line).unwrap(), NOBODY).unwrap_err();
+        let error = dispatch::dispatch(parse(line).unwrap(), NO_DAEMON).unwrap_err();
         assert!(error.exit == Exit::Usage && error.cause.contains("admits hosts"), "{error}");
     }
     // The environment may set a tenant for all commands.
@@ -385,7 +385,7 @@ fn a_join_token_for_a_tenant_is_refused_when_the_tenant_was_typed() {
 }
 
 #[test]
-fn a_machine_is_described_in_the_units_of_people() {
+fn machine_flags_accept_human_readable_units() {
     let line = "machine create web --image http --cpu 0.5 --memory 256MiB --burst-memory 1GiB --publish 127.0.0.1:8080:80 \
                 --env A=b=c --label tier=front --exclusive --restart on-failure --node n2 -- /bin/http --port 80";
     let Command::Machine(MachineCommand::Create(create)) = parse(line).unwrap().command else { panic!("create") };
@@ -398,8 +398,8 @@ fn a_machine_is_described_in_the_units_of_people() {
 }
 
 #[test]
-fn a_wrong_command_line_names_the_value_and_the_rule() {
-    for (line, words) in [
+fn invalid_argument_error_shows_the_expected_format() {
+    for (line, expected) in [
         ("machine create web --image i --memory 1MB", "256MiB"),
         ("status --timeout 5", "30s"),
         ("token create --role king", "voter or worker"),
@@ -412,13 +412,13 @@ fn a_wrong_command_line_names_the_value_and_the_rule() {
         ("machine stop web --idempotency-key ü", "1 to 255"),
     ] {
         let error = parse(line).unwrap_err();
-        assert!(error.use_stderr() && error.to_string().contains(words), "{line}: {error}");
+        assert!(error.use_stderr() && error.to_string().contains(expected), "{line}: {error}");
     }
 }
 
 #[test]
-fn what_has_no_dry_run_refuses_one() {
-    let judge = |line: &str| dispatch::can_rehearse(&parse(line).unwrap().command);
+fn dry_run_is_rejected_where_unsupported() {
+    let check = |line: &str| dispatch::check_dry_run(&parse(line).unwrap().command);
     for line in [
         "init",
         "join n1 --token sn1-x",
@@ -431,16 +431,16 @@ fn what_has_no_dry_run_refuses_one() {
         "machine cp a web:/b",
         "machine forward web 80",
     ] {
-        assert_eq!(judge(line).unwrap_err().exit, Exit::Usage, "{line}");
+        assert_eq!(check(line).unwrap_err().exit, Exit::Usage, "{line}");
     }
     for line in ["leave", "stop", "node drain n1", "machine move web", "service install", "status", "restore x"] {
-        assert_eq!(judge(line), Ok(()), "{line}");
+        assert_eq!(check(line), Ok(()), "{line}");
     }
 }
 
 #[test]
-fn a_key_is_refused_where_the_ledger_knows_none() {
-    let judge = |line: &str| dispatch::is_known_by_key(&parse(line).unwrap().command);
+fn idempotency_key_is_rejected_where_unsupported() {
+    let supports_key = |line: &str| dispatch::supports_idempotency_key(&parse(line).unwrap().command);
     for line in [
         "node list",
         "machine logs web",
@@ -451,9 +451,9 @@ fn a_key_is_refused_where_the_ledger_knows_none() {
         "network trace a b",
         "events",
     ] {
-        assert!(!judge(line), "{line}");
+        assert!(!supports_key(line), "{line}");
         let cli = parse(&format!("--idempotency-key k {line}")).unwrap();
-        assert_eq!(dispatch::dispatch(cli, NOBODY).unwrap_err().exit, Exit::Usage, "{line}");
+        assert_eq!(dispatch::dispatch(cli, NO_DAEMON).unwrap_err().exit, Exit::Usage, "{line}");
     }
     for line in [
         "token create",
@@ -463,13 +463,13 @@ fn a_key_is_refused_where_the_ledger_knows_none() {
         "image delete i",
         "machine restart web",
     ] {
-        assert!(judge(line), "{line}");
+        assert!(supports_key(line), "{line}");
     }
 }
 
 #[tokio::test]
-async fn a_key_that_is_repeated_names_one_request() {
-    let served = Served::new().await;
+async fn repeated_idempotency_key_is_one_request() {
+    let served = TestServer::new().await;
     for code in [Exit::Ok, Exit::Ok] {
         assert_eq!(exit(&served, "machine create web --image http --idempotency-key k1").await, code);
     }
@@ -479,14 +479,14 @@ async fn a_key_that_is_repeated_names_one_request() {
 }
 
 #[test]
-fn global_flags_may_stand_anywhere() {
+fn global_flags_are_accepted_in_any_position() {
     let cli = parse("node drain n1 --admin http://127.0.0.1:7421 -q --wait").unwrap();
     assert!(cli.global.quiet && cli.global.wait);
     assert!(matches!(cli.command, Command::Node(NodeCommand::Drain(_))));
 }
 
 #[test]
-fn an_error_is_its_cause_an_empty_line_and_the_next_command() {
+fn error_prints_cause_blank_line_and_hint() {
     let error = CliError::from(Failure::not_found("machine", "web"));
     assert_eq!(error.exit, Exit::NotFound);
     assert_eq!(error.text(false), "error: there is no machine \"web\"\n\nhint: smartnode machine list\n");
@@ -495,7 +495,7 @@ fn an_error_is_its_cause_an_empty_line_and_the_next_command() {
 }
 
 /// Runs a command line against a fake node. The token is in a file, so that the test does not need root.
-async fn run(served: &Served, line: &str) -> Result<u8, CliError> {
+async fn run(served: &TestServer, line: &str) -> Result<u8, CliError> {
     let mut cli = parse(&format!("--quiet --tenant acme {line}")).unwrap();
     cli.global.admin.get_or_insert(smartnode_api::client::Address::Unix(served.socket()));
     let mut session = Session::new(cli.global)?;
@@ -504,10 +504,10 @@ async fn run(served: &Served, line: &str) -> Result<u8, CliError> {
         session.client = served.root();
         session.client.idempotency_key = key;
     }
-    dispatch::client(session, cli.command).await
+    dispatch::run_client(session, cli.command).await
 }
 
-async fn exit(served: &Served, line: &str) -> Exit {
+async fn exit(served: &TestServer, line: &str) -> Exit {
     match run(served, line).await {
         Ok(_) => Exit::Ok,
         Err(error) => {
@@ -518,8 +518,8 @@ async fn exit(served: &Served, line: &str) -> Exit {
 }
 
 #[tokio::test]
-async fn every_exit_code_is_reached_by_the_command_that_should() {
-    let served = Served::new().await;
+async fn commands_return_the_expected_exit_codes() {
+    let served = TestServer::new().await;
     let tcp = served.port.tcp().unwrap();
     for (line, code) in [
         ("status", Exit::Ok),
@@ -577,8 +577,8 @@ async fn every_exit_code_is_reached_by_the_command_that_should() {
 }
 
 #[tokio::test]
-async fn a_machine_gets_an_image_of_a_registry_and_a_network() {
-    let served = Served::new().await;
+async fn create_pulls_the_image_and_attaches_a_network() {
+    let served = TestServer::new().await;
     for (line, code) in [
         ("machine create one --image registry.invalid/app:1 --pull never", Exit::NotFound),
         ("machine create one --image registry.invalid/app:1 --dry-run", Exit::Ok),
@@ -604,8 +604,8 @@ async fn a_machine_gets_an_image_of_a_registry_and_a_network() {
 }
 
 #[tokio::test]
-async fn a_machine_names_its_secrets_and_has_none_in_its_spec() {
-    let served = Served::new().await;
+async fn machine_spec_references_secrets_without_their_values() {
+    let served = TestServer::new().await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("key");
     #[expect(clippy::disallowed_methods, reason = "a file of the test")]
@@ -635,8 +635,8 @@ async fn a_machine_names_its_secrets_and_has_none_in_its_spec() {
 }
 
 #[tokio::test]
-async fn an_archive_is_there_when_it_is_whole() {
-    let served = Served::new().await;
+async fn export_file_appears_only_when_complete() {
+    let served = TestServer::new().await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("image.tar");
     let file_size = || file.metadata().map(|file| file.len()).ok();
@@ -650,32 +650,32 @@ async fn an_archive_is_there_when_it_is_whole() {
 }
 
 #[tokio::test]
-async fn a_machine_may_follow_one_of_its_name_that_is_being_deleted() {
-    let served = Served::new().await;
+async fn create_waits_for_deletion_of_same_named_machine() {
+    let served = TestServer::new().await;
     served.fake.add("web");
     assert_eq!(exit(&served, "machine create web --image http").await, Exit::Conflict);
     served.fake.change(|state| {
         state.machines.get_mut(&name("web")).unwrap().desired = fabric::model::Desired::Deleted;
         state.reads.clear();
     });
-    let going = async {
+    let deletion = async {
         while served.fake.state.lock().unwrap().reads.is_empty() {
             tokio::task::yield_now().await;
         }
         served.fake.change(|state| drop(state.machines.remove(&name("web"))));
     };
-    let (code, ()) = tokio::join!(exit(&served, "machine create web --image http"), going);
+    let (code, ()) = tokio::join!(exit(&served, "machine create web --image http"), deletion);
     assert_eq!(code, Exit::Ok);
 }
 
 #[tokio::test]
-async fn waiting_ends_when_it_is_so_and_a_move_is_followed() {
-    let served = Served::new().await;
+async fn wait_returns_on_success_and_reports_failed_move() {
+    let served = TestServer::new().await;
     served.fake.add("web");
     served.fake.observe("web", fabric::model::MachineState::Running, None);
     assert_eq!(exit(&served, "machine start web --wait").await, Exit::Ok);
     let moving = run(&served, "machine move web --to n2 --wait --timeout 10s");
-    let ending = async {
+    let fail_move = async {
         while served.fake.state.lock().unwrap().operation.is_none() {
             tokio::task::yield_now().await;
         }
@@ -685,14 +685,14 @@ async fn waiting_ends_when_it_is_so_and_a_move_is_followed() {
             operation.error = Some(fabric::rpc::Refusal::new(fabric::codes::CAPACITY, "n2 is full"));
         });
     };
-    let (moved, ()) = tokio::join!(moving, ending);
+    let (moved, ()) = tokio::join!(moving, fail_move);
     let error = moved.unwrap_err();
     assert_eq!((error.exit, error.cause.as_str()), (Exit::Conflict, "n2 is full"));
 }
 
 #[tokio::test]
-async fn exec_ends_with_the_code_of_the_program() {
-    let served = Served::new().await;
+async fn exec_returns_the_remote_exit_code() {
+    let served = TestServer::new().await;
     served.fake.add("web");
     // The fake's exit code is the number of arguments. Without a terminal it ends at once, else after its input.
     assert_eq!(run(&served, "machine exec none -- true").await.unwrap_err().exit, Exit::NotFound);
@@ -704,7 +704,7 @@ async fn exec_ends_with_the_code_of_the_program() {
 }
 
 #[test]
-fn a_unit_is_written_where_told_and_removed_again() {
+fn unit_install_and_uninstall_are_idempotent() {
     let directory = tempfile::tempdir().unwrap();
     let args = || super::unit::UnitArgs { unit_dir: directory.path().to_owned() };
     let global = |flags: &str| parse(&format!("version {flags}")).unwrap().global;

@@ -8,7 +8,7 @@ use fabric::human;
 use fabric::model;
 use serde_json::json;
 use smartnode_api::client::segment;
-use smartnode_api::types::{ApiToken, CreateApiToken, CreateToken, NewApiTokenAnswer, NewTokenAnswer, Role, Token};
+use smartnode_api::types::{ApiToken, CreateApiToken, CreateToken, NewApiTokenResponse, NewTokenResponse, Role, Token};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -18,9 +18,9 @@ use super::output::{self, Row};
 use super::session::Session;
 
 /// How long a join token is valid.
-const JOIN_TTL: Duration = Duration::from_secs(3600);
+const DEFAULT_JOIN_TTL: Duration = Duration::from_secs(3600);
 /// How long an API token is valid.
-const API_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
+const DEFAULT_API_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// `token`.
 #[derive(Debug, Subcommand)]
@@ -115,27 +115,27 @@ impl TokenCommand {
     }
 }
 
-fn usage(words: &str, hint: &str) -> CliError {
-    CliError::new(Exit::Usage, words).hint(hint)
+fn usage(message: &str, hint: &str) -> CliError {
+    CliError::new(Exit::Usage, message).hint(hint)
 }
 
 impl CreateArgs {
     /// The request for a join token.
-    fn join(&self) -> Result<CreateToken> {
+    fn join_request(&self) -> Result<CreateToken> {
         let role = match self.role {
             None => Role::Voter,
             Some(TokenRole::Node(role)) => role,
             Some(TokenRole::Access(role)) => {
-                let words = format!("{role} is a role of people and programs, not of nodes");
-                return Err(usage(&words, "for a token of the admin API, add --api"));
+                let message = format!("{role} is a role of people and programs, not of nodes");
+                return Err(usage(&message, "for a token of the admin API, add --api"));
             }
         };
-        let ttl_ms = self.ttl.unwrap_or(JOIN_TTL).as_millis() as u64;
+        let ttl_ms = self.ttl.unwrap_or(DEFAULT_JOIN_TTL).as_millis() as u64;
         Ok(CreateToken { role, ttl_ms, uses: self.uses })
     }
 
     /// The request for an API token.
-    fn access(self, tenant: &str) -> Result<CreateApiToken> {
+    fn api_request(self, tenant: &str) -> Result<CreateApiToken> {
         let role = match (self.role, &self.member) {
             (Some(TokenRole::Access(role)), _) => Some(role),
             (None, Some(_)) => None,
@@ -150,18 +150,18 @@ impl CreateArgs {
             }
         };
         Ok(CreateApiToken {
-            tenant: role.is_none_or(|role| !role.is_of_cluster()).then(|| tenant.to_owned()),
+            tenant: role.is_none_or(|role| !role.is_cluster_wide()).then(|| tenant.to_owned()),
             member: self.member,
             role: role.map(Into::into),
             name: self.name,
             services: self.services,
             from: self.from,
-            ttl_ms: self.ttl.unwrap_or(API_TTL).as_millis() as u64,
+            ttl_ms: self.ttl.unwrap_or(DEFAULT_API_TTL).as_millis() as u64,
         })
     }
 }
 
-fn left(now_ms: u64, expires_ms: u64) -> String {
+fn time_left(now_ms: u64, expires_ms: u64) -> String {
     let left = Duration::from_millis(expires_ms.saturating_sub(now_ms));
     if left.is_zero() { "expired".into() } else { human::duration(left) }
 }
@@ -176,7 +176,7 @@ impl Row for Token {
             self.id.clone(),
             format!("{:?}", self.role).to_lowercase(),
             self.uses_left.to_string(),
-            left(now_ms, self.expires_ms),
+            time_left(now_ms, self.expires_ms),
             human::age(now_ms, self.created_ms),
         ]
     }
@@ -190,14 +190,14 @@ impl Row for ApiToken {
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let or_none = |text: Option<&String>| text.map_or_else(|| "-".to_owned(), Clone::clone);
-        let only: Vec<&str> = self.services.iter().chain(&self.from).map(String::as_str).collect();
+        let restrictions: Vec<&str> = self.services.iter().chain(&self.from).map(String::as_str).collect();
         vec![
             self.id.clone(),
             or_none(self.tenant.as_ref()),
             model::AccessRole::from(self.role).to_string(),
             or_none(self.name.as_ref().or(self.member.as_ref())),
-            if only.is_empty() { "-".to_owned() } else { only.join(", ") },
-            left(now_ms, self.expires_ms),
+            if restrictions.is_empty() { "-".to_owned() } else { restrictions.join(", ") },
+            time_left(now_ms, self.expires_ms),
             self.made_by.clone(),
         ]
     }
@@ -207,39 +207,39 @@ impl Row for ApiToken {
 pub async fn run(session: &mut Session, command: TokenCommand) -> Result<()> {
     match command {
         TokenCommand::Create(args) if args.api => create_api(session, args).await,
-        TokenCommand::Create(args) => create(session, &args.join()?).await,
+        TokenCommand::Create(args) => create(session, &args.join_request()?).await,
         TokenCommand::List(args) => list(session, args.api).await,
         TokenCommand::Revoke { id } => revoke(session, &id).await,
     }
 }
 
-async fn create(session: &mut Session, asked: &CreateToken) -> Result<()> {
+async fn create(session: &mut Session, request: &CreateToken) -> Result<()> {
     let output = session.global.output;
-    let made: NewTokenAnswer = session.write(Method::POST, "/v1/tokens", asked).await?;
+    let created: NewTokenResponse = session.write(Method::POST, "/v1/tokens", request).await?;
     if session.global.dry_run && output == Output::Table {
         return Ok(());
     }
-    let (valid, nodes) = (left(output::now_ms(), made.expires_ms), human::count(asked.uses as usize, "node"));
-    session.say(&format!("the token is valid for {valid} and admits {nodes}. Run this on the new node:"));
-    output::one(output, &made, &made.id, || format!("{}\n", made.join))
+    let (valid, nodes) = (time_left(output::now_ms(), created.expires_ms), human::count(request.uses as usize, "node"));
+    session.info(&format!("the token is valid for {valid} and admits {nodes}. Run this on the new node:"));
+    output::object(output, &created, &created.id, || format!("{}\n", created.join))
 }
 
 async fn create_api(session: &mut Session, args: CreateArgs) -> Result<()> {
     let output = session.global.output;
-    let asked = args.access(session.global.tenant())?;
-    let made: NewApiTokenAnswer = session.write(Method::POST, "/v1/api-tokens", &asked).await?;
+    let request = args.api_request(session.global.tenant())?;
+    let created: NewApiTokenResponse = session.write(Method::POST, "/v1/api-tokens", &request).await?;
     if session.global.dry_run && output == Output::Table {
         return Ok(());
     }
-    let valid = left(output::now_ms(), made.expires_ms);
-    let how = match &made.login {
+    let valid = time_left(output::now_ms(), created.expires_ms);
+    let how = match &created.login {
         Some(login) => format!("On another host, run this and paste it:\n{login}"),
         None => "The admin port of this node serves its own host alone: for others, start the node with \
                  --admin-listen 0.0.0.0:7421"
             .to_owned(),
     };
-    session.say(&format!("the token is valid for {valid}, and is shown only now. {how}"));
-    output::one(output, &made, &made.id, || format!("{}\n", made.token))
+    session.info(&format!("the token is valid for {valid}, and is shown only now. {how}"));
+    output::object(output, &created, &created.id, || format!("{}\n", created.token))
 }
 
 /// Lists both kinds for people. Programs get join tokens, as ever, or API tokens if they ask for these.
@@ -261,8 +261,8 @@ async fn list(session: &mut Session, is_api: bool) -> Result<()> {
         return Ok(());
     }
     let tenant = session.global.tenant.as_ref().filter(|_| session.global.tenant_is_typed);
-    let of_tenant = tenant.map_or_else(String::new, |tenant| format!("&tenant={}", segment(tenant)));
-    match list_all::<ApiToken>(session, "/v1/api-tokens", &format!("{query}{of_tenant}")).await {
+    let tenant_query = tenant.map_or_else(String::new, |tenant| format!("&tenant={}", segment(tenant)));
+    match list_all::<ApiToken>(session, "/v1/api-tokens", &format!("{query}{tenant_query}")).await {
         Ok(tokens) if shown && tokens.items.is_empty() => Ok(()),
         // A node of an earlier version has none.
         Err(_) if shown => Ok(()),
@@ -287,7 +287,7 @@ async fn revoke(session: &mut Session, id: &str) -> Result<()> {
         let revoked = session.write_only(Method::DELETE, &path("tokens"), &json!({})).await;
         revoked.map_err(|error| if error.exit == Exit::Denied { missing } else { error })?;
     }
-    session.say_done(&format!("token {id} is revoked"))
+    session.report_done(&format!("token {id} is revoked"))
 }
 
 #[cfg(test)]
@@ -297,27 +297,29 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Parser)]
-    struct Typed {
+    struct TestCli {
         #[command(flatten)]
         args: CreateArgs,
     }
 
-    fn typed(line: &str) -> CreateArgs {
-        Typed::try_parse_from(std::iter::once("create").chain(line.split_whitespace())).unwrap().args
+    fn parse(line: &str) -> CreateArgs {
+        TestCli::try_parse_from(std::iter::once("create").chain(line.split_whitespace())).unwrap().args
     }
 
     #[test]
-    fn a_token_is_for_a_host_or_for_the_api() {
-        assert_eq!(typed("").join().unwrap(), CreateToken { role: Role::Voter, ttl_ms: 3_600_000, uses: 1 });
-        let asked = typed("--api --role deployer --service web --from 10.0.0.0/8").access("acme").unwrap();
-        assert_eq!((asked.tenant.as_deref(), asked.ttl_ms), (Some("acme"), 90 * 86_400_000));
-        assert_eq!(typed("--api --role auditor").access("acme").unwrap().tenant, None);
-        let of_member = typed("--api --member anna").access("acme").unwrap();
+    fn join_and_api_token_flags_do_not_mix() {
+        assert_eq!(parse("").join_request().unwrap(), CreateToken { role: Role::Voter, ttl_ms: 3_600_000, uses: 1 });
+        let request = parse("--api --role deployer --service web --from 10.0.0.0/8").api_request("acme").unwrap();
+        assert_eq!((request.tenant.as_deref(), request.ttl_ms), (Some("acme"), 90 * 86_400_000));
+        assert_eq!(parse("--api --role auditor").api_request("acme").unwrap().tenant, None);
+        let of_member = parse("--api --member anna").api_request("acme").unwrap();
         assert_eq!((of_member.role, of_member.member.as_deref()), (None, Some("anna")));
-        assert!(typed("--role viewer").join().unwrap_err().hint.unwrap().contains("--api"));
-        assert!(typed("--api --role worker").access("acme").is_err() && typed("--api").access("acme").is_err());
+        assert!(parse("--role viewer").join_request().unwrap_err().hint.unwrap().contains("--api"));
+        assert!(
+            parse("--api --role worker").api_request("acme").is_err() && parse("--api").api_request("acme").is_err()
+        );
         for wrong in ["--member anna", "--api --uses 2", "--api --role viewer --member anna"] {
-            assert!(Typed::try_parse_from(std::iter::once("create").chain(wrong.split(' '))).is_err(), "{wrong}");
+            assert!(TestCli::try_parse_from(std::iter::once("create").chain(wrong.split(' '))).is_err(), "{wrong}");
         }
     }
 }

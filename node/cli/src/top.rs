@@ -19,14 +19,14 @@ use super::output;
 use super::session::Session;
 
 /// Moves the cursor to the upper left corner.
-const HOME: &str = "\u{1b}[H";
+const CURSOR_HOME: &str = "\u{1b}[H";
 /// Clears the rest of a line. `REST` also clears all lines below.
-const REST_OF_LINE: &str = "\u{1b}[K";
-const REST: &str = "\u{1b}[J";
+const CLEAR_LINE_END: &str = "\u{1b}[K";
+const CLEAR_BELOW: &str = "\u{1b}[J";
 /// Clears the screen.
-const ALL: &str = "\u{1b}[2J";
+const CLEAR_SCREEN: &str = "\u{1b}[2J";
 /// Interval between the first two measurements, which are needed to compute the use of CPU.
-const FIRST: Duration = Duration::from_millis(500);
+const FIRST_INTERVAL: Duration = Duration::from_millis(500);
 
 const COLUMNS: [&str; 8] = ["name", "node", "cpu", "guaranteed", "at most", "memory", "guaranteed", "at most"];
 
@@ -59,7 +59,7 @@ impl TopArgs {
 
 /// The present use of a machine.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-struct Use {
+struct MachineUsage {
     name: String,
     node: String,
     /// None if the machine was not running at the last measurement.
@@ -71,15 +71,15 @@ struct Use {
     burst_memory_bytes: Option<u64>,
 }
 
-impl Use {
+impl MachineUsage {
     /// Computes the use. `before` is the CPU time in microseconds at the last measurement, which was `since` ago.
-    fn of(machine: &Machine, before: Option<u64>, since: Duration) -> Self {
+    fn new(machine: &Machine, before: Option<u64>, elapsed: Duration) -> Self {
         let used = before.and_then(|before| machine.status.cpu_micros.checked_sub(before));
-        let since_micros = since.as_micros().max(1);
-        Use {
+        let elapsed_micros = elapsed.as_micros().max(1);
+        MachineUsage {
             name: machine.name.clone(),
             node: machine.placement.as_ref().map_or_else(String::new, |placement| placement.node.clone()),
-            cpu_millis: used.map(|used| (u128::from(used) * 1000 / since_micros) as u64),
+            cpu_millis: used.map(|used| (u128::from(used) * 1000 / elapsed_micros) as u64),
             guaranteed_cpu_millis: machine.spec.cpu_millis,
             burst_cpu_millis: machine.spec.burst_cpu_millis,
             memory_bytes: machine.status.memory_bytes,
@@ -104,12 +104,15 @@ impl Use {
 }
 
 /// The running machines, busiest first. `before` has their CPU time at the last measurement.
-fn uses(machines: &[Machine], before: &BTreeMap<String, u64>, since: Duration) -> Vec<Use> {
-    let runs = |machine: &&Machine| machine.status.state == MachineState::Running;
-    let mut uses: Vec<Use> =
-        machines.iter().filter(runs).map(|machine| Use::of(machine, before.get(&machine.id).copied(), since)).collect();
-    uses.sort_by(|a, b| (b.cpu_millis, b.memory_bytes, &a.name).cmp(&(a.cpu_millis, a.memory_bytes, &b.name)));
-    uses
+fn usages(machines: &[Machine], before: &BTreeMap<String, u64>, elapsed: Duration) -> Vec<MachineUsage> {
+    let is_running = |machine: &&Machine| machine.status.state == MachineState::Running;
+    let mut usages: Vec<MachineUsage> = machines
+        .iter()
+        .filter(is_running)
+        .map(|machine| MachineUsage::new(machine, before.get(&machine.id).copied(), elapsed))
+        .collect();
+    usages.sort_by(|a, b| (b.cpu_millis, b.memory_bytes, &a.name).cmp(&(a.cpu_millis, a.memory_bytes, &b.name)));
+    usages
 }
 
 /// `machine top`. Runs until it is interrupted, or until the reader closes the pipe.
@@ -119,24 +122,24 @@ pub async fn run(session: &mut Session, args: TopArgs) -> Result<(), CliError> {
     }
     let (path, query) = (session.tenant_path("machines"), list_query(&args.list));
     let refreshes = !args.once && session.global.output == Output::Table && std::io::stdout().is_terminal();
-    let (mut before, mut looked, mut first) = (BTreeMap::new(), Instant::now(), true);
+    let (mut before, mut sampled_at, mut first) = (BTreeMap::new(), Instant::now(), true);
     loop {
         let mut machines = list_all::<Machine>(session, &path, &query).await?.items;
         let is_missing = |name: &&String| machines.iter().all(|machine| machine.name != **name);
-        let is_told = first && args.list.labels.is_empty();
-        if let Some(missing) = args.names.iter().find(is_missing).filter(|_| is_told) {
+        let check_names = first && args.list.labels.is_empty();
+        if let Some(missing) = args.names.iter().find(is_missing).filter(|_| check_names) {
             return Err(Failure::not_found("machine", missing).into());
         }
         machines.retain(|machine| args.names.is_empty() || args.names.contains(&machine.name));
-        let since = looked.elapsed();
-        looked = Instant::now();
-        let uses = uses(&machines, &before, since);
+        let since = sampled_at.elapsed();
+        sampled_at = Instant::now();
+        let uses = usages(&machines, &before, since);
         before = machines.into_iter().map(|machine| (machine.id, machine.status.cpu_micros)).collect();
         if std::mem::take(&mut first) {
             if refreshes {
-                output::is_taken(anstream::stdout(), ALL)?;
+                output::try_write(anstream::stdout(), CLEAR_SCREEN)?;
             }
-            tokio::time::sleep(FIRST).await;
+            tokio::time::sleep(FIRST_INTERVAL).await;
             continue;
         }
         if !show(session.global.output, &uses, refreshes)? || args.once {
@@ -147,18 +150,20 @@ pub async fn run(session: &mut Session, args: TopArgs) -> Result<(), CliError> {
 }
 
 /// Prints one measurement. Returns false when the reader has closed the pipe.
-fn show(output: Output, uses: &[Use], refreshes: bool) -> Result<bool, CliError> {
-    let rows: Vec<_> = uses.iter().map(Use::cells).collect();
+fn show(output: Output, usages: &[MachineUsage], refreshes: bool) -> Result<bool, CliError> {
+    let rows: Vec<_> = usages.iter().map(MachineUsage::cells).collect();
     let table = || output::table(&COLUMNS, &rows);
     match output {
         Output::Table if refreshes => {
-            let lines = table().replace('\n', &format!("{REST_OF_LINE}\n"));
-            output::is_taken(anstream::stdout(), format!("{HOME}{lines}{REST}"))
+            let lines = table().replace('\n', &format!("{CLEAR_LINE_END}\n"));
+            output::try_write(anstream::stdout(), format!("{CURSOR_HOME}{lines}{CLEAR_BELOW}"))
         }
-        Output::Table => output::is_read(&table()),
-        Output::Name => output::is_read(&uses.iter().map(|machine| format!("{}\n", machine.name)).collect::<String>()),
+        Output::Table => output::try_print(&table()),
+        Output::Name => {
+            output::try_print(&usages.iter().map(|machine| format!("{}\n", machine.name)).collect::<String>())
+        }
         // Each measurement is its own document.
-        output => output::one(output, &uses, "", String::new).map(|()| true),
+        output => output::object(output, &usages, "", String::new).map(|()| true),
     }
 }
 
@@ -182,10 +187,10 @@ mod tests {
     }
 
     #[test]
-    fn cpu_time_between_two_looks_tells_how_many_cores_are_used() {
+    fn cpu_usage_is_computed_from_two_samples() {
         let before = [("a", 1_000_000), ("b", 5_000_000), ("d", 0)].map(|(id, micros)| (id.to_owned(), micros)).into();
         let now = [machine("a", 1_200_000), machine("b", 100), machine("c", 7), machine("d", 3_000_000)];
-        let uses = uses(&now, &before, Duration::from_secs(2));
+        let uses = usages(&now, &before, Duration::from_secs(2));
         let found: Vec<_> = uses.iter().map(|machine| (machine.name.as_str(), machine.cpu_millis)).collect();
         assert_eq!(found, [("md", Some(1_500)), ("ma", Some(100)), ("mb", None), ("mc", None)], "b has started anew");
         let cells = ["md", "", "1.5 CPU", "0.5 CPU", "all", "300 MiB", "256 MiB", "1 GiB"];
@@ -193,9 +198,9 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_run_uses_nothing() {
+    fn stopped_machines_are_omitted() {
         let mut stopped = machine("a", 1);
         stopped.status.state = MachineState::Stopped;
-        assert!(uses(&[stopped], &BTreeMap::new(), Duration::ZERO).is_empty());
+        assert!(usages(&[stopped], &BTreeMap::new(), Duration::ZERO).is_empty());
     }
 }

@@ -22,8 +22,8 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use super::output;
-use super::session::{Session, named_cas};
-use super::terminal::killed;
+use super::session::{Session, read_ca_file};
+use super::terminal::termination_signal;
 
 /// The loopback port for browsers, if it is free.
 const PORT: u16 = 7422;
@@ -47,17 +47,19 @@ fn url(text: &str) -> std::result::Result<String, &'static str> {
 }
 
 /// A client of the TCP port of the node that was asked. `told` is the address that the node has named.
-fn tcp_port(session: &Session, told: Option<&str>) -> Result<Client> {
+fn tcp_client(session: &Session, advertised: Option<&str>) -> Result<Client> {
     if !matches!(session.client.address(), Address::Unix(_)) {
-        return Ok(session.client.another());
+        return Ok(session.client.duplicate());
     }
-    let none = || CliError::new(Exit::Conflict, "this node has no TCP admin port").hint("start it with --admin-listen");
-    let told = told.ok_or_else(none)?.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:");
-    match told.parse().map_err(|_| none())? {
+    let no_port =
+        || CliError::new(Exit::Conflict, "this node has no TCP admin port").hint("start it with --admin-listen");
+    let advertised =
+        advertised.ok_or_else(no_port)?.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:");
+    match advertised.parse().map_err(|_| no_port())? {
         address @ Address::Tls(_) => {
             let data_dir = session.global.place.resolve()?.0;
             let ca = session.global.ca.clone().unwrap_or_else(|| data_dir.join(CA_FILE));
-            Ok(Client::new(address, None).trusting(named_cas(&ca)?))
+            Ok(Client::new(address, None).trusting(read_ca_file(&ca)?))
         }
         address => Ok(Client::new(address, None)),
     }
@@ -65,7 +67,7 @@ fn tcp_port(session: &Session, told: Option<&str>) -> Result<Client> {
 
 /// Writes a page that leads to the link, for this user alone: all users of a host can read the arguments of programs.
 #[expect(clippy::disallowed_methods, reason = "writes a file for the user's browser")]
-fn leading_to(link: &str) -> std::io::Result<PathBuf> {
+fn write_redirect_page(link: &str) -> std::io::Result<PathBuf> {
     let directory = std::env::var_os("XDG_RUNTIME_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
     let path = directory.join(format!("smartnode-ui-{}.html", output::now_ms()));
     let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
@@ -75,28 +77,28 @@ fn leading_to(link: &str) -> std::io::Result<PathBuf> {
 }
 
 /// The program that opens the user's browser, if there is one.
-pub fn browser_program() -> Option<std::ffi::OsString> {
+pub fn browser_command() -> Option<std::ffi::OsString> {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    let of_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(is_set).then(|| "xdg-open".into());
-    std::env::var_os("BROWSER").or(of_desktop)
+    let desktop_default = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(is_set).then(|| "xdg-open".into());
+    std::env::var_os("BROWSER").or(desktop_default)
 }
 
 /// Starts the user's browser, if this is a desktop.
 fn open(link: &str) -> bool {
-    let Some(program) = browser_program() else { return false };
-    let Ok(page) = leading_to(link) else { return false };
+    let Some(program) = browser_command() else { return false };
+    let Ok(page) = write_redirect_page(link) else { return false };
     Command::new(program).arg(page).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().is_ok()
 }
 
 /// Carries each connection to the node.
-async fn carry(listener: TcpListener, node: Client) -> Result<()> {
-    let (node, mut carried) = (Arc::new(node), JoinSet::new());
+async fn serve_tunnel(listener: TcpListener, node: Client) -> Result<()> {
+    let (node, mut tunnels) = (Arc::new(node), JoinSet::new());
     loop {
         let ((mut browser, _), node) = (listener.accept().await?, node.clone());
-        while carried.try_join_next().is_some() {}
-        if carried.len() < CONNECTIONS_MAX {
+        while tunnels.try_join_next().is_some() {}
+        if tunnels.len() < CONNECTIONS_MAX {
             // The page tells its user of a connection that fails.
-            carried.spawn(async move {
+            tunnels.spawn(async move {
                 browser.set_nodelay(true)?;
                 tokio::io::copy_bidirectional(&mut browser, &mut node.tunnel().await?).await
             });
@@ -106,15 +108,15 @@ async fn carry(listener: TcpListener, node: Client) -> Result<()> {
 
 /// `smartnode ui`.
 pub async fn run(session: &mut Session, args: UiArgs) -> Result<()> {
-    let made = session.client.send(Method::POST, "/v1/session/codes", &serde_json::json!({})).await;
-    let made: SessionCode = made.map_err(|failure| match failure.class {
+    let issued = session.client.send(Method::POST, "/v1/session/codes", &serde_json::json!({})).await;
+    let issued: SessionCode = issued.map_err(|failure| match failure.class {
         Class::NotFound => CliError::new(Exit::Conflict, "the console needs smartnode 0.4 on the node that was asked")
             .hint("upgrade that node, or ask another one with --admin"),
         _ => failure.into(),
     })?;
     let (base, tunnel) = match args.url {
         Some(url) => (url, None),
-        None => match tcp_port(session, made.address.as_deref())? {
+        None => match tcp_client(session, issued.address.as_deref())? {
             node if node.trusts_cluster() => {
                 let bind = |port| TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
                 let listener = if let Ok(listener) = bind(PORT).await { listener } else { bind(0).await? };
@@ -124,20 +126,20 @@ pub async fn run(session: &mut Session, args: UiArgs) -> Result<()> {
         },
     };
     let tenant = session.global.tenant.as_deref().map(|tenant| format!("&tenant={}", segment(tenant)));
-    let link = format!("{base}/#/?code={}{}", made.code, tenant.unwrap_or_default());
+    let link = format!("{base}/#/?code={}{}", issued.code, tenant.unwrap_or_default());
     output::print(&format!("{link}\n"))?;
-    let ttl = fabric::human::duration(Duration::from_millis(made.ttl_ms));
-    session.say(&format!("this link logs one browser in with your rights, within {ttl}"));
+    let ttl = fabric::human::duration(Duration::from_millis(issued.ttl_ms));
+    session.info(&format!("this link logs one browser in with your rights, within {ttl}"));
     if (args.print || !open(&link))
         && let Some(port) = base.strip_prefix("http://127.0.0.1:")
     {
-        session.say(&format!("for a browser on another host, run there: ssh -N -L {port}:127.0.0.1:{port} THIS-HOST"));
+        session.info(&format!("for a browser on another host, run there: ssh -N -L {port}:127.0.0.1:{port} THIS-HOST"));
     }
     let Some((listener, node)) = tunnel else { return Ok(()) };
-    session.say(&format!("the page reaches {} through this command: Ctrl-C ends that", node.address()));
+    session.info(&format!("the page reaches {} through this command: Ctrl-C ends that", node.address()));
     tokio::select! {
         biased;
-        () = killed() => Ok(()),
-        failed = carry(listener, node) => failed,
+        () = termination_signal() => Ok(()),
+        failed = serve_tunnel(listener, node) => failed,
     }
 }

@@ -7,15 +7,15 @@ use std::process::{self, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use fabric::programs;
+use fabric::binaries;
 use serde_json::json;
 use smartnode_settings::config::{DATA_DIR, text};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::flags::{Global, Output};
-use super::installed::{UNIT_DIRS, Unit, is_packaged, obstacles, program_of};
+use super::installed::{UNIT_DIRS, Unit, conflicts, exec_start_binary, is_packaged};
 use super::output;
-use super::session::is_used;
+use super::session::is_locked;
 
 /// `unit`.
 #[derive(Debug, Subcommand)]
@@ -37,25 +37,25 @@ pub struct UnitArgs {
     pub unit_dir: PathBuf,
 }
 
-const UNIT: &str = include_str!("../../../contrib/smartnode.service");
+const UNIT_TEMPLATE: &str = include_str!("../../../contrib/smartnode.service");
 const UNIT_NAME: &str = "smartnode.service";
-const PROGRAM: &str = "/usr/local/bin/smartnode";
+const TEMPLATE_BINARY: &str = "/usr/local/bin/smartnode";
 
-fn refused(what: &str, path: &Path, error: &io::Error) -> CliError {
+fn io_error(verb: &str, path: &Path, error: &io::Error) -> CliError {
     let exit = if error.kind() == io::ErrorKind::PermissionDenied { Exit::Denied } else { Exit::Failed };
     let hint = match (error.kind(), path.parent()) {
         (io::ErrorKind::NotFound, Some(parent)) => format!("create the directory first: mkdir -p {}", parent.display()),
         _ => "run it as root".into(),
     };
-    CliError::new(exit, format!("cannot {what} {}: {error}", path.display())).hint(hint)
+    CliError::new(exit, format!("cannot {verb} {}: {error}", path.display())).hint(hint)
 }
 
-fn say(words: &str) {
-    let _ = writeln!(anstream::stderr(), "{words}");
+fn info(message: &str) {
+    let _ = writeln!(anstream::stderr(), "{message}");
 }
 
 /// The unit for this program, with the data directory and the configuration if they are not the default ones.
-fn unit(program: &Path, data_dir: &Path, config: Option<&Path>) -> String {
+fn render_unit(binary: &Path, data_dir: &Path, config: Option<&Path>) -> String {
     let mut start = " start".to_owned();
     if data_dir != Path::new(DATA_DIR) {
         start += &format!(" --data-dir \"{}\"", data_dir.display());
@@ -63,33 +63,33 @@ fn unit(program: &Path, data_dir: &Path, config: Option<&Path>) -> String {
     if let Some(config) = config {
         start += &format!(" --config \"{}\"", config.display());
     }
-    let text = UNIT.replace(PROGRAM, &program.to_string_lossy());
+    let text = UNIT_TEMPLATE.replace(TEMPLATE_BINARY, &binary.to_string_lossy());
     text.replace(DATA_DIR, &data_dir.to_string_lossy()).replace(" start\n", &format!("{start}\n"))
 }
 
 /// Reports the change, or in a dry run the planned change with the text of the unit.
-fn tell(global: &Global, path: &Path, words: &str, text: Option<&str>) -> Result<(), CliError> {
+fn report(global: &Global, path: &Path, message: &str, text: Option<&str>) -> Result<(), CliError> {
     match global.output {
         Output::Json | Output::Yaml | Output::Csv | Output::Focus => {
-            let shape = json!({ "done": !global.dry_run, "unit": path, "message": words, "text": text });
-            output::inspect(global.output, &shape, "")
+            let fields = json!({ "done": !global.dry_run, "unit": path, "message": message, "text": text });
+            output::inspect(global.output, &fields, "")
         }
         Output::Name => output::print(&format!("{}\n", path.display())),
         Output::Table => {
-            say(words);
+            info(message);
             text.map_or(Ok(()), output::print)
         }
     }
 }
 
 /// Whether systemd reads units from this directory.
-fn is_systemds(directory: &Path) -> bool {
+fn is_systemd_dir(directory: &Path) -> bool {
     directory.starts_with("/etc/systemd") || directory.starts_with("/run/systemd")
 }
 
 /// The output of a `systemctl` command for the unit; none without systemd.
 fn systemctl(verb: &str) -> Option<process::Output> {
-    Command::new(programs::find("systemctl")).args([verb, UNIT_NAME]).stdin(Stdio::null()).output().ok()
+    Command::new(binaries::find("systemctl")).args([verb, UNIT_NAME]).stdin(Stdio::null()).output().ok()
 }
 
 /// Whether this output of `systemctl is-active` means a unit that has a process, or will have one soon.
@@ -112,12 +112,12 @@ fn settled_state(timeout: Duration, mut query: impl FnMut() -> Vec<u8>) -> Vec<u
 
 /// Makes systemd reload its units, if there is systemd.
 fn reload(directory: &Path) {
-    if !is_systemds(directory) {
+    if !is_systemd_dir(directory) {
         return;
     }
-    match Command::new(programs::find("systemctl")).arg("daemon-reload").status() {
-        Ok(status) if status.success() => say("systemd has reloaded its units"),
-        _ => say("systemd could not be told to reload its units: it does so at its next start"),
+    match Command::new(binaries::find("systemctl")).arg("daemon-reload").status() {
+        Ok(status) if status.success() => info("systemd has reloaded its units"),
+        _ => info("systemd could not be told to reload its units: it does so at its next start"),
     }
 }
 
@@ -139,46 +139,46 @@ pub fn run(command: UnitCommand, global: &Global) -> Result<(), CliError> {
 
 fn install(global: &Global, directory: &Path) -> Result<(), CliError> {
     let path = directory.join(UNIT_NAME);
-    let program = std::env::current_exe()?;
+    let binary = std::env::current_exe()?;
     let (data_dir, _) = global.place.resolve()?;
     let config = global.place.config.as_deref().map(std::path::absolute).transpose()?;
-    let text = unit(&program, &data_dir, config.as_deref());
-    let there = std::fs::read_to_string(&path).ok();
+    let text = render_unit(&binary, &data_dir, config.as_deref());
+    let existing = std::fs::read_to_string(&path).ok();
     let packaged = packaged(directory);
-    let same = packaged.as_ref().filter(|(_, packaged)| is_packaged(&text, there.as_deref(), packaged));
+    let same = packaged.as_ref().filter(|(_, packaged)| is_packaged(&text, existing.as_deref(), packaged));
     if let Some((packaged, _)) = same {
-        let words = format!("nothing to write: {} of the package does the same", packaged.display());
-        tell(global, packaged, &words, global.dry_run.then_some(&text))?;
+        let message = format!("nothing to write: {} of the package does the same", packaged.display());
+        report(global, packaged, &message, global.dry_run.then_some(&text))?;
     } else if global.dry_run {
-        tell(global, &path, &format!("would write {}", path.display()), Some(&text))?;
+        report(global, &path, &format!("would write {}", path.display()), Some(&text))?;
     } else {
-        let unchanged = there.is_some_and(|there| there == text);
+        let unchanged = existing.is_some_and(|existing| existing == text);
         if !unchanged {
-            std::fs::write(&path, text).map_err(|error| refused("write", &path, &error))?;
+            std::fs::write(&path, text).map_err(|error| io_error("write", &path, &error))?;
         }
         let done = if unchanged { "unchanged:" } else { "wrote" };
-        tell(global, &path, &format!("{done} {}", path.display()), None)?;
+        report(global, &path, &format!("{done} {}", path.display()), None)?;
         if let Some((packaged, _)) = packaged {
-            say(&format!("systemd uses it instead of the package's {}", packaged.display()));
-            say("to return to the package's unit: smartnode unit uninstall");
+            info(&format!("systemd uses it instead of the package's {}", packaged.display()));
+            info("to return to the package's unit: smartnode unit uninstall");
         }
         reload(directory);
     }
     if !global.dry_run {
-        let stop = match is_used(&data_dir) {
+        let stop = match is_locked(&data_dir) {
             true => format!("smartnode stop --data-dir {} && ", data_dir.display()),
             false => String::new(),
         };
-        say(&format!("\nnext: {stop}systemctl enable --now smartnode"));
+        info(&format!("\nnext: {stop}systemctl enable --now smartnode"));
     }
     Ok(())
 }
 
 /// Refuses to remove the unit of a running daemon. Without the unit, systemd ignores the daemon's watchdog messages,
 /// and kills the daemon with all machines.
-fn refuse_while_used(directory: &Path, timeout: Duration) -> Result<(), CliError> {
+fn ensure_inactive(directory: &Path, timeout: Duration) -> Result<(), CliError> {
     let query = || systemctl("is-active").map(|output| output.stdout).unwrap_or_default();
-    if !is_systemds(directory) || !has_process(&settled_state(timeout, query)) {
+    if !is_systemd_dir(directory) || !has_process(&settled_state(timeout, query)) {
         return Ok(());
     }
     Err(CliError::new(Exit::Conflict, format!("systemd runs this node by {UNIT_NAME}: nothing was removed")).hint(
@@ -189,53 +189,53 @@ fn refuse_while_used(directory: &Path, timeout: Duration) -> Result<(), CliError
 fn uninstall(global: &Global, directory: &Path) -> Result<(), CliError> {
     let path = directory.join(UNIT_NAME);
     if !path.exists() {
-        return tell(global, &path, "there was no unit", None);
+        return report(global, &path, "there was no unit", None);
     }
     let packaged = packaged(directory);
     if packaged.is_none() {
-        refuse_while_used(directory, global.timeout)?;
+        ensure_inactive(directory, global.timeout)?;
     }
     if global.dry_run {
-        return tell(global, &path, &format!("would remove {}", path.display()), None);
+        return report(global, &path, &format!("would remove {}", path.display()), None);
     }
     // The links that start the unit at boot would become dangling.
-    let is_enabled = is_systemds(directory) && systemctl("is-enabled").is_some_and(|said| said.status.success());
+    let is_enabled = is_systemd_dir(directory) && systemctl("is-enabled").is_some_and(|output| output.status.success());
     if is_enabled {
         systemctl("disable");
     }
-    std::fs::remove_file(&path).map_err(|error| refused("remove", &path, &error))?;
-    tell(global, &path, &format!("removed {}", path.display()), None)?;
+    std::fs::remove_file(&path).map_err(|error| io_error("remove", &path, &error))?;
+    report(global, &path, &format!("removed {}", path.display()), None)?;
     reload(directory);
     if let Some((packaged, _)) = packaged {
         if is_enabled {
             systemctl("enable");
         }
-        say(&format!("systemd uses the package's {} now", packaged.display()));
-        say("a running daemon goes on until: systemctl restart smartnode");
+        info(&format!("systemd uses the package's {} now", packaged.display()));
+        info("a running daemon goes on until: systemctl restart smartnode");
     } else {
-        say("to run the node without systemd: smartnode start --detach");
+        info("to run the node without systemd: smartnode start --detach");
     }
     Ok(())
 }
 
 fn inspect(global: &Global) -> Result<(), CliError> {
     // Symbolic links to the same program count as the same program.
-    let behind = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let units = UNIT_DIRS.map(|directory| Path::new(directory).join(UNIT_NAME)).into_iter().filter_map(|path| {
         let text = std::fs::read_to_string(&path).ok()?;
-        Some(Unit { path, program: program_of(&text).map(behind) })
+        Some(Unit { path, binary: exec_start_binary(&text).map(resolve) })
     });
     let units: Vec<_> = units.collect();
     let Some(used) = units.first() else {
         return Err(CliError::new(Exit::NotFound, "this host has no unit of smartnode").hint("smartnode unit install"));
     };
-    let shape = json!({ "unit": used.path, "program": used.program });
-    output::inspect(global.output, &shape, &used.path.to_string_lossy())?;
-    let searched = std::env::var_os("PATH").unwrap_or_default();
-    let mut programs = std::env::split_paths(&searched).map(|directory| directory.join("smartnode"));
-    let first_in_path = programs.find(|path| path.is_file()).map(|path| behind(&path));
-    for words in obstacles(&behind(&std::env::current_exe()?), &units, first_in_path.as_deref()) {
-        say(&words);
+    let fields = json!({ "unit": used.path, "program": used.binary });
+    output::inspect(global.output, &fields, &used.path.to_string_lossy())?;
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let mut programs = std::env::split_paths(&search_path).map(|directory| directory.join("smartnode"));
+    let first_in_path = programs.find(|path| path.is_file()).map(|path| resolve(&path));
+    for message in conflicts(&resolve(&std::env::current_exe()?), &units, first_in_path.as_deref()) {
+        info(&message);
     }
     Ok(())
 }
@@ -245,14 +245,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn systemd_restarts_no_daemon_that_a_restart_does_not_mend() {
+    fn systemd_does_not_restart_after_permanent_errors() {
         let codes = [Exit::Usage, Exit::NotFound, Exit::Denied, Exit::BadData].map(|exit| (exit as u8).to_string());
-        let named = UNIT.lines().find_map(|line| line.strip_prefix("RestartPreventExitStatus="));
-        assert_eq!(named, Some(&*codes.join(" ")));
+        let listed = UNIT_TEMPLATE.lines().find_map(|line| line.strip_prefix("RestartPreventExitStatus="));
+        assert_eq!(listed, Some(&*codes.join(" ")));
     }
 
     #[test]
-    fn a_unit_that_starts_or_stops_is_in_use_too() {
+    fn starting_or_stopping_unit_counts_as_in_use() {
         for state in ["active\n", "activating\n", "deactivating\n", "reloading\n"] {
             assert!(has_process(state.as_bytes()), "{state}");
         }
@@ -262,13 +262,13 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_that_systemd_does_not_read_is_removed_without_asking_it() {
+    fn uninstall_outside_systemd_dirs_skips_systemctl() {
         use clap::Parser;
         let directory = tempfile::tempdir().unwrap();
         let global = super::super::Cli::try_parse_from(["smartnode", "--quiet", "version"]).unwrap().global;
         let path = directory.path().join(UNIT_NAME);
         uninstall(&global, directory.path()).expect("there is none");
-        std::fs::write(&path, UNIT).unwrap();
+        std::fs::write(&path, UNIT_TEMPLATE).unwrap();
         uninstall(&global, directory.path()).unwrap();
         assert!(!path.exists());
     }

@@ -5,26 +5,26 @@ use clap::Args;
 use serde_json::{Value, json};
 use smartnode_api::client::segment;
 use smartnode_api::types::{
-    Answer, Attachment, Changes, Desired, Machine, OnLoss, Restart, UpdateMachine, UpdatedMachine,
+    Attachment, Changes, Desired, ItemResponse, Machine, OnLoss, Restart, UpdateMachine, UpdatedMachine,
 };
 use smartnode_settings::error::{CliError, Exit};
-use smartnode_settings::units::{self, NotUnderstood, Ports};
+use smartnode_settings::units::{self, ParseValueError, Ports};
 
 use super::changes::{OrNone, cores, domain, entries, list, or_none, size, summary, value};
+use super::container_flags::restart;
 use super::disk::on_loss;
 use super::environment::variable;
 use super::image::{self, PullPolicy};
-use super::inside::restart;
 use super::output;
 use super::secret::SecretFlags;
 use super::session::Session;
-use super::waiting::{wait, wait_anew};
+use super::waiting::{wait, wait_for_restart};
 
-fn ports(text: &str) -> Result<OrNone<Ports>, NotUnderstood> {
+fn ports(text: &str) -> Result<OrNone<Ports>, ParseValueError> {
     or_none(text, units::publish)
 }
 
-fn network(text: &str) -> Result<OrNone<Attachment>, NotUnderstood> {
+fn network(text: &str) -> Result<OrNone<Attachment>, ParseValueError> {
     or_none(text, units::attachment)
 }
 
@@ -140,10 +140,10 @@ impl UpdateArgs {
     }
 }
 
-fn told(name: &str, changes: &Changes, dry: bool) -> String {
+fn describe_changes(name: &str, changes: &Changes, dry_run: bool) -> String {
     let disk = "its disk is replaced by a new one, and kept for seven days (smartnode disk list)";
     let fields = [(&changes.at_once[..], "at once"), (&changes.by_restart[..], "by a restart")];
-    summary(name, fields, changes.new_disk.then_some(disk), dry)
+    summary(name, fields, changes.new_disk.then_some(disk), dry_run)
 }
 
 /// Makes sure that the cluster has the image that a change names, or with `pull` the newest version of the present one.
@@ -151,11 +151,11 @@ fn told(name: &str, changes: &Changes, dry: bool) -> String {
 async fn fetch_image(session: &mut Session, path: &str, body: &mut UpdateMachine) -> Result<bool, CliError> {
     if let Some(Value::String(wanted)) = body.spec.get_mut("image") {
         let policy = if body.pull { PullPolicy::Always } else { PullPolicy::Missing };
-        let Some(name) = image::ensured(session, wanted, policy).await? else { return Ok(false) };
+        let Some(name) = image::ensure_image(session, wanted, policy).await? else { return Ok(false) };
         *wanted = name;
     } else if body.pull {
-        let machine: Answer<Machine> = session.client.get(path).await?;
-        image::renewed(session, &machine.item.spec.image, machine.item.image_reference.as_deref()).await?;
+        let machine: ItemResponse<Machine> = session.client.get(path).await?;
+        image::pull_again(session, &machine.item.spec.image, machine.item.image_reference.as_deref()).await?;
     }
     Ok(true)
 }
@@ -171,32 +171,32 @@ pub async fn run(session: &mut Session, mut args: UpdateArgs) -> Result<(), CliE
         return Ok(());
     }
     if secrets != SecretFlags::default() {
-        let machine: Answer<Machine> = session.client.get(&path).await?;
-        let change = secrets.change(session, &machine.item.spec.secrets).await?;
+        let machine: ItemResponse<Machine> = session.client.get(&path).await?;
+        let change = secrets.patch(session, &machine.item.spec.secrets).await?;
         body.spec.extend(change.map(|change| ("secrets".to_owned(), change)));
     }
-    let before: Option<Answer<Machine>> = match session.waits() {
+    let before: Option<ItemResponse<Machine>> = match session.should_wait() {
         true => Some(session.client.get(&path).await?),
         false => None,
     };
     let mut updated: UpdatedMachine = session.write(Method::PATCH, &path, &body).await?;
-    session.say(&told(&name, &updated.changes, session.global.dry_run));
+    session.info(&describe_changes(&name, &updated.changes, session.global.dry_run));
     if updated.changes.by_restart.iter().any(|field| field == "image")
         && let Some(volume) = updated.machine.spec.volumes.iter().find_map(|mount| mount.strip_suffix(":/"))
     {
-        session.say(&format!("the disk is volume {volume}; any data on that volume is kept"));
+        session.info(&format!("the disk is volume {volume}; any data on that volume is kept"));
     }
     // A stopped machine gets all changes when it starts.
-    if let Some(Answer { item: before, .. }) = before.filter(|before| before.item.desired == Desired::Running) {
+    if let Some(ItemResponse { item: before, .. }) = before.filter(|before| before.item.desired == Desired::Running) {
         let (changes, name) = (&updated.changes, &before.name);
         if !changes.by_restart.is_empty() {
             // The machine may be in a crash loop, which the change is to end. So only a new start counts.
-            updated.machine = wait_anew(session, &before).await?;
+            updated.machine = wait_for_restart(session, &before).await?;
         } else if before.placement.is_none() || changes.at_once.iter().any(|field| field.starts_with("publish")) {
             updated.machine = wait(session, name, "running").await?.unwrap_or(updated.machine);
         }
     }
-    output::one(session.global.output, &updated, &name, || format!("{name}\n"))
+    output::object(session.global.output, &updated, &name, || format!("{name}\n"))
 }
 
 #[cfg(test)]
@@ -206,18 +206,18 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Parser)]
-    struct Typed {
+    struct TestCli {
         #[command(flatten)]
         update: UpdateArgs,
     }
 
     fn body(line: &str) -> Value {
-        let typed = Typed::try_parse_from(["update"].into_iter().chain(line.split(' '))).unwrap();
-        json!(typed.update.body())
+        let cli = TestCli::try_parse_from(["update"].into_iter().chain(line.split(' '))).unwrap();
+        json!(cli.update.body())
     }
 
     #[test]
-    fn flags_become_a_change_of_the_fields_that_they_name() {
+    fn flags_map_to_patch_fields() {
         assert_eq!(body("web --memory 1g --cpu 0.5"), json!({"spec": {"memory_bytes": 1 << 30, "cpu_millis": 500}}));
         let caps = json!({"spec": {"burst_cpu_millis": null, "burst_memory_bytes": 2_u64 << 30}});
         assert_eq!(body("web --burst-cpu none --burst-memory 2g"), caps);
@@ -241,20 +241,26 @@ mod tests {
             json!({"spec": {"pids_max": 9, "workdir": "/srv"}})
         );
         assert_eq!(body("web"), json!({}));
-        assert!(Typed::try_parse_from(["update", "web", "--restart", "sometimes"]).is_err());
+        assert!(TestCli::try_parse_from(["update", "web", "--restart", "sometimes"]).is_err());
     }
 
     #[test]
-    fn what_needs_a_restart_is_said() {
+    fn summary_shows_which_changes_need_a_restart() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let changes = Changes {
             at_once: names(&["burst_memory_bytes", "cpu_millis"]),
             by_restart: names(&["env"]),
             new_disk: false,
         };
-        assert_eq!(told("web", &changes, false), "web changes: burst-memory, cpu at once; env by a restart");
+        assert_eq!(
+            describe_changes("web", &changes, false),
+            "web changes: burst-memory, cpu at once; env by a restart"
+        );
         let image = Changes { by_restart: names(&["image"]), new_disk: true, ..Changes::default() };
-        assert!(told("web", &image, true).starts_with("web would change: image by a restart; its disk is replaced"));
-        assert_eq!(told("web", &Changes::default(), true), "web is so already");
+        assert!(
+            describe_changes("web", &image, true)
+                .starts_with("web would change: image by a restart; its disk is replaced")
+        );
+        assert_eq!(describe_changes("web", &Changes::default(), true), "web is so already");
     }
 }

@@ -18,47 +18,47 @@ use super::progress::Progress;
 use super::session::Session;
 
 /// Chunks that the node is asked about at once.
-const AT_ONCE: usize = 8;
+const BATCH_SIZE: usize = 8;
 
 /// Sends all that `content` gives, and returns the digests of its chunks. `what` names it for the user.
 ///
 /// # Errors
 /// Of the reader, and of the API.
-pub async fn upload(session: &Session, what: &str, content: impl Read + Send + 'static) -> Result<Vec<String>> {
-    let (cut, mut chunks) = mpsc::channel(AT_ONCE);
+pub async fn upload(session: &Session, label: &str, content: impl Read + Send + 'static) -> Result<Vec<String>> {
+    let (sender, mut chunks) = mpsc::channel(BATCH_SIZE);
     tokio::task::spawn_blocking(move || {
-        let most = UPLOAD_CHUNK_BYTES_MAX;
-        for chunk in StreamCDC::new(content, most / 8, most / 2, most) {
+        let max = UPLOAD_CHUNK_BYTES_MAX;
+        for chunk in StreamCDC::new(content, max / 8, max / 2, max) {
             let chunk = chunk.map(|chunk| (Digest::of(&chunk.data).to_string(), chunk.data)).map_err(io::Error::from);
-            if cut.blocking_send(chunk).is_err() {
+            if sender.blocking_send(chunk).is_err() {
                 return;
             }
         }
     });
-    let (mut client, progress) = (session.client.another(), Progress::new(session.global.quiet));
+    let (mut client, progress) = (session.client.duplicate(), Progress::new(session.global.quiet));
     client.timeout = API_BULK_TIMEOUT;
-    let (path, mut all, mut next) = (session.tenant_path("chunks"), Vec::new(), Vec::new());
-    let (mut sent, mut known) = (0, 0);
-    while chunks.recv_many(&mut next, AT_ONCE).await > 0 {
-        let some: Vec<(String, Vec<u8>)> = next.drain(..).collect::<io::Result<_>>()?;
-        let asked = Chunks { chunks: some.iter().map(|(digest, _)| digest.clone()).collect() };
-        let mut missing: Chunks = client.send(Method::POST, &path, &asked).await?;
-        for (digest, content) in some {
+    let (path, mut digests, mut next) = (session.tenant_path("chunks"), Vec::new(), Vec::new());
+    let (mut sent, mut reused) = (0, 0);
+    while chunks.recv_many(&mut next, BATCH_SIZE).await > 0 {
+        let batch: Vec<(String, Vec<u8>)> = next.drain(..).collect::<io::Result<_>>()?;
+        let request = Chunks { chunks: batch.iter().map(|(digest, _)| digest.clone()).collect() };
+        let mut missing: Chunks = client.send(Method::POST, &path, &request).await?;
+        for (digest, content) in batch {
             let is_missing = missing.chunks.contains(&digest);
-            *if is_missing { &mut sent } else { &mut known } += content.len() as u64;
+            *if is_missing { &mut sent } else { &mut reused } += content.len() as u64;
             if is_missing {
                 missing.chunks.retain(|other| *other != digest);
                 client.send_bytes(Method::PUT, &format!("{path}/{digest}"), content).await?;
             }
         }
-        all.extend(asked.chunks);
-        if all.len() > 1 {
-            progress.say(&format!("sending {what}: {}", human::bytes(sent + known)));
+        digests.extend(request.chunks);
+        if digests.len() > 1 {
+            progress.update(&format!("sending {label}: {}", human::bytes(sent + reused)));
         }
     }
     drop(progress);
-    if all.len() > 1 {
-        session.say(&format!("{what}: {} sent, {} were there already", human::bytes(sent), human::bytes(known)));
+    if digests.len() > 1 {
+        session.info(&format!("{label}: {} sent, {} were there already", human::bytes(sent), human::bytes(reused)));
     }
-    Ok(all)
+    Ok(digests)
 }

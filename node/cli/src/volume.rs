@@ -11,19 +11,19 @@ use axum::http::Method;
 use clap::{Args, Subcommand};
 use fabric::human;
 use smartnode_api::client::segment;
-use smartnode_api::types::{Answer, CreateVolume, List, UpdateVolume, Volume};
+use smartnode_api::types::{CreateVolume, ItemResponse, List, UpdateVolume, Volume};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
 use self::destructive::delete;
-use super::kept::{self, KeptCommand};
 use super::lists::list_all;
 use super::output::{self, Row};
+use super::repository::{self, BackupArgs, BackupsCommand, RestoreArgs};
+use super::retained::{self, RetainedCommand};
 use super::session::Session;
-use super::vault::{self, BackupArgs, BackupsCommand, RestoreArgs};
 
 /// Interval between two checks of a volume whose content is not complete.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// `volume`.
 #[derive(Debug, Subcommand)]
@@ -37,7 +37,7 @@ pub enum VolumeCommand {
         #[arg(long, value_name = "SIZE", value_parser = units::size)]
         size: Option<u64>,
         #[command(flatten)]
-        outside: OutsideFlags,
+        outside: ExternalFlags,
         /// Keep this many copies on other nodes: its machine goes on with the newest when its node dies
         #[arg(long, value_name = "N", default_value_t = 0)]
         copies: u32,
@@ -97,7 +97,7 @@ pub enum VolumeCommand {
     },
     /// List old contents of volumes, which nodes keep for seven days, and give them back
     #[command(subcommand)]
-    Kept(KeptCommand),
+    Kept(RetainedCommand),
     /// Delete a volume that no machine uses; its content can be restored for seven days (volume kept), its backups stay
     #[command(visible_alias = "rm")]
     Delete {
@@ -151,7 +151,7 @@ pub enum SnapshotCommand {
 
 /// Flags for a volume whose content no node keeps.
 #[derive(Debug, Args)]
-pub struct OutsideFlags {
+pub struct ExternalFlags {
     /// Use a directory of a node's host as the volume; machines that use it run there. It has no copies or backups
     #[arg(long, value_name = "PATH", requires = "node", conflicts_with_all = ["size", "nfs"])]
     host_path: Option<String>,
@@ -196,9 +196,9 @@ impl DiskFlags {
         // The idempotency key belongs to the request that creates the machine. This request can be repeated without a
         // key.
         let key = session.client.idempotency_key.take();
-        let made = self.make(session, &name, size).await;
+        let result = self.ensure_volume(session, &name, size).await;
         session.client.idempotency_key = key;
-        made.map(|_| Some(format!("{name}:/")))
+        result.map(|_| Some(format!("{name}:/")))
     }
 
     /// The requested number of copies; 0 without the flag.
@@ -207,13 +207,13 @@ impl DiskFlags {
     }
 
     /// Whether they ask for a volume.
-    pub fn are_given(&self) -> bool {
+    pub fn wants_volume(&self) -> bool {
         self.copies.is_some() || self.size.is_some()
     }
 
-    async fn make(&self, session: &mut Session, name: &str, size: Option<u64>) -> Result<Volume, CliError> {
+    async fn ensure_volume(&self, session: &mut Session, name: &str, size: Option<u64>) -> Result<Volume, CliError> {
         let (path, every_ms) = (path(session, name), self.every.map(millis));
-        match session.client.get::<Answer<Volume>>(&path).await.map_err(CliError::from) {
+        match session.client.get::<ItemResponse<Volume>>(&path).await.map_err(CliError::from) {
             Err(error) if error.exit == Exit::NotFound => {
                 let new = CreateVolume::named(name.to_owned());
                 let new = CreateVolume {
@@ -225,10 +225,10 @@ impl DiskFlags {
                 session.write(Method::POST, &session.tenant_path("volumes"), &new).await
             }
             Err(error) => Err(error),
-            Ok(there) => {
-                session.say(&format!("the volume {name} exists: the machine gets it with all that it has"));
-                if !self.are_given() {
-                    return Ok(there.item);
+            Ok(existing) => {
+                session.info(&format!("the volume {name} exists: the machine gets it with all that it has"));
+                if !self.wants_volume() {
+                    return Ok(existing.item);
                 }
                 let update = UpdateVolume { copies: self.copies, every_ms, size_bytes: self.size };
                 session.write(Method::PATCH, &path, &update).await
@@ -243,9 +243,9 @@ pub async fn warn_uncopied(session: &mut Session, mounts: &[String], copies: u32
         return;
     }
     for (name, _) in mounts.iter().filter_map(|mount| mount.split_once(':')) {
-        let Ok(volume) = session.client.get::<Answer<Volume>>(&path(session, name)).await else { continue };
-        if volume.item.copies_wanted == 0 && outside(&volume.item).is_none() {
-            session.say(&format!(
+        let Ok(volume) = session.client.get::<ItemResponse<Volume>>(&path(session, name)).await else { continue };
+        if volume.item.copies_wanted == 0 && external_location(&volume.item).is_none() {
+            session.info(&format!(
                 "warning: volume {name} has no copies, which prevents a failover: smartnode volume copies {name} {copies}"
             ));
         }
@@ -254,9 +254,9 @@ pub async fn warn_uncopied(session: &mut Session, mounts: &[String], copies: u32
 
 impl VolumeCommand {
     /// Whether the command changes nothing in the cluster.
-    pub fn only_reads(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         match self {
-            VolumeCommand::Kept(command) => command.only_reads(),
+            VolumeCommand::Kept(command) => command.is_read_only(),
             VolumeCommand::List | VolumeCommand::Inspect { .. } | VolumeCommand::Backups(_) => true,
             _ => false,
         }
@@ -265,7 +265,7 @@ impl VolumeCommand {
 
 impl SnapshotCommand {
     /// Whether the command changes nothing in the cluster.
-    pub fn only_reads(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         matches!(self, SnapshotCommand::List)
     }
 }
@@ -284,7 +284,7 @@ fn copies(volume: &Volume, now_ms: u64) -> String {
 }
 
 /// Where the content of a volume is that no node keeps: `nas:/srv/media`.
-fn outside(volume: &Volume) -> Option<String> {
+fn external_location(volume: &Volume) -> Option<String> {
     let on_host = |path| format!("{}:{path}", volume.node.as_deref().unwrap_or_default());
     volume.host_path.as_ref().map(on_host).or_else(|| volume.nfs.clone())
 }
@@ -297,9 +297,9 @@ impl Row for Volume {
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".into());
-        let (size, now) = (human::bytes(self.size_bytes), self.present_bytes.map(human::bytes));
-        let size = now.map_or(size.clone(), |now| format!("{now} of {size}"));
-        let outside = outside(self);
+        let (size, current) = (human::bytes(self.size_bytes), self.present_bytes.map(human::bytes));
+        let size = current.map_or(size.clone(), |current| format!("{current} of {size}"));
+        let external = external_location(self);
         let node = self.node.as_ref().map(|node| match (self.lost, self.ready) {
             (true, _) => format!("{node} (lost)"),
             _ if self.damage.is_some() => format!("{node} (damaged)"),
@@ -308,9 +308,9 @@ impl Row for Volume {
         });
         vec![
             self.name.clone(),
-            if outside.is_some() { "-".into() } else { size },
+            if external.is_some() { "-".into() } else { size },
             or_none(self.used_bytes.map(human::bytes)),
-            or_none(outside.or(node)),
+            or_none(external.or(node)),
             copies(self, now_ms),
             or_none(Some(self.machines.join(" ")).filter(|names| !names.is_empty())),
             or_none(self.snapshot_of.clone()),
@@ -327,27 +327,27 @@ fn path(session: &Session, name: &str) -> String {
 /// it is complete, it also takes in later writes to that volume, for example those of an upgrade before which a
 /// snapshot was made.
 async fn create(session: &mut Session, body: CreateVolume) -> Result<(), CliError> {
-    let made: Volume = session.write(Method::POST, &session.tenant_path("volumes"), &body).await?;
-    if !made.snapshot_group.is_empty() {
-        session.say(&format!("creating snapshots of one instant: {}", made.snapshot_group.join(", ")));
+    let created: Volume = session.write(Method::POST, &session.tenant_path("volumes"), &body).await?;
+    if !created.snapshot_group.is_empty() {
+        session.info(&format!("creating snapshots of one instant: {}", created.snapshot_group.join(", ")));
     }
     session.global.wait |= body.of.is_some();
-    settled(session, made).await
+    wait_and_print(session, created).await
 }
 
-async fn settled(session: &mut Session, volume: Volume) -> Result<(), CliError> {
+async fn wait_and_print(session: &mut Session, volume: Volume) -> Result<(), CliError> {
     let volume = wait_ready(session, volume).await?;
-    output::one(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+    output::object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
 }
 
 async fn wait_ready(session: &mut Session, mut volume: Volume) -> Result<Volume, CliError> {
     let path = path(session, &volume.name);
-    if session.waits() {
+    if session.should_wait() {
         let timeout = session.global.timeout;
         let wait = async {
             while !volume.ready {
-                tokio::time::sleep(LOOK).await;
-                volume = session.client.get::<Answer<Volume>>(&path).await?.item;
+                tokio::time::sleep(POLL_INTERVAL).await;
+                volume = session.client.get::<ItemResponse<Volume>>(&path).await?.item;
             }
             Ok::<_, CliError>(())
         };
@@ -362,17 +362,17 @@ async fn wait_ready(session: &mut Session, mut volume: Volume) -> Result<Volume,
 
 async fn change(session: &mut Session, name: &str, update: UpdateVolume) -> Result<(), CliError> {
     let volume: Volume = session.write(Method::PATCH, &path(session, name), &update).await?;
-    still_small(&volume).into_iter().for_each(|words| session.say(&words));
-    output::one(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+    pending_resize_note(&volume).into_iter().for_each(|message| session.info(&message));
+    output::object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
 }
 
 /// Tells when a volume will get its new size; none if it has that already.
-fn still_small(volume: &Volume) -> Option<String> {
+fn pending_resize_note(volume: &Volume) -> Option<String> {
     let (name, present) = (&volume.name, human::bytes(volume.present_bytes?));
-    let has = format!("{name} still has {present}: it gets {}", human::bytes(volume.size_bytes));
+    let prefix = format!("{name} still has {present}: it gets {}", human::bytes(volume.size_bytes));
     Some(match &volume.machines[..] {
-        [] => format!("{has} when a machine begins with it"),
-        [machine, ..] => format!("{has} when its machine is started anew: smartnode machine restart {machine}"),
+        [] => format!("{prefix} when a machine begins with it"),
+        [machine, ..] => format!("{prefix} when its machine is started anew: smartnode machine restart {machine}"),
     })
 }
 
@@ -394,13 +394,13 @@ pub async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), Cl
         VolumeCommand::Create { name, size, outside, copies, every } => {
             let new = CreateVolume::named(name);
             let (size_bytes, every_ms) = (size.unwrap_or(new.size_bytes), every.map_or(new.every_ms, millis));
-            let OutsideFlags { host_path, node, nfs } = outside;
+            let ExternalFlags { host_path, node, nfs } = outside;
             create(session, CreateVolume { size_bytes, copies, every_ms, host_path, node, nfs, ..new }).await
         }
         VolumeCommand::Repair { name, accept_damage } => repair::run(session, &name, accept_damage).await,
         VolumeCommand::List => list(session, false).await,
         VolumeCommand::Inspect { name } => {
-            let volume: Answer<Volume> = session.client.get(&path(session, &name)).await?;
+            let volume: ItemResponse<Volume> = session.client.get(&path(session, &name)).await?;
             output::inspect(session.global.output, &volume, &volume.item.name)
         }
         VolumeCommand::Grow { name, size } => {
@@ -414,11 +414,11 @@ pub async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), Cl
             create(session, CreateVolume { of: Some(from), ..CreateVolume::named(name) }).await
         }
         VolumeCommand::Delete { name } => delete(session, "volume", &name).await,
-        VolumeCommand::Move { name, to } => kept::carry(session, &name, to).await,
-        VolumeCommand::Kept(command) => kept::run(session, command).await,
-        VolumeCommand::Backup(args) => vault::back_up(session, args).await,
-        VolumeCommand::Backups(command) => vault::backups(&session.global, command).await,
-        VolumeCommand::Restore(args) => vault::restore(session, args).await,
+        VolumeCommand::Move { name, to } => retained::move_volume(session, &name, to).await,
+        VolumeCommand::Kept(command) => retained::run(session, command).await,
+        VolumeCommand::Backup(args) => repository::back_up(session, args).await,
+        VolumeCommand::Backups(command) => repository::backups(&session.global, command).await,
+        VolumeCommand::Restore(args) => repository::restore(session, args).await,
     }
 }
 
@@ -452,20 +452,20 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_has_not_grown_says_when_it_will() {
+    fn pending_resize_explains_when_it_applies() {
         let grown = Volume { size_bytes: 832 << 20, ..volume() };
-        assert_eq!(still_small(&grown), None);
+        assert_eq!(pending_resize_note(&grown), None);
         let small = Volume { present_bytes: Some(488 << 20), machines: vec!["pg".into()], ..grown };
-        let words = still_small(&small).unwrap();
+        let message = pending_resize_note(&small).unwrap();
         assert!(
-            words.starts_with("data still has 488 MiB: it gets 832 MiB when its machine is started anew"),
-            "{words}"
+            message.starts_with("data still has 488 MiB: it gets 832 MiB when its machine is started anew"),
+            "{message}"
         );
-        assert!(words.ends_with("smartnode machine restart pg"), "{words}");
+        assert!(message.ends_with("smartnode machine restart pg"), "{message}");
     }
 
     #[test]
-    fn a_list_tells_the_age_of_the_oldest_copy_to_go_by() {
+    fn list_shows_age_of_oldest_complete_copy() {
         let copy = |as_of_ms, complete| -> VolumeCopy {
             serde_json::from_value(json!({"node": "n2", "as_of_ms": as_of_ms, "complete": complete})).unwrap()
         };

@@ -7,7 +7,7 @@ use axum::http::Method;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use fabric::seams::real::KernelEntropy;
 use qrcode::render::unicode::Dense1x2;
 use qrcode::{EcLevel, QrCode};
@@ -23,7 +23,7 @@ use super::output::{self, Row};
 use super::session::Session;
 
 /// Seconds between the keep-alives of a client: NATs forget a flow after 30.
-const KEEP_ALIVE: u32 = 25;
+const KEEPALIVE_SECS: u32 = 25;
 
 /// `vpn`.
 #[derive(Debug, Subcommand)]
@@ -68,11 +68,11 @@ pub struct CreateArgs {
 }
 
 fn gateway(text: &str) -> Result<(String, Option<String>), String> {
-    let Some((node, at)) = text.split_once('=') else { return Ok((text.to_owned(), None)) };
-    let is_plain = at.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-[]".contains(&byte));
-    match at.rsplit_once(':') {
+    let Some((node, endpoint)) = text.split_once('=') else { return Ok((text.to_owned(), None)) };
+    let is_plain = endpoint.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-[]".contains(&byte));
+    match endpoint.rsplit_once(':') {
         Some((host, port)) if is_plain && !host.is_empty() && port.parse::<u16>().is_ok() => {
-            Ok((node.into(), Some(at.into())))
+            Ok((node.into(), Some(endpoint.into())))
         }
         _ => Err("expected NODE, or NODE=HOST:PORT as in n1=vpn.example.org:7422".to_owned()),
     }
@@ -97,13 +97,13 @@ impl Row for VpnClient {
 
 /// The configuration in the format of wg-quick(8). A single gateway needs no peer of its own, since no other one could take over.
 fn configuration(client: &VpnClient, private_key: &str, with_dns: bool) -> String {
-    let whole = |address: &String| match address.parse() {
+    let with_prefix = |address: &String| match address.parse() {
         Ok(IpAddr::V6(_)) => format!("{address}/128"),
         _ => format!("{address}/32"),
     };
-    let addresses: Vec<String> = client.addresses.iter().map(whole).collect();
-    let peer = |key: &str, at: &str| {
-        format!("\n[Peer]\nPublicKey = {key}\nEndpoint = {at}\nPersistentKeepalive = {KEEP_ALIVE}\n")
+    let addresses: Vec<String> = client.addresses.iter().map(with_prefix).collect();
+    let peer = |key: &str, endpoint: &str| {
+        format!("\n[Peer]\nPublicKey = {key}\nEndpoint = {endpoint}\nPersistentKeepalive = {KEEPALIVE_SECS}\n")
     };
     let dns = if with_dns { format!("DNS = {}\n", client.dns.join(", ")) } else { String::new() };
     let mut text = format!(
@@ -126,8 +126,8 @@ fn qr_code(text: &str) -> Option<String> {
 }
 
 async fn create(session: &mut Session, args: CreateArgs) -> Result<()> {
-    let private: [u8; 32] = draw(&KernelEntropy);
-    let asked = CreateVpnClient {
+    let private: [u8; 32] = random_bytes(&KernelEntropy);
+    let request = CreateVpnClient {
         name: args.name,
         network: args.network,
         public_key: STANDARD.encode(netvirt::vpn::public_key(private)),
@@ -135,23 +135,23 @@ async fn create(session: &mut Session, args: CreateArgs) -> Result<()> {
         labels: args.labels.into_iter().collect(),
         gateways: args.gateways.iter().map(|(node, _)| node.clone()).collect(),
     };
-    let mut client: VpnClient = session.write(Method::POST, &session.tenant_path("vpn-clients"), &asked).await?;
+    let mut client: VpnClient = session.write(Method::POST, &session.tenant_path("vpn-clients"), &request).await?;
     if session.global.dry_run {
-        return session.say_done("");
+        return session.report_done("");
     }
-    for (gateway, (_, named)) in client.gateways.iter_mut().zip(args.gateways) {
-        gateway.endpoint = named.unwrap_or(std::mem::take(&mut gateway.endpoint));
+    for (gateway, (_, endpoint)) in client.gateways.iter_mut().zip(args.gateways) {
+        gateway.endpoint = endpoint.unwrap_or(std::mem::take(&mut gateway.endpoint));
     }
     let text = configuration(&client, &STANDARD.encode(private), !args.no_dns);
-    output::one(session.global.output, &json!({ "client": client, "configuration": text }), &client.name, || {
+    output::object(session.global.output, &json!({ "client": client, "configuration": text }), &client.name, || {
         text.clone()
     })?;
     if let Some(code) = qr_code(&text).filter(|_| args.qr || std::io::stdout().is_terminal()) {
-        session.say(&code);
+        session.info(&code);
     }
-    session.say("the private key is shown only now. Scan the code with the WireGuard app, or save the text: wg-quick up ./NAME.conf");
+    session.info("the private key is shown only now. Scan the code with the WireGuard app, or save the text: wg-quick up ./NAME.conf");
     if !args.no_dns {
-        session.say("the DNS line needs resolvconf and sends all lookups to the cluster; to avoid that, delete it or use --no-dns");
+        session.info("the DNS line needs resolvconf and sends all lookups to the cluster; to avoid that, delete it or use --no-dns");
     }
     Ok(())
 }
@@ -167,7 +167,7 @@ pub async fn run(session: &mut Session, command: VpnCommand) -> Result<()> {
         ),
         VpnCommand::Delete { name } => {
             session.write_only(Method::DELETE, &format!("{path}/{}", segment(&name)), &json!({})).await?;
-            session.say_done(&format!("the VPN client {name} is revoked"))
+            session.report_done(&format!("the VPN client {name} is revoked"))
         }
     }
 }

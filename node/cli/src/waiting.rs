@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use smartnode_api::client::{Client, segment};
-use smartnode_api::types::{Answer, LogLine, Machine, MachineState, Rollout, Service, ServiceMachine};
+use smartnode_api::types::{ItemResponse, LogLine, Machine, MachineState, Rollout, Service, ServiceMachine};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
 
@@ -13,9 +13,9 @@ use super::session::Session;
 /// Number of log lines that are shown when a machine does not stay up.
 const LAST_LINES: u64 = 10;
 /// Interval between two checks of a machine that is to restart.
-const LOOK: Duration = Duration::from_millis(50);
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between two looks at the machines of a service that is waited for.
-const LOOK_AT_SERVICE: Duration = Duration::from_millis(500);
+const SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Waits for a state. Returns none if the machine is gone, as requested. A running machine must have stayed up for a
 /// moment, or pass its health check. Remaining problems are reported.
@@ -23,26 +23,26 @@ const LOOK_AT_SERVICE: Duration = Duration::from_millis(500);
 /// # Errors
 /// Errors of the API. If the machine does not stay up, the error has the last lines of its log.
 pub async fn wait(session: &mut Session, name: &str, wanted: &str) -> Result<Option<Machine>> {
-    let machine = look(session, name, wanted).await?;
-    machine.iter().for_each(|machine| tell_trouble(session, machine));
+    let machine = wait_quietly(session, name, wanted).await?;
+    machine.iter().for_each(|machine| warn_if_unhealthy(session, machine));
     Ok(machine)
 }
 
 /// Waits for a state without reporting problems.
-async fn look(session: &mut Session, name: &str, wanted: &str) -> Result<Option<Machine>> {
+async fn wait_quietly(session: &mut Session, name: &str, wanted: &str) -> Result<Option<Machine>> {
     let path = session.tenant_path(&format!("machines/{}", segment(name)));
     let wanted = if wanted == "running" { "ready" } else { wanted };
     let next = format!("smartnode machine inspect {name}");
-    match session.wait_for::<Answer<Machine>>(&format!("{path}?wait={wanted}"), &next).await {
+    match session.wait_for::<ItemResponse<Machine>>(&format!("{path}?wait={wanted}"), &next).await {
         Err(error) if wanted == "ready" && error.exit == Exit::Conflict => Err(with_log(session, &path, error).await),
-        waited => Ok(waited?.map(|answer| answer.item)),
+        waited => Ok(waited?.map(|response| response.item)),
     }
 }
 
 /// Reports the problem of a running machine, if it has one.
-pub fn tell_trouble(session: &Session, machine: &Machine) {
-    if let Some(trouble) = machine.status.reason.as_ref().filter(|_| machine.status.state == MachineState::Running) {
-        session.say(&format!("{} is running, with a problem: {trouble}", machine.name));
+pub fn warn_if_unhealthy(session: &Session, machine: &Machine) {
+    if let Some(reason) = machine.status.reason.as_ref().filter(|_| machine.status.state == MachineState::Running) {
+        session.info(&format!("{} is running, with a problem: {reason}", machine.name));
     }
 }
 
@@ -76,13 +76,13 @@ pub async fn last_lines(client: &mut Client, path: &str) -> String {
 #[derive(Debug, Default)]
 pub struct LastOutput {
     /// Name of the machine, and its last lines.
-    read: Option<(String, String)>,
+    captured: Option<(String, String)>,
 }
 
 impl LastOutput {
     /// Reads the output of a machine that fails, of those that an update has made. `path` is that of the tenant's machines,
     /// and `template` the service's present template.
-    pub async fn read(
+    pub async fn capture(
         &mut self,
         client: &mut Client,
         path: &str,
@@ -92,21 +92,21 @@ impl LastOutput {
         let Some(machine) = machines.iter().find(|machine| machine.fails_update(rollout, template)) else { return };
         let lines = last_lines(client, &format!("{path}/{}", segment(&machine.name))).await;
         if !lines.is_empty() {
-            self.read = Some((machine.name.clone(), lines));
+            self.captured = Some((machine.name.clone(), lines));
         }
     }
 
     /// Reads the output of a failing machine of a service after a pause. `path` is that of the service.
-    async fn look(&mut self, client: &mut Client, path: &str, machines: &str) {
-        sleep(LOOK_AT_SERVICE).await;
-        if let Ok(Answer { item, .. }) = client.get::<Answer<Service>>(path).await {
-            self.read(client, machines, (&item.rollout, item.template), &item.machines).await;
+    async fn poll(&mut self, client: &mut Client, path: &str, machines: &str) {
+        sleep(SERVICE_POLL_INTERVAL).await;
+        if let Ok(ItemResponse { item, .. }) = client.get::<ItemResponse<Service>>(path).await {
+            self.capture(client, machines, (&item.rollout, item.template), &item.machines).await;
         }
     }
 
     /// Adds the output to the error of a command that has waited in vain.
     pub fn add_to(&self, mut error: CliError) -> CliError {
-        if let (Some((name, lines)), Exit::Failed | Exit::Conflict | Exit::Timeout) = (&self.read, error.exit) {
+        if let (Some((name, lines)), Exit::Failed | Exit::Conflict | Exit::Timeout) = (&self.captured, error.exit) {
             error.cause.push_str(&format!("\n\nThe last lines of the log of {name}:{lines}"));
         }
         error
@@ -118,18 +118,22 @@ impl LastOutput {
 ///
 /// # Errors
 /// Errors of the API. If new machines fail, the error has the last output of one.
-pub async fn wait_for_service<T: DeserializeOwned>(session: &mut Session, name: &str, look: &str) -> Result<Option<T>> {
+pub async fn wait_for_service<T: DeserializeOwned>(
+    session: &mut Session,
+    name: &str,
+    status_command: &str,
+) -> Result<Option<T>> {
     let (path, machines) =
         (session.tenant_path(&format!("services/{}", segment(name))), session.tenant_path("machines"));
-    let (mut client, mut output) = (session.client.another(), LastOutput::default());
+    let (mut client, mut output) = (session.client.duplicate(), LastOutput::default());
     let ready = format!("{path}?wait=ready");
-    let waiting = session.wait_for::<T>(&ready, look);
+    let waiting = session.wait_for::<T>(&ready, status_command);
     tokio::pin!(waiting);
     let waited = loop {
         tokio::select! {
             biased;
             waited = &mut waiting => break waited,
-            () = output.look(&mut client, &path, &machines) => {}
+            () = output.poll(&mut client, &path, &machines) => {}
         }
     };
     waited.map_err(|error| output.add_to(error))
@@ -137,20 +141,20 @@ pub async fn wait_for_service<T: DeserializeOwned>(session: &mut Session, name: 
 
 /// Waits until a machine has restarted. The state `running` is not enough, since the old process also runs until it is
 /// stopped.
-pub async fn wait_anew(session: &mut Session, before: &Machine) -> Result<Machine> {
-    let begun = |machine: &Machine| (machine.status.pid, machine.status.started_ms);
+pub async fn wait_for_restart(session: &mut Session, before: &Machine) -> Result<Machine> {
+    let run_id = |machine: &Machine| (machine.status.pid, machine.status.started_ms);
     let deadline = Instant::now() + session.global.timeout;
     loop {
-        let machine = look(session, &before.name, "running").await?;
-        if let Some(machine) = machine.filter(|machine| begun(machine) != begun(before)) {
-            tell_trouble(session, &machine);
+        let machine = wait_quietly(session, &before.name, "running").await?;
+        if let Some(machine) = machine.filter(|machine| run_id(machine) != run_id(before)) {
+            warn_if_unhealthy(session, &machine);
             return Ok(machine);
         }
         if Instant::now() >= deadline {
-            let words = format!("machine {} has not been restarted yet", before.name);
+            let message = format!("machine {} has not been restarted yet", before.name);
             let next = format!("smartnode machine inspect {}", before.name);
-            return Err(CliError::new(Exit::Timeout, words).hint(next));
+            return Err(CliError::new(Exit::Timeout, message).hint(next));
         }
-        sleep(LOOK).await;
+        sleep(RESTART_POLL_INTERVAL).await;
     }
 }

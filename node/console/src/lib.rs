@@ -31,7 +31,7 @@ const MODULES: &[(&str, &[u8])] = files!(
     "volumes.js" "words.js"
 );
 /// Its other files.
-const LOOKS: &[(&str, &[u8])] = files!("icon.svg" "style.css");
+const ASSETS: &[(&str, &[u8])] = files!("icon.svg" "style.css");
 /// The files of terminal and screen. xterm.js is version 6.0.0, and its addon 0.11.0.
 const TERMINAL: &[(&str, &[u8])] = &[
     ("terminal.html", compressed!("terminal.html")),
@@ -54,19 +54,19 @@ const TERMINAL_POLICY: &str =
 struct File {
     path: String,
     text: &'static str,
-    packed: Vec<u8>,
-    tag: String,
+    gzipped: Vec<u8>,
+    etag: String,
 }
 
 impl File {
     fn new(path: String, text: &'static str) -> Self {
-        let mut packer = GzEncoder::new(Vec::new(), Compression::default());
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         // Writes to memory do not fail.
-        let packed = packer.write_all(text.as_bytes()).and_then(|()| packer.finish()).unwrap_or_default();
-        File { path, text, packed, tag: format!("W/\"{}\"", &blake3::hash(text.as_bytes()).to_hex()[..16]) }
+        let gzipped = encoder.write_all(text.as_bytes()).and_then(|()| encoder.finish()).unwrap_or_default();
+        File { path, text, gzipped, etag: format!("W/\"{}\"", &blake3::hash(text.as_bytes()).to_hex()[..16]) }
     }
 
-    fn kind(&self) -> &'static str {
+    fn content_type(&self) -> &'static str {
         match self.path.rsplit('.').next() {
             Some("js") => "text/javascript; charset=utf-8",
             Some("css") => "text/css; charset=utf-8",
@@ -80,28 +80,29 @@ fn decompress(bytes: &[u8]) -> String {
     std::io::read_to_string(flate2::bufread::GzDecoder::new(bytes)).expect("the build script compressed text")
 }
 
-fn below((name, bytes): &(&str, &[u8])) -> File {
+fn console_file((name, bytes): &(&str, &[u8])) -> File {
     File::new(format!("/console/{name}"), decompress(bytes).leak())
 }
 
 /// The files of the first view. The page names all modules, so that a browser need not find one after the other.
-static FIRST: LazyLock<Vec<File>> = LazyLock::new(|| {
+static FIRST_VIEW_FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
     let links = MODULES.iter().map(|(name, _)| format!("<link rel=\"modulepreload\" href=\"console/{name}\">"));
     let page = include_str!("../page/index.html").replace("<!-- modules -->", &links.collect::<Vec<_>>().join("\n"));
-    MODULES.iter().chain(LOOKS).map(below).chain([File::new("/".to_owned(), page.leak())]).collect()
+    MODULES.iter().chain(ASSETS).map(console_file).chain([File::new("/".to_owned(), page.leak())]).collect()
 });
-static OF_TERMINAL: LazyLock<Vec<File>> = LazyLock::new(|| TERMINAL.iter().map(below).collect());
+static TERMINAL_FILES: LazyLock<Vec<File>> = LazyLock::new(|| TERMINAL.iter().map(console_file).collect());
 
 /// The answer to a `GET` of a file of the console; none for other paths.
-pub fn answer(path: &str, headers: &HeaderMap) -> Option<Response<Body>> {
+pub fn serve(path: &str, headers: &HeaderMap) -> Option<Response<Body>> {
     if path != "/" && !path.starts_with("/console/") {
         return None;
     }
-    let is_it = |file: &&File| file.path == path;
-    let file = FIRST.iter().find(is_it).or_else(|| OF_TERMINAL.iter().find(is_it))?;
-    let has = |name, word: &str| headers.get(name).is_some_and(|it| it.to_str().is_ok_and(|it| it.contains(word)));
+    let matches_path = |file: &&File| file.path == path;
+    let file = FIRST_VIEW_FILES.iter().find(matches_path).or_else(|| TERMINAL_FILES.iter().find(matches_path))?;
+    let header_contains =
+        |name, word: &str| headers.get(name).is_some_and(|it| it.to_str().is_ok_and(|it| it.contains(word)));
     let head = Response::builder()
-        .header(CONTENT_TYPE, file.kind())
+        .header(CONTENT_TYPE, file.content_type())
         .header(
             CONTENT_SECURITY_POLICY,
             if ["/console/terminal.html", "/console/screen.html"].contains(&path) { TERMINAL_POLICY } else { POLICY },
@@ -110,11 +111,11 @@ pub fn answer(path: &str, headers: &HeaderMap) -> Option<Response<Body>> {
         .header(REFERRER_POLICY, "same-origin")
         // After an upgrade no browser may mix old modules with new ones.
         .header(CACHE_CONTROL, "no-cache")
-        .header(ETAG, &file.tag)
+        .header(ETAG, &file.etag)
         .header(VARY, "Accept-Encoding");
-    let response = match (has(IF_NONE_MATCH, &file.tag), has(ACCEPT_ENCODING, "gzip")) {
+    let response = match (header_contains(IF_NONE_MATCH, &file.etag), header_contains(ACCEPT_ENCODING, "gzip")) {
         (true, _) => head.status(StatusCode::NOT_MODIFIED).body(Body::empty()),
-        (_, true) => head.header(CONTENT_ENCODING, "gzip").body(file.packed.as_slice().into()),
+        (_, true) => head.header(CONTENT_ENCODING, "gzip").body(file.gzipped.as_slice().into()),
         _ => head.body(file.text.into()),
     };
     response.ok()

@@ -10,9 +10,9 @@ const FIRST_VIEW_BYTES_MAX: usize = 150_000;
 const API: &str = include_str!("../../openapi.v1.json");
 
 /// All modules lie in one directory.
-struct Beside;
+struct FlatResolver;
 
-impl Resolver for Beside {
+impl Resolver for FlatResolver {
     fn resolve<'js>(
         &mut self,
         _: &Ctx<'js>,
@@ -30,34 +30,34 @@ fn run(test: &str) {
     let samples = BuiltinLoader::default().with_module("samples.js", include_str!("../tests/samples.js"));
     let add = |loader: BuiltinLoader, (name, bytes): &(&str, &[u8])| loader.with_module(*name, decompress(bytes));
     let loader = MODULES.iter().fold(samples, add);
-    runtime.set_loader(Beside, loader.with_module("api.json", format!("export default {API}")));
+    runtime.set_loader(FlatResolver, loader.with_module("api.json", format!("export default {API}")));
     runtime.set_max_stack_size(1 << 20);
     Context::full(&runtime).unwrap().with(|context| {
-        let ended = Module::evaluate(context.clone(), "test", test).and_then(|promise| promise.finish::<()>());
-        if let Err(error) = ended.catch(&context) {
+        let result = Module::evaluate(context.clone(), "test", test).and_then(|promise| promise.finish::<()>());
+        if let Err(error) = result.catch(&context) {
             panic!("{error}");
         }
     });
 }
 
 #[test]
-fn every_page_and_form_fits_the_description_of_the_api() {
+fn pages_and_forms_match_the_openapi_document() {
     run(include_str!("../tests/views.js"));
 }
 
 #[test]
-fn forms_send_what_they_have_shown() {
+fn forms_submit_the_displayed_values() {
     run(include_str!("../tests/forms.js"));
 }
 
 #[test]
-fn what_people_type_is_read_and_what_they_copy_is_quoted() {
+fn input_is_parsed_and_copied_text_is_quoted() {
     run(include_str!("../tests/words.js"));
 }
 
 #[test]
-fn the_first_view_is_small_and_has_every_module_that_it_imports() {
-    let bytes: usize = FIRST.iter().map(|file| file.packed.len()).sum();
+fn first_view_is_small_and_includes_all_imports() {
+    let bytes: usize = FIRST_VIEW_FILES.iter().map(|file| file.gzipped.len()).sum();
     assert!(bytes <= FIRST_VIEW_BYTES_MAX, "{bytes}");
     for (name, bytes) in MODULES {
         for imported in decompress(bytes).split("from './").skip(1).filter_map(|rest| rest.split('\'').next()) {
@@ -67,13 +67,13 @@ fn the_first_view_is_small_and_has_every_module_that_it_imports() {
 }
 
 #[test]
-fn files_are_compressed_for_those_who_ask_and_sent_once() {
-    let with = |name, value: &str| answer("/", &HeaderMap::from_iter([(name, value.parse().unwrap())])).unwrap();
-    let packed = with(ACCEPT_ENCODING, "br, gzip");
-    assert_eq!(packed.headers()[CONTENT_ENCODING], "gzip");
+fn files_support_gzip_and_etag_revalidation() {
+    let with = |name, value: &str| serve("/", &HeaderMap::from_iter([(name, value.parse().unwrap())])).unwrap();
+    let gzipped = with(ACCEPT_ENCODING, "br, gzip");
+    assert_eq!(gzipped.headers()[CONTENT_ENCODING], "gzip");
     assert!(!with(ACCEPT, "*/*").headers().contains_key(CONTENT_ENCODING));
-    assert_eq!(with(IF_NONE_MATCH, packed.headers()[ETAG].to_str().unwrap()).status(), StatusCode::NOT_MODIFIED);
+    assert_eq!(with(IF_NONE_MATCH, gzipped.headers()[ETAG].to_str().unwrap()).status(), StatusCode::NOT_MODIFIED);
     for path in ["/console/", "/console/../Cargo.toml", "/v1/status", "/app.js"] {
-        assert!(answer(path, &HeaderMap::new()).is_none(), "{path}");
+        assert!(serve(path, &HeaderMap::new()).is_none(), "{path}");
     }
 }

@@ -13,20 +13,20 @@ use smartnode_settings::dir::ClusterFile;
 /// Pause between two tries to announce this node.
 const ANNOUNCE_RETRY: Duration = Duration::from_secs(2);
 /// Pause after the ledger has refused a change.
-const ANNOUNCE_REFUSED: Duration = Duration::from_secs(60);
+const REFUSED_RETRY: Duration = Duration::from_secs(60);
 
 /// Zone and labels that the operator gave at this node's start. None means no change.
 #[derive(Debug, Clone, Default)]
-pub struct Declared {
+pub struct DeclaredSettings {
     /// Failure domain.
     pub zone: Option<String>,
     /// The complete set of labels.
     pub labels: Option<Labels>,
 }
 
-impl Declared {
+impl DeclaredSettings {
     /// Copies them to the node's file, for its next start.
-    pub fn note(&self, file: &mut ClusterFile) {
+    pub fn save_to(&self, file: &mut ClusterFile) {
         self.zone.iter().for_each(|zone| file.zone.clone_from(zone));
         self.labels.iter().for_each(|labels| file.labels.clone_from(labels));
     }
@@ -59,12 +59,12 @@ impl Declared {
 
 /// After each start, tells the ledger that this node is back, and its address, capacity, and declared zone and labels.
 /// Later tells it whenever the address changes.
-pub async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, mut declared: Declared) {
-    let (mut leased, mut moved) = (lease.renewed(), cluster.advertise.changes());
-    let mut told = BTreeSet::new();
+pub async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, mut declared: DeclaredSettings) {
+    let (mut renewals, mut addresses) = (lease.subscribe(), cluster.advertise.subscribe());
+    let mut logged = BTreeSet::new();
     loop {
         let mut refused = false;
-        let address = moved.borrow_and_update().to_string();
+        let address = addresses.borrow_and_update().to_string();
         // A replica from before the restart may lack the absence that this node announced last.
         let current = cluster.ledger.linearizable().await.is_ok();
         let record = cluster.ledger.read(|state| state.nodes.get(&cluster.me).cloned());
@@ -75,14 +75,14 @@ pub async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, mut dec
                 match cluster.ledger.write(Actor::fabric(cluster.me), None, update).await {
                     Ok(_) => {}
                     Err(LedgerError::Refused(refusal)) if refusal.code == raft_store::codes::DENIED => {
-                        if told.insert(refusal.message.clone()) {
+                        if logged.insert(refusal.message.clone()) {
                             tracing::warn!(reason = %refusal, "ignored a configured node setting");
                         }
                     }
                     Err(LedgerError::Refused(refusal)) => {
                         refused = true;
                         // Each reason is logged once, since the node tries again for as long as it runs.
-                        if told.insert(refusal.message.clone()) {
+                        if logged.insert(refusal.message.clone()) {
                             tracing::warn!(reason = %refusal, "the cluster does not take what this node says of itself");
                         }
                     }
@@ -90,21 +90,21 @@ pub async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, mut dec
                 }
             }
             if record.absent_until_ms.is_some() {
-                done &= lease.back().await;
+                done &= lease.end_absence().await;
             }
             match (done, refused) {
                 (true, false) => {
                     // Declared values are written once after a start, so that later changes by operators stay.
-                    declared = Declared::default();
+                    declared = DeclaredSettings::default();
                     tokio::select! {
                         biased;
                         () = cluster.shutdown.cancelled() => return,
-                        changed = moved.changed() => if changed.is_err() { return },
+                        changed = addresses.changed() => if changed.is_err() { return },
                     }
                     continue;
                 }
                 // The pause is long: each try is an entry of the ledger, and only time can change its answer.
-                (true, true) if !pause(&cluster, ANNOUNCE_REFUSED).await => return,
+                (true, true) if !pause(&cluster, REFUSED_RETRY).await => return,
                 _ => {}
             }
         }
@@ -112,7 +112,7 @@ pub async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, mut dec
         tokio::select! {
             biased;
             () = cluster.shutdown.cancelled() => return,
-            changed = leased.changed() => if changed.is_err() { return },
+            changed = renewals.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(ANNOUNCE_RETRY) => {}
         }
     }
@@ -125,25 +125,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_declared_at_a_start_replaces_what_the_ledger_has() {
+    fn declared_settings_replace_those_in_the_ledger() {
         let labels = |pairs: &[(&str, &str)]| -> Labels {
             pairs.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect()
         };
         let record = NodeRecord { zone: "a".into(), labels: labels(&[("disk", "ssd"), ("old", "")]), ..node_record() };
-        assert_eq!(Declared::default().patch(&record), (None, LabelPatch::default()));
-        let same = Declared { zone: Some("a".into()), labels: Some(record.labels.clone()) };
+        assert_eq!(DeclaredSettings::default().patch(&record), (None, LabelPatch::default()));
+        let same = DeclaredSettings { zone: Some("a".into()), labels: Some(record.labels.clone()) };
         assert_eq!(same.patch(&record), (None, LabelPatch::default()));
-        let other = Declared { zone: Some("b".into()), labels: Some(labels(&[("disk", "hdd")])) };
+        let other = DeclaredSettings { zone: Some("b".into()), labels: Some(labels(&[("disk", "hdd")])) };
         let (zone, patch) = other.patch(&record);
         assert_eq!((zone.as_deref(), patch.set), (Some("b"), labels(&[("disk", "hdd")])));
         assert_eq!(patch.remove.into_iter().collect::<Vec<_>>(), ["old"]);
     }
 
     #[test]
-    fn each_change_is_told_by_itself_and_the_address_first() {
+    fn changes_are_sent_separately_with_address_first() {
         let record = node_record();
-        let declared = Declared { zone: Some("b".into()), labels: None };
-        assert_eq!(Declared::default().changes(&record, record.address.clone(), record.capacity), []);
+        let declared = DeclaredSettings { zone: Some("b".into()), labels: None };
+        assert_eq!(DeclaredSettings::default().changes(&record, record.address.clone(), record.capacity), []);
         let capacity = Capacity { cpu_millis: record.capacity.cpu_millis + 1, ..record.capacity };
         let changes = declared.changes(&record, "127.0.0.2:7420".into(), capacity);
         let none = NodePatch::default;
@@ -158,7 +158,7 @@ mod tests {
     }
 
     fn node_record() -> NodeRecord {
-        let made = NodeRecord::new((NodeId([1; 32]), [1; 32]), "n1".parse().unwrap(), fabric::model::Role::Voter);
-        NodeRecord { address: "127.0.0.1:7420".into(), ..made }
+        let record = NodeRecord::new((NodeId([1; 32]), [1; 32]), "n1".parse().unwrap(), fabric::model::Role::Voter);
+        NodeRecord { address: "127.0.0.1:7420".into(), ..record }
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use fabric::human;
 use fabric::identity::{CERTIFICATE_FILE, IdentityError, KEY_FILE};
-use fabric::limits::ABSENCE;
+use fabric::limits::ABSENCE_DEFAULT;
 use fabric::model::{Capacity, Name, Pressure, Subnet};
 use fabric::rpc::BoxFuture;
 use fabric::seams::{Clock, Disk, Seams, real};
@@ -27,10 +27,10 @@ use smartnode_api::failure::{Class, Failure};
 use smartnode_api::{AdminPort, PortError};
 use smartnode_backend::{NodeBackend, local_token};
 use smartnode_machines::context::Context;
-use smartnode_machines::moving::marker;
-use smartnode_member::asks::IMAGE;
-use smartnode_member::founding::{self, FoundingError, Own};
+use smartnode_machines::migration::marker;
+use smartnode_member::bootstrap::{self, BootstrapError, MemberOptions};
 use smartnode_member::host::{Host, ThisHost, Usage};
+use smartnode_member::rpc::IMAGE;
 use smartnode_member::start::{NodeConfig, StartError};
 use smartnode_member::{address, clones};
 use smartnode_runtime::Runtime;
@@ -50,30 +50,30 @@ use smartnode_traffic::publish::HostPorts;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::power::Shutdown;
-use super::{Node, Parts};
+use super::{HostServices, Node};
 
 /// Time after its removal in which the daemon of a leaving node is told to stop.
-const PARTING: Duration = Duration::from_secs(3);
+const LEAVE_GRACE: Duration = Duration::from_secs(3);
 
 /// Time-out for announcing this node's absence to the ledger when the daemon stops.
-const ANNOUNCED: Duration = Duration::from_secs(2);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The same before a reboot. It is longer, since machines lose their disks if other nodes take them over meanwhile.
-const ANNOUNCED_REBOOT: Duration = Duration::from_secs(10);
+const REBOOT_ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// SIGTERM to SIGKILL of machines that end with their node.
-const GRACE: Duration = Duration::from_secs(10);
+const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// Runs a node until it is told to stop.
 pub fn run(options: NodeOptions, start: Start) -> BoxFuture<Result<(), CliError>> {
     Box::pin(async move {
         let data_dir = options.data_dir.clone();
-        run_node(options, start).await.map_err(|error| hint_at_room(error, &data_dir))
+        run_node(options, start).await.map_err(|error| with_disk_full_hint(error, &data_dir))
     })
 }
 
 /// Adds the next step, which is the same for everything that a full disk has stopped.
-fn hint_at_room(error: CliError, data_dir: &Path) -> CliError {
+fn with_disk_full_hint(error: CliError, data_dir: &Path) -> CliError {
     if !error.is_disk_full {
         return error;
     }
@@ -82,37 +82,40 @@ fn hint_at_room(error: CliError, data_dir: &Path) -> CliError {
 
 async fn run_node(options: NodeOptions, start: Start) -> Result<(), CliError> {
     let seams = real::seams(&options.data_dir).map_err(|error| CliError::unusable(&options.data_dir, &error))?;
-    let lock = once_free(|| lock(&options.data_dir)).await?;
-    is_not_removed(&seams, &options)?;
-    let here = ThisHost::new(&options.data_dir).offering(options.core_millis).keeping(options.keep_memory);
-    smartnode_machines::room::before_start(&here);
+    let lock = retry_while_busy(|| lock(&options.data_dir)).await?;
+    check_not_removed(&seams, &options)?;
+    let host = ThisHost::new(&options.data_dir)
+        .with_core_millis(options.core_millis)
+        .with_excluded_memory(options.keep_memory);
+    smartnode_machines::disk_space::before_start(&host);
     // The ports are tried before the node joins: one that cannot listen must not be admitted.
-    once_free(|| try_ports(&options)).await?;
-    let given = admin::given(&options)?;
-    keys_are_private(&options.data_dir)?;
-    become_member(&seams, &here, &options, start).await?;
-    keeps_its_name(&seams, &options)?;
-    remember(&seams, &options)?;
+    retry_while_busy(|| try_ports(&options)).await?;
+    let certificate = admin::load_certificate(&options)?;
+    check_secret_modes(&options.data_dir)?;
+    become_member(&seams, &host, &options, start).await?;
+    check_name_unchanged(&seams, &options)?;
+    save_options(&seams, &options)?;
     local_token::ensure(&*seams.disk, &*seams.entropy)
         .map_err(|error| CliError::unusable(&options.data_dir, &error))?;
 
-    let me = smartnode_member::start::member(&*seams.disk).map_err(|error| not_started(&error, &options.data_dir))?;
-    let parts = parts(&options, here, me, seams.clock.clone())?;
+    let me =
+        smartnode_member::start::member_id(&*seams.disk).map_err(|error| start_error(&error, &options.data_dir))?;
+    let parts = parts(&options, host, me, seams.clock.clone())?;
     let config = NodeConfig {
         version: VERSION,
         listen: options.listen,
         advertise: options.advertise,
         zone: options.zone.clone(),
         labels: options.labels.clone(),
-        ports_kept: [options.listen.port(), options.admin_listen.port()].into(),
+        reserved_ports: [options.listen.port(), options.admin_listen.port()].into(),
         snapshot_every: None,
     };
     let node = Node::start(seams, parts, config).await;
-    let node = node.map_err(|error| not_started(&error, &options.data_dir))?;
+    let node = node.map_err(|error| start_error(&error, &options.data_dir))?;
     if let Err(error) = node.identity.export_cas() {
         tracing::warn!(%error, "the file {CA_FILE} for clients on other hosts could not be written");
     }
-    let port = admin::port(&options, &node.context().cluster.transport, given);
+    let port = admin::port_config(&options, &node.context().cluster.transport, certificate);
     let backend = node.backend();
     let served = AdminPort::start(port, Arc::new(backend.clone())).await;
     let admin = match served {
@@ -126,45 +129,45 @@ async fn run_node(options: NodeOptions, start: Start) -> Result<(), CliError> {
     tracing::info!(node = %context.cluster.name, id = %context.cluster.me.short(), address = %context.cluster.advertise, "ready");
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     let (acme, trusted) = (options.acme.clone(), options.trusted_proxies.clone());
-    let door = smartnode_traffic::door::driver::start(node.traffic(), options.front_door, acme, trusted);
-    let ended = until_told(&context, &backend, options.reboot_absence).await;
+    let ingress = smartnode_traffic::ingress::driver::start(node.traffic(), options.ingress, acme, trusted);
+    let outcome = wait_for_stop(&context, &backend, options.reboot_absence).await;
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
-    if let Some(door) = door {
-        door.stop().await;
+    if let Some(ingress) = ingress {
+        ingress.stop().await;
     }
     admin.stop().await;
     node.stop().await;
-    let ended = ended?;
-    if ended != EndReason::Told || context.left.get().is_some() {
-        put_machines_down(&*context.hosting.runtime).await;
+    let outcome = outcome?;
+    if outcome != StopReason::Requested || context.purge_on_exit.get().is_some() {
+        stop_all_machines(&*context.hosting.runtime).await;
     }
-    let ended = conclude(&context, &options.data_dir, ended);
+    let outcome = clean_up(&context, &options.data_dir, outcome);
     drop(lock);
-    ended
+    outcome
 }
 
 /// Time-out for getting the ports and the lock from the last daemon.
-const LAST_DAEMON: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Retries to take what the last daemon may still have for a moment: its ports while it stops or, if it was killed, its
 /// lock. A child that it was just starting has the lock until that child executes its own program.
-async fn once_free<T>(take: impl Fn() -> Result<T, CliError>) -> Result<T, CliError> {
-    let begun = tokio::time::Instant::now();
+async fn retry_while_busy<T>(acquire: impl Fn() -> Result<T, CliError>) -> Result<T, CliError> {
+    let start = tokio::time::Instant::now();
     loop {
-        match take() {
-            Err(taken) if taken.exit == Exit::Conflict && begun.elapsed() < LAST_DAEMON => {
-                tokio::time::sleep(LAST_DAEMON / 20).await;
+        match acquire() {
+            Err(result) if result.exit == Exit::Conflict && start.elapsed() < RELEASE_TIMEOUT => {
+                tokio::time::sleep(RELEASE_TIMEOUT / 20).await;
             }
-            taken => return taken,
+            result => return result,
         }
     }
 }
 
 /// Why a daemon has ended without a failure of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum EndReason {
+enum StopReason {
     /// A signal or the admin port told it to stop.
-    Told,
+    Requested,
     /// Its peers say that this node was removed.
     Removed,
     /// The same node runs on another host, at this address: one of the two data directories is a copy.
@@ -173,10 +176,10 @@ enum EndReason {
 
 /// Ends the machines of a node whose membership is over: they start elsewhere, or their cluster has ended, and no
 /// daemon would ever end them on this host. Their disks stay.
-async fn put_machines_down(runtime: &dyn Runtime) {
+async fn stop_all_machines(runtime: &dyn Runtime) {
     let observed = runtime.list().await.unwrap_or_default();
     let stops = observed.iter().filter(|machine| machine.is_up()).map(|machine| async {
-        if let Err(error) = runtime.stop(machine.id, GRACE).await {
+        if let Err(error) = runtime.stop(machine.id, STOP_GRACE).await {
             tracing::error!(machine = %machine.id, %error, "a machine of this former node runs on");
         }
     });
@@ -184,8 +187,8 @@ async fn put_machines_down(runtime: &dyn Runtime) {
 }
 
 /// Removes or marks the data of a node whose membership is over.
-fn conclude(context: &Context, data_dir: &Path, ended: EndReason) -> Result<(), CliError> {
-    match (ended, context.left.get()) {
+fn clean_up(context: &Context, data_dir: &Path, reason: StopReason) -> Result<(), CliError> {
+    match (reason, context.purge_on_exit.get()) {
         (_, Some(true)) => {
             netvirt::switch::remove_all(context.cluster.me);
             super::purge::purge(data_dir);
@@ -193,27 +196,27 @@ fn conclude(context: &Context, data_dir: &Path, ended: EndReason) -> Result<(), 
         }
         (_, Some(false)) => {
             netvirt::switch::remove_all(context.cluster.me);
-            note_removal(&*context.seams.disk);
+            mark_removed(&*context.seams.disk);
             Ok(())
         }
-        (EndReason::Removed, None) => {
+        (StopReason::Removed, None) => {
             netvirt::switch::remove_all(context.cluster.me);
-            note_removal(&*context.seams.disk);
+            mark_removed(&*context.seams.disk);
             Err(expelled("this node was removed from the cluster, its peers say", data_dir))
         }
-        (EndReason::Cloned(other), None) => {
+        (StopReason::Cloned(other), None) => {
             netvirt::switch::remove_all(context.cluster.me);
-            Err(clones::refusal(other, data_dir))
+            Err(clones::cloned_error(other, data_dir))
         }
-        (EndReason::Told, None) => Ok(()),
+        (StopReason::Requested, None) => Ok(()),
     }
 }
 
 /// Notes the removal, so that later starts fail at once, before a peer answers. No other task may write the file meanwhile.
-fn note_removal(disk: &dyn Disk) {
-    let noted = ClusterFile::load(disk)
+fn mark_removed(disk: &dyn Disk) {
+    let result = ClusterFile::load(disk)
         .and_then(|file| file.map_or(Ok(()), |file| ClusterFile { removed: true, ..file }.save(disk)));
-    if let Err(error) = noted {
+    if let Err(error) = result {
         // Without the note, the next start learns of the removal from peers.
         tracing::warn!(%error, "that this node is no member any more could not be written down");
     }
@@ -221,27 +224,27 @@ fn note_removal(disk: &dyn Disk) {
 
 /// Returns when the node was told to stop, by a signal or by the admin port, and is prepared for it. Fails when the
 /// ledger has stopped: such a voter must not stay alive in membership, or others would count on it.
-async fn until_told(
+async fn wait_for_stop(
     context: &Arc<Context>,
     backend: &NodeBackend,
     reboot_absence: Duration,
-) -> Result<EndReason, CliError> {
+) -> Result<StopReason, CliError> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let watchdog = watchdog(context.clone());
     let reopening = hand_over::reopen(context.cluster.clone());
     let shutdown = tokio::select! {
         biased;
-        other = context.cluster.lives.replaced() => return Ok(EndReason::Cloned(other.address)),
-        () = context.cluster.shutdown.cancelled() => return Ok(EndReason::Told),
+        other = context.cluster.clone_detector.replaced() => return Ok(StopReason::Cloned(other.address)),
+        () = context.cluster.shutdown.cancelled() => return Ok(StopReason::Requested),
         reason = context.cluster.ledger.halted() => {
             let stopped = CliError::new(Exit::Failed, format!("the ledger of this node has stopped: {reason}"))
                 .hint("machines go on; mend the cause, then: smartnode start");
             return Err(CliError { is_disk_full: context.cluster.ledger.is_disk_full(), ..stopped });
         }
-        () = context.cluster.transport.expelled() => {
+        () = context.cluster.transport.wait_removed() => {
             // A node that leaves is expelled shortly before its daemon is told to stop.
-            let left = tokio::time::timeout(PARTING, context.cluster.shutdown.cancelled()).await;
-            return Ok(if left.is_ok() { EndReason::Told } else { EndReason::Removed });
+            let left = tokio::time::timeout(LEAVE_GRACE, context.cluster.shutdown.cancelled()).await;
+            return Ok(if left.is_ok() { StopReason::Requested } else { StopReason::Removed });
         }
         _ = terminate.recv() => power::reason().await,
         _ = interrupt.recv() => Shutdown::Daemon,
@@ -252,7 +255,7 @@ async fn until_told(
         () = context.cluster.shutdown.cancelled() => {}
         () = prepare_for(shutdown, context, backend, reboot_absence, reopening) => {}
     }
-    Ok(EndReason::Told)
+    Ok(StopReason::Requested)
 }
 
 /// Prepares the machines of this node for the absence of its daemon or host.
@@ -266,21 +269,21 @@ async fn prepare_for(
     match shutdown {
         Shutdown::Daemon => {
             tracing::info!("told to stop; machines go on");
-            announce(context, ABSENCE, ANNOUNCED).await;
+            announce(context, ABSENCE_DEFAULT, ANNOUNCE_TIMEOUT).await;
         }
         Shutdown::Reboot => {
             let absence = human::duration(reboot_absence);
             tracing::info!("the host reboots: no other node takes its machines over for {absence}");
             hand_over::hold_all(context);
-            announce(context, reboot_absence, ANNOUNCED_REBOOT).await;
+            announce(context, reboot_absence, REBOOT_ANNOUNCE_TIMEOUT).await;
         }
         Shutdown::PowerOff => hand_over::hand_over(context, backend, reopening).await,
     }
 }
 
 /// Announces an absence. Stopping is safe even if that fails: a cluster without a leader cannot take machines over either.
-async fn announce(context: &Context, absence: Duration, patience: Duration) {
-    if !matches!(tokio::time::timeout(patience, context.lease.leave(absence)).await, Ok(Ok(()))) {
+async fn announce(context: &Context, absence: Duration, timeout: Duration) {
+    if !matches!(tokio::time::timeout(timeout, context.lease.begin_absence(absence)).await, Ok(Ok(()))) {
         tracing::warn!("the absence could not be announced");
     }
 }
@@ -301,36 +304,36 @@ async fn watchdog(context: Arc<Context>) {
 async fn become_member(seams: &Seams, host: &ThisHost, options: &NodeOptions, start: Start) -> Result<(), CliError> {
     match start {
         Start::Start { peers } => {
-            let met = founding::meet(seams, &resolve(&peers).await?).await;
-            met.map_err(|error| not_founded(&error, &options.data_dir))
+            let contacted = bootstrap::refresh_peers(seams, &resolve(&peers).await?).await;
+            contacted.map_err(|error| bootstrap_error(&error, &options.data_dir))
         }
         Start::Init => {
-            let own = own(options, advertise(options, None)?)?;
-            let founded = founding::init(seams, host, &own);
-            let cluster = founded.map_err(|error| not_founded(&error, &options.data_dir))?;
-            tracing::info!(%cluster, advertise = %own.advertise, "this node founds the cluster, or has founded it");
+            let local = local_node(options, advertise(options, None)?)?;
+            let created = bootstrap::init(seams, host, &local);
+            let cluster = created.map_err(|error| bootstrap_error(&error, &options.data_dir))?;
+            tracing::info!(%cluster, advertise = %local.advertise, "this node founds the cluster, or has founded it");
             Ok(())
         }
-        Start::Join { peers, token, patience } => {
+        Start::Join { peers, token, timeout } => {
             let token: JoinToken = token.parse().map_err(|error| {
                 CliError::of(Exit::Usage, &error).hint("copy the whole token: smartnode token create prints a new one")
             })?;
             let peers = resolve(&peers).await?;
-            let own = own(options, advertise(options, peers.first().copied())?)?;
-            let joined = founding::join(seams, host, &own, &peers, &token, patience).await;
-            let cluster = joined.map_err(|error| not_founded(&error, &options.data_dir))?;
-            tracing::info!(%cluster, advertise = %own.advertise, "this node is a member");
+            let local = local_node(options, advertise(options, peers.first().copied())?)?;
+            let joined = bootstrap::join(seams, host, &local, &peers, &token, timeout).await;
+            let cluster = joined.map_err(|error| bootstrap_error(&error, &options.data_dir))?;
+            tracing::info!(%cluster, advertise = %local.advertise, "this node is a member");
             Ok(())
         }
     }
 }
 
-pub(super) fn own(options: &NodeOptions, advertise: SocketAddr) -> Result<Own, CliError> {
+pub(super) fn local_node(options: &NodeOptions, advertise: SocketAddr) -> Result<MemberOptions, CliError> {
     let name = match &options.name {
         Some(name) => name.clone(),
         None => host_name()?,
     };
-    Ok(Own {
+    Ok(MemberOptions {
         name,
         advertise,
         zone: options.zone.clone().unwrap_or_default(),
@@ -350,7 +353,7 @@ fn host_name() -> Result<Name, CliError> {
 
 /// The address at which peers reach this node, as far as it is known at the start.
 fn advertise(options: &NodeOptions, peer: Option<SocketAddr>) -> Result<SocketAddr, CliError> {
-    address::first(&real::HostUdp, options, peer)
+    address::initial(&real::HostUdp, options, peer)
 }
 
 async fn resolve(peers: &[String]) -> Result<Vec<SocketAddr>, CliError> {
@@ -376,7 +379,7 @@ fn parts(
     host: ThisHost,
     node: fabric::ids::NodeId,
     clock: Arc<dyn Clock>,
-) -> Result<Parts, CliError> {
+) -> Result<HostServices, CliError> {
     let data = options.data_dir.clone();
     let overlay = Overlay::new(node, Plane::new(node, clock.clone()), Box::new(HostSwitches::new(node)));
     let plugs = Arc::new(overlay.clone());
@@ -385,7 +388,7 @@ fn parts(
         Ok(runtime) => (Arc::new(runtime), Arc::new(host)),
         Err(error) => {
             tracing::warn!(%error, "this node takes part in the cluster and runs no machines");
-            (Arc::new(NoMachines::new(error.to_string())), Arc::new(NothingToOffer(host)))
+            (Arc::new(NoMachines::new(error.to_string())), Arc::new(ZeroCapacityHost(host)))
         }
     };
     let images = data.join("images");
@@ -394,12 +397,12 @@ fn parts(
     let machines = runtime.clone();
     let layer = Arc::new(move |machine| machines.writable_layer(machine));
     let volumes = HostVolumes::new(data.join("volumes"), format!("smartnode-{}", node.short()));
-    Ok(Parts {
+    Ok(HostServices {
         host,
         layers: Arc::new(HostLayers::new(layer, data.join("staging"), clock)),
-        volumes: Arc::new(volumes.keeping_out(options.admin_socket.clone())),
+        volumes: Arc::new(volumes.with_protected_path(options.admin_socket.clone())),
         ports: Arc::new(HostPorts),
-        post: Arc::new(smartnode_outward::HostPost),
+        sink_transport: Arc::new(smartnode_outward::HostSinkTransport),
         overlay,
         runtime,
         images: Box::new(move |transport| match ImageStore::open(&images, transport, IMAGE) {
@@ -414,9 +417,9 @@ fn parts(
 
 /// A host that cannot run machines offers nothing, so that none are placed there.
 #[derive(Debug)]
-struct NothingToOffer(ThisHost);
+struct ZeroCapacityHost(ThisHost);
 
-impl Host for NothingToOffer {
+impl Host for ZeroCapacityHost {
     fn total(&self) -> Capacity {
         Capacity::default()
     }
@@ -442,11 +445,11 @@ impl Host for NothingToOffer {
 
 /// Fails if another process uses a port of the node.
 fn try_ports(options: &NodeOptions) -> Result<(), CliError> {
-    let said = |address: SocketAddr, error| format!("cannot listen on {address}: {error}");
+    let message = |address: SocketAddr, error| format!("cannot listen on {address}: {error}");
     std::net::UdpSocket::bind(options.listen)
-        .map_err(|error| CliError::new(Exit::Conflict, said(options.listen, error)).hint(OTHER_PORT))?;
+        .map_err(|error| CliError::new(Exit::Conflict, message(options.listen, error)).hint(PORT_HINT))?;
     std::net::TcpListener::bind(options.admin_listen)
-        .map_err(|error| CliError::new(Exit::Conflict, said(options.admin_listen, error)).hint(OTHER_ADMIN_PORT))?;
+        .map_err(|error| CliError::new(Exit::Conflict, message(options.admin_listen, error)).hint(ADMIN_PORT_HINT))?;
     Ok(())
 }
 
@@ -461,25 +464,25 @@ pub(super) fn lock(data_dir: &Path) -> Result<Flock<std::fs::File>, CliError> {
 const SECRETS: [&str; 2] = [KEY_FILE, local_token::FILE];
 
 /// Refuses secrets that other users can read, as ssh does, since they may have been read already.
-fn keys_are_private(data_dir: &Path) -> Result<(), CliError> {
+fn check_secret_modes(data_dir: &Path) -> Result<(), CliError> {
     use std::os::unix::fs::MetadataExt;
-    let wide = |path: &std::path::PathBuf| std::fs::metadata(path).is_ok_and(|meta| meta.mode() & 0o077 != 0);
-    let secrets = SECRETS.into_iter().chain(raft_store::ledger::SECRETS);
-    match secrets.map(|name| data_dir.join(name)).find(wide) {
+    let is_exposed = |path: &std::path::PathBuf| std::fs::metadata(path).is_ok_and(|meta| meta.mode() & 0o077 != 0);
+    let secrets = SECRETS.into_iter().chain(raft_store::ledger::SECRET_FILES);
+    match secrets.map(|name| data_dir.join(name)).find(is_exposed) {
         None => Ok(()),
         Some(path) => {
-            let words = format!("{} holds a secret and is open to other users of this host", path.display());
-            Err(CliError::new(Exit::Denied, words).hint(format!("chmod 600 {}", path.display())))
+            let message = format!("{} holds a secret and is open to other users of this host", path.display());
+            Err(CliError::new(Exit::Denied, message).hint(format!("chmod 600 {}", path.display())))
         }
     }
 }
 
 fn cluster_file(seams: &Seams, options: &NodeOptions) -> Result<Option<ClusterFile>, CliError> {
-    ClusterFile::load(&*seams.disk).map_err(|error| not_started(&error.into(), &options.data_dir))
+    ClusterFile::load(&*seams.disk).map_err(|error| start_error(&error.into(), &options.data_dir))
 }
 
 /// Refuses the data directory of a removed node. Its peers would report that only after the node had called itself ready.
-fn is_not_removed(seams: &Seams, options: &NodeOptions) -> Result<(), CliError> {
+fn check_not_removed(seams: &Seams, options: &NodeOptions) -> Result<(), CliError> {
     match cluster_file(seams, options)? {
         Some(file) if file.removed => {
             Err(expelled("this node was removed from the cluster, or has left it", &options.data_dir))
@@ -489,22 +492,22 @@ fn is_not_removed(seams: &Seams, options: &NodeOptions) -> Result<(), CliError> 
 }
 
 /// Writes down how this node is run, for its next start and for clients that look for its socket.
-fn remember(seams: &Seams, options: &NodeOptions) -> Result<(), CliError> {
+fn save_options(seams: &Seams, options: &NodeOptions) -> Result<(), CliError> {
     match cluster_file(seams, options)? {
-        Some(mut file) if file.told != options.told => {
-            file.told = options.told.clone();
-            file.save(&*seams.disk).map_err(|error| not_started(&error.into(), &options.data_dir))
+        Some(mut file) if file.saved != options.saved => {
+            file.saved = options.saved.clone();
+            file.save(&*seams.disk).map_err(|error| start_error(&error.into(), &options.data_dir))
         }
         _ => Ok(()),
     }
 }
 
 /// Refuses a name that differs from the node's name in the ledger: it would have no effect.
-fn keeps_its_name(seams: &Seams, options: &NodeOptions) -> Result<(), CliError> {
+fn check_name_unchanged(seams: &Seams, options: &NodeOptions) -> Result<(), CliError> {
     match (cluster_file(seams, options)?, &options.name) {
         (Some(file), Some(name)) if file.name != *name => {
-            let words = format!("this node is called {}, and a node keeps its name; asked for was {name}", file.name);
-            Err(CliError::new(Exit::Conflict, words).hint(
+            let message = format!("this node is called {}, and a node keeps its name; asked for was {name}", file.name);
+            Err(CliError::new(Exit::Conflict, message).hint(
                 "leave --name away (zone, labels and addresses can be changed at each start), or leave and join anew",
             ))
         }
@@ -517,8 +520,8 @@ fn not_member(error: &StartError) -> CliError {
         .hint("smartnode init founds a cluster, smartnode join PEER --token T enters one")
 }
 
-const OTHER_PORT: &str = "is another node on this port? Choose one with --listen IP:PORT";
-const OTHER_ADMIN_PORT: &str = "choose another with --admin-listen IP:PORT or --admin-socket PATH";
+const PORT_HINT: &str = "is another node on this port? Choose one with --listen IP:PORT";
+const ADMIN_PORT_HINT: &str = "choose another with --admin-listen IP:PORT or --admin-socket PATH";
 
 /// Maximum number of volumes that the error of a former member names.
 const VOLUMES_NAMED_MAX: usize = 8;
@@ -533,12 +536,12 @@ fn expelled(cause: &str, data_dir: &Path) -> CliError {
         ));
     }
     // The directory may have their only copies.
-    let what = match volumes.len() {
+    let summary = match volumes.len() {
         number @ 0..=VOLUMES_NAMED_MAX => format!("{}: {}", human::count(number, "volume"), volumes.join(", ")),
         number => format!("{number} volumes, {} among them", volumes[..VOLUMES_NAMED_MAX].join(", ")),
     };
     error.hint(format!(
-        "{data} has {what}. To join anew and keep them: mv {data} {data}.old, then smartnode join PEER --token T, then \
+        "{data} has {summary}. To join anew and keep them: mv {data} {data}.old, then smartnode join PEER --token T, then \
          smartnode volume kept adopt {data}.old"
     ))
 }
@@ -549,20 +552,20 @@ fn bad_data() -> Exit {
     if std::env::var_os("NOTIFY_SOCKET").is_some() { Exit::BadData } else { Exit::Failed }
 }
 
-fn not_started(error: &StartError, data_dir: &Path) -> CliError {
+fn start_error(error: &StartError, data_dir: &Path) -> CliError {
     match error {
         StartError::NotMember => not_member(error),
-        StartError::Cloned { other } => clones::refusal(*other, data_dir),
+        StartError::Cloned { other } => clones::cloned_error(*other, data_dir),
         StartError::Transport(_) => {
-            CliError::of(Exit::Conflict, error).hint(OTHER_PORT)
+            CliError::of(Exit::Conflict, error).hint(PORT_HINT)
         }
-        StartError::Ledger(damage) if damage.is_damage() => CliError::of(bad_data(), error).hint(rejoin(data_dir)),
+        StartError::Ledger(damage) if damage.is_damage() => CliError::of(bad_data(), error).hint(rejoin_hint(data_dir)),
         StartError::Ledger(ledger) => CliError { is_disk_full: ledger.is_full(), ..CliError::of(Exit::Failed, error) },
-        StartError::Dir(DirError::Damaged { .. }) => CliError::of(bad_data(), error).hint(rejoin(data_dir)),
+        StartError::Dir(DirError::Damaged { .. }) => CliError::of(bad_data(), error).hint(rejoin_hint(data_dir)),
         StartError::Dir(DirError::Newer(_)) => CliError::of(bad_data(), error),
-        StartError::Missing { file: KEY_FILE } => CliError::of(bad_data(), error).hint(rejoin(data_dir)),
-        StartError::Missing { .. } => CliError::of(bad_data(), error).hint(RENEW),
-        StartError::Identity(identity) => identity_lost(error, identity, data_dir),
+        StartError::Missing { file: KEY_FILE } => CliError::of(bad_data(), error).hint(rejoin_hint(data_dir)),
+        StartError::Missing { .. } => CliError::of(bad_data(), error).hint(RENEW_HINT),
+        StartError::Identity(identity) => identity_error(error, identity, data_dir),
         StartError::Boot(_) => CliError::of(bad_data(), error).hint(format!(
             "its stamps must grow, and follow the clock: if this host's clock is right (date), rm {} and: smartnode start",
             data_dir.join("boot").display()
@@ -575,17 +578,17 @@ fn not_started(error: &StartError, data_dir: &Path) -> CliError {
             if *file == marker::IN { "to" } else { "from" },
             data_dir.join(file).display()
         )),
-        StartError::Founding(_) => CliError::of(Exit::Unreachable, error).hint("run the same command again"),
+        StartError::Bootstrap(_) => CliError::of(Exit::Unreachable, error).hint("run the same command again"),
         _ => CliError::of(Exit::Failed, error),
     }
 }
 
 fn port_in_use(error: &PortError) -> CliError {
-    CliError::of(Exit::Conflict, error).hint(OTHER_ADMIN_PORT)
+    CliError::of(Exit::Conflict, error).hint(ADMIN_PORT_HINT)
 }
 
 /// The hint for a node whose key or ledger is gone, so that it has to join as a new one.
-fn rejoin(data_dir: &Path) -> String {
+fn rejoin_hint(data_dir: &Path) -> String {
     format!(
         "on another node: smartnode node remove NAME --force; then here end its machines (pkill smartnode-sup), move {} aside \
          and: smartnode join PEER --token T",
@@ -593,21 +596,21 @@ fn rejoin(data_dir: &Path) -> String {
     )
 }
 
-const RENEW: &str = "a new certificate is given for a token (smartnode token create, on another node): \
+const RENEW_HINT: &str = "a new certificate is given for a token (smartnode token create, on another node): \
      smartnode join PEER --token T; the node stays what it is";
 
 /// The error for damaged files of a node's identity. All of them can be issued again except the key.
-fn identity_lost(error: &dyn std::error::Error, identity: &IdentityError, data_dir: &Path) -> CliError {
-    let told = CliError::of(bad_data(), error);
+fn identity_error(error: &dyn std::error::Error, identity: &IdentityError, data_dir: &Path) -> CliError {
+    let base = CliError::of(bad_data(), error);
     match identity {
-        IdentityError::Disk { .. } => CliError { exit: Exit::Failed, ..told },
-        IdentityError::Damaged { file: KEY_FILE, .. } => told.hint(rejoin(data_dir)),
-        IdentityError::Damaged { .. } => told.hint(RENEW),
-        _ => CliError { cause: format!("{CERTIFICATE_FILE} cannot be used: {}", told.cause), ..told }.hint(RENEW),
+        IdentityError::Disk { .. } => CliError { exit: Exit::Failed, ..base },
+        IdentityError::Damaged { file: KEY_FILE, .. } => base.hint(rejoin_hint(data_dir)),
+        IdentityError::Damaged { .. } => base.hint(RENEW_HINT),
+        _ => CliError { cause: format!("{CERTIFICATE_FILE} cannot be used: {}", base.cause), ..base }.hint(RENEW_HINT),
     }
 }
 
-fn not_founded(error: &FoundingError, data_dir: &Path) -> CliError {
+fn bootstrap_error(error: &BootstrapError, data_dir: &Path) -> CliError {
     let refused = |refusal: &fabric::rpc::Refusal| {
         let failure = Failure::from(refusal.clone());
         // An invalid token is a matter of rights, whatever class the ledger's refusal has.
@@ -617,29 +620,29 @@ fn not_founded(error: &FoundingError, data_dir: &Path) -> CliError {
         CliError::new(exit, format!("the cluster refuses this node: {}", refusal.message)).hint(hint)
     };
     match error {
-        FoundingError::Join(JoinError::Refused(refusal)) => refused(refusal),
-        FoundingError::Join(JoinError::Untrusted { source: IdentityError::ForeignToken { .. }, .. }) => {
+        BootstrapError::Join(JoinError::Refused(refusal)) => refused(refusal),
+        BootstrapError::Join(JoinError::Untrusted { source: IdentityError::ForeignToken { .. }, .. }) => {
             CliError::of(Exit::Denied, error).hint("make a token on a member of the cluster that you want to join")
         }
-        FoundingError::Join(JoinError::Untrusted { source: IdentityError::Expired(_), .. }) => {
+        BootstrapError::Join(JoinError::Untrusted { source: IdentityError::Expired(_), .. }) => {
             CliError::of(Exit::Denied, error).hint("if this node's clock is ahead: timedatectl set-ntp true")
         }
-        FoundingError::Join(JoinError::Untrusted { .. }) => CliError::of(Exit::Denied, error),
-        FoundingError::Join(JoinError::Clock { .. }) => {
+        BootstrapError::Join(JoinError::Untrusted { .. }) => CliError::of(Exit::Denied, error),
+        BootstrapError::Join(JoinError::Clock { .. }) => {
             CliError::of(Exit::Failed, error).hint("timedatectl set-ntp true")
         }
-        FoundingError::Join(JoinError::NoAnswer { .. }) => CliError::of(Exit::Timeout, error),
-        FoundingError::Join(_) => {
+        BootstrapError::Join(JoinError::NoResponse { .. }) => CliError::of(Exit::Timeout, error),
+        BootstrapError::Join(_) => {
             CliError::of(Exit::Unreachable, error).hint("is the peer up, its address right, and its UDP port open?")
         }
-        FoundingError::OtherCluster { .. } => CliError::of(Exit::Conflict, error).hint(
+        BootstrapError::OtherCluster { .. } => CliError::of(Exit::Conflict, error).hint(
             "give this node another --data-dir, or leave that cluster first; if it missed a CA rotation, \
                  delete node.crt in its data directory and join with a new token",
         ),
-        FoundingError::Dir(DirError::Damaged { .. }) | FoundingError::NoKey => {
-            CliError::of(Exit::Failed, error).hint(rejoin(data_dir))
+        BootstrapError::Dir(DirError::Damaged { .. }) | BootstrapError::NoKey => {
+            CliError::of(Exit::Failed, error).hint(rejoin_hint(data_dir))
         }
-        FoundingError::Identity(identity) => identity_lost(error, identity, data_dir),
+        BootstrapError::Identity(identity) => identity_error(error, identity, data_dir),
         _ => CliError::of(Class::Internal.into(), error),
     }
 }
@@ -647,50 +650,50 @@ fn not_founded(error: &FoundingError, data_dir: &Path) -> CliError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use smartnode_settings::config::{NodeArgs, PlaceArgs};
+    use smartnode_settings::config::{NodeArgs, PathArgs};
 
     /// The options of a node whose data directory is `data`, and its seams.
     fn node(data: &Path, args: NodeArgs) -> (NodeOptions, Seams) {
-        let place = PlaceArgs { data_dir: Some(data.into()), config: None };
-        (NodeOptions::resolve(&place, args).unwrap(), real::seams(data).unwrap())
+        let paths = PathArgs { data_dir: Some(data.into()), config: None };
+        (NodeOptions::resolve(&paths, args).unwrap(), real::seams(data).unwrap())
     }
 
     /// The file of a member about itself.
     fn member_file() -> ClusterFile {
-        let own = Own {
+        let local = MemberOptions {
             name: "n1".parse().unwrap(),
             advertise: ([127, 0, 0, 1], 7420).into(),
             zone: "z".into(),
             labels: Default::default(),
             feature_level: FEATURE_LEVEL,
         };
-        own.file(fabric::ids::ClusterId([1; 16]))
+        local.file(fabric::ids::ClusterId([1; 16]))
     }
 
     #[test]
-    fn a_start_writes_down_how_it_was_told_to_run() {
+    fn start_saves_its_options() {
         let data = tempfile::tempdir().unwrap();
         let listen: SocketAddr = ([127, 0, 0, 1], 30_500).into();
         let (options, seams) = node(data.path(), NodeArgs { listen: Some(listen), ..NodeArgs::default() });
-        remember(&seams, &options).expect("no member yet");
+        save_options(&seams, &options).expect("no member yet");
         member_file().save(&*seams.disk).unwrap();
-        remember(&seams, &options).unwrap();
-        let (again, _) = node(data.path(), NodeArgs::default());
-        assert_eq!(again, options);
-        assert_eq!(again.listen, listen);
+        save_options(&seams, &options).unwrap();
+        let (reloaded, _) = node(data.path(), NodeArgs::default());
+        assert_eq!(reloaded, options);
+        assert_eq!(reloaded.listen, listen);
     }
 
     #[tokio::test]
-    async fn a_removed_node_is_refused_at_once_whatever_it_is_started_for() {
+    async fn removed_node_is_refused_in_every_start_mode() {
         let data = tempfile::tempdir().unwrap();
         let (options, seams) = node(data.path(), NodeArgs::default());
         let file = ClusterFile { removed: false, ..member_file() };
         file.save(&*seams.disk).unwrap();
-        is_not_removed(&seams, &options).expect("a member");
-        note_removal(&*seams.disk);
+        check_not_removed(&seams, &options).expect("a member");
+        mark_removed(&*seams.disk);
         assert_eq!(ClusterFile::load(&*seams.disk).unwrap(), Some(ClusterFile { removed: true, ..file }));
         let (peers, token) = (vec!["127.0.0.1:1".into()], "sn1-x".into());
-        let join = Start::Join { peers, token, patience: Duration::ZERO };
+        let join = Start::Join { peers, token, timeout: Duration::ZERO };
         for start in [Start::Start { peers: vec![] }, Start::Init, join] {
             let error = run(options.clone(), start).await.expect_err("its membership is over");
             assert!(error.exit == Exit::Denied && error.cause.contains("was removed from the cluster"), "{error}");
@@ -700,18 +703,18 @@ mod tests {
     }
 
     #[test]
-    fn what_holds_a_secret_is_private_and_the_note_of_the_ledger_may_be_read() {
+    fn only_secret_files_must_be_private() {
         let data = tempfile::tempdir().unwrap();
-        let place = |name: &str, mode| {
+        let create = |name: &str, mode| {
             let file =
                 OpenOptions::new().create(true).truncate(false).write(true).mode(mode).open(data.path().join(name));
             drop(file.unwrap());
         };
-        place("ledger-id", 0o644);
-        place("ledger.redb", 0o600);
-        keys_are_private(data.path()).expect("nothing is given away");
-        place("feed", 0o644);
-        let error = keys_are_private(data.path()).expect_err("a view holds secrets");
+        create("ledger-id", 0o644);
+        create("ledger.redb", 0o600);
+        check_secret_modes(data.path()).expect("nothing is given away");
+        create("feed", 0o644);
+        let error = check_secret_modes(data.path()).expect_err("a view holds secrets");
         assert!(error.exit == Exit::Denied && error.to_string().contains("feed"), "{error}");
     }
 }

@@ -9,7 +9,7 @@ pub mod daemon;
 mod messages;
 mod purge;
 pub mod restore;
-pub mod tell;
+pub mod state_gossip;
 mod wiring;
 
 use std::collections::BTreeSet;
@@ -27,29 +27,31 @@ use raft_store::command::Envelope;
 use raft_store::ledger::{Ledger, LedgerConfig, Registration};
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
 use smartnode_backend::sinks::sending;
-use smartnode_backend::{NodeBackend, backup, chunks, guests, orders, usage};
+use smartnode_backend::{NodeBackend, backup, chunks, executor, service_api, usage};
 use smartnode_machines::context::Context;
 use smartnode_machines::hosting::Hosting;
 use smartnode_machines::lease::Lease;
-use smartnode_machines::moving::marker::Notes;
+use smartnode_machines::migration::marker::MoveMarkers;
 use smartnode_machines::operations::Operations;
-use smartnode_machines::reconcile::held::Held;
-use smartnode_machines::{bounds, cleanup, copies, crashes, guard, logs, moving, pool, reconcile, room, volumes};
-use smartnode_member::address::{self, Advertised};
+use smartnode_machines::reconcile::locks::MachineLocks;
+use smartnode_machines::{
+    bounds, cleanup, crashes, disk_space, fencing, image_replication, logs, migration, pool, reconcile, volumes,
+};
+use smartnode_member::address::{self, AdvertisedAddress};
 use smartnode_member::cluster::Cluster;
 use smartnode_member::host::Host;
 use smartnode_member::identity::Identity;
-use smartnode_member::start::{NodeConfig, StartError, known_peers, trusted};
+use smartnode_member::start::{NodeConfig, StartError, known_peers, load_trust};
 use smartnode_member::{anchors, clones, peers, renewal, rotation, trust};
-use smartnode_outward::Post;
+use smartnode_outward::SinkTransport;
 use smartnode_runtime::Runtime;
 use smartnode_settings::dir::{self, ClusterFile, DirError};
 use smartnode_storage::images::service::Images;
 use smartnode_storage::logs::LogStore;
 use smartnode_storage::transfer::Layers;
 use smartnode_storage::volumes::Volumes;
-use smartnode_tend::troubles::{news, own};
-use smartnode_tend::{caretaker, services};
+use smartnode_tend::alerts::{local, notifier};
+use smartnode_tend::{rescheduler, services};
 use smartnode_traffic::overlay::driver::Overlay;
 use smartnode_traffic::publish::{self, Ports};
 use smartnode_traffic::{context as traffic, kv, vpn};
@@ -61,10 +63,10 @@ use tokio_util::sync::CancellationToken;
 use self::wiring::ServerParts;
 
 /// Makes the image store once there is a transport to fetch through.
-pub type MakeImages = Box<dyn FnOnce(&Transport) -> Arc<dyn Images> + Send>;
+pub type ImageStoreFactory = Box<dyn FnOnce(&Transport) -> Arc<dyn Images> + Send>;
 
 /// Interfaces to the host that a node needs besides [`Seams`].
-pub struct Parts {
+pub struct HostServices {
     /// The host's facts.
     pub host: Arc<dyn Host>,
     /// Runs machines.
@@ -78,9 +80,9 @@ pub struct Parts {
     /// Joins machines of several nodes into networks.
     pub overlay: Overlay,
     /// Makes the image store, which fetches through the transport.
-    pub images: MakeImages,
+    pub images: ImageStoreFactory,
     /// Carries messages to sinks.
-    pub post: Arc<dyn Post>,
+    pub sink_transport: Arc<dyn SinkTransport>,
 }
 
 /// A running node. Dropping it stops its tasks; [`Node::stop`] also tells peers.
@@ -95,7 +97,7 @@ pub struct Node {
 }
 
 /// Everything read from the data directory.
-struct Loaded {
+struct StoredState {
     file: ClusterFile,
     credentials: Credentials,
     trust: Trust,
@@ -105,50 +107,50 @@ struct Loaded {
 /// Values that single tasks of a node need at their start.
 struct TaskInputs {
     file: ClusterFile,
-    declared: announce::Declared,
+    declared: announce::DeclaredSettings,
     credentials: Credentials,
-    post: Arc<dyn Post>,
+    sink_transport: Arc<dyn SinkTransport>,
     ports: Arc<dyn Ports>,
-    ports_kept: BTreeSet<u16>,
+    reserved_ports: BTreeSet<u16>,
     /// The address on which the node listens, if its advertised address follows the host's.
-    follows: Option<SocketAddr>,
+    dynamic_listen: Option<SocketAddr>,
 }
 
-fn load(seams: &Seams) -> Result<Loaded, StartError> {
+fn load(seams: &Seams) -> Result<StoredState, StartError> {
     let disk = &*seams.disk;
     let file = ClusterFile::load(disk)?.ok_or(StartError::NotMember)?;
     let key = NodeKey::load(disk)?.ok_or(StartError::Missing { file: identity::KEY_FILE })?;
     let credentials = Credentials::load(disk, key)?;
-    check_notes(seams)?;
+    check_move_markers(seams)?;
     let credentials = credentials.ok_or(StartError::Missing { file: identity::CERTIFICATE_FILE })?;
-    let trust = trusted(disk, &credentials)?;
+    let trust = load_trust(disk, &credentials)?;
     let boot = boot_stamp(disk, &*seams.clock).map_err(|error| match error.kind() {
         std::io::ErrorKind::InvalidData => StartError::Boot(error),
         _ => StartError::Disk(error),
     })?;
-    Ok(Loaded { file, credentials, trust, boot })
+    Ok(StoredState { file, credentials, trust, boot })
 }
 
 /// Founds the cluster if that is this node's task and not done yet. Then notes that the node's ledger exists.
-async fn found(seams: &Seams, ledger: &Ledger, file: &mut ClusterFile) -> Result<(), StartError> {
-    if let Some(frame) = file.founding.take() {
+async fn bootstrap_if_pending(seams: &Seams, ledger: &Ledger, file: &mut ClusterFile) -> Result<(), StartError> {
+    if let Some(frame) = file.bootstrap.take() {
         let first =
             fabric::wire::decode::<Envelope>(&frame).map_err(|source| DirError::Damaged { file: dir::FILE, source })?;
         ledger.init(first.actor, first.command).await?;
-    } else if file.begun {
+    } else if file.has_ledger {
         return Ok(());
     }
-    file.begun = true;
+    file.has_ledger = true;
     Ok(file.save(&*seams.disk)?)
 }
 
 /// Reads the notes of an earlier daemon about moves, so that damage ends the start. Found later, it would keep the
 /// affected machines from starting, on a node that is otherwise well.
-fn check_notes(seams: &Seams) -> Result<(), StartError> {
-    let notes = Notes::new(&seams.disk);
-    for note in [&notes.out, &notes.coming, &notes.given] {
-        note.load().map_err(|source| match source.kind() {
-            std::io::ErrorKind::InvalidData => StartError::Moves { file: note.file(), source },
+fn check_move_markers(seams: &Seams) -> Result<(), StartError> {
+    let markers = MoveMarkers::new(&seams.disk);
+    for marker in [&markers.outgoing, &markers.incoming, &markers.given_up] {
+        marker.load().map_err(|source| match source.kind() {
+            std::io::ErrorKind::InvalidData => StartError::Moves { file: marker.file(), source },
             _ => StartError::Disk(source),
         })?;
     }
@@ -161,18 +163,18 @@ async fn open_ledger(
     registration: Registration,
     (address, version): (SocketAddr, &str),
     file: &mut ClusterFile,
-    (transport, surroundings): (&Transport, wiring::LiveNodes),
+    (transport, live_nodes): (&Transport, wiring::LiveNodes),
 ) -> Result<Ledger, StartError> {
-    let own = LedgerConfig {
+    let config = LedgerConfig {
         node: transport.id(),
         address: address.to_string(),
         role: file.role,
-        begun: file.begun,
-        follows: feature_level_of(version).unwrap_or(FEATURE_LEVEL),
+        must_exist: file.has_ledger,
+        max_feature_level: feature_level_of(version).unwrap_or(FEATURE_LEVEL),
     };
     let rpc = Arc::new(transport.clone());
-    let ledger = registration.start(own, seams.clone(), rpc, Arc::new(surroundings)).await?;
-    found(seams, &ledger, file).await?;
+    let ledger = registration.start(config, seams.clone(), rpc, Arc::new(live_nodes)).await?;
+    bootstrap_if_pending(seams, &ledger, file).await?;
     Ok(ledger)
 }
 
@@ -181,7 +183,7 @@ fn traffic_of(cluster: &Cluster, hosting: &Hosting, (overlay, seams): (&Overlay,
     Arc::new(traffic::Context {
         kv: kv::replica(cluster, hosting, &seams.disk),
         overlay: overlay.clone(),
-        door: Default::default(),
+        ingress: Default::default(),
         oidc: Default::default(),
         entropy: seams.entropy.clone(),
         cluster: cluster.clone(),
@@ -191,7 +193,7 @@ fn traffic_of(cluster: &Cluster, hosting: &Hosting, (overlay, seams): (&Overlay,
 
 /// Takes up the moves and releases of machines that an earlier daemon had begun, before anything else is decided about them.
 fn resume(context: &Arc<Context>) -> std::io::Result<()> {
-    moving::driver::resume(context)?;
+    migration::driver::resume(context)?;
     reconcile::driver::resume(context)
 }
 
@@ -206,18 +208,18 @@ impl Tasks {
 }
 
 /// Starts the tasks that count what machines use, keep their logs, and tell sinks.
-fn report(tasks: &mut Tasks, context: &Arc<Context>, backend: &NodeBackend) {
-    let (read, readings) = watch::channel(Default::default());
-    tasks.spawn(smartnode_backend::history::sample(backend.clone(), read));
+fn spawn_reporting(tasks: &mut Tasks, context: &Arc<Context>, backend: &NodeBackend) {
+    let (sender, readings) = watch::channel(Default::default());
+    tasks.spawn(smartnode_backend::history::sample(backend.clone(), sender));
     tasks.spawn(usage::counting::run(backend.clone(), readings));
-    tasks.spawn(usage::judge_budgets(backend.clone()));
+    tasks.spawn(usage::watch_budgets(backend.clone()));
     tasks.spawn(sending::run(backend.clone()));
     tasks.spawn(sending::watch_leader(backend.clone()));
     if let Some(data) = context.seams.disk.path() {
         let _ = context.hosting.logs.store.set(Arc::new(LogStore::new(data)));
         tasks.spawn(smartnode_backend::denials::persist(backend.clone()));
         tasks.spawn(logs::ship::run(context.clone()));
-        tasks.spawn(logs::keep::prune(context.clone()));
+        tasks.spawn(logs::retention::prune(context.clone()));
     }
 }
 
@@ -226,38 +228,38 @@ impl Node {
     ///
     /// # Errors
     /// See [`StartError`]; nothing keeps running then.
-    pub fn start(seams: Seams, parts: Parts, config: NodeConfig) -> BoxFuture<Result<Node, StartError>> {
+    pub fn start(seams: Seams, parts: HostServices, config: NodeConfig) -> BoxFuture<Result<Node, StartError>> {
         // Boxed here, so that programs which start nodes need not compile it again.
         Box::pin(Node::compose(seams, parts, config))
     }
 
-    async fn compose(seams: Seams, parts: Parts, config: NodeConfig) -> Result<Node, StartError> {
-        let Loaded { mut file, credentials, trust, boot } = load(&seams)?;
+    async fn compose(seams: Seams, parts: HostServices, config: NodeConfig) -> Result<Node, StartError> {
+        let StoredState { mut file, credentials, trust, boot } = load(&seams)?;
         let me = credentials.id();
-        let (peers, standing) = (known_peers(&file), address::at_start(&seams, &config, &file, &*parts.host)?);
-        let declared = announce::Declared { zone: config.zone, labels: config.labels };
-        declared.note(&mut file);
-        let (trust, starts) = (Arc::new(RwLock::new(trust)), ServerParts::default());
-        let (handlers, registration, gossip_in) = wiring::handlers(&starts, parts.overlay.plane());
-        let at = TransportConfig { listen: config.listen };
-        let transport = Transport::start(&at, &seams, &credentials, trust.clone(), handlers)?;
-        peers.iter().for_each(|(node, address)| transport.learn(*node, *address));
-        let advertise = Advertised::new(standing.address);
-        let lives = clones::Lives::new(&credentials.key, boot, &*seams.clock, advertise.clone());
-        lives.answer(&transport, &starts.member);
-        lives.begin(&transport, &standing, &peers, &*seams.disk).await?;
+        let (peers, resolved) = (known_peers(&file), address::at_start(&seams, &config, &file, &*parts.host)?);
+        let declared = announce::DeclaredSettings { zone: config.zone, labels: config.labels };
+        declared.save_to(&mut file);
+        let (trust, servers) = (Arc::new(RwLock::new(trust)), ServerParts::default());
+        let (handlers, registration, gossip_in) = wiring::handlers(&servers, parts.overlay.plane());
+        let bind = TransportConfig { listen: config.listen };
+        let transport = Transport::start(&bind, &seams, &credentials, trust.clone(), handlers)?;
+        peers.iter().for_each(|(node, address)| transport.set_peer_address(*node, *address));
+        let advertise = AdvertisedAddress::new(resolved.address);
+        let incarnations = clones::CloneDetector::new(&credentials.key, boot, &*seams.clock, advertise.clone());
+        incarnations.register(&transport, &servers.member);
+        incarnations.check_and_activate(&transport, &resolved, &peers, &*seams.disk).await?;
         let events = Events::new(seams.clock.clone(), boot);
-        let membership_config = MembershipConfig { node: me, address: standing.address, incarnation: boot, peers };
+        let membership_config = MembershipConfig { node: me, address: resolved.address, incarnation: boot, peers };
         let datagrams = transport.datagrams().expect("handed out once, here");
         let link = wiring::link(&transport, parts.overlay.plane());
         let membership = Membership::start(membership_config, &seams, link.clone(), datagrams, events.clone());
         let gossip_config = GossipConfig { cluster: file.cluster, key: credentials.key.clone(), boot };
         let gossip = Gossip::start(gossip_config, &seams, link, gossip_in, membership.members());
 
-        let surroundings = wiring::LiveNodes::new(me, membership.clone(), gossip.clone());
+        let live_nodes = wiring::LiveNodes::new(me, membership.clone(), gossip.clone());
         let registration = registration.snapshot_every(config.snapshot_every);
-        let own = (standing.address, config.version);
-        let ledger = open_ledger(&seams, registration, own, &mut file, (&transport, surroundings)).await?;
+        let own = (resolved.address, config.version);
+        let ledger = open_ledger(&seams, registration, own, &mut file, (&transport, live_nodes)).await?;
 
         let cluster = Cluster {
             me,
@@ -266,7 +268,7 @@ impl Node {
             role: file.role,
             id: file.cluster,
             advertise,
-            lives,
+            clone_detector: incarnations,
             ledger,
             transport,
             membership,
@@ -277,7 +279,7 @@ impl Node {
             started: Instant::now(),
             started_ms: seams.clock.wall().as_millis() as u64,
             booting: Default::default(),
-            placing: Arc::default(),
+            placement_lock: Arc::default(),
             shutdown: CancellationToken::new(),
         };
         let images = (parts.images)(&cluster.transport);
@@ -287,75 +289,87 @@ impl Node {
             lease: Lease::new(cluster.clone(), hosting.runtime.clone()),
             cluster,
             hosting,
-            held: Held::default(),
-            notes: Notes::new(&seams.disk),
+            locks: MachineLocks::default(),
+            markers: MoveMarkers::new(&seams.disk),
             networks: Arc::new(parts.overlay),
             operations: Operations::new(me, seams.clock.clone(), seams.entropy.clone()),
             seams,
-            left: OnceLock::new(),
+            purge_on_exit: OnceLock::new(),
         });
         context.operations.track_tenants(context.cluster.ledger.clone());
         resume(&context)?;
-        let (ports, ports_kept, follows) = (parts.ports, config.ports_kept, standing.follows);
-        let begun = TaskInputs { file, declared, credentials, post: parts.post, ports, ports_kept, follows };
-        Ok(Self::run((context, traffic), &starts, begun))
+        let (ports, reserved_ports, follows) = (parts.ports, config.reserved_ports, resolved.track_on);
+        let inputs = TaskInputs {
+            file,
+            declared,
+            credentials,
+            sink_transport: parts.sink_transport,
+            ports,
+            reserved_ports,
+            dynamic_listen: follows,
+        };
+        Ok(Self::run((context, traffic), &servers, inputs))
     }
 
     /// Starts every task of the node, each with the parts that it uses.
-    fn run((context, traffic): (Arc<Context>, Arc<traffic::Context>), starts: &ServerParts, begun: TaskInputs) -> Node {
+    fn run(
+        (context, traffic): (Arc<Context>, Arc<traffic::Context>),
+        servers: &ServerParts,
+        inputs: TaskInputs,
+    ) -> Node {
         let Context { cluster, hosting, lease, seams, .. } = &*context;
         let (changes, mut tasks) = (watch::Sender::new(0), Tasks::default());
-        let backend = NodeBackend::new(context.clone(), traffic.clone(), changes.subscribe(), begun.post);
-        let identity = Identity::new(cluster.clone(), seams.disk.clone(), begun.credentials);
-        let _ = starts.identity.set(identity.clone());
-        starts.set(&context, &traffic, &backend);
+        let backend = NodeBackend::new(context.clone(), traffic.clone(), changes.subscribe(), inputs.sink_transport);
+        let identity = Identity::new(cluster.clone(), seams.disk.clone(), inputs.credentials);
+        let _ = servers.identity.set(identity.clone());
+        servers.set(&context, &traffic, &backend);
         tasks.spawn(reconcile::driver::run(context.clone()));
         tasks.spawn(wiring::overlay(&traffic));
-        let published = (begun.ports, begun.ports_kept);
+        let published = (inputs.ports, inputs.reserved_ports);
         tasks.spawn(publish::driver::run(cluster.clone(), hosting.clone(), published, cluster.events.clone()));
         tasks.spawn(smartnode_member::cold_start::run(cluster.clone()));
-        tasks.spawn(caretaker::driver::run(cluster.clone(), hosting.clone()));
+        tasks.spawn(rescheduler::driver::run(cluster.clone(), hosting.clone()));
         tasks.spawn(services::driver::run(traffic.clone()));
-        tasks.spawn(moving::balancing::run(context.clone()));
+        tasks.spawn(migration::balancing::run(context.clone()));
         tasks.spawn(lease.clone().run());
-        tasks.spawn(room::run(cluster.clone(), hosting.clone(), cluster.events.clone()));
+        tasks.spawn(disk_space::run(cluster.clone(), hosting.clone(), cluster.events.clone()));
         tasks.spawn(crashes::watch(cluster.clone(), hosting.runtime.clone(), cluster.events.clone()));
-        tasks.spawn(tell::tell(cluster.clone(), hosting.clone()));
-        tasks.spawn(own::watch_host(cluster.clone(), hosting.clone(), seams.disk.clone()));
-        tasks.spawn(news::run(context.clone()));
+        tasks.spawn(state_gossip::run(cluster.clone(), hosting.clone()));
+        tasks.spawn(local::watch_host(cluster.clone(), hosting.clone(), seams.disk.clone()));
+        tasks.spawn(notifier::run(context.clone()));
         tasks.spawn(pool::run(cluster.clone(), hosting.clone()));
         tasks.spawn(bounds::run(cluster.clone(), hosting.clone()));
-        tasks.spawn(trust::follow_trust(identity.clone()));
-        tasks.spawn(copies::keep(cluster.clone(), hosting.clone()));
-        tasks.spawn(moving::driver::clear_reservations(context.clone()));
+        tasks.spawn(trust::sync_tombstones(identity.clone()));
+        tasks.spawn(image_replication::run(cluster.clone(), hosting.clone()));
+        tasks.spawn(migration::driver::clear_reservations(context.clone()));
         tasks.spawn(cleanup::driver::run(context.clone()));
         tasks.spawn(volumes::run(context.clone()));
         tasks.spawn(backup::schedule::run(context.clone(), traffic.kv.clone()));
         tasks.spawn(kv::run(traffic.clone()));
-        tasks.spawn(guests::run(backend.clone()));
-        tasks.spawn(orders::tend(backend.clone()));
-        report(&mut tasks, &context, &backend);
+        tasks.spawn(service_api::run(backend.clone()));
+        tasks.spawn(executor::supervise(backend.clone()));
+        spawn_reporting(&mut tasks, &context, &backend);
         tasks.spawn(chunks::sweep(backend.clone()));
-        tasks.spawn(smartnode_backend::audit::keep(backend.clone()));
+        tasks.spawn(smartnode_backend::audit::run_archiver(backend.clone()));
         tasks.spawn(smartnode_backend::domains::watch(backend.clone()));
         tasks.spawn(renewal::renew_certificate(identity.clone()));
         tasks.spawn(rotation::run(cluster.clone()));
-        tasks.spawn(announce::announce(cluster.clone(), lease.clone(), hosting.offered, begun.declared));
-        tasks.spawn(peers::remember_peers(cluster.clone(), seams.disk.clone(), begun.file));
-        tasks.spawn(guard::rest_when_doubted(cluster.clone(), lease.clone()));
-        tasks.spawn(anchors::keep(cluster.clone(), hosting.host.clone()));
+        tasks.spawn(announce::announce(cluster.clone(), lease.clone(), hosting.offered, inputs.declared));
+        tasks.spawn(peers::persist_peers(cluster.clone(), seams.disk.clone(), inputs.file));
+        tasks.spawn(fencing::freeze_on_revival(cluster.clone(), lease.clone()));
+        tasks.spawn(anchors::run(cluster.clone(), hosting.host.clone()));
         // Simulated hosts are never copies, keep their addresses, and have no sockets for VPN clients.
-        if seams.disk.place().is_some() {
+        if seams.disk.instance_id().is_some() {
             tasks.spawn(clones::watch(cluster.clone()));
-            tasks.spawn(address::follow_peers(cluster.clone()));
+            tasks.spawn(address::track_peers(cluster.clone()));
             tasks.spawn(vpn::run(cluster.clone(), traffic.overlay.clone()));
         }
-        if let Some(listen) = begun.follows {
-            tasks.spawn(address::follow(cluster.clone(), seams.udp.clone(), listen));
+        if let Some(listen) = inputs.dynamic_listen {
+            tasks.spawn(address::track_host(cluster.clone(), seams.udp.clone(), listen));
         }
         tasks.spawn(wiring::fan_in(context.clone(), changes));
         let mut guard = JoinSet::new();
-        guard.spawn(guard::run(hosting.runtime.clone(), seams.clock.clone()));
+        guard.spawn(fencing::run(hosting.runtime.clone(), seams.clock.clone()));
         Node { context, traffic, backend, identity, tasks: tasks.0, guard }
     }
 
@@ -379,8 +393,8 @@ impl Node {
         Box::pin(async move {
             self.context.cluster.shutdown.cancel();
             // Each task ends when it next checks for the shutdown; a second is more than any of them needs.
-            let ended = async { while self.tasks.join_next().await.is_some() {} };
-            let _ = tokio::time::timeout(std::time::Duration::from_secs(1), ended).await;
+            let joined = async { while self.tasks.join_next().await.is_some() {} };
+            let _ = tokio::time::timeout(std::time::Duration::from_secs(1), joined).await;
             self.tasks.abort_all();
             self.context.cluster.ledger.close().await;
             self.context.cluster.transport.close().await;

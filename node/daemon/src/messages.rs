@@ -4,29 +4,29 @@ use fabric::ids::MachineId;
 use fabric::wire::{self, Record};
 use proptest::prelude::*;
 use smartnode_machines::data_age::DataAgesV1;
-use smartnode_machines::disks::{DeleteAskV1, DisksV1, RestoreAskV1};
-use smartnode_machines::moving::destination::{SurveyAnswerV1, SurveyAskV1};
-use smartnode_machines::moving::driver::{MoveAskV1, MoveNewsV1};
-use smartnode_machines::moving::live::MemoryAskV1;
-use smartnode_machines::moving::marker::MarkersV1;
-use smartnode_machines::operations::elsewhere::{OperationAnswerV1, OperationAskV1};
-use smartnode_machines::secrets::{OpenAskV1, SealAskV1, SealedV1};
+use smartnode_machines::disks::{DeleteRequestV1, DisksV1, RestoreRequestV1};
+use smartnode_machines::migration::destination::{EstimateRequestV1, EstimateResponseV1};
+use smartnode_machines::migration::driver::{MoveProgressV1, MoveRequestV1};
+use smartnode_machines::migration::live::MemoryRequestV1;
+use smartnode_machines::migration::marker::MarkersV1;
+use smartnode_machines::operations::remote::{OperationRequestV1, OperationResponseV1};
+use smartnode_machines::secrets::{OpenRequestV1, SealRequestV1, SealedV1};
 use smartnode_machines::sessions;
-use smartnode_machines::volumes::backup::elsewhere::{BackupAskV1, BackupNewsV1};
-use smartnode_machines::volumes::backup::secrets::{PlaceAnswerV1, PlaceAskV1};
-use smartnode_machines::volumes::carry::{CarriedV1, CarryAskV1};
-use smartnode_machines::volumes::copier::CopyAskV1;
-use smartnode_machines::volumes::holders::{HoldersAnswerV1, HoldersAskV1, HoldersAskV2};
-use smartnode_machines::volumes::kept::{KeptAnswerV1, KeptRecordRequestV1, RemoveKeptAskV1};
-use smartnode_machines::volumes::leaving::HomesAskV1;
-use smartnode_machines::volumes::outside::{FolderAnswerV1, FolderAskV1};
-use smartnode_machines::volumes::seen::{VolumesAnswerV1, VolumesAnswerV2, VolumesAskV1, VolumesAskV2};
-use smartnode_machines::volumes::wanting::WantingAskV1;
-use smartnode_member::asks::*;
-use smartnode_member::clones::{LifeV1, SightV1, SignedLifeV1};
+use smartnode_machines::volumes::backup::remote::{BackupProgressV1, BackupRequestV1};
+use smartnode_machines::volumes::backup::secrets::{TargetRequestV1, TargetResponseV1};
+use smartnode_machines::volumes::copier::CopyRequestV1;
+use smartnode_machines::volumes::degraded::DegradedRequestV1;
+use smartnode_machines::volumes::evacuation::VolumeTargetsRequestV1;
+use smartnode_machines::volumes::external::{FolderRequestV1, FolderResponseV1};
+use smartnode_machines::volumes::holders::{HoldersRequestV1, HoldersRequestV2, HoldersResponseV1};
+use smartnode_machines::volumes::retained::{ListRetainedResponseV1, RemoveRetainedRequestV1, RetainedRecordRequestV1};
+use smartnode_machines::volumes::status::{VolumesRequestV1, VolumesRequestV2, VolumesResponseV1, VolumesResponseV2};
+use smartnode_machines::volumes::volume_move::{VolumeMoveRequestV1, VolumeMoveResponseV1};
+use smartnode_member::clones::{IncarnationV1, ProbeResponseV1, SignedIncarnationV1};
+use smartnode_member::rpc::*;
 use smartnode_settings::dir::ClusterFileV1;
 use smartnode_storage::images::image::ImageV2;
-use smartnode_storage::images::manifest::{ImageAskV1, ImageManifestV1, ImageWantV1};
+use smartnode_storage::images::manifest::{ChunkRequestV1, ImageManifestV1, ImageRequestV1};
 
 /// A frame of type `T` with a valid checksum around any body, as a hostile peer could send it.
 fn framed<T: Record>(body: &[u8]) -> Vec<u8> {
@@ -44,53 +44,72 @@ fn feed_all(body: &[u8]) {
         ($($record:ty),+ $(,)?) => { $( let _ = read::<$record>(&framed::<$record>(body)); )+ };
     }
     feed!(smartnode_member::rotation::InstallCaV1);
-    feed!(StatusAskV1, StatusAnswerV1, TombstonesV1, IssueAskV1, IssueAnswerV1, ExecAskV1, LogsAskV1, LogLineV1);
+    feed!(
+        StatusRequestV1,
+        StatusResponseV1,
+        TombstonesV1,
+        IssueRequestV1,
+        IssueResponseV1,
+        ExecRequestV1,
+        LogsRequestV1,
+        LogLineV1
+    );
     feed!(
         smartnode_backend::chunks::UploadedChunkV1,
-        ConnectAskV1,
-        ConnectAskV2,
-        BuryAskV1,
-        MoveAskV1,
-        MoveNewsV1,
-        MemoryAskV1,
+        ConnectRequestV1,
+        ConnectRequestV2,
+        RevokeRequestV1,
+        MoveRequestV1,
+        MoveProgressV1,
+        MemoryRequestV1,
         MarkersV1,
         ClusterFileV1,
-        ImageAskV1,
+        ImageRequestV1,
         ImageManifestV1,
         ImageV2,
-        ImageWantV1,
-        RoomAskV1,
-        NamedAskV1,
-        NamedAnswerV1,
-        NetworkAskV1,
-        NetworkAnswerV1,
+        ChunkRequestV1,
+        FindNodeRequestV1,
+        ImageRefsRequestV1,
+        ImageRefsResponseV1,
+        NetworkRequestV1,
+        NetworkResponseV1,
         DisksV1,
         DataAgesV1,
-        RestoreAskV1,
-        DeleteAskV1
+        RestoreRequestV1,
+        DeleteRequestV1
     );
-    feed!(LifeV1, SignedLifeV1, SightV1);
-    feed!(sessions::SessionAskV1, sessions::logs::LogAskV1, smartnode_runtime::log::PartV1);
-    feed!(SurveyAskV1, SurveyAnswerV1, OperationAskV1, OperationAnswerV1);
-    feed!(smartnode_traffic::kv::StoreAskV1, smartnode_kv::ask::AnswerV1);
+    feed!(IncarnationV1, SignedIncarnationV1, ProbeResponseV1);
+    feed!(sessions::SessionRequestV1, sessions::logs::LogRequestV1, smartnode_runtime::log::LogChunkV1);
+    feed!(EstimateRequestV1, EstimateResponseV1, OperationRequestV1, OperationResponseV1);
+    feed!(smartnode_traffic::kv::StoreRequestV1, smartnode_kv::request::KvResponseV1);
     feed!(smartnode_member::cold_start::BootingNodesV1);
-    feed!(CarryAskV1, CarriedV1, HomesAskV1, KeptAnswerV1, RemoveKeptAskV1, KeptRecordRequestV1);
-    feed!(CopyAskV1, VolumesAskV1, VolumesAnswerV1, HoldersAskV1, HoldersAnswerV1);
-    feed!(smartnode_machines::volumes::sizes::SizeAskV1, smartnode_machines::volumes::sizes::SizeAnswerV1);
-    feed!(smartnode_backend::history::HistoryAskV1, smartnode_backend::history::HistoryAnswerV1);
-    feed!(smartnode_backend::denials::DenialsRequestV1, smartnode_backend::denials::DenialsResponseV1);
-    feed!(FolderAskV1, FolderAnswerV1);
-    feed!(smartnode_backend::usage::UnsentUsageV1, smartnode_machines::logs::keep::KeepLogsV1);
-    feed!(smartnode_storage::logs::LogQueryV1, smartnode_storage::logs::FoundV1);
-    feed!(smartnode_traffic::door::knocks::KnockAskV1, smartnode_traffic::door::knocks::KnockAnswerV1);
-    feed!(smartnode_traffic::publish::taken::TakenAskV1, smartnode_traffic::publish::taken::TakenAnswerV1);
-    feed!(VolumesAskV2, VolumesAnswerV2, HoldersAskV2, WantingAskV1);
-    feed!(BackupAskV1, BackupNewsV1, PlaceAskV1, PlaceAnswerV1);
-    feed!(OpenAskV1, SealAskV1, SealedV1, smartnode_runtime::SecretFiles);
     feed!(
-        smartnode_traffic::door::rates::RatesV1,
-        smartnode_traffic::door::waking::WakeAskV1,
-        smartnode_member::clock::ClockAnswerV1
+        VolumeMoveRequestV1,
+        VolumeMoveResponseV1,
+        VolumeTargetsRequestV1,
+        ListRetainedResponseV1,
+        RemoveRetainedRequestV1,
+        RetainedRecordRequestV1
+    );
+    feed!(CopyRequestV1, VolumesRequestV1, VolumesResponseV1, HoldersRequestV1, HoldersResponseV1);
+    feed!(smartnode_machines::volumes::sizes::SizeRequestV1, smartnode_machines::volumes::sizes::SizeResponseV1);
+    feed!(smartnode_backend::history::HistoryRequestV1, smartnode_backend::history::HistoryResponseV1);
+    feed!(smartnode_backend::denials::DenialsRequestV1, smartnode_backend::denials::DenialsResponseV1);
+    feed!(FolderRequestV1, FolderResponseV1);
+    feed!(smartnode_backend::usage::UnsentUsageV1, smartnode_machines::logs::retention::RetainLogsRequestV1);
+    feed!(smartnode_storage::logs::LogQueryV1, smartnode_storage::logs::LogMatchesV1);
+    feed!(smartnode_traffic::ingress::auth::AuthCheckRequestV1, smartnode_traffic::ingress::auth::AuthCheckResponseV1);
+    feed!(
+        smartnode_traffic::publish::conflicts::PortConflictRequestV1,
+        smartnode_traffic::publish::conflicts::PortConflictResponseV1
+    );
+    feed!(VolumesRequestV2, VolumesResponseV2, HoldersRequestV2, DegradedRequestV1);
+    feed!(BackupRequestV1, BackupProgressV1, TargetRequestV1, TargetResponseV1);
+    feed!(OpenRequestV1, SealRequestV1, SealedV1, smartnode_runtime::SecretFiles);
+    feed!(
+        smartnode_traffic::ingress::rates::RatesV1,
+        smartnode_traffic::ingress::waking::WakeRequestV1,
+        smartnode_member::clock::ClockResponseV1
     );
 }
 
@@ -98,14 +117,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn no_bytes_panic(body in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn random_bytes_do_not_panic(body in proptest::collection::vec(any::<u8>(), 0..300)) {
         feed_all(&body);
     }
 
     /// Small changes of a valid message get further than noise does.
     #[test]
-    fn no_changed_message_panics(at in any::<prop::sample::Index>(), bits in 1u8..) {
-        let valid = ExecAskV1 { machine: MachineId([3; 16]), argv: vec!["a".into(), "long".repeat(9)], stdin: true };
+    fn mutated_message_does_not_panic(at in any::<prop::sample::Index>(), bits in 1u8..) {
+        let valid = ExecRequestV1 { machine: MachineId([3; 16]), argv: vec!["a".into(), "long".repeat(9)], stdin: true };
         let mut body = wire::encode(&valid)[wire::HEADER_BYTES..].to_vec();
         let at = at.index(body.len());
         body[at] ^= bits;

@@ -9,7 +9,7 @@ use fabric::ids::{MachineId, MoveId, VolumeId};
 use fabric::membership::BOOT_FILE;
 use fabric::removal::remove_tree;
 use raft_store::ledger;
-use smartnode_machines::moving::marker;
+use smartnode_machines::migration::marker;
 use smartnode_member::host::RESERVE_FILE;
 use smartnode_settings::config::{CA_FILE, LOCK_FILE, LOG_FILE, LOG_FILE_OLD, SOCKET_FILE};
 use smartnode_storage::images;
@@ -32,7 +32,7 @@ const FILES: &[&str] = &[
     marker::IN,
     marker::OUT,
     marker::DONE,
-    marker::GIVEN,
+    marker::GIVEN_UP,
     smartnode_backend::denials::FILE,
     smartnode_kv::FILE,
     smartnode_machines::usage::FILE,
@@ -46,42 +46,42 @@ const DIRECTORIES: &[Directory] = &[
     (smartnode_backend::audit::DIRECTORY, |name| smartnode_backend::audit::FILES.contains(&name)),
     ("images", |name| images::store::DIRECTORIES.contains(&name)),
     (logs::DIRECTORY, |name| logs::tenant_of(name).is_some() || name.ends_with(".json")),
-    ("machines", |name| first_word(name).parse::<MachineId>().is_ok()),
-    ("quarantine", |name| first_word(name).parse::<MachineId>().is_ok()),
-    ("staging", |name| first_word(name).parse::<MoveId>().is_ok()),
-    ("uploads", |name| name.rsplit_once('.').is_some_and(|(_, made)| made.parse::<u64>().is_ok())),
-    ("volumes", |name| first_word(name).parse::<VolumeId>().is_ok()),
+    ("machines", |name| leading_id(name).parse::<MachineId>().is_ok()),
+    ("quarantine", |name| leading_id(name).parse::<MachineId>().is_ok()),
+    ("staging", |name| leading_id(name).parse::<MoveId>().is_ok()),
+    ("uploads", |name| name.rsplit_once('.').is_some_and(|(_, ms)| ms.parse::<u64>().is_ok())),
+    ("volumes", |name| leading_id(name).parse::<VolumeId>().is_ok()),
 ];
 
 /// The id with which a name begins. Names of quarantined and half-removed directories have more behind it.
-fn first_word(name: &str) -> &str {
+fn leading_id(name: &str) -> &str {
     name.trim_start_matches(".gone-").split(['.', '-']).next().unwrap_or_default()
 }
 
 /// Removes a node's data, its lock last, and the directory if nothing else is in it. Returns what is left, by name.
 pub fn purge(data_dir: &Path) -> Vec<String> {
-    let told = |path: &Path, done: io::Result<()>| match done {
+    let log_error = |path: &Path, result: io::Result<()>| match result {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             tracing::warn!(path = %path.display(), %error, "was not removed");
         }
         _ => {}
     };
-    for name in in_order(names(data_dir)) {
+    for name in removal_order(names(data_dir)) {
         let path = data_dir.join(&name);
         match DIRECTORIES.iter().find(|(directory, _)| *directory == name) {
             Some((_, is_own)) => {
                 for child in names(&path).into_iter().filter(|child| is_own(child)) {
-                    told(&path.join(&child), remove(&path.join(child)));
+                    log_error(&path.join(&child), remove(&path.join(child)));
                 }
                 // Fails if other files are left in it, which are not the node's.
                 let _ = fs::remove_dir(&path);
             }
-            None if is_file_of_node(&name) => told(&path, fs::remove_file(&path)),
+            None if is_node_file(&name) => log_error(&path, fs::remove_file(&path)),
             None => {}
         }
     }
     // The lock goes last, since commands that wait for the end of this daemon look at it.
-    told(data_dir, fs::remove_file(data_dir.join(LOCK_FILE)));
+    log_error(data_dir, fs::remove_file(data_dir.join(LOCK_FILE)));
     let left = names(data_dir);
     if left.is_empty() {
         let _ = fs::remove_dir(data_dir);
@@ -93,12 +93,12 @@ pub fn purge(data_dir: &Path) -> Vec<String> {
 
 /// Puts the ledger's database before the files that belong to it. If the removal is interrupted, the next start finds
 /// that the ledger is gone, and not a ledger without its journal or its note.
-fn in_order(mut names: Vec<String>) -> Vec<String> {
+fn removal_order(mut names: Vec<String>) -> Vec<String> {
     names.sort_by_key(|name| ledger::FILES.iter().position(|file| file == name).unwrap_or(ledger::FILES.len()));
     names
 }
 
-fn is_file_of_node(name: &str) -> bool {
+fn is_node_file(name: &str) -> bool {
     let plain = name.strip_suffix(".tmp").or(name.strip_suffix(".new")).unwrap_or(name);
     FILES.iter().chain(&ledger::FILES).any(|file| *file == plain)
 }
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_files_go_and_foreign_ones_stay() {
+    fn purge_removes_only_the_nodes_files() {
         let temporary = tempfile::tempdir().unwrap();
         let data = temporary.path().join("data");
         let (machine, digest) = (MachineId([7; 16]).to_string(), Digest([1; 32]).to_string());
@@ -164,14 +164,14 @@ mod tests {
     }
 
     #[test]
-    fn the_database_goes_before_what_stands_beside_it() {
-        let beside = ["images", "ledger-id", "ledger.journal", "ledger.redb", "node.key"].map(str::to_owned);
+    fn database_is_removed_before_companion_files() {
+        let files = ["images", "ledger-id", "ledger.journal", "ledger.redb", "node.key"].map(str::to_owned);
         let expected = ["ledger.redb", "ledger.journal", "ledger-id", "images", "node.key"];
-        assert_eq!(in_order(beside.to_vec()), expected);
+        assert_eq!(removal_order(files.to_vec()), expected);
     }
 
     #[test]
-    fn an_own_directory_goes_whole() {
+    fn emptied_data_directory_is_removed() {
         let temporary = tempfile::tempdir().unwrap();
         let data = temporary.path().join("data");
         write(&data, "node.key");

@@ -11,17 +11,17 @@ use fabric::model::RaftRole;
 use fabric::rpc::Router;
 use fabric::transport::{Handlers, StreamRouter, Transport};
 use netvirt::plane::{Paths, Plane};
-use raft_store::ledger::{Ledger, Registration, Surroundings};
+use raft_store::ledger::{GossipHints, Ledger, Registration};
 use raft_store::limits::feature_level_of;
-use smartnode_backend::{NodeBackend, chunks, guests, history, usage};
+use smartnode_backend::{NodeBackend, chunks, history, service_api, usage};
 use smartnode_machines::context::Context;
-use smartnode_machines::{cleanup, disks, images, logs, moving, operations, secrets, serving, sessions, volumes};
-use smartnode_member::asks::*;
+use smartnode_machines::{cleanup, disks, images, logs, migration, operations, secrets, serving, sessions, volumes};
 use smartnode_member::cluster::Cluster;
 use smartnode_member::identity::Identity;
+use smartnode_member::rpc::*;
 use smartnode_member::starting::Starting;
 use smartnode_member::{admission, clock};
-use smartnode_traffic::{context as traffic, door, kv, overlay, publish};
+use smartnode_traffic::{context as traffic, ingress, kv, overlay, publish};
 use tokio::sync::{mpsc, watch};
 
 /// The parts of a node that serve requests of peers. They are set when the node has started.
@@ -60,7 +60,7 @@ impl LiveNodes {
     }
 }
 
-impl Surroundings for LiveNodes {
+impl GossipHints for LiveNodes {
     fn feature_level(&self, node: NodeId) -> Option<u32> {
         feature_level_of(&self.gossip.states().get(&node)?.version)
     }
@@ -94,10 +94,10 @@ impl Surroundings for LiveNodes {
         nodes
     }
 
-    fn heard_of(&self) -> BTreeSet<NodeId> {
+    fn possible_replicas(&self) -> BTreeSet<NodeId> {
         let states = self.gossip.states();
-        let copies = states.values().filter(|state| state.raft != RaftRole::Spare).map(|state| state.node);
-        copies.chain(self.membership.active().into_keys()).collect()
+        let replicas = states.values().filter(|state| state.raft != RaftRole::Spare).map(|state| state.node);
+        replicas.chain(self.membership.active().into_keys()).collect()
     }
 }
 
@@ -145,56 +145,56 @@ pub async fn fan_in(context: Arc<Context>, changes: watch::Sender<u64>) {
 }
 
 /// Everything that this node serves to peers.
-pub fn handlers(starts: &ServerParts, plane: &Plane) -> (Handlers, Registration, mpsc::Receiver<(NodeId, Bytes)>) {
+pub fn handlers(servers: &ServerParts, plane: &Plane) -> (Handlers, Registration, mpsc::Receiver<(NodeId, Bytes)>) {
     let mut router = Router::default();
     let registration = Ledger::register(&mut router);
-    let ServerParts { member, identity, machines, traffic, backend } = starts;
+    let ServerParts { member, identity, machines, traffic, backend } = servers;
     smartnode_member::rotation::register(&mut router, identity);
     smartnode_member::cold_start::register(&mut router, member);
     disks::register(&mut router, machines);
     smartnode_machines::data_age::register(&mut router, machines);
-    operations::elsewhere::register(&mut router, machines);
-    moving::destination::register(&mut router, machines);
-    door::register(&mut router, traffic);
-    publish::taken::register(&mut router, traffic);
+    operations::remote::register(&mut router, machines);
+    migration::destination::register(&mut router, machines);
+    ingress::register(&mut router, traffic);
+    publish::conflicts::register(&mut router, traffic);
     kv::register(&mut router, traffic);
     secrets::register(&mut router, machines);
     chunks::register(&mut router, backend);
     smartnode_backend::denials::register(&mut router, backend);
     history::register(&mut router, backend);
     usage::register(&mut router, backend);
-    logs::keep::register(&mut router, machines);
-    let here = machines.clone();
-    router.on(STATUS, move |peer, body| serving::status(here.clone(), peer, body));
-    let here = machines.clone();
-    router.on(NAMED, move |_, body| cleanup::driver::serve_named(here.clone(), body));
-    let here = member.clone();
-    router.on(TOMBSTONES, move |_, _| admission::tombstones(here.clone()));
+    logs::retention::register(&mut router, machines);
+    let handle = machines.clone();
+    router.on(STATUS, move |peer, body| serving::status(handle.clone(), peer, body));
+    let handle = machines.clone();
+    router.on(IMAGE_REFS, move |_, body| cleanup::driver::serve_image_refs(handle.clone(), body));
+    let handle = member.clone();
+    router.on(TOMBSTONES, move |_, _| admission::tombstones(handle.clone()));
     for (kind, issuer) in [(ISSUE, admission::Issuer::Oldest), (admission::ISSUE_NEWEST, admission::Issuer::Newest)] {
-        let here = member.clone();
-        router.on(kind, move |_, body| admission::serve_issue(here.clone(), issuer, body));
+        let handle = member.clone();
+        router.on(kind, move |_, body| admission::serve_issue(handle.clone(), issuer, body));
     }
-    let here = member.clone();
-    router.on(BURY, move |peer, body| admission::serve_bury(here.clone(), peer, body));
-    let here = member.clone();
-    router.on(clock::CLOCK, move |_, _| clock::serve(here.clone()));
-    let here = traffic.clone();
-    router.on(NETWORK, move |peer, body| overlay::report::network(here.clone(), peer, body));
+    let handle = member.clone();
+    router.on(REVOKE, move |peer, body| admission::serve_revoke(handle.clone(), peer, body));
+    let handle = member.clone();
+    router.on(clock::CLOCK, move |_, _| clock::serve(handle.clone()));
+    let handle = traffic.clone();
+    router.on(NETWORK, move |peer, body| overlay::report::network(handle.clone(), peer, body));
 
     let mut streams = StreamRouter::default();
     images::register(&mut router, &mut streams, machines);
     serving::register(&mut streams, machines);
     sessions::register(&mut streams, machines);
     volumes::serve::register(&mut router, &mut streams, machines);
-    let here = machines.clone();
-    streams.on(LAYER, move |request| moving::incoming::serve(here.clone(), request));
-    let here = machines.clone();
-    streams.on(MEMORY, move |request| moving::arrival::serve(here.clone(), request));
-    let here = machines.clone();
-    streams.on(MOVE, move |request| moving::driver::serve(here.clone(), request));
-    let here = backend.clone();
-    streams.on(guests::GUEST, move |request| guests::serve_led(here.clone(), request));
-    let heard = fabric::gossip::messages(&mut streams);
+    let handle = machines.clone();
+    streams.on(LAYER, move |request| migration::incoming::serve(handle.clone(), request));
+    let handle = machines.clone();
+    streams.on(MEMORY, move |request| migration::live_incoming::serve(handle.clone(), request));
+    let handle = machines.clone();
+    streams.on(MOVE, move |request| migration::driver::serve(handle.clone(), request));
+    let handle = backend.clone();
+    streams.on(service_api::GUEST, move |request| service_api::serve_forwarded(handle.clone(), request));
+    let gossip_rx = fabric::gossip::messages(&mut streams);
     let (admitting, renewing) = (member.clone(), member.clone());
     let handlers = Handlers {
         router,
@@ -203,5 +203,5 @@ pub fn handlers(starts: &ServerParts, plane: &Plane) -> (Handlers, Registration,
         renew: Some(Arc::new(move |peer, request| Box::pin(admission::renew(renewing.clone(), peer, request)))),
         data: Some(Arc::new(plane.clone())),
     };
-    (handlers, registration, heard)
+    (handlers, registration, gossip_rx)
 }

@@ -11,21 +11,21 @@ use smartnode_api::client::segment;
 use smartnode_api::direct::Method;
 use smartnode_api::failure::{Class, Failure};
 use smartnode_api::limits::API_LIST_MAX;
-use smartnode_api::types::{Answer, List};
+use smartnode_api::types::{ItemResponse, List};
 use tokio::time::Instant;
 
-use crate::Site;
+use crate::DeployContext;
 
 /// The longest single request that waits. After each one the phase is shown anew.
 const WAIT_STEP: Duration = Duration::from_secs(1);
 
 /// Work at a site.
 #[derive(Clone, Copy)]
-pub struct Job<'a> {
+pub struct DeployJob<'a> {
     /// The node.
-    pub site: &'a dyn Site,
+    pub context: &'a dyn DeployContext,
     /// How long each wait may take.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
@@ -34,41 +34,41 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
 }
 
 /// None in place of `not-found`.
-pub(crate) fn if_there<T>(answer: Result<T>) -> Result<Option<T>> {
-    match answer {
+pub(crate) fn optional<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
         Err(failure) if failure.class == Class::NotFound => Ok(None),
-        answer => answer.map(Some),
+        result => result.map(Some),
     }
 }
 
-impl Job<'_> {
-    pub(crate) fn say(&self, words: impl Into<String>) {
-        self.site.say(words.into());
+impl DeployJob<'_> {
+    pub(crate) fn note(&self, message: impl Into<String>) {
+        self.context.note(message.into());
     }
 
     /// The path of the things of a kind, such as `services`.
-    pub(crate) fn all(&self, kind: &str) -> String {
-        format!("/v1/tenants/{}/{kind}", self.site.tenant())
+    pub(crate) fn list_path(&self, kind: &str) -> String {
+        format!("/v1/tenants/{}/{kind}", self.context.tenant())
     }
 
     /// The path of one of them.
-    pub(crate) fn one(&self, kind: &str, name: &str) -> String {
-        format!("{}/{}", self.all(kind), segment(name))
+    pub(crate) fn item_path(&self, kind: &str, name: &str) -> String {
+        format!("{}/{}", self.list_path(kind), segment(name))
     }
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        parse(&self.site.ask(Method::GET, path, Bytes::new()).await?)
+        parse(&self.context.request(Method::GET, path, Bytes::new()).await?)
     }
 
     /// One thing; none if it does not exist.
     pub(crate) async fn find<T: DeserializeOwned>(&self, kind: &str, name: &str) -> Result<Option<T>> {
-        Ok(if_there(self.get::<Answer<T>>(&self.one(kind, name)).await)?.map(|answer| answer.item))
+        Ok(optional(self.get::<ItemResponse<T>>(&self.item_path(kind, name)).await)?.map(|response| response.item))
     }
 
     /// All things of a kind, or those with a label.
     pub(crate) async fn list<T: DeserializeOwned>(&self, kind: &str, label: Option<&str>) -> Result<Vec<T>> {
         let label = label.map(|label| format!("&label={}", segment(label))).unwrap_or_default();
-        let first = format!("{}?limit={API_LIST_MAX}{label}", self.all(kind));
+        let first = format!("{}?limit={API_LIST_MAX}{label}", self.list_path(kind));
         let (mut items, mut path) = (Vec::new(), first.clone());
         loop {
             let page: List<T> = self.get(&path).await?;
@@ -85,7 +85,7 @@ impl Job<'_> {
         body: &impl Serialize,
     ) -> Result<T> {
         let body = serde_json::to_vec(body).map_err(|error| Failure::internal(error.to_string()))?;
-        parse(&self.site.ask(method, path, body.into()).await?)
+        parse(&self.context.request(method, path, body.into()).await?)
     }
 
     pub(crate) async fn write(&self, method: Method, path: &str, body: &impl Serialize) -> Result<()> {
@@ -94,33 +94,33 @@ impl Job<'_> {
 
     /// Deletes a thing; false if it was gone already.
     pub(crate) async fn delete(&self, kind: &str, name: &str) -> Result<bool> {
-        Ok(if_there(self.write(Method::DELETE, &self.one(kind, name), &json!({})).await)?.is_some())
+        Ok(optional(self.write(Method::DELETE, &self.item_path(kind, name), &json!({})).await)?.is_some())
     }
 
     /// Repeats a request with the parameter `wait` until it succeeds, or the patience is over.
     pub(crate) async fn wait_for(&self, path: &str) -> Result<()> {
-        let deadline = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.timeout;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.get::<Value>(&format!("{path}&timeout_ms={}", left.min(WAIT_STEP).as_millis())).await {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.get::<Value>(&format!("{path}&timeout_ms={}", remaining.min(WAIT_STEP).as_millis())).await {
                 Err(mut failure) if failure.class == Class::Timeout => {
                     let message = &failure.refusal.message;
-                    let last = message.strip_prefix("not yet: ").unwrap_or(message);
-                    if !left.is_zero() {
-                        self.site.phase(last);
+                    let reason = message.strip_prefix("not yet: ").unwrap_or(message);
+                    if !remaining.is_zero() {
+                        self.context.set_phase(reason);
                         continue;
                     }
                     failure.refusal.message =
-                        format!("timed out after {}: {last}", fabric::human::duration(self.patience));
+                        format!("timed out after {}: {reason}", fabric::human::duration(self.timeout));
                     return Err(failure);
                 }
-                answer => return answer.map(drop),
+                result => return result.map(drop),
             }
         }
     }
 
     /// Waits until a machine that was deleted is gone.
     pub(crate) async fn wait_gone(&self, machine: &str) -> Result<()> {
-        self.wait_for(&format!("{}?wait=gone", self.one("machines", machine))).await
+        self.wait_for(&format!("{}?wait=gone", self.item_path("machines", machine))).await
     }
 }

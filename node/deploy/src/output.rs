@@ -6,7 +6,7 @@ use smartnode_api::direct::Method;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{LogLine, Rollout, ServiceMachine};
 
-use crate::Job;
+use crate::DeployJob;
 
 /// Number of lines that are shown.
 const LINES: u64 = 10;
@@ -14,9 +14,9 @@ const LINES: u64 = 10;
 const LINE_CHARS_MAX: usize = 1_000;
 
 /// The last lines of a machine's log, each on an indented line of its own; empty if there are none.
-pub async fn last_lines(job: &Job<'_>, machine: &str) -> String {
-    let path = format!("{}/logs?tail={LINES}", job.one("machines", machine));
-    let log = job.site.ask(Method::GET, &path, Bytes::new()).await.unwrap_or_default();
+pub async fn last_lines(job: &DeployJob<'_>, machine: &str) -> String {
+    let path = format!("{}/logs?tail={LINES}", job.item_path("machines", machine));
+    let log = job.context.request(Method::GET, &path, Bytes::new()).await.unwrap_or_default();
     let lines = log.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<LogLine>(line).ok());
     lines.map(|line| format!("\n  {}", line.text.chars().take(LINE_CHARS_MAX).collect::<String>())).collect()
 }
@@ -28,7 +28,7 @@ pub struct LastOutput(Option<(String, String)>);
 
 impl LastOutput {
     /// Reads the output of a machine that fails, of those that an update has made. `template` is the service's present one.
-    pub async fn read(&mut self, job: &Job<'_>, rollout: &Rollout, template: u64, machines: &[ServiceMachine]) {
+    pub async fn read(&mut self, job: &DeployJob<'_>, rollout: &Rollout, template: u64, machines: &[ServiceMachine]) {
         let Some(machine) = machines.iter().find(|machine| machine.fails_update(rollout, template)) else { return };
         let lines = last_lines(job, &machine.name).await;
         if !lines.is_empty() {

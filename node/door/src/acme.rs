@@ -34,12 +34,12 @@ pub enum AcmeError {
     NoChallenge(String),
     /// The server did not find the answer to its check.
     #[error("the ACME server could not check {0}: does the domain lead to port 80 of a front door?")]
-    NotChecked(String),
+    ChallengeFailed(String),
 }
 
 impl AcmeError {
     /// Whether another account may help: the server does not know this one any more.
-    pub fn is_of_account(&self) -> bool {
+    pub fn is_unknown_account(&self) -> bool {
         let kind = match self {
             AcmeError::Server(ClientError::Api(problem)) => problem.r#type.as_deref(),
             _ => None,
@@ -49,9 +49,9 @@ impl AcmeError {
 }
 
 /// The HTTP client for an ACME server.
-struct Web(reqwest::Client);
+struct AcmeHttpClient(reqwest::Client);
 
-impl Web {
+impl AcmeHttpClient {
     fn new(directory: &str) -> Result<Box<Self>, AcmeError> {
         // TLS uses the crypto provider of the process. The call fails if there is one already, which then stays.
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -62,11 +62,11 @@ impl Web {
             true => client.no_proxy().tls_certs_only(std::iter::empty()),
             false => client,
         };
-        Ok(Box::new(Web(client.build().map_err(AcmeError::Trust)?)))
+        Ok(Box::new(AcmeHttpClient(client.build().map_err(AcmeError::Trust)?)))
     }
 }
 
-impl HttpClient for Web {
+impl HttpClient for AcmeHttpClient {
     fn request(
         &self,
         request: Request<BodyWrapper<Bytes>>,
@@ -78,30 +78,30 @@ impl HttpClient for Web {
             let collected: Result<_, Infallible> = body.collect().await;
             let Ok(body) = collected;
             let request = reqwest::Request::try_from(Request::from_parts(parts, body.to_bytes())).map_err(failed)?;
-            let mut answer = client.execute(request).await.map_err(failed)?;
+            let mut reply = client.execute(request).await.map_err(failed)?;
             let mut bytes = Vec::new();
-            while let Some(piece) = answer.chunk().await.map_err(failed)? {
-                if bytes.len() + piece.len() > ACME_BYTES_MAX {
+            while let Some(chunk) = reply.chunk().await.map_err(failed)? {
+                if bytes.len() + chunk.len() > ACME_BYTES_MAX {
                     return Err(ClientError::Str("an answer of a bounded size"));
                 }
-                bytes.extend_from_slice(&piece);
+                bytes.extend_from_slice(&chunk);
             }
             let mut response = Response::new(Full::new(Bytes::from(bytes)));
-            *response.status_mut() = answer.status();
-            response.headers_mut().extend(answer.headers().clone());
+            *response.status_mut() = reply.status();
+            response.headers_mut().extend(reply.headers().clone());
             Ok(response.into())
         })
     }
 }
 
 /// An account at an ACME server, which orders certificates.
-pub struct Orderer {
+pub struct AcmeClient {
     account: Account,
     /// The account's credentials, a secret; none for a restored account.
     pub credentials: Option<String>,
 }
 
-impl Orderer {
+impl AcmeClient {
     /// Makes an account at a server, and so agrees to its terms.
     ///
     /// # Errors
@@ -110,9 +110,9 @@ impl Orderer {
         let contact: Vec<String> = contact.iter().map(|address| format!("mailto:{address}")).collect();
         let contact: Vec<&str> = contact.iter().map(String::as_str).collect();
         let new = NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
-        let builder = Account::builder_with_http(Web::new(directory)?);
+        let builder = Account::builder_with_http(AcmeHttpClient::new(directory)?);
         let (account, credentials) = builder.create(&new, directory.to_owned(), None).await?;
-        Ok(Orderer { account, credentials: Some(serde_json::to_string(&credentials)?) })
+        Ok(AcmeClient { account, credentials: Some(serde_json::to_string(&credentials)?) })
     }
 
     /// Uses an existing account.
@@ -121,8 +121,8 @@ impl Orderer {
     /// See [`AcmeError`].
     pub async fn restore(directory: &str, credentials: &str) -> Result<Self, AcmeError> {
         let credentials: AccountCredentials = serde_json::from_str(credentials)?;
-        let account = Account::builder_with_http(Web::new(directory)?).from_credentials(credentials).await?;
-        Ok(Orderer { account, credentials: None })
+        let account = Account::builder_with_http(AcmeHttpClient::new(directory)?).from_credentials(credentials).await?;
+        Ok(AcmeClient { account, credentials: None })
     }
 
     /// The thumbprint of the account's key. The answer to a check of the server is its token, a dot, and this.
@@ -147,11 +147,11 @@ impl Orderer {
             let challenge = authorization.challenge(ChallengeType::Http01);
             challenge.ok_or_else(|| AcmeError::NoChallenge(domain.to_owned()))?.set_ready().await?;
         }
-        let patience = RetryPolicy::new().timeout(ORDER_TIMEOUT);
-        if order.poll_ready(&patience).await? != OrderStatus::Ready {
-            return Err(AcmeError::NotChecked(domain.to_owned()));
+        let retry = RetryPolicy::new().timeout(ORDER_TIMEOUT);
+        if order.poll_ready(&retry).await? != OrderStatus::Ready {
+            return Err(AcmeError::ChallengeFailed(domain.to_owned()));
         }
         let key = order.finalize().await?;
-        Ok((order.poll_certificate(&patience).await?, key))
+        Ok((order.poll_certificate(&retry).await?, key))
     }
 }

@@ -16,26 +16,26 @@ use netvirt::limits::LINGER_MAX;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
 
-use crate::limits::ANSWER_TIMEOUT;
-use crate::load::Busy;
-use crate::pool::Lent;
+use crate::limits::RESPONSE_TIMEOUT;
+use crate::load::BusyGuard;
+use crate::pool::PooledConnection;
 
 /// How far a request has come on its way to a machine.
 #[derive(Debug)]
 pub struct Progress {
     since: Instant,
     /// When data moved last, milliseconds after `since`.
-    moved: AtomicU64,
+    last_sent_ms: AtomicU64,
     ended: AtomicBool,
 }
 
 impl Progress {
     fn new(ended: bool) -> Arc<Self> {
-        Arc::new(Progress { since: Instant::now(), moved: AtomicU64::new(0), ended: AtomicBool::new(ended) })
+        Arc::new(Progress { since: Instant::now(), last_sent_ms: AtomicU64::new(0), ended: AtomicBool::new(ended) })
     }
 
-    fn moves(&self, ended: bool) {
-        self.moved.store(self.since.elapsed().as_millis() as u64, Ordering::Relaxed);
+    fn record(&self, ended: bool) {
+        self.last_sent_ms.store(self.since.elapsed().as_millis() as u64, Ordering::Relaxed);
         if ended {
             self.ended.store(true, Ordering::Relaxed);
         }
@@ -48,7 +48,7 @@ impl Progress {
 
     /// When the next piece of the request, or the answer, counts as late.
     pub fn deadline(&self) -> Instant {
-        self.since + Duration::from_millis(self.moved.load(Ordering::Relaxed)) + ANSWER_TIMEOUT
+        self.since + Duration::from_millis(self.last_sent_ms.load(Ordering::Relaxed)) + RESPONSE_TIMEOUT
     }
 }
 
@@ -61,20 +61,20 @@ pub struct Upload {
     /// By HTTP/2, the client is told to stop, so nothing has to be discarded.
     is_http2: bool,
     /// The client waits until it is asked for the body (`Expect: 100-continue`).
-    is_held_back: bool,
+    awaits_continue: bool,
 }
 
 impl Upload {
     /// The body that a client sends with a request.
     pub fn new(request: &Parts, body: Incoming) -> Self {
-        let (is_http2, is_held_back) = (request.version >= Version::HTTP_2, request.headers.contains_key(EXPECT));
+        let (is_http2, awaits_continue) = (request.version >= Version::HTTP_2, request.headers.contains_key(EXPECT));
         let progress = Progress::new(body.is_end_stream());
-        Upload { body: Some(body), progress, is_http2, is_held_back }
+        Upload { body: Some(body), progress, is_http2, awaits_continue }
     }
 
     /// An empty body.
     pub fn empty() -> Self {
-        Upload { body: None, progress: Progress::new(true), is_http2: false, is_held_back: false }
+        Upload { body: None, progress: Progress::new(true), is_http2: false, awaits_continue: false }
     }
 
     /// Its progress, for time-outs while it is being sent.
@@ -89,7 +89,7 @@ impl Body for Upload {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         // Whoever reads the body asks for it.
-        self.is_held_back = false;
+        self.awaits_continue = false;
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let mut frame = ready!(Pin::new(&mut *body).poll_frame(cx));
         // Some servers merge trailers into the headers.
@@ -97,7 +97,7 @@ impl Body for Upload {
             crate::headers::remove_identity_claims(trailers);
         }
         let ended = frame.is_none() || body.is_end_stream();
-        self.progress.moves(ended);
+        self.progress.record(ended);
         Poll::Ready(frame)
     }
 
@@ -112,13 +112,13 @@ impl Body for Upload {
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        let is_coming = !self.is_http2 && !self.is_held_back && !self.progress.has_ended();
-        let (Some(mut body), Ok(runtime)) = (self.body.take().filter(|_| is_coming), Handle::try_current()) else {
+        let must_drain = !self.is_http2 && !self.awaits_continue && !self.progress.has_ended();
+        let (Some(mut body), Ok(runtime)) = (self.body.take().filter(|_| must_drain), Handle::try_current()) else {
             return;
         };
         runtime.spawn(async move {
             let discarding = async { while let Some(Ok(_)) = body.frame().await {} };
-            let _late = timeout(LINGER_MAX, discarding).await;
+            let _timed_out = timeout(LINGER_MAX, discarding).await;
         });
     }
 }
@@ -127,34 +127,34 @@ impl Drop for Upload {
 #[derive(Debug)]
 pub enum Reply {
     /// A short text of the front door itself.
-    Words(Option<Bytes>),
+    Text(Option<Bytes>),
     /// The answer of a machine.
     Machine {
         /// The body.
         body: Incoming,
         /// The connection that it comes on, to be reused for the next request.
-        lent: Option<Lent>,
+        connection: Option<PooledConnection>,
         /// Counts the request as load of the machine.
-        busy: Option<Busy>,
+        busy: Option<BusyGuard>,
     },
 }
 
 impl Reply {
     /// The answer that a machine sends on a connection.
-    pub fn of(body: Incoming, lent: Lent, busy: Busy) -> Self {
-        let mut reply = Reply::Machine { body, lent: Some(lent), busy: Some(busy) };
-        reply.settle();
+    pub fn from_machine(body: Incoming, connection: PooledConnection, busy: BusyGuard) -> Self {
+        let mut reply = Reply::Machine { body, connection: Some(connection), busy: Some(busy) };
+        reply.release_if_done();
         reply
     }
 
     /// Returns the connection to the pool once the answer is complete.
-    fn settle(&mut self) {
-        if let Reply::Machine { body, lent, busy } = self
+    fn release_if_done(&mut self) {
+        if let Reply::Machine { body, connection, busy } = self
             && body.is_end_stream()
         {
             drop(busy.take());
-            if let Some(lent) = lent.take() {
-                lent.give_back();
+            if let Some(connection) = connection.take() {
+                connection.release();
             }
         }
     }
@@ -166,18 +166,18 @@ impl Body for Reply {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         let body = match &mut *self {
-            Reply::Words(words) => return Poll::Ready(words.take().map(|words| Ok(Frame::data(words)))),
+            Reply::Text(text) => return Poll::Ready(text.take().map(|text| Ok(Frame::data(text)))),
             Reply::Machine { body, .. } => body,
         };
         let frame = ready!(Pin::new(body).poll_frame(cx));
         match (&frame, &mut *self) {
-            (None, Reply::Machine { lent, busy, .. }) => {
+            (None, Reply::Machine { connection, busy, .. }) => {
                 drop(busy.take());
-                if let Some(lent) = lent.take() {
-                    lent.give_back();
+                if let Some(connection) = connection.take() {
+                    connection.release();
                 }
             }
-            (Some(Ok(_)), reply) => reply.settle(),
+            (Some(Ok(_)), reply) => reply.release_if_done(),
             _ => {}
         }
         Poll::Ready(frame)
@@ -185,14 +185,14 @@ impl Body for Reply {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Reply::Words(words) => words.is_none(),
+            Reply::Text(text) => text.is_none(),
             Reply::Machine { body, .. } => body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Reply::Words(words) => SizeHint::with_exact(words.as_ref().map_or(0, |words| words.len() as u64)),
+            Reply::Text(text) => SizeHint::with_exact(text.as_ref().map_or(0, |text| text.len() as u64)),
             Reply::Machine { body, .. } => body.size_hint(),
         }
     }

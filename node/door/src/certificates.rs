@@ -15,7 +15,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::table::Table;
 
 /// Name in the self-signed certificate of a front door: nobody can own it (RFC 6761).
-const NOBODY: &str = "front-door.invalid";
+const FALLBACK_NAME: &str = "front-door.invalid";
 
 /// Why a certificate is of no use.
 #[derive(Debug, Error)]
@@ -34,7 +34,7 @@ pub enum CertificateError {
     Key(#[from] rustls::Error),
     /// No self-signed certificate could be made.
     #[error("no certificate could be made")]
-    Made(#[from] rcgen::Error),
+    Generate(#[from] rcgen::Error),
 }
 
 /// A certificate with its key.
@@ -57,7 +57,8 @@ impl Certificate {
     /// See [`CertificateError`].
     pub fn read(chain: &str, key: &str) -> Result<Self, CertificateError> {
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>()?;
-        let (names, [not_before_ms, not_after_ms]) = facts_of(chain.first().ok_or(CertificateError::NoCertificate)?)?;
+        let (names, [not_before_ms, not_after_ms]) =
+            names_and_validity(chain.first().ok_or(CertificateError::NoCertificate)?)?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())?;
         let key = Arc::new(CertifiedKey::from_der(chain, key, &default_provider())?);
         Ok(Certificate { key, names, not_before_ms, not_after_ms })
@@ -65,20 +66,20 @@ impl Certificate {
 
     /// Whether it is for a domain: `shop.example.org`, or `*.example.org` for all names beside it.
     pub fn covers(&self, domain: &str) -> bool {
-        let above = domain.split_once('.').map(|(_, above)| format!("*.{above}"));
-        self.names.iter().any(|name| name == domain || above.as_ref() == Some(name))
+        let wildcard = domain.split_once('.').map(|(_, wildcard)| format!("*.{wildcard}"));
+        self.names.iter().any(|name| name == domain || wildcard.as_ref() == Some(name))
     }
 }
 
 /// Names, and start and end of the validity in Unix milliseconds.
-fn facts_of(der: &[u8]) -> Result<(Vec<String>, [u64; 2]), CertificateError> {
+fn names_and_validity(der: &[u8]) -> Result<(Vec<String>, [u64; 2]), CertificateError> {
     let (_, certificate) = X509Certificate::from_der(der).map_err(|_| CertificateError::Malformed)?;
     let validity = certificate.validity();
     let times = [validity.not_before.timestamp(), validity.not_after.timestamp()];
     let mut names = Vec::new();
     for extension in certificate.extensions() {
-        let ParsedExtension::SubjectAlternativeName(other) = extension.parsed_extension() else { continue };
-        names.extend(other.general_names.iter().filter_map(|name| match name {
+        let ParsedExtension::SubjectAlternativeName(san) = extension.parsed_extension() else { continue };
+        names.extend(san.general_names.iter().filter_map(|name| match name {
             GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
             _ => None,
         }));
@@ -90,7 +91,7 @@ fn facts_of(der: &[u8]) -> Result<(Vec<String>, [u64; 2]), CertificateError> {
 #[derive(Debug)]
 pub struct CertificateResolver {
     tables: watch::Receiver<Arc<Table>>,
-    own: Arc<CertifiedKey>,
+    fallback: Arc<CertifiedKey>,
 }
 
 impl CertificateResolver {
@@ -99,18 +100,18 @@ impl CertificateResolver {
     /// # Errors
     /// When it cannot be made.
     pub fn new(tables: watch::Receiver<Arc<Table>>) -> Result<Self, CertificateError> {
-        let made = rcgen::generate_simple_self_signed([NOBODY.to_owned()])?;
-        let key = PrivateKeyDer::from_pem_slice(made.signing_key.serialize_pem().as_bytes())?;
-        let own = CertifiedKey::from_der(vec![made.cert.der().clone()], key, &default_provider())?;
-        Ok(CertificateResolver { tables, own: Arc::new(own) })
+        let generated = rcgen::generate_simple_self_signed([FALLBACK_NAME.to_owned()])?;
+        let key = PrivateKeyDer::from_pem_slice(generated.signing_key.serialize_pem().as_bytes())?;
+        let fallback = CertifiedKey::from_der(vec![generated.cert.der().clone()], key, &default_provider())?;
+        Ok(CertificateResolver { tables, fallback: Arc::new(fallback) })
     }
 }
 
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let host = hello.server_name().map(str::to_ascii_lowercase);
-        let known = host.and_then(|host| self.tables.borrow().sites.get(&host)?.key.clone());
-        Some(known.unwrap_or_else(|| self.own.clone()))
+        let key = host.and_then(|host| self.tables.borrow().hosts.get(&host)?.key.clone());
+        Some(key.unwrap_or_else(|| self.fallback.clone()))
     }
 }
 
@@ -118,15 +119,15 @@ impl ResolvesServerCert for CertificateResolver {
 mod tests {
     use super::*;
 
-    fn made(names: &[&str]) -> (String, String) {
+    fn self_signed(names: &[&str]) -> (String, String) {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let made = rcgen::generate_simple_self_signed(names).unwrap();
         (made.cert.pem(), made.signing_key.serialize_pem())
     }
 
     #[test]
-    fn a_certificate_says_which_domains_it_is_for() {
-        let (chain, key) = made(&["Shop.Example.org", "*.example.net"]);
+    fn certificate_covers_exact_and_wildcard_names() {
+        let (chain, key) = self_signed(&["Shop.Example.org", "*.example.net"]);
         let certificate = Certificate::read(&chain, &key).unwrap();
         for (domain, is_covered) in [
             ("shop.example.org", true),
@@ -142,8 +143,8 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_belong_together_is_refused() {
-        let ((chain, key), (_, other)) = (made(&["a.example"]), made(&["a.example"]));
+    fn mismatched_or_malformed_pem_is_rejected() {
+        let ((chain, key), (_, other)) = (self_signed(&["a.example"]), self_signed(&["a.example"]));
         assert!(matches!(Certificate::read(&chain, &other), Err(CertificateError::Key(_))));
         assert!(matches!(Certificate::read("", &key), Err(CertificateError::NoCertificate)));
         assert!(matches!(Certificate::read(&chain, "none"), Err(CertificateError::Pem(_))));

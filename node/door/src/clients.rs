@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::shares::Pace;
+use fabric::shares::RateLimiter;
 
-use crate::limits::{CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX, LOGIN_BURST, LOGINS_PER_SECOND, REQUESTS_OF_ONE_MAX};
+use crate::limits::{CLIENT_CONNECTIONS_MAX, CLIENT_REQUESTS_MAX, CONNECTIONS_MAX, LOGIN_BURST, LOGINS_PER_SECOND};
 
 #[derive(Debug, Default)]
 struct Client {
@@ -27,7 +27,7 @@ struct Counts {
 pub struct Clients(Arc<Mutex<Counts>>);
 
 /// The address by which a client is counted: for IPv6 its /64 network, since a host may use any address there.
-fn one_of(address: IpAddr) -> IpAddr {
+fn client_key(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into(),
@@ -41,49 +41,49 @@ impl Clients {
 
     /// Admits a connection, which counts until it is dropped. None when this client, or all clients together, have too
     /// many.
-    pub fn admit(&self, address: IpAddr) -> Option<Guest> {
-        self.admit_up_to(CONNECTIONS_OF_ONE_MAX, address)
+    pub fn admit(&self, address: IpAddr) -> Option<ClientConnection> {
+        self.admit_up_to(CLIENT_CONNECTIONS_MAX, address)
     }
 
     /// The same for a proxy, which has the connections of many clients.
-    pub fn admit_proxy(&self, address: IpAddr) -> Option<Guest> {
+    pub fn admit_proxy(&self, address: IpAddr) -> Option<ClientConnection> {
         self.admit_up_to(CONNECTIONS_MAX, address)
     }
 
-    fn admit_up_to(&self, most: usize, address: IpAddr) -> Option<Guest> {
+    fn admit_up_to(&self, limit: usize, address: IpAddr) -> Option<ClientConnection> {
         let address = address.to_canonical();
-        let key = one_of(address);
+        let key = client_key(address);
         let mut counts = self.counts();
         let count = counts.clients.get(&key).map_or(0, |client| client.connections);
-        if counts.connections >= CONNECTIONS_MAX || count >= most {
+        if counts.connections >= CONNECTIONS_MAX || count >= limit {
             return None;
         }
         counts.connections += 1;
         let client = counts.clients.entry(key).or_default();
         client.connections += 1;
-        Some(Guest { clients: self.clone(), key, address, requests: client.requests.clone() })
+        Some(ClientConnection { clients: self.clone(), key, address, requests: client.requests.clone() })
     }
 }
 
 /// Limits each client's login requests, which are anonymous and cause work on a voter.
-pub struct LoginRate(Pace<IpAddr>);
+pub struct LoginRate(RateLimiter<IpAddr>);
 
 impl Default for LoginRate {
     fn default() -> Self {
-        LoginRate(Pace::new(LOGIN_BURST, Duration::ZERO))
+        LoginRate(RateLimiter::new(LOGIN_BURST, Duration::ZERO))
     }
 }
 
 impl LoginRate {
     /// Counts a request. Returns false if it exceeds the rate.
     pub fn admit(&self, address: IpAddr) -> bool {
-        self.0.turn(&one_of(address), LOGINS_PER_SECOND, tokio::time::Instant::now()).is_some()
+        self.0.reserve(&client_key(address), LOGINS_PER_SECOND, tokio::time::Instant::now()).is_some()
     }
 }
 
 /// A connection of a client.
 #[derive(Debug)]
-pub struct Guest {
+pub struct ClientConnection {
     clients: Clients,
     key: IpAddr,
     /// The client.
@@ -91,15 +91,15 @@ pub struct Guest {
     requests: Arc<AtomicUsize>,
 }
 
-impl Guest {
+impl ClientConnection {
     /// Admits a request, which counts until it is dropped. None when the client has too many under way.
-    pub fn ask(&self) -> Option<PendingRequest> {
-        let asking = PendingRequest(self.requests.clone());
-        (asking.0.fetch_add(1, Ordering::Relaxed) < REQUESTS_OF_ONE_MAX).then_some(asking)
+    pub fn admit_request(&self) -> Option<PendingRequest> {
+        let pending = PendingRequest(self.requests.clone());
+        (pending.0.fetch_add(1, Ordering::Relaxed) < CLIENT_REQUESTS_MAX).then_some(pending)
     }
 }
 
-impl Drop for Guest {
+impl Drop for ClientConnection {
     fn drop(&mut self) {
         let mut counts = self.clients.counts();
         counts.connections -= 1;
@@ -126,20 +126,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_client_leaves_places_for_the_others() {
+    fn connections_are_limited_per_client() {
         let clients = Clients::default();
         let admit = |address: &str| clients.admit(address.parse().unwrap());
-        let mut guests: Vec<Guest> = (0..CONNECTIONS_OF_ONE_MAX).map(|_| admit("192.0.2.1").unwrap()).collect();
+        let mut connections: Vec<ClientConnection> =
+            (0..CLIENT_CONNECTIONS_MAX).map(|_| admit("192.0.2.1").unwrap()).collect();
         assert!(admit("192.0.2.1").is_none() && admit("::ffff:192.0.2.1").is_none());
         assert!(admit("192.0.2.2").is_some());
-        guests.pop();
+        connections.pop();
         assert!(admit("192.0.2.1").is_some());
         assert!(clients.admit_proxy("192.0.2.1".parse().unwrap()).is_some());
 
-        let network: Vec<Guest> =
-            (0..CONNECTIONS_OF_ONE_MAX).map(|host| admit(&format!("2001:db8::{host:x}")).unwrap()).collect();
+        let network: Vec<ClientConnection> =
+            (0..CLIENT_CONNECTIONS_MAX).map(|host| admit(&format!("2001:db8::{host:x}")).unwrap()).collect();
         assert!(admit("2001:db8::ffff:1").is_none() && admit("2001:db8:0:1::1").is_some());
-        drop((guests, network));
+        drop((connections, network));
         assert!(clients.counts().clients.is_empty() && clients.counts().connections == 0);
     }
 
@@ -153,10 +154,11 @@ mod tests {
 
     #[test]
     fn a_client_has_a_bounded_number_of_requests() {
-        let guest = Clients::default().admit("192.0.2.1".parse().unwrap()).unwrap();
-        let mut asked: Vec<PendingRequest> = (0..REQUESTS_OF_ONE_MAX).map(|_| guest.ask().unwrap()).collect();
-        assert!(guest.ask().is_none());
-        asked.pop();
-        assert!(guest.ask().is_some());
+        let connection = Clients::default().admit("192.0.2.1".parse().unwrap()).unwrap();
+        let mut pending: Vec<PendingRequest> =
+            (0..CLIENT_REQUESTS_MAX).map(|_| connection.admit_request().unwrap()).collect();
+        assert!(connection.admit_request().is_none());
+        pending.pop();
+        assert!(connection.admit_request().is_some());
     }
 }

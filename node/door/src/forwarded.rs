@@ -14,7 +14,7 @@ pub struct TrustedProxies(pub Vec<Subnet>);
 
 /// The client of a request, as a trusted proxy names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NamedClient {
+pub struct ForwardedClient {
     /// Its address; that of the proxy if it names none.
     pub address: IpAddr,
     /// `http` or `https`, by which the client came to the proxy; none if the proxy does not tell.
@@ -23,7 +23,7 @@ pub struct NamedClient {
 
 impl TrustedProxies {
     /// Whether a proxy with this address is trusted.
-    pub fn has(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|subnet| subnet.contains(address))
     }
 
@@ -31,8 +31,8 @@ impl TrustedProxies {
     ///
     /// Each proxy adds the address that it was asked from to those that it was told. So the last one that is no trusted
     /// proxy is the client's, and whatever stands before it may be invented.
-    pub fn client_of(&self, headers: &HeaderMap, peer: IpAddr) -> Option<NamedClient> {
-        if !self.has(peer) {
+    pub fn client_of(&self, headers: &HeaderMap, peer: IpAddr) -> Option<ForwardedClient> {
+        if !self.contains(peer) {
             return None;
         }
         let parts = |name: &HeaderName| {
@@ -42,23 +42,24 @@ impl TrustedProxies {
         let (mut addresses, mut schemes) = (parts(&FOR), parts(&PROTO));
         // Many proxies pass on what clients say in headers that they do not know themselves. The older ones are known to all.
         let standard = if addresses.is_empty() || schemes.is_empty() { parts(&FORWARDED) } else { Vec::new() };
-        let named = |key: &str| standard.iter().filter_map(|&part| parameter(part, key)).collect::<Vec<_>>();
+        let values_of = |key: &str| standard.iter().filter_map(|&part| parameter(part, key)).collect::<Vec<_>>();
         if addresses.is_empty() {
-            addresses = named("for");
+            addresses = values_of("for");
         }
         if schemes.is_empty() {
-            schemes = named("proto");
+            schemes = values_of("proto");
         }
         let mut address = peer;
-        for told in addresses.into_iter().rev().map_while(address_in) {
-            address = told;
-            if !self.has(told) {
+        for entry in addresses.into_iter().rev().map_while(parse_address) {
+            address = entry;
+            if !self.contains(entry) {
                 break;
             }
         }
-        let known = |told: &&str| ["http", "https"].into_iter().find(|scheme| told.eq_ignore_ascii_case(scheme));
-        let scheme = schemes.first().and_then(known);
-        Some(NamedClient { address, scheme })
+        let parse_scheme =
+            |entry: &&str| ["http", "https"].into_iter().find(|scheme| entry.eq_ignore_ascii_case(scheme));
+        let scheme = schemes.first().and_then(parse_scheme);
+        Some(ForwardedClient { address, scheme })
     }
 }
 
@@ -70,7 +71,7 @@ fn parameter<'a>(element: &'a str, key: &str) -> Option<&'a str> {
 }
 
 /// The address in a text that may have a port, too: `192.0.2.7:5000`, `[2001:db8::7]:5000`, `2001:db8::7`.
-fn address_in(text: &str) -> Option<IpAddr> {
+fn parse_address(text: &str) -> Option<IpAddr> {
     let with_port = || text.parse::<SocketAddr>().ok().map(|address| address.ip());
     let bare = || text.strip_prefix('[')?.strip_suffix(']')?.parse().ok();
     text.parse().ok().or_else(with_port).or_else(bare).map(|address: IpAddr| address.to_canonical())
@@ -80,7 +81,7 @@ fn address_in(text: &str) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    fn named(peer: &str, lines: &[(&'static str, &'static str)]) -> Option<(String, Option<&'static str>)> {
+    fn client(peer: &str, lines: &[(&'static str, &'static str)]) -> Option<(String, Option<&'static str>)> {
         let trusted = ["10.0.0.0/8", "2001:db8:1::/48"].map(|subnet| subnet.parse::<Subnet>().unwrap());
         let mut headers = HeaderMap::new();
         for (name, value) in lines {
@@ -91,17 +92,17 @@ mod tests {
     }
 
     #[test]
-    fn only_trusted_proxies_speak_for_their_clients() {
-        let told = [("x-forwarded-for", "192.0.2.7"), ("x-forwarded-proto", "https")];
-        assert_eq!(named("192.0.2.1", &told), None);
-        assert_eq!(named("10.0.0.1", &told), Some(("192.0.2.7".into(), Some("https"))));
-        assert_eq!(named("2001:db8:1::1", &told), Some(("192.0.2.7".into(), Some("https"))));
-        assert_eq!(named("10.0.0.1", &[]), Some(("10.0.0.1".into(), None)));
+    fn forwarding_headers_require_a_trusted_proxy() {
+        let headers = [("x-forwarded-for", "192.0.2.7"), ("x-forwarded-proto", "https")];
+        assert_eq!(client("192.0.2.1", &headers), None);
+        assert_eq!(client("10.0.0.1", &headers), Some(("192.0.2.7".into(), Some("https"))));
+        assert_eq!(client("2001:db8:1::1", &headers), Some(("192.0.2.7".into(), Some("https"))));
+        assert_eq!(client("10.0.0.1", &[]), Some(("10.0.0.1".into(), None)));
     }
 
     #[test]
-    fn a_client_cannot_invent_its_own_address() {
-        let address = |lines: &[(&'static str, &'static str)]| named("10.0.0.1", lines).unwrap().0;
+    fn client_cannot_forge_its_address() {
+        let address = |lines: &[(&'static str, &'static str)]| client("10.0.0.1", lines).unwrap().0;
         assert_eq!(address(&[("x-forwarded-for", "127.0.0.1, 192.0.2.7, 10.0.0.2")]), "192.0.2.7");
         assert_eq!(address(&[("x-forwarded-for", "127.0.0.1"), ("x-forwarded-for", "192.0.2.7")]), "192.0.2.7");
         assert_eq!(address(&[("x-forwarded-for", "192.0.2.7"), ("forwarded", "for=127.0.0.1")]), "192.0.2.7");
@@ -110,15 +111,15 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_however_they_are_written() {
-        let told = |forwarded| named("10.0.0.1", &[("forwarded", forwarded)]).unwrap();
-        assert_eq!(told("for=\"[2001:db8::7]:5000\";proto=https;host=a"), ("2001:db8::7".into(), Some("https")));
-        assert_eq!(told("For=192.0.2.7; Proto=HTTP, for=10.0.0.2"), ("192.0.2.7".into(), Some("http")));
-        assert_eq!(told("for=_hidden;proto=ftp"), ("10.0.0.1".into(), None));
+    fn parses_all_address_notations() {
+        let parse = |forwarded| client("10.0.0.1", &[("forwarded", forwarded)]).unwrap();
+        assert_eq!(parse("for=\"[2001:db8::7]:5000\";proto=https;host=a"), ("2001:db8::7".into(), Some("https")));
+        assert_eq!(parse("For=192.0.2.7; Proto=HTTP, for=10.0.0.2"), ("192.0.2.7".into(), Some("http")));
+        assert_eq!(parse("for=_hidden;proto=ftp"), ("10.0.0.1".into(), None));
         for text in ["2001:db8::7", "[2001:db8::7]", "[2001:db8::7]:80"] {
-            assert_eq!(address_in(text), "2001:db8::7".parse().ok(), "{text}");
+            assert_eq!(parse_address(text), "2001:db8::7".parse().ok(), "{text}");
         }
-        assert_eq!(address_in("::ffff:192.0.2.7:80"), None);
-        assert_eq!(address_in("[::ffff:192.0.2.7]:80"), "192.0.2.7".parse().ok());
+        assert_eq!(parse_address("::ffff:192.0.2.7:80"), None);
+        assert_eq!(parse_address("[::ffff:192.0.2.7]:80"), "192.0.2.7".parse().ok());
     }
 }

@@ -9,7 +9,7 @@ use hyper::header::{
 };
 
 /// Headers of one connection (RFC 9110, section 7.6.1), beside those that `Connection` names.
-static OF_CONNECTION: [HeaderName; 8] = [
+static HOP_BY_HOP: [HeaderName; 8] = [
     CONNECTION,
     PROXY_AUTHENTICATE,
     PROXY_AUTHORIZATION,
@@ -22,9 +22,9 @@ static OF_CONNECTION: [HeaderName; 8] = [
 
 /// Headers that programs expect from a proxy only, beside those that begin with [`CLAIM`]. Those of clients are
 /// removed. Names are compared without punctuation.
-const CLAIMS: [&str; 3] = ["forwarded", "proxy", "xrealip"];
+const PROXY_HEADERS: [&str; 3] = ["forwarded", "proxy", "xrealip"];
 /// Some programs also trust `x-forwarded-ssl` or `x-forwarded-prefix`, for example.
-const CLAIM: &str = "xforwarded";
+const PROXY_PREFIX: &str = "xforwarded";
 
 /// Origin of a request, for the headers that tell a machine about it.
 #[derive(Debug, Clone, Copy)]
@@ -39,21 +39,21 @@ pub struct Origin<'a> {
 
 /// The protocol of an upgrade; none without a request for one.
 pub fn upgrade_of(headers: &HeaderMap) -> Option<HeaderValue> {
-    let mut words = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
-    let asks = words.any(|value| value.split(',').any(|word| word.trim().eq_ignore_ascii_case("upgrade")));
-    headers.get(UPGRADE).filter(|_| asks).cloned()
+    let mut values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
+    let is_upgrade = values.any(|value| value.split(',').any(|word| word.trim().eq_ignore_ascii_case("upgrade")));
+    headers.get(UPGRADE).filter(|_| is_upgrade).cloned()
 }
 
-fn end_connection(headers: &mut HeaderMap) {
-    let words = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
+fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    let values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named: Vec<HeaderName> =
-        words.flat_map(|value| value.split(',')).filter_map(|word| word.trim().parse().ok()).collect();
-    for name in named.iter().chain(&OF_CONNECTION) {
+        values.flat_map(|value| value.split(',')).filter_map(|word| word.trim().parse().ok()).collect();
+    for name in named.iter().chain(&HOP_BY_HOP) {
         headers.remove(name);
     }
 }
 
-fn begin_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
+fn set_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(UPGRADE, protocol);
 }
@@ -63,7 +63,7 @@ fn begin_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
 pub(crate) fn remove_identity_claims(fields: &mut HeaderMap) {
     let is_claim = |name: &&HeaderName| {
         let name: String = name.as_str().chars().filter(char::is_ascii_alphanumeric).collect();
-        name.starts_with(CLAIM) || CLAIMS.contains(&name.as_str())
+        name.starts_with(PROXY_PREFIX) || PROXY_HEADERS.contains(&name.as_str())
     };
     for name in fields.keys().filter(is_claim).cloned().collect::<Vec<_>>() {
         fields.remove(name);
@@ -73,9 +73,9 @@ pub(crate) fn remove_identity_claims(fields: &mut HeaderMap) {
 /// Turns the headers of a client's request into those of the request to a machine.
 pub fn to_machine(headers: &mut HeaderMap, origin: Origin<'_>) {
     let protocol = upgrade_of(headers);
-    end_connection(headers);
+    remove_hop_by_hop(headers);
     if let Some(protocol) = protocol {
-        begin_upgrade(headers, protocol);
+        set_upgrade(headers, protocol);
     }
     // The front door's HTTP server asks the client for the body itself, if the client waits for that.
     headers.remove(EXPECT);
@@ -89,14 +89,14 @@ pub fn to_machine(headers: &mut HeaderMap, origin: Origin<'_>) {
     }
     let Origin { client, scheme, authority } = origin;
     let node = if client.is_ipv6() { format!("\"[{client}]\"") } else { client.to_string() };
-    let told = [
+    let forwarding = [
         (HOST, authority.to_owned()),
         (HeaderName::from_static("x-forwarded-for"), client.to_string()),
         (HeaderName::from_static("x-forwarded-host"), authority.to_owned()),
         (HeaderName::from_static("x-forwarded-proto"), scheme.to_owned()),
         (HeaderName::from_static("forwarded"), format!("for={node};host=\"{authority}\";proto={scheme}")),
     ];
-    for (name, value) in told {
+    for (name, value) in forwarding {
         if let Ok(value) = HeaderValue::from_str(&value) {
             headers.insert(name, value);
         }
@@ -105,11 +105,11 @@ pub fn to_machine(headers: &mut HeaderMap, origin: Origin<'_>) {
 
 /// Turns the headers of a machine's answer into those of the answer to a client; `switches` when both ends change to
 /// another protocol.
-pub fn to_client(headers: &mut HeaderMap, switches: bool) {
-    let protocol = upgrade_of(headers).filter(|_| switches);
-    end_connection(headers);
+pub fn to_client(headers: &mut HeaderMap, is_upgrade: bool) {
+    let protocol = upgrade_of(headers).filter(|_| is_upgrade);
+    remove_hop_by_hop(headers);
     if let Some(protocol) = protocol {
-        begin_upgrade(headers, protocol);
+        set_upgrade(headers, protocol);
     }
 }
 
@@ -121,7 +121,7 @@ mod tests {
         lines.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect()
     }
 
-    fn sent(lines: &[(&'static str, &'static str)], client: &str) -> Vec<String> {
+    fn rewritten(lines: &[(&'static str, &'static str)], client: &str) -> Vec<String> {
         let mut headers: HeaderMap = HeaderMap::new();
         for (name, value) in lines {
             headers.append(HeaderName::from_static(name), HeaderValue::from_static(value));
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_is_told_by_the_front_door_alone() {
+    fn client_forwarding_headers_are_replaced() {
         let claimed = [
             ("x-forwarded-for", "10.0.0.1"),
             ("x_forwarded_for", "10.0.0.1"),
@@ -149,7 +149,7 @@ mod tests {
             ("accept", "*/*"),
         ];
         assert_eq!(
-            sent(&claimed, "192.0.2.7"),
+            rewritten(&claimed, "192.0.2.7"),
             [
                 "accept: */*",
                 "forwarded: for=192.0.2.7;host=\"a.example:8443\";proto=https",
@@ -159,7 +159,7 @@ mod tests {
                 "x-forwarded-proto: https",
             ]
         );
-        let lines = sent(&[], "2001:db8::7");
+        let lines = rewritten(&[], "2001:db8::7");
         assert!(lines[0].starts_with("forwarded: for=\"[2001:db8::7]\";"), "{lines:?}");
     }
 
@@ -177,8 +177,8 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_a_connection_end_with_it() {
-        let lines = sent(
+    fn hop_by_hop_headers_are_removed() {
+        let lines = rewritten(
             &[
                 ("connection", "close, X-Hop"),
                 ("x-hop", "1"),
@@ -194,20 +194,20 @@ mod tests {
         );
         assert_eq!(lines.iter().filter(|line| !line.contains("forwarded")).count(), 2, "{lines:?}");
         assert!(lines.contains(&"cookie: a=1; b=2".to_owned()), "{lines:?}");
-        let mut answer = headers(&[("connection", "keep-alive"), ("keep-alive", "timeout=5"), ("etag", "1")]);
-        to_client(&mut answer, false);
-        assert_eq!(answer, headers(&[("etag", "1")]));
+        let mut response = headers(&[("connection", "keep-alive"), ("keep-alive", "timeout=5"), ("etag", "1")]);
+        to_client(&mut response, false);
+        assert_eq!(response, headers(&[("etag", "1")]));
     }
 
     #[test]
     fn an_upgrade_is_passed_on_when_both_ends_want_it() {
-        let asked = headers(&[("connection", "keep-alive, Upgrade"), ("upgrade", "websocket")]);
-        assert_eq!(upgrade_of(&asked).unwrap(), "websocket");
+        let request = headers(&[("connection", "keep-alive, Upgrade"), ("upgrade", "websocket")]);
+        assert_eq!(upgrade_of(&request).unwrap(), "websocket");
         assert_eq!(upgrade_of(&headers(&[("upgrade", "websocket")])), None);
         let switched = headers(&[("connection", "upgrade"), ("upgrade", "websocket")]);
-        let (mut yes, mut no) = (asked.clone(), asked);
-        to_client(&mut yes, true);
-        to_client(&mut no, false);
-        assert_eq!((yes, no.len()), (switched, 0));
+        let (mut accepted, mut declined) = (request.clone(), request);
+        to_client(&mut accepted, true);
+        to_client(&mut declined, false);
+        assert_eq!((accepted, declined.len()), (switched, 0));
     }
 }

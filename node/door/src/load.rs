@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::limits::{AVOIDED, TOLD};
+use crate::limits::{AVOID_FOR, READY_REPORT_TTL};
 
 /// The load of one machine.
 #[derive(Debug)]
 pub struct Load {
     since: Instant,
     busy: AtomicUsize,
-    asked: AtomicU64,
+    requests: AtomicU64,
     /// Milliseconds after `since`.
     avoided_until: AtomicU64,
     /// The same.
@@ -26,7 +26,7 @@ impl Default for Load {
         Load {
             since: Instant::now(),
             busy: AtomicUsize::new(0),
-            asked: AtomicU64::new(0),
+            requests: AtomicU64::new(0),
             avoided_until: AtomicU64::new(0),
             ready_until: AtomicU64::new(0),
             is_awaited: AtomicBool::new(false),
@@ -41,8 +41,8 @@ impl Load {
     }
 
     /// Requests so far.
-    pub fn asked(&self) -> u64 {
-        self.asked.load(Ordering::Relaxed)
+    pub fn requests(&self) -> u64 {
+        self.requests.load(Ordering::Relaxed)
     }
 
     /// Whether the machine did not accept a request a moment ago.
@@ -52,25 +52,25 @@ impl Load {
 
     /// Notes that the machine did not accept a request: others come first for a while.
     pub fn avoid(&self) {
-        self.avoided_until.store(millis(self.since.elapsed() + AVOIDED), Ordering::Relaxed);
+        self.avoided_until.store(millis(self.since.elapsed() + AVOID_FOR), Ordering::Relaxed);
         self.ready_until.store(0, Ordering::Relaxed);
     }
 
     /// Whether its node has reported a moment ago that it is ready.
-    pub fn is_told_ready(&self) -> bool {
+    pub fn is_reported_ready(&self) -> bool {
         self.ready_until.load(Ordering::Relaxed) > millis(self.since.elapsed())
     }
 
     /// Begins to wait for the machine on behalf of all requests; none if another request has begun already.
-    pub fn wait(self: &Arc<Self>) -> Option<Awaited> {
-        (!self.is_awaited.swap(true, Ordering::Relaxed)).then(|| Awaited(self.clone()))
+    pub fn wait(self: &Arc<Self>) -> Option<WaitGuard> {
+        (!self.is_awaited.swap(true, Ordering::Relaxed)).then(|| WaitGuard(self.clone()))
     }
 
     /// Counts a request until the returned value is dropped.
-    pub fn begin(self: &Arc<Self>) -> Busy {
+    pub fn begin(self: &Arc<Self>) -> BusyGuard {
         self.busy.fetch_add(1, Ordering::Relaxed);
-        self.asked.fetch_add(1, Ordering::Relaxed);
-        Busy(self.clone())
+        self.requests.fetch_add(1, Ordering::Relaxed);
+        BusyGuard(self.clone())
     }
 }
 
@@ -80,17 +80,17 @@ fn millis(time: Duration) -> u64 {
 
 /// A machine that requests wait for, until this is dropped.
 #[derive(Debug)]
-pub struct Awaited(Arc<Load>);
+pub struct WaitGuard(Arc<Load>);
 
-impl Awaited {
+impl WaitGuard {
     /// Notes its node's report that it is ready.
-    pub fn is_ready(&self) {
+    pub fn mark_ready(&self) {
         self.0.avoided_until.store(0, Ordering::Relaxed);
-        self.0.ready_until.store(millis(self.0.since.elapsed() + TOLD), Ordering::Relaxed);
+        self.0.ready_until.store(millis(self.0.since.elapsed() + READY_REPORT_TTL), Ordering::Relaxed);
     }
 }
 
-impl Drop for Awaited {
+impl Drop for WaitGuard {
     fn drop(&mut self) {
         self.0.is_awaited.store(false, Ordering::Relaxed);
     }
@@ -98,9 +98,9 @@ impl Drop for Awaited {
 
 /// A request that is under way.
 #[derive(Debug)]
-pub struct Busy(Arc<Load>);
+pub struct BusyGuard(Arc<Load>);
 
-impl Drop for Busy {
+impl Drop for BusyGuard {
     fn drop(&mut self) {
         self.0.busy.fetch_sub(1, Ordering::Relaxed);
     }

@@ -7,7 +7,7 @@ use hyper::{Response, StatusCode};
 use crate::body::Reply;
 
 /// The meaning of a status, for users.
-fn words(status: StatusCode) -> &'static str {
+fn explanation(status: StatusCode) -> &'static str {
     match status {
         StatusCode::BAD_REQUEST => "This request cannot be understood.",
         StatusCode::UNAUTHORIZED => "This is for members: log in at /.smartnode/login.",
@@ -24,7 +24,7 @@ fn words(status: StatusCode) -> &'static str {
 
 /// A text that no cache keeps.
 pub fn text(status: StatusCode, body: impl Into<Bytes>) -> Response<Reply> {
-    let mut response = Response::new(Reply::Words(Some(body.into())));
+    let mut response = Response::new(Reply::Text(Some(body.into())));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
@@ -34,7 +34,7 @@ pub fn text(status: StatusCode, body: impl Into<Bytes>) -> Response<Reply> {
 
 /// The page of a status.
 pub fn page(status: StatusCode) -> Response<Reply> {
-    let mut response = text(status, format!("{status}\n\n{}\n", words(status)));
+    let mut response = text(status, format!("{status}\n\n{}\n", explanation(status)));
     if [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&status) {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
@@ -42,9 +42,9 @@ pub fn page(status: StatusCode) -> Response<Reply> {
 }
 
 /// Redirects a client, by a status that keeps its method unless that only reads.
-pub fn redirect(reads: bool, location: &str) -> Response<Reply> {
+pub fn redirect(is_safe: bool, location: &str) -> Response<Reply> {
     let Ok(location) = HeaderValue::from_str(location) else { return page(StatusCode::BAD_REQUEST) };
-    let status = if reads { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT };
+    let status = if is_safe { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT };
     let mut response = text(status, "");
     response.headers_mut().insert(LOCATION, location);
     response
@@ -60,6 +60,6 @@ pub fn see_other(location: &str) -> Response<Reply> {
 }
 
 /// The answer to an ACME server that checks a domain.
-pub fn challenge(answer: String) -> Response<Reply> {
-    text(StatusCode::OK, answer)
+pub fn challenge(body: String) -> Response<Reply> {
+    text(StatusCode::OK, body)
 }

@@ -9,7 +9,7 @@ use hyper::client::conn::http1::SendRequest;
 use tokio::time::Instant;
 
 use crate::body::{Progress, Upload};
-use crate::limits::{IDLE_MAX, IDLE_OF_ONE_MAX};
+use crate::limits::{IDLE_MAX, IDLE_PER_PORT_MAX};
 use crate::table::MachinePort;
 
 /// The front door's end of a connection to a machine.
@@ -31,11 +31,11 @@ impl Pool {
     }
 
     /// A connection that has not waited longer than `longest`.
-    pub fn take(&self, place: MachinePort, longest: Duration) -> Option<Sender> {
+    pub fn take(&self, endpoint: MachinePort, max_idle: Duration) -> Option<Sender> {
         let mut all = self.idle();
-        let idle = all.get_mut(&place)?;
+        let idle = all.get_mut(&endpoint)?;
         while let Some(Idle { sender, since }) = idle.pop() {
-            if since.elapsed() > longest {
+            if since.elapsed() > max_idle {
                 // The connections below it have been idle even longer.
                 idle.push(Idle { sender, since });
                 return None;
@@ -48,47 +48,47 @@ impl Pool {
     }
 
     /// Keeps a connection for the next request.
-    pub fn put(&self, place: MachinePort, sender: Sender) {
+    pub fn put(&self, endpoint: MachinePort, sender: Sender) {
         let mut all = self.idle();
-        let idle = all.entry(place).or_default();
-        if idle.len() < IDLE_OF_ONE_MAX {
+        let idle = all.entry(endpoint).or_default();
+        if idle.len() < IDLE_PER_PORT_MAX {
             idle.push(Idle { sender, since: Instant::now() });
         }
     }
 
     /// Closes connections to machines that are gone, and those that were idle for too long.
-    pub fn tidy(&self, is_there: impl Fn(&MachinePort) -> bool) {
-        self.idle().retain(|place, idle| {
+    pub fn prune(&self, exists: impl Fn(&MachinePort) -> bool) {
+        self.idle().retain(|endpoint, idle| {
             idle.retain(|idle| idle.since.elapsed() < IDLE_MAX && !idle.sender.is_closed());
-            !idle.is_empty() && is_there(place)
+            !idle.is_empty() && exists(endpoint)
         });
     }
 }
 
 /// A connection that carries an answer, lent by the pool.
-pub struct Lent {
+pub struct PooledConnection {
     /// The pool that gets it back.
     pub pool: Pool,
     /// Its destination.
-    pub place: MachinePort,
+    pub endpoint: MachinePort,
     /// The connection itself.
     pub sender: Sender,
     /// Progress of the request.
     pub progress: Arc<Progress>,
 }
 
-impl fmt::Debug for Lent {
+impl fmt::Debug for PooledConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Lent({:?})", self.place)
+        write!(f, "Lent({:?})", self.endpoint)
     }
 }
 
-impl Lent {
+impl PooledConnection {
     /// Returns the connection after the answer. It can carry another request, unless the machine answered before it had
     /// read all of this one.
-    pub fn give_back(self) {
+    pub fn release(self) {
         if self.progress.has_ended() && !self.sender.is_closed() {
-            self.pool.put(self.place, self.sender);
+            self.pool.put(self.endpoint, self.sender);
         }
     }
 }

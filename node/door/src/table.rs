@@ -8,7 +8,7 @@ use fabric::ids::{MachineId, NodeId};
 use rustls::sign::CertifiedKey;
 
 use crate::load::Load;
-use crate::measures::DomainMetrics;
+use crate::metrics::DomainMetrics;
 
 /// A port of a machine on its node, to which connections lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,7 +25,7 @@ pub struct MachinePort {
 #[derive(Debug, Clone)]
 pub struct Target {
     /// The port that gets its requests.
-    pub place: MachinePort,
+    pub endpoint: MachinePort,
     /// Whether it is ready to serve.
     pub is_ready: bool,
     /// Its share of the requests, a range in percent. A machine with an empty range gets none.
@@ -36,7 +36,7 @@ pub struct Target {
 
 /// A domain.
 #[derive(Debug, Clone, Default)]
-pub struct Site {
+pub struct VirtualHost {
     /// Path prefixes, each with its machines.
     pub paths: BTreeMap<String, Vec<Target>>,
     /// Path prefixes that lead to services without machines, each with the shares of the requests for these services.
@@ -46,24 +46,24 @@ pub struct Site {
     /// Thumbprint of the ACME account whose server checks the domain now; none without a check.
     pub thumbprint: Option<String>,
     /// Counts its requests.
-    pub measured: DomainMetrics,
+    pub metrics: DomainMetrics,
     /// Its tenant, whose domains share their places for requests.
     pub tenant: Arc<str>,
     /// Only the people of its tenant get through.
     pub has_login: bool,
     /// Counts its requests for the bill.
-    pub billed: Arc<AtomicU64>,
+    pub billable: Arc<AtomicU64>,
 }
 
-impl Site {
+impl VirtualHost {
     /// Finds the longest path prefix that matches a path by whole segments, with its machines. None when none matches.
-    pub fn lead(&self, path: &str) -> Option<(&str, &[Target])> {
-        let begins = |beginning: &str| match path.strip_prefix(beginning) {
-            Some(rest) => beginning.is_empty() || rest.is_empty() || rest.starts_with('/'),
+    pub fn route(&self, path: &str) -> Option<(&str, &[Target])> {
+        let is_match = |prefix: &str| match path.strip_prefix(prefix) {
+            Some(rest) => prefix.is_empty() || rest.is_empty() || rest.starts_with('/'),
             None => false,
         };
-        let found = self.paths.iter().filter(|(beginning, _)| begins(beginning));
-        found.max_by_key(|(beginning, _)| beginning.len()).map(|(beginning, targets)| (&beginning[..], &targets[..]))
+        let found = self.paths.iter().filter(|(prefix, _)| is_match(prefix));
+        found.max_by_key(|(prefix, _)| prefix.len()).map(|(prefix, targets)| (&prefix[..], &targets[..]))
     }
 }
 
@@ -71,16 +71,16 @@ impl Site {
 #[derive(Debug, Clone, Default)]
 pub struct Table {
     /// By the names of their hosts, in lower case.
-    pub sites: BTreeMap<String, Site>,
+    pub hosts: BTreeMap<String, VirtualHost>,
     /// The port of HTTPS, if it is open.
     pub https: Option<u16>,
 }
 
 impl Table {
     /// All ports of machines that it leads to.
-    pub fn places(&self) -> impl Iterator<Item = MachinePort> + '_ {
-        let paths = self.sites.values().flat_map(|site| site.paths.values());
-        paths.flatten().map(|target| target.place)
+    pub fn endpoints(&self) -> impl Iterator<Item = MachinePort> + '_ {
+        let paths = self.hosts.values().flat_map(|vhost| vhost.paths.values());
+        paths.flatten().map(|target| target.endpoint)
     }
 }
 
@@ -99,28 +99,28 @@ mod tests {
     use super::*;
 
     fn target(machine: u8) -> Target {
-        let place = MachinePort { machine: MachineId([machine; 16]), node: NodeId::default(), port: None };
-        Target { place, is_ready: true, share: [0, 100], load: Arc::default() }
+        let endpoint = MachinePort { machine: MachineId([machine; 16]), node: NodeId::default(), port: None };
+        Target { endpoint, is_ready: true, share: [0, 100], load: Arc::default() }
     }
 
     #[test]
-    fn the_longest_beginning_of_a_path_counts_by_whole_parts() {
+    fn longest_prefix_matches_by_whole_segments() {
         let paths =
             [("", 1), ("/api", 2), ("/api/v2", 3)].map(|(path, machine)| (path.to_owned(), vec![target(machine)]));
-        let site = Site { paths: paths.into(), ..Site::default() };
-        let led = |path: &str| site.lead(path).map(|(_, targets)| targets[0].place.machine.0[0]);
+        let vhost = VirtualHost { paths: paths.into(), ..VirtualHost::default() };
+        let routed = |path: &str| vhost.route(path).map(|(_, targets)| targets[0].endpoint.machine.0[0]);
         for (path, machine) in
             [("/", 1), ("/apis", 1), ("/api", 2), ("/api/", 2), ("/api/v20", 2), ("/api/v2/a", 3), ("*", 1)]
         {
-            assert_eq!(led(path), Some(machine), "{path}");
+            assert_eq!(routed(path), Some(machine), "{path}");
         }
-        let part = Site { paths: [("/api".to_owned(), vec![])].into(), ..Site::default() };
-        assert!(part.lead("/").is_none());
-        assert!(part.lead("/api/x").is_some_and(|(beginning, targets)| beginning == "/api" && targets.is_empty()));
+        let api_only = VirtualHost { paths: [("/api".to_owned(), vec![])].into(), ..VirtualHost::default() };
+        assert!(api_only.route("/").is_none());
+        assert!(api_only.route("/api/x").is_some_and(|(prefix, targets)| prefix == "/api" && targets.is_empty()));
     }
 
     #[test]
-    fn a_host_is_known_however_it_is_written() {
+    fn host_names_are_normalized() {
         for (written, host) in [
             ("Shop.Example.org:8080", "shop.example.org"),
             ("shop.example.org.", "shop.example.org"),

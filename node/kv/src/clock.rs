@@ -30,13 +30,13 @@ pub struct HybridClock {
 
 impl HybridClock {
     /// Returns a time later than `than`, and later than all that this clock has returned or seen.
-    pub fn tick(&mut self, now_ms: u64, than: u64) -> u64 {
-        self.last = (now_ms << COUNT_BITS).max(self.last.max(than).saturating_add(1));
+    pub fn tick(&mut self, now_ms: u64, after: u64) -> u64 {
+        self.last = (now_ms << COUNT_BITS).max(self.last.max(after).saturating_add(1));
         self.last
     }
 
     /// Takes note of another node's write: the next writes of this node get later times.
-    pub fn saw(&mut self, time: u64) {
+    pub fn observe(&mut self, time: u64) {
         self.last = self.last.max(time);
     }
 }
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_write_has_a_later_time_whatever_the_hosts_clock_says() {
+    fn timestamps_increase_despite_clock_skew() {
         let mut clock = HybridClock::default();
         let first = clock.tick(1_000, 0);
         assert_eq!(StampV1 { time: first, node: 1 }.ms(), 1_000);
@@ -55,7 +55,7 @@ mod tests {
         assert!(first < second && second < set_back);
 
         let ahead = HybridClock::default().tick(5_000, 0);
-        clock.saw(ahead);
+        clock.observe(ahead);
         assert!(clock.tick(1_001, 0) > ahead);
         assert!(clock.tick(1_001, ahead << 1) > ahead << 1);
         assert_eq!(StampV1 { time: clock.tick(9_000, 0), node: 1 }.ms(), 10_000, "it goes on from what it has seen");

@@ -11,7 +11,7 @@ use crate::clock::StampV1;
 
 /// A key and its last write.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct MarkV1 {
+pub struct KeyVersionV1 {
     /// The key.
     pub key: String,
     /// When it was written.
@@ -28,7 +28,7 @@ pub struct RangeV1 {
 }
 
 /// The mark of a key, which it adds to the sum of its range.
-pub fn mark(key: &str, stamp: StampV1) -> u64 {
+pub fn key_hash(key: &str, stamp: StampV1) -> u64 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&stamp.time.to_le_bytes()).update(&stamp.node.to_le_bytes()).update(key.as_bytes());
     let mut first = [0; 8];
@@ -38,22 +38,22 @@ pub fn mark(key: &str, stamp: StampV1) -> u64 {
 
 /// Divides sorted keys into ranges of `keys_each` keys.
 #[derive(Debug)]
-pub struct Ranges {
+pub struct RangeBuilder {
     keys_each: u64,
     keys: u64,
     sum: u64,
     done: Vec<RangeV1>,
 }
 
-impl Ranges {
+impl RangeBuilder {
     /// No keys yet.
-    pub fn of(keys_each: u64) -> Self {
-        Ranges { keys_each, keys: 0, sum: 0, done: Vec::new() }
+    pub fn new(keys_each: u64) -> Self {
+        RangeBuilder { keys_each, keys: 0, sum: 0, done: Vec::new() }
     }
 
     /// The next key.
     pub fn add(&mut self, key: &str, stamp: StampV1) {
-        self.sum = self.sum.wrapping_add(mark(key, stamp));
+        self.sum = self.sum.wrapping_add(key_hash(key, stamp));
         self.keys += 1;
         if self.keys >= self.keys_each {
             self.done.push(RangeV1 { until: Some(key.to_owned()), sum: self.sum });
@@ -62,7 +62,7 @@ impl Ranges {
     }
 
     /// Returns the ranges; the last one has no end.
-    pub fn end(mut self) -> Vec<RangeV1> {
+    pub fn finish(mut self) -> Vec<RangeV1> {
         self.done.push(RangeV1 { until: None, sum: self.sum });
         self.done
     }
@@ -70,26 +70,26 @@ impl Ranges {
 
 /// Sums this node's marks by the ranges of another node.
 #[derive(Debug)]
-pub struct Sums<'a> {
+pub struct RangeSums<'a> {
     ranges: &'a [RangeV1],
     sums: Vec<u64>,
     at: usize,
 }
 
-impl<'a> Sums<'a> {
+impl<'a> RangeSums<'a> {
     /// No keys yet.
-    pub fn by(ranges: &'a [RangeV1]) -> Self {
-        Sums { ranges, sums: vec![0; ranges.len()], at: 0 }
+    pub fn new(ranges: &'a [RangeV1]) -> Self {
+        RangeSums { ranges, sums: vec![0; ranges.len()], at: 0 }
     }
 
     /// The next key, in order.
     pub fn add(&mut self, key: &str, stamp: StampV1) {
-        let is_behind = |range: &RangeV1| range.until.as_deref().is_some_and(|until| until < key);
-        while self.ranges.get(self.at).is_some_and(is_behind) {
+        let ends_before = |range: &RangeV1| range.until.as_deref().is_some_and(|until| until < key);
+        while self.ranges.get(self.at).is_some_and(ends_before) {
             self.at += 1;
         }
         if let Some(sum) = self.sums.get_mut(self.at) {
-            *sum = sum.wrapping_add(mark(key, stamp));
+            *sum = sum.wrapping_add(key_hash(key, stamp));
         }
     }
 
@@ -110,7 +110,7 @@ pub enum Difference<'a> {
 }
 
 /// Compares keys one by one. Both lists are in the order of their keys, and so are the differences.
-pub fn differences<'a>(ours: &'a [MarkV1], theirs: &'a [MarkV1]) -> Vec<Difference<'a>> {
+pub fn differences<'a>(ours: &'a [KeyVersionV1], theirs: &'a [KeyVersionV1]) -> Vec<Difference<'a>> {
     let (mut ours, mut theirs) = (ours.iter().peekable(), theirs.iter().peekable());
     let mut found = Vec::new();
     loop {
@@ -144,15 +144,16 @@ mod tests {
 
     type Keys = BTreeMap<String, u64>;
 
-    fn marks(keys: &Keys) -> Vec<MarkV1> {
-        let mark = |(key, time): (&String, &u64)| MarkV1 { key: key.clone(), stamp: StampV1 { time: *time, node: 1 } };
-        keys.iter().map(mark).collect()
+    fn versions(keys: &Keys) -> Vec<KeyVersionV1> {
+        let version =
+            |(key, time): (&String, &u64)| KeyVersionV1 { key: key.clone(), stamp: StampV1 { time: *time, node: 1 } };
+        keys.iter().map(version).collect()
     }
 
     fn ranges(keys: &Keys, keys_each: u64) -> Vec<RangeV1> {
-        let mut ranges = Ranges::of(keys_each);
-        marks(keys).iter().for_each(|mark| ranges.add(&mark.key, mark.stamp));
-        ranges.end()
+        let mut ranges = RangeBuilder::new(keys_each);
+        versions(keys).iter().for_each(|version| ranges.add(&version.key, version.stamp));
+        ranges.finish()
     }
 
     fn keys() -> impl Strategy<Value = Keys> {
@@ -165,18 +166,18 @@ mod tests {
         let mut theirs = ours.clone();
         assert_eq!(ranges(&ours, 2).len(), 3);
         theirs.insert("ab".into(), 1);
-        let told = ranges(&theirs, 2);
-        let mut sums = Sums::by(&told);
-        marks(&ours).iter().for_each(|mark| sums.add(&mark.key, mark.stamp));
+        let remote_ranges = ranges(&theirs, 2);
+        let mut sums = RangeSums::new(&remote_ranges);
+        versions(&ours).iter().for_each(|version| sums.add(&version.key, version.stamp));
         // Theirs end at ab and c.
         assert_eq!(sums.differing(), [0]);
     }
 
     proptest! {
         #[test]
-        fn two_replicas_are_equal_after_they_have_exchanged_their_differences(ours in keys(), theirs in keys()) {
+        fn replicas_converge_after_exchanging_differences(ours in keys(), theirs in keys()) {
             let (mut left, mut right) = (ours.clone(), theirs.clone());
-            for difference in differences(&marks(&ours), &marks(&theirs)) {
+            for difference in differences(&versions(&ours), &versions(&theirs)) {
                 match difference {
                     Difference::Ours(key) => right.insert(key.to_owned(), ours[key]),
                     Difference::Theirs(key) => left.insert(key.to_owned(), theirs[key]),
@@ -188,10 +189,10 @@ mod tests {
         }
 
         #[test]
-        fn sums_are_equal_where_keys_are(ours in keys(), theirs in keys(), keys_each in 1_u64..5) {
-            let told = ranges(&theirs, keys_each);
-            let mut sums = Sums::by(&told);
-            marks(&ours).iter().for_each(|mark| sums.add(&mark.key, mark.stamp));
+        fn checksums_match_exactly_when_keys_match(ours in keys(), theirs in keys(), keys_each in 1_u64..5) {
+            let remote_ranges = ranges(&theirs, keys_each);
+            let mut sums = RangeSums::new(&remote_ranges);
+            versions(&ours).iter().for_each(|version| sums.add(&version.key, version.stamp));
             prop_assert_eq!(sums.differing().is_empty(), ours == theirs);
         }
     }

@@ -6,7 +6,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::clock::StampV1;
-use crate::limits::{DELETIONS_KEPT, KEY_OVERHEAD_BYTES};
+use crate::limits::{KEY_OVERHEAD_BYTES, TOMBSTONE_RETENTION};
 
 /// All of a key but its value.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -51,9 +51,9 @@ impl HeadV1 {
         if self.length.is_some() {
             return self.expires_ms;
         }
-        let died_ms = self.stamp.ms().max(self.expires_ms.unwrap_or(0));
-        let kept_ms = DELETIONS_KEPT.as_millis() as u64;
-        Some(died_ms.max(self.covers_ms.min(died_ms.saturating_add(kept_ms))))
+        let deleted_ms = self.stamp.ms().max(self.expires_ms.unwrap_or(0));
+        let retention_ms = TOMBSTONE_RETENTION.as_millis() as u64;
+        Some(deleted_ms.max(self.covers_ms.min(deleted_ms.saturating_add(retention_ms))))
     }
 
     /// Its state at that time: without a value that has expired, and none when it need not be remembered.
@@ -67,9 +67,9 @@ impl HeadV1 {
 
     /// Merges the knowledge of two nodes: the later write wins, and covers the values that either write has replaced.
     pub fn merged(&self, other: &HeadV1) -> HeadV1 {
-        let (won, lost) = if other.stamp > self.stamp { (other, self) } else { (self, other) };
-        let replaced_ms = if won.stamp == lost.stamp { 0 } else { lost.lives_until_ms() };
-        HeadV1 { covers_ms: won.covers_ms.max(lost.covers_ms).max(replaced_ms), ..won.clone() }
+        let (winner, loser) = if other.stamp > self.stamp { (other, self) } else { (self, other) };
+        let replaced_ms = if winner.stamp == loser.stamp { 0 } else { loser.lives_until_ms() };
+        HeadV1 { covers_ms: winner.covers_ms.max(loser.covers_ms).max(replaced_ms), ..winner.clone() }
     }
 
     /// Bytes that it counts for in the limits of its store.
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_expires_leaves_nothing_where_nothing_was_before() {
+    fn expired_value_leaves_tombstone_only_after_overwrite() {
         let session = head(1_000, Some(3), Some(5_000));
         assert!(session.is_live(4_999) && !session.is_live(5_000));
         assert_eq!(session.at(4_999).as_ref(), Some(&session));
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_is_remembered_for_as_long_as_what_it_deleted_would_live() {
+    fn tombstone_lasts_until_the_deleted_value_expires() {
         let deleted = head(1_000, Some(3), Some(60_000)).merged(&head(2_000, None, None));
         assert!(!deleted.is_live(2_000) && deleted.at(59_999).is_some());
         assert_eq!(deleted.at(60_000), None);
@@ -122,7 +122,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_order_of_deliveries_gives_the_same(
+        fn merge_is_independent_of_delivery_order(
             heads in heads(),
             order in proptest::collection::vec(any::<prop::sample::Index>(), 0..20),
         ) {

@@ -29,46 +29,46 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use url::form_urlencoded;
 
-use crate::ask::{AnswerV1, AskV1, ExpiryV1, KeyV1, PageV1};
-use crate::limits::{ACCEPT_REST, CONNECTIONS_MAX, HEAD_TIMEOUT, LIST_MAX, VALUE_BYTES_MAX};
+use crate::limits::{ACCEPT_RETRY_DELAY, CONNECTIONS_MAX, HEAD_TIMEOUT, LIST_MAX, VALUE_BYTES_MAX};
 use crate::replica::NOT_READY;
+use crate::request::{ExpiryV1, KeyV1, KvRequestV1, KvResponseV1, PageV1};
 
 /// Answers the requests to one store.
-pub type Answering = Arc<dyn Fn(AskV1) -> BoxFuture<Result<AnswerV1, Refusal>> + Send + Sync>;
+pub type KvHandler = Arc<dyn Fn(KvRequestV1) -> BoxFuture<Result<KvResponseV1, Refusal>> + Send + Sync>;
 
 /// The header with a key's metadata, as JSON.
 const METADATA: &str = "cf-kv-metadata";
 
 /// Serves a store for as long as this is polled.
-pub async fn serve(listener: UnixListener, answering: Answering) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let crowded = watch::Sender::new(());
+pub async fn serve(listener: UnixListener, handler: KvHandler) {
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let at_capacity = watch::Sender::new(());
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_REST).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        if places.available_permits() == 0 {
+        if slots.available_permits() == 0 {
             // Idle connections hold places, too: without this, the new one would wait until they time out.
-            crowded.send_replace(());
+            at_capacity.send_replace(());
         }
         // The semaphore is never closed.
-        let Ok(place) = places.clone().acquire_owned().await else { return };
-        let (answering, crowded) = (answering.clone(), crowded.subscribe());
+        let Ok(slot) = slots.clone().acquire_owned().await else { return };
+        let (handler, at_capacity) = (handler.clone(), at_capacity.subscribe());
         connections.spawn(async move {
-            let _place = place;
-            attend(stream, answering, crowded).await;
+            let _slot = slot;
+            handle_connection(stream, handler, at_capacity).await;
         });
     }
 }
 
 /// Serves one connection. When others wait for its place, it ends at once if it is idle, else after its present answer.
-async fn attend(stream: UnixStream, answering: Answering, mut crowded: watch::Receiver<()>) {
+async fn handle_connection(stream: UnixStream, handler: KvHandler, mut at_capacity: watch::Receiver<()>) {
     let service = service_fn(move |request| {
-        let answering = answering.clone();
-        async move { Ok::<_, Infallible>(respond(request, &answering).await) }
+        let handler = handler.clone();
+        async move { Ok::<_, Infallible>(respond(request, &handler).await) }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
@@ -76,18 +76,18 @@ async fn attend(stream: UnixStream, answering: Answering, mut crowded: watch::Re
     // Clients may disconnect at any time.
     tokio::select! {
         _ = connection.as_mut() => return,
-        _ = crowded.changed() => {}
+        _ = at_capacity.changed() => {}
     }
     connection.as_mut().graceful_shutdown();
     let _ = connection.await;
 }
 
-async fn respond(request: Request<Incoming>, answering: &Answering) -> Response<Full<Bytes>> {
-    let answered = async {
+async fn respond(request: Request<Incoming>, handler: &KvHandler) -> Response<Full<Bytes>> {
+    let result = async {
         let (head, body) = request.into_parts();
-        answering(question(&head.method, &head.uri, &head.headers, read_value(body).await?)?).await
+        handler(parse_request(&head.method, &head.uri, &head.headers, read_value(body).await?)?).await
     };
-    answered.await.map_or_else(|refusal| refused(&refusal), response)
+    result.await.map_or_else(|refusal| error_response(&refusal), response)
 }
 
 /// Copies each frame as it arrives, because a list of tiny frames takes many times their size.
@@ -107,61 +107,61 @@ async fn read_value(mut body: Incoming) -> Result<Vec<u8>, Refusal> {
 }
 
 /// Decodes `%2F` and the like; none when the text is invalid.
-fn decoded(text: &str) -> Option<String> {
+fn percent_decode(text: &str) -> Option<String> {
     let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text.as_bytes());
-    while let Some((first, behind)) = rest.split_first() {
-        rest = behind;
+    while let Some((first, tail)) = rest.split_first() {
+        rest = tail;
         if *first != b'%' {
             bytes.push(*first);
             continue;
         }
-        let digits = std::str::from_utf8(behind.get(..2)?).ok()?;
+        let digits = std::str::from_utf8(tail.get(..2)?).ok()?;
         bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        rest = &behind[2..];
+        rest = &tail[2..];
     }
     String::from_utf8(bytes).ok()
 }
 
 /// Translates an HTTP request into one to the store.
-fn question(method: &Method, uri: &Uri, headers: &HeaderMap, value: Vec<u8>) -> Result<AskV1, Refusal> {
+fn parse_request(method: &Method, uri: &Uri, headers: &HeaderMap, value: Vec<u8>) -> Result<KvRequestV1, Refusal> {
     let invalid = |what: &str| Refusal::new(codes::INVALID, format!("invalid {what}"));
-    let key = decoded(uri.path().trim_start_matches('/')).ok_or_else(|| invalid("key: it is no text"))?;
+    let key = percent_decode(uri.path().trim_start_matches('/')).ok_or_else(|| invalid("key: it is no text"))?;
     let pairs: Vec<(String, String)> =
         form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned().collect();
-    let text = |name: &str| pairs.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
+    let text = |name: &str| pairs.iter().find(|(param, _)| param == name).map(|(_, value)| value.clone());
     let number = |name: &str| -> Result<Option<u64>, Refusal> {
         let parsed = text(name).map(|value| value.parse().map_err(|_| invalid(&format!("{name} {value:?}"))));
         parsed.transpose()
     };
     match *method {
-        Method::GET if key.is_empty() => Ok(AskV1::List {
+        Method::GET if key.is_empty() => Ok(KvRequestV1::List {
             prefix: text("prefix").unwrap_or_default(),
             after: text("cursor").filter(|cursor| !cursor.is_empty()),
             limit: number("key_count_limit")?.map_or(LIST_MAX, |limit| u32::try_from(limit).unwrap_or(u32::MAX)),
         }),
-        Method::GET => Ok(AskV1::Get { key }),
-        Method::DELETE => Ok(AskV1::Delete { key }),
+        Method::GET => Ok(KvRequestV1::Get { key }),
+        Method::DELETE => Ok(KvRequestV1::Delete { key }),
         Method::PUT => {
             let metadata = headers.get(METADATA).map(|value| String::from_utf8(value.as_bytes().to_vec()));
             let metadata = metadata.transpose().map_err(|_| invalid("metadata: it is no text"))?;
             let after = number("expiration_ttl")?.map(ExpiryV1::After);
             let expiry = after.or(number("expiration")?.map(ExpiryV1::At));
-            Ok(AskV1::Put { key, value, metadata, expiry })
+            Ok(KvRequestV1::Put { key, value, metadata, expiry })
         }
         _ => Err(invalid("method: expected GET, PUT or DELETE")),
     }
 }
 
-fn listed(page: PageV1) -> Value {
+fn page_json(page: PageV1) -> Value {
     let key = |key: KeyV1| {
-        let mut told = json!({ "name": key.name });
+        let mut entry = json!({ "name": key.name });
         if let Some(expires_ms) = key.expires_ms {
-            told["expiration"] = (expires_ms / 1_000).into();
+            entry["expiration"] = (expires_ms / 1_000).into();
         }
         if let Some(metadata) = key.metadata {
-            told["metadata"] = metadata.into();
+            entry["metadata"] = metadata.into();
         }
-        told
+        entry
     };
     let keys: Vec<Value> = page.keys.into_iter().map(key).collect();
     match page.next {
@@ -176,11 +176,11 @@ fn plain(status: StatusCode, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
     response
 }
 
-fn response(answer: AnswerV1) -> Response<Full<Bytes>> {
-    match answer {
-        AnswerV1::Done => plain(StatusCode::OK, ""),
-        AnswerV1::Value(None) => plain(StatusCode::NOT_FOUND, ""),
-        AnswerV1::Value(Some(value)) => {
+fn response(result: KvResponseV1) -> Response<Full<Bytes>> {
+    match result {
+        KvResponseV1::Done => plain(StatusCode::OK, ""),
+        KvResponseV1::Value(None) => plain(StatusCode::NOT_FOUND, ""),
+        KvResponseV1::Value(Some(value)) => {
             let mut response = plain(StatusCode::OK, value.bytes);
             let metadata = value.metadata.and_then(|metadata| HeaderValue::from_bytes(metadata.as_bytes()).ok());
             if let Some(metadata) = metadata {
@@ -188,15 +188,15 @@ fn response(answer: AnswerV1) -> Response<Full<Bytes>> {
             }
             response
         }
-        AnswerV1::Page(page) => {
-            let mut response = plain(StatusCode::OK, listed(page).to_string());
+        KvResponseV1::Page(page) => {
+            let mut response = plain(StatusCode::OK, page_json(page).to_string());
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
             response
         }
     }
 }
 
-fn refused(refusal: &Refusal) -> Response<Full<Bytes>> {
+fn error_response(refusal: &Refusal) -> Response<Full<Bytes>> {
     let status = match refusal.code.as_str() {
         codes::INVALID => StatusCode::BAD_REQUEST,
         "too-large" => StatusCode::PAYLOAD_TOO_LARGE,
@@ -213,27 +213,30 @@ mod tests {
 
     use super::*;
 
-    fn read(method: Method, uri: &str, metadata: &str) -> Result<AskV1, String> {
+    fn read(method: Method, uri: &str, metadata: &str) -> Result<KvRequestV1, String> {
         let mut headers = HeaderMap::new();
         headers.insert(METADATA, HeaderValue::from_bytes(metadata.as_bytes()).unwrap());
-        question(&method, &uri.parse().unwrap(), &headers, b"v".to_vec()).map_err(|refusal| refusal.message)
+        parse_request(&method, &uri.parse().unwrap(), &headers, b"v".to_vec()).map_err(|refusal| refusal.message)
     }
 
     #[test]
-    fn requests_are_read_as_workerd_writes_them() {
+    fn parses_workerd_requests() {
         let key = "a/b ü".to_owned();
-        let place = "/a%2Fb%20%C3%BC?urlencoded=true";
-        assert_eq!(read(Method::GET, place, ""), Ok(AskV1::Get { key: key.clone() }));
-        assert_eq!(read(Method::GET, &format!("https://fake-host{place}"), ""), Ok(AskV1::Get { key: key.clone() }));
-        assert_eq!(read(Method::DELETE, place, ""), Ok(AskV1::Delete { key: key.clone() }));
-        let put = AskV1::Put {
+        let path = "/a%2Fb%20%C3%BC?urlencoded=true";
+        assert_eq!(read(Method::GET, path, ""), Ok(KvRequestV1::Get { key: key.clone() }));
+        assert_eq!(
+            read(Method::GET, &format!("https://fake-host{path}"), ""),
+            Ok(KvRequestV1::Get { key: key.clone() })
+        );
+        assert_eq!(read(Method::DELETE, path, ""), Ok(KvRequestV1::Delete { key: key.clone() }));
+        let put = KvRequestV1::Put {
             key,
             value: b"v".to_vec(),
             metadata: Some("{\"é\":1}".to_owned()),
             expiry: Some(ExpiryV1::After(90)),
         };
-        assert_eq!(read(Method::PUT, &format!("{place}&expiration_ttl=90"), "{\"é\":1}"), Ok(put));
-        let list = AskV1::List { prefix: "a b".into(), after: Some("a b1".into()), limit: 7 };
+        assert_eq!(read(Method::PUT, &format!("{path}&expiration_ttl=90"), "{\"é\":1}"), Ok(put));
+        let list = KvRequestV1::List { prefix: "a b".into(), after: Some("a b1".into()), limit: 7 };
         assert_eq!(read(Method::GET, "/?key_count_limit=7&prefix=a+b&cursor=a%20b1", ""), Ok(list));
         for (method, wrong) in
             [(Method::GET, "/%ff"), (Method::GET, "/%2"), (Method::POST, "/a"), (Method::PUT, "/a?expiration=x")]
@@ -243,37 +246,37 @@ mod tests {
     }
 
     #[test]
-    fn a_list_tells_where_it_goes_on() {
+    fn listing_includes_a_continuation_cursor() {
         let key = KeyV1 { name: "a".into(), bytes: 1, expires_ms: Some(61_500), metadata: Some("1".into()) };
         let page = PageV1 { keys: vec![key], next: Some("a".into()) };
         let keys = json!([{ "name": "a", "expiration": 61, "metadata": "1" }]);
-        assert_eq!(listed(page), json!({ "keys": keys, "list_complete": false, "cursor": "a" }));
-        assert_eq!(listed(PageV1::default()), json!({ "keys": [], "list_complete": true }));
+        assert_eq!(page_json(page), json!({ "keys": keys, "list_complete": false, "cursor": "a" }));
+        assert_eq!(page_json(PageV1::default()), json!({ "keys": [], "list_complete": true }));
     }
 
     /// Asks for a key, and leaves the connection open.
-    async fn ask(stream: &mut UnixStream) -> String {
+    async fn get_key(stream: &mut UnixStream) -> String {
         stream.write_all(b"GET /a HTTP/1.1\r\nHost: kv\r\n\r\n").await.unwrap();
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"\r\n\r\n") {
-            answer.push(stream.read_u8().await.unwrap());
+        let mut reply = Vec::new();
+        while !reply.ends_with(b"\r\n\r\n") {
+            reply.push(stream.read_u8().await.unwrap());
         }
-        String::from_utf8(answer).unwrap()
+        String::from_utf8(reply).unwrap()
     }
 
     #[tokio::test]
-    async fn idle_connections_make_room_for_further_ones() {
+    async fn idle_connections_are_closed_at_the_limit() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("kv.sock");
         let listener = UnixListener::bind(&path).unwrap();
-        let answering: Answering = Arc::new(|_| Box::pin(async { Ok(AnswerV1::Value(None)) }));
-        tokio::spawn(serve(listener, answering));
+        let handler: KvHandler = Arc::new(|_| Box::pin(async { Ok(KvResponseV1::Value(None)) }));
+        tokio::spawn(serve(listener, handler));
         let mut open = Vec::new();
         for _ in 0..2 * CONNECTIONS_MAX {
             let mut stream = UnixStream::connect(&path).await.unwrap();
-            let answer = tokio::time::timeout(HEAD_TIMEOUT / 2, ask(&mut stream)).await;
-            let answer = answer.expect("no connection waits until an idle one times out");
-            assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
+            let reply = tokio::time::timeout(HEAD_TIMEOUT / 2, get_key(&mut stream)).await;
+            let reply = reply.expect("no connection waits until an idle one times out");
+            assert!(reply.starts_with("HTTP/1.1 404"), "{reply}");
             open.push(stream);
         }
     }

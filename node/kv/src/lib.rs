@@ -5,24 +5,24 @@
 //!
 //! This package knows no ledger and no machines: its caller tells it which nodes have replicas ([`Surroundings`]).
 
-mod alone;
-pub mod ask;
+mod backup;
 mod clock;
-mod contents;
 mod digest;
 mod entry;
 pub mod http;
 pub mod limits;
 mod messages;
 mod replica;
-mod rounds;
+pub mod request;
+mod standalone;
 mod storage;
+mod sync;
 #[cfg(test)]
 mod tests;
 
-pub use alone::alone;
-pub use contents::{Contents, Filling};
-pub use messages::{PushV1, name_of};
-pub use replica::{NOT_READY, Replica, Surroundings};
-pub use rounds::register;
+pub use backup::{KvExport, KvRestore};
+pub use messages::{PushV1, parse_store_id};
+pub use replica::{NOT_READY, Replica, ReplicaEnv};
+pub use standalone::standalone;
 pub use storage::FILE;
+pub use sync::register;

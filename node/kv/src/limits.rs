@@ -21,26 +21,26 @@ pub const STORES_MAX: u64 = 10_000;
 /// Keys of one page of a list.
 pub const LIST_MAX: u32 = 1_000;
 /// Keys that are read for one page of a list, with deleted and expired ones.
-pub const LOOKED_AT_MAX: usize = 10_000;
+pub const LIST_SCAN_MAX: usize = 10_000;
 /// The shortest time to live of a value.
 pub const TTL_MIN: Duration = Duration::from_secs(60);
 /// How long a deletion is remembered. A replica that was cut off for longer is filled anew from the others.
-pub const DELETIONS_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
+pub const TOMBSTONE_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Time between two comparisons of replicas.
-pub const ROUND: Duration = Duration::from_secs(30);
+pub const SYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Pause after a comparison, even if another one was requested meanwhile.
-pub const ROUND_REST: Duration = Duration::from_millis(100);
+pub const SYNC_COOLDOWN: Duration = Duration::from_millis(100);
 /// How often a replica records on disk that it is complete.
-pub const NOTED_EVERY: Duration = Duration::from_secs(3600);
+pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long a read waits for a replica that is being filled.
-pub const FILL_PATIENCE: Duration = Duration::from_secs(2);
+pub const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time-out for the copy of a write to another node.
 pub const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Copies of writes in flight at one time.
 pub const PUSHES_MAX: usize = 64;
 /// Keys that one request compares one by one.
-pub const MARKS_MAX: usize = 1_000;
+pub const EXCHANGE_KEYS_MAX: usize = 1_000;
 /// Ranges of keys in one request.
 pub const RANGES_MAX: u64 = 2_000;
 /// Bytes of entries in one message. The last value may exceed them: with it the message still fits a frame.
@@ -55,4 +55,4 @@ pub const CONNECTIONS_MAX: usize = 64;
 /// Time-out for the head of a request, and for idle connections.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause after a connection could not be accepted.
-pub const ACCEPT_REST: Duration = Duration::from_millis(100);
+pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

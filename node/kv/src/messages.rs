@@ -6,7 +6,7 @@ use fabric::rpc::{Kind, Refusal};
 use fabric::wire::{self, Readable, Record};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::digest::{MarkV1, RangeV1};
+use crate::digest::{KeyVersionV1, RangeV1};
 use crate::entry::{EntryV1, HeadV1};
 
 /// Sends entries to be merged; the answer is empty.
@@ -26,7 +26,7 @@ pub struct PushV1 {
 }
 
 /// Tenant and name of a store, from its name among replicas: `TENANT.CREATED_MS/NAME`.
-pub fn name_of(store: &str) -> Option<(Name, Name)> {
+pub fn parse_store_id(store: &str) -> Option<(Name, Name)> {
     let (owner, name) = store.split_once('/')?;
     Some((owner.split_once('.')?.0.parse().ok()?, name.parse().ok()?))
 }
@@ -42,7 +42,7 @@ pub struct StoreSumV1 {
 
 /// The request of [`COMPARE`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum CompareV1 {
+pub enum CompareRequestV1 {
     /// All stores.
     Stores {
         /// The stores of the asking node.
@@ -61,7 +61,7 @@ pub enum CompareV1 {
 
 /// The answer to [`COMPARE`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum ComparedV1 {
+pub enum CompareResponseV1 {
     /// To `Stores`.
     Stores {
         /// Names of the stores that differ.
@@ -75,7 +75,7 @@ pub enum ComparedV1 {
 
 /// The request of [`EXCHANGE`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct ExchangeV1 {
+pub struct ExchangeRequestV1 {
     /// The store.
     pub store: String,
     /// Only keys after this one; none for the beginning.
@@ -83,27 +83,27 @@ pub struct ExchangeV1 {
     /// The last key; none for the end.
     pub until: Option<String>,
     /// All keys that the asking node has in this range.
-    pub marks: Vec<MarkV1>,
+    pub versions: Vec<KeyVersionV1>,
 }
 
 /// The answer to [`EXCHANGE`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct ExchangedV1 {
+pub struct ExchangeResponseV1 {
     /// Entries that the asking node lacks.
     pub entries: Vec<EntryV1>,
     /// Keys of which the asking node has later writes.
     pub wanted: Vec<String>,
     /// The last key that was compared, when the message was full; none when all were compared.
-    pub reached: Option<String>,
+    pub cursor: Option<String>,
 }
 
 records!(
     HeadV1 = (502, 1),
     PushV1 = (503, 1),
-    CompareV1 = (504, 1),
-    ComparedV1 = (505, 1),
-    ExchangeV1 = (506, 1),
-    ExchangedV1 = (507, 1),
+    CompareRequestV1 = (504, 1),
+    CompareResponseV1 = (505, 1),
+    ExchangeRequestV1 = (506, 1),
+    ExchangeResponseV1 = (507, 1),
 );
 
 /// Reads a peer's message.

@@ -14,18 +14,18 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use crate::ask::{AnswerV1, AskV1, ValueV1};
 use crate::clock::HybridClock;
 use crate::entry::EntryV1;
-use crate::limits::{DELETIONS_KEPT, FILL_PATIENCE, PUSH_TIMEOUT, PUSHES_MAX};
+use crate::limits::{INITIAL_SYNC_TIMEOUT, PUSH_TIMEOUT, PUSHES_MAX, TOMBSTONE_RETENTION};
 use crate::messages::{PUSH, PushV1};
+use crate::request::{KvRequestV1, KvResponseV1, ValueV1};
 use crate::storage::{Change, FILE, Storage, Write, WriteOrigin, WriteResult};
 
 /// The code of a refusal after which another replica may answer.
 pub const NOT_READY: &str = "not-ready";
 
 /// The node and the cluster, as a replica sees them.
-pub trait Surroundings: Send + Sync {
+pub trait ReplicaEnv: Send + Sync {
     /// This node.
     fn node(&self) -> NodeId;
     /// The cluster's time, Unix milliseconds.
@@ -35,18 +35,18 @@ pub trait Surroundings: Send + Sync {
         self.now_ms()
     }
     /// The nodes that should have a replica, maybe this one among them.
-    fn holders(&self) -> Vec<NodeId>;
+    fn replica_nodes(&self) -> Vec<NodeId>;
     /// Whether a node is expected to answer.
     fn is_alive(&self, node: NodeId) -> bool;
     /// Whether this node's disk has room for more.
-    fn has_room(&self) -> bool;
+    fn has_disk_space(&self) -> bool;
     /// Whether a store still exists. Others are not compared, and are removed after a while.
-    fn is_known(&self, store: &str) -> bool;
+    fn store_exists(&self, store: &str) -> bool;
 }
 
 /// Whether a replica can answer, and when it was complete last.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct FillState {
+pub(crate) struct SyncState {
     /// It can answer: since this daemon started it was compared with others, or found that none answers.
     pub is_ready: bool,
     /// When it had all that the others had, Unix milliseconds; 0 for never.
@@ -56,19 +56,19 @@ pub(crate) struct FillState {
 /// A write that waits for the next transaction.
 struct QueuedWrite {
     write: Write,
-    told: oneshot::Sender<WriteResult>,
+    reply: oneshot::Sender<WriteResult>,
 }
 
 struct Shared {
-    surroundings: Arc<dyn Surroundings>,
+    env: Arc<dyn ReplicaEnv>,
     rpc: Arc<dyn Rpc>,
     disk: Arc<dyn Disk>,
     storage: Mutex<Option<Arc<Storage>>>,
-    waiting: Mutex<Vec<QueuedWrite>>,
+    queue: Mutex<Vec<QueuedWrite>>,
     /// Locked by the task that writes.
     clock: tokio::sync::Mutex<HybridClock>,
     pushes: Arc<Semaphore>,
-    filled: watch::Sender<FillState>,
+    sync_state: watch::Sender<SyncState>,
     wake: Notify,
 }
 
@@ -85,7 +85,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Runs disk access without blocking other tasks of this thread. redb panics over some damaged files: that becomes an
 /// error, too.
-fn guarded<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, String> {
+fn run_blocking<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, String> {
     let work = || match catch_unwind(AssertUnwindSafe(work)) {
         Ok(done) => done.map_err(|error| error.to_string()),
         Err(_) => Err("a page is damaged".to_owned()),
@@ -96,7 +96,7 @@ fn guarded<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, String
     }
 }
 
-fn unusable(cause: &str) -> Refusal {
+fn storage_error(cause: &str) -> Refusal {
     Refusal::new(NOT_READY, format!("the file {FILE} of this node cannot be used: {cause}")).hint(
         "if it is damaged: stop the node, remove the file, and start the node; it is filled from the other voters",
     )
@@ -104,23 +104,23 @@ fn unusable(cause: &str) -> Refusal {
 
 impl Replica {
     /// A replica with its file on this disk. [`Replica::run`] keeps it equal to the others.
-    pub fn new(surroundings: Arc<dyn Surroundings>, rpc: Arc<dyn Rpc>, disk: Arc<dyn Disk>) -> Self {
+    pub fn new(env: Arc<dyn ReplicaEnv>, rpc: Arc<dyn Rpc>, disk: Arc<dyn Disk>) -> Self {
         let shared = Shared {
-            surroundings,
+            env,
             rpc,
             disk,
             storage: Mutex::default(),
-            waiting: Mutex::default(),
+            queue: Mutex::default(),
             clock: tokio::sync::Mutex::default(),
             pushes: Arc::new(Semaphore::new(PUSHES_MAX)),
-            filled: watch::Sender::default(),
+            sync_state: watch::Sender::default(),
             wake: Notify::new(),
         };
         Replica { shared: Arc::new(shared) }
     }
 
-    pub(crate) fn surroundings(&self) -> &dyn Surroundings {
-        &*self.shared.surroundings
+    pub(crate) fn env(&self) -> &dyn ReplicaEnv {
+        &*self.shared.env
     }
 
     pub(crate) fn rpc(&self) -> &dyn Rpc {
@@ -128,14 +128,14 @@ impl Replica {
     }
 
     /// The other nodes that have replicas and answer.
-    pub(crate) fn others(&self) -> Vec<NodeId> {
-        let me = self.surroundings().node();
-        let holders = self.surroundings().holders().into_iter();
-        holders.filter(|node| *node != me && self.surroundings().is_alive(*node)).collect()
+    pub(crate) fn live_peers(&self) -> Vec<NodeId> {
+        let me = self.env().node();
+        let holders = self.env().replica_nodes().into_iter();
+        holders.filter(|node| *node != me && self.env().is_alive(*node)).collect()
     }
 
     /// Whether this replica has a file: the first request creates it.
-    pub fn is_begun(&self) -> bool {
+    pub fn is_created(&self) -> bool {
         lock(&self.shared.storage).is_some() || self.shared.disk.exists(FILE).unwrap_or(false)
     }
 
@@ -153,59 +153,59 @@ impl Replica {
         if let Some(storage) = &*open {
             return Ok(storage.clone());
         }
-        let opened = guarded(|| {
+        let opened = run_blocking(|| {
             let storage = Storage::open(&*self.shared.disk)?;
             let complete_ms = storage.complete_ms()?;
             Ok((Arc::new(storage), complete_ms))
         });
-        let (storage, complete_ms) = opened.map_err(|cause| unusable(&cause))?;
+        let (storage, complete_ms) = opened.map_err(|cause| storage_error(&cause))?;
         // Writes from before this node started may still be missing.
-        self.set_filled(FillState { is_ready: self.filled().is_ready, last_ms: complete_ms });
+        self.set_sync_state(SyncState { is_ready: self.sync_state().is_ready, last_ms: complete_ms });
         *open = Some(storage.clone());
         self.wake();
         Ok(storage)
     }
 
     /// Reads or writes the file. After a failure it is opened anew.
-    pub(crate) fn using<T>(&self, work: impl FnOnce(&Storage) -> Result<T, redb::Error>) -> Result<T, Refusal> {
+    pub(crate) fn with_storage<T>(&self, work: impl FnOnce(&Storage) -> Result<T, redb::Error>) -> Result<T, Refusal> {
         let storage = self.storage()?;
-        guarded(|| work(&storage)).map_err(|cause| {
+        run_blocking(|| work(&storage)).map_err(|cause| {
             tracing::warn!(%cause, "the file {FILE} has failed");
             *lock(&self.shared.storage) = None;
-            unusable(&cause)
+            storage_error(&cause)
         })
     }
 
     /// Whether this replica can answer, and since when it may lack something.
-    pub(crate) fn filled(&self) -> FillState {
-        *self.shared.filled.borrow()
+    pub(crate) fn sync_state(&self) -> SyncState {
+        *self.shared.sync_state.borrow()
     }
 
-    pub(crate) fn set_filled(&self, filled: FillState) {
-        self.shared.filled.send_replace(filled);
+    pub(crate) fn set_sync_state(&self, state: SyncState) {
+        self.shared.sync_state.send_replace(state);
     }
 
     /// Whether this replica was cut off for so long that the others may have forgotten deletions that it missed.
     pub(crate) fn is_outdated(&self) -> bool {
-        let last_ms = self.filled().last_ms;
-        last_ms != 0 && self.surroundings().now_ms().saturating_sub(last_ms) >= DELETIONS_KEPT.as_millis() as u64
+        let last_ms = self.sync_state().last_ms;
+        last_ms != 0 && self.env().now_ms().saturating_sub(last_ms) >= TOMBSTONE_RETENTION.as_millis() as u64
     }
 
     /// Whether this replica has all entries: a key that is missing here does not exist.
     pub(crate) fn is_complete(&self) -> bool {
-        self.filled().is_ready && !self.is_outdated()
+        self.sync_state().is_ready && !self.is_outdated()
     }
 
     /// Waits a moment for a replica that is being filled: before that it would report existing keys as missing.
-    pub(crate) async fn wait_until_filled(&self) -> Result<(), Refusal> {
+    pub(crate) async fn wait_until_synced(&self) -> Result<(), Refusal> {
         self.storage()?;
-        if self.filled().is_ready {
+        if self.sync_state().is_ready {
             return Ok(());
         }
         self.wake();
-        let mut filled = self.shared.filled.subscribe();
-        let is_ready = timeout(FILL_PATIENCE, filled.wait_for(|filled| filled.is_ready)).await;
-        match is_ready.is_ok_and(|seen| seen.is_ok()) {
+        let mut state = self.shared.sync_state.subscribe();
+        let is_ready = timeout(INITIAL_SYNC_TIMEOUT, state.wait_for(|state| state.is_ready)).await;
+        match is_ready.is_ok_and(|result| result.is_ok()) {
             true => Ok(()),
             false => Err(Refusal::new(NOT_READY, "this node does not have all keys yet").hint("try again in a moment")),
         }
@@ -215,88 +215,88 @@ impl Replica {
     ///
     /// # Errors
     /// When the request breaks a rule; [`NOT_READY`] when this replica cannot answer and another one may.
-    pub async fn answer(&self, store: &str, ask: AskV1) -> Result<AnswerV1, Refusal> {
-        let now_ms = self.surroundings().now_ms();
-        ask.check(now_ms)?;
+    pub async fn handle(&self, store: &str, request: KvRequestV1) -> Result<KvResponseV1, Refusal> {
+        let now_ms = self.env().now_ms();
+        request.check(now_ms)?;
         let store = store.to_owned();
-        let change = match ask {
-            AskV1::Get { key } => {
-                self.wait_until_filled().await?;
-                let found = self.using(|storage| storage.get(&store, &key, now_ms))?;
+        let change = match request {
+            KvRequestV1::Get { key } => {
+                self.wait_until_synced().await?;
+                let found = self.with_storage(|storage| storage.get(&store, &key, now_ms))?;
                 let value = |entry: EntryV1| Some(ValueV1 { bytes: entry.value?, metadata: entry.head.metadata });
-                return Ok(AnswerV1::Value(found.and_then(value)));
+                return Ok(KvResponseV1::Value(found.and_then(value)));
             }
-            AskV1::List { prefix, after, limit } => {
-                self.wait_until_filled().await?;
+            KvRequestV1::List { prefix, after, limit } => {
+                self.wait_until_synced().await?;
                 let list = |storage: &Storage| storage.list(&store, &prefix, after.as_deref(), limit, now_ms);
-                return self.using(list).map(AnswerV1::Page);
+                return self.with_storage(list).map(KvResponseV1::Page);
             }
-            AskV1::Put { key, value, metadata, expiry } => {
-                if !self.surroundings().has_room() {
+            KvRequestV1::Put { key, value, metadata, expiry } => {
+                if !self.env().has_disk_space() {
                     return Err(Refusal::new(codes::LIMIT, "the disk of this node is full").hint("make room there"));
                 }
                 let expires_ms = expiry.map(|expiry| expiry.ms(now_ms));
                 Change { store, key, value: Some(value), metadata, expires_ms }
             }
-            AskV1::Delete { key } => Change { store, key, value: None, metadata: None, expires_ms: None },
+            KvRequestV1::Delete { key } => Change { store, key, value: None, metadata: None, expires_ms: None },
         };
         let store = change.store.clone();
-        if let Some(entry) = self.commit(Write::Own(change)).await? {
-            self.spread(store, entry).await;
+        if let Some(entry) = self.commit(Write::Local(change)).await? {
+            self.replicate(store, entry).await;
         }
-        Ok(AnswerV1::Done)
+        Ok(KvResponseV1::Done)
     }
 
     /// Writes in one transaction with all writes that wait.
     pub(crate) async fn commit(&self, write: Write) -> WriteResult {
-        let (told, written) = oneshot::channel();
-        lock(&self.shared.waiting).push(QueuedWrite { write, told });
+        let (reply, written) = oneshot::channel();
+        lock(&self.shared.queue).push(QueuedWrite { write, reply });
         let mut clock = self.shared.clock.lock().await;
-        let mut waiting = std::mem::take(&mut *lock(&self.shared.waiting));
+        let mut waiting = std::mem::take(&mut *lock(&self.shared.queue));
         // A client that has given up may have written through another node since: a later stamp would let its older
         // value win.
-        waiting.retain(|one| !one.told.is_closed());
+        waiting.retain(|one| !one.reply.is_closed());
         // If none waits, the task that wrote before has taken this write along.
         if !waiting.is_empty() {
             self.write(waiting, &mut clock);
         }
         drop(clock);
-        written.await.unwrap_or_else(|_| Err(unusable("a write was lost")))
+        written.await.unwrap_or_else(|_| Err(storage_error("a write was lost")))
     }
 
     fn write(&self, waiting: Vec<QueuedWrite>, clock: &mut HybridClock) {
-        let (writes, told): (Vec<Write>, Vec<_>) = waiting.into_iter().map(|one| (one.write, one.told)).unzip();
+        let (writes, reply_to): (Vec<Write>, Vec<_>) = waiting.into_iter().map(|one| (one.write, one.reply)).unzip();
         let mut first = [0; 8];
-        first.copy_from_slice(&self.surroundings().node().0[..8]);
-        let (now_ms, confirmed_ms) = (self.surroundings().now_ms(), self.surroundings().confirmed_ms());
+        first.copy_from_slice(&self.env().node().0[..8]);
+        let (now_ms, confirmed_ms) = (self.env().now_ms(), self.env().confirmed_ms());
         let origin = WriteOrigin { node: u64::from_be_bytes(first), now_ms, confirmed_ms };
-        let written = match self.using(|storage| storage.write(writes, origin, clock)) {
+        let written = match self.with_storage(|storage| storage.write(writes, origin, clock)) {
             Ok(written) => written,
-            Err(refusal) => told.iter().map(|_| Err(refusal.clone())).collect(),
+            Err(refusal) => reply_to.iter().map(|_| Err(refusal.clone())).collect(),
         };
-        for (told, written) in told.into_iter().zip(written) {
+        for (reply_to, written) in reply_to.into_iter().zip(written) {
             // The client may be gone.
-            let _ = told.send(written);
+            let _ = reply_to.send(written);
         }
     }
 
     /// Sends a write to the other replicas, and waits until the first one has it on its disk. Replicas that miss it get
     /// it by the next comparison.
-    async fn spread(&self, store: String, entry: EntryV1) {
-        let others = self.others();
+    async fn replicate(&self, store: String, entry: EntryV1) {
+        let others = self.live_peers();
         let frame = wire::encode(&PushV1 { store, entries: vec![entry] });
-        let (told, mut heard) = mpsc::channel(others.len().max(1));
+        let (ack_tx, mut ack_rx) = mpsc::channel(others.len().max(1));
         for other in others {
             // The semaphore is never closed.
             let Ok(permit) = self.shared.pushes.clone().acquire_owned().await else { return };
-            let (rpc, frame, told) = (self.shared.rpc.clone(), frame.clone(), told.clone());
+            let (rpc, frame, ack_tx) = (self.shared.rpc.clone(), frame.clone(), ack_tx.clone());
             tokio::spawn(async move {
                 let pushed = rpc.call(other, PUSH, frame, PUSH_TIMEOUT).await;
                 drop(permit);
-                let _ = told.send(pushed.is_ok()).await;
+                let _ = ack_tx.send(pushed.is_ok()).await;
             });
         }
-        drop(told);
-        while heard.recv().await == Some(false) {}
+        drop(ack_tx);
+        while ack_rx.recv().await == Some(false) {}
     }
 }

@@ -16,15 +16,15 @@ use redb::{
     WriteTransaction,
 };
 
-use crate::ask::{KeyV1, PageV1};
 use crate::clock::{HybridClock, StampV1};
-use crate::digest::{Difference, MarkV1, RangeV1, Ranges, Sums, differences, mark};
+use crate::digest::{Difference, KeyVersionV1, RangeBuilder, RangeSums, RangeV1, differences, key_hash};
 use crate::entry::{EntryV1, HeadV1};
 use crate::limits::{
-    CACHE_BYTES, ENTRIES_BYTES, LOOKED_AT_MAX, MARKS_MAX, RANGES_MAX, REMOVED_MAX, STORE_BYTES_MAX, STORES_MAX,
+    CACHE_BYTES, ENTRIES_BYTES, EXCHANGE_KEYS_MAX, LIST_SCAN_MAX, RANGES_MAX, REMOVED_MAX, STORE_BYTES_MAX, STORES_MAX,
     TENANT_BYTES_MAX, TENANT_STORES_MAX,
 };
-use crate::messages::{ExchangeV1, ExchangedV1, PushV1, StoreSumV1};
+use crate::messages::{ExchangeRequestV1, ExchangeResponseV1, PushV1, StoreSumV1};
+use crate::request::{KeyV1, PageV1};
 
 /// The database's name in the data directory.
 pub const FILE: &str = "kv.redb";
@@ -67,9 +67,9 @@ pub struct Change {
 #[derive(Debug)]
 pub enum Write {
     /// A write of this node.
-    Own(Change),
+    Local(Change),
     /// Entries from another replica.
-    Taken(PushV1),
+    Replicated(PushV1),
 }
 
 /// The result of a write: for one of this node, the entry that the other replicas get.
@@ -128,7 +128,7 @@ impl<'t> Tables<'t> {
         if let Some(old) = old {
             keys = keys.saturating_sub(1);
             bytes = bytes.saturating_sub(old.weight(key));
-            sum = sum.wrapping_sub(mark(key, old.stamp));
+            sum = sum.wrapping_sub(key_hash(key, old.stamp));
             if let Some(due_ms) = old.due_ms() {
                 self.due.remove((due_ms, store, key))?;
             }
@@ -137,7 +137,7 @@ impl<'t> Tables<'t> {
             Some(new) => {
                 keys += 1;
                 bytes = bytes.saturating_add(new.weight(key));
-                sum = sum.wrapping_add(mark(key, new.stamp));
+                sum = sum.wrapping_add(key_hash(key, new.stamp));
                 if let Some(due_ms) = new.due_ms() {
                     self.due.insert((due_ms, store, key), ())?;
                 }
@@ -161,7 +161,7 @@ impl<'t> Tables<'t> {
     }
 
     /// Merges an entry from another replica.
-    fn take(&mut self, store: &str, entry: &EntryV1, now_ms: u64) -> Result<()> {
+    fn merge(&mut self, store: &str, entry: &EntryV1, now_ms: u64) -> Result<()> {
         let (key, length) = (entry.key.as_str(), entry.value.as_ref().map(|value| value.len() as u32));
         let new = entry.head.at(now_ms).filter(|_| entry.head.length == length);
         let Some(new) = new else { return Ok(()) };
@@ -178,7 +178,7 @@ impl<'t> Tables<'t> {
     }
 
     /// Writes for a client of this node.
-    fn change(&mut self, change: Change, origin: WriteOrigin, clock: &mut HybridClock) -> Result<WriteResult> {
+    fn write_local(&mut self, change: Change, origin: WriteOrigin, clock: &mut HybridClock) -> Result<WriteResult> {
         let Change { store, key, value, metadata, expires_ms } = change;
         let old = self.head(&store, &key)?;
         let time = clock.tick(origin.now_ms, old.as_ref().map_or(0, |old| old.stamp.time));
@@ -188,7 +188,7 @@ impl<'t> Tables<'t> {
         let stamp = StampV1 { time, node: origin.node };
         let new = HeadV1 { stamp, length, expires_ms, metadata, covers_ms };
         let new = old.as_ref().map_or_else(|| new.clone(), |old| old.merged(&new));
-        if let Some(refusal) = self.refusal(&store, &key, old.as_ref(), &new)? {
+        if let Some(refusal) = self.check_limits(&store, &key, old.as_ref(), &new)? {
             return Ok(Err(refusal));
         }
         self.set(&store, &key, old.as_ref(), Some(&new))?;
@@ -197,7 +197,7 @@ impl<'t> Tables<'t> {
     }
 
     /// Number and bytes of all stores of this store's tenant: their names all begin with the tenant's.
-    fn of_tenant(&self, store: &str) -> Result<(u64, u64)> {
+    fn tenant_totals(&self, store: &str) -> Result<(u64, u64)> {
         let tenant = store.split('/').next().unwrap_or_default();
         // `0` follows `/` in ASCII, so the range has all names that begin with `TENANT/`.
         let (first, end) = (format!("{tenant}/"), format!("{tenant}0"));
@@ -211,43 +211,43 @@ impl<'t> Tables<'t> {
     }
 
     /// The refusal of a write that exceeds a limit.
-    fn refusal(&self, store: &str, key: &str, old: Option<&HeadV1>, new: &HeadV1) -> Result<Option<Refusal>> {
+    fn check_limits(&self, store: &str, key: &str, old: Option<&HeadV1>, new: &HeadV1) -> Result<Option<Refusal>> {
         let (keys, bytes, _) = self.totals(store)?;
         let (before, after) = (old.map_or(0, |old| old.weight(key)), new.weight(key));
         if after <= before {
             return Ok(None);
         }
-        let (stores, all_bytes) = self.of_tenant(store)?;
+        let (stores, all_bytes) = self.tenant_totals(store)?;
         let full = [
             (bytes, STORE_BYTES_MAX, "the key-value store is full: it has"),
             (all_bytes, TENANT_BYTES_MAX, "the key-value stores of this tenant are full: together they have"),
         ];
-        if let Some((_, most, words)) =
-            full.into_iter().find(|(bytes, most, _)| bytes.saturating_sub(before) + after > *most)
+        if let Some((_, max, message)) =
+            full.into_iter().find(|(bytes, max, _)| bytes.saturating_sub(before) + after > *max)
         {
             let hint = "delete values; names of deleted keys count for 7 days more";
-            let words = format!("{words} at most {}", human::bytes(most));
-            return Ok(Some(Refusal::new(codes::LIMIT, words).hint(hint)));
+            let message = format!("{message} at most {}", human::bytes(max));
+            return Ok(Some(Refusal::new(codes::LIMIT, message).hint(hint)));
         }
         if keys == 0 && stores >= TENANT_STORES_MAX {
-            let words = format!("this tenant has {TENANT_STORES_MAX} key-value stores already");
-            return Ok(Some(Refusal::new(codes::LIMIT, words).hint("delete all keys of one")));
+            let message = format!("this tenant has {TENANT_STORES_MAX} key-value stores already");
+            return Ok(Some(Refusal::new(codes::LIMIT, message).hint("delete all keys of one")));
         }
         if keys == 0 && self.stores.len()? >= STORES_MAX {
-            let words = format!("the cluster has {STORES_MAX} key-value stores already");
-            return Ok(Some(Refusal::new(codes::LIMIT, words).hint("delete all keys of one")));
+            let message = format!("the cluster has {STORES_MAX} key-value stores already");
+            return Ok(Some(Refusal::new(codes::LIMIT, message).hint("delete all keys of one")));
         }
         Ok(None)
     }
 }
 
 /// The tables in a read transaction.
-struct Reading {
+struct ReadTables {
     heads: ReadOnlyTable<EntryKey<'static>, &'static [u8]>,
     values: ReadOnlyTable<EntryKey<'static>, &'static [u8]>,
 }
 
-impl Reading {
+impl ReadTables {
     fn entry(&self, store: &str, key: &str) -> Result<Option<EntryV1>> {
         let head = self.heads.get((store, key))?.map(|frame| read_head(frame.value())).transpose()?;
         let Some(head) = head else { return Ok(None) };
@@ -269,10 +269,10 @@ impl Reading {
         };
         let end: Bound<EntryKey<'_>> = Bound::Unbounded;
         for item in self.heads.range((begin, end))? {
-            let (place, frame) = item?;
-            let (of, key) = place.value();
-            let is_over = of != store || until.is_some_and(|until| key > until);
-            if is_over || !each(key, read_head(frame.value())?) {
+            let (entry_key, frame) = item?;
+            let (key_store, key) = entry_key.value();
+            let is_past_end = key_store != store || until.is_some_and(|until| key > until);
+            if is_past_end || !each(key, read_head(frame.value())?) {
                 break;
             }
         }
@@ -280,11 +280,11 @@ impl Reading {
     }
 
     /// The first keys behind `after`, up to `until`.
-    fn marks(&self, store: &str, after: Option<&str>, until: Option<&str>) -> Result<Vec<MarkV1>> {
+    fn marks(&self, store: &str, after: Option<&str>, until: Option<&str>) -> Result<Vec<KeyVersionV1>> {
         let mut marks = Vec::new();
         self.scan(store, (after.map_or(Bound::Unbounded, Bound::Excluded), until), |key, head| {
-            marks.push(MarkV1 { key: key.to_owned(), stamp: head.stamp });
-            marks.len() < MARKS_MAX
+            marks.push(KeyVersionV1 { key: key.to_owned(), stamp: head.stamp });
+            marks.len() < EXCHANGE_KEYS_MAX
         })?;
         Ok(marks)
     }
@@ -303,8 +303,8 @@ fn prepare(database: &Database) -> Result<()> {
     transaction.open_table(VALUES)?;
     transaction.open_table(DUE)?;
     transaction.open_table(STORES)?;
-    if let Some(later) = format.filter(|format| *format > FORMAT) {
-        return Err(Error::Corrupted(format!("it has format {later}, this program knows {FORMAT}: upgrade this node")));
+    if let Some(newer) = format.filter(|format| *format > FORMAT) {
+        return Err(Error::Corrupted(format!("it has format {newer}, this program knows {FORMAT}: upgrade this node")));
     }
     Ok(transaction.commit()?)
 }
@@ -322,22 +322,22 @@ impl Storage {
         Ok(Storage { database })
     }
 
-    fn reading(&self) -> Result<Reading> {
+    fn read_tables(&self) -> Result<ReadTables> {
         let read = self.database.begin_read()?;
-        Ok(Reading { heads: read.open_table(HEADS)?, values: read.open_table(VALUES)? })
+        Ok(ReadTables { heads: read.open_table(HEADS)?, values: read.open_table(VALUES)? })
     }
 
     /// Reads a key; none when it has no value.
     pub fn get(&self, store: &str, key: &str, now_ms: u64) -> Result<Option<EntryV1>> {
-        Ok(self.reading()?.entry(store, key)?.filter(|entry| entry.head.is_live(now_ms)))
+        Ok(self.read_tables()?.entry(store, key)?.filter(|entry| entry.head.is_live(now_ms)))
     }
 
     /// Some of the given keys: as many as fit a message.
     pub fn entries(&self, store: &str, keys: &[String]) -> Result<Vec<EntryV1>> {
-        let reading = self.reading()?;
+        let read_tables = self.read_tables()?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for key in keys {
-            if let Some(entry) = reading.entry(store, key)? {
+            if let Some(entry) = read_tables.entry(store, key)? {
                 bytes += entry.head.weight(key);
                 entries.push(entry);
             }
@@ -354,16 +354,16 @@ impl Storage {
             Some(after) if after >= prefix => Bound::Excluded(after),
             _ => Bound::Included(prefix),
         };
-        let (mut page, mut last, mut looked_at) = (PageV1::default(), None, 0);
-        self.reading()?.scan(store, (begin, None), |key, head| {
+        let (mut page, mut last, mut scanned) = (PageV1::default(), None, 0);
+        self.read_tables()?.scan(store, (begin, None), |key, head| {
             if !key.starts_with(prefix) {
                 return false;
             }
-            if page.keys.len() >= limit as usize || looked_at >= LOOKED_AT_MAX {
+            if page.keys.len() >= limit as usize || scanned >= LIST_SCAN_MAX {
                 page.next = last.take();
                 return false;
             }
-            looked_at += 1;
+            scanned += 1;
             last = Some(key.to_owned());
             if head.is_live(now_ms) {
                 let (name, bytes) = (key.to_owned(), head.length.unwrap_or(0));
@@ -389,18 +389,18 @@ impl Storage {
     pub fn ranges(&self, store: &str) -> Result<Vec<RangeV1>> {
         let totals = self.database.begin_read()?.open_table(STORES)?.get(store)?.map(|totals| totals.value());
         let keys = totals.map_or(0, |(keys, ..)| keys);
-        let mut ranges = Ranges::of((keys / RANGES_MAX + 1).max(MARKS_MAX as u64));
-        self.reading()?.scan(store, (Bound::Unbounded, None), |key, head| {
+        let mut ranges = RangeBuilder::new((keys / RANGES_MAX + 1).max(EXCHANGE_KEYS_MAX as u64));
+        self.read_tables()?.scan(store, (Bound::Unbounded, None), |key, head| {
             ranges.add(key, head.stamp);
             true
         })?;
-        Ok(ranges.end())
+        Ok(ranges.finish())
     }
 
     /// The indexes of the ranges in which this replica differs.
     pub fn differing(&self, store: &str, ranges: &[RangeV1]) -> Result<Vec<u32>> {
-        let mut sums = Sums::by(ranges);
-        self.reading()?.scan(store, (Bound::Unbounded, None), |key, head| {
+        let mut sums = RangeSums::new(ranges);
+        self.read_tables()?.scan(store, (Bound::Unbounded, None), |key, head| {
             sums.add(key, head.stamp);
             true
         })?;
@@ -408,24 +408,25 @@ impl Storage {
     }
 
     /// The next keys of a store to be compared one by one: those behind `after`, up to `until`.
-    pub fn marks(&self, store: &str, after: Option<&str>, until: Option<&str>) -> Result<Vec<MarkV1>> {
-        self.reading()?.marks(store, after, until)
+    pub fn marks(&self, store: &str, after: Option<&str>, until: Option<&str>) -> Result<Vec<KeyVersionV1>> {
+        self.read_tables()?.marks(store, after, until)
     }
 
     /// Compares keys one by one with those of another node.
-    pub fn exchange(&self, ask: &ExchangeV1) -> Result<ExchangedV1> {
-        let reading = self.reading()?;
-        let ours = reading.marks(&ask.store, ask.after.as_deref(), ask.until.as_deref())?;
+    pub fn exchange(&self, request: &ExchangeRequestV1) -> Result<ExchangeResponseV1> {
+        let read_tables = self.read_tables()?;
+        let ours = read_tables.marks(&request.store, request.after.as_deref(), request.until.as_deref())?;
         // There may be more keys than this request compares: the next one goes on after the last key.
-        let mut reached = ours.last().filter(|_| ours.len() >= MARKS_MAX).map(|mark| mark.key.clone());
-        let compared =
-            reached.as_ref().map_or(ask.marks.len(), |last| ask.marks.partition_point(|mark| mark.key <= *last));
+        let mut reached = ours.last().filter(|_| ours.len() >= EXCHANGE_KEYS_MAX).map(|mark| mark.key.clone());
+        let compared = reached
+            .as_ref()
+            .map_or(request.versions.len(), |last| request.versions.partition_point(|mark| mark.key <= *last));
         let (mut entries, mut wanted, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for difference in differences(&ours, &ask.marks[..compared]) {
+        for difference in differences(&ours, &request.versions[..compared]) {
             match difference {
                 Difference::Theirs(key) => wanted.push(key.to_owned()),
                 Difference::Ours(key) => {
-                    let entry = reading.entry(&ask.store, key)?;
+                    let entry = read_tables.entry(&request.store, key)?;
                     bytes += entry.as_ref().map_or(0, |entry| entry.head.weight(key));
                     entries.extend(entry);
                     if bytes >= ENTRIES_BYTES {
@@ -435,7 +436,7 @@ impl Storage {
                 }
             }
         }
-        Ok(ExchangedV1 { entries, wanted, reached })
+        Ok(ExchangeResponseV1 { entries, wanted, cursor: reached })
     }
 
     /// Writes all of this in one transaction, which is on the disk when this returns.
@@ -445,11 +446,11 @@ impl Storage {
         let mut written = Vec::with_capacity(writes.len());
         for write in writes {
             written.push(match write {
-                Write::Own(change) => tables.change(change, origin, clock)?,
-                Write::Taken(push) => {
+                Write::Local(change) => tables.write_local(change, origin, clock)?,
+                Write::Replicated(push) => {
                     for entry in &push.entries {
-                        clock.saw(entry.head.stamp.time);
-                        tables.take(&push.store, entry, origin.confirmed_ms)?;
+                        clock.observe(entry.head.stamp.time);
+                        tables.merge(&push.store, entry, origin.confirmed_ms)?;
                     }
                     Ok(None)
                 }
@@ -461,13 +462,13 @@ impl Storage {
     }
 
     /// Removes values that have expired, and forgets keys that need not be remembered.
-    pub fn clean(&self, now_ms: u64) -> Result<()> {
+    pub fn purge_expired(&self, now_ms: u64) -> Result<()> {
         loop {
             let table = self.database.begin_read()?.open_table(DUE)?;
             let mut due = Vec::new();
             for item in table.range(..(now_ms.saturating_add(1), "", ""))?.take(REMOVED_MAX) {
-                let (place, _) = item?;
-                let (due_ms, store, key) = place.value();
+                let (entry_key, _) = item?;
+                let (due_ms, store, key) = entry_key.value();
                 due.push((due_ms, store.to_owned(), key.to_owned()));
             }
             if due.is_empty() {
@@ -478,9 +479,9 @@ impl Storage {
             for (due_ms, store, key) in &due {
                 tables.due.remove((*due_ms, store.as_str(), key.as_str()))?;
                 let Some(old) = tables.head(store, key)? else { continue };
-                let left = old.at(now_ms);
-                tables.set(store, key, Some(&old), left.as_ref())?;
-                if left.is_none_or(|left| left.length.is_none()) {
+                let remaining = old.at(now_ms);
+                tables.set(store, key, Some(&old), remaining.as_ref())?;
+                if remaining.is_none_or(|remaining| remaining.length.is_none()) {
                     tables.set_value(store, key, None)?;
                 }
             }
@@ -490,34 +491,34 @@ impl Storage {
     }
 
     /// Removes keys without a trace, as if this replica had never had them.
-    pub fn drop_where(&self, is_gone: impl Fn(&str, &HeadV1) -> bool) -> Result<()> {
+    pub fn drop_where(&self, should_drop: impl Fn(&str, &HeadV1) -> bool) -> Result<()> {
         let mut last = (String::new(), String::new());
         loop {
             let begin = Bound::Excluded((last.0.as_str(), last.1.as_str()));
             let end: Bound<EntryKey<'_>> = Bound::Unbounded;
-            let mut gone = Vec::new();
-            for item in self.reading()?.heads.range((begin, end))? {
-                let (place, frame) = item?;
-                let (store, key) = place.value();
-                if is_gone(store, &read_head(frame.value())?) {
-                    gone.push((store.to_owned(), key.to_owned()));
+            let mut batch = Vec::new();
+            for item in self.read_tables()?.heads.range((begin, end))? {
+                let (entry_key, frame) = item?;
+                let (store, key) = entry_key.value();
+                if should_drop(store, &read_head(frame.value())?) {
+                    batch.push((store.to_owned(), key.to_owned()));
                 }
-                if gone.len() >= REMOVED_MAX {
+                if batch.len() >= REMOVED_MAX {
                     break;
                 }
             }
             let transaction = self.database.begin_write()?;
             let mut tables = Tables::open(&transaction)?;
-            for (store, key) in &gone {
+            for (store, key) in &batch {
                 // The key may have been written again meanwhile.
-                let Some(old) = tables.head(store, key)?.filter(|old| is_gone(store, old)) else { continue };
+                let Some(old) = tables.head(store, key)?.filter(|old| should_drop(store, old)) else { continue };
                 tables.set(store, key, Some(&old), None)?;
                 tables.set_value(store, key, None)?;
             }
             drop(tables);
             transaction.commit()?;
-            match gone.pop() {
-                Some(place) if gone.len() + 1 >= REMOVED_MAX => last = place,
+            match batch.pop() {
+                Some(entry_key) if batch.len() + 1 >= REMOVED_MAX => last = entry_key,
                 _ => return Ok(()),
             }
         }
@@ -530,7 +531,7 @@ impl Storage {
     }
 
     /// Records when this replica was complete last.
-    pub fn note_complete(&self, ms: u64) -> Result<()> {
+    pub fn set_complete_ms(&self, ms: u64) -> Result<()> {
         let transaction = self.database.begin_write()?;
         transaction.open_table(META)?.insert(KEY_COMPLETE, ms)?;
         Ok(transaction.commit()?)
@@ -565,16 +566,16 @@ mod tests {
                     rejected += 1;
                     continue;
                 };
-                let value = storage.reading().unwrap().values.get(("acme.5/a", "key")).unwrap();
+                let value = storage.read_tables().unwrap().values.get(("acme.5/a", "key")).unwrap();
                 assert!(value.is_none_or(|value| value.value() == [7; 3000]), "page {page}, offset {offset}");
-                storage.note_complete(1).unwrap();
+                storage.set_complete_ms(1).unwrap();
             }
         }
         assert!(rejected > 0);
     }
 
     #[test]
-    fn the_stores_of_a_tenant_have_a_limit_together() {
+    fn tenant_size_limit_spans_all_its_stores() {
         let directory = tempfile::tempdir().unwrap();
         let storage = Storage::open(&Directory::open(directory.path()).unwrap()).unwrap();
         let transaction = storage.database.begin_write().unwrap();
@@ -583,7 +584,7 @@ mod tests {
         for store in ["acme.5/a", "acme.5/b", "acme.5/c", "acme.5/d"] {
             tables.set(store, "key", None, Some(&head(1022))).unwrap();
         }
-        let refusal = |store: &str, mib| tables.refusal(store, "other", None, &head(mib)).unwrap();
+        let refusal = |store: &str, mib| tables.check_limits(store, "other", None, &head(mib)).unwrap();
         assert_eq!(refusal("acme.5/a", 1), None);
         assert!(refusal("acme.5/a", 2).unwrap().message.contains("it has at most 1 GiB"));
         assert!(refusal("acme.5/e", 8).unwrap().message.contains("together they have at most 4 GiB"));

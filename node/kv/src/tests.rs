@@ -11,12 +11,12 @@ use fabric::ids::NodeId;
 use fabric::rpc::{CallError, Kind, Rpc};
 use fabric::seams::real::Directory;
 
-use crate::ask::{AnswerV1, AskV1, ExpiryV1};
+use crate::backup::KvRestore;
 use crate::clock::StampV1;
-use crate::contents::Filling;
 use crate::entry::{EntryV1, HeadV1};
 use crate::messages::PushV1;
-use crate::replica::{Replica, Surroundings};
+use crate::replica::{Replica, ReplicaEnv};
+use crate::request::{ExpiryV1, KvRequestV1, KvResponseV1};
 use crate::storage::{Storage, Write};
 
 const STORE: &str = "acme/shop";
@@ -28,7 +28,7 @@ struct Net {
     replicas: Mutex<BTreeMap<NodeId, Replica>>,
     cut_off: Mutex<BTreeSet<NodeId>>,
     /// The store of a deleted tenant.
-    unknown: Mutex<String>,
+    deleted_store: Mutex<String>,
     now_ms: AtomicU64,
 }
 
@@ -37,25 +37,25 @@ struct TestNode {
     me: NodeId,
 }
 
-impl Surroundings for TestNode {
+impl ReplicaEnv for TestNode {
     fn node(&self) -> NodeId {
         self.me
     }
     fn now_ms(&self) -> u64 {
         self.net.now_ms.load(Ordering::Relaxed)
     }
-    fn holders(&self) -> Vec<NodeId> {
+    fn replica_nodes(&self) -> Vec<NodeId> {
         self.net.replicas.lock().unwrap().keys().copied().collect()
     }
     fn is_alive(&self, node: NodeId) -> bool {
         let cut_off = self.net.cut_off.lock().unwrap();
         !cut_off.contains(&node) && !cut_off.contains(&self.me)
     }
-    fn has_room(&self) -> bool {
+    fn has_disk_space(&self) -> bool {
         true
     }
-    fn is_known(&self, store: &str) -> bool {
-        *self.net.unknown.lock().unwrap() != store
+    fn store_exists(&self, store: &str) -> bool {
+        *self.net.deleted_store.lock().unwrap() != store
     }
 }
 
@@ -73,14 +73,14 @@ impl Rpc for TestNode {
 impl Net {
     fn add(self: &Arc<Self>, node: u8, data: &Path) -> Replica {
         let me = NodeId([node; 32]);
-        let seat = Arc::new(TestNode { net: self.clone(), me });
+        let env = Arc::new(TestNode { net: self.clone(), me });
         let disk = Directory::open(&data.join(node.to_string())).unwrap();
-        let replica = Replica::new(seat.clone(), seat, Arc::new(disk));
+        let replica = Replica::new(env.clone(), env, Arc::new(disk));
         self.replicas.lock().unwrap().insert(me, replica.clone());
         replica
     }
 
-    fn pass(&self, ms: u64) {
+    fn advance(&self, ms: u64) {
         self.now_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
@@ -95,72 +95,73 @@ impl Net {
 
 async fn put(replica: &Replica, key: &str, value: &str, ttl: Option<u64>) {
     let (value, expiry) = (value.as_bytes().to_vec(), ttl.map(ExpiryV1::After));
-    let ask = AskV1::Put { key: key.to_owned(), value, metadata: None, expiry };
-    assert_eq!(replica.answer(STORE, ask).await, Ok(AnswerV1::Done));
+    let request = KvRequestV1::Put { key: key.to_owned(), value, metadata: None, expiry };
+    assert_eq!(replica.handle(STORE, request).await, Ok(KvResponseV1::Done));
 }
 
 async fn delete(replica: &Replica, key: &str) {
-    assert_eq!(replica.answer(STORE, AskV1::Delete { key: key.to_owned() }).await, Ok(AnswerV1::Done));
+    assert_eq!(replica.handle(STORE, KvRequestV1::Delete { key: key.to_owned() }).await, Ok(KvResponseV1::Done));
 }
 
 async fn get(replica: &Replica, key: &str) -> Option<String> {
-    match replica.answer(STORE, AskV1::Get { key: key.to_owned() }).await.unwrap() {
-        AnswerV1::Value(value) => value.map(|value| String::from_utf8(value.bytes).unwrap()),
+    match replica.handle(STORE, KvRequestV1::Get { key: key.to_owned() }).await.unwrap() {
+        KvResponseV1::Value(value) => value.map(|value| String::from_utf8(value.bytes).unwrap()),
         other => panic!("{other:?}"),
     }
 }
 
-async fn rounds(replicas: &[Replica]) {
+async fn sync_all(replicas: &[Replica]) {
     for replica in replicas {
-        replica.round().await.unwrap();
+        replica.sync_once().await.unwrap();
     }
 }
 
 fn sum(replica: &Replica) -> u64 {
-    replica.using(Storage::sums).unwrap().iter().map(|one| one.sum).sum()
+    replica.with_storage(Storage::sums).unwrap().iter().map(|one| one.sum).sum()
 }
 
 #[tokio::test]
 async fn the_last_writer_wins_on_both_sides_of_a_partition() {
     let (data, net) = (tempfile::tempdir().unwrap(), Arc::new(Net::default()));
     let all = [1, 2, 3].map(|node| net.add(node, data.path()));
-    net.pass(1_000);
+    net.advance(1_000);
     put(&all[0], "both", "first", None).await;
     put(&all[0], "gone", "first", None).await;
-    let has_it = |replica: &&Replica| replica.using(|storage| storage.get(STORE, "both", 1_000)).unwrap().is_some();
+    let has_it =
+        |replica: &&Replica| replica.with_storage(|storage| storage.get(STORE, "both", 1_000)).unwrap().is_some();
     assert!(all.iter().filter(has_it).count() >= 2, "a write is on two disks when it is acknowledged");
-    rounds(&all).await;
+    sync_all(&all).await;
     assert_eq!(get(&all[2], "both").await.as_deref(), Some("first"));
 
     net.cut_off(3);
-    net.pass(1_000);
+    net.advance(1_000);
     put(&all[2], "both", "alone", None).await;
     delete(&all[2], "gone").await;
     put(&all[2], "own", "alone", None).await;
     assert_eq!(get(&all[2], "own").await.as_deref(), Some("alone"), "a node that is cut off goes on");
-    net.pass(1_000);
+    net.advance(1_000);
     put(&all[1], "both", "together", None).await;
     assert_eq!(get(&all[1], "own").await, None);
     net.heal();
-    rounds(&all).await;
+    sync_all(&all).await;
     for replica in &all {
-        assert!(!replica.has_unknown());
+        assert!(!replica.has_orphans());
         assert_eq!(get(replica, "both").await.as_deref(), Some("together"));
         assert_eq!((get(replica, "gone").await, get(replica, "own").await.as_deref()), (None, Some("alone")));
         assert_eq!(sum(replica), sum(&all[0]));
     }
 
-    *net.unknown.lock().unwrap() = STORE.to_owned();
-    all[0].remove_unknown();
-    rounds(&all).await;
-    assert!(sum(&all[0]) == 0 && all[1].has_unknown(), "the others do not bring it back");
+    *net.deleted_store.lock().unwrap() = STORE.to_owned();
+    all[0].remove_orphans();
+    sync_all(&all).await;
+    assert!(sum(&all[0]) == 0 && all[1].has_orphans(), "the others do not bring it back");
 }
 
 #[tokio::test]
-async fn a_new_replica_is_filled_before_it_answers() {
+async fn new_replica_syncs_before_serving_reads() {
     let (data, net) = (tempfile::tempdir().unwrap(), Arc::new(Net::default()));
     let first = net.add(1, data.path());
-    net.pass(1_000);
+    net.advance(1_000);
     // More keys than one question compares, and more bytes than one message takes.
     let entry = |number: u64| {
         let value = vec![7; if number.is_multiple_of(500) { 1 << 20 } else { 1 }];
@@ -170,48 +171,48 @@ async fn a_new_replica_is_filled_before_it_answers() {
     };
     for part in 0..6 {
         let entries = (part * 500..(part + 1) * 500).map(entry).collect();
-        first.commit(Write::Taken(PushV1 { store: STORE.to_owned(), entries })).await.unwrap();
+        first.commit(Write::Replicated(PushV1 { store: STORE.to_owned(), entries })).await.unwrap();
     }
-    first.round().await.unwrap();
+    first.sync_once().await.unwrap();
     let second = net.add(2, data.path());
-    second.round().await.unwrap();
+    second.sync_once().await.unwrap();
     assert_eq!(sum(&first), sum(&second));
     assert_eq!(get(&second, "02999").await.map(|value| value.len()), Some(1));
 
-    let list = |after: Option<String>| AskV1::List { prefix: "02".to_owned(), after, limit: 600 };
-    let Ok(AnswerV1::Page(page)) = second.answer(STORE, list(None)).await else { panic!("no list") };
+    let list = |after: Option<String>| KvRequestV1::List { prefix: "02".to_owned(), after, limit: 600 };
+    let Ok(KvResponseV1::Page(page)) = second.handle(STORE, list(None)).await else { panic!("no list") };
     assert_eq!((page.keys.len(), page.next.as_deref()), (600, Some("02599")));
-    let Ok(AnswerV1::Page(page)) = second.answer(STORE, list(page.next)).await else { panic!("no list") };
+    let Ok(KvResponseV1::Page(page)) = second.handle(STORE, list(page.next)).await else { panic!("no list") };
     assert_eq!((page.keys.len(), page.next), (400, None));
 }
 
 #[tokio::test]
-async fn a_replica_that_was_away_for_long_brings_back_nothing_that_was_deleted() {
+async fn long_partitioned_replica_does_not_resurrect_deleted_keys() {
     let (data, net) = (tempfile::tempdir().unwrap(), Arc::new(Net::default()));
     let all = [1, 2, 3].map(|node| net.add(node, data.path()));
-    net.pass(1_000);
+    net.advance(1_000);
     put(&all[0], "deleted", "x", None).await;
     put(&all[0], "session", "x", Some(60)).await;
-    net.pass(1_000);
-    rounds(&all).await;
+    net.advance(1_000);
+    sync_all(&all).await;
     net.cut_off(3);
     delete(&all[0], "deleted").await;
-    net.pass(DAY_MS);
+    net.advance(DAY_MS);
     put(&all[2], "own", "x", None).await;
-    net.pass(7 * DAY_MS);
-    rounds(&all[..2]).await;
+    net.advance(7 * DAY_MS);
+    sync_all(&all[..2]).await;
     assert_eq!(sum(&all[0]), 0, "neither the deletion nor the session is remembered");
 
     net.heal();
-    rounds(&all).await;
-    rounds(&all).await;
+    sync_all(&all).await;
+    sync_all(&all).await;
     for replica in &all {
         assert_eq!((get(replica, "deleted").await, get(replica, "own").await.as_deref()), (None, Some("x")));
     }
 }
 
 async fn contents(replica: &Replica) -> Vec<PushV1> {
-    let (mut contents, mut parts) = (replica.contents().await.unwrap(), Vec::new());
+    let (mut contents, mut parts) = (replica.export().await.unwrap(), Vec::new());
     while let Some(part) = contents.next().await.unwrap() {
         parts.push(part);
     }
@@ -219,37 +220,37 @@ async fn contents(replica: &Replica) -> Vec<PushV1> {
 }
 
 #[tokio::test]
-async fn what_was_read_for_a_backup_makes_a_replica_again() {
+async fn replica_is_restored_from_its_backup() {
     let (data, net) = (tempfile::tempdir().unwrap(), Arc::new(Net::default()));
     let all = [1, 2].map(|node| net.add(node, data.path()));
-    net.pass(1_000);
-    rounds(&all).await;
+    net.advance(1_000);
+    sync_all(&all).await;
     let entry = |number: u64| {
         let head = HeadV1 { stamp: StampV1 { time: number + 1, node: 1 }, length: Some(1_000), ..HeadV1::default() };
         EntryV1 { key: format!("{number:05}"), head, value: Some(vec![b'a' + (number % 26) as u8; 1_000]) }
     };
     let entries = (0..3_000).map(entry).collect();
-    all[0].commit(Write::Taken(PushV1 { store: STORE.to_owned(), entries })).await.unwrap();
+    all[0].commit(Write::Replicated(PushV1 { store: STORE.to_owned(), entries })).await.unwrap();
     put(&all[0], "session", "short", Some(60)).await;
     delete(&all[0], "00007").await;
-    rounds(&all).await;
+    sync_all(&all).await;
     let parts = contents(&all[1]).await;
     assert_eq!(parts.iter().map(|part| part.entries.len()).sum::<usize>(), 3_000, "what is deleted is not there");
 
     // A further key changes its own part alone.
     put(&all[0], "00100x", "new", None).await;
-    rounds(&all).await;
-    let others = contents(&all[1]).await;
-    let changed = others.iter().filter(|part| !parts.contains(part)).count();
+    sync_all(&all).await;
+    let new_parts = contents(&all[1]).await;
+    let changed = new_parts.iter().filter(|part| !parts.contains(part)).count();
     assert!(parts.len() > 5 && changed == 1, "{changed} of {}", parts.len());
 
-    let (later, disk) = (Arc::new(Net::default()), Directory::open(&data.path().join("9")).unwrap());
-    later.pass(100_000);
-    let filling = Filling::begin(&disk, 100_000).unwrap();
-    parts.into_iter().for_each(|part| filling.add(part).unwrap());
-    drop((filling, disk));
-    let again = later.add(9, data.path());
-    again.round().await.unwrap();
-    assert_eq!(get(&again, "02999").await.map(|value| value.len()), Some(1_000));
-    assert_eq!((get(&again, "00007").await, get(&again, "session").await), (None, None), "its time is over");
+    let (new_net, disk) = (Arc::new(Net::default()), Directory::open(&data.path().join("9")).unwrap());
+    new_net.advance(100_000);
+    let importer = KvRestore::begin(&disk, 100_000).unwrap();
+    parts.into_iter().for_each(|part| importer.add(part).unwrap());
+    drop((importer, disk));
+    let restored = new_net.add(9, data.path());
+    restored.sync_once().await.unwrap();
+    assert_eq!(get(&restored, "02999").await.map(|value| value.len()), Some(1_000));
+    assert_eq!((get(&restored, "00007").await, get(&restored, "session").await), (None, None), "its time is over");
 }

@@ -17,7 +17,7 @@ use thiserror::Error;
 
 pub mod counter;
 pub mod customers;
-pub mod outside;
+pub mod external_client;
 pub mod processes;
 
 /// Most hosts in one lab.
@@ -92,7 +92,7 @@ pub struct Host {
     /// Standard error of the daemon.
     pub log: PathBuf,
     /// The program of its daemon and clients: a cluster may have nodes of several versions.
-    pub program: PathBuf,
+    pub binary: PathBuf,
     /// A directory from which the daemon reads `loadavg` and `pressure/*` instead of `/proc`.
     pub load_dir: Option<PathBuf>,
     namespace: Option<String>,
@@ -104,7 +104,7 @@ pub struct Host {
 pub struct Lab {
     prefix: String,
     root: PathBuf,
-    program: PathBuf,
+    binary: PathBuf,
     isolation: Isolation,
     hosts: Vec<Host>,
 }
@@ -138,7 +138,7 @@ impl Lab {
         fs::write(root.join(CONFIG), "").map_err(file)?;
         let prefix = format!("sn{tag}{}", std::process::id());
         let (root, program) = (root.to_owned(), program.to_owned());
-        let lab = Lab { prefix, root, program, isolation, hosts: Vec::new() };
+        let lab = Lab { prefix, root, binary: program, isolation, hosts: Vec::new() };
         if isolation == Isolation::Namespaces {
             let switch = lab.switch();
             ip(&format!("netns add {switch}"))?;
@@ -175,24 +175,24 @@ impl Lab {
         let data_dir = self.root.join(&name);
         fs::create_dir_all(&data_dir).map_err(|source| LabError::File { path: data_dir.clone(), source })?;
         let log = self.root.join(format!("{name}.log"));
-        let made = namespace.clone();
+        let new_namespace = namespace.clone();
         // Listed before it is complete, so that it is removed even if a later step fails.
-        let program = self.program.clone();
+        let program = self.binary.clone();
         self.hosts.push(Host {
             name,
             address: address.into(),
             data_dir,
             log,
-            program,
+            binary: program,
             load_dir: None,
             namespace,
             daemon: None,
         });
-        if let Some(namespace) = made {
-            let (switch, up) = (self.switch(), format!("v{number}"));
+        if let Some(namespace) = new_namespace {
+            let (switch, veth) = (self.switch(), format!("v{number}"));
             ip(&format!("netns add {namespace}"))?;
-            ip(&format!("-n {switch} link add {up} type veth peer name eth0 netns {namespace}"))?;
-            ip(&format!("-n {switch} link set {up} master br0 up"))?;
+            ip(&format!("-n {switch} link add {veth} type veth peer name eth0 netns {namespace}"))?;
+            ip(&format!("-n {switch} link set {veth} master br0 up"))?;
             ip(&format!("-n {namespace} address add {address}/24 dev eth0"))?;
             ip(&format!("-n {namespace} link set eth0 up"))?;
             ip(&format!("-n {namespace} link set lo up"))?;
@@ -204,16 +204,16 @@ impl Lab {
     ///
     /// # Panics
     /// When there is no such host.
-    pub fn host(&self, at: usize) -> &Host {
-        &self.hosts[at]
+    pub fn host(&self, index: usize) -> &Host {
+        &self.hosts[index]
     }
 
     /// A host by its position, to change it while its daemon does not run.
     ///
     /// # Panics
     /// When there is no such host.
-    pub fn host_mut(&mut self, at: usize) -> &mut Host {
-        &mut self.hosts[at]
+    pub fn host_mut(&mut self, index: usize) -> &mut Host {
+        &mut self.hosts[index]
     }
 
     /// All hosts.
@@ -222,14 +222,14 @@ impl Lab {
     }
 
     /// A command that runs on a host.
-    pub fn on(&self, at: usize, program: &Path) -> Command {
-        self.hosts[at].command(program)
+    pub fn command_on(&self, index: usize, program: &Path) -> Command {
+        self.hosts[index].command(program)
     }
 
     /// The `smartnode` client on a host, connected to that host's daemon.
-    pub fn client(&self, at: usize, arguments: &[&str]) -> Command {
-        let mut command = self.on(at, &self.hosts[at].program);
-        command.env("SMARTNODE_ADMIN", format!("unix:{}", self.hosts[at].admin_socket().display())).args(arguments);
+    pub fn client(&self, index: usize, arguments: &[&str]) -> Command {
+        let mut command = self.command_on(index, &self.hosts[index].binary);
+        command.env("SMARTNODE_ADMIN", format!("unix:{}", self.hosts[index].admin_socket().display())).args(arguments);
         command
     }
 
@@ -238,10 +238,10 @@ impl Lab {
     ///
     /// # Errors
     /// When it cannot be started. Errors of the daemon itself are in the host's log.
-    pub fn start_daemon(&mut self, at: usize, arguments: &[&str]) -> Result<(), LabError> {
+    pub fn start_daemon(&mut self, index: usize, arguments: &[&str]) -> Result<(), LabError> {
         let config = self.root.join(CONFIG);
-        let host = &mut self.hosts[at];
-        let program = host.program.clone();
+        let host = &mut self.hosts[index];
+        let program = host.binary.clone();
         let log = File::options().create(true).append(true).open(&host.log);
         let log = log.map_err(|source| LabError::File { path: host.log.clone(), source })?;
         let (address, name) = (host.address, host.name.clone());
@@ -264,43 +264,43 @@ impl Lab {
     }
 
     /// Kills the daemon alone, with SIGKILL.
-    pub fn kill_daemon(&mut self, at: usize) {
-        if let Some(mut daemon) = self.hosts[at].daemon.take() {
+    pub fn kill_daemon(&mut self, index: usize) {
+        if let Some(mut daemon) = self.hosts[index].daemon.take() {
             let _ = daemon.kill();
             let _ = daemon.wait();
         }
     }
 
     /// Sends a signal to the daemon.
-    pub fn signal_daemon(&self, at: usize, signal: nix::sys::signal::Signal) {
-        if let Some(daemon) = &self.hosts[at].daemon {
+    pub fn signal_daemon(&self, index: usize, signal: nix::sys::signal::Signal) {
+        if let Some(daemon) = &self.hosts[index].daemon {
             let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(daemon.id() as i32), signal);
         }
     }
 
     /// Kills daemon, supervisors and machines of a host at once, like a power cut.
-    pub fn kill_host(&mut self, at: usize) {
-        let supervisors = processes::supervisors_of(&self.hosts[at].data_dir);
-        if let Some(daemon) = &mut self.hosts[at].daemon {
+    pub fn kill_host(&mut self, index: usize) {
+        let supervisors = processes::supervisors_of(&self.hosts[index].data_dir);
+        if let Some(daemon) = &mut self.hosts[index].daemon {
             let _ = daemon.kill();
         }
         for pid in &supervisors {
             processes::kill(*pid);
         }
-        processes::kill_machines(&self.hosts[at].data_dir);
-        if let Some(mut daemon) = self.hosts[at].daemon.take() {
+        processes::kill_machines(&self.hosts[index].data_dir);
+        if let Some(mut daemon) = self.hosts[index].daemon.take() {
             let _ = daemon.wait();
         }
     }
 
     /// The daemon's exit status if it has ended.
-    pub fn daemon_ended(&mut self, at: usize) -> Option<std::process::ExitStatus> {
-        self.hosts[at].daemon.as_mut()?.try_wait().ok().flatten()
+    pub fn daemon_exit_status(&mut self, index: usize) -> Option<std::process::ExitStatus> {
+        self.hosts[index].daemon.as_mut()?.try_wait().ok().flatten()
     }
 
     /// The daemon's process id.
-    pub fn daemon_pid(&self, at: usize) -> Option<u32> {
-        self.hosts[at].daemon.as_ref().map(Child::id)
+    pub fn daemon_pid(&self, index: usize) -> Option<u32> {
+        self.hosts[index].daemon.as_ref().map(Child::id)
     }
 
     /// Drops packets from host `from` to host `to`: call it both ways for a full cut. Needs namespaces.
@@ -320,8 +320,8 @@ impl Lab {
     ///
     /// # Errors
     /// When nft fails.
-    pub fn heal(&self, at: usize) -> Result<(), LabError> {
-        self.nft(&self.hosts[at], "add table ip lab\ndelete table ip lab\n")
+    pub fn heal(&self, index: usize) -> Result<(), LabError> {
+        self.nft(&self.hosts[index], "add table ip lab\ndelete table ip lab\n")
     }
 
     fn nft(&self, host: &Host, rules: &str) -> Result<(), LabError> {
@@ -332,9 +332,9 @@ impl Lab {
 
     /// Ends all processes of the lab and removes its namespaces. The caller removes the files in the root directory.
     pub fn tear_down(&mut self) {
-        for at in 0..self.hosts.len() {
-            self.kill_host(at);
-            processes::remove_leftovers(&self.hosts[at].data_dir);
+        for index in 0..self.hosts.len() {
+            self.kill_host(index);
+            processes::remove_leftovers(&self.hosts[index].data_dir);
         }
         for host in &self.hosts {
             if let Some(namespace) = &host.namespace {
@@ -360,7 +360,7 @@ impl Host {
     }
 
     fn command(&self, program: &Path) -> Command {
-        let mut command = self.bare(program);
+        let mut command = self.base_command(program);
         // Settings of a node in the caller's environment are not meant for these daemons, except for the log level.
         for (key, _) in std::env::vars_os() {
             if key.as_encoded_bytes().starts_with(b"SMARTNODE_") && key != "SMARTNODE_LOG" {
@@ -373,7 +373,7 @@ impl Host {
         command
     }
 
-    fn bare(&self, program: &Path) -> Command {
+    fn base_command(&self, program: &Path) -> Command {
         match &self.namespace {
             None => Command::new(program),
             Some(namespace) => {

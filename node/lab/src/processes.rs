@@ -14,25 +14,24 @@ use nix::unistd::Pid;
 use smartnode_runtime::cgroup::{Group, Host};
 
 /// Time after which a killed process counts as stuck in the kernel.
-const GONE: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two checks.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Process ids of the supervisors whose machines are in this directory: a node's data directory, or that of a machine.
 pub fn supervisors_of(data_dir: &Path) -> Vec<i32> {
-    called("supervis", data_dir)
+    find_processes("supervis", data_dir)
 }
 
-fn called(name: &str, data_dir: &Path) -> Vec<i32> {
+fn find_processes(name: &str, data_dir: &Path) -> Vec<i32> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    let is_it = |pid: &i32| {
+    let is_match = |pid: &i32| {
         let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let words: Vec<_> = command.split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
-        words.iter().any(|word| word.contains(name))
-            && words.iter().any(|word| Path::new(&**word).starts_with(data_dir))
+        let args: Vec<_> = command.split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
+        args.iter().any(|arg| arg.contains(name)) && args.iter().any(|arg| Path::new(&**arg).starts_with(data_dir))
     };
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok());
-    pids.filter(is_it).collect()
+    pids.filter(is_match).collect()
 }
 
 /// Sends SIGKILL.
@@ -51,7 +50,7 @@ pub fn kill_together(pids: &[i32]) {
 
 /// The node with this data directory.
 fn node_of(data_dir: &Path) -> Option<NodeId> {
-    fs::exists(data_dir).ok().filter(|there| *there)?;
+    fs::exists(data_dir).ok().filter(|exists| *exists)?;
     let seams = real::seams(data_dir).ok()?;
     Some(NodeKey::load(&*seams.disk).ok()??.id())
 }
@@ -73,19 +72,19 @@ pub fn kill_machines(data_dir: &Path) {
 /// Kills the remaining supervisors and machines, waits for their end, removes their control groups and networks, and
 /// unmounts everything at and below the data directory.
 pub fn remove_leftovers(data_dir: &Path) {
-    let deadline = Instant::now() + GONE;
-    let ours = || [supervisors_of(data_dir), called("smartnode-nursery", data_dir)].concat();
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    let pids = || [supervisors_of(data_dir), find_processes("smartnode-nursery", data_dir)].concat();
     loop {
-        ours().into_iter().for_each(kill);
+        pids().into_iter().for_each(kill);
         let groups = groups_of(data_dir);
-        let left = groups.iter().filter(|group| {
+        let remaining = groups.iter().filter(|group| {
             group.kill();
             group.remove().is_err()
         });
-        if (left.count() == 0 && ours().is_empty()) || Instant::now() > deadline {
+        if (remaining.count() == 0 && pids().is_empty()) || Instant::now() > deadline {
             break;
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     if let Some(node) = node_of(data_dir) {
         netvirt::switch::remove_all(node);

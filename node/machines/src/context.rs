@@ -10,15 +10,15 @@ pub use smartnode_member::starting::started;
 
 use crate::hosting::Hosting;
 use crate::lease::Lease;
-use crate::moving::marker::Notes;
+use crate::migration::marker::MoveMarkers;
 use crate::operations::Operations;
-use crate::reconcile::held::Held;
+use crate::reconcile::locks::MachineLocks;
 
 /// The networks of machines, as far as starting a machine depends on them.
 #[async_trait]
 pub trait Networks: Send + Sync {
     /// Waits until the networks on this host match the ledger as of this index, but only for a short time.
-    async fn knows(&self, revision: u64);
+    async fn wait_synced(&self, revision: u64);
 }
 
 /// A running node's parts for machines.
@@ -30,9 +30,9 @@ pub struct Context {
     /// Its right to run exclusive machines.
     pub lease: Lease,
     /// Locks on machines that an action or a move works on.
-    pub held: Held,
+    pub locks: MachineLocks,
     /// Notes about moves, on disk.
-    pub notes: Notes,
+    pub markers: MoveMarkers,
     /// Joins machines of several nodes into networks.
     pub networks: Arc<dyn Networks>,
     /// Long-running operations that clients follow.
@@ -40,7 +40,7 @@ pub struct Context {
     /// Clock, entropy, disk.
     pub seams: Seams,
     /// Set once this node has left its cluster: whether its data is deleted when the daemon ends.
-    pub left: OnceLock<bool>,
+    pub purge_on_exit: OnceLock<bool>,
 }
 
 fabric::declare_send_sync!(Context);

@@ -8,7 +8,7 @@ use fabric::limits::CALL_TIMEOUT;
 use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::asks;
+use smartnode_member::rpc;
 
 use crate::context::{Context, Starting, started};
 
@@ -33,16 +33,16 @@ pub fn register(router: &mut Router, starting: &Starting) {
 }
 
 async fn serve(starting: Starting, peer: Peer) -> Result<Vec<u8>, Refusal> {
-    asks::operator(peer)?;
+    rpc::require_voter(peer)?;
     let context = started(&starting)?;
     Ok(wire::encode(&local(&context).await?))
 }
 
 async fn local(context: &Context) -> Result<DataAgesV1, Refusal> {
-    let disks = context.hosting.runtime.kept_disks().await?;
-    let volumes = context.hosting.volumes.kept().await?;
+    let disks = context.hosting.runtime.quarantined_disks().await?;
+    let volumes = context.hosting.volumes.list_retained().await?;
     let disks = disks.into_iter().map(|disk| (disk.id, disk.created_host_ms));
-    let volumes = volumes.into_iter().map(|content| (content.aside.id.short(), content.created_host_ms));
+    let volumes = volumes.into_iter().map(|content| (content.retention.id.short(), content.created_host_ms));
     let now_ms = context.cluster.now_ms();
     let ages = disks.chain(volumes).map(|(id, created_ms)| (id, now_ms.saturating_sub(created_ms)));
     Ok(DataAgesV1 { ages_ms: ages.collect() })
@@ -56,5 +56,5 @@ pub async fn fetch(context: &Context, node: NodeId) -> Result<DataAgesV1, Refusa
     if node == context.cluster.me {
         return local(context).await;
     }
-    asks::read(&context.cluster.call(node, DATA_AGES, Vec::new(), CALL_TIMEOUT).await?)
+    rpc::read(&context.cluster.call(node, DATA_AGES, Vec::new(), CALL_TIMEOUT).await?)
 }

@@ -14,15 +14,15 @@ use fabric::{records, wire};
 use raft_store::codes;
 use raft_store::command::{Actor, Command};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::asks;
-use smartnode_member::cluster::{Cluster, until};
-use smartnode_runtime::{KeptDisk, RuntimeError};
+use smartnode_member::cluster::{Cluster, wait_for_ledger};
+use smartnode_member::rpc;
+use smartnode_runtime::{QuarantinedDisk, RuntimeError};
 
 use super::context::{Context, Starting, started};
 use super::operations::Progress;
-use crate::cleanup::driver::moment;
-use crate::moving;
-use crate::reconcile::driver::launch_of;
+use crate::cleanup::driver::quarantine_time;
+use crate::migration;
+use crate::reconcile::driver::build_launch;
 
 /// Ask a node which disks it keeps aside.
 pub const DISKS: Kind = 310;
@@ -34,20 +34,20 @@ pub const DELETE: Kind = 312;
 /// SIGTERM to SIGKILL of a machine whose disk is exchanged.
 const GRACE: Duration = Duration::from_secs(10);
 /// How long a restore waits for a machine that is being started: it may have been created for this disk a moment ago.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a restore may take on the disk's node: all files of a large disk may need a new owner.
-const RESTORE_PATIENCE: Duration = Duration::from_secs(600);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The answer to [`DISKS`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct DisksV1 {
     /// All disks that the node keeps aside.
-    pub disks: Vec<KeptDisk>,
+    pub disks: Vec<QuarantinedDisk>,
 }
 
 /// [`RESTORE`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct RestoreAskV1 {
+pub struct RestoreRequestV1 {
     /// The disk.
     pub disk: String,
     /// The machine that is to have it.
@@ -56,40 +56,40 @@ pub struct RestoreAskV1 {
 
 /// [`DELETE`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct DeleteAskV1 {
+pub struct DeleteRequestV1 {
     /// The disk.
     pub disk: String,
 }
 
-records!(DisksV1 = (380, 1), RestoreAskV1 = (381, 1), DeleteAskV1 = (382, 1));
+records!(DisksV1 = (380, 1), RestoreRequestV1 = (381, 1), DeleteRequestV1 = (382, 1));
 
 /// Serves what peers ask about disks.
 pub fn register(router: &mut Router, starting: &Starting) {
-    let here = starting.clone();
-    router.on(DISKS, move |peer, _| serve_list(here.clone(), peer));
-    let here = starting.clone();
-    router.on(RESTORE, move |peer, body| serve_restore(here.clone(), peer, body));
-    let here = starting.clone();
-    router.on(DELETE, move |peer, body| serve_delete(here.clone(), peer, body));
+    let handle = starting.clone();
+    router.on(DISKS, move |peer, _| serve_list(handle.clone(), peer));
+    let handle = starting.clone();
+    router.on(RESTORE, move |peer, body| serve_restore(handle.clone(), peer, body));
+    let handle = starting.clone();
+    router.on(DELETE, move |peer, body| serve_delete(handle.clone(), peer, body));
 }
 
 async fn serve_list(starting: Starting, peer: Peer) -> Result<Vec<u8>, Refusal> {
-    asks::operator(peer)?;
-    let disks = started(&starting)?.hosting.runtime.kept_disks().await?;
+    rpc::require_voter(peer)?;
+    let disks = started(&starting)?.hosting.runtime.quarantined_disks().await?;
     Ok(wire::encode(&DisksV1 { disks }))
 }
 
 async fn serve_restore(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    asks::operator(peer)?;
-    let ask: RestoreAskV1 = asks::read(&body)?;
-    restore_here(started(&starting)?, ask).await.map(|()| Vec::new())
+    rpc::require_voter(peer)?;
+    let request: RestoreRequestV1 = rpc::read(&body)?;
+    restore_local(started(&starting)?, request).await.map(|()| Vec::new())
 }
 
 async fn serve_delete(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    asks::operator(peer)?;
-    let ask: DeleteAskV1 = asks::read(&body)?;
-    started(&starting)?.hosting.runtime.delete_disk(&ask.disk).await?;
-    tracing::info!(disk = %ask.disk, by = %peer.id.short(), "a disk that was kept aside is deleted");
+    rpc::require_voter(peer)?;
+    let request: DeleteRequestV1 = rpc::read(&body)?;
+    started(&starting)?.hosting.runtime.delete_disk(&request.disk).await?;
+    tracing::info!(disk = %request.disk, by = %peer.id.short(), "a disk that was kept aside is deleted");
     Ok(Vec::new())
 }
 
@@ -105,24 +105,24 @@ pub async fn restore(
     progress: &Progress,
 ) -> Result<(), Refusal> {
     let cluster = &context.cluster;
-    let record = &settled(cluster, record, progress).await?;
+    let record = &wait_settled(cluster, record, progress).await?;
     if record.placement.is_none_or(|placement| placement.node != node) {
         progress.phase(&format!("moving {} to {}", record.name, cluster.node_name(node)), 100);
-        bring(context, record, node, progress).await?;
+        move_to_disk(context, record, node, progress).await?;
     }
     if progress.cancelled.is_cancelled() {
         return Err(Refusal::new("cancelled", "cancelled before the disks were exchanged"));
     }
     progress.phase("exchanging the disks", 700);
-    let ask = RestoreAskV1 { disk, machine: record.id };
+    let request = RestoreRequestV1 { disk, machine: record.id };
     if node == cluster.me {
-        restore_here(context.clone(), ask).await?;
+        restore_local(context.clone(), request).await?;
     } else {
-        cluster.call(node, RESTORE, wire::encode(&ask), RESTORE_PATIENCE).await?;
+        cluster.call(node, RESTORE, wire::encode(&request), RESTORE_TIMEOUT).await?;
     }
     // The ledger notes that the machine has its own disk again, and the audit log shows who restored it.
-    let own = Command::UseDisk { machine: record.id, own: true, expected_revision: None };
-    if let Err(error) = cluster.ledger.write(actor, None, own).await {
+    let command = Command::UseDisk { machine: record.id, own: true, expected_revision: None };
+    if let Err(error) = cluster.ledger.write(actor, None, command).await {
         tracing::warn!(machine = %record.name, %error, "the ledger has not heard that the machine has its old disk");
     }
     Ok(())
@@ -134,32 +134,41 @@ fn has_settled(record: &MachineRecord) -> bool {
 }
 
 /// Waits until the machine has settled, and gives its record.
-async fn settled(cluster: &Cluster, record: &MachineRecord, progress: &Progress) -> Result<MachineRecord, Refusal> {
+async fn wait_settled(
+    cluster: &Cluster,
+    record: &MachineRecord,
+    progress: &Progress,
+) -> Result<MachineRecord, Refusal> {
     let name = &record.name;
     progress.phase(&format!("waiting until {name} has started"), 20);
     tokio::select! {
         biased;
-        () = until(cluster, |state| state.machines.get(&record.id).is_none_or(has_settled)) => {}
+        () = wait_for_ledger(cluster, |state| state.machines.get(&record.id).is_none_or(has_settled)) => {}
         () = progress.cancelled.cancelled() => {}
-        () = tokio::time::sleep(START_PATIENCE) => {}
+        () = tokio::time::sleep(START_TIMEOUT) => {}
     }
-    let now = cluster.ledger.read(|state| state.machines.get(&record.id).cloned());
-    let now = now.ok_or_else(|| Refusal::new(codes::NOT_FOUND, format!("machine {name} was deleted")))?;
-    if has_settled(&now) {
-        return Ok(now);
+    let current = cluster.ledger.read(|state| state.machines.get(&record.id).cloned());
+    let current = current.ok_or_else(|| Refusal::new(codes::NOT_FOUND, format!("machine {name} was deleted")))?;
+    if has_settled(&current) {
+        return Ok(current);
     }
-    let why = now.waiting.map_or_else(String::new, |why| format!(": {why}"));
+    let why = current.wait_reason.map_or_else(String::new, |why| format!(": {why}"));
     Err(Refusal::new(codes::NOT_PLACED, format!("machine {name} has not started yet, or is being moved{why}"))
         .hint("repeat the command when it runs"))
 }
 
 /// Moves a machine with its current disk to the node that has the disk to restore.
-async fn bring(context: &Arc<Context>, record: &MachineRecord, to: NodeId, whole: &Progress) -> Result<(), Refusal> {
+async fn move_to_disk(
+    context: &Arc<Context>,
+    record: &MachineRecord,
+    to: NodeId,
+    parent: &Progress,
+) -> Result<(), Refusal> {
     let step = context.operations.begin("move", Some(record.tenant.clone()), record.name.as_str())?;
-    let moved = moving::driver::move_machine(context, record, to, None, &step);
+    let moved = migration::driver::move_machine(context, record, to, None, &step);
     let moved = tokio::select! {
         biased;
-        () = whole.cancelled.cancelled() => Err(Refusal::new("cancelled", "its old disk is not wanted any more")),
+        () = parent.cancelled.cancelled() => Err(Refusal::new("cancelled", "its old disk is not wanted any more")),
         moved = moved => moved,
     };
     match &moved {
@@ -170,14 +179,14 @@ async fn bring(context: &Arc<Context>, record: &MachineRecord, to: NodeId, whole
 }
 
 /// Restores a disk that is kept here to a machine of this node. Runs to its end even if the caller stops waiting.
-async fn restore_here(context: Arc<Context>, ask: RestoreAskV1) -> Result<(), Refusal> {
-    let exchanged = tokio::spawn(async move { exchange(&context, &ask).await }).await;
+async fn restore_local(context: Arc<Context>, request: RestoreRequestV1) -> Result<(), Refusal> {
+    let exchanged = tokio::spawn(async move { swap_disks(&context, &request).await }).await;
     exchanged.unwrap_or_else(|error| Err(Refusal::internal(format!("the exchange of two disks ended early: {error}"))))
 }
 
-async fn exchange(context: &Context, RestoreAskV1 { disk, machine }: &RestoreAskV1) -> Result<(), Refusal> {
+async fn swap_disks(context: &Context, RestoreRequestV1 { disk, machine }: &RestoreRequestV1) -> Result<(), Refusal> {
     // Until this is dropped, nothing else starts or moves the machine.
-    let Some(_held) = context.held.wait_for_move(*machine, START_PATIENCE).await else {
+    let Some(_lock) = context.locks.wait_for_move(*machine, START_TIMEOUT).await else {
         return Err(Refusal::new(codes::MOVING, "the machine is being moved or started").hint("try again in a moment"));
     };
     let (cluster, runtime) = (&context.cluster, &context.hosting.runtime);
@@ -188,15 +197,15 @@ async fn exchange(context: &Context, RestoreAskV1 { disk, machine }: &RestoreAsk
         has_settled(record) && record.placement.is_some_and(|placement| placement.node == cluster.me)
     };
     let Some(record) = found.filter(is_here) else {
-        let words = format!("the machine has not started on {} yet, or has left it", cluster.name);
-        return Err(Refusal::new(codes::NOT_PLACED, words).hint("repeat the command when it runs"));
+        let message = format!("the machine has not started on {} yet, or has left it", cluster.name);
+        return Err(Refusal::new(codes::NOT_PLACED, message).hint("repeat the command when it runs"));
     };
-    let launch = launch_of(context, &record, record.epoch).await?;
+    let launch = build_launch(context, &record, record.epoch).await?;
     match runtime.stop(record.id, GRACE).await {
         Ok(()) | Err(RuntimeError::NotFound(_)) => {}
         Err(error) => return Err(error.into()),
     }
-    runtime.restore_disk(disk, &launch, moment(cluster)).await?;
+    runtime.restore_disk(disk, &launch, quarantine_time(cluster)).await?;
     tracing::info!(machine = %record.name, %disk, "it has a disk again that was kept aside");
     Ok(())
 }

@@ -13,48 +13,48 @@ use smartnode_storage::images::service::Images;
 use tokio::sync::OnceCell;
 
 /// An image of this node's program, with the path of the program in it.
-type Packed = Arc<OnceCell<(EngineImage, String)>>;
+type LazyImage = Arc<OnceCell<(EngineImage, String)>>;
 
 /// The images of this node's program. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct Engine {
-    of_apps: Packed,
+    app_image: LazyImage,
     /// With QEMU.
-    of_guests: Packed,
+    vm_image: LazyImage,
 }
 
 impl Engine {
     /// The digests of those that a machine has needed.
     pub fn digests(&self) -> impl Iterator<Item = Digest> {
-        [&self.of_apps, &self.of_guests].into_iter().filter_map(|packed| packed.get().map(|(image, _)| image.digest))
+        [&self.app_image, &self.vm_image].into_iter().filter_map(|packed| packed.get().map(|(image, _)| image.digest))
     }
 
     /// Fills in the image and the entry point for an app that asks for the engine, or a virtual machine.
     ///
     /// # Errors
     /// When the program cannot be packed.
-    pub async fn give(
+    pub async fn apply(
         &self,
         images: &dyn Images,
         host: &dyn Host,
         options: &mut MachineOptions,
     ) -> Result<(), Refusal> {
-        let (image, program) = if options.is_vm() {
-            let pack = || async { ready(images, images.pack_program(host.hypervisor_files()).await?.digest).await };
-            self.of_guests.get_or_try_init(pack).await?.clone()
+        let (image, binary) = if options.is_vm() {
+            let pack = || async { ready(images, images.pack_own_binary(host.hypervisor_files()).await?.digest).await };
+            self.vm_image.get_or_try_init(pack).await?.clone()
         } else if options.engine {
-            let pack = || async { ready(images, images.pack_given(Vec::new(), true).await?.digest).await };
-            self.of_apps.get_or_try_init(pack).await?.clone()
+            let pack = || async { ready(images, images.pack_uploads(Vec::new(), true).await?.digest).await };
+            self.app_image.get_or_try_init(pack).await?.clone()
         } else {
             return Ok(());
         };
-        (options.engine_image, options.entrypoint) = (Some(image), Some(vec![program]));
+        (options.engine_image, options.entrypoint) = (Some(image), Some(vec![binary]));
         Ok(())
     }
 }
 
 async fn ready(images: &dyn Images, digest: Digest) -> Result<(EngineImage, String), Refusal> {
     let ready = images.ensure(digest, Vec::new()).await?;
-    let program = ready.command.into_iter().next().ok_or_else(|| Refusal::internal("this program is no program"))?;
-    Ok((EngineImage { digest, root: ready.rootfs.to_string_lossy().into_owned() }, program))
+    let binary = ready.command.into_iter().next().ok_or_else(|| Refusal::internal("this program is no program"))?;
+    Ok((EngineImage { digest, root: ready.rootfs.to_string_lossy().into_owned() }, binary))
 }

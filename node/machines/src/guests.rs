@@ -4,8 +4,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use fabric::model::{
-    Card, CardAddress, DISK_BYTES_LABEL, DISK_FORMAT_LABEL, GUEST_ROLE, Hypervisor, INTERNAL_DOMAIN, ImageConfig, MTU,
-    MachineRecord, MachineSpec, Probe, VolumeMount,
+    DISK_BYTES_LABEL, DISK_FORMAT_LABEL, GUEST_ROLE, GuestNic, Hypervisor, INTERNAL_DOMAIN, ImageConfig, MTU,
+    MachineRecord, MachineSpec, NicAddress, Probe, VolumeMount,
 };
 use fabric::rpc::Refusal;
 use raft_store::state::State;
@@ -19,7 +19,7 @@ const SHUTDOWN_MS: u64 = 60_000;
 /// Failures of a health check do not count for so long after a start, unless its spec says: a guest has to boot.
 const BOOT_MS: u64 = 300_000;
 /// Pause between two looks whether the host has been probed.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest serial number of a disk.
 const SERIAL_BYTES: usize = 20;
 /// Feature level from which guests get CPU mitigation features. An older node would drop them in a live migration.
@@ -31,13 +31,13 @@ const MITIGATIONS_LEVEL: u32 = 5;
 /// When it cannot.
 pub async fn hypervisor(context: &Context, record: &MachineRecord) -> Result<Hypervisor, Refusal> {
     loop {
-        if let Poll::Ready(found) = context.hosting.host.hypervisor() {
-            return match record.spec.options.lacks(found.as_ref()) {
-                Some(lack) => Err(Refusal::new("unsupported", format!("{} {lack}", context.cluster.name))),
-                None => Ok(found.unwrap_or_default()),
+        if let Poll::Ready(probed) = context.hosting.host.hypervisor() {
+            return match record.spec.options.unmet_requirement(probed.as_ref()) {
+                Some(missing) => Err(Refusal::new("unsupported", format!("{} {missing}", context.cluster.name))),
+                None => Ok(probed.unwrap_or_default()),
             };
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -48,17 +48,21 @@ fn disks(spec: &MachineSpec) -> Vec<VolumeMount> {
     mounts
 }
 
-fn cards(state: &State, record: &MachineRecord) -> Option<Vec<Card>> {
-    let cards = record.interfaces.iter().enumerate().map(|(number, interface)| {
+fn nics(state: &State, record: &MachineRecord) -> Option<Vec<GuestNic>> {
+    let nics = record.interfaces.iter().enumerate().map(|(number, interface)| {
         let network = state.networks.get(&interface.vni)?;
-        let addresses = interface.addresses.iter().zip(&network.subnets).map(|(ip, subnet)| CardAddress {
+        let addresses = interface.addresses.iter().zip(&network.subnets).map(|(ip, subnet)| NicAddress {
             ip: *ip,
             prefix: subnet.prefix(),
             gateway: subnet.gateway().filter(|_| number == 0),
         });
-        Some(Card { mac: interface.mac(record.id).0, mtu: network.mtu.unwrap_or(MTU), addresses: addresses.collect() })
+        Some(GuestNic {
+            mac: interface.mac(record.id).0,
+            mtu: network.mtu.unwrap_or(MTU),
+            addresses: addresses.collect(),
+        })
     });
-    cards.collect()
+    nics.collect()
 }
 
 /// See [`Plan::folders`].
@@ -79,16 +83,16 @@ pub async fn plan(context: &Context, record: &MachineRecord, launch: &Launch) ->
     // Any further file could be a library that the monitor loads, with devices that tenants do not get.
     let is_bare = context.hosting.images.inspect(record.image).await?.entries <= 2;
     let Some(format) = labels.get(DISK_FORMAT_LABEL).filter(|_| is_bare) else {
-        let words =
+        let message =
             format!("its image {} is no disk: a virtual machine needs qcow2, raw, VMDK, OVA or ISO", spec.image);
-        return Err(Refusal::new("image", words));
+        return Err(Refusal::new("image", message));
     };
     let disk = |mount: VolumeMount| {
         let name = mount.path.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or("root");
         let serial = name.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '-').take(SERIAL_BYTES).collect();
         Disk { serial, read_only: mount.read_only }
     };
-    let cards = context.cluster.ledger.read(|state| cards(state, record));
+    let cards = context.cluster.ledger.read(|state| nics(state, record));
     let kvm = hypervisor(context, record).await?.has_kvm;
     let level = context.cluster.ledger.read(|state| state.settings.feature_level);
     let has_mitigations = kvm && !options.host_cpu && level >= MITIGATIONS_LEVEL;
@@ -121,29 +125,29 @@ pub async fn plan(context: &Context, record: &MachineRecord, launch: &Launch) ->
 }
 
 /// Makes the launch one of the monitor with this plan. It has this node's program as its entry point already.
-pub fn monitor(launch: &mut Launch, record: &MachineRecord, plan: &Plan) {
-    let texts = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+pub fn configure_monitor(launch: &mut Launch, record: &MachineRecord, plan: &Plan) {
+    let strings = |items: &[&str]| items.iter().map(|item| (*item).to_owned()).collect::<Vec<_>>();
     let (spec, order) = (&mut launch.spec, disks(&record.spec));
     // An image has no say in how the monitor runs.
     launch.config = ImageConfig::default();
-    spec.command = texts(&[GUEST_ROLE, "monitor"]);
+    spec.command = strings(&[GUEST_ROLE, "monitor"]);
     let options = &mut spec.options;
     let numbered = order.iter().enumerate().filter_map(|(number, disk)| {
         let mount = options.mounts().find(|mount| mount.path == disk.path)?;
         Some(VolumeMount { path: format!("{}/{number}", plan::VOLUMES), ..mount }.to_string())
     });
     options.volumes = numbered.collect();
-    options.files = [(plan::PLACE.to_owned(), serde_json::json!(plan).to_string())].into();
+    options.files = [(plan::PATH.to_owned(), serde_json::json!(plan).to_string())].into();
     (options.cloud_init, options.ssh_keys) = Default::default();
     options.cards.clone_from(&plan.hardware.cards);
     let devices = [("/dev/net/tun", !options.cards.is_empty()), ("/dev/kvm", plan.hardware.kvm)];
     options.devices = devices.iter().filter(|(_, is_needed)| *is_needed).map(|(path, _)| (*path).to_owned()).collect();
-    (options.cap_drop, options.tmpfs) = (texts(&["ALL"]), texts(&["/run:size=4m"]));
+    (options.cap_drop, options.tmpfs) = (strings(&["ALL"]), strings(&["/run:size=4m"]));
     (options.tty, options.read_only, options.no_new_privileges) = (true, true, true);
     options.stop_timeout_ms.get_or_insert(SHUTDOWN_MS);
     if let Ok(Some(probe)) = options.health.probe() {
-        if let (Probe::Program(argv), Some([program])) = (probe, options.entrypoint.as_deref()) {
-            options.health.test = [texts(&["CMD", program, GUEST_ROLE, "exec", "none", "--"]), argv].concat();
+        if let (Probe::Exec(argv), Some([binary])) = (probe, options.entrypoint.as_deref()) {
+            options.health.test = [strings(&["CMD", binary, GUEST_ROLE, "exec", "none", "--"]), argv].concat();
         }
         if options.health.start_period_ms == 0 {
             options.health.start_period_ms = BOOT_MS;
@@ -155,10 +159,10 @@ pub fn monitor(launch: &mut Launch, record: &MachineRecord, plan: &Plan) {
 ///
 /// # Errors
 /// As [`plan`].
-pub async fn dress(context: &Context, record: &MachineRecord, launch: &mut Launch) -> Result<(), Refusal> {
+pub async fn adapt_launch(context: &Context, record: &MachineRecord, launch: &mut Launch) -> Result<(), Refusal> {
     if record.spec.options.is_vm() {
         let plan = plan(context, record, launch).await?;
-        monitor(launch, record, &plan);
+        configure_monitor(launch, record, &plan);
     }
     Ok(())
 }

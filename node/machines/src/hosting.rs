@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fabric::ids::{Digest, MachineId};
-use fabric::model::{Ailing, Capacity};
+use fabric::model::{Capacity, NodeCondition};
 use fabric::rpc::Refusal;
 use smartnode_member::cluster::Cluster;
+use smartnode_member::disk_space::{DiskSpaceState, IncomingBytes};
 use smartnode_member::host::{Host, offered};
-use smartnode_member::room::{Coming, Room};
 use smartnode_runtime::Runtime;
-use smartnode_storage::images::service::{Images, NO_ROOM, Ready};
+use smartnode_storage::images::service::{DISK_FULL, Images, ReadyImage};
 use smartnode_storage::transfer::Layers;
 use smartnode_storage::volumes::Volumes;
 use tokio::sync::watch;
@@ -21,13 +21,13 @@ use crate::history::History;
 use crate::logs::state::Logs;
 use crate::readings::Readings;
 use crate::reconcile::backoff::Retries;
-use crate::volumes::copying::Copying;
+use crate::volumes::replication::ReplicationState;
 
 /// Progress of this node in opening published ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Opening {
+pub struct PortProgress {
     /// Ledger index of the last pass.
-    pub at: u64,
+    pub index: u64,
     /// Machines with a port that this node keeps trying to open: another of its own sockets may still have the port.
     pub machines: BTreeSet<MachineId>,
 }
@@ -50,21 +50,21 @@ pub struct Hosting {
     /// Keeps the volumes of machines.
     pub volumes: Arc<dyn Volumes>,
     /// State of the copies of this node's volumes.
-    pub copying: Copying,
+    pub replication: ReplicationState,
     /// Locked by the running backup: only one runs at a time, since each reads a whole volume.
-    pub backing_up: Arc<tokio::sync::Mutex<()>>,
+    pub backup_lock: Arc<tokio::sync::Mutex<()>>,
     /// Whether the host's disk is full, and which machines are stopped for that.
-    pub room: watch::Sender<Room>,
+    pub disk_space: watch::Sender<DiskSpaceState>,
     /// Disk space claimed by layers and volumes that are arriving.
-    pub coming: Coming,
+    pub incoming_bytes: IncomingBytes,
     /// Machines of this node that lost their supervisor, for `reconcile` and for status requests.
     pub retries: watch::Sender<Retries>,
     /// Machines of this node with published ports that it could not open, each with the reason in words.
-    pub unpublished: watch::Sender<BTreeMap<MachineId, String>>,
+    pub port_errors: watch::Sender<BTreeMap<MachineId, String>>,
     /// Progress in opening published ports.
-    pub opening: watch::Sender<Opening>,
+    pub port_progress: watch::Sender<PortProgress>,
     /// This node's own problems.
-    pub ailing: watch::Sender<Ailing>,
+    pub conditions: watch::Sender<NodeCondition>,
     /// Readings of the metrics by which services scale.
     pub readings: Readings,
     /// What machines have used.
@@ -85,20 +85,20 @@ impl Hosting {
     ) -> Self {
         Hosting {
             offered: offered(host.total()),
-            room: watch::Sender::new(Room::at_start(host.disk(), host.has_reserve())),
+            disk_space: watch::Sender::new(DiskSpaceState::at_start(host.disk(), host.has_reserve())),
             host,
             runtime,
             images,
             engine: Engine::default(),
             layers,
             volumes,
-            copying: Copying::default(),
-            backing_up: Arc::default(),
-            coming: Coming::default(),
+            replication: ReplicationState::default(),
+            backup_lock: Arc::default(),
+            incoming_bytes: IncomingBytes::default(),
             retries: watch::Sender::default(),
-            unpublished: watch::Sender::default(),
-            opening: watch::Sender::default(),
-            ailing: watch::Sender::default(),
+            port_errors: watch::Sender::default(),
+            port_progress: watch::Sender::default(),
+            conditions: watch::Sender::default(),
             readings: Readings::default(),
             history: History::default(),
             logs: Arc::default(),
@@ -109,13 +109,13 @@ impl Hosting {
     ///
     /// # Errors
     /// When no node delivers it, or the disk fails or has no space.
-    pub async fn image(&self, digest: Digest, cluster: &Cluster) -> Result<Ready, Refusal> {
-        self.images.ensure(digest, cluster.holders(digest)).await.map_err(|refusal| match refusal.code.as_str() {
-            NO_ROOM => {
+    pub async fn ensure_image(&self, digest: Digest, cluster: &Cluster) -> Result<ReadyImage, Refusal> {
+        self.images.ensure(digest, cluster.image_sources(digest)).await.map_err(|refusal| match refusal.code.as_str() {
+            DISK_FULL => {
                 let message = format!("the disk of {} has {}", cluster.name, refusal.message);
                 Refusal { message, ..refusal }
             }
-            _ => cluster.named(refusal),
+            _ => cluster.with_node_names(refusal),
         })
     }
 }

@@ -17,8 +17,8 @@ use fabric::wire;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::{self, BoxStream};
-use smartnode_member::asks::{self, NAMED_IMAGES_MAX, NamedAnswerV1, NamedAskV1};
-use smartnode_member::cluster::{Cluster, IMAGES_TOLD_MAX};
+use smartnode_member::cluster::{Cluster, GOSSIPED_IMAGES_MAX};
+use smartnode_member::rpc::{self, IMAGE_REFS_MAX, ImageRefsRequestV1, ImageRefsResponseV1};
 use smartnode_storage::images::service::Images;
 use smartnode_storage::stream::{read_frame, write_record};
 use tokio_util::io::ReaderStream;
@@ -27,7 +27,7 @@ use super::context::{Context, Starting, started};
 use super::hosting::Hosting;
 
 /// Ask a node which of some images it has. The messages are those of [`asks::NAMED`].
-pub const HELD: Kind = 315;
+pub const STORED: Kind = 315;
 /// A stream that makes a node fetch an image, the first one that its header names. It ends when the image is there; if
 /// that fails, it carries the refusal.
 pub const PREFETCH: Kind = 358;
@@ -35,67 +35,67 @@ pub const PREFETCH: Kind = 358;
 pub const ARCHIVE: Kind = 359;
 
 /// How long a list of images waits for nodes.
-const DEADLINE: Duration = Duration::from_secs(1);
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long fetching an image may take: enough for the largest one.
-const PREFETCH_PATIENCE: Duration = Duration::from_secs(3 * 3600);
+const PREFETCH_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
 /// How long a peer may take to open a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most nodes that are tried for an archive, not counting those that answer that they lack the image.
-const TRIED_MAX: usize = 4;
+const ATTEMPTS_MAX: usize = 4;
 /// Bytes of an archive that are sent at once.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// Size of the buffer between the writer of an archive and its sender.
-const PIPE_BYTES: usize = 4 * PIECE_BYTES;
+const PIPE_BYTES: usize = 4 * CHUNK_BYTES;
 
 /// An archive that is being read. If it is cut short, it ends with an error.
 pub type Archive = BoxStream<'static, io::Result<Bytes>>;
 
 /// Serves what peers ask about images.
 pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting) {
-    let here = starting.clone();
-    router.on(HELD, move |peer, body| serve_held(here.clone(), peer, body));
-    let here = starting.clone();
-    streams.on(PREFETCH, move |request| serve_prefetch(here.clone(), request));
-    let here = starting.clone();
-    streams.on(ARCHIVE, move |request| serve_archive(here.clone(), request));
+    let handle = starting.clone();
+    router.on(STORED, move |peer, body| serve_stored(handle.clone(), peer, body));
+    let handle = starting.clone();
+    streams.on(PREFETCH, move |request| serve_prefetch(handle.clone(), request));
+    let handle = starting.clone();
+    streams.on(ARCHIVE, move |request| serve_archive(handle.clone(), request));
 }
 
 /// Reads and checks a peer's request; gives its images with this node's parts.
-fn asked(starting: &Starting, peer: Peer, question: &[u8]) -> Result<(Arc<Context>, Vec<Digest>), Refusal> {
-    asks::operator(peer)?;
-    let NamedAskV1 { images } = asks::read(question)?;
+fn parse_request(starting: &Starting, peer: Peer, request: &[u8]) -> Result<(Arc<Context>, Vec<Digest>), Refusal> {
+    rpc::require_voter(peer)?;
+    let ImageRefsRequestV1 { images } = rpc::read(request)?;
     Ok((started(starting)?, images))
 }
 
-fn one(images: &[Digest]) -> Result<Digest, Refusal> {
+fn first_image(images: &[Digest]) -> Result<Digest, Refusal> {
     images.first().copied().ok_or_else(|| Refusal::new("garbled", "the question names no image"))
 }
 
-async fn serve_held(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    let (context, images) = asked(&starting, peer, &body)?;
-    let held: BTreeSet<Digest> = context.hosting.images.held().into_iter().collect();
-    let images = images.into_iter().take(NAMED_IMAGES_MAX).filter(|image| held.contains(image)).collect();
-    Ok(wire::encode(&NamedAnswerV1 { images }))
+async fn serve_stored(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let (context, images) = parse_request(&starting, peer, &body)?;
+    let stored: BTreeSet<Digest> = context.hosting.images.held().into_iter().collect();
+    let images = images.into_iter().take(IMAGE_REFS_MAX).filter(|image| stored.contains(image)).collect();
+    Ok(wire::encode(&ImageRefsResponseV1 { images }))
 }
 
 async fn serve_prefetch(starting: Starting, request: StreamRequest) {
-    let prepared = asked(&starting, request.peer, &request.header);
-    let prepared = prepared.and_then(|(context, images)| Ok((context, one(&images)?)));
+    let prepared = parse_request(&starting, request.peer, &request.header);
+    let prepared = prepared.and_then(|(context, images)| Ok((context, first_image(&images)?)));
     let (context, digest) = match prepared {
         Ok(prepared) => prepared,
         Err(refusal) => return request.refuse(refusal).await,
     };
     let Ok(mut stream) = request.accept().await else { return };
     // It is fetched to the end even if the peer has stopped waiting.
-    if let Err(refusal) = fetch_here(&context.cluster, &context.hosting, digest).await {
+    if let Err(refusal) = fetch_local(&context.cluster, &context.hosting, digest).await {
         let _ = write_record(&mut stream.writer, &refusal).await;
     }
     let _ = stream.writer.finish().await;
 }
 
 async fn serve_archive(starting: Starting, request: StreamRequest) {
-    let prepared = asked(&starting, request.peer, &request.header).and_then(|(context, images)| {
-        let (images, digest) = (context.hosting.images.clone(), one(&images)?);
+    let prepared = parse_request(&starting, request.peer, &request.header).and_then(|(context, images)| {
+        let (images, digest) = (context.hosting.images.clone(), first_image(&images)?);
         match images.held().contains(&digest) {
             true => Ok((images, digest)),
             false => Err(Refusal::new("image-not-here", "this node does not have the image")),
@@ -112,12 +112,12 @@ async fn serve_archive(starting: Starting, request: StreamRequest) {
 }
 
 /// Fetches an image to this node, unless it is here.
-async fn fetch_here(cluster: &Cluster, hosting: &Hosting, digest: Digest) -> Result<(), Refusal> {
-    let room = hosting.room.borrow().clone();
-    if room.full {
-        return Err(room.refusal(&cluster.name));
+async fn fetch_local(cluster: &Cluster, hosting: &Hosting, digest: Digest) -> Result<(), Refusal> {
+    let space = hosting.disk_space.borrow().clone();
+    if space.full {
+        return Err(space.full_error(&cluster.name));
     }
-    hosting.image(digest, cluster).await.map(drop)
+    hosting.ensure_image(digest, cluster).await.map(drop)
 }
 
 /// Fetches an image to a node, unless it is there.
@@ -126,13 +126,15 @@ async fn fetch_here(cluster: &Cluster, hosting: &Hosting, digest: Digest) -> Res
 /// When that node refuses or does not answer, or no node delivers the image.
 pub async fn fetch(cluster: &Cluster, hosting: &Hosting, node: NodeId, digest: Digest) -> Result<(), Refusal> {
     if node == cluster.me {
-        return fetch_here(cluster, hosting, digest).await;
+        return fetch_local(cluster, hosting, digest).await;
     }
-    let header = wire::encode(&NamedAskV1 { images: vec![digest] });
+    let header = wire::encode(&ImageRefsRequestV1 { images: vec![digest] });
     let mut stream = cluster.open(node, Class::Bulk, PREFETCH, header, OPEN_TIMEOUT).await?;
-    match read_frame(&mut stream.reader, PREFETCH_PATIENCE).await {
+    match read_frame(&mut stream.reader, PREFETCH_TIMEOUT).await {
         Ok(None) => Ok(()),
-        Ok(Some(frame)) => Err(cluster.named(asks::read::<Refusal>(&frame).unwrap_or_else(|unreadable| unreadable))),
+        Ok(Some(frame)) => {
+            Err(cluster.with_node_names(rpc::read::<Refusal>(&frame).unwrap_or_else(|unreadable| unreadable)))
+        }
         Err(error) => Err(Refusal::new("unreachable", with_causes(&error))),
     }
 }
@@ -144,34 +146,34 @@ pub async fn copies(
     images: &BTreeSet<Digest>,
 ) -> (BTreeMap<Digest, BTreeSet<NodeId>>, Vec<NodeId>) {
     let admitted: Vec<NodeId> = cluster.ledger.read(|state| state.nodes.keys().copied().collect());
-    let (gossiped, alive) = (cluster.gossiped(), cluster.membership.active());
-    let (mut told, mut rest) = (vec![(cluster.me, hosting.images.held())], Vec::new());
+    let (gossiped, alive) = (cluster.gossip_states(), cluster.membership.active());
+    let (mut by_node, mut to_query) = (vec![(cluster.me, hosting.images.held())], Vec::new());
     // Dead nodes are left out: their last gossip says nothing about the present.
     for node in admitted.into_iter().filter(|node| *node != cluster.me && alive.contains_key(node)) {
         match gossiped.get(&node) {
-            Some(said) if said.images.len() < IMAGES_TOLD_MAX => told.push((node, said.images.clone())),
-            _ => rest.push(node),
+            Some(said) if said.images.len() < GOSSIPED_IMAGES_MAX => by_node.push((node, said.images.clone())),
+            _ => to_query.push(node),
         }
     }
-    let question = wire::encode(&NamedAskV1 { images: images.iter().copied().take(NAMED_IMAGES_MAX).collect() });
-    let asked = rest.into_iter().map(|node| {
-        let question = question.clone();
-        async move { (node, cluster.transport.call(node, HELD, question, DEADLINE).await) }
+    let request = wire::encode(&ImageRefsRequestV1 { images: images.iter().copied().take(IMAGE_REFS_MAX).collect() });
+    let calls = to_query.into_iter().map(|node| {
+        let request = request.clone();
+        async move { (node, cluster.transport.call(node, STORED, request, LIST_TIMEOUT).await) }
     });
-    let mut silent = Vec::new();
-    for (node, answer) in join_all(asked).await {
-        match answer.ok().and_then(|answer| wire::decode::<NamedAnswerV1>(&answer).ok()) {
-            Some(answer) => told.push((node, answer.images)),
-            None => silent.push(node),
+    let mut unresponsive = Vec::new();
+    for (node, response) in join_all(calls).await {
+        match response.ok().and_then(|response| wire::decode::<ImageRefsResponseV1>(&response).ok()) {
+            Some(response) => by_node.push((node, response.images)),
+            None => unresponsive.push(node),
         }
     }
     let mut copies: BTreeMap<Digest, BTreeSet<NodeId>> = BTreeMap::new();
-    for (node, held) in told {
-        for digest in held.into_iter().filter(|digest| images.contains(digest)) {
+    for (node, stored) in by_node {
+        for digest in stored.into_iter().filter(|digest| images.contains(digest)) {
             copies.entry(digest).or_default().insert(node);
         }
     }
-    (copies, silent)
+    (copies, unresponsive)
 }
 
 /// An image as an archive, written by a node that has it.
@@ -182,15 +184,15 @@ pub async fn archive(cluster: &Cluster, hosting: &Hosting, digest: Digest) -> Re
     if hosting.images.held().contains(&digest) {
         return Ok(archive_of(hosting.images.clone(), digest));
     }
-    let header = wire::encode(&NamedAskV1 { images: vec![digest] });
+    let header = wire::encode(&ImageRefsRequestV1 { images: vec![digest] });
     let (mut failure, mut tried) = (Refusal::new("image", format!("no node is known to have the image {digest}")), 0);
-    for node in cluster.holders(digest) {
+    for node in cluster.image_sources(digest) {
         match cluster.open(node, Class::Bulk, ARCHIVE, header.clone(), OPEN_TIMEOUT).await {
-            Ok(stream) => return Ok(ReaderStream::with_capacity(stream, PIECE_BYTES).boxed()),
+            Ok(stream) => return Ok(ReaderStream::with_capacity(stream, CHUNK_BYTES).boxed()),
             Err(refusal) if refusal.code == "image-not-here" => {}
             Err(refusal) => (failure, tried) = (refusal, tried + 1),
         }
-        if tried == TRIED_MAX {
+        if tried == ATTEMPTS_MAX {
             break;
         }
     }
@@ -200,8 +202,8 @@ pub async fn archive(cluster: &Cluster, hosting: &Hosting, digest: Digest) -> Re
 /// The archive of an image of this node. If writing fails, it ends with an error, so that it does not pass for
 /// complete.
 fn archive_of(images: Arc<dyn Images>, digest: Digest) -> Archive {
-    let (near, far) = tokio::io::duplex(PIPE_BYTES);
-    let writing = tokio::spawn(async move { images.export(digest, None, Box::new(near)).await });
+    let (writer, reader) = tokio::io::duplex(PIPE_BYTES);
+    let writing = tokio::spawn(async move { images.export(digest, None, Box::new(writer)).await });
     let end = stream::once(async move {
         match writing.await {
             Ok(Ok(())) => None,
@@ -209,5 +211,5 @@ fn archive_of(images: Arc<dyn Images>, digest: Digest) -> Archive {
             Err(error) => Some(Err(io::Error::other(error))),
         }
     });
-    ReaderStream::with_capacity(far, PIECE_BYTES).chain(end.filter_map(std::future::ready)).boxed()
+    ReaderStream::with_capacity(reader, CHUNK_BYTES).chain(end.filter_map(std::future::ready)).boxed()
 }

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::MachineId;
-use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_RENEW};
+use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_RENEW_INTERVAL};
 use fabric::rpc::Refusal;
 use raft_store::command::Command;
-use raft_store::lease::Holder;
+use raft_store::lease::LeaseHolder;
 use smartnode_member::cluster::Cluster;
 use smartnode_runtime::Runtime;
 use tokio::sync::{Mutex, watch};
@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Pause after a renewal that failed.
-const RETRY: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Minimum remaining lease for ending a planned absence. A supervisor that receives a nearly expired deadline has no
 /// time to freeze its machine, and kills it.
@@ -35,7 +35,7 @@ const RETURN_MARGIN: Duration = LEASE_FREEZE_MARGIN.saturating_mul(2);
 pub struct Lease {
     cluster: Cluster,
     runtime: Arc<dyn Runtime>,
-    held: watch::Sender<Holder>,
+    holder: watch::Sender<LeaseHolder>,
     absence: Arc<Mutex<Absence>>,
 }
 
@@ -52,30 +52,30 @@ struct Absence {
 impl Lease {
     /// No lease yet, for the machines of `runtime`.
     pub fn new(cluster: Cluster, runtime: Arc<dyn Runtime>) -> Self {
-        Lease { cluster, runtime, held: watch::Sender::default(), absence: Arc::default() }
+        Lease { cluster, runtime, holder: watch::Sender::default(), absence: Arc::default() }
     }
 
     /// The lease as it is now.
-    pub fn held(&self) -> Holder {
-        self.held.borrow().clone()
+    pub fn current(&self) -> LeaseHolder {
+        self.holder.borrow().clone()
     }
 
     /// Changes with every renewal.
-    pub fn renewed(&self) -> watch::Receiver<Holder> {
-        self.held.subscribe()
+    pub fn subscribe(&self) -> watch::Receiver<LeaseHolder> {
+        self.holder.subscribe()
     }
 
     /// Whether exclusive machines may start at `now`, if that was decided on the ledger as of index `view`.
     pub fn covers(&self, now: Duration, view: u64) -> bool {
-        covers(&self.held.borrow(), now, view)
+        covers(&self.holder.borrow(), now, view)
     }
 
     /// Until when this node may run an exclusive machine in this epoch, on `CLOCK_BOOTTIME`. None unless a ledger
     /// replica as new as the lease names this node as its owner.
     pub fn deadline(&self, machine: MachineId, epoch: u64) -> Option<Duration> {
         // Read before the records, so that these are the newer ones.
-        let lease = self.held();
-        let (index, records) = self.cluster.mine(std::iter::once(machine))?;
+        let lease = self.current();
+        let (index, records) = self.cluster.local_machines(std::iter::once(machine))?;
         let placement = records.get(&machine)?.placement?;
         let ours = placement.node == self.cluster.me && placement.epoch == epoch;
         let covered = ours && covers(&lease, self.cluster.clock.boottime(), index);
@@ -107,7 +107,7 @@ impl Lease {
                     }
                 }
             }
-            let pause = if self.cluster.has_machines() { self.renew().await } else { LEASE_RENEW };
+            let pause = if self.cluster.has_machines() { self.renew().await } else { LEASE_RENEW_INTERVAL };
             next = Instant::now() + pause;
         }
     }
@@ -120,14 +120,14 @@ impl Lease {
     async fn renew(&self) -> Duration {
         match self.cluster.ledger.renew_lease().await {
             Ok(renewal) => {
-                self.held.send_modify(|lease| lease.granted(renewal.sent, &renewal.grant));
+                self.holder.send_modify(|lease| lease.on_grant(renewal.sent, &renewal.grant));
                 // A supervisor that hangs must not keep this node from its next renewal.
                 let lease = self.clone();
                 let revision = renewal.grant.revision;
                 tokio::spawn(async move {
                     // A replica that lags behind the grant cannot extend any deadline.
                     if *lease.cluster.ledger.changed().borrow() < revision {
-                        lease.cluster.caught_up(revision).await;
+                        lease.cluster.catch_up(revision).await;
                     }
                     lease.extend_machines().await;
                 });
@@ -135,7 +135,7 @@ impl Lease {
             }
             Err(error) => {
                 tracing::debug!(reason = %error, "the lease was not renewed");
-                RETRY
+                RETRY_DELAY
             }
         }
     }
@@ -143,14 +143,16 @@ impl Lease {
     /// Passes the deadline on to the machines that the ledger still assigns to this node: in parallel, so that none
     /// waits for another's supervisor.
     async fn extend_machines(&self) {
-        let lease = self.held();
+        let lease = self.current();
         let Some(deadline) = lease.deadline() else { return };
         let observed = self.runtime.list().await.unwrap_or_default();
         let exclusive: Vec<_> = observed.into_iter().filter(|machine| machine.exclusive && machine.is_up()).collect();
         if exclusive.is_empty() {
             return;
         }
-        let Some((index, records)) = self.cluster.mine(exclusive.iter().map(|machine| machine.id)) else { return };
+        let Some((index, records)) = self.cluster.local_machines(exclusive.iter().map(|machine| machine.id)) else {
+            return;
+        };
         if !covers(&lease, self.cluster.clock.boottime(), index) {
             return;
         }
@@ -172,24 +174,24 @@ impl Lease {
     /// Gives up the lease, which may have ended although this host's clock says otherwise. Exclusive machines are
     /// frozen until a new lease is granted, which is requested at once. A machine that was taken over meanwhile never
     /// runs here again.
-    pub async fn doubt(&self) {
+    pub async fn invalidate(&self) {
         let absence = self.absence.lock().await;
         if absence.leaving {
             return;
         }
-        self.held.send_replace(Holder::default());
+        self.holder.send_replace(LeaseHolder::default());
         let observed = self.runtime.list().await.unwrap_or_default();
-        let rest_at = self.cluster.clock.boottime() + LEASE_FREEZE_MARGIN;
-        let mut rests = JoinSet::new();
+        let deadline = self.cluster.clock.boottime() + LEASE_FREEZE_MARGIN;
+        let mut tasks = JoinSet::new();
         for machine in observed.into_iter().filter(|machine| machine.exclusive && machine.is_up()) {
             let runtime = self.runtime.clone();
-            rests.spawn(async move {
-                if let Err(error) = runtime.shorten(machine.id, rest_at).await {
+            tasks.spawn(async move {
+                if let Err(error) = runtime.shorten_lease(machine.id, deadline).await {
                     tracing::warn!(machine = %machine.id.short(), reason = %error, "it does not rest before its lease ends");
                 }
             });
         }
-        while rests.join_next().await.is_some() {}
+        while tasks.join_next().await.is_some() {}
         drop(absence);
         self.renew().await;
     }
@@ -200,17 +202,19 @@ impl Lease {
     /// # Errors
     /// When the ledger does not acknowledge it. No deadline is extended then, even if the ledger has recorded the
     /// absence.
-    pub async fn leave(&self, length: Duration) -> Result<(), Refusal> {
+    pub async fn begin_absence(&self, duration: Duration) -> Result<(), Refusal> {
         let mut absence = self.absence.lock().await;
         absence.leaving = true;
         let clock = &self.cluster.clock;
         let sent = clock.boottime();
-        self.cluster.submit(Command::PlanAbsence { node: self.cluster.me, for_ms: length.as_millis() as u64 }).await?;
+        self.cluster
+            .submit(Command::PlanAbsence { node: self.cluster.me, for_ms: duration.as_millis() as u64 })
+            .await?;
         if absence.end_in_doubt {
             tracing::warn!("an earlier end of an absence may still be applied: exclusive machines keep to the lease");
             return Ok(());
         }
-        let extended = self.held.send_if_modified(|lease| lease.absent(clock.boottime(), sent, length));
+        let extended = self.holder.send_if_modified(|lease| lease.begin_absence(clock.boottime(), sent, duration));
         if extended {
             self.extend_machines().await;
         }
@@ -220,27 +224,27 @@ impl Lease {
     /// Ends this node's planned absence, once after a start: first every supervisor returns to the deadline of the
     /// lease, then the ledger is told. Gives whether both are done; if not, the caller tries again, since a lease may
     /// be missing until its next renewal.
-    pub async fn back(&self) -> bool {
+    pub async fn end_absence(&self) -> bool {
         let mut absence = self.absence.lock().await;
         if absence.leaving {
             return true;
         }
-        self.held.send_if_modified(|lease| {
-            lease.returned();
+        self.holder.send_if_modified(|lease| {
+            lease.end_absence();
             false
         });
         let Ok(observed) = self.runtime.list().await else { return false };
         for machine in observed.into_iter().filter(|machine| machine.exclusive && machine.is_up()) {
-            let lease = self.held.borrow().deadline();
+            let lease = self.holder.borrow().deadline();
             // A deadline beyond the lease comes from the absence. Without a lease, there is no deadline to return to
             // yet.
-            if machine.lease_deadline.is_none_or(|held| lease.is_some_and(|lease| held <= lease)) {
+            if machine.lease_deadline.is_none_or(|current| lease.is_some_and(|lease| current <= lease)) {
                 continue;
             }
             let Some(lease) = lease.filter(|lease| can_return_to(*lease, self.cluster.clock.boottime())) else {
                 return false;
             };
-            if let Err(error) = self.runtime.shorten(machine.id, lease).await {
+            if let Err(error) = self.runtime.shorten_lease(machine.id, lease).await {
                 tracing::warn!(machine = %machine.id.short(), reason = %error, "the absence is not ended yet");
                 return false;
             }
@@ -251,13 +255,13 @@ impl Lease {
     }
 }
 
-fn covers(lease: &Holder, now: Duration, view: u64) -> bool {
+fn covers(lease: &LeaseHolder, now: Duration, view: u64) -> bool {
     lease.may_thaw(now, view, true)
 }
 
 /// Time until the next renewal. The lease counts from the request, so a slow response must not postpone the next one.
 fn renewal_delay(sent: Duration, now: Duration) -> Duration {
-    (sent + LEASE_RENEW).saturating_sub(now)
+    (sent + LEASE_RENEW_INTERVAL).saturating_sub(now)
 }
 
 fn can_return_to(deadline: Duration, now: Duration) -> bool {
@@ -280,7 +284,7 @@ mod tests {
 
     #[test]
     fn an_absence_ends_only_with_a_fresh_lease() {
-        assert!(can_return_to(LEASE_TTL, LEASE_RENEW));
+        assert!(can_return_to(LEASE_TTL, LEASE_RENEW_INTERVAL));
         assert!(!can_return_to(LEASE_TTL, LEASE_TTL - LEASE_FREEZE_MARGIN));
         assert!(!can_return_to(LEASE_TTL, LEASE_TTL * 2));
     }

@@ -16,46 +16,46 @@ use smartnode_runtime::{CpuUse, Pool};
 use tokio::time::Instant;
 
 /// Thousandths of a core: less use above a guarantee is no borrowing, less idle time is none, and no weight is lower.
-const LITTLE_MILLIS: u64 = 100;
+const THRESHOLD_MILLIS: u64 = 100;
 /// The weight stays low for this long after the last use above a guarantee, so that a tenant gains nothing by pauses.
-const REMEMBERED: Duration = Duration::from_secs(60);
+const HOLD_TIME: Duration = Duration::from_secs(60);
 /// A weight that had to be given back is not lowered for this long.
-const RESPITE: Duration = Duration::from_secs(10);
+const COOLDOWN: Duration = Duration::from_secs(10);
 /// The part of a node's memory that is kept for guarantees that are not used yet, as a divisor.
-const ROOM_DIVISOR: u64 = 16;
+const HEADROOM_DIVISOR: u64 = 16;
 
 /// Follows the CPU time of guarded tenants.
 #[derive(Debug, Default)]
 pub struct Borrowers {
-    before: Option<(Instant, Pool)>,
+    previous: Option<(Instant, Pool)>,
     /// The lowered weight, and when a tenant was last above its guarantee.
     lowered: Option<(u64, Instant)>,
-    given_back: Option<Instant>,
+    restored_at: Option<Instant>,
 }
 
 impl Borrowers {
     /// Takes the counters of this moment. Returns [`smartnode_runtime::Loans::cpu_millis`].
-    pub fn look(&mut self, now: Instant, pool: &Pool) -> Option<u64> {
-        let (then, before) = self.before.replace((now, pool.clone()))?;
+    pub fn observe(&mut self, now: Instant, pool: &Pool) -> Option<u64> {
+        let (then, before) = self.previous.replace((now, pool.clone()))?;
         let millis = |micros: u64| micros / ((now - then).as_millis() as u64).max(1);
         let excess = |(tenant, cpu): (&Name, &CpuUse)| {
             // A tenant that is new here has used all its time since the last look.
-            let had = before.tenants.get(tenant).map_or(0, |cpu| cpu.used_micros);
-            let used = millis(cpu.used_micros.saturating_sub(had));
+            let last_micros = before.tenants.get(tenant).map_or(0, |cpu| cpu.used_micros);
+            let used = millis(cpu.used_micros.saturating_sub(last_micros));
             (used > cpu.guaranteed_millis).then(|| (used - cpu.guaranteed_millis, cpu.guaranteed_millis))
         };
         let above: Vec<(u64, u64)> = pool.tenants.iter().filter_map(excess).collect();
-        let borrowers = above.iter().filter(|(excess, _)| *excess > LITTLE_MILLIS).map(|(_, own)| *own);
-        let may_lower = self.given_back.is_none_or(|at| now - at >= RESPITE);
-        let is_busy = millis(pool.idle_micros.saturating_sub(before.idle_micros)) < LITTLE_MILLIS;
+        let borrowers = above.iter().filter(|(excess, _)| *excess > THRESHOLD_MILLIS).map(|(_, guarantee)| *guarantee);
+        let may_lower = self.restored_at.is_none_or(|at| now - at >= COOLDOWN);
+        let is_busy = millis(pool.idle_micros.saturating_sub(before.idle_micros)) < THRESHOLD_MILLIS;
         self.lowered = match (borrowers.reduce(u64::saturating_add).filter(|_| may_lower), self.lowered) {
-            (Some(own), _) => Some((own.max(LITTLE_MILLIS), now)),
+            (Some(guarantee), _) => Some((guarantee.max(THRESHOLD_MILLIS), now)),
             (None, Some((weight, _))) if !above.is_empty() => Some((weight, now)),
             (None, Some(_)) if is_busy => {
-                self.given_back = Some(now);
+                self.restored_at = Some(now);
                 None
             }
-            (None, lowered) => lowered.filter(|(_, at)| now - *at < REMEMBERED),
+            (None, lowered) => lowered.filter(|(_, at)| now - *at < HOLD_TIME),
         };
         self.lowered.map(|(weight, _)| weight)
     }
@@ -63,7 +63,7 @@ impl Borrowers {
 
 /// The memory of one machine.
 #[derive(Debug)]
-pub struct Holding {
+pub struct MachineMemory {
     /// The tenant whose share it uses, if that is guarded.
     pub tenant: Option<Name>,
     /// Its guarantee.
@@ -73,19 +73,19 @@ pub struct Holding {
 }
 
 /// The memory that each guarded tenant may use of `offered` bytes. Never less than it is guaranteed.
-pub fn memory_caps(machines: &[Holding], offered: u64) -> BTreeMap<Name, u64> {
+pub fn memory_caps(machines: &[MachineMemory], offered: u64) -> BTreeMap<Name, u64> {
     let (mut all, mut tenants) = ([0; 2], BTreeMap::<&Name, [u64; 2]>::new());
     for machine in machines {
-        for [guaranteed, held] in
+        for [guaranteed, used] in
             machine.tenant.as_ref().map(|it| tenants.entry(it).or_default()).into_iter().chain([&mut all])
         {
             *guaranteed += machine.guaranteed_bytes;
-            *held += machine.used_bytes.min(machine.guaranteed_bytes);
+            *used += machine.used_bytes.min(machine.guaranteed_bytes);
         }
     }
-    let cap = |[guaranteed, held]: [u64; 2]| {
-        let of_others = (all[0] - guaranteed).min(all[1] - held + offered / ROOM_DIVISOR);
-        offered.saturating_sub(of_others).max(guaranteed)
+    let cap = |[guaranteed, used]: [u64; 2]| {
+        let reserved = (all[0] - guaranteed).min(all[1] - used + offered / HEADROOM_DIVISOR);
+        offered.saturating_sub(reserved).max(guaranteed)
     };
     tenants.into_iter().map(|(tenant, own)| (tenant.clone(), cap(own))).collect()
 }
@@ -102,47 +102,47 @@ mod tests {
             *cpu = CpuUse { guaranteed_millis, used_micros: cpu.used_micros + used * 1_000 };
             pool.idle_micros += idle * 1_000;
             now += Duration::from_secs(1);
-            borrowers.look(now, &pool)
+            borrowers.observe(now, &pool)
         };
         assert_eq!(second(&(9_999, 0)), None, "what it has used before is not of this second");
         seconds.iter().map(second).collect()
     }
 
     #[test]
-    fn all_weigh_as_much_as_the_borrower_while_it_gets_more_than_its_guarantee() {
+    fn weight_drops_to_the_borrowers_guarantee_while_it_borrows() {
         assert_eq!(weights(500, &[(550, 0), (900, 0), (550, 0), (400, 0)]), [None, Some(500), Some(500), None]);
-        assert_eq!(weights(10, &[(900, 0)]), [Some(LITTLE_MILLIS)]);
+        assert_eq!(weights(10, &[(900, 0)]), [Some(THRESHOLD_MILLIS)]);
     }
 
     #[test]
-    fn a_tenant_that_is_new_on_the_node_is_judged_at_the_first_look() {
+    fn new_tenant_is_evaluated_on_its_first_sample() {
         let (mut borrowers, now) = (Borrowers::default(), Instant::now());
-        borrowers.look(now, &Pool::default());
+        borrowers.observe(now, &Pool::default());
         let tenants = [("acme".parse().unwrap(), CpuUse { guaranteed_millis: 200, used_micros: 500_000 })].into();
-        assert_eq!(borrowers.look(now + Duration::from_secs(1), &Pool { tenants, ..Pool::default() }), Some(200));
+        assert_eq!(borrowers.observe(now + Duration::from_secs(1), &Pool { tenants, ..Pool::default() }), Some(200));
     }
 
     #[test]
-    fn a_pause_gains_nothing_but_a_borrower_is_forgotten_after_a_minute() {
-        let seen = weights(10, &[&[(900, 0)][..], &[(0, 900); 60]].concat());
-        assert_eq!(seen, [&[Some(LITTLE_MILLIS); 60][..], &[None]].concat());
+    fn weight_stays_low_for_a_minute_after_borrowing() {
+        let actual = weights(10, &[&[(900, 0)][..], &[(0, 900); 60]].concat());
+        assert_eq!(actual, [&[Some(THRESHOLD_MILLIS); 60][..], &[None]].concat());
     }
 
     #[test]
-    fn a_weight_that_guarantees_need_is_not_taken_again_at_once() {
-        let seen = weights(500, &[&[(900, 0), (300, 0)][..], &[(900, 0); 10]].concat());
-        assert_eq!(seen, [&[Some(500)][..], &[None; 10], &[Some(500)]].concat());
+    fn restored_weight_is_not_lowered_during_cooldown() {
+        let actual = weights(500, &[&[(900, 0), (300, 0)][..], &[(900, 0); 10]].concat());
+        assert_eq!(actual, [&[Some(500)][..], &[None; 10], &[Some(500)]].concat());
     }
 
     #[test]
-    fn a_tenant_leaves_others_what_they_use_of_their_guarantees_and_room_to_grow() {
+    fn memory_cap_leaves_others_their_usage_plus_headroom() {
         let caps = |machines: &[(&str, u64, u64)]| {
-            let holding = |(tenant, guaranteed_bytes, used_bytes): &(&str, u64, u64)| Holding {
+            let memory = |(tenant, guaranteed_bytes, used_bytes): &(&str, u64, u64)| MachineMemory {
                 tenant: tenant.parse().ok(),
                 guaranteed_bytes: *guaranteed_bytes,
                 used_bytes: *used_bytes,
             };
-            memory_caps(&machines.iter().map(holding).collect::<Vec<_>>(), 1_600).into_values().collect::<Vec<_>>()
+            memory_caps(&machines.iter().map(memory).collect::<Vec<_>>(), 1_600).into_values().collect::<Vec<_>>()
         };
         assert_eq!(caps(&[("a", 64, 900), ("a", 64, 0)]), [1_600]);
         assert_eq!(caps(&[("a", 64, 900), ("", 800, 300)]), [1_200]);

@@ -10,12 +10,12 @@ use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, Name};
 use fabric::rpc::Rpc;
 use futures_util::future::join_all;
 use smartnode_api::backend::Liveness;
-use smartnode_member::asks::{STATUS, STATUS_MACHINES_MAX};
 use smartnode_member::cluster::Cluster;
-use smartnode_member::details::{self, Asked};
+use smartnode_member::disk_space;
 use smartnode_member::host::Host;
 use smartnode_member::liveness::liveness;
-use smartnode_member::room;
+use smartnode_member::rpc::{STATUS, STATUS_MACHINES_MAX};
+use smartnode_member::status_details::{self, StatusExtras};
 use smartnode_runtime::Observed;
 
 use crate::hosting::Hosting;
@@ -24,9 +24,9 @@ use crate::reconcile::backoff::Retry;
 use crate::reconcile::limits;
 
 /// Inaccuracy of a control group's count of memory.
-const COUNTED_WITHIN_BYTES: u64 = 4 << 20;
+const MEMORY_SLACK_BYTES: u64 = 4 << 20;
 /// How long a list of machines waits for owners.
-const DEADLINE: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Statuses by machine, and the names of owners that did not answer.
 pub struct Observations {
@@ -45,48 +45,48 @@ pub async fn observe(cluster: &Cluster, hosting: &Hosting, records: &[MachineRec
             by_owner.entry(placement.node).or_default().push(record.id);
         }
     }
-    let asked = by_owner
+    let calls = by_owner
         .into_iter()
-        .map(|(owner, machines)| async move { (owner, ask(cluster, hosting, owner, machines).await) });
-    let mut found = Observations { statuses: BTreeMap::new(), unreachable: Vec::new() };
-    for (owner, answer) in join_all(asked).await {
-        match answer {
-            Some(statuses) => found.statuses.extend(statuses.into_iter().map(|status| (status.id, status))),
-            None => found.unreachable.extend(cluster.node_name(owner).parse()),
+        .map(|(owner, machines)| async move { (owner, query_owner(cluster, hosting, owner, machines).await) });
+    let mut result = Observations { statuses: BTreeMap::new(), unreachable: Vec::new() };
+    for (owner, response) in join_all(calls).await {
+        match response {
+            Some(statuses) => result.statuses.extend(statuses.into_iter().map(|status| (status.id, status))),
+            None => result.unreachable.extend(cluster.node_name(owner).parse()),
         }
     }
-    found
+    result
 }
 
-async fn ask(
+async fn query_owner(
     cluster: &Cluster,
     hosting: &Hosting,
     owner: NodeId,
     machines: Vec<MachineId>,
 ) -> Option<Vec<MachineStatus>> {
     if owner == cluster.me {
-        return Some(statuses(cluster, hosting, &machines, &asked_of(cluster, &machines)).await);
+        return Some(statuses(cluster, hosting, &machines, &extras_for(cluster, &machines)).await);
     }
     // Asking a dead node would only take until the deadline.
     if matches!(liveness(cluster, owner).0, Liveness::Down) {
         return None;
     }
-    let mut found = Vec::with_capacity(machines.len());
-    for part in machines.chunks(STATUS_MACHINES_MAX) {
-        let question = details::question(part, &asked_of(cluster, part));
-        let answer = cluster.transport.call(owner, STATUS, question, DEADLINE).await.ok()?;
-        found.extend(details::decode(&answer).ok()?);
+    let mut result = Vec::with_capacity(machines.len());
+    for batch in machines.chunks(STATUS_MACHINES_MAX) {
+        let request = status_details::encode_request(batch, &extras_for(cluster, batch));
+        let response = cluster.transport.call(owner, STATUS, request, STATUS_TIMEOUT).await.ok()?;
+        result.extend(status_details::decode(&response).ok()?);
     }
-    Some(found)
+    Some(result)
 }
 
 /// What services have to know of these machines besides their status: the metrics by which they scale, and whether
 /// clients still use a machine that is being replaced.
-fn asked_of(cluster: &Cluster, machines: &[MachineId]) -> Asked {
+fn extras_for(cluster: &Cluster, machines: &[MachineId]) -> StatusExtras {
     cluster.ledger.read(|state| {
         let metric = |id: &MachineId| Some((*id, state.service_of(*id)?.spec.options.metric.clone()?));
         let leaving = machines.iter().filter(|id| state.is_leaving(**id)).copied().collect();
-        Asked { metrics: machines.iter().filter_map(metric).collect(), leaving }
+        StatusExtras { metrics: machines.iter().filter_map(metric).collect(), leaving }
     })
 }
 
@@ -95,26 +95,26 @@ pub async fn statuses(
     cluster: &Cluster,
     hosting: &Hosting,
     machines: &[MachineId],
-    asked: &Asked,
+    extras: &StatusExtras,
 ) -> Vec<MachineStatus> {
-    let mut found = Vec::with_capacity(machines.len());
-    let mut readings = scrape::readings(cluster, hosting, &asked.metrics);
+    let mut result = Vec::with_capacity(machines.len());
+    let mut readings = scrape::readings(cluster, hosting, &extras.metrics);
     let explainer = Explainer::new(cluster, hosting);
     for machine in machines {
         if let Ok(mut status) = hosting.runtime.status(*machine).await {
             explainer.explain(&mut status);
             status.details.cpu_millis = hosting.history.cpu_millis(*machine).filter(|_| status.pid.is_some());
             status.details.metric = readings.remove(machine);
-            if asked.leaving.contains(machine) {
+            if extras.leaving.contains(machine) {
                 status.details.in_use = hosting.runtime.is_in_use(*machine).await;
             }
             if machines.len() == 1 {
                 status.details.past_runs = hosting.runtime.past_runs(*machine).await;
             }
-            found.push(status);
+            result.push(status);
         }
     }
-    found
+    result
 }
 
 /// The statuses of machines that the runtime has just listed, with the reasons that this node knows besides.
@@ -136,29 +136,29 @@ pub fn explained<'a>(
 struct Explainer<'a> {
     cluster: &'a Cluster,
     hosting: &'a Hosting,
-    room: room::Room,
-    unpublished: BTreeMap<MachineId, String>,
-    lacks: Option<&'static str>,
+    space: disk_space::DiskSpaceState,
+    port_errors: BTreeMap<MachineId, String>,
+    network_error: Option<&'static str>,
 }
 
 impl<'a> Explainer<'a> {
     fn new(cluster: &'a Cluster, hosting: &'a Hosting) -> Self {
-        let (room, unpublished) = (hosting.room.borrow().clone(), hosting.unpublished.borrow().clone());
-        Explainer { cluster, hosting, room, unpublished, lacks: hosting.host.lacks_for_networks() }
+        let (space, port_errors) = (hosting.disk_space.borrow().clone(), hosting.port_errors.borrow().clone());
+        Explainer { cluster, hosting, space, port_errors, network_error: hosting.host.missing_network_feature() }
     }
 
     fn explain(&self, status: &mut MachineStatus) {
         let Explainer { cluster, hosting, .. } = self;
         let machine = status.id;
         if let Some(retry) = hosting.retries.borrow().get(&machine) {
-            retried(status, retry, cluster.clock.boottime());
+            explain_retry(status, retry, cluster.clock.boottime());
         }
         if status.state == MachineState::Running {
-            if let Some(why) = self.unpublished.get(&machine) {
+            if let Some(why) = self.port_errors.get(&machine) {
                 status.reason = Some(why.clone());
             }
-            if let Some(lack) = self.lacks.filter(|_| has_networks(cluster, machine)) {
-                status.reason = Some(format!("it has no network: {lack}"));
+            if let Some(error) = self.network_error.filter(|_| has_networks(cluster, machine)) {
+                status.reason = Some(format!("it has no network: {error}"));
             }
         }
         if status.state == MachineState::Running && status.reason.is_none() {
@@ -168,12 +168,15 @@ impl<'a> Explainer<'a> {
             });
             status.reason = above_cap(status.memory_bytes, cap);
         }
-        if let Some(why) =
-            self.room.barred.get(&machine).filter(|_| status.state != MachineState::Running && wanted(cluster, machine))
+        if let Some(why) = self
+            .space
+            .blocked
+            .get(&machine)
+            .filter(|_| status.state != MachineState::Running && should_run(cluster, machine))
         {
             (status.state, status.reason) = (MachineState::Stopped, Some(format!("over a limit: {why}")));
-        } else if self.room.full && wanted(cluster, machine) {
-            without_room(status, &*hosting.host, self.room.holds(machine));
+        } else if self.space.full && should_run(cluster, machine) {
+            explain_disk_full(status, &*hosting.host, self.space.blocks(machine));
         }
     }
 }
@@ -184,7 +187,7 @@ fn has_networks(cluster: &Cluster, machine: MachineId) -> bool {
 }
 
 /// Whether the ledger wants the machine to run here.
-fn wanted(cluster: &Cluster, machine: MachineId) -> bool {
+fn should_run(cluster: &Cluster, machine: MachineId) -> bool {
     cluster.ledger.read(|state| {
         state.machines.get(&machine).is_some_and(|record| {
             record.desired == Desired::Running && record.placement.is_some_and(|placement| placement.node == cluster.me)
@@ -195,29 +198,29 @@ fn wanted(cluster: &Cluster, machine: MachineId) -> bool {
 /// The reason when a machine uses more memory than its cap: the cap was lowered, and is not in force yet, since memory
 /// in use is not taken away.
 fn above_cap(used_bytes: u64, cap: Option<u64>) -> Option<String> {
-    let cap = cap.filter(|cap| used_bytes.saturating_sub(COUNTED_WITHIN_BYTES) > *cap)?;
+    let cap = cap.filter(|cap| used_bytes.saturating_sub(MEMORY_SLACK_BYTES) > *cap)?;
     let (used, cap) = (human::bytes(used_bytes), human::bytes(cap));
     Some(format!("it uses {used} of memory: its new cap of {cap} holds once it uses less, or has been restarted"))
 }
 
 /// Explains a machine that stays down because the disk is full.
-fn without_room(status: &mut MachineStatus, host: &dyn Host, held: bool) {
+fn explain_disk_full(status: &mut MachineStatus, host: &dyn Host, blocked: bool) {
     let down = matches!(status.state, MachineState::Stopped | MachineState::Restarting);
-    if down || (held && matches!(status.state, MachineState::Failed | MachineState::Exited)) {
+    if down || (blocked && matches!(status.state, MachineState::Failed | MachineState::Exited)) {
         status.state = MachineState::Stopped;
         let free = host.disk().unwrap_or_default().free_bytes;
-        status.reason = Some(room::words(free, held));
+        status.reason = Some(disk_space::full_message(free, blocked));
     }
 }
 
 /// Explains a machine that lost its supervisor: this node restarts it, and no supervisor is there to report that.
-fn retried(status: &mut MachineStatus, retry: &Retry, now: Duration) {
+fn explain_retry(status: &mut MachineStatus, retry: &Retry, now: Duration) {
     let done = if status.state == MachineState::Failed { retry.attempt - 1 } else { retry.attempt };
     status.restarts = status.restarts.saturating_add(done);
     if status.state == MachineState::Failed {
         status.state = MachineState::Restarting;
-        let left = retry.not_before.saturating_sub(now);
-        let when = if left.is_zero() { "now".to_owned() } else { format!("in {}", human::duration(left)) };
+        let delay = retry.not_before.saturating_sub(now);
+        let when = if delay.is_zero() { "now".to_owned() } else { format!("in {}", human::duration(delay)) };
         let why = status.reason.take().unwrap_or_else(|| "it was lost".into());
         status.reason = Some(format!("{why}; attempt {} {when}", retry.attempt));
     }
@@ -228,10 +231,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cap_that_is_not_in_force_yet_is_told() {
+    fn pending_memory_cap_is_reported() {
         assert_eq!(above_cap(300 << 20, None), None);
         assert_eq!(above_cap(257 << 20, Some(256 << 20)), None);
-        let words = "it uses 300 MiB of memory: its new cap of 256 MiB holds once it uses less, or has been restarted";
-        assert_eq!(above_cap(300 << 20, Some(256 << 20)).as_deref(), Some(words));
+        let expected =
+            "it uses 300 MiB of memory: its new cap of 256 MiB holds once it uses less, or has been restarted";
+        assert_eq!(above_cap(300 << 20, Some(256 << 20)).as_deref(), Some(expected));
     }
 }

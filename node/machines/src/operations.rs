@@ -3,7 +3,7 @@
 //! An operation's id begins with bytes of its node's id, so that any other node knows which node to ask about it
 //! ([`elsewhere`]).
 
-pub mod elsewhere;
+pub mod remote;
 mod tenants;
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use fabric::ids::{Digest, IdempotencyKey, NodeId, OperationId};
 use fabric::limits::OPERATIONS_MAX;
 use fabric::model::Name;
 use fabric::rpc::Refusal;
-use fabric::seams::{Clock, Entropy, draw};
+use fabric::seams::{Clock, Entropy, random_bytes};
 use raft_store::codes;
 use smartnode_api::backend::{OperationState, OperationView};
 use smartnode_api::types::{MachineMove, VolumeMove};
@@ -48,52 +48,55 @@ struct Entry {
     view: OperationView,
     cancel: CancellationToken,
     incarnation: Option<Incarnation>,
-    request: Option<Request>,
+    request: Option<IdempotentRequest>,
 }
 
 /// A client's request with an `Idempotency-Key`. If it is repeated, it gets the operation that it began the first time,
 /// as long as this registry has it. On other nodes, and later, the ledger knows the request (`moving::repeated`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Request {
+pub struct IdempotentRequest {
     /// The key in its client's scope.
     key: Digest,
     /// Hash of what was requested.
-    asked: Digest,
+    params_hash: Digest,
 }
 
-impl Request {
+impl IdempotentRequest {
     /// A request of `caller`; the words say what is requested.
-    pub fn new(caller: &str, key: IdempotencyKey, words: &[&str]) -> Self {
-        let mut asked = blake3::Hasher::new();
-        for word in words {
-            asked.update(&(word.len() as u64).to_le_bytes()).update(word.as_bytes());
+    pub fn new(caller: &str, key: IdempotencyKey, params: &[&str]) -> Self {
+        let mut hasher = blake3::Hasher::new();
+        for param in params {
+            hasher.update(&(param.len() as u64).to_le_bytes()).update(param.as_bytes());
         }
-        Request { key: Digest::of(&[&key.0, caller.as_bytes()].concat()), asked: Digest(*asked.finalize().as_bytes()) }
+        IdempotentRequest {
+            key: Digest::of(&[&key.0, caller.as_bytes()].concat()),
+            params_hash: Digest(*hasher.finalize().as_bytes()),
+        }
     }
 }
 
 /// The result of a request for an operation.
 #[derive(Debug)]
-pub enum Begun {
+pub enum BeginOutcome {
     /// It begins now.
     New(Progress),
     /// The same request began it before.
-    Known(Box<OperationView>),
+    Existing(Box<OperationView>),
 }
 
 /// Shows the progress of an operation's current phase. It can be handed to the code that does the work.
 #[derive(Debug)]
-pub struct Meter {
+pub struct ProgressMeter {
     id: OperationId,
     operations: Arc<Operations>,
-    shown: AtomicU32,
+    reported: AtomicU32,
 }
 
-impl Meter {
+impl ProgressMeter {
     /// May be called often: clients that follow the operation are woken only for each hundredth.
-    pub fn at(&self, permille: u32) {
-        if permille >= self.shown.load(Ordering::Relaxed) + STEP {
-            self.shown.store(permille, Ordering::Relaxed);
+    pub fn set(&self, permille: u32) {
+        if permille >= self.reported.load(Ordering::Relaxed) + STEP {
+            self.reported.store(permille, Ordering::Relaxed);
             self.operations.update(self.id, |view| view.progress_permille = permille.min(1000));
         }
     }
@@ -106,7 +109,7 @@ pub struct Progress {
     operations: Arc<Operations>,
     /// Set when a client cancels the operation; checked between phases.
     pub cancelled: CancellationToken,
-    ended: bool,
+    finished: bool,
 }
 
 impl Operations {
@@ -117,8 +120,8 @@ impl Operations {
     }
 
     /// A new id with this node's prefix.
-    pub fn draw_id(&self) -> OperationId {
-        let mut id: [u8; 16] = draw(&*self.entropy);
+    pub fn new_id(&self) -> OperationId {
+        let mut id: [u8; 16] = random_bytes(&*self.entropy);
         id[..NODE_BYTES].copy_from_slice(&self.node.0[..NODE_BYTES]);
         OperationId(id)
     }
@@ -137,7 +140,7 @@ impl Operations {
     /// `busy` when the registry is full of operations under way.
     pub fn begin(self: &Arc<Self>, kind: &str, tenant: Option<Name>, subject: &str) -> Result<Progress, Refusal> {
         let incarnation = self.incarnation(tenant.as_ref());
-        self.enter(&mut self.entries(), (self.draw_id(), kind), tenant, incarnation, subject, None)
+        self.insert(&mut self.entries(), (self.new_id(), kind), tenant, incarnation, subject, None)
     }
 
     /// As [`Operations::begin`], for one that has its id already: the ledger keeps it, and this node runs it now.
@@ -152,7 +155,7 @@ impl Operations {
         subject: &str,
     ) -> Result<Progress, Refusal> {
         let incarnation = self.incarnation(Some(&tenant));
-        self.enter(&mut self.entries(), (id, kind), Some(tenant), incarnation, subject, None)
+        self.insert(&mut self.entries(), (id, kind), Some(tenant), incarnation, subject, None)
     }
 
     /// As [`Operations::begin`], for a request that a client may repeat: all repetitions get one operation, unless that
@@ -162,21 +165,21 @@ impl Operations {
     /// As [`Operations::begin`], and `key-reused` when the key came with another request.
     pub fn begin_once(
         self: &Arc<Self>,
-        request: Option<Request>,
+        request: Option<IdempotentRequest>,
         kind: &str,
         tenant: Option<Name>,
         subject: &str,
-    ) -> Result<Begun, Refusal> {
+    ) -> Result<BeginOutcome, Refusal> {
         self.detach_deleted_tenants();
         let incarnation = self.incarnation(tenant.as_ref());
         let mut entries = self.entries();
-        if let Some(known) = repeated(&entries, request)? {
-            if known.state != OperationState::Failed {
-                return Ok(Begun::Known(Box::new(known)));
+        if let Some(existing) = repeated(&entries, request)? {
+            if existing.state != OperationState::Failed {
+                return Ok(BeginOutcome::Existing(Box::new(existing)));
             }
-            entries.get_mut(&known.id).into_iter().for_each(|entry| entry.request = None);
+            entries.get_mut(&existing.id).into_iter().for_each(|entry| entry.request = None);
         }
-        self.enter(&mut entries, (self.draw_id(), kind), tenant, incarnation, subject, request).map(Begun::New)
+        self.insert(&mut entries, (self.new_id(), kind), tenant, incarnation, subject, request).map(BeginOutcome::New)
     }
 
     /// Refuses one more operation of a token whose tenants, `is_own`, have half of the places that are left for tokens.
@@ -202,24 +205,24 @@ impl Operations {
     ///
     /// # Errors
     /// `key-reused` when its key came with another request.
-    pub fn repeated(&self, request: Option<Request>) -> Result<Option<OperationView>, Refusal> {
+    pub fn repeated(&self, request: Option<IdempotentRequest>) -> Result<Option<OperationView>, Refusal> {
         self.detach_deleted_tenants();
         repeated(&self.entries(), request)
     }
 
-    fn enter(
+    fn insert(
         self: &Arc<Self>,
         entries: &mut BTreeMap<OperationId, Entry>,
         (id, kind): (OperationId, &str),
         tenant: Option<Name>,
         incarnation: Option<Incarnation>,
         subject: &str,
-        request: Option<Request>,
+        request: Option<IdempotentRequest>,
     ) -> Result<Progress, Refusal> {
         let now_ms = self.now_ms();
         if entries.len() >= OPERATIONS_MAX {
-            let ended = entries.values().filter(|entry| entry.view.state != OperationState::Running);
-            let oldest = ended.min_by_key(|entry| entry.view.updated_ms).map(|entry| entry.view.id);
+            let finished = entries.values().filter(|entry| entry.view.state != OperationState::Running);
+            let oldest = finished.min_by_key(|entry| entry.view.updated_ms).map(|entry| entry.view.id);
             let Some(oldest) = oldest else {
                 return Err(Refusal::new("busy", format!("{OPERATIONS_MAX} operations are under way on this node"))
                     .hint("wait for some to end: GET /v1/operations"));
@@ -246,7 +249,7 @@ impl Operations {
         };
         let cancel = CancellationToken::new();
         entries.insert(id, Entry { view, cancel: cancel.clone(), incarnation, request });
-        Ok(Progress { id, operations: self.clone(), cancelled: cancel, ended: false })
+        Ok(Progress { id, operations: self.clone(), cancelled: cancel, finished: false })
     }
 
     /// The operation with this id.
@@ -284,13 +287,13 @@ impl Operations {
 
 fn repeated(
     entries: &BTreeMap<OperationId, Entry>,
-    request: Option<Request>,
+    request: Option<IdempotentRequest>,
 ) -> Result<Option<OperationView>, Refusal> {
     let Some(request) = request else { return Ok(None) };
-    let same_key = |entry: &&Entry| entry.request.is_some_and(|known| known.key == request.key);
+    let same_key = |entry: &&Entry| entry.request.is_some_and(|existing| existing.key == request.key);
     match entries.values().find(same_key) {
         None => Ok(None),
-        Some(known) if known.request == Some(request) => Ok(Some(known.view.clone())),
+        Some(existing) if existing.request == Some(request) => Ok(Some(existing.view.clone())),
         Some(_) => Err(Refusal::new(codes::KEY_REUSED, "this Idempotency-Key was used for another request")
             .hint("send a new key with each new request")),
     }
@@ -317,41 +320,41 @@ impl Progress {
     }
 
     /// Shows progress within this phase.
-    pub fn meter(&self) -> Meter {
-        Meter { id: self.id, operations: self.operations.clone(), shown: AtomicU32::new(0) }
+    pub fn meter(&self) -> ProgressMeter {
+        ProgressMeter { id: self.id, operations: self.operations.clone(), reported: AtomicU32::new(0) }
     }
 
     /// Shows the predicted outage of a move.
-    pub fn predict(&self, outage_ms: u64) {
+    pub fn set_predicted_outage(&self, outage_ms: u64) {
         self.operations.update(self.id, |view| view.predicted_outage_ms = Some(outage_ms));
     }
 
     /// Shows the measured outage of a move.
-    pub fn measured(&self, outage_ms: u64) {
+    pub fn set_outage(&self, outage_ms: u64) {
         self.operations.update(self.id, |view| view.outage_ms = Some(outage_ms));
     }
 
     /// Lists machines that the operation moves, each with its last try. Those beyond the limit are moved, but not listed.
-    pub fn tell(&self, moves: impl IntoIterator<Item = MachineMove>) {
+    pub fn report_moves(&self, moves: impl IntoIterator<Item = MachineMove>) {
         self.operations.update(self.id, |view| {
-            for told in moves {
-                view.moves.retain(|earlier| (&earlier.tenant, &earlier.machine) != (&told.tenant, &told.machine));
-                view.moves.extend((view.moves.len() < MOVES_MAX).then_some(told));
+            for entry in moves {
+                view.moves.retain(|earlier| (&earlier.tenant, &earlier.machine) != (&entry.tenant, &entry.machine));
+                view.moves.extend((view.moves.len() < MOVES_MAX).then_some(entry));
             }
         });
     }
 
     /// Lists volumes that the operation moves without a machine, up to the same limit.
-    pub fn tell_volumes(&self, volumes: impl IntoIterator<Item = VolumeMove>) {
+    pub fn report_volumes(&self, volumes: impl IntoIterator<Item = VolumeMove>) {
         self.operations.update(self.id, |view| {
-            let left = MOVES_MAX.saturating_sub(view.volumes.len());
-            view.volumes.extend(volumes.into_iter().take(left));
+            let free = MOVES_MAX.saturating_sub(view.volumes.len());
+            view.volumes.extend(volumes.into_iter().take(free));
         });
     }
 
     /// Adds a note for people, up to a limit.
-    pub fn note(&self, words: String) {
-        self.operations.update(self.id, |view| view.notes.extend((view.notes.len() < NOTES_MAX).then_some(words)));
+    pub fn note(&self, text: String) {
+        self.operations.update(self.id, |view| view.notes.extend((view.notes.len() < NOTES_MAX).then_some(text)));
     }
 
     /// Ends it as done.
@@ -366,7 +369,7 @@ impl Progress {
     }
 
     /// Ends it with the result of its work.
-    pub fn ended(self, outcome: Result<(), Refusal>) {
+    pub fn finish(self, outcome: Result<(), Refusal>) {
         match outcome {
             Ok(()) => self.done(),
             Err(refusal) => self.failed(refusal),
@@ -374,7 +377,7 @@ impl Progress {
     }
 
     fn end(&mut self, state: OperationState, error: Option<Refusal>) {
-        self.ended = true;
+        self.finished = true;
         self.operations.update(self.id, |view| {
             if state == OperationState::Done {
                 view.progress_permille = 1000;
@@ -388,7 +391,7 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if !self.ended {
+        if !self.finished {
             self.end(OperationState::Failed, Some(Refusal::new("internal", "the work ended without a result")));
         }
     }
@@ -404,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_ended_one_makes_room_and_running_ones_never_do() {
+    fn full_registry_evicts_only_finished_operations() {
         let operations = operations();
         let first = operations.begin("move", None, "a").unwrap();
         let first_id = first.id();
@@ -421,44 +424,44 @@ mod tests {
     fn a_repeated_request_gets_its_operation() {
         let operations = operations();
         let key = IdempotencyKey([7; 16]);
-        let request = |caller, to| Some(Request::new(caller, key, &["default", "m", to]));
+        let request = |caller, to| Some(IdempotentRequest::new(caller, key, &["default", "m", to]));
         let begin = |request| operations.begin_once(request, "move", None, "m");
-        let Ok(Begun::New(first)) = begin(request("root@n1", "n2")) else { panic!("it is new") };
+        let Ok(BeginOutcome::New(first)) = begin(request("root@n1", "n2")) else { panic!("it is new") };
         let id = first.id();
-        assert!(matches!(begin(request("root@n1", "n2")), Ok(Begun::Known(view)) if view.id == id));
+        assert!(matches!(begin(request("root@n1", "n2")), Ok(BeginOutcome::Existing(view)) if view.id == id));
         first.done();
-        let known = operations.repeated(request("root@n1", "n2")).unwrap().expect("also when it has ended");
-        assert_eq!((known.id, known.state), (id, OperationState::Done));
+        let existing = operations.repeated(request("root@n1", "n2")).unwrap().expect("also when it has ended");
+        assert_eq!((existing.id, existing.state), (id, OperationState::Done));
         assert_eq!(begin(request("root@n1", "n3")).unwrap_err().code, codes::KEY_REUSED);
-        assert!(matches!(begin(request("root@n2", "n3")), Ok(Begun::New(_))), "another client's key");
-        assert!(matches!(begin(None), Ok(Begun::New(_))));
+        assert!(matches!(begin(request("root@n2", "n3")), Ok(BeginOutcome::New(_))), "another client's key");
+        assert!(matches!(begin(None), Ok(BeginOutcome::New(_))));
     }
 
     #[test]
-    fn a_request_that_failed_is_tried_again_by_one_operation() {
+    fn retry_of_a_failed_request_starts_one_new_operation() {
         let operations = operations();
-        let request = Some(Request::new("root@n1", IdempotencyKey([7; 16]), &["default", "m", "n2"]));
+        let request = Some(IdempotentRequest::new("root@n1", IdempotencyKey([7; 16]), &["default", "m", "n2"]));
         let begin = || match operations.begin_once(request, "move", None, "m").unwrap() {
-            Begun::New(progress) => progress,
-            Begun::Known(view) => panic!("{view:?}"),
+            BeginOutcome::New(progress) => progress,
+            BeginOutcome::Existing(view) => panic!("{view:?}"),
         };
         begin().failed(Refusal::new("unreachable", "its owner does not answer"));
-        let known = || operations.repeated(request).unwrap().unwrap();
-        assert_eq!(known().state, OperationState::Failed);
+        let existing = || operations.repeated(request).unwrap().unwrap();
+        assert_eq!(existing().state, OperationState::Failed);
         let second = begin();
-        assert_eq!((known().id, known().state), (second.id(), OperationState::Running));
-        assert!(matches!(operations.begin_once(request, "move", None, "m"), Ok(Begun::Known(_))));
+        assert_eq!((existing().id, existing().state), (second.id(), OperationState::Running));
+        assert!(matches!(operations.begin_once(request, "move", None, "m"), Ok(BeginOutcome::Existing(_))));
         second.done();
-        assert_eq!(known().state, OperationState::Done);
+        assert_eq!(existing().state, OperationState::Done);
     }
 
     #[test]
-    fn a_phase_shows_its_way_in_hundredths() {
+    fn progress_is_published_once_per_percent() {
         let operations = operations();
         let progress = operations.begin("move", None, "a").unwrap();
         let (meter, steps) = (progress.meter(), operations.watch());
         for permille in 1..=1000 {
-            meter.at(permille);
+            meter.set(permille);
         }
         assert_eq!((*steps.borrow(), progress.view().progress_permille), (100, 1000));
         progress.failed(Refusal::new("cancelled", "at another node"));
@@ -466,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn work_that_vanishes_is_not_shown_as_running() {
+    fn dropped_operation_is_marked_failed() {
         let operations = operations();
         let id = operations.begin("move", None, "a").unwrap().id();
         assert_eq!(operations.get(id).unwrap().state, OperationState::Failed);

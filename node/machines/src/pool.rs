@@ -10,93 +10,94 @@ use std::time::Duration;
 use fabric::ids::MachineId;
 use fabric::model::Name;
 use smartnode_member::cluster::{Cluster, pause};
-use smartnode_runtime::{Loans, Observed, Pool};
+use smartnode_runtime::{BurstLimits, Observed, Pool};
 use tokio::time::Instant;
 
 use super::hosting::Hosting;
-use crate::bounds::bar;
-use crate::lending::{Borrowers, Holding, memory_caps};
+use crate::bounds::set_blocked;
+use crate::lending::{Borrowers, MachineMemory, memory_caps};
 
 /// Pause between two checks.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Caps of guarded tenants follow what others use at least this often, and at each check while memory is short.
-const LEND: Duration = Duration::from_secs(10);
+const CAP_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// Memory is short when less is available than this part of what machines are offered, as a divisor.
 const SHORT_DIVISOR: u64 = 4;
 /// Scores, see [`smartnode_runtime::Runtime::expose`]: of a machine without a guarantee, of one above its guarantee while memory
 /// is short, and of the one that is furthest above.
-const USUAL: u32 = smartnode_runtime::limits::OOM_SCORE_ADJ as u32;
-const ABOVE: u32 = 900;
-const FIRST: u32 = 1_000;
+const SCORE_DEFAULT: u32 = smartnode_runtime::limits::OOM_SCORE_ADJ as u32;
+const SCORE_BORROWER: u32 = 900;
+const SCORE_TOP_BORROWER: u32 = 1_000;
 /// A machine that was stopped for its processes starts again after this.
-const BARRED: Duration = Duration::from_secs(60);
+const BLOCK_DURATION: Duration = Duration::from_secs(60);
 
 /// Looks after them until the node stops.
 pub async fn run(cluster: Cluster, hosting: Hosting) {
     let (offered, mut changes) = (hosting.offered.memory_bytes, hosting.runtime.watch());
-    let (mut given, mut barred, mut was_short) = (BTreeMap::new(), BTreeMap::<MachineId, Instant>::new(), true);
-    let (mut borrowers, mut loans, mut lent_at) = (Borrowers::default(), Loans::default(), Instant::now());
+    let (mut applied, mut blocked, mut was_short) = (BTreeMap::new(), BTreeMap::<MachineId, Instant>::new(), true);
+    let (mut borrowers, mut loans, mut lent_at) = (Borrowers::default(), BurstLimits::default(), Instant::now());
     loop {
         let pool = hosting.runtime.pool(offered).unwrap_or_default();
-        let of_host = Some(hosting.host.usage().memory_available_bytes).filter(|bytes| *bytes > 0);
-        let available = offered.saturating_sub(pool.memory_bytes).min(of_host.unwrap_or(u64::MAX));
+        let host_available = Some(hosting.host.usage().memory_available_bytes).filter(|bytes| *bytes > 0);
+        let available = offered.saturating_sub(pool.memory_bytes).min(host_available.unwrap_or(u64::MAX));
         let is_short = available < offered / SHORT_DIVISOR;
-        let is_crowded =
-            pool.processes > nearly(pool.processes_max) || pool.tenant_processes > nearly(pool.tenant_processes_max());
-        let cpu_millis = borrowers.look(Instant::now(), &pool);
-        let is_due = cpu_millis != loans.cpu_millis || (!pool.tenants.is_empty() && lent_at.elapsed() >= LEND);
-        if is_short || was_short || is_crowded || is_due || changes.has_changed().unwrap_or(false) {
+        let pids_low = pool.processes > threshold(pool.processes_max)
+            || pool.tenant_processes > threshold(pool.tenant_processes_max());
+        let cpu_millis = borrowers.observe(Instant::now(), &pool);
+        let is_due =
+            cpu_millis != loans.cpu_millis || (!pool.tenants.is_empty() && lent_at.elapsed() >= CAP_UPDATE_INTERVAL);
+        if is_short || was_short || pids_low || is_due || changes.has_changed().unwrap_or(false) {
             changes.mark_unchanged();
             let mut up = hosting.runtime.list().await.unwrap_or_default();
             up.retain(Observed::is_up);
-            loans = Loans { cpu_millis, memory_bytes: memory_caps(&holdings(&cluster, &up), offered) };
+            loans = BurstLimits { cpu_millis, memory_bytes: memory_caps(&memory_usage(&cluster, &up), offered) };
             for tenant in pool.tenants.keys() {
                 // Its machines stay in its group when it is no longer guarded.
                 loans.memory_bytes.entry(tenant.clone()).or_insert(offered);
             }
             hosting.runtime.lend(&loans);
             lent_at = Instant::now();
-            give(&hosting, &up, &scores(&up, offered, is_short), &mut given).await;
-            let is_ending = up.iter().any(|machine| barred.contains_key(&machine.id));
+            apply_scores(&hosting, &up, &scores(&up, offered, is_short), &mut applied).await;
+            let is_stopping = up.iter().any(|machine| blocked.contains_key(&machine.id));
             if let Some(machine) =
-                (is_crowded && !is_ending).then(|| crowding(&cluster, &hosting, &up, &pool)).flatten()
+                (pids_low && !is_stopping).then(|| pid_offender(&cluster, &hosting, &up, &pool)).flatten()
             {
                 let why = "it has most processes of a tenant that has used up its share on the node; it starts again in a minute";
-                bar(&cluster, &hosting, machine, Some(why.to_owned()));
-                barred.insert(machine, Instant::now());
+                set_blocked(&cluster, &hosting, machine, Some(why.to_owned()));
+                blocked.insert(machine, Instant::now());
             }
         }
-        barred
-            .extract_if(.., |_, since| since.elapsed() > BARRED)
-            .for_each(|(machine, _)| bar(&cluster, &hosting, machine, None));
+        blocked
+            .extract_if(.., |_, since| since.elapsed() > BLOCK_DURATION)
+            .for_each(|(machine, _)| set_blocked(&cluster, &hosting, machine, None));
         was_short = is_short;
-        if !pause(&cluster, LOOK).await {
+        if !pause(&cluster, POLL_INTERVAL).await {
             // Machines run on, and nobody would give them their weight back.
-            return hosting.runtime.lend(&Loans::default());
+            return hosting.runtime.lend(&BurstLimits::default());
         }
     }
 }
 
 /// The tenant whose share a machine uses, and whether that is guarded.
-fn whose(cluster: &Cluster, machine: MachineId) -> Option<(Name, bool)> {
+fn share_owner(cluster: &Cluster, machine: MachineId) -> Option<(Name, bool)> {
     let tenant = cluster.ledger.read(|state| state.machines.get(&machine).map(|it| it.tenant.clone()))?;
-    Some(cluster.ledger.bounds_of(&tenant).map_or((tenant, false), |bounds| (bounds.top, bounds.is_guarded)))
+    Some(cluster.ledger.bounds_of(&tenant).map_or((tenant, false), |bounds| (bounds.root, bounds.is_restricted)))
 }
 
-fn holdings(cluster: &Cluster, up: &[Observed]) -> Vec<Holding> {
+fn memory_usage(cluster: &Cluster, up: &[Observed]) -> Vec<MachineMemory> {
     // A guest that fills its memory must not be killed for its QEMU's.
-    let of_qemu = |machine: &Observed| {
+    let qemu_overhead = |machine: &Observed| {
         cluster.ledger.read(|state| {
             let spec = state.machines.get(&machine.id).map(|it| &it.spec).filter(|spec| spec.options.is_vm());
             spec.map_or(0, |spec| spec.guest_cap_bytes() - spec.guest_memory_bytes())
         })
     };
-    let holding = |machine: &Observed| Holding {
-        tenant: whose(cluster, machine.id).and_then(|(tenant, is_guarded)| is_guarded.then_some(tenant)),
-        guaranteed_bytes: guaranteed(machine) + of_qemu(machine),
+    let usage = |machine: &Observed| MachineMemory {
+        tenant: share_owner(cluster, machine.id).and_then(|(tenant, restricted)| restricted.then_some(tenant)),
+        guaranteed_bytes: guaranteed(machine) + qemu_overhead(machine),
         used_bytes: machine.status.memory_bytes,
     };
-    up.iter().map(holding).collect()
+    up.iter().map(usage).collect()
 }
 
 fn guaranteed(machine: &Observed) -> u64 {
@@ -104,18 +105,18 @@ fn guaranteed(machine: &Observed) -> u64 {
 }
 
 /// Gives machines the scores that they lack. `given` has those from before, each with the process that the machine had then.
-async fn give(
+async fn apply_scores(
     hosting: &Hosting,
     up: &[Observed],
     scores: &BTreeMap<MachineId, u32>,
-    given: &mut BTreeMap<MachineId, (u32, Option<u32>)>,
+    applied: &mut BTreeMap<MachineId, (u32, Option<u32>)>,
 ) {
-    given.retain(|machine, _| scores.contains_key(machine));
+    applied.retain(|machine, _| scores.contains_key(machine));
     for (machine, score) in up.iter().filter_map(|machine| Some((machine, *scores.get(&machine.id)?))) {
         let wanted = (score, machine.status.pid);
         // A failure does not matter: the machine may have ended meanwhile.
-        if given.insert(machine.id, wanted) != Some(wanted)
-            && let Err(error) = hosting.runtime.expose(machine.id, score).await
+        if applied.insert(machine.id, wanted) != Some(wanted)
+            && let Err(error) = hosting.runtime.set_oom_score(machine.id, score).await
         {
             tracing::debug!(machine = %machine.id.short(), %error, "its place when memory runs out was not set");
         }
@@ -127,29 +128,32 @@ fn scores(up: &[Observed], offered: u64, is_short: bool) -> BTreeMap<MachineId, 
     let borrowed = |machine: &Observed| machine.status.memory_bytes.saturating_sub(guaranteed(machine));
     let most = up.iter().map(borrowed).max().unwrap_or(0);
     let score = |machine: &Observed| match borrowed(machine) {
-        bytes if is_short && bytes > 0 && bytes == most => FIRST,
-        bytes if is_short && bytes > 0 => ABOVE,
-        _ => USUAL - (guaranteed(machine).saturating_mul(1_000) / offered.max(1)).min(u64::from(USUAL) - 1) as u32,
+        bytes if is_short && bytes > 0 && bytes == most => SCORE_TOP_BORROWER,
+        bytes if is_short && bytes > 0 => SCORE_BORROWER,
+        _ => {
+            SCORE_DEFAULT
+                - (guaranteed(machine).saturating_mul(1_000) / offered.max(1)).min(u64::from(SCORE_DEFAULT) - 1) as u32
+        }
     };
     up.iter().map(|machine| (machine.id, score(machine))).collect()
 }
 
 /// The number of processes above which a cap counts as reached.
-fn nearly(most: u64) -> u64 {
-    most * 9 / 10
+fn threshold(cap: u64) -> u64 {
+    cap * 9 / 10
 }
 
 /// The machine with most processes of the guarded tenant that has most, if that has more than an even share of them, or
 /// nearly all that it may have. Then even the tenant's own machines could not start, and so not move here.
-fn crowding(cluster: &Cluster, hosting: &Hosting, up: &[Observed], pool: &Pool) -> Option<MachineId> {
+fn pid_offender(cluster: &Cluster, hosting: &Hosting, up: &[Observed], pool: &Pool) -> Option<MachineId> {
     let mut tenants: BTreeMap<(Name, bool), Vec<(u64, MachineId)>> = BTreeMap::new();
     for machine in up {
-        let Some(whose) = whose(cluster, machine.id) else { continue };
-        tenants.entry(whose).or_default().push((hosting.runtime.processes(machine.id), machine.id));
+        let Some(owner) = share_owner(cluster, machine.id) else { continue };
+        tenants.entry(owner).or_default().push((hosting.runtime.processes(machine.id), machine.id));
     }
-    let share = (pool.processes_max / tenants.len().max(1) as u64).min(nearly(pool.tenant_processes_max()));
-    let guarded = tenants.iter().filter(|((_, is_guarded), _)| *is_guarded).map(|(_, machines)| machines);
-    let (sum, machines) = guarded.map(|all| (all.iter().map(|(count, _)| count).sum::<u64>(), all)).max()?;
+    let share = (pool.processes_max / tenants.len().max(1) as u64).min(threshold(pool.tenant_processes_max()));
+    let candidates = tenants.iter().filter(|((_, restricted), _)| *restricted).map(|(_, machines)| machines);
+    let (sum, machines) = candidates.map(|all| (all.iter().map(|(count, _)| count).sum::<u64>(), all)).max()?;
     machines.iter().max().map(|(_, machine)| *machine).filter(|_| sum > share)
 }
 
@@ -170,10 +174,10 @@ mod tests {
     }
 
     #[test]
-    fn who_has_borrowed_most_gives_it_back_first_and_a_guarantee_protects() {
+    fn largest_borrower_gets_the_highest_oom_score() {
         let all = [machine(1, 4_096, 4_000), machine(2, 64, 900), machine(3, 512, 600), machine(4, 64, 10)];
-        let of = |is_short| scores(&all, 8 << 30, is_short).into_values().collect::<Vec<_>>();
-        assert_eq!(of(true), [200, FIRST, ABOVE, 693]);
-        assert_eq!(of(false), [200, 693, 638, 693]);
+        let scores_if = |is_short| scores(&all, 8 << 30, is_short).into_values().collect::<Vec<_>>();
+        assert_eq!(scores_if(true), [200, SCORE_TOP_BORROWER, SCORE_BORROWER, 693]);
+        assert_eq!(scores_if(false), [200, 693, 638, 693]);
     }
 }

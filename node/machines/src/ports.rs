@@ -6,29 +6,34 @@ use fabric::ids::MachineId;
 use fabric::model::{Domain, MachineRecord};
 use fabric::rpc::Refusal;
 use smartnode_member::cluster::Cluster;
-use smartnode_member::details::is_unready;
+use smartnode_member::status_details::is_unready;
 use tokio::time::{Instant, sleep};
 
 use crate::hosting::Hosting;
 
 /// How long a connection waits for a machine that is starting.
-pub const COMING: Duration = Duration::from_secs(5);
+pub const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two attempts to connect, the first and the longest: no event tells when a program listens.
-const GLANCES: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(20)];
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(20)];
 /// Stands for the port that an image exposes, in requests to the machine's node. No program listens on port 0.
 pub const EXPOSED: u16 = 0;
 /// Ports of web servers: preferred where an image exposes several ports.
-const OF_WEB: [u16; 2] = [80, 8080];
+const WEB_PORTS: [u16; 2] = [80, 8080];
 
 /// A connection to a port of a machine here.
-pub type Port = Box<dyn smartnode_runtime::Duplex>;
+pub type PortStream = Box<dyn smartnode_runtime::Duplex>;
 
 /// Connects to a machine of this node.
 ///
 /// # Errors
 /// When the machine or its image is not on this node, or the machine refuses the connection.
-pub async fn connect(cluster: &Cluster, hosting: &Hosting, machine: MachineId, port: u16) -> Result<Port, Refusal> {
-    let port = port_of(cluster, hosting, machine, port).await?;
+pub async fn connect(
+    cluster: &Cluster,
+    hosting: &Hosting,
+    machine: MachineId,
+    port: u16,
+) -> Result<PortStream, Refusal> {
+    let port = resolve_port(cluster, hosting, machine, port).await?;
     Ok(hosting.runtime.connect(machine, port).await?)
 }
 
@@ -41,9 +46,9 @@ pub async fn connect_when_ready(
     hosting: &Hosting,
     machine: MachineId,
     port: u16,
-) -> Result<Port, Refusal> {
-    let (mut changes, deadline) = (hosting.runtime.watch(), Instant::now() + COMING);
-    let [first, longest] = GLANCES;
+) -> Result<PortStream, Refusal> {
+    let (mut changes, deadline) = (hosting.runtime.watch(), Instant::now() + READY_TIMEOUT);
+    let [first, longest] = RETRY_DELAYS;
     let mut pause = first;
     loop {
         let connected = match hosting.runtime.status(machine).await {
@@ -66,17 +71,17 @@ pub async fn connect_when_ready(
 ///
 /// # Errors
 /// When the machine or its image is not here.
-pub async fn port_of(cluster: &Cluster, hosting: &Hosting, machine: MachineId, port: u16) -> Result<u16, Refusal> {
+pub async fn resolve_port(cluster: &Cluster, hosting: &Hosting, machine: MachineId, port: u16) -> Result<u16, Refusal> {
     if port != EXPOSED {
         return Ok(port);
     }
     let image = cluster.ledger.read(|state| state.machines.get(&machine).map(|record| record.image));
     let image = image.ok_or_else(|| Refusal::new("not-found", "this node does not know the machine"))?;
-    Ok(exposed(&hosting.image(image, cluster).await?.config.exposed_ports))
+    Ok(exposed(&hosting.ensure_image(image, cluster).await?.config.exposed_ports))
 }
 
 /// Whether one of the machine's domains leads to this port. Every node may connect to it then, as a front door.
-pub fn is_led(machine: &MachineRecord, port: u16) -> bool {
+pub fn is_routed(machine: &MachineRecord, port: u16) -> bool {
     let mut domains = machine.spec.options.domains.iter().filter_map(|text| Domain::parse(text));
     domains.any(|domain| domain.port.unwrap_or(EXPOSED) == port)
 }
@@ -85,7 +90,7 @@ pub fn is_led(machine: &MachineRecord, port: u16) -> bool {
 fn exposed(ports: &[String]) -> u16 {
     let tcp = |text: &String| text.strip_suffix("/tcp").unwrap_or(text).parse::<u16>().ok();
     let ports: Vec<u16> = ports.iter().filter_map(tcp).collect();
-    OF_WEB.into_iter().find(|port| ports.contains(port)).or(ports.into_iter().min()).unwrap_or(OF_WEB[0])
+    WEB_PORTS.into_iter().find(|port| ports.contains(port)).or(ports.into_iter().min()).unwrap_or(WEB_PORTS[0])
 }
 
 #[cfg(test)]
@@ -93,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_says_where_its_web_server_listens() {
+    fn web_port_is_chosen_from_exposed_ports() {
         let port = |ports: &[&str]| exposed(&ports.iter().map(|port| (*port).to_owned()).collect::<Vec<_>>());
         assert_eq!(port(&["22/tcp", "80/tcp", "8080/tcp"]), 80);
         assert_eq!(port(&["9000/tcp", "8080"]), 8080);
@@ -102,9 +107,9 @@ mod tests {
     }
 
     #[test]
-    fn a_domain_opens_its_port_to_every_front_door() {
+    fn domain_opens_its_port_to_every_ingress() {
         let mut machine = smartnode_member::fixtures::machine(1, None);
         machine.spec.options.domains = vec!["a.example=8080".into(), "b.example".into()];
-        assert_eq!([8080, EXPOSED, 80].map(|port| is_led(&machine, port)), [true, true, false]);
+        assert_eq!([8080, EXPOSED, 80].map(|port| is_routed(&machine, port)), [true, true, false]);
     }
 }

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use fabric::ids::MachineId;
 use fabric::model::Metric;
-use smartnode_member::details::Metrics;
-use smartnode_settings::limits::{METRICS_EVERY, METRICS_HOLD};
+use smartnode_member::status_details::Metrics;
+use smartnode_settings::limits::{METRICS_INTERVAL, METRICS_TTL};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -25,51 +25,52 @@ pub struct Readings(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    under_way: JoinSet<(Key, Instant, Reading)>,
-    known: BTreeMap<Key, LastReading>,
+    in_flight: JoinSet<(Key, Instant, Reading)>,
+    cached: BTreeMap<Key, LastReading>,
 }
 
 struct LastReading {
     /// When the last read began.
-    begun: Instant,
+    started_at: Instant,
     /// The last value, and when it came.
     value: Option<(Instant, u64)>,
     /// Why there is no value.
-    why: String,
+    error: String,
 }
 
 impl Readings {
     /// The last readings of these metrics. Those that are due are read again with `read`.
-    pub fn of<R>(&self, metrics: &Metrics, read: impl Fn(MachineId, Metric) -> R) -> BTreeMap<MachineId, Reading>
+    pub fn get<R>(&self, metrics: &Metrics, read: impl Fn(MachineId, Metric) -> R) -> BTreeMap<MachineId, Reading>
     where
         R: Future<Output = Reading> + Send + 'static,
     {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let State { under_way, known } = &mut *state;
-        while let Some(read) = under_way.try_join_next() {
+        let State { in_flight, cached } = &mut *state;
+        while let Some(read) = in_flight.try_join_next() {
             let Ok((key, at, reading)) = read else { continue };
-            let Some(known) = known.get_mut(&key) else { continue };
+            let Some(cached) = cached.get_mut(&key) else { continue };
             match reading {
-                Ok(value) => known.value = Some((at, value)),
-                Err(why) => known.why = why,
+                Ok(value) => cached.value = Some((at, value)),
+                Err(why) => cached.error = why,
             }
         }
-        known.retain(|_, known| known.begun.elapsed() < METRICS_HOLD);
+        cached.retain(|_, cached| cached.started_at.elapsed() < METRICS_TTL);
         let mut readings = BTreeMap::new();
         for (machine, metric) in metrics {
             let key = (*machine, metric.clone());
-            if known.get(&key).is_none_or(|known| known.begun.elapsed() >= METRICS_EVERY) {
-                let (asked, reading) = (key.clone(), read(*machine, metric.clone()));
-                under_way.spawn(async move {
+            if cached.get(&key).is_none_or(|cached| cached.started_at.elapsed() >= METRICS_INTERVAL) {
+                let (task_key, reading) = (key.clone(), read(*machine, metric.clone()));
+                in_flight.spawn(async move {
                     let reading = reading.await;
-                    (asked, Instant::now(), reading)
+                    (task_key, Instant::now(), reading)
                 });
-                let new = || LastReading { begun: Instant::now(), value: None, why: "it is being read".to_owned() };
-                known.entry(key.clone()).or_insert_with(new).begun = Instant::now();
+                let new =
+                    || LastReading { started_at: Instant::now(), value: None, error: "it is being read".to_owned() };
+                cached.entry(key.clone()).or_insert_with(new).started_at = Instant::now();
             }
-            let known = &known[&key];
-            let value = known.value.filter(|(at, _)| at.elapsed() < METRICS_HOLD);
-            readings.insert(*machine, value.map(|(_, value)| value).ok_or_else(|| known.why.clone()));
+            let cached = &cached[&key];
+            let value = cached.value.filter(|(at, _)| at.elapsed() < METRICS_TTL);
+            readings.insert(*machine, value.map(|(_, value)| value).ok_or_else(|| cached.error.clone()));
         }
         readings
     }

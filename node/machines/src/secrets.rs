@@ -8,19 +8,19 @@ pub mod keys;
 pub mod policies;
 
 use fabric::ids::MachineId;
-use fabric::model::{MachineRecord, Name, SecretUse, secret_place};
+use fabric::model::{MachineRecord, Name, SecretRef, default_secret_mount};
 use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{records, wire};
 use raft_store::command::Resealed;
 use raft_store::state::State;
 use raft_store::state::encryption::{SECRETS_CONTEXT, secret_label};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::asks;
 use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc;
 use smartnode_runtime::SecretFiles;
-use smartnode_storage::vault::seal;
+use smartnode_storage::repository::seal;
 
-use self::keys::derived;
+use self::keys::derive_keys;
 use crate::context::{Context, Starting, started};
 use crate::tokens;
 
@@ -29,11 +29,11 @@ const OPEN: Kind = 307;
 /// Ask such a node to encrypt a value.
 const SEAL: Kind = 308;
 /// Name of the file with the token of a machine's service.
-const TOKEN: &str = "smartnode-token";
+const TOKEN_FILE: &str = "smartnode-token";
 
 /// [`OPEN`]; answered with [`SecretFiles`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OpenAskV1 {
+pub struct OpenRequestV1 {
     /// A machine of the requesting node.
     pub machine: MachineId,
     /// The revision of the machine's record that the node starts.
@@ -42,7 +42,7 @@ pub struct OpenAskV1 {
 
 /// [`SEAL`].
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
-pub struct SealAskV1 {
+pub struct SealRequestV1 {
     /// Tenant of the secret.
     pub tenant: Name,
     /// Its name.
@@ -55,29 +55,29 @@ pub struct SealAskV1 {
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
 pub struct SealedV1 {
     /// Version number of the secret's current value, if the new one is the same.
-    pub known_as: Option<u64>,
+    pub unchanged_version: Option<u64>,
     /// Number of the key.
     pub key: u64,
     /// The value, encrypted.
     pub sealed: Vec<u8>,
 }
 
-records!(OpenAskV1 = (383, 1), SealAskV1 = (384, 1), SealedV1 = (385, 1));
+records!(OpenRequestV1 = (383, 1), SealRequestV1 = (384, 1), SealedV1 = (385, 1));
 
 /// Serves other nodes' requests about secrets.
 pub fn register(router: &mut Router, starting: &Starting) {
-    let here = starting.clone();
-    router.on(OPEN, move |peer, body| serve_open(here.clone(), peer, body));
-    let here = starting.clone();
-    router.on(SEAL, move |peer, body| serve_seal(here.clone(), peer, body));
+    let handle = starting.clone();
+    router.on(OPEN, move |peer, body| serve_open(handle.clone(), peer, body));
+    let handle = starting.clone();
+    router.on(SEAL, move |peer, body| serve_seal(handle.clone(), peer, body));
 }
 
 /// The keys with this number, one for each key of the CA: newest first, and none if this node has no key of the CA.
 fn keys_of(state: &State, number: u64) -> Vec<[u8; 32]> {
     match state.secret_keys.get(&number).and_then(|key| key.part) {
-        Some(part) => derived(state, SECRETS_CONTEXT, &part),
+        Some(part) => derive_keys(state, SECRETS_CONTEXT, &part),
         // Before the first change of the key there are no random bytes.
-        None if number == 0 => derived(state, SECRETS_CONTEXT, &[]),
+        None if number == 0 => derive_keys(state, SECRETS_CONTEXT, &[]),
         None => Vec::new(),
     }
 }
@@ -89,25 +89,25 @@ fn no_key() -> Refusal {
 
 /// A value as the ledger stores it, with the keys of which one decrypts it. It is decrypted later, so that this does
 /// not block the ledger.
-struct Closed {
-    about: String,
+struct EncryptedSecret {
+    label: String,
     keys: Vec<[u8; 32]>,
     sealed: Vec<u8>,
 }
 
-impl Closed {
-    fn of(state: &State, tenant: &Name, used: &SecretUse) -> Option<Self> {
+impl EncryptedSecret {
+    fn lookup(state: &State, tenant: &Name, used: &SecretRef) -> Option<Self> {
         let secret = state.secret(tenant, &used.name)?;
         let number = used.version.unwrap_or_else(|| secret.version());
         let version = secret.versions.iter().find(|version| version.number == number)?;
-        let (about, keys) = (secret_label(tenant, &used.name), keys_of(state, version.key));
-        Some(Closed { about, keys, sealed: version.sealed.clone() })
+        let (label, keys) = (secret_label(tenant, &used.name), keys_of(state, version.key));
+        Some(EncryptedSecret { label, keys, sealed: version.sealed.clone() })
     }
 
-    fn open(&self) -> Result<Vec<u8>, Refusal> {
-        let opened = self.keys.iter().find_map(|key| seal::open(key, &self.about, self.sealed.clone()));
+    fn decrypt(&self) -> Result<Vec<u8>, Refusal> {
+        let opened = self.keys.iter().find_map(|key| seal::open(key, &self.label, self.sealed.clone()));
         opened.ok_or_else(|| {
-            Refusal::new("conflict", format!("secret {} was kept with a key that the cluster has no more", self.about))
+            Refusal::new("conflict", format!("secret {} was kept with a key that the cluster has no more", self.label))
                 .hint("give it its value anew: smartnode secret set")
         })
     }
@@ -115,18 +115,18 @@ impl Closed {
 
 /// The secrets of a machine by the paths of their files, and the token of its service if it may use the API.
 struct MachineSecrets {
-    secrets: Vec<(String, Option<Closed>)>,
+    secrets: Vec<(String, Option<EncryptedSecret>)>,
     token: Option<String>,
 }
 
 /// Looks up the secrets of a machine. None if this node has no key of the CA.
 fn find(state: &State, machine: &MachineRecord) -> Option<MachineSecrets> {
-    if derived(state, SECRETS_CONTEXT, &[]).is_empty() {
+    if derive_keys(state, SECRETS_CONTEXT, &[]).is_empty() {
         return None;
     }
-    let secrets = machine.spec.options.secrets.iter().map(|(place, text)| {
-        let used = SecretUse::parse(text);
-        (place.clone(), used.and_then(|used| Closed::of(state, &machine.tenant, &used)))
+    let secrets = machine.spec.options.secrets.iter().map(|(path, text)| {
+        let used = SecretRef::parse(text);
+        (path.clone(), used.and_then(|used| EncryptedSecret::lookup(state, &machine.tenant, &used)))
     });
     let service = state.service_of(machine.id).filter(|_| machine.spec.options.api);
     Some(MachineSecrets {
@@ -135,14 +135,14 @@ fn find(state: &State, machine: &MachineRecord) -> Option<MachineSecrets> {
     })
 }
 
-fn open(found: MachineSecrets) -> Result<SecretFiles, Refusal> {
-    let token = found.token.map(|token| Ok((secret_place(TOKEN), token.into_bytes())));
-    let files = found.secrets.into_iter().map(|(place, closed)| {
-        let closed = closed.ok_or_else(|| {
-            Refusal::new("not-found", format!("the secret for {place} is gone")).hint("smartnode secret list")
+fn decrypt_all(found: MachineSecrets) -> Result<SecretFiles, Refusal> {
+    let token = found.token.map(|token| Ok((default_secret_mount(TOKEN_FILE), token.into_bytes())));
+    let files = found.secrets.into_iter().map(|(path, encrypted)| {
+        let encrypted = encrypted.ok_or_else(|| {
+            Refusal::new("not-found", format!("the secret for {path} is gone")).hint("smartnode secret list")
         })?;
-        let content = closed.open()?;
-        Ok((place, content))
+        let content = encrypted.decrypt()?;
+        Ok((path, content))
     });
     Ok(SecretFiles { files: token.into_iter().chain(files).collect::<Result<_, Refusal>>()? })
 }
@@ -151,15 +151,15 @@ fn open(found: MachineSecrets) -> Result<SecretFiles, Refusal> {
 ///
 /// # Errors
 /// When no node with the key answers.
-pub async fn of_machine(cluster: &Cluster, machine: &MachineRecord) -> Result<SecretFiles, Refusal> {
+pub async fn for_machine(cluster: &Cluster, machine: &MachineRecord) -> Result<SecretFiles, Refusal> {
     if machine.spec.options.secrets.is_empty() && !machine.spec.options.api {
         return Ok(SecretFiles::default());
     }
     match cluster.ledger.read(|state| find(state, machine)) {
-        Some(found) => open(found),
+        Some(found) => decrypt_all(found),
         None => {
-            let ask = OpenAskV1 { machine: machine.id, revision: machine.revision };
-            cluster.ask_voters::<SecretFiles>(OPEN, wire::encode(&ask)).await
+            let request = OpenRequestV1 { machine: machine.id, revision: machine.revision };
+            cluster.call_voters::<SecretFiles>(OPEN, wire::encode(&request)).await
         }
     }
 }
@@ -167,56 +167,57 @@ pub async fn of_machine(cluster: &Cluster, machine: &MachineRecord) -> Result<Se
 /// Serves [`OPEN`], only for the node that owns the machine.
 async fn serve_open(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let context = started(&starting)?;
-    let ask: OpenAskV1 = asks::read(&body)?;
+    let request: OpenRequestV1 = rpc::read(&body)?;
     let ledger = &context.cluster.ledger;
-    let look = || {
+    let lookup = || {
         ledger.read(|state| {
-            let machine = state.machines.get(&ask.machine).filter(|machine| machine.revision >= ask.revision)?;
+            let machine =
+                state.machines.get(&request.machine).filter(|machine| machine.revision >= request.revision)?;
             machine.placement.is_some_and(|placement| placement.node == peer.id).then(|| find(state, machine))
         })
     };
-    let mut found = look();
+    let mut found = lookup();
     if found.is_none() {
         // The peer may know of the machine before this node does.
         let current = ledger.linearizable().await;
         current.map_err(|_| Refusal::new("not-ready", "this node does not know what the ledger has now"))?;
-        found = look();
+        found = lookup();
     }
     let denied = || Refusal::new("denied", "only the node that has a machine is told its secrets");
     let found = found.ok_or_else(denied)?.ok_or_else(no_key)?;
-    Ok(wire::encode(&open(found)?))
+    Ok(wire::encode(&decrypt_all(found)?))
 }
 
 /// Encrypts a value; none where this node has no key of the CA.
-fn seal_here(context: &Context, ask: &SealAskV1) -> Option<SealedV1> {
-    let SealAskV1 { tenant, name, value } = ask;
-    let (key, keys, present) = context.cluster.ledger.read(|state| {
+fn seal_local(context: &Context, request: &SealRequestV1) -> Option<SealedV1> {
+    let SealRequestV1 { tenant, name, value } = request;
+    let (key, keys, current) = context.cluster.ledger.read(|state| {
         let key = state.secret_key();
         let number = state.secret(tenant, name).map(|secret| secret.version());
-        let present = Closed::of(state, tenant, &SecretUse { name: name.clone(), version: number });
-        (key, keys_of(state, key), number.zip(present))
+        let current = EncryptedSecret::lookup(state, tenant, &SecretRef { name: name.clone(), version: number });
+        (key, keys_of(state, key), number.zip(current))
     });
-    let known = present.filter(|(_, closed)| closed.open().is_ok_and(|known| known == *value));
+    let existing = current.filter(|(_, encrypted)| encrypted.decrypt().is_ok_and(|existing| existing == *value));
     let sealed = seal::seal(keys.first()?, &secret_label(tenant, name), value.clone(), &*context.seams.entropy);
-    Some(SealedV1 { known_as: known.map(|(number, _)| number), key, sealed })
+    Some(SealedV1 { unchanged_version: existing.map(|(number, _)| number), key, sealed })
 }
 
 /// Encrypts a value for the ledger.
 ///
 /// # Errors
 /// When no node with the key answers.
-pub async fn seal(context: &Context, ask: &SealAskV1) -> Result<SealedV1, Refusal> {
-    match seal_here(context, ask) {
+pub async fn seal(context: &Context, request: &SealRequestV1) -> Result<SealedV1, Refusal> {
+    match seal_local(context, request) {
         Some(sealed) => Ok(sealed),
-        None => context.cluster.ask_voters(SEAL, wire::encode(ask)).await,
+        None => context.cluster.call_voters(SEAL, wire::encode(request)).await,
     }
 }
 
 /// Serves [`SEAL`].
 async fn serve_seal(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    asks::operator(peer)?;
+    rpc::require_voter(peer)?;
     let context = started(&starting)?;
-    let sealed = seal_here(&context, &asks::read(&body)?);
+    let sealed = seal_local(&context, &rpc::read(&body)?);
     sealed.map(|sealed| wire::encode(&sealed)).ok_or_else(no_key)
 }
 
@@ -225,32 +226,32 @@ async fn serve_seal(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec
 /// # Errors
 /// Where it has no key of the CA.
 pub fn check_key(cluster: &Cluster) -> Result<(), Refusal> {
-    let has_none = cluster.ledger.read(|state| derived(state, SECRETS_CONTEXT, &[]).is_empty());
+    let has_none = cluster.ledger.read(|state| derive_keys(state, SECRETS_CONTEXT, &[]).is_empty());
     if has_none { Err(no_key()) } else { Ok(()) }
 }
 
 /// The values that are encrypted with an earlier key than the newest, by tenant.
-pub fn outdated(state: &State) -> Vec<(Name, SecretUse)> {
+pub fn outdated(state: &State) -> Vec<(Name, SecretRef)> {
     let newest = state.secret_key();
-    let of_secrets = state.secrets.values().flat_map(|secret| {
+    let versions = state.secrets.values().flat_map(|secret| {
         let old = secret.versions.iter().filter(|version| version.key != newest);
         old.map(|version| {
-            let used = SecretUse { name: secret.name.clone(), version: Some(version.number) };
+            let used = SecretRef { name: secret.name.clone(), version: Some(version.number) };
             (secret.tenant.clone(), used)
         })
     });
-    of_secrets.collect()
+    versions.collect()
 }
 
 /// Encrypts one of these values with the newest key. None when it was deleted meanwhile, or cannot be decrypted any
 /// more.
-pub fn renewed(context: &Context, tenant: &Name, used: &SecretUse) -> Option<Resealed> {
-    let (keys, closed) = context.cluster.ledger.read(|state| {
+pub fn reseal(context: &Context, tenant: &Name, used: &SecretRef) -> Option<Resealed> {
+    let (keys, encrypted) = context.cluster.ledger.read(|state| {
         let keys = keys_of(state, state.secret_key());
-        (keys, Closed::of(state, tenant, used))
+        (keys, EncryptedSecret::lookup(state, tenant, used))
     });
-    let closed = closed?;
-    let sealed = seal::seal(keys.first()?, &closed.about, closed.open().ok()?, &*context.seams.entropy);
+    let encrypted = encrypted?;
+    let sealed = seal::seal(keys.first()?, &encrypted.label, encrypted.decrypt().ok()?, &*context.seams.entropy);
     Some(Resealed { tenant: tenant.clone(), name: used.name.clone(), version: used.version?, sealed })
 }
 
@@ -276,15 +277,15 @@ mod tests {
         let (tenant, name): (Name, Name) = ("default".parse().unwrap(), "db".parse().unwrap());
         let key = state.secret_key();
         let sealed = seal::seal(&keys_of(state, key)[0], &secret_label(&tenant, &name), value.into(), &KernelEntropy);
-        let known = state.secret(&tenant, &name).map(|known| known.versions.clone());
-        let mut versions = known.unwrap_or_default();
-        versions.push(SecretVersion { number, key, sealed, made_ms: 0 });
+        let existing = state.secret(&tenant, &name).map(|existing| existing.versions.clone());
+        let mut versions = existing.unwrap_or_default();
+        versions.push(SecretVersion { number, key, sealed, created_ms: 0 });
         let record = SecretRecord { tenant: tenant.clone(), name: name.clone(), versions, created_ms: 0, revision: 1 };
         state.secrets.insert((tenant, name), Arc::new(record));
     }
 
     #[test]
-    fn a_machine_finds_the_values_that_its_spec_names() {
+    fn machine_gets_the_secret_versions_in_its_spec() {
         let mut state = State::default();
         state.cas.insert(Digest([1; 32]), ca(1));
         set(&mut state, 1, "first");
@@ -292,15 +293,15 @@ mod tests {
         state.secret_keys.insert(1, SecretKey { number: 1, part: Some([7; 32]) });
         set(&mut state, 2, "second");
         let mut machine = machine(1, None);
-        let named = [("/a", "db@1"), ("/b", "db@2")].map(|(place, secret)| (place.to_owned(), secret.to_owned()));
-        machine.spec.options.secrets = named.into();
-        let files = open(find(&state, &machine).unwrap()).unwrap().files;
+        let refs = [("/a", "db@1"), ("/b", "db@2")].map(|(path, secret)| (path.to_owned(), secret.to_owned()));
+        machine.spec.options.secrets = refs.into();
+        let files = decrypt_all(find(&state, &machine).unwrap()).unwrap().files;
         assert_eq!(files, [("/a".to_owned(), b"first".to_vec()), ("/b".to_owned(), b"second".to_vec())]);
         let old: Vec<_> = outdated(&state).into_iter().map(|(_, used)| used.to_string()).collect();
         assert_eq!(old, ["db@1"]);
 
         state.cas.remove(&Digest([1; 32]));
-        let lost = open(find(&state, &machine).unwrap()).unwrap_err();
+        let lost = decrypt_all(find(&state, &machine).unwrap()).unwrap_err();
         assert!(lost.message.contains("no more"), "{lost:?}");
         state.cas.clear();
         assert!(find(&state, &machine).is_none(), "a node without the CA's key has to ask");

@@ -11,7 +11,7 @@ use crate::secrets::keys;
 const PURPOSE: &str = "smartnode tokens of services v1";
 
 /// Authenticates one token generation of a service. Tokens issued before version 0.5 have no generation.
-fn proof(key: &[u8; 32], service: &ServiceRecord) -> blake3::Hash {
+fn mac(key: &[u8; 32], service: &ServiceRecord) -> blake3::Hash {
     let ServiceRecord { tenant, name, created_ms, .. } = service;
     let generation = service.options.token_generation.map(|index| format!("/{index}")).unwrap_or_default();
     blake3::keyed_hash(key, format!("{tenant}/{name}/{created_ms}{generation}").as_bytes())
@@ -19,24 +19,24 @@ fn proof(key: &[u8; 32], service: &ServiceRecord) -> blake3::Hash {
 
 /// The token of a service, for its machines; none where this node has no key of the CA.
 pub fn token(state: &State, service: &ServiceRecord) -> Option<String> {
-    let keys = keys::derived(state, PURPOSE, &[]);
-    Some(format!("{}.{}.{}", service.tenant, service.name, proof(keys.first()?, service)))
+    let keys = keys::derive_keys(state, PURPOSE, &[]);
+    Some(format!("{}.{}.{}", service.tenant, service.name, mac(keys.first()?, service)))
 }
 
 /// The service that a token belongs to, as tenant and name, as long as its machines are to have a token.
 pub fn service_of(state: &State, token: &str) -> Result<(Name, Name), Refusal> {
-    let keys = keys::derived(state, PURPOSE, &[]);
+    let keys = keys::derive_keys(state, PURPOSE, &[]);
     if keys.is_empty() {
         return Err(Refusal::new("unreachable", "no voter can answer this now").hint("try again in a moment"));
     }
-    let known = || {
+    let verify = || {
         let mut parts = token.split('.');
         let (tenant, name) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
-        let said = blake3::Hash::from_hex(parts.next()?).ok()?;
+        let presented = blake3::Hash::from_hex(parts.next()?).ok()?;
         let service = state.service(&tenant, &name).filter(|service| service.spec.machine.options.api)?;
-        keys.iter().any(|key| proof(key, service) == said).then_some((tenant, name))
+        keys.iter().any(|key| mac(key, service) == presented).then_some((tenant, name))
     };
-    known().ok_or_else(|| {
+    verify().ok_or_else(|| {
         Refusal::new("unauthenticated", "this token opens nothing here")
             .hint("use that of /run/secrets/smartnode-token, in a machine of a service with --api")
     })
@@ -52,36 +52,36 @@ mod tests {
     use smartnode_member::fixtures;
 
     #[test]
-    fn a_token_is_good_for_its_service_as_long_as_that_wants_one() {
+    fn token_is_valid_until_rotated_or_api_is_disabled() {
         let mut state = State::default();
         let mut web = fixtures::service(ServiceSpec::new(fixtures::machine(1, None).spec));
         web.spec.machine.options.api = true;
-        let place = (web.tenant.clone(), web.name.clone());
+        let key = (web.tenant.clone(), web.name.clone());
         assert_eq!(token(&state, &web), None);
         assert_eq!(service_of(&state, "default.web.00").unwrap_err().code, "unreachable", "another node knows");
         let ca = |n: u8| CaRecord { cert_der: vec![n], key_pkcs8: Some(vec![n; 40]), added_ms: 0, revision: n.into() };
         state.cas.insert(Digest([1; 32]), ca(1));
-        state.services.insert(place.clone(), web.clone());
-        let own = token(&state, &web).unwrap();
+        state.services.insert(key.clone(), web.clone());
+        let issued = token(&state, &web).unwrap();
         state.cas.insert(Digest([2; 32]), ca(2));
-        assert_eq!(service_of(&state, &own), Ok(place.clone()), "a newer CA changes nothing");
+        assert_eq!(service_of(&state, &issued), Ok(key.clone()), "a newer CA changes nothing");
         let refused = |state: &State, token: &str| service_of(state, token).unwrap_err().code;
-        for other in ["", "default.web", "default.web.00", &own.replace("web", "db"), &format!("{own}0")] {
+        for other in ["", "default.web", "default.web.00", &issued.replace("web", "db"), &format!("{issued}0")] {
             assert_eq!(refused(&state, other), "unauthenticated", "{other}");
         }
         web.created_ms += 1;
-        state.services.insert(place.clone(), web.clone());
-        assert_eq!(refused(&state, &own), "unauthenticated", "it was made again");
-        let own = token(&state, &web).unwrap();
+        state.services.insert(key.clone(), web.clone());
+        assert_eq!(refused(&state, &issued), "unauthenticated", "it was made again");
+        let issued = token(&state, &web).unwrap();
         let released = format!("default/web/{}", web.created_ms);
-        assert_eq!(proof(&[7; 32], &web), blake3::keyed_hash(&[7; 32], released.as_bytes()));
+        assert_eq!(mac(&[7; 32], &web), blake3::keyed_hash(&[7; 32], released.as_bytes()));
         web.rotate_token(9, 0);
-        state.services.insert(place.clone(), web.clone());
-        assert_eq!(refused(&state, &own), "unauthenticated", "rotated");
-        let own = token(&state, &web).unwrap();
-        assert_eq!(service_of(&state, &own), Ok(place.clone()));
+        state.services.insert(key.clone(), web.clone());
+        assert_eq!(refused(&state, &issued), "unauthenticated", "rotated");
+        let issued = token(&state, &web).unwrap();
+        assert_eq!(service_of(&state, &issued), Ok(key.clone()));
         web.spec.machine.options.api = false;
-        state.services.insert(place, web);
-        assert_eq!(refused(&state, &own), "unauthenticated", "it wants none any more");
+        state.services.insert(key, web);
+        assert_eq!(refused(&state, &issued), "unauthenticated", "it wants none any more");
     }
 }

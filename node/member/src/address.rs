@@ -4,23 +4,23 @@
 //! works its address out from the routes to its peers, at each start and while it runs, since a host may be given another one
 //! at any time. Peers hear of a new address by membership, before anything else, and make their connections anew.
 
-mod following;
+mod tracking;
 
 use std::cmp::Reverse;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use fabric::model::{Hidden, NodeState};
+use fabric::model::{NatInfo, NodeState};
 use fabric::seams::{Seams, Udp};
 use smartnode_settings::config::NodeOptions;
-use smartnode_settings::dir::{ClusterFile, HostNote};
+use smartnode_settings::dir::{ClusterFile, HostRecord};
 use smartnode_settings::error::{CliError, Exit};
 use tokio::sync::watch;
 
 use crate::host::Host;
 use crate::start::{NodeConfig, StartError, known_peers, parse_address};
 
-pub use following::{follow, follow_peers};
+pub use tracking::{track_host, track_peers};
 
 /// Most peers whose routes are looked at.
 const ROUTES_MAX: usize = 8;
@@ -29,81 +29,81 @@ const ANY_HOST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2,
 
 /// The present address at which peers reach this node. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Advertised {
+pub struct AdvertisedAddress {
     address: watch::Sender<SocketAddr>,
-    reached: watch::Sender<bool>,
-    hidden: watch::Sender<Option<Hidden>>,
+    reachable: watch::Sender<bool>,
+    nat: watch::Sender<Option<NatInfo>>,
 }
 
-impl fmt::Display for Advertised {
+impl fmt::Display for AdvertisedAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.now())
+        write!(f, "{}", self.current())
     }
 }
 
-impl Advertised {
+impl AdvertisedAddress {
     /// The address at the node's start. It counts as reachable.
     pub fn new(address: SocketAddr) -> Self {
-        Advertised {
+        AdvertisedAddress {
             address: watch::Sender::new(address),
-            reached: watch::Sender::new(true),
-            hidden: watch::Sender::new(None),
+            reachable: watch::Sender::new(true),
+            nat: watch::Sender::new(None),
         }
     }
 
     /// The address.
-    pub fn now(&self) -> SocketAddr {
+    pub fn current(&self) -> SocketAddr {
         *self.address.borrow()
     }
 
     /// The address whenever it changes.
-    pub fn changes(&self) -> watch::Receiver<SocketAddr> {
+    pub fn subscribe(&self) -> watch::Receiver<SocketAddr> {
         self.address.subscribe()
     }
 
     /// Notes whether peers can open connections to it. Returns whether that has changed.
-    pub fn set_reached(&self, reached: bool) -> bool {
-        self.reached.send_replace(reached) != reached
+    pub fn set_reachable(&self, reachable: bool) -> bool {
+        self.reachable.send_replace(reachable) != reachable
     }
 
     /// How this node is reached, if it is behind NAT.
-    pub fn hidden(&self) -> Option<Hidden> {
-        self.hidden.borrow().clone()
+    pub fn nat(&self) -> Option<NatInfo> {
+        self.nat.borrow().clone()
     }
 
     /// Notes that. Returns whether its public address has changed.
-    pub fn set_hidden(&self, hidden: Option<Hidden>) -> bool {
-        let ip = hidden.as_ref().map(|hidden| hidden.address.ip());
-        self.hidden.send_replace(hidden).map(|before| before.address.ip()) != ip
+    pub fn set_nat(&self, nat: Option<NatInfo>) -> bool {
+        let ip = nat.as_ref().map(|nat| nat.address.ip());
+        self.nat.send_replace(nat).map(|before| before.address.ip()) != ip
     }
 
     /// The address as this node gossips it: without a port while no peer can open a connection to it.
-    pub fn told(&self) -> SocketAddr {
-        let address = self.now();
-        let port = if *self.reached.borrow() { address.port() } else { 0 };
+    pub fn for_gossip(&self) -> SocketAddr {
+        let address = self.current();
+        let port = if *self.reachable.borrow() { address.port() } else { 0 };
         SocketAddr::new(address.ip(), port)
     }
 }
 
 /// Whether a node says by gossip that no peer can open a connection to it.
-pub fn says_unreached(said: &NodeState) -> bool {
-    said.address.port() == 0
+pub fn reports_unreachable(state: &NodeState) -> bool {
+    state.address.port() == 0
 }
 
 /// This node's address and host, as a start finds them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct StartupAddress {
     /// Where peers reach it.
     pub address: SocketAddr,
     /// Where peers reached it before.
-    pub before: SocketAddr,
+    pub previous: SocketAddr,
     /// The address that the node listens on, if the operator has chosen none: the node then follows changes of its
     /// host's address.
-    pub follows: Option<SocketAddr>,
+    pub track_on: Option<SocketAddr>,
     /// The host has started anew, or the directory is a copy.
-    pub elsewhere: bool,
+    pub host_changed: bool,
     /// The note for the next start; none if it would not change.
-    pub note: Option<HostNote>,
+    pub note: Option<HostRecord>,
 }
 
 /// Finds out the node's address, and whether its host or directory may be another one.
@@ -115,22 +115,22 @@ pub fn at_start(
     config: &NodeConfig,
     file: &ClusterFile,
     host: &dyn Host,
-) -> Result<Standing, StartError> {
-    let before = parse_address(&file.advertise).or_else(|error| config.advertise.ok_or(error))?;
-    let Some(place) = seams.disk.place() else {
-        let address = config.advertise.unwrap_or(before);
-        return Ok(Standing { address, before, follows: None, elsewhere: false, note: None });
+) -> Result<StartupAddress, StartError> {
+    let previous = parse_address(&file.advertise).or_else(|error| config.advertise.ok_or(error))?;
+    let Some(place) = seams.disk.instance_id() else {
+        let address = config.advertise.unwrap_or(previous);
+        return Ok(StartupAddress { address, previous, track_on: None, host_changed: false, note: None });
     };
-    let noted = HostNote::load(&*seams.disk);
-    let chosen = chosen(config.advertise, noted.as_ref(), (before, config.listen), &host.addresses());
-    let address = chosen.unwrap_or_else(|| {
+    let saved = HostRecord::load(&*seams.disk);
+    let pinned = pinned_address(config.advertise, saved.as_ref(), (previous, config.listen), &host.addresses());
+    let address = pinned.unwrap_or_else(|| {
         let peers = known_peers(file).into_iter().map(|(_, address)| address);
-        work_out(before.ip(), config.listen, &sources(&*seams.udp, config.listen, peers))
+        detect(previous.ip(), config.listen, &sources(&*seams.udp, config.listen, peers))
     });
-    let elsewhere = noted.as_ref().is_none_or(|noted| noted.place != place);
-    let note = Some(HostNote { place, advertise: chosen }).filter(|note| noted.as_ref() != Some(note));
-    let follows = Some(config.listen).filter(|listen| chosen.is_none() && listen.ip().is_unspecified());
-    Ok(Standing { address, before, follows, elsewhere, note })
+    let host_changed = saved.as_ref().is_none_or(|saved| saved.location != place);
+    let note = Some(HostRecord { location: place, advertise: pinned }).filter(|note| saved.as_ref() != Some(note));
+    let track_on = Some(config.listen).filter(|listen| pinned.is_none() && listen.ip().is_unspecified());
+    Ok(StartupAddress { address, previous, track_on, host_changed, note })
 }
 
 /// The address that the operator has chosen, now or at an earlier start.
@@ -138,40 +138,40 @@ pub fn at_start(
 /// Versions before 0.3 did not record whether the operator had chosen the address. If the node could have worked it out
 /// itself, it follows the host from now on. Any other address was named by the operator: that of a router in front of
 /// the host, for example.
-fn chosen(
-    named: Option<SocketAddr>,
-    noted: Option<&HostNote>,
+fn pinned_address(
+    configured: Option<SocketAddr>,
+    saved: Option<&HostRecord>,
     (recorded, listen): (SocketAddr, SocketAddr),
-    own: &[IpAddr],
+    local_ips: &[IpAddr],
 ) -> Option<SocketAddr> {
-    let worked_out = if listen.ip().is_unspecified() {
-        own.contains(&recorded.ip()) && recorded.port() == listen.port()
+    let detectable = if listen.ip().is_unspecified() {
+        local_ips.contains(&recorded.ip()) && recorded.port() == listen.port()
     } else {
         recorded == listen
     };
-    let before = noted.map_or(Some(recorded).filter(|_| !worked_out), |noted| noted.advertise);
-    named.or(before)
+    let previous = saved.map_or(Some(recorded).filter(|_| !detectable), |saved| saved.advertise);
+    configured.or(previous)
 }
 
 /// The address of a node for which none was chosen. It keeps the present one while packets to any peer go out from it: a host
 /// may have several.
-fn work_out(present: IpAddr, listen: SocketAddr, sources: &[IpAddr]) -> SocketAddr {
+fn detect(current: IpAddr, listen: SocketAddr, sources: &[IpAddr]) -> SocketAddr {
     if !listen.ip().is_unspecified() {
         return listen;
     }
     let uses = |ip: IpAddr| sources.iter().filter(|source| **source == ip).count();
-    let best = sources.iter().copied().max_by_key(|ip| (*ip == present, uses(*ip), Reverse(*ip)));
-    SocketAddr::new(best.unwrap_or(present), listen.port())
+    let best = sources.iter().copied().max_by_key(|ip| (*ip == current, uses(*ip), Reverse(*ip)));
+    SocketAddr::new(best.unwrap_or(current), listen.port())
 }
 
 /// The addresses from which packets to peers go out, without those at which peers could not answer.
 fn sources(udp: &dyn Udp, listen: SocketAddr, peers: impl Iterator<Item = SocketAddr>) -> Vec<IpAddr> {
-    let mut towards: Vec<SocketAddr> = peers.take(ROUTES_MAX).collect();
-    if towards.is_empty() {
-        towards.push(ANY_HOST);
+    let mut targets: Vec<SocketAddr> = peers.take(ROUTES_MAX).collect();
+    if targets.is_empty() {
+        targets.push(ANY_HOST);
     }
-    let answered = |ip: &IpAddr| !ip.is_loopback() && (ip.is_ipv4() || listen.is_ipv6());
-    towards.into_iter().filter_map(|peer| udp.source(peer)).filter(answered).collect()
+    let is_usable = |ip: &IpAddr| !ip.is_loopback() && (ip.is_ipv4() || listen.is_ipv6());
+    targets.into_iter().filter_map(|peer| udp.source(peer)).filter(is_usable).collect()
 }
 
 /// The address of a node that founds or joins: as named, or the one that it listens on, or the source address of the route to
@@ -179,9 +179,9 @@ fn sources(udp: &dyn Udp, listen: SocketAddr, peers: impl Iterator<Item = Socket
 ///
 /// # Errors
 /// When there is no such route.
-pub fn first(udp: &dyn Udp, options: &NodeOptions, peer: Option<SocketAddr>) -> Result<SocketAddr, CliError> {
-    if let Some(named) = options.advertise {
-        return Ok(named);
+pub fn initial(udp: &dyn Udp, options: &NodeOptions, peer: Option<SocketAddr>) -> Result<SocketAddr, CliError> {
+    if let Some(configured) = options.advertise {
+        return Ok(configured);
     }
     if !options.listen.ip().is_unspecified() {
         return Ok(options.listen);
@@ -204,40 +204,40 @@ mod tests {
     const ANY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 7420);
 
     #[test]
-    fn an_address_that_nobody_chose_follows_the_routes() {
+    fn unpinned_address_follows_the_routes() {
         let routes = |to: &[u8]| -> Vec<IpAddr> { to.iter().map(|last| at(*last, 0).ip()).collect() };
-        let present = at(5, 0).ip();
-        assert_eq!(work_out(present, ANY, &routes(&[])), at(5, 7420), "no route says nothing");
-        assert_eq!(work_out(present, ANY, &routes(&[9, 9, 5])), at(5, 7420), "it is one of several");
-        assert_eq!(work_out(present, ANY, &routes(&[8, 9, 9])), at(9, 7420), "it is gone");
-        assert_eq!(work_out(present, at(7, 1), &routes(&[9])), at(7, 1), "one interface was named");
+        let current = at(5, 0).ip();
+        assert_eq!(detect(current, ANY, &routes(&[])), at(5, 7420), "no route says nothing");
+        assert_eq!(detect(current, ANY, &routes(&[9, 9, 5])), at(5, 7420), "it is one of several");
+        assert_eq!(detect(current, ANY, &routes(&[8, 9, 9])), at(9, 7420), "it is gone");
+        assert_eq!(detect(current, at(7, 1), &routes(&[9])), at(7, 1), "one interface was named");
     }
 
     #[test]
-    fn a_choice_is_remembered_until_there_is_another() {
-        let note = |advertise| HostNote { place: String::new(), advertise };
+    fn pinned_address_persists_until_replaced() {
+        let note = |advertise| HostRecord { location: String::new(), advertise };
         let (own, recorded) = ([at(5, 0).ip()], (at(5, 7420), ANY));
-        assert_eq!(chosen(Some(at(1, 1)), Some(&note(Some(at(2, 2)))), recorded, &own), Some(at(1, 1)));
-        assert_eq!(chosen(None, Some(&note(Some(at(2, 2)))), recorded, &own), Some(at(2, 2)));
-        assert_eq!(chosen(None, Some(&note(None)), (at(9, 9), ANY), &own), None);
+        assert_eq!(pinned_address(Some(at(1, 1)), Some(&note(Some(at(2, 2)))), recorded, &own), Some(at(1, 1)));
+        assert_eq!(pinned_address(None, Some(&note(Some(at(2, 2)))), recorded, &own), Some(at(2, 2)));
+        assert_eq!(pinned_address(None, Some(&note(None)), (at(9, 9), ANY), &own), None);
     }
 
     #[test]
-    fn what_an_earlier_program_recorded_was_chosen_if_the_node_could_not_have_found_it() {
+    fn legacy_address_is_pinned_unless_detectable() {
         let own = [at(5, 0).ip()];
-        let chosen = |recorded, listen| chosen(None, None, (recorded, listen), &own);
-        assert_eq!(chosen(at(5, 7420), ANY), None);
-        assert_eq!(chosen(at(5, 30_000), ANY), Some(at(5, 30_000)), "a forwarded port");
-        assert_eq!(chosen(at(99, 7420), ANY), Some(at(99, 7420)), "a router's address");
-        assert_eq!(chosen(at(6, 1), at(6, 1)), None);
-        assert_eq!(chosen(at(5, 7420), at(6, 1)), Some(at(5, 7420)));
+        let pinned = |recorded, listen| pinned_address(None, None, (recorded, listen), &own);
+        assert_eq!(pinned(at(5, 7420), ANY), None);
+        assert_eq!(pinned(at(5, 30_000), ANY), Some(at(5, 30_000)), "a forwarded port");
+        assert_eq!(pinned(at(99, 7420), ANY), Some(at(99, 7420)), "a router's address");
+        assert_eq!(pinned(at(6, 1), at(6, 1)), None);
+        assert_eq!(pinned(at(5, 7420), at(6, 1)), Some(at(5, 7420)));
     }
 
     #[test]
-    fn a_node_that_no_peer_reaches_says_so() {
-        let advertised = Advertised::new(at(5, 7420));
-        assert_eq!((advertised.told(), advertised.to_string()), (at(5, 7420), "10.0.0.5:7420".into()));
-        assert!(advertised.set_reached(false) && !advertised.set_reached(false));
-        assert_eq!((advertised.told(), advertised.now()), (at(5, 0), at(5, 7420)));
+    fn unreachable_node_gossips_port_zero() {
+        let advertised = AdvertisedAddress::new(at(5, 7420));
+        assert_eq!((advertised.for_gossip(), advertised.to_string()), (at(5, 7420), "10.0.0.5:7420".into()));
+        assert!(advertised.set_reachable(false) && !advertised.set_reachable(false));
+        assert_eq!((advertised.for_gossip(), advertised.current()), (at(5, 0), at(5, 7420)));
     }
 }

@@ -8,13 +8,13 @@ use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{NodeRecord, Role, Tombstone};
 use fabric::rpc::{Kind, Peer, Refusal};
 use fabric::token::JoinToken;
-use fabric::transport::join::{JoinAnswer, JoinRequest, RenewAnswer, RenewRequest};
+use fabric::transport::join::{JoinRequest, JoinResponse, RenewRequest, RenewResponse};
 use fabric::wire;
 use raft_store::command::{Actor, Command, Outcome};
 use raft_store::state::CaRecord;
 
-use super::asks::{BURY, BuryAskV1, ISSUE, IssueAnswerV1, IssueAskV1, TombstonesV1};
 use super::cluster::Cluster;
+use super::rpc::{ISSUE, IssueRequestV1, IssueResponseV1, REVOKE, RevokeRequestV1, TombstonesV1};
 use crate::starting::{Starting, started};
 
 /// Most peers whose addresses a joining node gets.
@@ -40,9 +40,9 @@ pub async fn admit(
     starting: Starting<Cluster>,
     request: JoinRequest,
     _from: SocketAddr,
-) -> Result<JoinAnswer, Refusal> {
+) -> Result<JoinResponse, Refusal> {
     let cluster = started(&starting)?;
-    let id = NodeId::of_public_key(&request.public_key);
+    let id = NodeId::from_public_key(&request.public_key);
     let token = JoinToken { id: request.token, secret: request.secret, ca: Digest::default() };
     let node = NodeRecord {
         zone: request.zone,
@@ -52,16 +52,16 @@ pub async fn admit(
         // The ledger takes the role from the token.
         ..NodeRecord::new((id, request.public_key), request.name, Role::Worker)
     };
-    knows(&cluster, request.token, token.secret_hash()).await?;
+    validate_token(&cluster, request.token, token.secret_hash()).await?;
     let command = Command::AdmitNode { token: request.token, secret_hash: token.secret_hash(), node: Box::new(node) };
     let written = cluster.ledger.write(Actor::fabric(cluster.me), None, command).await;
     let admitted = match written?.outcome {
         Outcome::Admitted { node } => node,
         other => return Err(Refusal::new("internal", format!("the ledger answered with {other:?}"))),
     };
-    cluster.transport.learn(id, request.address);
+    cluster.transport.set_peer_address(id, request.address);
     let issued = issue(&cluster, &admitted, Issuer::Oldest).await?;
-    Ok(JoinAnswer {
+    Ok(JoinResponse {
         cluster: cluster.id,
         certificate: issued.certificate,
         ca: issued.ca,
@@ -74,7 +74,7 @@ pub async fn admit(
 }
 
 /// Refuses an unknown token before anything is written, since anybody may send one.
-async fn knows(cluster: &Cluster, token: TokenId, secret_hash: Digest) -> Result<(), Refusal> {
+async fn validate_token(cluster: &Cluster, token: TokenId, secret_hash: Digest) -> Result<(), Refusal> {
     let check = || cluster.ledger.read(|state| state.check_token(token, secret_hash).map(drop));
     if check().is_err() {
         // This node's replica may be older than the token.
@@ -88,23 +88,23 @@ async fn knows(cluster: &Cluster, token: TokenId, secret_hash: Digest) -> Result
 ///
 /// # Errors
 /// When the node is not admitted (any more), or no node with the CA key can be reached.
-pub async fn renew(starting: Starting<Cluster>, peer: Peer, request: RenewRequest) -> Result<RenewAnswer, Refusal> {
+pub async fn renew(starting: Starting<Cluster>, peer: Peer, request: RenewRequest) -> Result<RenewResponse, Refusal> {
     let cluster = started(&starting)?;
-    if NodeId::of_public_key(&request.public_key) != peer.id {
+    if NodeId::from_public_key(&request.public_key) != peer.id {
         return Err(Refusal::new("denied", "a node renews its own certificate alone"));
     }
     let record = cluster.ledger.read(|state| state.nodes.get(&peer.id).cloned());
     let record = record.ok_or_else(|| Refusal::new("denied", "this node is not admitted"))?;
     let issued = issue(&cluster, &record, Issuer::Oldest).await?;
-    Ok(RenewAnswer { certificate: issued.certificate, ca: issued.ca, cas: cas(&cluster) })
+    Ok(RenewResponse { certificate: issued.certificate, ca: issued.ca, cas: cas(&cluster) })
 }
 
 /// Signs here when this node holds the CA key, or else asks the voters.
-pub(crate) async fn issue(cluster: &Cluster, node: &NodeRecord, issuer: Issuer) -> Result<IssueAnswerV1, Refusal> {
+pub(crate) async fn issue(cluster: &Cluster, node: &NodeRecord, issuer: Issuer) -> Result<IssueResponseV1, Refusal> {
     let kind = if issuer == Issuer::Newest { ISSUE_NEWEST } else { ISSUE };
     match sign(cluster, node, issuer) {
-        Some(answer) => Ok(answer),
-        None => cluster.ask_voters(kind, wire::encode(&IssueAskV1 { public_key: node.public_key })).await,
+        Some(response) => Ok(response),
+        None => cluster.call_voters(kind, wire::encode(&IssueRequestV1 { public_key: node.public_key })).await,
     }
 }
 
@@ -117,19 +117,19 @@ pub async fn tombstone(cluster: &Cluster, node: NodeId) -> Result<Tombstone, Ref
     if let Some(ca) = ca_key(cluster, Issuer::Newest) {
         return Ok(ca.tombstone(node, cluster.now_ms()));
     }
-    let answer: TombstonesV1 = cluster.ask_voters(BURY, wire::encode(&BuryAskV1 { node })).await?;
-    let signed = answer.tombstones.into_iter().find(|tombstone| tombstone.node == node);
+    let response: TombstonesV1 = cluster.call_voters(REVOKE, wire::encode(&RevokeRequestV1 { node })).await?;
+    let signed = response.tombstones.into_iter().find(|tombstone| tombstone.node == node);
     signed.ok_or_else(|| Refusal::new("internal", "a voter signed another tombstone than it was asked for"))
 }
 
 /// A new certificate of an admitted node, if this one holds the CA key.
-pub fn sign(cluster: &Cluster, node: &NodeRecord, issuer: Issuer) -> Option<IssueAnswerV1> {
+pub fn sign(cluster: &Cluster, node: &NodeRecord, issuer: Issuer) -> Option<IssueResponseV1> {
     Some(sign_with(cluster, &ca_key(cluster, issuer)?, node))
 }
 
-pub(crate) fn sign_with(cluster: &Cluster, ca: &CaKey, node: &NodeRecord) -> IssueAnswerV1 {
+pub(crate) fn sign_with(cluster: &Cluster, ca: &CaKey, node: &NodeRecord) -> IssueResponseV1 {
     let certificate = ca.issue(&node.public_key, node.role, cluster.clock.wall(), CERTIFICATE_TTL);
-    IssueAnswerV1 { certificate, ca: ca.cert_der().to_vec() }
+    IssueResponseV1 { certificate, ca: ca.cert_der().to_vec() }
 }
 
 /// Serves [`ISSUE`] only for keys that the ledger has admitted. So a request alone admits nobody.
@@ -138,8 +138,8 @@ pub(crate) fn sign_with(cluster: &Cluster, ca: &CaKey, node: &NodeRecord) -> Iss
 /// When the key is not admitted or this node has no CA key.
 pub async fn serve_issue(starting: Starting<Cluster>, issuer: Issuer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let cluster = started(&starting)?;
-    let ask: IssueAskV1 = super::asks::read(&body)?;
-    let id = NodeId::of_public_key(&ask.public_key);
+    let request: IssueRequestV1 = super::rpc::read(&body)?;
+    let id = NodeId::from_public_key(&request.public_key);
     let find = || cluster.ledger.read(|state| state.nodes.get(&id).cloned());
     let mut record = find();
     if record.is_none() {
@@ -148,22 +148,23 @@ pub async fn serve_issue(starting: Starting<Cluster>, issuer: Issuer, body: Vec<
         record = find();
     }
     let record = record.ok_or_else(|| Refusal::new("denied", "this key is not admitted"))?;
-    let answer = sign(&cluster, &record, issuer).ok_or_else(|| Refusal::new("not-ready", "this node has no CA key"))?;
-    Ok(wire::encode(&answer))
+    let response =
+        sign(&cluster, &record, issuer).ok_or_else(|| Refusal::new("not-ready", "this node has no CA key"))?;
+    Ok(wire::encode(&response))
 }
 
 /// Serves [`BURY`] for nodes that may operate the cluster. A worker may ask it only for itself, to leave the cluster.
 ///
 /// # Errors
 /// When the peer may not ask that, or this node has no CA key.
-pub async fn serve_bury(starting: Starting<Cluster>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+pub async fn serve_revoke(starting: Starting<Cluster>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let cluster = started(&starting)?;
-    let ask: BuryAskV1 = super::asks::read(&body)?;
-    if peer.role != Role::Voter && peer.id != ask.node {
+    let request: RevokeRequestV1 = super::rpc::read(&body)?;
+    if peer.role != Role::Voter && peer.id != request.node {
         return Err(Refusal::new("denied", "a worker removes itself alone"));
     }
     let ca = ca_key(&cluster, Issuer::Newest).ok_or_else(|| Refusal::new("not-ready", "this node has no CA key"))?;
-    Ok(wire::encode(&TombstonesV1 { tombstones: vec![ca.tombstone(ask.node, cluster.now_ms())] }))
+    Ok(wire::encode(&TombstonesV1 { tombstones: vec![ca.tombstone(request.node, cluster.now_ms())] }))
 }
 
 /// A CA key from this node's replica. The replica may be outdated, so CAs that this node has retired are skipped.
@@ -196,7 +197,7 @@ fn cas(cluster: &Cluster) -> Vec<Vec<u8>> {
 }
 
 fn peers(cluster: &Cluster) -> Vec<(NodeId, SocketAddr)> {
-    let own = (cluster.me, cluster.advertise.now());
+    let own = (cluster.me, cluster.advertise.current());
     let others = cluster.membership.active().into_iter().filter(|(node, _)| *node != cluster.me);
     std::iter::once(own).chain(others).take(PEERS_MAX).collect()
 }

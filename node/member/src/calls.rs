@@ -38,30 +38,30 @@ impl Cluster {
     /// Turns a failed request into a refusal with the names of nodes.
     pub fn refusal(&self, error: CallError) -> Refusal {
         match error {
-            CallError::Refused(refusal) => self.named(refusal),
+            CallError::Refused(refusal) => self.with_node_names(refusal),
             error => error.refusal(|node| self.node_name(node)),
         }
     }
 
     /// Replaces short ids of nodes in a refusal by their names. Nodes up to version 0.3 write short ids, and so do
     /// parts of this node that work without the ledger, such as the image store.
-    pub fn named(&self, refusal: Refusal) -> Refusal {
+    pub fn with_node_names(&self, refusal: Refusal) -> Refusal {
         let message = self.ledger.read(|state| {
             let node = |short: &str| state.nodes.values().find(|node| node.id.short() == short);
-            in_names(&refusal.message, |short| node(short).map(|node| node.name.to_string()))
+            replace_ids(&refusal.message, |short| node(short).map(|node| node.name.to_string()))
         });
         Refusal { message, ..refusal }
     }
 }
 
 /// Replaces short ids of nodes in a text by their names, where `name_of` knows them.
-fn in_names(words: &str, name_of: impl Fn(&str) -> Option<String>) -> String {
+fn replace_ids(text: &str, name_of: impl Fn(&str) -> Option<String>) -> String {
     let is_id = |word: &&str| word.len() == SHORT_ID_DIGITS && word.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let mut out = String::with_capacity(words.len());
-    for piece in words.split_inclusive(|c: char| !c.is_ascii_alphanumeric()) {
-        let word = piece.trim_end_matches(|c: char| !c.is_ascii_alphanumeric());
+    let mut out = String::with_capacity(text.len());
+    for segment in text.split_inclusive(|c: char| !c.is_ascii_alphanumeric()) {
+        let word = segment.trim_end_matches(|c: char| !c.is_ascii_alphanumeric());
         out.push_str(Some(word).filter(is_id).and_then(&name_of).as_deref().unwrap_or(word));
-        out.push_str(&piece[word.len()..]);
+        out.push_str(&segment[word.len()..]);
     }
     out
 }
@@ -71,12 +71,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_speak_of_nodes_by_name() {
+    fn short_node_ids_are_replaced_with_names() {
         let name_of = |short: &str| (short == "213fbb09fc").then(|| "n2".to_owned());
-        let said = |words: &str| in_names(words, name_of);
-        assert_eq!(said("node 213fbb09fc did not answer within 5s"), "node n2 did not answer within 5s");
-        assert_eq!(said("voters: [213fbb09fc, 0011223344]"), "voters: [n2, 0011223344]", "others stay");
-        assert_eq!(said("x213fbb09fc, 213fbb09fcé 213fbb09fc"), "x213fbb09fc, n2é n2");
-        assert_eq!(said(""), "");
+        let replace = |text: &str| replace_ids(text, name_of);
+        assert_eq!(replace("node 213fbb09fc did not answer within 5s"), "node n2 did not answer within 5s");
+        assert_eq!(replace("voters: [213fbb09fc, 0011223344]"), "voters: [n2, 0011223344]", "others stay");
+        assert_eq!(replace("x213fbb09fc, 213fbb09fcé 213fbb09fc"), "x213fbb09fc, n2é n2");
+        assert_eq!(replace(""), "");
     }
 }

@@ -8,25 +8,25 @@ use fabric::{records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::asks;
 use crate::cluster::Cluster;
+use crate::rpc;
 use crate::starting::{Starting, started};
 
 /// Asks a node for its time.
 pub const CLOCK: Kind = 340;
 /// Nodes that are asked: among three, one wrong clock is outvoted.
-const ASKED_MAX: usize = 3;
+const PEERS_MAX: usize = 3;
 /// Time-out for their answers.
-const DEADLINE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The answer to [`CLOCK`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct ClockAnswerV1 {
+pub struct ClockResponseV1 {
     /// Its wall clock, Unix milliseconds.
     pub wall_ms: u64,
 }
 
-records!(ClockAnswerV1 = (395, 1));
+records!(ClockResponseV1 = (395, 1));
 
 /// Serves [`CLOCK`].
 ///
@@ -34,26 +34,26 @@ records!(ClockAnswerV1 = (395, 1));
 /// While the node starts.
 pub async fn serve(starting: Starting<Cluster>) -> Result<Vec<u8>, Refusal> {
     let wall_ms = started(&starting)?.now_ms();
-    Ok(wire::encode(&ClockAnswerV1 { wall_ms }))
+    Ok(wire::encode(&ClockResponseV1 { wall_ms }))
 }
 
 /// How far this host's clock is ahead of the others', in milliseconds; none when no other node answers.
 pub async fn ahead_ms(cluster: &Cluster) -> Option<i64> {
     let others = cluster.membership.active().into_keys().filter(|node| *node != cluster.me);
-    let asked = join_all(others.take(ASKED_MAX).map(|node| ask(cluster, node))).await;
-    middle(asked.into_iter().flatten().collect())
+    let offsets = join_all(others.take(PEERS_MAX).map(|node| measure_offset(cluster, node))).await;
+    median(offsets.into_iter().flatten().collect())
 }
 
-async fn ask(cluster: &Cluster, node: NodeId) -> Option<i64> {
+async fn measure_offset(cluster: &Cluster, node: NodeId) -> Option<i64> {
     let before = cluster.now_ms();
-    let answer = cluster.transport.call(node, CLOCK, Vec::new(), DEADLINE).await.ok()?;
+    let response = cluster.transport.call(node, CLOCK, Vec::new(), TIMEOUT).await.ok()?;
     // The other node has read its clock about half-way.
     let ours = before.midpoint(cluster.now_ms());
-    let theirs: ClockAnswerV1 = asks::read(&answer).ok()?;
+    let theirs: ClockResponseV1 = rpc::read(&response).ok()?;
     Some(ours as i64 - theirs.wall_ms as i64)
 }
 
-fn middle(mut ahead: Vec<i64>) -> Option<i64> {
+fn median(mut ahead: Vec<i64>) -> Option<i64> {
     ahead.sort_unstable();
     // Of two middle values the smaller difference counts: a host that agrees with one of two peers is in the majority.
     let (upper, lower) = (*ahead.get(ahead.len() / 2)?, ahead[(ahead.len() - 1) / 2]);
@@ -66,8 +66,8 @@ mod tests {
 
     #[test]
     fn one_wrong_clock_among_three_does_not_count() {
-        assert_eq!(middle(vec![3_600_000, 4, -2]), Some(4));
-        assert_eq!([middle(vec![3_600_000, 4]), middle(vec![-3_600_000, 4])], [Some(4); 2]);
-        assert_eq!(middle(vec![]), None);
+        assert_eq!(median(vec![3_600_000, 4, -2]), Some(4));
+        assert_eq!([median(vec![3_600_000, 4]), median(vec![-3_600_000, 4])], [Some(4); 2]);
+        assert_eq!(median(vec![]), None);
     }
 }

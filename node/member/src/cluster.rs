@@ -22,35 +22,35 @@ use raft_store::state::State;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::address::Advertised;
-use super::asks;
-use super::clones::Lives;
+use super::address::AdvertisedAddress;
+use super::clones::CloneDetector;
+use super::rpc;
 use crate::host::Host;
 
 /// How long after its start a node does not count nodes as dead that it has not met yet.
-const SETTLE: Duration = Duration::from_secs(10);
+const STARTUP_GRACE: Duration = Duration::from_secs(10);
 /// How long a write waits until this node's replica has it.
-const CATCH_UP: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two attempts to learn what the ledger has decided.
-pub const DOUBT: Duration = Duration::from_millis(500);
+pub const LEDGER_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Most digests of images that a node gossips.
-pub const IMAGES_TOLD_MAX: usize = 64;
+pub const GOSSIPED_IMAGES_MAX: usize = 64;
 
 /// Addresses of nodes, which machines must not reach.
 #[derive(Debug, Clone, Default)]
 pub struct NodeAddresses {
     /// Where the fabric reaches them.
-    pub known: BTreeSet<IpAddr>,
+    pub trusted: BTreeSet<IpAddr>,
     /// Further addresses that each node gossips of itself: one more than
     /// [`HOST_ADDRESSES_MAX`](fabric::limits::HOST_ADDRESSES_MAX) at most.
-    pub told: BTreeMap<NodeId, Vec<IpAddr>>,
+    pub gossiped: BTreeMap<NodeId, Vec<IpAddr>>,
 }
 
 impl NodeAddresses {
     /// Whether an address belongs to a node.
     pub fn contains(&self, ip: &IpAddr) -> bool {
-        self.known.contains(ip) || self.told.values().any(|told| told.contains(ip))
+        self.trusted.contains(ip) || self.gossiped.values().any(|ips| ips.contains(ip))
     }
 }
 
@@ -68,9 +68,9 @@ pub struct Cluster {
     /// Its cluster.
     pub id: ClusterId,
     /// Where peers reach it.
-    pub advertise: Advertised,
+    pub advertise: AdvertisedAddress,
     /// This daemon among others that have its key.
-    pub lives: Lives,
+    pub clone_detector: CloneDetector,
     /// The state on which all nodes must agree.
     pub ledger: Ledger,
     /// Connections to peers.
@@ -92,7 +92,7 @@ pub struct Cluster {
     /// Nodes that may still be booting after a cold start; `None` until this daemon has reached a quorum.
     pub booting: tokio::sync::watch::Sender<Option<BTreeSet<NodeId>>>,
     /// Held while nodes are chosen for machines of services.
-    pub placing: Arc<tokio::sync::Mutex<()>>,
+    pub placement_lock: Arc<tokio::sync::Mutex<()>>,
     /// Cancelled when the node stops.
     pub shutdown: CancellationToken,
 }
@@ -100,18 +100,18 @@ pub struct Cluster {
 fabric::declare_send_sync!(Cluster);
 
 /// Waits, or returns false because the node stops.
-pub async fn pause(cluster: &Cluster, how_long: Duration) -> bool {
+pub async fn pause(cluster: &Cluster, duration: Duration) -> bool {
     tokio::select! {
         biased;
         () = cluster.shutdown.cancelled() => false,
-        () = tokio::time::sleep(how_long) => true,
+        () = tokio::time::sleep(duration) => true,
     }
 }
 
 /// Waits until the ledger meets a condition.
-pub async fn until(cluster: &Cluster, is_so: impl Fn(&State) -> bool) {
+pub async fn wait_for_ledger(cluster: &Cluster, condition: impl Fn(&State) -> bool) {
     let mut changed = cluster.ledger.changed();
-    while !cluster.ledger.read(&is_so) {
+    while !cluster.ledger.read(&condition) {
         if changed.changed().await.is_err() {
             return;
         }
@@ -126,7 +126,7 @@ impl Cluster {
 
     /// Whether this daemon has been up long enough to have met all nodes that are alive.
     pub fn has_settled(&self) -> bool {
-        self.started.elapsed() > SETTLE
+        self.started.elapsed() > STARTUP_GRACE
     }
 
     /// A ledger write by the fabric itself.
@@ -152,18 +152,18 @@ impl Cluster {
     /// The same.
     pub async fn propose_once(&self, key: Option<IdempotencyKey>, command: Command) -> Result<Applied, Refusal> {
         let applied = self.ledger.write(Actor::fabric(self.me), key, command).await?;
-        self.caught_up(applied.index).await;
+        self.catch_up(applied.index).await;
         Ok(applied)
     }
 
     /// Waits until this node's view of the ledger has reached `index`, however long that takes. Returns false when the
     /// node stops before.
-    pub async fn reached(&self, index: u64) -> bool {
+    pub async fn wait_for_index(&self, index: u64) -> bool {
         while self.ledger.wait_applied(index).await.is_err() {
             tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => return false,
-                () = tokio::time::sleep(DOUBT) => {}
+                () = tokio::time::sleep(LEDGER_RETRY_DELAY) => {}
             }
         }
         true
@@ -171,8 +171,8 @@ impl Cluster {
 
     /// Waits a moment until this node's replica has a write, so that the writer can read it here. If the replica lags
     /// further, clients see that by its staleness.
-    pub async fn caught_up(&self, index: u64) {
-        let _ = tokio::time::timeout(CATCH_UP, self.ledger.wait_applied(index)).await;
+    pub async fn catch_up(&self, index: u64) {
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.ledger.wait_applied(index)).await;
     }
 
     /// Sends the voters a request that this node cannot answer itself, one by one until one answers: first those that
@@ -180,7 +180,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The first refusal that other voters would repeat, or that no voter can answer.
-    pub async fn ask_voters<T: Record>(&self, kind: Kind, question: Vec<u8>) -> Result<T, Refusal>
+    pub async fn call_voters<T: Record>(&self, kind: Kind, request: Vec<u8>) -> Result<T, Refusal>
     where
         T::Archived: for<'a> rkyv::bytecheck::CheckBytes<rkyv::api::high::HighValidator<'a, rkyv::rancor::Error>>
             + rkyv::Deserialize<T, rkyv::api::high::HighDeserializer<rkyv::rancor::Error>>,
@@ -190,10 +190,12 @@ impl Cluster {
         voters.retain(|voter| *voter != self.me);
         voters.sort_by_key(|voter| !alive.contains_key(voter));
         for voter in voters {
-            match self.transport.call(voter, kind, question.clone(), CALL_TIMEOUT).await {
-                Ok(answer) => return asks::read(&answer),
+            match self.transport.call(voter, kind, request.clone(), CALL_TIMEOUT).await {
+                Ok(response) => return rpc::read(&response),
                 // A voter that is starting, or that lags behind its peers, is `not-ready`.
-                Err(CallError::Refused(refusal)) if refusal.code != "not-ready" => return Err(self.named(refusal)),
+                Err(CallError::Refused(refusal)) if refusal.code != "not-ready" => {
+                    return Err(self.with_node_names(refusal));
+                }
                 Err(_) => {}
             }
         }
@@ -201,25 +203,28 @@ impl Cluster {
     }
 
     /// Nodes to ask for an image. Those that gossip that they have it come first.
-    pub fn holders(&self, digest: Digest) -> Vec<NodeId> {
-        let states = self.gossiped();
-        let said: Vec<NodeId> =
+    pub fn image_sources(&self, digest: Digest) -> Vec<NodeId> {
+        let states = self.gossip_states();
+        let announced: Vec<NodeId> =
             states.values().filter(|state| state.images.contains(&digest)).map(|state| state.node).collect();
         // A node gossips only some of its images, and some seconds late: so the others are asked, too.
-        let others = self.membership.active().into_keys().filter(|node| !said.contains(node));
-        said.iter().copied().chain(others).filter(|node| *node != self.me).collect()
+        let others = self.membership.active().into_keys().filter(|node| !announced.contains(node));
+        announced.iter().copied().chain(others).filter(|node| *node != self.me).collect()
     }
 
     /// This node's view: its ledger index, the records that concern this node, and those of `others`. None while the
     /// view is older than one that was shown before: such a view must decide nothing.
-    pub fn mine(&self, others: impl Iterator<Item = MachineId>) -> Option<(u64, BTreeMap<MachineId, MachineRecord>)> {
+    pub fn local_machines(
+        &self,
+        others: impl Iterator<Item = MachineId>,
+    ) -> Option<(u64, BTreeMap<MachineId, MachineRecord>)> {
         let me = self.me;
-        let shown = *self.ledger.changed().borrow();
+        let published = *self.ledger.changed().borrow();
         self.ledger.read_at(|index, state| {
             let own = state.machines_on(me).chain(state.machines_reserved_on(me));
-            let named = others.filter_map(|id| state.machines.get(&id));
-            let records = own.chain(named).map(|record| (record.id, record.clone()));
-            (index >= shown).then(|| (index, records.collect()))
+            let requested = others.filter_map(|id| state.machines.get(&id));
+            let records = own.chain(requested).map(|record| (record.id, record.clone()));
+            (index >= published).then(|| (index, records.collect()))
         })
     }
 
@@ -270,11 +275,11 @@ impl Cluster {
             addresses.map(|address| address.ip()).collect::<Vec<_>>()
         });
         let active = self.membership.active().into_values().map(|address| address.ip());
-        let own = host_addresses.iter().copied().chain([self.advertise.now().ip()]);
-        let told = self.gossiped();
+        let own = host_addresses.iter().copied().chain([self.advertise.current().ip()]);
+        let gossiped = self.gossip_states();
         NodeAddresses {
-            known: recorded.into_iter().chain(active).chain(own).collect(),
-            told: told
+            trusted: recorded.into_iter().chain(active).chain(own).collect(),
+            gossiped: gossiped
                 .iter()
                 .map(|(node, state)| (*node, [&[state.address.ip()], &state.host_addresses[..]].concat()))
                 .collect(),
@@ -282,7 +287,7 @@ impl Cluster {
     }
 
     /// The state that every node gossips.
-    pub fn gossiped(&self) -> Arc<States> {
+    pub fn gossip_states(&self) -> Arc<States> {
         self.gossip.states()
     }
 }

@@ -16,8 +16,8 @@ use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::asks;
 use crate::cluster::{Cluster, pause};
+use crate::rpc;
 use crate::starting::{Starting, started};
 
 /// Requests the nodes that a voter presumes to be booting.
@@ -56,7 +56,7 @@ pub async fn run(cluster: Cluster) {
 async fn track(cluster: &Cluster) {
     // A linearizable read would make every spare fetch the whole ledger.
     while pause(cluster, INTERVAL).await
-        && cluster.ledger.status().part != RaftRole::Spare
+        && cluster.ledger.status().role != RaftRole::Spare
         && cluster.ledger.linearizable().await.is_err()
     {}
     let deadline = Instant::now() + GRACE;
@@ -82,7 +82,7 @@ async fn query_voters(cluster: &Cluster) -> Vec<BootingNodesV1> {
     voters.retain(|voter| active.contains_key(voter));
     let responses =
         join_all(voters.into_iter().map(|voter| cluster.call(voter, BOOTING_NODES, Vec::new(), INTERVAL))).await;
-    responses.into_iter().filter_map(|response| asks::read(&response.ok()?).ok()).collect()
+    responses.into_iter().filter_map(|response| rpc::read(&response.ok()?).ok()).collect()
 }
 
 /// Serves [`BOOTING_NODES`].
@@ -92,7 +92,7 @@ pub fn register(router: &mut Router, starting: &Starting<Cluster>) {
 }
 
 async fn serve(starting: Starting<Cluster>, peer: Peer) -> Result<Vec<u8>, Refusal> {
-    asks::operator(peer)?;
+    rpc::require_voter(peer)?;
     let booting = started(&starting)?.booting.borrow().clone();
     let booting = booting.ok_or_else(|| Refusal::new("not-ready", "this node has not reached a quorum yet"))?;
     Ok(wire::encode(&BootingNodesV1 { nodes: booting.into_iter().collect() }))

@@ -3,11 +3,11 @@
 use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
 use fabric::model::{
     Capacity, MachineRecord, MachineSpec, MachineState, MachineStatus, Placement, Pressure, Rollout, ServiceRecord,
-    ServiceSpec, VolumeHome, VolumeRecord,
+    ServiceSpec, VolumePrimary, VolumeRecord,
 };
 use smartnode_runtime::{Frozen, Observed};
 
-use crate::schedule::{Candidate, ImageRoom};
+use crate::schedule::{Candidate, ImageFit};
 
 /// A settled placement.
 pub fn placed(node: NodeId, epoch: u64) -> Placement {
@@ -17,8 +17,8 @@ pub fn placed(node: NodeId, epoch: u64) -> Placement {
 /// A machine that is to run, with nothing special about it.
 pub fn machine(number: u8, placement: Option<Placement>) -> MachineRecord {
     let key = (MachineId([number; 16]), "default".parse().unwrap(), format!("m{number}").parse().unwrap());
-    let made = MachineRecord::new(key, MachineSpec::new("shell".parse().unwrap()), Digest([0; 32]), 0);
-    MachineRecord { epoch: placement.map_or(0, |placement| placement.epoch), placement, revision: 1, ..made }
+    let base = MachineRecord::new(key, MachineSpec::new("shell".parse().unwrap()), Digest([0; 32]), 0);
+    MachineRecord { epoch: placement.map_or(0, |placement| placement.epoch), placement, revision: 1, ..base }
 }
 
 /// A service without machines yet.
@@ -29,11 +29,11 @@ pub fn service(spec: ServiceSpec) -> ServiceRecord {
 }
 
 /// A volume without copies.
-pub fn volume(name: &str, home: Option<VolumeHome>) -> VolumeRecord {
+pub fn volume(name: &str, primary: Option<VolumePrimary>) -> VolumeRecord {
     let mut id = VolumeId::default();
     id.0.copy_from_slice(&Digest::of(name.as_bytes()).0[..16]);
     let key = (id, "default".parse().unwrap(), name.parse().unwrap());
-    VolumeRecord { home, revision: 1, ..VolumeRecord::new(key, 1 << 30, (0, 10_000), 0) }
+    VolumeRecord { primary, revision: 1, ..VolumeRecord::new(key, 1 << 30, (0, 10_000), 0) }
 }
 
 /// The status of a machine that has never ended.
@@ -60,21 +60,21 @@ pub fn observed(status: MachineStatus) -> Observed {
 
 /// A node with room, as the scheduler sees it.
 pub fn candidate(number: u8) -> Candidate {
-    let room = Capacity { cpu_millis: 4000, memory_bytes: 8 << 30, disk_bytes: 1 << 40 };
+    let capacity = Capacity { cpu_millis: 4000, memory_bytes: 8 << 30, disk_bytes: 1 << 40 };
     Candidate {
         id: NodeId([number; 32]),
         name: format!("n{number}").parse().unwrap(),
         zone: String::new(),
-        declared: room,
-        free: room,
+        declared: capacity,
+        free: capacity,
         alive: true,
-        full: false,
-        closed: None,
+        disk_full: false,
+        unschedulable: None,
         outdated: false,
         has_image: false,
         hypervisor: None,
-        image_room: ImageRoom::Enough,
-        failed: 0,
+        image_fit: ImageFit::Enough,
+        failure_rank: 0,
         has_copies: false,
         load_millis: 0,
         pressure: Pressure::default(),

@@ -50,7 +50,7 @@ pub trait Host: Debug + Send + Sync {
         Vec::new()
     }
     /// The requirement of machines' networks that this host lacks; none when it has them all.
-    fn lacks_for_networks(&self) -> Option<&'static str> {
+    fn missing_network_feature(&self) -> Option<&'static str> {
         None
     }
     /// The release of the kernel that runs, and whether installed packages ask for a reboot.
@@ -120,8 +120,8 @@ pub struct ThisHost {
     /// guaranteed.
     core_millis: u32,
     /// Memory that counts as if the host did not have it.
-    kept_bytes: u64,
-    hypervisor: smartnode_vm::host::Watched,
+    excluded_bytes: u64,
+    hypervisor: smartnode_vm::host::ProbeCache,
 }
 
 impl ThisHost {
@@ -131,19 +131,19 @@ impl ThisHost {
             data_dir: data_dir.to_owned(),
             cores: cores(),
             core_millis: 1000,
-            kept_bytes: 0,
+            excluded_bytes: 0,
             hypervisor: Default::default(),
         }
     }
 
     /// Sets how many thousandths of each core are offered.
-    pub fn offering(self, core_millis: u32) -> Self {
+    pub fn with_core_millis(self, core_millis: u32) -> Self {
         ThisHost { core_millis, ..self }
     }
 
     /// Sets how much memory is for other programs.
-    pub fn keeping(self, kept_bytes: u64) -> Self {
-        ThisHost { kept_bytes, ..self }
+    pub fn with_excluded_memory(self, excluded_bytes: u64) -> Self {
+        ThisHost { excluded_bytes, ..self }
     }
 }
 
@@ -178,7 +178,7 @@ fn load_millis(text: &str, cores: u32) -> Option<u32> {
 }
 
 /// The share of the last ten seconds in which some task waited, in percent, by a file of `/proc/pressure`.
-fn waited_percent(text: &str) -> Option<u8> {
+fn stall_percent(text: &str) -> Option<u8> {
     let some = text.lines().find_map(|line| line.strip_prefix("some avg10="))?;
     let percent: f64 = some.split(' ').next()?.parse().ok()?;
     Some(percent.clamp(0.0, 100.0) as u8)
@@ -215,8 +215,8 @@ impl Host for ThisHost {
     fn subnets(&self) -> Vec<Subnet> {
         routes(&proc_file("net/route"))
     }
-    fn lacks_for_networks(&self) -> Option<&'static str> {
-        netvirt::switch::lack()
+    fn missing_network_feature(&self) -> Option<&'static str> {
+        netvirt::switch::missing_requirement()
     }
     fn addresses(&self) -> Vec<IpAddr> {
         let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return Vec::new() };
@@ -237,7 +237,7 @@ impl Host for ThisHost {
         let disk = nix::sys::statvfs::statvfs(&self.data_dir);
         let disk_bytes = disk.map_or(0, |fs| fs.blocks() * fs.fragment_size());
         let memory_bytes = meminfo(&proc_file("meminfo"), "MemTotal").unwrap_or(0);
-        let memory_bytes = memory_bytes.saturating_sub(self.kept_bytes).max(memory_bytes.min(RESERVE_BYTES_MIN));
+        let memory_bytes = memory_bytes.saturating_sub(self.excluded_bytes).max(memory_bytes.min(RESERVE_BYTES_MIN));
         Capacity { cpu_millis: self.cores.saturating_mul(self.core_millis), memory_bytes, disk_bytes }
     }
 
@@ -249,7 +249,7 @@ impl Host for ThisHost {
     }
 
     fn pressure(&self) -> Option<Pressure> {
-        let percent = |name: &str| waited_percent(&load_file(name));
+        let percent = |name: &str| stall_percent(&load_file(name));
         Some(Pressure {
             cpu_percent: percent("pressure/cpu")?,
             memory_percent: percent("pressure/memory")?,
@@ -280,8 +280,8 @@ impl Host for ThisHost {
         }
         removed?;
         let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
-        let held = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes);
-        held.map_err(|error| {
+        let allocated = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes);
+        allocated.map_err(|error| {
             let _ = std::fs::remove_file(&path);
             error.into()
         })
@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proc_files_are_read_and_nonsense_is_none() {
+    fn proc_files_parse_and_invalid_input_is_none() {
         assert_eq!(meminfo("MemTotal:  2048 kB\nMemFree: 1 kB\n", "MemTotal"), Some(2 << 20));
         assert_eq!(meminfo("MemTotal: x kB", "MemTotal"), None);
         assert_eq!(load_millis("0.50 0.1 0.1 1/2 3", 2), Some(250));
@@ -303,9 +303,9 @@ mod tests {
     #[test]
     fn pressure_is_read_in_whole_percent() {
         let text = "some avg10=42.97 avg60=9.00 avg300=0.00 total=7\nfull avg10=1.00 avg60=0.00 avg300=0.00 total=1\n";
-        assert_eq!([waited_percent(text), waited_percent("some avg10=0.00 avg60=0.00")], [Some(42), Some(0)]);
+        assert_eq!([stall_percent(text), stall_percent("some avg10=0.00 avg60=0.00")], [Some(42), Some(0)]);
         // A file that is not there reads as an empty one.
-        assert_eq!([waited_percent(""), waited_percent("full avg10=1.00"), waited_percent("some avg10=x")], [None; 3]);
+        assert_eq!([stall_percent(""), stall_percent("full avg10=1.00"), stall_percent("some avg10=x")], [None; 3]);
     }
 
     #[test]
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn room_is_held_and_given_up() {
+    fn disk_reserve_is_allocated_and_released() {
         let temporary = tempfile::tempdir().unwrap();
         let host = ThisHost::new(temporary.path());
         let disk = host.disk().unwrap();
@@ -332,22 +332,22 @@ mod tests {
         assert!(!host.has_reserve());
         for bytes in [1 << 20, 1 << 16] {
             host.set_reserve(bytes).unwrap();
-            let held = std::fs::metadata(temporary.path().join(RESERVE_FILE)).unwrap();
-            assert!(host.has_reserve() && std::os::unix::fs::MetadataExt::blocks(&held) * 512 >= bytes);
+            let meta = std::fs::metadata(temporary.path().join(RESERVE_FILE)).unwrap();
+            assert!(host.has_reserve() && std::os::unix::fs::MetadataExt::blocks(&meta) * 512 >= bytes);
         }
         assert!(host.set_reserve(1 << 50).is_err());
         assert!(!host.has_reserve());
     }
 
     #[test]
-    fn cores_are_offered_as_often_as_declared() {
+    fn offered_cpu_scales_with_core_millis() {
         let temporary = tempfile::tempdir().unwrap();
-        let offers = |core_millis| ThisHost::new(temporary.path()).offering(core_millis).total().cpu_millis;
+        let offers = |core_millis| ThisHost::new(temporary.path()).with_core_millis(core_millis).total().cpu_millis;
         assert_eq!((offers(1000), offers(2500)), (cores() * 1000, cores() * 2500));
     }
 
     #[test]
-    fn a_reserve_stays_with_the_host() {
+    fn offered_memory_excludes_the_host_reserve() {
         let offer =
             |gib: u64| offered(Capacity { cpu_millis: 1000, memory_bytes: gib << 30, disk_bytes: 0 }).memory_bytes;
         assert_eq!(offer(100), (100 << 30) - (100 << 30) / 10);

@@ -7,8 +7,8 @@ use fabric::ids::Digest;
 use fabric::seams::Disk;
 use smartnode_settings::config::CA_FILE;
 
-use crate::asks::IssueAnswerV1;
 use crate::cluster::Cluster;
+use crate::rpc::IssueResponseV1;
 
 /// The owner of `node.crt`, `trust` and `ca.pem` in a running node.
 pub struct Identity {
@@ -48,21 +48,21 @@ impl Identity {
     }
 
     /// Rejects an expired certificate, since the issuer's clock may be wrong.
-    fn verify(&self, held: &Credentials, issued: IssueAnswerV1) -> Result<Credentials, IdentityError> {
+    fn verify(&self, current: &Credentials, issued: IssueResponseV1) -> Result<Credentials, IdentityError> {
         Trust::new([issued.ca.clone()])?.verify(&issued.certificate, self.cluster.clock.wall())?;
-        Credentials::new(held.key.clone(), issued.certificate, issued.ca)
+        Credentials::new(current.key.clone(), issued.certificate, issued.ca)
     }
 
     /// Replaces the certificate of the same CA, if the new one expires later. Returns whether it did.
-    pub(crate) fn renew(&self, issued: IssueAnswerV1) -> Result<bool, IdentityError> {
-        let mut held = self.credentials();
-        let mut renewed = self.verify(&held, issued)?;
-        let replaced = held.all().find(|it| it.ca == renewed.ca).ok_or(IdentityError::Untrusted)?;
+    pub(crate) fn renew(&self, issued: IssueResponseV1) -> Result<bool, IdentityError> {
+        let mut current = self.credentials();
+        let mut renewed = self.verify(&current, issued)?;
+        let replaced = current.all().find(|it| it.ca == renewed.ca).ok_or(IdentityError::Untrusted)?;
         if renewed.expires() <= replaced.expires() {
             return Ok(false);
         }
-        let mut updated = held.clone();
-        if renewed.ca == held.ca {
+        let mut updated = current.clone();
+        if renewed.ca == current.ca {
             (renewed.next, renewed.ca_revision) = (updated.next, updated.ca_revision);
             renewed.original_cas = updated.original_cas;
             updated = renewed;
@@ -71,7 +71,7 @@ impl Identity {
         }
         updated.save(&*self.disk)?;
         self.cluster.transport.set_credentials(&updated);
-        *held = updated;
+        *current = updated;
         Ok(true)
     }
 
@@ -79,25 +79,25 @@ impl Identity {
     pub(crate) fn install(
         &self,
         revision: u64,
-        first: IssueAnswerV1,
-        second: Option<IssueAnswerV1>,
+        first: IssueResponseV1,
+        second: Option<IssueResponseV1>,
     ) -> Result<(), IdentityError> {
-        let mut held = self.credentials();
-        if revision > held.ca_revision {
-            let mut updated = self.verify(&held, first)?;
-            updated.next = second.map(|issued| self.verify(&held, issued)).transpose()?.map(Box::new);
+        let mut current = self.credentials();
+        if revision > current.ca_revision {
+            let mut updated = self.verify(&current, first)?;
+            updated.next = second.map(|issued| self.verify(&current, issued)).transpose()?.map(Box::new);
             updated.ca_revision = revision;
-            updated.original_cas = match held.ca_revision {
+            updated.original_cas = match current.ca_revision {
                 0 => self.trust().cas().map(Digest::of).collect(),
-                _ => held.original_cas.clone(),
+                _ => current.original_cas.clone(),
             };
             updated.save(&*self.disk)?;
             self.cluster.trust.write().unwrap_or_else(PoisonError::into_inner).set_cas(updated.cas())?;
             self.cluster.transport.set_credentials(&updated);
             tracing::info!(revision, trusted_cas = updated.all().count(), "installed a CA change");
-            *held = updated;
+            *current = updated;
         }
-        drop(held);
+        drop(current);
         self.save_trust()?;
         self.export_cas()
     }

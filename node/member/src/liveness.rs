@@ -4,18 +4,18 @@ use fabric::ids::NodeId;
 use fabric::membership::State as MemberState;
 use smartnode_api::backend::Liveness;
 
-use crate::address::says_unreached;
+use crate::address::reports_unreachable;
 use crate::cluster::Cluster;
 
 /// Liveness of a node by membership, and since when it has it. This node itself is alive. A node that is alive, but to
 /// which no peer can open a connection, is suspect.
 pub fn liveness(cluster: &Cluster, node: NodeId) -> (Liveness, u64) {
-    let heard = match cluster.gossiped().get(&node) {
-        Some(said) if says_unreached(said) => Liveness::Suspect,
+    let reported = match cluster.gossip_states().get(&node) {
+        Some(state) if reports_unreachable(state) => Liveness::Suspect,
         _ => Liveness::Alive,
     };
     if node == cluster.me {
-        return (heard, cluster.started_ms);
+        return (reported, cluster.started_ms);
     }
     let members = cluster.membership.members();
     let members = members.borrow();
@@ -23,7 +23,7 @@ pub fn liveness(cluster: &Cluster, node: NodeId) -> (Liveness, u64) {
         None => (Liveness::Unknown, cluster.started_ms),
         Some(member) => {
             let liveness = match member.state {
-                MemberState::Alive => heard,
+                MemberState::Alive => reported,
                 MemberState::Suspect => Liveness::Suspect,
                 MemberState::Down => Liveness::Down,
             };

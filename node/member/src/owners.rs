@@ -10,13 +10,13 @@ use crate::cluster::Cluster;
 
 /// The state of an owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Owner {
+pub enum OwnerState {
     /// Membership has it as alive.
     Alive,
     /// Membership has confirmed its death; it has no planned absence.
     Dead,
     /// It has a planned absence, or is only suspected: it keeps its machines.
-    Excused,
+    Away,
     /// It was removed from the cluster.
     Removed,
 }
@@ -28,22 +28,22 @@ pub fn is_absent(node: &NodeRecord, now_ms: u64) -> bool {
 }
 
 /// The states of all nodes in the ledger.
-pub fn owners(cluster: &Cluster) -> BTreeMap<NodeId, Owner> {
+pub fn owners(cluster: &Cluster) -> BTreeMap<NodeId, OwnerState> {
     let members = cluster.membership.members();
     let members = members.borrow();
     let now_ms = cluster.ledger.time().as_millis() as u64;
-    let judge = |state: &State, node: NodeId| {
+    let classify = |state: &State, node: NodeId| {
         let absent = state.nodes.get(&node).is_some_and(|record| is_absent(record, now_ms));
         if node == cluster.me {
-            return Owner::Alive;
+            return OwnerState::Alive;
         }
         match members.get(&node).map(|member| member.state) {
-            Some(fabric::membership::State::Alive) => Owner::Alive,
-            Some(fabric::membership::State::Down) if !absent => Owner::Dead,
+            Some(fabric::membership::State::Alive) => OwnerState::Alive,
+            Some(fabric::membership::State::Down) if !absent => OwnerState::Dead,
             // A node that was never seen since this daemon started is dead only after it has had time to show itself.
-            None if !absent && cluster.has_settled() => Owner::Dead,
-            _ => Owner::Excused,
+            None if !absent && cluster.has_settled() => OwnerState::Dead,
+            _ => OwnerState::Away,
         }
     };
-    cluster.ledger.read(|state| state.nodes.keys().map(|node| (*node, judge(state, *node))).collect())
+    cluster.ledger.read(|state| state.nodes.keys().map(|node| (*node, classify(state, *node))).collect())
 }

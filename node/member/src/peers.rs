@@ -13,7 +13,7 @@ use smartnode_settings::dir::{ClusterFile, PEERS_MAX};
 use crate::cluster::{Cluster, pause};
 
 /// Peers are recorded at most this often.
-const REMEMBER: Duration = Duration::from_secs(10);
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The other nodes that the ledger has admitted, with their recorded addresses: voters first, at most `PEERS_MAX`.
 fn admitted(me: NodeId, ledger: &Ledger) -> Vec<(NodeId, SocketAddr)> {
@@ -32,7 +32,7 @@ fn admitted(me: NodeId, ledger: &Ledger) -> Vec<(NodeId, SocketAddr)> {
 ///
 /// Admitted nodes stay on the list even when they are not seen. Otherwise a node that is killed before it sees all of
 /// them would never find the others again.
-fn remembered(admitted: &[(NodeId, SocketAddr)], mut active: BTreeMap<NodeId, SocketAddr>) -> Vec<(NodeId, String)> {
+fn peers_to_save(admitted: &[(NodeId, SocketAddr)], mut active: BTreeMap<NodeId, SocketAddr>) -> Vec<(NodeId, String)> {
     let mut peers: Vec<_> =
         admitted.iter().map(|(node, address)| (*node, active.remove(node).unwrap_or(*address))).collect();
     peers.extend(active);
@@ -41,12 +41,12 @@ fn remembered(admitted: &[(NodeId, SocketAddr)], mut active: BTreeMap<NodeId, So
 }
 
 /// Contacts admitted nodes that membership does not know, and records peers for the next start, until the node stops.
-pub async fn remember_peers(cluster: Cluster, disk: Arc<dyn Disk>, mut file: ClusterFile) {
-    let mut news = false;
+pub async fn persist_peers(cluster: Cluster, disk: Arc<dyn Disk>, mut file: ClusterFile) {
+    let mut dirty = false;
     loop {
         let advertise = cluster.advertise.to_string();
         if file.advertise != advertise {
-            (file.advertise, news) = (advertise, true);
+            (file.advertise, dirty) = (advertise, true);
         }
         let admitted = admitted(cluster.me, &cluster.ledger);
         let mut active = cluster.membership.active();
@@ -54,22 +54,22 @@ pub async fn remember_peers(cluster: Cluster, disk: Arc<dyn Disk>, mut file: Clu
         for (node, address) in admitted.iter().filter(|(node, _)| !active.contains_key(node)) {
             // An address that the transport knows is newer than the ledger's.
             let address = cluster.transport.address_of(*node).unwrap_or(*address);
-            cluster.transport.learn(*node, address);
-            cluster.membership.learn(*node, address);
+            cluster.transport.set_peer_address(*node, address);
+            cluster.membership.add_peer(*node, address);
         }
-        let peers = remembered(&admitted, active);
+        let peers = peers_to_save(&admitted, active);
         // An empty list is not recorded: a node that is cut off needs the old one most.
         if !peers.is_empty() && peers != file.peers {
             file.peers = peers;
-            news = true;
+            dirty = true;
         }
-        if news {
+        if dirty {
             match file.save(&*disk) {
-                Ok(()) => news = false,
+                Ok(()) => dirty = false,
                 Err(error) => tracing::warn!(%error, "peers could not be written down"),
             }
         }
-        if !pause(&cluster, REMEMBER).await {
+        if !pause(&cluster, SAVE_INTERVAL).await {
             return;
         }
     }
@@ -80,15 +80,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_is_admitted_is_remembered_though_it_is_not_seen() {
-        let (near, far, stranger) = (NodeId([1; 32]), NodeId([2; 32]), NodeId([3; 32]));
+    fn admitted_peers_are_saved_even_if_inactive() {
+        let (online, offline, unadmitted) = (NodeId([1; 32]), NodeId([2; 32]), NodeId([3; 32]));
         let at = |port: u16| SocketAddr::from(([10, 0, 0, 1], port));
-        let seen = BTreeMap::from([(near, at(11)), (stranger, at(3))]);
-        let peers = remembered(&[(far, at(2)), (near, at(1))], seen);
-        let wanted = [(far, at(2)), (near, at(11)), (stranger, at(3))];
-        assert_eq!(peers, wanted.map(|(node, address)| (node, address.to_string())));
+        let active = BTreeMap::from([(online, at(11)), (unadmitted, at(3))]);
+        let peers = peers_to_save(&[(offline, at(2)), (online, at(1))], active);
+        let expected = [(offline, at(2)), (online, at(11)), (unadmitted, at(3))];
+        assert_eq!(peers, expected.map(|(node, address)| (node, address.to_string())));
 
-        let crowd: Vec<_> = (0..=PEERS_MAX).map(|n| (NodeId([n as u8; 32]), at(n as u16))).collect();
-        assert_eq!(remembered(&crowd, BTreeMap::new()).len(), PEERS_MAX);
+        let many: Vec<_> = (0..=PEERS_MAX).map(|n| (NodeId([n as u8; 32]), at(n as u16))).collect();
+        assert_eq!(peers_to_save(&many, BTreeMap::new()).len(), PEERS_MAX);
     }
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 use fabric::ids::NodeId;
 
 use crate::admission::{self, Issuer};
-use crate::asks::IssueAnswerV1;
 use crate::cluster::pause;
 use crate::identity::Identity;
+use crate::rpc::IssueResponseV1;
 
 /// Certificates are looked at this often; a renewal that failed is tried again then.
-const RENEWAL_LOOK: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A renewal's deadline.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -20,14 +20,14 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn renew_certificate(identity: Arc<Identity>) {
     let cluster = &identity.cluster;
     loop {
-        let (held, now) = (identity.credentials().clone(), cluster.clock.wall());
-        if held.renewal_due(now) {
+        let (current, now) = (identity.credentials().clone(), cluster.clock.wall());
+        if current.renewal_due(now) {
             renew(&identity).await;
         }
-        if held.next.is_some_and(|next| next.renewal_due(now)) {
+        if current.next.is_some_and(|next| next.renewal_due(now)) {
             renew_next(&identity).await;
         }
-        if !pause(cluster, RENEWAL_LOOK).await {
+        if !pause(cluster, CHECK_INTERVAL).await {
             return;
         }
     }
@@ -38,15 +38,15 @@ async fn renew(identity: &Identity) {
     let others: BTreeSet<NodeId> =
         cluster.ledger.status().voters.into_iter().chain(cluster.membership.active().into_keys()).collect();
     for node in others.into_iter().filter(|node| *node != cluster.me) {
-        let Ok(answer) = cluster.transport.renew(node, RENEWAL_TIMEOUT).await else { continue };
-        if take_renewed(identity, IssueAnswerV1 { certificate: answer.certificate, ca: answer.ca }) {
+        let Ok(response) = cluster.transport.renew(node, RENEWAL_TIMEOUT).await else { continue };
+        if install_renewed(identity, IssueResponseV1 { certificate: response.certificate, ca: response.ca }) {
             return;
         }
     }
     // The only voter of a cluster has no other node to ask.
     let own = cluster.ledger.read(|state| state.nodes.get(&cluster.me).cloned());
     let signed = own.and_then(|own| admission::sign(cluster, &own, Issuer::Oldest));
-    if !signed.is_some_and(|signed| take_renewed(identity, signed)) {
+    if !signed.is_some_and(|signed| install_renewed(identity, signed)) {
         tracing::warn!("the certificate is due for renewal and no peer has renewed it yet");
     }
 }
@@ -56,12 +56,12 @@ async fn renew_next(identity: &Identity) {
     let cluster = &identity.cluster;
     let Some(own) = cluster.ledger.read(|state| state.nodes.get(&cluster.me).cloned()) else { return };
     match admission::issue(cluster, &own, Issuer::Newest).await {
-        Ok(issued) => _ = take_renewed(identity, issued),
+        Ok(issued) => _ = install_renewed(identity, issued),
         Err(error) => tracing::warn!(%error, "failed to renew the certificate of the new CA"),
     }
 }
 
-fn take_renewed(identity: &Identity, issued: IssueAnswerV1) -> bool {
+fn install_renewed(identity: &Identity, issued: IssueResponseV1) -> bool {
     let renewed = identity.renew(issued);
     match &renewed {
         Ok(true) => tracing::info!("the certificate is renewed"),

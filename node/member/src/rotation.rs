@@ -15,9 +15,9 @@ use raft_store::state::{CaRecord, State};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::admission;
-use crate::asks::{self, IssueAnswerV1};
-use crate::cluster::{Cluster, pause, until};
+use crate::cluster::{Cluster, pause, wait_for_ledger};
 use crate::identity::Identity;
+use crate::rpc::{self, IssueResponseV1};
 use crate::starting::{Starting, started};
 
 /// Installs a CA change on a node.
@@ -35,8 +35,8 @@ pub struct InstallCaV1 {
     revision: u64,
     /// Ledger index of the entry that added the current CA.
     added_at: u64,
-    current: IssueAnswerV1,
-    previous: Option<IssueAnswerV1>,
+    current: IssueResponseV1,
+    previous: Option<IssueResponseV1>,
     /// Admitted nodes, whose open connections outlast the retired CA.
     members: Vec<(NodeId, Role)>,
 }
@@ -53,7 +53,7 @@ async fn install(identity: Starting<Identity>, peer: Peer, body: Vec<u8>) -> Res
         return Err(Refusal::new("denied", "only voters can change the cluster CA"));
     }
     let identity = started(&identity)?;
-    let InstallCaV1 { revision, added_at, current, previous, members } = asks::read(&body)?;
+    let InstallCaV1 { revision, added_at, current, previous, members } = rpc::read(&body)?;
     // On a witness, the entry with the new key is encrypted with the old one, and must not outlast it.
     let purge_to = previous.is_none().then_some(added_at);
     let installed = match previous {
@@ -72,7 +72,7 @@ pub async fn run(cluster: Cluster) {
     let work = async {
         let mut logged = Vec::new();
         loop {
-            until(&cluster, |state| state.nodes_pending_ca().next().is_some()).await;
+            wait_for_ledger(&cluster, |state| state.nodes_pending_ca().next().is_some()).await;
             if cluster.ledger.status().leader == Some(cluster.me) {
                 distribute(&cluster, &mut logged).await;
             }
@@ -87,7 +87,9 @@ pub async fn run(cluster: Cluster) {
 /// `logged` holds the nodes whose failure was logged already.
 async fn distribute(cluster: &Cluster, logged: &mut Vec<NodeId>) {
     let (state, alive) = (cluster.ledger.read(State::clone), cluster.membership.active());
-    let Some(revision) = state.settings.later.ca_rotation.as_ref().map(|rotation| rotation.revision) else { return };
+    let Some(revision) = state.settings.extension.ca_rotation.as_ref().map(|rotation| rotation.revision) else {
+        return;
+    };
     let pending: Vec<_> =
         state.nodes_pending_ca().filter(|node| *node == cluster.me || alive.contains_key(node)).collect();
     logged.retain(|node| pending.contains(node));

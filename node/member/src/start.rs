@@ -27,7 +27,7 @@ pub struct NodeConfig {
     /// Operator's labels; none means as recorded.
     pub labels: Option<Labels>,
     /// Ports of the host that are reserved for this daemon, whatever machines publish.
-    pub ports_kept: BTreeSet<u16>,
+    pub reserved_ports: BTreeSet<u16>,
     /// Entries of the ledger between its snapshots; none means the usual number. The simulator takes few.
     pub snapshot_every: Option<u64>,
 }
@@ -81,7 +81,7 @@ pub enum StartError {
     Ledger(#[from] LedgerStartError),
     /// The cluster's first entry was not written.
     #[error("the cluster could not be founded")]
-    Founding(#[from] raft_store::ledger::LedgerError),
+    Bootstrap(#[from] raft_store::ledger::LedgerError),
 }
 
 /// Loads the CAs that this node trusts, and the list of removed nodes. A lost file is rebuilt from the CAs that
@@ -89,8 +89,8 @@ pub enum StartError {
 ///
 /// # Errors
 /// When the disk fails.
-pub fn trusted(disk: &dyn Disk, credentials: &Credentials) -> Result<Trust, IdentityError> {
-    let lost = match Trust::load(disk) {
+pub fn load_trust(disk: &dyn Disk, credentials: &Credentials) -> Result<Trust, IdentityError> {
+    let cause = match Trust::load(disk) {
         // A crash may have interrupted a CA change after `node.crt` was written.
         Ok(Some(mut trust)) if credentials.ca_revision > 0 => return trust.set_cas(credentials.cas()).map(|()| trust),
         Ok(Some(trust)) => return Ok(trust),
@@ -98,7 +98,7 @@ pub fn trusted(disk: &dyn Disk, credentials: &Credentials) -> Result<Trust, Iden
         Err(error @ IdentityError::Disk { .. }) => return Err(error),
         Err(error) => fabric::human::with_causes(&error),
     };
-    tracing::warn!(reason = %lost, "the file trust is made anew from this node's certificate");
+    tracing::warn!(reason = %cause, "the file trust is made anew from this node's certificate");
     let trust = Trust::new(credentials.cas())?;
     trust.save(disk)?;
     Ok(trust)
@@ -108,7 +108,7 @@ pub fn trusted(disk: &dyn Disk, credentials: &Credentials) -> Result<Trust, Iden
 ///
 /// # Errors
 /// When it belongs to no member, or has lost the member's key.
-pub fn member(disk: &dyn Disk) -> Result<NodeId, StartError> {
+pub fn member_id(disk: &dyn Disk) -> Result<NodeId, StartError> {
     ClusterFile::load(disk)?.ok_or(StartError::NotMember)?;
     let key = NodeKey::load(disk)?.ok_or(StartError::Missing { file: KEY_FILE })?;
     Ok(key.id())

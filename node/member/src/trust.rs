@@ -8,27 +8,27 @@ use fabric::ids::NodeId;
 use fabric::rpc::Rpc;
 use fabric::wire;
 
-use crate::asks::{TOMBSTONES, TombstonesV1};
 use crate::identity::Identity;
+use crate::rpc::{TOMBSTONES, TombstonesV1};
 
 /// Time-out for a request for tombstones.
 const TRUST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Nodes asked about tombstones in one round, until one answers.
-const TRUST_ASKED_MAX: usize = 3;
+const TRUST_PEERS_MAX: usize = 3;
 
 /// Takes in tombstones from the ledger, and tombstones from peers whose set differs. So this node cuts off a
 /// removed one as soon as it hears of the removal in either way.
-pub async fn follow_trust(identity: Arc<Identity>) {
+pub async fn sync_tombstones(identity: Arc<Identity>) {
     let cluster = &identity.cluster;
     let (mut ledger, mut gossip) = (cluster.ledger.changed(), cluster.gossip.changed());
-    let (mut applied, mut asked) = (u64::MAX, None);
+    let (mut applied, mut last_peer) = (u64::MAX, None);
     loop {
         let index = *ledger.borrow_and_update();
         if applied != index {
             applied = index;
             from_ledger(&identity);
         }
-        from_peers(&identity, &mut asked).await;
+        from_peers(&identity, &mut last_peer).await;
         tokio::select! {
             biased;
             () = cluster.shutdown.cancelled() => return,
@@ -43,30 +43,34 @@ fn from_ledger(identity: &Identity) {
     let recorded = cluster.ledger.read(|state| state.tombstones.clone());
     let missing = {
         let trust = cluster.trust.read().expect("no holder of this lock panics");
-        recorded.values().filter(|stone| trust.has_ca(stone.ca) && !trust.is_removed(stone.node)).cloned().collect()
+        recorded
+            .values()
+            .filter(|tombstone| trust.has_ca(tombstone.ca) && !trust.is_removed(tombstone.node))
+            .cloned()
+            .collect()
     };
     accept(identity, missing);
 }
 
-async fn from_peers(identity: &Identity, asked: &mut Option<NodeId>) {
+async fn from_peers(identity: &Identity, last_peer: &mut Option<NodeId>) {
     let cluster = &identity.cluster;
     let own = cluster.trust.read().expect("no holder of this lock panics").digest();
     // Gossip of dead nodes is kept for a while, but they do not answer.
     let alive = cluster.membership.active();
     let differing: BTreeSet<NodeId> =
-        cluster.gossiped().values().filter(|said| said.tombstones != own).map(|said| said.node).collect();
+        cluster.gossip_states().values().filter(|state| state.tombstones != own).map(|state| state.node).collect();
     let differing = differing.into_iter().filter(|node| *node != cluster.me && alive.contains_key(node)).collect();
     // One answer in a round is enough: if that set was not complete, another round follows.
-    for node in in_turn(differing, asked).into_iter().take(TRUST_ASKED_MAX) {
-        *asked = Some(node);
-        let Ok(answer) = cluster.transport.call(node, TOMBSTONES, Vec::new(), TRUST_TIMEOUT).await else { continue };
-        let Ok(answer) = wire::decode::<TombstonesV1>(&answer) else { continue };
-        return accept(identity, answer.tombstones);
+    for node in round_robin(differing, last_peer).into_iter().take(TRUST_PEERS_MAX) {
+        *last_peer = Some(node);
+        let Ok(response) = cluster.transport.call(node, TOMBSTONES, Vec::new(), TRUST_TIMEOUT).await else { continue };
+        let Ok(response) = wire::decode::<TombstonesV1>(&response) else { continue };
+        return accept(identity, response.tombstones);
     }
 }
 
 /// The nodes after the one that was asked last come first, so that no node holds up the others.
-fn in_turn(mut nodes: BTreeSet<NodeId>, last: &Option<NodeId>) -> Vec<NodeId> {
+fn round_robin(mut nodes: BTreeSet<NodeId>, last: &Option<NodeId>) -> Vec<NodeId> {
     let Some(last) = last else { return nodes.into_iter().collect() };
     let mut later = nodes.split_off(last);
     if later.remove(last) {
@@ -80,12 +84,12 @@ fn accept(identity: &Identity, mut tombstones: Vec<fabric::model::Tombstone>) {
     let removed: Vec<NodeId> = {
         let mut trust = cluster.trust.write().expect("no holder of this lock panics");
         // During a rotation, peers may have tombstones of a CA that this node has retired or not installed yet.
-        tombstones.retain(|stone| trust.has_ca(stone.ca) && !trust.is_removed(stone.node));
-        let named: Vec<NodeId> = tombstones.iter().map(|stone| stone.node).collect();
+        tombstones.retain(|tombstone| trust.has_ca(tombstone.ca) && !trust.is_removed(tombstone.node));
+        let nodes: Vec<NodeId> = tombstones.iter().map(|tombstone| tombstone.node).collect();
         if let Err(error) = trust.merge(tombstones) {
             tracing::warn!(%error, "tombstones were not taken in");
         }
-        named.into_iter().filter(|node| trust.is_removed(*node)).collect()
+        nodes.into_iter().filter(|node| trust.is_removed(*node)).collect()
     };
     if !removed.is_empty()
         && let Err(error) = identity.save_trust()
@@ -94,7 +98,7 @@ fn accept(identity: &Identity, mut tombstones: Vec<fabric::model::Tombstone>) {
     }
     for node in removed {
         tracing::info!(node = %node.short(), "cut off: it was removed from the cluster");
-        cluster.transport.cut(node);
+        cluster.transport.block_peer(node);
         let membership = cluster.membership.clone();
         tokio::spawn(async move { membership.remove(node).await });
     }
@@ -105,13 +109,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_was_asked_last_comes_last() {
+    fn last_queried_node_comes_last() {
         let [a, b, c] = [1, 2, 3].map(|n| NodeId([n; 32]));
         let all = BTreeSet::from([a, b, c]);
-        assert_eq!(in_turn(all.clone(), &None), [a, b, c]);
-        assert_eq!(in_turn(all.clone(), &Some(a)), [b, c, a]);
-        assert_eq!(in_turn(all, &Some(c)), [a, b, c]);
-        assert_eq!(in_turn(BTreeSet::from([a, c]), &Some(b)), [c, a]);
-        assert_eq!(in_turn(BTreeSet::new(), &Some(b)), []);
+        assert_eq!(round_robin(all.clone(), &None), [a, b, c]);
+        assert_eq!(round_robin(all.clone(), &Some(a)), [b, c, a]);
+        assert_eq!(round_robin(all, &Some(c)), [a, b, c]);
+        assert_eq!(round_robin(BTreeSet::from([a, c]), &Some(b)), [c, a]);
+        assert_eq!(round_robin(BTreeSet::new(), &Some(b)), []);
     }
 }

@@ -33,10 +33,10 @@ pub enum Format {
 }
 
 impl Format {
-    const OF_HTTP: [Format; 5] = [Format::CloudEvents, Format::Slack, Format::Discord, Format::Ntfy, Format::Otlp];
+    const HTTP: [Format; 5] = [Format::CloudEvents, Format::Slack, Format::Discord, Format::Ntfy, Format::Otlp];
 
     /// Its name.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Format::CloudEvents => "cloudevents",
             Format::Slack => "slack",
@@ -50,7 +50,7 @@ impl Format {
     }
 
     /// Whether people read it: each request or mail then interrupts somebody.
-    pub fn is_for_people(self) -> bool {
+    pub fn is_notification(self) -> bool {
         matches!(self, Format::Slack | Format::Discord | Format::Ntfy | Format::Mail)
     }
 }
@@ -82,7 +82,7 @@ impl Address {
     /// # Errors
     /// The rule that it breaks, which does not repeat it.
     pub fn parse(text: &str, format: Option<&str>) -> Result<Self, String> {
-        const FORMS: &str = "an address that begins with https://, http://, smtp://, smtps://, syslog://, syslog+tls://, \
+        const EXPECTED: &str = "an address that begins with https://, http://, smtp://, smtps://, syslog://, syslog+tls://, \
                              syslog+udp://, amqp:// or amqps://";
         if text.len() > BYTES_MAX {
             return Err(format!("at most {BYTES_MAX} bytes"));
@@ -90,7 +90,7 @@ impl Address {
         let url = Url::parse(text.trim())
             .ok()
             .filter(|url| url.host_str().is_some_and(|host| !host.is_empty()))
-            .ok_or(FORMS)?;
+            .ok_or(EXPECTED)?;
         let (implied, port) = match (url.scheme(), url.host_str().unwrap_or_default()) {
             ("https", "hooks.slack.com") => (Format::Slack, 443),
             ("https", "discord.com" | "discordapp.com") => (Format::Discord, 443),
@@ -105,16 +105,17 @@ impl Address {
             ("syslog+tls", _) => (Format::Syslog, 6514),
             ("amqp", _) => (Format::Amqp, 5672),
             ("amqps", _) => (Format::Amqp, 5671),
-            _ => return Err(FORMS.to_owned()),
+            _ => return Err(EXPECTED.to_owned()),
         };
-        let possible = if Format::OF_HTTP.contains(&implied) { &Format::OF_HTTP[..] } else { &[implied][..] };
-        let format = format.map_or(Some(implied), |word| possible.iter().copied().find(|format| format.word() == word));
-        let words = || possible.iter().map(|format| format.word()).collect::<Vec<_>>().join(", ");
-        let format = format.ok_or_else(|| format!("its format is one of: {}", words()))?;
+        let possible = if Format::HTTP.contains(&implied) { &Format::HTTP[..] } else { &[implied][..] };
+        let format =
+            format.map_or(Some(implied), |word| possible.iter().copied().find(|format| format.as_str() == word));
+        let choices = || possible.iter().map(|format| format.as_str()).collect::<Vec<_>>().join(", ");
+        let format = format.ok_or_else(|| format!("its format is one of: {}", choices()))?;
         let address = Address { port: url.port().unwrap_or(port), url, format };
         match format {
             Format::Mail => drop(address.mailboxes()?),
-            Format::Amqp if address.names().iter().any(|name| !(1..=SHORT_BYTES_MAX).contains(&name.len())) => {
+            Format::Amqp if address.amqp_names().iter().any(|name| !(1..=SHORT_BYTES_MAX).contains(&name.len())) => {
                 return Err(format!("names of virtual hosts, exchanges and queues have 1 to {SHORT_BYTES_MAX} bytes"));
             }
             _ => {}
@@ -128,7 +129,7 @@ impl Address {
     }
 
     /// The address without what may be secret: passwords, and the paths of webhooks.
-    pub fn shown(&self) -> String {
+    pub fn redacted(&self) -> String {
         let port = self.url.port().map(|port| format!(":{port}")).unwrap_or_default();
         let rest = match self.format {
             Format::Mail => format!("?to={}", self.parameters("to").join(",")),
@@ -177,7 +178,7 @@ impl Address {
     /// The rule that the address breaks.
     pub fn check_tls_options(&self) -> Result<bool, &'static str> {
         // The query of an HTTP address belongs to the server.
-        if Format::OF_HTTP.contains(&self.format) {
+        if Format::HTTP.contains(&self.format) {
             return Ok(false);
         }
         let is_smtp = self.url.scheme() == "smtp";
@@ -207,9 +208,9 @@ impl Address {
     }
 
     /// The virtual host at a broker, the exchange, and the queue of commands.
-    pub(crate) fn names(&self) -> [String; 3] {
+    pub(crate) fn amqp_names(&self) -> [String; 3] {
         let host = Some(decoded(self.url.path().trim_start_matches('/'))).filter(|host| !host.is_empty());
-        let named = |key, usual: &str| self.parameters(key).pop().unwrap_or_else(|| usual.to_owned());
-        [host.unwrap_or_else(|| "/".to_owned()), named("exchange", "smartnode"), named("queue", "smartnode.commands")]
+        let param = |key, default: &str| self.parameters(key).pop().unwrap_or_else(|| default.to_owned());
+        [host.unwrap_or_else(|| "/".to_owned()), param("exchange", "smartnode"), param("queue", "smartnode.commands")]
     }
 }

@@ -18,13 +18,13 @@ const ADDRESSES_MAX: usize = 4;
 /// The addresses of the sink that may be asked.
 pub async fn addresses(target: &Target) -> Result<Vec<SocketAddr>, String> {
     let host = target.address.host();
-    let allows = |host: &str| target.fence.as_ref().is_none_or(|allows| allows(host));
+    let allows = |host: &str| target.host_filter.as_ref().is_none_or(|allows| allows(host));
     let mut found = Vec::new();
     if allows(host) {
         let all = lookup_host((host, target.address.port)).await.into_iter().flatten();
         found.extend(all.filter(|address| allows(&address.ip().to_string())).take(ADDRESSES_MAX));
     }
-    match target.fence {
+    match target.host_filter {
         _ if !found.is_empty() => Ok(found),
         // The same words for a name that does not exist, so that nobody learns which names the operator has.
         Some(_) => Err(format!("{host} has no address that is open to this tenant")),
@@ -34,18 +34,18 @@ pub async fn addresses(target: &Target) -> Result<Vec<SocketAddr>, String> {
 
 /// A connection to the sink.
 pub async fn connect(target: &Target) -> Result<TcpStream, String> {
-    let mut why = String::new();
+    let mut reason = String::new();
     for address in addresses(target).await? {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => {
                 let _ = stream.set_nodelay(true);
                 return Ok(stream);
             }
-            Ok(Err(error)) => why = error.kind().to_string(),
-            Err(_) => why = "no answer".to_owned(),
+            Ok(Err(error)) => reason = error.kind().to_string(),
+            Err(_) => reason = "no answer".to_owned(),
         }
     }
-    Err(format!("it cannot be reached: {why}"))
+    Err(format!("it cannot be reached: {reason}"))
 }
 
 /// The CAs that this host trusts.

@@ -4,10 +4,10 @@
 //! user says what is sent, and which hosts may be asked.
 
 pub mod address;
-mod bus;
+mod amqp;
 mod delivery;
 mod dial;
-pub mod forms;
+pub mod formats;
 mod mail;
 pub mod oidc;
 mod syslog;
@@ -24,8 +24,8 @@ use async_trait::async_trait;
 
 use self::address::Format;
 pub use self::delivery::Delivery;
-use self::forms::{Message, one_line};
-use self::target::{Commands, Target};
+use self::formats::{Message, one_line};
+use self::target::{CommandHandler, Target};
 
 /// One call of [`Post::send`] ends after this time, however slowly a sink answers.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,27 +39,27 @@ fn sanitize(reason: &str) -> String {
 
 /// Carries messages out of the node. Errors are for the sink's owner, and never quote the body of an HTTP error.
 #[async_trait]
-pub trait Post: Send + Sync {
+pub trait SinkTransport: Send + Sync {
     /// Makes one attempt to send messages in their order.
     async fn send(&self, target: &Target, messages: &[Message]) -> Delivery;
 
     /// Hands the requests that wait at a broker to `commands`, until the connection ends. Returns why it has.
-    async fn take_commands(&self, target: &Target, commands: Arc<dyn Commands>) -> String;
+    async fn consume_commands(&self, target: &Target, commands: Arc<dyn CommandHandler>) -> String;
 }
 
 /// The host's network.
 #[derive(Debug, Clone, Copy)]
-pub struct HostPost;
+pub struct HostSinkTransport;
 
 #[async_trait]
-impl Post for HostPost {
+impl SinkTransport for HostSinkTransport {
     async fn send(&self, target: &Target, messages: &[Message]) -> Delivery {
         let mut delivery = Delivery::default();
         let sending = async {
             match target.address.format {
                 Format::Mail => mail::send(target, messages, &mut delivery).await,
                 Format::Syslog => syslog::send(target, messages).await.map(|()| delivery.done = messages.len()),
-                Format::Amqp => bus::send(target, messages, &mut delivery).await,
+                Format::Amqp => amqp::send(target, messages, &mut delivery).await,
                 _ => web::send(target, messages, &mut delivery).await,
             }
         };
@@ -71,8 +71,8 @@ impl Post for HostPost {
         Delivery { error, drop_reason: sanitize(&delivery.drop_reason), ..delivery }
     }
 
-    async fn take_commands(&self, target: &Target, commands: Arc<dyn Commands>) -> String {
-        let Err(error) = bus::take_commands(target, &*commands).await;
+    async fn consume_commands(&self, target: &Target, commands: Arc<dyn CommandHandler>) -> String {
+        let Err(error) = amqp::consume_commands(target, &*commands).await;
         sanitize(&error.reason)
     }
 }

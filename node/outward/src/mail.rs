@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use crate::address::StartTls;
 use crate::delivery::Delivery;
 use crate::dial;
-use crate::forms::{self, Message};
+use crate::formats::{self, Message};
 use crate::target::Target;
 use crate::tls::{self, Stream};
 
@@ -75,7 +75,7 @@ fn describe(error: Error) -> String {
 }
 
 fn compose(target: &Target, messages: &[Message]) -> Result<lettre::Message, String> {
-    let ((from, to), (subject, text)) = (target.address.mailboxes()?, forms::mail(messages, &target.cluster));
+    let ((from, to), (subject, text)) = (target.address.mailboxes()?, formats::mail(messages, &target.cluster));
     let [first, last] = [messages.first(), messages.last()].map(|it| it.map_or("", |message| &message.id));
     let mail = lettre::Message::builder()
         .from(from)

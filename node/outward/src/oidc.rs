@@ -27,7 +27,7 @@ use self::http::{ClientAuth, Http, Request, Response};
 use self::signature::Unverified;
 
 /// How long the addresses of a provider are used before they are fetched again.
-const KNOWN_FOR: Duration = Duration::from_secs(60);
+const DISCOVERY_TTL: Duration = Duration::from_secs(60);
 /// Time limit for checking a redirect URI.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Separates a device code from the PKCE verifier that the client keeps with it.
@@ -104,7 +104,7 @@ pub fn state(verifier: &str) -> String {
 /// Asks providers.
 #[derive(Debug, Default)]
 pub struct Oidc {
-    known: Mutex<Option<(String, Instant, Endpoints)>>,
+    cache: Mutex<Option<(String, Instant, Endpoints)>>,
     http: Http,
 }
 
@@ -133,20 +133,23 @@ impl Oidc {
     }
 
     async fn endpoints(&self, issuer: &str) -> Result<Endpoints, LoginError> {
-        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, _, endpoints)) = known().as_ref().filter(|(of, at, _)| of == issuer && at.elapsed() < KNOWN_FOR)
+        let cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, _, endpoints)) =
+            cache().as_ref().filter(|(cached, at, _)| cached == issuer && at.elapsed() < DISCOVERY_TTL)
         {
             return Ok(endpoints.clone());
         }
         let base = issuer.trim_end_matches('/');
         let response = self.http.send(&format!("{base}/.well-known/openid-configuration"), Request::Get).await?;
         let found: Endpoints = serde_json::from_value(response.into_json()?)
-            .map_err(|error| LoginError::Away(quoted(&format!("invalid discovery document: {error}"))))?;
+            .map_err(|error| LoginError::Unavailable(quoted(&format!("invalid discovery document: {error}"))))?;
         if found.issuer.trim_end_matches('/') != base {
             let other = quoted(&found.issuer);
-            return Err(LoginError::Away(format!("the discovery document has issuer {other}, expected {issuer}")));
+            return Err(LoginError::Unavailable(format!(
+                "the discovery document has issuer {other}, expected {issuer}"
+            )));
         }
-        *known() = Some((issuer.to_owned(), Instant::now(), found.clone()));
+        *cache() = Some((issuer.to_owned(), Instant::now(), found.clone()));
         Ok(found)
     }
 
@@ -164,7 +167,7 @@ impl Oidc {
     /// When the provider is away.
     pub async fn begin(&self, client: &Registration, redirect: &str, verifier: &str) -> Result<String, LoginError> {
         let mut url =
-            safe_url(&self.endpoints(&client.issuer).await?.authorization_endpoint).map_err(LoginError::Away)?;
+            safe_url(&self.endpoints(&client.issuer).await?.authorization_endpoint).map_err(LoginError::Unavailable)?;
         url.query_pairs_mut()
             .extend_pairs([("response_type", "code"), ("code_challenge_method", "S256"), ("redirect_uri", redirect)])
             .extend_pairs([("client_id", &client.client_id), ("scope", &client.scopes), ("state", &state(verifier))])
@@ -204,8 +207,8 @@ impl Oidc {
     /// # Errors
     /// When the provider is away, or has no such logins.
     pub async fn begin_device(&self, client: &Registration, verifier: Option<&str>) -> Result<DeviceLogin, LoginError> {
-        let none = || LoginError::Refused("the provider does not support the device flow".to_owned());
-        let url = self.endpoints(&client.issuer).await?.device_authorization_endpoint.ok_or_else(none)?;
+        let unsupported = || LoginError::Refused("the provider does not support the device flow".to_owned());
+        let url = self.endpoints(&client.issuer).await?.device_authorization_endpoint.ok_or_else(unsupported)?;
         let challenge = verifier.map(|verifier| hashed("", verifier));
         let mut fields = vec![("scope", client.scopes.as_str())];
         if let Some(challenge) = &challenge {
@@ -213,7 +216,7 @@ impl Oidc {
         }
         // Dex ignores Basic here, and reports the missing secret only after the user has logged in.
         let response = self.post(client, &url, ClientAuth::Form, &fields).await?;
-        let mut login: DeviceLogin = serde_json::from_value(response).map_err(|_| none())?;
+        let mut login: DeviceLogin = serde_json::from_value(response).map_err(|_| unsupported())?;
         if let Some(verifier) = verifier {
             login.device_code += &format!("{PKCE_SEPARATOR}{verifier}");
         }

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
 
 use crate::dial;
-use crate::forms::Message;
+use crate::formats::Message;
 use crate::target::Target;
 use crate::tls::{self, Stream};
 
@@ -17,18 +17,18 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for an ICMP error to arrive after the last datagram.
 const ICMP_DELAY: Duration = Duration::from_millis(20);
 
-async fn stream(mut to: Box<dyn Stream>, lines: &[String]) -> io::Result<()> {
-    to.write_all(lines.iter().map(|line| format!("{} {line}", line.len())).collect::<String>().as_bytes()).await?;
-    to.shutdown().await?;
+async fn send_stream(mut socket: Box<dyn Stream>, lines: &[String]) -> io::Result<()> {
+    socket.write_all(lines.iter().map(|line| format!("{} {line}", line.len())).collect::<String>().as_bytes()).await?;
+    socket.shutdown().await?;
     // A server that has died with unread messages resets the connection. A TLS server may reject the client only now.
-    match tokio::time::timeout(CLOSE_TIMEOUT, to.read(&mut [0; 64])).await {
+    match tokio::time::timeout(CLOSE_TIMEOUT, socket.read(&mut [0; 64])).await {
         Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
         _ => Ok(()),
     }
 }
 
 #[expect(clippy::disallowed_methods, reason = "below the seam of the post")]
-async fn datagrams(to: SocketAddr, lines: &[String]) -> io::Result<()> {
+async fn send_datagrams(to: SocketAddr, lines: &[String]) -> io::Result<()> {
     let any = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
     // Only a connected socket reports a closed port.
@@ -44,8 +44,8 @@ async fn datagrams(to: SocketAddr, lines: &[String]) -> io::Result<()> {
 pub async fn send(target: &Target, messages: &[Message]) -> Result<(), String> {
     let lines: Vec<String> = messages.iter().flat_map(|message| message.syslog(&target.cluster)).collect();
     let sent = match target.address.url.scheme() {
-        "syslog+udp" => datagrams(dial::addresses(target).await?[0], &lines).await,
-        _ => stream(tls::connect(target).await?, &lines).await,
+        "syslog+udp" => send_datagrams(dial::addresses(target).await?[0], &lines).await,
+        _ => send_stream(tls::connect(target).await?, &lines).await,
     };
     sent.map_err(|error| format!("the syslog server: {error}"))
 }

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use crate::address::Address;
 
 /// Says whether a host may be asked: by its name, and again by each address of that name.
-pub type Fence = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+pub type HostFilter = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// Where messages go.
 #[derive(Clone)]
@@ -21,15 +21,15 @@ pub struct Target {
     /// The time of this attempt, Unix milliseconds.
     pub now_ms: u64,
     /// None for a sink of an operator, which may be anywhere.
-    pub fence: Option<Fence>,
+    pub host_filter: Option<HostFilter>,
 }
 
 /// Carries out requests that come from a broker.
 #[async_trait]
-pub trait Commands: Send + Sync {
+pub trait CommandHandler: Send + Sync {
     /// The answer to a request; both are JSON. `id` is the same when the broker delivers the request again.
     /// For an oversized request, `request` holds only its size in bytes.
-    async fn answer(&self, id: Option<&str>, request: Result<Vec<u8>, u64>) -> Vec<u8>;
+    async fn handle(&self, id: Option<&str>, request: Result<Vec<u8>, u64>) -> Vec<u8>;
 
     /// The size limit of a request.
     fn request_bytes_max(&self) -> usize;

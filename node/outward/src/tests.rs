@@ -9,8 +9,8 @@ use tokio::net::TcpListener;
 
 use super::*;
 use crate::address::Address;
-use crate::forms::Tone;
-use crate::target::Fence;
+use crate::formats::Severity;
+use crate::target::HostFilter;
 
 const HOSTILE: &str = "<!channel> @everyone ``` \"]\r\nBcc: eve@example.org";
 
@@ -25,43 +25,43 @@ pub fn message(number: u64) -> Message {
         tenant,
         subject,
         text,
-        tone: Tone::Bad,
+        severity: Severity::Error,
         data: json!({ "n": number }),
     }
 }
 
-pub fn target(address: &str, fence: Option<Fence>) -> Target {
+pub fn target(address: &str, host_filter: Option<HostFilter>) -> Target {
     Target {
         address: Address::parse(address, None).unwrap(),
         secret: vec![7; 32],
         cluster: "c1".into(),
         now_ms: 5_000,
-        fence,
+        host_filter,
     }
 }
 
 /// A server that gives each connection one of these answers. Returns its port, and what it has got.
-async fn server(answers: Vec<String>) -> (u16, Arc<Mutex<Vec<String>>>) {
-    let (listener, got) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::<Mutex<Vec<String>>>::default());
-    let (port, noted) = (listener.local_addr().unwrap().port(), got.clone());
+async fn server(responses: Vec<String>) -> (u16, Arc<Mutex<Vec<String>>>) {
+    let (listener, requests) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::<Mutex<Vec<String>>>::default());
+    let (port, log) = (listener.local_addr().unwrap().port(), requests.clone());
     tokio::spawn(async move {
-        for answer in answers {
+        for reply in responses {
             let (mut stream, mut request) = (listener.accept().await.unwrap().0, Vec::new());
             while !request.ends_with(b"}") && stream.read_buf(&mut request).await.unwrap() > 0 {}
-            noted.lock().unwrap().push(String::from_utf8(request).unwrap());
-            let _ = stream.write_all(answer.as_bytes()).await;
+            log.lock().unwrap().push(String::from_utf8(request).unwrap());
+            let _ = stream.write_all(reply.as_bytes()).await;
         }
     });
-    (port, got)
+    (port, requests)
 }
 
-fn answer(status: &str, body: &str) -> String {
+fn response(status: &str, body: &str) -> String {
     format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
 #[test]
 fn an_address_implies_its_format_and_shows_no_secret() {
-    for (text, format, shown) in [
+    for (text, format, redacted) in [
         ("https://hooks.slack.com/services/T/B/secret", "slack", "https://hooks.slack.com/..."),
         ("https://ntfy.sh/secret", "ntfy", "https://ntfy.sh/..."),
         ("http://u:secret@[fd00::1]:4318/v1/logs", "otlp", "http://[fd00::1]:4318/..."),
@@ -75,7 +75,7 @@ fn an_address_implies_its_format_and_shows_no_secret() {
         ("SYSLOG://logs.example", "syslog", "syslog://logs.example"),
     ] {
         let address = Address::parse(text, None).unwrap();
-        assert_eq!((address.format.word(), &address.shown()[..]), (format, shown));
+        assert_eq!((address.format.as_str(), &address.redacted()[..]), (format, redacted));
     }
     let long = format!("amqp://bus?queue={}", "q".repeat(256));
     for bad in ["example.org/secret", "file:///etc/secret", "smtp://mail.example?to=secret", "syslog://", &long] {
@@ -85,12 +85,12 @@ fn an_address_implies_its_format_and_shows_no_secret() {
 }
 
 #[test]
-fn texts_of_users_stay_text() {
-    let (text, _) = forms::chat(&[message(1)]);
-    assert!(!forms::slack(&text).contains('<') && !text.contains('\n'));
-    let discord: Value = serde_json::from_str(&forms::discord(&text)).unwrap();
+fn user_text_is_escaped_in_every_format() {
+    let (text, _) = formats::chat(&[message(1)]);
+    assert!(!formats::slack(&text).contains('<') && !text.contains('\n'));
+    let discord: Value = serde_json::from_str(&formats::discord(&text)).unwrap();
     assert_eq!(discord["content"].as_str().unwrap().matches("```").count(), 2);
-    assert!(!forms::mail(&[message(1)], "c1").0.contains(['\r', '\n']));
+    assert!(!formats::mail(&[message(1)], "c1").0.contains(['\r', '\n']));
     let line = Message { tenant: Some("a\"]".into()), ..message(1) }.syslog("c1").remove(0);
     assert!(line.starts_with(
         r#"<27>1 1970-01-01T00:00:01.000Z c1 smartnode - unwell [smartnode@32473 id="1-1" tenant="a\"\]"] <!"#
@@ -100,7 +100,7 @@ fn texts_of_users_stay_text() {
 
 #[test]
 fn mentions_stay_inside_a_code_block_for_mattermost() {
-    let message: Value = serde_json::from_str(&forms::slack("``` @channel")).unwrap();
+    let message: Value = serde_json::from_str(&formats::slack("``` @channel")).unwrap();
     assert_eq!(message["text"], "```\n''' @channel\n```");
 }
 
@@ -140,59 +140,61 @@ fn tls_options_that_would_have_no_effect_are_rejected() {
 }
 
 #[test]
-fn a_chat_gets_many_lines_at_once_and_a_long_one_cut() {
+fn chat_batches_lines_and_truncates_long_ones() {
     let many: Vec<Message> = (0..100).map(message).collect();
-    let (text, count) = forms::chat(&many);
+    let (text, count) = formats::chat(&many);
     assert!((10..100).contains(&count) && text.lines().count() == count && text.len() <= 1_900);
-    let (text, count) = forms::chat(&[Message { text: "é".repeat(5_000), ..message(0) }, message(1)]);
+    let (text, count) = formats::chat(&[Message { text: "é".repeat(5_000), ..message(0) }, message(1)]);
     assert!(count == 1 && text.len() <= 1_900);
 }
 
 #[tokio::test]
-async fn a_webhook_counts_what_was_confirmed_and_quotes_no_answer() {
+async fn webhook_counts_confirmations_and_hides_response_bodies() {
     let page = "<html>secret</html>".repeat(100_000);
-    let (port, got) =
-        server(vec![answer("200 OK", &page), answer("204 No Content", ""), answer("502 Bad Gateway", &page)]).await;
+    let (port, requests) =
+        server(vec![response("200 OK", &page), response("204 No Content", ""), response("502 Bad Gateway", &page)])
+            .await;
     let messages: Vec<Message> = (1..=4).map(message).collect();
-    let told = HostPost.send(&target(&format!("http://127.0.0.1:{port}/hook"), None), &messages).await;
-    assert_eq!((told.done, told.error), (2, Some("the server returned 502 Bad Gateway".into())));
-    let first = got.lock().unwrap()[0].clone();
+    let delivery = HostSinkTransport.send(&target(&format!("http://127.0.0.1:{port}/hook"), None), &messages).await;
+    assert_eq!((delivery.done, delivery.error), (2, Some("the server returned 502 Bad Gateway".into())));
+    let first = requests.lock().unwrap()[0].clone();
     let (head, body) = first.split_once("\r\n\r\n").unwrap();
-    assert!(head.contains(&format!("webhook-signature: {}", forms::signature(&[7; 32], "1-1", 5, body))), "{head}");
+    assert!(head.contains(&format!("webhook-signature: {}", formats::signature(&[7; 32], "1-1", 5, body))), "{head}");
     let event: Value = serde_json::from_str(body).unwrap();
     assert_eq!([&event["id"], &event["type"], &event["tenant"]], ["1-1", "smartnode.alarm.unwell", "acme"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sink_that_never_answers_is_given_up() {
+async fn unresponsive_sink_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     for address in
         ["http://127.0.0.1:PORT", "smtp://127.0.0.1:PORT?from=a@b.example&to=a@b.example", "amqp://127.0.0.1:PORT"]
     {
-        let Delivery { done: sent, error: why, .. } =
-            HostPost.send(&target(&address.replace("PORT", &port.to_string()), None), &[message(1)]).await;
-        assert!(sent == 0 && why.is_some(), "{address}");
+        let Delivery { done: sent, error: reason, .. } =
+            HostSinkTransport.send(&target(&address.replace("PORT", &port.to_string()), None), &[message(1)]).await;
+        assert!(sent == 0 && reason.is_some(), "{address}");
     }
 }
 
 #[tokio::test]
-async fn a_fence_holds_behind_names_and_redirections() {
-    let (closed, reached) = server(vec![answer("200 OK", "")]).await;
-    let names_alone: Fence = Arc::new(|host| host.parse::<std::net::IpAddr>().is_err());
+async fn host_filter_applies_after_dns_and_redirects() {
+    let (blocked, reached) = server(vec![response("200 OK", "")]).await;
+    let names_only: HostFilter = Arc::new(|host| host.parse::<std::net::IpAddr>().is_err());
     for scheme in ["http", "smtp", "syslog", "syslog+udp", "amqp"] {
-        let address = format!("{scheme}://localhost:{closed}/?from=a@b.example&to=a@b.example");
-        let Delivery { done: sent, error: why, .. } =
-            HostPost.send(&target(&address, Some(names_alone.clone())), &[message(1)]).await;
+        let address = format!("{scheme}://localhost:{blocked}/?from=a@b.example&to=a@b.example");
+        let Delivery { done: sent, error: reason, .. } =
+            HostSinkTransport.send(&target(&address, Some(names_only.clone())), &[message(1)]).await;
         assert!(
-            sent == 0 && why.is_some_and(|why| why.contains("open to this tenant") || scheme == "amqp"),
+            sent == 0 && reason.is_some_and(|reason| reason.contains("open to this tenant") || scheme == "amqp"),
             "{scheme}"
         );
     }
-    let (open, _) = server(vec![answer(&format!("307 Go\r\nlocation: http://127.0.0.1:{closed}/"), "")]).await;
-    let Delivery { done: sent, error: why, .. } =
-        HostPost.send(&target(&format!("http://127.0.0.1:{open}"), Some(Arc::new(|_| true))), &[message(1)]).await;
-    assert!(sent == 0 && why.unwrap().contains("no redirection"));
+    let (allowed, _) = server(vec![response(&format!("307 Go\r\nlocation: http://127.0.0.1:{blocked}/"), "")]).await;
+    let Delivery { done: sent, error: reason, .. } = HostSinkTransport
+        .send(&target(&format!("http://127.0.0.1:{allowed}"), Some(Arc::new(|_| true))), &[message(1)])
+        .await;
+    assert!(sent == 0 && reason.unwrap().contains("no redirection"));
     assert_eq!(reached.lock().unwrap().len(), 0);
 }
 

@@ -12,7 +12,7 @@ use url::Url;
 use crate::address::{Address, Format};
 use crate::delivery::{Delivery, START_WINDOW};
 use crate::dial;
-use crate::forms::{self, Message, Tone};
+use crate::formats::{self, Message, Severity};
 use crate::target::Target;
 
 /// Time for one request with its answer.
@@ -22,10 +22,10 @@ const SINK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest delay that a sink can request.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 /// An answer is read up to this size, so that its connection can be used again.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// Whether a host is this one.
-pub fn is_here(host: &str) -> bool {
+pub fn is_localhost(host: &str) -> bool {
     host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
@@ -37,11 +37,11 @@ pub fn client(host: &str) -> ClientBuilder {
         .connect_timeout(dial::CONNECT_TIMEOUT)
         .timeout(REQUEST_TIMEOUT)
         .redirect(redirect::Policy::none());
-    if is_here(host) { builder.no_proxy() } else { builder }
+    if is_localhost(host) { builder.no_proxy() } else { builder }
 }
 
 /// Why a request got no answer.
-pub fn unanswered(error: reqwest::Error) -> String {
+pub fn describe_error(error: reqwest::Error) -> String {
     match error.is_timeout() {
         true => "it does not answer in time".to_owned(),
         false => format!("it cannot be reached: {}", dial::cause(&error.without_url())),
@@ -49,13 +49,13 @@ pub fn unanswered(error: reqwest::Error) -> String {
 }
 
 /// The body of an answer; none if it is larger, or breaks off.
-pub async fn body(mut answer: Response, bytes_max: usize) -> Option<Vec<u8>> {
+pub async fn body(mut response: Response, bytes_max: usize) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
-    while let Some(piece) = answer.chunk().await.ok()? {
-        if bytes.len() + piece.len() > bytes_max {
+    while let Some(chunk) = response.chunk().await.ok()? {
+        if bytes.len() + chunk.len() > bytes_max {
             return None;
         }
-        bytes.extend_from_slice(&piece);
+        bytes.extend_from_slice(&chunk);
     }
     Some(bytes)
 }
@@ -63,21 +63,22 @@ pub async fn body(mut answer: Response, bytes_max: usize) -> Option<Vec<u8>> {
 /// The request for the first of the messages, and how many it has.
 fn request(post: RequestBuilder, target: &Target, messages: &[Message]) -> (RequestBuilder, usize) {
     let json = |post: RequestBuilder, body: String| post.header(CONTENT_TYPE, "application/json").body(body);
-    let chat = || forms::chat(messages);
+    let chat = || formats::chat(messages);
     match target.address.format {
-        Format::Otlp => (json(post, forms::otlp(messages, &target.cluster)), messages.len()),
-        Format::Slack => (json(post, forms::slack(&chat().0)), chat().1),
-        Format::Discord => (json(post, forms::discord(&chat().0)), chat().1),
+        Format::Otlp => (json(post, formats::otlp(messages, &target.cluster)), messages.len()),
+        Format::Slack => (json(post, formats::slack(&chat().0)), chat().1),
+        Format::Discord => (json(post, formats::discord(&chat().0)), chat().1),
         Format::Ntfy => {
             let (text, count) = chat();
-            let priority = if messages[..count].iter().any(|it| it.tone == Tone::Bad) { "high" } else { "default" };
+            let priority =
+                if messages[..count].iter().any(|it| it.severity == Severity::Error) { "high" } else { "default" };
             (post.header("title", "smartnode").header("priority", priority).body(text), count)
         }
         _ => {
             let (id, seconds, event) =
                 (&messages[0].id, target.now_ms / 1_000, messages[0].cloud_event(&target.cluster));
             let post = post.header(CONTENT_TYPE, "application/cloudevents+json").header("webhook-id", id);
-            let signature = forms::signature(&target.secret, id, seconds, &event);
+            let signature = formats::signature(&target.secret, id, seconds, &event);
             (post.header("webhook-timestamp", seconds).header("webhook-signature", signature).body(event), 1)
         }
     }
@@ -117,22 +118,22 @@ fn rejected_records(body: &[u8]) -> Option<(usize, String)> {
 /// Sends the messages, and counts those that were confirmed.
 pub async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), String> {
     let host = target.address.host();
-    let client = match target.fence {
+    let client = match target.host_filter {
         // A proxy would look the name up by itself.
         Some(_) => client(host).no_proxy().resolve_to_addrs(host, &dial::addresses(target).await?),
         None => client(host),
     };
-    let (client, url) = (client.timeout(SINK_TIMEOUT).build().map_err(unanswered)?, endpoint(&target.address));
+    let (client, url) = (client.timeout(SINK_TIMEOUT).build().map_err(describe_error)?, endpoint(&target.address));
     let (started, mut batch_max) = (Instant::now(), messages.len());
     while delivery.done < messages.len() && (delivery.done == 0 || started.elapsed() < START_WINDOW) {
         let batch = &messages[delivery.done..messages.len().min(delivery.done + batch_max)];
         let (request, count) = request(client.post(url.clone()), target, batch);
-        let response = request.send().await.map_err(unanswered)?;
+        let response = request.send().await.map_err(describe_error)?;
         let reason = format!("the server returned {}", response.status());
         match response.status() {
             status if status.is_success() => {
                 delivery.done += count;
-                let body = body(response, ANSWER_BYTES_MAX).await.filter(|_| target.address.format == Format::Otlp);
+                let body = body(response, RESPONSE_BYTES_MAX).await.filter(|_| target.address.format == Format::Otlp);
                 if let Some((rejected, reason)) = body.as_deref().and_then(rejected_records) {
                     delivery.record_drop(rejected.min(count), reason);
                 }

@@ -11,7 +11,10 @@ use fabric::model::MachineStatus;
 use tokio::sync::{mpsc, watch};
 
 use super::session::{Request, Session};
-use super::{Duplex, KeptDisk, Launch, Limits, LogLine, LogQuery, Moment, Observed, Plugs, Runtime, RuntimeError};
+use super::{
+    DualTimestamp, Duplex, Launch, Limits, LogLine, LogQuery, MachineNetworks, Observed, QuarantinedDisk, Runtime,
+    RuntimeError,
+};
 
 /// A runtime without machines, for this reason.
 #[derive(Debug)]
@@ -48,13 +51,13 @@ impl Runtime for NoMachines {
     async fn destroy(&self, _: MachineId) -> Result<(), RuntimeError> {
         Ok(())
     }
-    async fn quarantine(&self, id: MachineId, _: Moment) -> Result<(), RuntimeError> {
+    async fn quarantine(&self, id: MachineId, _: DualTimestamp) -> Result<(), RuntimeError> {
         Err(RuntimeError::NotFound(id))
     }
-    async fn kept_disks(&self) -> Result<Vec<KeptDisk>, RuntimeError> {
+    async fn quarantined_disks(&self) -> Result<Vec<QuarantinedDisk>, RuntimeError> {
         Ok(Vec::new())
     }
-    async fn restore_disk(&self, _: &str, _: &Launch, _: Moment) -> Result<(), RuntimeError> {
+    async fn restore_disk(&self, _: &str, _: &Launch, _: DualTimestamp) -> Result<(), RuntimeError> {
         self.unsupported()
     }
     async fn delete_disk(&self, disk: &str) -> Result<(), RuntimeError> {
@@ -72,7 +75,7 @@ impl Runtime for NoMachines {
     async fn renew(&self, id: MachineId, _: Duration, _: bool) -> Result<(), RuntimeError> {
         Err(RuntimeError::NotFound(id))
     }
-    async fn shorten(&self, id: MachineId, _: Duration) -> Result<(), RuntimeError> {
+    async fn shorten_lease(&self, id: MachineId, _: Duration) -> Result<(), RuntimeError> {
         Err(RuntimeError::NotFound(id))
     }
     async fn fence(&self, id: MachineId) -> Result<bool, RuntimeError> {
@@ -98,7 +101,7 @@ impl Runtime for NoMachines {
     fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
-    async fn sweep(&self, _: Moment, _: Duration) -> Result<(), RuntimeError> {
+    async fn sweep(&self, _: DualTimestamp, _: Duration) -> Result<(), RuntimeError> {
         Ok(())
     }
     fn unsupported(&self) -> Option<&str> {
@@ -111,8 +114,8 @@ impl Runtime for NoMachines {
 pub struct NoNetworks;
 
 #[async_trait]
-impl Plugs for NoNetworks {
-    async fn plug(&self, _: MachineId, _: u64, _: OwnedFd) -> Result<(), String> {
+impl MachineNetworks for NoNetworks {
+    async fn attach(&self, _: MachineId, _: u64, _: OwnedFd) -> Result<(), String> {
         Err("this host has no networks".into())
     }
 }
@@ -122,7 +125,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_cannot_look_does_not_say_that_a_disk_is_gone() {
+    async fn status_is_unsupported_rather_than_not_found() {
         let status = NoMachines::new("no overlayfs".into()).status(MachineId([1; 16])).await;
         assert!(matches!(status, Err(RuntimeError::Unsupported(_))), "the machine would begin anew on an empty disk");
     }

@@ -27,11 +27,11 @@ const TABLE: u32 = 7374;
 /// Number of the loopback interface, the same in every network namespace.
 const LOOPBACK: u32 = 1;
 /// Bytes of the kernel's answer to one request, which repeats the request if it is refused.
-const ANSWER_BYTES: usize = 1_024;
+const RESPONSE_BYTES: usize = 1_024;
 
 /// Rules of nftables that give the mark to answers to datagrams, by a set of the clients that were heard lately. It is kept
 /// for longer than this node remembers a client of a UDP port. The rules can be loaded again at any time.
-pub const ANSWERS: &str = "
+pub const UDP_REPLY_RULES: &str = "
 add table inet smartnode-clients
 add set inet smartnode-clients v4 { type ipv4_addr . inet_service; size 65535; flags dynamic, timeout; timeout 130s; }
 add set inet smartnode-clients v6 { type ipv6_addr . inet_service; size 65535; flags dynamic, timeout; timeout 130s; }
@@ -45,27 +45,27 @@ add rule inet smartnode-clients answers ip6 daddr . udp dport @v6 meta mark set 
 ";
 
 /// The address of a client as programs can see it; none for an address that means nothing in another network.
-pub fn shown(client: SocketAddr) -> Option<SocketAddr> {
+pub fn routable(client: SocketAddr) -> Option<SocketAddr> {
     let ip = client.ip().to_canonical();
-    let is_near = match ip {
+    let is_link_local = match ip {
         IpAddr::V4(_) => false,
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
-    let is_one = !is_near && !ip.is_loopback() && !ip.is_unspecified() && !ip.is_multicast();
-    is_one.then(|| SocketAddr::new(ip, client.port()))
+    let is_routable = !is_link_local && !ip.is_loopback() && !ip.is_unspecified() && !ip.is_multicast();
+    is_routable.then(|| SocketAddr::new(ip, client.port()))
 }
 
 /// Gives a socket of a machine's network the address of a client, with another port if the client's is taken there.
 ///
 /// # Errors
 /// When the kernel refuses the address.
-pub fn bind_as(end: &impl AsFd, client: SocketAddr) -> io::Result<()> {
-    setsockopt(end, sockopt::Mark, &MARK)?;
+pub fn bind_as(fd: &impl AsFd, client: SocketAddr) -> io::Result<()> {
+    setsockopt(fd, sockopt::Mark, &MARK)?;
     // This option of IPv4 holds for IPv6, too.
-    setsockopt(end, sockopt::IpTransparent, &true)?;
+    setsockopt(fd, sockopt::IpTransparent, &true)?;
     let bind = |port| {
         let address = SockaddrStorage::from(SocketAddr::new(client.ip(), port));
-        socket::bind(end.as_fd().as_raw_fd(), &address)
+        socket::bind(fd.as_fd().as_raw_fd(), &address)
     };
     match bind(client.port()) {
         Err(Errno::EADDRINUSE) => Ok(bind(0)?),
@@ -77,7 +77,7 @@ pub fn bind_as(end: &impl AsFd, client: SocketAddr) -> io::Result<()> {
 ///
 /// # Errors
 /// When the kernel or the rights of the caller do not allow it.
-pub fn lead_back() -> io::Result<()> {
+pub fn add_return_routes() -> io::Result<()> {
     let set = |name: &str| std::fs::write(format!("/proc/sys/net/{name}"), "1");
     // The route needs the interface.
     sys::loopback_up()?;
@@ -90,10 +90,10 @@ pub fn lead_back() -> io::Result<()> {
         RouteNetlinkMessage::NewRule(rule)
     };
     let (v4, v6) = (AddressFamily::Inet, AddressFamily::Inet6);
-    let made = make(vec![way(v4), marked(v4), way(v6), marked(v6)])?;
+    let results = send_batch(vec![local_route(v4), marked(v4), local_route(v6), marked(v6)])?;
     // A host may have been started without IPv6.
     let _ = set("ipv6/fwmark_reflect");
-    made.into_iter().take(2).collect()
+    results.into_iter().take(2).collect()
 }
 
 /// The same for datagrams of programs that listen at 127.0.0.1 alone: the kernel refuses to send from there to other
@@ -101,16 +101,16 @@ pub fn lead_back() -> io::Result<()> {
 ///
 /// # Errors
 /// See [`lead_back`].
-pub fn lead_back_from_loopback() -> io::Result<()> {
+pub fn add_loopback_rule() -> io::Result<()> {
     let mut rule = rule(AddressFamily::Inet);
     rule.header.src_len = 8;
     rule.attributes.push(RuleAttribute::Source([127, 0, 0, 0].into()));
     rule.attributes.push(RuleAttribute::Iifname("lo".to_owned()));
-    make(vec![RouteNetlinkMessage::NewRule(rule)])?.into_iter().collect()
+    send_batch(vec![RouteNetlinkMessage::NewRule(rule)])?.into_iter().collect()
 }
 
 /// The route by which all packets stay in the machine.
-fn way(family: AddressFamily) -> RouteNetlinkMessage {
+fn local_route(family: AddressFamily) -> RouteNetlinkMessage {
     let mut route = RouteMessage::default();
     route.header.address_family = family;
     route.header.protocol = RouteProtocol::Kernel;
@@ -132,12 +132,12 @@ fn rule(family: AddressFamily) -> RuleMessage {
 }
 
 /// Sends requests to the kernel at once, and returns how each of them went. What exists already counts as made.
-fn make(wishes: Vec<RouteNetlinkMessage>) -> io::Result<Vec<io::Result<()>>> {
+fn send_batch(messages: Vec<RouteNetlinkMessage>) -> io::Result<Vec<io::Result<()>>> {
     let family = socket::AddressFamily::Netlink;
     let kernel = socket::socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkRoute)?;
-    let (count, mut batch) = (wishes.len(), Vec::new());
-    for wish in wishes {
-        let mut request = NetlinkMessage::from(wish);
+    let (count, mut batch) = (messages.len(), Vec::new());
+    for message in messages {
+        let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
         request.finalize();
         let at = batch.len();
@@ -145,17 +145,18 @@ fn make(wishes: Vec<RouteNetlinkMessage>) -> io::Result<Vec<io::Result<()>>> {
         request.serialize(&mut batch[at..]);
     }
     socket::send(kernel.as_raw_fd(), &batch, MsgFlags::empty())?;
-    let answer = |_| -> io::Result<()> {
-        let mut bytes = [0; ANSWER_BYTES];
+    let response = |_| -> io::Result<()> {
+        let mut bytes = [0; RESPONSE_BYTES];
         // The kernel has answered by the time it has taken the requests.
         let length = socket::recv(kernel.as_raw_fd(), &mut bytes, MsgFlags::MSG_DONTWAIT)?;
-        let answer = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&bytes[..length]).map_err(io::Error::other)?;
-        match answer.payload {
+        let response =
+            NetlinkMessage::<RouteNetlinkMessage>::deserialize(&bytes[..length]).map_err(io::Error::other)?;
+        match response.payload {
             NetlinkPayload::Error(error) if ![0, -libc::EEXIST].contains(&error.raw_code()) => Err(error.to_io()),
             _ => Ok(()),
         }
     };
-    Ok((0..count).map(answer).collect())
+    Ok((0..count).map(response).collect())
 }
 
 #[cfg(test)]
@@ -163,8 +164,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_is_shown_by_the_address_that_it_has_elsewhere() {
-        let shown = |client: &str| shown(client.parse().unwrap()).map(|client| client.to_string());
+    fn only_routable_client_addresses_are_preserved() {
+        let shown = |client: &str| routable(client.parse().unwrap()).map(|client| client.to_string());
         assert_eq!(shown("[::ffff:192.0.2.7]:5000").as_deref(), Some("192.0.2.7:5000"));
         assert_eq!(shown("[2001:db8::7]:5000").as_deref(), Some("[2001:db8::7]:5000"));
         for local in ["127.0.0.1:1", "[::1]:1", "[fe80::1]:1", "0.0.0.0:1", "[::]:1", "224.0.0.1:1", "[ff02::1]:1"] {
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rules_have_the_mark_of_the_sockets() {
-        assert_eq!(ANSWERS.matches(&format!("{MARK:#x}")).count(), 4);
+    fn nft_rules_use_the_socket_mark() {
+        assert_eq!(UDP_REPLY_RULES.matches(&format!("{MARK:#x}")).count(), 4);
     }
 }

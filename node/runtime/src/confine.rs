@@ -118,7 +118,7 @@ const DENIED: &[libc::c_long] = &[
 
 /// System calls that come with a capability, for machines to which an operator gives it. They only affect the machine's
 /// own user namespace, not the host.
-const OPENED_BY: [(&str, &[libc::c_long]); 5] = [
+const ALLOWED_BY_CAPABILITY: [(&str, &[libc::c_long]); 5] = [
     (
         "SYS_ADMIN",
         &[
@@ -163,7 +163,7 @@ const NEW_NAMESPACES: [i32; 7] = [
     libc::CLONE_NEWNET,
 ];
 
-fn when(argument: u8, op: SeccompCmpOp, value: u64) -> Result<SeccompRule, seccompiler::BackendError> {
+fn arg_rule(argument: u8, op: SeccompCmpOp, value: u64) -> Result<SeccompRule, seccompiler::BackendError> {
     SeccompRule::new(vec![SeccompCondition::new(argument, SeccompCmpArgLen::Dword, op, value)?])
 }
 
@@ -174,46 +174,50 @@ fn filter(rules: BTreeMap<i64, Vec<SeccompRule>>, errno: i32) -> Result<BpfProgr
 
 /// The seccomp programs for a machine with these capabilities. A program refuses calls with one error code, so there is
 /// one for each code.
-fn programs(capabilities: u64, is_guarded: bool) -> Result<Vec<BpfProgram>, seccompiler::BackendError> {
+fn filters(capabilities: u64, is_restricted: bool) -> Result<Vec<BpfProgram>, seccompiler::BackendError> {
     let has = |name: &str| capability_bits(name).is_some_and(|bit| capabilities & bit != 0);
-    let opened: Vec<libc::c_long> =
-        OPENED_BY.iter().filter(|(name, _)| has(name)).flat_map(|(_, calls)| calls.iter().copied()).collect();
-    let denied = DENIED.iter().filter(|call| !opened.contains(call));
+    let allowed: Vec<libc::c_long> = ALLOWED_BY_CAPABILITY
+        .iter()
+        .filter(|(name, _)| has(name))
+        .flat_map(|(_, calls)| calls.iter().copied())
+        .collect();
+    let denied = DENIED.iter().filter(|call| !allowed.contains(call));
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> = denied.map(|call| (*call, vec![])).collect();
     // TIOCSTI puts characters into the input of a terminal that another process reads.
-    rules.insert(libc::SYS_ioctl, vec![when(1, SeccompCmpOp::Eq, libc::TIOCSTI)?]);
-    let sockets = DENIED_SOCKETS.iter().map(|family| when(0, SeccompCmpOp::Eq, *family as u64));
+    rules.insert(libc::SYS_ioctl, vec![arg_rule(1, SeccompCmpOp::Eq, libc::TIOCSTI)?]);
+    let sockets = DENIED_SOCKETS.iter().map(|family| arg_rule(0, SeccompCmpOp::Eq, *family as u64));
     rules.insert(libc::SYS_socket, sockets.collect::<Result<_, _>>()?);
     // Where two programs refuse a call, the later one says with which error.
-    let mut programs = if is_guarded { of_guarded()?.into() } else { vec![] };
-    if !opened.contains(&libc::SYS_unshare) {
-        let namespaces = NEW_NAMESPACES.iter().map(|flag| when(0, SeccompCmpOp::MaskedEq(*flag as u64), *flag as u64));
+    let mut filters = if is_restricted { restricted_filters()?.into() } else { vec![] };
+    if !allowed.contains(&libc::SYS_unshare) {
+        let namespaces =
+            NEW_NAMESPACES.iter().map(|flag| arg_rule(0, SeccompCmpOp::MaskedEq(*flag as u64), *flag as u64));
         rules.insert(libc::SYS_clone, namespaces.collect::<Result<_, _>>()?);
         // The flags of clone3 are behind a pointer: "no such call" makes the C library fall back to clone.
-        programs.push(filter(BTreeMap::from([(libc::SYS_clone3, vec![])]), libc::ENOSYS)?);
+        filters.push(filter(BTreeMap::from([(libc::SYS_clone3, vec![])]), libc::ENOSYS)?);
     }
-    programs.push(filter(rules, libc::EPERM)?);
-    programs.push(no_newer());
-    Ok(programs)
+    filters.push(filter(rules, libc::EPERM)?);
+    filters.push(deny_unknown_calls());
+    Ok(filters)
 }
 
 /// Further programs for the machines of guarded tenants.
-fn of_guarded() -> Result<[BpfProgram; 3], seccompiler::BackendError> {
-    let is = |argument, length, op, value: u64| SeccompCondition::new(argument, length, op, value);
+fn restricted_filters() -> Result<[BpfProgram; 3], seccompiler::BackendError> {
+    let condition = |argument, length, op, value: u64| SeccompCondition::new(argument, length, op, value);
     // Any other family would load a driver of the kernel that few have looked at.
     let families = [libc::AF_UNIX, libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK, libc::AF_PACKET];
-    let other = families.map(|family| is(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Ne, family as u64));
+    let other = families.map(|family| condition(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Ne, family as u64));
     let other = vec![SeccompRule::new(other.into_iter().collect::<Result<_, _>>()?)?];
     let sockets = BTreeMap::from([(libc::SYS_socket, other.clone()), (libc::SYS_socketpair, other)]);
     // The limit of cores stays what it is, and programs that lower it are told that they have.
     let core = u64::from(libc::RLIMIT_CORE);
-    let lowers = vec![
-        is(1, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, core)?,
-        is(2, SeccompCmpArgLen::Qword, SeccompCmpOp::Ne, 0)?,
+    let sets_core = vec![
+        condition(1, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, core)?,
+        condition(2, SeccompCmpArgLen::Qword, SeccompCmpOp::Ne, 0)?,
     ];
     let cores = [
-        (libc::SYS_prlimit64, vec![SeccompRule::new(lowers)?]),
-        (SYS_SETRLIMIT, vec![when(0, SeccompCmpOp::Eq, core)?]),
+        (libc::SYS_prlimit64, vec![SeccompRule::new(sets_core)?]),
+        (SYS_SETRLIMIT, vec![arg_rule(0, SeccompCmpOp::Eq, core)?]),
     ];
     // The host has one table for asynchronous I/O, and no limit for a part of it.
     let no_aio = filter(BTreeMap::from([(libc::SYS_io_setup, vec![])]), libc::ENOSYS)?;
@@ -222,7 +226,7 @@ fn of_guarded() -> Result<[BpfProgram; 3], seccompiler::BackendError> {
 
 /// Refuses calls that a list of numbers would miss, as if this kernel had none of them: those of later kernels, and those of
 /// the x32 interface, which are the same calls with one more bit set.
-fn no_newer() -> BpfProgram {
+fn deny_unknown_calls() -> BpfProgram {
     const LOAD_WORD: u16 = 0x20;
     const JUMP_IF_ABOVE: u16 = 0x25;
     const RETURN: u16 = 0x06;
@@ -261,28 +265,28 @@ fn resource(name: &str) -> Option<Resource> {
 
 /// Sets resource limits: those that the machine asks for, and stricter defaults for some others. No limit is above that
 /// of this process.
-fn limit_resources(wishes: &[String], is_guarded: bool) -> io::Result<()> {
-    let usual = [
+fn limit_resources(requested: &[String], is_restricted: bool) -> io::Result<()> {
+    let defaults = [
         Ulimit { resource: "nofile", soft: OPEN_FILES_MAX, hard: OPEN_FILES_MAX },
         Ulimit { resource: "core", soft: 0, hard: 0 },
     ];
-    let wishes: Vec<Ulimit> = wishes.iter().filter_map(|wish| Ulimit::parse(wish)).collect();
-    let is_wished = |limit: &Ulimit| wishes.iter().any(|wish| wish.resource == limit.resource);
-    let kept = usual.into_iter().filter(|limit| !is_wished(limit));
-    for limit in kept.chain(wishes.iter().copied()).filter(|limit| !is_guarded || limit.resource != "core") {
+    let requested: Vec<Ulimit> = requested.iter().filter_map(|spec| Ulimit::parse(spec)).collect();
+    let is_requested = |limit: &Ulimit| requested.iter().any(|spec| spec.resource == limit.resource);
+    let remaining = defaults.into_iter().filter(|limit| !is_requested(limit));
+    for limit in remaining.chain(requested.iter().copied()).filter(|limit| !is_restricted || limit.resource != "core") {
         let Some(resource) = resource(limit.resource) else { continue };
-        let (_, most) = getrlimit(resource)?;
-        setrlimit(resource, limit.soft.min(most), limit.hard.min(most))?;
+        let (_, max) = getrlimit(resource)?;
+        setrlimit(resource, limit.soft.min(max), limit.hard.min(max))?;
     }
     Ok(())
 }
 
 /// Makes the kernel kill a process, and those that it starts later, before the fabric when the host is out of memory. `process`
 /// is its name below `/proc`. Must be called as root of the host: then the machine cannot lower the value again (`proc(5)`).
-pub fn volunteer_for_oom(process: impl std::fmt::Display) {
+pub fn raise_oom_score(process: impl std::fmt::Display) {
     let file = format!("/proc/{process}/oom_score_adj");
-    let now = std::fs::read_to_string(&file).ok().and_then(|text| text.trim().parse::<i32>().ok()).unwrap_or(0);
-    if now < OOM_SCORE_ADJ {
+    let current = std::fs::read_to_string(&file).ok().and_then(|text| text.trim().parse::<i32>().ok()).unwrap_or(0);
+    if current < OOM_SCORE_ADJ {
         let _ = std::fs::write(&file, OOM_SCORE_ADJ.to_string());
     }
 }
@@ -293,39 +297,39 @@ pub fn volunteer_for_oom(process: impl std::fmt::Display) {
 /// # Errors
 /// Names what the kernel refused.
 pub fn confine(options: &MachineOptions, user: &Identity) -> io::Result<()> {
-    let named = |what: &'static str| move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"));
-    limit_resources(&options.ulimits, options.guarded).map_err(named("resource limits"))?;
+    let context = |what: &'static str| move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"));
+    limit_resources(&options.ulimits, options.guarded).map_err(context("resource limits"))?;
     if options.guarded {
         // Only with this limit a crash does not start the host's handler of cores, which runs as root (`core(5)`).
-        let most = getrlimit(Resource::RLIMIT_CORE)?.1.min(1);
-        setrlimit(Resource::RLIMIT_CORE, most, most)?;
+        let max = getrlimit(Resource::RLIMIT_CORE)?.1.min(1);
+        setrlimit(Resource::RLIMIT_CORE, max, max)?;
     }
     let keep = capabilities(options);
-    let programs = programs(keep, options.guarded).map_err(|error| io::Error::other(format!("seccomp: {error}")))?;
+    let programs = filters(keep, options.guarded).map_err(|error| io::Error::other(format!("seccomp: {error}")))?;
     // The filters come first, while this process has CAP_SYS_ADMIN in its namespace. Without that, the kernel demands
     // `no_new_privs`, under which set-user-ID programs such as `sudo` and `su` do not work.
-    programs.iter().try_for_each(|program| sys::filter_calls(program)).map_err(named("seccomp"))?;
-    sys::bound_capabilities(keep).map_err(named("capabilities"))?;
-    become_user(user).map_err(named("user"))?;
+    programs.iter().try_for_each(|program| sys::install_seccomp(program)).map_err(context("seccomp"))?;
+    sys::bound_capabilities(keep).map_err(context("capabilities"))?;
+    become_user(user).map_err(context("user"))?;
     if user.uid == 0 {
         // All other users have lost their capabilities with the change of user.
-        sys::hold_capabilities(keep).map_err(named("capabilities"))?;
+        sys::set_capabilities(keep).map_err(context("capabilities"))?;
     }
     if options.no_new_privileges {
-        prctl::set_no_new_privs().map_err(|errno| named("no_new_privs")(errno.into()))?;
+        prctl::set_no_new_privs().map_err(|errno| context("no_new_privs")(errno.into()))?;
     }
     Ok(())
 }
 
 /// Changes user and groups. The kernel resets the parent-death signal on that occasion, so it is set again.
 fn become_user(user: &Identity) -> io::Result<()> {
-    let dies_with = prctl::get_pdeathsig()?;
+    let death_signal = prctl::get_pdeathsig()?;
     let groups: Vec<Gid> = user.groups.iter().map(|gid| Gid::from_raw(*gid)).collect();
     setgroups(&groups)?;
     let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
     setresgid(gid, gid, gid)?;
     setresuid(uid, uid, uid)?;
-    prctl::set_pdeathsig(dies_with)?;
+    prctl::set_pdeathsig(death_signal)?;
     Ok(())
 }
 
@@ -336,26 +340,26 @@ mod tests {
     #[test]
     fn the_filters_compile_and_fit_the_kernel() {
         for capabilities in [0, u64::MAX] {
-            let programs = programs(capabilities, true).unwrap();
+            let programs = filters(capabilities, true).unwrap();
             assert!(programs.iter().all(|program| !program.is_empty() && program.len() < 4096));
         }
     }
 
     #[test]
-    fn capabilities_are_added_and_dropped_by_docker_s_rules() {
-        let of = |add: &[&str], drop: &[&str]| {
+    fn cap_add_and_cap_drop_follow_docker_rules() {
+        let caps = |add: &[&str], drop: &[&str]| {
             let list = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
             capabilities(&MachineOptions { cap_add: list(add), cap_drop: list(drop), ..Default::default() })
         };
-        let usual = 0xa004_25fb;
-        assert_eq!(of(&[], &[]), usual);
-        assert_eq!(of(&["NET_ADMIN"], &["CHOWN"]), (usual | 1 << 12) & !1);
-        assert_eq!(of(&["KILL"], &["ALL"]), 1 << 5);
-        assert_eq!(of(&["ALL"], &["CHOWN"]), ((1 << 41) - 1) & !1);
+        let defaults = 0xa004_25fb;
+        assert_eq!(caps(&[], &[]), defaults);
+        assert_eq!(caps(&["NET_ADMIN"], &["CHOWN"]), (defaults | 1 << 12) & !1);
+        assert_eq!(caps(&["KILL"], &["ALL"]), 1 << 5);
+        assert_eq!(caps(&["ALL"], &["CHOWN"]), ((1 << 41) - 1) & !1);
     }
 
     #[test]
-    fn every_resource_that_can_be_named_is_the_kernels() {
+    fn every_ulimit_name_maps_to_a_resource() {
         assert!(Ulimit::RESOURCES.into_iter().all(|name| resource(name).is_some()));
     }
 }

@@ -11,26 +11,26 @@ mod unpack;
 use std::io;
 use std::path::Path;
 
-pub use pack::{pack, pack_some};
+pub use pack::{pack, pack_filtered};
 pub use tree::{Kind, Tree};
-pub use unpack::{Manner, unpack};
+pub use unpack::{UnpackOptions, unpack};
 
 /// Maximum depth of directories that are copied.
 const DEPTH_MAX: usize = 256;
 
 /// Number of files and bytes that were copied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Copied {
+pub struct CopyStats {
     /// Files, links and fifos.
     pub files: u64,
     /// Bytes of their content.
     pub bytes: u64,
     /// Devices and sockets, which were not copied.
-    pub left_out: u64,
+    pub skipped: u64,
 }
 
 /// Adds the path to an error.
-fn about(path: impl AsRef<Path>, error: io::Error) -> io::Error {
+fn with_path(path: impl AsRef<Path>, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.as_ref().display()))
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_KILL_MARGIN};
 
-use super::limits::FREEZE_RECHECK;
+use super::limits::FREEZE_POLL_INTERVAL;
 
 /// The reason why an exclusive machine did not start: its deadline was over.
 pub const LEASE_OVER: &str = "its lease is over";
@@ -16,16 +16,16 @@ pub const LEASE_OVER: &str = "its lease is over";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Freeze {
     /// Not asked for.
-    No,
+    NotRequested,
     /// Asked for; some process may still run.
-    Asked,
+    Requested,
     /// The kernel has confirmed that nothing runs.
     Confirmed,
 }
 
 /// The next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Act {
+pub enum LeaseAction {
     /// Nothing before this time.
     Wait(Duration),
     /// Freeze.
@@ -37,15 +37,15 @@ pub enum Act {
 }
 
 /// Decides at `now` for a machine whose lease ends at `deadline` (both on `CLOCK_BOOTTIME`).
-pub fn decide(now: Duration, deadline: Duration, freeze: Freeze) -> Act {
+pub fn decide(now: Duration, deadline: Duration, freeze: Freeze) -> LeaseAction {
     let freeze_at = deadline.saturating_sub(LEASE_FREEZE_MARGIN);
     let kill_at = deadline.saturating_sub(LEASE_KILL_MARGIN);
     match freeze {
-        _ if now < freeze_at => Act::Wait(freeze_at),
-        Freeze::Confirmed => Act::Hold,
-        _ if now >= kill_at => Act::Kill,
-        Freeze::No => Act::Freeze,
-        Freeze::Asked => Act::Wait((now + FREEZE_RECHECK).min(kill_at)),
+        _ if now < freeze_at => LeaseAction::Wait(freeze_at),
+        Freeze::Confirmed => LeaseAction::Hold,
+        _ if now >= kill_at => LeaseAction::Kill,
+        Freeze::NotRequested => LeaseAction::Freeze,
+        Freeze::Requested => LeaseAction::Wait((now + FREEZE_POLL_INTERVAL).min(kill_at)),
     }
 }
 
@@ -63,43 +63,43 @@ mod tests {
     }
 
     #[test]
-    fn it_waits_freezes_and_holds() {
+    fn waits_then_freezes_then_holds() {
         let deadline = at(10_000);
-        assert_eq!(decide(at(0), deadline, Freeze::No), Act::Wait(at(8_500)));
-        assert_eq!(decide(at(8_500), deadline, Freeze::No), Act::Freeze);
-        assert_eq!(decide(at(8_500), deadline, Freeze::Asked), Act::Wait(at(8_502)));
-        assert_eq!(decide(at(9_499), deadline, Freeze::Asked), Act::Wait(at(9_500)));
-        assert_eq!(decide(at(9_400), deadline, Freeze::Confirmed), Act::Hold);
-        assert_eq!(decide(at(60_000), deadline, Freeze::Confirmed), Act::Hold);
+        assert_eq!(decide(at(0), deadline, Freeze::NotRequested), LeaseAction::Wait(at(8_500)));
+        assert_eq!(decide(at(8_500), deadline, Freeze::NotRequested), LeaseAction::Freeze);
+        assert_eq!(decide(at(8_500), deadline, Freeze::Requested), LeaseAction::Wait(at(8_502)));
+        assert_eq!(decide(at(9_499), deadline, Freeze::Requested), LeaseAction::Wait(at(9_500)));
+        assert_eq!(decide(at(9_400), deadline, Freeze::Confirmed), LeaseAction::Hold);
+        assert_eq!(decide(at(60_000), deadline, Freeze::Confirmed), LeaseAction::Hold);
     }
 
     #[test]
-    fn what_is_not_frozen_in_time_is_killed() {
-        for freeze in [Freeze::No, Freeze::Asked] {
+    fn machine_not_frozen_in_time_is_killed() {
+        for freeze in [Freeze::NotRequested, Freeze::Requested] {
             for now in [9_500, 9_999, 10_000, 99_000] {
-                assert_eq!(decide(at(now), at(10_000), freeze), Act::Kill);
+                assert_eq!(decide(at(now), at(10_000), freeze), LeaseAction::Kill);
             }
         }
     }
 
     #[test]
-    fn a_deadline_that_is_over_or_near_starts_nothing() {
+    fn no_start_near_or_after_the_deadline() {
         assert!(may_start(at(8_499), at(10_000)));
         assert!(!may_start(at(8_500), at(10_000)));
         assert!(!may_start(at(0), at(0)));
-        assert_eq!(decide(at(0), at(0), Freeze::No), Act::Kill);
+        assert_eq!(decide(at(0), at(0), Freeze::NotRequested), LeaseAction::Kill);
     }
 
     /// Whatever the answers of the kernel, nothing is left running once the kill margin has begun.
     #[test]
-    fn every_instant_of_the_last_half_second_is_quiet() {
+    fn nothing_runs_in_the_last_half_second() {
         for now in (0..12_000).map(at) {
-            for freeze in [Freeze::No, Freeze::Asked, Freeze::Confirmed] {
-                let act = decide(now, at(10_000), freeze);
+            for freeze in [Freeze::NotRequested, Freeze::Requested, Freeze::Confirmed] {
+                let action = decide(now, at(10_000), freeze);
                 if now >= at(9_500) {
-                    assert!(matches!(act, Act::Kill | Act::Hold));
+                    assert!(matches!(action, LeaseAction::Kill | LeaseAction::Hold));
                 }
-                if let Act::Wait(until) = act {
+                if let LeaseAction::Wait(until) = action {
                     assert!(until > now && until <= at(9_500));
                 }
             }

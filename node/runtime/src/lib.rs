@@ -10,15 +10,15 @@ pub mod cgroup;
 mod clients;
 mod confine;
 pub mod container;
+mod fd_passing;
 pub mod files;
 mod lease;
 pub mod limits;
-mod line;
 pub mod log;
-mod passing;
 pub mod policy;
 pub mod preflight;
 mod process;
+mod protocol;
 mod record;
 mod rootfs;
 mod secrets;
@@ -39,19 +39,19 @@ use async_trait::async_trait;
 use fabric::codes;
 use fabric::human::with_causes;
 use fabric::ids::{Digest, MachineId};
-use fabric::model::{Card, ImageConfig, MachineSpec, MachineStatus, Name, PastRun, PortKind, Resources, Restart};
+use fabric::model::{GuestNic, ImageConfig, MachineSpec, MachineStatus, Name, PastRun, PortKind, Resources, Restart};
 use fabric::rpc::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot, watch};
 
-pub use cgroup::{CpuUse, Loans, Pool};
+pub use cgroup::{BurstLimits, CpuUse, Pool};
 use lease::LEASE_OVER;
 pub use secrets::{SecretFiles, SecretFilesV1};
 
 /// The epoch of a virtual machine that is started to receive a guest from another node. It is in no network, and has no volumes.
-pub const AWAITING: u64 = 0;
+pub const INCOMING_EPOCH: u64 = 0;
 
 /// Everything that is needed to start a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,7 +85,7 @@ pub struct Launch {
 impl Launch {
     /// Program and arguments, of the spec and its image.
     pub fn command(&self) -> Vec<String> {
-        self.config.command_of(&self.spec)
+        self.config.resolve_command(&self.spec)
     }
 }
 
@@ -148,24 +148,24 @@ pub struct Meters {
 
 /// A moment by two clocks, Unix time. Either may be wrong by years, and be set right at any time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Moment {
+pub struct DualTimestamp {
     /// The host's.
     pub host: Duration,
     /// The ledger's.
     pub ledger: Duration,
 }
 
-impl Moment {
+impl DualTimestamp {
     /// Whether both clocks have counted more than `length` since then.
-    pub fn is_past(self, since: Moment, length: Duration) -> bool {
-        let counted = [self.host.saturating_sub(since.host), self.ledger.saturating_sub(since.ledger)];
-        counted.iter().all(|counted| *counted > length)
+    pub fn has_elapsed(self, since: DualTimestamp, duration: Duration) -> bool {
+        let elapsed = [self.host.saturating_sub(since.host), self.ledger.saturating_sub(since.ledger)];
+        elapsed.iter().all(|elapsed| *elapsed > duration)
     }
 }
 
 /// A quarantined disk: its machine went on without it, or is gone.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct KeptDiskV1 {
+pub struct QuarantinedDiskV1 {
     /// Ten hexadecimal digits, derived from its directory's name, so that each disk of a machine has its own.
     pub id: String,
     /// The machine that had it.
@@ -183,7 +183,7 @@ pub struct KeptDiskV1 {
     pub created_host_ms: u64,
 }
 /// Current version of a quarantined disk.
-pub type KeptDisk = KeptDiskV1;
+pub type QuarantinedDisk = QuarantinedDiskV1;
 
 /// Why a machine is frozen. Both reasons may apply at once; it runs when neither does.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -191,7 +191,7 @@ pub struct Frozen {
     /// Its lease ran out: undone by [`Runtime::renew`] with `thaw`.
     pub by_lease: bool,
     /// [`Runtime::freeze`], for a move: undone by [`Runtime::thaw`] alone.
-    pub by_order: bool,
+    pub by_request: bool,
 }
 
 /// Why a request to the runtime failed.
@@ -223,7 +223,7 @@ pub enum RuntimeError {
     },
     /// It is exclusive, and the lease that it was given was over before it could start.
     #[error("machine {0:?} did not start: {LEASE_OVER}")]
-    LeaseOver(MachineId),
+    LeaseExpired(MachineId),
     /// Its supervisor is of an earlier version, which cannot do that.
     #[error("machine {id:?} is running since before this node was upgraded: restart it to use {what}")]
     Outdated {
@@ -284,7 +284,7 @@ impl From<RuntimeError> for Refusal {
             RuntimeError::State { hint, .. } => Refusal::new("state", text).hint(hint),
             // The machine's name is shown beside the refusal.
             RuntimeError::Start { reason, .. } => Refusal::new("start", reason),
-            RuntimeError::LeaseOver(_) => Refusal::new("start", LEASE_OVER),
+            RuntimeError::LeaseExpired(_) => Refusal::new("start", LEASE_OVER),
             RuntimeError::Outdated { .. } => Refusal::new(codes::OUTDATED, text).hint("restart the machine"),
             RuntimeError::Timeout { .. } => Refusal::new("timeout", text),
             RuntimeError::Connect { .. } => {
@@ -358,18 +358,18 @@ pub struct Monitor {
 
 /// Connects machines to their networks.
 #[async_trait]
-pub trait Plugs: Send + Sync + Debug {
+pub trait MachineNetworks: Send + Sync + Debug {
     /// Adds the interfaces of a machine that is about to start, with this epoch, to its network namespace.
     ///
     /// # Errors
     /// When that is impossible, with the reason as users read it. The machine is not started then.
-    async fn plug(&self, machine: MachineId, epoch: u64, namespace: OwnedFd) -> Result<(), String>;
+    async fn attach(&self, machine: MachineId, epoch: u64, namespace: OwnedFd) -> Result<(), String>;
 
     /// Prepares the interfaces of a machine that is [`AWAITING`] its guest, so that plugging it in is quick.
     ///
     /// # Errors
     /// The same.
-    async fn expect(&self, _machine: MachineId, _namespace: OwnedFd) -> Result<(), String> {
+    async fn prepare_incoming(&self, _machine: MachineId, _namespace: OwnedFd) -> Result<(), String> {
         Ok(())
     }
 
@@ -377,7 +377,7 @@ pub trait Plugs: Send + Sync + Debug {
     ///
     /// # Errors
     /// The same.
-    async fn make_cards(&self, _namespace: OwnedFd, _cards: &[Card], _owner: u32) -> Result<(), String> {
+    async fn create_nics(&self, _namespace: OwnedFd, _nics: &[GuestNic], _owner: u32) -> Result<(), String> {
         Err("virtual machines have no networks here".to_owned())
     }
 }
@@ -408,7 +408,7 @@ pub trait Runtime: Send + Sync + Debug {
     ///
     /// # Errors
     /// When it is not running.
-    async fn monitor(&self, _: MachineId, _order: &str) -> Result<Monitor, RuntimeError> {
+    async fn monitor(&self, _: MachineId, _command: &str) -> Result<Monitor, RuntimeError> {
         Err(RuntimeError::Unsupported("virtual machines do not run here".to_owned()))
     }
 
@@ -417,12 +417,12 @@ pub trait Runtime: Send + Sync + Debug {
     ///
     /// # Errors
     /// When it is not up, or cannot get its volumes or networks.
-    async fn go_on(&self, _: &Launch, _order: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
+    async fn resume(&self, _: &Launch, _command: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
         Err(RuntimeError::Unsupported("virtual machines do not run here".to_owned()))
     }
 
     /// Prepares whatever is possible for a machine that is about to come to this node.
-    async fn expect(&self, id: MachineId) {
+    async fn prepare_incoming(&self, id: MachineId) {
         let _ = id;
     }
 
@@ -455,20 +455,20 @@ pub trait Runtime: Send + Sync + Debug {
     ///
     /// # Errors
     /// When the directory cannot be renamed, or removed.
-    async fn quarantine(&self, id: MachineId, now: Moment) -> Result<(), RuntimeError>;
+    async fn quarantine(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError>;
 
     /// Quarantined disks: at most a thousand, in the order of their machines.
     ///
     /// # Errors
     /// When they cannot be listed.
-    async fn kept_disks(&self) -> Result<Vec<KeptDisk>, RuntimeError>;
+    async fn quarantined_disks(&self) -> Result<Vec<QuarantinedDisk>, RuntimeError>;
 
     /// Exchanges a quarantined disk with the machine's own one, which is in quarantine from `now` on. The machine must be
     /// down, and is then as [`Runtime::prepare`] leaves it. Even after an interruption, each disk is in one of the two places.
     ///
     /// # Errors
     /// [`RuntimeError::NoDisk`]; when the machine is up, or the disk refuses.
-    async fn restore_disk(&self, disk: &str, launch: &Launch, now: Moment) -> Result<(), RuntimeError>;
+    async fn restore_disk(&self, disk: &str, launch: &Launch, now: DualTimestamp) -> Result<(), RuntimeError>;
 
     /// Deletes a quarantined disk.
     ///
@@ -490,7 +490,7 @@ pub trait Runtime: Send + Sync + Debug {
     }
 
     /// Bounds what guarded tenants borrow. The end or start of a machine that is not guarded lifts the bound of CPU time.
-    fn lend(&self, _loans: &Loans) {}
+    fn lend(&self, _loans: &BurstLimits) {}
 
     /// The processes and threads of a machine.
     fn processes(&self, _id: MachineId) -> u64 {
@@ -502,7 +502,7 @@ pub trait Runtime: Send + Sync + Debug {
     ///
     /// # Errors
     /// When the kernel refuses.
-    async fn expose(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
+    async fn set_oom_score(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
         let _ = (id, score);
         Ok(())
     }
@@ -531,7 +531,7 @@ pub trait Runtime: Send + Sync + Debug {
     ///
     /// # Errors
     /// When it is not up, not exclusive, or its supervisor is of a version that cannot do this: it keeps its deadline then.
-    async fn shorten(&self, id: MachineId, deadline: Duration) -> Result<(), RuntimeError>;
+    async fn shorten_lease(&self, id: MachineId, deadline: Duration) -> Result<(), RuntimeError>;
 
     /// Kills the machine together with its supervisor, without asking the supervisor. Spares a machine if the kernel
     /// confirms that it is frozen. Does not wait for its end. Returns whether it was killed.
@@ -561,8 +561,8 @@ pub trait Runtime: Send + Sync + Debug {
     /// # Errors
     /// When it is not running. A program that does not exist exits with 127.
     async fn exec(&self, id: MachineId, argv: &[String]) -> Result<ExecStream, RuntimeError> {
-        let program = session::Program { argv: argv.to_vec(), stdin: true, ..session::Program::default() };
-        Ok(self.open_session(id, &session::Request::Program(program)).await?.program)
+        let program = session::ExecSpec { argv: argv.to_vec(), stdin: true, ..session::ExecSpec::default() };
+        Ok(self.open_session(id, &session::Request::Exec(program)).await?.process)
     }
 
     /// Opens a session: a program, with or without a terminal, the machine's own program, or a copy of files.
@@ -577,7 +577,7 @@ pub trait Runtime: Send + Sync + Debug {
     ///
     /// # Errors
     /// [`RuntimeError::NotFound`], or when a file cannot be read.
-    async fn read_log(&self, _: MachineId, _: log::Selection) -> Result<mpsc::Receiver<log::Part>, RuntimeError> {
+    async fn read_log(&self, _: MachineId, _: log::Selection) -> Result<mpsc::Receiver<log::LogChunk>, RuntimeError> {
         Err(RuntimeError::Unsupported("machines have no logs here".to_owned()))
     }
 
@@ -585,7 +585,12 @@ pub trait Runtime: Send + Sync + Debug {
     ///
     /// # Errors
     /// When the disk refuses.
-    async fn bring_log(&self, _: MachineId, _from: &str, _: mpsc::Receiver<log::Part>) -> Result<(), RuntimeError> {
+    async fn import_log(
+        &self,
+        _: MachineId,
+        _from: &str,
+        _: mpsc::Receiver<log::LogChunk>,
+    ) -> Result<(), RuntimeError> {
         Ok(())
     }
 
@@ -606,7 +611,7 @@ pub trait Runtime: Send + Sync + Debug {
     ///
     /// # Errors
     /// [`RuntimeError::Connect`] when nothing listens there.
-    async fn datagrams(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
+    async fn connect_udp(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
         Err(RuntimeError::Connect { id, port, source: io::ErrorKind::ConnectionRefused.into() })
     }
 
@@ -624,7 +629,7 @@ pub trait Runtime: Send + Sync + Debug {
     ) -> Result<Box<dyn Duplex>, RuntimeError> {
         match kind {
             PortKind::Tcp | PortKind::Proxy => self.connect(id, port).await,
-            PortKind::Udp => self.datagrams(id, port).await,
+            PortKind::Udp => self.connect_udp(id, port).await,
         }
     }
 
@@ -659,7 +664,7 @@ pub trait Runtime: Send + Sync + Debug {
     ///
     /// # Errors
     /// The first thing that could not be removed; the rest was still tried.
-    async fn sweep(&self, now: Moment, keep: Duration) -> Result<(), RuntimeError>;
+    async fn sweep(&self, now: DualTimestamp, keep: Duration) -> Result<(), RuntimeError>;
 
     /// The network namespace of a machine that runs, to connect it to its networks again. None if it does not run, or has none.
     async fn network(&self, _: MachineId) -> Option<OwnedFd> {

@@ -11,7 +11,7 @@ pub const OUTPUT_BYTES: usize = 16 * 1024;
 /// Bytes of output taken from a machine per second; beyond, its own writes wait.
 pub const LOG_BYTES_PER_SECOND_MAX: u64 = 8 << 20;
 /// The same of a guarded machine.
-pub const LOG_BYTES_PER_SECOND_GUARDED: u64 = 1 << 20;
+pub const LOG_BYTES_PER_SECOND_RESTRICTED: u64 = 1 << 20;
 /// Bytes of a log that are read at once.
 pub const LOG_READ_BYTES: u64 = 256 * 1024;
 /// Lines waiting for a slow reader of a log.
@@ -19,10 +19,10 @@ pub const LOG_LINES_QUEUED_MAX: usize = 256;
 /// Parts of a log, of [`LOG_READ_BYTES`] each, waiting for a slow reader.
 pub const LOG_PARTS_QUEUED_MAX: usize = 2;
 /// A reader that follows a log looks for new lines this often.
-pub const LOG_FOLLOW: Duration = Duration::from_millis(100);
+pub const LOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time in which the log writer has written all output of a run, unless its disk is stuck.
-pub const LOG_SETTLE: Duration = Duration::from_secs(1);
+pub const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Consoles of one machine.
 pub const CONSOLES_MAX: usize = 16;
 /// Grace period of a program whose terminal was hung up.
@@ -42,15 +42,15 @@ pub const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// A machine that ran this long starts again with the first wait.
 pub const BACKOFF_RESET: Duration = Duration::from_secs(60);
 /// A machine without health checks is ready once its program has run for this long.
-pub const SETTLED: Duration = Duration::from_millis(500);
+pub const READY_UPTIME: Duration = Duration::from_millis(500);
 /// Past runs that are remembered.
 pub const PAST_RUNS_MAX: usize = 5;
 /// Last lines of output that are remembered of each past run.
 pub const LAST_LINES_MAX: usize = 5;
 /// Maximum pause between the health checks of a machine that has passed none.
-pub const HEALTH_FIRST: Duration = Duration::from_secs(1);
+pub const HEALTH_START_INTERVAL: Duration = Duration::from_secs(1);
 /// An unhealthy program that has passed no check since its start is not restarted for this long: it may still be starting.
-pub const HEALTH_START_PATIENCE: Duration = Duration::from_secs(300);
+pub const HEALTH_START_GRACE: Duration = Duration::from_secs(300);
 /// Bytes of a health check's output that are kept.
 pub const HEALTH_TEXT_BYTES_MAX: usize = 200;
 /// Addresses of a machine at which a published port is tried.
@@ -65,7 +65,7 @@ pub const ADOPTIONS_MAX: usize = 32;
 /// The kernel confirms a freeze within this time, or the request fails.
 pub const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The freezer is looked at this often while it works.
-pub const FREEZE_RECHECK: Duration = Duration::from_millis(2);
+pub const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Longest grace of a stop.
 pub const GRACE_MAX: Duration = Duration::from_secs(600);
 /// A machine's port answers a connection within this time.
@@ -73,12 +73,12 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for a connection by the address of a client: neither it nor its answer leaves the host.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// A port where that has failed is reached without the client's address for this long.
-pub const PLAIN_FOR: Duration = Duration::from_secs(30);
+pub const CLIENT_FALLBACK_TTL: Duration = Duration::from_secs(30);
 /// The rules for answers to datagrams are loaded into a machine again after this, if it has new clients: programs with
 /// `NET_ADMIN` may have removed them.
-pub const ANSWERS_FOR: Duration = Duration::from_secs(60);
+pub const REPLY_RULES_TTL: Duration = Duration::from_secs(60);
 /// They are loaded within this time, or clients are not shown: less than a client waits for a machine.
-pub const ANSWERS_TIMEOUT: Duration = Duration::from_secs(2);
+pub const REPLY_RULES_TIMEOUT: Duration = Duration::from_secs(2);
 /// Killed processes are gone within this time.
 pub const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -28,7 +28,7 @@ pub struct SelectionV1 {
     /// Only lines behind this position, which must be of the same node.
     pub after: Option<PositionV1>,
     /// Only lines that this node has captured itself, and not those that came with the machine from another one.
-    pub own: bool,
+    pub local_only: bool,
     /// Go on with new lines until the machine is down.
     pub follow: bool,
 }
@@ -37,7 +37,7 @@ pub type Selection = SelectionV1;
 
 impl SelectionV1 {
     /// Whether a line is selected by its time.
-    pub fn has(&self, at_ms: u64) -> bool {
+    pub fn contains(&self, at_ms: u64) -> bool {
         self.since_ms.is_none_or(|since| at_ms >= since) && self.until_ms.is_none_or(|until| at_ms < until)
     }
 }
@@ -59,13 +59,13 @@ pub type Line = LineV1;
 
 /// Some lines in a row.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct PartV1 {
+pub struct LogChunkV1 {
     /// The lines. Empty when a reader that follows the log has got all lines for the first time.
     pub lines: Vec<LineV1>,
     /// The position behind them.
     pub end: PositionV1,
 }
 /// Current version of a part.
-pub type Part = PartV1;
+pub type LogChunk = LogChunkV1;
 
-records!(PartV1 = (422, 1));
+records!(LogChunkV1 = (422, 1));

@@ -8,7 +8,7 @@ use super::limits::{BACKOFF_FIRST, BACKOFF_MAX, BACKOFF_RESET};
 
 /// The next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Next {
+pub enum RestartDecision {
     /// Start it again after this wait; the second is the wait to give next time.
     Restart {
         /// How long to wait now.
@@ -17,23 +17,23 @@ pub enum Next {
         next_wait: Duration,
     },
     /// Do not start it again.
-    End,
+    Stop,
 }
 
 /// Decides after a program that ran for `uptime` ended with `code` (128 + signal when killed by one).
 ///
 /// `wait` is the current back-off: [`BACKOFF_FIRST`] at the beginning.
-pub fn after(policy: Restart, code: i32, uptime: Duration, wait: Duration) -> Next {
-    let again = match policy {
+pub fn after_exit(policy: Restart, code: i32, uptime: Duration, wait: Duration) -> RestartDecision {
+    let restart = match policy {
         Restart::Always => true,
         Restart::OnFailure => code != 0,
         Restart::Never => false,
     };
-    if !again {
-        return Next::End;
+    if !restart {
+        return RestartDecision::Stop;
     }
     let wait = if uptime >= BACKOFF_RESET { BACKOFF_FIRST } else { wait };
-    Next::Restart { wait, next_wait: (wait * 2).min(BACKOFF_MAX) }
+    RestartDecision::Restart { wait, next_wait: (wait * 2).min(BACKOFF_MAX) }
 }
 
 #[cfg(test)]
@@ -41,26 +41,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn policies_differ_in_what_they_start_again() {
-        let again = |policy, code| after(policy, code, Duration::ZERO, BACKOFF_FIRST) != Next::End;
-        assert!(again(Restart::Always, 0) && again(Restart::Always, 137));
-        assert!(!again(Restart::OnFailure, 0) && again(Restart::OnFailure, 1));
-        assert!(!again(Restart::Never, 0) && !again(Restart::Never, 1));
+    fn restart_depends_on_policy_and_exit_code() {
+        let restarts = |policy, code| after_exit(policy, code, Duration::ZERO, BACKOFF_FIRST) != RestartDecision::Stop;
+        assert!(restarts(Restart::Always, 0) && restarts(Restart::Always, 137));
+        assert!(!restarts(Restart::OnFailure, 0) && restarts(Restart::OnFailure, 1));
+        assert!(!restarts(Restart::Never, 0) && !restarts(Restart::Never, 1));
     }
 
     #[test]
-    fn the_wait_doubles_to_its_bound_and_a_long_run_resets_it() {
+    fn backoff_doubles_to_max_and_resets_after_long_run() {
         let mut wait = BACKOFF_FIRST;
         let mut waits = vec![];
         for _ in 0..12 {
-            let Next::Restart { wait: now, next_wait } = after(Restart::Always, 1, Duration::ZERO, wait) else {
+            let RestartDecision::Restart { wait: now, next_wait } =
+                after_exit(Restart::Always, 1, Duration::ZERO, wait)
+            else {
                 panic!("always means always");
             };
             waits.push(now.as_millis());
             wait = next_wait;
         }
         assert_eq!(waits, [100, 200, 400, 800, 1600, 3200, 6400, 12800, 25600, 30000, 30000, 30000]);
-        let reset = after(Restart::Always, 1, BACKOFF_RESET, wait);
-        assert_eq!(reset, Next::Restart { wait: BACKOFF_FIRST, next_wait: BACKOFF_FIRST * 2 });
+        let reset = after_exit(Restart::Always, 1, BACKOFF_RESET, wait);
+        assert_eq!(reset, RestartDecision::Restart { wait: BACKOFF_FIRST, next_wait: BACKOFF_FIRST * 2 });
     }
 }

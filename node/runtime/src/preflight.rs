@@ -8,20 +8,20 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use fabric::programs;
+use fabric::binaries;
 
 use super::cgroup::Host;
 use super::supervisor::ARGV0_PROBE;
 use super::sys;
 
 /// The check of this process's own rights, which says nothing about the host.
-pub const RIGHTS: &str = "root with CAP_SYS_ADMIN";
+pub const PRIVILEGE_CHECK: &str = "root with CAP_SYS_ADMIN";
 
 /// A requirement of machines, and whether the host meets it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
     /// The requirement.
-    pub what: &'static str,
+    pub requirement: &'static str,
     /// Whether the host meets it.
     pub ok: bool,
     /// The state of the host.
@@ -49,7 +49,7 @@ impl Preflight {
             .checks
             .iter()
             .filter(|check| !check.ok)
-            .map(|check| format!("{} ({}): {}", check.what, check.found, check.fix))
+            .map(|check| format!("{} ({}): {}", check.requirement, check.found, check.fix))
             .collect();
         if missing.is_empty() { None } else { Some(missing.join("; ")) }
     }
@@ -72,20 +72,20 @@ fn kernel() -> (u32, u32, String) {
 /// Runs all checks, and tries in `data` whether its file system has what machines need. `exe` is this program. Leaves
 /// no files there.
 pub fn preflight_in(data: &Path, exe: &Path) -> Preflight {
-    let mut found = preflight();
-    if found.ok() {
-        let tried = try_in(data, exe);
-        found.checks.push(Check {
-            what: "a file system for machines' disks",
-            ok: tried.is_ok(),
-            found: format!("{}: {}", data.display(), tried.err().unwrap_or_else(|| "good".into())),
+    let mut report = preflight();
+    if report.ok() {
+        let result = probe_file_system(data, exe);
+        report.checks.push(Check {
+            requirement: "a file system for machines' disks",
+            ok: result.is_ok(),
+            found: format!("{}: {}", data.display(), result.err().unwrap_or_else(|| "good".into())),
             fix: "use a --data-dir on ext4, xfs or btrfs",
         });
     }
-    found
+    report
 }
 
-fn try_in(data: &Path, exe: &Path) -> Result<(), String> {
+fn probe_file_system(data: &Path, exe: &Path) -> Result<(), String> {
     let mut command = Command::new(exe);
     command.arg0(ARGV0_PROBE).arg(data).stdin(Stdio::null()).stdout(Stdio::null());
     let output = command.output().map_err(|error| format!("cannot be tried: {error}"))?;
@@ -97,17 +97,17 @@ fn try_in(data: &Path, exe: &Path) -> Result<(), String> {
 
 /// Whether the kernel has overlayfs. Debian loads it at its first use, which may be this one.
 fn has_overlay() -> bool {
-    let has = || {
-        let known = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();
-        known.split_whitespace().any(|name| name == "overlay")
+    let is_listed = || {
+        let file_systems = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();
+        file_systems.split_whitespace().any(|name| name == "overlay")
     };
     // A failure of modprobe shows when the list is read again.
-    has() || (Command::new(programs::find("modprobe")).arg("overlay").output().is_ok() && has())
+    is_listed() || (Command::new(binaries::find("modprobe")).arg("overlay").output().is_ok() && is_listed())
 }
 
 /// Whether the wall clock is kept right, as by NTP. None if that cannot be seen from here.
-pub fn clock_is_kept() -> Option<bool> {
-    sys::clock_is_kept().ok()
+pub fn clock_is_synced() -> Option<bool> {
+    sys::clock_is_synced().ok()
 }
 
 /// The advice for unusable control groups. Kernels without cgroup v1 may omit controllers from `/proc/cgroups`, so the kernel
@@ -135,11 +135,11 @@ pub fn preflight() -> Preflight {
     let overlay = has_overlay();
     let groups = Host::detect();
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-    let check = |what, ok, found: String, fix| Check { what, ok, found, fix };
+    let check = |what, ok, found: String, fix| Check { requirement: what, ok, found, fix };
     Preflight {
         checks: vec![
             check(
-                RIGHTS,
+                PRIVILEGE_CHECK,
                 root && admin,
                 format!("uid {}{}", nix::unistd::geteuid(), if admin { "" } else { ", no CAP_SYS_ADMIN" }),
                 "run the node as root",
@@ -174,8 +174,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named_with_its_remedy() {
-        let check = |ok| Check { what: "a thing", ok, found: "absent".into(), fix: "get it" };
+    fn failed_checks_are_listed_with_their_fix() {
+        let check = |ok| Check { requirement: "a thing", ok, found: "absent".into(), fix: "get it" };
         assert_eq!(Preflight { checks: vec![check(true)] }.missing(), None);
         let report = Preflight { checks: vec![check(true), check(false)] };
         assert!(!report.ok());

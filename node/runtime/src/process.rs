@@ -14,19 +14,19 @@ pub struct Process {
 
 impl Process {
     /// The process that has this pid now.
-    pub fn of(pid: u32) -> Option<Self> {
+    pub fn from_pid(pid: u32) -> Option<Self> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         Some(Process { pid, start: start_time(&stat)? })
     }
 
     /// Whether it still lives (a zombie does not).
-    pub fn lives(self) -> bool {
+    pub fn is_alive(self) -> bool {
         let Ok(stat) = std::fs::read_to_string(format!("/proc/{}/stat", self.pid)) else { return false };
         start_time(&stat) == Some(self.start) && !matches!(state(&stat), Some("Z" | "X") | None)
     }
 
     /// The pid as a type of `nix`.
-    pub fn nix(self) -> Pid {
+    pub fn nix_pid(self) -> Pid {
         Pid::from_raw(i32::try_from(self.pid).unwrap_or(i32::MAX))
     }
 
@@ -44,10 +44,10 @@ impl std::fmt::Display for Process {
 }
 
 /// The address range of this process's arguments in its memory: beginning and end.
-pub fn own_arguments() -> Option<(usize, usize)> {
+pub fn argv_range() -> Option<(usize, usize)> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    let mut places = fields(&stat)?.skip(45).map(|field| field.parse().ok());
-    Some((places.next()??, places.next()??))
+    let mut addresses = fields(&stat)?.skip(45).map(|field| field.parse().ok());
+    Some((addresses.next()??, addresses.next()??))
 }
 
 /// The fields after the name, which is in parentheses and may hold anything.
@@ -68,15 +68,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_lives_and_its_name_does_not_confuse() {
-        let me = Process::of(std::process::id()).unwrap();
-        assert!(me.lives());
-        assert!(!Process { start: me.start + 1, ..me }.lives());
+    fn stat_parsing_handles_own_process_and_odd_names() {
+        let me = Process::from_pid(std::process::id()).unwrap();
+        assert!(me.is_alive());
+        assert!(!Process { start: me.start + 1, ..me }.is_alive());
         assert_eq!(Process::parse(&me.to_string()), Some(me));
         let stat = "7 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 777 20";
         assert_eq!(start_time(stat), Some(777));
         assert_eq!(state(stat), Some("S"));
-        let (start, end) = own_arguments().unwrap();
+        let (start, end) = argv_range().unwrap();
         let arguments = std::fs::read("/proc/self/cmdline").unwrap();
         assert!(start > 0 && end - start == arguments.len());
     }

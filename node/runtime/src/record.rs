@@ -74,7 +74,7 @@ pub const PID: &str = "supervisor.pid";
 /// Standard error of the supervisor.
 pub const ERRORS: &str = "supervisor.err";
 /// The last status.
-pub const ENDED: &str = "ended";
+pub const FINAL_STATUS: &str = "ended";
 /// See [`is_unused`].
 pub const UNUSED: &str = "unused";
 
@@ -95,14 +95,14 @@ pub fn replace(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
 ///
 /// The file [`UNUSED`] names the supervisor that has written it: supervisors of earlier versions run machines and leave the file.
 pub fn is_unused(dir: &Path) -> bool {
-    fs::read(dir.join(UNUSED)).is_ok_and(|of| of == fs::read(dir.join(PID)).unwrap_or_default())
+    fs::read(dir.join(UNUSED)).is_ok_and(|writer| writer == fs::read(dir.join(PID)).unwrap_or_default())
 }
 
 /// Removes the file [`UNUSED`], so that no power failure brings it back. Must be called before anything is written to the disk.
 ///
 /// # Errors
 /// When the file is still there.
-pub fn begin_use(dir: &Path) -> io::Result<()> {
+pub fn mark_used(dir: &Path) -> io::Result<()> {
     match fs::remove_file(dir.join(UNUSED)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
@@ -158,7 +158,7 @@ impl Extensible for LaunchRecordV1 {
 records!(LaunchRecordV1 = (300, 1));
 
 /// Maximum number of the host's search domains that a machine gets: with its own one, as many as older libraries support.
-const SEARCHED_MAX: usize = 5;
+const SEARCH_DOMAINS_MAX: usize = 5;
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -169,8 +169,8 @@ impl LaunchRecord {
     }
 
     /// The record of a launch. An image directory that is not UTF-8 has no record.
-    pub fn of(launch: &Launch, prefix: &str) -> Option<Self> {
-        let options = launch.config.options_of(&launch.spec);
+    pub fn from_launch(launch: &Launch, prefix: &str) -> Option<Self> {
+        let options = launch.config.resolve_options(&launch.spec);
         let host = host_name(&options, &launch.name).to_owned();
         let mut env = vec![("PATH".to_owned(), PATH.to_owned()), ("HOSTNAME".to_owned(), host)];
         if options.init == Init::Systemd {
@@ -182,13 +182,13 @@ impl LaunchRecord {
             env.push(("TERM".to_owned(), "xterm".to_owned()));
         }
         if let (true, Some(service), Some(gateway)) = (options.api, launch.spec.service(), launch.resolvers.first()) {
-            let place = SocketAddr::new(*gateway, GATEWAY_PORT);
-            let url = format!("http://{place}/v1/tenants/{}/services/{service}", launch.tenant);
+            let address = SocketAddr::new(*gateway, GATEWAY_PORT);
+            let url = format!("http://{address}/v1/tenants/{}/services/{service}", launch.tenant);
             env.push(("SMARTNODE_SERVICE".to_owned(), url));
         }
-        let of_image = launch.config.env.iter().filter(|(key, _)| !options.unset_env.contains(key));
-        for (key, value) in of_image.chain(&launch.spec.env) {
-            match env.iter_mut().find(|(have, _)| have == key) {
+        let image_env = launch.config.env.iter().filter(|(key, _)| !options.unset_env.contains(key));
+        for (key, value) in image_env.chain(&launch.spec.env) {
+            match env.iter_mut().find(|(existing, _)| existing == key) {
                 Some(entry) => entry.1.clone_from(value),
                 None => env.push((key.clone(), value.clone())),
             }
@@ -213,7 +213,7 @@ impl LaunchRecord {
     }
 
     /// The record without fields that are for a single start: the lease deadline, and the devices of volumes on this host.
-    pub fn lasting(&self) -> Self {
+    pub fn persistent(&self) -> Self {
         let mut lasting = LaunchRecord { lease_deadline_ns: None, ..self.clone() };
         let mounts = self.spec.options.mounts().map(|mount| VolumeMount { source: String::new(), ..mount }.to_string());
         lasting.spec.options.volumes = mounts.collect();
@@ -228,22 +228,22 @@ impl LaunchRecord {
     /// The machine's `resolv.conf(5)`. Short names are looked up among the machines and services of its tenant, and
     /// then as on this host. None if the image's own file is to stay.
     pub fn resolv_conf(&self) -> Option<String> {
-        let of_host =
+        let host_conf =
             fs::read_to_string("/etc/resolv.conf").ok().filter(|_| !self.spec.options.guarded).unwrap_or_default();
-        (!self.resolvers.is_empty()).then(|| self.resolv_conf_beside(&of_host))
+        (!self.resolvers.is_empty()).then(|| self.merge_resolv_conf(&host_conf))
     }
 
-    fn resolv_conf_beside(&self, of_host: &str) -> String {
-        let own = format!("{}.{INTERNAL_DOMAIN}", self.tenant);
+    fn merge_resolv_conf(&self, host_conf: &str) -> String {
+        let tenant_domain = format!("{}.{INTERNAL_DOMAIN}", self.tenant);
         let servers: String = self.resolvers.iter().map(|ip| format!("nameserver {ip}\n")).collect();
-        format!("search {}\n{servers}", [vec![own.as_str()], searched(of_host)].concat().join(" "))
+        format!("search {}\n{servers}", [vec![tenant_domain.as_str()], search_domains(host_conf)].concat().join(" "))
     }
 
     /// Number of the signal that ends its program.
     pub fn stop_signal(&self) -> i32 {
-        let usual = if self.spec.options.init == Init::Systemd { "SIGRTMIN+3" } else { "SIGTERM" };
-        let known = signal_number(&self.spec.options.stop_signal).or_else(|| signal_number(usual));
-        known.unwrap_or(libc::SIGTERM)
+        let default = if self.spec.options.init == Init::Systemd { "SIGRTMIN+3" } else { "SIGTERM" };
+        let number = signal_number(&self.spec.options.stop_signal).or_else(|| signal_number(default));
+        number.unwrap_or(libc::SIGTERM)
     }
 
     /// First user id on the host that belongs to the machine: that of its root.
@@ -264,14 +264,14 @@ fn host_name<'a>(options: &'a MachineOptions, machine: &'a Name) -> &'a str {
 }
 
 /// The search domains of a `resolv.conf(5)`: those of its last `search` or `domain`.
-fn searched(text: &str) -> Vec<&str> {
+fn search_domains(text: &str) -> Vec<&str> {
     let mut lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let last = lines.rfind(|words| matches!(words.first(), Some(&"search" | &"domain"))).unwrap_or_default();
     let is_domain = |word: &&str| {
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         *word != "." && word.bytes().all(plain)
     };
-    last.into_iter().skip(1).take_while(is_domain).take(SEARCHED_MAX).collect()
+    last.into_iter().skip(1).take_while(is_domain).take(SEARCH_DOMAINS_MAX).collect()
 }
 
 /// A time on `CLOCK_BOOTTIME` as the record and the control protocol write it.
@@ -282,7 +282,7 @@ pub fn nanos(time: Duration) -> u64 {
 #[cfg(test)]
 pub(crate) fn sample() -> LaunchRecord {
     use fabric::model::ImageConfig;
-    LaunchRecord::of(
+    LaunchRecord::from_launch(
         &Launch {
             id: MachineId([7; 16]),
             epoch: 3,
@@ -315,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_survives_its_frame() {
+    fn launch_record_round_trips() {
         let record = sample();
         let bytes = fabric::wire::encode(&record);
         assert_eq!(fabric::wire::decode::<LaunchRecord>(&bytes), Ok(record));
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_unused_until_another_supervisor_has_it() {
+    fn disk_is_unused_until_another_supervisor_starts() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         assert!(!is_unused(dir), "nothing is known of it");
@@ -333,13 +333,13 @@ mod tests {
         assert!(!is_unused(dir), "a supervisor was killed, or does not know the note");
         fs::copy(dir.join(PID), dir.join(UNUSED)).unwrap();
         assert!(is_unused(dir));
-        begin_use(dir).unwrap();
-        begin_use(dir).unwrap();
+        mark_used(dir).unwrap();
+        mark_used(dir).unwrap();
         assert!(!is_unused(dir));
     }
 
     #[test]
-    fn the_specs_environment_wins_and_the_command_falls_back_to_the_images() {
+    fn spec_overrides_image_env_and_command() {
         let record = sample();
         let value = |key: &str| record.env.iter().find(|(k, _)| k == key).map(|(_, v)| v.as_str());
         assert_eq!(value("A"), Some("spec"));
@@ -358,7 +358,7 @@ mod tests {
     fn env_with(change: impl FnOnce(&mut MachineSpec)) -> Vec<(String, String)> {
         let LaunchRecord { id, tenant, name, mut spec, image, .. } = sample();
         change(&mut spec);
-        let of_image = ["A", "TZ"].map(|name| (name.to_owned(), "image".to_owned()));
+        let image_env = ["A", "TZ"].map(|name| (name.to_owned(), "image".to_owned()));
         let launch = Launch {
             id,
             epoch: 1,
@@ -368,37 +368,37 @@ mod tests {
             spec,
             image,
             rootfs: "/images/one".into(),
-            config: fabric::model::ImageConfig { env: of_image.into(), ..Default::default() },
+            config: fabric::model::ImageConfig { env: image_env.into(), ..Default::default() },
             resolvers: vec!["fd00::1".parse().unwrap()],
             lease_deadline: None,
             secrets: crate::SecretFiles::default(),
         };
-        LaunchRecord::of(&launch, "smartnode-0101010101").unwrap().env
+        LaunchRecord::from_launch(&launch, "smartnode-0101010101").unwrap().env
     }
 
     #[test]
-    fn a_machine_has_the_host_name_and_lacks_the_variables_that_its_spec_says() {
+    fn spec_sets_hostname_and_unsets_image_variables() {
         let env = env_with(|spec| {
             spec.options.hostname = "mail.example.org".into();
             spec.options.unset_env = vec!["A".into(), "TZ".into(), "OTHER".into()];
         });
-        let value = |key: &str| env.iter().find(|(have, _)| have == key).map(|(_, value)| value.as_str());
+        let value = |key: &str| env.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str());
         assert_eq!(value("HOSTNAME"), Some("mail.example.org"));
         assert_eq!((value("A"), value("TZ")), (Some("spec"), None), "the spec's own value stays");
     }
 
     #[test]
-    fn a_service_that_may_ask_about_itself_knows_where() {
+    fn api_option_sets_service_url_variable() {
         let env = env_with(|spec| {
             spec.options.api = true;
             spec.labels.insert("service".into(), "web".into());
         });
-        let place = "http://[fd00::1]:7421/v1/tenants/default/services/web";
-        assert!(env.contains(&("SMARTNODE_SERVICE".to_owned(), place.to_owned())), "{env:?}");
+        let url = "http://[fd00::1]:7421/v1/tenants/default/services/web";
+        assert!(env.contains(&("SMARTNODE_SERVICE".to_owned(), url.to_owned())), "{env:?}");
     }
 
     #[test]
-    fn each_program_is_ended_by_its_own_signal() {
+    fn stop_signal_depends_on_init_and_spec() {
         let mut record = sample();
         assert_eq!(record.stop_signal(), libc::SIGTERM);
         record.spec.options.init = Init::Systemd;
@@ -408,22 +408,22 @@ mod tests {
     }
 
     #[test]
-    fn short_names_mean_the_tenants_machines_and_then_what_they_mean_on_the_host() {
+    fn search_list_has_tenant_domain_then_host_domains() {
         let record = LaunchRecord { resolvers: vec!["10.0.0.1".parse().unwrap()], ..sample() };
-        let text = |of_host: &str| record.resolv_conf_beside(of_host);
+        let text = |host_conf: &str| record.merge_resolv_conf(host_conf);
         let own = "search default.internal\nnameserver 10.0.0.1\n";
-        for of_host in ["", "nameserver 192.0.2.1\n; search a\n#domain b\n", "search .\n", "search # none\n"] {
-            assert_eq!(text(of_host), own, "{of_host}");
+        for host_conf in ["", "nameserver 192.0.2.1\n; search a\n#domain b\n", "search .\n", "search # none\n"] {
+            assert_eq!(text(host_conf), own, "{host_conf}");
         }
-        let of_host = "domain old.example\nsearch corp.example.com  lab.example # ours\noptions ndots:2\n";
-        assert_eq!(text(of_host), "search default.internal corp.example.com lab.example\nnameserver 10.0.0.1\n");
+        let host_conf = "domain old.example\nsearch corp.example.com  lab.example # ours\noptions ndots:2\n";
+        assert_eq!(text(host_conf), "search default.internal corp.example.com lab.example\nnameserver 10.0.0.1\n");
         assert_eq!(sample().resolv_conf(), None, "a machine without networks");
     }
 
     #[test]
-    fn user_ids_are_the_machines_own_and_in_range() {
+    fn uid_bases_are_spread_and_in_range() {
         let mut record = sample();
-        let mut seen = std::collections::BTreeSet::new();
+        let mut bases = std::collections::BTreeSet::new();
         for n in 0..=255 {
             record.id = MachineId([n; 16]);
             let base = record.uid_base();
@@ -431,8 +431,8 @@ mod tests {
                 (UID_BASE_FIRST..0x8000_0000 - UIDS_PER_MACHINE).contains(&base)
                     && base.is_multiple_of(UIDS_PER_MACHINE)
             );
-            seen.insert(base);
+            bases.insert(base);
         }
-        assert!(seen.len() > 250, "{}", seen.len());
+        assert!(bases.len() > 250, "{}", bases.len());
     }
 }

@@ -5,14 +5,14 @@
 //! with the supervisor. Paths of the image are only followed inside, after `pivot_root`, where no link can lead to the host.
 #![expect(clippy::disallowed_methods, reason = "works inside the machine's root, not in the data directory")]
 
+mod cgroupfs;
+mod external;
 pub mod files;
-mod given;
-mod groups;
+mod injected;
 mod nested;
-mod outside;
-mod parts;
-pub mod settings;
 mod subpath;
+pub mod sysctl;
+mod system_mounts;
 pub mod volumes;
 
 use std::ffi::{CStr, CString};
@@ -28,7 +28,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, SFlag, mknod};
 use nix::unistd::{chdir, chown, fchdir, pivot_root};
 
-use self::parts::Parts;
+use self::system_mounts::SystemMounts;
 use super::SecretFiles;
 use super::record::{DEVICES, ENGINE, LOWER, LaunchRecord, MERGED, SOCKETS, UPPER, WORK};
 use super::sys::{self, attr};
@@ -37,21 +37,21 @@ use super::sys::{self, attr};
 const CONSOLE: &str = "/dev/console";
 
 /// Adds to an error what was being done.
-fn doing<T>(what: impl std::fmt::Display, result: io::Result<T>) -> io::Result<T> {
-    result.map_err(|error| io::Error::new(error.kind(), format!("{what}: {error}")))
+fn io_context<T>(step: impl std::fmt::Display, result: io::Result<T>) -> io::Result<T> {
+    result.map_err(|error| io::Error::new(error.kind(), format!("{step}: {error}")))
 }
 
-fn nix<T>(what: impl std::fmt::Display, result: nix::Result<T>) -> io::Result<T> {
-    doing(what, result.map_err(io::Error::from))
+fn nix_context<T>(step: impl std::fmt::Display, result: nix::Result<T>) -> io::Result<T> {
+    io_context(step, result.map_err(io::Error::from))
 }
 
 /// Gives the calling process its own mount namespace. Mounts of the host appear there, but not the other way round.
 ///
 /// # Errors
 /// When the process lacks the right.
-pub fn own_mounts() -> io::Result<()> {
-    nix("unshare mounts", nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS))?;
-    nix(
+pub fn unshare_mounts() -> io::Result<()> {
+    nix_context("unshare mounts", nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS))?;
+    nix_context(
         "make mounts private",
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>),
     )
@@ -74,13 +74,13 @@ pub fn mount_overlay(
     let [upper, work] = [UPPER, WORK].map(|layer| format!("{disk}/{layer}"));
     for dir in [LOWER, MERGED, &upper, &work].into_iter().chain(engine.map(|_| ENGINE)) {
         match fs::create_dir(dir) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return doing(dir, Err(error)),
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return io_context(dir, Err(error)),
             _ => {}
         }
     }
     // The root of the overlay has the owner of the upper layer's root.
-    nix("chown the writable layer", chown(upper.as_str(), Some(uid_base.into()), Some(uid_base.into())))?;
-    doing("writable layer", fs::set_permissions(&upper, fs::Permissions::from_mode(0o755)))?;
+    nix_context("chown the writable layer", chown(upper.as_str(), Some(uid_base.into()), Some(uid_base.into())))?;
+    io_context("writable layer", fs::set_permissions(&upper, fs::Permissions::from_mode(0o755)))?;
     mount_image(image, users, c"lower")?;
     if let Some(engine) = engine {
         mount_image(&CString::new(engine.root.as_bytes())?, users, c"engine")?;
@@ -99,24 +99,24 @@ pub fn mount_overlay(
         (c"redirect_dir", c"follow"),
     ];
     let overlay = sys::new_mount(c"overlay", &options, attr::NODEV)?;
-    doing("mount the overlay", sys::attach(&overlay, c"merged"))
+    io_context("mount the overlay", sys::attach(&overlay, c"merged"))
 }
 
 /// Mounts an unpacked image read-only, with the owners of a machine.
 fn mount_image(image: &CStr, users: &OwnedFd, at: &CStr) -> io::Result<()> {
-    let mount = doing("open the image", sys::clone_mount(image, false))?;
+    let mount = io_context("open the image", sys::clone_mount(image, false))?;
     let flags = attr::IDMAP | attr::RDONLY | attr::NODEV;
-    doing(
+    io_context(
         "map the image's owners (its file system must allow that, as ext4, xfs and btrfs do)",
         sys::set_mount_attr(&mount, flags, Some(users)),
     )?;
-    doing("mount the image", sys::attach(&mount, at))
+    io_context("mount the image", sys::attach(&mount, at))
 }
 
 /// A descriptor of the root of a machine that is down. The kernel keeps the root mounted until it is closed. When an overlay is
 /// unmounted, the kernel writes out the whole disk of this host: the machine's volumes would not be free before, and others who
 /// wait for the disk would wait for all of that. None if the root is in a volume, which must be free at once, or was never mounted.
-pub fn hold(options: &MachineOptions) -> Option<OwnedFd> {
+pub fn pin_root(options: &MachineOptions) -> Option<OwnedFd> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let root = options.disk().is_none().then(|| nix::fcntl::open(MERGED, flags, Mode::empty()));
     root?.ok()
@@ -129,28 +129,28 @@ pub fn hold(options: &MachineOptions) -> Option<OwnedFd> {
 ///
 /// # Errors
 /// Names the device that is not there.
-pub fn make_devices(wishes: &[String]) -> io::Result<()> {
-    if wishes.is_empty() {
+pub fn create_devices(specs: &[String]) -> io::Result<()> {
+    if specs.is_empty() {
         return Ok(());
     }
     match fs::create_dir(DEVICES) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return doing(DEVICES, Err(error)),
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return io_context(DEVICES, Err(error)),
         _ => {}
     }
     let options = [(c"mode", c"755"), (c"size", c"65536")];
-    let place = sys::new_mount(c"tmpfs", &options, attr::NOSUID | attr::NOEXEC)?;
-    doing("mount devices", sys::attach(&place, c"devices"))?;
-    for (number, device) in wishes.iter().filter_map(|wish| Device::parse(wish)).enumerate() {
-        let meta = doing(&device.host, fs::metadata(&device.host))?;
+    let tmpfs = sys::new_mount(c"tmpfs", &options, attr::NOSUID | attr::NOEXEC)?;
+    io_context("mount devices", sys::attach(&tmpfs, c"devices"))?;
+    for (number, device) in specs.iter().filter_map(|spec| Device::parse(spec)).enumerate() {
+        let meta = io_context(&device.host, fs::metadata(&device.host))?;
         let kind = match meta.file_type() {
             kind if kind.is_char_device() => SFlag::S_IFCHR,
             kind if kind.is_block_device() => SFlag::S_IFBLK,
             _ => return Err(io::Error::other(format!("{} is no device of this host", device.host))),
         };
         let node = format!("{DEVICES}/{number}");
-        nix(&device.host, mknod(node.as_str(), kind, Mode::empty(), meta.rdev()))?;
-        let rights = u32::from(device.reads) * 0o444 + u32::from(device.writes) * 0o222;
-        doing(&device.host, fs::set_permissions(&node, fs::Permissions::from_mode(rights)))?;
+        nix_context(&device.host, mknod(node.as_str(), kind, Mode::empty(), meta.rdev()))?;
+        let mode = u32::from(device.readable) * 0o444 + u32::from(device.writable) * 0o222;
+        io_context(&device.host, fs::set_permissions(&node, fs::Permissions::from_mode(mode)))?;
     }
     Ok(())
 }
@@ -173,10 +173,10 @@ impl Root {
     ///
     /// # Errors
     /// When it cannot be taken.
-    pub fn take_terminal(&mut self, terminal: &OwnedFd) -> io::Result<()> {
+    pub fn add_console(&mut self, terminal: &OwnedFd) -> io::Result<()> {
         let Ok(name) = nix::unistd::ttyname(terminal) else { return Ok(()) };
         let name = CString::new(name.into_os_string().into_vec())?;
-        self.devices.push((CONSOLE.to_owned(), doing(CONSOLE, sys::clone_mount(&name, false))?));
+        self.devices.push((CONSOLE.to_owned(), io_context(CONSOLE, sys::clone_mount(&name, false))?));
         Ok(())
     }
 }
@@ -189,18 +189,18 @@ impl Root {
 /// # Errors
 /// Names the step.
 pub fn open_root(options: &MachineOptions) -> io::Result<Root> {
-    let devices = options.devices.iter().filter_map(|wish| Device::parse(wish)).enumerate();
+    let devices = options.devices.iter().filter_map(|spec| Device::parse(spec)).enumerate();
     let devices = devices.map(|(number, device)| -> io::Result<(String, OwnedFd)> {
         let node = CString::new(format!("{DEVICES}/{number}"))?;
-        Ok((device.machine, doing(device.host, sys::clone_mount(&node, false))?))
+        Ok((device.machine, io_context(device.host, sys::clone_mount(&node, false))?))
     });
-    let (devices, volumes) = (devices.collect::<io::Result<_>>()?, volumes::take(options)?);
+    let (devices, volumes) = (devices.collect::<io::Result<_>>()?, volumes::clone_mounts(options)?);
     let sockets = match options.kv.as_str() {
         "" => None,
-        _ => Some(doing(SOCKETS, sys::clone_mount(&CString::new(SOCKETS)?, false))?),
+        _ => Some(io_context(SOCKETS, sys::clone_mount(&CString::new(SOCKETS)?, false))?),
     };
-    nix("enter the root", chdir(MERGED))?;
-    Ok(Root { tree: doing("open the root", sys::clone_mount(c".", true))?, devices, volumes, sockets })
+    nix_context("enter the root", chdir(MERGED))?;
+    Ok(Root { tree: io_context("open the root", sys::clone_mount(c".", true))?, devices, volumes, sockets })
 }
 
 /// Makes `root` the root directory, with /proc, /sys and /dev of the calling process's namespaces, and adds the machine's
@@ -210,35 +210,36 @@ pub fn open_root(options: &MachineOptions) -> io::Result<Root> {
 /// Names the step.
 pub fn enter(root: Root, launch: &LaunchRecord, secrets: &SecretFiles, resolv_conf: Option<String>) -> io::Result<()> {
     let options = &launch.spec.options;
-    let parts = Parts::make(options.shm_bytes, options.guarded)?;
-    doing("mount the root", sys::attach(&root.tree, c"."))?;
-    nix("enter the root", fchdir(&root.tree))?;
+    let parts = SystemMounts::create(options.shm_bytes, options.guarded)?;
+    io_context("mount the root", sys::attach(&root.tree, c"."))?;
+    nix_context("enter the root", fchdir(&root.tree))?;
     // Both paths are the same: the old root is then mounted over the new one, and is unmounted.
-    nix("change the root", pivot_root(".", "."))?;
-    nix("leave the old root", umount2(".", MntFlags::MNT_DETACH))?;
-    nix("enter the root", chdir("/"))?;
+    nix_context("change the root", pivot_root(".", "."))?;
+    nix_context("leave the old root", umount2(".", MntFlags::MNT_DETACH))?;
+    nix_context("enter the root", chdir("/"))?;
     parts.attach()?;
-    parts::attach_devices(&root.devices)?;
-    let lent = options.init == Init::Systemd;
+    system_mounts::attach_devices(&root.devices)?;
+    let delegate = options.init == Init::Systemd;
     // Without control groups, programs take the host's size for their own and run nonetheless; systemd does not.
-    groups::show(lent).or_else(|error| if lent { doing("control groups", Err(error)) } else { Ok(()) })?;
-    settings::set(&options.sysctls)?;
-    parts::mask(options.guarded)?;
-    nix("host name", nix::unistd::sethostname(launch.host_name()))?;
-    files::furnish(launch, resolv_conf)?;
+    cgroupfs::mount_cgroups(delegate)
+        .or_else(|error| if delegate { io_context("control groups", Err(error)) } else { Ok(()) })?;
+    sysctl::set(&options.sysctls)?;
+    system_mounts::mask(options.guarded)?;
+    nix_context("host name", nix::unistd::sethostname(launch.host_name()))?;
+    files::populate(launch, resolv_conf)?;
     nested::mount(options, &root.volumes)?;
-    root.sockets.iter().try_for_each(parts::attach_sockets)?;
-    given::put(&options.files, secrets)?;
-    doing(&launch.workdir, fs::create_dir_all(&launch.workdir))?;
+    root.sockets.iter().try_for_each(system_mounts::attach_sockets)?;
+    injected::mount_files(&options.files, secrets)?;
+    io_context(&launch.workdir, fs::create_dir_all(&launch.workdir))?;
     if options.read_only {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        let root = nix("open the root", nix::fcntl::open("/", flags, Mode::empty()))?;
-        doing("make the root read-only", sys::set_mount_attr(&root, attr::RDONLY, None))?;
+        let root = nix_context("open the root", nix::fcntl::open("/", flags, Mode::empty()))?;
+        io_context("make the root read-only", sys::set_mount_attr(&root, attr::RDONLY, None))?;
     }
-    if !options.init.is_program() {
+    if !options.init.is_main_process() {
         // This comes last, since it hides the descriptors of this process from itself, too. Errors are ignored: few
         // programs need it, and newer kernels forbid more and more mounts in /proc.
-        let _ = parts::show_outputs();
+        let _ = system_mounts::link_pid1_stdio();
     }
     Ok(())
 }
@@ -248,6 +249,6 @@ pub fn enter(root: Root, launch: &LaunchRecord, secrets: &SecretFiles, resolv_co
 /// # Errors
 /// When it has ended.
 pub fn user_namespace(pid: nix::unistd::Pid) -> io::Result<OwnedFd> {
-    let file = doing("user namespace", fs::File::open(format!("/proc/{pid}/ns/user")))?;
+    let file = io_context("user namespace", fs::File::open(format!("/proc/{pid}/ns/user")))?;
     file.as_fd().try_clone_to_owned()
 }

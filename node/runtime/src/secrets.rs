@@ -28,7 +28,7 @@ records!(SecretFilesV1 = (301, 1));
 impl fmt::Debug for SecretFilesV1 {
     /// No content reaches a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.files.iter().map(|(place, _)| place)).finish()
+        f.debug_set().entries(self.files.iter().map(|(path, _)| path)).finish()
     }
 }
 
@@ -37,22 +37,22 @@ impl SecretFilesV1 {
     ///
     /// # Errors
     /// When there is no memory.
-    pub fn pass(&self) -> io::Result<OwnedFd> {
-        let mut memory = File::from(memfd_create(c"smartnode-secrets", MFdFlags::MFD_CLOEXEC)?);
-        memory.write_all(&fabric::wire::encode(self))?;
-        memory.rewind()?;
-        Ok(memory.into())
+    pub fn to_memfd(&self) -> io::Result<OwnedFd> {
+        let mut memfd = File::from(memfd_create(c"smartnode-secrets", MFdFlags::MFD_CLOEXEC)?);
+        memfd.write_all(&fabric::wire::encode(self))?;
+        memfd.rewind()?;
+        Ok(memfd.into())
     }
 
     /// Reads them from standard output, which leads to /dev/null from then on.
     ///
     /// # Errors
     /// When something else came.
-    pub fn take() -> io::Result<Self> {
+    pub fn from_stdout() -> io::Result<Self> {
         let mut frame = vec![];
         File::from(io::stdout().as_fd().try_clone_to_owned()?).read_to_end(&mut frame)?;
-        let nothing = nix::fcntl::open("/dev/null", OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty())?;
-        dup2_stdout(&nothing)?;
+        let dev_null = nix::fcntl::open("/dev/null", OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty())?;
+        dup2_stdout(&dev_null)?;
         fabric::wire::decode(&frame).map_err(io::Error::other)
     }
 }
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_content_is_shown() {
+    fn debug_output_omits_secret_contents() {
         let secrets = SecretFiles { files: vec![("/run/secrets/db".into(), b"hunter2".to_vec())] };
         assert_eq!(format!("{secrets:?}"), "{\"/run/secrets/db\"}");
         assert_eq!(fabric::wire::decode::<SecretFiles>(&fabric::wire::encode(&secrets)), Ok(secrets));

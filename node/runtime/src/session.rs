@@ -17,11 +17,11 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::UnixStream;
 
 use crate::ExecStream;
-use crate::terminal::{self, Window, WindowV1};
+use crate::terminal::{self, WindowSize, WindowSizeV1};
 
 /// A program to run beside a machine's own. Empty fields are as for the machine's own program.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct ProgramV1 {
+pub struct ExecSpecV1 {
     /// Program and arguments.
     pub argv: Vec<String>,
     /// Standard input is sent; otherwise it is empty.
@@ -33,12 +33,12 @@ pub struct ProgramV1 {
     /// Directory in which it starts.
     pub workdir: String,
     /// It has a terminal, of this size at first.
-    pub terminal: Option<WindowV1>,
+    pub terminal: Option<WindowSizeV1>,
 }
 /// Current version of a program.
-pub type Program = ProgramV1;
+pub type ExecSpec = ExecSpecV1;
 
-impl ProgramV1 {
+impl ExecSpecV1 {
     /// Whether earlier versions of smartnode have all that it asks for.
     pub fn is_plain(&self) -> bool {
         self.terminal.is_none() && self.env.is_empty() && self.user.is_empty() && self.workdir.is_empty()
@@ -47,31 +47,31 @@ impl ProgramV1 {
 
 /// Files to copy, as a tar archive: out of the machine in the session's output, or into it in its input.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct FilesV1 {
+pub struct CopySpecV1 {
     /// Where they are, or are to be, in the machine.
     pub path: String,
     /// Into the machine.
-    pub into: bool,
+    pub upload: bool,
     /// Out of it: a link at `path` is followed.
     pub follow: bool,
     /// Into it: `path` is a directory, and files get their names in the archive below it. Otherwise the first entry is
     /// placed as `cp -r` would place it.
     pub unpack: bool,
     /// Into it: files keep their owners, instead of belonging to the machine's root.
-    pub owners: bool,
+    pub keep_owners: bool,
 }
 /// Current version of files to copy.
-pub type Files = FilesV1;
+pub type CopySpec = CopySpecV1;
 
 /// The purpose of a session.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum RequestV1 {
     /// Run a program.
-    Program(ProgramV1),
+    Exec(ExecSpecV1),
     /// Attach to the machine's own program.
     Console,
     /// Copy files.
-    Files(FilesV1),
+    CopyFiles(CopySpecV1),
 }
 /// Current version of a session's purpose.
 pub type Request = RequestV1;
@@ -79,7 +79,7 @@ pub type Request = RequestV1;
 /// An open session. Dropping it ends what was started for it.
 pub struct Session {
     /// Its input and outputs, and its exit code if it ends by itself.
-    pub program: ExecStream,
+    pub process: ExecStream,
     /// The terminal, if there is one: the program's standard input and both of its outputs.
     pub terminal: Option<Terminal>,
     /// Whether its input is read.
@@ -95,34 +95,34 @@ impl Debug for Session {
 /// A terminal as the client's node holds it. Dropping it hangs up a program that was started for the session.
 #[derive(Debug)]
 pub struct Terminal {
-    seat: Seat,
+    master: PtyMaster,
     /// Connection to the process that keeps the program; none when the program is the machine's own.
-    keeper: Option<UnixStream>,
+    helper: Option<UnixStream>,
 }
 
 /// Message to the keeper of a program when the user at its terminal leaves it running.
-pub const LEAVE: &str = "leave";
+pub const DETACH: &str = "leave";
 
 impl Terminal {
     /// The terminal of a program that a keeper holds, or of the machine's own program.
-    pub fn new(seat: Seat, keeper: Option<UnixStream>) -> Self {
-        Terminal { seat, keeper }
+    pub fn new(master: PtyMaster, helper: Option<UnixStream>) -> Self {
+        Terminal { master, helper }
     }
 
     /// Whether it is the terminal of the machine's own program, which several consoles may share.
-    pub fn is_machines(&self) -> bool {
-        self.keeper.is_none()
+    pub fn is_console(&self) -> bool {
+        self.helper.is_none()
     }
 
     /// Changes its size.
     ///
     /// # Errors
     /// When its program is gone.
-    pub fn resize(&self, window: Window) -> io::Result<()> {
-        let terminal = self.seat.0.get_ref();
-        if self.is_machines() && terminal::window_of(terminal) == Some(window) {
+    pub fn resize(&self, window: WindowSize) -> io::Result<()> {
+        let terminal = self.master.0.get_ref();
+        if self.is_console() && terminal::window_size(terminal) == Some(window) {
             // Programs redraw their screen when the size changes, which a new console needs.
-            terminal::resize(terminal, Window { rows: window.rows.saturating_add(1), ..window })?;
+            terminal::resize(terminal, WindowSize { rows: window.rows.saturating_add(1), ..window })?;
         }
         terminal::resize(terminal, window)
     }
@@ -131,9 +131,9 @@ impl Terminal {
     ///
     /// # Errors
     /// When its keeper is gone.
-    pub async fn leave(mut self) -> io::Result<()> {
-        match &mut self.keeper {
-            Some(keeper) => keeper.write_all(format!("{LEAVE}\n").as_bytes()).await,
+    pub async fn detach(mut self) -> io::Result<()> {
+        match &mut self.helper {
+            Some(helper) => helper.write_all(format!("{DETACH}\n").as_bytes()).await,
             None => Ok(()),
         }
     }
@@ -141,25 +141,25 @@ impl Terminal {
 
 /// The user's end of a terminal: its input and output. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Seat(Arc<AsyncFd<OwnedFd>>);
+pub struct PtyMaster(Arc<AsyncFd<OwnedFd>>);
 
-impl Seat {
+impl PtyMaster {
     /// Takes the end over.
     ///
     /// # Errors
     /// When there are too many open files.
-    pub fn new(end: OwnedFd) -> io::Result<Self> {
-        fcntl(&end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-        Ok(Seat(Arc::new(crate::sys::watched(end)?)))
+    pub fn new(fd: OwnedFd) -> io::Result<Self> {
+        fcntl(&fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+        Ok(PtyMaster(Arc::new(crate::sys::async_fd(fd)?)))
     }
 }
 
-impl AsyncRead for Seat {
+impl AsyncRead for PtyMaster {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             let mut ready = ready!(self.0.poll_read_ready(cx))?;
-            let into = buffer.initialize_unfilled();
-            let read = ready.try_io(|end| match nix::unistd::read(end.get_ref(), into) {
+            let unfilled = buffer.initialize_unfilled();
+            let read = ready.try_io(|fd| match nix::unistd::read(fd.get_ref(), unfilled) {
                 // No program has it open any more.
                 Err(Errno::EIO) => Ok(0),
                 read => Ok(read?),
@@ -172,11 +172,11 @@ impl AsyncRead for Seat {
     }
 }
 
-impl AsyncWrite for Seat {
+impl AsyncWrite for PtyMaster {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             let mut ready = ready!(self.0.poll_write_ready(cx))?;
-            if let Ok(written) = ready.try_io(|end| Ok(nix::unistd::write(end.get_ref(), bytes)?)) {
+            if let Ok(written) = ready.try_io(|fd| Ok(nix::unistd::write(fd.get_ref(), bytes)?)) {
                 return Poll::Ready(written);
             }
         }
@@ -197,17 +197,17 @@ mod tests {
     use tokio::io::AsyncReadExt;
 
     #[tokio::test]
-    async fn a_person_hears_a_program_until_nobody_has_the_terminal() {
-        let (person, program) = terminal::open(Window::default()).unwrap();
-        let mut seat = Seat::new(person).unwrap();
-        seat.write_all(b"typed\n").await.unwrap();
+    async fn pty_master_reads_until_the_terminal_closes() {
+        let (master_fd, slave) = terminal::open(WindowSize::default()).unwrap();
+        let mut master = PtyMaster::new(master_fd).unwrap();
+        master.write_all(b"typed\n").await.unwrap();
         let mut line = [0; 64];
-        assert_eq!(nix::unistd::read(&program, &mut line), Ok(6));
+        assert_eq!(nix::unistd::read(&slave, &mut line), Ok(6));
         assert_eq!(&line[..6], b"typed\n");
-        nix::unistd::write(&program, b"said\n").unwrap();
-        drop(program);
+        nix::unistd::write(&slave, b"said\n").unwrap();
+        drop(slave);
         let mut all = String::new();
-        seat.read_to_string(&mut all).await.unwrap();
+        master.read_to_string(&mut all).await.unwrap();
         assert_eq!(all, "typed\r\nsaid\r\n", "what is typed is shown, and lines go back to their beginning");
     }
 }

@@ -23,7 +23,7 @@ fn owned(result: libc::c_long) -> io::Result<OwnedFd> {
 ///
 /// # Errors
 /// When the kernel does not watch it.
-pub fn watched(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+pub fn async_fd(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     // SAFETY: the descriptor belongs to what is given back, which neither replaces nor closes it before its end.
     Ok(unsafe { AsyncFd::register(fd) }?)
 }
@@ -53,7 +53,7 @@ pub fn fork_into(namespaces: c_int, group: Option<BorrowedFd<'_>>) -> io::Result
 ///
 /// # Errors
 /// See [`fork_into`].
-pub fn fork_beside(namespaces: c_int) -> io::Result<Option<Pid>> {
+pub fn fork_sibling(namespaces: c_int) -> io::Result<Option<Pid>> {
     // SAFETY: all-zero is a valid clone_args.
     let mut args: libc::clone_args = unsafe { std::mem::zeroed() };
     // The signal of its end is the caller's own (clone(2), CLONE_PARENT).
@@ -87,7 +87,7 @@ pub fn exit_now(code: i32) -> ! {
 ///
 /// # Errors
 /// When this process may not ask.
-pub fn clock_is_kept() -> io::Result<bool> {
+pub fn clock_is_synced() -> io::Result<bool> {
     // SAFETY: all-zero is a valid timex, one that asks and changes nothing.
     let mut clock: libc::timex = unsafe { std::mem::zeroed() };
     // SAFETY: `clock` outlives the call.
@@ -192,26 +192,27 @@ pub fn new_mount(kind: &CStr, options: &[(&CStr, &CStr)], attributes: u64) -> io
     const FSCONFIG_SET_FLAG: c_uint = 0;
     const FSCONFIG_SET_STRING: c_uint = 1;
     const FSCONFIG_CMD_CREATE: c_uint = 6;
-    let named = |what: &CStr| {
+    let context = |what: &CStr| {
         let what = what.to_string_lossy().into_owned();
         move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"))
     };
     // SAFETY: `kind` is a C string that outlives the call.
-    let fs = owned(unsafe { libc::syscall(libc::SYS_fsopen, kind.as_ptr(), FSOPEN_CLOEXEC) }).map_err(named(kind))?;
+    let fs = owned(unsafe { libc::syscall(libc::SYS_fsopen, kind.as_ptr(), FSOPEN_CLOEXEC) }).map_err(context(kind))?;
     let config = |command: c_uint, key: *const libc::c_char, value: *const libc::c_char| {
         // SAFETY: callers pass null or C strings that outlive the call.
         check(unsafe { libc::syscall(libc::SYS_fsconfig, fs.as_raw_fd(), command, key, value, 0) })
     };
     for (key, value) in options {
         if value.is_empty() {
-            config(FSCONFIG_SET_FLAG, key.as_ptr(), std::ptr::null()).map_err(named(key))?;
+            config(FSCONFIG_SET_FLAG, key.as_ptr(), std::ptr::null()).map_err(context(key))?;
         } else {
-            config(FSCONFIG_SET_STRING, key.as_ptr(), value.as_ptr()).map_err(named(key))?;
+            config(FSCONFIG_SET_STRING, key.as_ptr(), value.as_ptr()).map_err(context(key))?;
         }
     }
-    config(FSCONFIG_CMD_CREATE, std::ptr::null(), std::ptr::null()).map_err(named(kind))?;
+    config(FSCONFIG_CMD_CREATE, std::ptr::null(), std::ptr::null()).map_err(context(kind))?;
     // SAFETY: the descriptor is open.
-    owned(unsafe { libc::syscall(libc::SYS_fsmount, fs.as_raw_fd(), FSMOUNT_CLOEXEC, attributes) }).map_err(named(kind))
+    owned(unsafe { libc::syscall(libc::SYS_fsmount, fs.as_raw_fd(), FSMOUNT_CLOEXEC, attributes) })
+        .map_err(context(kind))
 }
 
 /// For a new child that never returns to its parent's code: keeps these descriptors (under new numbers) and standard
@@ -222,18 +223,18 @@ pub fn new_mount(kind: &CStr, options: &[(&CStr, &CStr)], attributes: u64) -> io
 pub fn keep_only<const N: usize>(keep: [&OwnedFd; N]) -> io::Result<[OwnedFd; N]> {
     use nix::fcntl::{FcntlArg, OFlag, fcntl};
     /// Above anything that a supervisor has open.
-    const ASIDE: RawFd = 200;
+    const TEMP_FD_BASE: RawFd = 200;
     let null = nix::fcntl::open("/dev/null", OFlag::O_RDWR | OFlag::O_CLOEXEC, nix::sys::stat::Mode::empty())?;
     for standard in [0, 1] {
         // SAFETY: no pointers; both numbers are this process's own.
         check(unsafe { libc::dup2(null.as_raw_fd(), standard) }.into())?;
     }
     drop(null);
-    let mut aside = [0; N];
-    for (slot, fd) in aside.iter_mut().zip(keep) {
-        *slot = fcntl(fd, FcntlArg::F_DUPFD_CLOEXEC(ASIDE))?;
+    let mut temp_fds = [0; N];
+    for (slot, fd) in temp_fds.iter_mut().zip(keep) {
+        *slot = fcntl(fd, FcntlArg::F_DUPFD_CLOEXEC(TEMP_FD_BASE))?;
     }
-    for (at, fd) in aside.iter().enumerate() {
+    for (at, fd) in temp_fds.iter().enumerate() {
         // SAFETY: no pointers. What had the number belonged to the parent's code, which does not run here.
         check(unsafe { libc::dup3(*fd, 3 + at as c_int, libc::O_CLOEXEC) }.into())?;
     }
@@ -350,7 +351,7 @@ pub fn bound_capabilities(keep: u64) -> io::Result<()> {
 ///
 /// # Errors
 /// When it lacks one of them.
-pub fn hold_capabilities(keep: u64) -> io::Result<()> {
+pub fn set_capabilities(keep: u64) -> io::Result<()> {
     #[repr(C)]
     struct Header {
         version: u32,
@@ -377,7 +378,7 @@ pub fn hold_capabilities(keep: u64) -> io::Result<()> {
 ///
 /// # Errors
 /// When the process has neither, or the filter is not valid.
-pub fn filter_calls(program: &[seccompiler::sock_filter]) -> io::Result<()> {
+pub fn install_seccomp(program: &[seccompiler::sock_filter]) -> io::Result<()> {
     let len = u16::try_from(program.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let program = libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() };
     // SAFETY: both types of an instruction have the kernel's layout, which only reads them, during the call.
@@ -395,16 +396,16 @@ pub fn signal(pid: Pid, number: c_int) -> io::Result<()> {
 }
 
 /// Replaces this process's arguments by one text, as other processes see them. They lie from `start` to `end` of its memory.
-pub fn show_as(text: &[u8], (start, end): (usize, usize)) {
+pub fn set_process_title(text: &[u8], (start, end): (usize, usize)) {
     let length = end.saturating_sub(start);
-    let place = std::ptr::with_exposed_provenance_mut::<u8>(start);
-    if place.is_null() || length == 0 {
+    let argv = std::ptr::with_exposed_provenance_mut::<u8>(start);
+    if argv.is_null() || length == 0 {
         return;
     }
     // SAFETY: that is where the kernel has put them for this process to read and write. Nothing reads them after its start.
     unsafe {
-        place.write_bytes(0, length);
-        place.copy_from_nonoverlapping(text.as_ptr(), text.len().min(length - 1));
+        argv.write_bytes(0, length);
+        argv.copy_from_nonoverlapping(text.as_ptr(), text.len().min(length - 1));
     }
 }
 

@@ -6,9 +6,9 @@
 use std::fs;
 
 /// A limit of the host and its new value, then the same limit of a machine and its value.
-type Share = (&'static str, u64, &'static str, u64);
+type NestedLimit = (&'static str, u64, &'static str, u64);
 
-const SHARES: [Share; 2] = [
+const INOTIFY_LIMITS: [NestedLimit; 2] = [
     ("/proc/sys/fs/inotify/max_user_instances", 1 << 16, "/proc/sys/user/max_inotify_instances", 128),
     ("/proc/sys/fs/inotify/max_user_watches", 1 << 22, "/proc/sys/user/max_inotify_watches", 1 << 17),
 ];
@@ -24,10 +24,10 @@ const TABLES: [(&str, u64); 5] = [
 ];
 
 /// Raises the limits of the host if they are too low for many machines.
-pub fn make_room() {
-    for (host, wanted) in SHARES.map(|(host, wanted, ..)| (host, wanted)).into_iter().chain(TABLES) {
-        let now = fs::read_to_string(host).ok().and_then(|text| text.trim().parse::<u64>().ok());
-        if now.is_some_and(|now| now < wanted)
+pub fn raise_host_limits() {
+    for (host, wanted) in INOTIFY_LIMITS.map(|(host, wanted, ..)| (host, wanted)).into_iter().chain(TABLES) {
+        let current = fs::read_to_string(host).ok().and_then(|text| text.trim().parse::<u64>().ok());
+        if current.is_some_and(|current| current < wanted)
             && let Err(error) = fs::write(host, wanted.to_string())
         {
             tracing::warn!(%error, "{host} stays as it was: machines may run out of what they share");
@@ -36,9 +36,9 @@ pub fn make_room() {
 }
 
 /// Limits the share of a machine. Called in its user namespace, by its root.
-pub fn limit() {
-    for (.., machine, most) in SHARES {
+pub fn set_machine_limits() {
+    for (.., machine, max) in INOTIFY_LIMITS {
         // The file is absent from a kernel without inotify, which needs no limit.
-        let _ = fs::write(machine, most.to_string());
+        let _ = fs::write(machine, max.to_string());
     }
 }

@@ -16,41 +16,41 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Size of a terminal in characters.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WindowV1 {
+pub struct WindowSizeV1 {
     /// Lines.
     pub rows: u16,
     /// Characters of a line.
     pub columns: u16,
 }
 /// Current version of a terminal's size.
-pub type Window = WindowV1;
+pub type WindowSize = WindowSizeV1;
 
-impl Default for WindowV1 {
+impl Default for WindowSizeV1 {
     fn default() -> Self {
-        WindowV1 { rows: 24, columns: 80 }
+        WindowSizeV1 { rows: 24, columns: 80 }
     }
 }
 
-impl fmt::Display for WindowV1 {
+impl fmt::Display for WindowSizeV1 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}x{}", self.rows, self.columns)
     }
 }
 
-impl FromStr for WindowV1 {
+impl FromStr for WindowSizeV1 {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (rows, columns) = text.split_once('x').unwrap_or_default();
         match (rows.parse(), columns.parse()) {
-            (Ok(rows), Ok(columns)) => Ok(WindowV1 { rows, columns }),
+            (Ok(rows), Ok(columns)) => Ok(WindowSizeV1 { rows, columns }),
             _ => Err(format!("{text:?} is no size of a terminal")),
         }
     }
 }
 
-impl From<WindowV1> for Winsize {
-    fn from(window: WindowV1) -> Self {
+impl From<WindowSizeV1> for Winsize {
+    fn from(window: WindowSizeV1) -> Self {
         Winsize { ws_row: window.rows, ws_col: window.columns, ws_xpixel: 0, ws_ypixel: 0 }
     }
 }
@@ -63,7 +63,7 @@ fn check(result: libc::c_int) -> io::Result<()> {
 ///
 /// # Errors
 /// When there is no `/dev/pts`, or no further terminal.
-pub fn open(window: Window) -> io::Result<(OwnedFd, OwnedFd)> {
+pub fn open(window: WindowSize) -> io::Result<(OwnedFd, OwnedFd)> {
     let OpenptyResult { master, slave } = openpty(Some(&Winsize::from(window)), None::<&Termios>)?;
     for end in [&master, &slave] {
         fcntl(end, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;
@@ -110,7 +110,7 @@ pub fn claim(terminal: &OwnedFd) -> io::Result<()> {
 ///
 /// # Errors
 /// When it is not the machine's.
-pub fn give(user: u32) -> io::Result<()> {
+pub fn set_owner(user: u32) -> io::Result<()> {
     let terminal = io::stdin();
     if user != 0 && terminal.is_terminal() {
         fchown(&terminal, Some(Uid::from_raw(user)), None)?;
@@ -122,18 +122,18 @@ pub fn give(user: u32) -> io::Result<()> {
 ///
 /// # Errors
 /// When it is no terminal.
-pub fn resize(terminal: impl AsFd, window: Window) -> io::Result<()> {
+pub fn resize(terminal: impl AsFd, window: WindowSize) -> io::Result<()> {
     let size = Winsize::from(window);
     // SAFETY: `size` has the layout that this ioctl wants and outlives the call.
     check(unsafe { libc::ioctl(terminal.as_fd().as_raw_fd(), libc::TIOCSWINSZ, &raw const size) })
 }
 
 /// The size of a terminal; none when it is no terminal, or has no size.
-pub fn window_of(terminal: impl AsFd) -> Option<Window> {
+pub fn window_size(terminal: impl AsFd) -> Option<WindowSize> {
     let mut size = Winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
     // SAFETY: `size` has the layout that this ioctl fills and outlives the call.
     check(unsafe { libc::ioctl(terminal.as_fd().as_raw_fd(), libc::TIOCGWINSZ, &raw mut size) }).ok()?;
-    Some(Window { rows: size.ws_row, columns: size.ws_col }).filter(|window| window.rows > 0 && window.columns > 0)
+    Some(WindowSize { rows: size.ws_row, columns: size.ws_col }).filter(|window| window.rows > 0 && window.columns > 0)
 }
 
 #[cfg(test)]
@@ -141,22 +141,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_size_survives_its_text() {
-        let window = Window { rows: 50, columns: 132 };
+    fn window_size_round_trips_through_text() {
+        let window = WindowSize { rows: 50, columns: 132 };
         assert_eq!(window.to_string().parse(), Ok(window));
         for bad in ["", "50", "x", "50x", "-1x5", "70000x1"] {
-            assert!(bad.parse::<Window>().is_err(), "{bad}");
+            assert!(bad.parse::<WindowSize>().is_err(), "{bad}");
         }
     }
 
     #[test]
     fn both_ends_of_a_terminal_have_its_size() {
-        let (person, program) = open(Window::default()).unwrap();
-        assert_eq!(window_of(&program), Some(Window::default()));
-        let wide = Window { rows: 10, columns: 200 };
-        resize(&person, wide).unwrap();
-        assert_eq!((window_of(&person), window_of(&program)), (Some(wide), Some(wide)));
+        let (master, slave) = open(WindowSize::default()).unwrap();
+        assert_eq!(window_size(&slave), Some(WindowSize::default()));
+        let wide = WindowSize { rows: 10, columns: 200 };
+        resize(&master, wide).unwrap();
+        assert_eq!((window_size(&master), window_size(&slave)), (Some(wide), Some(wide)));
         let (pipe, _) = nix::unistd::pipe().unwrap();
-        assert_eq!(window_of(&pipe), None);
+        assert_eq!(window_size(&pipe), None);
     }
 }

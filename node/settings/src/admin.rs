@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 /// The value for the node's own certificate, which also resets an option of an earlier start.
-const OWN: &str = "fabric";
+const NODE_CERTIFICATE: &str = "fabric";
 
 /// Files with a certificate for clients that know nothing of the cluster: its chain, and its key. With none, the admin port
 /// has only the node's own certificate, which is by the cluster's CA.
@@ -17,22 +17,25 @@ pub struct AdminTls(pub Option<[PathBuf; 2]>);
 
 impl AdminTls {
     /// The same with other paths.
-    pub fn at(self, place: impl Fn(PathBuf) -> PathBuf) -> Self {
-        AdminTls(self.0.map(|files| files.map(place)))
+    pub fn map_paths(self, map: impl Fn(PathBuf) -> PathBuf) -> Self {
+        AdminTls(self.0.map(|files| files.map(map)))
     }
 }
 
 impl FromStr for AdminTls {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        if text == OWN {
+        if text == NODE_CERTIFICATE {
             return Ok(AdminTls(None));
         }
         let files = text.split_once(',').map(|(chain, key)| [chain.trim(), key.trim()]);
         let files = files.filter(|files| files.iter().all(|file| !file.is_empty() && !file.contains(',')));
-        let refused =
-            || format!("{text:?} is not two files: write them as CHAIN,KEY, such as tls.crt,tls.key, or {OWN}");
-        files.map(|files| AdminTls(Some(files.map(PathBuf::from)))).ok_or_else(refused)
+        let error = || {
+            format!(
+                "{text:?} is not two files: write them as CHAIN,KEY, such as tls.crt,tls.key, or {NODE_CERTIFICATE}"
+            )
+        };
+        files.map(|files| AdminTls(Some(files.map(PathBuf::from)))).ok_or_else(error)
     }
 }
 
@@ -47,7 +50,7 @@ impl fmt::Display for AdminTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Some([chain, key]) => write!(f, "{},{}", chain.display(), key.display()),
-            None => f.write_str(OWN),
+            None => f.write_str(NODE_CERTIFICATE),
         }
     }
 }
@@ -63,15 +66,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_two_files_or_the_node_s_own() {
+    fn parses_two_files_or_the_node_certificate() {
         for text in ["fabric", "/etc/tls.crt,/etc/tls.key"] {
-            let read: AdminTls = text.parse().unwrap();
-            assert_eq!((read.to_string().as_str(), read.0.is_none()), (text, text == OWN));
+            let parsed: AdminTls = text.parse().unwrap();
+            assert_eq!((parsed.to_string().as_str(), parsed.0.is_none()), (text, text == NODE_CERTIFICATE));
         }
         for bad in ["", "tls.crt", "tls.crt,", ",tls.key", "a,b,c", "on"] {
             assert!(bad.parse::<AdminTls>().is_err(), "{bad}");
         }
-        let below = "a.crt, a.key".parse::<AdminTls>().unwrap().at(|path| PathBuf::from("/etc").join(path));
-        assert_eq!(below.to_string(), "/etc/a.crt,/etc/a.key");
+        let absolute = "a.crt, a.key".parse::<AdminTls>().unwrap().map_paths(|path| PathBuf::from("/etc").join(path));
+        assert_eq!(absolute.to_string(), "/etc/a.crt,/etc/a.key");
     }
 }

@@ -18,8 +18,8 @@ use serde::Deserialize;
 use thiserror::Error;
 
 use crate::admin::AdminTls;
-use crate::dir::{self, ClusterFile, Told, ToldLater};
-use crate::door::{self, Acme, FrontDoor};
+use crate::dir::{self, ClusterFile, SavedOptions, SavedOptionsExtension};
+use crate::ingress::{self, Acme, IngressPorts};
 use crate::units;
 
 pub use smartnode_api::client::ADMIN_PORT;
@@ -76,7 +76,7 @@ pub enum LogFormat {
 
 /// Where the data and the configuration are: for every command.
 #[derive(Debug, Clone, Default, Args)]
-pub struct PlaceArgs {
+pub struct PathArgs {
     /// Data directory of the node [default: /var/lib/smartnode]
     #[arg(long, global = true, env = "SMARTNODE_DATA_DIR", value_name = "PATH", value_parser = text::path(),
         help_heading = "Global options")]
@@ -138,7 +138,7 @@ pub struct NodeArgs {
     /// 80,443] [default: off]
     #[arg(long = "front-door", env = "SMARTNODE_FRONT_DOOR", value_name = "HTTP,HTTPS", num_args = 0..=1, require_equals = true,
         default_missing_value = "80,443")]
-    pub front_door: Option<FrontDoor>,
+    pub ingress: Option<IngressPorts>,
     /// Directory of the ACME server from which a front door orders certificates; this accepts its terms [default: none is ordered]
     #[arg(long, env = "SMARTNODE_ACME_DIRECTORY", value_name = "URL")]
     pub acme_directory: Option<String>,
@@ -179,7 +179,7 @@ pub struct ConfigFile {
     keep_memory: Option<u64>,
     #[serde(alias = "front-door")]
     #[serde(rename = "front_door")]
-    front_door: Option<FrontDoor>,
+    ingress: Option<IngressPorts>,
     #[serde(alias = "acme-directory")]
     acme_directory: Option<String>,
     #[serde(alias = "acme-contact")]
@@ -189,13 +189,13 @@ pub struct ConfigFile {
 }
 
 /// A duration as people write it, such as "10m".
-fn duration<'de, D: serde::Deserializer<'de>>(written: D) -> Result<Option<Duration>, D::Error> {
-    let text = String::deserialize(written)?;
+fn duration<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    let text = String::deserialize(deserializer)?;
     units::duration(&text).map(Some).map_err(serde::de::Error::custom)
 }
 
-fn size<'de, D: serde::Deserializer<'de>>(written: D) -> Result<Option<u64>, D::Error> {
-    let text = String::deserialize(written)?;
+fn size<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let text = String::deserialize(deserializer)?;
     units::size(&text).map(Some).map_err(serde::de::Error::custom)
 }
 
@@ -231,13 +231,13 @@ pub struct NodeOptions {
     /// Bytes of memory that are not for machines.
     pub keep_memory: u64,
     /// Ports at which it accepts HTTP and HTTPS for machines.
-    pub front_door: FrontDoor,
+    pub ingress: IngressPorts,
     /// The ACME server from which it orders certificates.
     pub acme: Option<Acme>,
     /// Proxies before its front door that say for whom they ask.
     pub trusted_proxies: Vec<Subnet>,
     /// Those of these options that were set, now or at an earlier start: remembered for the next one.
-    pub told: Told,
+    pub saved: SavedOptions,
 }
 
 /// How a daemon is started.
@@ -252,7 +252,7 @@ pub enum Start {
         /// The join token as text.
         token: String,
         /// How long peers that do not answer are asked again.
-        patience: Duration,
+        timeout: Duration,
     },
     /// Run from the data directory.
     Start {
@@ -274,20 +274,20 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// The file is invalid.
-    #[error("{path}: {words}")]
+    #[error("{path}: {message}")]
     Parse {
         /// The file.
         path: PathBuf,
         /// Line, column and cause.
-        words: String,
+        message: String,
     },
     /// An option breaks a rule.
-    #[error("{option}: {words}")]
+    #[error("{option}: {message}")]
     Invalid {
         /// Its key.
         option: &'static str,
         /// The rule.
-        words: String,
+        message: String,
     },
 }
 
@@ -314,19 +314,19 @@ impl ConfigFile {
             Err(error) if optional(error.kind()) => return Ok(Self::default()),
             Err(source) => return Err(ConfigError::Read { path: path.to_owned(), source }),
         };
-        let file = Self::parse(&text).map_err(|words| ConfigError::Parse { path: path.to_owned(), words })?;
-        Ok(file.beside(path))
+        let file = Self::parse(&text).map_err(|message| ConfigError::Parse { path: path.to_owned(), message })?;
+        Ok(file.resolve_paths(path))
     }
 
     /// Resolves its paths as [`text::beside`] does: relative ones begin at the directory of the file at `path`.
-    fn beside(self, path: &Path) -> Self {
-        let place = |named: Option<PathBuf>| named.map(|named| text::beside(path, named));
-        let admin_tls = self.admin_tls.map(|tls| tls.at(|file| text::beside(path, file)));
-        ConfigFile { data_dir: place(self.data_dir), admin_socket: place(self.admin_socket), admin_tls, ..self }
+    fn resolve_paths(self, path: &Path) -> Self {
+        let resolve = |named: Option<PathBuf>| named.map(|named| text::resolve_path(path, named));
+        let admin_tls = self.admin_tls.map(|tls| tls.map_paths(|file| text::resolve_path(path, file)));
+        ConfigFile { data_dir: resolve(self.data_dir), admin_socket: resolve(self.admin_socket), admin_tls, ..self }
     }
 }
 
-impl PlaceArgs {
+impl PathArgs {
     /// The data directory and the admin socket, as every client needs them. The socket that a daemon has recorded takes
     /// precedence over the file, which may have been changed since.
     ///
@@ -336,7 +336,7 @@ impl PlaceArgs {
         let file = ConfigFile::load(self.config.as_deref())?;
         let data_dir = self.data_dir(&file)?;
         let configured = file.admin_socket.map(|path| absolute("admin_socket", &path)).transpose()?;
-        let socket = remembered(&data_dir).admin_socket.map(PathBuf::from).or(configured);
+        let socket = saved_options(&data_dir).admin_socket.map(PathBuf::from).or(configured);
         let socket = socket.unwrap_or_else(|| default_socket(&data_dir));
         Ok((data_dir, socket))
     }
@@ -350,7 +350,7 @@ impl PlaceArgs {
 
 fn absolute(option: &'static str, path: &Path) -> Result<PathBuf, ConfigError> {
     std::path::absolute(path)
-        .map_err(|error| ConfigError::Invalid { option, words: format!("{}: {error}", path.display()) })
+        .map_err(|error| ConfigError::Invalid { option, message: format!("{}: {error}", path.display()) })
 }
 
 /// A socket's path as it is recorded.
@@ -358,7 +358,7 @@ fn socket_path(path: &Path) -> Result<String, ConfigError> {
     let path = absolute("admin_socket", path)?.into_os_string().into_string();
     path.map_err(|path| ConfigError::Invalid {
         option: "admin_socket",
-        words: format!("{} is not UTF-8", path.display()),
+        message: format!("{} is not UTF-8", path.display()),
     })
 }
 
@@ -374,8 +374,8 @@ fn cluster_file(data_dir: &Path) -> Option<ClusterFile> {
 
 /// The options that earlier starts have recorded. Empty if they cannot be read: a client may lack the permission, and
 /// the daemon itself reports what is wrong with its directory.
-fn remembered(data_dir: &Path) -> Told {
-    cluster_file(data_dir).map(|file| file.told).unwrap_or_default()
+fn saved_options(data_dir: &Path) -> SavedOptions {
+    cluster_file(data_dir).map(|file| file.saved).unwrap_or_default()
 }
 
 fn default_socket(data_dir: &Path) -> PathBuf {
@@ -387,65 +387,71 @@ impl NodeOptions {
     ///
     /// # Errors
     /// Those of the file, and options that break a rule.
-    pub fn resolve(place: &PlaceArgs, flags: NodeArgs) -> Result<Self, ConfigError> {
-        let file = ConfigFile::load(place.config.as_deref())?;
-        let data_dir = place.data_dir(&file)?;
-        let before = remembered(&data_dir);
-        Self::merge(data_dir, flags, file, before)
+    pub fn resolve(paths: &PathArgs, flags: NodeArgs) -> Result<Self, ConfigError> {
+        let file = ConfigFile::load(paths.config.as_deref())?;
+        let data_dir = paths.data_dir(&file)?;
+        let previous = saved_options(&data_dir);
+        Self::merge(data_dir, flags, file, previous)
     }
 
-    fn merge(data_dir: PathBuf, flags: NodeArgs, file: ConfigFile, before: Told) -> Result<Self, ConfigError> {
-        let typed = if flags.labels.is_empty() { flags.all_labels } else { flags.labels };
-        let labels = if typed.is_empty() { file.labels } else { Some(typed.into_iter().collect()) };
+    fn merge(
+        data_dir: PathBuf,
+        flags: NodeArgs,
+        file: ConfigFile,
+        previous: SavedOptions,
+    ) -> Result<Self, ConfigError> {
+        let flag_labels = if flags.labels.is_empty() { flags.all_labels } else { flags.labels };
+        let labels = if flag_labels.is_empty() { file.labels } else { Some(flag_labels.into_iter().collect()) };
         let names = if flags.admin_names.is_empty() { file.admin_names } else { Some(flags.admin_names) };
         let proxies = if flags.trusted_proxies.is_empty() { file.trusted_proxies } else { Some(flags.trusted_proxies) };
         let socket = flags.admin_socket.or(file.admin_socket).map(|path| socket_path(&path)).transpose()?;
         let reboot_absence = flags.reboot_absence.or(file.reboot_absence).map(|absence| absence.as_millis() as u64);
         let core_millis = flags.overcommit_cpu.or(file.overcommit_cpu.map(|factor| (factor * 1000.0).round() as u32));
         // The daemon reads these files again later, from another directory.
-        let whole = |path: PathBuf| std::path::absolute(&path).unwrap_or(path);
-        let admin_tls = flags.admin_tls.or(file.admin_tls).map(|tls| tls.at(whole));
-        let later = before.later;
-        let told = Told {
-            listen: flags.listen.or(file.listen).or(before.listen),
-            admin_listen: flags.admin_listen.or(file.admin_listen).or(before.admin_listen),
-            admin_socket: socket.or(before.admin_socket),
-            admin_names: names.or(before.admin_names),
-            log_format: flags.log_format.or(file.log_format).or(before.log_format),
-            later: ToldLater {
-                reboot_absence_ms: reboot_absence.or(later.reboot_absence_ms),
-                core_millis: core_millis.or(later.core_millis),
-                keep_memory: flags.keep_memory.or(file.keep_memory).or(later.keep_memory),
-                admin_tls: admin_tls.or(later.admin_tls),
-                front_door: flags.front_door.or(file.front_door).or(later.front_door),
-                acme_directory: flags.acme_directory.or(file.acme_directory).or(later.acme_directory),
-                acme_contact: flags.acme_contact.or(file.acme_contact).or(later.acme_contact),
-                trusted_proxies: proxies.or(later.trusted_proxies),
-                ..later
+        let to_absolute = |path: PathBuf| std::path::absolute(&path).unwrap_or(path);
+        let admin_tls = flags.admin_tls.or(file.admin_tls).map(|tls| tls.map_paths(to_absolute));
+        let extension = previous.extension;
+        let saved = SavedOptions {
+            listen: flags.listen.or(file.listen).or(previous.listen),
+            admin_listen: flags.admin_listen.or(file.admin_listen).or(previous.admin_listen),
+            admin_socket: socket.or(previous.admin_socket),
+            admin_names: names.or(previous.admin_names),
+            log_format: flags.log_format.or(file.log_format).or(previous.log_format),
+            extension: SavedOptionsExtension {
+                reboot_absence_ms: reboot_absence.or(extension.reboot_absence_ms),
+                core_millis: core_millis.or(extension.core_millis),
+                keep_memory: flags.keep_memory.or(file.keep_memory).or(extension.keep_memory),
+                admin_tls: admin_tls.or(extension.admin_tls),
+                ingress: flags.ingress.or(file.ingress).or(extension.ingress),
+                acme_directory: flags.acme_directory.or(file.acme_directory).or(extension.acme_directory),
+                acme_contact: flags.acme_contact.or(file.acme_contact).or(extension.acme_contact),
+                trusted_proxies: proxies.or(extension.trusted_proxies),
+                ..extension
             },
         };
-        let acme = Acme::of(told.later.acme_directory.as_deref(), told.later.acme_contact.as_deref())
-            .map_err(|words| ConfigError::Invalid { option: "acme_directory", words })?;
-        let trusted_proxies = door::proxies(told.later.trusted_proxies.as_deref().unwrap_or_default())
-            .map_err(|words| ConfigError::Invalid { option: "trusted_proxies", words })?;
+        let acme =
+            Acme::from_options(saved.extension.acme_directory.as_deref(), saved.extension.acme_contact.as_deref())
+                .map_err(|message| ConfigError::Invalid { option: "acme_directory", message })?;
+        let trusted_proxies = ingress::proxies(saved.extension.trusted_proxies.as_deref().unwrap_or_default())
+            .map_err(|message| ConfigError::Invalid { option: "trusted_proxies", message })?;
         let options = NodeOptions {
             name: flags.name.or(file.name),
-            listen: told.listen.unwrap_or((Ipv4Addr::UNSPECIFIED, FABRIC_PORT).into()),
+            listen: saved.listen.unwrap_or((Ipv4Addr::UNSPECIFIED, FABRIC_PORT).into()),
             advertise: flags.advertise.or(file.advertise),
-            admin_listen: told.admin_listen.unwrap_or((Ipv4Addr::LOCALHOST, ADMIN_PORT).into()),
-            admin_socket: told.admin_socket.as_ref().map_or_else(|| default_socket(&data_dir), PathBuf::from),
-            admin_names: told.admin_names.clone().unwrap_or_default(),
-            admin_tls: told.later.admin_tls.clone().unwrap_or_default(),
+            admin_listen: saved.admin_listen.unwrap_or((Ipv4Addr::LOCALHOST, ADMIN_PORT).into()),
+            admin_socket: saved.admin_socket.as_ref().map_or_else(|| default_socket(&data_dir), PathBuf::from),
+            admin_names: saved.admin_names.clone().unwrap_or_default(),
+            admin_tls: saved.extension.admin_tls.clone().unwrap_or_default(),
             zone: flags.zone.or(file.zone),
             labels,
-            log_format: told.log_format.unwrap_or_default(),
-            reboot_absence: told.later.reboot_absence_ms.map_or(REBOOT_ABSENCE, Duration::from_millis),
-            core_millis: told.later.core_millis.unwrap_or(1000),
-            keep_memory: told.later.keep_memory.unwrap_or(0),
-            front_door: told.later.front_door.unwrap_or_default(),
+            log_format: saved.log_format.unwrap_or_default(),
+            reboot_absence: saved.extension.reboot_absence_ms.map_or(REBOOT_ABSENCE, Duration::from_millis),
+            core_millis: saved.extension.core_millis.unwrap_or(1000),
+            keep_memory: saved.extension.keep_memory.unwrap_or(0),
+            ingress: saved.extension.ingress.unwrap_or_default(),
             acme,
             trusted_proxies,
-            told,
+            saved,
             data_dir,
         };
         options.check()?;
@@ -453,10 +459,10 @@ impl NodeOptions {
     }
 
     fn check(&self) -> Result<(), ConfigError> {
-        let invalid = |option, words: String| Err(ConfigError::Invalid { option, words });
+        let invalid = |option, message: String| Err(ConfigError::Invalid { option, message });
         if self.admin_socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
-            let words = format!("{} has more than {SOCKET_PATH_BYTES_MAX} bytes", self.admin_socket.display());
-            return invalid("admin_socket", words);
+            let message = format!("{} has more than {SOCKET_PATH_BYTES_MAX} bytes", self.admin_socket.display());
+            return invalid("admin_socket", message);
         }
         if let Some(address) = self.advertise.filter(|address| address.ip().is_unspecified() || address.port() == 0) {
             return invalid(
@@ -465,12 +471,13 @@ impl NodeOptions {
             );
         }
         if self.reboot_absence.is_zero() || self.reboot_absence > ABSENCE_MAX {
-            let words = format!("expected a duration of up to one hour, got {}", human::duration(self.reboot_absence));
-            return invalid("reboot_absence", words);
+            let message =
+                format!("expected a duration of up to one hour, got {}", human::duration(self.reboot_absence));
+            return invalid("reboot_absence", message);
         }
         if !CORE_MILLIS.contains(&self.core_millis) {
-            let words = format!("expected a factor from 1 to 16, got {}", f64::from(self.core_millis) / 1000.0);
-            return invalid("overcommit_cpu", words);
+            let message = format!("expected a factor from 1 to 16, got {}", f64::from(self.core_millis) / 1000.0);
+            return invalid("overcommit_cpu", message);
         }
         // The ledger's own checks: what it refuses must not get into a data directory.
         let zone = self.zone.as_deref().map_or(Ok(()), check::zone);
@@ -485,17 +492,17 @@ mod tests {
     use proptest::prelude::*;
 
     fn merge(flags: NodeArgs, text: &str) -> Result<NodeOptions, ConfigError> {
-        after(flags, text, Told::default())
+        merge_saved(flags, text, SavedOptions::default())
     }
 
-    fn after(flags: NodeArgs, text: &str, before: Told) -> Result<NodeOptions, ConfigError> {
+    fn merge_saved(flags: NodeArgs, text: &str, previous: SavedOptions) -> Result<NodeOptions, ConfigError> {
         let file = ConfigFile::parse(text).unwrap();
-        let data_dir = PlaceArgs::default().data_dir(&file)?;
-        NodeOptions::merge(data_dir, flags, file, before)
+        let data_dir = PathArgs::default().data_dir(&file)?;
+        NodeOptions::merge(data_dir, flags, file, previous)
     }
 
     #[test]
-    fn flags_go_before_the_file_and_the_file_before_defaults() {
+    fn flags_override_file_and_file_overrides_defaults() {
         let flags = NodeArgs { zone: Some("b".into()), ..NodeArgs::default() };
         let options = merge(flags, "zone = \"a\"\nlisten = \"127.0.0.1:7000\"\nlabels = { disk = \"ssd\" }").unwrap();
         assert_eq!(options.zone.as_deref(), Some("b"));
@@ -512,28 +519,28 @@ mod tests {
     }
 
     #[test]
-    fn what_was_said_once_is_kept_until_something_else_is_said() {
-        let typed = NodeArgs { listen: Some(([0, 0, 0, 0], 30_500).into()), ..NodeArgs::default() };
+    fn options_persist_until_overridden() {
+        let flags = NodeArgs { listen: Some(([0, 0, 0, 0], 30_500).into()), ..NodeArgs::default() };
         let text = "admin_listen = \"127.0.0.1:30501\"\nadmin_names = [\"n1\"]\nadmin_socket = \"/run/n1.sock\"";
-        let first = merge(typed, text).unwrap();
+        let first = merge(flags, text).unwrap();
 
-        let again = after(NodeArgs::default(), "", first.told.clone()).unwrap();
+        let again = merge_saved(NodeArgs::default(), "", first.saved.clone()).unwrap();
         assert_eq!(again, first);
         assert_eq!(again.listen.to_string(), "0.0.0.0:30500");
         assert_eq!(again.admin_listen.to_string(), "127.0.0.1:30501");
         assert_eq!((again.admin_socket.to_str(), &*again.admin_names), (Some("/run/n1.sock"), &["n1".to_owned()][..]));
 
         let proxies = |named: &str| NodeArgs { trusted_proxies: vec![named.to_owned()], ..NodeArgs::default() };
-        let behind = after(proxies("10.0.0.0/8"), "", again.told.clone()).unwrap();
-        assert_eq!(after(NodeArgs::default(), "", behind.told.clone()).unwrap(), behind);
-        assert!(after(proxies("off"), "", behind.told).unwrap().trusted_proxies.is_empty());
+        let proxied = merge_saved(proxies("10.0.0.0/8"), "", again.saved.clone()).unwrap();
+        assert_eq!(merge_saved(NodeArgs::default(), "", proxied.saved.clone()).unwrap(), proxied);
+        assert!(merge_saved(proxies("off"), "", proxied.saved).unwrap().trusted_proxies.is_empty());
 
-        let typed = NodeArgs { log_format: Some(LogFormat::Json), ..NodeArgs::default() };
+        let flags = NodeArgs { log_format: Some(LogFormat::Json), ..NodeArgs::default() };
         let text = "listen = \"0.0.0.0:30600\"\nreboot_absence = \"20m\"\novercommit_cpu = 2.5";
-        let other = after(typed, text, again.told).unwrap();
-        assert_eq!(after(NodeArgs::default(), "", other.told.clone()).unwrap().core_millis, 2_500);
+        let other = merge_saved(flags, text, again.saved).unwrap();
+        assert_eq!(merge_saved(NodeArgs::default(), "", other.saved.clone()).unwrap().core_millis, 2_500);
         assert_eq!(
-            after(NodeArgs::default(), "", other.told.clone()).unwrap().reboot_absence,
+            merge_saved(NodeArgs::default(), "", other.saved.clone()).unwrap().reboot_absence,
             Duration::from_secs(1200)
         );
         assert_eq!(
@@ -543,49 +550,49 @@ mod tests {
     }
 
     #[test]
-    fn clients_find_the_socket_that_the_data_directory_remembers() {
+    fn clients_use_the_saved_socket_path() {
         let data = tempfile::tempdir().unwrap();
-        let place = PlaceArgs { data_dir: Some(data.path().into()), config: None };
-        assert_eq!(place.resolve().unwrap().1, data.path().join(SOCKET_FILE));
-        let told = Told { admin_socket: Some("/run/n1.sock".into()), ..Told::default() };
-        let file = ClusterFile { told, ..crate::dir::tests::file() };
+        let paths = PathArgs { data_dir: Some(data.path().into()), config: None };
+        assert_eq!(paths.resolve().unwrap().1, data.path().join(SOCKET_FILE));
+        let saved = SavedOptions { admin_socket: Some("/run/n1.sock".into()), ..SavedOptions::default() };
+        let file = ClusterFile { saved, ..crate::dir::tests::file() };
         std::fs::write(data.path().join(dir::FILE), extension::encode(&file)).unwrap();
-        assert_eq!(place.resolve().unwrap().1, Path::new("/run/n1.sock"));
-        let options = NodeOptions::resolve(&place, NodeArgs::default()).unwrap();
+        assert_eq!(paths.resolve().unwrap().1, Path::new("/run/n1.sock"));
+        let options = NodeOptions::resolve(&paths, NodeArgs::default()).unwrap();
         assert_eq!(options.admin_socket, Path::new("/run/n1.sock"));
     }
 
     #[test]
     fn a_relative_data_directory_is_made_absolute() {
-        let here = std::env::current_dir().unwrap();
-        let place = PlaceArgs { data_dir: Some("n1".into()), config: None };
-        let (data_dir, socket) = place.resolve().unwrap();
-        assert_eq!((&data_dir, &socket), (&here.join("n1"), &here.join("n1/admin.sock")));
+        let cwd = std::env::current_dir().unwrap();
+        let paths = PathArgs { data_dir: Some("n1".into()), config: None };
+        let (data_dir, socket) = paths.resolve().unwrap();
+        assert_eq!((&data_dir, &socket), (&cwd.join("n1"), &cwd.join("n1/admin.sock")));
         let flags = NodeArgs { admin_socket: Some("a.sock".into()), ..NodeArgs::default() };
-        let options = NodeOptions::merge(data_dir, flags, ConfigFile::default(), Told::default()).unwrap();
-        assert_eq!((options.data_dir, options.admin_socket), (here.join("n1"), here.join("a.sock")));
-        assert!(PlaceArgs { data_dir: Some("".into()), config: None }.resolve().is_err());
+        let options = NodeOptions::merge(data_dir, flags, ConfigFile::default(), SavedOptions::default()).unwrap();
+        assert_eq!((options.data_dir, options.admin_socket), (cwd.join("n1"), cwd.join("a.sock")));
+        assert!(PathArgs { data_dir: Some("".into()), config: None }.resolve().is_err());
     }
 
     #[test]
-    fn an_unknown_key_is_refused_with_its_place() {
-        let words = ConfigFile::parse("name = \"n1\"\nlissten = \"x\"").unwrap_err();
-        assert!(words.contains("lissten") && words.contains("line 2"), "{words}");
-        assert!(words.ends_with("did you mean `listen`?"), "{words}");
+    fn unknown_key_error_has_line_and_suggestion() {
+        let message = ConfigFile::parse("name = \"n1\"\nlissten = \"x\"").unwrap_err();
+        assert!(message.contains("lissten") && message.contains("line 2"), "{message}");
+        assert!(message.ends_with("did you mean `listen`?"), "{message}");
         for (typed, key) in [("admin-name", "admin_names"), ("label", "labels"), ("datadir", "data_dir")] {
-            let words = ConfigFile::parse(&format!("{typed} = 1")).unwrap_err();
-            assert!(words.ends_with(&format!("did you mean `{key}`?")), "{words}");
+            let message = ConfigFile::parse(&format!("{typed} = 1")).unwrap_err();
+            assert!(message.ends_with(&format!("did you mean `{key}`?")), "{message}");
         }
     }
 
     #[test]
-    fn a_file_is_taken_as_editors_save_it_and_with_the_flags_own_names() {
+    fn file_may_have_bom_crlf_and_dashed_keys() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("smartnode.toml");
         let lines =
             ["\tdata-dir = \"n1\"", "admin-listen\t= \"127.0.0.1:7431\"", "admin-socket = \"/run/n1.sock\"", ""];
-        for (mark, end) in [("", "\n"), ("\u{feff}", "\r\n")] {
-            std::fs::write(&path, format!("{mark}{}", lines.join(end))).unwrap();
+        for (bom, newline) in [("", "\n"), ("\u{feff}", "\r\n")] {
+            std::fs::write(&path, format!("{bom}{}", lines.join(newline))).unwrap();
             let file = ConfigFile::load(Some(&path)).unwrap();
             assert_eq!(file.data_dir, Some(directory.path().join("n1")), "it begins at the file");
             assert_eq!(file.admin_listen.unwrap().port(), 7431);
@@ -597,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused() {
+    fn invalid_options_are_rejected() {
         for bad in [
             "advertise = \"0.0.0.0:7420\"",
             "labels = { \"a b\" = \"c\" }",
@@ -618,7 +625,7 @@ mod tests {
     const SAMPLE: &str = include_str!("../../../contrib/smartnode.toml");
 
     /// The settings of the sample as it shows them, without the `#` that disables them.
-    fn sampled() -> Vec<(&'static str, &'static str)> {
+    fn sample_settings() -> Vec<(&'static str, &'static str)> {
         let settings = SAMPLE.lines().filter_map(|line| line.strip_prefix('#').filter(|line| !line.starts_with(' ')));
         settings.filter_map(|setting| Some((setting.split_once(" = ")?.0, setting))).collect()
     }
@@ -629,7 +636,11 @@ mod tests {
         let unknown = ConfigFile::parse("no_such_key = 1").unwrap_err();
         let (_, expected) = unknown.split_once("expected one of ").expect("the keys");
         let keys: Vec<_> = expected.split('`').skip(1).step_by(2).collect();
-        assert_eq!(sampled().into_iter().map(|(key, _)| key).collect::<Vec<_>>(), keys, "in the order of ConfigFile");
+        assert_eq!(
+            sample_settings().into_iter().map(|(key, _)| key).collect::<Vec<_>>(),
+            keys,
+            "in the order of ConfigFile"
+        );
     }
 
     #[test]
@@ -637,9 +648,9 @@ mod tests {
         // These have no fixed default: the sample shows an example.
         const EXAMPLES: [&str; 5] = ["name", "advertise", "zone", "labels", "acme_directory"];
         let default = merge(NodeArgs::default(), "").unwrap();
-        for (key, setting) in sampled() {
+        for (key, setting) in sample_settings() {
             let options = merge(NodeArgs::default(), setting).unwrap();
-            let shown = NodeOptions { told: default.told.clone(), ..options };
+            let shown = NodeOptions { saved: default.saved.clone(), ..options };
             assert_eq!(shown == default, !EXAMPLES.contains(&key), "{setting}");
         }
     }

@@ -19,7 +19,7 @@ use thiserror::Error;
 
 use crate::admin::AdminTls;
 use crate::config::LogFormat;
-use crate::door::FrontDoor;
+use crate::ingress::IngressPorts;
 
 /// Name of the file in the data directory.
 pub const FILE: &str = "cluster";
@@ -31,7 +31,7 @@ pub const PEERS_MAX: usize = 64;
 /// Options that the operator has set by flag or file, at the last start or before. They serve the next start, and
 /// clients that look for the socket. None means the default.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct ToldV1 {
+pub struct SavedOptionsV1 {
     /// UDP address for peers.
     pub listen: Option<SocketAddr>,
     /// TCP address of the admin port.
@@ -44,15 +44,15 @@ pub struct ToldV1 {
     pub log_format: Option<LogFormat>,
     /// Options added since the first format.
     #[rkyv(with = Skip)]
-    pub later: ToldLater,
+    pub extension: SavedOptionsExtension,
 }
 /// Current version of these options.
-pub type Told = ToldV1;
+pub type SavedOptions = SavedOptionsV1;
 
 /// Options added since the first format of [`ToldV1`]: see [`fabric::extension`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
-pub struct ToldLater {
+pub struct SavedOptionsExtension {
     /// Absence that the node announces before a reboot of its host, milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reboot_absence_ms: Option<u64>,
@@ -65,7 +65,7 @@ pub struct ToldLater {
     /// Ports at which it accepts HTTP and HTTPS for machines.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "front_door")]
-    pub front_door: Option<FrontDoor>,
+    pub ingress: Option<IngressPorts>,
     /// Certificate of its admin port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub admin_tls: Option<AdminTls>,
@@ -99,13 +99,13 @@ pub struct ClusterFileV1 {
     /// `ip:port` at which peers reach it.
     pub advertise: String,
     /// The framed first command of a cluster whose `init` has not been committed yet.
-    pub founding: Option<Vec<u8>>,
+    pub bootstrap: Option<Vec<u8>>,
     /// Its ledger has been created, and must exist from now on.
-    pub begun: bool,
+    pub has_ledger: bool,
     /// Peers seen last, for the next start.
     pub peers: Vec<(NodeId, String)>,
     /// The options of earlier starts.
-    pub told: ToldV1,
+    pub saved: SavedOptionsV1,
     /// Its membership is over: it has left, or its peers have said that it was removed. Its key is of no more use.
     pub removed: bool,
 }
@@ -115,24 +115,24 @@ pub type ClusterFile = ClusterFileV1;
 /// A node's record of its host. It has a file of its own, so that an earlier version of the program can still read
 /// [`ClusterFileV1`] after a downgrade.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct HostNoteV1 {
+pub struct HostRecordV1 {
     /// Where the directory was at its last start, as by [`Disk::place`]: a copy is somewhere else.
-    pub place: String,
+    pub location: String,
     /// The address that the operator has named for this node; none while the node works it out.
     pub advertise: Option<SocketAddr>,
 }
 /// Current version of the note.
-pub type HostNote = HostNoteV1;
+pub type HostRecord = HostRecordV1;
 
-records!(ClusterFileV1 = (360, 1), HostNoteV1 = (390, 1));
+records!(ClusterFileV1 = (360, 1), HostRecordV1 = (390, 1));
 
 impl Extensible for ClusterFileV1 {
-    type Extension = ToldLater;
-    fn extension(&self) -> Option<&ToldLater> {
-        Some(&self.told.later)
+    type Extension = SavedOptionsExtension;
+    fn extension(&self) -> Option<&SavedOptionsExtension> {
+        Some(&self.saved.extension)
     }
-    fn extension_mut(&mut self) -> Option<&mut ToldLater> {
-        Some(&mut self.told.later)
+    fn extension_mut(&mut self) -> Option<&mut SavedOptionsExtension> {
+        Some(&mut self.saved.extension)
     }
 }
 
@@ -184,15 +184,15 @@ impl ClusterFileV1 {
     }
 }
 
-impl HostNoteV1 {
+impl HostRecordV1 {
     /// Reads the note. None when there is none, or when it cannot be read: the node then asks its peers, as after a copy.
     pub fn load(disk: &dyn Disk) -> Option<Self> {
         let read = disk.read(HOST_FILE).map_err(|error| error.to_string());
-        let note = read.and_then(|frame| {
-            let note = frame.map(|frame| wire::decode::<Self>(&frame)).transpose();
-            note.map_err(|error| error.to_string())
+        let record = read.and_then(|frame| {
+            let record = frame.map(|frame| wire::decode::<Self>(&frame)).transpose();
+            record.map_err(|error| error.to_string())
         });
-        note.unwrap_or_else(|reason| {
+        record.unwrap_or_else(|reason| {
             tracing::warn!(reason, "the file {HOST_FILE} cannot be read, and is written anew");
             None
         })
@@ -233,48 +233,48 @@ pub(crate) mod tests {
             zone: "z".into(),
             labels: Labels::new(),
             advertise: "127.0.0.1:7420".into(),
-            founding: Some(vec![1, 2]),
-            begun: false,
+            bootstrap: Some(vec![1, 2]),
+            has_ledger: false,
             peers: vec![(NodeId([2; 32]), "127.0.0.1:7430".into())],
-            told: Told { admin_listen: Some(([127, 0, 0, 1], 7431).into()), ..Told::default() },
+            saved: SavedOptions { admin_listen: Some(([127, 0, 0, 1], 7431).into()), ..SavedOptions::default() },
             removed: true,
         }
     }
 
     #[test]
-    fn it_survives_and_tells_damage_from_a_newer_version() {
+    fn round_trips_and_distinguishes_damage_from_newer_version() {
         let temporary = tempfile::tempdir().unwrap();
         let disk = Directory::open(temporary.path()).unwrap();
         assert_eq!(ClusterFile::load(&disk).unwrap(), None);
         file().save(&disk).unwrap();
         assert_eq!(ClusterFile::load(&disk).unwrap(), Some(file()));
-        let later = ToldLater { reboot_absence_ms: Some(1), ..ToldLater::default() };
-        let told = ClusterFile { told: Told { later, ..file().told }, ..file() };
-        told.save(&disk).unwrap();
-        assert_eq!(ClusterFile::load(&disk).unwrap(), Some(told));
+        let newer = SavedOptionsExtension { reboot_absence_ms: Some(1), ..SavedOptionsExtension::default() };
+        let saved = ClusterFile { saved: SavedOptions { extension: newer, ..file().saved }, ..file() };
+        saved.save(&disk).unwrap();
+        assert_eq!(ClusterFile::load(&disk).unwrap(), Some(saved));
 
         let mut frame = wire::encode(&file());
         frame[60] ^= 1;
         disk.write(FILE, &frame).unwrap();
         assert!(matches!(ClusterFile::load(&disk), Err(DirError::Damaged { .. })));
 
-        let mut later = wire::encode(&file());
-        later[4] = 2;
-        let covered = [&later[..16], &later[wire::HEADER_BYTES..]].concat();
-        later[16..wire::HEADER_BYTES].copy_from_slice(&fabric::ids::Digest::of(&covered).0);
-        disk.write(FILE, &later).unwrap();
+        let mut newer = wire::encode(&file());
+        newer[4] = 2;
+        let covered = [&newer[..16], &newer[wire::HEADER_BYTES..]].concat();
+        newer[16..wire::HEADER_BYTES].copy_from_slice(&fabric::ids::Digest::of(&covered).0);
+        disk.write(FILE, &newer).unwrap();
         assert!(matches!(ClusterFile::load(&disk), Err(DirError::Newer(_))));
     }
 
     #[test]
-    fn a_damaged_note_of_the_host_is_none() {
+    fn damaged_host_record_loads_as_none() {
         let temporary = tempfile::tempdir().unwrap();
         let disk = Directory::open(temporary.path()).unwrap();
-        assert_eq!(HostNote::load(&disk), None);
-        let note = HostNote { place: "here".into(), advertise: Some(([10, 0, 0, 1], 7420).into()) };
-        note.save(&disk).unwrap();
-        assert_eq!(HostNote::load(&disk), Some(note));
+        assert_eq!(HostRecord::load(&disk), None);
+        let record = HostRecord { location: "here".into(), advertise: Some(([10, 0, 0, 1], 7420).into()) };
+        record.save(&disk).unwrap();
+        assert_eq!(HostRecord::load(&disk), Some(record));
         disk.write(HOST_FILE, b"here").unwrap();
-        assert_eq!(HostNote::load(&disk), None);
+        assert_eq!(HostRecord::load(&disk), None);
     }
 }

@@ -44,7 +44,7 @@ impl From<Exit> for ExitCode {
 
 impl From<Class> for Exit {
     fn from(class: Class) -> Exit {
-        match class.exit() {
+        match class.exit_code() {
             3 => Exit::NotFound,
             4 => Exit::Denied,
             5 => Exit::Conflict,
@@ -87,10 +87,10 @@ impl CliError {
         let mut source = error.source();
         while let Some(inner) = source {
             is_full |= inner.downcast_ref::<io::Error>().is_some_and(is_disk_full);
-            let words = inner.to_string();
-            if !cause.ends_with(&words) {
+            let message = inner.to_string();
+            if !cause.ends_with(&message) {
                 cause.push_str(": ");
-                cause.push_str(&words);
+                cause.push_str(&message);
             }
             source = inner.source();
         }

@@ -5,11 +5,11 @@
 
 pub mod admin;
 pub mod config;
+pub mod cron;
 pub mod dir;
-pub mod door;
-pub mod due;
 pub mod error;
 pub mod escape;
+pub mod ingress;
 pub mod limits;
 pub mod units;
 

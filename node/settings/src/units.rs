@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use fabric::limits::PORTS_KEPT;
+use fabric::limits::RESERVED_PORTS;
 use fabric::model::{Domain, VolumeMount};
 use smartnode_api::types::{Attachment, Protocol, Publish};
 use thiserror::Error;
@@ -14,13 +14,13 @@ use crate::config::{ADMIN_PORT, FABRIC_PORT};
 /// Why a text was not understood.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[error("{value:?} is not {what}")]
-pub struct NotUnderstood {
+pub struct ParseValueError {
     value: String,
     what: &'static str,
 }
 
-fn refuse(text: &str, what: &'static str) -> NotUnderstood {
-    NotUnderstood { value: text.chars().take(80).collect(), what }
+fn parse_error(text: &str, what: &'static str) -> ParseValueError {
+    ParseValueError { value: text.chars().take(80).collect(), what }
 }
 
 /// Splits `1.5GiB` into 1.5 in thousandths and its unit. At most three decimals, so that nothing is rounded.
@@ -39,49 +39,49 @@ fn number_and_unit(text: &str) -> Option<(u128, &str)> {
 ///
 /// # Errors
 /// For an unknown unit or an invalid number.
-pub fn size(text: &str) -> Result<u64, NotUnderstood> {
-    let refused = || refuse(text, "a size: write it as 256MiB, 512m, 1.5GiB or a number of bytes");
-    let (thousandths, unit) = number_and_unit(text).ok_or_else(refused)?;
+pub fn size(text: &str) -> Result<u64, ParseValueError> {
+    let invalid = || parse_error(text, "a size: write it as 256MiB, 512m, 1.5GiB or a number of bytes");
+    let (thousandths, unit) = number_and_unit(text).ok_or_else(invalid)?;
     let shift = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => 0,
         "k" | "ki" | "kib" => 10,
         "m" | "mi" | "mib" => 20,
         "g" | "gi" | "gib" => 30,
         "t" | "ti" | "tib" => 40,
-        _ => return Err(refused()),
+        _ => return Err(invalid()),
     };
     let scaled = thousandths << shift;
     if scaled % 1000 != 0 && shift == 0 {
-        return Err(refused());
+        return Err(invalid());
     }
-    u64::try_from(scaled / 1000).map_err(|_| refused())
+    u64::try_from(scaled / 1000).map_err(|_| invalid())
 }
 
 /// `0.5`, `2`, `500m`: cores, as thousandths.
 ///
 /// # Errors
 /// For an invalid number, or one with more than three decimals.
-pub fn cpu_millis(text: &str) -> Result<u32, NotUnderstood> {
-    let refused = || refuse(text, "a number of cores: write it as 0.5, 2 or 500m");
-    let (thousandths, unit) = number_and_unit(text).ok_or_else(refused)?;
+pub fn cpu_millis(text: &str) -> Result<u32, ParseValueError> {
+    let invalid = || parse_error(text, "a number of cores: write it as 0.5, 2 or 500m");
+    let (thousandths, unit) = number_and_unit(text).ok_or_else(invalid)?;
     let millis = match unit {
         "" => thousandths,
         "m" if thousandths % 1000 == 0 => thousandths / 1000,
-        _ => return Err(refused()),
+        _ => return Err(invalid()),
     };
-    u32::try_from(millis).map_err(|_| refused())
+    u32::try_from(millis).map_err(|_| invalid())
 }
 
 /// `500ms`, `30s`, `1h30m`, `2d`.
 ///
 /// # Errors
 /// For a number without a unit, an unknown unit, or more than a hundred years.
-pub fn duration(text: &str) -> Result<Duration, NotUnderstood> {
-    let refused = || refuse(text, "a duration: write it as 500ms, 30s, 10m, 1h30m or 2d");
+pub fn duration(text: &str) -> Result<Duration, ParseValueError> {
+    let invalid = || parse_error(text, "a duration: write it as 500ms, 30s, 10m, 1h30m or 2d");
     let mut rest = text;
     let mut millis: u128 = 0;
     while !rest.is_empty() {
-        let (thousandths, tail) = number_and_unit(rest).ok_or_else(refused)?;
+        let (thousandths, tail) = number_and_unit(rest).ok_or_else(invalid)?;
         let end = tail.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(tail.len());
         let unit: u128 = match &tail[..end] {
             "ms" => 1,
@@ -89,13 +89,13 @@ pub fn duration(text: &str) -> Result<Duration, NotUnderstood> {
             "m" => 60_000,
             "h" => 3_600_000,
             "d" => 86_400_000,
-            _ => return Err(refused()),
+            _ => return Err(invalid()),
         };
         millis += thousandths * unit / 1000;
         rest = &tail[end..];
     }
     if text.is_empty() || millis > 36_500 * 86_400_000 {
-        return Err(refused());
+        return Err(invalid());
     }
     Ok(Duration::from_millis(millis as u64))
 }
@@ -104,10 +104,10 @@ pub fn duration(text: &str) -> Result<Duration, NotUnderstood> {
 ///
 /// # Errors
 /// Without `=` or with an empty key.
-pub fn key_value(text: &str) -> Result<(String, String), NotUnderstood> {
+pub fn key_value(text: &str) -> Result<(String, String), ParseValueError> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(refuse(text, "of the form KEY=VALUE")),
+        _ => Err(parse_error(text, "of the form KEY=VALUE")),
     }
 }
 
@@ -116,10 +116,10 @@ pub fn key_value(text: &str) -> Result<(String, String), NotUnderstood> {
 ///
 /// # Errors
 /// When it is no name of a host, has no plain path, or a port outside 1 to 65535.
-pub fn domain(text: &str) -> Result<String, NotUnderstood> {
-    let refused =
-        || refuse(text, "a domain: write it as shop.example.org, shop.example.org/api or shop.example.org=8080");
-    Domain::parse(text).map(|domain| domain.to_string()).ok_or_else(refused)
+pub fn domain(text: &str) -> Result<String, ParseValueError> {
+    let invalid =
+        || parse_error(text, "a domain: write it as shop.example.org, shop.example.org/api or shop.example.org=8080");
+    Domain::parse(text).map(|domain| domain.to_string()).ok_or_else(invalid)
 }
 
 fn port(text: &str) -> Option<u16> {
@@ -140,41 +140,42 @@ pub type Ports = Vec<Publish>;
 ///
 /// # Errors
 /// For another shape, ranges of different lengths, a port outside 1 to 65535, or one that nodes need themselves.
-pub fn publish(text: &str) -> Result<Ports, NotUnderstood> {
-    let refused =
-        || refuse(text, "a published port: write it as 8080:80, 127.0.0.1:8080:80, 53:53/udp or 8000-8009:8000-8009");
+pub fn publish(text: &str) -> Result<Ports, ParseValueError> {
+    let invalid = || {
+        parse_error(text, "a published port: write it as 8080:80, 127.0.0.1:8080:80, 53:53/udp or 8000-8009:8000-8009")
+    };
     let (rest, protocol) = match text.rsplit_once('/') {
         Some((rest, "tcp")) => (rest, Protocol::Tcp),
         Some((rest, "udp")) => (rest, Protocol::Udp),
         Some((rest, "proxy")) => (rest, Protocol::Proxy),
         _ => (text, Protocol::Tcp),
     };
-    let (rest, inside) = rest.rsplit_once(':').ok_or_else(refused)?;
-    let (ip, outside) = match rest.rsplit_once(':') {
-        Some((ip, outside)) => {
+    let (rest, machine) = rest.rsplit_once(':').ok_or_else(invalid)?;
+    let (ip, host) = match rest.rsplit_once(':') {
+        Some((ip, host)) => {
             let bare = ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(ip);
-            let ip: IpAddr = bare.parse().map_err(|_| refused())?;
-            (Some(ip.to_string()), outside)
+            let ip: IpAddr = bare.parse().map_err(|_| invalid())?;
+            (Some(ip.to_string()), host)
         }
         None => (None, rest),
     };
-    let (outside, inside) = ports(outside).zip(ports(inside)).ok_or_else(refused)?;
-    if outside.len() != inside.len() {
-        return Err(refused());
+    let (host, machine) = ports(host).zip(ports(machine)).ok_or_else(invalid)?;
+    if host.len() != machine.len() {
+        return Err(invalid());
     }
-    if PORTS_KEPT.iter().any(|port| outside.contains(port)) {
-        return Err(refuse(text, "free for machines: 22, 7420 and 7421 of every node are reserved"));
+    if RESERVED_PORTS.iter().any(|port| host.contains(port)) {
+        return Err(parse_error(text, "free for machines: 22, 7420 and 7421 of every node are reserved"));
     }
     let each = |(host_port, machine_port)| Publish { ip: ip.clone(), host_port, machine_port, protocol };
-    Ok(outside.zip(inside).map(each).collect())
+    Ok(host.zip(machine).map(each).collect())
 }
 
 /// `data:/srv`, `data:/srv:ro`, `data-#:/srv`: a volume, and its path in a machine.
 ///
 /// # Errors
 /// For another shape, and for directories of hosts.
-pub fn volume(text: &str) -> Result<String, NotUnderstood> {
-    if VolumeMount::parse(text).is_some_and(|mount| mount.volume().is_some() || mount.is_own()) {
+pub fn volume(text: &str) -> Result<String, ParseValueError> {
+    if VolumeMount::parse(text).is_some_and(|mount| mount.volume().is_some() || mount.is_per_replica()) {
         return Ok(text.to_owned());
     }
     let what = if text.contains(':') && text.starts_with(['/', '.', '~']) {
@@ -182,22 +183,22 @@ pub fn volume(text: &str) -> Result<String, NotUnderstood> {
     } else {
         "a volume: write it as NAME:/PATH or NAME:/PATH:ro"
     };
-    Err(refuse(text, what))
+    Err(parse_error(text, what))
 }
 
 /// `lan`, `lan:10.0.0.7` or `lan:10.0.0.7,fd00::7`: a network, with addresses there.
 ///
 /// # Errors
 /// Without a name, or without valid addresses behind the colon.
-pub fn attachment(text: &str) -> Result<Attachment, NotUnderstood> {
-    let refused = || refuse(text, "a network: write it as NAME or NAME:ADDRESS, a second address behind a comma");
+pub fn attachment(text: &str) -> Result<Attachment, ParseValueError> {
+    let invalid = || parse_error(text, "a network: write it as NAME or NAME:ADDRESS, a second address behind a comma");
     let (network, addresses) = match text.split_once(':') {
         Some((network, addresses)) => (network, addresses.split(',').map(str::to_owned).collect()),
         None => (text, Vec::new()),
     };
-    let all = |addresses: &[String]| addresses.iter().all(|text| text.parse::<IpAddr>().is_ok());
-    if network.is_empty() || !all(&addresses) {
-        return Err(refused());
+    let all_valid = |addresses: &[String]| addresses.iter().all(|text| text.parse::<IpAddr>().is_ok());
+    if network.is_empty() || !all_valid(&addresses) {
+        return Err(invalid());
     }
     Ok(Attachment { network: network.to_owned(), addresses })
 }
@@ -206,11 +207,11 @@ pub fn attachment(text: &str) -> Result<Attachment, NotUnderstood> {
 ///
 /// # Errors
 /// For another shape, or a machine's port outside 1 to 65535.
-pub fn forward(text: &str) -> Result<(u16, u16), NotUnderstood> {
-    let refused = || refuse(text, "a port to forward: write it as PORT or LOCAL:PORT");
+pub fn forward(text: &str) -> Result<(u16, u16), ParseValueError> {
+    let invalid = || parse_error(text, "a port to forward: write it as PORT or LOCAL:PORT");
     match text.split_once(':') {
-        Some((local, remote)) => Ok((local.parse().map_err(|_| refused())?, port(remote).ok_or_else(refused)?)),
-        None => port(text).map(|port| (port, port)).ok_or_else(refused),
+        Some((local, remote)) => Ok((local.parse().map_err(|_| invalid())?, port(remote).ok_or_else(invalid)?)),
+        None => port(text).map(|port| (port, port)).ok_or_else(invalid),
     }
 }
 
@@ -218,8 +219,8 @@ pub fn forward(text: &str) -> Result<(u16, u16), NotUnderstood> {
 ///
 /// # Errors
 /// Without a host, or with the address of an admin port.
-pub fn peer(text: &str) -> Result<String, NotUnderstood> {
-    let refused = || refuse(text, "a member's address: write it as HOST, HOST:PORT or [IPV6]:PORT");
+pub fn peer(text: &str) -> Result<String, ParseValueError> {
+    let invalid = || parse_error(text, "a member's address: write it as HOST, HOST:PORT or [IPV6]:PORT");
     let typed = text.trim_matches(|c: char| c.is_whitespace() || c == ',');
     let (scheme, address) = typed.split_once("://").unwrap_or(("", typed));
     let address = address.trim_end_matches('/');
@@ -231,12 +232,12 @@ pub fn peer(text: &str) -> Result<String, NotUnderstood> {
     let (host, port) = match address.rsplit_once(':') {
         // The last part of an IPv6 address is no port, unless there is a whole address before it.
         Some((host, port)) if !host.contains(':') || host.ends_with(']') || host.parse::<Ipv6Addr>().is_ok() => {
-            (host, port.parse::<u16>().map_err(|_| refused())?)
+            (host, port.parse::<u16>().map_err(|_| invalid())?)
         }
         _ => (bare, FABRIC_PORT),
     };
     if port == ADMIN_PORT && scheme.starts_with("http") {
-        return Err(refuse(text, "a member's address, but that of an admin port: nodes join at UDP port 7420"));
+        return Err(parse_error(text, "a member's address, but that of an admin port: nodes join at UDP port 7420"));
     }
     let host = host.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(host);
     if let Ok(ip) = host.parse::<IpAddr>() {
@@ -244,7 +245,7 @@ pub fn peer(text: &str) -> Result<String, NotUnderstood> {
     }
     let is_name = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.');
     if host.is_empty() || !host.chars().all(is_name) || port == 0 {
-        return Err(refused());
+        return Err(invalid());
     }
     Ok(format!("{host}:{port}"))
 }
@@ -255,7 +256,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_people_type_is_understood() {
+    fn parses_common_notations() {
         assert_eq!(size("256MiB"), Ok(256 << 20));
         assert_eq!(size("1.5GiB"), Ok(3 << 29));
         assert_eq!(size("4096"), Ok(4096));
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_found_however_its_address_is_written() {
+    fn peer_addresses_are_normalized() {
         for (typed, address) in [
             ("n1", "n1:7420"),
             ("n1.lab:7430", "n1.lab:7430"),
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ambiguous_or_wrong_is_refused_with_the_value() {
+    fn ambiguous_or_invalid_values_are_rejected() {
         for bad in ["", "MiB", "1MB", "1.2345GiB", "-1", "1 2", "0.5", "99999999999999TiB"] {
             assert!(size(bad).is_err(), "{bad}");
         }
@@ -316,7 +317,7 @@ mod tests {
         for bad in ["", "80", "0:80", "80:0", "x:80:80", "1:2:3:4", "70000:80", "53:53/sctp", "1-2:1-3", "2-1:2-1"] {
             assert!(publish(bad).is_err(), "{bad}");
         }
-        for port in PORTS_KEPT {
+        for port in RESERVED_PORTS {
             assert!(publish(&format!("{port}:80")).unwrap_err().to_string().contains("reserved"));
         }
         for bad in ["data", "/data", "data:srv", "data:/srv:rx", "Data:/srv", "/dev/sda:/srv"] {
@@ -328,13 +329,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in ".{0,40}") {
+        fn arbitrary_text_does_not_panic(text in ".{0,40}") {
             let _ = (size(&text), cpu_millis(&text), duration(&text), key_value(&text), publish(&text), forward(&text));
             let _ = peer(&text);
         }
 
         #[test]
-        fn a_written_number_is_read_back(bytes in 0u64..1_000_000_000_000_000, millis in 0u64..=3_153_600_000_000, key in "[a-z]{1,9}", value in ".{0,9}") {
+        fn formatted_values_round_trip(bytes in 0u64..1_000_000_000_000_000, millis in 0u64..=3_153_600_000_000, key in "[a-z]{1,9}", value in ".{0,9}") {
             prop_assert_eq!(size(&bytes.to_string()), Ok(bytes));
             prop_assert_eq!(duration(&format!("{millis}ms")), Ok(Duration::from_millis(millis)));
             prop_assert_eq!(key_value(&format!("{key}={value}")), Ok((key, value)));

@@ -8,15 +8,15 @@ pub mod images;
 pub mod logs;
 mod oci;
 pub mod registry;
+pub mod repository;
 pub mod space;
 pub mod stream;
 pub mod transfer;
 pub mod tree;
 pub mod uploads;
-pub mod vault;
 pub mod volumes;
 mod zeros;
 
 pub use oci::disk::{TOO_LARGE, TOO_LARGE_HINT, format as disk_format, is_too_large};
 pub use oci::document::Document;
-pub use oci::members::Members;
+pub use oci::members::TarReader;

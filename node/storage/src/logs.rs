@@ -20,8 +20,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Their directory, in the data directory.
 pub const DIRECTORY: &str = "logs";
 /// A file is closed at this size, or after [`FILE_MS`].
-const FILE_BYTES: u64 = 1 << 20;
-const FILE_MS: u64 = 3_600_000;
+const SEGMENT_BYTES: u64 = 1 << 20;
+const SEGMENT_MS: u64 = 3_600_000;
 /// The clocks of two nodes may differ by so much.
 const SKEW_MS: u64 = 60_000;
 /// A search ends after this time, and with so many bytes of lines.
@@ -29,7 +29,7 @@ const SEARCH_MAX: (Duration, usize) = (Duration::from_secs(8), 2 << 20);
 
 /// A line of a machine.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct KeptLineV1 {
+pub struct RetainedLineV1 {
     /// When it was printed, Unix milliseconds.
     pub at_ms: u64,
     /// How many lines its machine printed before it in that millisecond. With the time, this identifies it.
@@ -52,7 +52,7 @@ pub struct LogChunkV1 {
     /// The node that has this chunk sends it to sinks.
     pub forwards: bool,
     /// The lines.
-    pub lines: Vec<KeptLineV1>,
+    pub lines: Vec<RetainedLineV1>,
 }
 
 /// Which lines are wanted.
@@ -72,27 +72,27 @@ pub struct LogQueryV1 {
 
 /// The lines that were found, in the order of time.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct FoundV1 {
+pub struct LogMatchesV1 {
     /// Each with the id and the name of its machine.
-    pub lines: Vec<(MachineId, Name, KeptLineV1)>,
+    pub lines: Vec<(MachineId, Name, RetainedLineV1)>,
     /// There may be further ones before this time.
     pub more_before_ms: Option<u64>,
 }
 
-records!(LogChunkV1 = (581, 1), LogQueryV1 = (582, 1), FoundV1 = (583, 1));
+records!(LogChunkV1 = (581, 1), LogQueryV1 = (582, 1), LogMatchesV1 = (583, 1));
 
 /// The newest lines of those that it is given, each once.
 #[derive(Debug, Default)]
-pub struct Newest {
-    lines: BTreeMap<(u64, MachineId, u32), (Name, KeptLineV1)>,
+pub struct NewestLines {
+    lines: BTreeMap<(u64, MachineId, u32), (Name, RetainedLineV1)>,
     bytes: usize,
     /// Lines before this time may have been left out.
     pub more_before_ms: Option<u64>,
 }
 
-impl Newest {
+impl NewestLines {
     /// Adds a line, and keeps at most `limit`.
-    pub fn add(&mut self, (machine, name, line): (MachineId, Name, KeptLineV1), limit: u32) {
+    pub fn add(&mut self, (machine, name, line): (MachineId, Name, RetainedLineV1), limit: u32) {
         let bytes = line.text.len();
         if self.lines.insert((line.at_ms, machine, line.ordinal), (name, line)).is_none() {
             self.bytes += bytes;
@@ -105,14 +105,14 @@ impl Newest {
     }
 
     /// The lines.
-    pub fn found(self) -> FoundV1 {
+    pub fn into_matches(self) -> LogMatchesV1 {
         let lines = self.lines.into_iter().map(|((_, machine, _), (name, line))| (machine, name, line));
-        FoundV1 { lines: lines.collect(), more_before_ms: self.more_before_ms }
+        LogMatchesV1 { lines: lines.collect(), more_before_ms: self.more_before_ms }
     }
 }
 
 /// A place in the logs of a tenant: a file, and the bytes before it.
-pub type Place = (u64, u64);
+pub type LogPosition = (u64, u64);
 
 /// What stays of a tenant's logs.
 #[derive(Debug, Clone)]
@@ -122,7 +122,7 @@ pub struct Retention {
     /// From this time on.
     pub oldest_ms: u64,
     /// The tenant at the top of its tree, whose share of the disk it uses.
-    pub top: Option<Name>,
+    pub root_tenant: Option<Name>,
 }
 
 /// A file of a tenant.
@@ -138,7 +138,7 @@ struct Segment {
 pub struct LogStore {
     root: PathBuf,
     /// The file that grows, by directory.
-    open: Mutex<BTreeMap<String, Place>>,
+    open: Mutex<BTreeMap<String, LogPosition>>,
     /// The size and the earliest line of files that were searched, so that a search for earlier lines does not read them again.
     oldest: Mutex<BTreeMap<(String, u64), (u64, u64)>>,
 }
@@ -163,14 +163,14 @@ impl LogStore {
         self.oldest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn names(&self, below: &str) -> impl Iterator<Item = (String, fs::DirEntry)> {
-        let entries = fs::read_dir(self.root.join(below)).into_iter().flatten().flatten();
+    fn dir_entries(&self, subdir: &str) -> impl Iterator<Item = (String, fs::DirEntry)> {
+        let entries = fs::read_dir(self.root.join(subdir)).into_iter().flatten().flatten();
         entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry)))
     }
 
     /// The directories of tenants.
     pub fn owners(&self) -> Vec<String> {
-        self.names("").map(|(name, _)| name).filter(|name| tenant_of(name).is_some()).collect()
+        self.dir_entries("").map(|(name, _)| name).filter(|name| tenant_of(name).is_some()).collect()
     }
 
     fn segments(&self, owner: &str) -> Vec<Segment> {
@@ -183,7 +183,7 @@ impl LogStore {
             })
         };
         let mut all: Vec<Segment> =
-            tenant_of(owner).iter().flat_map(|_| self.names(owner)).filter_map(segment).collect();
+            tenant_of(owner).iter().flat_map(|_| self.dir_entries(owner)).filter_map(segment).collect();
         all.sort_unstable_by_key(|segment| segment.number);
         all
     }
@@ -198,11 +198,11 @@ impl LogStore {
     /// When the disk refuses.
     pub fn add(&self, owner: &str, chunks: &[LogChunkV1], now_ms: u64) -> io::Result<()> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let grows = |(number, bytes): &Place| {
-            *bytes < FILE_BYTES && now_ms < number + FILE_MS && self.path(owner, *number).exists()
+        let is_appendable = |(number, bytes): &LogPosition| {
+            *bytes < SEGMENT_BYTES && now_ms < number + SEGMENT_MS && self.path(owner, *number).exists()
         };
-        let (number, bytes) = match open.remove(owner).filter(grows) {
-            Some(place) => place,
+        let (number, bytes) = match open.remove(owner).filter(is_appendable) {
+            Some(position) => position,
             None => {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(self.root.join(owner))?;
                 (self.segments(owner).last().map_or(now_ms, |last| now_ms.max(last.number + 1)), 0)
@@ -215,7 +215,7 @@ impl LogStore {
     }
 
     /// The whole chunks of a file behind an offset, and the offset behind them.
-    fn chunks(&self, owner: &str, (number, mut offset): Place) -> (Vec<LogChunkV1>, u64) {
+    fn chunks(&self, owner: &str, (number, mut offset): LogPosition) -> (Vec<LogChunkV1>, u64) {
         let (bytes, mut chunks) = (fs::read(self.path(owner, number)).unwrap_or_default(), Vec::new());
         let frame_at = |offset: u64| {
             let rest = bytes.get(offset as usize..)?;
@@ -229,20 +229,21 @@ impl LogStore {
     }
 
     /// The next chunks behind a place, and the place behind them; none at the end.
-    pub fn after(&self, owner: &str, place: Place) -> Option<(Vec<LogChunkV1>, Place)> {
-        let unread = self.segments(owner).into_iter().filter(|it| (it.number, it.bytes) > place);
-        unread.map(|it| (it.number, if it.number == place.0 { place.1 } else { 0 })).find_map(|from| {
+    pub fn read_after(&self, owner: &str, position: LogPosition) -> Option<(Vec<LogChunkV1>, LogPosition)> {
+        let unread = self.segments(owner).into_iter().filter(|it| (it.number, it.bytes) > position);
+        unread.map(|it| (it.number, if it.number == position.0 { position.1 } else { 0 })).find_map(|from| {
             let (chunks, offset) = self.chunks(owner, from);
             (!chunks.is_empty()).then_some((chunks, (from.0, offset)))
         })
     }
 
     /// The newest lines that fit.
-    pub fn search(&self, query: &LogQueryV1) -> FoundV1 {
-        let (begun, text, mut newest) = (Instant::now(), query.text.to_lowercase(), Newest::default());
+    pub fn search(&self, query: &LogQueryV1) -> LogMatchesV1 {
+        let (started, text, mut newest) = (Instant::now(), query.text.to_lowercase(), NewestLines::default());
         let (since_ms, until_ms) = query.span_ms;
-        let fits =
-            |line: &KeptLineV1| (since_ms..until_ms).contains(&line.at_ms) && line.text.to_lowercase().contains(&text);
+        let is_match = |line: &RetainedLineV1| {
+            (since_ms..until_ms).contains(&line.at_ms) && line.text.to_lowercase().contains(&text)
+        };
         for segment in self.segments(&query.owner).into_iter().rev() {
             let key = (query.owner.clone(), segment.number);
             if segment.changed_ms + SKEW_MS < newest.more_before_ms.unwrap_or(since_ms) {
@@ -255,7 +256,7 @@ impl LogStore {
             {
                 continue;
             }
-            if begun.elapsed() > SEARCH_MAX.0 {
+            if started.elapsed() > SEARCH_MAX.0 {
                 newest.more_before_ms = newest.more_before_ms.max(Some(segment.changed_ms.min(until_ms)));
                 break;
             }
@@ -264,28 +265,29 @@ impl LogStore {
             self.oldest().insert(key, (segment.bytes, oldest_ms.unwrap_or(u64::MAX)));
             for chunk in chunks {
                 if query.name.as_ref().is_none_or(|name| *name == chunk.name || Some(name) == chunk.service.as_ref()) {
-                    let lines = chunk.lines.into_iter().filter(fits);
+                    let lines = chunk.lines.into_iter().filter(is_match);
                     lines.for_each(|line| newest.add((chunk.machine, chunk.name.clone(), line), query.limit));
                 }
             }
         }
-        newest.found()
+        newest.into_matches()
     }
 
     /// Removes the oldest files of these directories: beyond the bytes and before the time of each, then of the tenants that have
     /// most until all have `all_bytes` at most.
-    pub fn prune(&self, kept: &BTreeMap<String, Retention>, all_bytes: u64) {
+    pub fn prune(&self, limits: &BTreeMap<String, Retention>, all_bytes: u64) {
         let remove = |owner: &String, segment: &Segment| {
             let _ = fs::remove_file(self.path(owner, segment.number));
             self.oldest().remove(&(owner.clone(), segment.number));
             segment.bytes
         };
-        let mut left = BTreeMap::<_, (u64, Vec<(&String, Segment)>)>::new();
-        for (owner, kept) in kept {
+        let mut remaining = BTreeMap::<_, (u64, Vec<(&String, Segment)>)>::new();
+        for (owner, limits) in limits {
             let mut segments = self.segments(owner);
             let mut bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
             segments.reverse();
-            while let Some(oldest) = segments.pop_if(|oldest| bytes > kept.bytes || oldest.changed_ms < kept.oldest_ms)
+            while let Some(oldest) =
+                segments.pop_if(|oldest| bytes > limits.bytes || oldest.changed_ms < limits.oldest_ms)
             {
                 bytes -= remove(owner, &oldest);
             }
@@ -293,14 +295,14 @@ impl LogStore {
                 let _open = self.open.lock();
                 let _ = fs::remove_dir(self.root.join(owner));
             }
-            let of_top = left.entry(&kept.top).or_default();
-            of_top.0 += bytes;
-            of_top.1.extend(segments.into_iter().map(|segment| (owner, segment)));
+            let group = remaining.entry(&limits.root_tenant).or_default();
+            group.0 += bytes;
+            group.1.extend(segments.into_iter().map(|segment| (owner, segment)));
         }
-        left.values_mut().for_each(|(_, segments)| segments.sort_by_key(|(_, it)| std::cmp::Reverse(it.number)));
-        let mut sum: u64 = left.values().map(|(bytes, _)| bytes).sum();
+        remaining.values_mut().for_each(|(_, segments)| segments.sort_by_key(|(_, it)| std::cmp::Reverse(it.number)));
+        let mut sum: u64 = remaining.values().map(|(bytes, _)| bytes).sum();
         while let Some((bytes, segments)) =
-            left.values_mut().max_by_key(|(bytes, _)| *bytes).filter(|_| sum > all_bytes)
+            remaining.values_mut().max_by_key(|(bytes, _)| *bytes).filter(|_| sum > all_bytes)
         {
             let Some(freed) = segments.pop().map(|(owner, oldest)| remove(owner, &oldest)) else { return };
             (*bytes, sum) = (*bytes - freed, sum - freed);
@@ -308,21 +310,21 @@ impl LogStore {
     }
 
     /// Removes the notes for which `stays` is false.
-    pub fn keep_notes(&self, stays: impl Fn(&str) -> bool) {
-        let gone = self.names("").filter(|(name, _)| name.strip_suffix(".json").is_some_and(|name| !stays(name)));
-        gone.for_each(|(_, entry)| drop(fs::remove_file(entry.path())));
+    pub fn retain_cursors(&self, keep: impl Fn(&str) -> bool) {
+        let stale = self.dir_entries("").filter(|(name, _)| name.strip_suffix(".json").is_some_and(|name| !keep(name)));
+        stale.for_each(|(_, entry)| drop(fs::remove_file(entry.path())));
     }
 
     /// A small map that this node has noted, by its name. Losing it only causes repeats.
-    pub fn noted(&self, name: &str) -> BTreeMap<String, Place> {
+    pub fn load_cursors(&self, name: &str) -> BTreeMap<String, LogPosition> {
         let bytes = fs::read(self.root.join(format!("{name}.json"))).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
     /// Notes such a map.
-    pub fn note(&self, name: &str, places: &BTreeMap<String, Place>) {
+    pub fn save_cursors(&self, name: &str, positions: &BTreeMap<String, LogPosition>) {
         let _ = fs::DirBuilder::new().mode(0o700).create(&self.root);
-        let _ = fs::write(self.root.join(format!("{name}.json")), serde_json::to_vec(places).unwrap_or_default());
+        let _ = fs::write(self.root.join(format!("{name}.json")), serde_json::to_vec(positions).unwrap_or_default());
     }
 }
 
@@ -331,7 +333,8 @@ mod tests {
     use super::*;
 
     fn chunk(machine: u8, times: std::ops::Range<u64>, text: &str) -> LogChunkV1 {
-        let lines = times.map(|at_ms| KeptLineV1 { at_ms, ordinal: 0, stderr: false, text: format!("{text} {at_ms}") });
+        let lines =
+            times.map(|at_ms| RetainedLineV1 { at_ms, ordinal: 0, stderr: false, text: format!("{text} {at_ms}") });
         let (name, service) = (format!("web-{machine}").parse().unwrap(), "web".parse().ok().filter(|_| machine < 3));
         LogChunkV1 { machine: MachineId([machine; 16]), name, service, forwards: true, lines: lines.collect() }
     }
@@ -344,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_found_once_also_behind_a_torn_file() {
+    fn search_deduplicates_and_survives_a_torn_file() {
         let data = tempfile::tempdir().unwrap();
         let store = LogStore::new(data.path());
         store.add("acme.1", &[chunk(1, 0..4, "Größe"), chunk(2, 4..6, "other")], 100).unwrap();
@@ -356,7 +359,9 @@ mod tests {
         assert_eq!(times(&store, "größe", "", 9), (vec![2, 3, 7, 8], false));
         assert_eq!(times(&store, "", "web", 3), (vec![3, 4, 5], true));
         assert_eq!(times(&store, "", "web-3", 9), (vec![7, 8], false));
-        let read = std::iter::successors(store.after("acme.1", (0, 0)), |(_, place)| store.after("acme.1", *place));
+        let read = std::iter::successors(store.read_after("acme.1", (0, 0)), |(_, position)| {
+            store.read_after("acme.1", *position)
+        });
         assert_eq!(read.map(|(chunks, _)| chunks.len()).collect::<Vec<_>>(), [2, 2]);
         assert_eq!(
             store
@@ -367,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tenant_that_has_most_loses_its_oldest_lines() {
+    fn prune_deletes_oldest_logs_of_the_largest_tenant() {
         let data = tempfile::tempdir().unwrap();
         let (store, mebibyte) = (LogStore::new(data.path()), [chunk(1, 0..1, &"x".repeat(1 << 20))]);
         for (owner, files) in [("loud.1", 6), ("quiet.1", 1), ("gone.1", 1), ("old.1", 1)] {
@@ -376,13 +381,13 @@ mod tests {
         let retention = |owner: &str| Retention {
             bytes: if owner == "gone.1" { 0 } else { 5 << 20 },
             oldest_ms: if owner == "old.1" { u64::MAX } else { 0 },
-            top: tenant_of(owner).map(|(tenant, _)| tenant),
+            root_tenant: tenant_of(owner).map(|(tenant, _)| tenant),
         };
-        let kept = store.owners().into_iter().map(|owner| (owner.clone(), retention(&owner))).collect();
+        let limits = store.owners().into_iter().map(|owner| (owner.clone(), retention(&owner))).collect();
         let numbers = |owner| store.segments(owner).iter().map(|segment| segment.number).collect::<Vec<_>>();
-        store.prune(&kept, u64::MAX);
+        store.prune(&limits, u64::MAX);
         assert_eq!((numbers("loud.1"), store.owners().len()), (vec![12, 13, 14, 15], 2));
-        store.prune(&kept, 3 << 20);
+        store.prune(&limits, 3 << 20);
         assert_eq!((numbers("loud.1"), numbers("quiet.1")), (vec![15], vec![10]));
     }
 }

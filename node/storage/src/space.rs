@@ -28,16 +28,16 @@ pub fn space(dir: &Path) -> Option<DiskSpace> {
     let fs = nix::sys::statvfs::statvfs(dir).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(fs.fragment_size());
     let (total_bytes, free_bytes) = (bytes(fs.blocks()), bytes(fs.blocks_available()));
-    let for_files = match fs.files() {
+    let inode_bytes = match fs.files() {
         0 => free_bytes,
         files => (u128::from(total_bytes) * u128::from(fs.files_available()) / u128::from(files)) as u64,
     };
-    Some(DiskSpace { total_bytes, free_bytes: free_bytes.min(for_files) })
+    Some(DiskSpace { total_bytes, free_bytes: free_bytes.min(inode_bytes) })
 }
 
 /// Thresholds of free space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Marks {
+pub struct Watermarks {
     /// Size of the reserve; 0 on a disk that is too small.
     pub reserve: u64,
     /// With less free space than this, the disk is full.
@@ -47,20 +47,20 @@ pub struct Marks {
 }
 
 /// The thresholds for a disk of `total` bytes.
-pub fn marks(total: u64) -> Marks {
+pub fn watermarks(total: u64) -> Watermarks {
     if total < DISK_BYTES_MIN {
-        return Marks { reserve: 0, low: 0, high: 0 };
+        return Watermarks { reserve: 0, low: 0, high: 0 };
     }
     let reserve = (total / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX);
     let low = (total / DISK_LOW_DIVISOR).min(DISK_LOW_BYTES_MAX);
     // The distance exceeds the reserve: releasing the reserve does not end the shortage, and making it again does not start
     // a new one.
-    Marks { reserve, low, high: 2 * low + 2 * reserve }
+    Watermarks { reserve, low, high: 2 * low + 2 * reserve }
 }
 
 /// Bytes that may be written before the disk counts as full.
-pub fn to_spare(disk: DiskSpace) -> u64 {
-    disk.free_bytes.saturating_sub(marks(disk.total_bytes).low)
+pub fn usable_bytes(disk: DiskSpace) -> u64 {
+    disk.free_bytes.saturating_sub(watermarks(disk.total_bytes).low)
 }
 
 #[cfg(test)]
@@ -70,10 +70,10 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn a_tiny_disk_is_not_shared_out_and_a_large_one_only_in_bounds() {
-        assert_eq!(marks(8 * MIB), Marks { reserve: 0, low: 0, high: 0 });
-        let small = marks(128 * MIB);
+    fn watermarks_are_zero_on_tiny_and_capped_on_large_disks() {
+        assert_eq!(watermarks(8 * MIB), Watermarks { reserve: 0, low: 0, high: 0 });
+        let small = watermarks(128 * MIB);
         assert_eq!((small.reserve, small.low / MIB, small.high / MIB), (4 * MIB, 6, 20));
-        assert_eq!(marks(1 << 45), Marks { reserve: 64 * MIB, low: 1024 * MIB, high: 2176 * MIB });
+        assert_eq!(watermarks(1 << 45), Watermarks { reserve: 64 * MIB, low: 1024 * MIB, high: 2176 * MIB });
     }
 }

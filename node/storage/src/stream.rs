@@ -17,9 +17,9 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// A bulk stream is given up when nothing is transferred for this long.
-pub const IDLE_MAX: Duration = Duration::from_secs(20);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The length that means that the sender does not have the block.
-pub const GONE: u32 = u32::MAX;
+pub const BLOCK_MISSING: u32 = u32::MAX;
 
 /// Why a stream failed.
 #[derive(Debug, Error)]
@@ -38,7 +38,7 @@ pub enum StreamError {
     Refused(Refusal),
     /// A block exceeds the bound.
     #[error("the peer sent a block of {0} bytes")]
-    Large(u32),
+    TooLarge(u32),
     /// A block does not match its digest.
     #[error("block {digest:?} arrived with other content")]
     Corrupt {
@@ -47,7 +47,7 @@ pub enum StreamError {
     },
 }
 
-async fn timed<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> Result<T, StreamError> {
+async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> Result<T, StreamError> {
     match tokio::time::timeout(limit, work).await {
         Ok(done) => Ok(done?),
         Err(_) => Err(StreamError::Idle(limit)),
@@ -69,7 +69,7 @@ pub async fn write_record<T: Record>(to: &mut (impl AsyncWrite + Unpin), value: 
 /// # Errors
 /// As [`write_record`].
 pub async fn write_frame(to: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> Result<(), StreamError> {
-    timed(IDLE_MAX, to.write_all(frame)).await
+    with_timeout(IDLE_TIMEOUT, to.write_all(frame)).await
 }
 
 /// Sends all buffered data.
@@ -77,7 +77,7 @@ pub async fn write_frame(to: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> Re
 /// # Errors
 /// As [`write_record`].
 pub async fn flush(to: &mut (impl AsyncWrite + Unpin)) -> Result<(), StreamError> {
-    timed(IDLE_MAX, to.flush()).await
+    with_timeout(IDLE_TIMEOUT, to.flush()).await
 }
 
 /// Ends this side of the stream properly, so that all written data arrives. A stream that is merely dropped counts as
@@ -86,8 +86,8 @@ pub async fn flush(to: &mut (impl AsyncWrite + Unpin)) -> Result<(), StreamError
 /// # Errors
 /// As [`write_record`].
 pub async fn finish(to: &mut (impl AsyncWrite + Unpin)) -> Result<(), StreamError> {
-    timed(IDLE_MAX, to.flush()).await?;
-    timed(IDLE_MAX, to.shutdown()).await
+    with_timeout(IDLE_TIMEOUT, to.flush()).await?;
+    with_timeout(IDLE_TIMEOUT, to.shutdown()).await
 }
 
 /// Reads one frame; none when the stream has ended. `patience` is the time-out for its first byte.
@@ -96,16 +96,16 @@ pub async fn finish(to: &mut (impl AsyncWrite + Unpin)) -> Result<(), StreamErro
 /// See [`StreamError`]; a frame that exceeds the bound is refused before its body is read.
 pub async fn read_frame(
     from: &mut (impl AsyncRead + Unpin),
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Option<Vec<u8>>, StreamError> {
     let mut head = [0; HEADER_BYTES];
-    if timed(patience, from.read(&mut head[..1])).await? == 0 {
+    if with_timeout(timeout, from.read(&mut head[..1])).await? == 0 {
         return Ok(None);
     }
-    timed(IDLE_MAX, from.read_exact(&mut head[1..])).await?;
+    with_timeout(IDLE_TIMEOUT, from.read_exact(&mut head[1..])).await?;
     let mut frame = vec![0; wire::frame_bytes(&head)?];
     frame[..HEADER_BYTES].copy_from_slice(&head);
-    timed(IDLE_MAX, from.read_exact(&mut frame[HEADER_BYTES..])).await?;
+    with_timeout(IDLE_TIMEOUT, from.read_exact(&mut frame[HEADER_BYTES..])).await?;
     Ok(Some(frame))
 }
 
@@ -113,11 +113,11 @@ pub async fn read_frame(
 ///
 /// # Errors
 /// See [`StreamError`].
-pub async fn read_record<T: Record>(from: &mut (impl AsyncRead + Unpin), patience: Duration) -> Result<T, StreamError>
+pub async fn read_record<T: Record>(from: &mut (impl AsyncRead + Unpin), timeout: Duration) -> Result<T, StreamError>
 where
     T::Archived: for<'a> CheckBytes<HighValidator<'a, rancor::Error>> + Deserialize<T, HighDeserializer<rancor::Error>>,
 {
-    let frame = read_frame(from, patience).await?.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
+    let frame = read_frame(from, timeout).await?.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
     decode(&frame)
 }
 
@@ -129,7 +129,7 @@ pub fn decode<T: Record>(frame: &[u8]) -> Result<T, StreamError>
 where
     T::Archived: for<'a> CheckBytes<HighValidator<'a, rancor::Error>> + Deserialize<T, HighDeserializer<rancor::Error>>,
 {
-    unless_refused(frame)?;
+    check_not_refused(frame)?;
     Ok(wire::decode::<T>(frame)?)
 }
 
@@ -137,7 +137,7 @@ where
 ///
 /// # Errors
 /// See [`StreamError`].
-pub fn unless_refused(frame: &[u8]) -> Result<(), StreamError> {
+pub fn check_not_refused(frame: &[u8]) -> Result<(), StreamError> {
     let (header, _) = wire::verify(frame)?;
     match (header.kind, header.version) == (Refusal::TYPE, Refusal::VERSION) {
         true => Err(StreamError::Refused(wire::decode::<Refusal>(frame)?)),
@@ -150,9 +150,9 @@ pub fn unless_refused(frame: &[u8]) -> Result<(), StreamError> {
 /// # Errors
 /// As [`write_record`].
 pub async fn write_block(to: &mut (impl AsyncWrite + Unpin), block: Option<&[u8]>) -> Result<u64, StreamError> {
-    let length = block.map_or(GONE, |block| block.len() as u32);
-    timed(IDLE_MAX, to.write_all(&length.to_le_bytes())).await?;
-    timed(IDLE_MAX, to.write_all(block.unwrap_or_default())).await?;
+    let length = block.map_or(BLOCK_MISSING, |block| block.len() as u32);
+    with_timeout(IDLE_TIMEOUT, to.write_all(&length.to_le_bytes())).await?;
+    with_timeout(IDLE_TIMEOUT, to.write_all(block.unwrap_or_default())).await?;
     Ok(4 + block.map_or(0, |block| block.len() as u64))
 }
 
@@ -162,16 +162,16 @@ pub async fn write_block(to: &mut (impl AsyncWrite + Unpin), block: Option<&[u8]
 /// See [`StreamError`]; in particular when the content does not match the digest.
 pub async fn read_block(from: &mut (impl AsyncRead + Unpin), digest: &Digest) -> Result<Option<Vec<u8>>, StreamError> {
     let mut length = [0; 4];
-    timed(IDLE_MAX, from.read_exact(&mut length)).await?;
+    with_timeout(IDLE_TIMEOUT, from.read_exact(&mut length)).await?;
     let length = u32::from_le_bytes(length);
-    if length == GONE {
+    if length == BLOCK_MISSING {
         return Ok(None);
     }
     if length as usize > CHUNK_BYTES {
-        return Err(StreamError::Large(length));
+        return Err(StreamError::TooLarge(length));
     }
     let mut block = vec![0; length as usize];
-    timed(IDLE_MAX, from.read_exact(&mut block)).await?;
+    with_timeout(IDLE_TIMEOUT, from.read_exact(&mut block)).await?;
     if Digest::of(&block) != *digest {
         return Err(StreamError::Corrupt { digest: *digest });
     }
@@ -203,17 +203,17 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_comes_out_as_one() {
+    fn refusal_frame_is_read_as_an_error() {
         run(async {
             let mut bytes = Vec::new();
             write_record(&mut bytes, &Refusal::new("no", "not here")).await.unwrap();
-            let error = read_record::<Refusal>(&mut bytes.as_slice(), IDLE_MAX).await.unwrap_err();
+            let error = read_record::<Refusal>(&mut bytes.as_slice(), IDLE_TIMEOUT).await.unwrap_err();
             assert!(matches!(error, StreamError::Refused(refusal) if refusal.code == "no"));
         });
     }
 
     #[test]
-    fn a_block_of_other_content_is_noticed() {
+    fn corrupt_block_is_detected() {
         run(async {
             let mut bytes = Vec::new();
             write_block(&mut bytes, Some(b"abc")).await.unwrap();
@@ -230,7 +230,7 @@ mod tests {
         #[test]
         fn arbitrary_streams_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             run(async {
-                let _ = read_frame(&mut bytes.as_slice(), IDLE_MAX).await;
+                let _ = read_frame(&mut bytes.as_slice(), IDLE_TIMEOUT).await;
                 let _ = read_block(&mut bytes.as_slice(), &Digest::default()).await;
             });
         }

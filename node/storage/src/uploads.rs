@@ -12,12 +12,12 @@ use std::time::{Duration, SystemTime};
 
 use fabric::ids::Digest;
 
-use crate::space::{space, to_spare};
+use crate::space::{space, usable_bytes};
 
 /// A chunk is kept for this long after its last use.
-pub const KEPT: Duration = Duration::from_secs(24 * 3600);
+pub const RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// The same while the disk is short.
-pub const KEPT_WHEN_SHORT: Duration = Duration::from_secs(600);
+pub const LOW_SPACE_RETENTION: Duration = Duration::from_secs(600);
 
 /// The chunks of one owner on this node. All methods block.
 #[derive(Debug, Clone)]
@@ -27,7 +27,7 @@ pub struct Uploads {
 
 impl Uploads {
     /// Those of `owner`, which is a name of a file, below `root`.
-    pub fn of(root: &Path, owner: &str) -> Self {
+    pub fn new(root: &Path, owner: &str) -> Self {
         Uploads { dir: root.join(owner) }
     }
 
@@ -62,7 +62,7 @@ impl Uploads {
             return Ok(digest);
         }
         fs::create_dir_all(&self.dir)?;
-        if space(&self.dir).is_some_and(|disk| to_spare(disk) < content.len() as u64) {
+        if space(&self.dir).is_some_and(|disk| usable_bytes(disk) < content.len() as u64) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let new = self.dir.join(format!("new-{}", WRITES.fetch_add(1, Ordering::Relaxed)));
@@ -84,11 +84,11 @@ fn files(dir: &Path) -> impl Iterator<Item = (PathBuf, fs::Metadata)> + use<> {
 }
 
 /// Removes the chunks of all owners that were not used for `kept`.
-pub fn sweep(root: &Path, kept: Duration) {
+pub fn sweep(root: &Path, retention: Duration) {
     // After a jump of the clock, a chunk may seem to be used in the future.
     let age = |at: SystemTime| at.elapsed().unwrap_or_else(|ahead| ahead.duration());
     for (dir, _) in files(root) {
-        for (path, _) in files(&dir).filter(|(_, meta)| meta.modified().is_ok_and(|at| age(at) >= kept)) {
+        for (path, _) in files(&dir).filter(|(_, meta)| meta.modified().is_ok_and(|at| age(at) >= retention)) {
             let _ = fs::remove_file(path);
         }
     }
@@ -99,14 +99,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chunk_is_its_owner_s_alone_until_it_is_damaged_or_old() {
+    fn chunks_are_private_and_removed_when_damaged_or_old() {
         let root = tempfile::tempdir().unwrap();
-        let (own, other) = (Uploads::of(root.path(), "acme"), Uploads::of(root.path(), "other"));
+        let (own, other) = (Uploads::new(root.path(), "acme"), Uploads::new(root.path(), "other"));
         let (first, second) = (own.put(b"first").unwrap(), own.put(b"second").unwrap());
         assert_eq!((own.read(&first).as_deref(), other.has(&first), own.bytes()), (Some(&b"first"[..]), false, 8192));
         fs::write(own.path(&first), "rotten").unwrap();
         assert!(own.read(&first).is_none() && !own.has(&first));
-        sweep(root.path(), KEPT);
+        sweep(root.path(), RETENTION);
         assert!(own.has(&second));
         sweep(root.path(), Duration::ZERO);
         assert!(!own.has(&second));

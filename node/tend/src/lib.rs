@@ -3,6 +3,6 @@
 //!
 //! Decisions are pure, in the `mod.rs` of each folder; drivers beside them gather the facts.
 
-pub mod caretaker;
+pub mod alerts;
+pub mod rescheduler;
 pub mod services;
-pub mod troubles;

@@ -38,7 +38,7 @@ async fn observed(world: &World, id: MachineId) -> Observed {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn frozen_by_order_it_stands_still_until_thawed() {
+async fn frozen_machine_makes_no_progress_until_thawed() {
     let world = World::new();
     let id = world.start(&world.script(1, HEARTBEAT)).await;
     until("it beats", async || beats(&world, id).len() > 3).await;
@@ -60,7 +60,7 @@ async fn frozen_by_order_it_stands_still_until_thawed() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn what_forks_without_end_is_frozen_all_the_same() {
+async fn continuously_forking_machine_can_be_frozen() {
     let world = World::new();
     let id = world.start(&world.script(1, "while true; do (sleep 0.001 &); id > /dev/null; done")).await;
     for _ in 0..100 {
@@ -77,7 +77,7 @@ async fn what_forks_without_end_is_frozen_all_the_same() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_lease_that_runs_out_freezes_in_time_and_a_renewal_thaws() {
+async fn expiring_lease_freezes_in_time_and_renewal_thaws() {
     let world = World::new();
     let launch = exclusive(&world, short_ttl());
     let deadline = launch.lease_deadline.unwrap();
@@ -104,7 +104,7 @@ async fn a_lease_that_runs_out_freezes_in_time_and_a_renewal_thaws() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_renewal_never_undoes_a_freeze_by_order_nor_a_thaw_an_expired_lease() {
+async fn manual_freeze_and_lease_freeze_are_independent() {
     let world = World::new();
     let id = world.start(&exclusive(&world, short_ttl())).await;
     world.runtime.freeze(id).await.unwrap();
@@ -112,23 +112,23 @@ async fn a_renewal_never_undoes_a_freeze_by_order_nor_a_thaw_an_expired_lease() 
     assert_eq!(world.runtime.status(id).await.unwrap().state, MachineState::Frozen);
     until("the lease has run out", async || observed(&world, id).await.frozen.by_lease).await;
     world.runtime.thaw(id).await.unwrap();
-    let seen = observed(&world, id).await;
-    assert!(seen.frozen.by_lease && seen.status.state == MachineState::Frozen, "{seen:?}");
+    let current = observed(&world, id).await;
+    assert!(current.frozen.by_lease && current.status.state == MachineState::Frozen, "{current:?}");
     world.runtime.renew(id, boottime() + Duration::from_secs(9), true).await.unwrap();
     world.expect(id, MachineState::Running).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_deadline_that_is_taken_back_is_kept() {
+async fn shortened_lease_deadline_is_enforced() {
     let world = World::new();
     let id = world.start(&exclusive(&world, Duration::from_secs(60))).await;
     let shorter = boottime() + Duration::from_secs(9);
-    world.runtime.shorten(id, shorter).await.unwrap();
-    world.runtime.shorten(id, shorter + Duration::from_secs(9)).await.unwrap();
+    world.runtime.shorten_lease(id, shorter).await.unwrap();
+    world.runtime.shorten_lease(id, shorter + Duration::from_secs(9)).await.unwrap();
     assert_eq!(observed(&world, id).await.lease_deadline, Some(shorter), "never longer by this");
     assert_eq!(world.new_daemon().list().await.unwrap()[0].lease_deadline, Some(shorter), "by its supervisor's word");
-    world.runtime.shorten(id, boottime() + LEASE_FREEZE_MARGIN).await.unwrap();
+    world.runtime.shorten_lease(id, boottime() + LEASE_FREEZE_MARGIN).await.unwrap();
     world.expect(id, MachineState::Frozen).await;
     assert!(observed(&world, id).await.frozen.by_lease);
     world.runtime.renew(id, boottime() + Duration::from_secs(9), true).await.unwrap();
@@ -137,7 +137,7 @@ async fn a_deadline_that_is_taken_back_is_kept() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_machine_whose_supervisor_hangs_is_fenced_and_stopped_all_the_same() {
+async fn machine_with_hung_supervisor_is_fenced_and_stopped() {
     let world = World::new();
     let hang = |id| kill(Pid::from_raw(world.supervisor(id)), Signal::SIGSTOP).unwrap();
     let id = world.start(&exclusive(&world, short_ttl())).await;
@@ -161,12 +161,12 @@ async fn a_machine_whose_supervisor_hangs_is_fenced_and_stopped_all_the_same() {
     world.runtime.stop(id, Duration::ZERO).await.unwrap();
     assert!(!observed(&world, id).await.is_up());
     until("no process is left", async || world.processes().is_empty()).await;
-    assert_eq!(world.groups(), Default::default());
+    assert_eq!(world.cgroups(), Default::default());
 }
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn what_its_lease_has_killed_has_not_ended_by_itself() {
+async fn machine_killed_by_lease_expiry_is_reported_as_failed() {
     let world = World::new();
     let launch = exclusive(&world, short_ttl());
     let (id, deadline) = (world.start(&launch).await, launch.lease_deadline.unwrap());
@@ -182,7 +182,7 @@ async fn what_its_lease_has_killed_has_not_ended_by_itself() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn without_a_lease_nothing_exclusive_starts() {
+async fn exclusive_machine_does_not_start_without_a_lease() {
     let world = World::new();
     let mut launch = exclusive(&world, Duration::from_millis(100));
     let error = world.runtime.start(&launch).await.unwrap_err();

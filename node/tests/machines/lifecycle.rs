@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fabric::model::{MachineState, PortKind, Restart};
 use fabric::testing;
-use smartnode_runtime::session::{Files, Request};
+use smartnode_runtime::session::{CopySpec, Request};
 use smartnode_runtime::{Launch, LogQuery, LogSource, Runtime, RuntimeError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
@@ -15,7 +15,7 @@ const COUNTER: &str = "i=0; while true; do i=$((i+1)); echo $i > /count; echo co
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_machine_starts_is_looked_into_and_leaves_nothing() {
+async fn start_exec_and_destroy_leave_nothing_behind() {
     let world = World::new();
     let id = world.start(&world.script(1, COUNTER)).await;
     let status = world.expect(id, MachineState::Running).await;
@@ -28,7 +28,7 @@ async fn a_machine_starts_is_looked_into_and_leaves_nothing() {
     assert_eq!(world.exec(id, &["no-such-program"]).await.1, 127);
     world.runtime.destroy(id).await.unwrap();
     assert!(matches!(world.runtime.status(id).await, Err(RuntimeError::NotFound(_))));
-    assert_eq!(world.groups(), Default::default());
+    assert_eq!(world.cgroups(), Default::default());
     until("no process is left", async || world.processes().is_empty()).await;
     assert_eq!(std::fs::read_dir(world.data.join("machines")).unwrap().count(), 0);
     world.runtime.destroy(id).await.unwrap();
@@ -36,36 +36,36 @@ async fn a_machine_starts_is_looked_into_and_leaves_nothing() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn stop_is_heard_and_after_the_grace_enforced() {
+async fn stop_signals_then_kills_after_the_grace_period() {
     let world = World::new();
-    let polite = "trap 'echo bye; exit 3' TERM; echo ready; while true; do sleep 0.02; done";
-    let id = world.start(&world.script(1, polite)).await;
+    let graceful = "trap 'echo bye; exit 3' TERM; echo ready; while true; do sleep 0.02; done";
+    let id = world.start(&world.script(1, graceful)).await;
     world.expect_line(id, "ready").await;
     world.runtime.stop(id, Duration::from_secs(10)).await.unwrap();
     let status = world.expect(id, MachineState::Stopped).await;
     assert_eq!(status.exit_code, Some(3));
     world.expect_line(id, "bye").await;
 
-    let deaf = world.start(&world.script(2, "trap '' TERM; echo ready; while true; do sleep 0.02; done")).await;
-    world.expect_line(deaf, "ready").await;
-    world.runtime.stop(deaf, Duration::from_millis(100)).await.unwrap();
-    assert_eq!(world.expect(deaf, MachineState::Stopped).await.exit_code, Some(137));
-    assert_eq!(world.groups(), Default::default());
-    world.runtime.stop(deaf, Duration::ZERO).await.unwrap();
+    let ignores_term = world.start(&world.script(2, "trap '' TERM; echo ready; while true; do sleep 0.02; done")).await;
+    world.expect_line(ignores_term, "ready").await;
+    world.runtime.stop(ignores_term, Duration::from_millis(100)).await.unwrap();
+    assert_eq!(world.expect(ignores_term, MachineState::Stopped).await.exit_code, Some(137));
+    assert_eq!(world.cgroups(), Default::default());
+    world.runtime.stop(ignores_term, Duration::ZERO).await.unwrap();
 }
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_disk_that_was_kept_aside_is_put_back_also_in_another_machine_s_place() {
+async fn quarantined_disk_is_restored_to_same_or_other_machine() {
     let world = World::new();
-    let says = |n, epoch, word: &str| Launch { epoch, ..world.script(n, &format!("echo {word} >> /data; sleep 60")) };
+    let writes = |n, epoch, word: &str| Launch { epoch, ..world.script(n, &format!("echo {word} >> /data; sleep 60")) };
     let data = |id| std::fs::read_to_string(world.runtime.writable_layer(id).join("data")).unwrap_or_default();
-    let id = world.start(&says(1, 1, "old")).await;
+    let id = world.start(&writes(1, 1, "old")).await;
     until("it has written", async || data(id) == "old\n").await;
     world.runtime.quarantine(id, NOW).await.unwrap();
-    let old = world.runtime.kept_disks().await.unwrap().remove(0);
+    let old = world.runtime.quarantined_disks().await.unwrap().remove(0);
     assert_eq!((old.machine, old.epoch, old.launch.unwrap().1.as_str()), (id, 1, "machine-1"));
-    let launch = says(1, 2, "new");
+    let launch = writes(1, 2, "new");
     world.start(&launch).await;
     until("it has written on its new disk", async || data(id) == "new\n").await;
     assert!(matches!(world.runtime.restore_disk(&old.id, &launch, NOW).await, Err(RuntimeError::State { .. })));
@@ -75,7 +75,7 @@ async fn a_disk_that_was_kept_aside_is_put_back_also_in_another_machine_s_place(
     let found = world.new_daemon().list().await.unwrap();
     assert_eq!((found[0].epoch, found[0].status.state), (2, MachineState::Stopped));
     // No disk is lost by that, and a machine that was made since can have it: its files are its own there.
-    let new = world.runtime.kept_disks().await.unwrap().remove(0);
+    let new = world.runtime.quarantined_disks().await.unwrap().remove(0);
     assert_eq!((new.machine, new.epoch), (id, 2));
     let other = world.script(2, "stat -c %u /data >> /data; sleep 60");
     world.runtime.restore_disk(&new.id, &other, NOW).await.unwrap();
@@ -100,16 +100,16 @@ async fn the_disk_outlives_a_stop_and_is_gone_after_quarantine() {
     .await;
     world.runtime.quarantine(id, NOW).await.unwrap();
     assert!(matches!(world.runtime.status(id).await, Err(RuntimeError::NotFound(_))));
-    let kept: Vec<_> = std::fs::read_dir(world.data.join("quarantine")).unwrap().flatten().collect();
-    assert_eq!(kept.len(), 1);
-    assert!(kept[0].path().join("upper/data").exists());
+    let quarantined: Vec<_> = std::fs::read_dir(world.data.join("quarantine")).unwrap().flatten().collect();
+    assert_eq!(quarantined.len(), 1);
+    assert!(quarantined[0].path().join("upper/data").exists());
     world.runtime.sweep(NOW, Duration::from_secs(3600)).await.unwrap();
-    assert!(kept[0].path().exists());
+    assert!(quarantined[0].path().exists());
 }
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_disk_is_kept_aside_once_somebody_has_written_to_it() {
+async fn only_disks_that_were_written_to_are_quarantined() {
     let world = World::new();
     let fails = |n| {
         let mut launch = world.script(n, "");
@@ -124,7 +124,7 @@ async fn a_disk_is_kept_aside_once_somebody_has_written_to_it() {
         world.new_daemon().quarantine(launch.id, NOW).await.unwrap();
         assert!(!world.dir(launch.id).exists());
     }
-    assert!(world.runtime.kept_disks().await.unwrap().is_empty());
+    assert!(world.runtime.quarantined_disks().await.unwrap().is_empty());
 
     // A program of its own has run there, though the last one did not start.
     world.runtime.start(&fails(3)).await.unwrap_err();
@@ -134,20 +134,21 @@ async fn a_disk_is_kept_aside_once_somebody_has_written_to_it() {
     world.runtime.quarantine(ran, NOW).await.unwrap();
     // Somebody has copied files there.
     world.runtime.start(&fails(4)).await.unwrap_err();
-    let given = fails(4).id;
-    world.runtime.stop(given, Duration::ZERO).await.unwrap();
-    let files = Files { path: "/".into(), into: true, unpack: true, ..Files::default() };
-    let copy = world.runtime.open_session(given, &Request::Files(files)).await.unwrap().program;
+    let copied_to = fails(4).id;
+    world.runtime.stop(copied_to, Duration::ZERO).await.unwrap();
+    let files = CopySpec { path: "/".into(), upload: true, unpack: true, ..CopySpec::default() };
+    let copy = world.runtime.open_session(copied_to, &Request::CopyFiles(files)).await.unwrap().process;
     drop(copy.stdin);
     assert_eq!(timeout(testing::deadline(), copy.exit).await.unwrap().unwrap(), 0);
-    world.runtime.quarantine(given, NOW).await.unwrap();
-    let kept: Vec<_> = world.runtime.kept_disks().await.unwrap().into_iter().map(|disk| disk.machine).collect();
-    assert_eq!(kept, [ran, given]);
+    world.runtime.quarantine(copied_to, NOW).await.unwrap();
+    let quarantined: Vec<_> =
+        world.runtime.quarantined_disks().await.unwrap().into_iter().map(|disk| disk.machine).collect();
+    assert_eq!(quarantined, [ran, copied_to]);
 }
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn restart_policies_are_kept_and_counted() {
+async fn restart_policy_is_applied_and_restarts_are_counted() {
     let world = World::new();
     let mut launch = world.script(1, "echo run; exit 5");
     launch.spec.restart = Restart::OnFailure;
@@ -167,7 +168,7 @@ async fn restart_policies_are_kept_and_counted() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn what_cannot_start_says_why() {
+async fn failed_start_reports_the_cause() {
     let world = World::new();
     let mut launch = world.script(1, "");
     launch.spec.command = vec!["/no/such/program".into()];
@@ -178,12 +179,12 @@ async fn what_cannot_start_says_why() {
     launch.rootfs = "/no/such/image".into();
     let error = world.runtime.start(&launch).await.unwrap_err();
     assert!(error.to_string().contains("open the image"), "{error}");
-    assert_eq!(world.groups(), Default::default());
+    assert_eq!(world.cgroups(), Default::default());
 }
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_flood_of_output_is_rotated_and_hinders_nobody() {
+async fn output_flood_is_rotated_and_does_not_block_control() {
     let world = World::new();
     let id = world.start(&world.script(1, "echo first >&2; yes 0123456789abcdef")).await;
     let dir = world.dir(id);
@@ -208,7 +209,7 @@ while (my $c = $s->accept()) { my $l = <$c>; print $c "you said $l"; close $c; }
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_port_inside_is_reached_from_outside() {
+async fn machine_port_is_reachable_by_tcp_and_udp() {
     let world = World::new();
     let mut launch = world.script(1, "");
     launch.spec.command = vec!["perl".into(), "-e".into(), SERVER.into()];
@@ -216,27 +217,27 @@ async fn a_port_inside_is_reached_from_outside() {
     world.expect_line(id, "listening").await;
     let mut stream = world.runtime.connect(id, 8080).await.unwrap();
     stream.write_all(b"hello\n").await.unwrap();
-    let mut answer = String::new();
-    timeout(testing::deadline(), stream.read_to_string(&mut answer)).await.unwrap().unwrap();
-    assert_eq!(answer, "you said hello\n");
+    let mut response = String::new();
+    timeout(testing::deadline(), stream.read_to_string(&mut response)).await.unwrap().unwrap();
+    assert_eq!(response, "you said hello\n");
     let error = world.runtime.connect(id, 8081).await.err().unwrap();
     assert!(matches!(error, RuntimeError::Connect { port: 8081, .. }), "{error}");
 
-    let mut stream = world.runtime.datagrams(id, 8080).await.unwrap();
-    let said = "x".repeat(60_000);
+    let mut stream = world.runtime.connect_udp(id, 8080).await.unwrap();
+    let payload = "x".repeat(60_000);
     stream.write_u16(60_000).await.unwrap();
-    stream.write_all(said.as_bytes()).await.unwrap();
-    let mut answer = vec![0; timeout(testing::deadline(), stream.read_u16()).await.unwrap().unwrap().into()];
-    stream.read_exact(&mut answer).await.unwrap();
-    assert!(answer == format!("you said {said}").into_bytes(), "{} bytes came back", answer.len());
-    let error = world.runtime.datagrams(id, 8081).await.err().unwrap();
+    stream.write_all(payload.as_bytes()).await.unwrap();
+    let mut response = vec![0; timeout(testing::deadline(), stream.read_u16()).await.unwrap().unwrap().into()];
+    stream.read_exact(&mut response).await.unwrap();
+    assert!(response == format!("you said {payload}").into_bytes(), "{} bytes came back", response.len());
+    let error = world.runtime.connect_udp(id, 8081).await.err().unwrap();
     assert!(matches!(error, RuntimeError::Connect { port: 8081, .. }), "{error}");
     world.runtime.stop(id, Duration::ZERO).await.unwrap();
     assert!(timeout(testing::deadline(), stream.read_u16()).await.unwrap().is_err(), "it ends with the machine");
 }
 
 /// Tells each client its address as seen from inside, by TCP and UDP, and keeps the connection.
-const NAMES_CLIENTS: &str = r#"use IO::Socket::INET;
+const ECHO_PEER_ADDRESS: &str = r#"use IO::Socket::INET;
 my $s = IO::Socket::INET->new(LocalPort => 8080, Listen => 5, ReuseAddr => 1) or die;
 my $u = IO::Socket::INET->new(LocalPort => 8080, Proto => "udp") or die;
 $| = 1; print "listening\n";
@@ -245,15 +246,15 @@ while (my $c = $s->accept()) { syswrite($c, $c->peerhost . ":" . $c->peerport . 
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_program_sees_the_address_of_its_client() {
+async fn process_sees_the_client_address() {
     let world = World::new();
     let mut launch = world.script(1, "");
-    launch.spec.command = vec!["perl".into(), "-e".into(), NAMES_CLIENTS.into()];
+    launch.spec.command = vec!["perl".into(), "-e".into(), ECHO_PEER_ADDRESS.into()];
     let id = world.start(&launch).await;
     world.expect(id, MachineState::Running).await;
     world.expect_line(id, "listening").await;
     let mut open = vec![];
-    let mut seen = async |client: Option<&str>| {
+    let mut peer_address = async |client: Option<&str>| {
         let client = client.map(|client| client.parse().unwrap());
         let mut stream = world.runtime.connect_client(id, PortKind::Tcp, 8080, client).await.unwrap();
         let mut line = String::new();
@@ -263,21 +264,21 @@ async fn a_program_sees_the_address_of_its_client() {
         open.push(stream);
         line.trim_end().to_owned()
     };
-    assert_eq!(seen(Some("192.0.2.7:5000")).await, "192.0.2.7:5000");
-    assert_eq!(seen(Some("[::ffff:192.0.2.8]:5000")).await, "192.0.2.8:5000");
-    let again = seen(Some("192.0.2.7:5000")).await;
+    assert_eq!(peer_address(Some("192.0.2.7:5000")).await, "192.0.2.7:5000");
+    assert_eq!(peer_address(Some("[::ffff:192.0.2.8]:5000")).await, "192.0.2.8:5000");
+    let again = peer_address(Some("192.0.2.7:5000")).await;
     assert!(again.starts_with("192.0.2.7:") && again != "192.0.2.7:5000", "the port is in use: {again}");
     // The program speaks IPv4 alone.
-    assert!(seen(Some("[2001:db8::7]:5000")).await.starts_with("127.0.0.1:"));
-    assert!(seen(None).await.starts_with("127.0.0.1:"));
+    assert!(peer_address(Some("[2001:db8::7]:5000")).await.starts_with("127.0.0.1:"));
+    assert!(peer_address(None).await.starts_with("127.0.0.1:"));
 
     // Without a network, the machine has no way to its client by which it could send a datagram.
     let client = Some("192.0.2.7:5000".parse().unwrap());
     let mut stream = world.runtime.connect_client(id, PortKind::Udp, 8080, client).await.unwrap();
     stream.write_all(&[0, 1, b'?']).await.unwrap();
-    let mut answer = vec![0; timeout(testing::deadline(), stream.read_u16()).await.unwrap().unwrap().into()];
-    stream.read_exact(&mut answer).await.unwrap();
-    assert_eq!(answer, b"127.0.0.1");
+    let mut response = vec![0; timeout(testing::deadline(), stream.read_u16()).await.unwrap().unwrap().into()];
+    stream.read_exact(&mut response).await.unwrap();
+    assert_eq!(response, b"127.0.0.1");
 }
 
 #[tokio::test]
@@ -303,7 +304,7 @@ async fn exec_has_pipes_and_dies_with_its_caller() {
 /// Start latency is a budget of the product (100 ms from the request, of which the runtime has a fraction).
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_supervisor_is_small() {
+async fn supervisor_uses_little_memory() {
     let world = World::new();
     let id = world.start(&world.script(1, "sleep 60")).await;
     let smaps = std::fs::read_to_string(format!("/proc/{}/smaps_rollup", world.supervisor(id))).unwrap();

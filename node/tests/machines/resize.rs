@@ -9,8 +9,8 @@ use smartnode_runtime::{Limits, Runtime, RuntimeError};
 use crate::world::{World, until};
 
 /// A machine's control file, by its name in version 2 or 1.
-fn control(world: &World, id: MachineId, names: [&str; 2]) -> String {
-    let groups = world.groups().into_iter().filter(|group| group.ends_with(id.to_string()));
+fn cgroup_file(world: &World, id: MachineId, names: [&str; 2]) -> String {
+    let groups = world.cgroups().into_iter().filter(|group| group.ends_with(id.to_string()));
     let mut files = groups.flat_map(|group| names.map(|name| group.join(name)));
     files.find_map(|file| fs::read_to_string(file).ok()).unwrap_or_default().trim().to_owned()
 }
@@ -25,7 +25,7 @@ fn limits(burst_cpu_millis: u32, burst_memory_mib: u64) -> Limits {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_machine_has_other_limits_and_the_same_processes() {
+async fn resize_changes_limits_without_restarting_processes() {
     let world = World::new();
     let script = "exec perl -e '$| = 1; $n = 48 << 20; $x = \"x\" x $n; print \"ready\\n\"; sleep 999'";
     let mut launch = world.script(1, script);
@@ -36,16 +36,16 @@ async fn a_machine_has_other_limits_and_the_same_processes() {
     for (cores, memory) in [(1_500, 512), (700, 200)] {
         let wanted = limits(cores, memory);
         world.runtime.resize(id, wanted).await.unwrap();
-        assert_eq!(control(&world, id, ["memory.max", "memory.limit_in_bytes"]), (memory << 20).to_string());
-        let quota = control(&world, id, ["cpu.max", "cpu.cfs_quota_us"]);
+        assert_eq!(cgroup_file(&world, id, ["memory.max", "memory.limit_in_bytes"]), (memory << 20).to_string());
+        let quota = cgroup_file(&world, id, ["cpu.max", "cpu.cfs_quota_us"]);
         assert_eq!(quota.split(' ').next(), Some((cores * 100).to_string().as_str()));
-        let told = world.new_daemon().list().await.unwrap();
-        assert_eq!(told[0].limits, Some(wanted), "the next daemon knows");
+        let listed = world.new_daemon().list().await.unwrap();
+        assert_eq!(listed[0].limits, Some(wanted), "the next daemon knows");
     }
     // What it uses is not taken away, and the rest of what was asked for holds.
-    let refused = world.runtime.resize(id, limits(900, 36)).await;
-    assert!(matches!(refused, Err(RuntimeError::State { .. })), "{refused:?}");
-    assert_eq!(control(&world, id, ["memory.max", "memory.limit_in_bytes"]), (200 << 20).to_string());
+    let result = world.runtime.resize(id, limits(900, 36)).await;
+    assert!(matches!(result, Err(RuntimeError::State { .. })), "{result:?}");
+    assert_eq!(cgroup_file(&world, id, ["memory.max", "memory.limit_in_bytes"]), (200 << 20).to_string());
     let after = world.expect(id, MachineState::Running).await;
     assert_eq!((after.pid, after.restarts), (before.pid, 0));
     // It was to end for good, and is to start again since then.
@@ -56,13 +56,13 @@ async fn a_machine_has_other_limits_and_the_same_processes() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn one_machine_ends_before_the_others_when_memory_runs_out() {
+async fn oom_score_of_a_running_machine_can_be_changed() {
     let world = World::new();
     let id = world.start(&world.script(1, "sleep 999 & wait")).await;
     let score = |pid: u32| fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).unwrap().trim().to_owned();
     let pid = world.expect(id, MachineState::Running).await.pid.unwrap();
     for (wanted, expected) in [(1_000, "1000"), (100, "100")] {
-        world.runtime.expose(id, wanted).await.unwrap();
+        world.runtime.set_oom_score(id, wanted).await.unwrap();
         assert_eq!(score(pid), expected);
     }
 }

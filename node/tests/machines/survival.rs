@@ -11,7 +11,7 @@ use crate::world::{NOW, World, until};
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_new_daemon_adopts_what_runs() {
+async fn new_daemon_adopts_running_machines() {
     let mut world = World::new();
     let id = world.start(&world.script(1, "trap 'exit 4' TERM; echo ready; while true; do sleep 0.02; done")).await;
     world.expect_line(id, "ready").await;
@@ -39,17 +39,17 @@ async fn a_new_daemon_adopts_what_runs() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_launch_record_that_rots_under_a_running_machine_is_written_again() {
+async fn corrupt_launch_record_of_running_machine_is_rewritten() {
     let world = World::new();
     let id = world.start(&world.script(1, "sleep 4321")).await;
     let before = world.runtime.list().await.unwrap();
     let record = world.dir(id).join("launch");
-    let whole = std::fs::read(&record).unwrap();
+    let original = std::fs::read(&record).unwrap();
     std::fs::write(&record, b"rot").unwrap();
     let found = world.new_daemon().list().await.unwrap();
     assert_eq!((found[0].epoch, found[0].image), (1, before[0].image));
     assert!(found[0].is_up());
-    assert_eq!(std::fs::read(&record).unwrap(), whole);
+    assert_eq!(std::fs::read(&record).unwrap(), original);
 }
 
 #[tokio::test]
@@ -63,7 +63,7 @@ async fn a_machine_dies_with_its_supervisor() {
     let status = world.expect(id, MachineState::Failed).await;
     assert!(status.reason.unwrap().contains("supervisor was killed"));
     until("no process is left", async || world.processes().is_empty()).await;
-    assert_eq!(world.groups(), Default::default());
+    assert_eq!(world.cgroups(), Default::default());
     // And it can be started again.
     world.start(&launch).await;
     world.expect(id, MachineState::Running).await;
@@ -71,7 +71,7 @@ async fn a_machine_dies_with_its_supervisor() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn programs_may_open_their_outputs_by_name() {
+async fn processes_can_open_stdout_and_stderr_by_path() {
     let world = World::new();
     let id = world.start(&world.script(1, "echo one > /dev/stdout; echo two > /proc/self/fd/2; sleep 4321")).await;
     world.expect_line(id, "one").await;
@@ -114,30 +114,30 @@ async fn a_frozen_machine_dies_with_its_supervisor_even_without_a_daemon() {
     let found = world.runtime.list().await.unwrap();
     assert_eq!(found[0].status.state, MachineState::Failed);
     until("no process is left", async || world.processes().is_empty()).await;
-    assert_eq!(world.groups(), Default::default());
+    assert_eq!(world.cgroups(), Default::default());
 }
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_frozen_machine_dies_with_its_supervisor_though_nobody_listens() {
+async fn frozen_machine_dies_with_its_supervisor_while_daemon_hangs() {
     let world = World::new();
     let id = world.start(&world.script(1, "sleep 4321")).await;
     world.runtime.freeze(id).await.unwrap();
     // No daemon hears of it: this one hangs, as far as the machine can tell.
     let supervisor = world.supervisor(id);
-    let quiet = std::thread::spawn({
-        let groups = world.groups();
+    let killer = std::thread::spawn({
+        let groups = world.cgroups();
         move || {
             kill(Pid::from_raw(supervisor), Signal::SIGKILL).unwrap();
-            let begun = std::time::Instant::now();
-            while groups.iter().any(|group| group.exists()) && begun.elapsed() < fabric::testing::deadline() {
+            let started = std::time::Instant::now();
+            while groups.iter().any(|group| group.exists()) && started.elapsed() < fabric::testing::deadline() {
                 std::thread::yield_now();
             }
             groups.iter().all(|group| !group.exists())
         }
     });
     // The test's runtime has one thread: joining here keeps the daemon's side from doing anything.
-    assert!(quiet.join().unwrap(), "its control groups are still there");
+    assert!(killer.join().unwrap(), "its control groups are still there");
     until("no process is left", async || world.processes().is_empty()).await;
     world.expect(id, MachineState::Failed).await;
     // A successor is not taken for the remains.
@@ -147,7 +147,7 @@ async fn a_frozen_machine_dies_with_its_supervisor_though_nobody_listens() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn hung_supervisors_hold_a_new_daemon_up_once_and_not_one_after_the_other() {
+async fn new_daemon_times_out_hung_supervisors_in_parallel() {
     let mut world = World::new();
     let mut ids = Vec::new();
     for number in 1..=4 {
@@ -156,10 +156,10 @@ async fn hung_supervisors_hold_a_new_daemon_up_once_and_not_one_after_the_other(
         ids.push(id);
     }
     ids[1..].iter().for_each(|id| kill(Pid::from_raw(world.supervisor(*id)), Signal::SIGSTOP).unwrap());
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     world.runtime = world.new_daemon();
     let found = world.runtime.list().await.unwrap();
-    let took = begun.elapsed();
+    let took = started.elapsed();
     // Each that hangs costs its time-out of five seconds.
     assert!((Duration::from_secs(5)..fabric::testing::scaled(Duration::from_secs(10))).contains(&took), "{took:?}");
     let up: Vec<_> = found.iter().filter(|machine| machine.is_up()).map(|machine| machine.id).collect();
@@ -168,22 +168,22 @@ async fn hung_supervisors_hold_a_new_daemon_up_once_and_not_one_after_the_other(
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn a_disk_kept_aside_long_enough_is_removed_and_nothing_of_others() {
+async fn sweep_removes_only_expired_quarantined_disks() {
     let world = World::new();
     let id = world.start(&world.script(1, "echo once > /mark; sleep 4321")).await;
     world.runtime.quarantine(id, NOW).await.unwrap();
-    let aside = world.data.join("quarantine");
-    let old = aside.join(format!("{id}-1-1700000000-1700000000"));
+    let quarantine = world.data.join("quarantine");
+    let old = quarantine.join(format!("{id}-1-1700000000-1700000000"));
     std::fs::create_dir_all(old.join("upper/deep")).unwrap();
-    std::fs::create_dir(aside.join("notes")).unwrap();
+    std::fs::create_dir(quarantine.join("notes")).unwrap();
     world.runtime.sweep(NOW, Duration::from_secs(7 * 24 * 3600)).await.unwrap();
-    assert!(!old.exists() && aside.join("notes").exists());
-    assert_eq!(std::fs::read_dir(&aside).unwrap().count(), 2, "the disk of today is kept");
+    assert!(!old.exists() && quarantine.join("notes").exists());
+    assert_eq!(std::fs::read_dir(&quarantine).unwrap().count(), 2, "the disk of today is kept");
 }
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn what_pid_one_leaves_behind_is_reaped_and_killed() {
+async fn orphaned_processes_are_reaped_and_killed() {
     let world = World::new();
     let script = "(sleep 0.05; echo orphan) & (sleep 4321 &) ; echo done; sleep 0.3";
     let id = world.start(&world.script(1, script)).await;
@@ -195,7 +195,7 @@ async fn what_pid_one_leaves_behind_is_reaped_and_killed() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn damaged_and_foreign_things_are_told_apart() {
+async fn cleanup_handles_damaged_records_and_spares_foreign_data() {
     let mut world = World::new();
     let id = world.start(&world.script(1, "exit 0")).await;
     world.expect(id, MachineState::Exited).await;
@@ -223,10 +223,10 @@ async fn damaged_and_foreign_things_are_told_apart() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn looking_while_machines_come_and_go_disturbs_none() {
+async fn concurrent_list_and_sweep_do_not_disturb_machines() {
     let world = World::new();
     let runtime = world.runtime.clone();
-    let looking = tokio::spawn(async move {
+    let poller = tokio::spawn(async move {
         loop {
             runtime.list().await.unwrap();
             runtime.sweep(NOW, Duration::ZERO).await.unwrap();
@@ -244,5 +244,5 @@ async fn looking_while_machines_come_and_go_disturbs_none() {
             world.runtime.stop(id, Duration::ZERO).await.unwrap();
         }
     }
-    looking.abort();
+    poller.abort();
 }

@@ -12,14 +12,15 @@ use fabric::model::{ImageConfig, MachineSpec, MachineState, MachineStatus, Resta
 use fabric::testing;
 use smartnode_runtime::absent::NoNetworks;
 use smartnode_runtime::container::{ContainerConfig, ContainerRuntime, machine_dir};
-use smartnode_runtime::{Launch, LogLine, LogQuery, Moment, Runtime, SecretFiles};
+use smartnode_runtime::{DualTimestamp, Launch, LogLine, LogQuery, Runtime, SecretFiles};
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The cluster's time, for what is kept aside.
-pub const NOW: Moment = Moment { host: Duration::from_secs(1_800_000_000), ledger: Duration::from_secs(1_800_000_000) };
+pub const NOW: DualTimestamp =
+    DualTimestamp { host: Duration::from_secs(1_800_000_000), ledger: Duration::from_secs(1_800_000_000) };
 
-const PROGRAMS: [&str; 21] = [
+const BINARIES: [&str; 21] = [
     "sh", "sleep", "cat", "id", "ls", "touch", "mkdir", "head", "yes", "dd", "hostname", "stat", "perl", "mount",
     "kill", "tail", "wc", "grep", "df", "mknod", "readlink",
 ];
@@ -152,14 +153,14 @@ impl World {
     }
 
     /// A process of this name among the children of another one.
-    pub fn child(&self, of: i32, name: &str) -> Option<i32> {
-        let children = fs::read_to_string(format!("/proc/{of}/task/{of}/children")).unwrap();
+    pub fn child(&self, parent: i32, name: &str) -> Option<i32> {
+        let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).unwrap();
         let mut pids = children.split_whitespace().filter_map(|pid| pid.parse().ok());
         pids.find(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim() == name)
     }
 
     /// Control groups with this node's prefix, in every hierarchy.
-    pub fn groups(&self) -> BTreeSet<PathBuf> {
+    pub fn cgroups(&self) -> BTreeSet<PathBuf> {
         let roots = fs::read_dir("/sys/fs/cgroup").unwrap().flatten().map(|entry| entry.path());
         let prefixed = roots.chain(["/sys/fs/cgroup".into()]).map(|root| root.join(self.prefix()));
         let below = prefixed.filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
@@ -186,8 +187,8 @@ impl Drop for World {
     fn drop(&mut self) {
         for entry in fs::read_dir(self.data.join("machines")).into_iter().flatten().flatten() {
             let text = fs::read_to_string(entry.path().join("supervisor.pid")).unwrap_or_default();
-            let mut words = text.split(' ');
-            let (Some(pid), Some(start)) = (words.next(), words.next()) else { continue };
+            let mut fields = text.split(' ');
+            let (Some(pid), Some(start)) = (fields.next(), fields.next()) else { continue };
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
             // Only the process that wrote this file, not one that has its pid now.
             if stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(19)) == Some(start)
@@ -197,8 +198,8 @@ impl Drop for World {
             }
         }
         let deadline = std::time::Instant::now() + testing::deadline();
-        while std::time::Instant::now() < deadline && !self.groups().is_empty() {
-            for group in self.groups() {
+        while std::time::Instant::now() < deadline && !self.cgroups().is_empty() {
+            for group in self.cgroups() {
                 for pid in fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default().lines() {
                     let pid = nix::unistd::Pid::from_raw(pid.parse().unwrap_or(i32::MAX));
                     let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
@@ -233,7 +234,7 @@ fn copy(from: &Path, root: &Path) {
 /// The programs with their libraries, as `image from-host` will pack them.
 fn make_image(root: &Path) {
     fs::create_dir_all(root.join("bin")).unwrap();
-    for program in PROGRAMS {
+    for program in BINARIES {
         let path = ["/usr/bin", "/bin"].iter().map(|dir| Path::new(dir).join(program)).find(|path| path.exists());
         let path = path.unwrap_or_else(|| panic!("this host has no {program}"));
         fs::copy(&path, root.join("bin").join(program)).unwrap();

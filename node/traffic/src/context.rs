@@ -9,7 +9,7 @@ use smartnode_member::cluster::Cluster;
 pub use smartnode_member::starting::started;
 use smartnode_outward::oidc::Oidc;
 
-use crate::door::DoorFigures;
+use crate::ingress::IngressStats;
 use crate::overlay::driver::Overlay;
 
 /// A running node's parts for traffic.
@@ -23,7 +23,7 @@ pub struct Context {
     /// Key-value stores of apps.
     pub kv: Replica,
     /// Rates and metrics of front doors.
-    pub door: DoorFigures,
+    pub ingress: IngressStats,
     /// Asks the provider of logins for front doors.
     pub oidc: Oidc,
     /// For the secrets of logins.

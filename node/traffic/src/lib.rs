@@ -4,7 +4,7 @@
 //! (`smartnode_door`).
 
 pub mod context;
-pub mod door;
+pub mod ingress;
 pub mod kv;
 pub mod overlay;
 pub mod publish;

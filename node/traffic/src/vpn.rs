@@ -11,12 +11,12 @@ use std::time::Duration;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Mac, Vni};
 use netvirt::tap::Tap;
-use netvirt::vpn::card::{self, Came};
-use netvirt::vpn::{Key, Out, PACKET_BYTES_MAX, Tunnels};
-use raft_store::command::{Command, PolicyAsk, PolicyKey, PolicyKind};
+use netvirt::vpn::nic::{self, NicAction};
+use netvirt::vpn::{Key, PACKET_BYTES_MAX, TunnelAction, Tunnels};
+use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyKind};
 use raft_store::state::State;
-use smartnode_machines::secrets::keys::derived;
-use smartnode_member::cluster::{Cluster, pause, until};
+use smartnode_machines::secrets::keys::derive_keys;
+use smartnode_member::cluster::{Cluster, pause, wait_for_ledger};
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -26,175 +26,181 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::overlay::driver::Overlay;
 
 /// The port of VPN clients is so far behind that of the fabric: 7422.
-const PORT_AFTER: u16 = 2;
+const PORT_OFFSET: u16 = 2;
 /// Interval of the protocol's timers, and of looks at the ledger.
 const TICK: Duration = Duration::from_millis(250);
 /// Pause before a socket or a port is tried again.
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Packets for clients that wait to be encrypted. Further ones wait at their ports.
-const WAITING_MAX: usize = 256;
+const QUEUE_MAX: usize = 256;
 /// Bytes of datagrams that the kernel keeps for the socket, in each direction.
 const SOCKET_BYTES: usize = 4 << 20;
 
 /// The address at which a node with this address of the fabric serves clients.
-pub fn address_beside(fabric: SocketAddr) -> SocketAddr {
-    SocketAddr::new(fabric.ip(), fabric.port().saturating_add(PORT_AFTER))
+pub fn gateway_address(fabric: SocketAddr) -> SocketAddr {
+    SocketAddr::new(fabric.ip(), fabric.port().saturating_add(PORT_OFFSET))
 }
 
 /// The private key of a gateway, or with `None` the one that all share. A node without the CA's key has none.
 pub fn private_key(state: &State, gateway: Option<NodeId>) -> Option<Key> {
-    derived(state, "smartnode vpn key v1", gateway.as_ref().map_or(&[], |node| &node.0)).pop()
+    derive_keys(state, "smartnode vpn key v1", gateway.as_ref().map_or(&[], |node| &node.0)).pop()
 }
 
 /// A client that has this node among its gateways.
 #[derive(Debug, Clone)]
-struct Known {
+struct VpnClient {
     record: PolicyKey,
     revision: u64,
     id: MachineId,
     vni: Vni,
-    carrier: NodeId,
+    gateway: NodeId,
 }
 
-fn known(state: &State, me: NodeId) -> BTreeMap<Key, Known> {
+fn clients_of(state: &State, me: NodeId) -> BTreeMap<Key, VpnClient> {
     let all = state.policies_of(PolicyKind::Client).filter_map(|record| {
         let client = record.client().filter(|client| client.gateways.contains(&me))?;
         let vni = state.network_by_name(record.key.tenant.as_ref()?, &client.network)?.vni;
-        let (carrier, revision) = (*client.gateways.first()?, record.revision);
-        Some((client.key, Known { record: record.key.clone(), revision, id: client.id(), vni, carrier }))
+        let (gateway, revision) = (*client.gateways.first()?, record.revision);
+        Some((client.key, VpnClient { record: record.key.clone(), revision, id: client.id(), vni, gateway }))
     });
     all.collect()
 }
 
 /// A client whose packets this node carries.
-struct Carried {
+struct ActiveClient {
     vni: Vni,
     mac: Mac,
     port: watch::Receiver<Option<Arc<Tap>>>,
-    _reading: AbortOnDropHandle<()>,
+    _reader: AbortOnDropHandle<()>,
 }
 
 /// Keeps a client's port, and reads what its network sends to it.
-async fn read(
+async fn read_port(
     overlay: Overlay,
-    (key, client): (Key, Known),
-    made: watch::Sender<Option<Arc<Tap>>>,
-    to: mpsc::Sender<(Key, Vec<u8>)>,
+    (key, client): (Key, VpnClient),
+    tap_tx: watch::Sender<Option<Arc<Tap>>>,
+    queue: mpsc::Sender<(Key, Vec<u8>)>,
 ) {
     let mut buffer = vec![0; PACKET_BYTES_MAX];
     loop {
         let (port, tap) = match overlay.admit(client.vni, client.id).await {
             Ok((port, tap)) => (port, Arc::new(tap)),
-            Err(why) => {
-                why.iter().for_each(|why| tracing::warn!(client = client.record.name, why, "a VPN client has no port"));
-                sleep(if why.is_some() { AGAIN } else { TICK / 5 }).await;
+            Err(reason) => {
+                reason
+                    .iter()
+                    .for_each(|reason| tracing::warn!(client = client.record.name, reason, "a VPN client has no port"));
+                sleep(if reason.is_some() { RETRY_DELAY } else { TICK / 5 }).await;
                 continue;
             }
         };
-        made.send_replace(Some(tap.clone()));
+        tap_tx.send_replace(Some(tap.clone()));
         while let Ok(length) = tap.read(&mut buffer).await {
-            match card::came(port.mac, &port.addresses, &buffer[..length]) {
-                Some(Came::Packet(packet)) => _ = to.send((key, packet.to_vec())).await,
-                Some(Came::Answer(frame)) => _ = tap.write(&[IoSlice::new(&frame)]),
+            match nic::receive(port.mac, &port.addresses, &buffer[..length]) {
+                Some(NicAction::Packet(packet)) => _ = queue.send((key, packet.to_vec())).await,
+                Some(NicAction::Reply(frame)) => _ = tap.write(&[IoSlice::new(&frame)]),
                 None => tokio::task::coop::consume_budget().await,
             }
         }
-        made.send_replace(None);
+        tap_tx.send_replace(None);
         sleep(TICK).await;
     }
 }
 
 /// Where the tunnels' output goes. What cannot be sent at once is dropped, as in any network.
-struct Ends {
+struct TunnelOutput {
     socket: UdpSocket,
     overlay: Overlay,
-    carried: BTreeMap<Key, Carried>,
+    active: BTreeMap<Key, ActiveClient>,
 }
 
-impl Ends {
-    fn pass(&self, out: Out<'_>) {
+impl TunnelOutput {
+    fn deliver(&self, out: TunnelAction<'_>) {
         match out {
-            Out::Send(to, datagram) => _ = self.socket.try_send_to(datagram, to),
-            Out::Packet(key, packet) => {
-                let Some(client) = self.carried.get(&key) else { return };
-                let head =
-                    self.overlay.plane().directory(client.vni, |network| card::head(network, client.mac, packet));
-                if let (Some(Some(head)), Some(tap)) = (head, &*client.port.borrow()) {
-                    let _ = tap.write(&[IoSlice::new(&head), IoSlice::new(packet)]);
+            TunnelAction::Send(peer, datagram) => _ = self.socket.try_send_to(datagram, peer),
+            TunnelAction::Packet(key, packet) => {
+                let Some(client) = self.active.get(&key) else { return };
+                let header = self
+                    .overlay
+                    .plane()
+                    .with_network(client.vni, |network| nic::frame_header(network, client.mac, packet));
+                if let (Some(Some(header)), Some(tap)) = (header, &*client.port.borrow()) {
+                    let _ = tap.write(&[IoSlice::new(&header), IoSlice::new(packet)]);
                 }
             }
         }
     }
 
     /// Carries those clients that the ledger gives this node, and no others.
-    fn follow(&mut self, me: NodeId, clients: &BTreeMap<Key, Known>, to: &mpsc::Sender<(Key, Vec<u8>)>) {
-        self.carried
-            .retain(|key, it| clients.get(key).is_some_and(|client| (client.carrier, client.vni) == (me, it.vni)));
-        for (key, client) in clients.iter().filter(|(_, client)| client.carrier == me) {
-            self.carried.entry(*key).or_insert_with(|| {
-                let (made, port) = watch::channel(None);
-                let reading = tokio::spawn(read(self.overlay.clone(), (*key, client.clone()), made, to.clone()));
+    fn reconcile(&mut self, me: NodeId, clients: &BTreeMap<Key, VpnClient>, queue: &mpsc::Sender<(Key, Vec<u8>)>) {
+        self.active
+            .retain(|key, it| clients.get(key).is_some_and(|client| (client.gateway, client.vni) == (me, it.vni)));
+        for (key, client) in clients.iter().filter(|(_, client)| client.gateway == me) {
+            self.active.entry(*key).or_insert_with(|| {
+                let (tap_tx, port) = watch::channel(None);
+                let reader =
+                    tokio::spawn(read_port(self.overlay.clone(), (*key, client.clone()), tap_tx, queue.clone()));
                 let (vni, mac) = (client.vni, Mac::of(client.id, client.vni));
-                Carried { vni, mac, port, _reading: AbortOnDropHandle::new(reading) }
+                ActiveClient { vni, mac, port, _reader: AbortOnDropHandle::new(reader) }
             });
         }
     }
 }
 
 /// Asks the ledger for a client, and returns its key. Whether that worked, the ledger shows.
-async fn take_over(cluster: Cluster, key: Key, client: Known) -> Key {
-    let ask = PolicyAsk::Carry { client: client.record, revision: client.revision };
-    let _ = cluster.submit(Command::Policy(Box::new(ask))).await;
+async fn take_over(cluster: Cluster, key: Key, client: VpnClient) -> Key {
+    let command = PolicyCommand::SetGateway { client: client.record, revision: client.revision };
+    let _ = cluster.submit(Command::Policy(Box::new(command))).await;
     sleep(TICK).await;
     key
 }
 
 /// Serves clients until this node has none, or until the retirement of a CA changes `gateway_key`.
-async fn serve(cluster: &Cluster, mut ends: Ends, mut tunnels: Tunnels, gateway_key: Option<Key>) {
-    let ((to, mut waiting), mut buffer) = (mpsc::channel(WAITING_MAX), vec![0; PACKET_BYTES_MAX + 1]);
-    let (mut news, mut ticks, begun) = (cluster.ledger.changed(), interval(TICK), Instant::now());
-    let (mut clients, mut asking, mut asked) = (BTreeMap::new(), JoinSet::new(), BTreeSet::new());
+async fn serve(cluster: &Cluster, mut output: TunnelOutput, mut tunnels: Tunnels, gateway_key: Option<Key>) {
+    let ((queue, mut outgoing), mut buffer) = (mpsc::channel(QUEUE_MAX), vec![0; PACKET_BYTES_MAX + 1]);
+    let (mut changes, mut ticks, start) = (cluster.ledger.changed(), interval(TICK), Instant::now());
+    let (mut clients, mut takeovers, mut pending) = (BTreeMap::new(), JoinSet::new(), BTreeSet::new());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    news.mark_changed();
+    changes.mark_changed();
     // Both directions take turns.
     for turn in [true, false].into_iter().cycle() {
-        if turn && let Ok((key, packet)) = waiting.try_recv() {
+        if turn && let Ok((key, packet)) = outgoing.try_recv() {
             let (key, packet): (Key, Vec<u8>) = (key, packet);
-            tunnels.send(&key, &packet, &mut |out| ends.pass(out));
+            tunnels.send(&key, &packet, &mut |out| output.deliver(out));
         }
         tokio::select! {
             biased;
             _ = ticks.tick() => {}
-            Ok((length, from)) = ends.socket.recv_from(&mut buffer) => {
-                tunnels.receive(begun.elapsed(), from, &buffer[..length], &mut |out| ends.pass(out));
+            Ok((length, from)) = output.socket.recv_from(&mut buffer) => {
+                tunnels.receive(start.elapsed(), from, &buffer[..length], &mut |out| output.deliver(out));
                 continue;
             }
-            Some((key, packet)) = waiting.recv() => {
-                tunnels.send(&key, &packet, &mut |out| ends.pass(out));
+            Some((key, packet)) = outgoing.recv() => {
+                tunnels.send(&key, &packet, &mut |out| output.deliver(out));
                 continue;
             }
         }
-        if news.has_changed().unwrap_or(false) {
-            news.mark_unchanged();
+        if changes.has_changed().unwrap_or(false) {
+            changes.mark_unchanged();
             if cluster.ledger.read(|state| private_key(state, None)) != gateway_key {
                 return;
             }
-            clients = cluster.ledger.read(|state| known(state, cluster.me));
-            tunnels.set(&clients.iter().map(|(key, client)| (*key, client.carrier == cluster.me)).collect());
-            ends.follow(cluster.me, &clients, &to);
+            clients = cluster.ledger.read(|state| clients_of(state, cluster.me));
+            tunnels.set(&clients.iter().map(|(key, client)| (*key, client.gateway == cluster.me)).collect());
+            output.reconcile(cluster.me, &clients, &queue);
         }
         if clients.is_empty() {
             return;
         }
-        let (now, alive) = (begun.elapsed(), cluster.membership.active());
-        tunnels.tick(now, &mut |out| ends.pass(out));
-        while let Some(Ok(key)) = asking.try_join_next() {
-            asked.remove(&key);
+        let (now, alive) = (start.elapsed(), cluster.membership.active());
+        tunnels.tick(now, &mut |out| output.deliver(out));
+        while let Some(Ok(key)) = takeovers.try_join_next() {
+            pending.remove(&key);
         }
-        for (key, client) in clients.iter().filter(|(_, client)| client.carrier != cluster.me) {
-            let is_left = cluster.has_settled() && !alive.contains_key(&client.carrier) && tunnels.reaches(key, now);
-            if (is_left || tunnels.has_come(key, now)) && asked.insert(*key) {
-                asking.spawn(take_over(cluster.clone(), *key, client.clone()));
+        for (key, client) in clients.iter().filter(|(_, client)| client.gateway != cluster.me) {
+            let is_orphaned =
+                cluster.has_settled() && !alive.contains_key(&client.gateway) && tunnels.can_reach(key, now);
+            if (is_orphaned || tunnels.has_recent_traffic(key, now)) && pending.insert(*key) {
+                takeovers.spawn(take_over(cluster.clone(), *key, client.clone()));
             }
         }
     }
@@ -203,7 +209,7 @@ async fn serve(cluster: &Cluster, mut ends: Ends, mut tunnels: Tunnels, gateway_
 fn open(cluster: &Cluster) -> Result<(UdpSocket, Tunnels), String> {
     let keys = cluster.ledger.read(|state| Some((private_key(state, None)?, private_key(state, Some(cluster.me))?)));
     let (main, own) = keys.ok_or("it has no replica of the ledger, and so no keys")?;
-    let at = address_beside(cluster.transport.local_addr().map_err(|error| error.to_string())?);
+    let at = gateway_address(cluster.transport.local_addr().map_err(|error| error.to_string())?);
     let socket = netvirt::vpn::bind(at, SOCKET_BYTES).map_err(|error| format!("cannot listen on {at}: {error}"))?;
     Ok((socket, Tunnels::new(main, own)))
 }
@@ -215,16 +221,16 @@ pub async fn run(cluster: Cluster, overlay: Overlay) {
     };
     let serving = async {
         loop {
-            until(&cluster, is_gateway).await;
+            wait_for_ledger(&cluster, is_gateway).await;
             let key = cluster.ledger.read(|state| private_key(state, None));
             match open(&cluster) {
                 Ok((socket, tunnels)) => {
-                    let ends = Ends { socket, overlay: overlay.clone(), carried: BTreeMap::new() };
-                    serve(&cluster, ends, tunnels, key).await;
+                    let output = TunnelOutput { socket, overlay: overlay.clone(), active: BTreeMap::new() };
+                    serve(&cluster, output, tunnels, key).await;
                 }
-                Err(why) => {
-                    tracing::warn!(why, "this node serves no VPN clients; it is tried again");
-                    pause(&cluster, AGAIN).await;
+                Err(reason) => {
+                    tracing::warn!(reason, "this node serves no VPN clients; it is tried again");
+                    pause(&cluster, RETRY_DELAY).await;
                 }
             }
         }

@@ -10,19 +10,19 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::qemu::{AGENT, SCREEN};
+use crate::qemu::{AGENT_SOCKET, VNC_SOCKET};
 
 /// Bytes of a program's input, and of each of its outputs: the agent holds them in memory.
 const BYTES_MAX: u64 = 16 << 20;
 /// An agent that has not answered by then counts as absent.
-const ABSENT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// What is sent before the agent has opened its port may be lost, so the first words are repeated.
-const AGAIN: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a command may take.
-const ANSWER: Duration = Duration::from_secs(120);
-const LOOK_MAX: Duration = Duration::from_millis(250);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// Resets the agent's parser, and comes before its answer to the first words.
-const MARK: u8 = 0xff;
+const DELIMITER: u8 = 0xff;
 const DISABLED_HINT: &str = "allow guest-exec and guest-exec-status in the guest (RHEL family: /etc/sysconfig/qemu-ga), \
                              then restart qemu-guest-agent";
 
@@ -30,18 +30,18 @@ const DISABLED_HINT: &str = "allow guest-exec and guest-exec-status in the guest
 struct Agent(BufReader<UnixStream>);
 
 impl Agent {
-    fn connect(patience: Duration) -> io::Result<Self> {
-        let (mut agent, begun) = (Agent(BufReader::new(UnixStream::connect(AGENT)?)), Instant::now());
-        agent.0.get_ref().set_read_timeout(Some(AGAIN))?;
-        agent.0.get_ref().set_write_timeout(Some(ANSWER))?;
-        while begun.elapsed() < patience {
+    fn connect(timeout: Duration) -> io::Result<Self> {
+        let (mut agent, started) = (Agent(BufReader::new(UnixStream::connect(AGENT_SOCKET)?)), Instant::now());
+        agent.0.get_ref().set_read_timeout(Some(SYNC_INTERVAL))?;
+        agent.0.get_ref().set_write_timeout(Some(COMMAND_TIMEOUT))?;
+        while started.elapsed() < timeout {
             let id = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
-            agent.0.get_mut().write_all(&[MARK])?;
-            agent.say("guest-sync-delimited", &json!({ "id": id }))?;
+            agent.0.get_mut().write_all(&[DELIMITER])?;
+            agent.send("guest-sync-delimited", &json!({ "id": id }))?;
             // Answers to earlier clients may come first.
-            while let Some(said) = agent.hear().ok().filter(|_| begun.elapsed() < patience) {
-                if said["return"] == id {
-                    agent.0.get_ref().set_read_timeout(Some(ANSWER))?;
+            while let Some(response) = agent.receive().ok().filter(|_| started.elapsed() < timeout) {
+                if response["return"] == id {
+                    agent.0.get_ref().set_read_timeout(Some(COMMAND_TIMEOUT))?;
                     return Ok(agent);
                 }
             }
@@ -52,60 +52,60 @@ impl Agent {
         ))
     }
 
-    fn say(&mut self, command: &str, arguments: &Value) -> io::Result<()> {
+    fn send(&mut self, command: &str, arguments: &Value) -> io::Result<()> {
         let line = format!("{}\n", json!({ "execute": command, "arguments": arguments }));
         self.0.get_mut().write_all(line.as_bytes())
     }
 
-    fn hear(&mut self) -> io::Result<Value> {
+    fn receive(&mut self) -> io::Result<Value> {
         let mut line = Vec::new();
         if (&mut self.0).take(3 * BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
             return Err(io::Error::other("the virtual machine has ended"));
         }
-        let text = line.rsplit(|byte| *byte == MARK).next().unwrap_or_default();
+        let text = line.rsplit(|byte| *byte == DELIMITER).next().unwrap_or_default();
         Ok(serde_json::from_slice(text).unwrap_or_default())
     }
 
-    fn ask(mut self, command: &str, arguments: &Value) -> io::Result<Value> {
-        self.say(command, arguments)?;
-        let mut said = self.hear()?;
-        match said["error"]["desc"].as_str() {
+    fn call(mut self, command: &str, arguments: &Value) -> io::Result<Value> {
+        self.send(command, arguments)?;
+        let mut response = self.receive()?;
+        match response["error"]["desc"].as_str() {
             // The agent reports a disabled command with the class of an unknown one.
-            Some(error) if said["error"]["class"] == "CommandNotFound" => {
+            Some(error) if response["error"]["class"] == "CommandNotFound" => {
                 Err(io::Error::new(io::ErrorKind::Unsupported, format!("{error}\nhint: {DISABLED_HINT}")))
             }
             Some(error) => Err(io::Error::other(error.to_owned())),
-            None => Ok(said["return"].take()),
+            None => Ok(response["return"].take()),
         }
     }
 }
 
 /// Sets the guest's clock to this host's.
 pub fn set_clock() -> io::Result<Value> {
-    let agent = Agent::connect(2 * AGAIN)?;
-    agent.ask("guest-set-time", &json!({ "time": UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64 }))
+    let agent = Agent::connect(2 * SYNC_INTERVAL)?;
+    agent.call("guest-set-time", &json!({ "time": UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64 }))
 }
 
 /// Runs a program in the guest. The words are `input` or `none`, the names of variables of this process that it gets, `--`, and
 /// the program with its arguments. Its output comes when it has ended.
-pub fn exec(words: &[String]) -> io::Result<i32> {
+pub fn exec(args: &[String]) -> io::Result<i32> {
     let usage = || io::Error::other("no program: give a command");
-    let at = words.iter().position(|word| word == "--").ok_or_else(usage)?;
-    let ((input, names), argv) = (words[..at].split_first().ok_or_else(usage)?, &words[at + 1..]);
+    let at = args.iter().position(|arg| arg == "--").ok_or_else(usage)?;
+    let ((input, names), argv) = (args[..at].split_first().ok_or_else(usage)?, &args[at + 1..]);
     // The agent's own list would replace the whole environment.
     let variables = names.iter().map(|name| format!("{name}={}", std::env::var(name).unwrap_or_default()));
     let env = (!names.is_empty()).then(|| "env".to_owned());
     let argv: Vec<String> = env.into_iter().chain(variables).chain(argv.iter().cloned()).collect();
     let (path, arguments) = argv.split_first().ok_or_else(usage)?;
-    let mut order = json!({ "path": path, "arg": arguments, "capture-output": true });
+    let mut request = json!({ "path": path, "arg": arguments, "capture-output": true });
     let mut bytes = Vec::new();
     if input == "input" && io::stdin().take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
         return Err(io::Error::other("the guest agent takes at most 16 MiB: use ssh or the network for more"));
     }
     if !bytes.is_empty() {
-        order["input-data"] = STANDARD.encode(bytes).into();
+        request["input-data"] = STANDARD.encode(bytes).into();
     }
-    let started = match Agent::connect(ABSENT)?.ask("guest-exec", &order) {
+    let started = match Agent::connect(CONNECT_TIMEOUT)?.call("guest-exec", &request) {
         Ok(started) => started,
         Err(error) => {
             eprintln!("exec: {error}");
@@ -120,15 +120,15 @@ pub fn exec(words: &[String]) -> io::Result<i32> {
     let mut pause = Duration::from_millis(5);
     loop {
         std::thread::sleep(pause);
-        pause = (pause * 2).min(LOOK_MAX);
-        let status = Agent::connect(ANSWER)?.ask("guest-exec-status", &json!({ "pid": started["pid"] }))?;
+        pause = (pause * 2).min(POLL_INTERVAL_MAX);
+        let status = Agent::connect(COMMAND_TIMEOUT)?.call("guest-exec-status", &json!({ "pid": started["pid"] }))?;
         if status["exited"] == true {
-            return ended(&status);
+            return print_result(&status);
         }
     }
 }
 
-fn ended(status: &Value) -> io::Result<i32> {
+fn print_result(status: &Value) -> io::Result<i32> {
     let bytes = |name: &str| STANDARD.decode(status[name].as_str().unwrap_or_default()).map_err(io::Error::other);
     let mut output = io::stdout();
     output.write_all(&bytes("out-data")?).and_then(|()| output.flush())?;
@@ -142,19 +142,19 @@ fn ended(status: &Value) -> io::Result<i32> {
 
 /// Connects standard input and output to VNC.
 pub fn screen() -> io::Result<i32> {
-    let mut screen = UnixStream::connect(SCREEN)?;
-    let mut keys = screen.try_clone()?;
+    let mut screen = UnixStream::connect(VNC_SOCKET)?;
+    let mut input = screen.try_clone()?;
     std::thread::spawn(move || {
-        let _ = pass(&mut io::stdin(), &mut keys);
-        keys.shutdown(std::net::Shutdown::Both)
+        let _ = copy_bytes(&mut io::stdin(), &mut input);
+        input.shutdown(std::net::Shutdown::Both)
     });
     // Rust's own would wait for the end of a line.
     let mut output = std::fs::File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    pass(&mut screen, &mut output).map(|()| 0)
+    copy_bytes(&mut screen, &mut output).map(|()| 0)
 }
 
 /// Copies by reading and writing: `io::copy` splices, which locks a pipe while it waits for a socket.
-fn pass(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
+fn copy_bytes(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
     let mut bytes = vec![0; 64 << 10];
     loop {
         match from.read(&mut bytes)? {

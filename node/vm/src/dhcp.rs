@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::os::fd::AsRawFd;
 
-use fabric::model::{Card, GUEST_PEER};
+use fabric::model::{GUEST_PEER, GuestNic};
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrIn, sockopt};
 use smoltcp::wire::{DHCP_CLIENT_PORT, DHCP_SERVER_PORT, DhcpMessageType, DhcpOption, DhcpPacket, DhcpRepr};
 use tokio::net::UdpSocket;
@@ -23,20 +23,20 @@ const BYTES_MIN: usize = 300;
 /// Listens on the bridge of a card.
 pub fn listen(number: usize) -> io::Result<UdpSocket> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let end = socket::socket(AddressFamily::Inet, SockType::Datagram, flags, None)?;
-    socket::setsockopt(&end, sockopt::BindToDevice, &OsString::from(format!("br{number}")))?;
-    socket::setsockopt(&end, sockopt::Broadcast, &true)?;
-    socket::bind(end.as_raw_fd(), &SockaddrIn::from(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, DHCP_SERVER_PORT)))?;
-    UdpSocket::from_std(end.into())
+    let fd = socket::socket(AddressFamily::Inet, SockType::Datagram, flags, None)?;
+    socket::setsockopt(&fd, sockopt::BindToDevice, &OsString::from(format!("br{number}")))?;
+    socket::setsockopt(&fd, sockopt::Broadcast, &true)?;
+    socket::bind(fd.as_raw_fd(), &SockaddrIn::from(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, DHCP_SERVER_PORT)))?;
+    UdpSocket::from_std(fd.into())
 }
 
 /// Answers the guest.
-pub async fn serve(socket: UdpSocket, plan: Plan, card: Card) {
+pub async fn serve(socket: UdpSocket, plan: Plan, nic: GuestNic) {
     let mut bytes = [0; 1_500];
     while let Ok(length) = socket.recv(&mut bytes).await {
-        if let Some(answer) = answer(&bytes[..length], &plan, &card) {
+        if let Some(reply) = respond(&bytes[..length], &plan, &nic) {
             // The guest asks again.
-            let _ = socket.send_to(&answer, (Ipv4Addr::BROADCAST, DHCP_CLIENT_PORT)).await;
+            let _ = socket.send_to(&reply, (Ipv4Addr::BROADCAST, DHCP_CLIENT_PORT)).await;
         }
     }
 }
@@ -45,19 +45,21 @@ fn v4(ip: IpAddr) -> Option<Ipv4Addr> {
     if let IpAddr::V4(ip) = ip { Some(ip) } else { None }
 }
 
-fn answer(bytes: &[u8], plan: &Plan, card: &Card) -> Option<Vec<u8>> {
+fn respond(bytes: &[u8], plan: &Plan, nic: &GuestNic) -> Option<Vec<u8>> {
     let packet = DhcpPacket::new_checked(bytes).ok()?;
-    let (asked, address) = (DhcpRepr::parse(&packet).ok()?, card.v4()?);
-    let own = v4(address.ip)?;
-    let message_type = match asked.message_type {
+    let (request, address) = (DhcpRepr::parse(&packet).ok()?, nic.v4()?);
+    let assigned = v4(address.ip)?;
+    let message_type = match request.message_type {
         DhcpMessageType::Discover => DhcpMessageType::Offer,
-        DhcpMessageType::Request if asked.requested_ip.unwrap_or(asked.client_ip) == own => DhcpMessageType::Ack,
+        DhcpMessageType::Request if request.requested_ip.unwrap_or(request.client_ip) == assigned => {
+            DhcpMessageType::Ack
+        }
         // The disk was another machine's, and remembers its address.
         DhcpMessageType::Request => DhcpMessageType::Nak,
         _ => return None,
     };
     let servers: Vec<u8> = plan.resolvers.iter().copied().filter_map(v4).flat_map(|ip| ip.octets()).collect();
-    let mtu = card.mtu.to_be_bytes();
+    let mtu = nic.mtu.to_be_bytes();
     let options = [
         (NAME_SERVERS, &servers[..]),
         (HOST_NAME, plan.name.as_bytes()),
@@ -66,9 +68,9 @@ fn answer(bytes: &[u8], plan: &Plan, card: &Card) -> Option<Vec<u8>> {
     ];
     let options = options.into_iter().filter(|(_, data)| !data.is_empty());
     let options: Vec<DhcpOption<'_>> = options.map(|(kind, data)| DhcpOption { kind, data }).collect();
-    let told = DhcpRepr {
+    let reply = DhcpRepr {
         message_type,
-        your_ip: if message_type == DhcpMessageType::Nak { Ipv4Addr::UNSPECIFIED } else { own },
+        your_ip: if message_type == DhcpMessageType::Nak { Ipv4Addr::UNSPECIFIED } else { assigned },
         router: address.gateway.and_then(v4),
         subnet_mask: Some(Ipv4Addr::from(!u32::MAX.checked_shr(address.prefix.into()).unwrap_or(0))),
         server_identifier: Some(GUEST_PEER),
@@ -79,10 +81,10 @@ fn answer(bytes: &[u8], plan: &Plan, card: &Card) -> Option<Vec<u8>> {
         parameter_request_list: None,
         max_size: None,
         dns_servers: None,
-        ..asked
+        ..request
     };
-    let mut bytes = vec![0; told.buffer_len().max(BYTES_MIN)];
-    told.emit(&mut DhcpPacket::new_unchecked(&mut bytes[..])).ok()?;
+    let mut bytes = vec![0; reply.buffer_len().max(BYTES_MIN)];
+    reply.emit(&mut DhcpPacket::new_unchecked(&mut bytes[..])).ok()?;
     Some(bytes)
 }
 
@@ -97,18 +99,18 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_gets_its_own_address_and_no_other() {
+    fn guest_is_only_given_its_assigned_address() {
         let plan = sample();
-        let told = |bytes: &[u8]| {
-            let bytes = answer(bytes, &plan, &plan.hardware.cards[0])?;
+        let reply = |bytes: &[u8]| {
+            let bytes = respond(bytes, &plan, &plan.hardware.cards[0])?;
             let packet = DhcpPacket::new_checked(&bytes[..]).unwrap();
-            let told = DhcpRepr::parse(&packet).unwrap();
-            Some((told.message_type, told.your_ip.octets(), told.subnet_mask?.octets()))
+            let reply = DhcpRepr::parse(&packet).unwrap();
+            Some((reply.message_type, reply.your_ip.octets(), reply.subnet_mask?.octets()))
         };
-        assert_eq!(told(&message(1, &[])), Some((DhcpMessageType::Offer, [10, 1, 0, 5], [255, 255, 0, 0])));
-        assert_eq!(told(&message(3, &[50, 4, 10, 1, 0, 5])).unwrap().0, DhcpMessageType::Ack);
-        assert_eq!(told(&message(3, &[50, 4, 10, 1, 0, 6])).unwrap().0, DhcpMessageType::Nak);
+        assert_eq!(reply(&message(1, &[])), Some((DhcpMessageType::Offer, [10, 1, 0, 5], [255, 255, 0, 0])));
+        assert_eq!(reply(&message(3, &[50, 4, 10, 1, 0, 5])).unwrap().0, DhcpMessageType::Ack);
+        assert_eq!(reply(&message(3, &[50, 4, 10, 1, 0, 6])).unwrap().0, DhcpMessageType::Nak);
         let whole = message(1, &[50, 200]);
-        (0..=whole.len()).for_each(|length| _ = told(&whole[..length]));
+        (0..=whole.len()).for_each(|length| _ = reply(&whole[..length]));
     }
 }

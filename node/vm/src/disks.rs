@@ -12,12 +12,12 @@ use fabric::human;
 use fabric::model::DISK_FILE;
 
 use crate::host::{CONVERTER, UEFI};
-use crate::plan::{DISK, Plan, VARIABLES, VOLUMES};
+use crate::plan::{DISK, Plan, UEFI_VARS, VOLUMES};
 
 /// Left free in a volume beside a hundredth of it: for the file's extents, and the variables of UEFI.
 const SPARE_BYTES: u64 = 2 << 20;
 /// Types of root partitions, as GPT has their first bytes (Discoverable Partitions Specification).
-const OTHER_ROOTS: [([u8; 8], &str); 3] = [
+const FOREIGN_ROOT_TYPES: [([u8; 8], &str); 3] = [
     ([0x45, 0xb0, 0x21, 0xb9, 0xf0, 0x1d, 0xc3, 0x41], "arm64"),
     ([0xa6, 0x70, 0xec, 0x72, 0x74, 0xcf, 0xe6, 0x40], "riscv64"),
     ([0xe6, 0x45, 0x1c, 0xc3, 0x39, 0x3f, 0x2e, 0x41], "ppc64le"),
@@ -36,11 +36,11 @@ pub fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
             )));
         }
     }
-    if plan.hardware.uefi && !first.join(VARIABLES).exists() {
-        make(&first, VARIABLES, |to| fs::copy(UEFI[1], to).map(drop))?;
+    if plan.hardware.uefi && !first.join(UEFI_VARS).exists() {
+        create_file(&first, UEFI_VARS, |to| fs::copy(UEFI[1], to).map(drop))?;
     }
     if !plan.hardware.cd && !first.join(DISK).exists() {
-        make(&first, DISK, |to| convert(plan, to))?;
+        create_file(&first, DISK, |to| convert(plan, to))?;
     }
     for (number, _) in plan.hardware.disks.iter().enumerate().filter(|(_, disk)| !disk.read_only) {
         // The free space of a folder belongs to its host, so the operator chooses the size.
@@ -49,10 +49,10 @@ pub fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
         }
         let volume = Path::new(VOLUMES).join(number.to_string());
         let disk = File::options().write(true).create(true).truncate(false).open(volume.join(DISK))?;
-        let found = disk.metadata()?;
-        let size = room(&volume, found.blocks() * 512)?;
+        let stat = disk.metadata()?;
+        let size = max_disk_bytes(&volume, stat.blocks() * 512)?;
         // Less comes and goes with the blocks that the file system needs for itself.
-        if size > found.len() + found.len() / 100 {
+        if size > stat.len() + stat.len() / 100 {
             disk.set_len(size)?;
             disk.sync_all()?;
             File::open(&volume)?.sync_all()?;
@@ -60,9 +60,9 @@ pub fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
     }
     let mut head = [0; HEAD_BYTES];
     File::open(first.join(DISK))?.read_exact_at(&mut head, 0)?;
-    if let Some(other) = other_processor(&head) {
+    if let Some(arch) = foreign_arch(&head) {
         return Err(io::Error::other(format!(
-            "its disk has a system for {other}, and guests are x86-64: use an image for amd64"
+            "its disk has a system for {arch}, and guests are x86-64: use an image for amd64"
         )));
     }
     if !plan.hardware.uefi && needs_uefi(&head) {
@@ -72,14 +72,14 @@ pub fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
         );
     }
     let size = |(path, _): (String, bool)| match fs::metadata(Path::new(VOLUMES).join(&path)) {
-        Ok(found) => Ok(found.len()),
+        Ok(stat) => Ok(stat.len()),
         Err(error) => Err(io::Error::other(format!("a volume that can only be read has no disk ({path}): {error}"))),
     };
     plan.hardware.files().into_iter().map(size).collect()
 }
 
 /// Makes a file whole or not at all.
-fn make(volume: &Path, name: &str, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+fn create_file(volume: &Path, name: &str, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     let unfinished = volume.join("unfinished");
     File::create(&unfinished)?;
     write(&unfinished).inspect_err(|_| _ = fs::remove_file(&unfinished))?;
@@ -89,11 +89,11 @@ fn make(volume: &Path, name: &str, write: impl FnOnce(&Path) -> io::Result<()>) 
 }
 
 fn convert(plan: &Plan, to: &Path) -> io::Result<()> {
-    let ((format, bytes), room) = (&plan.image, room(to, 0)?);
-    if *bytes > room {
-        let (bytes, room) = (human::bytes(*bytes), human::bytes(room));
+    let ((format, bytes), capacity) = (&plan.image, max_disk_bytes(to, 0)?);
+    if *bytes > capacity {
+        let (bytes, capacity) = (human::bytes(*bytes), human::bytes(capacity));
         return Err(io::Error::other(format!(
-            "its image is a disk of {bytes}, and its volume has room for {room}: smartnode volume grow"
+            "its image is a disk of {bytes}, and its volume has room for {capacity}: smartnode volume grow"
         )));
     }
     // Earlier versions imported images without this check. Raw ones are exempt, since some are unpadded on purpose.
@@ -104,14 +104,14 @@ fn convert(plan: &Plan, to: &Path) -> io::Result<()> {
     }
     eprintln!("smartnode: making its disk of its image");
     let mut command = Command::new(CONVERTER);
-    let ended = command.args(["convert", "-f", format, "-O", "raw", &format!("/{DISK_FILE}")]).arg(to).status()?;
-    if ended.success() { Ok(()) } else { Err(io::Error::other("its image is damaged, or its volume too small")) }
+    let status = command.args(["convert", "-f", format, "-O", "raw", &format!("/{DISK_FILE}")]).arg(to).status()?;
+    if status.success() { Ok(()) } else { Err(io::Error::other("its image is damaged, or its volume too small")) }
 }
 
 /// The size of the largest disk in a volume, of which `taken` bytes are written.
-fn room(volume: &Path, taken: u64) -> io::Result<u64> {
-    let found = nix::sys::statvfs::statvfs(volume)?;
-    let all = found.blocks_available() * found.fragment_size() + taken;
+fn max_disk_bytes(volume: &Path, allocated: u64) -> io::Result<u64> {
+    let stat = nix::sys::statvfs::statvfs(volume)?;
+    let all = stat.blocks_available() * stat.fragment_size() + allocated;
     Ok((all - all / 100).saturating_sub(SPARE_BYTES) >> 20 << 20)
 }
 
@@ -119,9 +119,10 @@ fn has_gpt(head: &[u8; HEAD_BYTES]) -> bool {
     head[512..].starts_with(b"EFI PART")
 }
 
-fn other_processor(head: &[u8; HEAD_BYTES]) -> Option<&'static str> {
-    let is_there = |root: &[u8; 8]| has_gpt(head) && head[1_024..].chunks(128).any(|entry| entry.starts_with(root));
-    OTHER_ROOTS.iter().find(|(root, _)| is_there(root)).map(|(_, name)| *name)
+fn foreign_arch(head: &[u8; HEAD_BYTES]) -> Option<&'static str> {
+    let has_partition =
+        |root: &[u8; 8]| has_gpt(head) && head[1_024..].chunks(128).any(|entry| entry.starts_with(root));
+    FOREIGN_ROOT_TYPES.iter().find(|(root, _)| has_partition(root)).map(|(_, name)| *name)
 }
 
 /// Whether the first sector has no code for a BIOS.
@@ -134,11 +135,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partitions_tell_of_another_processor_and_of_uefi() {
+    fn foreign_arch_and_uefi_are_detected_from_gpt() {
         let mut head = [0; HEAD_BYTES];
-        head[1_152..1_160].copy_from_slice(&OTHER_ROOTS[0].0);
-        assert_eq!((other_processor(&head), needs_uefi(&head)), (None, false));
+        head[1_152..1_160].copy_from_slice(&FOREIGN_ROOT_TYPES[0].0);
+        assert_eq!((foreign_arch(&head), needs_uefi(&head)), (None, false));
         head[512..520].copy_from_slice(b"EFI PART");
-        assert_eq!((other_processor(&head), needs_uefi(&head)), (Some("arm64"), true));
+        assert_eq!((foreign_arch(&head), needs_uefi(&head)), (Some("arm64"), true));
     }
 }

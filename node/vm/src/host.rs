@@ -10,26 +10,26 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use fabric::binaries;
 use fabric::model::{Hypervisor, PROCESSOR_BYTES_MAX};
-use fabric::programs;
 
 use crate::cpu;
 
 pub(crate) const QEMU: &str = "qemu-system-x86_64";
 pub(crate) const CONVERTER: &str = "qemu-img";
 /// The machine that guests see. Every QEMU since 7.2 has it, so guests move between versions.
-pub(crate) const MACHINE: &str = "pc-q35-7.2";
+pub(crate) const MACHINE_TYPE: &str = "pc-q35-7.2";
 /// The firmware for UEFI, and the variables with which it begins.
 pub(crate) const UEFI: [&str; 2] = ["/usr/share/OVMF/OVMF_CODE_4M.fd", "/usr/share/OVMF/OVMF_VARS_4M.fd"];
-const OLDEST: (u16, u16) = (7, 2);
+const QEMU_VERSION_MIN: (u16, u16) = (7, 2);
 /// Where QEMU has its other firmware.
 const FIRMWARE: [&str; 3] = ["/usr/share/qemu", "/usr/share/seabios", "/usr/share/seavgabios"];
 /// Some builds have the emulator as a module.
 const MODULES: [&str; 2] = ["/usr/lib/x86_64-linux-gnu/qemu", "/usr/lib64/qemu"];
 /// How often a node looks for QEMU.
-const LOOK: Duration = Duration::from_secs(10);
+const RESCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a kernel may take for its first line under KVM.
-const FIRST_LINE: Duration = Duration::from_secs(10);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a KVM probe that timed out is repeated. It doubles each time, since on some hosts KVM never works.
 const RETRY_FIRST: Duration = Duration::from_secs(30);
 const RETRY_MAX: Duration = Duration::from_secs(3600);
@@ -39,13 +39,13 @@ const QUERY_CPU: &str = r#"{"execute": "qmp_capabilities"}
 
 /// The files and directories of this host that a monitor needs; none without QEMU.
 pub fn files() -> Vec<PathBuf> {
-    let programs = [QEMU, CONVERTER].map(programs::find);
-    if !cfg!(target_arch = "x86_64") || !programs.iter().all(|program| program.is_absolute()) {
+    let binaries = [QEMU, CONVERTER].map(binaries::find);
+    if !cfg!(target_arch = "x86_64") || !binaries.iter().all(|binary| binary.is_absolute()) {
         return Vec::new();
     }
     let modules = MODULES.map(|directory| Path::new(directory).join("accel-tcg-x86_64.so"));
     let others = FIRMWARE.into_iter().chain(UEFI).map(PathBuf::from).chain(modules);
-    programs.into_iter().chain(others.filter(|path| path.exists())).collect()
+    binaries.into_iter().chain(others.filter(|path| path.exists())).collect()
 }
 
 /// This host's support for virtual machines.
@@ -65,8 +65,8 @@ pub struct Probe {
 pub fn probe() -> Probe {
     let Some(qemu) = files().into_iter().next() else { return Probe::default() };
     let output = Command::new(&qemu).arg("--version").stdin(Stdio::null()).output();
-    let version = match output.ok().and_then(|output| version_in(&String::from_utf8_lossy(&output.stdout))) {
-        Some(version) if version >= OLDEST => version,
+    let version = match output.ok().and_then(|output| parse_version(&String::from_utf8_lossy(&output.stdout))) {
+        Some(version) if version >= QEMU_VERSION_MIN => version,
         outdated_qemu => return Probe { outdated_qemu, ..Probe::default() },
     };
     let boot = kernel().filter(|_| Path::new("/dev/kvm").exists()).map(|kernel| boot(&qemu, &kernel));
@@ -77,7 +77,7 @@ pub fn probe() -> Probe {
             version,
             has_kvm,
             has_uefi: UEFI.iter().all(|file| Path::new(file).exists()),
-            processor: processor_in(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()),
+            processor: parse_processor(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()),
         }),
         outdated_qemu: None,
         timed_out: [&boot, &features].contains(&&Some(Err(RecvTimeoutError::Timeout))),
@@ -101,41 +101,41 @@ fn probe_until_conclusive(latest: &Weak<Mutex<Option<Probe>>>, mut delay: Durati
 
 /// The result of [`probe`], which is repeated in the background when QEMU or its firmware was installed or removed.
 #[derive(Debug, Default)]
-pub struct Watched(Mutex<Option<Look>>);
+pub struct ProbeCache(Mutex<Option<CacheEntry>>);
 
 #[derive(Debug)]
-struct Look {
+struct CacheEntry {
     at: Instant,
     files: Vec<PathBuf>,
-    found: Arc<Mutex<Option<Probe>>>,
+    result: Arc<Mutex<Option<Probe>>>,
 }
 
-impl Watched {
+impl ProbeCache {
     /// The last result; pending during the first probe.
     pub fn get(&self) -> Poll<Probe> {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.as_ref().is_none_or(|last| last.at.elapsed() > LOOK) {
+        if last.as_ref().is_none_or(|last| last.at.elapsed() > RESCAN_INTERVAL) {
             let files = files();
-            let same = last.take().filter(|last| last.files == files).map(|last| last.found);
-            let found = same.unwrap_or_else(|| {
-                let found = Arc::new(Mutex::new(None));
-                let latest = Arc::downgrade(&found);
+            let unchanged = last.take().filter(|last| last.files == files).map(|last| last.result);
+            let result = unchanged.unwrap_or_else(|| {
+                let result = Arc::new(Mutex::new(None));
+                let latest = Arc::downgrade(&result);
                 std::thread::spawn(move || probe_until_conclusive(&latest, RETRY_FIRST, probe));
-                found
+                result
             });
-            *last = Some(Look { at: Instant::now(), files, found });
+            *last = Some(CacheEntry { at: Instant::now(), files, result });
         }
-        let found = last.as_ref().and_then(|last| last.found.lock().unwrap_or_else(PoisonError::into_inner).clone());
-        found.map_or(Poll::Pending, Poll::Ready)
+        let result = last.as_ref().and_then(|last| last.result.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        result.map_or(Poll::Pending, Poll::Ready)
     }
 }
 
-fn version_in(text: &str) -> Option<(u16, u16)> {
+fn parse_version(text: &str) -> Option<(u16, u16)> {
     let mut numbers = text.split_once("version ")?.1.split(['.', ' ', '\n']).map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-fn processor_in(cpuinfo: &str) -> String {
+fn parse_processor(cpuinfo: &str) -> String {
     let field = |name: &str| cpuinfo.lines().find_map(|line| Some(line.strip_prefix(name)?.split_once(':')?.1.trim()));
     let text = ["vendor_id", "model name"].map(|name| field(name).unwrap_or("unknown")).join(" ");
     let suffix = if field("flags").is_none_or(cpu::supports_v3) { "" } else { Hypervisor::V2_ONLY_SUFFIX };
@@ -152,7 +152,7 @@ fn kernel() -> Option<PathBuf> {
 fn kvm_command(qemu: &Path) -> Command {
     let mut command = Command::new(qemu);
     command.args(["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none"]);
-    command.args(["-machine", MACHINE, "-accel", "kvm", "-cpu", cpu::BASELINE, "-m", "256"]);
+    command.args(["-machine", MACHINE_TYPE, "-accel", "kvm", "-cpu", cpu::BASELINE, "-m", "256"]);
     command
 }
 
@@ -174,7 +174,7 @@ fn read_line(command: &mut Command, input: &str, marker: &'static str) -> Result
     let lines = child.stdout.take().into_iter().flat_map(|output| BufReader::new(output).split(b'\n'));
     let mut lines = lines.map_while(Result::ok).map(|line| String::from_utf8_lossy(&line).into_owned());
     std::thread::spawn(move || lines.find(|line| line.contains(marker)).map(|line| sender.send(line)));
-    let line = receiver.recv_timeout(FIRST_LINE);
+    let line = receiver.recv_timeout(BOOT_TIMEOUT);
     let _ = child.kill();
     let _ = child.wait();
     line
@@ -186,15 +186,15 @@ mod tests {
 
     #[test]
     fn version_and_processor_are_read() {
-        assert_eq!(version_in("QEMU emulator version 10.0.2 (Debian 1:10.0.2+ds-2)\n"), Some((10, 0)));
-        assert_eq!(version_in("qemu: no such library"), None);
+        assert_eq!(parse_version("QEMU emulator version 10.0.2 (Debian 1:10.0.2+ds-2)\n"), Some((10, 0)));
+        assert_eq!(parse_version("qemu: no such library"), None);
         let cpuinfo = "vendor_id\t: AuthenticAMD\nmodel\t\t: 1\nmodel name\t: AMD EPYC\u{ae} 7B13\n";
-        assert_eq!(processor_in(cpuinfo), "AuthenticAMD AMD EPYC 7B13");
-        assert!(processor_in(&format!("{cpuinfo}flags\t: sse4_2 avx\n")).ends_with("7B13 (x86-64-v2)"));
+        assert_eq!(parse_processor(cpuinfo), "AuthenticAMD AMD EPYC 7B13");
+        assert!(parse_processor(&format!("{cpuinfo}flags\t: sse4_2 avx\n")).ends_with("7B13 (x86-64-v2)"));
     }
 
     #[test]
-    fn a_probe_that_timed_out_is_repeated_while_its_result_stays_available() {
+    fn timed_out_probe_is_published_and_retried() {
         let (latest, mut attempts) = (Arc::new(Mutex::new(None)), 0);
         probe_until_conclusive(&Arc::downgrade(&latest), Duration::ZERO, || {
             attempts += 1;

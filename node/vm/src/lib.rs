@@ -11,10 +11,10 @@ pub mod host;
 mod migrate;
 mod monitor;
 pub mod plan;
+pub mod protocol;
 mod qemu;
 mod qmp;
 mod seed;
-pub mod talk;
 
 use std::ffi::OsString;
 
@@ -25,14 +25,14 @@ pub fn dispatch(args: &[OsString]) -> Option<i32> {
     if args.get(1)? != GUEST_ROLE {
         return None;
     }
-    let words: Vec<String> = args[2..].iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    let ended = match words.split_first().map(|(role, rest)| (role.as_str(), rest)) {
+    let argv: Vec<String> = args[2..].iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
+    let result = match argv.split_first().map(|(role, rest)| (role.as_str(), rest)) {
         Some(("monitor", _)) => monitor::run(),
-        Some(("exec", words)) => agent::exec(words),
+        Some(("exec", argv)) => agent::exec(argv),
         Some(("screen", _)) => agent::screen(),
         _ => Err(std::io::Error::other("only nodes start this")),
     };
-    Some(ended.unwrap_or_else(|error| {
+    Some(result.unwrap_or_else(|error| {
         eprintln!("smartnode: {error}");
         126
     }))

@@ -9,80 +9,83 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use crate::plan::Hardware;
 use crate::qmp::Qmp;
-use crate::{qemu, talk};
+use crate::{protocol, qemu};
 
 /// The guest is paused once the rest of its memory takes so long. One that writes too much for that is slowed down.
-const PAUSE_MS: u64 = 30;
+const DOWNTIME_LIMIT_MS: u64 = 30;
 /// Longest time between two looks.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state of the move, after news or a while.
-async fn look(qmp: &Qmp, events: &mut tokio::sync::watch::Receiver<()>) -> io::Result<Value> {
-    let _ = tokio::time::timeout(LOOK, events.changed()).await;
-    qmp.ask("query-migrate", json!({})).await
+async fn poll_state(qmp: &Qmp, events: &mut tokio::sync::watch::Receiver<()>) -> io::Result<Value> {
+    let _ = tokio::time::timeout(POLL_INTERVAL, events.changed()).await;
+    qmp.execute("query-migrate", json!({})).await
 }
 
-fn failed(state: &Value) -> io::Error {
+fn migration_error(state: &Value) -> io::Error {
     io::Error::other(state["error-desc"].as_str().unwrap_or("QEMU has given the move up").to_owned())
 }
 
-async fn begin(qmp: &Qmp, abilities: &[&str], memory: OwnedFd) -> io::Result<()> {
-    let abilities: Vec<Value> = abilities.iter().map(|name| json!({ "capability": name, "state": true })).collect();
-    qmp.ask("migrate-set-capabilities", json!({ "capabilities": abilities })).await?;
-    qmp.give("memory", memory).await
+async fn set_up(qmp: &Qmp, capabilities: &[&str], memory: OwnedFd) -> io::Result<()> {
+    let capabilities: Vec<Value> =
+        capabilities.iter().map(|name| json!({ "capability": name, "state": true })).collect();
+    qmp.execute("migrate-set-capabilities", json!({ "capabilities": capabilities })).await?;
+    qmp.pass_fd("memory", memory).await
 }
 
 /// Sends the memory, and tells the node how that goes. The guest stands afterwards.
 pub async fn send(qmp: &Qmp, memory: OwnedFd, node: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     let mut events = qmp.events.clone();
-    begin(qmp, &["events", "pause-before-switchover", "auto-converge"], memory).await?;
-    qmp.ask("migrate-set-parameters", json!({ "downtime-limit": PAUSE_MS, "max-bandwidth": 1_u64 << 40 })).await?;
-    qmp.ask("migrate", json!({ "uri": "fd:memory" })).await?;
+    set_up(qmp, &["events", "pause-before-switchover", "auto-converge"], memory).await?;
+    qmp.execute("migrate-set-parameters", json!({ "downtime-limit": DOWNTIME_LIMIT_MS, "max-bandwidth": 1_u64 << 40 }))
+        .await?;
+    qmp.execute("migrate", json!({ "uri": "fd:memory" })).await?;
     let mut is_paused = false;
     loop {
-        let state = look(qmp, &mut events).await?;
+        let state = poll_state(qmp, &mut events).await?;
         match state["status"].as_str().unwrap_or_default() {
             "completed" => return Ok(()),
-            "failed" | "cancelled" => return Err(failed(&state)),
+            "failed" | "cancelled" => return Err(migration_error(&state)),
             _ if is_paused => {}
             "pre-switchover" => {
                 is_paused = true;
-                node.write_all(format!("{}\n", talk::PAUSED).as_bytes()).await?;
-                qmp.ask("migrate-continue", json!({ "state": "pre-switchover" })).await?;
+                node.write_all(format!("{}\n", protocol::PAUSED).as_bytes()).await?;
+                qmp.execute("migrate-continue", json!({ "state": "pre-switchover" })).await?;
             }
             _ => {
-                let left = state["ram"]["remaining"].as_u64().unwrap_or(u64::MAX);
-                node.write_all(format!("{} {left}\n", talk::LEFT).as_bytes()).await?;
+                let remaining = state["ram"]["remaining"].as_u64().unwrap_or(u64::MAX);
+                node.write_all(format!("{} {remaining}\n", protocol::REMAINING).as_bytes()).await?;
             }
         }
     }
 }
 
 /// Lets the guest go on here, however far its move has come.
-pub async fn stay(qmp: &Qmp) -> io::Result<()> {
+pub async fn abort(qmp: &Qmp) -> io::Result<()> {
     let mut events = qmp.events.clone();
-    qmp.ask("migrate_cancel", json!({})).await?;
-    let is_over = |state: &Value| matches!(state["status"].as_str(), None | Some("completed" | "failed" | "cancelled"));
+    qmp.execute("migrate_cancel", json!({})).await?;
+    let is_finished =
+        |state: &Value| matches!(state["status"].as_str(), None | Some("completed" | "failed" | "cancelled"));
     // QEMU refuses while it finishes.
-    while !is_over(&qmp.ask("query-migrate", json!({})).await?)
-        || qmp.ask("query-status", json!({})).await?["status"] == "finish-migrate"
+    while !is_finished(&qmp.execute("query-migrate", json!({})).await?)
+        || qmp.execute("query-status", json!({})).await?["status"] == "finish-migrate"
     {
-        let _ = tokio::time::timeout(LOOK, events.changed()).await;
+        let _ = tokio::time::timeout(POLL_INTERVAL, events.changed()).await;
     }
-    qmp.ask("cont", json!({})).await.map(drop)
+    qmp.execute("cont", json!({})).await.map(drop)
 }
 
 /// Receives the memory. The guest stands afterwards.
 pub async fn receive(qmp: &Qmp, memory: OwnedFd, node: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     let mut events = qmp.events.clone();
-    begin(qmp, &["events"], memory).await?;
-    qmp.ask("migrate-incoming", json!({ "uri": "fd:memory" })).await?;
-    node.write_all(format!("{}\n", talk::READY).as_bytes()).await?;
+    set_up(qmp, &["events"], memory).await?;
+    qmp.execute("migrate-incoming", json!({ "uri": "fd:memory" })).await?;
+    node.write_all(format!("{}\n", protocol::READY).as_bytes()).await?;
     loop {
-        let state = look(qmp, &mut events).await?;
+        let state = poll_state(qmp, &mut events).await?;
         match state["status"].as_str() {
             Some("completed") => return Ok(()),
-            Some("failed") => return Err(failed(&state)),
+            Some("failed") => return Err(migration_error(&state)),
             _ => {}
         }
     }
@@ -93,9 +96,9 @@ pub async fn run(qmp: &Qmp, hardware: &Hardware, volumes: &OwnedFd) -> io::Resul
     let mut disks = Vec::new();
     for (number, (path, read_only)) in hardware.files().into_iter().enumerate() {
         let path = format!("/proc/{}/fd/{}/{path}", std::process::id(), volumes.as_raw_fd());
-        qmp.ask("blockdev-add", qemu::file(number, &path, read_only)).await?;
+        qmp.execute("blockdev-add", qemu::file(number, &path, read_only)).await?;
         disks.push(qemu::disk(number, "file", read_only));
     }
-    qmp.ask("blockdev-reopen", json!({ "options": disks })).await?;
-    qmp.ask("cont", json!({})).await.map(drop)
+    qmp.execute("blockdev-reopen", json!({ "options": disks })).await?;
+    qmp.execute("cont", json!({})).await.map(drop)
 }

@@ -2,17 +2,17 @@
 
 use std::net::IpAddr;
 
-use fabric::model::Card;
+use fabric::model::GuestNic;
 use serde::{Deserialize, Serialize};
 
 /// Where the monitor finds its plan.
-pub const PLACE: &str = "/etc/guest.json";
+pub const PATH: &str = "/etc/guest.json";
 /// The directory in which volumes are mounted, each under its number.
 pub const VOLUMES: &str = "/disks";
 /// The file of a volume that is the guest's disk.
 pub(crate) const DISK: &str = "disk.raw";
 /// The file of the first volume with the variables of UEFI.
-pub(crate) const VARIABLES: &str = "uefi.fd";
+pub(crate) const UEFI_VARS: &str = "uefi.fd";
 
 /// A virtual machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub struct Plan {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub folders: Vec<(usize, String)>,
     /// The guest does not boot, but comes from another node.
-    pub arrival: Option<Arrival>,
+    pub arrival: Option<IncomingMigration>,
 }
 
 /// What a guest sees. It must be the same at both ends of a live move: QEMU checks only some of it.
@@ -69,7 +69,7 @@ pub struct Hardware {
     /// One for each volume; it boots from the first.
     pub disks: Vec<Disk>,
     /// Its network cards.
-    pub cards: Vec<Card>,
+    pub cards: Vec<GuestNic>,
 }
 
 /// A disk of a guest.
@@ -83,7 +83,7 @@ pub struct Disk {
 
 /// A live move that brings a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Arrival {
+pub struct IncomingMigration {
     /// The move's id.
     pub id: String,
     /// See [`Shape::sizes`].
@@ -92,7 +92,7 @@ pub struct Arrival {
 
 /// What the destination of a live move has to know of a guest that runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shape {
+pub struct GuestLayout {
     /// What it was started with.
     pub hardware: Hardware,
     /// Bytes of each of its [files](Hardware::files).
@@ -108,18 +108,15 @@ impl Hardware {
     /// The files in volumes that QEMU opens, each with whether it can only be read: the disks, then the variables of UEFI.
     pub fn files(&self) -> Vec<(String, bool)> {
         let disks = self.disks.iter().enumerate().map(|(number, disk)| (format!("{number}/{DISK}"), disk.read_only));
-        disks.chain(self.uefi.then(|| (format!("0/{VARIABLES}"), false))).collect()
+        disks.chain(self.uefi.then(|| (format!("0/{UEFI_VARS}"), false))).collect()
     }
 }
 
 #[cfg(test)]
 pub(crate) fn sample() -> Plan {
-    use fabric::model::CardAddress;
-    let address = |ip: &str, prefix, gateway: &str| CardAddress {
-        ip: ip.parse().unwrap(),
-        prefix,
-        gateway: gateway.parse().ok(),
-    };
+    use fabric::model::NicAddress;
+    let address =
+        |ip: &str, prefix, gateway: &str| NicAddress { ip: ip.parse().unwrap(), prefix, gateway: gateway.parse().ok() };
     let addresses = vec![address("10.1.0.5", 16, "10.1.0.1"), address("fd00::5", 64, "fd00::1")];
     Plan {
         id: "0".repeat(32),
@@ -141,7 +138,7 @@ pub(crate) fn sample() -> Plan {
             virtio: true,
             cd: false,
             disks: vec![Disk { serial: "disk".into(), read_only: false }],
-            cards: vec![Card { mac: [2, 0, 0, 0, 0, 5], mtu: 1400, addresses }],
+            cards: vec![GuestNic { mac: [2, 0, 0, 0, 0, 5], mtu: 1400, addresses }],
         },
         folders: Vec::new(),
         arrival: None,

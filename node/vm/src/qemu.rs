@@ -4,15 +4,15 @@ use fabric::model::{DISK_FILE, Mac};
 use serde_json::{Value, json};
 
 use crate::cpu;
-use crate::host::{MACHINE, UEFI};
+use crate::host::{MACHINE_TYPE, UEFI};
 use crate::plan::{Hardware, Plan, VOLUMES};
 
 /// The socket of QMP.
-pub const CONTROL: &str = "/run/qmp";
+pub const QMP_SOCKET: &str = "/run/qmp";
 /// The socket that leads to the guest agent.
-pub const AGENT: &str = "/run/agent";
+pub const AGENT_SOCKET: &str = "/run/agent";
 /// The socket of VNC.
-pub const SCREEN: &str = "/run/screen";
+pub const VNC_SOCKET: &str = "/run/screen";
 /// The directory that the guest sees as its seed disk.
 pub const SEED: &str = "/run/seed";
 
@@ -25,46 +25,47 @@ pub fn file(number: usize, path: &str, read_only: bool) -> Value {
 }
 
 /// The block node `disk{number}`, which a device has, over another node.
-pub fn disk(number: usize, below: &str, read_only: bool) -> Value {
+pub fn disk(number: usize, backing: &str, read_only: bool) -> Value {
     json!({
-        "driver": "raw", "node-name": format!("disk{number}"), "file": format!("{below}{number}"),
+        "driver": "raw", "node-name": format!("disk{number}"), "file": format!("{backing}{number}"),
         "read-only": read_only, "cache": { "direct": true }, "discard": "unmap",
     })
 }
 
 /// The arguments of QEMU.
 pub fn arguments(plan: &Plan) -> Vec<String> {
-    let it = &plan.hardware;
-    let flash = if it.uefi { format!(",pflash0=firmware,pflash1=disk{}", it.disks.len()) } else { String::new() };
+    let hardware = &plan.hardware;
+    let flash =
+        if hardware.uefi { format!(",pflash0=firmware,pflash1=disk{}", hardware.disks.len()) } else { String::new() };
     let mut options = vec![
-        ("-machine", format!("{MACHINE}{flash}")),
-        ("-accel", if it.kvm { "kvm" } else { "tcg,thread=multi,tb-size=96" }.to_owned()),
-        ("-cpu", cpu::argument(it)),
-        ("-smp", it.cpus.to_string()),
-        ("-m", (it.memory_bytes >> 20).to_string()),
+        ("-machine", format!("{MACHINE_TYPE}{flash}")),
+        ("-accel", if hardware.kvm { "kvm" } else { "tcg,thread=multi,tb-size=96" }.to_owned()),
+        ("-cpu", cpu::argument(hardware)),
+        ("-smp", hardware.cpus.to_string()),
+        ("-m", (hardware.memory_bytes >> 20).to_string()),
         ("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny".to_owned()),
-        ("-qmp", format!("unix:{CONTROL},server=on,wait=off")),
-        ("-display", format!("vnc=unix:{SCREEN}")),
+        ("-qmp", format!("unix:{QMP_SOCKET},server=on,wait=off")),
+        ("-display", format!("vnc=unix:{VNC_SOCKET}")),
         ("-chardev", "stdio,id=serial,signal=off".to_owned()),
         ("-serial", "chardev:serial".to_owned()),
-        ("-chardev", format!("socket,id=agent,path={AGENT},server=on,wait=off")),
+        ("-chardev", format!("socket,id=agent,path={AGENT_SOCKET},server=on,wait=off")),
     ];
-    options.extend(blocks(plan).into_iter().map(|node| ("-blockdev", node.to_string())));
+    options.extend(block_nodes(plan).into_iter().map(|node| ("-blockdev", node.to_string())));
     // The node has made these devices, and connects them.
-    let taps =
-        (0..it.cards.len()).map(|number| format!("tap,id=net{number},ifname=tap{number},script=no,downscript=no"));
+    let taps = (0..hardware.cards.len())
+        .map(|number| format!("tap,id=net{number},ifname=tap{number},script=no,downscript=no"));
     options.extend(taps.map(|tap| ("-netdev", tap)));
-    options.extend(devices(it).into_iter().map(|device| ("-device", device)));
-    let mut words = vec!["-nodefaults".to_owned(), "-no-user-config".to_owned()];
-    words.extend(options.into_iter().flat_map(|(name, value)| [name.to_owned(), value]));
+    options.extend(devices(hardware).into_iter().map(|device| ("-device", device)));
+    let mut args = vec!["-nodefaults".to_owned(), "-no-user-config".to_owned()];
+    args.extend(options.into_iter().flat_map(|(name, value)| [name.to_owned(), value]));
     if plan.arrival.is_some() {
-        words.extend(["-incoming", "defer", "-S"].map(str::to_owned));
+        args.extend(["-incoming", "defer", "-S"].map(str::to_owned));
     }
-    words
+    args
 }
 
 /// A guest that arrives has empty nodes in place of its files, which are still being copied.
-fn blocks(plan: &Plan) -> Vec<Value> {
+fn block_nodes(plan: &Plan) -> Vec<Value> {
     let mut nodes = Vec::new();
     for (number, (path, read_only)) in plan.hardware.files().into_iter().enumerate() {
         nodes.extend(match &plan.arrival {
@@ -76,16 +77,16 @@ fn blocks(plan: &Plan) -> Vec<Value> {
             }
         });
     }
-    let fixed =
+    let read_only_file =
         |name: &str, path: &str| json!({ "driver": "file", "node-name": name, "filename": path, "read-only": true });
     nodes.push(json!({ "driver": "vvfat", "node-name": "seed", "dir": SEED, "label": "CIDATA", "read-only": true }));
-    nodes.extend(plan.hardware.cd.then(|| fixed("cd", &format!("/{DISK_FILE}"))));
-    nodes.extend(plan.hardware.uefi.then(|| fixed("firmware", UEFI[0])));
+    nodes.extend(plan.hardware.cd.then(|| read_only_file("cd", &format!("/{DISK_FILE}"))));
+    nodes.extend(plan.hardware.uefi.then(|| read_only_file("firmware", UEFI[0])));
     nodes
 }
 
 /// Their order gives them their addresses, which a guest remembers: cards come before disks, of which it may get more.
-fn devices(it: &Hardware) -> Vec<String> {
+fn devices(hardware: &Hardware) -> Vec<String> {
     let always = [
         "VGA",
         "qemu-xhci",
@@ -96,44 +97,44 @@ fn devices(it: &Hardware) -> Vec<String> {
         "virtserialport,chardev=agent,name=org.qemu.guest_agent.0",
     ];
     let mut devices = always.map(str::to_owned).to_vec();
-    for (number, card) in it.cards.iter().enumerate() {
-        let model = if it.virtio { format!("virtio-net-pci,host_mtu={}", card.mtu) } else { "e1000e".to_owned() };
-        devices.push(format!("{model},netdev=net{number},mac={},romfile=", Mac(card.mac)));
+    for (number, nic) in hardware.cards.iter().enumerate() {
+        let model = if hardware.virtio { format!("virtio-net-pci,host_mtu={}", nic.mtu) } else { "e1000e".to_owned() };
+        devices.push(format!("{model},netdev=net{number},mac={},romfile=", Mac(nic.mac)));
     }
     // QEMU has no read-only SATA disks, so these use USB. The first controller has too few ports for them.
-    if !it.virtio && it.disks.iter().any(|disk| disk.read_only) {
+    if !hardware.virtio && hardware.disks.iter().any(|disk| disk.read_only) {
         devices.push("qemu-xhci,id=usb-disks,p2=8,p3=8".to_owned());
     }
-    for (number, disk) in it.disks.iter().enumerate() {
-        let model = match (it.virtio, disk.read_only) {
+    for (number, disk) in hardware.disks.iter().enumerate() {
+        let model = match (hardware.virtio, disk.read_only) {
             (true, _) => "virtio-blk-pci".to_owned(),
             (false, true) => "usb-storage,bus=usb-disks.0".to_owned(),
             (false, false) => format!("ide-hd,bus=ide.{number}"),
         };
-        let boots = if number == 0 { ",bootindex=0" } else { "" };
+        let boot_index = if number == 0 { ",bootindex=0" } else { "" };
         // A guest that is told of a full volume can be repaired. One that is paused looks as if it ran.
-        devices.push(format!("{model},drive=disk{number},serial={},werror=report{boots}", disk.serial));
+        devices.push(format!("{model},drive=disk{number},serial={},werror=report{boot_index}", disk.serial));
     }
-    devices.push(if it.virtio { "virtio-blk-pci,drive=seed" } else { "usb-storage,drive=seed" }.to_owned());
-    devices.extend(it.cd.then(|| "ide-cd,bus=ide.5,drive=cd,bootindex=1".to_owned()));
+    devices.push(if hardware.virtio { "virtio-blk-pci,drive=seed" } else { "usb-storage,drive=seed" }.to_owned());
+    devices.extend(hardware.cd.then(|| "ide-cd,bus=ide.5,drive=cd,bootindex=1".to_owned()));
     devices
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::{Arrival, sample};
+    use crate::plan::{IncomingMigration, sample};
 
     #[test]
-    fn a_guest_that_arrives_has_the_same_devices_opens_no_volume_and_does_not_run() {
+    fn incoming_guest_starts_paused_with_same_devices_and_no_volumes() {
         let booting = arguments(&sample());
-        let arrival = Some(Arrival { id: "1".into(), sizes: vec![1 << 30, 540_672] });
-        let arriving = arguments(&Plan { arrival, ..sample() });
-        let devices = |words: &[String]| -> Vec<String> {
-            words.windows(2).filter(|pair| pair[0] == "-device").map(|pair| pair[1].clone()).collect()
+        let arrival = Some(IncomingMigration { id: "1".into(), sizes: vec![1 << 30, 540_672] });
+        let incoming = arguments(&Plan { arrival, ..sample() });
+        let devices = |args: &[String]| -> Vec<String> {
+            args.windows(2).filter(|pair| pair[0] == "-device").map(|pair| pair[1].clone()).collect()
         };
-        assert_eq!(devices(&booting), devices(&arriving));
+        assert_eq!(devices(&booting), devices(&incoming));
         assert!(booting.concat().contains("/disks/0/uefi.fd") && !booting.contains(&"-S".to_owned()));
-        assert!(!arriving.concat().contains(VOLUMES) && arriving.contains(&"-S".to_owned()));
+        assert!(!incoming.concat().contains(VOLUMES) && incoming.contains(&"-S".to_owned()));
     }
 }

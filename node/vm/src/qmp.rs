@@ -11,14 +11,14 @@ use tokio::net::UnixStream;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::{Mutex, mpsc, watch};
 
-use crate::qemu::CONTROL;
+use crate::qemu::QMP_SOCKET;
 
 /// Pause between two tries to reach a QEMU that starts.
-const LOOK: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// A connection to QEMU.
 pub struct Qmp {
-    talk: Mutex<(OwnedWriteHalf, mpsc::Receiver<Value>, u64)>,
+    connection: Mutex<(OwnedWriteHalf, mpsc::Receiver<Value>, u64)>,
     /// Changes with every event.
     pub events: watch::Receiver<()>,
 }
@@ -27,55 +27,55 @@ impl Qmp {
     /// Waits for QEMU to listen.
     pub async fn connect() -> io::Result<Self> {
         let (reader, writer) = loop {
-            match UnixStream::connect(CONTROL).await {
+            match UnixStream::connect(QMP_SOCKET).await {
                 Ok(stream) => break stream.into_split(),
-                Err(_) => tokio::time::sleep(LOOK).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
-        let ((answer, answers), (event, events)) = (mpsc::channel(16), watch::channel(()));
+        let ((response_tx, responses), (event_tx, events)) = (mpsc::channel(16), watch::channel(()));
         tokio::spawn(async move {
             let mut lines = BufReader::new(reader).lines();
             while let Ok(Some(line)) = lines.next_line().await {
                 match serde_json::from_str::<Value>(&line) {
-                    Ok(said) if said["id"].is_u64() => _ = answer.send(said).await,
-                    _ => event.send_replace(()),
+                    Ok(message) if message["id"].is_u64() => _ = response_tx.send(message).await,
+                    _ => event_tx.send_replace(()),
                 }
             }
         });
-        let qmp = Qmp { talk: Mutex::new((writer, answers, 0)), events };
-        qmp.ask("qmp_capabilities", json!({})).await?;
+        let qmp = Qmp { connection: Mutex::new((writer, responses, 0)), events };
+        qmp.execute("qmp_capabilities", json!({})).await?;
         Ok(qmp)
     }
 
     /// Runs a command. The caller may give up at any time.
-    pub async fn ask(&self, command: &str, arguments: Value) -> io::Result<Value> {
-        self.ask_with(command, arguments, &[]).await
+    pub async fn execute(&self, command: &str, arguments: Value) -> io::Result<Value> {
+        self.execute_with(command, arguments, &[]).await
     }
 
     /// Gives QEMU a descriptor under a name.
-    pub async fn give(&self, name: &str, fd: OwnedFd) -> io::Result<()> {
-        self.ask_with("getfd", json!({ "fdname": name }), &[ControlMessage::ScmRights(&[fd.as_raw_fd()])])
+    pub async fn pass_fd(&self, name: &str, fd: OwnedFd) -> io::Result<()> {
+        self.execute_with("getfd", json!({ "fdname": name }), &[ControlMessage::ScmRights(&[fd.as_raw_fd()])])
             .await
             .map(drop)
     }
 
-    async fn ask_with(&self, command: &str, arguments: Value, with: &[ControlMessage<'_>]) -> io::Result<Value> {
-        let (writer, answers, id) = &mut *self.talk.lock().await;
+    async fn execute_with(&self, command: &str, arguments: Value, control: &[ControlMessage<'_>]) -> io::Result<Value> {
+        let (writer, responses, id) = &mut *self.connection.lock().await;
         *id += 1;
         let line = format!("{}\n", json!({ "execute": command, "arguments": arguments, "id": *id }));
         // The socket has room for many such lines.
         sendmsg::<()>(
             writer.as_ref().as_raw_fd(),
             &[IoSlice::new(line.as_bytes())],
-            with,
+            control,
             MsgFlags::MSG_NOSIGNAL,
             None,
         )?;
-        while let Some(mut said) = answers.recv().await {
-            match said["error"]["desc"].as_str() {
-                _ if said["id"] != *id => {}
+        while let Some(mut message) = responses.recv().await {
+            match message["error"]["desc"].as_str() {
+                _ if message["id"] != *id => {}
                 Some(error) => return Err(io::Error::other(format!("{command}: {error}"))),
-                None => return Ok(said["return"].take()),
+                None => return Ok(message["return"].take()),
             }
         }
         Err(io::Error::other("QEMU has ended"))

@@ -1,6 +1,6 @@
 //! The files that cloud-init reads from its seed disk (its source NoCloud). JSON is YAML, and keeps users' text text. Pure.
 
-use fabric::model::{Card, Mac};
+use fabric::model::{GuestNic, Mac};
 use serde_json::{Map, Value, json};
 
 use crate::plan::Plan;
@@ -8,28 +8,29 @@ use crate::plan::Plan;
 /// Names and contents of the files.
 pub fn files(plan: &Plan) -> [(&'static str, String); 3] {
     let meta = json!({ "instance-id": plan.id, "local-hostname": plan.name, "public-keys": plan.ssh_keys });
-    let cards = plan.hardware.cards.iter().enumerate().map(|(number, it)| (format!("eth{number}"), card(it, number)));
-    let network = json!({ "version": 2, "ethernets": cards.collect::<Map<_, _>>() });
+    let nics =
+        plan.hardware.cards.iter().enumerate().map(|(number, entry)| (format!("eth{number}"), nic(entry, number)));
+    let network = json!({ "version": 2, "ethernets": nics.collect::<Map<_, _>>() });
     let user = if plan.cloud_init.is_empty() { "#cloud-config\n{}\n" } else { &plan.cloud_init };
     [("meta-data", meta.to_string()), ("network-config", network.to_string()), ("user-data", user.to_owned())]
 }
 
 /// A guest reads this at its first boot alone. IPv4 comes by DHCP, so that it follows later changes.
-fn card(card: &Card, number: usize) -> Value {
-    let mut told = json!({
+fn nic(card: &GuestNic, number: usize) -> Value {
+    let mut config = json!({
         "match": { "macaddress": Mac(card.mac).to_string() },
         "set-name": format!("eth{number}"),
         "mtu": card.mtu,
         "dhcp4": card.v4().is_some(),
     });
     if let Some(address) = card.addresses.iter().find(|address| address.ip.is_ipv6()) {
-        told["addresses"] = json!([format!("{}/{}", address.ip, address.prefix)]);
+        config["addresses"] = json!([format!("{}/{}", address.ip, address.prefix)]);
         if let Some(gateway) = address.gateway {
-            told["gateway6"] = json!(gateway);
-            told["nameservers"] = json!({ "addresses": [gateway] });
+            config["gateway6"] = json!(gateway);
+            config["nameservers"] = json!({ "addresses": [gateway] });
         }
     }
-    told
+    config
 }
 
 #[cfg(test)]
@@ -38,10 +39,10 @@ mod tests {
     use crate::plan::sample;
 
     #[test]
-    fn the_seed_has_keys_as_they_are_and_both_addresses() {
+    fn seed_has_verbatim_keys_and_both_addresses() {
         let [meta, network, _] = files(&sample()).map(|(_, text)| serde_json::from_str(&text).unwrap_or(Value::Null));
         assert_eq!(meta["public-keys"], json!(sample().ssh_keys));
-        let card = &network["ethernets"]["eth0"];
-        assert_eq!([&card["dhcp4"], &card["addresses"]], [&json!(true), &json!(["fd00::5/64"])]);
+        let eth0 = &network["ethernets"]["eth0"];
+        assert_eq!([&eth0["dhcp4"], &eth0["addresses"]], [&json!(true), &json!(["fd00::5/64"])]);
     }
 }

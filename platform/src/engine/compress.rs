@@ -7,17 +7,17 @@ use flate2::Compression;
 use flate2::write::{DeflateDecoder, DeflateEncoder, GzDecoder, GzEncoder, ZlibDecoder, ZlibEncoder};
 
 /// Largest output for one piece of input: a small compressed piece can expand to very much.
-const PIECE_BYTES_MAX: usize = 32 << 20;
+const CHUNK_BYTES_MAX: usize = 32 << 20;
 
 /// Output that the caller has not taken yet.
 #[derive(Default)]
-struct Out(Vec<u8>);
+struct OutputBuffer(Vec<u8>);
 
-impl Write for Out {
+impl Write for OutputBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.0.len() + bytes.len() > PIECE_BYTES_MAX {
-            let words = format!("one piece becomes more than {} MiB: write smaller ones", PIECE_BYTES_MAX >> 20);
-            return Err(io::Error::other(words));
+        if self.0.len() + bytes.len() > CHUNK_BYTES_MAX {
+            let message = format!("one piece becomes more than {} MiB: write smaller ones", CHUNK_BYTES_MAX >> 20);
+            return Err(io::Error::other(message));
         }
         self.0.write(bytes)
     }
@@ -33,12 +33,12 @@ pub trait Coder {
     ///
     /// # Errors
     /// When the stream is invalid, or one piece expands too much.
-    fn step(&mut self, piece: Option<&[u8]>) -> io::Result<Vec<u8>>;
+    fn step(&mut self, chunk: Option<&[u8]>) -> io::Result<Vec<u8>>;
 }
 
 macro_rules! coders {
     ($($coder:ident)*) => {
-        $(impl Coder for $coder<Out> {
+        $(impl Coder for $coder<OutputBuffer> {
             fn step(&mut self, piece: Option<&[u8]>) -> io::Result<Vec<u8>> {
                 match piece {
                     Some(piece) => self.write_all(piece)?,
@@ -52,9 +52,9 @@ macro_rules! coders {
 coders!(DeflateDecoder DeflateEncoder GzDecoder GzEncoder ZlibDecoder ZlibEncoder);
 
 /// The coder for a format of the web's API (`gzip`, `deflate`, `deflate-raw`); none for other formats.
-pub fn coder(format: &str, restores: bool) -> Option<Box<dyn Coder>> {
-    let (out, level) = (Out::default(), Compression::default());
-    let coder: Box<dyn Coder> = match (format, restores) {
+pub fn coder(format: &str, decompress: bool) -> Option<Box<dyn Coder>> {
+    let (out, level) = (OutputBuffer::default(), Compression::default());
+    let coder: Box<dyn Coder> = match (format, decompress) {
         ("gzip", false) => Box::new(GzEncoder::new(out, level)),
         ("gzip", true) => Box::new(GzDecoder::new(out)),
         ("deflate", false) => Box::new(ZlibEncoder::new(out, level)),
@@ -71,21 +71,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_come_back_and_broken_ones_are_refused() {
+    fn streams_round_trip_and_corrupt_input_is_rejected() {
         for format in ["gzip", "deflate", "deflate-raw"] {
-            let (mut there, mut back) = (coder(format, false).unwrap(), coder(format, true).unwrap());
-            let mut packed = there.step(Some(&[7; 100_000])).unwrap();
-            packed.extend(there.step(None).unwrap());
+            let (mut encoder, mut decoder) = (coder(format, false).unwrap(), coder(format, true).unwrap());
+            let mut packed = encoder.step(Some(&[7; 100_000])).unwrap();
+            packed.extend(encoder.step(None).unwrap());
             assert!(packed.len() < 1_000, "{format}");
             let (first, second) = packed.split_at(20);
-            let pieces = [Some(first), Some(second), None].map(|piece| back.step(piece).unwrap());
-            assert_eq!(pieces.concat(), [7; 100_000]);
+            let chunks = [Some(first), Some(second), None].map(|chunk| decoder.step(chunk).unwrap());
+            assert_eq!(chunks.concat(), [7; 100_000]);
             let mut broken = coder(format, true).unwrap();
             assert!(broken.step(Some(&[0xff; 50])).is_err() || broken.step(None).is_err(), "{format}");
         }
         assert!(coder("zstd", false).is_none());
         let mut bomb = coder("deflate", false).unwrap();
-        let mut packed = bomb.step(Some(&vec![0; PIECE_BYTES_MAX + (1 << 20)])).unwrap();
+        let mut packed = bomb.step(Some(&vec![0; CHUNK_BYTES_MAX + (1 << 20)])).unwrap();
         packed.extend(bomb.step(None).unwrap());
         assert!(coder("deflate", true).unwrap().step(Some(&packed)).is_err());
     }

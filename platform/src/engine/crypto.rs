@@ -83,7 +83,7 @@ pub fn sign(name: &str, key: &[u8], data: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Verifies a signature in constant time. A public key is given as the bit string of its SPKI.
-pub fn is_signed(name: &str, key: &[u8], data: &[u8], signature: &[u8]) -> Option<bool> {
+pub fn verify(name: &str, key: &[u8], data: &[u8], signature: &[u8]) -> Option<bool> {
     if let Some(hash) = hash(name) {
         return Some(hmac::verify(&hmac::Key::new(hash.hmac, key), data, signature).is_ok());
     }
@@ -113,12 +113,12 @@ fn curve(name: &str) -> Option<&'static EcdsaSigningAlgorithm> {
 /// Generates a private key.
 pub fn generate(name: &str) -> Option<Vec<u8>> {
     let random = SystemRandom::new();
-    let made = match curve(name) {
+    let key = match curve(name) {
         Some(curve) => EcdsaKeyPair::generate_pkcs8(curve, &random),
         None if name == "EdDSA" => Ed25519KeyPair::generate_pkcs8(&random),
         None => return None,
     };
-    Some(made.ok()?.as_ref().to_vec())
+    Some(key.ok()?.as_ref().to_vec())
 }
 
 /// The public key that belongs to a private key; none if `key` is not a private key.
@@ -139,16 +139,16 @@ fn aes(key: &[u8]) -> Option<LessSafeKey> {
 }
 
 /// Encrypts by AES-GCM and appends the tag; none if the key or the nonce has a wrong length.
-pub fn seal(key: &[u8], nonce: &[u8], beside: &[u8], mut data: Vec<u8>) -> Option<Vec<u8>> {
+pub fn seal(key: &[u8], nonce: &[u8], aad: &[u8], mut data: Vec<u8>) -> Option<Vec<u8>> {
     let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
-    aes(key)?.seal_in_place_append_tag(nonce, Aad::from(beside), &mut data).ok()?;
+    aes(key)?.seal_in_place_append_tag(nonce, Aad::from(aad), &mut data).ok()?;
     Some(data)
 }
 
 /// The reverse of [`seal`]; none also if the data were changed.
-pub fn unseal(key: &[u8], nonce: &[u8], beside: &[u8], mut data: Vec<u8>) -> Option<Vec<u8>> {
+pub fn unseal(key: &[u8], nonce: &[u8], aad: &[u8], mut data: Vec<u8>) -> Option<Vec<u8>> {
     let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
-    let length = aes(key)?.open_in_place(nonce, Aad::from(beside), &mut data).ok()?.len();
+    let length = aes(key)?.open_in_place(nonce, Aad::from(aad), &mut data).ok()?.len();
     data.truncate(length);
     Some(data)
 }
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passwords_become_keys_within_bounds() {
+    fn scrypt_derives_keys_and_enforces_limits() {
         // The second vector of RFC 7914, and its beginning.
         let key = scrypt(b"password", b"NaCl", 10, 8, 16, 8).unwrap();
         assert_eq!(key, [0xfd, 0xba, 0xbe, 0x1c, 0x9d, 0x34, 0x72, 0x00]);

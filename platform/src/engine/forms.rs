@@ -6,17 +6,17 @@ pub struct Field {
     /// Name of the field.
     pub name: String,
     /// Name of the file, if the field is a file.
-    pub file: Option<String>,
+    pub file_name: Option<String>,
     /// Type of the file.
-    pub kind: String,
+    pub content_type: String,
     /// The value, or the content of the file.
     pub content: Vec<u8>,
 }
 
-fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
+fn find(bytes: &[u8], needle: &[u8]) -> Option<usize> {
     let mut from = 0;
-    while let Some(at) = bytes.get(from..)?.iter().position(|byte| *byte == wanted[0]) {
-        if bytes[from + at..].starts_with(wanted) {
+    while let Some(at) = bytes.get(from..)?.iter().position(|byte| *byte == needle[0]) {
+        if bytes[from + at..].starts_with(needle) {
             return Some(from + at);
         }
         from += at + 1;
@@ -42,8 +42,8 @@ fn field(head: &str, content: &[u8]) -> Option<Field> {
     let disposition = header("content-disposition")?;
     Some(Field {
         name: attribute(disposition, "name")?,
-        file: attribute(disposition, "filename"),
-        kind: header("content-type").unwrap_or("text/plain").to_owned(),
+        file_name: attribute(disposition, "filename"),
+        content_type: header("content-type").unwrap_or("text/plain").to_owned(),
         content: content.to_vec(),
     })
 }
@@ -73,18 +73,19 @@ mod tests {
     fn fields_and_files_are_read() {
         let body = b"--x\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\none\r\n\
                      --x\r\ncontent-disposition: form-data; filename=\"b;%22.txt\"; name=\"file\"\r\nContent-Type: text/css\r\n\r\n\r\n--\r\n--x--\r\n";
-        let plain = Field { name: "a".into(), file: None, kind: "text/plain".into(), content: b"one".into() };
+        let plain =
+            Field { name: "a".into(), file_name: None, content_type: "text/plain".into(), content: b"one".into() };
         let file = Field {
             name: "file".into(),
-            file: Some("b;\".txt".into()),
-            kind: "text/css".into(),
+            file_name: Some("b;\".txt".into()),
+            content_type: "text/css".into(),
             content: b"\r\n--".into(),
         };
         assert_eq!(fields(body, "x"), Some(vec![plain, file]));
     }
 
     #[test]
-    fn what_is_no_form_is_refused() {
+    fn malformed_forms_are_rejected() {
         for body in ["", "--x", "--x\r\n", "--x\r\na: b\r\n\r\n", "--x\r\n\r\n\r\nvalue\r\n--x--", "--y--"] {
             assert_eq!(fields(body.as_bytes(), "x"), None, "{body:?}");
         }

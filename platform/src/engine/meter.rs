@@ -13,24 +13,24 @@ fn cpu_time() -> Duration {
 /// Measures the CPU time of one event.
 #[derive(Debug, Default)]
 pub struct Meter {
-    begun: Cell<Duration>,
-    end: Cell<Duration>,
+    start: Cell<Duration>,
+    deadline: Cell<Duration>,
 }
 
 impl Meter {
     /// Starts a measurement.
     pub fn begin(&self, budget: Duration) {
-        self.begun.set(cpu_time());
-        self.end.set(self.begun.get() + budget);
+        self.start.set(cpu_time());
+        self.deadline.set(self.start.get() + budget);
     }
 
     /// Whether the budget is used up. The engine asks regularly, and interrupts the JavaScript then.
     pub fn is_spent(&self) -> bool {
-        cpu_time() >= self.end.get()
+        cpu_time() >= self.deadline.get()
     }
 
     /// CPU time since [`Meter::begin`].
     pub fn used(&self) -> Duration {
-        cpu_time().saturating_sub(self.begun.get())
+        cpu_time().saturating_sub(self.start.get())
     }
 }

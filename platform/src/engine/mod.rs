@@ -37,8 +37,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::database::Database;
+use crate::egress::policy::EgressPolicy;
 use crate::limits::{Limits, THREAD_STACK_BYTES};
-use crate::outside::reach::Reach;
 use crate::program::Program;
 use crate::socket::Socket;
 
@@ -51,7 +51,7 @@ pub struct Settings {
     /// Limits of the app and its requests.
     pub limits: Limits,
     /// Addresses that its `fetch` may reach.
-    pub reach: Reach,
+    pub reach: EgressPolicy,
     /// Variables and secrets, which the app gets as the argument `env`.
     pub variables: BTreeMap<String, String>,
     /// Socket of the key-value store that the app gets as `env.KV`; none leaves `env.KV` out.
@@ -69,24 +69,24 @@ pub enum Fault {
     #[error("{0}")]
     App(String),
     /// The request exceeded its CPU time.
-    #[error("{place}the request has used more than {limit:?} of CPU time")]
+    #[error("{location}the request has used more than {limit:?} of CPU time")]
     Cpu {
         /// Place in the app's source, followed by a colon.
-        place: String,
+        location: String,
         /// The CPU time of a request.
         limit: Duration,
     },
     /// The app exceeded its memory.
-    #[error("{place}the app has used more than {limit} MiB of memory")]
+    #[error("{location}the app has used more than {limit} MiB of memory")]
     Memory {
         /// Place in the app's source, followed by a colon.
-        place: String,
+        location: String,
         /// The app's memory, in MiB.
         limit: usize,
     },
     /// The answer did not begin in time.
     #[error("the answer has not begun within {limit:?}{why}")]
-    Time {
+    Timeout {
         /// Time until an answer must begin.
         limit: Duration,
         /// The likely reason, if there is one.
@@ -94,12 +94,12 @@ pub enum Fault {
     },
     /// The engine ended before it answered.
     #[error("the app has been started anew: another request has brought it to an end")]
-    Ended,
+    EngineExited,
 }
 
 /// A request to an app.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ask {
+pub struct AppRequest {
     /// The method, such as `GET`.
     pub method: String,
     /// The URL, with scheme and host.
@@ -112,80 +112,80 @@ pub struct Ask {
 
 /// An app's answer.
 #[derive(Debug)]
-pub struct Answer {
+pub struct AppResponse {
     /// 200 to 599.
     pub status: u16,
     /// Names and values, alternating.
     pub headers: Vec<String>,
     /// Its body.
-    pub content: Content,
+    pub content: ResponseBody,
 }
 
 /// The body of an answer.
 #[derive(Debug)]
-pub enum Content {
+pub enum ResponseBody {
     /// The whole body.
-    Whole(Vec<u8>),
+    Full(Vec<u8>),
     /// A stream that the app is still writing.
-    Pieces(Pieces),
+    Stream(BodyStream),
     /// No body: the connection becomes a websocket.
     Socket(Socket),
 }
 
 /// A body that the app is still writing. Dropping it tells the app that the client is gone.
 #[derive(Debug)]
-pub struct Pieces {
+pub struct BodyStream {
     id: u32,
     inbox: Sender<Event>,
-    pieces: mpsc::UnboundedReceiver<Result<Vec<u8>, String>>,
+    chunks: mpsc::UnboundedReceiver<Result<Vec<u8>, String>>,
 }
 
-impl Pieces {
+impl BodyStream {
     /// Returns the next piece, upon which the app writes another one. Returns none at the end, and an error if the app
     /// failed.
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Vec<u8>, String>>> {
-        let next = ready!(self.pieces.poll_recv(context));
+        let next = ready!(self.chunks.poll_recv(context));
         if matches!(next, Some(Ok(_))) {
-            let _ = self.inbox.send(Event::Taken { id: self.id });
+            let _ = self.inbox.send(Event::ChunkConsumed { id: self.id });
         }
         Poll::Ready(next)
     }
 }
 
-impl Drop for Pieces {
+impl Drop for BodyStream {
     fn drop(&mut self) {
-        let _ = self.inbox.send(Event::Gone { id: self.id });
+        let _ = self.inbox.send(Event::ClientGone { id: self.id });
     }
 }
 
 /// Sends the answer to a request.
-type Reply = oneshot::Sender<Result<Answer, Fault>>;
+type Reply = oneshot::Sender<Result<AppResponse, Fault>>;
 
 /// An event for an engine.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// A request for `fetch`.
-    Request { id: u32, ask: Ask, reply: Reply },
+    Request { id: u32, request: AppRequest, reply: Reply },
     /// A schedule of the app is due.
     Scheduled { id: u32, cron: String, at_ms: u64, reply: Reply },
     /// The last piece of an answer was taken, so the app may write the next one.
-    Taken { id: u32 },
+    ChunkConsumed { id: u32 },
     /// The client no longer waits for the answer.
-    Gone { id: u32 },
+    ClientGone { id: u32 },
     /// The head of the answer to a `fetch`.
     Head { call: u32, status: u16, reason: String, url: String, headers: Vec<String> },
     /// The next piece of that answer; none at its end.
-    Piece { call: u32, content: Option<Vec<u8>> },
+    Chunk { call: u32, content: Option<Vec<u8>> },
     /// A `fetch` failed.
-    Failed { call: u32, words: String },
+    Failed { call: u32, message: String },
     /// The answer of the database.
-    Found { call: u32, json: String },
+    DatabaseResult { call: u32, json: String },
     /// A message from the other end of a websocket. The connection reads on when `taken` is dropped.
-    Heard { socket: u32, message: Message, taken: oneshot::Sender<()> },
+    SocketMessage { socket: u32, message: Message, ack: oneshot::Sender<()> },
     /// A websocket was closed.
-    Ended { socket: u32, code: u16, reason: String, is_clean: bool },
+    SocketClosed { socket: u32, code: u16, reason: String, is_clean: bool },
     /// All websockets must close.
-    Leave,
+    CloseSockets,
     /// All websockets must close, and no further requests will come.
     Stop,
 }
@@ -194,22 +194,22 @@ pub(crate) enum Event {
 #[derive(Debug)]
 pub struct Engine {
     inbox: Sender<Event>,
-    next: AtomicU32,
-    worn: Arc<AtomicBool>,
+    next_id: AtomicU32,
+    needs_restart: Arc<AtomicBool>,
     /// Resolves when the thread has ended.
-    ended: Option<oneshot::Receiver<()>>,
+    exited: Option<oneshot::Receiver<()>>,
 }
 
 /// Tells the engine that the client is gone, unless the answer has come.
-struct Waiting<'a> {
+struct CancelGuard<'a> {
     engine: &'a Engine,
     id: Option<u32>,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            let _ = self.engine.inbox.send(Event::Gone { id });
+            let _ = self.engine.inbox.send(Event::ClientGone { id });
         }
     }
 }
@@ -223,23 +223,29 @@ impl Engine {
     pub async fn start(program: Arc<Program>, settings: Settings) -> Result<Self, Fault> {
         let (inbox, events) = channel();
         let (ready, started) = oneshot::channel();
-        let worn = Arc::new(AtomicBool::new(false));
-        let (running, ended) = oneshot::channel();
-        let link = run::Link { inbox: inbox.clone(), events, worn: worn.clone(), tokio: Handle::current(), running };
+        let needs_restart = Arc::new(AtomicBool::new(false));
+        let (running, exited) = oneshot::channel();
+        let link = run::EngineChannels {
+            inbox: inbox.clone(),
+            events,
+            needs_restart: needs_restart.clone(),
+            tokio: Handle::current(),
+            running,
+        };
         let thread = thread::Builder::new().name("app".to_owned()).stack_size(THREAD_STACK_BYTES);
         thread
             .spawn(move || run::run(&program, settings, link, ready))
             .map_err(|error| Fault::App(format!("cannot start a thread: {error}")))?;
-        started.await.unwrap_or(Err(Fault::Ended))?;
-        Ok(Engine { inbox, next: AtomicU32::new(1), worn, ended: Some(ended) })
+        started.await.unwrap_or(Err(Fault::EngineExited))?;
+        Ok(Engine { inbox, next_id: AtomicU32::new(1), needs_restart, exited: Some(exited) })
     }
 
     /// Sends the app a request.
     ///
     /// # Errors
     /// The reason why the app did not answer. It is also in the app's log.
-    pub async fn fetch(&self, ask: Ask) -> Result<Answer, Fault> {
-        self.answer(|id, reply| Event::Request { id, ask, reply }).await
+    pub async fn fetch(&self, request: AppRequest) -> Result<AppResponse, Fault> {
+        self.response(|id, reply| Event::Request { id, request, reply }).await
     }
 
     /// Calls the app's `scheduled`.
@@ -247,36 +253,36 @@ impl Engine {
     /// # Errors
     /// As [`Engine::fetch`].
     pub async fn scheduled(&self, cron: String, at_ms: u64) -> Result<(), Fault> {
-        self.answer(|id, reply| Event::Scheduled { id, cron, at_ms, reply }).await.map(drop)
+        self.response(|id, reply| Event::Scheduled { id, cron, at_ms, reply }).await.map(drop)
     }
 
-    async fn answer(&self, event: impl FnOnce(u32, Reply) -> Event) -> Result<Answer, Fault> {
+    async fn response(&self, event: impl FnOnce(u32, Reply) -> Event) -> Result<AppResponse, Fault> {
         let (reply, answer) = oneshot::channel();
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut waiting = Waiting { engine: self, id: Some(id) };
-        self.inbox.send(event(id, reply)).map_err(|_| Fault::Ended)?;
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let mut guard = CancelGuard { engine: self, id: Some(id) };
+        self.inbox.send(event(id, reply)).map_err(|_| Fault::EngineExited)?;
         let answer = answer.await;
-        waiting.id = None;
-        answer.unwrap_or(Err(Fault::Ended))
+        guard.id = None;
+        answer.unwrap_or(Err(Fault::EngineExited))
     }
 
     /// Closes the app's websockets. Their clients reconnect, and reach another instance.
-    pub fn leave(&self) {
-        let _ = self.inbox.send(Event::Leave);
+    pub fn close_sockets(&self) {
+        let _ = self.inbox.send(Event::CloseSockets);
     }
 
     /// Waits until everything that the app has begun has ended.
     pub async fn close(mut self) {
-        let ended = self.ended.take();
+        let exited = self.exited.take();
         drop(self);
-        if let Some(ended) = ended {
-            let _ = ended.await;
+        if let Some(exited) = exited {
+            let _ = exited.await;
         }
     }
 
     /// Whether the engine must be replaced. Requests that it has begun may still succeed.
-    pub fn is_worn(&self) -> bool {
-        self.worn.load(Ordering::Relaxed)
+    pub fn needs_restart(&self) -> bool {
+        self.needs_restart.load(Ordering::Relaxed)
     }
 }
 

@@ -7,7 +7,7 @@ use rquickjs::loader::{Bundle, ImportAttributes, Loader, Resolver};
 use rquickjs::module::Declared;
 use rquickjs::{Ctx, Exception, Module, Object, Result, embed};
 
-use crate::program::{Program, imports, is_script, module, script};
+use crate::program::{Program, data_module, imports, is_script, to_javascript};
 
 /// Each module is listed after those that it imports.
 static LIBRARY: Bundle = embed! {
@@ -92,7 +92,7 @@ const _: [&str; 36] = [
 ];
 
 /// Prefix of the names of library modules.
-const OURS: &str = "smartnode:";
+const LIBRARY_PREFIX: &str = "smartnode:";
 /// The library module that calls the app.
 pub const MAIN: &str = "smartnode:main";
 
@@ -102,8 +102,8 @@ pub fn load<'js>(ctx: Ctx<'js>, name: String) -> Result<Object<'js>> {
     // The parser leaves an error behind where it has first taken a pattern for a division, as in `if (a) /#/.test(b)`.
     ctx.catch();
     let mut library = LIBRARY;
-    let (module, ended) = library.load(&ctx, &name, None)?.eval()?;
-    ended.result::<()>().transpose()?;
+    let (module, promise) = library.load(&ctx, &name, None)?.eval()?;
+    promise.result::<()>().transpose()?;
     module.namespace()
 }
 
@@ -120,23 +120,23 @@ impl Resolver for Modules {
         _attributes: Option<ImportAttributes<'js>>,
     ) -> Result<String> {
         // An empty base means that this program imports the module, not another module.
-        if name.starts_with(OURS) && (base.is_empty() || base.starts_with(OURS)) {
+        if name.starts_with(LIBRARY_PREFIX) && (base.is_empty() || base.starts_with(LIBRARY_PREFIX)) {
             return Ok(name.to_owned());
         }
-        if let Some(ours) = imports::library(name) {
+        if let Some(builtin) = imports::library_module(name) {
             // Only a bundle is written so that values can be followed through it: see `program::bundler`.
-            return match ours == imports::ASYNC && self.0.map.is_none() {
-                true => Err(Exception::throw_message(ctx, &imports::unbundled(base, name))),
-                false => Ok(ours.to_owned()),
+            return match builtin == imports::ASYNC_HOOKS && self.0.map.is_none() {
+                true => Err(Exception::throw_message(ctx, &imports::needs_bundler_message(base, name))),
+                false => Ok(builtin.to_owned()),
             };
         }
-        let is_there = |name: &str| self.0.modules.contains_key(name);
+        let exists = |name: &str| self.0.modules.contains_key(name);
         let found = match base.is_empty() {
-            true => Some(name.to_owned()).filter(|name| is_there(name)),
-            false if imports::is_relative(name) => imports::find(base, name, is_there),
+            true => Some(name.to_owned()).filter(|name| exists(name)),
+            false if imports::is_relative(name) => imports::resolve(base, name, exists),
             false => None,
         };
-        found.ok_or_else(|| Exception::throw_message(ctx, &imports::missing(base, name)))
+        found.ok_or_else(|| Exception::throw_message(ctx, &imports::missing_message(base, name)))
     }
 }
 
@@ -147,15 +147,15 @@ impl Loader for Modules {
         name: &str,
         attributes: Option<ImportAttributes<'js>>,
     ) -> Result<Module<'js, Declared>> {
-        if name.starts_with(OURS) {
+        if name.starts_with(LIBRARY_PREFIX) {
             let mut library = LIBRARY;
             return library.load(ctx, name, attributes);
         }
         let source = self.0.modules.get(name).map(String::as_str).unwrap_or_default();
         if !is_script(name) {
-            return Module::declare(ctx.clone(), name, module(name, source));
+            return Module::declare(ctx.clone(), name, data_module(name, source));
         }
-        let source = script(name, source).map_err(|words| Exception::throw_message(ctx, &words))?;
+        let source = to_javascript(name, source).map_err(|message| Exception::throw_message(ctx, &message))?;
         let declared = Module::declare(ctx.clone(), name, source)?;
         declared.meta()?.set("url", format!("file:///{name}"))?;
         Ok(declared)

@@ -12,16 +12,16 @@ use rquickjs::{ArrayBuffer, CString, Ctx, Error, Exception, FromJs, Function, Ob
 use tokio_tungstenite::tungstenite::Message;
 
 use super::state::State;
-use super::{Ask, compress, crypto, forms, modules, text, zones};
-use crate::outside::Redirect;
+use super::{AppRequest, compress, crypto, forms, modules, text, zones};
+use crate::egress::Redirect;
 
 /// Bytes that JavaScript has passed.
 struct Bytes(Vec<u8>);
 
 impl<'js> FromJs<'js> for Bytes {
     fn from_js(ctx: &Ctx<'js>, value: Value<'js>) -> Result<Self> {
-        let packed: CString<'js> = FromJs::from_js(ctx, value)?;
-        STANDARD.decode(packed.as_bytes()).map(Bytes).map_err(|_| Error::new_from_js("string", "bytes"))
+        let encoded: CString<'js> = FromJs::from_js(ctx, value)?;
+        STANDARD.decode(encoded.as_bytes()).map(Bytes).map_err(|_| Error::new_from_js("string", "bytes"))
     }
 }
 
@@ -31,46 +31,48 @@ pub fn buffer<'js>(ctx: &Ctx<'js>, bytes: &[u8]) -> Result<ArrayBuffer<'js>> {
 }
 
 /// Like [`buffer`], but throws `what` in the app if there are no bytes.
-fn made<'js>(ctx: &Ctx<'js>, bytes: Option<Vec<u8>>, what: &str) -> Result<ArrayBuffer<'js>> {
+fn buffer_or_throw<'js>(ctx: &Ctx<'js>, bytes: Option<Vec<u8>>, message: &str) -> Result<ArrayBuffer<'js>> {
     match bytes {
         Some(bytes) => buffer(ctx, &bytes),
-        None => Err(Exception::throw_type(ctx, what)),
+        None => Err(Exception::throw_type(ctx, message)),
     }
 }
 
 /// All functions, as the properties of one object.
 pub fn functions<'js>(ctx: &Ctx<'js>, state: &Rc<State>) -> Result<Object<'js>> {
     let native = Object::new(ctx.clone())?;
-    of_text(ctx, &native)?;
-    of_streams(ctx, &native)?;
-    of_secrets(ctx, &native)?;
-    of_answers(ctx, &native, state)?;
-    of_sockets(ctx, &native, state)?;
-    of_time_and_calls(ctx, &native, state)?;
+    register_text(ctx, &native)?;
+    register_compression(ctx, &native)?;
+    register_crypto(ctx, &native)?;
+    register_responses(ctx, &native, state)?;
+    register_sockets(ctx, &native, state)?;
+    register_timers_and_io(ctx, &native, state)?;
     Ok(native)
 }
 
 /// Functions for URLs, encodings, time zones and forms.
-fn of_text<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()> {
+fn register_text<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()> {
     let new = || ctx.clone();
-    native.set("encode", Function::new(new(), |ctx: Ctx<'js>, words: String| buffer(&ctx, words.as_bytes()))?)?;
+    native.set("encode", Function::new(new(), |ctx: Ctx<'js>, input: String| buffer(&ctx, input.as_bytes()))?)?;
     let decode = |ctx: Ctx<'js>, encoding: String, bytes: Bytes, is_strict: bool| -> Result<String> {
-        text::decoded(&encoding, &bytes.0, is_strict)
+        text::decode(&encoding, &bytes.0, is_strict)
             .ok_or_else(|| Exception::throw_type(&ctx, &format!("these bytes are no {encoding}")))
     };
     native.set("decode", Function::new(new(), decode)?)?;
-    let address = |url: String, base: Option<String>| text::address(&url, base.as_deref());
+    let address = |url: String, base: Option<String>| text::parse_url(&url, base.as_deref());
     native.set("url", Function::new(new(), address)?)?;
     let with_part = |url: String, part: String, value: String| text::with_part(&url, &part, &value);
     native.set("urlSet", Function::new(new(), with_part)?)?;
-    native.set("zone", Function::new(new(), |name: Option<String>| zones::name(name.as_deref()))?)?;
-    native.set("offset", Function::new(new(), |zone: String, time_ms: f64| zones::ahead(&zone, time_ms))?)?;
-    native.set("zones", Function::new(new(), zones::all)?)?;
-    native.set("formRead", Function::new(new(), |form: String| text::pairs(&form))?)?;
+    native.set("zone", Function::new(new(), |name: Option<String>| zones::canonical_name(name.as_deref()))?)?;
+    native.set("offset", Function::new(new(), |zone: String, time_ms: f64| zones::utc_offset(&zone, time_ms))?)?;
+    native.set("zones", Function::new(new(), zones::all_names)?)?;
+    native.set("formRead", Function::new(new(), |form: String| text::parse_form(&form))?)?;
     native.set("formWrite", Function::new(new(), |pairs: Vec<String>| text::form(&pairs))?)?;
     let multipart = |ctx: Ctx<'js>, body: Bytes, boundary: String| -> Result<Option<Vec<FormField<'js>>>> {
         let Some(fields) = forms::fields(&body.0, &boundary) else { return Ok(None) };
-        let field = |field: forms::Field| Ok(List((field.name, field.file, field.kind, buffer(&ctx, &field.content)?)));
+        let field = |field: forms::Field| {
+            Ok(List((field.name, field.file_name, field.content_type, buffer(&ctx, &field.content)?)))
+        };
         fields.into_iter().map(field).collect::<Result<Vec<_>>>().map(Some)
     };
     native.set("multipart", Function::new(new(), multipart)?)
@@ -81,16 +83,18 @@ type FormField<'js> = List<(String, Option<String>, String, ArrayBuffer<'js>)>;
 
 /// Compression. `coder` returns a function for each stream, which is called with each piece, and without one at the
 /// end.
-fn of_streams<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()> {
-    let coder = |ctx: Ctx<'js>, format: String, restores: bool| -> Result<Option<Function<'js>>> {
-        let Some(coder) = compress::coder(&format, restores) else { return Ok(None) };
+fn register_compression<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()> {
+    let coder = |ctx: Ctx<'js>, format: String, decompress: bool| -> Result<Option<Function<'js>>> {
+        let Some(coder) = compress::coder(&format, decompress) else { return Ok(None) };
         let coder = RefCell::new(Some(coder));
-        let step = move |ctx: Ctx<'js>, piece: Option<Bytes>| -> Result<ArrayBuffer<'js>> {
-            let Some(mut open) = coder.take() else { return Err(Exception::throw_type(&ctx, "the stream has ended")) };
-            let made = open.step(piece.as_ref().map(|piece| &piece.0[..]));
+        let step = move |ctx: Ctx<'js>, chunk: Option<Bytes>| -> Result<ArrayBuffer<'js>> {
+            let Some(mut active) = coder.take() else {
+                return Err(Exception::throw_type(&ctx, "the stream has ended"));
+            };
+            let output = active.step(chunk.as_ref().map(|chunk| &chunk.0[..]));
             // The coder is dropped at the end and after an error, which frees its memory at once.
-            *coder.borrow_mut() = Some(open).filter(|_| piece.is_some() && made.is_ok());
-            buffer(&ctx, &made.map_err(|error| Exception::throw_type(&ctx, &error.to_string()))?)
+            *coder.borrow_mut() = Some(active).filter(|_| chunk.is_some() && output.is_ok());
+            buffer(&ctx, &output.map_err(|error| Exception::throw_type(&ctx, &error.to_string()))?)
         };
         Function::new(ctx.clone(), step).map(Some)
     };
@@ -98,103 +102,111 @@ fn of_streams<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()> {
 }
 
 /// Functions for random numbers, digests, signatures and encryption.
-fn of_secrets<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()> {
-    const UNKNOWN: &str = "unknown algorithm, or a key that is none of it";
+fn register_crypto<'js>(ctx: &Ctx<'js>, native: &Object<'js>) -> Result<()> {
+    const BAD_ALGORITHM: &str = "unknown algorithm, or a key that is none of it";
     let new = || ctx.clone();
-    let random =
-        |ctx: Ctx<'js>, count: u32| made(&ctx, crypto::random(count as usize), "there are not so many random numbers");
+    let random = |ctx: Ctx<'js>, count: u32| {
+        buffer_or_throw(&ctx, crypto::random(count as usize), "there are not so many random numbers")
+    };
     native.set("random", Function::new(new(), random)?)?;
-    let digest = |ctx: Ctx<'js>, name: String, data: Bytes| made(&ctx, crypto::digest(&name, &data.0), UNKNOWN);
+    let digest =
+        |ctx: Ctx<'js>, name: String, data: Bytes| buffer_or_throw(&ctx, crypto::digest(&name, &data.0), BAD_ALGORITHM);
     native.set("digest", Function::new(new(), digest)?)?;
     let sign = |ctx: Ctx<'js>, name: String, key: Bytes, data: Bytes| {
-        made(&ctx, crypto::sign(&name, &key.0, &data.0), UNKNOWN)
+        buffer_or_throw(&ctx, crypto::sign(&name, &key.0, &data.0), BAD_ALGORITHM)
     };
     native.set("sign", Function::new(new(), sign)?)?;
     let verify = |name: String, key: Bytes, data: Bytes, signature: Bytes| {
-        crypto::is_signed(&name, &key.0, &data.0, &signature.0).unwrap_or(false)
+        crypto::verify(&name, &key.0, &data.0, &signature.0).unwrap_or(false)
     };
     native.set("verify", Function::new(new(), verify)?)?;
-    let generate = |ctx: Ctx<'js>, name: String| made(&ctx, crypto::generate(&name), UNKNOWN);
+    let generate = |ctx: Ctx<'js>, name: String| buffer_or_throw(&ctx, crypto::generate(&name), BAD_ALGORITHM);
     native.set("generate", Function::new(new(), generate)?)?;
-    let public_key = |ctx: Ctx<'js>, name: String, key: Bytes| made(&ctx, crypto::public_key(&name, &key.0), UNKNOWN);
+    let public_key = |ctx: Ctx<'js>, name: String, key: Bytes| {
+        buffer_or_throw(&ctx, crypto::public_key(&name, &key.0), BAD_ALGORITHM)
+    };
     native.set("publicKey", Function::new(new(), public_key)?)?;
-    let seal = |ctx: Ctx<'js>, key: Bytes, nonce: Bytes, beside: Bytes, data: Bytes| {
-        made(&ctx, crypto::seal(&key.0, &nonce.0, &beside.0, data.0), "the nonce (iv) needs 12 bytes")
+    let seal = |ctx: Ctx<'js>, key: Bytes, nonce: Bytes, aad: Bytes, data: Bytes| {
+        buffer_or_throw(&ctx, crypto::seal(&key.0, &nonce.0, &aad.0, data.0), "the nonce (iv) needs 12 bytes")
     };
     native.set("seal", Function::new(new(), seal)?)?;
-    let unseal = |ctx: Ctx<'js>, key: Bytes, nonce: Bytes, beside: Bytes, data: Bytes| {
-        made(&ctx, crypto::unseal(&key.0, &nonce.0, &beside.0, data.0), "this was encrypted in another way, or changed")
+    let unseal = |ctx: Ctx<'js>, key: Bytes, nonce: Bytes, aad: Bytes, data: Bytes| {
+        buffer_or_throw(
+            &ctx,
+            crypto::unseal(&key.0, &nonce.0, &aad.0, data.0),
+            "this was encrypted in another way, or changed",
+        )
     };
     native.set("unseal", Function::new(new(), unseal)?)?;
     let derive = |ctx: Ctx<'js>, name: String, password: Bytes, salt: Bytes, rounds: u32, length: u32| {
         let key = crypto::derive(&name, &password.0, &salt.0, rounds, length as usize);
-        made(&ctx, key, "the key is empty, or would take too many iterations")
+        buffer_or_throw(&ctx, key, "the key is empty, or would take too many iterations")
     };
     native.set("derive", Function::new(new(), derive)?)?;
     let scrypt = |ctx: Ctx<'js>, password: Bytes, salt: Bytes, cost: u32, size: u32, parallel: u32, length: u32| {
         let cost = u8::try_from(cost).unwrap_or(u8::MAX);
         let key = crypto::scrypt(&password.0, &salt.0, cost, size, parallel, length as usize);
-        made(&ctx, key, "these numbers are invalid for scrypt, or would take too long or too much memory")
+        buffer_or_throw(&ctx, key, "these numbers are invalid for scrypt, or would take too long or too much memory")
     };
     native.set("scrypt", Function::new(new(), scrypt)?)
 }
 
 /// Functions for the app's answers and its output.
-fn of_answers<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<State>) -> Result<()> {
+fn register_responses<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<State>) -> Result<()> {
     let new = || (ctx.clone(), state.clone());
-    let (ctx, ours) = new();
-    let log = move |is_error: bool, words: String| ours.log(is_error, &words);
+    let (ctx, state_ref) = new();
+    let log = move |is_error: bool, message: String| state_ref.log(is_error, &message);
     native.set("log", Function::new(ctx, log)?)?;
     native.set("load", Function::new(new().0, modules::load)?)?;
-    let (ctx, ours) = new();
+    let (ctx, state_ref) = new();
     let respond = move |id: u32, status: u16, headers: Vec<String>, text: Option<String>, bytes: Option<Bytes>| {
-        let whole = text.map(String::into_bytes).or(bytes.map(|bytes| bytes.0));
-        ours.respond(id, status, headers, whole, Instant::now());
+        let body = text.map(String::into_bytes).or(bytes.map(|bytes| bytes.0));
+        state_ref.respond(id, status, headers, body, Instant::now());
     };
     native.set("respond", Function::new(ctx, respond)?)?;
-    let (ctx, ours) = new();
-    native.set("piece", Function::new(ctx, move |id: u32, bytes: Bytes| ours.piece(id, bytes.0))?)?;
-    let (ctx, ours) = new();
-    let finish = move |id: u32, error: Option<String>| ours.finish(id, error, Instant::now());
+    let (ctx, state_ref) = new();
+    native.set("piece", Function::new(ctx, move |id: u32, bytes: Bytes| state_ref.send_chunk(id, bytes.0))?)?;
+    let (ctx, state_ref) = new();
+    let finish = move |id: u32, error: Option<String>| state_ref.finish(id, error, Instant::now());
     native.set("finish", Function::new(ctx, finish)?)?;
-    let (ctx, ours) = new();
-    let fail = move |id: u32, words: String, is_null: bool| ours.refuse(id, words, is_null);
+    let (ctx, state_ref) = new();
+    let fail = move |id: u32, message: String, is_null: bool| state_ref.reject(id, message, is_null);
     native.set("fail", Function::new(ctx, fail)?)?;
-    let (ctx, ours) = new();
-    native.set("done", Function::new(ctx, move |id: u32| ours.close(id).map(List))?)
+    let (ctx, state_ref) = new();
+    native.set("done", Function::new(ctx, move |id: u32| state_ref.close(id).map(List))?)
 }
 
 /// Functions for websockets.
-fn of_sockets<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<State>) -> Result<()> {
+fn register_sockets<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<State>) -> Result<()> {
     let new = || (ctx.clone(), state.clone());
-    let (ctx, ours) = new();
+    let (ctx, state_ref) = new();
     let upgrade = move |ctx: Ctx<'js>, id: u32, headers: Vec<String>| -> Result<u32> {
-        ours.upgrade(id, headers).map_err(|words| Exception::throw_range(&ctx, &words))
+        state_ref.upgrade(id, headers).map_err(|message| Exception::throw_range(&ctx, &message))
     };
     native.set("upgrade", Function::new(ctx, upgrade)?)?;
-    let (ctx, ours) = new();
-    let say = move |socket: u32, text: Option<String>, bytes: Option<Bytes>| {
+    let (ctx, state_ref) = new();
+    let send = move |socket: u32, text: Option<String>, bytes: Option<Bytes>| {
         let bytes = bytes.map(|bytes| bytes.0).unwrap_or_default();
-        ours.say(socket, text.map_or_else(|| Message::binary(bytes), Message::text));
+        state_ref.send_message(socket, text.map_or_else(|| Message::binary(bytes), Message::text));
     };
-    native.set("say", Function::new(ctx, say)?)?;
-    let (ctx, ours) = new();
-    let hang_up = move |socket: u32, code: u16, reason: String| ours.hang_up(socket, code, &reason);
-    native.set("hangUp", Function::new(ctx, hang_up)?)
+    native.set("say", Function::new(ctx, send)?)?;
+    let (ctx, state_ref) = new();
+    let close = move |socket: u32, code: u16, reason: String| state_ref.close_socket(socket, code, &reason);
+    native.set("hangUp", Function::new(ctx, close)?)
 }
 
 /// Functions for timers, `fetch`, the key-value store and the database.
-fn of_time_and_calls<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<State>) -> Result<()> {
+fn register_timers_and_io<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<State>) -> Result<()> {
     let new = || (ctx.clone(), state.clone());
-    let (ctx, ours) = new();
+    let (ctx, state_ref) = new();
     let timer = move |ctx: Ctx<'js>, id: u32, wait: u32| -> Result<()> {
         let wait = Duration::from_millis(wait.into());
-        ours.timer(id, wait, Instant::now()).map_err(|words| Exception::throw_range(&ctx, &words))
+        state_ref.set_timer(id, wait, Instant::now()).map_err(|message| Exception::throw_range(&ctx, &message))
     };
     native.set("timer", Function::new(ctx, timer)?)?;
-    let (ctx, ours) = new();
-    native.set("clear", Function::new(ctx, move |id: u32| ours.clear(id))?)?;
-    let (ctx, ours) = new();
+    let (ctx, state_ref) = new();
+    native.set("clear", Function::new(ctx, move |id: u32| state_ref.clear_timer(id))?)?;
+    let (ctx, state_ref) = new();
     let fetch = move |ctx: Ctx<'js>,
                       method: String,
                       url: String,
@@ -202,29 +214,31 @@ fn of_time_and_calls<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<State
                       body: Option<Bytes>,
                       redirect: String|
           -> Result<u32> {
-        let ask = Ask { method, url, headers, body: body.map(|body| body.0).unwrap_or_default() };
-        ours.call(ask, Redirect::named(&redirect)).map_err(|words| Exception::throw_range(&ctx, &words))
+        let request = AppRequest { method, url, headers, body: body.map(|body| body.0).unwrap_or_default() };
+        state_ref
+            .call(request, Redirect::from_name(&redirect))
+            .map_err(|message| Exception::throw_range(&ctx, &message))
     };
     native.set("fetch", Function::new(ctx, fetch)?)?;
-    let (ctx, ours) = new();
-    native.set("owner", Function::new(ctx, move || ours.owner())?)?;
-    let (ctx, ours) = new();
-    native.set("cacheBytes", ours.cache_bytes())?;
-    native.set("hasStore", ours.has_store())?;
-    let ask_store =
+    let (ctx, state_ref) = new();
+    native.set("owner", Function::new(ctx, move || state_ref.owner())?)?;
+    let (ctx, state_ref) = new();
+    native.set("cacheBytes", state_ref.cache_bytes())?;
+    native.set("hasStore", state_ref.has_store())?;
+    let call_store =
         move |ctx: Ctx<'js>, method: String, url: String, headers: Vec<String>, body: Option<Bytes>| -> Result<u32> {
-            let ask = Ask { method, url, headers, body: body.map(|body| body.0).unwrap_or_default() };
-            ours.ask_store(ask).map_err(|words| Exception::throw_range(&ctx, &words))
+            let request = AppRequest { method, url, headers, body: body.map(|body| body.0).unwrap_or_default() };
+            state_ref.query_store(request).map_err(|message| Exception::throw_range(&ctx, &message))
         };
-    native.set("askStore", Function::new(ctx, ask_store)?)?;
-    let (ctx, ours) = new();
-    native.set("hasDatabase", ours.has_database())?;
-    let ask_database = move |ctx: Ctx<'js>, ask: String| -> Result<u32> {
-        ours.ask_database(ask).map_err(|words| Exception::throw_range(&ctx, &words))
+    native.set("askStore", Function::new(ctx, call_store)?)?;
+    let (ctx, state_ref) = new();
+    native.set("hasDatabase", state_ref.has_database())?;
+    let call_database = move |ctx: Ctx<'js>, request: String| -> Result<u32> {
+        state_ref.query_database(request).map_err(|message| Exception::throw_range(&ctx, &message))
     };
-    native.set("askDatabase", Function::new(ctx, ask_database)?)?;
-    let (ctx, ours) = new();
-    native.set("more", Function::new(ctx, move |call: u32| ours.more(call))?)?;
-    let (ctx, ours) = new();
-    native.set("cancel", Function::new(ctx, move |call: u32| ours.cancel(call))?)
+    native.set("askDatabase", Function::new(ctx, call_database)?)?;
+    let (ctx, state_ref) = new();
+    native.set("more", Function::new(ctx, move |call: u32| state_ref.request_chunk(call))?)?;
+    let (ctx, state_ref) = new();
+    native.set("cancel", Function::new(ctx, move |call: u32| state_ref.cancel(call))?)
 }

@@ -15,29 +15,29 @@ use tokio_tungstenite::tungstenite::Message;
 use super::modules::{MAIN, Modules};
 use super::native::{buffer, functions};
 use super::state::State;
-use super::timers::Due;
+use super::timers::TimerId;
 use super::{Event, Fault, Settings};
+use crate::egress::Egress;
 use crate::limits::{Limits, STACK_BYTES};
-use crate::outside::Outside;
-use crate::program::{Places, Program};
+use crate::program::{LocationMap, Program};
 
 /// CPU time for cleaning up after a request that was interrupted.
-const FAREWELL: Duration = Duration::from_millis(50);
+const CLEANUP_BUDGET: Duration = Duration::from_millis(50);
 /// Consecutive interruptions after which the engine is given up: its JavaScript cannot be stopped.
 const INTERRUPTIONS_MAX: u32 = 20;
 /// Memory in use below which no garbage collection runs: an app that has just started uses less, and has no garbage.
-const GARBAGE_FROM_BYTES: usize = 1 << 20;
+const GC_THRESHOLD_BYTES: usize = 1 << 20;
 /// Interval between two counts of the memory in use, which take time.
-const COUNTED_EVERY: Duration = Duration::from_secs(10);
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Connects the thread with its surroundings.
-pub struct Link {
+pub struct EngineChannels {
     /// Receives the answers to the app's own requests.
     pub inbox: Sender<Event>,
     /// Events for the app.
     pub events: Receiver<Event>,
     /// See [`super::Engine::is_worn`].
-    pub worn: Arc<AtomicBool>,
+    pub needs_restart: Arc<AtomicBool>,
     /// Carries out requests of the app.
     pub tokio: Handle,
     /// Dropped when the thread ends.
@@ -47,9 +47,9 @@ pub struct Link {
 /// An input of the JavaScript.
 enum Input {
     Event(Event),
-    Due(Due),
+    Due(TimerId),
     /// These requests have no answer, and nothing outside could bring it.
-    Quiet(Vec<u32>),
+    Stalled(Vec<u32>),
 }
 
 /// The engine must be given up.
@@ -57,7 +57,7 @@ struct EngineLost;
 
 /// Fields are in the order in which they must be dropped: nothing may outlive the runtime.
 struct Script {
-    on: Persistent<Object<'static>>,
+    handlers: Persistent<Object<'static>>,
     context: Context,
     runtime: Runtime,
     state: Rc<State>,
@@ -65,56 +65,64 @@ struct Script {
 }
 
 /// Runs an app until its handle is dropped.
-pub fn run(program: &Arc<Program>, settings: Settings, link: Link, ready: oneshot::Sender<Result<(), Fault>>) {
-    let _running = link.running;
-    let outside = Outside::new(link.tokio, &settings, link.inbox.clone());
-    let state = Rc::new(State::new(&settings, Places::of(program), outside, link.inbox));
+pub fn run(
+    program: &Arc<Program>,
+    settings: Settings,
+    channels: EngineChannels,
+    ready: oneshot::Sender<Result<(), Fault>>,
+) {
+    let _running = channels.running;
+    let outbound = Egress::new(channels.tokio, &settings, channels.inbox.clone());
+    let state = Rc::new(State::new(&settings, LocationMap::new(program), outbound, channels.inbox));
     let script = match Script::new(program, &settings, &state) {
         Ok(script) => script,
         Err(fault) => {
-            let _ = ready.send(Err(state.in_sources(fault)));
+            let _ = ready.send(Err(state.map_locations(fault)));
             return;
         }
     };
     if ready.send(Ok(())).is_ok() {
-        script.serve(&link.events, &link.worn);
+        script.serve(&channels.events, &channels.needs_restart);
     }
 }
 
 /// Calls a function of the library.
-fn tell<'js, A: IntoArgs<'js>>(on: &Object<'js>, name: &str, arguments: A) -> rquickjs::Result<()> {
-    on.get::<_, Function<'js>>(name)?.call(arguments)
+fn invoke<'js, A: IntoArgs<'js>>(handlers: &Object<'js>, name: &str, arguments: A) -> rquickjs::Result<()> {
+    handlers.get::<_, Function<'js>>(name)?.call(arguments)
 }
 
 /// The library's function that handles rejected promises.
-fn reject(ctx: &Ctx<'_>, on: &Persistent<Object<'static>>) -> rquickjs::Result<Persistent<Function<'static>>> {
-    let reject: Function<'_> = on.clone().restore(ctx)?.get("reject")?;
+fn rejection_handler(
+    ctx: &Ctx<'_>,
+    handlers: &Persistent<Object<'static>>,
+) -> rquickjs::Result<Persistent<Function<'static>>> {
+    let reject: Function<'_> = handlers.clone().restore(ctx)?.get("reject")?;
     Ok(Persistent::save(ctx, reject))
 }
 
 /// Describes a thrown value. The library does so if it can.
-fn described<'js>(ctx: &Ctx<'js>, on: Option<&Object<'js>>, thrown: &Value<'js>) -> String {
-    let describe = on.and_then(|on| on.get::<_, Function<'js>>("describe").ok());
-    if let Some(Ok(words)) = describe.map(|describe| describe.call::<_, String>((thrown.clone(),))) {
-        return words;
+fn format_thrown<'js>(ctx: &Ctx<'js>, handlers: Option<&Object<'js>>, thrown: &Value<'js>) -> String {
+    let describe = handlers.and_then(|handlers| handlers.get::<_, Function<'js>>("describe").ok());
+    if let Some(Ok(description)) = describe.map(|describe| describe.call::<_, String>((thrown.clone(),))) {
+        return description;
     }
     // The library may have failed for the same reason as the app, for example without memory.
     let _ = ctx.catch();
     let Some(object) = thrown.as_object() else { return "the app has thrown something that is no Error".to_owned() };
     let text = |name: &str| object.get::<_, Coerced<String>>(name).map(|text| text.0).unwrap_or_default();
-    format!("{}{}", place(&text("stack")), text("message"))
+    format!("{}{}", location(&text("stack")), text("message"))
 }
 
 /// The first place in a stack trace that lies in the app, followed by a colon.
-fn place(stack: &str) -> String {
-    let places = stack.lines().filter(|line| !line.contains("smartnode:"));
-    let places = places.filter_map(|line| line.trim().rsplit([' ', '(']).next());
-    let own = places.map(|place| place.trim_end_matches(')')).find(|place| {
-        let mut parts = place.rsplit(':');
+fn location(stack: &str) -> String {
+    let locations = stack.lines().filter(|line| !line.contains("smartnode:"));
+    let locations = locations.filter_map(|line| line.trim().rsplit([' ', '(']).next());
+    let in_app = locations.map(|location| location.trim_end_matches(')')).find(|location| {
+        let mut parts = location.rsplit(':');
         let are_numbers = parts.by_ref().take(2).filter(|part| part.parse::<u32>().is_ok()).count() == 2;
         are_numbers && parts.next().is_some()
     });
-    own.map(|place| format!("{place}: ")).unwrap_or_default()
+    in_app.map(|location| format!("{location}: ")).unwrap_or_default()
 }
 
 impl Script {
@@ -125,46 +133,46 @@ impl Script {
         let runtime = Runtime::new().map_err(failed)?;
         runtime.set_memory_limit(limits.memory_bytes);
         runtime.set_max_stack_size(STACK_BYTES);
-        runtime.set_gc_threshold(GARBAGE_FROM_BYTES);
+        runtime.set_gc_threshold(GC_THRESHOLD_BYTES);
         runtime.set_loader(Modules(program.clone()), Modules(program.clone()));
-        let measured = state.clone();
-        runtime.set_interrupt_handler(Some(Box::new(move || measured.meter.is_spent())));
+        let meter_state = state.clone();
+        runtime.set_interrupt_handler(Some(Box::new(move || meter_state.meter.is_spent())));
         let context = Context::full(&runtime).map_err(failed)?;
         let variables = serde_json::to_string(&settings.variables).unwrap_or_default();
         state.enter(0);
-        let on = context.with(|ctx| begin(&ctx, program, state, variables, limits))?;
-        let tracked = state.clone();
-        let reject = context.with(|ctx| reject(&ctx, &on)).map_err(failed)?;
+        let handlers = context.with(|ctx| initialize(&ctx, program, state, variables, limits))?;
+        let tracker_state = state.clone();
+        let reject = context.with(|ctx| rejection_handler(&ctx, &handlers)).map_err(failed)?;
         runtime.set_host_promise_rejection_tracker(Some(Box::new(move |ctx, promise, reason, is_handled| {
-            tracked.has_rejected.set(true);
+            tracker_state.has_rejected.set(true);
             if let Ok(reject) = reject.clone().restore(&ctx) {
                 let _ = reject.call::<_, ()>((promise, reason, is_handled));
             }
         })));
-        Ok(Script { on, context, runtime, state: state.clone(), limits })
+        Ok(Script { handlers, context, runtime, state: state.clone(), limits })
     }
 
     /// Handles events until the last request after [`Event::Stop`] has ended, or until the engine must be given up.
-    fn serve(&self, events: &Receiver<Event>, worn: &AtomicBool) {
-        let (mut is_stopping, mut was_due, mut counted) = (false, false, Instant::now());
+    fn serve(&self, events: &Receiver<Event>, needs_restart: &AtomicBool) {
+        let (mut is_stopping, mut was_due, mut last_check) = (false, false, Instant::now());
         while !(is_stopping && self.state.is_idle()) {
-            let told = match self.wait(events, &mut was_due) {
-                Some(Input::Event(event @ (Event::Leave | Event::Stop))) => {
+            let input = match self.wait(events, &mut was_due) {
+                Some(Input::Event(event @ (Event::CloseSockets | Event::Stop))) => {
                     is_stopping |= matches!(event, Event::Stop);
-                    self.state.leave_sockets();
+                    self.state.close_all_sockets();
                     continue;
                 }
-                Some(told) => told,
+                Some(input) => input,
                 None => return,
             };
-            if self.play(told).is_err() {
-                worn.store(true, Ordering::Relaxed);
+            if self.dispatch(input).is_err() {
+                needs_restart.store(true, Ordering::Relaxed);
                 self.state.log(true, "the app could not be interrupted, and is started anew");
                 return;
             }
-            if counted.elapsed() >= COUNTED_EVERY || self.state.is_starved.take() {
-                counted = Instant::now();
-                self.count(worn);
+            if last_check.elapsed() >= MEMORY_CHECK_INTERVAL || self.state.maybe_out_of_memory.take() {
+                last_check = Instant::now();
+                self.check_memory(needs_restart);
             }
         }
     }
@@ -183,9 +191,9 @@ impl Script {
             } else if let Ok(event) = events.try_recv() {
                 return Some(Input::Event(event));
             }
-            let quiet = self.state.take_quiet(Instant::now());
-            if !quiet.is_empty() {
-                return Some(Input::Quiet(quiet));
+            let stalled = self.state.take_stalled(Instant::now());
+            if !stalled.is_empty() {
+                return Some(Input::Stalled(stalled));
             }
             let received = match self.state.next_due() {
                 Some(at) => events.recv_timeout(at.saturating_duration_since(Instant::now())),
@@ -201,146 +209,151 @@ impl Script {
 
     /// Marks the engine as worn if the app keeps most of its memory even after a garbage collection, before it runs
     /// out.
-    fn count(&self, worn: &AtomicBool) {
+    fn check_memory(&self, needs_restart: &AtomicBool) {
         let used = |runtime: &Runtime| usize::try_from(runtime.memory_usage().malloc_size).unwrap_or(0);
-        let most = self.limits.memory_bytes / 4 * 3;
-        if used(&self.runtime) > most {
+        let threshold = self.limits.memory_bytes / 4 * 3;
+        if used(&self.runtime) > threshold {
             self.runtime.run_gc();
-            if used(&self.runtime) > most && !worn.swap(true, Ordering::Relaxed) {
-                self.state.log(true, &format!("the app keeps more than {} MiB, and is started anew", most >> 20));
+            if used(&self.runtime) > threshold && !needs_restart.swap(true, Ordering::Relaxed) {
+                self.state.log(true, &format!("the app keeps more than {} MiB, and is started anew", threshold >> 20));
             }
         }
     }
 
     /// Hands an input to the JavaScript, and runs all jobs that follow from it.
-    fn play(&self, told: Input) -> Result<(), EngineLost> {
-        match &told {
+    fn dispatch(&self, input: Input) -> Result<(), EngineLost> {
+        match &input {
             Input::Event(event) => {
                 let Some(owner) = self.owner(event) else { return Ok(()) };
                 self.state.enter(owner);
             }
-            Input::Quiet(_) => {
-                let begun = Instant::now();
+            Input::Stalled(_) => {
+                let gc_start = Instant::now();
                 self.runtime.run_gc();
-                self.state.has_looked(begun, Instant::now());
+                self.state.record_gc(gc_start, Instant::now());
                 self.state.enter(0);
             }
             Input::Due(_) => {}
         }
-        let played = self.context.with(|ctx| {
-            let Ok(on) = self.on.clone().restore(&ctx) else { return Err(EngineLost) };
-            if let Err(error) = self.deliver(&ctx, &on, told) {
-                let thrown = thrown(&ctx, error);
-                self.judge(&ctx, &on, &thrown);
+        let result = self.context.with(|ctx| {
+            let Ok(handlers) = self.handlers.clone().restore(&ctx) else { return Err(EngineLost) };
+            if let Err(error) = self.deliver(&ctx, &handlers, input) {
+                let thrown = take_exception(&ctx, error);
+                self.handle_uncaught(&ctx, &handlers, &thrown);
             }
-            self.settle(&ctx, &on)
+            self.run_jobs(&ctx, &handlers)
         });
         self.state.leave();
-        played
+        result
     }
 
     /// The request that an event belongs to; none if the event is for a call that has ended.
     fn owner(&self, event: &Event) -> Option<u32> {
         match event {
-            Event::Request { id, .. } | Event::Scheduled { id, .. } | Event::Taken { id } | Event::Gone { id } => {
-                Some(*id)
-            }
+            Event::Request { id, .. }
+            | Event::Scheduled { id, .. }
+            | Event::ChunkConsumed { id }
+            | Event::ClientGone { id } => Some(*id),
             Event::Head { call, .. }
-            | Event::Piece { call, .. }
+            | Event::Chunk { call, .. }
             | Event::Failed { call, .. }
-            | Event::Found { call, .. } => self.state.caller(*call),
-            Event::Heard { socket, .. } | Event::Ended { socket, .. } => self.state.speaker(*socket),
-            Event::Leave | Event::Stop => None,
+            | Event::DatabaseResult { call, .. } => self.state.caller(*call),
+            Event::SocketMessage { socket, .. } | Event::SocketClosed { socket, .. } => {
+                self.state.socket_owner(*socket)
+            }
+            Event::CloseSockets | Event::Stop => None,
         }
     }
 
-    fn deliver<'js>(&self, ctx: &Ctx<'js>, on: &Object<'js>, told: Input) -> rquickjs::Result<()> {
-        let event = match told {
-            Input::Due(Due::Timer(id)) => return tell(on, "fire", (id,)),
-            Input::Due(Due::Request(id)) => {
+    fn deliver<'js>(&self, ctx: &Ctx<'js>, handlers: &Object<'js>, input: Input) -> rquickjs::Result<()> {
+        let event = match input {
+            Input::Due(TimerId::Timer(id)) => return invoke(handlers, "fire", (id,)),
+            Input::Due(TimerId::Request(id)) => {
                 self.state.expire(id);
-                let told = tell(on, "end", (id,));
+                let input = invoke(handlers, "end", (id,));
                 self.state.close(id);
-                return told;
+                return input;
             }
-            Input::Quiet(ids) => return ids.into_iter().try_for_each(|id| tell(on, "lost", (id,))),
+            Input::Stalled(ids) => return ids.into_iter().try_for_each(|id| invoke(handlers, "lost", (id,))),
             Input::Event(event) => event,
         };
         match event {
-            Event::Request { id, ask, reply } => {
+            Event::Request { id, request, reply } => {
                 self.state.open(id, reply, Instant::now());
-                let body = if ask.body.is_empty() { None } else { Some(buffer(ctx, &ask.body)?) };
-                tell(on, "request", (id, ask.method, ask.url, ask.headers, body))
+                let body = if request.body.is_empty() { None } else { Some(buffer(ctx, &request.body)?) };
+                invoke(handlers, "request", (id, request.method, request.url, request.headers, body))
             }
             Event::Scheduled { id, cron, at_ms, reply } => {
                 self.state.open(id, reply, Instant::now());
-                tell(on, "scheduled", (id, cron, at_ms as f64))
+                invoke(handlers, "scheduled", (id, cron, at_ms as f64))
             }
-            Event::Taken { id } => tell(on, "taken", (id,)),
-            Event::Gone { id } => tell(on, "gone", (id,)),
+            Event::ChunkConsumed { id } => invoke(handlers, "taken", (id,)),
+            Event::ClientGone { id } => invoke(handlers, "gone", (id,)),
             Event::Head { call, status, reason, url, headers } => {
-                tell(on, "head", (call, status, reason, url, headers))
+                invoke(handlers, "head", (call, status, reason, url, headers))
             }
-            Event::Piece { call, content } => {
+            Event::Chunk { call, content } => {
                 if content.is_none() {
                     self.state.cancel(call);
                 }
                 let content = content.map(|content| buffer(ctx, &content)).transpose()?;
-                tell(on, "piece", (call, content))
+                invoke(handlers, "piece", (call, content))
             }
-            Event::Failed { call, words } => {
+            Event::Failed { call, message: words } => {
                 self.state.cancel(call);
-                tell(on, "fail", (call, words))
+                invoke(handlers, "fail", (call, words))
             }
-            Event::Found { call, json } => {
+            Event::DatabaseResult { call, json } => {
                 self.state.cancel(call);
-                tell(on, "found", (call, json))
+                invoke(handlers, "found", (call, json))
             }
-            Event::Heard { socket, message, taken } => {
-                drop(taken);
+            Event::SocketMessage { socket, message, ack } => {
+                drop(ack);
                 match message {
-                    Message::Text(text) => tell(on, "heard", (socket, text.as_str())),
-                    message => tell(on, "heard", (socket, buffer(ctx, &message.into_data())?)),
+                    Message::Text(text) => invoke(handlers, "heard", (socket, text.as_str())),
+                    message => invoke(handlers, "heard", (socket, buffer(ctx, &message.into_data())?)),
                 }
             }
-            Event::Ended { socket, code, reason, is_clean } => {
-                self.state.end_socket(socket, Instant::now());
-                tell(on, "ended", (socket, code, reason, is_clean))
+            Event::SocketClosed { socket, code, reason, is_clean } => {
+                self.state.remove_socket(socket, Instant::now());
+                invoke(handlers, "ended", (socket, code, reason, is_clean))
             }
-            Event::Leave | Event::Stop => Ok(()),
+            Event::CloseSockets | Event::Stop => Ok(()),
         }
     }
 
     /// Runs pending jobs until there are none.
-    fn settle<'js>(&self, ctx: &Ctx<'js>, on: &Object<'js>) -> Result<(), EngineLost> {
+    fn run_jobs<'js>(&self, ctx: &Ctx<'js>, handlers: &Object<'js>) -> Result<(), EngineLost> {
         let mut interruptions = 0;
         while interruptions <= INTERRUPTIONS_MAX {
             let thrown = match ctx.drain_jobs() {
                 Err(error) => error.into_value(ctx).ok(),
                 // These promises were rejected, and all jobs that could have handled them have run.
                 Ok(()) if self.state.has_rejected.take() => {
-                    tell(on, "report", ()).err().map(|error| thrown(ctx, error))
+                    invoke(handlers, "report", ()).err().map(|error| take_exception(ctx, error))
                 }
                 Ok(()) => return Ok(()),
             };
-            interruptions += u32::from(thrown.is_some_and(|thrown| self.judge(ctx, on, &thrown)));
+            interruptions += u32::from(thrown.is_some_and(|thrown| self.handle_uncaught(ctx, handlers, &thrown)));
         }
         Err(EngineLost)
     }
 
     /// Logs an uncaught error. An error that JavaScript cannot catch is an exceeded limit: it ends its request, and
     /// `true` is returned.
-    fn judge<'js>(&self, ctx: &Ctx<'js>, on: &Object<'js>, thrown: &Value<'js>) -> bool {
+    fn handle_uncaught<'js>(&self, ctx: &Ctx<'js>, handlers: &Object<'js>, thrown: &Value<'js>) -> bool {
         if !thrown.is_uncatchable_error() {
-            self.state.log(true, &described(ctx, Some(on), thrown));
+            self.state.log(true, &format_thrown(ctx, Some(handlers), thrown));
             return false;
         }
         let owner = self.state.owner();
-        let fault = fault(thrown, self.limits);
-        self.state.is_starved.set(self.state.is_starved.get() || matches!(fault, Fault::Memory { .. }));
-        self.state.meter.begin(FAREWELL);
+        let fault = limit_fault(thrown, self.limits);
+        self.state
+            .maybe_out_of_memory
+            .set(self.state.maybe_out_of_memory.get() || matches!(fault, Fault::Memory { .. }));
+        self.state.meter.begin(CLEANUP_BUDGET);
         self.state.fail(owner, fault);
-        if tell(on, "end", (owner,)).is_err() {
+        if invoke(handlers, "end", (owner,)).is_err() {
             let _ = ctx.catch();
         }
         self.state.close(owner);
@@ -349,7 +362,7 @@ impl Script {
 }
 
 /// The thrown value behind an error. An error of this program is thrown first, so that it becomes one.
-fn thrown<'js>(ctx: &Ctx<'js>, error: Error) -> Value<'js> {
+fn take_exception<'js>(ctx: &Ctx<'js>, error: Error) -> Value<'js> {
     if !error.is_exception() {
         let _ = rquickjs::Exception::throw_message(ctx, &error.to_string());
     }
@@ -357,31 +370,31 @@ fn thrown<'js>(ctx: &Ctx<'js>, error: Error) -> Value<'js> {
 }
 
 /// The limit that the engine has enforced.
-fn fault(thrown: &Value<'_>, limits: Limits) -> Fault {
+fn limit_fault(thrown: &Value<'_>, limits: Limits) -> Fault {
     let text = |name: &str| {
         let object = thrown.as_object()?;
         object.get::<_, Coerced<String>>(name).ok().map(|text| text.0)
     };
-    let (message, place) = (text("message").unwrap_or_default(), place(&text("stack").unwrap_or_default()));
+    let (message, place) = (text("message").unwrap_or_default(), location(&text("stack").unwrap_or_default()));
     match message.as_str() {
-        "interrupted" => Fault::Cpu { place, limit: limits.cpu },
-        "out of memory" => Fault::Memory { place, limit: limits.memory_bytes >> 20 },
+        "interrupted" => Fault::Cpu { location: place, limit: limits.cpu },
+        "out of memory" => Fault::Memory { location: place, limit: limits.memory_bytes >> 20 },
         _ => Fault::App(format!("{place}{message}")),
     }
 }
 
 /// Loads the library and the app, and connects them.
-fn begin(
+fn initialize(
     ctx: &Ctx<'_>,
     program: &Program,
     state: &Rc<State>,
     variables: String,
     limits: Limits,
 ) -> Result<Persistent<Object<'static>>, Fault> {
-    let on = library(ctx, state).map_err(|error| refused(ctx, None, error, program, limits))?;
-    let started = start(ctx, &on, program, variables);
-    started.map_err(|error| refused(ctx, Some(&on), error, program, limits))?;
-    Ok(Persistent::save(ctx, on))
+    let handlers = library(ctx, state).map_err(|error| startup_fault(ctx, None, error, program, limits))?;
+    let started = start(ctx, &handlers, program, variables);
+    started.map_err(|error| startup_fault(ctx, Some(&handlers), error, program, limits))?;
+    Ok(Persistent::save(ctx, handlers))
 }
 
 fn library<'js>(ctx: &Ctx<'js>, state: &Rc<State>) -> rquickjs::Result<Object<'js>> {
@@ -390,24 +403,30 @@ fn library<'js>(ctx: &Ctx<'js>, state: &Rc<State>) -> rquickjs::Result<Object<'j
     library.get("on")
 }
 
-fn start<'js>(ctx: &Ctx<'js>, on: &Object<'js>, program: &Program, variables: String) -> rquickjs::Result<()> {
+fn start<'js>(ctx: &Ctx<'js>, handlers: &Object<'js>, program: &Program, variables: String) -> rquickjs::Result<()> {
     let exports: Object<'js> = Module::import(ctx, program.main.as_str())?.finish()?;
-    tell(on, "start", (exports, variables))
+    invoke(handlers, "start", (exports, variables))
 }
 
 /// The reason why an app does not start.
-fn refused<'js>(ctx: &Ctx<'js>, on: Option<&Object<'js>>, error: Error, program: &Program, limits: Limits) -> Fault {
+fn startup_fault<'js>(
+    ctx: &Ctx<'js>,
+    handlers: Option<&Object<'js>>,
+    error: Error,
+    program: &Program,
+    limits: Limits,
+) -> Fault {
     if let Error::WouldBlock = error {
-        let words = "the main module waits at its top level for something outside: do so in fetch instead";
-        return Fault::App(format!("{}: {words}", program.main));
+        let description = "the main module waits at its top level for something outside: do so in fetch instead";
+        return Fault::App(format!("{}: {description}", program.main));
     }
-    let thrown = thrown(ctx, error);
+    let thrown = take_exception(ctx, error);
     if thrown.is_uncatchable_error() {
-        return fault(&thrown, limits);
+        return limit_fault(&thrown, limits);
     }
-    let words = described(ctx, on, &thrown);
+    let description = format_thrown(ctx, handlers, &thrown);
     // Errors of this program about modules have no place in a source, and need no `Error: ` before them.
-    Fault::App(words.strip_prefix("Error: ").unwrap_or(&words).to_owned())
+    Fault::App(description.strip_prefix("Error: ").unwrap_or(&description).to_owned())
 }
 
 #[cfg(test)]
@@ -415,10 +434,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_place_is_the_first_of_the_apps_own() {
+    fn location_is_the_first_app_frame() {
         let stack = "    at pieceOf (smartnode:http:120:3)\n    at map (native)\n    at fetch (src/main.ts:3:11)\n    at x (a.js:1:1)";
-        assert_eq!(place(stack), "src/main.ts:3:11: ");
-        assert_eq!(place("    at main.js:7:2\n"), "main.js:7:2: ");
-        assert_eq!(place("    at f (native)"), "");
+        assert_eq!(location(stack), "src/main.ts:3:11: ");
+        assert_eq!(location("    at main.js:7:2\n"), "main.js:7:2: ");
+        assert_eq!(location("    at f (native)"), "");
     }
 }

@@ -9,25 +9,25 @@ use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::Message;
 
 use super::meter::Meter;
-use super::timers::{Due, Timers};
-use super::{Answer, Ask, Content, Event, Fault, Log, Pieces, Reply, Settings};
-use crate::limits::{CACHE_PART, Limits, SOCKET_WAITING_BYTES_MAX, SOCKETS_MAX, STORE_ASKS_MAX, TIMERS_MAX};
-use crate::outside::{Call, Outside, Redirect, asks_for_socket};
-use crate::program::Places;
-use crate::socket::{Line, Socket, line};
+use super::timers::{TimerId, Timers};
+use super::{AppRequest, AppResponse, BodyStream, Event, Fault, Log, Reply, ResponseBody, Settings};
+use crate::egress::{Call, Egress, Redirect, is_websocket_upgrade};
+use crate::limits::{CACHE_MEMORY_DIVISOR, Limits, SOCKET_QUEUE_BYTES_MAX, SOCKETS_MAX, STORE_QUERIES_MAX, TIMERS_MAX};
+use crate::program::LocationMap;
+use crate::socket::{Socket, SocketHandle, pair};
 
 /// A request in progress.
 #[derive(Debug)]
-struct Running {
+struct ActiveRequest {
     reply: Option<Reply>,
-    pieces: Option<mpsc::UnboundedSender<Result<Vec<u8>, String>>>,
+    chunks: Option<mpsc::UnboundedSender<Result<Vec<u8>, String>>>,
     /// CPU time that is left.
-    left: Duration,
+    cpu_left: Duration,
     subrequests: u32,
     /// Number of its questions to the key-value store and the database.
-    store_asks: u32,
+    store_queries: u32,
     /// The request has set a timer, or begun a call or a websocket.
-    has_begun: bool,
+    has_async_work: bool,
     /// The websocket with which the request was answered. While it is open, each event may use as much as a request.
     socket: Option<u32>,
 }
@@ -39,47 +39,47 @@ pub struct State {
     /// A promise was rejected without a handler.
     pub has_rejected: Cell<bool>,
     /// The app may have run out of memory.
-    pub is_starved: Cell<bool>,
+    pub maybe_out_of_memory: Cell<bool>,
     limits: Limits,
     log: Log,
-    places: Places,
-    outside: Outside,
+    source_map: LocationMap,
+    egress: Egress,
     inbox: Sender<Event>,
     /// The request whose event is being handled; 0 is the app itself.
     owner: Cell<u32>,
-    running: RefCell<BTreeMap<u32, Running>>,
+    running: RefCell<BTreeMap<u32, ActiveRequest>>,
     timers: RefCell<Timers>,
     calls: RefCell<BTreeMap<u32, (u32, Call)>>,
     /// Websockets are numbered like calls: one that the app opens has the number of its call.
-    sockets: RefCell<BTreeMap<u32, (u32, Line)>>,
+    sockets: RefCell<BTreeMap<u32, (u32, SocketHandle)>>,
     last_call: Cell<u32>,
     /// Requests that had no answer after their last event.
     unanswered: RefCell<BTreeSet<u32>>,
     /// No garbage is collected for [`State::take_quiet`] before this time.
-    next_look: Cell<Option<Instant>>,
+    next_gc: Cell<Option<Instant>>,
 }
 
 /// Divisor of the time that may go into looking for requests that no answer can reach.
-const LOOKING_PART: u32 = 20;
+const GC_TIME_DIVISOR: u32 = 20;
 
 /// The least CPU time in which a request can fill the memory with small objects, which leave none for an error object.
 /// The engine needs at least some ten nanoseconds for each.
-fn fastest_fill(memory_bytes: usize) -> Duration {
+fn min_fill_time(memory_bytes: usize) -> Duration {
     const BYTES_PER_MICROSECOND: u64 = 8 << 10;
     Duration::from_micros(memory_bytes as u64 / BYTES_PER_MICROSECOND)
 }
 
 impl State {
     /// Creates the state of an app without requests.
-    pub fn new(settings: &Settings, places: Places, outside: Outside, inbox: Sender<Event>) -> Self {
+    pub fn new(settings: &Settings, source_map: LocationMap, egress: Egress, inbox: Sender<Event>) -> Self {
         State {
             meter: Meter::default(),
             has_rejected: Cell::new(false),
-            is_starved: Cell::new(false),
+            maybe_out_of_memory: Cell::new(false),
             limits: settings.limits,
             log: settings.log.clone(),
-            places,
-            outside,
+            source_map,
+            egress,
             inbox,
             owner: Cell::new(0),
             running: RefCell::default(),
@@ -88,22 +88,22 @@ impl State {
             sockets: RefCell::default(),
             last_call: Cell::new(0),
             unanswered: RefCell::default(),
-            next_look: Cell::default(),
+            next_gc: Cell::default(),
         }
     }
 
     /// Prints the app's output. Places in a bundle are replaced by places in its sources.
-    pub fn log(&self, is_error: bool, words: &str) {
-        (self.log)(is_error, &self.places.in_sources(words));
+    pub fn log(&self, is_error: bool, message: &str) {
+        (self.log)(is_error, &self.source_map.map_locations(message));
     }
 
     /// Replaces places in a bundle by places in its sources.
-    pub fn in_sources(&self, fault: Fault) -> Fault {
-        let told = |words: &str| self.places.in_sources(words);
+    pub fn map_locations(&self, fault: Fault) -> Fault {
+        let remap = |message: &str| self.source_map.map_locations(message);
         match fault {
-            Fault::App(words) => Fault::App(told(&words)),
-            Fault::Cpu { place, limit } => Fault::Cpu { place: told(&place), limit },
-            Fault::Memory { place, limit } => Fault::Memory { place: told(&place), limit },
+            Fault::App(message) => Fault::App(remap(&message)),
+            Fault::Cpu { location: place, limit } => Fault::Cpu { location: remap(&place), limit },
+            Fault::Memory { location: place, limit } => Fault::Memory { location: remap(&place), limit },
             fault => fault,
         }
     }
@@ -114,9 +114,9 @@ impl State {
         let mut running = self.running.borrow_mut();
         let left = running.get_mut(&owner).map(|running| {
             if running.socket.is_some() {
-                (running.left, running.subrequests, running.store_asks) = (self.limits.cpu, 0, 0);
+                (running.cpu_left, running.subrequests, running.store_queries) = (self.limits.cpu, 0, 0);
             }
-            running.left
+            running.cpu_left
         });
         self.meter.begin(left.unwrap_or(self.limits.cpu));
     }
@@ -129,7 +129,7 @@ impl State {
     /// Charges the CPU time of the event to its request.
     pub fn leave(&self) {
         if let Some(running) = self.running.borrow_mut().get_mut(&self.owner.get()) {
-            running.left = running.left.saturating_sub(self.meter.used());
+            running.cpu_left = running.cpu_left.saturating_sub(self.meter.used());
             if running.reply.is_some() {
                 self.unanswered.borrow_mut().insert(self.owner.get());
             }
@@ -138,21 +138,21 @@ impl State {
 
     /// Takes the requests that have no answer and wait for nothing outside. What they wait for may never come: only a
     /// garbage collection shows whether another request could still bring it.
-    pub fn take_quiet(&self, now: Instant) -> Vec<u32> {
-        if self.unanswered.borrow().is_empty() || self.next_look.get().is_some_and(|next| now < next) {
+    pub fn take_stalled(&self, now: Instant) -> Vec<u32> {
+        if self.unanswered.borrow().is_empty() || self.next_gc.get().is_some_and(|next| now < next) {
             return vec![];
         }
         let running = self.running.borrow();
-        let waits = |id: &u32| {
+        let is_stalled = |id: &u32| {
             let Some(running) = running.get(id).filter(|running| running.reply.is_some()) else { return false };
-            !running.has_begun || (self.calls_of(*id).is_empty() && self.timers.borrow().of(*id).is_empty())
+            !running.has_async_work || (self.calls_of(*id).is_empty() && self.timers.borrow().owned_by(*id).is_empty())
         };
-        self.unanswered.take().into_iter().filter(waits).collect()
+        self.unanswered.take().into_iter().filter(is_stalled).collect()
     }
 
     /// Notes how long that garbage collection has taken, so that the next one comes late enough.
-    pub fn has_looked(&self, begun: Instant, now: Instant) {
-        self.next_look.set(Some(now + now.saturating_duration_since(begun) * LOOKING_PART));
+    pub fn record_gc(&self, started: Instant, now: Instant) {
+        self.next_gc.set(Some(now + now.saturating_duration_since(started) * GC_TIME_DIVISOR));
     }
 
     /// Whether no request is in progress.
@@ -163,40 +163,47 @@ impl State {
     /// Begins a request.
     pub fn open(&self, id: u32, reply: Reply, now: Instant) {
         let (reply, left) = (Some(reply), self.limits.cpu);
-        let running =
-            Running { reply, pieces: None, left, subrequests: 0, store_asks: 0, has_begun: false, socket: None };
+        let running = ActiveRequest {
+            reply,
+            chunks: None,
+            cpu_left: left,
+            subrequests: 0,
+            store_queries: 0,
+            has_async_work: false,
+            socket: None,
+        };
         self.running.borrow_mut().insert(id, running);
-        self.timers.borrow_mut().set(Due::Request(id), now + self.limits.run, id);
+        self.timers.borrow_mut().set(TimerId::Request(id), now + self.limits.wall_time, id);
     }
 
     /// Sends the answer, or only its head if pieces will follow.
-    pub fn respond(&self, id: u32, status: u16, headers: Vec<String>, whole: Option<Vec<u8>>, now: Instant) {
+    pub fn respond(&self, id: u32, status: u16, headers: Vec<String>, body: Option<Vec<u8>>, now: Instant) {
         let mut running = self.running.borrow_mut();
         let Some(running) = running.get_mut(&id) else { return };
         let Some(reply) = running.reply.take() else { return };
-        running.left = self.limits.cpu;
-        let content = match whole {
+        running.cpu_left = self.limits.cpu;
+        let content = match body {
             Some(bytes) => {
-                self.timers.borrow_mut().set(Due::Request(id), now + self.limits.run, id);
-                Content::Whole(bytes)
+                self.timers.borrow_mut().set(TimerId::Request(id), now + self.limits.wall_time, id);
+                ResponseBody::Full(bytes)
             }
             None => {
                 // A stream may last as long as its client wants.
-                self.timers.borrow_mut().clear(Due::Request(id));
-                let (sender, pieces) = mpsc::unbounded_channel();
-                running.pieces = Some(sender);
-                Content::Pieces(Pieces { id, inbox: self.inbox.clone(), pieces })
+                self.timers.borrow_mut().clear(TimerId::Request(id));
+                let (sender, chunks) = mpsc::unbounded_channel();
+                running.chunks = Some(sender);
+                ResponseBody::Stream(BodyStream { id, inbox: self.inbox.clone(), chunks })
             }
         };
-        let _ = reply.send(Ok(Answer { status, headers, content }));
+        let _ = reply.send(Ok(AppResponse { status, headers, content }));
     }
 
     /// Sends a piece of a streamed answer.
-    pub fn piece(&self, id: u32, bytes: Vec<u8>) {
+    pub fn send_chunk(&self, id: u32, bytes: Vec<u8>) {
         if let Some(running) = self.running.borrow_mut().get_mut(&id) {
-            running.left = self.limits.cpu;
-            if let Some(pieces) = &running.pieces {
-                let _ = pieces.send(Ok(bytes));
+            running.cpu_left = self.limits.cpu;
+            if let Some(chunks) = &running.chunks {
+                let _ = chunks.send(Ok(bytes));
             }
         }
     }
@@ -204,40 +211,40 @@ impl State {
     /// Ends a streamed answer, successfully or with an error.
     pub fn finish(&self, id: u32, error: Option<String>, now: Instant) {
         if let Some(running) = self.running.borrow_mut().get_mut(&id)
-            && let Some(pieces) = running.pieces.take()
+            && let Some(chunks) = running.chunks.take()
         {
-            self.timers.borrow_mut().set(Due::Request(id), now + self.limits.run, id);
-            if let Some(words) = error {
-                self.log(true, &words);
-                let _ = pieces.send(Err(words));
+            self.timers.borrow_mut().set(TimerId::Request(id), now + self.limits.wall_time, id);
+            if let Some(message) = error {
+                self.log(true, &message);
+                let _ = chunks.send(Err(message));
             }
         }
     }
 
     /// Fails a request with the app's own error. The engine throws null if there is no memory left for an error, and so
     /// may the app: the CPU time used tells which it was.
-    pub fn refuse(&self, id: u32, words: String, is_null: bool) {
-        self.is_starved.set(self.is_starved.get() || is_null);
-        let left = self.running.borrow().get(&id).map_or(self.limits.cpu, |running| running.left);
+    pub fn reject(&self, id: u32, message: String, is_null: bool) {
+        self.maybe_out_of_memory.set(self.maybe_out_of_memory.get() || is_null);
+        let left = self.running.borrow().get(&id).map_or(self.limits.cpu, |running| running.cpu_left);
         let used = self.limits.cpu.saturating_sub(left) + self.meter.used();
-        let fault = match is_null && used >= fastest_fill(self.limits.memory_bytes) {
-            true => Fault::Memory { place: String::new(), limit: self.limits.memory_bytes >> 20 },
-            false => Fault::App(words),
+        let fault = match is_null && used >= min_fill_time(self.limits.memory_bytes) {
+            true => Fault::Memory { location: String::new(), limit: self.limits.memory_bytes >> 20 },
+            false => Fault::App(message),
         };
         self.fail(id, fault);
     }
 
     /// Ends a request that has failed before or during its answer.
     pub fn fail(&self, id: u32, fault: Fault) {
-        let fault = self.in_sources(fault);
+        let fault = self.map_locations(fault);
         (self.log)(true, &fault.to_string());
-        for (_, line) in self.sockets.borrow().values().filter(|(owner, _)| *owner == id) {
-            line.close(1011, "the app has failed");
+        for (_, handle) in self.sockets.borrow().values().filter(|(owner, _)| *owner == id) {
+            handle.close(1011, "the app has failed");
         }
         let mut running = self.running.borrow_mut();
         let Some(running) = running.get_mut(&id) else { return };
-        if let Some(pieces) = running.pieces.take() {
-            let _ = pieces.send(Err(fault.to_string()));
+        if let Some(chunks) = running.chunks.take() {
+            let _ = chunks.send(Err(fault.to_string()));
         }
         if let Some(reply) = running.reply.take() {
             let _ = reply.send(Err(fault));
@@ -247,7 +254,7 @@ impl State {
     /// Ends a request whose time has run out: for its answer, or for what it was still doing after the answer.
     pub fn expire(&self, id: u32) {
         let is_answered = self.running.borrow().get(&id).is_none_or(|running| running.reply.is_none());
-        let limit = self.limits.run;
+        let limit = self.limits.wall_time;
         if is_answered {
             self.log(
                 true,
@@ -255,9 +262,9 @@ impl State {
             );
             return;
         }
-        let is_waiting = !self.timers.borrow().of(id).is_empty() || !self.calls_of(id).is_empty();
+        let is_waiting = !self.timers.borrow().owned_by(id).is_empty() || !self.calls_of(id).is_empty();
         let why = if is_waiting { "" } else { ": it waits for a promise that nothing can settle" };
-        self.fail(id, Fault::Time { limit, why });
+        self.fail(id, Fault::Timeout { limit, why });
     }
 
     fn calls_of(&self, owner: u32) -> Vec<u32> {
@@ -273,10 +280,10 @@ impl State {
         let ended = self.running.borrow_mut().remove(&id);
         self.unanswered.borrow_mut().remove(&id);
         let mut timers = self.timers.borrow_mut();
-        timers.clear(Due::Request(id));
-        ended.filter(|running| running.has_begun)?;
-        let ended = timers.of(id);
-        ended.iter().for_each(|timer| timers.clear(Due::Timer(*timer)));
+        timers.clear(TimerId::Request(id));
+        ended.filter(|running| running.has_async_work)?;
+        let ended = timers.owned_by(id);
+        ended.iter().for_each(|timer| timers.clear(TimerId::Timer(*timer)));
         let dropped = self.calls_of(id);
         dropped.iter().for_each(|call| self.cancel(*call));
         self.sockets.borrow_mut().retain(|_, (owner, _)| *owner != id);
@@ -287,29 +294,29 @@ impl State {
     ///
     /// # Errors
     /// When there are too many.
-    pub fn timer(&self, id: u32, wait: Duration, now: Instant) -> Result<(), String> {
+    pub fn set_timer(&self, id: u32, wait: Duration, now: Instant) -> Result<(), String> {
         let mut timers = self.timers.borrow_mut();
         if timers.count() >= TIMERS_MAX {
             return Err(format!("the app has more than {TIMERS_MAX} timers"));
         }
-        timers.set(Due::Timer(id), now + wait, self.owner.get());
-        self.note(self.owner.get());
+        timers.set(TimerId::Timer(id), now + wait, self.owner.get());
+        self.mark_async_work(self.owner.get());
         Ok(())
     }
 
     /// Removes a timer of the app.
-    pub fn clear(&self, id: u32) {
-        self.timers.borrow_mut().clear(Due::Timer(id));
+    pub fn clear_timer(&self, id: u32) {
+        self.timers.borrow_mut().clear(TimerId::Timer(id));
     }
 
     /// The time at which the next timer is due, or [`State::take_quiet`] may look again.
     pub fn next_due(&self) -> Option<Instant> {
-        let look = self.next_look.get().filter(|_| !self.unanswered.borrow().is_empty());
-        self.timers.borrow().next().into_iter().chain(look).min()
+        let gc_at = self.next_gc.get().filter(|_| !self.unanswered.borrow().is_empty());
+        self.timers.borrow().next().into_iter().chain(gc_at).min()
     }
 
     /// Takes a timer that is due, with the request that it belongs to.
-    pub fn take_due(&self, now: Instant) -> Option<(Due, u32)> {
+    pub fn take_due(&self, now: Instant) -> Option<(TimerId, u32)> {
         self.timers.borrow_mut().take(now)
     }
 
@@ -317,24 +324,24 @@ impl State {
     ///
     /// # Errors
     /// When this request has sent too many.
-    pub fn call(&self, ask: Ask, redirect: Redirect) -> Result<u32, String> {
+    pub fn call(&self, request: AppRequest, redirect: Redirect) -> Result<u32, String> {
         let max = self.limits.subrequests;
-        if !self.may(|running| &mut running.subrequests, max) {
+        if !self.within_limit(|running| &mut running.subrequests, max) {
             return Err(format!("this request has sent more than {max} requests by fetch"));
         }
-        if !asks_for_socket(&ask.headers) {
-            return Ok(self.begin(|call| self.outside.call(call, ask, redirect, None)));
+        if !is_websocket_upgrade(&request.headers) {
+            return Ok(self.start_call(|call| self.egress.call(call, request, redirect, None)));
         }
         let owner = self.owner.get();
         let (call, socket) = self.socket(owner)?;
-        self.calls.borrow_mut().insert(call, (owner, self.outside.call(call, ask, redirect, Some(socket))));
+        self.calls.borrow_mut().insert(call, (owner, self.egress.call(call, request, redirect, Some(socket))));
         Ok(call)
     }
 
     /// Notes that a request has begun something that must end with it.
-    fn note(&self, owner: u32) {
+    fn mark_async_work(&self, owner: u32) {
         if let Some(running) = self.running.borrow_mut().get_mut(&owner) {
-            running.has_begun = true;
+            running.has_async_work = true;
         }
     }
 
@@ -344,10 +351,10 @@ impl State {
         if sockets.len() >= SOCKETS_MAX {
             return Err(format!("the app has more than {SOCKETS_MAX} websockets"));
         }
-        let id = self.number();
-        let (line, socket) = line(id, self.inbox.clone());
+        let id = self.next_id();
+        let (line, socket) = pair(id, self.inbox.clone());
         sockets.insert(id, (owner, line));
-        self.note(owner);
+        self.mark_async_work(owner);
         Ok((id, socket))
     }
 
@@ -361,92 +368,95 @@ impl State {
             && let Some(reply) = running.reply.take()
         {
             running.socket = Some(number);
-            self.timers.borrow_mut().clear(Due::Request(id));
-            let _ = reply.send(Ok(Answer { status: 101, headers, content: Content::Socket(socket) }));
+            self.timers.borrow_mut().clear(TimerId::Request(id));
+            let _ = reply.send(Ok(AppResponse { status: 101, headers, content: ResponseBody::Socket(socket) }));
         }
         Ok(number)
     }
 
     /// The request that a websocket belongs to.
-    pub fn speaker(&self, socket: u32) -> Option<u32> {
+    pub fn socket_owner(&self, socket: u32) -> Option<u32> {
         self.sockets.borrow().get(&socket).map(|(owner, _)| *owner)
     }
 
     /// Sends a message through a websocket.
-    pub fn say(&self, socket: u32, message: Message) {
-        let is_said = self.sockets.borrow().get(&socket).is_none_or(|(_, line)| line.say(message));
-        if !is_said {
-            let most = SOCKET_WAITING_BYTES_MAX >> 20;
-            self.log(true, &format!("a websocket is closed: its other end has not taken {most} MiB that wait for it"));
+    pub fn send_message(&self, socket: u32, message: Message) {
+        let is_sent = self.sockets.borrow().get(&socket).is_none_or(|(_, handle)| handle.try_send(message));
+        if !is_sent {
+            let max_mib = SOCKET_QUEUE_BYTES_MAX >> 20;
+            self.log(
+                true,
+                &format!("a websocket is closed: its other end has not taken {max_mib} MiB that wait for it"),
+            );
         }
     }
 
     /// Closes a websocket.
-    pub fn hang_up(&self, socket: u32, code: u16, reason: &str) {
-        if let Some((_, line)) = self.sockets.borrow().get(&socket) {
-            line.close(code, reason);
+    pub fn close_socket(&self, socket: u32, code: u16, reason: &str) {
+        if let Some((_, handle)) = self.sockets.borrow().get(&socket) {
+            handle.close(code, reason);
         }
     }
 
     /// Closes all websockets, since the app ends or restarts.
-    pub fn leave_sockets(&self) {
-        self.sockets.borrow().values().for_each(|(_, line)| line.close(1001, "the app ends, or is started anew"));
+    pub fn close_all_sockets(&self) {
+        self.sockets.borrow().values().for_each(|(_, handle)| handle.close(1001, "the app ends, or is started anew"));
     }
 
     /// Removes a websocket that was closed. If it was the answer to a request, the promises that the request gave to
     /// `waitUntil` have some time left.
-    pub fn end_socket(&self, socket: u32, now: Instant) {
+    pub fn remove_socket(&self, socket: u32, now: Instant) {
         let Some((owner, _)) = self.sockets.borrow_mut().remove(&socket) else { return };
         if let Some(running) = self.running.borrow_mut().get_mut(&owner)
             && running.socket == Some(socket)
         {
             running.socket = None;
-            self.timers.borrow_mut().set(Due::Request(owner), now + self.limits.run, owner);
+            self.timers.borrow_mut().set(TimerId::Request(owner), now + self.limits.wall_time, owner);
         }
     }
 
     /// Bytes of the answers that the app's `caches` may hold.
     pub fn cache_bytes(&self) -> f64 {
-        (self.limits.memory_bytes / CACHE_PART) as f64
+        (self.limits.memory_bytes / CACHE_MEMORY_DIVISOR) as f64
     }
 
     /// Whether the app has a key-value store.
     pub fn has_store(&self) -> bool {
-        self.outside.has_store()
+        self.egress.has_store()
     }
 
     /// Asks the key-value store of the app.
     ///
     /// # Errors
     /// When this request has asked too often.
-    pub fn ask_store(&self, ask: Ask) -> Result<u32, String> {
-        self.may_ask()?;
-        Ok(self.begin(|call| self.outside.ask_store(call, ask)))
+    pub fn query_store(&self, request: AppRequest) -> Result<u32, String> {
+        self.charge_query()?;
+        Ok(self.start_call(|call| self.egress.query_store(call, request)))
     }
 
     /// Whether the app has a database.
     pub fn has_database(&self) -> bool {
-        self.outside.has_database()
+        self.egress.has_database()
     }
 
     /// Asks the database of the app.
     ///
     /// # Errors
     /// As [`State::ask_store`].
-    pub fn ask_database(&self, ask: String) -> Result<u32, String> {
-        self.may_ask()?;
-        Ok(self.begin(|call| self.outside.ask_database(call, ask)))
+    pub fn query_database(&self, query: String) -> Result<u32, String> {
+        self.charge_query()?;
+        Ok(self.start_call(|call| self.egress.query_database(call, query)))
     }
 
-    fn may_ask(&self) -> Result<(), String> {
-        match self.may(|running| &mut running.store_asks, STORE_ASKS_MAX) {
+    fn charge_query(&self) -> Result<(), String> {
+        match self.within_limit(|running| &mut running.store_queries, STORE_QUERIES_MAX) {
             true => Ok(()),
-            false => Err(format!("this request has used env.KV and env.DB more than {STORE_ASKS_MAX} times")),
+            false => Err(format!("this request has used env.KV and env.DB more than {STORE_QUERIES_MAX} times")),
         }
     }
 
     /// Whether the present request may do something once more that is limited to `max` times. If so, it is counted.
-    fn may(&self, count: impl Fn(&mut Running) -> &mut u32, max: u32) -> bool {
+    fn within_limit(&self, count: impl Fn(&mut ActiveRequest) -> &mut u32, max: u32) -> bool {
         let mut running = self.running.borrow_mut();
         let Some(count) = running.get_mut(&self.owner.get()).map(count) else { return true };
         let may = *count < max;
@@ -454,14 +464,14 @@ impl State {
         may
     }
 
-    fn begin(&self, begin: impl FnOnce(u32) -> Call) -> u32 {
-        let call = self.number();
+    fn start_call(&self, begin: impl FnOnce(u32) -> Call) -> u32 {
+        let call = self.next_id();
         self.calls.borrow_mut().insert(call, (self.owner.get(), begin(call)));
-        self.note(self.owner.get());
+        self.mark_async_work(self.owner.get());
         call
     }
 
-    fn number(&self) -> u32 {
+    fn next_id(&self) -> u32 {
         let call = self.last_call.get().wrapping_add(1);
         self.last_call.set(call);
         call
@@ -473,9 +483,9 @@ impl State {
     }
 
     /// Requests the next piece of an answer to a `fetch`.
-    pub fn more(&self, call: u32) {
+    pub fn request_chunk(&self, call: u32) {
         if let Some((_, call)) = self.calls.borrow().get(&call) {
-            let _ = call.wants.send(());
+            let _ = call.pull.send(());
         }
     }
 

@@ -232,11 +232,11 @@ fn settings(limits: Limits) -> (Settings, Lines) {
     let log = lines.clone();
     let settings = Settings {
         limits,
-        reach: Reach { loopback: false },
+        reach: EgressPolicy { loopback: false },
         variables: [("NAME".to_owned(), "value".to_owned())].into(),
         store: None,
         database: None,
-        log: Arc::new(move |_, words| log.lock().unwrap().push(words.to_owned())),
+        log: Arc::new(move |_, message| log.lock().unwrap().push(message.to_owned())),
     };
     (settings, lines)
 }
@@ -253,21 +253,21 @@ async fn app(body: &str, limits: Limits) -> (Engine, Lines) {
     (Engine::start(program(&[("main.js", &source)]), settings).await.unwrap(), lines)
 }
 
-fn ask(path: &str) -> Ask {
+fn request(path: &str) -> AppRequest {
     let headers = ["x", "y", "cf-ipcountry", "DE", "cf-ipcity", "K\u{c3}\u{b6}ln", "x-forwarded-for", "192.0.2.7"];
     let headers = headers.map(str::to_owned).into();
-    Ask { method: "POST".into(), url: format!("http://app{path}"), headers, body: b"body".into() }
+    AppRequest { method: "POST".into(), url: format!("http://app{path}"), headers, body: b"body".into() }
 }
 
 /// Reads the content of an answer.
-async fn whole(mut answer: Answer) -> Result<Vec<u8>, Fault> {
-    let mut bytes = match &mut answer.content {
-        Content::Whole(bytes) => std::mem::take(bytes),
-        Content::Pieces(_) | Content::Socket(_) => vec![],
+async fn read_body(mut response: AppResponse) -> Result<Vec<u8>, Fault> {
+    let mut bytes = match &mut response.content {
+        ResponseBody::Full(bytes) => std::mem::take(bytes),
+        ResponseBody::Stream(_) | ResponseBody::Socket(_) => vec![],
     };
-    if let Content::Pieces(pieces) = &mut answer.content {
-        while let Some(piece) = std::future::poll_fn(|context| pieces.poll_next(context)).await {
-            bytes.extend(piece.map_err(Fault::App)?);
+    if let ResponseBody::Stream(chunks) = &mut response.content {
+        while let Some(chunk) = std::future::poll_fn(|context| chunks.poll_next(context)).await {
+            bytes.extend(chunk.map_err(Fault::App)?);
         }
     }
     Ok(bytes)
@@ -275,16 +275,16 @@ async fn whole(mut answer: Answer) -> Result<Vec<u8>, Fault> {
 
 /// Reads a whole answer.
 async fn text(engine: &Engine, path: &str) -> Result<String, Fault> {
-    let answer = engine.fetch(ask(path)).await?;
-    Ok(String::from_utf8(whole(answer).await?).unwrap())
+    let response = engine.fetch(request(path)).await?;
+    Ok(String::from_utf8(read_body(response).await?).unwrap())
 }
 
-async fn refused(modules: &[(&str, &str)]) -> String {
+async fn start_error(modules: &[(&str, &str)]) -> String {
     Engine::start(program(modules), settings(Limits::default()).0).await.unwrap_err().to_string()
 }
 
 #[tokio::test]
-async fn programs_answer_as_they_do_elsewhere() {
+async fn web_apis_match_other_runtimes() {
     check(&PROGRAMS).await;
 }
 
@@ -311,14 +311,14 @@ async fn check(programs: &[(&str, &str)]) {
     let (settings, lines) = settings(Limits::default());
     let engine = Engine::start(program(&modules), settings).await.unwrap();
     for (at, (body, expected)) in programs.iter().enumerate() {
-        let answer = text(&engine, &format!("/{at}")).await;
-        assert_eq!(answer.as_deref(), Ok(*expected), "{body}");
+        let response = text(&engine, &format!("/{at}")).await;
+        assert_eq!(response.as_deref(), Ok(*expected), "{body}");
     }
     assert_eq!(*lines.lock().unwrap(), [""; 0]);
 }
 
 #[tokio::test]
-async fn what_an_app_adds_to_all_objects_hides_nothing_of_the_library() {
+async fn extending_object_prototype_does_not_break_the_library() {
     let source = "Object.prototype.clone = () => 1;
         export default { fetch: () => new Response(`${structuredClone([7])}`) };";
     let engine = Engine::start(program(&[("main.js", source)]), settings(Limits::default()).0).await.unwrap();
@@ -326,36 +326,36 @@ async fn what_an_app_adds_to_all_objects_hides_nothing_of_the_library() {
 }
 
 #[tokio::test]
-async fn mistakes_are_told_with_file_line_and_column() {
-    let words = refused(&[("main.js", "export default {\n  fetch( {\n};")]).await;
-    assert!(words.starts_with("main.js:") && words.contains("SyntaxError"), "{words}");
-    let words = refused(&[("main.ts", "import './lib.ts';"), ("lib.ts", "\nconst a: = 1;")]).await;
-    assert!(words.contains("lib.ts:2:"), "{words}");
-    let words = refused(&[("main.js", "import fs from 'node:fs';")]).await;
-    assert!(words.starts_with("main.js imports \"node:fs\"") && words.contains("instead"), "{words}");
-    let words = refused(&[("main.js", "\nprocess.exit();")]).await;
-    assert!(words.starts_with("main.js:2:") && words.contains("the argument env"), "{words}");
-    let words = refused(&[("main.js", "export const fetch = 1;")]).await;
-    assert!(words.contains("no default export"), "{words}");
-    let words = refused(&[("main.js", "await new Promise(() => {});")]).await;
-    assert!(words.contains("top level"), "{words}");
+async fn errors_report_file_line_and_column() {
+    let message = start_error(&[("main.js", "export default {\n  fetch( {\n};")]).await;
+    assert!(message.starts_with("main.js:") && message.contains("SyntaxError"), "{message}");
+    let message = start_error(&[("main.ts", "import './lib.ts';"), ("lib.ts", "\nconst a: = 1;")]).await;
+    assert!(message.contains("lib.ts:2:"), "{message}");
+    let message = start_error(&[("main.js", "import fs from 'node:fs';")]).await;
+    assert!(message.starts_with("main.js imports \"node:fs\"") && message.contains("instead"), "{message}");
+    let message = start_error(&[("main.js", "\nprocess.exit();")]).await;
+    assert!(message.starts_with("main.js:2:") && message.contains("the argument env"), "{message}");
+    let message = start_error(&[("main.js", "export const fetch = 1;")]).await;
+    assert!(message.contains("no default export"), "{message}");
+    let message = start_error(&[("main.js", "await new Promise(() => {});")]).await;
+    assert!(message.contains("top level"), "{message}");
     // The third line of this bundle comes from the first one of src/a.ts.
     let map = r#"{"version":3,"sources":["./src/a.ts"],"names":[],"mappings":";;AAAA"}"#;
     let modules = [("bundle.js".to_owned(), "\n\nnothing.here();".to_owned())].into();
     let bundle = Program { main: "bundle.js".to_owned(), modules, map: Some(map.to_owned()) };
-    let words = Engine::start(Arc::new(bundle), settings(Limits::default()).0).await.unwrap_err().to_string();
-    assert!(words.starts_with("src/a.ts:1:1: ReferenceError") && !words.contains("bundle.js"), "{words}");
+    let message = Engine::start(Arc::new(bundle), settings(Limits::default()).0).await.unwrap_err().to_string();
+    assert!(message.starts_with("src/a.ts:1:1: ReferenceError") && !message.contains("bundle.js"), "{message}");
 
     let source = "type Name = string;\nexport default {\n  async fetch(request: Request): Promise<Response> {\n    throw new TypeError(\"no\");\n  },\n};";
     let (settings, lines) = settings(Limits::default());
     let engine = Engine::start(program(&[("src/main.ts", source)]), settings).await.unwrap();
-    let fault = engine.fetch(ask("/")).await.unwrap_err().to_string();
+    let fault = engine.fetch(request("/")).await.unwrap_err().to_string();
     assert!(fault.starts_with("src/main.ts:4:") && fault.contains("TypeError: no"), "{fault}");
     assert_eq!(*lines.lock().unwrap(), [fault]);
 }
 
 #[tokio::test]
-async fn what_never_ends_harms_its_own_request_alone() {
+async fn endless_request_does_not_affect_other_requests() {
     let body = "const { pathname } = new URL(request.url);
                 if (pathname === '/loop') for (;;) {}
                 if (pathname === '/jobs') for (;;) await null;
@@ -363,25 +363,26 @@ async fn what_never_ends_harms_its_own_request_alone() {
                 if (pathname === '/wait') await new Promise(() => {});
                 if (pathname === '/timer') await new Promise(() => setInterval(() => {}, 10));
                 return new Response('well');";
-    let limits = Limits { cpu: Duration::from_millis(100), run: fabric::testing::deadline(), ..Limits::default() };
+    let limits =
+        Limits { cpu: Duration::from_millis(100), wall_time: fabric::testing::deadline(), ..Limits::default() };
     let (engine, _) = app(body, limits).await;
     for path in ["/loop", "/jobs", "/expression"] {
-        let (bad, good) = tokio::join!(engine.fetch(ask(path)), text(&engine, "/"));
+        let (bad, good) = tokio::join!(engine.fetch(request(path)), text(&engine, "/"));
         assert!(matches!(bad, Err(Fault::Cpu { .. })), "{path}: {bad:?}");
         assert_eq!(good.as_deref(), Ok("well"), "{path}");
     }
-    let fault = engine.fetch(ask("/loop")).await.unwrap_err().to_string();
+    let fault = engine.fetch(request("/loop")).await.unwrap_err().to_string();
     assert!(fault.starts_with("main.js:3:"), "{fault}");
-    let fault = engine.fetch(ask("/wait")).await.unwrap_err();
-    assert!(matches!(&fault, Fault::App(words) if words.ends_with("a promise that nothing can settle")), "{fault}");
-    assert!(!engine.is_worn());
+    let fault = engine.fetch(request("/wait")).await.unwrap_err();
+    assert!(matches!(&fault, Fault::App(message) if message.ends_with("a promise that nothing can settle")), "{fault}");
+    assert!(!engine.needs_restart());
     engine.close().await;
 
     // The wall-clock limit has its own engine: on a loaded host it would expire before the CPU limit above.
     let run = fabric::testing::scaled(Duration::from_secs(2));
-    let (engine, _) = app(body, Limits { run, ..Limits::default() }).await;
-    assert!(matches!(engine.fetch(ask("/timer")).await, Err(Fault::Time { why: "", .. })));
-    assert!(!engine.is_worn());
+    let (engine, _) = app(body, Limits { wall_time: run, ..Limits::default() }).await;
+    assert!(matches!(engine.fetch(request("/timer")).await, Err(Fault::Timeout { why: "", .. })));
+    assert!(!engine.needs_restart());
     engine.close().await;
 }
 
@@ -392,18 +393,18 @@ async fn memory_is_bounded() {
     let limits = Limits {
         memory_bytes: 32 << 20,
         cpu: fabric::testing::deadline(),
-        run: fabric::testing::deadline(),
+        wall_time: fabric::testing::deadline(),
         ..Limits::default()
     };
     let (engine, lines) = app(body, limits).await;
-    let fault = engine.fetch(ask("/all")).await.unwrap_err();
+    let fault = engine.fetch(request("/all")).await.unwrap_err();
     assert!(matches!(fault, Fault::Memory { limit: 32, .. }), "{fault:?}");
     assert_eq!(text(&engine, "/").await.as_deref(), Ok("well"));
     assert!(lines.lock().unwrap()[0].contains("more than 32 MiB of memory"));
 }
 
 #[tokio::test]
-async fn what_an_app_throws_is_no_lack_of_memory() {
+async fn thrown_null_is_not_reported_as_out_of_memory() {
     let body = "const { pathname } = new URL(request.url);
                 if (pathname === '/null') throw null;
                 if (pathname === '/undefined') throw undefined;
@@ -411,7 +412,7 @@ async fn what_an_app_throws_is_no_lack_of_memory() {
     let limits = Limits {
         memory_bytes: 32 << 20,
         cpu: fabric::testing::deadline(),
-        run: fabric::testing::deadline(),
+        wall_time: fabric::testing::deadline(),
         ..Limits::default()
     };
     let (engine, _) = app(body, limits).await;
@@ -423,7 +424,7 @@ async fn what_an_app_throws_is_no_lack_of_memory() {
 }
 
 #[tokio::test]
-async fn an_answer_comes_in_pieces_and_work_goes_on_after_it() {
+async fn response_is_streamed_and_wait_until_runs_afterwards() {
     let body = "const later = async () => { await new Promise((done) => setTimeout(done, 5)); console.log('later', { a: [1] }); };
                 ctx.waitUntil(later());
                 Promise.reject(new Error('lost'));
@@ -435,10 +436,10 @@ async fn an_answer_comes_in_pieces_and_work_goes_on_after_it() {
                 });
                 return new Response(stream, { headers: { 'x-kind': 'stream' } });";
     let (engine, lines) = app(body, Limits::default()).await;
-    let answer = engine.fetch(ask("/")).await.unwrap();
-    assert_eq!((answer.status, answer.headers.clone()), (200, vec!["x-kind".to_owned(), "stream".to_owned()]));
-    assert!(matches!(answer.content, Content::Pieces(_)));
-    drop(answer);
+    let response = engine.fetch(request("/")).await.unwrap();
+    assert_eq!((response.status, response.headers.clone()), (200, vec!["x-kind".to_owned(), "stream".to_owned()]));
+    assert!(matches!(response.content, ResponseBody::Stream(_)));
+    drop(response);
     assert_eq!(text(&engine, "/").await.as_deref(), Ok("1;2;3;"));
     engine.close().await;
     let lines = lines.lock().unwrap();
@@ -447,18 +448,18 @@ async fn an_answer_comes_in_pieces_and_work_goes_on_after_it() {
 }
 
 #[tokio::test]
-async fn schedules_call_their_function() {
+async fn cron_trigger_calls_the_scheduled_handler() {
     let source =
         "export default { scheduled(event, env) { console.log(event.cron, event.scheduledTime, env.NAME); } };";
     let (settings, lines) = settings(Limits::default());
     let engine = Engine::start(program(&[("main.js", source)]), settings).await.unwrap();
     assert_eq!(engine.scheduled("* * * * *".into(), 1_000).await, Ok(()));
-    assert!(engine.fetch(ask("/")).await.unwrap_err().to_string().contains("answers no requests"));
+    assert!(engine.fetch(request("/")).await.unwrap_err().to_string().contains("answers no requests"));
     assert_eq!(lines.lock().unwrap()[0], "* * * * * 1000 value");
 }
 
 #[tokio::test]
-async fn a_database_answers_as_d1_does() {
+async fn database_behaves_like_d1() {
     let body = r#"
         if (new URL(request.url).pathname === "/wrong") await env.DB.prepare("SELEC 1").run();
         await env.DB.exec("CREATE TABLE users (name TEXT UNIQUE, age INTEGER, face BLOB)");
@@ -469,7 +470,7 @@ async fn a_database_answers_as_d1_does() {
         return Response.json([one.meta.changes, await old.first(), await old.first("name"), await old.raw(), failed]);"#;
     let folder = tempfile::tempdir().unwrap();
     let (settings, _) = settings(Limits::default());
-    let settings = Settings { database: Some(Database::at(folder.path().join("app.sqlite")).unwrap()), ..settings };
+    let settings = Settings { database: Some(Database::open(folder.path().join("app.sqlite")).unwrap()), ..settings };
     let source = format!("export default {{ async fetch(request, env) {{{body}}} }};");
     let engine = Engine::start(program(&[("main.js", &source)]), settings).await.unwrap();
     let expected = r#"[1,{"name":"Ada","age":36,"face":[1,2]},"Ada",[["Ada",36,[1,2]]],"D1_ERROR: UNIQUE constraint failed: users.name: SQLITE_CONSTRAINT"]"#;
@@ -479,18 +480,18 @@ async fn a_database_answers_as_d1_does() {
 }
 
 /// Answers one request on a port of this test.
-async fn serve_once(listener: &tokio::net::TcpListener, answer: &[u8]) -> String {
+async fn serve_once(listener: &tokio::net::TcpListener, response: &[u8]) -> String {
     let (mut stream, _) = listener.accept().await.unwrap();
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\nbody") {
         head.push(stream.read_u8().await.unwrap());
     }
-    stream.write_all(answer).await.unwrap();
+    stream.write_all(response).await.unwrap();
     String::from_utf8(head).unwrap()
 }
 
 #[tokio::test]
-async fn fetch_asks_others_and_not_the_apps_own_host() {
+async fn fetch_reaches_loopback_only_when_allowed() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let address = listener.local_addr().unwrap();
@@ -499,66 +500,68 @@ async fn fetch_asks_others_and_not_the_apps_own_host() {
          return Response.json([asked.status, asked.headers.get('x-a'), await asked.text(), asked.url]);"
     );
     let (engine, _) = app(&body, Limits::default()).await;
-    let fault = engine.fetch(ask("/")).await.unwrap_err().to_string();
+    let fault = engine.fetch(request("/")).await.unwrap_err().to_string();
     assert!(fault.contains("127.0.0.1 is closed to apps"), "{fault}");
     assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock, "nobody has come");
 
     let (settings, _) = settings(Limits { subrequests: 1, ..Limits::default() });
-    let settings = Settings { reach: Reach { loopback: true }, ..settings };
+    let settings = Settings { reach: EgressPolicy { loopback: true }, ..settings };
     let source = format!("export default {{ async fetch() {{ {body} }} }};");
     let engine = Engine::start(program(&[("main.js", &source)]), settings).await.unwrap();
     let listener = tokio::net::TcpListener::from_std(listener).unwrap();
     let served = serve_once(&listener, b"HTTP/1.1 201 Created\r\nX-A: b\r\nContent-Length: 2\r\n\r\nhi");
-    let (answer, head) = tokio::join!(text(&engine, "/"), served);
-    assert_eq!(answer.unwrap(), format!(r#"[201,"b","hi","http://{address}/x?y"]"#));
+    let (response, head) = tokio::join!(text(&engine, "/"), served);
+    assert_eq!(response.unwrap(), format!(r#"[201,"b","hi","http://{address}/x?y"]"#));
     assert!(head.starts_with("PUT /x?y HTTP/1.1\r\n") && head.to_lowercase().contains("accept: a\r\n"), "{head}");
 }
 
 #[tokio::test]
-async fn the_apps_own_address_leads_to_the_site_behind_it() {
+async fn fetch_of_own_url_is_forwarded_to_the_origin() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let site = format!("http://{}", listener.local_addr().unwrap());
+    let origin = format!("http://{}", listener.local_addr().unwrap());
     let source = "export default { async fetch(request) {
         const answer = await fetch(request);
         return request.url.endsWith('/read') ? new Response(await answer.text(), answer) : answer;
     } };";
     let (settings, _) = settings(Limits::default());
-    let variables = [("ORIGIN".to_owned(), site.clone())].into();
-    let settings = Settings { reach: Reach { loopback: true }, variables, ..settings };
+    let variables = [("ORIGIN".to_owned(), origin.clone())].into();
+    let settings = Settings { reach: EgressPolicy { loopback: true }, variables, ..settings };
     let engine = Engine::start(program(&[("main.js", source)]), settings).await.unwrap();
-    let asked = |path| Ask { headers: ["accept-encoding", "br, gzip"].map(str::to_owned).into(), ..ask(path) };
+    let gzip_request =
+        |path| AppRequest { headers: ["accept-encoding", "br, gzip"].map(str::to_owned).into(), ..request(path) };
     // "words", compressed.
-    let packed = [31, 139, 8, 0, 0, 0, 0, 0, 2, 3, 43, 207, 47, 74, 41, 6, 0, 140, 30, 125, 113, 5, 0, 0, 0];
-    let head = format!("HTTP/1.0 200 OK\r\nContent-Type: a/b\r\nLocation: {site}/a\r\nContent-Encoding: gzip\r\n\r\n");
-    let served = [head.as_bytes(), &packed].concat();
+    let gzipped = [31, 139, 8, 0, 0, 0, 0, 0, 2, 3, 43, 207, 47, 74, 41, 6, 0, 140, 30, 125, 113, 5, 0, 0, 0];
+    let head =
+        format!("HTTP/1.0 200 OK\r\nContent-Type: a/b\r\nLocation: {origin}/a\r\nContent-Encoding: gzip\r\n\r\n");
+    let served = [head.as_bytes(), &gzipped].concat();
 
-    let (answer, head) = tokio::join!(engine.fetch(asked("/read")), serve_once(&listener, &served));
+    let (response, head) = tokio::join!(engine.fetch(gzip_request("/read")), serve_once(&listener, &served));
     assert!(head.starts_with("POST /read HTTP/1.1\r\n") && head.contains("accept-encoding: gzip\r\n"), "{head}");
-    let answer = answer.unwrap();
-    assert_eq!(answer.headers.join(" "), "content-type a/b location http://app/a");
-    assert!(matches!(answer.content, Content::Whole(words) if words == b"words"));
+    let response = response.unwrap();
+    assert_eq!(response.headers.join(" "), "content-type a/b location http://app/a");
+    assert!(matches!(response.content, ResponseBody::Full(message) if message == b"words"));
 
-    let (answer, _) = tokio::join!(engine.fetch(asked("/pass")), serve_once(&listener, &served));
-    let mut answer = answer.unwrap();
-    assert_eq!(answer.headers.join(" "), "content-type a/b location http://app/a content-encoding gzip");
-    let piece = match &mut answer.content {
-        Content::Pieces(pieces) => std::future::poll_fn(|context| pieces.poll_next(context)).await,
+    let (response, _) = tokio::join!(engine.fetch(gzip_request("/pass")), serve_once(&listener, &served));
+    let mut response = response.unwrap();
+    assert_eq!(response.headers.join(" "), "content-type a/b location http://app/a content-encoding gzip");
+    let chunk = match &mut response.content {
+        ResponseBody::Stream(chunks) => std::future::poll_fn(|context| chunks.poll_next(context)).await,
         _ => None,
     };
-    assert_eq!(piece, Some(Ok(packed.to_vec())));
+    assert_eq!(chunk, Some(Ok(gzipped.to_vec())));
 }
 
 #[tokio::test]
-async fn an_app_that_asks_itself_is_stopped() {
+async fn fetch_loop_is_detected() {
     let (engine, _) = app("return fetch(request);", Limits::default()).await;
     let headers = ["cdn-loop".to_owned(), ["smartnode"; 8].join(", ")].into();
-    let fault = engine.fetch(Ask { headers, ..ask("/") }).await.unwrap_err().to_string();
+    let fault = engine.fetch(AppRequest { headers, ..request("/") }).await.unwrap_err().to_string();
     assert!(fault.contains("name the site behind it, for example -e ORIGIN="), "{fault}");
 }
 
 #[tokio::test]
-async fn a_request_sends_no_more_than_it_may() {
+async fn subrequest_limit_is_enforced() {
     let limits = Limits { subrequests: 0, ..Limits::default() };
     let (engine, _) = app("return fetch('http://example.invalid/');", limits).await;
-    assert!(engine.fetch(ask("/")).await.unwrap_err().to_string().contains("more than 0 requests"));
+    assert!(engine.fetch(request("/")).await.unwrap_err().to_string().contains("more than 0 requests"));
 }

@@ -11,15 +11,15 @@ const WINDOWS_1252: [char; 32] = [
 ];
 
 /// Decodes bytes as text. With `is_strict`, invalid UTF-8 gives none.
-pub fn decoded(encoding: &str, bytes: &[u8], is_strict: bool) -> Option<String> {
+pub fn decode(encoding: &str, bytes: &[u8], is_strict: bool) -> Option<String> {
     match encoding {
         "utf-8" if is_strict => std::str::from_utf8(bytes).ok().map(str::to_owned),
         "utf-8" => Some(String::from_utf8_lossy(bytes).into_owned()),
-        _ => Some(bytes.iter().map(|byte| latin(*byte)).collect()),
+        _ => Some(bytes.iter().map(|byte| windows_1252_char(*byte)).collect()),
     }
 }
 
-fn latin(byte: u8) -> char {
+fn windows_1252_char(byte: u8) -> char {
     match byte {
         0x80..=0x9f => WINDOWS_1252[usize::from(byte - 0x80)],
         _ => char::from(byte),
@@ -44,19 +44,19 @@ fn parts(url: &Url) -> Vec<String> {
 }
 
 /// Parses a URL and returns its parts.
-pub fn address(text: &str, base: Option<&str>) -> Option<Vec<String>> {
+pub fn parse_url(text: &str, base: Option<&str>) -> Option<Vec<String>> {
     let base = base.map(Url::parse).transpose().ok()?;
     let text = base.as_ref().map_or(Cow::Borrowed(text), |base| with_scheme(text, base));
-    Url::options().base_url(base.as_ref()).parse(&text).ok().map(|url| parts(&spelled(url)))
+    Url::options().base_url(base.as_ref()).parse(&text).ok().map(|url| parts(&encode_caret(url)))
 }
 
 /// Writes out the scheme that a text takes over from its base, if it begins with more than two slashes: the parser knows only
 /// then that a host follows.
 fn with_scheme<'a>(text: &'a str, base: &Url) -> Cow<'a, str> {
     let is_blank = |c: char| matches!(c, '\t' | '\n' | '\r');
-    let begin = text.trim_start_matches(|c: char| c <= ' ');
-    let rest = begin.trim_start_matches(|c: char| matches!(c, '/' | '\\') || is_blank(c));
-    let slashes = begin[..begin.len() - rest.len()].chars().filter(|c| !is_blank(*c)).count();
+    let trimmed = text.trim_start_matches(|c: char| c <= ' ');
+    let rest = trimmed.trim_start_matches(|c: char| matches!(c, '/' | '\\') || is_blank(c));
+    let slashes = trimmed[..trimmed.len() - rest.len()].chars().filter(|c| !is_blank(*c)).count();
     match base.scheme() {
         "http" | "https" | "ws" | "wss" | "ftp" if slashes > 2 => Cow::Owned(format!("{}://{rest}", base.scheme())),
         _ => Cow::Borrowed(text),
@@ -64,7 +64,7 @@ fn with_scheme<'a>(text: &'a str, base: &Url) -> Cow<'a, str> {
 }
 
 /// Encodes the one character of paths that the parser leaves as it is.
-fn spelled(mut url: Url) -> Url {
+fn encode_caret(mut url: Url) -> Url {
     if !url.cannot_be_a_base() && url.path().contains('^') {
         let path = url.path().replace('^', "%5E");
         url.set_path(&path);
@@ -88,11 +88,11 @@ pub fn with_part(address: &str, part: &str, value: &str) -> Option<Vec<String>> 
         "hash" => quirks::set_hash(&mut url, value),
         _ => return None,
     }
-    Some(parts(&spelled(url)))
+    Some(parts(&encode_caret(url)))
 }
 
 /// Parses a query or a form into names and values, alternating.
-pub fn pairs(form: &str) -> Vec<String> {
+pub fn parse_form(form: &str) -> Vec<String> {
     let pairs = form_urlencoded::parse(form.as_bytes());
     pairs.flat_map(|(name, value)| [name.into_owned(), value.into_owned()]).collect()
 }
@@ -109,24 +109,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_has_the_parts_of_the_standard() {
-        let parts = address("../b?x=1#y", Some("https://u:p@example.org:8443/a/")).unwrap();
+    fn url_parts_follow_the_standard() {
+        let parts = parse_url("../b?x=1#y", Some("https://u:p@example.org:8443/a/")).unwrap();
         assert_eq!(parts[0], "https://u:p@example.org:8443/b?x=1#y");
         assert_eq!(parts[1..5], ["https:", "u", "p", "example.org:8443"]);
         assert_eq!(parts[5..11], ["example.org", "8443", "/b", "?x=1", "#y", "https://example.org:8443"]);
-        assert_eq!((address("/b", None), address("x:", Some("no"))), (None, None));
+        assert_eq!((parse_url("/b", None), parse_url("x:", Some("no"))), (None, None));
         assert_eq!(with_part("http://a/b?c", "search", "").unwrap()[0], "http://a/b");
-        for (text, whole) in [
+        for (text, expected) in [
             ("///x/y", "http://x/y"),
             (" \\/\t/x", "http://x/"),
             ("//x", "http://x/"),
             ("/x", "http://a/x"),
             ("b^c?d^", "http://a/b%5Ec?d^"),
         ] {
-            assert_eq!(address(text, Some("http://a/")).unwrap()[0], whole, "{text:?}");
+            assert_eq!(parse_url(text, Some("http://a/")).unwrap()[0], expected, "{text:?}");
         }
         assert_eq!(
-            (address("///", Some("http://a/")), address("///x", Some("file:///a")).unwrap()[0].as_str()),
+            (parse_url("///", Some("http://a/")), parse_url("///x", Some("file:///a")).unwrap()[0].as_str()),
             (None, "file:///x")
         );
         assert_eq!(with_part("http://a/", "nothing", "x"), None);
@@ -136,13 +136,13 @@ mod tests {
     fn forms_survive_a_round_trip() {
         let flat = ["a b", "1&2", "ü", "="].map(str::to_owned);
         assert_eq!(form(&flat), "a+b=1%262&%C3%BC=%3D");
-        assert_eq!(pairs(&form(&flat)), flat);
+        assert_eq!(parse_form(&form(&flat)), flat);
     }
 
     #[test]
-    fn bytes_become_text() {
-        assert_eq!(decoded("windows-1252", b"\x80 \xe4", false).as_deref(), Some("€ ä"));
-        assert_eq!(decoded("utf-8", b"a\xff", false).as_deref(), Some("a\u{fffd}"));
-        assert_eq!(decoded("utf-8", b"a\xff", true), None);
+    fn decodes_utf8_and_windows_1252() {
+        assert_eq!(decode("windows-1252", b"\x80 \xe4", false).as_deref(), Some("€ ä"));
+        assert_eq!(decode("utf-8", b"a\xff", false).as_deref(), Some("a\u{fffd}"));
+        assert_eq!(decode("utf-8", b"a\xff", true), None);
     }
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 /// Something that becomes due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Due {
+pub enum TimerId {
     /// A timer of the app, by number.
     Timer(u32),
     /// The time-out of a request.
@@ -15,20 +15,20 @@ pub enum Due {
 /// All timers, each with its time and the request that it belongs to.
 #[derive(Debug, Default)]
 pub struct Timers {
-    order: BTreeSet<(Instant, Due)>,
-    entries: BTreeMap<Due, (Instant, u32)>,
+    order: BTreeSet<(Instant, TimerId)>,
+    entries: BTreeMap<TimerId, (Instant, u32)>,
 }
 
 impl Timers {
     /// Adds a timer, or changes its time.
-    pub fn set(&mut self, due: Due, at: Instant, owner: u32) {
+    pub fn set(&mut self, due: TimerId, at: Instant, owner: u32) {
         self.clear(due);
         self.order.insert((at, due));
         self.entries.insert(due, (at, owner));
     }
 
     /// Removes a timer.
-    pub fn clear(&mut self, due: Due) {
+    pub fn clear(&mut self, due: TimerId) {
         if let Some((at, _)) = self.entries.remove(&due) {
             self.order.remove(&(at, due));
         }
@@ -45,7 +45,7 @@ impl Timers {
     }
 
     /// Takes the first timer that is due, with its request.
-    pub fn take(&mut self, now: Instant) -> Option<(Due, u32)> {
+    pub fn take(&mut self, now: Instant) -> Option<(TimerId, u32)> {
         let (_, due) = self.order.first().copied().filter(|(at, _)| *at <= now)?;
         let owner = self.entries.get(&due).map_or(0, |(_, owner)| *owner);
         self.clear(due);
@@ -53,9 +53,9 @@ impl Timers {
     }
 
     /// The timers that the app has set in a request.
-    pub fn of(&self, owner: u32) -> Vec<u32> {
+    pub fn owned_by(&self, owner: u32) -> Vec<u32> {
         let own = self.entries.iter().filter(|(_, (_, theirs))| *theirs == owner);
-        own.filter_map(|(due, _)| if let Due::Timer(id) = due { Some(*id) } else { None }).collect()
+        own.filter_map(|(due, _)| if let TimerId::Timer(id) = due { Some(*id) } else { None }).collect()
     }
 }
 
@@ -65,20 +65,20 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn the_first_that_is_due_comes_first() {
+    fn timers_fire_in_deadline_order() {
         let begin = Instant::now();
         let at = |ms| begin + Duration::from_millis(ms);
         let mut timers = Timers::default();
-        timers.set(Due::Timer(1), at(20), 7);
-        timers.set(Due::Timer(2), at(10), 7);
-        timers.set(Due::Request(7), at(30), 7);
-        timers.set(Due::Timer(3), at(5), 8);
-        timers.set(Due::Timer(3), at(40), 8);
-        assert_eq!((timers.next(), timers.count(), timers.of(7)), (Some(at(10)), 4, vec![1, 2]));
+        timers.set(TimerId::Timer(1), at(20), 7);
+        timers.set(TimerId::Timer(2), at(10), 7);
+        timers.set(TimerId::Request(7), at(30), 7);
+        timers.set(TimerId::Timer(3), at(5), 8);
+        timers.set(TimerId::Timer(3), at(40), 8);
+        assert_eq!((timers.next(), timers.count(), timers.owned_by(7)), (Some(at(10)), 4, vec![1, 2]));
         assert_eq!(timers.take(at(9)), None);
-        assert_eq!(timers.take(at(30)), Some((Due::Timer(2), 7)));
-        timers.clear(Due::Timer(1));
-        assert_eq!(timers.take(at(30)), Some((Due::Request(7), 7)));
+        assert_eq!(timers.take(at(30)), Some((TimerId::Timer(2), 7)));
+        timers.clear(TimerId::Timer(1));
+        assert_eq!(timers.take(at(30)), Some((TimerId::Request(7), 7)));
         assert_eq!((timers.take(at(30)), timers.count()), (None, 1));
     }
 }

@@ -12,7 +12,7 @@ use crate::limits::PROGRAM_BYTES_MAX;
 /// Name of the bundled module.
 const BUNDLE: &str = "bundle.js";
 /// Prefix of the last line, which holds the source map.
-const MAP: &str = "//# sourceMappingURL=data:application/json;base64,";
+const SOURCE_MAP_PREFIX: &str = "//# sourceMappingURL=data:application/json;base64,";
 const FLAGS: [&str; 13] = [
     "--bundle",
     "--format=esm",
@@ -33,54 +33,54 @@ const FLAGS: [&str; 13] = [
 /// they need more than there are, those for browsers.
 const CONDITIONS: [&str; 2] = ["--conditions=workerd,worker,browser", "--conditions=worker,browser"];
 /// Writes `await` as calls of `then`, which `node:async_hooks` can follow.
-const FOLLOWED: [&str; 3] =
+const LOWER_ASYNC_FLAGS: [&str; 3] =
     ["--supported:async-await=false", "--supported:async-generator=false", "--supported:for-await=false"];
 /// What esbuild writes for `require` of a module that is not part of the bundle, and the beginning that makes it work.
-const REQUIRE: &str = "Dynamic require of \"";
-const REQUIRING: &str = "import { createRequire } from \"node:module\"; const require = createRequire(\"/\"); ";
+const DYNAMIC_REQUIRE: &str = "Dynamic require of \"";
+const REQUIRE_SHIM: &str = "import { createRequire } from \"node:module\"; const require = createRequire(\"/\"); ";
 
 /// Finds esbuild: the one that is installed in the project, or else the one in `PATH`.
-fn program(folder: &Path) -> PathBuf {
-    let own = folder.ancestors().map(|folder| folder.join("node_modules/.bin/esbuild")).find(|path| path.is_file());
-    own.unwrap_or_else(|| "esbuild".into())
+fn find_esbuild(folder: &Path) -> PathBuf {
+    let local = folder.ancestors().map(|folder| folder.join("node_modules/.bin/esbuild")).find(|path| path.is_file());
+    local.unwrap_or_else(|| "esbuild".into())
 }
 
 /// Converts `    src/a.ts:3:19:` to `src/a.ts:3:20:`, since esbuild counts columns from 0.
-fn place(line: &str) -> Option<String> {
+fn location(line: &str) -> Option<String> {
     let (place, column) = line.trim().strip_suffix(':')?.rsplit_once(':')?;
     place.rsplit_once(':')?.1.parse::<u32>().ok()?;
     Some(format!("{place}:{}:", column.parse::<u32>().ok()? + 1))
 }
 
 /// The errors of esbuild, one line each. Its advice about missing modules is replaced, since it does not apply to apps.
-fn complaint(words: &str) -> String {
-    let told = words.split("[ERROR] ").skip(1).map(|mistake| {
-        let message = mistake.lines().next().unwrap_or_default();
-        let place = mistake.lines().find_map(place);
+fn format_errors(stderr: &str) -> String {
+    let errors = stderr.split("[ERROR] ").skip(1).map(|error| {
+        let message = error.lines().next().unwrap_or_default();
+        let position = error.lines().find_map(location);
         let missing = message.strip_prefix("Could not resolve \"").and_then(|name| name.strip_suffix('"'));
-        match (place, missing) {
-            (Some(place), Some(name)) if mistake.contains("is not exported by package") => {
-                format!("{place} imports {name:?}, which the installed package does not export")
+        match (position, missing) {
+            (Some(position), Some(name)) if error.contains("is not exported by package") => {
+                format!("{position} imports {name:?}, which the installed package does not export")
             }
-            (Some(place), Some(name)) => imports::missing(&place, name),
-            (Some(place), None) => format!("{place} {message}"),
+            (Some(position), Some(name)) => imports::missing_message(&position, name),
+            (Some(position), None) => format!("{position} {message}"),
             (None, _) => message.to_owned(),
         }
     });
-    let told: Vec<String> = told.collect();
-    if told.is_empty() { words.trim().to_owned() } else { told.join("\n") }
+    let errors: Vec<String> = errors.collect();
+    if errors.is_empty() { stderr.trim().to_owned() } else { errors.join("\n") }
 }
 
 /// Splits esbuild's output into the bundle and its source map.
 fn split(code: &str) -> (String, Option<String>) {
-    let Some((code, map)) = code.rsplit_once(MAP) else { return (code.to_owned(), None) };
+    let Some((code, map)) = code.rsplit_once(SOURCE_MAP_PREFIX) else { return (code.to_owned(), None) };
     let map = STANDARD.decode(map.trim()).ok().and_then(|map| String::from_utf8(map).ok());
     (code.to_owned(), map)
 }
 
 /// The modules of Node.js that stay outside of the bundle. An installed package of the same name is meant by that name.
-fn outside(folder: &Path) -> impl Iterator<Item = String> {
-    let names = imports::NODE.iter().map(|(name, _)| *name);
+fn external_flags(folder: &Path) -> impl Iterator<Item = String> {
+    let names = imports::NODE_MODULES.iter().map(|(name, _)| *name);
     let plain = names.clone().filter(move |name| !is_installed(folder, name)).map(|name| format!("--external:{name}"));
     names.map(|name| format!("--external:node:{name}")).chain(plain)
 }
@@ -90,36 +90,37 @@ pub fn bundle(folder: &Path, main: &str) -> Result<Program, ProgramError> {
     let [first, second] = CONDITIONS;
     let (code, conditions) = match run(folder, main, &[first]) {
         // If the other builds have faults as well, those of the first ones are told.
-        Err(ProgramError::Bundler(words)) => match run(folder, main, &[second]) {
-            Err(ProgramError::Bundler(_)) => return Err(ProgramError::Bundler(words)),
-            made => (made?, second),
+        Err(ProgramError::Bundler(message)) => match run(folder, main, &[second]) {
+            Err(ProgramError::Bundler(_)) => return Err(ProgramError::Bundler(message)),
+            result => (result?, second),
         },
-        made => (made?, first),
+        result => (result?, first),
     };
-    let follows = code.contains("async_hooks\"");
-    let code = if follows { run(folder, main, &[&[conditions][..], &FOLLOWED].concat())? } else { code };
+    let uses_async_hooks = code.contains("async_hooks\"");
+    let code =
+        if uses_async_hooks { run(folder, main, &[&[conditions][..], &LOWER_ASYNC_FLAGS].concat())? } else { code };
     if code.len() > 2 * PROGRAM_BYTES_MAX {
-        return Err(ProgramError::Large { what: "bytes with its packages", max: PROGRAM_BYTES_MAX });
+        return Err(ProgramError::TooLarge { what: "bytes with its packages", max: PROGRAM_BYTES_MAX });
     }
     let (mut code, map) = split(&code);
     if code.len() > PROGRAM_BYTES_MAX {
-        return Err(ProgramError::Large { what: "bytes with its packages", max: PROGRAM_BYTES_MAX });
+        return Err(ProgramError::TooLarge { what: "bytes with its packages", max: PROGRAM_BYTES_MAX });
     }
-    if code.contains(REQUIRE) {
+    if code.contains(DYNAMIC_REQUIRE) {
         // On the same line, so that the source map stays right.
-        code.insert_str(0, REQUIRING);
+        code.insert_str(0, REQUIRE_SHIM);
     }
     Ok(Program { main: BUNDLE.to_owned(), modules: [(BUNDLE.to_owned(), code)].into(), map })
 }
 
 /// Runs esbuild, and returns its output.
 fn run(folder: &Path, main: &str, flags: &[&str]) -> Result<String, ProgramError> {
-    let mut command = Command::new(program(folder));
-    command.arg(format!("./{main}")).args(FLAGS).args(flags).args(outside(folder));
+    let mut command = Command::new(find_esbuild(folder));
+    command.arg(format!("./{main}")).args(FLAGS).args(flags).args(external_flags(folder));
     command.current_dir(folder).stdin(Stdio::null());
     let Ok(output) = command.output() else { return Err(ProgramError::NoBundler(main.to_owned())) };
     if !output.status.success() {
-        return Err(ProgramError::Bundler(complaint(&String::from_utf8_lossy(&output.stderr))));
+        return Err(ProgramError::Bundler(format_errors(&String::from_utf8_lossy(&output.stderr))));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -132,55 +133,55 @@ mod tests {
     use super::*;
 
     /// The bundle that an app gets from this stand-in for esbuild.
-    fn bundled(script: &str) -> Result<String, String> {
+    fn bundle_with(script: &str) -> Result<String, String> {
         let folder = tempfile::tempdir().unwrap();
-        let program = folder.path().join("node_modules/.bin/esbuild");
-        fs::create_dir_all(program.parent().unwrap()).unwrap();
-        fs::write(&program, format!("#!/bin/sh\n{script}")).unwrap();
-        fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
-        let made = bundle(folder.path(), "main.js").map_err(|error| error.to_string())?;
-        Ok(made.modules[BUNDLE].clone())
+        let esbuild = folder.path().join("node_modules/.bin/esbuild");
+        fs::create_dir_all(esbuild.parent().unwrap()).unwrap();
+        fs::write(&esbuild, format!("#!/bin/sh\n{script}")).unwrap();
+        fs::set_permissions(&esbuild, Permissions::from_mode(0o755)).unwrap();
+        let app = bundle(folder.path(), "main.js").map_err(|error| error.to_string())?;
+        Ok(app.modules[BUNDLE].clone())
     }
 
     #[test]
-    fn packages_are_built_for_what_there_is() {
-        let refused = "echo 'x [ERROR] needs node:stream' >&2; exit 1";
-        let for_browsers = format!("case \"$*\" in *workerd*) {refused};; esac; echo 'plain();'");
-        assert_eq!(bundled(&for_browsers).as_deref(), Ok("plain();\n"));
-        assert_eq!(bundled(refused), Err("needs node:stream".to_owned()));
-        let followed =
+    fn esbuild_flags_adapt_to_the_packages() {
+        let failing = "echo 'x [ERROR] needs node:stream' >&2; exit 1";
+        let for_browsers = format!("case \"$*\" in *workerd*) {failing};; esac; echo 'plain();'");
+        assert_eq!(bundle_with(&for_browsers).as_deref(), Ok("plain();\n"));
+        assert_eq!(bundle_with(failing), Err("needs node:stream".to_owned()));
+        let async_hooks =
             "case \"$*\" in *async-await=false*) echo 'then();';; *) echo 'import \"node:async_hooks\"';; esac";
-        assert_eq!(bundled(followed).as_deref(), Ok("then();\n"));
-        let required = bundled("echo \"Error('Dynamic require of \\\"')\"").unwrap();
-        assert!(required.starts_with(REQUIRING) && required.contains(REQUIRE), "{required}");
-        let outside = bundled("echo \"$*\"").unwrap();
-        assert!(outside.contains("--external:node:crypto") && outside.contains("--external:events"), "{outside}");
+        assert_eq!(bundle_with(async_hooks).as_deref(), Ok("then();\n"));
+        let required = bundle_with("echo \"Error('Dynamic require of \\\"')\"").unwrap();
+        assert!(required.starts_with(REQUIRE_SHIM) && required.contains(DYNAMIC_REQUIRE), "{required}");
+        let flags = bundle_with("echo \"$*\"").unwrap();
+        assert!(flags.contains("--external:node:crypto") && flags.contains("--external:events"), "{flags}");
     }
 
     #[test]
-    fn mistakes_are_told_with_their_places() {
+    fn errors_are_reported_with_locations() {
         // The Node.js program that starts esbuild appends its own stack trace.
-        let words = "x [ERROR] Could not resolve \"fs\"\n\n    node_modules/old/index.js:3:19:\n      3 | require(\"fs\")\n\n  \
+        let stderr = "x [ERROR] Could not resolve \"fs\"\n\n    node_modules/old/index.js:3:19:\n      3 | require(\"fs\")\n\n  \
                      The package \"fs\" wasn't found on the file system but is built into node.\n\n\
                      x [ERROR] Expected \")\" but found \";\"\n\n    main.ts:5:1:\n      5 | };\n\n\
                      node:child_process:930\n    throw err;\n    ^\n";
-        let told = complaint(words);
-        let (first, second) = told.split_once('\n').unwrap();
+        let errors = format_errors(stderr);
+        let (first, second) = errors.split_once('\n').unwrap();
         assert!(
             first.starts_with("node_modules/old/index.js:3:20: imports \"fs\"") && first.contains(".json"),
-            "{told}"
+            "{errors}"
         );
         assert_eq!(second, "main.ts:5:2: Expected \")\" but found \";\"");
         let hidden = "x [ERROR] Could not resolve \"worktop/cfw\"\n\n    main.js:1:7:\n\n  \
                       The path \"./cfw\" is not exported by package \"worktop\":\n\n    node_modules/worktop/package.json:1:46:\n";
-        assert!(complaint(hidden).ends_with("\"worktop/cfw\", which the installed package does not export"));
-        assert_eq!(complaint("x [ERROR] Could not read\n"), "Could not read");
-        assert_eq!(complaint("no such program\n"), "no such program");
+        assert!(format_errors(hidden).ends_with("\"worktop/cfw\", which the installed package does not export"));
+        assert_eq!(format_errors("x [ERROR] Could not read\n"), "Could not read");
+        assert_eq!(format_errors("no such program\n"), "no such program");
     }
 
     #[test]
     fn the_source_map_is_taken_from_the_end() {
-        assert_eq!(split(&format!("code;\n{MAP}e30=\n")), ("code;\n".to_owned(), Some("{}".to_owned())));
+        assert_eq!(split(&format!("code;\n{SOURCE_MAP_PREFIX}e30=\n")), ("code;\n".to_owned(), Some("{}".to_owned())));
         assert_eq!(split("code;\n"), ("code;\n".to_owned(), None));
     }
 }

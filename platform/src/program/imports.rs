@@ -1,8 +1,8 @@
 //! Finds the imports of a module, and the modules that they name. Pure.
 
 /// Modules of Node.js that apps have, and the library modules that replace them.
-pub static NODE: [(&str, &str); 6] = [
-    ("async_hooks", ASYNC),
+pub static NODE_MODULES: [(&str, &str); 6] = [
+    ("async_hooks", ASYNC_HOOKS),
     ("buffer", "smartnode:buffer"),
     ("crypto", "smartnode:hashes"),
     ("events", "smartnode:emitter"),
@@ -10,10 +10,10 @@ pub static NODE: [(&str, &str); 6] = [
     ("util", "smartnode:util"),
 ];
 /// The library module that follows values through a bundle.
-pub const ASYNC: &str = "smartnode:async";
+pub const ASYNC_HOOKS: &str = "smartnode:async";
 
 /// Modules of Node.js that apps do not have, and what they use instead.
-const BUILTINS: [(&str, &str); 24] = [
+const UNSUPPORTED: [(&str, &str); 24] = [
     ("assert", "throw an Error"),
     ("child_process", "nothing: an app starts no programs"),
     ("cluster", "nothing: the cluster runs as many instances as it is told to"),
@@ -41,21 +41,21 @@ const BUILTINS: [(&str, &str); 24] = [
 ];
 
 /// The library module for one of Node.js; none if apps have no such module.
-pub fn library(specifier: &str) -> Option<&'static str> {
+pub fn library_module(specifier: &str) -> Option<&'static str> {
     let name = specifier.strip_prefix("node:").unwrap_or(specifier);
-    NODE.iter().find(|(known, _)| *known == name).map(|(_, module)| *module)
+    NODE_MODULES.iter().find(|(builtin, _)| *builtin == name).map(|(_, module)| *module)
 }
 
 /// The error for a module that only bundles can import.
-pub fn unbundled(base: &str, specifier: &str) -> String {
+pub fn needs_bundler_message(base: &str, specifier: &str) -> String {
     format!("{base} imports {specifier:?}, for which esbuild rewrites the app: npm install --save-dev esbuild")
 }
 
 /// The replacement for a module of Node.js; none for any other module.
-pub fn instead(specifier: &str) -> Option<&'static str> {
+pub fn alternative(specifier: &str) -> Option<&'static str> {
     let name = specifier.strip_prefix("node:").unwrap_or(specifier);
-    match BUILTINS.iter().find(|(builtin, _)| *builtin == name) {
-        Some((_, words)) => Some(words),
+    match UNSUPPORTED.iter().find(|(builtin, _)| *builtin == name) {
+        Some((_, hint)) => Some(hint),
         None => specifier.starts_with("node:").then_some("the APIs of the web"),
     }
 }
@@ -72,19 +72,19 @@ pub fn package(specifier: &str) -> &str {
 }
 
 /// The error for a missing import, with advice. `base` is the importing module, perhaps with the place in it.
-pub fn missing(base: &str, specifier: &str) -> String {
-    let begin = format!("{base} imports {specifier:?}");
-    if let Some(instead) = instead(specifier) {
-        return format!("{begin}, which only Node.js has; in an app there is instead: {instead}");
+pub fn missing_message(base: &str, specifier: &str) -> String {
+    let prefix = format!("{base} imports {specifier:?}");
+    if let Some(instead) = alternative(specifier) {
+        return format!("{prefix}, which only Node.js has; in an app there is instead: {instead}");
     }
     if is_relative(specifier) {
-        return format!("{begin}, and there is no such file in the app's folder");
+        return format!("{prefix}, and there is no such file in the app's folder");
     }
     if specifier.starts_with("cloudflare:") {
-        return format!("{begin}, which only Cloudflare has");
+        return format!("{prefix}, which only Cloudflare has");
     }
     let package = package(specifier);
-    format!("{begin}, a package that is not installed: npm install {package}")
+    format!("{prefix}, a package that is not installed: npm install {package}")
 }
 
 /// Specifiers of all imports in a source. This only searches the text, so it also finds imports in comments.
@@ -128,13 +128,13 @@ fn path(base: &str, specifier: &str) -> Option<String> {
 
 /// Finds the module for a relative specifier: the exact name, or else the endings that bundlers and TypeScript would
 /// try.
-pub fn find(base: &str, specifier: &str, is_there: impl Fn(&str) -> bool) -> Option<String> {
+pub fn resolve(base: &str, specifier: &str, exists: impl Fn(&str) -> bool) -> Option<String> {
     let path = path(base, specifier)?;
     let typed = path.strip_suffix(".js").or_else(|| path.strip_suffix(".mjs")).map(|stem| format!("{stem}.ts"));
-    let endings = [".ts", ".js", ".mjs", "/index.ts", "/index.js"];
-    let guesses = endings.iter().map(|ending| format!("{path}{ending}"));
+    let suffixes = [".ts", ".js", ".mjs", "/index.ts", "/index.js"];
+    let guesses = suffixes.iter().map(|suffix| format!("{path}{suffix}"));
     let mut candidates = std::iter::once(path.clone()).chain(typed).chain(guesses);
-    candidates.find(|name| is_there(name))
+    candidates.find(|name| exists(name))
 }
 
 #[cfg(test)]
@@ -150,9 +150,9 @@ mod tests {
     }
 
     #[test]
-    fn a_specifier_means_the_file_that_is_there() {
-        let there = ["main.ts", "lib/a.ts", "lib/index.js", "page.html"];
-        let find = |base, specifier| find(base, specifier, |name| there.contains(&name));
+    fn specifier_resolves_to_an_existing_file() {
+        let files = ["main.ts", "lib/a.ts", "lib/index.js", "page.html"];
+        let find = |base, specifier| resolve(base, specifier, |name| files.contains(&name));
         assert_eq!(find("main.ts", "./lib/a.ts").as_deref(), Some("lib/a.ts"));
         assert_eq!(find("main.ts", "./lib/a.js").as_deref(), Some("lib/a.ts"));
         assert_eq!(find("main.ts", "./lib").as_deref(), Some("lib/index.js"));
@@ -163,28 +163,33 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named_with_what_helps() {
-        for (specifier, words) in [
+    fn missing_import_error_has_a_hint() {
+        for (specifier, hint) in [
             ("node:fs", "instead: imports of .json"),
             ("cloudflare:workers", "only Cloudflare has"),
             ("./x.js", "no such file in the app's folder"),
             ("hono/cors", "npm install hono"),
         ] {
-            let told = missing("main.ts", specifier);
-            assert!(told.starts_with("main.ts imports \"") && told.contains(words), "{told}");
+            let message = missing_message("main.ts", specifier);
+            assert!(message.starts_with("main.ts imports \"") && message.contains(hint), "{message}");
         }
     }
 
     #[test]
-    fn packages_and_modules_of_node_are_told_apart() {
+    fn packages_are_distinguished_from_node_modules() {
         assert_eq!(
             (package("hono/cors"), package("@a/b/c"), package("@a/b"), package("x")),
             ("hono", "@a/b", "@a/b", "x")
         );
-        assert!(instead("node:fs").is_some() && instead("fs").is_some() && instead("node:sqlite").is_some());
-        assert_eq!(instead("hono"), None);
-        assert_eq!((library("node:events"), library("events")), (Some("smartnode:emitter"), Some("smartnode:emitter")));
-        assert!(library("fs").is_none() && NODE.iter().all(|(name, _)| instead(name).is_none()));
+        assert!(
+            alternative("node:fs").is_some() && alternative("fs").is_some() && alternative("node:sqlite").is_some()
+        );
+        assert_eq!(alternative("hono"), None);
+        assert_eq!(
+            (library_module("node:events"), library_module("events")),
+            (Some("smartnode:emitter"), Some("smartnode:emitter"))
+        );
+        assert!(library_module("fs").is_none() && NODE_MODULES.iter().all(|(name, _)| alternative(name).is_none()));
         assert!(is_relative("../a") && !is_relative("a/b"));
     }
 }

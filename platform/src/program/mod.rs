@@ -6,12 +6,12 @@
 
 mod bundler;
 pub mod imports;
-mod places;
+mod locations;
 #[cfg(feature = "typescript")]
 mod types;
 #[cfg(not(feature = "typescript"))]
 mod types {
-    pub fn without_types(name: &str, _source: &str) -> Result<String, String> {
+    pub fn strip_types(name: &str, _source: &str) -> Result<String, String> {
         Err(format!("{name}: the demo build has no TypeScript support; for a complete binary, run: make build"))
     }
 }
@@ -25,10 +25,10 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::limits::{MODULES_MAX, PROGRAM_BYTES_MAX};
-pub use places::Places;
+pub use locations::LocationMap;
 
 /// Main modules of a folder without a package.json that names one, in order of precedence.
-const MAINS: [&str; 8] =
+const DEFAULT_MAINS: [&str; 8] =
     ["main.ts", "main.js", "index.ts", "index.js", "src/main.ts", "src/main.js", "src/index.ts", "src/index.js"];
 
 /// An app's modules.
@@ -59,7 +59,7 @@ pub enum ProgramError {
     NoMain(PathBuf),
     /// The app is too large.
     #[error("the app has more than {max} {what}")]
-    Large {
+    TooLarge {
         /// The unit: bytes, or modules.
         what: &'static str,
         /// The limit.
@@ -73,7 +73,7 @@ pub enum ProgramError {
     Bundler(String),
     /// The file was not packed by this program.
     #[error("{} is no packed app", .path.display())]
-    Packed {
+    NotPacked {
         /// Path of the file.
         path: PathBuf,
         /// The cause.
@@ -81,21 +81,21 @@ pub enum ProgramError {
     },
 }
 
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> ProgramError + '_ {
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> ProgramError + '_ {
     move |source| ProgramError::Io { path: path.to_owned(), source }
 }
 
 /// Reads a text file of at most `max` bytes.
 fn read(path: &Path, max: usize) -> Result<String, ProgramError> {
     let mut text = String::new();
-    let file = File::open(path).map_err(failed(path))?;
-    let length = file.take(max as u64 + 1).read_to_string(&mut text).map_err(failed(path))?;
-    if length > max { Err(ProgramError::Large { what: "bytes", max }) } else { Ok(text) }
+    let file = File::open(path).map_err(io_error(path))?;
+    let length = file.take(max as u64 + 1).read_to_string(&mut text).map_err(io_error(path))?;
+    if length > max { Err(ProgramError::TooLarge { what: "bytes", max }) } else { Ok(text) }
 }
 
 /// The app's folder, and the name of its main module in it.
 fn locate(path: &Path) -> Result<(PathBuf, String), ProgramError> {
-    let path = fs::canonicalize(path).map_err(failed(path))?;
+    let path = fs::canonicalize(path).map_err(io_error(path))?;
     if path.is_file() {
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         return Ok((path.parent().map(Path::to_owned).unwrap_or_default(), name));
@@ -103,7 +103,7 @@ fn locate(path: &Path) -> Result<(PathBuf, String), ProgramError> {
     let package = read(&path.join("package.json"), PROGRAM_BYTES_MAX).unwrap_or_default();
     let package: serde_json::Value = serde_json::from_str(&package).unwrap_or_default();
     let named = package["main"].as_str().map(|main| main.trim_start_matches("./"));
-    let main = named.into_iter().chain(MAINS).find(|name| path.join(name).is_file()).map(str::to_owned);
+    let main = named.into_iter().chain(DEFAULT_MAINS).find(|name| path.join(name).is_file()).map(str::to_owned);
     main.map(|main| (path.clone(), main)).ok_or(ProgramError::NoMain(path))
 }
 
@@ -119,56 +119,57 @@ impl Program {
     /// See [`ProgramError`]. Mistakes in the sources are reported when the engine starts.
     pub fn load(path: &Path) -> Result<Self, ProgramError> {
         let (folder, main) = locate(path)?;
-        Program::of(&folder, &main)
+        Program::load_main(&folder, &main)
     }
 
     /// Loads the app with this main module in a folder.
     ///
     /// # Errors
     /// As [`Program::load`].
-    pub fn of(folder: &Path, main: &str) -> Result<Self, ProgramError> {
+    pub fn load_main(folder: &Path, main: &str) -> Result<Self, ProgramError> {
         let mut program = Program { main: main.to_owned(), ..Program::default() };
-        let (mut open, mut bytes, mut packages) = (vec![main.to_owned()], 0, BTreeSet::new());
-        while let Some(name) = open.pop() {
+        let (mut pending, mut bytes, mut packages) = (vec![main.to_owned()], 0, BTreeSet::new());
+        while let Some(name) = pending.pop() {
             if program.modules.contains_key(&name) {
                 continue;
             }
             let source = read(&folder.join(&name), PROGRAM_BYTES_MAX)?;
             bytes += source.len();
             if bytes > PROGRAM_BYTES_MAX {
-                return Err(ProgramError::Large { what: "bytes", max: PROGRAM_BYTES_MAX });
+                return Err(ProgramError::TooLarge { what: "bytes", max: PROGRAM_BYTES_MAX });
             }
             if program.modules.len() == MODULES_MAX {
-                return Err(ProgramError::Large { what: "modules", max: MODULES_MAX });
+                return Err(ProgramError::TooLarge { what: "modules", max: MODULES_MAX });
             }
             for specifier in imports::specifiers(&source).into_iter().filter(|_| is_script(&name)) {
                 if imports::is_relative(specifier) {
-                    open.extend(imports::find(&name, specifier, |name| folder.join(name).is_file()));
+                    pending.extend(imports::resolve(&name, specifier, |name| folder.join(name).is_file()));
                 } else {
                     packages.insert(imports::package(specifier).to_owned());
                 }
             }
             program.modules.insert(name, source);
         }
-        let has_markup = program.modules.keys().any(|name| name.ends_with(".tsx") || name.ends_with(".jsx"));
-        let is_followed = packages.iter().any(|package| imports::library(package) == Some(imports::ASYNC));
-        if has_markup || is_followed || packages.iter().any(|package| is_installed(folder, package)) {
+        let has_jsx = program.modules.keys().any(|name| name.ends_with(".tsx") || name.ends_with(".jsx"));
+        let uses_async_hooks =
+            packages.iter().any(|package| imports::library_module(package) == Some(imports::ASYNC_HOOKS));
+        if has_jsx || uses_async_hooks || packages.iter().any(|package| is_installed(folder, package)) {
             return bundler::bundle(folder, main);
         }
-        if program.needs_more() {
+        if program.needs_bundler() {
             // Without esbuild, the engine says what it cannot do.
             return match bundler::bundle(folder, main) {
                 Err(ProgramError::NoBundler(_)) => Ok(program),
-                made => made,
+                result => result,
             };
         }
         Ok(program)
     }
 
     /// Whether a module has what only esbuild can translate: `require`, or more of TypeScript than types.
-    fn needs_more(&self) -> bool {
+    fn needs_bundler(&self) -> bool {
         let mut scripts = self.modules.iter().filter(|(name, _)| is_script(name));
-        scripts.any(|(name, source)| source.contains("require(") || script(name, source).is_err())
+        scripts.any(|(name, source)| source.contains("require(") || to_javascript(name, source).is_err())
     }
 
     /// Reads a file that [`Program::packed`] has made.
@@ -178,32 +179,32 @@ impl Program {
     pub fn unpack(path: &Path) -> Result<Self, ProgramError> {
         // Sources grow when they are encoded as JSON.
         let text = read(path, 8 * PROGRAM_BYTES_MAX)?;
-        serde_json::from_str(&text).map_err(|source| ProgramError::Packed { path: path.to_owned(), source })
+        serde_json::from_str(&text).map_err(|source| ProgramError::NotPacked { path: path.to_owned(), source })
     }
 
     /// Packs the app into one text. Types are removed already, so that the app starts faster.
-    pub fn packed(&self) -> String {
-        let plain = |(name, source): (&String, &String)| {
+    pub fn pack(&self) -> String {
+        let strip = |(name, source): (&String, &String)| {
             // A module with mistakes stays as it is. The engine reports them if the app uses the module.
-            let source = script(name, source).unwrap_or_else(|_| source.clone());
+            let source = to_javascript(name, source).unwrap_or_else(|_| source.clone());
             (name.clone(), source)
         };
-        let program = Program { modules: self.modules.iter().map(plain).collect(), ..self.clone() };
+        let program = Program { modules: self.modules.iter().map(strip).collect(), ..self.clone() };
         serde_json::to_string(&program).unwrap_or_default()
     }
 }
 
-fn is_typed(name: &str) -> bool {
+fn is_typescript(name: &str) -> bool {
     name.ends_with(".ts") || name.ends_with(".mts")
 }
 
 /// Whether a module is a script. All others are data.
 pub fn is_script(name: &str) -> bool {
-    is_typed(name) || [".js", ".mjs", ".tsx", ".jsx"].iter().any(|ending| name.ends_with(ending))
+    is_typescript(name) || [".js", ".mjs", ".tsx", ".jsx"].iter().any(|ending| name.ends_with(ending))
 }
 
 /// Wraps data in a module whose default export is the text, or the value of a JSON file.
-pub fn module(name: &str, source: &str) -> String {
+pub fn data_module(name: &str, source: &str) -> String {
     let text = serde_json::Value::from(source);
     if name.ends_with(".json") {
         format!("export default JSON.parse({text});")
@@ -216,8 +217,8 @@ pub fn module(name: &str, source: &str) -> String {
 ///
 /// # Errors
 /// The mistake in its types, with file, line and column.
-pub fn script(name: &str, source: &str) -> Result<String, String> {
-    if is_typed(name) { types::without_types(name, source) } else { Ok(source.to_owned()) }
+pub fn to_javascript(name: &str, source: &str) -> Result<String, String> {
+    if is_typescript(name) { types::strip_types(name, source) } else { Ok(source.to_owned()) }
 }
 
 #[cfg(test)]
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn an_app_is_what_its_main_module_imports() {
+    fn app_contains_only_imported_modules() {
         let folder = folder(&[
             ("main.ts", "import { a } from './lib/a.js';\nimport page from './page.html';\nimport fs from 'fs';"),
             ("lib/a.ts", "export const a: number = 1; import '../main.ts';"),
@@ -248,27 +249,27 @@ mod tests {
         assert_eq!(Program::load(&folder.path().join("main.ts")).unwrap(), program);
 
         let file = folder.path().join("app.json");
-        fs::write(&file, program.packed()).unwrap();
+        fs::write(&file, program.pack()).unwrap();
         let unpacked = Program::unpack(&file).unwrap();
         assert_eq!(unpacked.modules["lib/a.ts"], program.modules["lib/a.ts"].replace(": number", &" ".repeat(8)));
         assert_eq!(unpacked.modules["page.html"], program.modules["page.html"]);
     }
 
     #[test]
-    fn what_is_no_app_is_refused_with_a_reason() {
+    fn invalid_apps_return_specific_errors() {
         let empty = folder(&[("readme.md", "")]);
         assert!(matches!(Program::load(empty.path()), Err(ProgramError::NoMain(_))));
         assert!(matches!(Program::load(&empty.path().join("none")), Err(ProgramError::Io { .. })));
-        assert!(matches!(Program::unpack(&empty.path().join("readme.md")), Err(ProgramError::Packed { .. })));
+        assert!(matches!(Program::unpack(&empty.path().join("readme.md")), Err(ProgramError::NotPacked { .. })));
         let long = "/".repeat(PROGRAM_BYTES_MAX + 1);
         let large = folder(&[("main.js", long.as_str())]);
-        assert!(matches!(Program::load(large.path()), Err(ProgramError::Large { what: "bytes", .. })));
+        assert!(matches!(Program::load(large.path()), Err(ProgramError::TooLarge { what: "bytes", .. })));
     }
 
     #[test]
     fn data_becomes_a_module() {
-        assert_eq!(module("a.json", "{\"b\": 1}"), r#"export default JSON.parse("{\"b\": 1}");"#);
-        assert_eq!(module("a.html", "<p>\n"), r#"export default "<p>\n";"#);
+        assert_eq!(data_module("a.json", "{\"b\": 1}"), r#"export default JSON.parse("{\"b\": 1}");"#);
+        assert_eq!(data_module("a.html", "<p>\n"), r#"export default "<p>\n";"#);
     }
 
     #[test]

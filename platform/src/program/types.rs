@@ -9,19 +9,20 @@ use swc_common::sync::Lrc;
 use swc_ts_fast_strip::{Options, operate};
 
 /// Keeps the first error, with its place.
-struct First {
+struct FirstError {
     name: String,
     sources: Lrc<SourceMap>,
-    words: Rc<RefCell<Option<String>>>,
+    message: Rc<RefCell<Option<String>>>,
 }
 
-impl Emitter for First {
-    fn emit(&mut self, problem: &mut DiagnosticBuilder<'_>) {
-        let span = problem.span.primary_span().filter(|span| !span.is_dummy());
-        let place = span.map(|span| self.sources.lookup_char_pos(span.lo));
-        let place = place.map_or_else(String::new, |place| format!(":{}:{}", place.line, place.col.0 + 1));
-        let words = format!("{}{place}: {}", self.name, problem.message());
-        self.words.borrow_mut().get_or_insert(words);
+impl Emitter for FirstError {
+    fn emit(&mut self, diagnostic: &mut DiagnosticBuilder<'_>) {
+        let span = diagnostic.span.primary_span().filter(|span| !span.is_dummy());
+        let location = span.map(|span| self.sources.lookup_char_pos(span.lo));
+        let location =
+            location.map_or_else(String::new, |location| format!(":{}:{}", location.line, location.col.0 + 1));
+        let message = format!("{}{location}: {}", self.name, diagnostic.message());
+        self.message.borrow_mut().get_or_insert(message);
     }
 }
 
@@ -29,15 +30,15 @@ impl Emitter for First {
 ///
 /// # Errors
 /// The mistake, with file, line and column: a syntax error, or a feature of TypeScript that is more than a type.
-pub fn without_types(name: &str, source: &str) -> Result<String, String> {
+pub fn strip_types(name: &str, source: &str) -> Result<String, String> {
     let sources: Lrc<SourceMap> = Lrc::default();
-    let words = Rc::new(RefCell::new(None));
-    let first = First { name: name.to_owned(), sources: sources.clone(), words: words.clone() };
+    let message = Rc::new(RefCell::new(None));
+    let first = FirstError { name: name.to_owned(), sources: sources.clone(), message: message.clone() };
     let handler = Handler::with_emitter(false, false, Box::new(first));
     let options = Options { module: Some(true), filename: Some(name.to_owned()), ..Options::default() };
     match operate(&sources, &handler, source.to_owned(), options) {
         Ok(output) => Ok(output.code),
-        Err(error) => Err(words.take().unwrap_or_else(|| format!("{name}: {}", error.message))),
+        Err(error) => Err(message.take().unwrap_or_else(|| format!("{name}: {}", error.message))),
     }
 }
 
@@ -49,14 +50,14 @@ mod tests {
     fn types_become_spaces() {
         let source = "const a: number = 1;\nexport default { b: (c: string): string => c };\n";
         let blank = source.replace(": number", &" ".repeat(8)).replace(": string", &" ".repeat(8));
-        assert_eq!(without_types("main.ts", source).unwrap(), blank);
+        assert_eq!(strip_types("main.ts", source).unwrap(), blank);
     }
 
     #[test]
-    fn a_mistake_is_told_with_its_place() {
-        let error = without_types("lib/a.ts", "const a = 1;\n  const b: = 2;\n").unwrap_err();
+    fn error_is_reported_with_its_location() {
+        let error = strip_types("lib/a.ts", "const a = 1;\n  const b: = 2;\n").unwrap_err();
         assert!(error.starts_with("lib/a.ts:2:"), "{error}");
-        let error = without_types("main.ts", "\nenum Colour { Red }\n").unwrap_err();
+        let error = strip_types("main.ts", "\nenum Colour { Red }\n").unwrap_err();
         assert!(error.starts_with("main.ts:2:1: ") && error.contains("enum"), "{error}");
     }
 }

@@ -6,20 +6,20 @@ use std::task::{Context, Poll};
 
 use hyper::body::{Bytes, Frame, SizeHint};
 
-use crate::engine::{Content, Pieces};
+use crate::engine::{BodyStream, ResponseBody};
 
 /// The whole body, or a stream of pieces.
 pub enum Body {
-    Whole(Option<Bytes>),
-    Pieces(Pieces),
+    Full(Option<Bytes>),
+    Stream(BodyStream),
 }
 
-impl From<Content> for Body {
-    fn from(content: Content) -> Self {
+impl From<ResponseBody> for Body {
+    fn from(content: ResponseBody) -> Self {
         match content {
-            Content::Whole(bytes) => Body::Whole(Some(Bytes::from(bytes)).filter(|bytes| !bytes.is_empty())),
-            Content::Pieces(pieces) => Body::Pieces(pieces),
-            Content::Socket(_) => Body::Whole(None),
+            ResponseBody::Full(bytes) => Body::Full(Some(Bytes::from(bytes)).filter(|bytes| !bytes.is_empty())),
+            ResponseBody::Stream(chunks) => Body::Stream(chunks),
+            ResponseBody::Socket(_) => Body::Full(None),
         }
     }
 }
@@ -33,22 +33,22 @@ impl hyper::body::Body for Body {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         match &mut *self {
-            Body::Whole(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
-            Body::Pieces(pieces) => pieces.poll_next(context).map(|next| {
-                let piece = next?.map(|bytes| Frame::data(Bytes::from(bytes)));
-                Some(piece.map_err(io::Error::other))
+            Body::Full(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
+            Body::Stream(chunks) => chunks.poll_next(context).map(|next| {
+                let chunk = next?.map(|bytes| Frame::data(Bytes::from(bytes)));
+                Some(chunk.map_err(io::Error::other))
             }),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self, Body::Whole(None))
+        matches!(self, Body::Full(None))
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Body::Whole(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
-            Body::Pieces(_) => SizeHint::default(),
+            Body::Full(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
+            Body::Stream(_) => SizeHint::default(),
         }
     }
 }

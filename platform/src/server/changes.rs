@@ -9,15 +9,15 @@ use std::time::Duration;
 use super::{App, Source};
 
 /// Interval between two checks for changes.
-const LOOKED_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Most files that are checked.
 const FILES_MAX: usize = 5000;
 
 /// A hash of the names, times and sizes of all files in a folder, except packages and hidden files.
-fn state(folder: &Path) -> u64 {
+fn fingerprint(folder: &Path) -> u64 {
     let mut hasher = DefaultHasher::new();
-    let (mut open, mut files): (Vec<PathBuf>, usize) = (vec![folder.to_owned()], 0);
-    while let Some(folder) = open.pop() {
+    let (mut pending, mut files): (Vec<PathBuf>, usize) = (vec![folder.to_owned()], 0);
+    while let Some(folder) = pending.pop() {
         let mut entries: Vec<PathBuf> =
             fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
         entries.sort();
@@ -30,7 +30,7 @@ fn state(folder: &Path) -> u64 {
             files += 1;
             (&path, meta.len(), meta.modified().ok()).hash(&mut hasher);
             if meta.is_dir() {
-                open.push(path);
+                pending.push(path);
             }
         }
     }
@@ -39,24 +39,24 @@ fn state(folder: &Path) -> u64 {
 
 /// The sources of an app, as of the last check.
 #[derive(Debug)]
-pub struct Sources {
+pub struct SourceWatcher {
     folder: PathBuf,
-    seen: u64,
+    last_fingerprint: u64,
 }
 
-impl Sources {
+impl SourceWatcher {
     /// Notes the present state of an app, which is given by its folder or its main module.
-    pub fn of(app: &Path) -> Self {
+    pub fn new(app: &Path) -> Self {
         let folder = if app.is_file() { app.parent().unwrap_or(app) } else { app };
-        Sources { folder: folder.to_owned(), seen: state(folder) }
+        SourceWatcher { folder: folder.to_owned(), last_fingerprint: fingerprint(folder) }
     }
 
     /// Waits until the sources have changed.
     pub async fn changed(&mut self) {
         loop {
-            tokio::time::sleep(LOOKED_EVERY).await;
-            let now = state(&self.folder);
-            if std::mem::replace(&mut self.seen, now) != now {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let now = fingerprint(&self.folder);
+            if std::mem::replace(&mut self.last_fingerprint, now) != now {
                 return;
             }
         }
@@ -66,11 +66,11 @@ impl Sources {
 /// Restarts an app whenever its folder changes, for as long as the future is polled.
 pub(super) async fn watch(app: &Arc<App>) {
     let Source::Folder(path) = &app.options.source else { return std::future::pending().await };
-    let mut sources = Sources::of(path);
+    let mut sources = SourceWatcher::new(path);
     loop {
         sources.changed().await;
         if app.load().await.is_ok() {
-            app.say("the sources have changed: started anew");
+            app.log("the sources have changed: started anew");
         }
     }
 }
@@ -80,18 +80,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_seen_and_packages_are_not() {
+    fn fingerprint_ignores_packages_and_hidden_files() {
         let folder = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
         fs::create_dir_all(folder.path().join("node_modules/x")).unwrap();
         write("main.js", "a");
-        let first = state(folder.path());
+        let first = fingerprint(folder.path());
         write("node_modules/x/index.js", "b");
         write(".swap", "c");
-        assert_eq!(state(folder.path()), first);
+        assert_eq!(fingerprint(folder.path()), first);
         write("main.js", "longer");
-        let second = state(folder.path());
+        let second = fingerprint(folder.path());
         write("other.js", "");
-        assert!(second != first && state(folder.path()) != second);
+        assert!(second != first && fingerprint(folder.path()) != second);
     }
 }

@@ -29,21 +29,21 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio_tungstenite::tungstenite::protocol::Role;
 use url::{Url, form_urlencoded};
 
-use crate::engine::{Answer, Ask, Content, Engine, Fault, Settings};
+use crate::egress::{flatten_headers, headers, with_causes};
+use crate::engine::{AppRequest, AppResponse, Engine, Fault, ResponseBody, Settings};
 use crate::limits::{CONNECTIONS_MAX, HEAD_TIMEOUT};
-use crate::outside::{flat, headers, with_causes};
 use crate::program::{Program, ProgramError};
-use crate::socket::accept;
+use crate::socket::accept_key;
 use body::Body;
 
-pub use changes::Sources;
+pub use changes::SourceWatcher;
 
 /// Time for unfinished answers when the server is told to end.
-const FAREWELL: Duration = Duration::from_secs(10);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 /// Pause after a connection that could not be accepted.
-const PAUSE: Duration = Duration::from_millis(10);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Path that calls `scheduled` by hand, during development.
-const TRIGGER: &str = "/__scheduled";
+const TRIGGER_PATH: &str = "/__scheduled";
 
 /// The source of an app.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,7 +85,7 @@ pub struct Options {
 
 /// A call of the app's function `scheduled`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Planned {
+pub struct ScheduledEvent {
     /// The schedule that is due.
     pub cron: String,
     /// The time for which it was planned, in milliseconds since 1970.
@@ -116,18 +116,18 @@ pub enum ServeError {
 
 /// The present engine of the app.
 #[derive(Default)]
-struct Slot {
+struct EngineSlot {
     program: Option<Arc<Program>>,
     engine: Option<Arc<Engine>>,
     /// The reason why there is no engine.
-    trouble: String,
+    error: String,
 }
 
 struct App {
     options: Options,
-    slot: Mutex<Slot>,
+    slot: Mutex<EngineSlot>,
     /// Tells connections to end after their present answers.
-    ending: watch::Sender<bool>,
+    shutdown: watch::Sender<bool>,
 }
 
 /// Serves an app until the process is told to end. `due` yields each schedule when it is due, upon which `scheduled` is
@@ -135,78 +135,82 @@ struct App {
 ///
 /// # Errors
 /// See [`ServeError`]. An app in a folder is no error if it does not work: the folder is watched until it does.
-pub async fn serve(options: Options, due: mpsc::Receiver<Planned>) -> Result<(), ServeError> {
-    let app = Arc::new(App { options, slot: Mutex::default(), ending: watch::Sender::new(false) });
+pub async fn serve(options: Options, due: mpsc::Receiver<ScheduledEvent>) -> Result<(), ServeError> {
+    let app = Arc::new(App { options, slot: Mutex::default(), shutdown: watch::Sender::new(false) });
     let is_watched = matches!(app.options.source, Source::Folder(_));
     match app.load().await {
         Err(error) if !is_watched => return Err(error),
         _ => {}
     }
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     tokio::select! {
-        ended = listen(&app, &places) => ended?,
+        result = listen(&app, &permits) => result?,
         () = changes::watch(&app) => {}
-        () = app.follow(due) => {}
+        () = app.run_schedules(due) => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
-    app.ending.send_replace(true);
+    app.shutdown.send_replace(true);
     if let Some(engine) = &app.slot.lock().await.engine {
-        engine.leave();
+        engine.close_sockets();
     }
-    let end = async {
-        let _ = places.acquire_many(CONNECTIONS_MAX as u32).await;
+    let drain = async {
+        let _ = permits.acquire_many(CONNECTIONS_MAX as u32).await;
         if let Some(engine) = app.slot.lock().await.engine.take().and_then(Arc::into_inner) {
             engine.close().await;
         }
     };
-    let _ = tokio::time::timeout(FAREWELL, end).await;
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, drain).await;
     Ok(())
 }
 
 /// Accepts connections until the future is dropped.
-async fn listen(app: &Arc<App>, places: &Arc<Semaphore>) -> Result<(), ServeError> {
+async fn listen(app: &Arc<App>, permits: &Arc<Semaphore>) -> Result<(), ServeError> {
     let failed = |place: String| move |source| ServeError::Listen { place, source };
     match &app.options.listen {
         Listen::Tcp(address) => {
             let listener = TcpListener::bind(address).await.map_err(failed(address.to_string()))?;
-            app.say(&format!("listening on http://{}", listener.local_addr()?));
+            app.log(&format!("listening on http://{}", listener.local_addr()?));
             loop {
-                let Ok(place) = places.clone().acquire_owned().await else { return Ok(()) };
+                let Ok(place) = permits.clone().acquire_owned().await else { return Ok(()) };
                 let Ok((stream, _)) = listener.accept().await else {
                     // The client broke off before, or the host has no resources for the connection.
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 };
                 let _ = stream.set_nodelay(true);
-                attend(app.clone(), stream, place);
+                spawn_connection(app.clone(), stream, place);
             }
         }
         Listen::Unix(path) => {
             let _ = std::fs::remove_file(path);
             let listener = UnixListener::bind(path).map_err(failed(path.display().to_string()))?;
-            app.say(&format!("listening on unix:{}", path.display()));
+            app.log(&format!("listening on unix:{}", path.display()));
             loop {
-                let Ok(place) = places.clone().acquire_owned().await else { return Ok(()) };
+                let Ok(place) = permits.clone().acquire_owned().await else { return Ok(()) };
                 let Ok((stream, _)) = listener.accept().await else {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 };
-                attend(app.clone(), stream, place);
+                spawn_connection(app.clone(), stream, place);
             }
         }
     }
 }
 
 /// Serves one connection.
-fn attend(app: Arc<App>, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, place: OwnedSemaphorePermit) {
+fn spawn_connection(
+    app: Arc<App>,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    permit: OwnedSemaphorePermit,
+) {
     tokio::spawn(async move {
-        let _place = place;
-        let mut ending = app.ending.subscribe();
+        let _permit = permit;
+        let mut shutdown = app.shutdown.subscribe();
         let service = service_fn(move |request| {
             let app = app.clone();
-            async move { Ok::<_, Infallible>(app.answer(request).await) }
+            async move { Ok::<_, Infallible>(app.handle(request).await) }
         });
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
@@ -214,7 +218,7 @@ fn attend(app: Arc<App>, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 's
         // Clients may disconnect at any time, so errors are ignored.
         tokio::select! {
             _ = connection.as_mut() => return,
-            _ = ending.changed() => {}
+            _ = shutdown.changed() => {}
         }
         connection.as_mut().graceful_shutdown();
         let _ = connection.await;
@@ -225,9 +229,9 @@ fn attend(app: Arc<App>, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 's
 ///
 /// # Errors
 /// See [`ServeError`].
-pub async fn run_once(source: &Source, settings: Settings, planned: Planned) -> Result<(), ServeError> {
+pub async fn run_once(source: &Source, settings: Settings, event: ScheduledEvent) -> Result<(), ServeError> {
     let engine = Engine::start(Arc::new(source.program()?), settings).await?;
-    engine.scheduled(planned.cron, planned.at_ms).await?;
+    engine.scheduled(event.cron, event.at_ms).await?;
     engine.close().await;
     Ok(())
 }
@@ -239,14 +243,14 @@ fn now_ms() -> u64 {
 fn status(fault: &Fault) -> u16 {
     match fault {
         Fault::App(_) => 500,
-        Fault::Time { .. } => 504,
-        Fault::Cpu { .. } | Fault::Memory { .. } | Fault::Ended => 503,
+        Fault::Timeout { .. } => 504,
+        Fault::Cpu { .. } | Fault::Memory { .. } | Fault::EngineExited => 503,
     }
 }
 
 impl App {
-    fn say(&self, words: &str) {
-        (self.options.settings.log)(true, words);
+    fn log(&self, message: &str) {
+        (self.options.settings.log)(true, message);
     }
 
     /// Starts the app from its source. If that fails, the running engine stays.
@@ -255,13 +259,13 @@ impl App {
         let mut slot = self.slot.lock().await;
         match started {
             Ok((program, engine)) => {
-                *slot = Slot { program: Some(program), engine: Some(Arc::new(engine)), trouble: String::new() };
+                *slot = EngineSlot { program: Some(program), engine: Some(Arc::new(engine)), error: String::new() };
                 Ok(())
             }
             Err(error) => {
-                slot.trouble = with_causes(&error);
+                slot.error = with_causes(&error);
                 if let Source::Folder(_) = self.options.source {
-                    self.say(&slot.trouble);
+                    self.log(&slot.error);
                 }
                 Err(error)
             }
@@ -277,18 +281,18 @@ impl App {
     /// The engine that handles new requests.
     async fn engine(&self) -> Result<Arc<Engine>, Fault> {
         let mut slot = self.slot.lock().await;
-        if let Some(engine) = slot.engine.as_ref().filter(|engine| !engine.is_worn()) {
+        if let Some(engine) = slot.engine.as_ref().filter(|engine| !engine.needs_restart()) {
             return Ok(engine.clone());
         }
-        let Some(program) = slot.program.clone() else { return Err(Fault::App(slot.trouble.clone())) };
+        let Some(program) = slot.program.clone() else { return Err(Fault::App(slot.error.clone())) };
         let engine = Arc::new(Engine::start(program, self.options.settings.clone()).await?);
         slot.engine = Some(engine.clone());
         Ok(engine)
     }
 
     /// Calls `scheduled` for each schedule that is due, for as long as the future is polled.
-    async fn follow(&self, mut due: mpsc::Receiver<Planned>) {
-        while let Some(Planned { cron, at_ms }) = due.recv().await {
+    async fn run_schedules(&self, mut due: mpsc::Receiver<ScheduledEvent>) {
+        while let Some(ScheduledEvent { cron, at_ms }) = due.recv().await {
             // Errors are in the app's log already.
             if let Ok(engine) = self.engine().await {
                 let _ = engine.scheduled(cron, at_ms).await;
@@ -297,24 +301,24 @@ impl App {
         std::future::pending().await
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn handle(&self, request: Request<Incoming>) -> Response<Body> {
         let is_development = matches!(self.options.source, Source::Folder(_));
-        let begun = tokio::time::Instant::now();
-        let asked = is_development.then(|| format!("{} {}", request.method(), request.uri()));
+        let started = tokio::time::Instant::now();
+        let request_line = is_development.then(|| format!("{} {}", request.method(), request.uri()));
         let key = request.headers().get(SEC_WEBSOCKET_KEY).and_then(|key| key.to_str().ok());
-        let accepted = key.and_then(|key| HeaderValue::try_from(accept(key)).ok());
-        let answered = match is_development && request.uri().path() == TRIGGER {
-            true => self.triggered(request.uri().query().unwrap_or_default().to_owned()).await,
-            false => self.ask(request).await,
+        let accepted = key.and_then(|key| HeaderValue::try_from(accept_key(key)).ok());
+        let result = match is_development && request.uri().path() == TRIGGER_PATH {
+            true => self.trigger(request.uri().query().unwrap_or_default().to_owned()).await,
+            false => self.dispatch(request).await,
         };
-        let answer = answered.unwrap_or_else(|(status, words)| {
-            let may_tell = is_development || status < 500;
-            let words = if may_tell { words } else { "the app has not answered; its log says why".to_owned() };
+        let answer = result.unwrap_or_else(|(status, message)| {
+            let show_details = is_development || status < 500;
+            let message = if show_details { message } else { "the app has not answered; its log says why".to_owned() };
             let headers = ["content-type", "text/plain; charset=utf-8"].map(str::to_owned).into();
-            Answer { status, headers, content: Content::Whole(format!("{words}\n").into_bytes()) }
+            AppResponse { status, headers, content: ResponseBody::Full(format!("{message}\n").into_bytes()) }
         });
-        if let Some(asked) = asked {
-            self.say(&format!("{asked} {} {:.0?}", answer.status, begun.elapsed()));
+        if let Some(request_line) = request_line {
+            self.log(&format!("{request_line} {} {:.0?}", answer.status, started.elapsed()));
         }
         let mut response = Response::new(Body::from(answer.content));
         *response.status_mut() = hyper::StatusCode::from_u16(answer.status).unwrap_or_default();
@@ -329,16 +333,16 @@ impl App {
     }
 
     /// Calls `scheduled` as if the schedule in the query were due.
-    async fn triggered(&self, query: String) -> Result<Answer, (u16, String)> {
-        let named = form_urlencoded::parse(query.as_bytes()).into_owned().find(|(name, _)| name == "cron");
-        let cron = named.map_or_else(|| "* * * * *".to_owned(), |(_, cron)| cron);
+    async fn trigger(&self, query: String) -> Result<AppResponse, (u16, String)> {
+        let param = form_urlencoded::parse(query.as_bytes()).into_owned().find(|(name, _)| name == "cron");
+        let cron = param.map_or_else(|| "* * * * *".to_owned(), |(_, cron)| cron);
         let failed = |fault: Fault| (status(&fault), fault.to_string());
         self.engine().await.map_err(failed)?.scheduled(cron, now_ms()).await.map_err(failed)?;
-        Ok(Answer { status: 200, headers: vec![], content: Content::Whole(b"done\n".into()) })
+        Ok(AppResponse { status: 200, headers: vec![], content: ResponseBody::Full(b"done\n".into()) })
     }
 
     /// Passes a request to the app.
-    async fn ask(&self, mut request: Request<Incoming>) -> Result<Answer, (u16, String)> {
+    async fn dispatch(&self, mut request: Request<Incoming>) -> Result<AppResponse, (u16, String)> {
         let client = upgrade::on(&mut request);
         let (head, body) = request.into_parts();
         let max = self.options.settings.limits.body_bytes;
@@ -354,26 +358,26 @@ impl App {
         let url = url.map_err(|error| (400, format!("the address of the request is invalid: {error}")))?;
         // In the web's API such requests have no body, so an app could not read it.
         let has_body = !matches!(head.method, Method::GET | Method::HEAD);
-        let ask = Ask {
+        let app_request = AppRequest {
             method: head.method.to_string(),
             url: url.into(),
-            headers: flat(&head.headers),
+            headers: flatten_headers(&head.headers),
             body: if has_body { body.to_bytes().into() } else { vec![] },
         };
         let has_key = text("sec-websocket-key").is_some();
         let failed = |fault: Fault| (status(&fault), fault.to_string());
-        let mut answer = self.engine().await.map_err(failed)?.fetch(ask).await.map_err(failed)?;
-        if let Content::Socket(socket) = answer.content {
+        let mut response = self.engine().await.map_err(failed)?.fetch(app_request).await.map_err(failed)?;
+        if let ResponseBody::Socket(socket) = response.content {
             if !has_key {
                 return Err((426, "only websockets can be opened at this address".to_owned()));
             }
-            answer.content = Content::Whole(vec![]);
+            response.content = ResponseBody::Full(vec![]);
             tokio::spawn(async move {
                 if let Ok(client) = client.await {
-                    socket.join(TokioIo::new(client), Role::Server).await;
+                    socket.run(TokioIo::new(client), Role::Server).await;
                 }
             });
         }
-        Ok(answer)
+        Ok(response)
     }
 }

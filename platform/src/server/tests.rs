@@ -10,8 +10,8 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 
 use super::*;
+use crate::egress::policy::EgressPolicy;
 use crate::limits::{Limits, MESSAGE_BYTES_MAX};
-use crate::outside::reach::Reach;
 
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 
@@ -45,7 +45,7 @@ export default {
   },
 };"#;
 
-struct World {
+struct Fixture {
     app: Arc<App>,
     address: SocketAddr,
     lines: Arc<Kept<Vec<String>>>,
@@ -53,8 +53,8 @@ struct World {
 
 type Client = WebSocketStream<TcpStream>;
 
-impl World {
-    async fn of_chat() -> Self {
+impl Fixture {
+    async fn chat() -> Self {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("main.js"), CHAT).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -63,26 +63,26 @@ impl World {
         let log = lines.clone();
         let settings = Settings {
             limits: Limits { cpu: Duration::from_millis(100), ..Limits::default() },
-            reach: Reach { loopback: true },
+            reach: EgressPolicy { loopback: true },
             variables: Default::default(),
             store: None,
             database: None,
-            log: Arc::new(move |_, words| log.lock().unwrap().push(words.to_owned())),
+            log: Arc::new(move |_, message| log.lock().unwrap().push(message.to_owned())),
         };
         let options =
             Options { source: Source::Folder(folder.path().to_owned()), listen: Listen::Tcp(address), settings };
-        let app = Arc::new(App { options, slot: Mutex::default(), ending: watch::Sender::new(false) });
+        let app = Arc::new(App { options, slot: Mutex::default(), shutdown: watch::Sender::new(false) });
         app.load().await.unwrap();
-        let (served, places) = (app.clone(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+        let (server, permits) = (app.clone(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
         tokio::spawn(async move {
-            while let (Ok(place), Ok((stream, _))) = (places.clone().acquire_owned().await, listener.accept().await) {
-                attend(served.clone(), stream, place);
+            while let (Ok(permit), Ok((stream, _))) = (permits.clone().acquire_owned().await, listener.accept().await) {
+                spawn_connection(server.clone(), stream, permit);
             }
         });
-        World { app, address, lines }
+        Fixture { app, address, lines }
     }
 
-    async fn ask(&self, path: &str, headers: &str) -> TcpStream {
+    async fn request(&self, path: &str, headers: &str) -> TcpStream {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         let head = format!("GET {path} HTTP/1.1\r\nHost: {}\r\n{headers}\r\n", self.address);
         stream.write_all(head.as_bytes()).await.unwrap();
@@ -90,78 +90,78 @@ impl World {
     }
 
     async fn get(&self, path: &str) -> String {
-        let mut answer = String::new();
-        self.ask(path, "Connection: close\r\n").await.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        self.request(path, "Connection: close\r\n").await.read_to_string(&mut response).await.unwrap();
+        response
     }
 
     async fn join(&self, path: &str) -> Client {
         let headers = format!(
             "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {KEY}\r\n"
         );
-        let (mut stream, mut head) = (self.ask(path, &headers).await, Vec::new());
+        let (mut stream, mut head) = (self.request(path, &headers).await, Vec::new());
         while !head.ends_with(b"\r\n\r\n") {
             head.push(stream.read_u8().await.unwrap());
         }
         let head = String::from_utf8(head).unwrap();
-        assert!(head.starts_with("HTTP/1.1 101") && head.contains(&accept(KEY)), "{head}");
+        assert!(head.starts_with("HTTP/1.1 101") && head.contains(&accept_key(KEY)), "{head}");
         WebSocketStream::from_raw_socket(stream, Role::Client, None).await
     }
 }
 
-async fn hears(client: &mut Client) -> Message {
+async fn receive(client: &mut Client) -> Message {
     client.next().await.expect("a message").unwrap()
 }
 
-fn closed(code: u16, reason: &str) -> Message {
+fn close_frame(code: u16, reason: &str) -> Message {
     Message::Close(Some(CloseFrame { code: code.into(), reason: reason.into() }))
 }
 
 #[tokio::test]
-async fn everybody_hears_what_one_says() {
-    let world = World::of_chat().await;
-    let (mut ada, mut bob) = (world.join("/").await, world.join("/").await);
+async fn messages_are_broadcast_to_all_clients() {
+    let fixture = Fixture::chat().await;
+    let (mut ada, mut bob) = (fixture.join("/").await, fixture.join("/").await);
     for message in [Message::text("hello"), Message::binary(vec![1_u8, 255])] {
         ada.send(message.clone()).await.unwrap();
-        assert_eq!((hears(&mut ada).await, hears(&mut bob).await), (message.clone(), message));
+        assert_eq!((receive(&mut ada).await, receive(&mut bob).await), (message.clone(), message));
     }
-    ada.send(closed(4000, "so")).await.unwrap();
-    assert_eq!(hears(&mut bob).await, Message::text("4000 so true"));
-    assert_eq!(hears(&mut ada).await, closed(4000, "so"));
+    ada.send(close_frame(4000, "so")).await.unwrap();
+    assert_eq!(receive(&mut bob).await, Message::text("4000 so true"));
+    assert_eq!(receive(&mut ada).await, close_frame(4000, "so"));
     bob.send(Message::text("leave")).await.unwrap();
-    assert_eq!(hears(&mut bob).await, closed(4001, "left"));
+    assert_eq!(receive(&mut bob).await, close_frame(4001, "left"));
 }
 
 #[tokio::test]
-async fn a_websocket_that_exceeds_a_limit_ends_alone() {
-    let world = World::of_chat().await;
-    let (mut ada, mut bob, mut eve) = (world.join("/").await, world.join("/").await, world.join("/").await);
+async fn exceeding_a_limit_closes_only_that_websocket() {
+    let fixture = Fixture::chat().await;
+    let (mut ada, mut bob, mut eve) = (fixture.join("/").await, fixture.join("/").await, fixture.join("/").await);
     ada.send(Message::binary(vec![0_u8; MESSAGE_BYTES_MAX + 1])).await.unwrap();
-    assert_eq!(hears(&mut ada).await, closed(1009, "the message is too long"));
+    assert_eq!(receive(&mut ada).await, close_frame(1009, "the message is too long"));
     for client in [&mut bob, &mut eve] {
-        assert_eq!(hears(client).await, Message::text("1009 the message is too long false"));
+        assert_eq!(receive(client).await, Message::text("1009 the message is too long false"));
     }
     eve.send(Message::text("loop")).await.unwrap();
-    assert_eq!(hears(&mut eve).await, closed(1011, "the app has failed"));
-    assert_eq!(hears(&mut bob).await, Message::text("1006 the request that it belonged to has ended false"));
-    let lines = world.lines.lock().unwrap().join("\n");
+    assert_eq!(receive(&mut eve).await, close_frame(1011, "the app has failed"));
+    assert_eq!(receive(&mut bob).await, Message::text("1006 the request that it belonged to has ended false"));
+    let lines = fixture.lines.lock().unwrap().join("\n");
     assert!(lines.contains("more than 100ms of CPU time"), "{lines}");
 
-    world.app.engine().await.unwrap().leave();
-    assert_eq!(hears(&mut bob).await, closed(1001, "the app ends, or is started anew"));
+    fixture.app.engine().await.unwrap().close_sockets();
+    assert_eq!(receive(&mut bob).await, close_frame(1001, "the app ends, or is started anew"));
 }
 
 #[tokio::test]
-async fn an_app_opens_websockets_to_others() {
-    let world = World::of_chat().await;
-    let (mut ada, mut bob) = (world.join("/passed").await, world.join("/").await);
+async fn app_opens_outbound_websockets() {
+    let fixture = Fixture::chat().await;
+    let (mut ada, mut bob) = (fixture.join("/passed").await, fixture.join("/").await);
     ada.send(Message::text("hello")).await.unwrap();
-    assert_eq!((hears(&mut ada).await, hears(&mut bob).await), (Message::text("hello"), Message::text("hello")));
-    ada.send(closed(4000, "so")).await.unwrap();
-    assert_eq!(hears(&mut bob).await, Message::text("4000 so true"));
+    assert_eq!((receive(&mut ada).await, receive(&mut bob).await), (Message::text("hello"), Message::text("hello")));
+    ada.send(close_frame(4000, "so")).await.unwrap();
+    assert_eq!(receive(&mut bob).await, Message::text("4000 so true"));
 
-    let answer = world.get("/asked").await;
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("asked"), "{answer}");
-    let answer = world.get("/").await;
-    assert!(answer.starts_with("HTTP/1.1 426"), "{answer}");
+    let response = fixture.get("/asked").await;
+    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("asked"), "{response}");
+    let response = fixture.get("/").await;
+    assert!(response.starts_with("HTTP/1.1 426"), "{response}");
 }

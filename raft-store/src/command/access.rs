@@ -9,7 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// A token to be created.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct ApiTokenOrderV1 {
+pub struct ApiTokenSpecV1 {
     /// Drawn by the caller.
     pub id: TokenId,
     /// Hash of its secret; the secret itself is never stored.
@@ -29,14 +29,14 @@ pub struct ApiTokenOrderV1 {
     /// Lifetime, milliseconds.
     pub ttl_ms: u64,
     /// The credential that asked for it.
-    pub made_by: String,
+    pub created_by: String,
 }
 /// Current version of such an order.
-pub type ApiTokenOrder = ApiTokenOrderV1;
+pub type ApiTokenSpec = ApiTokenSpecV1;
 
 /// A request about members and tokens.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum AccessAskV1 {
+pub enum AccessCommandV1 {
     /// Adds a member to a tenant, or gives a member another role.
     PutMember {
         /// The tenant.
@@ -54,7 +54,7 @@ pub enum AccessAskV1 {
         name: Name,
     },
     /// Creates a token.
-    CreateToken(ApiTokenOrder),
+    CreateToken(ApiTokenSpec),
     /// Revokes a token.
     RevokeToken {
         /// The token.
@@ -62,28 +62,28 @@ pub enum AccessAskV1 {
     },
 }
 /// Current version of what is asked.
-pub type AccessAsk = AccessAskV1;
+pub type AccessCommand = AccessCommandV1;
 
-impl AccessAskV1 {
+impl AccessCommandV1 {
     /// Name of the request in the audit.
     pub fn verb(&self) -> &'static str {
         match self {
-            AccessAskV1::PutMember { .. } => "put-member",
-            AccessAskV1::RemoveMember { .. } => "remove-member",
-            AccessAskV1::CreateToken(_) => "create-api-token",
-            AccessAskV1::RevokeToken { .. } => "revoke-api-token",
+            AccessCommandV1::PutMember { .. } => "put-member",
+            AccessCommandV1::RemoveMember { .. } => "remove-member",
+            AccessCommandV1::CreateToken(_) => "create-api-token",
+            AccessCommandV1::RevokeToken { .. } => "revoke-api-token",
         }
     }
 
     /// The object of the request, for the audit. The id of a new token is left out, since a repeated request draws
     /// another one.
-    pub fn about(&self) -> String {
+    pub fn audit_target(&self) -> String {
         match self {
-            AccessAskV1::PutMember { tenant, name, .. } | AccessAskV1::RemoveMember { tenant, name } => {
+            AccessCommandV1::PutMember { tenant, name, .. } | AccessCommandV1::RemoveMember { tenant, name } => {
                 format!("{tenant}/{name}")
             }
-            AccessAskV1::CreateToken(order) => order.tenant.as_ref().map(ToString::to_string).unwrap_or_default(),
-            AccessAskV1::RevokeToken { id } => id.to_string(),
+            AccessCommandV1::CreateToken(token) => token.tenant.as_ref().map(ToString::to_string).unwrap_or_default(),
+            AccessCommandV1::RevokeToken { id } => id.to_string(),
         }
     }
 }

@@ -41,7 +41,7 @@ impl CaCommandV1 {
         }
     }
 
-    pub(super) fn about(&self) -> String {
+    pub(super) fn audit_target(&self) -> String {
         match self {
             CaCommandV1::Confirm { nodes, .. } => count(nodes.len(), "node"),
             CaCommandV1::Rotate(_) | CaCommandV1::Retire { .. } => "the cluster".to_owned(),

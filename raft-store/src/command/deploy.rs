@@ -10,21 +10,21 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// The kind of a deployment.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DeployedV1 {
+pub enum DeploymentKindV1 {
     /// The services, networks and volumes of a compose file.
     Project,
     /// A JavaScript app.
     App,
 }
 /// Current version of the kind.
-pub type Deployed = DeployedV1;
+pub type DeploymentKind = DeploymentKindV1;
 
-impl DeployedV1 {
+impl DeploymentKindV1 {
     /// The kind, as people call it.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
-            DeployedV1::Project => "project",
-            DeployedV1::App => "app",
+            DeploymentKindV1::Project => "project",
+            DeploymentKindV1::App => "app",
         }
     }
 }
@@ -35,7 +35,7 @@ pub struct DeploymentKeyV1 {
     /// Its tenant.
     pub tenant: Name,
     /// Its kind.
-    pub kind: Deployed,
+    pub kind: DeploymentKind,
     /// Its name. That of a project may have underscores.
     pub name: String,
 }
@@ -44,7 +44,7 @@ pub type DeploymentKey = DeploymentKeyV1;
 
 /// An order to be begun.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct NewOrderV1 {
+pub struct NewDeploymentRequestV1 {
     /// Drawn by the node that received the request, which is its first runner.
     pub id: OperationId,
     /// The kind of its operation, such as `up`.
@@ -54,121 +54,121 @@ pub struct NewOrderV1 {
     /// It removes the deployment.
     pub removes: bool,
     /// The end of its content, behind what [`DeployAskV1::Stage`] has brought.
-    pub rest: Vec<u8>,
+    pub content_tail: Vec<u8>,
     /// Bytes of the whole content.
-    pub bytes: u32,
+    pub content_bytes: u32,
     /// Bytes at the beginning of the content that are its task. The others are kept as the wishes of its version.
     pub task_bytes: u32,
     /// Revision of the deployment that the order was planned for; 0 if there was none.
     pub revision: u64,
 }
 /// Current version of such an order.
-pub type NewOrder = NewOrderV1;
+pub type NewDeploymentRequest = NewDeploymentRequestV1;
 
 /// The right to write for an order. It ends when the order ends or gets another runner.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TurnV1 {
+pub struct FencingTokenV1 {
     /// The order.
-    pub order: OperationId,
+    pub request: OperationId,
     /// 1 for its first runner; grows with every [`DeployAskV1::Claim`].
     pub number: u64,
 }
 /// Current version of a turn.
-pub type Turn = TurnV1;
+pub type FencingToken = FencingTokenV1;
 
 /// How an order has ended.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct EndingV1 {
+pub struct DeploymentResultV1 {
     /// What was done, for people.
     pub notes: Vec<String>,
     /// Why the rest was not done.
     pub error: Option<Refusal>,
 }
 /// Current version of an ending.
-pub type Ending = EndingV1;
+pub type DeploymentResult = DeploymentResultV1;
 
 /// A request about a deployment.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum DeployAskV1 {
+pub enum DeployActionV1 {
     /// Brings a part of the content of an order that is too large for one command.
     Stage {
         /// The order.
-        order: OperationId,
+        request: OperationId,
         /// The position of the part in the content.
-        at: u32,
+        offset: u32,
         /// The part.
         bytes: Vec<u8>,
     },
     /// Begins an order. One that is under way ends as cancelled.
-    Begin(NewOrder),
+    Begin(NewDeploymentRequest),
     /// Makes the sender the runner of an order, in place of the one that has this turn.
-    Claim(Turn),
+    Claim(FencingToken),
     /// A write of a runner. It counts as the command that it holds.
     Step {
         /// The runner's turn.
-        turn: Turn,
+        token: FencingToken,
         /// An envelope with the command.
         frame: Vec<u8>,
     },
     /// The runner has ended its order.
     End {
         /// The runner's turn.
-        turn: Turn,
+        token: FencingToken,
         /// The result.
-        ending: Ending,
+        result: DeploymentResult,
     },
     /// Ends an order, whichever node runs it. What it has done stays.
     Cancel {
         /// The order.
-        order: OperationId,
+        request: OperationId,
     },
 }
 /// Current version of what is asked.
-pub type DeployAsk = DeployAskV1;
+pub type DeployAction = DeployActionV1;
 
 /// A request with its deployment.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct DeployV1 {
+pub struct DeployCommandV1 {
     /// The deployment.
     pub key: DeploymentKey,
     /// The request.
-    pub ask: DeployAsk,
+    pub action: DeployAction,
 }
 /// Current version of such a request.
-pub type Deploy = DeployV1;
+pub type DeployCommand = DeployCommandV1;
 
-impl DeployV1 {
+impl DeployCommandV1 {
     /// Name of the request in the audit.
     pub fn verb(&self) -> &'static str {
-        match &self.ask {
-            DeployAskV1::Stage { .. } => "stage-order",
-            DeployAskV1::Begin(_) => "begin-order",
-            DeployAskV1::Claim(_) => "claim-order",
-            DeployAskV1::Step { .. } => "step-order",
-            DeployAskV1::End { ending: Ending { error: None, .. }, .. } => "end-order",
-            DeployAskV1::End { .. } => "fail-order",
-            DeployAskV1::Cancel { .. } => "cancel-order",
+        match &self.action {
+            DeployActionV1::Stage { .. } => "stage-order",
+            DeployActionV1::Begin(_) => "begin-order",
+            DeployActionV1::Claim(_) => "claim-order",
+            DeployActionV1::Step { .. } => "step-order",
+            DeployActionV1::End { result: DeploymentResult { error: None, .. }, .. } => "end-order",
+            DeployActionV1::End { .. } => "fail-order",
+            DeployActionV1::Cancel { .. } => "cancel-order",
         }
     }
 
     /// The object of the request within its tenant, for the audit.
-    pub fn about(&self) -> String {
-        format!("{} {}", self.key.kind.word(), self.key.name)
+    pub fn audit_target(&self) -> String {
+        format!("{} {}", self.key.kind.as_str(), self.key.name)
     }
 
     /// Whether clients ask for this, and not the nodes that run orders.
-    pub fn is_of_clients(&self) -> bool {
-        !matches!(self.ask, DeployAskV1::Claim(_) | DeployAskV1::End { .. })
+    pub fn is_from_client(&self) -> bool {
+        !matches!(self.action, DeployActionV1::Claim(_) | DeployActionV1::End { .. })
     }
 }
 
 /// The node that runs an order, with its turn.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RunnerV1 {
+pub struct ExecutorV1 {
     /// The node.
     pub node: NodeId,
     /// Number of its turn.
-    pub turn: u64,
+    pub token: u64,
 }
 /// Current version of a runner.
-pub type Runner = RunnerV1;
+pub type Executor = ExecutorV1;

@@ -23,7 +23,7 @@ pub enum PolicyKindV1 {
     /// Has no name.
     Provider,
     /// Its name is a host.
-    Door,
+    IngressLogin,
     /// Has a name that its creator chooses.
     Client,
     /// Has a name that its creator chooses.
@@ -77,7 +77,7 @@ pub type Topic = TopicV1;
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct SinkV1 {
     /// Its address without what may be secret.
-    pub shown: String,
+    pub display_url: String,
     /// Its whole address and its secrets, encrypted with a key that follows from the CA's.
     pub sealed: Vec<u8>,
     /// The form of its messages.
@@ -87,7 +87,7 @@ pub struct SinkV1 {
     /// The only kinds of events, or verbs of the audit, that it gets; empty for all.
     pub kinds: Vec<String>,
     /// Requests to the API are taken from it.
-    pub takes_commands: bool,
+    pub accepts_commands: bool,
 }
 /// Current version of a sink.
 pub type Sink = SinkV1;
@@ -154,7 +154,7 @@ impl VpnClientV1 {
 
 /// An address that leads to the first of some machines that runs.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct FloatingV1 {
+pub struct FloatingAddressV1 {
     /// Its network.
     pub network: Name,
     /// The address in each subnet. The ledger assigns those that a request leaves out.
@@ -163,7 +163,7 @@ pub struct FloatingV1 {
     pub machines: Vec<Name>,
 }
 /// Current version of a floating address.
-pub type Floating = FloatingV1;
+pub type FloatingAddress = FloatingAddressV1;
 
 /// A standing order.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -181,11 +181,11 @@ pub enum PolicyV1 {
     /// See [`ProviderV1`].
     Provider(ProviderV1),
     /// Front doors let only the tenant's people through to this host.
-    Door,
+    IngressLogin,
     /// See [`VpnClientV1`].
     Client(VpnClientV1),
     /// See [`FloatingV1`].
-    Floating(FloatingV1),
+    Floating(FloatingAddressV1),
     /// The networks, by tenant and name, with which a network agrees to exchange packets.
     Routes(Vec<(Name, Name)>),
     /// The machines of a network are on the LAN at this interface of their hosts.
@@ -204,7 +204,7 @@ impl PolicyV1 {
             Policy::Budget { .. } => PolicyKind::Budget,
             Policy::Logs { .. } => PolicyKind::Logs,
             Policy::Provider(_) => PolicyKind::Provider,
-            Policy::Door => PolicyKind::Door,
+            Policy::IngressLogin => PolicyKind::IngressLogin,
             Policy::Client(_) => PolicyKind::Client,
             Policy::Floating(_) => PolicyKind::Floating,
             Policy::Routes(_) => PolicyKind::Routes,
@@ -215,18 +215,18 @@ impl PolicyV1 {
 
 /// How a sink or a budget stands.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct StandingV1 {
+pub struct PolicyStatusV1 {
     /// The policy.
     pub key: PolicyKeyV1,
     /// Its revision. News of an earlier one is ignored.
     pub revision: u64,
     /// For a sink the index up to which it has got everything. For a budget the percentage that it has passed.
-    pub mark: u64,
+    pub watermark: u64,
     /// What is wrong with it.
-    pub trouble: Option<String>,
+    pub problem: Option<String>,
 }
 /// Current version of it.
-pub type Standing = StandingV1;
+pub type PolicyStatus = PolicyStatusV1;
 
 /// A change in the health of a sink.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -256,7 +256,7 @@ pub type SinkReport = SinkReportV1;
 
 /// A request about policies or usage.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum PolicyAskV1 {
+pub enum PolicyCommandV1 {
     /// Makes a policy, or replaces it.
     Put { key: PolicyKeyV1, policy: PolicyV1 },
     /// Removes a policy.
@@ -264,40 +264,40 @@ pub enum PolicyAskV1 {
     /// Makes an entry in the audit that this sink alone gets.
     Test(PolicyKeyV1),
     /// News of the leader.
-    Note(Vec<StandingV1>),
+    UpdateStatus(Vec<PolicyStatusV1>),
     /// Records that a node has closed. Its batches have rising numbers, by which a repeated one counts once.
     Usage { batch: u64, records: Vec<UsageRecordV1> },
     /// A gateway carries the packets of a VPN client from now on, if the client's record still has this revision.
-    Carry { client: PolicyKeyV1, revision: u64 },
+    SetGateway { client: PolicyKeyV1, revision: u64 },
     /// Makes a network on a LAN.
     Attach { key: PolicyKeyV1, interface: String, subnets: Vec<Subnet>, mtu: u16 },
     /// Updates the health of sinks.
     Report(Vec<SinkReportV1>),
 }
 /// Current version of such a request.
-pub type PolicyAsk = PolicyAskV1;
+pub type PolicyCommand = PolicyCommandV1;
 
-impl PolicyAskV1 {
+impl PolicyCommandV1 {
     /// Name of the request in the audit.
     pub fn verb(&self) -> &'static str {
         match (self, self.key().map(|key| key.kind)) {
-            (PolicyAsk::Note(_) | PolicyAsk::Report(_), _) => "note-policies",
-            (PolicyAsk::Test(_), _) => "test-sink",
-            (PolicyAsk::Carry { .. }, _) => "carry-vpn-client",
-            (PolicyAsk::Delete(_), Some(PolicyKind::Client)) => "delete-vpn-client",
-            (PolicyAsk::Delete(_), Some(PolicyKind::Floating)) => "delete-floating-address",
-            (PolicyAsk::Delete(_), Some(PolicyKind::Sink)) => "delete-sink",
-            (PolicyAsk::Delete(_), Some(PolicyKind::Mute)) => "unmute-alarm",
-            (PolicyAsk::Delete(_), Some(PolicyKind::Budget)) => "delete-budget",
-            (PolicyAsk::Delete(_), Some(PolicyKind::Provider)) => "delete-sso",
-            (PolicyAsk::Delete(_), Some(PolicyKind::Door)) => "drop-login",
+            (PolicyCommand::UpdateStatus(_) | PolicyCommand::Report(_), _) => "note-policies",
+            (PolicyCommand::Test(_), _) => "test-sink",
+            (PolicyCommand::SetGateway { .. }, _) => "carry-vpn-client",
+            (PolicyCommand::Delete(_), Some(PolicyKind::Client)) => "delete-vpn-client",
+            (PolicyCommand::Delete(_), Some(PolicyKind::Floating)) => "delete-floating-address",
+            (PolicyCommand::Delete(_), Some(PolicyKind::Sink)) => "delete-sink",
+            (PolicyCommand::Delete(_), Some(PolicyKind::Mute)) => "unmute-alarm",
+            (PolicyCommand::Delete(_), Some(PolicyKind::Budget)) => "delete-budget",
+            (PolicyCommand::Delete(_), Some(PolicyKind::Provider)) => "delete-sso",
+            (PolicyCommand::Delete(_), Some(PolicyKind::IngressLogin)) => "drop-login",
             (_, Some(PolicyKind::Sink)) => "put-sink",
             (_, Some(PolicyKind::Mute)) => "mute-alarm",
             (_, Some(PolicyKind::Prices)) => "set-prices",
             (_, Some(PolicyKind::Budget)) => "set-budget",
             (_, Some(PolicyKind::Logs)) => "set-log-retention",
             (_, Some(PolicyKind::Provider)) => "set-sso",
-            (_, Some(PolicyKind::Door)) => "require-login",
+            (_, Some(PolicyKind::IngressLogin)) => "require-login",
             (_, Some(PolicyKind::Client)) => "create-vpn-client",
             (_, Some(PolicyKind::Floating)) => "put-floating-address",
             (_, Some(PolicyKind::Routes)) => "set-routes",
@@ -310,14 +310,17 @@ impl PolicyAskV1 {
     /// that it was told.
     pub fn key(&self) -> Option<&PolicyKey> {
         match self {
-            PolicyAsk::Put { key, .. } | PolicyAsk::Delete(key) | PolicyAsk::Test(key) => Some(key),
-            PolicyAsk::Attach { key, .. } => Some(key),
-            PolicyAsk::Note(_) | PolicyAsk::Usage { .. } | PolicyAsk::Carry { .. } | PolicyAsk::Report(_) => None,
+            PolicyCommand::Put { key, .. } | PolicyCommand::Delete(key) | PolicyCommand::Test(key) => Some(key),
+            PolicyCommand::Attach { key, .. } => Some(key),
+            PolicyCommand::UpdateStatus(_)
+            | PolicyCommand::Usage { .. }
+            | PolicyCommand::SetGateway { .. }
+            | PolicyCommand::Report(_) => None,
         }
     }
 
     /// The object of the request, for the audit.
-    pub fn about(&self) -> String {
+    pub fn audit_target(&self) -> String {
         match self.key() {
             Some(PolicyKey { tenant: Some(tenant), name, .. }) if name.is_empty() => tenant.to_string(),
             key => key.map(|key| key.name.clone()).unwrap_or_default(),

@@ -40,7 +40,7 @@ pub type Resealed = ResealedV1;
 
 /// A request about secrets.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum SecretAskV1 {
+pub enum SecretCommandV1 {
     /// Sets the value of a secret.
     Set {
         /// Its tenant.
@@ -74,34 +74,36 @@ pub enum SecretAskV1 {
     },
 }
 /// Current version of what is asked.
-pub type SecretAsk = SecretAskV1;
+pub type SecretCommand = SecretCommandV1;
 
-impl SecretAskV1 {
+impl SecretCommandV1 {
     /// Name of the request in the audit.
     pub fn verb(&self) -> &'static str {
         match self {
-            SecretAskV1::Set { .. } => "set-secret",
-            SecretAskV1::Delete { .. } => "delete-secret",
-            SecretAskV1::Rotate(_) => "rotate-secrets",
-            SecretAskV1::Reseal { .. } => "encrypt-secrets",
+            SecretCommandV1::Set { .. } => "set-secret",
+            SecretCommandV1::Delete { .. } => "delete-secret",
+            SecretCommandV1::Rotate(_) => "rotate-secrets",
+            SecretCommandV1::Reseal { .. } => "encrypt-secrets",
         }
     }
 
     /// Tenant and name of the secret; none when the request is about all secrets.
-    pub fn named(&self) -> Option<(&Name, &Name)> {
+    pub fn qualified_name(&self) -> Option<(&Name, &Name)> {
         match self {
-            SecretAskV1::Set { tenant, name, .. } | SecretAskV1::Delete { tenant, name, .. } => Some((tenant, name)),
-            SecretAskV1::Rotate(_) | SecretAskV1::Reseal { .. } => None,
+            SecretCommandV1::Set { tenant, name, .. } | SecretCommandV1::Delete { tenant, name, .. } => {
+                Some((tenant, name))
+            }
+            SecretCommandV1::Rotate(_) | SecretCommandV1::Reseal { .. } => None,
         }
     }
 
     /// The object of the request, for the audit.
-    pub fn about(&self) -> String {
+    pub fn audit_target(&self) -> String {
         match self {
-            SecretAskV1::Rotate(SecretKeyV1 { number, .. }) | SecretAskV1::Reseal { key: number, .. } => {
+            SecretCommandV1::Rotate(SecretKeyV1 { number, .. }) | SecretCommandV1::Reseal { key: number, .. } => {
                 format!("with key {number}")
             }
-            SecretAskV1::Set { name, .. } | SecretAskV1::Delete { name, .. } => name.to_string(),
+            SecretCommandV1::Set { name, .. } | SecretCommandV1::Delete { name, .. } => name.to_string(),
         }
     }
 }

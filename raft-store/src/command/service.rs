@@ -1,7 +1,7 @@
 //! Requests about services, from tenants and from the caretakers.
 
 use fabric::ids::{MachineId, NodeId};
-use fabric::model::{ServiceChange, ServiceOrder};
+use fabric::model::{ServiceChange, ServiceSpecUpdate};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// One step by which a caretaker brings a service to its desired state.
@@ -29,7 +29,7 @@ pub enum ServiceStepV1 {
         machine: MachineId,
     },
     /// An update is complete, or new machines did not become ready.
-    Settle {
+    FinishUpdate {
         /// Why the update failed.
         failure: Option<String>,
     },
@@ -39,7 +39,7 @@ pub enum ServiceStepV1 {
         replicas: u32,
     },
     /// Begins a run of a job.
-    Begin {
+    StartRun {
         /// The time for which the run was scheduled, Unix milliseconds.
         due_ms: u64,
         /// The run is skipped, because the one before is still going on.
@@ -53,7 +53,7 @@ pub enum ServiceStepV1 {
         machine: MachineId,
     },
     /// A run has ended.
-    End {
+    EndRun {
         /// Its number.
         run: u64,
         /// Why it failed.
@@ -85,9 +85,9 @@ pub type ServiceSteps = ServiceStepsV1;
 
 /// A request about a service.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum ServiceAskV1 {
+pub enum ServiceCommandV1 {
     /// Creates it.
-    Create(Box<ServiceOrder>),
+    Create(Box<ServiceSpecUpdate>),
     /// Changes it.
     Change {
         /// The change.
@@ -101,33 +101,34 @@ pub enum ServiceAskV1 {
         expected_revision: Option<u64>,
     },
     /// Takes steps towards its desired state. Sent by caretakers.
-    Tend(ServiceSteps),
+    Reconcile(ServiceSteps),
 }
 /// Current version of what is asked.
-pub type ServiceAsk = ServiceAskV1;
+pub type ServiceCommand = ServiceCommandV1;
 
-impl ServiceAskV1 {
+impl ServiceCommandV1 {
     /// Name of the request in the audit.
     pub fn verb(&self) -> &'static str {
         match self {
-            ServiceAskV1::Create(_) => "create-service",
-            ServiceAskV1::Change { change: ServiceChange::Spec(_), .. } => "update-service",
-            ServiceAskV1::Change { change: ServiceChange::RollBack(_), .. } => "roll-back-service",
-            ServiceAskV1::Change { change: ServiceChange::Resume, .. } => "resume-service",
-            ServiceAskV1::Change { change: ServiceChange::Run, .. } => "run-job",
-            ServiceAskV1::Change { change: ServiceChange::RotateToken, .. } => "rotate-service-token",
-            ServiceAskV1::Delete { .. } => "delete-service",
-            ServiceAskV1::Tend(_) => "tend-service",
+            ServiceCommandV1::Create(_) => "create-service",
+            ServiceCommandV1::Change { change: ServiceChange::Spec(_), .. } => "update-service",
+            ServiceCommandV1::Change { change: ServiceChange::RollBack(_), .. } => "roll-back-service",
+            ServiceCommandV1::Change { change: ServiceChange::Resume, .. } => "resume-service",
+            ServiceCommandV1::Change { change: ServiceChange::Run, .. } => "run-job",
+            ServiceCommandV1::Change { change: ServiceChange::RotateToken, .. } => "rotate-service-token",
+            ServiceCommandV1::Delete { .. } => "delete-service",
+            ServiceCommandV1::Reconcile(_) => "tend-service",
         }
     }
 
     /// See [`super::CommandV1::needs_level`].
     pub fn needs_level(&self) -> u32 {
         match self {
-            ServiceAskV1::Create(order) | ServiceAskV1::Change { change: ServiceChange::Spec(order), .. } => {
-                order.spec.machine.options.needs_level().max(3)
+            ServiceCommandV1::Create(request)
+            | ServiceCommandV1::Change { change: ServiceChange::Spec(request), .. } => {
+                request.spec.machine.options.needs_level().max(3)
             }
-            ServiceAskV1::Change { change: ServiceChange::RotateToken, .. } => crate::limits::TOKEN_ROTATION_LEVEL,
+            ServiceCommandV1::Change { change: ServiceChange::RotateToken, .. } => crate::limits::TOKEN_ROTATION_LEVEL,
             _ => 3,
         }
     }

@@ -9,7 +9,7 @@ use super::ca::{CA_ROTATION_LEVEL, CaCommand};
 
 /// A request about settings.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum SettingAskV1 {
+pub enum SettingCommandV1 {
     /// Changes limits of a tenant, even to less than it uses.
     Quota {
         /// The tenant.
@@ -39,7 +39,7 @@ pub enum SettingAskV1 {
     /// Result of a scheduled backup.
     BackedUp {
         /// Time of the backup, Unix milliseconds; none if there is no new one.
-        made_ms: Option<u64>,
+        created_ms: Option<u64>,
         /// The reason why the backup failed or is incomplete.
         problem: Option<String>,
     },
@@ -52,43 +52,43 @@ pub enum SettingAskV1 {
     Ca(Box<CaCommand>),
 }
 /// Current version of what is asked.
-pub type SettingAsk = SettingAskV1;
+pub type SettingCommand = SettingCommandV1;
 
-impl SettingAskV1 {
+impl SettingCommandV1 {
     /// Name of the request in the audit.
     pub fn verb(&self) -> &'static str {
         match self {
-            SettingAskV1::Quota { .. } => "set-quota",
-            SettingAskV1::Balance { after_ms: Some(_) } => "begin-balancing",
-            SettingAskV1::Balance { after_ms: None } => "end-balancing",
-            SettingAskV1::Rebalance { .. } => "balance",
-            SettingAskV1::BackUp { plan: Some(_) } => "schedule-backups",
-            SettingAskV1::BackUp { plan: None } => "end-backups",
-            SettingAskV1::BackedUp { made_ms: Some(_), .. } => "back-up",
-            SettingAskV1::BackedUp { made_ms: None, .. } => "miss-backup",
-            SettingAskV1::CorrectTime { .. } => "correct-time",
-            SettingAskV1::Ca(command) => command.verb(),
+            SettingCommandV1::Quota { .. } => "set-quota",
+            SettingCommandV1::Balance { after_ms: Some(_) } => "begin-balancing",
+            SettingCommandV1::Balance { after_ms: None } => "end-balancing",
+            SettingCommandV1::Rebalance { .. } => "balance",
+            SettingCommandV1::BackUp { plan: Some(_) } => "schedule-backups",
+            SettingCommandV1::BackUp { plan: None } => "end-backups",
+            SettingCommandV1::BackedUp { created_ms: Some(_), .. } => "back-up",
+            SettingCommandV1::BackedUp { created_ms: None, .. } => "miss-backup",
+            SettingCommandV1::CorrectTime { .. } => "correct-time",
+            SettingCommandV1::Ca(command) => command.verb(),
         }
     }
 
     /// The object of the request, for the audit.
-    pub fn about(&self) -> String {
+    pub fn audit_target(&self) -> String {
         match self {
-            SettingAskV1::Quota { tenant, .. } => tenant.to_string(),
-            SettingAskV1::Balance { .. } => "all nodes".to_owned(),
-            SettingAskV1::Rebalance { machines, .. } => count(machines.len(), "machine"),
-            SettingAskV1::BackUp { .. } | SettingAskV1::BackedUp { .. } => "the cluster".to_owned(),
-            SettingAskV1::CorrectTime { .. } => "the cluster".to_owned(),
-            SettingAskV1::Ca(command) => command.about(),
+            SettingCommandV1::Quota { tenant, .. } => tenant.to_string(),
+            SettingCommandV1::Balance { .. } => "all nodes".to_owned(),
+            SettingCommandV1::Rebalance { machines, .. } => count(machines.len(), "machine"),
+            SettingCommandV1::BackUp { .. } | SettingCommandV1::BackedUp { .. } => "the cluster".to_owned(),
+            SettingCommandV1::CorrectTime { .. } => "the cluster".to_owned(),
+            SettingCommandV1::Ca(command) => command.audit_target(),
         }
     }
 
     /// See [`super::CommandV1::needs_level`].
     pub fn needs_level(&self) -> u32 {
         match self {
-            SettingAskV1::BackUp { .. } | SettingAskV1::BackedUp { .. } => 4,
-            SettingAskV1::CorrectTime { .. } => crate::time::TIME_LEVEL,
-            SettingAskV1::Ca(_) => CA_ROTATION_LEVEL,
+            SettingCommandV1::BackUp { .. } | SettingCommandV1::BackedUp { .. } => 4,
+            SettingCommandV1::CorrectTime { .. } => crate::time::TIME_LEVEL,
+            SettingCommandV1::Ca(_) => CA_ROTATION_LEVEL,
             _ => 3,
         }
     }

@@ -1,6 +1,6 @@
 use fabric::extension;
 use fabric::ids::VolumeId;
-use fabric::model::{AccessRole, Limit, ServiceChange, ServiceOrder, ServiceSpec};
+use fabric::model::{AccessRole, Limit, ServiceChange, ServiceSpec, ServiceSpecUpdate};
 use fabric::rpc::Refusal;
 use fabric::wire::{decode, encode};
 
@@ -36,13 +36,13 @@ fn samples() -> Vec<Command> {
             spec: Box::new(spec(1 << 30)),
             desired: Desired::Running,
         },
-        desire(1, Desired::Stopped),
+        set_desired(1, Desired::Stopped),
         UpdateLabels { machine, patch: LabelPatch::default(), expected_revision: some },
         RestartMachine { machine, expected_revision: None },
         Forget { machine, epoch: 2 },
         Place { items: vec![item(1, 2, &[1, 2])] },
         Confirm { machine, epoch: 2 },
-        Failed { machine, epoch: 2, reason: "it broke".into(), back_off_ms: 5, here: true },
+        Failed { machine, epoch: 2, reason: "it broke".into(), back_off_ms: 5, keep_on_node: true },
         Release { machine, epoch: 2 },
         takeover(1, 2, 3, &[1], 9),
         move_begin(1, 2, 3, 2),
@@ -69,18 +69,14 @@ fn samples() -> Vec<Command> {
         MoveMeasured { machine, epoch: 2, outage_ms: 30, sync_ms: 10 },
         put_pulled("default", "nginx", 1, "docker.io/library/nginx:1.27"),
     ];
-    let of_tenants = samples_of_services().into_iter().chain(samples_of_doors()).chain(samples_of_secrets());
-    let troubles = [trouble("db", true), trouble("db", false)];
-    let others = samples_of_settings().into_iter().chain(troubles).chain(samples_of_level_4());
-    commands.into_iter().chain(of_tenants).chain(others).chain(samples_of_level_5()).chain([sink_report()]).collect()
+    let tenant_commands = service_samples().into_iter().chain(ingress_samples()).chain(secret_samples());
+    let alerts = [alert_command("db", true), alert_command("db", false)];
+    let others = setting_samples().into_iter().chain(alerts).chain(level_4_samples());
+    commands.into_iter().chain(tenant_commands).chain(others).chain(level_5_samples()).chain([sink_report()]).collect()
 }
 
-fn samples_of_level_4() -> impl Iterator<Item = Command> {
-    samples_of_access()
-        .into_iter()
-        .chain(samples_of_deployments())
-        .chain(samples_of_walls())
-        .chain(samples_of_policies())
+fn level_4_samples() -> impl Iterator<Item = Command> {
+    access_samples().into_iter().chain(deployment_samples()).chain(tenant_policy_samples()).chain(policy_samples())
 }
 
 fn sink_report() -> Command {
@@ -90,24 +86,24 @@ fn sink_report() -> Command {
         SinkEvent::LogError(None),
     ];
     let report = |event| SinkReport { key: PolicyKey::new(PolicyKind::Sink, None, "chat"), revision: 7, event };
-    Command::Policy(Box::new(PolicyAsk::Report(events.map(report).to_vec())))
+    Command::Policy(Box::new(PolicyCommand::Report(events.map(report).to_vec())))
 }
 
-fn retained_content() -> RestoreKept {
-    RestoreKept {
+fn retained_content() -> RestoreRetained {
+    RestoreRetained {
         tenant: name("sub"),
         name: name("data"),
         node: node_id(2),
-        kept: VolumeId([7; 16]),
+        retained_id: VolumeId([7; 16]),
         size_bytes: 1 << 30,
         id: VolumeId([8; 16]),
         copies: 1,
-        every_ms: 10_000,
+        sync_interval_ms: 10_000,
         expected_revision: Some(5),
     }
 }
 
-fn samples_of_level_5() -> impl Iterator<Item = Command> {
+fn level_5_samples() -> impl Iterator<Item = Command> {
     let (volume, expected_revision) = (VolumeId([6; 16]), Some(5));
     let group =
         |action| VolumeCommand::Group(Box::new(GroupCommand { tenant: name("sub"), name: name("data"), action }));
@@ -131,88 +127,93 @@ fn samples_of_level_5() -> impl Iterator<Item = Command> {
             snapshot_group: vec![volume],
             created_ms: 9,
         })),
-        group(GroupAction::Snapshot { sources: vec![(name("wal"), volume)], copies: 1, every_ms: 10_000 }),
+        group(GroupAction::Snapshot { sources: vec![(name("wal"), volume)], copies: 1, sync_interval_ms: 10_000 }),
         group(GroupAction::Restore { from: name("before"), expected_revision }),
         origin(OriginChange::Claim { project: "shop".into(), sources: vec!["data".into()] }),
         origin(OriginChange::Manifest { offset: 1, total_bytes: 3, bytes: vec![7, 8] }),
     ];
     let change = Box::default();
-    let dedicated = wall(WallAsk::RequireDedicated { required: true, tenant: name("sub"), change, expected_revision });
+    let dedicated = tenant_policy(TenantPolicyCommand::RequireDedicated {
+        required: true,
+        tenant: name("sub"),
+        change,
+        expected_revision,
+    });
     let rotation = [
         CaCommand::Rotate(ca(2)),
         CaCommand::Confirm { revision: 7, nodes: vec![node_id(2)] },
         CaCommand::Retire { ca: Digest([1; 32]), force: true },
     ];
-    let correction = Command::Setting(Box::new(SettingAsk::CorrectTime { time_ms: 9 }));
+    let correction = Command::Setting(Box::new(SettingCommand::CorrectTime { time_ms: 9 }));
     let token = change_service("web", ServiceChange::RotateToken);
     let volumes = volumes.into_iter().map(|command| Command::Volume(Box::new(command)));
     volumes.chain([token]).chain([dedicated, correction]).chain(rotation.map(Command::from))
 }
 
-fn samples_of_services() -> Vec<Command> {
+fn service_samples() -> Vec<Command> {
     let steps = vec![
         ServiceStep::Add { number: 1, template: 2, node: None, run: 0 },
         ServiceStep::Retire { machine: machine_id(1) },
-        ServiceStep::Settle { failure: Some("it does not stay up".into()) },
+        ServiceStep::FinishUpdate { failure: Some("it does not stay up".into()) },
     ];
     vec![
         create_service("web", 3),
         change_service("web", ServiceChange::RollBack(None)),
-        ask_service("web", ServiceAsk::Delete { expected_revision: Some(7) }),
-        tend("web", 4, steps),
+        service_command("web", ServiceCommand::Delete { expected_revision: Some(7) }),
+        reconcile("web", 4, steps),
         Command::Volume(Box::new(VolumeCommand::Create {
             id: VolumeId([6; 16]),
             tenant: name("sub"),
             name: name("data"),
             size_bytes: 1 << 30,
             copies: 2,
-            every_ms: 10_000,
-            of: Some(name("other")),
+            sync_interval_ms: 10_000,
+            source: Some(name("other")),
             snapshot: false,
         })),
-        Command::Volume(Box::new(VolumeCommand::Rehome { volume: VolumeId([6; 16]), epoch: 3, to: node_id(2) })),
-        Command::Volume(Box::new(VolumeCommand::RestoreKept(Box::new(retained_content())))),
+        Command::Volume(Box::new(VolumeCommand::SetPrimary { volume: VolumeId([6; 16]), epoch: 3, to: node_id(2) })),
+        Command::Volume(Box::new(VolumeCommand::RestoreRetained(Box::new(retained_content())))),
     ]
 }
 
-fn samples_of_doors() -> [Command; 2] {
-    let give = CertificateAsk::Give(Box::new(certificate(9)));
-    [certify("sub", "a.example", give), account("https://acme.example")]
+fn ingress_samples() -> [Command; 2] {
+    let upload = CertificateCommand::Upload(Box::new(certificate(9)));
+    [certificate_command("sub", "a.example", upload), account("https://acme.example")]
 }
 
-fn samples_of_secrets() -> [Command; 2] {
-    [set_secret("sub", "db", 0), Command::Secret(Box::new(SecretAsk::Rotate(secret_key(1))))]
+fn secret_samples() -> [Command; 2] {
+    [set_secret("sub", "db", 0), Command::Secret(Box::new(SecretCommand::Rotate(secret_key(1))))]
 }
 
-fn samples_of_settings() -> [Command; 6] {
+fn setting_samples() -> [Command; 6] {
     let limits = vec![Limit::CpuMillis(Some(2_000)), Limit::MemoryBytes(None), Limit::Machines(Some(3))];
     let reason = "n1 is fuller than n2".to_owned();
     [
-        SettingAsk::Quota { tenant: name("sub"), limits, expected_revision: Some(7) },
-        SettingAsk::Balance { after_ms: Some(300_000) },
-        SettingAsk::Balance { after_ms: None },
-        SettingAsk::Rebalance { machines: vec![machine_id(1)], reason },
-        SettingAsk::BackUp { plan: Some(Box::new(backup_plan("s3://b"))) },
-        SettingAsk::BackedUp { made_ms: Some(7), problem: Some("older ones stay".to_owned()) },
+        SettingCommand::Quota { tenant: name("sub"), limits, expected_revision: Some(7) },
+        SettingCommand::Balance { after_ms: Some(300_000) },
+        SettingCommand::Balance { after_ms: None },
+        SettingCommand::Rebalance { machines: vec![machine_id(1)], reason },
+        SettingCommand::BackUp { plan: Some(Box::new(backup_plan("s3://b"))) },
+        SettingCommand::BackedUp { created_ms: Some(7), problem: Some("older ones stay".to_owned()) },
     ]
-    .map(|ask| Command::Setting(Box::new(ask)))
+    .map(|command| Command::Setting(Box::new(command)))
 }
 
-fn samples_of_access() -> [Command; 4] {
-    let order = ApiTokenOrder {
+fn access_samples() -> [Command; 4] {
+    let token = ApiTokenSpec {
         services: vec![name("web")],
         from: vec!["10.0.0.0/24".parse().unwrap()],
         ..api_token(1, Some("sub"), AccessRole::Deployer)
     };
     [
         put_member("sub", "anna", AccessRole::Deployer),
-        access(AccessAsk::RemoveMember { tenant: name("sub"), name: name("anna") }),
-        access(AccessAsk::CreateToken(order)),
-        access(AccessAsk::RevokeToken { id: TokenId([1; 8]) }),
+        access(AccessCommand::RemoveMember { tenant: name("sub"), name: name("anna") }),
+        access(AccessCommand::CreateToken(token)),
+        access(AccessCommand::RevokeToken { id: TokenId([1; 8]) }),
     ]
 }
 
-fn samples_of_policies() -> Vec<Command> {
+fn policy_samples() -> Vec<Command> {
     let key = |kind| PolicyKey::new(kind, Some(&name("sub")), "x");
     let (text, grants) =
         (String::from, vec![Grant { group: "devs".into(), tenant: Some(name("sub")), role: AccessRole::Viewer }]);
@@ -230,55 +231,59 @@ fn samples_of_policies() -> Vec<Command> {
         Policy::Budget { micros: 3, stops: true },
         Policy::Logs { bytes: 4, for_ms: 5 },
         Policy::Provider(provider),
-        Policy::Door,
+        Policy::IngressLogin,
         client("lan", 1, vec![[10, 0, 0, 9].into()]),
-        Policy::Floating(Floating { network: name("lan"), addresses: vec![], machines: vec![name("db")] }),
+        Policy::Floating(FloatingAddress { network: name("lan"), addresses: vec![], machines: vec![name("db")] }),
         routes(&["sub/lan"]),
     ];
-    let standing = Standing { key: key(PolicyKind::Sink), revision: 6, mark: 7, trouble: Some(text("away")) };
+    let status = PolicyStatus { key: key(PolicyKind::Sink), revision: 6, watermark: 7, problem: Some(text("away")) };
     let others = [
-        PolicyAsk::Delete(key(PolicyKind::Sink)),
-        PolicyAsk::Test(key(PolicyKind::Sink)),
-        PolicyAsk::Note(vec![standing]),
-        PolicyAsk::Carry { client: key(PolicyKind::Client), revision: 8 },
-        PolicyAsk::Attach { key: key(PolicyKind::Lan), interface: text("eth0"), subnets: vec![], mtu: 1_500 },
+        PolicyCommand::Delete(key(PolicyKind::Sink)),
+        PolicyCommand::Test(key(PolicyKind::Sink)),
+        PolicyCommand::UpdateStatus(vec![status]),
+        PolicyCommand::SetGateway { client: key(PolicyKind::Client), revision: 8 },
+        PolicyCommand::Attach { key: key(PolicyKind::Lan), interface: text("eth0"), subnets: vec![], mtu: 1_500 },
     ];
-    let asks = policies.into_iter().map(|it| PolicyAsk::Put { key: key(it.kind()), policy: it }).chain(others);
-    asks.map(policy).chain([put_sink(None, Topic::Logs), usage(8, "sub", 9)]).collect()
+    let commands = policies.into_iter().map(|it| PolicyCommand::Put { key: key(it.kind()), policy: it }).chain(others);
+    commands.map(policy).chain([put_sink(None, Topic::Logs), usage(8, "sub", 9)]).collect()
 }
 
-fn samples_of_walls() -> [Command; 8] {
+fn tenant_policy_samples() -> [Command; 8] {
     let (tenant, host, node) = (name("sub"), "a.example".to_owned(), node_id(2));
     let change = TenantChange {
         quota: vec![Limit::Machines(Some(3))],
         limits: vec![(fabric::model::Bound::TrafficBytes, Some(7))],
         reach: Some(vec!["10.0.0.0/24".parse().unwrap()]),
-        is_guarded: Some(true),
+        is_restricted: Some(true),
         ports: None,
     };
     [
-        wall(WallAsk::Create { tenant: tenant.clone(), parent: Some(name("default")), change }),
-        give_ports("sub", "192.0.2.7:80-90"),
-        wall(WallAsk::Dedicate { node, tenant: Some(tenant.clone()) }),
-        wall(WallAsk::Door { node, ports: vec![80, 443] }),
-        claim("sub", &host, Proof::Http),
-        wall(WallAsk::Lapse { tenant: tenant.clone(), host: host.clone() }),
-        wall(WallAsk::Release { tenant: tenant.clone(), host }),
-        wall(WallAsk::Enter { tenant, machine: name("web"), by: Entrance::Forward }),
+        tenant_policy(TenantPolicyCommand::Create { tenant: tenant.clone(), parent: Some(name("default")), change }),
+        grant_ports("sub", "192.0.2.7:80-90"),
+        tenant_policy(TenantPolicyCommand::Dedicate { node, tenant: Some(tenant.clone()) }),
+        tenant_policy(TenantPolicyCommand::IngressPorts { node, ports: vec![80, 443] }),
+        claim("sub", &host, OwnershipProof::Http),
+        tenant_policy(TenantPolicyCommand::ProofLost { tenant: tenant.clone(), host: host.clone() }),
+        tenant_policy(TenantPolicyCommand::Release { tenant: tenant.clone(), host }),
+        tenant_policy(TenantPolicyCommand::AuditAccess {
+            tenant,
+            machine: name("web"),
+            method: MachineAccess::Forward,
+        }),
     ]
 }
 
-fn samples_of_deployments() -> [Command; 6] {
-    let (turn, ending) = (turn(1, 2), Ending { notes: vec!["done".into()], error: None });
+fn deployment_samples() -> [Command; 6] {
+    let (token, result) = (fencing_token(1, 2), DeploymentResult { notes: vec!["done".into()], error: None });
     [
-        DeployAsk::Stage { order: turn.order, at: 3, bytes: vec![7] },
-        DeployAsk::Begin(begin_order(1, 5)),
-        DeployAsk::Claim(turn),
-        step(turn, create_service("web", 1)),
-        DeployAsk::End { turn, ending },
-        DeployAsk::Cancel { order: turn.order },
+        DeployAction::Stage { request: token.request, offset: 3, bytes: vec![7] },
+        DeployAction::Begin(new_request(1, 5)),
+        DeployAction::Claim(token),
+        step(token, create_service("web", 1)),
+        DeployAction::End { token, result },
+        DeployAction::Cancel { request: token.request },
     ]
-    .map(|ask| deploy("shop", ask))
+    .map(|command| deploy("shop", command))
 }
 
 fn framed(command: Command) -> Vec<u8> {
@@ -291,7 +296,7 @@ fn framed(command: Command) -> Vec<u8> {
 }
 
 #[test]
-fn every_command_survives_the_wire() {
+fn every_command_round_trips() {
     for command in samples() {
         let frame = framed(command.clone());
         assert_eq!(decode::<Envelope>(&frame).map(|envelope| envelope.command), Ok(command));
@@ -299,7 +304,7 @@ fn every_command_survives_the_wire() {
 }
 
 #[test]
-fn a_machine_s_options_travel_behind_the_envelope() {
+fn machine_options_are_encoded_after_the_envelope() {
     let options = MachineOptions { workdir: "/srv".into(), ..MachineOptions::default() };
     let command = create(1, MachineSpec { options, ..spec(1 << 30) });
     let envelope = Envelope { actor: Actor::fabric(node_id(1)), idempotency: None, at_ms: 5, command };
@@ -313,16 +318,16 @@ fn a_machine_s_options_travel_behind_the_envelope() {
 }
 
 #[test]
-fn every_way_to_give_a_machine_later_options_waits_for_their_level() {
+fn commands_with_newer_options_require_their_feature_level() {
     let levels = |hostname: &str| {
         let options = MachineOptions { hostname: hostname.into(), ..MachineOptions::default() };
         let machine = MachineSpec { options, ..spec(1 << 30) };
-        let order = Box::new(ServiceOrder { spec: ServiceSpec::new(machine.clone()), pull: false });
+        let request = Box::new(ServiceSpecUpdate { spec: ServiceSpec::new(machine.clone()), pull: false });
         [
             create(1, machine.clone()),
             update(1, machine, 7),
-            ask_service("web", ServiceAsk::Create(order.clone())),
-            change_service("web", ServiceChange::Spec(order)),
+            service_command("web", ServiceCommand::Create(request.clone())),
+            change_service("web", ServiceChange::Spec(request)),
         ]
         .map(|command| command.needs_level())
     };
@@ -448,10 +453,10 @@ note-policies 645b2d141f
 ";
 
 #[test]
-fn answers_and_results_are_the_same_thing() {
+fn response_converts_to_and_from_result() {
     for result in [Ok(Outcome::Removed), Err(Refusal::new("code", "message"))] {
-        let answer = Answer::from(result.clone());
-        assert_eq!(decode::<Answer>(&encode(&answer)), Ok(answer.clone()));
-        assert_eq!(Result::from(answer), result);
+        let response = CommandResponse::from(result.clone());
+        assert_eq!(decode::<CommandResponse>(&encode(&response)), Ok(response.clone()));
+        assert_eq!(Result::from(response), result);
     }
 }

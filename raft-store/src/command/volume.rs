@@ -1,7 +1,7 @@
 //! Requests about volumes.
 
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{BackupPlan, Name, Outside, Quota};
+use fabric::model::{BackupPlan, ExternalSource, Name, Quota};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// A request about a volume. Users give its name, nodes its id.
@@ -20,9 +20,9 @@ pub enum VolumeCommandV1 {
         /// Copies on other nodes.
         copies: u32,
         /// Time between two rounds of copies, milliseconds.
-        every_ms: u64,
+        sync_interval_ms: u64,
         /// The volume whose content it gets.
-        of: Option<Name>,
+        source: Option<Name>,
         /// The new volume is a snapshot, which is never written to.
         snapshot: bool,
     },
@@ -37,7 +37,7 @@ pub enum VolumeCommandV1 {
         /// Copies on other nodes.
         copies: Option<u32>,
         /// Time between two rounds of copies, milliseconds.
-        every_ms: Option<u64>,
+        sync_interval_ms: Option<u64>,
         /// See [`super::CommandV1`].
         expected_revision: Option<u64>,
     },
@@ -62,7 +62,7 @@ pub enum VolumeCommandV1 {
         expected_revision: Option<u64>,
     },
     /// The volume's home reports that it has the content, and which nodes have complete and current copies.
-    Settle {
+    ReportCopies {
         /// The volume.
         volume: VolumeId,
         /// The home's epoch.
@@ -88,7 +88,7 @@ pub enum VolumeCommandV1 {
         /// Copies on other nodes.
         copies: u32,
         /// Time between two rounds of copies, milliseconds.
-        every_ms: u64,
+        sync_interval_ms: u64,
     },
     /// Schedules backups of a volume.
     Schedule {
@@ -108,7 +108,7 @@ pub enum VolumeCommandV1 {
         /// The home's epoch.
         epoch: u64,
         /// Time of the backup, Unix milliseconds; none when there is no new one.
-        made_ms: Option<u64>,
+        created_ms: Option<u64>,
         /// Why the backup failed.
         problem: Option<String>,
     },
@@ -142,7 +142,7 @@ pub enum VolumeCommandV1 {
     },
     /// Changes the home of a volume that no machine uses. The new home must have the whole content: the present home
     /// has said so, or that one is lost and the new one has a good copy.
-    Rehome {
+    SetPrimary {
         /// The volume.
         volume: VolumeId,
         /// The epoch of its home.
@@ -151,7 +151,7 @@ pub enum VolumeCommandV1 {
         to: NodeId,
     },
     /// Gives a volume the content that a node keeps aside.
-    RestoreKept(Box<RestoreKeptV1>),
+    RestoreRetained(Box<RestoreRetainedV1>),
     /// Creates a volume whose content no node keeps.
     Mount(Box<MountVolumeV1>),
     /// Recreates a deleted volume from retained content, with its former id and settings.
@@ -195,7 +195,7 @@ pub type VolumeCommand = VolumeCommandV1;
 
 /// Fields of [`VolumeCommandV1::RestoreKept`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct RestoreKeptV1 {
+pub struct RestoreRetainedV1 {
     /// The volume's tenant.
     pub tenant: Name,
     /// The volume's name. The volume is created if there is none.
@@ -203,7 +203,7 @@ pub struct RestoreKeptV1 {
     /// The node that keeps the content.
     pub node: NodeId,
     /// The id by which that node keeps the content.
-    pub kept: VolumeId,
+    pub retained_id: VolumeId,
     /// Bytes of its file system.
     pub size_bytes: u64,
     /// Id for a volume that is created, drawn by the caller.
@@ -211,12 +211,12 @@ pub struct RestoreKeptV1 {
     /// Copies on other nodes, for a volume that is created.
     pub copies: u32,
     /// Time between two rounds of copies for that volume, milliseconds.
-    pub every_ms: u64,
+    pub sync_interval_ms: u64,
     /// See [`super::CommandV1`].
     pub expected_revision: Option<u64>,
 }
 /// Current version of such a request.
-pub type RestoreKept = RestoreKeptV1;
+pub type RestoreRetained = RestoreRetainedV1;
 
 /// The feature level of [`VolumeCommandV1::Undelete`] and [`VolumeCommandV1::PassRetention`].
 pub const UNDELETE_LEVEL: u32 = 5;
@@ -225,7 +225,7 @@ pub const UNDELETE_LEVEL: u32 = 5;
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct UndeleteV1 {
     /// The retained content, with the deleted volume's id, copy count and sync interval.
-    pub content: RestoreKeptV1,
+    pub content: RestoreRetainedV1,
     /// The source volume, if a snapshot was deleted.
     pub snapshot_of: Option<VolumeId>,
     /// The backup schedule.
@@ -250,7 +250,7 @@ pub struct MountVolumeV1 {
     /// Unique within the tenant.
     pub name: Name,
     /// Where its content is.
-    pub outside: Outside,
+    pub external: ExternalSource,
 }
 /// Current version of such a request.
 pub type MountVolume = MountVolumeV1;
@@ -265,13 +265,13 @@ impl VolumeCommandV1 {
             Change { .. } => "update-volume",
             Restore { .. } => "restore-volume",
             Delete { .. } => "delete-volume",
-            Settle { .. } => "settle-volume",
+            ReportCopies { .. } => "settle-volume",
             Forget { .. } | PassRetention { .. } => "forget-volume",
             Import { .. } => "import-volume",
             Schedule { plan: Some(_), .. } => "schedule-backups",
             Schedule { plan: None, .. } => "end-backups",
-            BackedUp { made_ms: Some(_), .. } => "back-up-volume",
-            BackedUp { made_ms: None, .. } => "miss-backup",
+            BackedUp { created_ms: Some(_), .. } => "back-up-volume",
+            BackedUp { created_ms: None, .. } => "miss-backup",
             LimitTenant { .. } => "create-tenant",
             SetOrigin(_) => "set-volume-origin",
             Group(request) => request.action.verb(),
@@ -281,13 +281,13 @@ impl VolumeCommandV1 {
             Repair { .. } => "repair-volume",
             Lost { .. } => "lose-volume",
             Resume { .. } => "resume-volume",
-            Rehome { .. } => "move-volume",
-            RestoreKept(_) | Undelete(_) => "restore-kept-volume",
+            SetPrimary { .. } => "move-volume",
+            RestoreRetained(_) | Undelete(_) => "restore-kept-volume",
         }
     }
 
     /// Tenant and name of the volume in requests of users. A request about a tenant gives only the tenant's name.
-    pub fn named(&self) -> Option<(&Name, &Name)> {
+    pub fn qualified_name(&self) -> Option<(&Name, &Name)> {
         use VolumeCommandV1::*;
         match self {
             Create { tenant, name, .. }
@@ -300,25 +300,27 @@ impl VolumeCommandV1 {
             SetOrigin(request) => Some((&request.tenant, &request.name)),
             Group(request) => Some((&request.tenant, &request.name)),
             LimitTenant { name, .. } => Some((name, name)),
-            RestoreKept(ask) => Some((&ask.tenant, &ask.name)),
+            RestoreRetained(ask) => Some((&ask.tenant, &ask.name)),
             Undelete(request) => Some((&request.content.tenant, &request.content.name)),
             Damaged { .. } | PassRetention { .. } => None,
             Mount(ask) => Some((&ask.tenant, &ask.name)),
-            Settle { .. } | Forget { .. } | BackedUp { .. } | Lost { .. } | Resume { .. } | Rehome { .. } => None,
+            ReportCopies { .. } | Forget { .. } | BackedUp { .. } | Lost { .. } | Resume { .. } | SetPrimary { .. } => {
+                None
+            }
         }
     }
 
     /// The volume's id in requests of nodes.
     pub fn volume(&self) -> Option<VolumeId> {
         match self {
-            VolumeCommandV1::Settle { volume, .. }
+            VolumeCommandV1::ReportCopies { volume, .. }
             | VolumeCommandV1::Forget { volume }
             | VolumeCommandV1::PassRetention { volume }
             | VolumeCommandV1::BackedUp { volume, .. }
             | VolumeCommandV1::Damaged { volume, .. }
             | VolumeCommandV1::Lost { volume, .. }
             | VolumeCommandV1::Resume { volume, .. }
-            | VolumeCommandV1::Rehome { volume, .. } => Some(*volume),
+            | VolumeCommandV1::SetPrimary { volume, .. } => Some(*volume),
             _ => None,
         }
     }
@@ -326,7 +328,7 @@ impl VolumeCommandV1 {
     /// See [`super::CommandV1::needs_level`].
     pub fn needs_level(&self) -> u32 {
         match self {
-            VolumeCommandV1::Rehome { .. } | VolumeCommandV1::RestoreKept(_) | VolumeCommandV1::Mount(_) => 4,
+            VolumeCommandV1::SetPrimary { .. } | VolumeCommandV1::RestoreRetained(_) | VolumeCommandV1::Mount(_) => 4,
             VolumeCommandV1::Undelete(_) | VolumeCommandV1::PassRetention { .. } => UNDELETE_LEVEL,
             VolumeCommandV1::SetOrigin(_) => 5,
             VolumeCommandV1::Group(_) => 5,
@@ -336,8 +338,8 @@ impl VolumeCommandV1 {
     }
 
     /// The object of the command, for the audit. It is the same in a repeated request.
-    pub fn about(&self) -> String {
+    pub fn audit_target(&self) -> String {
         let id = self.volume().map(|volume| volume.to_string());
-        self.named().map(|(tenant, name)| format!("{tenant}/{name}")).or(id).unwrap_or_default()
+        self.qualified_name().map(|(tenant, name)| format!("{tenant}/{name}")).or(id).unwrap_or_default()
     }
 }

@@ -27,7 +27,7 @@ pub enum GroupActionV1 {
         /// Copies of each snapshot on other nodes.
         copies: u32,
         /// Sync interval of these copies, milliseconds.
-        every_ms: u64,
+        sync_interval_ms: u64,
     },
     /// Restores every volume of a group snapshot.
     Restore {

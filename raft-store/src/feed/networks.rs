@@ -9,8 +9,8 @@ use fabric::records;
 use fabric::wire::{self, Record, WireError};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::services::{self, Served, ServedServicesV1};
-use crate::command::{FloatingV1, Policy, PolicyKind};
+use super::services::{self, NetworkService, NetworkServicesV1};
+use crate::command::{FloatingAddressV1, Policy, PolicyKind};
 use crate::state::{PolicyRecord, State};
 
 /// A machine with an owner, as the other machines in one of its networks see it.
@@ -31,7 +31,7 @@ pub struct NeighbourV1 {
     /// The former owner, until the present one runs the machine.
     pub previous: Option<NodeId>,
     /// Whether it is to run and its owner has reported that it does.
-    pub runs: bool,
+    pub is_running: bool,
 }
 /// Current version of a neighbour.
 pub type Neighbour = NeighbourV1;
@@ -44,9 +44,9 @@ pub struct NetworkView {
     /// Its VPN clients, and then these machines in order of their ids.
     pub neighbours: Vec<Neighbour>,
     /// These services, in order.
-    pub services: Vec<Served>,
+    pub services: Vec<NetworkService>,
     /// See [`FurtherV1`].
-    pub further: Further,
+    pub extras: NetworkExtras,
     /// The networks to which it has routes, without their own routes.
     pub routed: Vec<NetworkView>,
 }
@@ -54,14 +54,14 @@ pub struct NetworkView {
 impl NetworkView {
     /// A network with nothing in it.
     pub fn empty(network: NetworkRecord) -> Self {
-        NetworkView { network, neighbours: vec![], services: vec![], further: Further::default(), routed: vec![] }
+        NetworkView { network, neighbours: vec![], services: vec![], extras: NetworkExtras::default(), routed: vec![] }
     }
 
     /// The network in a state; none when no network has this number.
-    pub fn of(state: &State, vni: Vni) -> Option<Self> {
+    pub fn from_state(state: &State, vni: Vni) -> Option<Self> {
         let network = state.networks.get(&vni)?;
-        let routed = state.routed_from(network).map(|other| {
-            let mut view = Self::alone(state, other);
+        let routed = state.peered_networks(network).map(|other| {
+            let mut view = Self::without_routes(state, other);
             view.network.firewall.clear();
             if other.tenant != network.tenant {
                 view.neighbours.iter_mut().for_each(|it| it.labels.retain(|key, _| key == SERVICE_LABEL));
@@ -69,7 +69,7 @@ impl NetworkView {
             }
             view
         });
-        Some(NetworkView { routed: routed.collect(), ..Self::alone(state, network) })
+        Some(NetworkView { routed: routed.collect(), ..Self::without_routes(state, network) })
     }
 
     /// Appends its frames.
@@ -77,22 +77,22 @@ impl NetworkView {
         out.extend(wire::encode(&self.network));
         self.encode_content(out);
         for other in &self.routed {
-            out.extend(wire::encode(&RoutedV1(other.network.clone())));
+            out.extend(wire::encode(&RoutedNetworkV1(other.network.clone())));
             other.encode_content(out);
         }
     }
 
     fn encode_content(&self, out: &mut Vec<u8>) {
-        for some in self.neighbours.chunks(NEIGHBOURS_PER_FRAME) {
-            out.extend(wire::encode(&NeighboursV1(some.to_vec())));
+        for batch in self.neighbours.chunks(NEIGHBOURS_PER_FRAME) {
+            out.extend(wire::encode(&NeighboursV1(batch.to_vec())));
         }
         services::encode(&self.services).for_each(|frame| out.extend(frame));
-        if self.further != Further::default() {
-            out.extend(wire::encode(&self.further));
+        if self.extras != NetworkExtras::default() {
+            out.extend(wire::encode(&self.extras));
         }
     }
 
-    fn alone(state: &State, network: &NetworkRecord) -> Self {
+    fn without_routes(state: &State, network: &NetworkRecord) -> Self {
         let machines = state.members_of(network.vni).filter_map(|(machine, interface)| {
             let placement = machine.placement.as_ref()?;
             Some(Neighbour {
@@ -103,18 +103,20 @@ impl NetworkView {
                 node: placement.node,
                 epoch: placement.epoch,
                 previous: placement.previous.map(|previous| previous.node),
-                runs: machine.desired == Desired::Running && placement.confirmed && !state.is_leaving(machine.id),
+                is_running: machine.desired == Desired::Running && placement.confirmed && !state.is_leaving(machine.id),
             })
         });
-        let clients = state.placed_in(PolicyKind::Client, network).into_iter().filter_map(|record| client(record));
-        let floating = state.placed_in(PolicyKind::Floating, network).into_iter().filter_map(|it| match &it.policy {
-            Policy::Floating(floating) => Some((it.key.name.clone(), floating.clone())),
-            _ => None,
-        });
+        let clients =
+            state.policies_on_network(PolicyKind::Client, network).into_iter().filter_map(|record| client(record));
+        let floating =
+            state.policies_on_network(PolicyKind::Floating, network).into_iter().filter_map(|it| match &it.policy {
+                Policy::Floating(floating) => Some((it.key.name.clone(), floating.clone())),
+                _ => None,
+            });
         NetworkView {
             neighbours: clients.chain(machines).collect(),
-            services: services::served(state, network),
-            further: Further { lan: state.lan_of(network).map(str::to_owned), floating: floating.collect() },
+            services: services::network_services(state, network),
+            extras: NetworkExtras { lan: state.lan_of(network).map(str::to_owned), floating: floating.collect() },
             ..Self::empty(network.clone())
         }
     }
@@ -129,20 +131,20 @@ const NEIGHBOURS_PER_FRAME: usize = 256;
 
 /// What only some networks have.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct FurtherV1 {
+pub struct NetworkExtrasV1 {
     /// The interface of hosts at which it is, if it is on a LAN.
     pub lan: Option<String>,
     /// Its floating addresses with their names.
-    pub floating: Vec<(String, FloatingV1)>,
+    pub floating: Vec<(String, FloatingAddressV1)>,
 }
 /// Current version of it.
-pub type Further = FurtherV1;
+pub type NetworkExtras = NetworkExtrasV1;
 
 /// Begins a network to which the one before has a route.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RoutedV1(NetworkRecord);
+pub(crate) struct RoutedNetworkV1(NetworkRecord);
 
-records!(NeighboursV1 = (163, 1), FurtherV1 = (591, 1), RoutedV1 = (592, 1));
+records!(NeighboursV1 = (163, 1), NetworkExtrasV1 = (591, 1), RoutedNetworkV1 = (592, 1));
 
 /// A VPN client as an endpoint on the gateway that carries its packets.
 fn client(record: &PolicyRecord) -> Option<Neighbour> {
@@ -156,12 +158,12 @@ fn client(record: &PolicyRecord) -> Option<Neighbour> {
         epoch: record.revision,
         previous: None,
         // No service leads to it.
-        runs: false,
+        is_running: false,
     })
 }
 
 /// The networks of the VPN clients whose packets a node carries.
-pub(super) fn of_clients(state: &State, node: NodeId) -> impl Iterator<Item = Vni> {
+pub(super) fn vpn_networks(state: &State, node: NodeId) -> impl Iterator<Item = Vni> {
     state.policies_of(PolicyKind::Client).filter_map(move |record| {
         let client = record.client().filter(|client| client.gateways.first() == Some(&node))?;
         Some(state.network_by_name(record.key.tenant.as_ref()?, &client.network)?.vni)
@@ -169,24 +171,24 @@ pub(super) fn of_clients(state: &State, node: NodeId) -> impl Iterator<Item = Vn
 }
 
 /// Reads a frame into the networks that are read so far. False when it is about something else.
-pub(super) fn take(networks: &mut Vec<NetworkView>, kind: u16, frame: &[u8]) -> Result<bool, WireError> {
+pub(super) fn decode_frame(networks: &mut Vec<NetworkView>, kind: u16, frame: &[u8]) -> Result<bool, WireError> {
     if kind == NetworkRecord::TYPE {
         networks.push(NetworkView::empty(wire::decode(frame)?));
         return Ok(true);
     }
-    if ![RoutedV1::TYPE, NeighboursV1::TYPE, ServedServicesV1::TYPE, FurtherV1::TYPE].contains(&kind) {
+    if ![RoutedNetworkV1::TYPE, NeighboursV1::TYPE, NetworkServicesV1::TYPE, NetworkExtrasV1::TYPE].contains(&kind) {
         return Ok(false);
     }
     let own = networks.last_mut().ok_or(WireError::Body)?;
-    if kind == RoutedV1::TYPE {
-        own.routed.push(NetworkView::empty(wire::decode::<RoutedV1>(frame)?.0));
+    if kind == RoutedNetworkV1::TYPE {
+        own.routed.push(NetworkView::empty(wire::decode::<RoutedNetworkV1>(frame)?.0));
         return Ok(true);
     }
     let last = if own.routed.is_empty() { own } else { own.routed.last_mut().ok_or(WireError::Body)? };
     match kind {
         NeighboursV1::TYPE => last.neighbours.extend(wire::decode::<NeighboursV1>(frame)?.0),
-        ServedServicesV1::TYPE => last.services.extend(wire::decode::<ServedServicesV1>(frame)?.0),
-        _ => last.further = wire::decode(frame)?,
+        NetworkServicesV1::TYPE => last.services.extend(wire::decode::<NetworkServicesV1>(frame)?.0),
+        _ => last.extras = wire::decode(frame)?,
     }
     Ok(true)
 }

@@ -8,104 +8,104 @@ fn secs(s: f64) -> Duration {
     Duration::from_secs_f64(s)
 }
 
-fn leader() -> Book {
-    let mut book = Book::default();
-    book.lead(3);
-    book.applied(secs(100.0), 3);
-    book
+fn leader() -> LeaseTable {
+    let mut table = LeaseTable::default();
+    table.become_leader(3);
+    table.on_applied(secs(100.0), 3);
+    table
 }
 
 #[test]
-fn nothing_is_granted_before_an_entry_of_the_own_term() {
-    let mut book = Book::default();
-    assert_eq!(book.grant(secs(1.0), N, 5), Err(NoGrant::NotLeading));
-    book.lead(3);
-    book.applied(secs(1.0), 2);
-    assert_eq!(book.grant(secs(1.0), N, 5), Err(NoGrant::TooNew));
-    book.applied(secs(2.0), 3);
-    assert_eq!(book.grant(secs(2.0), N, 5), Ok(Grant { term: 3, ttl_ms: 6000, revision: 5 }));
-    book.step_down();
-    assert_eq!(book.grant(secs(2.0), N, 5), Err(NoGrant::NotLeading));
-    assert_eq!(book.judge(secs(99.0), N, true), Verdict::Unknown);
+fn no_grant_before_the_terms_first_entry() {
+    let mut table = LeaseTable::default();
+    assert_eq!(table.grant(secs(1.0), N, 5), Err(GrantError::NotLeading));
+    table.become_leader(3);
+    table.on_applied(secs(1.0), 2);
+    assert_eq!(table.grant(secs(1.0), N, 5), Err(GrantError::TooNew));
+    table.on_applied(secs(2.0), 3);
+    assert_eq!(table.grant(secs(2.0), N, 5), Ok(Grant { term: 3, ttl_ms: 6000, revision: 5 }));
+    table.step_down();
+    assert_eq!(table.grant(secs(2.0), N, 5), Err(GrantError::NotLeading));
+    assert_eq!(table.check(secs(99.0), N, true), LeaseVerdict::Unknown);
 }
 
 #[test]
-fn a_new_leader_judges_nobody_for_a_whole_lease() {
-    let book = leader();
-    assert_eq!(book.judge(secs(106.17), N, true), Verdict::Unknown);
-    assert_eq!(book.judge(secs(106.18), N, true), Verdict::Expired { term: 3 });
-    assert_eq!(book.judge(secs(100.0), N, false), Verdict::Expired { term: 3 }, "no lease, nothing to wait for");
+fn new_leader_waits_a_full_lease_before_expiring_any() {
+    let table = leader();
+    assert_eq!(table.check(secs(106.17), N, true), LeaseVerdict::Unknown);
+    assert_eq!(table.check(secs(106.18), N, true), LeaseVerdict::Expired { term: 3 });
+    assert_eq!(table.check(secs(100.0), N, false), LeaseVerdict::Expired { term: 3 }, "no lease, nothing to wait for");
 }
 
 #[test]
 fn a_grant_holds_for_its_length_and_the_slack() {
-    let mut book = leader();
-    book.grant(secs(110.0), N, 1).unwrap();
-    assert_eq!(book.judge(secs(116.17), N, true), Verdict::Held { until: secs(116.18) });
-    assert_eq!(book.judge(secs(116.18), N, true), Verdict::Expired { term: 3 });
+    let mut table = leader();
+    table.grant(secs(110.0), N, 1).unwrap();
+    assert_eq!(table.check(secs(116.17), N, true), LeaseVerdict::Held { until: secs(116.18) });
+    assert_eq!(table.check(secs(116.18), N, true), LeaseVerdict::Expired { term: 3 });
 }
 
 #[test]
-fn recent_signs_of_life_protect_every_machine() {
-    let mut book = leader();
-    book.heard(secs(200.0), N);
-    assert_eq!(book.judge(secs(202.9), N, false), Verdict::Held { until: secs(203.0) });
-    assert_eq!(book.begin_takeover(secs(202.9), N, true), Err(Verdict::Held { until: secs(203.0) }));
-    assert!(book.begin_takeover(secs(203.0), N, false).is_ok());
+fn recent_contact_blocks_every_takeover() {
+    let mut table = leader();
+    table.record_contact(secs(200.0), N);
+    assert_eq!(table.check(secs(202.9), N, false), LeaseVerdict::Held { until: secs(203.0) });
+    assert_eq!(table.begin_takeover(secs(202.9), N, true), Err(LeaseVerdict::Held { until: secs(203.0) }));
+    assert!(table.begin_takeover(secs(203.0), N, false).is_ok());
 }
 
 #[test]
-fn a_takeover_without_a_lease_names_no_term_in_which_one_was_judged() {
-    let mut book = leader();
-    book.grant(secs(200.0), N, 1).unwrap();
-    assert_eq!(book.begin_takeover(secs(200.0), N, false), Ok(0), "if a lease is needed after all, it is refused");
-    book.end_takeover(0, N);
-    assert!(book.grant(secs(200.1), N, 1).is_ok(), "it concerns no lease");
+fn non_exclusive_takeover_carries_no_term() {
+    let mut table = leader();
+    table.grant(secs(200.0), N, 1).unwrap();
+    assert_eq!(table.begin_takeover(secs(200.0), N, false), Ok(0), "if a lease is needed after all, it is refused");
+    table.end_takeover(0, N);
+    assert!(table.grant(secs(200.1), N, 1).is_ok(), "it concerns no lease");
 }
 
 #[test]
 fn an_absence_extends_until_its_node_ends_it() {
-    let mut book = leader();
-    book.absence(secs(200.0), N, secs(60.0));
-    assert_eq!(book.judge(secs(261.0), N, false), Verdict::Held { until: secs(261.8) });
-    book.absence(secs(200.0), N, secs(1.0));
+    let mut table = leader();
+    table.record_absence(secs(200.0), N, secs(60.0));
+    assert_eq!(table.check(secs(261.0), N, false), LeaseVerdict::Held { until: secs(261.8) });
+    table.record_absence(secs(200.0), N, secs(1.0));
     assert_eq!(
-        book.judge(secs(261.0), N, true),
-        Verdict::Held { until: secs(261.8) },
+        table.check(secs(261.0), N, true),
+        LeaseVerdict::Held { until: secs(261.8) },
         "a shorter one takes nothing back"
     );
-    book.absence_ended(N);
-    assert_eq!(book.judge(secs(261.0), N, true), Verdict::Expired { term: 3 });
+    table.end_absence(N);
+    assert_eq!(table.check(secs(261.0), N, true), LeaseVerdict::Expired { term: 3 });
 }
 
 #[test]
 fn renewals_wait_for_the_outcome_of_every_takeover() {
-    let mut book = leader();
-    assert_eq!(book.begin_takeover(secs(200.0), N, true), Ok(3));
-    assert_eq!(book.begin_takeover(secs(200.0), N, true), Ok(3));
-    book.end_takeover(3, N);
-    assert_eq!(book.grant(secs(200.1), N, 1), Err(NoGrant::TakeoverPending));
-    book.end_takeover(2, N);
-    assert_eq!(book.grant(secs(200.1), N, 1), Err(NoGrant::TakeoverPending), "of another term");
-    book.end_takeover(3, N);
-    assert!(book.grant(secs(200.1), N, 1).is_ok());
+    let mut table = leader();
+    assert_eq!(table.begin_takeover(secs(200.0), N, true), Ok(3));
+    assert_eq!(table.begin_takeover(secs(200.0), N, true), Ok(3));
+    table.end_takeover(3, N);
+    assert_eq!(table.grant(secs(200.1), N, 1), Err(GrantError::TakeoverPending));
+    table.end_takeover(2, N);
+    assert_eq!(table.grant(secs(200.1), N, 1), Err(GrantError::TakeoverPending), "of another term");
+    table.end_takeover(3, N);
+    assert!(table.grant(secs(200.1), N, 1).is_ok());
 }
 
 #[test]
-fn the_book_forgets_what_has_ended() {
-    let mut book = leader();
-    book.grant(secs(200.0), N, 1).unwrap();
-    book.absence(secs(200.0), N, secs(60.0));
-    book.heard(secs(200.0), N);
-    let before = book.clone();
-    book.sweep(secs(201.0));
-    assert_eq!(book, before);
-    book.sweep(secs(300.0));
-    assert_eq!(book, leader());
+fn sweep_drops_expired_entries() {
+    let mut table = leader();
+    table.grant(secs(200.0), N, 1).unwrap();
+    table.record_absence(secs(200.0), N, secs(60.0));
+    table.record_contact(secs(200.0), N);
+    let before = table.clone();
+    table.sweep(secs(201.0));
+    assert_eq!(table, before);
+    table.sweep(secs(300.0));
+    assert_eq!(table, leader());
 }
 
 #[test]
-fn a_machine_freezes_before_its_lease_ends_and_dies_if_it_cannot() {
+fn machine_is_frozen_or_killed_before_lease_expiry() {
     assert_eq!(phase(secs(4.4), secs(6.0)), Phase::Run);
     assert_eq!(phase(secs(4.5), secs(6.0)), Phase::Freeze);
     assert_eq!(phase(secs(5.4), secs(6.0)), Phase::Freeze);
@@ -114,19 +114,19 @@ fn a_machine_freezes_before_its_lease_ends_and_dies_if_it_cannot() {
 
 #[test]
 fn thawing_needs_a_lease_and_a_view_that_still_names_the_owner() {
-    let mut holder = Holder::default();
+    let mut holder = LeaseHolder::default();
     assert!(!holder.may_thaw(secs(1.0), 100, true), "never granted");
-    holder.granted(secs(10.0), &Grant { term: 1, ttl_ms: 6000, revision: 50 });
-    holder.granted(secs(9.0), &Grant { term: 1, ttl_ms: 6000, revision: 40 });
+    holder.on_grant(secs(10.0), &Grant { term: 1, ttl_ms: 6000, revision: 50 });
+    holder.on_grant(secs(9.0), &Grant { term: 1, ttl_ms: 6000, revision: 40 });
     assert_eq!(holder.deadline(), Some(secs(16.0)), "an older grant that comes late takes nothing back");
     assert!(holder.may_thaw(secs(11.0), 50, true));
     assert!(!holder.may_thaw(secs(11.0), 49, true), "the view is older than the grant");
     assert!(!holder.may_thaw(secs(11.0), 60, false), "another owner");
     assert!(!holder.may_thaw(secs(14.6), 60, true), "about to end");
-    assert!(!holder.clone().absent(secs(16.0), secs(12.0), secs(60.0)), "it may have been taken over already");
-    assert!(holder.absent(secs(15.9), secs(12.0), secs(60.0)));
+    assert!(!holder.clone().begin_absence(secs(16.0), secs(12.0), secs(60.0)), "it may have been taken over already");
+    assert!(holder.begin_absence(secs(15.9), secs(12.0), secs(60.0)));
     assert_eq!(holder.deadline(), Some(secs(72.0)));
-    holder.returned();
+    holder.end_absence();
     assert_eq!(holder.deadline(), Some(secs(16.0)));
 }
 
@@ -142,11 +142,11 @@ enum Step {
     Arrive(u8),
     ReadIndex(u8),
     Grant(u8),
-    Answer(u8),
+    Respond(u8),
     Elect(u8),
     FirstEntry,
-    Judge,
-    Decide,
+    BeginTakeover,
+    EndTakeover,
     PlanAbsence(u16),
     Return,
 }
@@ -160,11 +160,11 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         4 => any::<u8>().prop_map(Step::Arrive),
         4 => any::<u8>().prop_map(Step::ReadIndex),
         4 => any::<u8>().prop_map(Step::Grant),
-        4 => any::<u8>().prop_map(Step::Answer),
+        4 => any::<u8>().prop_map(Step::Respond),
         1 => (0u8..3).prop_map(Step::Elect),
         2 => Just(Step::FirstEntry),
-        5 => Just(Step::Judge),
-        1 => Just(Step::Decide),
+        5 => Just(Step::BeginTakeover),
+        1 => Just(Step::EndTakeover),
         1 => (1u16..10_000).prop_map(Step::PlanAbsence),
         1 => Just(Step::Return),
     ];
@@ -184,13 +184,13 @@ struct Renewal {
 struct World {
     now_ms: f64,
     rates: [f64; 4],
-    books: Vec<Book>,
+    tables: Vec<LeaseTable>,
     terms: [u64; 3],
     /// The node that can reach a quorum. Deposed leaders do not know that they are deposed.
     leader: usize,
-    holder: Holder,
+    holder: LeaseHolder,
     renewals: Vec<Renewal>,
-    taking: Option<u64>,
+    takeover_term: Option<u64>,
 }
 
 impl World {
@@ -198,12 +198,12 @@ impl World {
         let mut world = World {
             now_ms: 0.0,
             rates,
-            books: vec![Book::default(); 3],
+            tables: vec![LeaseTable::default(); 3],
             terms: [0; 3],
             leader: 0,
-            holder: Holder::default(),
+            holder: LeaseHolder::default(),
             renewals: vec![],
-            taking: None,
+            takeover_term: None,
         };
         world.elect(0);
         world
@@ -214,10 +214,10 @@ impl World {
         Duration::from_secs_f64(node as f64 * 1000.0 + self.now_ms / 1000.0 * self.rates[node])
     }
 
-    fn elect(&mut self, who: usize) {
+    fn elect(&mut self, node: usize) {
         let term = self.terms.iter().max().unwrap() + 1;
-        (self.leader, self.terms[who]) = (who, term);
-        self.books[who].lead(term);
+        (self.leader, self.terms[node]) = (node, term);
+        self.tables[node].become_leader(term);
     }
 
     fn pick(&self, n: u8, ready: impl Fn(&Renewal) -> bool) -> Option<usize> {
@@ -252,14 +252,14 @@ impl World {
                 if let Some(i) = self.pick(*n, |r| r.confirmed && r.grant.is_none()) {
                     let at = self.renewals[i].leader.unwrap_or(0);
                     let now = self.clock(at);
-                    self.renewals[i].grant = self.books[at].grant(now, N, 0).ok();
+                    self.renewals[i].grant = self.tables[at].grant(now, N, 0).ok();
                 }
             }
-            Step::Answer(n) => {
+            Step::Respond(n) => {
                 if let Some(i) = self.pick(*n, |r| r.grant.is_some() && !r.answered) {
                     let (sent, grant) = (self.renewals[i].sent, self.renewals[i].grant.unwrap());
                     self.renewals[i].answered = true;
-                    self.holder.granted(sent, &grant);
+                    self.holder.on_grant(sent, &grant);
                 }
             }
             _ => {}
@@ -272,57 +272,59 @@ impl World {
             Step::Expire => {
                 for _ in 0..800 {
                     let now = self.clock(self.leader);
-                    if matches!(self.books[self.leader].judge(now, N, true), Verdict::Expired { .. }) {
+                    if matches!(self.tables[self.leader].check(now, N, true), LeaseVerdict::Expired { .. }) {
                         break;
                     }
                     self.now_ms += 10.0;
                 }
-                return self.step(&Step::Judge);
+                return self.step(&Step::BeginTakeover);
             }
             Step::Renew => {
                 let now = self.clock(self.leader);
-                if let Ok(grant) = self.books[self.leader].grant(now, N, 0) {
-                    self.holder.granted(self.clock(3), &grant);
+                if let Ok(grant) = self.tables[self.leader].grant(now, N, 0) {
+                    self.holder.on_grant(self.clock(3), &grant);
                 }
             }
-            Step::Send | Step::Arrive(_) | Step::ReadIndex(_) | Step::Grant(_) | Step::Answer(_) => self.exchange(step),
+            Step::Send | Step::Arrive(_) | Step::ReadIndex(_) | Step::Grant(_) | Step::Respond(_) => {
+                self.exchange(step)
+            }
             Step::Elect(who) => self.elect(*who as usize),
             Step::FirstEntry => {
                 let (now, term) = (self.clock(self.leader), self.terms[self.leader]);
-                self.books[self.leader].applied(now, term);
+                self.tables[self.leader].on_applied(now, term);
                 // A takeover that an earlier leader proposed is decided before this entry. Here it was lost, so the
                 // holder keeps its machines.
-                self.taking = self.taking.filter(|judged| *judged == term);
+                self.takeover_term = self.takeover_term.filter(|proposed_in| *proposed_in == term);
             }
-            Step::Judge => {
+            Step::BeginTakeover => {
                 let now = self.clock(self.leader);
-                if let Ok(term) = self.books[self.leader].begin_takeover(now, N, true) {
-                    self.taking = Some(term);
+                if let Ok(term) = self.tables[self.leader].begin_takeover(now, N, true) {
+                    self.takeover_term = Some(term);
                 }
             }
-            Step::Decide => {
-                if let Some(term) = self.taking.take() {
-                    self.books[self.leader].end_takeover(term, N);
+            Step::EndTakeover => {
+                if let Some(term) = self.takeover_term.take() {
+                    self.tables[self.leader].end_takeover(term, N);
                     // From here on only the lease of the new owner counts. The holder learns of its new epoch before it
                     // gets a grant in it, so it starts from scratch.
-                    self.holder = Holder::default();
+                    self.holder = LeaseHolder::default();
                     self.renewals.clear();
                 }
             }
             Step::PlanAbsence(ms) => {
                 let (sent, length) = (self.clock(3), Duration::from_millis((*ms).into()));
-                for (i, book) in self.books.iter_mut().enumerate() {
+                for (i, table) in self.tables.iter_mut().enumerate() {
                     let now = Duration::from_secs_f64(i as f64 * 1000.0 + self.now_ms / 1000.0 * self.rates[i]);
-                    book.absence(now, N, length);
+                    table.record_absence(now, N, length);
                 }
-                self.holder.absent(sent, sent, length);
+                self.holder.begin_absence(sent, sent, length);
             }
             Step::Return => {
-                self.holder.returned();
-                self.books.iter_mut().for_each(|book| book.absence_ended(N));
+                self.holder.end_absence();
+                self.tables.iter_mut().for_each(|table| table.end_absence(N));
             }
         }
-        match self.taking {
+        match self.takeover_term {
             Some(_) if self.holds() => Err(format!("taken while held, after {step:?}")),
             _ => Ok(()),
         }
@@ -334,7 +336,7 @@ proptest! {
 
     /// Invariant I7: from the judgement until its outcome is applied, the holder never believes that it has a lease.
     #[test]
-    fn no_takeover_is_judged_while_the_holder_believes_that_it_holds(
+    fn takeover_never_overlaps_a_held_lease(
         rates in proptest::array::uniform4(0.99f64..1.01),
         steps in steps(),
     ) {
@@ -349,7 +351,7 @@ proptest! {
 
 /// Shows that the property test can fail: with clocks beyond the allowed rates, a fast leader takes over too early.
 #[test]
-fn clocks_beyond_the_allowed_rates_do_break_the_rule() {
+fn excessive_clock_drift_violates_the_invariant() {
     let mut world = World::new([1.05, 1.0, 1.0, 0.99]);
     let script = [
         Step::FirstEntry,
@@ -358,9 +360,9 @@ fn clocks_beyond_the_allowed_rates_do_break_the_rule() {
         Step::Arrive(0),
         Step::ReadIndex(0),
         Step::Grant(0),
-        Step::Answer(0),
+        Step::Respond(0),
         Step::Advance(5950),
-        Step::Judge,
+        Step::BeginTakeover,
     ];
     assert!(script.iter().any(|step| world.step(step).is_err()));
 }

@@ -22,7 +22,9 @@ impl StartError {
     /// Whether the data on disk is damaged, so that trying again does not help.
     pub fn is_damage(&self) -> bool {
         match self {
-            StartError::Store(StoreError::Damaged { .. } | StoreError::Lost { .. } | StoreError::Other { .. }) => true,
+            StartError::Store(StoreError::Damaged { .. } | StoreError::Lost { .. } | StoreError::Foreign { .. }) => {
+                true
+            }
             StartError::Store(StoreError::Open { source, .. } | StoreError::Disk { source, .. }) => {
                 matches!(**source, redb::Error::Corrupted(_))
             }
@@ -58,12 +60,12 @@ pub enum LedgerError {
         unreachable: Vec<String>,
     },
     /// Too many voters are down for any decision.
-    #[error("no answer within {after:?}: {words}")]
+    #[error("no answer within {after:?}: {message}")]
     NoQuorum {
         /// Length of the wait.
         after: Duration,
         /// The missing voters, in the words of `status`.
-        words: String,
+        message: String,
         /// Whether the request was sent: it may be carried out when the voters are back.
         sent: bool,
     },
@@ -102,13 +104,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_without_a_quorum_says_who_is_missed_and_whether_it_may_be_done() {
-        let words = "writes have stopped: 2 of 4 voters are alive, 3 are needed: bring n3 or n4 back".to_owned();
+    fn no_quorum_error_names_missing_voters_and_outcome() {
+        let message = "writes have stopped: 2 of 4 voters are alive, 3 are needed: bring n3 or n4 back".to_owned();
         for (sent, code, outcome) in [(true, "timeout", "may still be done"), (false, "no-quorum", "nothing was done")]
         {
-            let error = LedgerError::NoQuorum { after: Duration::from_secs(10), words: words.clone(), sent };
+            let error = LedgerError::NoQuorum { after: Duration::from_secs(10), message: message.clone(), sent };
             let refusal = Refusal::from(error);
-            assert_eq!((refusal.code.as_str(), refusal.message), (code, format!("no answer within 10s: {words}")));
+            assert_eq!((refusal.code.as_str(), refusal.message), (code, format!("no answer within 10s: {message}")));
             let hint = refusal.hint.unwrap();
             assert!(hint.contains(outcome) && hint.contains("recover --quorum-lost"), "{hint}");
         }

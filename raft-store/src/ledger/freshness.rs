@@ -68,9 +68,9 @@ impl Inner {
 
     /// The index of [`Ledger::read_at`]. Does not lock the state, since callers may hold that lock.
     fn visible_index(&self) -> u64 {
-        let applied = if self.shared.is_blind() { 0 } else { *self.shared.applied.borrow() };
+        let applied = if self.shared.is_worker() { 0 } else { *self.shared.applied.borrow() };
         let fetched = self.replica().clone();
-        let copy = fetched.or_else(|| self.fed().filter(|_| applied == 0));
+        let copy = fetched.or_else(|| self.view_state().filter(|_| applied == 0));
         copy.map_or(0, |copy| copy.at.1).max(applied)
     }
 
@@ -88,7 +88,7 @@ impl Inner {
 
     /// A leader is current as of its last quorum, once it has applied an entry of its own term.
     pub(super) fn record_leadership(&self) {
-        if !self.leads() {
+        if !self.is_leader() {
             return;
         }
         let age = {
@@ -106,7 +106,7 @@ impl Inner {
     /// Records the commit index of a leader's append.
     pub(super) fn record_heartbeat(&self, committed: u64) {
         let visible = self.visible_index();
-        if !self.shared.is_blind() && !self.freshness().heartbeat(committed, Instant::now(), visible) {
+        if !self.shared.is_worker() && !self.freshness().heartbeat(committed, Instant::now(), visible) {
             self.heartbeat_gap.notify_one();
         }
     }

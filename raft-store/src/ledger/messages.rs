@@ -16,7 +16,7 @@ pub(crate) const READ_INDEX: Kind = 106;
 /// A node asks the leader to renew its lease.
 pub(crate) const RENEW: Kind = 107;
 /// A caretaker asks the leader about an owner's lease.
-pub(crate) const JUDGE: Kind = 108;
+pub(crate) const CHECK_LEASE: Kind = 108;
 
 /// A spare asks for a page of a view or a copy.
 pub(crate) const PAGE: Kind = 109;
@@ -67,7 +67,7 @@ pub(crate) struct RelayV1 {
 
 /// The result of one write.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum WriteAnswerV1 {
+pub(crate) enum WriteResponseV1 {
     Applied { index: u64, outcome: Outcome },
     Refused(Refusal),
     NotLeader(Option<NodeId>),
@@ -76,8 +76,8 @@ pub(crate) enum WriteAnswerV1 {
 
 /// One answer for each envelope, in order.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ForwardAnswerV1 {
-    pub(crate) answers: Vec<WriteAnswerV1>,
+pub(crate) struct ForwardResponseV1 {
+    pub(crate) responses: Vec<WriteResponseV1>,
 }
 
 /// The index for which a read has to wait, or the leader.
@@ -93,7 +93,7 @@ pub(crate) struct EmptyV1;
 
 /// A lease was granted.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RenewAnswerV1 {
+pub(crate) struct RenewResponseV1 {
     pub(crate) grant: GrantV1,
 }
 
@@ -106,7 +106,7 @@ pub(crate) struct RelayRenewV1 {
 
 /// Asks whether a machine of `owner` may be taken over.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct JudgeV1 {
+pub(crate) struct CheckLeaseV1 {
     pub(crate) owner: NodeId,
     pub(crate) exclusive: bool,
 }
@@ -119,18 +119,18 @@ pub(crate) enum VerdictV1 {
     Unknown,
 }
 
-records!(ForwardV1 = (154, 1), ForwardAnswerV1 = (155, 1), ReadIndexV1 = (156, 1), EmptyV1 = (157, 1));
-records!(RenewAnswerV1 = (158, 1), JudgeV1 = (159, 1), VerdictV1 = (160, 1));
+records!(ForwardV1 = (154, 1), ForwardResponseV1 = (155, 1), ReadIndexV1 = (156, 1), EmptyV1 = (157, 1));
+records!(RenewResponseV1 = (158, 1), CheckLeaseV1 = (159, 1), VerdictV1 = (160, 1));
 
 /// The content of which a page is requested.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SubjectV1 {
     /// The records that concern the asking node.
-    Mine,
+    View,
     /// The whole state without CA keys.
     State,
     /// The records that front doors need.
-    Doors,
+    Ingress,
 }
 
 /// Requests a page.
@@ -138,9 +138,9 @@ pub(crate) enum SubjectV1 {
 pub(crate) struct PageRequestV1 {
     pub(crate) subject: SubjectV1,
     /// The newest (cluster epoch, index) that the requesting node has. An older answer would be useless.
-    pub(crate) known: (u64, u64),
+    pub(crate) known_at: (u64, u64),
     /// Digest of the blob that the requesting node has, completely (offset zero) or up to the offset.
-    pub(crate) have: Option<Digest>,
+    pub(crate) known_digest: Option<Digest>,
     /// The answering node must have applied the log up to this index.
     pub(crate) min_index: u64,
     /// How long the answering node may wait for a change.
@@ -164,12 +164,12 @@ records!(PageRequestV1 = (163, 1), PageV1 = (164, 1), RelayV1 = (165, 1), RelayR
 
 /// Passes any body to every decoder of this file, in a frame with a valid checksum.
 #[cfg(test)]
-pub(crate) fn feed_decoders(body: &[u8]) {
+pub(crate) fn fuzz_decoders(body: &[u8]) {
     use crate::codec::tests::framed;
     use fabric::wire::decode;
     macro_rules! feed {
         ($($record:ty),+ $(,)?) => { $( let _ = decode::<$record>(&framed::<$record>(body)); )+ };
     }
-    feed!(ForwardV1, RelayV1, ForwardAnswerV1, ReadIndexV1, EmptyV1, RenewAnswerV1, JudgeV1, VerdictV1);
+    feed!(ForwardV1, RelayV1, ForwardResponseV1, ReadIndexV1, EmptyV1, RenewResponseV1, CheckLeaseV1, VerdictV1);
     feed!(PageRequestV1, PageV1, RelayRenewV1, TimeV1, PageAgeV1);
 }

@@ -4,20 +4,20 @@
 //! spare has no log: it writes through the leader, and reads a copy that it fetches from a voter or standby. No lock is
 //! held across an await, and no answer on which a peer relies is sent before the data is on disk.
 
-mod compacting;
+mod compaction;
 mod error;
-mod feeding;
+mod feed_sync;
 mod freshness;
-mod leasing;
+mod handlers;
+mod leases;
 mod messages;
-mod reading;
+mod reads;
 mod recovery;
-mod serving;
 mod status;
-mod ticking;
+mod ticks;
 mod timekeeping;
-mod voting;
-mod writing;
+mod voter_changes;
+mod writes;
 
 use futures_util::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use fabric::ids::{Digest, NodeId};
 use fabric::model::Role;
 use fabric::rpc::{Router, Rpc};
-use fabric::seams::{Clock, Disk, Entropy, Seams, draw};
+use fabric::seams::{Clock, Disk, Entropy, Seams, random_bytes};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::metrics::RaftServerMetrics;
@@ -39,22 +39,22 @@ pub use error::{LedgerError, StartError};
 
 /// The ledger's files in the data directory: its database, the journal, a note that identifies the database, and a
 /// spare's view.
-pub const FILES: [&str; 4] = [crate::store::FILE, crate::store::JOURNAL, crate::store::NOTE, crate::feed::FILE];
+pub const FILES: [&str; 4] = [crate::store::FILE, crate::store::JOURNAL, crate::store::MARKER_FILE, crate::feed::FILE];
 /// Those of [`FILES`] that hold secrets.
-pub const SECRETS: [&str; 3] = [crate::store::FILE, crate::store::JOURNAL, crate::feed::FILE];
+pub const SECRET_FILES: [&str; 3] = [crate::store::FILE, crate::store::JOURNAL, crate::feed::FILE];
 
 pub use crate::store::Versioned;
-pub use leasing::Renewal;
+pub use leases::Renewal;
 #[cfg(test)]
-pub(crate) use messages::feed_decoders;
+pub(crate) use messages::fuzz_decoders;
 pub use recovery::{Recovery, newest_ca, restore};
-pub use status::{LedgerStatus, Part};
-pub use writing::Applied;
+pub use status::{LedgerRole, LedgerStatus};
+pub use writes::Applied;
 
 use crate::command::{Actor, Command};
-use crate::feed::{Blobs, Mine};
+use crate::feed::{Blobs, FeedView};
 use crate::network::{Network, Server};
-use crate::pace::clock::{Pace, Paced};
+use crate::pace::clock::{PacedClock, PacedRuntime};
 use crate::state::State;
 use crate::store::{AppliedEntry, LogStore, Raft, Shared, StateMachine, Store};
 use crate::tuning::{self, CLOSE_TIMEOUT, FORWARD_QUEUE, FORWARDS_IN_FLIGHT};
@@ -72,21 +72,21 @@ pub struct LedgerConfig {
     /// it.
     pub role: Role,
     /// This node had a ledger in an earlier run, so it must not start without one.
-    pub begun: bool,
+    pub must_exist: bool,
     /// Newest feature level that this program supports: [`crate::limits::FEATURE_LEVEL`], or less when the simulator
     /// runs an earlier version of it.
-    pub follows: u32,
+    pub max_feature_level: u32,
 }
 
 /// Information from membership and gossip. It is used as hints for routing and to find candidates for voters, never as
 /// an authority.
-pub trait Surroundings: Send + Sync {
+pub trait GossipHints: Send + Sync {
     /// Nodes that are alive according to membership, this one included.
     fn alive(&self) -> BTreeSet<NodeId>;
     /// Nodes that say that they are leader, voter or standby, the likeliest leader first.
     fn ledger_nodes(&self) -> Vec<NodeId>;
     /// Nodes that may have a replica of the ledger, according to their last gossip. They may be silent now.
-    fn heard_of(&self) -> BTreeSet<NodeId>;
+    fn possible_replicas(&self) -> BTreeSet<NodeId>;
     /// The newest feature level that a node says it supports; none while nothing is known of the node.
     fn feature_level(&self, node: NodeId) -> Option<u32>;
 }
@@ -121,7 +121,7 @@ struct Inner {
     raft: Raft,
     server: Server,
     /// Adapts this node's time-outs to the speed of the other nodes.
-    pace: Arc<Pace>,
+    pace: Arc<PacedClock>,
     shared: Arc<Shared>,
     /// Number of synced transactions of the database.
     syncs: Arc<AtomicU64>,
@@ -132,35 +132,35 @@ struct Inner {
     rpc: Arc<dyn Rpc>,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
-    surroundings: Arc<dyn Surroundings>,
+    gossip: Arc<dyn GossipHints>,
     address: String,
     role: Role,
-    time: Arc<timekeeping::Timekeeper>,
+    time: Arc<timekeeping::ClockSync>,
     freshness: Mutex<freshness::Freshness>,
     heartbeat_gap: Arc<Notify>,
     /// When a leader was last heard, and the leader that a peer last named.
-    heard: Mutex<Heard>,
-    forward: mpsc::Sender<writing::Pending>,
+    contact: Mutex<LeaderContact>,
+    forward: mpsc::Sender<writes::PendingWrite>,
     forwards: Arc<Semaphore>,
     /// Selects the node to ask next while no leader is known.
-    turn: AtomicUsize,
+    next_target: AtomicUsize,
     tasks: Mutex<JoinSet<()>>,
     disk: Arc<dyn Disk>,
     /// A spare's view of the records that concern it.
-    view: watch::Sender<Arc<Mine>>,
+    view: watch::Sender<Arc<FeedView>>,
     /// Locked while a newer view replaces `view`, on disk and in memory.
-    taking: Mutex<()>,
+    view_lock: Mutex<()>,
     /// A spare's copy of the whole state, for reads.
     replica: Mutex<Option<Arc<Replica>>>,
     /// `view` as a state.
-    fed: Mutex<Option<Arc<Replica>>>,
+    view_state: Mutex<Option<Arc<Replica>>>,
     fetching: Semaphore,
     /// Blobs that are served to spares, page by page.
     blobs: Mutex<Blobs>,
     /// When a copy of the whole state was last made for spares, and its digest.
-    full: Mutex<Option<(Instant, Digest)>>,
+    last_state_blob: Mutex<Option<(Instant, Digest)>>,
     /// The newest index that a reader here can see.
-    seen: watch::Sender<u64>,
+    announced_index: watch::Sender<u64>,
     /// Nodes that are about to be removed. Until the given time this node, if it leads, does not choose them as voters.
     leaving: Mutex<BTreeMap<NodeId, Instant>>,
 }
@@ -174,13 +174,13 @@ struct Replica {
 }
 
 #[derive(Debug, Default, Clone, Copy)]
-struct Heard {
+struct LeaderContact {
     /// When a leader last sent entries or a heartbeat.
     at: Option<Instant>,
     /// That leader.
     leader: Option<NodeId>,
     /// When a member last answered this spare's feed.
-    feed: Option<Instant>,
+    feed_at: Option<Instant>,
     hint: Option<NodeId>,
 }
 
@@ -200,33 +200,33 @@ impl Registration {
         config: LedgerConfig,
         seams: Seams,
         rpc: Arc<dyn Rpc>,
-        surroundings: Arc<dyn Surroundings>,
+        gossip: Arc<dyn GossipHints>,
     ) -> BoxFuture<'static, Result<Ledger, StartError>> {
         Box::pin(async move {
-            let store = Store::open(&*seams.disk, &*seams.entropy, config.begun)?;
-            let machine = StateMachine::load(store.clone(), seams.clock.clone(), config.follows)?;
+            let store = Store::open(&*seams.disk, &*seams.entropy, config.must_exist)?;
+            let machine = StateMachine::load(store.clone(), seams.clock.clone(), config.max_feature_level)?;
             let shared = machine.shared.clone();
             if config.role != Role::Voter {
-                shared.make_blind();
+                shared.mark_worker();
             }
             let log = LogStore::new(store.clone(), seams.disk.clone(), shared.halt.clone());
-            let (writer, growth) = (log.ended(), store.growth());
+            let (writer, growth) = (log.closed(), store.growth());
             let snapshot_every = self.snapshot_every.unwrap_or_else(|| tuning::snapshot_every(config.node));
-            let pace = Pace::new();
+            let pace = PacedClock::new();
             let network = Network::new(config.node, rpc.clone(), pace.clone(), shared.clone());
             // openraft's randomness is task-local and seeded here, so that the simulator controls it. Later calls of
             // openraft draw no random numbers in the caller's task.
-            let seed = u64::from_le_bytes(draw::<8>(&*seams.entropy));
+            let seed = u64::from_le_bytes(random_bytes::<8>(&*seams.entropy));
             let starting =
                 Raft::new(Member(config.node), Arc::new(tuning::raft(snapshot_every)), network, log, machine);
-            let started = Paced::scope(pace.clone(), seed, starting).await;
+            let started = PacedRuntime::scope(pace.clone(), seed, starting).await;
             let raft = started.map_err(|it| StartError::Halted(shared.halt.reason().unwrap_or(it.to_string())))?;
-            let view = Mine::load(&*seams.disk, config.node).unwrap_or_default();
-            let seen = view.at.1.max(if shared.is_blind() { 0 } else { shared.read().applied_index() });
+            let view = FeedView::load(&*seams.disk, config.node).unwrap_or_default();
+            let index = view.at.1.max(if shared.is_worker() { 0 } else { shared.read().applied_index() });
             let (forward, queue) = mpsc::channel(FORWARD_QUEUE);
             let inner = Arc::new(Inner {
                 me: config.node,
-                server: Server::new(raft.clone(), shared.clone(), store.vote_waits()),
+                server: Server::new(raft.clone(), shared.clone(), store.vote_deferred()),
                 raft,
                 pace,
                 syncs: store.syncs_counter(),
@@ -236,29 +236,29 @@ impl Registration {
                 rpc,
                 clock: seams.clock.clone(),
                 entropy: seams.entropy.clone(),
-                surroundings,
+                gossip,
                 address: config.address,
                 role: config.role,
                 time: Arc::default(),
                 freshness: Mutex::default(),
                 heartbeat_gap: Arc::default(),
-                heard: Mutex::default(),
+                contact: Mutex::default(),
                 forward,
                 forwards: Arc::new(Semaphore::new(FORWARDS_IN_FLIGHT)),
-                turn: AtomicUsize::new(0),
+                next_target: AtomicUsize::new(0),
                 tasks: Mutex::default(),
                 disk: seams.disk.clone(),
                 view: watch::Sender::new(Arc::new(view)),
-                taking: Mutex::default(),
+                view_lock: Mutex::default(),
                 replica: Mutex::default(),
-                fed: Mutex::default(),
+                view_state: Mutex::default(),
                 fetching: Semaphore::new(1),
                 blobs: Mutex::default(),
-                full: Mutex::default(),
-                seen: watch::Sender::new(seen),
+                last_state_blob: Mutex::default(),
+                announced_index: watch::Sender::new(index),
                 leaving: Mutex::default(),
             });
-            let _ = self.slot.set(inner.begin(queue, growth, snapshot_every));
+            let _ = self.slot.set(inner.start_tasks(queue, growth, snapshot_every));
             Ok(Ledger { inner })
         })
     }
@@ -268,7 +268,7 @@ impl Ledger {
     /// Adds the handlers of the ledger's requests to a router. They answer after [`Registration::start`].
     pub fn register(router: &mut Router) -> Registration {
         let registration = Registration::default();
-        serving::register(router, &registration.slot);
+        handlers::register(router, &registration.slot);
         registration
     }
 
@@ -277,33 +277,33 @@ impl Ledger {
     /// On a spare, this is the copy that was fetched last (see [`Ledger::refresh`]). On a node that was never in Raft
     /// and has fetched no copy, such as a worker, the state has only the records that concern the node. Before anything
     /// is given up because it is missing in the state, call [`Ledger::linearizable`].
-    pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        self.read_at(|_, state| look(state))
+    pub fn read<T>(&self, f: impl FnOnce(&State) -> T) -> T {
+        self.read_at(|_, state| f(state))
     }
 
     /// Like [`Ledger::read`], with the index of the state that is passed to `look`. That index may be behind
     /// [`Ledger::changed`] for a while, when a node has just joined Raft and is still receiving its log. Decisions
     /// about leases must use this index.
-    pub fn read_at<T>(&self, look: impl FnOnce(u64, &State) -> T) -> T {
-        let (mut look, mut result) = (Some(look), None);
-        self.with_state(&mut |index, state| result = look.take().map(|look| look(index, state)));
+    pub fn read_at<T>(&self, f: impl FnOnce(u64, &State) -> T) -> T {
+        let (mut f, mut result) = (Some(f), None);
+        self.with_state(&mut |index, state| result = f.take().map(|f| f(index, state)));
         result.expect("the callback runs exactly once")
     }
 
     /// Not generic, so that it is compiled once and not for each of several hundred callers.
-    fn with_state(&self, look: &mut dyn FnMut(u64, &State)) {
+    fn with_state(&self, f: &mut dyn FnMut(u64, &State)) {
         let fetched = self.inner.replica().clone();
-        let fed = self.inner.fed();
+        let view_state = self.inner.view_state();
         let machine = self.inner.shared.read();
         // The view of the feed is only a part of the state, so a node with a whole state shows that, even if it is
         // older.
-        match fetched.or(fed.filter(|_| machine.applied.is_none() || self.inner.shared.is_blind())) {
-            Some(copy) if copy.at > machine.at() => {
+        match fetched.or(view_state.filter(|_| machine.applied.is_none() || self.inner.shared.is_worker())) {
+            Some(copy) if copy.at > machine.position() => {
                 drop(machine);
-                look(copy.at.1, &copy.state)
+                f(copy.at.1, &copy.state)
             }
-            _ if self.inner.shared.is_blind() => look(0, &machine.state),
-            _ => look(machine.applied_index(), &machine.state),
+            _ if self.inner.shared.is_worker() => f(0, &machine.state),
+            _ => f(machine.applied_index(), &machine.state),
         }
     }
 
@@ -320,7 +320,7 @@ impl Ledger {
     /// The newest index that [`Ledger::read`] or [`Ledger::mine`] show on this node. It only tells that there is
     /// something new.
     pub fn changed(&self) -> watch::Receiver<u64> {
-        self.inner.seen.subscribe()
+        self.inner.announced_index.subscribe()
     }
 
     /// Commands as they are applied on this node. A subscriber that is too slow loses some, and is told how many.
@@ -346,7 +346,7 @@ impl Ledger {
                 // cluster.
                 Ok(()) | Err(RaftError::APIError(_)) => {}
                 Err(RaftError::Fatal(error)) => {
-                    self.inner.shared.halt.ended(&error);
+                    self.inner.shared.halt.on_fatal(&error);
                     return Err(LedgerError::Halted { reason: error.to_string() });
                 }
             }
@@ -370,17 +370,17 @@ impl Ledger {
 
 impl Inner {
     /// Starts the tasks of a ledger. They hold what this returns, and end with the ledger.
-    fn begin(
+    fn start_tasks(
         self: &Arc<Self>,
-        queue: mpsc::Receiver<writing::Pending>,
+        queue: mpsc::Receiver<writes::PendingWrite>,
         growth: watch::Receiver<u64>,
         snapshot_every: u64,
     ) -> Weak<Self> {
-        self.keep_fed(&self.view.borrow());
+        self.update_view_state(&self.view.borrow());
         let weak = Arc::downgrade(self);
-        self.spawn(writing::forwarder(weak.clone(), queue));
-        self.spawn(compacting::drive(weak.clone(), growth, snapshot_every));
-        self.drive(&weak);
+        self.spawn(writes::forwarder(weak.clone(), queue));
+        self.spawn(compaction::drive(weak.clone(), growth, snapshot_every));
+        self.spawn_drivers(&weak);
         weak
     }
 
@@ -404,40 +404,40 @@ impl Inner {
     }
 
     /// Starts the tasks that run as long as the ledger.
-    fn drive(&self, weak: &Weak<Self>) {
+    fn spawn_drivers(&self, weak: &Weak<Self>) {
         self.spawn(status::watch_halt(weak.clone()));
-        self.spawn(voting::drive(weak.clone()));
-        self.spawn(ticking::drive(weak.clone()));
+        self.spawn(voter_changes::drive(weak.clone()));
+        self.spawn(ticks::drive(weak.clone()));
         self.spawn(timekeeping::drive(weak.clone(), self.time.clone()));
         self.spawn(freshness::drive(weak.clone(), self.heartbeat_gap.clone()));
-        self.spawn(leasing::drive(weak.clone()));
-        if !self.shared.is_blind() {
-            self.spawn(feeding::tell(weak.clone()));
+        self.spawn(leases::drive(weak.clone()));
+        if !self.shared.is_worker() {
+            self.spawn(feed_sync::notify_watchers(weak.clone()));
         }
-        self.spawn(feeding::follow(weak.clone()));
+        self.spawn(feed_sync::follow(weak.clone()));
     }
 
-    fn heard(&self) -> MutexGuard<'_, Heard> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    fn contact(&self) -> MutexGuard<'_, LeaderContact> {
+        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn heard_feed(&self) {
-        self.heard().feed = Some(Instant::now());
+    fn record_feed_contact(&self) {
+        self.contact().feed_at = Some(Instant::now());
     }
 
     fn replica(&self) -> MutexGuard<'_, Option<Arc<Replica>>> {
         self.replica.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn fed(&self) -> Option<Arc<Replica>> {
-        self.fed.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn view_state(&self) -> Option<Arc<Replica>> {
+        self.view_state.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Converts the newest view to a state for readers.
-    fn keep_fed(&self, view: &Mine) {
+    fn update_view_state(&self, view: &FeedView) {
         let Some(state) = view.to_state().filter(|_| view.at != (0, 0)) else { return };
         let copy = Replica { at: view.at, digest: Digest::default(), fetched: Instant::now(), state: Arc::new(state) };
-        *self.fed.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(copy));
+        *self.view_state.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(copy));
     }
 
     fn blobs(&self) -> MutexGuard<'_, Blobs> {
@@ -445,11 +445,11 @@ impl Inner {
     }
 
     /// Announces that this node can now read entries up to `index`.
-    fn saw(&self, index: u64) {
-        self.seen.send_if_modified(|seen| {
-            let news = index > *seen;
-            *seen = index.max(*seen);
-            news
+    fn announce_index(&self, index: u64) {
+        self.announced_index.send_if_modified(|announced| {
+            let is_newer = index > *announced;
+            *announced = index.max(*announced);
+            is_newer
         });
     }
 
@@ -457,13 +457,13 @@ impl Inner {
         self.raft.server_metrics().borrow_watched().clone()
     }
 
-    fn halted(&self) -> Option<String> {
+    fn halt_reason(&self) -> Option<String> {
         self.shared.halt.reason()
     }
 
     /// Whether this node is the leader, as far as it knows. A witness that was elected does none of a leader's work.
-    fn leads(&self) -> bool {
-        self.halted().is_none() && self.raft.is_leader() && !self.shared.is_blind()
+    fn is_leader(&self) -> bool {
+        self.halt_reason().is_none() && self.raft.is_leader() && !self.shared.is_worker()
     }
 
     /// Whether a member is a witness, which must be sent no requests.

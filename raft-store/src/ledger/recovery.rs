@@ -38,18 +38,18 @@ use crate::command::{Actor, Command, Envelope};
 use crate::snapshot::CaKeys;
 use crate::state::{EntryContext, State};
 use crate::store::{Store, encode_state};
-use crate::tuning::CUT_OFF;
+use crate::tuning::PARTITIONED_AFTER;
 use crate::types::{
     LogId, Member, Membership, Snapshot, SnapshotMeta, StoredMembership, TC, Vote, epoch_of, log_id, next_epoch,
     term_of,
 };
 
 /// A node that may rebuild the ledger asks how far the replica of another node reaches.
-pub(crate) const REACH: Kind = 330;
+pub(crate) const LOG_POSITION: Kind = 330;
 /// A node that does not answer within this time counts as dead.
-const ANSWER: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The only voter becomes the leader within this time.
-const LEADS: Duration = Duration::from_secs(30);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Refusal: a node that was said to be dead is alive, or no majority is lost.
 const NOT_LOST: &str = "quorum-not-lost";
@@ -58,26 +58,26 @@ const ELSEWHERE: &str = "recover-elsewhere";
 
 /// Content of [`REACH`].
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ReachAskV1 {
+pub(crate) struct LogPositionRequestV1 {
     /// The requesting node is about to rebuild the ledger, so no other node may do so. A later request without this
     /// flag ends that.
-    rebuilds: bool,
+    claims_rebuild: bool,
 }
 
 /// The answer to [`REACH`].
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ReachV1 {
+pub(crate) struct LogPositionV1 {
     /// Epoch of the node's state.
     epoch: u64,
     /// The last entry of its log.
     last: Option<LogIdV1>,
     /// Whether it leads with the support of a majority, or hears a leader.
-    hears_leader: bool,
+    has_leader: bool,
 }
 
-records!(ReachAskV1 = (400, 1), ReachV1 = (401, 1));
+records!(LogPositionRequestV1 = (400, 1), LogPositionV1 = (401, 1));
 
-impl ReachV1 {
+impl LogPositionV1 {
     /// Position by which replicas are compared: the one with the later end has every committed entry.
     fn end(&self) -> Option<(u64, u64)> {
         self.last.map(|last| (last.term, last.index))
@@ -92,7 +92,7 @@ pub struct Recovery {
     /// Index of the last entry that this node has from the epoch that ends.
     pub last: u64,
     /// Number of entries at the end that are not known to be committed. They are kept.
-    pub unsettled: u64,
+    pub uncommitted: u64,
     /// Time of the last entry that was applied here, Unix milliseconds.
     pub last_ms: u64,
     /// Time since this node last heard a leader; none when it has not heard one since its start.
@@ -103,18 +103,18 @@ pub struct Recovery {
 
 /// Answer to the question how far a replica reaches.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Heard {
-    Reach(ReachV1),
+enum ProbeResult {
+    Position(LogPositionV1),
     /// The node is alive and refuses to answer.
     Refused(String),
-    Nothing,
+    NoResponse,
 }
 
 /// Everything that is known before the ledger is rebuilt.
 #[derive(Debug, Clone)]
 struct Survey {
     me: NodeId,
-    own: ReachV1,
+    own: LogPositionV1,
     /// Sets of voters, each of which needs a majority.
     voters: Vec<BTreeSet<NodeId>>,
     /// Voters and standbys.
@@ -122,7 +122,7 @@ struct Survey {
     /// Nodes that are lost for good, according to the operator.
     dead: BTreeSet<NodeId>,
     /// Answers of all nodes that may have a replica, including those said to be dead.
-    heard: BTreeMap<NodeId, Heard>,
+    probes: BTreeMap<NodeId, ProbeResult>,
     names: BTreeMap<NodeId, String>,
 }
 
@@ -136,29 +136,29 @@ impl Survey {
     }
 
     /// Positions of all replicas, including that of this node.
-    fn reaches(&self) -> impl Iterator<Item = (&NodeId, &ReachV1)> {
-        let others = self.heard.iter().filter_map(|(node, heard)| match heard {
-            Heard::Reach(reach) => Some((node, reach)),
-            Heard::Refused(_) | Heard::Nothing => None,
+    fn positions(&self) -> impl Iterator<Item = (&NodeId, &LogPositionV1)> {
+        let others = self.probes.iter().filter_map(|(node, probe)| match probe {
+            ProbeResult::Position(position) => Some((node, position)),
+            ProbeResult::Refused(_) | ProbeResult::NoResponse => None,
         });
         others.chain([(&self.me, &self.own)])
     }
 
     /// Checks that a majority is lost, and that all other nodes have answered.
-    fn check_lost(&self) -> Result<(), Refusal> {
-        let refuse = |words: String| Err(Refusal::new(NOT_LOST, words));
+    fn check_quorum_lost(&self) -> Result<(), Refusal> {
+        let refuse = |message: String| Err(Refusal::new(NOT_LOST, message));
         if self.dead.contains(&self.me) {
             return refuse(format!("{} is the node that you ask", self.name(&self.me)));
         }
-        let answered = |node: &&NodeId| self.heard.get(*node).is_some_and(|heard| *heard != Heard::Nothing);
-        if let Some(node) = self.dead.iter().find(answered) {
+        let responded = |node: &&NodeId| self.probes.get(*node).is_some_and(|probe| *probe != ProbeResult::NoResponse);
+        if let Some(node) = self.dead.iter().find(responded) {
             return refuse(format!("{} answers: it is not gone", self.name(node)));
         }
-        if let Some((node, _)) = self.reaches().find(|(_, reach)| reach.hears_leader) {
+        if let Some((node, _)) = self.positions().find(|(_, position)| position.has_leader) {
             return refuse(format!("the ledger has a leader, {} hears it: no majority is lost", self.name(node)));
         }
         // This includes nodes that were not voters when this replica was written, since they may be a majority by now.
-        let silent = self.list(self.heard.keys().filter(|node| !self.dead.contains(*node) && !answered(node)));
+        let silent = self.list(self.probes.keys().filter(|node| !self.dead.contains(*node) && !responded(node)));
         if !silent.is_empty() {
             return Err(Refusal::new(
                 NOT_LOST,
@@ -176,27 +176,27 @@ impl Survey {
     }
 
     /// Checks that this node's replica is the one to continue with.
-    fn check_furthest(&self) -> Result<(), Refusal> {
+    fn check_most_advanced(&self) -> Result<(), Refusal> {
         if self.own.epoch == 0 {
-            return Err(no_copy());
+            return Err(no_replica_error());
         }
-        let mut refusals = self.heard.iter().filter_map(|(node, heard)| match heard {
-            Heard::Refused(why) => Some((node, why)),
-            Heard::Reach(_) | Heard::Nothing => None,
+        let mut refusals = self.probes.iter().filter_map(|(node, probe)| match probe {
+            ProbeResult::Refused(why) => Some((node, why)),
+            ProbeResult::Position(_) | ProbeResult::NoResponse => None,
         });
         if let Some((node, why)) = refusals.next() {
-            let words = format!("{} does not tell how far its copy of the ledger reaches: {why}", self.name(node));
-            return Err(Refusal::new(ELSEWHERE, words).hint(
+            let message = format!("{} does not tell how far its copy of the ledger reaches: {why}", self.name(node));
+            return Err(Refusal::new(ELSEWHERE, message).hint(
                 "try again in a moment; an earlier version: upgrade it first; if its ledger has stopped for good: stop \
                      that node, and name it with --dead, too",
             ));
         }
-        if let Some((node, reach)) = self.reaches().find(|(_, reach)| reach.epoch > self.own.epoch) {
-            let words = format!("{} has the ledger of epoch {} already", self.name(node), reach.epoch);
-            return Err(Refusal::new(ELSEWHERE, words).hint("this node takes it over by itself: smartnode status"));
+        if let Some((node, position)) = self.positions().find(|(_, position)| position.epoch > self.own.epoch) {
+            let message = format!("{} has the ledger of epoch {} already", self.name(node), position.epoch);
+            return Err(Refusal::new(ELSEWHERE, message).hint("this node takes it over by itself: smartnode status"));
         }
-        let furthest = self.reaches().max_by_key(|(_, reach)| reach.end());
-        match furthest.filter(|(_, reach)| reach.end() > self.own.end()) {
+        let furthest = self.positions().max_by_key(|(_, position)| position.end());
+        match furthest.filter(|(_, position)| position.end() > self.own.end()) {
             None => Ok(()),
             Some((node, _)) => {
                 let (name, dead) =
@@ -207,9 +207,9 @@ impl Survey {
         }
     }
 
-    fn judge(&self) -> Result<(), Refusal> {
-        self.check_lost()?;
-        self.check_furthest()
+    fn check(&self) -> Result<(), Refusal> {
+        self.check_quorum_lost()?;
+        self.check_most_advanced()
     }
 }
 
@@ -221,8 +221,8 @@ impl Ledger {
     pub fn plan_recovery(&self, dead: BTreeSet<NodeId>) -> BoxFuture<'_, Result<Recovery, LedgerError>> {
         Box::pin(async move {
             let survey = self.inner.survey(dead, false).await;
-            survey.judge()?;
-            Ok(self.inner.found(&survey))
+            survey.check()?;
+            Ok(self.inner.summarize(&survey))
         })
     }
 
@@ -235,73 +235,81 @@ impl Ledger {
     pub fn recover(&self, actor: Actor, dead: BTreeSet<NodeId>) -> BoxFuture<'_, Result<Recovery, LedgerError>> {
         Box::pin(async move {
             let ledger = &self.inner;
-            if !ledger.shared.may_rebuild(ledger.me) {
+            if !ledger.shared.try_claim_rebuild(ledger.me) {
                 return Err(Refusal::new(ELSEWHERE, "another node rebuilds the ledger now").into());
             }
             let rebuilt = ledger.rebuild(&actor, dead).await;
-            ledger.shared.has_rebuilt(ledger.me);
+            ledger.shared.release_rebuild(ledger.me);
             rebuilt
         })
     }
 }
 
 impl Inner {
-    fn reach(&self) -> ReachV1 {
+    fn log_position(&self) -> LogPositionV1 {
         let last = self.raft.data_metrics().borrow_watched().last_log;
-        ReachV1 {
+        LogPositionV1 {
             epoch: self.shared.read().state.settings.epoch,
             last: last.map(LogIdV1::from),
-            hears_leader: self.staleness().is_some_and(|age| age < CUT_OFF),
+            has_leader: self.staleness().is_some_and(|age| age < PARTITIONED_AFTER),
         }
     }
 
     /// Serves [`REACH`].
-    pub(super) fn serve_reach(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-        let asked: ReachAskV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+    pub(super) fn serve_log_position(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+        let request: LogPositionRequestV1 =
+            wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
         if peer.role != Role::Voter {
             return Err(Refusal::new(codes::DENIED, "a worker takes no part in Raft"));
         }
-        if !asked.rebuilds {
-            self.shared.has_rebuilt(peer.id);
-        } else if !self.shared.may_rebuild(peer.id) {
+        if !request.claims_rebuild {
+            self.shared.release_rebuild(peer.id);
+        } else if !self.shared.try_claim_rebuild(peer.id) {
             return Err(Refusal::new(ELSEWHERE, "another node rebuilds the ledger now"));
         }
-        Ok(wire::encode(&self.reach()))
+        Ok(wire::encode(&self.log_position()))
     }
 
-    async fn ask_reach(&self, node: NodeId, rebuilds: bool) -> (NodeId, Heard) {
-        let heard = match self.rpc.call(node, REACH, wire::encode(&ReachAskV1 { rebuilds }), ANSWER).await {
-            Ok(answer) => wire::decode(&answer).map_or_else(|error| Heard::Refused(error.to_string()), Heard::Reach),
-            Err(CallError::Refused(refusal)) => Heard::Refused(refusal.message),
-            Err(CallError::Garbled { cause, .. }) => Heard::Refused(cause),
-            Err(CallError::Unreachable { .. } | CallError::Timeout { .. } | CallError::Broken { .. }) => Heard::Nothing,
+    async fn probe(&self, node: NodeId, claims_rebuild: bool) -> (NodeId, ProbeResult) {
+        let result = match self
+            .rpc
+            .call(node, LOG_POSITION, wire::encode(&LogPositionRequestV1 { claims_rebuild }), PROBE_TIMEOUT)
+            .await
+        {
+            Ok(response) => wire::decode(&response)
+                .map_or_else(|error| ProbeResult::Refused(error.to_string()), ProbeResult::Position),
+            Err(CallError::Refused(refusal)) => ProbeResult::Refused(refusal.message),
+            Err(CallError::Malformed { cause, .. }) => ProbeResult::Refused(cause),
+            Err(CallError::Unreachable { .. } | CallError::Timeout { .. } | CallError::Broken { .. }) => {
+                ProbeResult::NoResponse
+            }
         };
-        (node, heard)
+        (node, result)
     }
 
     /// Asks all nodes that may have a replica of the ledger, according to this replica and to earlier gossip of nodes
     /// that it does not know yet.
-    async fn survey(&self, dead: BTreeSet<NodeId>, rebuilds: bool) -> Survey {
+    async fn survey(&self, dead: BTreeSet<NodeId>, claims_rebuild: bool) -> Survey {
         let metrics = self.server_metrics();
         let membership = metrics.membership_config.membership();
         let ids = |set: &BTreeSet<Member>| set.iter().map(|member| member.0).collect();
         let voters: Vec<BTreeSet<NodeId>> = membership.get_joint_config().iter().map(ids).collect();
         let members: BTreeSet<NodeId> = membership.nodes().map(|(member, _)| member.0).collect();
-        let (names, able): (BTreeMap<NodeId, String>, BTreeSet<NodeId>) = {
+        let (names, eligible): (BTreeMap<NodeId, String>, BTreeSet<NodeId>) = {
             let machine = self.shared.read();
             let nodes = &machine.state.nodes;
-            let able = nodes.values().filter(|node| node.role == Role::Voter).map(|node| node.id);
-            (nodes.values().map(|node| (node.id, node.name.to_string())).collect(), able.collect())
+            let eligible = nodes.values().filter(|node| node.role == Role::Voter).map(|node| node.id);
+            (nodes.values().map(|node| (node.id, node.name.to_string())).collect(), eligible.collect())
         };
-        let later = self.surroundings.heard_of().into_iter().filter(|node| !names.contains_key(node));
-        let mut asked: BTreeSet<NodeId> = able.union(&members).chain(&dead).copied().chain(later).collect();
-        asked.remove(&self.me);
-        let heard = join_all(asked.into_iter().map(|node| self.ask_reach(node, rebuilds))).await;
-        let heard = heard.into_iter().collect();
-        Survey { me: self.me, own: self.reach(), voters, members, dead, heard, names }
+        let gossiped = self.gossip.possible_replicas().into_iter().filter(|node| !names.contains_key(node));
+        let mut targets: BTreeSet<NodeId> = eligible.union(&members).chain(&dead).copied().chain(gossiped).collect();
+        targets.remove(&self.me);
+        let probes = join_all(targets.into_iter().map(|node| self.probe(node, claims_rebuild))).await;
+        let probes = probes.into_iter().collect();
+        Survey { me: self.me, own: self.log_position(), voters, members, dead, probes, names }
     }
 
-    fn found(&self, survey: &Survey) -> Recovery {
+    fn summarize(&self, survey: &Survey) -> Recovery {
         let (applied, last_ms) = {
             let machine = self.shared.read();
             (machine.applied_index(), machine.state.now_ms())
@@ -310,7 +318,7 @@ impl Inner {
         Recovery {
             epoch: survey.own.epoch,
             last,
-            unsettled: last.saturating_sub(applied),
+            uncommitted: last.saturating_sub(applied),
             last_ms,
             silent_for: self.staleness(),
             survivors: survey.members.difference(&survey.dead).copied().filter(|node| *node != self.me).collect(),
@@ -320,29 +328,30 @@ impl Inner {
     async fn rebuild(&self, actor: &Actor, dead: BTreeSet<NodeId>) -> Result<Recovery, LedgerError> {
         let halted = |error: Fatal<TC>| LedgerError::Halted { reason: error.to_string() };
         let survey = self.survey(dead, false).await;
-        survey.judge()?;
+        survey.check()?;
         // From here on no other node rebuilds the ledger.
         let survey = self.survey(survey.dead, true).await;
-        survey.judge()?;
-        let whole = self.raft.with_state_machine(|machine| Box::pin(ready(machine.with_whole_log()))).await;
-        let (mut state, last) = whole.map_err(halted)?.map_err(|error| Refusal::internal(error.to_string()))?;
+        survey.check()?;
+        let replayed = self.raft.with_state_machine(|machine| Box::pin(ready(machine.replay_whole_log()))).await;
+        let (mut state, last) = replayed.map_err(halted)?.map_err(|error| Refusal::internal(error.to_string()))?;
         let last = last.map_or((0, 0), |id| (term_of(&id), id.index));
         let term = next_epoch(last.0.max(self.server_metrics().vote.leader_id.term));
         let now_ms = self.clock.wall().as_millis() as u64;
         let last = begin_epoch(&mut state, actor, &survey.dead, (term, next_epoch(last.1)), now_ms)?;
-        let found = Recovery { epoch: state.settings.epoch, ..self.found(&survey) };
+        let recovery = Recovery { epoch: state.settings.epoch, ..self.summarize(&survey) };
         let data = encode_state(&state, CaKeys::With).await;
         drop(state);
-        let (vote, snapshot) = (nobodys(term), Snapshot { meta: alone(self.me, &self.address, last), snapshot: data });
-        let answer = self.raft.install_full_snapshot(vote, snapshot).await.map_err(halted)?;
-        if answer.vote != vote {
+        let (vote, snapshot) =
+            (leaderless_vote(term), Snapshot { meta: single_voter_meta(self.me, &self.address, last), snapshot: data });
+        let response = self.raft.install_full_snapshot(vote, snapshot).await.map_err(halted)?;
+        if response.vote != vote {
             return Err(Refusal::new(NOT_LOST, "a leader was elected meanwhile").hint("smartnode status").into());
         }
-        tracing::warn!(epoch = found.epoch, "the ledger was rebuilt without a majority of its voters");
-        let leads = |now: &RaftMetrics<TC>| now.current_leader == Some(Member(self.me));
-        match self.raft.wait(Some(LEADS)).metrics(leads, "the only voter leads").await {
-            Ok(_) => Ok(found),
-            Err(_) => Err(LedgerError::Timeout { after: LEADS }),
+        tracing::warn!(epoch = recovery.epoch, "the ledger was rebuilt without a majority of its voters");
+        let is_leader = |now: &RaftMetrics<TC>| now.current_leader == Some(Member(self.me));
+        match self.raft.wait(Some(ELECTION_TIMEOUT)).metrics(is_leader, "the only voter leads").await {
+            Ok(_) => Ok(recovery),
+            Err(_) => Err(LedgerError::Timeout { after: ELECTION_TIMEOUT }),
         }
     }
 }
@@ -357,22 +366,22 @@ pub fn restore<'a>(
     seams: &'a Seams,
     backup: State,
     term: u64,
-    founder: &'a NodeRecord,
+    first_node: &'a NodeRecord,
 ) -> BoxFuture<'a, Result<Vec<Tombstone>, StartError>> {
     Box::pin(async move {
         let mut state = backup;
         let now_ms = seams.clock.wall().as_millis() as u64;
         let backup_ms = state.now_ms();
-        crate::state::usage_gaps::record(&mut state.settings.later.usage_gaps, backup_ms, now_ms);
-        let gone: BTreeSet<NodeId> = state.nodes.keys().copied().filter(|node| *node != founder.id).collect();
+        crate::state::usage_gaps::record(&mut state.settings.extension.usage_gaps, backup_ms, now_ms);
+        let gone: BTreeSet<NodeId> = state.nodes.keys().copied().filter(|node| *node != first_node.id).collect();
         let (term, index) = (next_epoch(term), next_epoch(state.settings.index));
-        state.nodes.insert(founder.id, NodeRecord { admitted_ms: now_ms, revision: index, ..founder.clone() });
-        state.mark_pending_ca(founder.id);
-        let last = begin_epoch(&mut state, &Actor::fabric(founder.id), &gone, (term, index), now_ms)
+        state.nodes.insert(first_node.id, NodeRecord { admitted_ms: now_ms, revision: index, ..first_node.clone() });
+        state.mark_pending_ca(first_node.id);
+        let last = begin_epoch(&mut state, &Actor::fabric(first_node.id), &gone, (term, index), now_ms)
             .map_err(|refusal| StartError::Halted(refusal.message))?;
         let data = encode_state(&state, CaKeys::With).await;
-        let meta = alone(founder.id, &founder.address, last);
-        Store::begin(&*seams.disk, &*seams.entropy, &nobodys(term), (&meta, data)).await?;
+        let meta = single_voter_meta(first_node.id, &first_node.address, last);
+        Store::create_from_snapshot(&*seams.disk, &*seams.entropy, &leaderless_vote(term), (&meta, data)).await?;
         Ok(state.tombstones.values().cloned().collect())
     })
 }
@@ -413,23 +422,23 @@ fn begin_epoch(
 pub fn newest_ca(state: &State) -> Result<CaKey, Refusal> {
     let with_key = state.cas.values().filter_map(|ca| Some((ca.revision, &ca.cert_der, ca.key_pkcs8.as_ref()?)));
     let Some((_, certificate, key)) = with_key.max_by_key(|(revision, ..)| *revision) else {
-        return Err(no_copy());
+        return Err(no_replica_error());
     };
     CaKey::from_parts(certificate.clone(), key).map_err(|error| Refusal::internal(error.to_string()))
 }
 
-fn no_copy() -> Refusal {
+fn no_replica_error() -> Refusal {
     Refusal::new(ELSEWHERE, "there is no whole copy of the ledger here")
         .hint("smartnode status names the voters and standbys: run the command on one of them")
 }
 
 /// A vote for the leader of a term that has none.
-fn nobodys(term: u64) -> Vote {
+fn leaderless_vote(term: u64) -> Vote {
     VoteV1 { term, node: NodeId::default(), committed: true }.into()
 }
 
 /// Metadata of a snapshot up to `last` whose only member is this voter.
-fn alone(me: NodeId, address: &str, last: LogId) -> SnapshotMeta {
+fn single_voter_meta(me: NodeId, address: &str, last: LogId) -> SnapshotMeta {
     let addresses = BTreeMap::from([(Member(me), address.to_owned())]);
     let membership = Membership::new(vec![BTreeSet::from([Member(me)])], addresses).expect("a voter with its address");
     SnapshotMeta { last_log_id: Some(last), last_membership: StoredMembership::new(Some(last), membership) }
@@ -446,75 +455,79 @@ mod tests {
         NodeId([number; 32])
     }
 
-    fn reach(epoch: u64, term: u64, index: u64) -> ReachV1 {
-        ReachV1 { epoch, last: Some(LogIdV1 { term, index }), hears_leader: false }
+    fn position(epoch: u64, term: u64, index: u64) -> LogPositionV1 {
+        LogPositionV1 { epoch, last: Some(LogIdV1 { term, index }), has_leader: false }
     }
 
     /// Voters 1 to 3, standby 4. Nodes 2 and 3 are dead, and 1 is asked to recover.
     fn survey() -> Survey {
-        let heard = [(2, Heard::Nothing), (3, Heard::Nothing), (4, Heard::Reach(reach(1, 5, 9)))];
+        let probes =
+            [(2, ProbeResult::NoResponse), (3, ProbeResult::NoResponse), (4, ProbeResult::Position(position(1, 5, 9)))];
         Survey {
             me: node(1),
-            own: reach(1, 5, 9),
+            own: position(1, 5, 9),
             voters: vec![(1..=3).map(node).collect()],
             members: (1..=4).map(node).collect(),
             dead: BTreeSet::from([node(2), node(3)]),
-            heard: heard.map(|(number, heard)| (node(number), heard)).into(),
+            probes: probes.map(|(number, probes)| (node(number), probes)).into(),
             names: (1..=4).map(|number| (node(number), format!("n{number}"))).collect(),
         }
     }
 
-    fn refused(change: impl FnOnce(&mut Survey)) -> String {
+    fn error_after(change: impl FnOnce(&mut Survey)) -> String {
         let mut survey = survey();
         change(&mut survey);
-        let refusal = survey.judge().expect_err("it is refused");
+        let refusal = survey.check().expect_err("it is refused");
         format!("{}; {}", refusal.message, refusal.hint.unwrap_or_default())
     }
 
     #[test]
-    fn the_furthest_survivor_of_a_lost_majority_goes_on() {
-        assert_eq!(survey().judge(), Ok(()));
+    fn only_the_most_advanced_survivor_may_recover() {
+        assert_eq!(survey().check(), Ok(()));
         // A later term counts for more than a longer log.
-        let told = refused(|survey| drop(survey.heard.insert(node(4), Heard::Reach(reach(1, 6, 7)))));
-        assert!(told.ends_with("on n4: smartnode recover --quorum-lost --dead n2 --dead n3"), "{told}");
-        let told = refused(|survey| drop(survey.heard.insert(node(4), Heard::Reach(reach(2, 5, 9)))));
-        assert!(told.contains("n4 has the ledger of epoch 2"), "{told}");
-        let told = refused(|survey| drop(survey.heard.insert(node(4), Heard::Refused("it starts".into()))));
-        assert!(told.contains("n4") && told.contains("it starts"), "{told}");
+        let message =
+            error_after(|survey| drop(survey.probes.insert(node(4), ProbeResult::Position(position(1, 6, 7)))));
+        assert!(message.ends_with("on n4: smartnode recover --quorum-lost --dead n2 --dead n3"), "{message}");
+        let message =
+            error_after(|survey| drop(survey.probes.insert(node(4), ProbeResult::Position(position(2, 5, 9)))));
+        assert!(message.contains("n4 has the ledger of epoch 2"), "{message}");
+        let message =
+            error_after(|survey| drop(survey.probes.insert(node(4), ProbeResult::Refused("it starts".into()))));
+        assert!(message.contains("n4") && message.contains("it starts"), "{message}");
     }
 
     #[test]
-    fn nothing_is_rebuilt_while_a_majority_may_be_there() {
-        let told = refused(|survey| drop(survey.heard.insert(node(3), Heard::Refused("no".into()))));
-        assert!(told.contains("n3 answers"), "{told}");
-        let told = refused(|survey| survey.own.hears_leader = true);
-        assert!(told.contains("has a leader"), "{told}");
-        let told = refused(|survey| survey.dead = [node(3)].into());
-        assert!(told.contains("do not answer: n2") && told.contains("--dead"), "{told}");
-        let told = refused(|survey| {
+    fn recovery_is_rejected_while_a_quorum_may_exist() {
+        let message = error_after(|survey| drop(survey.probes.insert(node(3), ProbeResult::Refused("no".into()))));
+        assert!(message.contains("n3 answers"), "{message}");
+        let message = error_after(|survey| survey.own.has_leader = true);
+        assert!(message.contains("has a leader"), "{message}");
+        let message = error_after(|survey| survey.dead = [node(3)].into());
+        assert!(message.contains("do not answer: n2") && message.contains("--dead"), "{message}");
+        let message = error_after(|survey| {
             survey.dead = [node(3)].into();
-            survey.heard.insert(node(2), Heard::Reach(reach(1, 5, 9)));
+            survey.probes.insert(node(2), ProbeResult::Position(position(1, 5, 9)));
         });
-        assert!(told.contains("a majority") && told.contains("n1, n2"), "{told}");
-        let told = refused(|survey| drop(survey.heard.insert(node(4), Heard::Nothing)));
-        assert!(told.contains("do not answer: n4"), "{told}");
-        let told = refused(|survey| drop(survey.heard.insert(node(5), Heard::Nothing)));
-        assert!(told.contains(&format!("do not answer: {}", node(5).short())), "it may vote since: {told}");
-        let told = refused(|survey| survey.dead = [node(1)].into());
-        assert!(told.contains("n1 is the node"), "{told}");
+        assert!(message.contains("a majority") && message.contains("n1, n2"), "{message}");
+        let message = error_after(|survey| drop(survey.probes.insert(node(4), ProbeResult::NoResponse)));
+        assert!(message.contains("do not answer: n4"), "{message}");
+        let message = error_after(|survey| drop(survey.probes.insert(node(5), ProbeResult::NoResponse)));
+        assert!(message.contains(&format!("do not answer: {}", node(5).short())), "it may vote since: {message}");
+        let message = error_after(|survey| survey.dead = [node(1)].into());
+        assert!(message.contains("n1 is the node"), "{message}");
     }
 
     #[test]
-    fn while_voters_change_either_set_can_be_the_lost_one() {
+    fn losing_either_joint_config_allows_recovery() {
         let mut survey = survey();
         survey.voters = vec![BTreeSet::from([node(1)]), (1..=3).map(node).collect()];
-        assert_eq!(survey.judge(), Ok(()));
+        assert_eq!(survey.check(), Ok(()));
     }
 
     proptest! {
         #[test]
         fn no_bytes_panic(body in proptest::collection::vec(any::<u8>(), 0..60)) {
-            let _ = (wire::decode::<ReachAskV1>(&framed::<ReachAskV1>(&body)), wire::decode::<ReachV1>(&framed::<ReachV1>(&body)));
+            let _ = (wire::decode::<LogPositionRequestV1>(&framed::<LogPositionRequestV1>(&body)), wire::decode::<LogPositionV1>(&framed::<LogPositionV1>(&body)));
         }
     }
 }

@@ -14,19 +14,19 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::{Inner, Ledger, LedgerError};
 use crate::feed::LedgerMember;
 use crate::state::State;
-use crate::tuning::CUT_OFF;
+use crate::tuning::PARTITIONED_AFTER;
 use crate::types::Member;
 use crate::voters;
 use crate::witness::is_marked;
 
 /// A node's role in Raft.
-pub type Part = RaftRole;
+pub type LedgerRole = RaftRole;
 
 /// A snapshot of the ledger's status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LedgerStatus {
     /// This node's role in Raft.
-    pub part: Part,
+    pub role: LedgerRole,
     /// The leader, as far as this node knows.
     pub leader: Option<NodeId>,
     /// The newest term seen.
@@ -50,7 +50,7 @@ pub struct LedgerStatus {
     /// How many more voters may fail before writes stop; none when writes have stopped already.
     pub tolerance: Option<u32>,
     /// The same in words for people: `losing n1 stops writes: add a third node`.
-    pub tolerance_words: String,
+    pub tolerance_message: String,
     /// Time since the last contact with a leader, if any. The state may be older: see [`Ledger::state_age`].
     pub staleness: Option<Duration>,
     /// Why this node's ledger stopped, if it did.
@@ -85,21 +85,21 @@ impl Ledger {
 /// How many more of the living voters may fail, for sets of voters that each need a majority; none when one set has
 /// lost its majority.
 fn tolerance(configs: &[BTreeSet<Member>], alive: &BTreeSet<NodeId>) -> Option<u32> {
-    let spare = |set: &BTreeSet<Member>| {
+    let margin = |set: &BTreeSet<Member>| {
         let up = set.iter().filter(|member| alive.contains(&member.0)).count();
         up.checked_sub(set.len() / 2 + 1)
     };
-    let spares: Option<Vec<usize>> = configs.iter().map(spare).collect();
-    spares?.into_iter().min().map(|least| least as u32)
+    let margins: Option<Vec<usize>> = configs.iter().map(margin).collect();
+    margins?.into_iter().min().map(|least| least as u32)
 }
 
 /// Describes for people what the loss of voters would do.
-fn words(state: &State, voters: &[NodeId], alive: &BTreeSet<NodeId>) -> String {
+fn describe_tolerance(state: &State, voters: &[NodeId], alive: &BTreeSet<NodeId>) -> String {
     let name = |node: &NodeId| state.nodes.get(node).map_or_else(|| node.short(), |record| record.name.to_string());
     let mut named: Vec<(String, bool)> = voters.iter().map(|node| (name(node), alive.contains(node))).collect();
     named.sort();
-    let able = state.nodes.values().filter(|record| record.role == Role::Voter).count();
-    voters::tolerance(&named, able.max(voters.len())).words
+    let eligible = state.nodes.values().filter(|record| record.role == Role::Voter).count();
+    voters::tolerance(&named, eligible.max(voters.len())).message
 }
 
 impl Inner {
@@ -114,18 +114,18 @@ impl Inner {
         // majorities.
         let committed = metrics.committed_membership_config.membership();
         let needed = [membership.get_joint_config().as_slice(), committed.get_joint_config()].concat();
-        let alive = self.staying();
+        let alive = self.available_nodes();
         // Copied, because a guard inside the expression below would live until its end.
-        let heard = *self.heard();
-        let part = self.part();
-        if part == Part::Spare {
+        let contact = *self.contact();
+        let role = self.raft_role();
+        if role == LedgerRole::Spare {
             return self.spare_status(&alive, metrics.current_term);
         }
         let all: Vec<NodeId> = membership.voter_ids().map(|member| member.0).collect();
         let (witnesses, voters) = all.iter().partition(|node| is_marked(membership, **node));
         LedgerStatus {
-            part,
-            leader: metrics.current_leader.map(|leader| leader.0).or(heard.hint),
+            role,
+            leader: metrics.current_leader.map(|leader| leader.0).or(contact.hint),
             term: metrics.current_term,
             applied,
             committed: metrics.cluster_committed.or(metrics.local_committed).map_or(0, |id| id.index).max(applied),
@@ -137,52 +137,52 @@ impl Inner {
             standbys: membership.learner_ids().map(|it| it.0).filter(|it| !is_marked(membership, *it)).collect(),
             unreachable: self.unreachable_voters(),
             tolerance: tolerance(&needed, &alive),
-            tolerance_words: self.tolerance_words(&all, &alive),
+            tolerance_message: self.tolerance_message(&all, &alive),
             staleness: self.staleness(),
-            halted: self.halted(),
+            halted: self.halt_reason(),
         }
     }
 
     pub(super) fn staleness(&self) -> Option<Duration> {
         // Copied, because a guard would live until the end of the expression.
-        let heard = *self.heard();
-        if self.leads() {
+        let contact = *self.contact();
+        if self.is_leader() {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             let alone = metrics.membership_config.voter_ids().count() == 1;
             return if alone { Some(Duration::ZERO) } else { metrics.last_quorum_acked.map(|at| at.elapsed()) };
         }
-        let fed = if self.part() == Part::Spare { heard.feed } else { None };
-        fed.max(heard.at).map(|at| at.elapsed())
+        let feed_at = if self.raft_role() == LedgerRole::Spare { contact.feed_at } else { None };
+        feed_at.max(contact.at).map(|at| at.elapsed())
     }
 
     /// Runs `work` on the newest copy of the state that this node has.
-    fn newest<T>(&self, work: impl FnOnce(&State) -> T) -> T {
+    fn with_newest_state<T>(&self, work: impl FnOnce(&State) -> T) -> T {
         let replica = self.replica().clone();
         let machine = self.shared.read();
         match &replica {
-            Some(copy) if copy.at > machine.at() => work(&copy.state),
+            Some(copy) if copy.at > machine.position() => work(&copy.state),
             _ => work(&machine.state),
         }
     }
 
     /// The nodes that are alive, without those that have announced an absence and may not have left yet.
-    fn staying(&self) -> BTreeSet<NodeId> {
-        let mut alive = self.surroundings.alive();
-        self.newest(|state| alive.retain(|node| !state.is_absent(*node)));
+    fn available_nodes(&self) -> BTreeSet<NodeId> {
+        let mut alive = self.gossip.alive();
+        self.with_newest_state(|state| alive.retain(|node| !state.is_absent(*node)));
         alive.insert(self.me);
         alive
     }
 
-    fn tolerance_words(&self, voters: &[NodeId], alive: &BTreeSet<NodeId>) -> String {
-        self.newest(|state| words(state, voters, alive))
+    fn tolerance_message(&self, voters: &[NodeId], alive: &BTreeSet<NodeId>) -> String {
+        self.with_newest_state(|state| describe_tolerance(state, voters, alive))
     }
 
     /// The status of a spare, from its feed.
     fn spare_status(&self, alive: &BTreeSet<NodeId>, term: u64) -> LedgerStatus {
         let view = self.view.borrow().clone();
-        let own = self.shared.read().at();
-        let heard = *self.heard();
+        let own = self.shared.read().position();
+        let contact = *self.contact();
         let (voters, mut standbys): (Vec<NodeId>, Vec<NodeId>) = if view.at > own {
             let (voters, standbys): (Vec<_>, Vec<_>) = view.members.iter().partition(|member| member.voter);
             let ids = |members: Vec<&LedgerMember>| members.into_iter().map(|member| member.node).collect();
@@ -197,52 +197,52 @@ impl Inner {
         let (witnesses, readers) = voters.iter().partition(|node| self.is_witness(**node));
         standbys.retain(|node| !self.is_witness(*node));
         LedgerStatus {
-            part: Part::Spare,
-            leader: heard.hint,
+            role: LedgerRole::Spare,
+            leader: contact.hint,
             term,
             applied,
             committed: applied,
             epoch,
             unreachable: voters.iter().copied().filter(|node| !alive.contains(node)).collect(),
             tolerance: tolerance(&[set], alive),
-            tolerance_words: self.tolerance_words(&voters, alive),
+            tolerance_message: self.tolerance_message(&voters, alive),
             voters: readers,
             witnesses,
             changing: false,
             standbys,
             staleness: self.staleness(),
-            halted: self.halted(),
+            halted: self.halt_reason(),
         }
     }
 
     /// This node's role, according to the list of members. A node that has not heard a leader for long counts as a
     /// spare, since it may have been removed without knowing it.
-    pub(super) fn part(&self) -> Part {
+    pub(super) fn raft_role(&self) -> LedgerRole {
         let metrics = self.server_metrics();
-        if self.leads() {
-            return Part::Leader;
+        if self.is_leader() {
+            return LedgerRole::Leader;
         }
-        let heard = self.heard().at.is_some_and(|at| at.elapsed() < CUT_OFF);
+        let has_leader = self.contact().at.is_some_and(|at| at.elapsed() < PARTITIONED_AFTER);
         let membership = metrics.membership_config.membership();
-        if self.halted().is_some()
-            || !heard
-            || self.shared.is_blind()
+        if self.halt_reason().is_some()
+            || !has_leader
+            || self.shared.is_worker()
             || membership.get_node(&Member(self.me)).is_none()
         {
-            Part::Spare
+            LedgerRole::Spare
         } else if membership.voter_ids().any(|member| member.0 == self.me) {
-            Part::Voter
+            LedgerRole::Voter
         } else {
-            Part::Standby
+            LedgerRole::Standby
         }
     }
 
     /// The error when no answer came within `after`. It names missing voters if too many are down. `sent` means that
     /// the request may have been carried out.
-    pub(super) fn no_answer(&self, after: Duration, sent: bool) -> LedgerError {
-        let LedgerStatus { tolerance, tolerance_words: words, voters, unreachable, .. } = self.status();
+    pub(super) fn unavailable_error(&self, after: Duration, sent: bool) -> LedgerError {
+        let LedgerStatus { tolerance, tolerance_message: message, voters, unreachable, .. } = self.status();
         match (tolerance, sent) {
-            (None, _) if !voters.is_empty() => LedgerError::NoQuorum { after, words, sent },
+            (None, _) if !voters.is_empty() => LedgerError::NoQuorum { after, message, sent },
             (_, true) => LedgerError::Timeout { after },
             (_, false) => LedgerError::NoLeader { after, unreachable: self.names(&unreachable) },
         }
@@ -250,11 +250,11 @@ impl Inner {
 
     /// The names of these nodes.
     pub(super) fn names(&self, nodes: &[NodeId]) -> Vec<String> {
-        self.newest(|state| nodes.iter().map(|node| state.name_of(*node)).collect())
+        self.with_newest_state(|state| nodes.iter().map(|node| state.name_of(*node)).collect())
     }
 
     pub(super) fn unreachable_voters(&self) -> Vec<NodeId> {
-        let alive = self.surroundings.alive();
+        let alive = self.gossip.alive();
         let voters = self.server_metrics().membership_config.voter_ids().collect::<Vec<_>>();
         voters.into_iter().map(|member| member.0).filter(|node| *node != self.me && !alive.contains(node)).collect()
     }
@@ -275,7 +275,7 @@ pub(super) async fn watch_halt(inner: Weak<Inner>) {
     let Some(ledger) = inner.upgrade() else { return };
     let fatal = ledger.raft.metrics().borrow_watched().running_state.clone().err();
     if let Some(error) = fatal {
-        ledger.shared.halt.ended(&error);
+        ledger.shared.halt.on_fatal(&error);
     }
     // After a failure of the store, this voter must no longer answer for it.
     ledger.stop_raft().await;
@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_founder_is_needed_until_the_change_to_three_voters_is_committed() {
+    fn first_node_is_required_until_the_voter_change_commits() {
         let [a, b, c] = [1, 2, 3].map(|n| NodeId([n; 32]));
         let [one, three] = [vec![a], vec![a, b, c]].map(|set| set.into_iter().map(Member).collect::<BTreeSet<_>>());
         let alive = [a, b, c].into();

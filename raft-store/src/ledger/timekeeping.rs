@@ -12,8 +12,8 @@ use tokio::time::{Instant, timeout};
 
 use super::messages::{EmptyV1, TIME, TimeV1};
 use super::{Inner, Ledger};
-use crate::command::{Actor, Command, Envelope, SettingAsk};
-use crate::time::{ClusterClock, Poll, StepFilter, TIME_LEVEL};
+use crate::command::{Actor, Command, Envelope, SettingCommand};
+use crate::time::{ClockPoll, ClusterClock, StepFilter, TIME_LEVEL};
 
 const LEADER_INTERVAL: Duration = Duration::from_secs(5);
 const FOLLOWER_INTERVAL: Duration = Duration::from_secs(15);
@@ -25,14 +25,14 @@ const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 const BEFORE_CREATION_MS: u64 = 24 * 3_600_000;
 
 #[derive(Default)]
-pub(super) struct Timekeeper {
+pub(super) struct ClockSync {
     clock: Mutex<ClusterClock>,
     /// Whether the clock was compared with the voters' or the leader's since this node started.
     synchronized: watch::Sender<bool>,
     poll_now: Notify,
 }
 
-struct Reading {
+struct ClockReading {
     /// The stamp according to entries and peers alone.
     confirmed_ms: u64,
     /// The same, but no earlier than the host's clock while the node is not synchronized.
@@ -75,14 +75,14 @@ impl Ledger {
         self.inner.wall_ms() as i64 - self.now_ms() as i64
     }
 
-    fn read_clock(&self) -> Reading {
+    fn read_clock(&self) -> ClockReading {
         let inner = &self.inner;
         let (visible_ms, offset_ms) = self.read(|state| (state.settings.at_ms, state.stamp_offset_ms()));
         let wall_ms = if inner.is_synchronized() { 0 } else { inner.wall_ms().saturating_add(offset_ms) };
         let mut clock = inner.cluster_clock();
-        clock.saw(visible_ms, inner.clock.boottime());
+        clock.observe(visible_ms, inner.clock.boottime());
         let confirmed_ms = clock.now(0, inner.clock.boottime());
-        Reading { confirmed_ms, estimated_ms: confirmed_ms.max(wall_ms), offset_ms }
+        ClockReading { confirmed_ms, estimated_ms: confirmed_ms.max(wall_ms), offset_ms }
     }
 }
 
@@ -105,7 +105,7 @@ impl Inner {
     fn cluster_clock(&self) -> MutexGuard<'_, ClusterClock> {
         let applied_ms = self.shared.read().state.settings.at_ms;
         let mut clock = self.time.clock.lock().unwrap_or_else(PoisonError::into_inner);
-        clock.saw(applied_ms, self.clock.boottime());
+        clock.observe(applied_ms, self.clock.boottime());
         clock
     }
 
@@ -118,7 +118,7 @@ impl Inner {
 
     /// Delays the first writes after a restart of the cluster, which would otherwise be stamped with the time of its shutdown.
     pub(super) async fn wait_for_clock(&self) {
-        if !self.is_synchronized() && self.leads() && self.feature_level() >= TIME_LEVEL {
+        if !self.is_synchronized() && self.is_leader() && self.feature_level() >= TIME_LEVEL {
             self.time.poll_now.notify_one();
             let mut synchronized = self.time.synchronized.subscribe();
             let _ = timeout(FIRST_POLL_TIMEOUT, synchronized.wait_for(|done| *done)).await;
@@ -146,11 +146,11 @@ impl Inner {
     }
 
     /// Reads the voters' clocks as of `start`, until a majority agrees with this host's.
-    async fn poll_voters(&self, start: Duration) -> Poll {
+    async fn poll_voters(&self, start: Duration) -> ClockPoll {
         let voters: Vec<NodeId> = self.server_metrics().membership_config.voter_ids().map(|member| member.0).collect();
         let own_ms = self.wall_ms();
         let readings_ms = Vec::from_iter(voters.contains(&self.me).then_some(own_ms));
-        let mut poll = Poll { voters: voters.len(), own_ms, readings_ms };
+        let mut poll = ClockPoll { voters: voters.len(), own_ms, readings_ms };
         let others = voters.into_iter().filter(|node| *node != self.me);
         let mut requests: FuturesUnordered<_> = others.map(|node| self.request_time(node)).collect();
         while !poll.confirms_own_clock()
@@ -170,7 +170,7 @@ impl Inner {
         let poll = self.poll_voters(start).await;
         let (offset_ms, created_ms) = {
             let state = &self.shared.read().state;
-            (state.stamp_offset_ms(), state.founded_ms())
+            (state.stamp_offset_ms(), state.cluster_created_ms())
         };
         let now = self.clock.boottime();
         let elapsed_ms = now.saturating_sub(start).as_millis() as u64;
@@ -183,7 +183,7 @@ impl Inner {
         }
         let needs_correction = self.cluster_clock().adjust(time_ms, offset_ms, now);
         if needs_correction {
-            let command = Command::Setting(Box::new(SettingAsk::CorrectTime { time_ms }));
+            let command = Command::Setting(Box::new(SettingCommand::CorrectTime { time_ms }));
             let envelope = Envelope { actor: Actor::fabric(self.me), idempotency: None, at_ms: 0, command };
             self.propose(envelope, Instant::now() + LEADER_INTERVAL).await.ok()?;
             tracing::warn!(from_ms = current_ms, to_ms = time_ms, "corrected cluster time to match the voters' clocks");
@@ -193,21 +193,21 @@ impl Inner {
 }
 
 /// Keeps this node's clock synchronized until the ledger stops.
-pub(super) async fn drive(inner: Weak<Inner>, timekeeper: Arc<Timekeeper>) {
+pub(super) async fn drive(inner: Weak<Inner>, clock_sync: Arc<ClockSync>) {
     let mut filter = StepFilter::default();
     loop {
         let Some(ledger) = inner.upgrade() else { return };
         let interval = if ledger.feature_level() < TIME_LEVEL {
             None
-        } else if ledger.leads() {
+        } else if ledger.is_leader() {
             ledger.follow_voters(&mut filter).await.map(|()| LEADER_INTERVAL)
         } else {
             ledger.follow_leader().await.map(|()| FOLLOWER_INTERVAL)
         };
         drop(ledger);
         if interval.is_some() {
-            timekeeper.synchronized.send_replace(true);
+            clock_sync.synchronized.send_replace(true);
         }
-        let _ = timeout(interval.unwrap_or(RETRY_INTERVAL), timekeeper.poll_now.notified()).await;
+        let _ = timeout(interval.unwrap_or(RETRY_INTERVAL), clock_sync.poll_now.notified()).await;
     }
 }

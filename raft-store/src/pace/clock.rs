@@ -15,72 +15,72 @@ use openraft_rt::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 use tokio::time::Instant;
 
-use super::{Patience, USUAL};
+use super::{AdaptiveTimeouts, STRETCH_NONE};
 
 type Base = DeterministicRng<TokioRuntime>;
 
 tokio::task_local! {
-    static PACE: Arc<Pace>;
+    static PACE: Arc<PacedClock>;
 }
 
 /// The clock of one ledger.
 #[derive(Debug)]
-pub(crate) struct Pace {
-    began: Instant,
-    dial: Mutex<Dial>,
+pub(crate) struct PacedClock {
+    started: Instant,
+    state: Mutex<ClockState>,
 }
 
 #[derive(Debug)]
-struct Dial {
-    patience: Patience,
+struct ClockState {
+    timeouts: AdaptiveTimeouts,
     /// The speed of the clock since the time `real`, when it showed `slow`.
     stretch: u32,
     real: Instant,
     slow: Instant,
 }
 
-impl Pace {
+impl PacedClock {
     /// A clock with normal speed.
     pub(crate) fn new() -> Arc<Self> {
         let now = Instant::now();
-        let dial = Dial { patience: Patience::default(), stretch: USUAL, real: now, slow: now };
-        Arc::new(Pace { began: now, dial: Mutex::new(dial) })
+        let state = ClockState { timeouts: AdaptiveTimeouts::default(), stretch: STRETCH_NONE, real: now, slow: now };
+        Arc::new(PacedClock { started: now, state: Mutex::new(state) })
     }
 
     /// The state of the clock, with its speed updated to `now`.
-    fn dial(&self, now: Instant) -> MutexGuard<'_, Dial> {
-        let mut dial = self.dial.lock().unwrap_or_else(PoisonError::into_inner);
-        let stretch = dial.patience.stretch(now.saturating_duration_since(self.began));
-        if stretch != dial.stretch {
-            (dial.slow, dial.real, dial.stretch) = (dial.at(now), now, stretch);
+    fn state(&self, now: Instant) -> MutexGuard<'_, ClockState> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let stretch = state.timeouts.stretch(now.saturating_duration_since(self.started));
+        if stretch != state.stretch {
+            (state.slow, state.real, state.stretch) = (state.at(now), now, stretch);
         }
-        dial
+        state
     }
 
     /// Passes a measurement to the patience.
-    fn learn(&self, lesson: impl FnOnce(&mut Patience, Duration)) {
+    fn record(&self, update: impl FnOnce(&mut AdaptiveTimeouts, Duration)) {
         let now = Instant::now();
-        lesson(&mut self.dial(now).patience, now.saturating_duration_since(self.began));
+        update(&mut self.state(now).timeouts, now.saturating_duration_since(self.started));
     }
 
     /// Notes how long a peer took to answer a heartbeat or a request for its vote.
-    pub(crate) fn answered(&self, took: Duration) {
-        self.learn(|patience, now| patience.answered(now, took));
+    pub(crate) fn record_latency(&self, took: Duration) {
+        self.record(|timeouts, now| timeouts.record_latency(now, took));
     }
 
     /// Notes for how long a leader was silent that still leads, or how late a timer fired.
-    pub(crate) fn silent(&self, length: Duration) {
-        self.learn(|patience, now| patience.silent(now, length));
+    pub(crate) fn record_silence(&self, length: Duration) {
+        self.record(|timeouts, now| timeouts.record_silence(now, length));
     }
 
     /// Notes the newest term.
-    pub(crate) fn term(&self, term: u64) {
-        self.learn(|patience, now| patience.term(now, term));
+    pub(crate) fn record_term(&self, term: u64) {
+        self.record(|timeouts, now| timeouts.record_term(now, term));
     }
 
     /// The present time-outs, in percent of the normal ones.
     pub(crate) fn stretch(&self) -> u32 {
-        self.dial(Instant::now()).stretch
+        self.state(Instant::now()).stretch
     }
 
     /// The real duration of a time-out of this length at the present speed.
@@ -88,81 +88,81 @@ impl Pace {
         stretched(length, self.stretch())
     }
 
-    fn now(&self) -> Moment {
+    fn now(&self) -> PacedInstant {
         let real = Instant::now();
-        Moment { slow: self.dial(real).at(real), real }
+        PacedInstant { slow: self.state(real).at(real), real }
     }
 
     /// The real time at which this clock will show `deadline`, at its present speed.
-    fn real(&self, deadline: Moment) -> Instant {
+    fn real(&self, deadline: PacedInstant) -> Instant {
         let now = Instant::now();
-        let dial = self.dial(now);
-        let shown = dial.at(now);
-        match deadline.slow.checked_duration_since(shown) {
-            Some(left) => now + stretched(left, dial.stretch),
-            None => now - (shown - deadline.slow),
+        let state = self.state(now);
+        let current = state.at(now);
+        match deadline.slow.checked_duration_since(current) {
+            Some(left) => now + stretched(left, state.stretch),
+            None => now - (current - deadline.slow),
         }
     }
 }
 
-impl Dial {
+impl ClockState {
     fn at(&self, real: Instant) -> Instant {
-        self.slow + real.saturating_duration_since(self.real) * USUAL / self.stretch
+        self.slow + real.saturating_duration_since(self.real) * STRETCH_NONE / self.stretch
     }
 }
 
 /// Rounds up, so that the clock has reached the deadline when the time is over.
 fn stretched(length: Duration, stretch: u32) -> Duration {
-    length.saturating_mul(stretch).saturating_add(Duration::from_nanos(u64::from(USUAL) - 1)) / USUAL
+    length.saturating_mul(stretch).saturating_add(Duration::from_nanos(u64::from(STRETCH_NONE) - 1)) / STRETCH_NONE
 }
 
 /// A moment on a ledger's clock. It also has its real time, from which its age is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Moment {
+pub(crate) struct PacedInstant {
     slow: Instant,
     real: Instant,
 }
 
-impl Add<Duration> for Moment {
+impl Add<Duration> for PacedInstant {
     type Output = Self;
     fn add(self, length: Duration) -> Self {
-        Moment { slow: self.slow + length, real: self.real + length }
+        PacedInstant { slow: self.slow + length, real: self.real + length }
     }
 }
 
-impl AddAssign<Duration> for Moment {
+impl AddAssign<Duration> for PacedInstant {
     fn add_assign(&mut self, length: Duration) {
         self.slow += length;
         self.real += length;
     }
 }
 
-impl Sub<Duration> for Moment {
+impl Sub<Duration> for PacedInstant {
     type Output = Self;
     fn sub(self, length: Duration) -> Self {
-        Moment { slow: self.slow - length, real: self.real - length }
+        PacedInstant { slow: self.slow - length, real: self.real - length }
     }
 }
 
-impl SubAssign<Duration> for Moment {
+impl SubAssign<Duration> for PacedInstant {
     fn sub_assign(&mut self, length: Duration) {
         self.slow -= length;
         self.real -= length;
     }
 }
 
-impl Sub for Moment {
+impl Sub for PacedInstant {
     type Output = Duration;
     fn sub(self, earlier: Self) -> Duration {
         self.slow - earlier.slow
     }
 }
 
-impl openraft_rt::Instant for Moment {
+impl openraft_rt::Instant for PacedInstant {
     fn now() -> Self {
         PACE.try_with(|pace| pace.now()).unwrap_or_else(|_| {
             let now = Instant::now();
-            Moment { slow: now, real: now }
+            PacedInstant { slow: now, real: now }
         })
     }
 
@@ -174,20 +174,20 @@ impl openraft_rt::Instant for Moment {
 
 /// The runtime whose clock is [`Pace`].
 #[derive(Debug)]
-pub(crate) struct Paced(Base);
+pub(crate) struct PacedRuntime(Base);
 
-impl Paced {
+impl PacedRuntime {
     /// Runs the future that starts a ledger, with the ledger's clock and the seed of its randomness.
-    pub(crate) fn scope<F: Future>(pace: Arc<Pace>, seed: u64, begins: F) -> impl Future<Output = F::Output> {
-        PACE.scope(pace, Base::scope(seed, begins))
+    pub(crate) fn scope<F: Future>(pace: Arc<PacedClock>, seed: u64, future: F) -> impl Future<Output = F::Output> {
+        PACE.scope(pace, Base::scope(seed, future))
     }
 }
 
-impl AsyncRuntime for Paced {
+impl AsyncRuntime for PacedRuntime {
     type JoinError = <Base as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <Base as AsyncRuntime>::JoinHandle<T>;
     type Sleep = tokio::time::Sleep;
-    type Instant = Moment;
+    type Instant = PacedInstant;
     type TimeoutError = tokio::time::error::Elapsed;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = tokio::time::Timeout<T>;
     type ThreadLocalRng = <Base as AsyncRuntime>::ThreadLocalRng;
@@ -211,7 +211,7 @@ impl AsyncRuntime for Paced {
         tokio::time::sleep(duration)
     }
 
-    fn sleep_until(deadline: Moment) -> Self::Sleep {
+    fn sleep_until(deadline: PacedInstant) -> Self::Sleep {
         tokio::time::sleep_until(real(deadline))
     }
 
@@ -220,7 +220,7 @@ impl AsyncRuntime for Paced {
         tokio::time::timeout(length, future)
     }
 
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Moment, future: F) -> Self::Timeout<R, F> {
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: PacedInstant, future: F) -> Self::Timeout<R, F> {
         tokio::time::timeout_at(real(deadline), future)
     }
 
@@ -233,7 +233,7 @@ impl AsyncRuntime for Paced {
     }
 
     fn new(threads: usize) -> Self {
-        Paced(Base::new(threads))
+        PacedRuntime(Base::new(threads))
     }
 
     fn block_on<F, T>(&mut self, future: F) -> T
@@ -244,7 +244,7 @@ impl AsyncRuntime for Paced {
     }
 }
 
-fn real(deadline: Moment) -> Instant {
+fn real(deadline: PacedInstant) -> Instant {
     PACE.try_with(|pace| pace.real(deadline)).unwrap_or(deadline.slow)
 }
 
@@ -260,53 +260,55 @@ mod tests {
     }
 
     /// Runs a test as a task of a ledger, on a paused clock.
-    fn in_ledger<T>(pace: Arc<Pace>, test: impl Future<Output = T>) -> impl Future<Output = T> {
-        Paced::scope(pace, 1, test)
+    fn in_ledger<T>(pace: Arc<PacedClock>, test: impl Future<Output = T>) -> impl Future<Output = T> {
+        PacedRuntime::scope(pace, 1, test)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn on_a_quick_fabric_it_is_tokios_clock() {
-        let pace = Pace::new();
+    async fn clock_matches_tokio_when_not_stretched() {
+        let pace = PacedClock::new();
         in_ledger(pace, async {
-            let (begun, now) = (Moment::now(), Instant::now());
+            let (started, now) = (PacedInstant::now(), Instant::now());
             advance(ms(1_234)).await;
-            assert_eq!((Moment::now() - begun, Moment::now().slow), (ms(1_234), now + ms(1_234)));
-            Paced::sleep_until(Moment::now() + ms(100)).await;
+            assert_eq!((PacedInstant::now() - started, PacedInstant::now().slow), (ms(1_234), now + ms(1_234)));
+            PacedRuntime::sleep_until(PacedInstant::now() + ms(100)).await;
             assert_eq!(now.elapsed(), ms(1_334));
         })
         .await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn on_a_slow_one_time_outs_take_longer_and_moments_tell_their_real_age() {
-        let pace = Pace::new();
+    async fn stretched_clock_lengthens_timeouts_but_not_elapsed() {
+        let pace = PacedClock::new();
         in_ledger(pace.clone(), async {
-            pace.answered(ms(320));
+            pace.record_latency(ms(320));
             assert_eq!(pace.stretch(), 400);
-            let (begun, now) = (Moment::now(), Instant::now());
-            assert!(Paced::timeout(ms(100), std::future::pending::<()>()).await.is_err());
+            let (started, now) = (PacedInstant::now(), Instant::now());
+            assert!(PacedRuntime::timeout(ms(100), std::future::pending::<()>()).await.is_err());
             assert_eq!(now.elapsed(), ms(400));
-            assert_eq!((Moment::now() - begun, begun.elapsed()), (ms(100), ms(400)));
-            Paced::sleep_until(Moment::now() + ms(50)).await;
+            assert_eq!((PacedInstant::now() - started, started.elapsed()), (ms(100), ms(400)));
+            PacedRuntime::sleep_until(PacedInstant::now() + ms(50)).await;
             assert_eq!(now.elapsed(), ms(600));
             // A task that is started by one of the ledger's tasks has the same clock.
-            let told = Paced::spawn(async { Paced::timeout(ms(50), std::future::pending::<()>()).await.is_err() });
-            assert!(told.await.unwrap() && now.elapsed() == ms(800));
+            let task = PacedRuntime::spawn(async {
+                PacedRuntime::timeout(ms(50), std::future::pending::<()>()).await.is_err()
+            });
+            assert!(task.await.unwrap() && now.elapsed() == ms(800));
         })
         .await;
         let now = Instant::now();
-        assert!(Paced::timeout(ms(100), std::future::pending::<()>()).await.is_err());
+        assert!(PacedRuntime::timeout(ms(100), std::future::pending::<()>()).await.is_err());
         assert_eq!(now.elapsed(), ms(100), "others have the usual one");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_never_goes_back_whatever_its_speed() {
-        let pace = Pace::new();
+    async fn clock_is_monotonic_across_speed_changes() {
+        let pace = PacedClock::new();
         in_ledger(pace.clone(), async {
-            let mut last = Moment::now();
+            let mut last = PacedInstant::now();
             for took in [10, 700, 20, 90, 300, 5_000, 1].into_iter().cycle().take(70) {
-                pace.answered(ms(took));
-                let next = Moment::now();
+                pace.record_latency(ms(took));
+                let next = PacedInstant::now();
                 assert!(next >= last);
                 last = next;
                 advance(ms(took)).await;

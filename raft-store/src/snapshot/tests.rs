@@ -1,9 +1,9 @@
 use fabric::ids::{ClusterId, IdempotencyKey};
-use fabric::model::{AccessRole, MachineOptions, MachineSpec, ServiceChange, ServiceOrder};
+use fabric::model::{AccessRole, MachineOptions, MachineSpec, ServiceChange, ServiceSpecUpdate};
 use proptest::prelude::*;
 
 use super::*;
-use crate::command::{AccessAsk, Actor, CertificateAsk, Command, SecretAsk, SettingAsk};
+use crate::command::{AccessCommand, Actor, CertificateCommand, Command, SecretCommand, SettingCommand};
 use crate::limits::FEATURE_LEVEL;
 use crate::state::tests::*;
 
@@ -30,7 +30,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn a_snapshot_gives_back_its_state() {
+fn snapshot_round_trips() {
     let state = small();
     let records: Vec<_> = to_records(&state, CaKeys::With).collect();
     assert_eq!(records.len(), 4);
@@ -40,7 +40,7 @@ fn a_snapshot_gives_back_its_state() {
 /// A new type of record does not compile until it is named here, and fails until the state below has one that is
 /// restored.
 #[test]
-fn every_kind_of_record_comes_back() {
+fn every_record_type_round_trips() {
     let mut world = World::new();
     world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
     world.ok(Command::PlanAbsence { node: node_id(2), for_ms: 60_000 });
@@ -52,37 +52,41 @@ fn every_kind_of_record_comes_back() {
     let options = MachineOptions { unknown, volumes, ..MachineOptions::default() };
     world.run(1, MachineSpec { options: options.clone(), ..spec(1 << 30) }, 1);
     world.run(2, spec(1 << 30), 1);
-    let mut order = ServiceOrder { spec: service_spec(1), pull: false };
-    order.spec.machine.options = options.clone();
+    let mut request = ServiceSpecUpdate { spec: service_spec(1), pull: false };
+    request.spec.machine.options = options.clone();
     world.ok(create_service("web", 1));
-    world.ok(change_service("web", ServiceChange::Spec(Box::new(order))));
+    world.ok(change_service("web", ServiceChange::Spec(Box::new(request))));
     world.ok(put_pulled("default", "nginx", 3, "docker.io/library/nginx:1.27"));
-    world.ok(certify("default", "a.example", CertificateAsk::Give(Box::new(certificate(1)))));
+    world.ok(certificate_command("default", "a.example", CertificateCommand::Upload(Box::new(certificate(1)))));
     world.ok(account("https://acme.example"));
-    world.ok(Command::Secret(Box::new(SecretAsk::Rotate(secret_key(1)))));
+    world.ok(Command::Secret(Box::new(SecretCommand::Rotate(secret_key(1)))));
     world.ok(set_secret("default", "db", 1));
-    world.ok(setting(SettingAsk::Balance { after_ms: Some(60_000) }));
-    world.ok(setting(SettingAsk::Rebalance { machines: vec![machine_id(1)], reason: String::new() }));
-    world.ok(trouble("n3", true));
+    world.ok(setting(SettingCommand::Balance { after_ms: Some(60_000) }));
+    world.ok(setting(SettingCommand::Rebalance { machines: vec![machine_id(1)], reason: String::new() }));
+    world.ok(alert_command("n3", true));
     let origin = crate::command::OriginChange::Claim { project: "shop".into(), sources: vec!["./data".into()] };
     world.ok(set_origin("data", origin));
-    world.ok(give_ports("default", "8000-8099"));
-    world.ok(claim("default", "example.org", crate::command::Proof::Dns));
-    world.ok(deploy("shop", crate::command::DeployAsk::Begin(begin_order(1, 0))));
+    world.ok(grant_ports("default", "8000-8099"));
+    world.ok(claim("default", "example.org", crate::command::OwnershipProof::Dns));
+    world.ok(deploy("shop", crate::command::DeployAction::Begin(new_request(1, 0))));
     world.ok(put_member("default", "anna", AccessRole::Admin));
     world.ok(put_sink(Some("default"), crate::command::Topic::Usage));
     world.ok(usage(1, "default", 0));
     world.ok(Command::CreateTenant { name: name("gone"), parent: Some(name("default")), quota: Default::default() });
     world.ok(Command::DeleteTenant { name: name("gone"), expected_revision: None });
-    world.ok(access(AccessAsk::CreateToken(api_token(1, Some("default"), AccessRole::Viewer))));
-    world.ok(certify("default", "b.example", CertificateAsk::Order { thumbprint: "t".into(), for_ms: 1 }));
+    world.ok(access(AccessCommand::CreateToken(api_token(1, Some("default"), AccessRole::Viewer))));
+    world.ok(certificate_command(
+        "default",
+        "b.example",
+        CertificateCommand::Order { thumbprint: "t".into(), timeout_ms: 1 },
+    ));
     let (actor, key) = (Actor::fabric(node_id(1)), Some(IdempotencyKey([1; 16])));
-    world.ask_as(actor, key, put_image("default", "other", 2)).unwrap();
+    world.apply_as(actor, key, put_image("default", "other", 2)).unwrap();
 
     let records: Vec<_> = to_records(&world.state, CaKeys::With).collect();
     let back = from_records(&records).unwrap();
     assert_eq!((&back, &back.machines[&machine_id(1)].spec.options), (&world.state, &options));
-    assert_eq!((back.settings.later.balance_after_ms, back.settings.later.balanced.len()), (Some(60_000), 1));
+    assert_eq!((back.settings.extension.balance_after_ms, back.settings.extension.balanced.len()), (Some(60_000), 1));
     assert_eq!(back.images[&(name("default"), name("nginx"))].source.reference, "docker.io/library/nginx:1.27");
     assert_eq!(from_records(to_records(&world.state.records(), CaKeys::With)), Ok(back));
     has_every_kind_of_record(world.state);
@@ -94,7 +98,7 @@ fn has_every_kind_of_record(state: State) {
         cas,
         nodes,
         absences,
-        placed,
+        placement_revisions: placed,
         tombstones,
         former_nodes,
         tokens,
@@ -108,15 +112,15 @@ fn has_every_kind_of_record(state: State) {
         accounts,
         secrets,
         secret_keys,
-        troubles,
+        alerts,
         members,
         api_tokens,
         volume_origins,
         deployments,
-        walls,
+        tenant_policies,
         domains,
         policies,
-        metering: Metering { lines, batches, heirs, waiting, acme_orders },
+        metering: Metering { lines, batches, payers: heirs, undelivered: waiting, acme_orders },
         audit,
         idempotency,
         idempotency_order,
@@ -125,23 +129,23 @@ fn has_every_kind_of_record(state: State) {
     assert_eq!(acme_orders.0.len(), 1);
     let counts = [cas.len(), nodes.len(), absences.len(), placed.len(), tombstones.len(), tokens.len(), tenants.len()];
     let more = [images.len(), networks.len(), machines.len(), services.len(), volumes.len(), volume_origins.len()];
-    let told = [audit.len(), idempotency.len(), idempotency_order.len()];
-    let given = [certificates.len(), accounts.len(), secrets.len(), secret_keys.len()];
-    let noted = [former_nodes.len(), troubles.len(), members.len(), api_tokens.len(), deployments.len()];
+    let history = [audit.len(), idempotency.len(), idempotency_order.len()];
+    let credentials = [certificates.len(), accounts.len(), secrets.len(), secret_keys.len()];
+    let others = [former_nodes.len(), alerts.len(), members.len(), api_tokens.len(), deployments.len()];
     let all = [
         &counts[..],
         &more,
-        &told,
-        &given,
-        &noted,
-        &[walls.len(), domains.len(), policies.len(), lines.len(), batches.len(), heirs.len(), waiting.len()],
+        &history,
+        &credentials,
+        &others,
+        &[tenant_policies.len(), domains.len(), policies.len(), lines.len(), batches.len(), heirs.len(), waiting.len()],
     ]
     .concat();
     assert!(settings.index > 0 && all.iter().all(|count| *count > 0), "{all:?}");
 }
 
 #[test]
-fn keys_stay_where_they_belong() {
+fn snapshot_without_keys_omits_all_secrets() {
     let read = from_records(to_records(&small(), CaKeys::Without)).unwrap();
     assert!(read.cas.values().all(|ca| ca.key_pkcs8.is_none()));
     assert!(read.initialized());
@@ -149,9 +153,9 @@ fn keys_stay_where_they_belong() {
 
     let mut world = World::new();
     world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
-    world.ok(certify("default", "a.example", CertificateAsk::Give(Box::new(certificate(1)))));
+    world.ok(certificate_command("default", "a.example", CertificateCommand::Upload(Box::new(certificate(1)))));
     world.ok(account("https://acme.example"));
-    world.ok(Command::Secret(Box::new(SecretAsk::Rotate(secret_key(1)))));
+    world.ok(Command::Secret(Box::new(SecretCommand::Rotate(secret_key(1)))));
     world.ok(set_secret("default", "db", 1));
     let read = from_records(to_records(&world.state, CaKeys::Without)).unwrap();
     let record = read.certificate_for(&name("default"), "a.example").unwrap();
@@ -180,20 +184,20 @@ const GOLDEN: [&str; 4] = [
 ];
 
 #[test]
-fn what_is_not_whole_is_refused() {
+fn incomplete_or_corrupt_snapshot_is_rejected() {
     let records: Vec<_> = to_records(&small(), CaKeys::With).collect();
     let read = |records: &[Vec<u8>]| from_records(records).map(drop);
-    assert_eq!(read(&records[..3]), Err(SnapshotError::Whole("its end is missing")));
-    assert_eq!(read(&[]), Err(SnapshotError::Whole("its end is missing")));
-    assert!(matches!(read(&records[1..]), Err(SnapshotError::Whole(_))), "a record is missing");
+    assert_eq!(read(&records[..3]), Err(SnapshotError::Incomplete("its end is missing")));
+    assert_eq!(read(&[]), Err(SnapshotError::Incomplete("its end is missing")));
+    assert!(matches!(read(&records[1..]), Err(SnapshotError::Incomplete(_))), "a record is missing");
     let twice = [records.clone(), records.clone()].concat();
-    assert!(matches!(read(&twice), Err(SnapshotError::Whole(_))));
+    assert!(matches!(read(&twice), Err(SnapshotError::Incomplete(_))));
     let mut damaged = records.clone();
     damaged[1][60] ^= 1;
-    assert_eq!(read(&damaged), Err(SnapshotError::Record { at: 1, cause: WireError::Checksum }));
+    assert_eq!(read(&damaged), Err(SnapshotError::Record { index: 1, cause: WireError::Checksum }));
     let mut foreign = records;
     foreign[2] = wire::encode(&fabric::rpc::Refusal::new("x", "y"));
-    assert_eq!(read(&foreign), Err(SnapshotError::Unknown { at: 2, kind: 2, version: 1 }));
+    assert_eq!(read(&foreign), Err(SnapshotError::Unknown { index: 2, kind: 2, version: 1 }));
 }
 
 proptest! {

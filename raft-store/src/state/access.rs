@@ -6,7 +6,7 @@
 
 use fabric::human::count;
 use fabric::ids::{Digest, TokenId};
-use fabric::limits::{ACCESS_MAX, ACCESS_OF_TENANT_MAX, API_TOKEN_ITEMS_MAX, API_TOKEN_TTL_MAX};
+use fabric::limits::{ACCESS_MAX, ACCESS_PER_TENANT_MAX, API_TOKEN_ITEMS_MAX, API_TOKEN_TTL_MAX};
 use fabric::model::{AccessRole, Name, Subnet};
 use fabric::records;
 use fabric::rpc::Refusal;
@@ -16,7 +16,7 @@ use super::cluster::millis;
 use super::resources::Resource;
 use super::{State, check_name, clip, retain};
 use crate::codes;
-use crate::command::{AccessAsk, ApiTokenOrder, Outcome};
+use crate::command::{AccessCommand, ApiTokenSpec, Outcome};
 use crate::limits::{PRUNED_PER_ENTRY_MAX, SUBJECT_BYTES_MAX, TOKEN_GRACE};
 
 /// A member of a tenant.
@@ -56,7 +56,7 @@ pub struct ApiTokenRecordV1 {
     /// The only addresses from which it is accepted; empty when it is accepted from anywhere.
     pub from: Vec<Subnet>,
     /// The credential that asked for it.
-    pub made_by: String,
+    pub created_by: String,
     /// When it was made, Unix milliseconds.
     pub created_ms: u64,
     /// When it ends, Unix milliseconds.
@@ -82,48 +82,48 @@ fn no_member(tenant: &Name, name: &Name) -> Refusal {
         .hint("`smartnode member list` shows them")
 }
 
-fn full(what: &str) -> Refusal {
-    let words = format!("a tenant has at most {ACCESS_OF_TENANT_MAX} {what}, and all together {ACCESS_MAX}");
-    Refusal::new(codes::LIMIT, words).hint("remove some of them first")
+fn limit_error(what: &str) -> Refusal {
+    let message = format!("a tenant has at most {ACCESS_PER_TENANT_MAX} {what}, and all together {ACCESS_MAX}");
+    Refusal::new(codes::LIMIT, message).hint("remove some of them first")
 }
 
 /// Checks the parts of an order against each other.
-fn check_order(order: &ApiTokenOrder) -> Result<(), Refusal> {
-    let refused =
-        |field: &str, value: String, words: &str| Err(Refusal::new(codes::INVALID, words).field(field, value));
-    if !(1_000..=millis(API_TOKEN_TTL_MAX)).contains(&order.ttl_ms) {
-        return refused("ttl", format!("{} s", order.ttl_ms / 1000), "an API token lives 1 second to 366 days");
+fn check_token_spec(spec: &ApiTokenSpec) -> Result<(), Refusal> {
+    let invalid =
+        |field: &str, value: String, message: &str| Err(Refusal::new(codes::INVALID, message).field(field, value));
+    if !(1_000..=millis(API_TOKEN_TTL_MAX)).contains(&spec.ttl_ms) {
+        return invalid("ttl", format!("{} s", spec.ttl_ms / 1000), "an API token lives 1 second to 366 days");
     }
-    match (order.role, &order.member, &order.tenant) {
+    match (spec.role, &spec.member, &spec.tenant) {
         (None, Some(_), Some(_)) => {}
-        (Some(role), None, tenant) if role.is_of_cluster() == tenant.is_none() => {}
+        (Some(role), None, tenant) if role.is_cluster_wide() == tenant.is_none() => {}
         (Some(role), None, _) => {
-            let words = "operator and auditor are roles of the cluster, and all others are roles of a tenant";
-            return refused("role", role.to_string(), words);
+            let message = "operator and auditor are roles of the cluster, and all others are roles of a tenant";
+            return invalid("role", role.to_string(), message);
         }
         (_, member, _) => {
             let member = member.as_ref().map(ToString::to_string).unwrap_or_default();
-            return refused("member", member, "an API token has either a role, or a member of a tenant");
+            return invalid("member", member, "an API token has either a role, or a member of a tenant");
         }
     }
-    if !order.services.is_empty() && !matches!(order.role, Some(AccessRole::Viewer | AccessRole::Deployer)) {
-        let words = "only tokens of viewers and deployers can be limited to services";
-        return refused("services", count(order.services.len(), "service"), words);
+    if !spec.services.is_empty() && !matches!(spec.role, Some(AccessRole::Viewer | AccessRole::Deployer)) {
+        let message = "only tokens of viewers and deployers can be limited to services";
+        return invalid("services", count(spec.services.len(), "service"), message);
     }
-    for (field, items) in [("services", order.services.len()), ("from", order.from.len())] {
+    for (field, items) in [("services", spec.services.len()), ("from", spec.from.len())] {
         if items > API_TOKEN_ITEMS_MAX {
-            let words = format!("an API token has at most {API_TOKEN_ITEMS_MAX} of them");
-            return refused(field, items.to_string(), &words);
+            let message = format!("an API token has at most {API_TOKEN_ITEMS_MAX} of them");
+            return invalid(field, items.to_string(), &message);
         }
     }
-    match order.from.iter().all(Subnet::is_valid) {
+    match spec.from.iter().all(Subnet::is_valid) {
         true => Ok(()),
-        false => refused("from", String::new(), "the addresses are no subnets"),
+        false => invalid("from", String::new(), "the addresses are no subnets"),
     }
 }
 
 /// A token in words, for the audit.
-fn words_of(id: TokenId, name: Option<&Name>, member: Option<&Name>) -> String {
+fn describe_token(id: TokenId, name: Option<&Name>, member: Option<&Name>) -> String {
     match (name, member) {
         (Some(name), _) => format!("{id} ({name})"),
         (None, Some(member)) => format!("{id} (of {member})"),
@@ -132,14 +132,14 @@ fn words_of(id: TokenId, name: Option<&Name>, member: Option<&Name>) -> String {
 }
 
 impl State {
-    pub(super) fn ask_access(&mut self, ask: &AccessAsk) -> Result<Outcome, Refusal> {
-        match ask {
-            AccessAsk::PutMember { tenant, name, role } => self.put_member(tenant, name, *role),
-            AccessAsk::RemoveMember { tenant, name } => {
-                self.remove_person(tenant, name).inspect(|_| self.forget_clients(tenant, name))
+    pub(super) fn apply_access(&mut self, command: &AccessCommand) -> Result<Outcome, Refusal> {
+        match command {
+            AccessCommand::PutMember { tenant, name, role } => self.put_member(tenant, name, *role),
+            AccessCommand::RemoveMember { tenant, name } => {
+                self.remove_tenant_member(tenant, name).inspect(|_| self.remove_vpn_clients(tenant, name))
             }
-            AccessAsk::CreateToken(order) => self.create_api_token(order),
-            AccessAsk::RevokeToken { id } => match self.api_tokens.remove(id) {
+            AccessCommand::CreateToken(spec) => self.create_api_token(spec),
+            AccessCommand::RevokeToken { id } => match self.api_tokens.remove(id) {
                 Some(_) => Ok(Outcome::Removed),
                 None => Err(no_token(*id)),
             },
@@ -147,16 +147,16 @@ impl State {
     }
 
     /// The tenant and the object of a request, for the audit.
-    pub(super) fn subject_of_access(&self, ask: &AccessAsk) -> (Option<Name>, String) {
-        match ask {
-            AccessAsk::PutMember { tenant, name, .. } | AccessAsk::RemoveMember { tenant, name } => {
+    pub(super) fn access_subject(&self, command: &AccessCommand) -> (Option<Name>, String) {
+        match command {
+            AccessCommand::PutMember { tenant, name, .. } | AccessCommand::RemoveMember { tenant, name } => {
                 (Some(tenant.clone()), name.to_string())
             }
-            AccessAsk::CreateToken(order) => {
-                (order.tenant.clone(), words_of(order.id, order.name.as_ref(), order.member.as_ref()))
+            AccessCommand::CreateToken(spec) => {
+                (spec.tenant.clone(), describe_token(spec.id, spec.name.as_ref(), spec.member.as_ref()))
             }
-            AccessAsk::RevokeToken { id } => match self.api_tokens.get(id) {
-                Some(token) => (token.tenant.clone(), words_of(*id, token.name.as_ref(), token.member.as_ref())),
+            AccessCommand::RevokeToken { id } => match self.api_tokens.get(id) {
+                Some(token) => (token.tenant.clone(), describe_token(*id, token.name.as_ref(), token.member.as_ref())),
                 None => (None, id.to_string()),
             },
         }
@@ -173,76 +173,76 @@ impl State {
     fn put_member(&mut self, tenant: &Name, name: &Name, role: AccessRole) -> Result<Outcome, Refusal> {
         self.tenant_of(tenant)?;
         check_name("name", name)?;
-        if role.is_of_cluster() {
-            let words = "a member of a tenant is a viewer, deployer, member or admin";
-            return Err(Refusal::new(codes::INVALID, words)
+        if role.is_cluster_wide() {
+            let message = "a member of a tenant is a viewer, deployer, member or admin";
+            return Err(Refusal::new(codes::INVALID, message)
                 .field("role", role)
                 .hint(format!("for the whole cluster: smartnode token create --api --role {role}")));
         }
         let key = (tenant.clone(), name.clone());
         let (now_ms, revision) = (self.now_ms(), self.revision());
-        if let Some(known) = self.members.get_mut(&key) {
-            if known.role != role {
-                (known.role, known.revision) = (role, revision);
+        if let Some(existing) = self.members.get_mut(&key) {
+            if existing.role != role {
+                (existing.role, existing.revision) = (role, revision);
             }
-            return Ok(Outcome::Done { revision: known.revision });
+            return Ok(Outcome::Done { revision: existing.revision });
         }
-        let own = || self.members.keys().filter(|(of, _)| of == tenant).count();
-        if self.members.len() >= ACCESS_MAX || (!self.has_shares() && own() >= ACCESS_OF_TENANT_MAX) {
-            return Err(full("members"));
+        let own = || self.members.keys().filter(|(owner, _)| owner == tenant).count();
+        if self.members.len() >= ACCESS_MAX || (!self.has_shares() && own() >= ACCESS_PER_TENANT_MAX) {
+            return Err(limit_error("members"));
         }
         let record = MemberRecord { tenant: tenant.clone(), name: name.clone(), role, created_ms: now_ms, revision };
         self.members.insert(key, record);
         Ok(Outcome::Done { revision })
     }
 
-    fn remove_person(&mut self, tenant: &Name, name: &Name) -> Result<Outcome, Refusal> {
+    fn remove_tenant_member(&mut self, tenant: &Name, name: &Name) -> Result<Outcome, Refusal> {
         if self.members.remove(&(tenant.clone(), name.clone())).is_none() {
             return Err(no_member(tenant, name));
         }
-        let stays =
+        let keep =
             |token: &ApiTokenRecord| token.tenant.as_ref() != Some(tenant) || token.member.as_ref() != Some(name);
-        retain(&mut self.api_tokens, |_, token| stays(token));
+        retain(&mut self.api_tokens, |_, token| keep(token));
         Ok(Outcome::Removed)
     }
 
-    fn create_api_token(&mut self, order: &ApiTokenOrder) -> Result<Outcome, Refusal> {
-        check_order(order)?;
-        for (field, name) in [("name", &order.name), ("member", &order.member)] {
+    fn create_api_token(&mut self, spec: &ApiTokenSpec) -> Result<Outcome, Refusal> {
+        check_token_spec(spec)?;
+        for (field, name) in [("name", &spec.name), ("member", &spec.member)] {
             name.as_ref().map_or(Ok(()), |name| check_name(field, name))?;
         }
-        if let Some(tenant) = &order.tenant {
+        if let Some(tenant) = &spec.tenant {
             self.tenant_of(tenant)?;
-            if let Some(member) = order.member.as_ref()
+            if let Some(member) = spec.member.as_ref()
                 && !self.members.contains_key(&(tenant.clone(), member.clone()))
             {
                 return Err(no_member(tenant, member));
             }
-            if let Some(service) = order.services.iter().find(|service| self.service(tenant, service).is_none()) {
+            if let Some(service) = spec.services.iter().find(|service| self.service(tenant, service).is_none()) {
                 return Err(Refusal::new(codes::NOT_FOUND, format!("there is no service {service}"))
                     .field("services", service)
                     .hint("`smartnode service list` shows them"));
             }
         }
-        if self.api_tokens.contains_key(&order.id) {
-            return Err(Refusal::new(codes::EXISTS, format!("API token {} exists", order.id)));
+        if self.api_tokens.contains_key(&spec.id) {
+            return Err(Refusal::new(codes::EXISTS, format!("API token {} exists", spec.id)));
         }
-        for id in self.tokens_to_prune(order.tenant.as_ref())? {
+        for id in self.tokens_to_prune(spec.tenant.as_ref())? {
             self.api_tokens.remove(&id);
         }
         let (created_ms, revision) = (self.now_ms(), self.revision());
         let record = ApiTokenRecord {
-            id: order.id,
-            secret_hash: order.secret_hash,
-            tenant: order.tenant.clone(),
-            member: order.member.clone(),
-            role: order.role,
-            name: order.name.clone(),
-            services: order.services.clone(),
-            from: order.from.clone(),
-            made_by: clip(&order.made_by, SUBJECT_BYTES_MAX),
+            id: spec.id,
+            secret_hash: spec.secret_hash,
+            tenant: spec.tenant.clone(),
+            member: spec.member.clone(),
+            role: spec.role,
+            name: spec.name.clone(),
+            services: spec.services.clone(),
+            from: spec.from.clone(),
+            created_by: clip(&spec.created_by, SUBJECT_BYTES_MAX),
             created_ms,
-            expires_ms: created_ms.saturating_add(order.ttl_ms),
+            expires_ms: created_ms.saturating_add(spec.ttl_ms),
             revision,
         };
         self.api_tokens.insert(record.id, record);
@@ -251,35 +251,36 @@ impl State {
 
     /// The expired tokens to remove before adding one. Fails if a limit other than a tenant's share prevents the addition.
     fn tokens_to_prune(&self, tenant: Option<&Name>) -> Result<Vec<TokenId>, Refusal> {
-        let mut ended = self.ended_api_tokens();
+        let mut prunable = self.prunable_api_tokens();
         if let Some(tenant) = tenant.filter(|_| self.has_shares()) {
             // A tenant at or above its limit can still replace an expired token, so that logins keep working.
             if self.check_one_more(tenant, Resource::ApiTokens).is_err() {
                 let top = self.top_of(tenant);
                 let mut expired = self.api_tokens.values().filter(|token| token.expires_ms <= self.now_ms());
                 let own = expired.find(|token| token.tenant.as_ref().is_some_and(|it| self.is_within(it, &top)));
-                ended.extend(own.map(|token| token.id));
+                prunable.extend(own.map(|token| token.id));
             }
-            return Ok(ended);
+            return Ok(prunable);
         }
-        let is_own = |token: &&ApiTokenRecord| token.tenant.as_ref() == tenant && !ended.contains(&token.id);
+        let is_own = |token: &&ApiTokenRecord| token.tenant.as_ref() == tenant && !prunable.contains(&token.id);
         let own = self.api_tokens.values().filter(is_own).count();
-        if !self.has_shares() && (self.api_tokens.len() - ended.len() >= ACCESS_MAX || own >= ACCESS_OF_TENANT_MAX) {
-            return Err(full("API tokens"));
+        if !self.has_shares() && (self.api_tokens.len() - prunable.len() >= ACCESS_MAX || own >= ACCESS_PER_TENANT_MAX)
+        {
+            return Err(limit_error("API tokens"));
         }
         // Operators have their reserve even if tenants filled the table before there were shares.
-        if own >= ACCESS_OF_TENANT_MAX {
-            let message = format!("too many operator and auditor tokens: {} of {ACCESS_OF_TENANT_MAX}", own + 1);
+        if own >= ACCESS_PER_TENANT_MAX {
+            let message = format!("too many operator and auditor tokens: {} of {ACCESS_PER_TENANT_MAX}", own + 1);
             return Err(Refusal::new(codes::LIMIT, message).hint("revoke a token first: smartnode token revoke ID"));
         }
-        Ok(ended)
+        Ok(prunable)
     }
 
     /// Tokens that have ended long enough ago to be removed. Until then their holders learn that their time is over.
-    fn ended_api_tokens(&self) -> Vec<TokenId> {
+    fn prunable_api_tokens(&self) -> Vec<TokenId> {
         let now_ms = self.now_ms();
-        let over = |token: &&ApiTokenRecord| token.expires_ms.saturating_add(millis(TOKEN_GRACE)) <= now_ms;
-        self.api_tokens.values().filter(over).take(PRUNED_PER_ENTRY_MAX).map(|token| token.id).collect()
+        let is_prunable = |token: &&ApiTokenRecord| token.expires_ms.saturating_add(millis(TOKEN_GRACE)) <= now_ms;
+        self.api_tokens.values().filter(is_prunable).take(PRUNED_PER_ENTRY_MAX).map(|token| token.id).collect()
     }
 
     /// Every member and every token belongs to a tenant that exists, and a member's token to a member that exists.

@@ -22,8 +22,8 @@ impl State {
     /// no tokens.
     fn acme_payer(&self, tenant: &Name) -> Option<Name> {
         let top = self.top_of(tenant);
-        let is_guarded = self.bounds_of(tenant).is_some_and(|bounds| bounds.is_guarded);
-        (self.has_shares() && (is_guarded || self.tally(&top)[Resource::ApiTokens] > 0)).then_some(top)
+        let is_restricted = self.bounds_of(tenant).is_some_and(|bounds| bounds.is_restricted);
+        (self.has_shares() && (is_restricted || self.tally(&top)[Resource::ApiTokens] > 0)).then_some(top)
     }
 
     fn recent_acme_orders(&self) -> impl Iterator<Item = &(Name, u64)> {

@@ -7,22 +7,24 @@ use fabric::limits::{IDEMPOTENCY_RECORDS_MAX, IDEMPOTENCY_TTL};
 use fabric::model::{Name, Role};
 use fabric::rpc::Refusal;
 
-use super::{AuditEntry, IdempotencyRecord, State, clip, settings, troubles};
+use super::{AuditEntry, IdempotencyRecord, State, alerts, clip, settings};
 use crate::codes;
-use crate::command::{Actor, Answer, Command, CommandV1, Envelope, Outcome, PlaceResult, SettingAsk, WallAsk};
+use crate::command::{
+    Actor, Command, CommandResponse, CommandV1, Envelope, Outcome, PlaceResult, SettingCommand, TenantPolicyCommand,
+};
 use crate::limits::{PRUNED_PER_ENTRY_MAX, SUBJECT_BYTES_MAX};
 
 /// Recognises a repeated request: verb and subject, since the ids in it may be drawn anew.
 fn fingerprint(envelope: &Envelope) -> [u8; 8] {
     let mut hash = blake3::Hasher::new();
-    hash.update(envelope.command.verb().as_bytes()).update(&[0]).update(envelope.command.about().as_bytes());
+    hash.update(envelope.command.verb().as_bytes()).update(&[0]).update(envelope.command.audit_target().as_bytes());
     let mut out = [0; 8];
     out.copy_from_slice(&hash.finalize().as_bytes()[..8]);
     out
 }
 
 /// The result of a command as one word: `ok` or a code. A batch counts as refused when none of its machines got a node.
-fn word_of(result: &Result<Outcome, Refusal>) -> String {
+fn result_code(result: &Result<Outcome, Refusal>) -> String {
     let code = match result {
         Err(refusal) => Some(&refusal.code),
         Ok(Outcome::Placed { items }) => {
@@ -39,7 +41,7 @@ fn word_of(result: &Result<Outcome, Refusal>) -> String {
 }
 
 /// The key combined with a scope, so that equal keys of different scopes do not collide.
-fn within(scope: [&[u8]; 3], key: IdempotencyKey) -> IdempotencyKey {
+fn key_in_scope(scope: [&[u8]; 3], key: IdempotencyKey) -> IdempotencyKey {
     let mut hash = blake3::Hasher::new();
     for part in scope {
         hash.update(&(part.len() as u64).to_le_bytes()).update(part);
@@ -57,7 +59,7 @@ fn credential(subject: &str) -> &str {
 
 /// The key of a move's step, which does not depend on the machine's owner.
 pub(super) fn move_key(verb: &str, machine: MachineId, key: IdempotencyKey) -> IdempotencyKey {
-    within([b"machine", &machine.0, verb.as_bytes()], key)
+    key_in_scope([b"machine", &machine.0, verb.as_bytes()], key)
 }
 
 /// Tenant and name of the object of a command.
@@ -67,11 +69,11 @@ impl State {
     /// The key in the scope of its actor. For moves there is an exception: the source proposes a move in its client's
     /// name, with a key that already is in the client's scope, and after a change of owner the next owner proposes the
     /// repeated request. So the key's scope is the machine, for all its owners.
-    fn scoped(&self, envelope: &Envelope, key: IdempotencyKey) -> IdempotencyKey {
+    fn scoped_key(&self, envelope: &Envelope, key: IdempotencyKey) -> IdempotencyKey {
         use CommandV1::{MoveBegin, MoveSwitch};
         match &envelope.command {
             MoveBegin { machine, .. } | MoveSwitch { machine, .. }
-                if self.index.holds(envelope.actor.node, *machine) =>
+                if self.index.has_claim(envelope.actor.node, *machine) =>
             {
                 move_key(envelope.command.verb(), *machine, key)
             }
@@ -91,24 +93,24 @@ impl State {
             (_, None) => [b"operator", b"", b""],
             (_, Some(tenant)) => [b"tenant", tenant.as_str().as_bytes(), credential(&actor.subject).as_bytes()],
         };
-        within(client, key)
+        key_in_scope(client, key)
     }
 
     /// The recorded answer to a request with this key, unless it has expired.
-    pub(super) fn answered(&self, key: IdempotencyKey) -> Option<&IdempotencyRecord> {
-        self.idempotency.get(&key).map(|record| &**record).filter(|record| !self.expired(record))
+    pub(super) fn idempotency_record(&self, key: IdempotencyKey) -> Option<&IdempotencyRecord> {
+        self.idempotency.get(&key).map(|record| &**record).filter(|record| !self.is_expired(record))
     }
 
     /// The recorded answer to an earlier request with this key.
-    pub fn remembered(&self, envelope: &Envelope) -> Option<Result<Outcome, Refusal>> {
-        let record = self.answered(self.scoped(envelope, envelope.idempotency?))?;
+    pub fn cached_response(&self, envelope: &Envelope) -> Option<Result<Outcome, Refusal>> {
+        let record = self.idempotency_record(self.scoped_key(envelope, envelope.idempotency?))?;
         let tenant = envelope.actor.tenant.as_ref().and_then(|tenant| self.tenants.get(tenant));
         let predates_tenant = tenant.is_some_and(|tenant| record.at_ms < tenant.created_ms);
         if predates_tenant && self.settings.feature_level >= crate::limits::NAME_REUSE_LEVEL {
             return None;
         }
         if record.request == fingerprint(envelope) {
-            return Some(record.answer.clone().into());
+            return Some(record.response.clone().into());
         }
         Some(Err(Refusal::new(codes::KEY_REUSED, "this Idempotency-Key was used for another request")
             .hint("send a new key with each new request")))
@@ -116,19 +118,19 @@ impl State {
 
     /// The index of the entry in which the request with this key succeeded.
     pub(crate) fn index_of_success(&self, actor: &Actor, key: IdempotencyKey) -> Option<u64> {
-        let record = self.answered(self.client_key(actor, key))?;
-        matches!(record.answer, Answer::Done(_)).then_some(record.index)
+        let record = self.idempotency_record(self.client_key(actor, key))?;
+        matches!(record.response, CommandResponse::Done(_)).then_some(record.index)
     }
 
-    fn expired(&self, record: &IdempotencyRecord) -> bool {
+    fn is_expired(&self, record: &IdempotencyRecord) -> bool {
         record.at_ms.saturating_add(IDEMPOTENCY_TTL.as_millis() as u64) <= self.settings.at_ms
     }
 
     /// Records an answer under the request's key, and removes records that are expired or too many.
-    pub(super) fn remember(&mut self, index: u64, envelope: &Envelope, result: &Result<Outcome, Refusal>) {
+    pub(super) fn cache_response(&mut self, index: u64, envelope: &Envelope, result: &Result<Outcome, Refusal>) {
         self.evict();
         let Some(key) = envelope.idempotency else { return };
-        let key = self.scoped(envelope, key);
+        let key = self.scoped_key(envelope, key);
         // The answer to a batch may be long, and is of use only for a moment: a node that repeats the request looks at
         // the machines instead.
         let result = match (&envelope.command, result) {
@@ -140,13 +142,13 @@ impl State {
             request: fingerprint(envelope),
             at_ms: self.settings.at_ms,
             index,
-            answer: Answer::from(result.clone()),
+            response: CommandResponse::from(result.clone()),
         };
-        self.keep_answer(record);
+        self.push_idempotency_record(record);
     }
 
     /// Adds a record as the newest one.
-    pub(crate) fn keep_answer(&mut self, record: IdempotencyRecord) {
+    pub(crate) fn push_idempotency_record(&mut self, record: IdempotencyRecord) {
         if self.idempotency.contains_key(&record.key) {
             // An expired record that has not been removed yet. This is rare, so the search may take long.
             self.idempotency_order.retain(|other| other.key != record.key);
@@ -159,7 +161,7 @@ impl State {
     fn evict(&mut self) {
         for _ in 0..PRUNED_PER_ENTRY_MAX {
             let Some(oldest) = self.idempotency_order.front() else { return };
-            if self.idempotency_order.len() < IDEMPOTENCY_RECORDS_MAX && !self.expired(oldest) {
+            if self.idempotency_order.len() < IDEMPOTENCY_RECORDS_MAX && !self.is_expired(oldest) {
                 return;
             }
             if let Some(oldest) = self.idempotency_order.pop_front() {
@@ -169,7 +171,7 @@ impl State {
     }
 
     /// The recorded answers, oldest first.
-    pub fn answers(&self) -> impl Iterator<Item = &IdempotencyRecord> + '_ {
+    pub fn idempotency_records(&self) -> impl Iterator<Item = &IdempotencyRecord> + '_ {
         self.idempotency_order.iter().map(|record| &**record)
     }
 
@@ -179,7 +181,7 @@ impl State {
         match command {
             AdmitNode { node, .. } | InitCluster { node, .. } => (None, node.name.to_string()),
             UpdateNode { node, .. } | RemoveNode { node, .. } | PlanAbsence { node, .. } | EndAbsence { node } => {
-                (None, self.name_of_node(*node))
+                (None, self.node_subject(*node))
             }
             CreateToken { id, .. } => (None, id.to_string()),
             CreateTenant { name, .. } | DeleteTenant { name, .. } | SetQuota { name, .. } => {
@@ -209,46 +211,48 @@ impl State {
             | UseDisk { machine, .. }
             | ForgetLost { machine, .. }
             | UpdateMachine { machine, .. }
-            | MoveMeasured { machine, .. } => self.name_of_machine(*machine),
-            Volume(command) => match (command.named(), command.volume().and_then(|id| self.volumes.get(&id))) {
-                (Some((tenant, name)), _) => (Some(tenant.clone()), name.to_string()),
-                (_, Some(volume)) if self.outlived_tenant(volume) => {
-                    (None, format!("{}/{}", volume.tenant, volume.name))
+            | MoveMeasured { machine, .. } => self.machine_subject(*machine),
+            Volume(command) => {
+                match (command.qualified_name(), command.volume().and_then(|id| self.volumes.get(&id))) {
+                    (Some((tenant, name)), _) => (Some(tenant.clone()), name.to_string()),
+                    (_, Some(volume)) if self.outlived_tenant(volume) => {
+                        (None, format!("{}/{}", volume.tenant, volume.name))
+                    }
+                    (_, Some(volume)) => (Some(volume.tenant.clone()), volume.name.to_string()),
+                    _ => (None, command.audit_target()),
                 }
-                (_, Some(volume)) => (Some(volume.tenant.clone()), volume.name.to_string()),
-                _ => (None, command.about()),
-            },
-            Place { items } => self.names_of_batch(items.iter().map(|item| item.machine)),
-            Door { ask } => {
-                let (tenant, about) = ask.subject();
-                (tenant.cloned(), about.to_owned())
             }
-            Secret(ask) => match ask.named() {
+            Place { items } => self.batch_subject(items.iter().map(|item| item.machine)),
+            Ingress { command: request } => {
+                let (tenant, target) = request.subject();
+                (tenant.cloned(), target.to_owned())
+            }
+            Secret(request) => match request.qualified_name() {
                 Some((tenant, name)) => (Some(tenant.clone()), name.to_string()),
-                None => (None, ask.about()),
+                None => (None, request.audit_target()),
             },
-            Setting(ask) => match &**ask {
-                SettingAsk::Quota { tenant, .. } => (Some(tenant.clone()), tenant.to_string()),
-                SettingAsk::Rebalance { machines, .. } => self.names_of_batch(machines.iter().copied()),
-                _ => (None, ask.about()),
+            Setting(request) => match &**request {
+                SettingCommand::Quota { tenant, .. } => (Some(tenant.clone()), tenant.to_string()),
+                SettingCommand::Rebalance { machines, .. } => self.batch_subject(machines.iter().copied()),
+                _ => (None, request.audit_target()),
             },
-            Trouble(ask) => (troubles::tenant(ask).cloned(), ask.about()),
-            Access(ask) => self.subject_of_access(ask),
-            Policy(ask) => (ask.key().and_then(|key| key.tenant.clone()), ask.about()),
-            Deploy(deploy) => (Some(deploy.key.tenant.clone()), deploy.about()),
-            Wall(ask) => self.subject_of_tenancy_command(ask),
-            RevokeToken { .. } | SetFeatureLevel { .. } | AddCa { .. } => (None, command.about()),
+            Alert(request) => (alerts::sole_tenant(request).cloned(), request.audit_target()),
+            Access(request) => self.access_subject(request),
+            Policy(request) => (request.key().and_then(|key| key.tenant.clone()), request.audit_target()),
+            Deploy(deploy) => (Some(deploy.key.tenant.clone()), deploy.audit_target()),
+            Wall(request) => self.tenant_policy_subject(request),
+            RevokeToken { .. } | SetFeatureLevel { .. } | AddCa { .. } => (None, command.audit_target()),
         }
     }
 
-    fn subject_of_tenancy_command(&self, ask: &WallAsk) -> Subject {
-        match (ask, ask.subject()) {
+    fn tenant_policy_subject(&self, request: &TenantPolicyCommand) -> Subject {
+        match (request, request.subject()) {
             // The entry belongs to no tenant, since tenants must not learn the names of nodes or of other tenants.
-            (WallAsk::Dedicate { node, tenant }, _) => {
-                (None, self.name_of_node(*node) + &self.dedication_audit_suffix(*node, tenant.as_ref()))
+            (TenantPolicyCommand::Dedicate { node, tenant }, _) => {
+                (None, self.node_subject(*node) + &self.dedication_audit_suffix(*node, tenant.as_ref()))
             }
-            (WallAsk::Door { node, .. }, _) => (None, self.name_of_node(*node)),
-            (_, (tenant, about)) => (tenant.cloned(), about),
+            (TenantPolicyCommand::IngressPorts { node, .. }, _) => (None, self.node_subject(*node)),
+            (_, (tenant, target)) => (tenant.cloned(), target),
         }
     }
 
@@ -259,40 +263,47 @@ impl State {
             && self.tenants.get(&volume.tenant).is_none_or(|tenant| volume.created_ms < self.time_of(tenant.created_ms))
     }
 
-    fn name_of_node(&self, node: NodeId) -> String {
+    fn node_subject(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| node.to_string(), |record| record.name.to_string())
     }
 
-    fn name_of_machine(&self, machine: MachineId) -> Subject {
+    fn machine_subject(&self, machine: MachineId) -> Subject {
         let record = self.machines.get(&machine);
         record.map_or_else(|| (None, machine.to_string()), |r| (Some(r.tenant.clone()), r.name.to_string()))
     }
 
     /// A batch has one audit entry. It belongs to a tenant if all machines are that tenant's. The list of names is cut
     /// to the available space.
-    fn names_of_batch(&self, machines: impl Iterator<Item = MachineId>) -> Subject {
+    fn batch_subject(&self, machines: impl Iterator<Item = MachineId>) -> Subject {
         let (mut tenants, mut names) = (std::collections::BTreeSet::new(), Vec::new());
-        for (tenant, name) in machines.map(|machine| self.name_of_machine(machine)) {
+        for (tenant, name) in machines.map(|machine| self.machine_subject(machine)) {
             tenants.insert(tenant);
             names.push(name);
         }
-        let one = if tenants.len() == 1 { tenants.pop_first().flatten() } else { None };
-        (one, names.join(", "))
+        let sole_tenant = if tenants.len() == 1 { tenants.pop_first().flatten() } else { None };
+        (sole_tenant, names.join(", "))
     }
 
     /// Further details for the audit entry of a command.
-    fn more_of(&self, command: &Command) -> Option<String> {
-        let of_machines = self.left_behind(command).or_else(|| self.moved(command));
-        let of_others = || self.tended(command).or_else(|| self.resumed(command)).or_else(|| self.ended_with(command));
-        of_machines.or_else(of_others).or_else(|| settings::reason(command)).or_else(|| troubles::told(command))
+    fn audit_details(&self, command: &Command) -> Option<String> {
+        let machine_details = self.takeover_details(command).or_else(|| self.move_details(command));
+        let other_details = || {
+            self.reconcile_details(command)
+                .or_else(|| self.resume_details(command))
+                .or_else(|| self.lost_volume_details(command))
+        };
+        machine_details
+            .or_else(other_details)
+            .or_else(|| settings::rebalance_details(command))
+            .or_else(|| alerts::details(command))
     }
 
     /// Adds an entry to the audit log.
-    pub(super) fn note(
+    pub(super) fn append_audit(
         &mut self,
         index: u64,
         envelope: &Envelope,
-        (tenant, about): Subject,
+        (tenant, target): Subject,
         result: &Result<Outcome, Refusal>,
     ) {
         let entry = AuditEntry {
@@ -302,10 +313,10 @@ impl State {
             subject: clip(&envelope.actor.subject, SUBJECT_BYTES_MAX),
             verb: envelope.command.verb().into(),
             tenant: tenant.filter(Name::is_valid),
-            about: clip(&about, 2 * SUBJECT_BYTES_MAX),
-            result: match self.more_of(&envelope.command) {
-                Some(more) if result.is_ok() => format!("{}: {more}", word_of(result)),
-                _ => word_of(result),
+            target: clip(&target, 2 * SUBJECT_BYTES_MAX),
+            result: match self.audit_details(&envelope.command) {
+                Some(details) if result.is_ok() => format!("{}: {details}", result_code(result)),
+                _ => result_code(result),
             },
             prev: self.settings.audit_head,
         };

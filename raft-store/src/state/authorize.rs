@@ -10,11 +10,12 @@ use fabric::rpc::Refusal;
 use super::State;
 use crate::codes;
 use crate::command::{
-    AccessAsk, Actor, Command, CommandV1, DoorAsk, PolicyAsk, Proof, ServiceAsk, SettingAsk, VolumeCommand, WallAsk,
+    AccessCommand, Actor, Command, CommandV1, IngressCommand, OwnershipProof, PolicyCommand, ServiceCommand,
+    SettingCommand, TenantPolicyCommand, VolumeCommand,
 };
 
 /// The feature level from which on tenants create tenants below themselves that have a limit for volumes.
-const LIMITED_BELOW_LEVEL: u32 = 4;
+const SUBTENANT_VOLUME_LIMIT_LEVEL: u32 = 4;
 
 impl State {
     /// Checks that `actor` may send this command.
@@ -38,7 +39,7 @@ impl State {
         }
         match node.role {
             Role::Voter => Ok(()),
-            Role::Worker if self.is_about(node.id, command) => Ok(()),
+            Role::Worker if self.concerns_only(node.id, command) => Ok(()),
             Role::Worker | Role::Witness => {
                 Err(denied(format!("node {} is a worker and speaks for itself alone", node.name))
                     .hint("send the request to a node with role voter"))
@@ -47,7 +48,7 @@ impl State {
     }
 
     /// Whether a command concerns only `node` and the machines that it owns.
-    fn is_about(&self, node: NodeId, command: &Command) -> bool {
+    fn concerns_only(&self, node: NodeId, command: &Command) -> bool {
         use CommandV1::*;
         match command {
             // The token is the credential; a worker only passes it on.
@@ -64,12 +65,14 @@ impl State {
             | MoveBegin { machine, .. }
             | MoveSwitch { machine, .. } => self.owns(node, *machine),
             // Both ends of a move may abort it.
-            MoveAbort { machine, .. } => self.index.holds(node, *machine),
+            MoveAbort { machine, .. } => self.index.has_claim(node, *machine),
             MoveMeasured { machine, epoch, .. } => self.has_moved_away(node, *machine, *epoch),
             // Reports of a node about its own volumes.
             Volume(command) => command.volume().is_some(),
-            Wall(ask) => matches!(&**ask, WallAsk::Door { node: subject, .. } if *subject == node),
-            Policy(ask) => matches!(**ask, PolicyAsk::Usage { .. }),
+            Wall(request) => {
+                matches!(&**request, TenantPolicyCommand::IngressPorts { node: subject, .. } if *subject == node)
+            }
+            Policy(request) => matches!(**request, PolicyCommand::Usage { .. }),
             _ => false,
         }
     }
@@ -80,32 +83,34 @@ impl State {
 
     /// Whether a tenant may send a command about a volume. Scheduled backups send data to places outside the cluster, an import
     /// brings data from there, and a volume that no node keeps is on a host or a server, so all of them are for operators.
-    fn allows_of_volume(&self, actor: &Name, command: &VolumeCommand) -> bool {
+    fn allows_volume_command(&self, actor: &Name, command: &VolumeCommand) -> bool {
         match command {
             VolumeCommand::Import { .. } | VolumeCommand::Schedule { .. } | VolumeCommand::Mount(_) => false,
             VolumeCommand::Group(it) if matches!(it.action, crate::command::GroupAction::Schedule { .. }) => false,
             // The new tenant is not in the tree yet.
-            VolumeCommand::LimitTenant { parent, .. } if self.settings.feature_level >= LIMITED_BELOW_LEVEL => {
+            VolumeCommand::LimitTenant { parent, .. }
+                if self.settings.feature_level >= SUBTENANT_VOLUME_LIMIT_LEVEL =>
+            {
                 parent.as_ref().is_some_and(|parent| self.is_within(parent, actor))
             }
-            command => command.named().is_some_and(|(tenant, _)| self.is_within(tenant, actor)),
+            command => command.qualified_name().is_some_and(|(tenant, _)| self.is_within(tenant, actor)),
         }
     }
 
     /// Whether a tenant may send a request about walls. It limits the tenants below it, and gives them nothing of the cluster's.
-    fn allows_of_walls(&self, actor: &Name, ask: &WallAsk) -> bool {
-        match ask {
-            WallAsk::Create { parent, change, .. } => {
-                !change.is_of_operators() && parent.as_ref().is_some_and(|parent| self.is_within(parent, actor))
+    fn allows_tenant_policy_command(&self, actor: &Name, request: &TenantPolicyCommand) -> bool {
+        match request {
+            TenantPolicyCommand::Create { parent, change, .. } => {
+                !change.requires_operator() && parent.as_ref().is_some_and(|parent| self.is_within(parent, actor))
             }
-            WallAsk::Change { tenant, change, .. } => {
-                !change.is_of_operators() && tenant != actor && self.is_within(tenant, actor)
+            TenantPolicyCommand::Change { tenant, change, .. } => {
+                !change.requires_operator() && tenant != actor && self.is_within(tenant, actor)
             }
-            WallAsk::Dedicate { .. }
-            | WallAsk::RequireDedicated { .. }
-            | WallAsk::Door { .. }
-            | WallAsk::Claim { proof: Proof::Granted, .. } => false,
-            _ => ask.subject().0.is_some_and(|tenant| self.is_within(tenant, actor)),
+            TenantPolicyCommand::Dedicate { .. }
+            | TenantPolicyCommand::RequireDedicated { .. }
+            | TenantPolicyCommand::IngressPorts { .. }
+            | TenantPolicyCommand::Claim { proof: OwnershipProof::Granted, .. } => false,
+            _ => request.subject().0.is_some_and(|tenant| self.is_within(tenant, actor)),
         }
     }
 
@@ -120,13 +125,17 @@ impl State {
             | DeleteNetwork { tenant, .. }
             | SetNetworkFirewall { tenant, .. } => self.is_within(tenant, actor),
             // Only its caretakers decide which steps a service needs.
-            Service { tenant, ask, .. } => !matches!(**ask, ServiceAsk::Tend(_)) && self.is_within(tenant, actor),
-            Door { ask } => match &**ask {
-                DoorAsk::Certificate { tenant, ask, .. } => ask.is_of_tenants() && self.is_within(tenant, actor),
-                DoorAsk::Account(_) => false,
+            Service { tenant, command: request, .. } => {
+                !matches!(**request, ServiceCommand::Reconcile(_)) && self.is_within(tenant, actor)
+            }
+            Ingress { command: request } => match &**request {
+                IngressCommand::Certificate { tenant, command: request, .. } => {
+                    request.is_from_tenant() && self.is_within(tenant, actor)
+                }
+                IngressCommand::Account(_) => false,
             },
             // Requests about all secrets together concern the cluster, not a tenant.
-            Secret(ask) => ask.named().is_some_and(|(tenant, _)| self.is_within(tenant, actor)),
+            Secret(request) => request.qualified_name().is_some_and(|(tenant, _)| self.is_within(tenant, actor)),
             SetDesired { machine, .. }
             | UpdateLabels { machine, .. }
             | SetMachineFirewall { machine, .. }
@@ -142,24 +151,24 @@ impl State {
                 }
                 _ => true,
             },
-            Volume(command) => self.allows_of_volume(actor, command),
+            Volume(command) => self.allows_volume_command(actor, command),
             // A tenant may manage the tenants below it. Its own limits are set by its parent.
             CreateTenant { parent: Some(parent), .. } => self.is_within(parent, actor),
             DeleteTenant { name, .. } | SetQuota { name, .. } => name != actor && self.is_within(name, actor),
-            Setting(ask) => match &**ask {
-                SettingAsk::Quota { tenant, .. } => tenant != actor && self.is_within(tenant, actor),
+            Setting(request) => match &**request {
+                SettingCommand::Quota { tenant, .. } => tenant != actor && self.is_within(tenant, actor),
                 _ => false,
             },
-            Deploy(deploy) => deploy.is_of_clients() && self.is_within(&deploy.key.tenant, actor),
-            Wall(ask) => self.allows_of_walls(actor, ask),
-            Policy(ask) => self.allows_of_policies(actor, ask),
-            Access(ask) => match &**ask {
-                AccessAsk::PutMember { tenant, .. } | AccessAsk::RemoveMember { tenant, .. } => {
+            Deploy(deploy) => deploy.is_from_client() && self.is_within(&deploy.key.tenant, actor),
+            Wall(request) => self.allows_tenant_policy_command(actor, request),
+            Policy(request) => self.allows_policy_command(actor, request),
+            Access(request) => match &**request {
+                AccessCommand::PutMember { tenant, .. } | AccessCommand::RemoveMember { tenant, .. } => {
                     self.is_within(tenant, actor)
                 }
                 // A token without a tenant gives access to the whole cluster.
-                AccessAsk::CreateToken(order) => order.tenant.as_ref().is_some_and(|it| self.is_within(it, actor)),
-                AccessAsk::RevokeToken { id } => match self.api_tokens.get(id) {
+                AccessCommand::CreateToken(spec) => spec.tenant.as_ref().is_some_and(|it| self.is_within(it, actor)),
+                AccessCommand::RevokeToken { id } => match self.api_tokens.get(id) {
                     // The same answer as for a token that does not exist.
                     Some(token) if !token.tenant.as_ref().is_some_and(|it| self.is_within(it, actor)) => {
                         return Err(super::access::no_token(*id));

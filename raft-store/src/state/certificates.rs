@@ -14,7 +14,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{State, check_revision, clip};
 use crate::codes;
-use crate::command::{AcmeAccount, AcmeAccountV1, Certificate, CertificateAsk, DoorAsk, Outcome};
+use crate::command::{AcmeAccount, AcmeAccountV1, Certificate, CertificateCommand, IngressCommand, Outcome};
 use crate::limits::{BACK_OFF_MAX, REASON_BYTES_MAX};
 
 /// Most certificates of one cluster.
@@ -30,7 +30,7 @@ const ORDER_MS_MAX: u64 = 600_000;
 
 /// An order that is under way.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct OrderV1 {
+pub struct AcmeOrderV1 {
     /// The front door that ordered.
     pub node: NodeId,
     /// Thumbprint of the account's key: see [`CertificateAsk::Order`].
@@ -39,7 +39,7 @@ pub struct OrderV1 {
     pub until_ms: u64,
 }
 /// Current version of an order.
-pub type Order = OrderV1;
+pub type AcmeOrder = AcmeOrderV1;
 
 /// The certificate of a domain, or why there is none.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -51,11 +51,11 @@ pub struct CertificateRecordV1 {
     /// The certificate; none until the first order succeeds.
     pub certificate: Option<Certificate>,
     /// Whether its tenant provided it. Then front doors do not order another.
-    pub given: bool,
+    pub is_uploaded: bool,
     /// The order that is under way.
-    pub order: Option<Order>,
+    pub order: Option<AcmeOrder>,
     /// Why the last order failed.
-    pub trouble: Option<String>,
+    pub last_error: Option<String>,
     /// Orders that failed in a row.
     pub failures: u32,
     /// No order before this time, by the cluster's clock.
@@ -105,72 +105,72 @@ fn check_certificate(certificate: &Certificate) -> Result<(), Refusal> {
 impl State {
     /// The record of the certificate that is used for a tenant's domain: its own one, or a wildcard certificate.
     pub fn certificate_for(&self, tenant: &Name, domain: &str) -> Option<&Arc<CertificateRecord>> {
-        let own = self.certificates.get(&(tenant.clone(), domain.to_owned()));
-        if own.is_some_and(|record| record.certificate.is_some()) {
-            return own;
+        let exact = self.certificates.get(&(tenant.clone(), domain.to_owned()));
+        if exact.is_some_and(|record| record.certificate.is_some()) {
+            return exact;
         }
-        let above = domain.split_once('.').map(|(_, above)| (tenant.clone(), format!("*.{above}")));
-        above.and_then(|key| self.certificates.get(&key)).or(own)
+        let parent = domain.split_once('.').map(|(_, parent)| (tenant.clone(), format!("*.{parent}")));
+        parent.and_then(|key| self.certificates.get(&key)).or(exact)
     }
 
-    pub(super) fn ask_door(&mut self, node: NodeId, ask: &DoorAsk) -> Result<Outcome, Refusal> {
-        match ask {
-            DoorAsk::Certificate { tenant, domain, ask, expected_revision } => {
-                self.ask_certificate(node, (tenant, domain), ask, *expected_revision)
+    pub(super) fn apply_ingress(&mut self, node: NodeId, command: &IngressCommand) -> Result<Outcome, Refusal> {
+        match command {
+            IngressCommand::Certificate { tenant, domain, command, expected_revision } => {
+                self.apply_certificate(node, (tenant, domain), command, *expected_revision)
             }
-            DoorAsk::Account(account) => self.put_account(account),
+            IngressCommand::Account(account) => self.put_account(account),
         }
     }
 
-    fn ask_certificate(
+    fn apply_certificate(
         &mut self,
         node: NodeId,
         (tenant, domain): (&Name, &str),
-        ask: &CertificateAsk,
+        command: &CertificateCommand,
         expected_revision: Option<u64>,
     ) -> Result<Outcome, Refusal> {
         self.tenant_of(tenant)?;
         check_domain(domain)?;
         let key = (tenant.clone(), domain.to_owned());
         let (now_ms, revision) = (self.now_ms(), self.revision());
-        let known = self.certificates.get(&key);
-        let is_deleted = *ask == CertificateAsk::Delete;
-        if is_deleted && known.is_none() {
-            let words = format!("tenant {tenant} has no certificate for {domain}");
+        let existing = self.certificates.get(&key);
+        let is_deleted = *command == CertificateCommand::Delete;
+        if is_deleted && existing.is_none() {
+            let message = format!("tenant {tenant} has no certificate for {domain}");
             let hint = "`smartnode certificate list` shows them";
-            return Err(Refusal::new(codes::NOT_FOUND, words).field("domain", domain).hint(hint));
+            return Err(Refusal::new(codes::NOT_FOUND, message).field("domain", domain).hint(hint));
         }
-        check_revision(expected_revision, known.map_or(0, |known| known.revision))?;
+        check_revision(expected_revision, existing.map_or(0, |existing| existing.revision))?;
         if is_deleted {
             self.certificates.remove(&key);
             return Ok(Outcome::Removed);
         }
-        if known.is_none() && self.certificates.len() >= CERTIFICATES_MAX {
-            let words = format!("there are {CERTIFICATES_MAX} certificates, and no more fit");
-            return Err(Refusal::new(codes::LIMIT, words));
+        if existing.is_none() && self.certificates.len() >= CERTIFICATES_MAX {
+            let message = format!("there are {CERTIFICATES_MAX} certificates, and no more fit");
+            return Err(Refusal::new(codes::LIMIT, message));
         }
         let blank = || CertificateRecord {
             tenant: tenant.clone(),
             domain: domain.to_owned(),
             certificate: None,
-            given: false,
+            is_uploaded: false,
             order: None,
-            trouble: None,
+            last_error: None,
             failures: 0,
             not_before_ms: 0,
             revision,
         };
-        let mut record = known.map_or_else(blank, |known| (**known).clone());
-        let is_idle = !record.given && record.order.as_ref().is_none_or(|order| order.until_ms <= now_ms);
-        match ask {
+        let mut record = existing.map_or_else(blank, |existing| (**existing).clone());
+        let is_idle = !record.is_uploaded && record.order.as_ref().is_none_or(|order| order.until_ms <= now_ms);
+        match command {
             // The order was refused for the tenant's share. That raises an alert, but does not lengthen later back-offs.
-            CertificateAsk::Fail { reason, back_off_ms } if is_idle && self.check_acme_share(tenant).is_err() => {
-                (record.trouble, record.failures) = (Some(clip(reason, REASON_BYTES_MAX)), record.failures.max(1));
+            CertificateCommand::Fail { reason, back_off_ms } if is_idle && self.check_acme_share(tenant).is_err() => {
+                (record.last_error, record.failures) = (Some(clip(reason, REASON_BYTES_MAX)), record.failures.max(1));
                 record.not_before_ms = now_ms.saturating_add((*back_off_ms).min(BACK_OFF_MAX.as_millis() as u64));
             }
-            _ => record.take(node, now_ms, ask)?,
+            _ => record.apply(node, now_ms, command)?,
         }
-        if matches!(ask, CertificateAsk::Order { .. }) {
+        if matches!(command, CertificateCommand::Order { .. }) {
             self.charge_acme_order(tenant)?;
         }
         record.revision = revision;
@@ -184,8 +184,8 @@ impl State {
         check_bytes("directory", &account.directory, KEY_BYTES_MAX)?;
         check_bytes("credentials", account.credentials.as_deref().unwrap_or_default(), KEY_BYTES_MAX)?;
         if !self.accounts.contains_key(&account.directory) && self.accounts.len() >= ACCOUNTS_MAX {
-            let words = format!("the cluster has accounts at {ACCOUNTS_MAX} ACME servers, and no more fit");
-            return Err(Refusal::new(codes::LIMIT, words));
+            let message = format!("the cluster has accounts at {ACCOUNTS_MAX} ACME servers, and no more fit");
+            return Err(Refusal::new(codes::LIMIT, message));
         }
         self.accounts.insert(account.directory.clone(), account.clone());
         Ok(Outcome::Done { revision: self.revision() })
@@ -194,46 +194,46 @@ impl State {
 
 impl CertificateRecordV1 {
     /// Why a front door may not send this request now; none when it may.
-    fn objection(&self, node: NodeId, now_ms: u64, ask: &CertificateAsk) -> Option<&'static str> {
+    fn rejection_reason(&self, node: NodeId, now_ms: u64, command: &CertificateCommand) -> Option<&'static str> {
         let order = self.order.as_ref();
-        match ask {
-            CertificateAsk::Give(_) | CertificateAsk::Delete => None,
-            CertificateAsk::Order { .. } if self.given => Some("its tenant renews it"),
-            CertificateAsk::Order { .. } if self.not_before_ms > now_ms => {
+        match command {
+            CertificateCommand::Upload(_) | CertificateCommand::Delete => None,
+            CertificateCommand::Order { .. } if self.is_uploaded => Some("its tenant renews it"),
+            CertificateCommand::Order { .. } if self.not_before_ms > now_ms => {
                 Some("the last order failed, the next one waits")
             }
-            CertificateAsk::Order { .. } => order
+            CertificateCommand::Order { .. } => order
                 .is_some_and(|order| order.node != node && order.until_ms > now_ms)
                 .then_some("another front door orders it"),
-            CertificateAsk::Deliver(_) | CertificateAsk::Fail { .. } => {
+            CertificateCommand::Issued(_) | CertificateCommand::Fail { .. } => {
                 order.is_none_or(|order| order.node != node).then_some("this node has not ordered it")
             }
         }
     }
 
     /// Carries out all requests except [`CertificateAsk::Delete`].
-    fn take(&mut self, node: NodeId, now_ms: u64, ask: &CertificateAsk) -> Result<(), Refusal> {
-        if let Some(why) = self.objection(node, now_ms, ask) {
-            let words = format!("the certificate of {} is not this node's to change: {why}", self.domain);
-            return Err(Refusal::new(codes::TOO_EARLY, words).field("domain", &self.domain));
+    fn apply(&mut self, node: NodeId, now_ms: u64, command: &CertificateCommand) -> Result<(), Refusal> {
+        if let Some(why) = self.rejection_reason(node, now_ms, command) {
+            let message = format!("the certificate of {} is not this node's to change: {why}", self.domain);
+            return Err(Refusal::new(codes::TOO_EARLY, message).field("domain", &self.domain));
         }
-        match ask {
-            CertificateAsk::Delete => {}
-            CertificateAsk::Order { thumbprint, for_ms } => {
+        match command {
+            CertificateCommand::Delete => {}
+            CertificateCommand::Order { thumbprint, timeout_ms: for_ms } => {
                 check_bytes("thumbprint", thumbprint, KEY_BYTES_MAX)?;
                 let until_ms = now_ms.saturating_add((*for_ms).min(ORDER_MS_MAX));
-                self.order = Some(Order { node, thumbprint: thumbprint.clone(), until_ms });
+                self.order = Some(AcmeOrder { node, thumbprint: thumbprint.clone(), until_ms });
             }
-            CertificateAsk::Give(certificate) | CertificateAsk::Deliver(certificate) => {
+            CertificateCommand::Upload(certificate) | CertificateCommand::Issued(certificate) => {
                 check_certificate(certificate)?;
-                self.given = matches!(ask, CertificateAsk::Give(_));
+                self.is_uploaded = matches!(command, CertificateCommand::Upload(_));
                 self.certificate = Some((**certificate).clone());
-                (self.order, self.trouble, self.failures, self.not_before_ms) = (None, None, 0, 0);
+                (self.order, self.last_error, self.failures, self.not_before_ms) = (None, None, 0, 0);
             }
-            CertificateAsk::Fail { reason, back_off_ms } => {
+            CertificateCommand::Fail { reason, back_off_ms } => {
                 let longest = 24 * BACK_OFF_MAX.as_millis() as u64;
                 self.order = None;
-                self.trouble = Some(clip(reason, REASON_BYTES_MAX));
+                self.last_error = Some(clip(reason, REASON_BYTES_MAX));
                 self.failures = self.failures.saturating_add(1);
                 self.not_before_ms = now_ms.saturating_add((*back_off_ms).min(longest));
             }

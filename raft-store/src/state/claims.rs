@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use fabric::ids::{MachineId, NodeId, OperationId, VolumeId};
-use fabric::model::check::share_address;
+use fabric::model::check::addresses_overlap;
 use fabric::model::{
     Capacity, Desired, MachineRecord, MachineSpec, Name, Placement, PortKind, Resources, SERVICE_LABEL, ServiceRecord,
     Vni,
@@ -22,9 +22,9 @@ use fabric::model::{
 use fabric::rpc::Refusal;
 use imbl::{OrdMap, OrdSet};
 
-use super::networks::Members;
-use super::services::Key;
-use super::{PlacedRecord, State};
+use super::networks::NetworkMembers;
+use super::services::ServiceKey;
+use super::{PlacementRevision, State};
 use crate::codes;
 use crate::command::DeploymentKey;
 
@@ -43,7 +43,7 @@ pub struct NodeClaims {
 
 impl NodeClaims {
     /// The unclaimed part of a capacity. Disk space is not guaranteed to machines.
-    pub fn left_of(&self, capacity: Capacity) -> Capacity {
+    pub fn remaining(&self, capacity: Capacity) -> Capacity {
         Capacity {
             cpu_millis: u64::from(capacity.cpu_millis).saturating_sub(self.cpu_millis) as u32,
             memory_bytes: capacity.memory_bytes.saturating_sub(self.memory_bytes),
@@ -89,14 +89,14 @@ pub(crate) struct Index {
     /// Domains by host, with the machines to which they lead.
     pub domains: OrdMap<String, BTreeSet<MachineId>>,
     /// Domains by host, with the services to which they lead and that may have no machines.
-    pub sleepers: OrdMap<String, BTreeSet<Key>>,
+    pub scale_to_zero: OrdMap<String, BTreeSet<ServiceKey>>,
     pub network_names: OrdMap<Name, BTreeMap<Name, Vni>>,
     /// Members of each network that has machines.
-    pub members: OrdMap<Vni, Members>,
+    pub members: OrdMap<Vni, NetworkMembers>,
     /// Machines that are to run and have no owner.
     pub unplaced: OrdSet<MachineId>,
     /// The service that a machine belongs to.
-    pub serving: OrdMap<MachineId, Key>,
+    pub machine_services: OrdMap<MachineId, ServiceKey>,
     /// Volumes by (tenant, name), without deleted ones.
     pub volume_names: OrdMap<(Name, Name), VolumeId>,
     /// Machines that use a volume, by (tenant, volume).
@@ -104,9 +104,9 @@ pub(crate) struct Index {
     /// Volumes of which a node has the content or a copy.
     pub volumes_on: OrdMap<NodeId, BTreeSet<VolumeId>>,
     /// Volumes that are being made from the content of another one, by that other volume.
-    pub made_from: OrdMap<VolumeId, BTreeSet<VolumeId>>,
+    pub pending_clones: OrdMap<VolumeId, BTreeSet<VolumeId>>,
     /// The deployment of each order.
-    pub orders: OrdMap<OperationId, DeploymentKey>,
+    pub deployment_requests: OrdMap<OperationId, DeploymentKey>,
     /// Deployments with an order that is under way.
     pub deploying: OrdSet<DeploymentKey>,
     /// What each tenant has.
@@ -126,13 +126,13 @@ pub(super) fn reservations(placement: &Placement) -> impl Iterator<Item = NodeId
 }
 
 /// Every node that a placement names.
-fn named(placement: &Placement) -> impl Iterator<Item = NodeId> + use<> {
+fn placement_nodes(placement: &Placement) -> impl Iterator<Item = NodeId> + use<> {
     let (moving, previous) = (placement.moving.map(|m| m.to), placement.previous.map(|p| p.node));
     [Some(placement.node), moving, previous].into_iter().flatten()
 }
 
-fn count(map: &mut OrdMap<(Name, Name), u32>, key: (Name, Name), up: bool) {
-    if up {
+fn adjust_count(map: &mut OrdMap<(Name, Name), u32>, key: (Name, Name), increment: bool) {
+    if increment {
         *map.entry(key).or_default() += 1;
     } else if let Some(n) = map.get_mut(&key) {
         *n -= 1;
@@ -170,7 +170,7 @@ impl Index {
     }
 
     /// Adds what follows from a machine's placement and desired state.
-    pub fn enter(&mut self, machine: &MachineRecord) {
+    pub fn add_placement(&mut self, machine: &MachineRecord) {
         match &machine.placement {
             Some(placement) => {
                 self.claim(placement.node, machine.id, &machine.spec.resources, true);
@@ -184,7 +184,7 @@ impl Index {
     }
 
     /// Removes what [`Index::enter`] added for the same record.
-    pub fn leave(&mut self, machine: &MachineRecord) {
+    pub fn remove_placement(&mut self, machine: &MachineRecord) {
         self.unplaced.remove(&machine.id);
         if let Some(placement) = &machine.placement {
             self.unclaim(placement.node, machine.id, &machine.spec.resources, true);
@@ -197,7 +197,7 @@ impl Index {
     /// Adds the ports and domains of a machine.
     fn publish(&mut self, machine: &MachineRecord) {
         for (kind, port) in machine.spec.ports() {
-            self.ports.entry((kind.on_hosts(), port.host_port)).or_default().insert((machine.id, port.ip));
+            self.ports.entry((kind.host_protocol(), port.host_port)).or_default().insert((machine.id, port.ip));
         }
         for host in hosts_of(&machine.spec) {
             self.domains.entry(host).or_default().insert(machine.id);
@@ -207,7 +207,7 @@ impl Index {
     /// Removes what [`Index::publish`] added.
     fn unpublish(&mut self, machine: &MachineRecord) {
         for (kind, port) in machine.spec.ports() {
-            let key = (kind.on_hosts(), port.host_port);
+            let key = (kind.host_protocol(), port.host_port);
             let Some(holders) = self.ports.get_mut(&key) else { continue };
             holders.remove(&(machine.id, port.ip));
             if holders.is_empty() {
@@ -224,31 +224,31 @@ impl Index {
     }
 
     /// Adds or removes the domains of a service that may have no machines.
-    pub fn keep_domains(&mut self, service: &ServiceRecord, is_there: bool) {
-        if !service.spec.sleeps() {
+    pub fn index_domains(&mut self, service: &ServiceRecord, add: bool) {
+        if !service.spec.scales_to_zero() {
             return;
         }
         let key = (service.tenant.clone(), service.name.clone());
         for host in hosts_of(&service.spec.machine) {
-            let services = self.sleepers.entry(host.clone()).or_default();
-            if is_there {
+            let services = self.scale_to_zero.entry(host.clone()).or_default();
+            if add {
                 services.insert(key.clone());
             } else {
                 services.remove(&key);
             }
             if services.is_empty() {
-                self.sleepers.remove(&host);
+                self.scale_to_zero.remove(&host);
             }
         }
     }
 
     /// Adds or removes the addresses of a service.
-    pub fn keep_addresses(&mut self, service: &ServiceRecord, is_there: bool) {
+    pub fn index_addresses(&mut self, service: &ServiceRecord, add: bool) {
         let key = (service.tenant.clone(), service.name.clone());
         for (vni, addresses) in &service.options.addresses {
             let members = self.members.entry(*vni).or_default();
             for address in addresses {
-                if is_there {
+                if add {
                     members.services.insert(*address, key.clone());
                 } else {
                     members.services.remove(address);
@@ -261,7 +261,7 @@ impl Index {
     }
 
     /// Whether the machine already has a claim on the node.
-    pub fn holds(&self, node: NodeId, id: MachineId) -> bool {
+    pub fn has_claim(&self, node: NodeId, id: MachineId) -> bool {
         self.claims.get(&node).is_some_and(|c| c.owned.contains(&id) || c.reserved.contains(&id))
     }
 }
@@ -272,38 +272,38 @@ impl State {
     pub(super) fn change_machine(&mut self, id: MachineId, change: impl FnOnce(&mut MachineRecord)) {
         let revision = self.settings.index;
         if let Some(machine) = self.machines.get_mut(&id) {
-            self.index.leave(machine);
+            self.index.remove_placement(machine);
             let before = machine.placement;
             change(machine);
             machine.revision = revision;
             let after = machine.placement;
-            self.index.enter(machine);
-            self.note_placements(before, after);
+            self.index.add_placement(machine);
+            self.bump_placement_revisions(before, after);
         }
     }
 
     /// Raises the placement revision of every admitted node that either placement names. That includes the former
     /// owner, which must learn that it lost the machine.
-    fn note_placements(&mut self, before: Option<Placement>, after: Option<Placement>) {
+    fn bump_placement_revisions(&mut self, before: Option<Placement>, after: Option<Placement>) {
         if before == after {
             return;
         }
         let revision = self.settings.index;
-        for node in [before, after].iter().flatten().flat_map(named) {
+        for node in [before, after].iter().flatten().flat_map(placement_nodes) {
             if self.nodes.contains_key(&node) {
-                self.placed.insert(node, PlacedRecord { node, revision });
+                self.placement_revisions.insert(node, PlacementRevision { node, revision });
             }
         }
     }
 
     /// Adds a machine and its use of networks, volumes, images and ports.
     pub(super) fn insert_machine(&mut self, machine: MachineRecord) {
-        self.index.enter(&machine);
+        self.index.add_placement(&machine);
         self.index.publish(&machine);
         self.join_networks(&machine);
         self.use_volumes(&machine, true);
         self.index.machine_names.entry(machine.tenant.clone()).or_default().insert(machine.name.clone(), machine.id);
-        count(&mut self.index.image_users, (machine.tenant.clone(), machine.spec.image.clone()), true);
+        adjust_count(&mut self.index.image_users, (machine.tenant.clone(), machine.spec.image.clone()), true);
         self.charge_machine(&machine, true);
         self.machines.insert(machine.id, machine);
     }
@@ -311,21 +311,21 @@ impl State {
     /// Removes a machine and everything that it used.
     pub(super) fn delete_machine(&mut self, id: MachineId) {
         self.record_peers(id);
-        if let Some(machine) = self.take_out(id) {
-            self.note_placements(machine.placement, None);
+        if let Some(machine) = self.unlink_machine(id) {
+            self.bump_placement_revisions(machine.placement, None);
             self.leave_service(id);
         }
     }
 
     /// Replaces the record of a machine, and what it uses. The placement must be the same.
     pub(super) fn replace_machine(&mut self, machine: MachineRecord) {
-        self.take_out(machine.id);
+        self.unlink_machine(machine.id);
         self.insert_machine(machine);
     }
 
-    fn take_out(&mut self, id: MachineId) -> Option<MachineRecord> {
+    fn unlink_machine(&mut self, id: MachineId) -> Option<MachineRecord> {
         let machine = self.machines.remove(&id)?;
-        self.index.leave(&machine);
+        self.index.remove_placement(&machine);
         self.index.unpublish(&machine);
         self.leave_networks(&machine);
         self.use_volumes(&machine, false);
@@ -335,7 +335,7 @@ impl State {
                 self.index.machine_names.remove(&machine.tenant);
             }
         }
-        count(&mut self.index.image_users, (machine.tenant.clone(), machine.spec.image.clone()), false);
+        adjust_count(&mut self.index.image_users, (machine.tenant.clone(), machine.spec.image.clone()), false);
         self.charge_machine(&machine, false);
         Some(machine)
     }
@@ -343,23 +343,23 @@ impl State {
     /// The first port of `spec` that another machine than `id` publishes at the same address, with that machine.
     /// Machines of one service share their ports.
     pub(super) fn taken_port(&self, id: MachineId, tenant: &Name, spec: &MachineSpec) -> Option<(String, MachineId)> {
-        let together = |other: MachineId| {
+        let same_service = |other: MachineId| {
             let other = self.machines.get(&other).filter(|other| other.tenant == *tenant);
             spec.service().is_some() && other.is_some_and(|other| other.spec.service() == spec.service())
         };
         spec.ports().find_map(|(kind, port)| {
-            let holders = self.index.ports.get(&(kind.on_hosts(), port.host_port))?;
+            let holders = self.index.ports.get(&(kind.host_protocol(), port.host_port))?;
             let taken = |(other, at): &&(MachineId, Option<IpAddr>)| {
-                *other != id && share_address(*at, port.ip) && !together(*other)
+                *other != id && addresses_overlap(*at, port.ip) && !same_service(*other)
             };
-            holders.iter().find(taken).map(|(other, _)| (kind.written(port.host_port), *other))
+            holders.iter().find(taken).map(|(other, _)| (kind.format_port(port.host_port), *other))
         })
     }
 
     /// A domain of `spec` that belongs to another tenant, through its machines or a service that has none now.
     pub(super) fn taken_domain(&self, tenant: &Name, spec: &MachineSpec) -> Option<String> {
         let is_foreign = |id: &MachineId| self.machines.get(id).is_some_and(|other| other.tenant != *tenant);
-        hosts_of(spec).find(|host| match (self.index.domains.get(host), self.index.sleepers.get(host)) {
+        hosts_of(spec).find(|host| match (self.index.domains.get(host), self.index.scale_to_zero.get(host)) {
             (Some(machines), _) => machines.iter().any(is_foreign),
             (None, Some(services)) => services.iter().all(|(owner, _)| owner != tenant),
             (None, None) => false,
@@ -367,14 +367,14 @@ impl State {
     }
 
     /// The services that may have no machines, in order. Front doors route requests to them.
-    pub fn sleepers(&self) -> impl Iterator<Item = &ServiceRecord> + '_ {
-        let keys: BTreeSet<&Key> = self.index.sleepers.values().flatten().collect();
+    pub fn scale_to_zero_services(&self) -> impl Iterator<Item = &ServiceRecord> + '_ {
+        let keys: BTreeSet<&ServiceKey> = self.index.scale_to_zero.values().flatten().collect();
         keys.into_iter().filter_map(|key| self.services.get(key))
     }
 
     /// Such services to which a host leads.
-    pub fn sleepers_at(&self, host: &str) -> impl Iterator<Item = &ServiceRecord> + '_ {
-        self.index.sleepers.get(host).into_iter().flatten().filter_map(|key| self.services.get(key))
+    pub fn scale_to_zero_services_at(&self, host: &str) -> impl Iterator<Item = &ServiceRecord> + '_ {
+        self.index.scale_to_zero.get(host).into_iter().flatten().filter_map(|key| self.services.get(key))
     }
 
     /// The machines to which domains lead, in order.
@@ -407,10 +407,10 @@ impl State {
     }
 
     /// Adds or subtracts a machine's guaranteed resources for its tenant and all tenants above.
-    fn charge_machine(&mut self, machine: &MachineRecord, up: bool) {
+    fn charge_machine(&mut self, machine: &MachineRecord, add: bool) {
         let resources = machine.spec.resources;
         self.charge(&machine.tenant, |usage| {
-            if up {
+            if add {
                 usage.cpu_millis = usage.cpu_millis.saturating_add(u64::from(resources.cpu_millis));
                 usage.memory_bytes = usage.memory_bytes.saturating_add(resources.memory_bytes);
                 usage.machines = usage.machines.saturating_add(1);
@@ -450,16 +450,16 @@ impl State {
             fresh.insert_machine(machine.clone());
         }
         for (key, service) in &self.services {
-            fresh.index.serving.extend(service.members.keys().map(|machine| (*machine, key.clone())));
-            fresh.index.keep_domains(service, true);
-            fresh.index.keep_addresses(service, true);
+            fresh.index.machine_services.extend(service.members.keys().map(|machine| (*machine, key.clone())));
+            fresh.index.index_domains(service, true);
+            fresh.index.index_addresses(service, true);
         }
         for volume in self.volumes.values() {
             fresh.put_volume(volume.clone());
         }
         self.deployments.values().for_each(|record| fresh.put_deployment(record.clone()));
         let mut counted = State { index: fresh.index, ..self.records() };
-        counted.count(&State::default());
+        counted.update_tallies(&State::default());
         counted.index
     }
 

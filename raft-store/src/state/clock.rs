@@ -21,12 +21,12 @@ impl State {
 
     /// How far stamps are ahead of cluster time.
     pub fn stamp_offset_ms(&self) -> u64 {
-        self.settings.later.time_corrections.last().map_or(0, |correction| correction.offset_ms)
+        self.settings.extension.time_corrections.last().map_or(0, |correction| correction.offset_ms)
     }
 
     /// Converts a stamp to cluster time, for display.
     pub fn time_of(&self, stamp_ms: u64) -> u64 {
-        let correction = self.settings.later.time_corrections.iter().rfind(|it| it.from_stamp_ms <= stamp_ms);
+        let correction = self.settings.extension.time_corrections.iter().rfind(|it| it.from_stamp_ms <= stamp_ms);
         stamp_ms.saturating_sub(correction.map_or(0, |correction| correction.offset_ms))
     }
 
@@ -35,7 +35,7 @@ impl State {
         let by_ms = offset_ms.saturating_sub(self.stamp_offset_ms());
         // Stamps that would otherwise lie in the future were certainly issued by the wrong clock.
         let from_stamp_ms = self.settings.at_ms - by_ms;
-        let corrections = &mut self.settings.later.time_corrections;
+        let corrections = &mut self.settings.extension.time_corrections;
         corrections.push(TimeCorrection { from_stamp_ms, offset_ms });
         corrections.drain(..corrections.len().saturating_sub(CORRECTIONS_MAX));
         if by_ms > 0 {
@@ -51,7 +51,7 @@ impl State {
         update(&mut self.api_tokens, |token| rewind.lifetime(&mut token.created_ms, &mut token.expires_ms));
         update(&mut self.nodes, |node| node.absent_until_ms.iter_mut().for_each(|ms| rewind.deadline(ms)));
         update(&mut self.services, |service| rewind.service(service));
-        update(&mut self.troubles, |alert| rewind.event(&mut alert.since_ms));
+        update(&mut self.alerts, |alert| rewind.event(&mut alert.since_ms));
         update(&mut self.images, |image| rewind.event(&mut image.created_ms));
         update(&mut self.domains, |domain| domain.lapsed_ms.iter_mut().for_each(|ms| rewind.event(ms)));
         update(&mut self.machines.0, |machine| {
@@ -65,7 +65,7 @@ impl State {
         });
         update(&mut self.volumes, |volume| {
             rewind.event(&mut volume.created_ms);
-            volume.home.iter_mut().for_each(|primary| rewind.event(&mut primary.since_ms));
+            volume.primary.iter_mut().for_each(|primary| rewind.event(&mut primary.since_ms));
             volume.backup.iter_mut().for_each(|plan| rewind.backup(plan));
         });
         update(&mut self.certificates, |certificate| {
@@ -75,13 +75,13 @@ impl State {
         });
         update(&mut self.policies, |record| {
             let record = Arc::make_mut(record);
-            record.trouble.iter_mut().for_each(|(_, since_ms)| rewind.event(since_ms));
+            record.problem.iter_mut().for_each(|(_, since_ms)| rewind.event(since_ms));
             if let Policy::Mute { until_ms, .. } = &mut record.policy {
                 rewind.deadline(until_ms);
             }
         });
-        self.settings.later.balanced.values_mut().for_each(|ms| rewind.event(ms));
-        self.settings.later.backup.iter_mut().for_each(|plan| rewind.backup(plan));
+        self.settings.extension.balanced.values_mut().for_each(|ms| rewind.event(ms));
+        self.settings.extension.backup.iter_mut().for_each(|plan| rewind.backup(plan));
     }
 }
 
@@ -120,16 +120,16 @@ impl Rewind {
     }
 
     fn backup(self, plan: &mut BackupPlan) {
-        plan.last_ms.iter_mut().chain([&mut plan.tried_ms]).for_each(|ms| self.event(ms));
+        plan.last_ms.iter_mut().chain([&mut plan.last_attempt_ms]).for_each(|ms| self.event(ms));
     }
 
     fn service(self, service: &mut ServiceRecord) {
         self.event(&mut service.rollout.since_ms);
         self.event(&mut service.scaled_ms);
         self.deadline(&mut service.not_before_ms);
-        service.members.values_mut().filter_map(|member| member.leaving_ms.as_mut()).for_each(|ms| self.event(ms));
+        service.members.values_mut().filter_map(|member| member.drain_start_ms.as_mut()).for_each(|ms| self.event(ms));
         for run in &mut service.runs {
-            run.ended_ms.iter_mut().chain([&mut run.due_ms, &mut run.begun_ms]).for_each(|ms| self.event(ms));
+            run.ended_ms.iter_mut().chain([&mut run.due_ms, &mut run.started_ms]).for_each(|ms| self.event(ms));
             self.deadline(&mut run.not_before_ms);
         }
     }
@@ -140,8 +140,8 @@ mod tests {
     use fabric::ids::TokenId;
     use fabric::model::AccessRole;
 
-    use crate::command::{AccessAsk, Command, SettingAsk};
-    use crate::feed::Mine;
+    use crate::command::{AccessCommand, Command, SettingCommand};
+    use crate::feed::FeedView;
     use crate::snapshot::{CaKeys, from_records, to_records};
     use crate::state::tests::{World, access, api_token, create_service, name, node_id, setting};
 
@@ -154,13 +154,13 @@ mod tests {
         world.ok(Command::SetFeatureLevel { level: 4 });
         world.at_ms = time_ms + SKEW_MS;
         let token = api_token(9, None, AccessRole::Operator);
-        world.ok(access(AccessAsk::CreateToken(token.clone())));
+        world.ok(access(AccessCommand::CreateToken(token.clone())));
         world.ok(create_service("web", 1));
         world.ok(Command::PlanAbsence { node: node_id(2), for_ms: 60_000 });
-        world.no(setting(SettingAsk::CorrectTime { time_ms }));
+        world.err(setting(SettingCommand::CorrectTime { time_ms }));
         world.ok(Command::SetFeatureLevel { level: 5 });
-        world.no_from(4, setting(SettingAsk::CorrectTime { time_ms }));
-        world.ok(setting(SettingAsk::CorrectTime { time_ms }));
+        world.err_from(4, setting(SettingCommand::CorrectTime { time_ms }));
+        world.ok(setting(SettingCommand::CorrectTime { time_ms }));
 
         let state = &world.state;
         assert_eq!((state.now_ms(), state.settings.at_ms), (time_ms, time_ms + SKEW_MS));
@@ -171,8 +171,8 @@ mod tests {
         assert_eq!(state.nodes[&node_id(2)].absent_until_ms, Some(time_ms + 60_000));
         assert!(state.is_absent(node_id(2)));
         assert_eq!(from_records(to_records(state, CaKeys::With)).unwrap().now_ms(), time_ms);
-        let view = Mine::of(state, node_id(4), (1, world.index), Vec::new());
-        let received = Mine::decode((view.at, view.at_ms), &view.encode()).unwrap();
+        let view = FeedView::from_state(state, node_id(4), (1, world.index), Vec::new());
+        let received = FeedView::decode((view.at, view.at_ms), &view.encode()).unwrap();
         assert_eq!(received.to_state().unwrap().now_ms(), time_ms);
     }
 }

@@ -88,8 +88,8 @@ impl State {
 
     pub(super) fn add_ca(&mut self, ca: &Ca) -> Result<Outcome, Refusal> {
         check_ca(ca)?;
-        if let Some(known) = self.cas.get(&Digest::of(&ca.cert_der)) {
-            return Ok(Outcome::Done { revision: known.revision });
+        if let Some(existing) = self.cas.get(&Digest::of(&ca.cert_der)) {
+            return Ok(Outcome::Done { revision: existing.revision });
         }
         if self.cas.len() >= CAS_MAX {
             return Err(Refusal::new(codes::LIMIT, format!("{CAS_MAX} CAs are trusted already"))
@@ -130,12 +130,12 @@ impl State {
         if self.tokens.contains_key(&id) {
             return Err(Refusal::new(codes::EXISTS, format!("token {} exists", id.short())));
         }
-        let ended = self.ended_tokens();
-        if self.tokens.len() - ended.len() >= TOKENS_MAX {
+        let prunable = self.prunable_tokens();
+        if self.tokens.len() - prunable.len() >= TOKENS_MAX {
             return Err(Refusal::new(codes::LIMIT, format!("there are {TOKENS_MAX} tokens already"))
                 .hint("revoke some: `smartnode token list`, `smartnode token revoke ID`"));
         }
-        for id in ended {
+        for id in prunable {
             self.tokens.remove(&id);
         }
         let (now, revision) = (self.now_ms(), self.revision());
@@ -163,10 +163,10 @@ impl State {
     }
 
     /// Tokens that have expired long enough ago to be removed.
-    fn ended_tokens(&self) -> Vec<TokenId> {
+    fn prunable_tokens(&self) -> Vec<TokenId> {
         let now = self.now_ms();
-        let over = |token: &&TokenRecord| token.expires_ms.saturating_add(millis(TOKEN_GRACE)) <= now;
-        self.tokens.values().filter(over).take(PRUNED_PER_ENTRY_MAX).map(|token| token.id).collect()
+        let is_prunable = |token: &&TokenRecord| token.expires_ms.saturating_add(millis(TOKEN_GRACE)) <= now;
+        self.tokens.values().filter(is_prunable).take(PRUNED_PER_ENTRY_MAX).map(|token| token.id).collect()
     }
 
     /// The token that a joining node presents, if it is still of any use.

@@ -20,32 +20,32 @@ impl State {
         self.node_of(node)?;
         tenant.map(|tenant| self.tenant_of(tenant)).transpose()?;
         if let Some(former) = self.dedicated_to(node).cloned() {
-            self.walls.get_mut(&former).into_iter().for_each(|walls| _ = walls.nodes.remove(&node));
+            self.tenant_policies.get_mut(&former).into_iter().for_each(|policy| _ = policy.nodes.remove(&node));
             if self.settings.feature_level >= DEDICATION_LEVEL {
                 self.forget_removed_nodes(&former);
             }
         }
         if let Some(tenant) = tenant {
             self.forget_removed_nodes(tenant);
-            let mut walls = self.walls_of(tenant);
-            walls.nodes.insert(node);
-            self.walls.insert(tenant.clone(), walls);
+            let mut policy = self.tenant_policy_of(tenant);
+            policy.nodes.insert(node);
+            self.tenant_policies.insert(tenant.clone(), policy);
         }
         Ok(())
     }
 
     fn forget_removed_nodes(&mut self, tenant: &Name) {
-        if let Some(walls) = self.walls.get_mut(tenant) {
-            walls.nodes.retain(|node| self.nodes.contains_key(node));
+        if let Some(policy) = self.tenant_policies.get_mut(tenant) {
+            policy.nodes.retain(|node| self.nodes.contains_key(node));
         }
     }
 
     pub(super) fn require_dedicated(&mut self, tenant: &Name, required: bool) -> Outcome {
         self.forget_removed_nodes(tenant);
         if required {
-            self.settings.later.require_dedicated.insert(tenant.clone());
+            self.settings.extension.require_dedicated.insert(tenant.clone());
         } else {
-            self.settings.later.require_dedicated.remove(tenant);
+            self.settings.extension.require_dedicated.remove(tenant);
         }
         let revision = self.revision();
         self.tenants.get_mut(tenant).into_iter().for_each(|record| record.revision = revision);
@@ -59,19 +59,19 @@ impl State {
 
     /// Whether a tenant's machines stay pending while it has no dedicated node.
     pub fn requires_dedicated(&self, tenant: &Name) -> bool {
-        self.settings.later.require_dedicated.contains(tenant)
+        self.settings.extension.require_dedicated.contains(tenant)
     }
 
     /// The number of nodes that are dedicated to the tenant itself.
     pub fn dedicated_count(&self, tenant: &Name) -> usize {
-        self.walls
+        self.tenant_policies
             .get(tenant)
-            .map_or(0, |walls| walls.nodes.iter().filter(|node| self.nodes.contains_key(*node)).count())
+            .map_or(0, |policy| policy.nodes.iter().filter(|node| self.nodes.contains_key(*node)).count())
     }
 
     /// Whether any tenant has or requires dedicated nodes.
     pub fn has_pools(&self) -> bool {
-        !self.index.dedicated.is_empty() || !self.settings.later.require_dedicated.is_empty()
+        !self.index.dedicated.is_empty() || !self.settings.extension.require_dedicated.is_empty()
     }
 
     /// The nearest tenant in the lineage that has or requires dedicated nodes. `None` is the shared pool.
@@ -80,21 +80,21 @@ impl State {
     }
 
     /// Whether a node is in a tenant's pool.
-    pub fn is_for(&self, node: NodeId, tenant: &Name) -> bool {
+    pub fn is_in_pool(&self, node: NodeId, tenant: &Name) -> bool {
         !self.has_pools() || self.dedicated_to(node) == self.pool_of(tenant).as_ref()
     }
 
     /// A node's machines that belong in another pool.
     pub fn misplaced_machines(&self, node: NodeId) -> impl Iterator<Item = &MachineRecord> + '_ {
         self.machines_on(node)
-            .filter(move |machine| machine.desired != Desired::Deleted && !self.is_for(node, &machine.tenant))
+            .filter(move |machine| machine.desired != Desired::Deleted && !self.is_in_pool(node, &machine.tenant))
     }
 
     /// Whether a node is a volume's primary although the volume belongs in another pool.
     pub fn is_misplaced_volume(&self, volume: &VolumeRecord, node: NodeId) -> bool {
         !volume.deleted
-            && volume.home.is_some_and(|home| home.node == node)
-            && !self.is_for(node, &volume.tenant)
+            && volume.primary.is_some_and(|primary| primary.node == node)
+            && !self.is_in_pool(node, &volume.tenant)
             && self.good_nodes(volume).contains(&node)
     }
 

@@ -76,7 +76,7 @@ impl State {
             Err(Ineligible::Cordoned)
         } else if self.dedicated_to(node).is_some_and(|owner| !self.is_within(tenant, owner)) {
             Err(Ineligible::OtherTenant)
-        } else if purpose >= Purpose::Primary && !self.is_for(node, tenant) {
+        } else if purpose >= Purpose::Primary && !self.is_in_pool(node, tenant) {
             Err(Ineligible::NotDedicated)
         } else if purpose >= Purpose::Running && record.capacity.memory_bytes == 0 {
             Err(Ineligible::NoCapacity)
@@ -87,8 +87,8 @@ impl State {
 
     /// Returns a function that checks whether a volume's machines could fail over to a copy on a node.
     pub fn failover_check<'a>(&'a self, volume: &'a VolumeRecord) -> impl Fn(NodeId) -> Result<(), Ineligible> + 'a {
-        let group = self.users_of(volume).into_iter().next().map(|user| self.placed_with(user));
-        let (cpu_millis, memory_bytes) = group.map_or((0, 0), |group| group.needs(|_| true));
+        let group = self.users_of(volume).into_iter().next().map(|user| self.scheduling_group(user));
+        let (cpu_millis, memory_bytes) = group.map_or((0, 0), |group| group.total_resources(|_| true));
         move |node| {
             self.eligibility(node, &volume.tenant, Purpose::Failover)?;
             let capacity = self.nodes.get(&node).ok_or(Ineligible::Unknown)?.capacity;

@@ -9,7 +9,9 @@ use fabric::model::Name;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
 use super::{CaRecord, State};
-use crate::command::{Command, GroupAction, Policy, PolicyAsk, PolicyKey, SecretAsk, SettingAsk, VolumeCommand};
+use crate::command::{
+    Command, GroupAction, Policy, PolicyCommand, PolicyKey, SecretCommand, SettingCommand, VolumeCommand,
+};
 
 /// Key derivation context of tenant secrets. Like the other contexts and labels, it is part of the ledger format.
 pub const SECRETS_CONTEXT: &str = "smartnode secrets of tenants v1";
@@ -111,45 +113,45 @@ impl State {
                 convert(Scope::new(BACKUPS_CONTEXT, id.to_string()), &mut plan.sealed);
             }
         }
-        if let Some(plan) = &mut self.settings.later.backup {
+        if let Some(plan) = &mut self.settings.extension.backup {
             convert(Scope::new(BACKUPS_CONTEXT, before.settings.cluster_id.to_string()), &mut plan.sealed);
         }
     }
 
     /// Whether a trusted CA decrypts the new values in a command. True in a dry run on a replica without keys.
     pub(super) fn can_decrypt(&self, command: &Command) -> bool {
-        let opens = |scope: Scope, sealed: &[u8]| {
+        let decrypts = |scope: Scope, sealed: &[u8]| {
             self.cas.values().any(|ca| ca.key_pkcs8.is_none() || scope.decrypt(ca, sealed).is_some())
         };
-        let opens_for_volume = |tenant: &Name, name: &Name, sealed: &[u8]| {
+        let decrypts_for_volume = |tenant: &Name, name: &Name, sealed: &[u8]| {
             let volume = self.volume_by_name(tenant, name);
-            volume.is_none_or(|volume| opens(Scope::new(BACKUPS_CONTEXT, volume.id.to_string()), sealed))
+            volume.is_none_or(|volume| decrypts(Scope::new(BACKUPS_CONTEXT, volume.id.to_string()), sealed))
         };
         match command {
             Command::Secret(request) => match &**request {
-                SecretAsk::Set { tenant, name, key, sealed, .. } => {
-                    opens(self.secret_scope(tenant, name, *key), sealed)
+                SecretCommand::Set { tenant, name, key, sealed, .. } => {
+                    decrypts(self.secret_scope(tenant, name, *key), sealed)
                 }
-                SecretAsk::Reseal { key, values } => {
-                    values.iter().all(|it| opens(self.secret_scope(&it.tenant, &it.name, *key), &it.sealed))
+                SecretCommand::Reseal { key, values } => {
+                    values.iter().all(|it| decrypts(self.secret_scope(&it.tenant, &it.name, *key), &it.sealed))
                 }
                 _ => true,
             },
             Command::Policy(request) => {
-                let PolicyAsk::Put { key, policy } = &**request else { return true };
-                policy_value(key, &mut policy.clone()).is_none_or(|(scope, sealed)| opens(scope, sealed))
+                let PolicyCommand::Put { key, policy } = &**request else { return true };
+                policy_value(key, &mut policy.clone()).is_none_or(|(scope, sealed)| decrypts(scope, sealed))
             }
             Command::Setting(request) => {
-                let SettingAsk::BackUp { plan: Some(plan) } = &**request else { return true };
-                opens(Scope::new(BACKUPS_CONTEXT, self.settings.cluster_id.to_string()), &plan.sealed)
+                let SettingCommand::BackUp { plan: Some(plan) } = &**request else { return true };
+                decrypts(Scope::new(BACKUPS_CONTEXT, self.settings.cluster_id.to_string()), &plan.sealed)
             }
             Command::Volume(request) => match &**request {
                 VolumeCommand::Schedule { tenant, name, plan: Some(plan), .. } => {
-                    opens_for_volume(tenant, name, &plan.sealed)
+                    decrypts_for_volume(tenant, name, &plan.sealed)
                 }
                 VolumeCommand::Group(group) => {
                     let GroupAction::Schedule { plan, .. } = &group.action else { return true };
-                    opens_for_volume(&group.tenant, &group.name, &plan.sealed)
+                    decrypts_for_volume(&group.tenant, &group.name, &plan.sealed)
                 }
                 _ => true,
             },

@@ -11,8 +11,8 @@ use std::fmt;
 
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{
-    Beginning, Desired, GROUP_MACHINES_MAX, MachineRecord, MachineSpec, OnLoss, Resources, Restart, VolumeCopy,
-    VolumeHome, VolumeRecord,
+    Desired, EpochOrigin, GROUP_MACHINES_MAX, MachineRecord, MachineSpec, OnLoss, Resources, Restart, VolumeCopy,
+    VolumePrimary, VolumeRecord,
 };
 use fabric::rpc::Refusal;
 
@@ -24,17 +24,18 @@ use crate::codes;
 const GROUPS_LEVEL: u32 = 4;
 
 /// The nodes besides its home that have a volume's present content, or the content with which its epoch begins.
-pub(super) fn good_copies(volume: &VolumeRecord, home: VolumeHome) -> impl Iterator<Item = NodeId> + '_ {
+pub(super) fn good_copies(volume: &VolumeRecord, primary: VolumePrimary) -> impl Iterator<Item = NodeId> + '_ {
     let is_good = move |copy: &&VolumeCopy| {
         // Copies that are recorded during a restore hold the previous content, to which a failover falls back.
-        let is_fallback = matches!(home.begins, Beginning::Volume(_));
-        copy.epoch == home.epoch || (!home.settled && (is_fallback || home.begins == Beginning::Epoch(copy.epoch)))
+        let is_fallback = matches!(primary.origin, EpochOrigin::Volume(_));
+        copy.epoch == primary.epoch
+            || (!primary.settled && (is_fallback || primary.origin == EpochOrigin::Epoch(copy.epoch)))
     };
-    volume.copies.iter().filter(is_good).map(|copy| copy.node).chain(home.from)
+    volume.copies.iter().filter(is_good).map(|copy| copy.node).chain(primary.from)
 }
 
 /// Whether a machine writes to a volume of its tenant.
-fn writes(machine: &MachineRecord, volume: &VolumeRecord) -> bool {
+fn writes_volume(machine: &MachineRecord, volume: &VolumeRecord) -> bool {
     machine.spec.options.writes_to(Some(&volume.name))
 }
 
@@ -52,19 +53,19 @@ pub(super) fn runs_once(machine: &MachineRecord) -> bool {
 
 /// Why a machine has to be on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Tie {
+enum NodeConstraint {
     Pinned,
     Owner,
     /// One of its volumes is a directory of that host.
     Directory,
 }
 
-impl fmt::Display for Tie {
+impl fmt::Display for NodeConstraint {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(match self {
-            Tie::Pinned => "is pinned to",
-            Tie::Owner => "is on",
-            Tie::Directory => "uses a directory of",
+            NodeConstraint::Pinned => "is pinned to",
+            NodeConstraint::Owner => "is on",
+            NodeConstraint::Directory => "uses a directory of",
         })
     }
 }
@@ -80,28 +81,28 @@ struct NeededVolume<'a> {
 impl NeededVolume<'_> {
     /// Whether a node has the volume for these machines. If the home is `gone` or has lost the content, a good copy is
     /// enough.
-    fn is_at(&self, node: NodeId, gone: bool) -> bool {
-        let Some(home) = self.volume.home else { return true };
-        let mut copies = good_copies(self.volume, home);
-        if home.node == node {
+    fn is_available_on(&self, node: NodeId, primary_down: bool) -> bool {
+        let Some(primary) = self.volume.primary else { return true };
+        let mut copies = good_copies(self.volume, primary);
+        if primary.node == node {
             // If no other node has the content either, it may come back: its disk may only not be mounted.
-            return !home.lost || copies.next().is_none();
+            return !primary.lost || copies.next().is_none();
         }
-        let is_new = !home.settled && home.begins == Beginning::Empty;
-        !self.is_held && (is_new || ((gone || home.lost) && copies.any(|copy| copy == node)))
+        let is_new = !primary.settled && primary.origin == EpochOrigin::Empty;
+        !self.is_held && (is_new || ((primary_down || primary.lost) && copies.any(|copy| copy == node)))
     }
 }
 
 /// Machines that get a node together, with all volumes that they use.
 #[derive(Debug, Clone)]
-pub struct Company<'a> {
+pub struct PlacementGroup<'a> {
     state: &'a State,
     /// At least one; the first stands for all.
     machines: Vec<&'a MachineRecord>,
     volumes: Vec<NeededVolume<'a>>,
 }
 
-impl<'a> Company<'a> {
+impl<'a> PlacementGroup<'a> {
     /// The machines, of which the first stands for all.
     pub fn machines(&self) -> &[&'a MachineRecord] {
         &self.machines
@@ -119,58 +120,58 @@ impl<'a> Company<'a> {
 
     /// Why a node cannot provide all volumes, in words that follow a machine's name; none when it can. `is_gone` says
     /// which nodes are dead.
-    pub fn lacks(&self, node: NodeId, is_gone: impl Fn(NodeId) -> bool) -> Option<String> {
+    pub fn missing_volume(&self, node: NodeId, is_down: impl Fn(NodeId) -> bool) -> Option<String> {
         let is_lacking = |needed: &&NeededVolume<'_>| {
-            let gone = needed.volume.home.is_some_and(|home| is_gone(home.node));
-            !needed.is_at(node, gone)
+            let primary_down = needed.volume.primary.is_some_and(|primary| is_down(primary.node));
+            !needed.is_available_on(node, primary_down)
         };
         let lacks_volume = || {
             let mut lacking = self.volumes.iter().filter(is_lacking).map(|needed| needed.volume);
             let unprotected = lacking.clone().find(|volume| self.prevents_failover(volume));
             let volume = unprotected.or_else(|| lacking.next())?;
-            let location = self.state.whereabouts(volume, volume.home?);
+            let location = self.state.volume_wait_reason(volume, volume.primary?);
             Some(match unprotected {
-                Some(_) if !volume.home?.lost => format!("{location}; {} has no copy", volume.name),
+                Some(_) if !volume.primary?.lost => format!("{location}; {} has no copy", volume.name),
                 _ => location,
             })
         };
-        let folder = self.machines.iter().find_map(|machine| self.state.lacks_folder(machine, node));
-        let words = folder.or_else(lacks_volume)?;
-        Some(if self.machines.len() > 1 { words.replacen("its volume", "the volume", 1) } else { words })
+        let folder = self.machines.iter().find_map(|machine| self.state.missing_host_dir(machine, node));
+        let message = folder.or_else(lacks_volume)?;
+        Some(if self.machines.len() > 1 { message.replacen("its volume", "the volume", 1) } else { message })
     }
 
     /// Whether a volume has no copy although another volume of these machines has one.
     fn prevents_failover(&self, volume: &VolumeRecord) -> bool {
         let is_copied =
-            |volume: &VolumeRecord| volume.home.is_some_and(|home| good_copies(volume, home).next().is_some());
+            |volume: &VolumeRecord| volume.primary.is_some_and(|primary| good_copies(volume, primary).next().is_some());
         self.state.settings.feature_level >= ELIGIBILITY_LEVEL && !is_copied(volume) && self.volumes().any(is_copied)
     }
 
     /// Whether a node that is not the home of a volume has it all the same: as a copy of what its home has lost.
     pub(super) fn has_copy(&self, volume: &VolumeRecord, node: NodeId) -> bool {
-        self.volumes.iter().any(|needed| needed.volume.id == volume.id && needed.is_at(node, false))
+        self.volumes.iter().any(|needed| needed.volume.id == volume.id && needed.is_available_on(node, false))
     }
 
     /// Those of `nodes` that can provide the volumes. The proposing node has checked whether the homes are alive.
-    pub(super) fn near(&self, nodes: &[NodeId]) -> Vec<NodeId> {
-        nodes.iter().copied().filter(|node| self.lacks(*node, |_| true).is_none()).collect()
+    pub(super) fn nodes_with_volumes(&self, nodes: &[NodeId]) -> Vec<NodeId> {
+        nodes.iter().copied().filter(|node| self.missing_volume(*node, |_| true).is_none()).collect()
     }
 
     /// Why the machines wait when no node with their volumes can run them.
-    pub(super) fn bound(&self) -> Option<String> {
-        self.lacks(NodeId::default(), |_| true)
+    pub(super) fn waiting_reason(&self) -> Option<String> {
+        self.missing_volume(NodeId::default(), |_| true)
     }
 
     /// The nodes with good copies of all volumes. Volumes without any copy are ignored.
-    fn copied_to(&self) -> BTreeSet<NodeId> {
-        let copies = |volume: &VolumeRecord| Some(good_copies(volume, volume.home?).collect::<BTreeSet<NodeId>>());
+    fn copy_nodes(&self) -> BTreeSet<NodeId> {
+        let copies = |volume: &VolumeRecord| Some(good_copies(volume, volume.primary?).collect::<BTreeSet<NodeId>>());
         let all = self.volumes().filter_map(copies).filter(|nodes| !nodes.is_empty());
         all.reduce(|all, more| &all & &more).unwrap_or_default()
     }
 
     /// The guaranteed resources of all machines for which `counts` holds, in thousandths of a core and bytes.
-    pub(super) fn needs(&self, counts: impl Fn(&MachineRecord) -> bool) -> (u64, u64) {
-        let counted = self.machines.iter().filter(|machine| counts(machine)).map(|machine| machine.spec.resources);
+    pub(super) fn total_resources(&self, include: impl Fn(&MachineRecord) -> bool) -> (u64, u64) {
+        let counted = self.machines.iter().filter(|machine| include(machine)).map(|machine| machine.spec.resources);
         counted.fold((0_u64, 0_u64), |(cpu_millis, memory_bytes), needs| {
             (cpu_millis.saturating_add(needs.cpu_millis.into()), memory_bytes.saturating_add(needs.memory_bytes))
         })
@@ -180,7 +181,7 @@ impl<'a> Company<'a> {
     /// which any of them is pinned.
     pub fn spec(&self) -> MachineSpec {
         let first = &self.machines[0].spec;
-        let (cpu_millis, memory_bytes) = self.needs(|_| true);
+        let (cpu_millis, memory_bytes) = self.total_resources(|_| true);
         let cpu_millis = u32::try_from(cpu_millis).unwrap_or(u32::MAX);
         let resources = Resources { cpu_millis, memory_bytes, ..first.resources };
         let pinned = first.pinned.or_else(|| self.machines.iter().find_map(|machine| machine.spec.pinned));
@@ -188,7 +189,7 @@ impl<'a> Company<'a> {
     }
 
     /// `3 machines that share the volume uploads`; none for a single machine.
-    pub fn words(&self) -> Option<String> {
+    pub fn describe(&self) -> Option<String> {
         let count = self.machines.len();
         let is_shared = |volume: &&VolumeRecord| {
             let uses = |machine: &&&MachineRecord| {
@@ -212,63 +213,68 @@ impl State {
 
     /// The group of a machine, which comes first. It may have another spec than its record.
     pub fn group<'a>(&'a self, machine: &'a MachineRecord) -> Vec<&'a MachineRecord> {
-        let mut found = vec![machine];
+        let mut members = vec![machine];
         if !self.has_groups() || machine.spec.options.volumes.is_empty() {
-            return found;
+            return members;
         }
-        let (mut known, mut seen, mut at) = (BTreeSet::from([machine.id]), BTreeSet::new(), 0);
-        while let Some(next) = found.get(at).copied() {
+        let (mut seen_machines, mut seen_volumes, mut cursor) = (BTreeSet::from([machine.id]), BTreeSet::new(), 0);
+        while let Some(next) = members.get(cursor).copied() {
             for (_, volume) in self.mounts_of(next) {
                 // Machines can share what no node keeps from wherever they are.
-                if !seen.insert(volume.id) || volume.options.outside.is_some() {
+                if !seen_volumes.insert(volume.id) || volume.options.outside.is_some() {
                     continue;
                 }
                 let others = self.users_of(volume).into_iter().filter(|user| user.id != machine.id);
                 let others: Vec<&MachineRecord> = others.collect();
-                if writes(machine, volume) || others.iter().any(|user| writes(user, volume)) {
-                    found.extend(others.into_iter().filter(|user| known.insert(user.id)));
+                if writes_volume(machine, volume) || others.iter().any(|user| writes_volume(user, volume)) {
+                    members.extend(others.into_iter().filter(|user| seen_machines.insert(user.id)));
                 }
             }
-            at += 1;
+            cursor += 1;
         }
-        found
+        members
     }
 
     /// These machines with their volumes. Of the others, those that are `leaving` hold no volume.
-    fn company<'a>(&'a self, machines: Vec<&'a MachineRecord>, leaving: &BTreeSet<MachineId>) -> Company<'a> {
-        let along: BTreeSet<MachineId> = machines.iter().map(|machine| machine.id).collect();
+    fn placement_group<'a>(
+        &'a self,
+        machines: Vec<&'a MachineRecord>,
+        leaving: &BTreeSet<MachineId>,
+    ) -> PlacementGroup<'a> {
+        let ids: BTreeSet<MachineId> = machines.iter().map(|machine| machine.id).collect();
         let mut volumes: Vec<NeededVolume<'a>> = Vec::new();
         for (_, volume) in machines.iter().copied().flat_map(|machine| self.mounts_of(machine)) {
-            if volumes.iter().any(|known| known.volume.id == volume.id) {
+            if volumes.iter().any(|needed| needed.volume.id == volume.id) {
                 continue;
             }
             let holds = |user: &&MachineRecord| {
                 // A machine that is being deleted does not start any more, and its volume may have moved on.
-                let is_past = user.desired == Desired::Deleted && owner(user) != volume.home.map(|home| home.node);
-                let stays = !along.contains(&user.id) && !leaving.contains(&user.id);
-                stays && user.placement.is_some() && !is_past && writes(user, volume)
+                let is_stale =
+                    user.desired == Desired::Deleted && owner(user) != volume.primary.map(|primary| primary.node);
+                let stays = !ids.contains(&user.id) && !leaving.contains(&user.id);
+                stays && user.placement.is_some() && !is_stale && writes_volume(user, volume)
             };
             let is_held = self.users_of(volume).iter().any(holds);
             volumes.push(NeededVolume { volume, is_held });
         }
-        Company { state: self, machines, volumes }
+        PlacementGroup { state: self, machines, volumes }
     }
 
     /// The machine alone, as if it shared nothing.
-    pub(super) fn alone<'a>(&'a self, machine: &'a MachineRecord) -> Company<'a> {
-        self.company(vec![machine], &BTreeSet::new())
+    pub(super) fn solo_group<'a>(&'a self, machine: &'a MachineRecord) -> PlacementGroup<'a> {
+        self.placement_group(vec![machine], &BTreeSet::new())
     }
 
     /// The machines that move to another node with this one: those of its group that are on the same node, whether they
     /// run or not. A machine that is being deleted does not move.
-    pub fn moved_with<'a>(&'a self, machine: &'a MachineRecord) -> Company<'a> {
+    pub fn migration_group<'a>(&'a self, machine: &'a MachineRecord) -> PlacementGroup<'a> {
         if machine.desired == Desired::Deleted {
-            return self.alone(machine);
+            return self.solo_group(machine);
         }
-        let mut along = self.group(machine);
-        let is_there = |other: &MachineRecord| other.placement.is_some() && owner(other) == owner(machine);
-        along.retain(|other| other.id == machine.id || (is_there(other) && other.desired != Desired::Deleted));
-        self.company(along, &BTreeSet::new())
+        let mut members = self.group(machine);
+        let is_colocated = |other: &MachineRecord| other.placement.is_some() && owner(other) == owner(machine);
+        members.retain(|other| other.id == machine.id || (is_colocated(other) && other.desired != Desired::Deleted));
+        self.placement_group(members, &BTreeSet::new())
     }
 
     /// The machines that get a node with this one when it is placed, or taken over from a dead node.
@@ -277,33 +283,34 @@ impl State {
     /// these by itself, if there is room. By a takeover all machines that are to run leave the dead node, except those
     /// that run once. If only such ones and stopped ones are there, they let go of their volumes, and the machines that
     /// wait for these are placed.
-    pub fn placed_with<'a>(&'a self, machine: &'a MachineRecord) -> Company<'a> {
+    pub fn scheduling_group<'a>(&'a self, machine: &'a MachineRecord) -> PlacementGroup<'a> {
         let group = self.group(machine);
         let is_new = |other: &&MachineRecord| other.placement.is_none() && other.desired == Desired::Running;
         let new = || group.iter().copied().filter(|other| other.id != machine.id).filter(is_new);
-        let Some(at) = owner(machine) else {
-            let has_place = group.iter().any(|other| other.placement.is_some() && other.desired != Desired::Deleted);
-            let others = new().filter(|_| !has_place);
-            return self.company(std::iter::once(machine).chain(others).collect(), &BTreeSet::new());
+        let Some(node) = owner(machine) else {
+            let is_scheduled = group.iter().any(|other| other.placement.is_some() && other.desired != Desired::Deleted);
+            let others = new().filter(|_| !is_scheduled);
+            return self.placement_group(std::iter::once(machine).chain(others).collect(), &BTreeSet::new());
         };
-        let there: Vec<&MachineRecord> = group.iter().copied().filter(|other| owner(other) == Some(at)).collect();
-        let leaving: BTreeSet<MachineId> = there.iter().map(|other| other.id).collect();
-        let running = there.into_iter().filter(|other| other.desired == Desired::Running);
-        let (once, mut heirs): (Vec<&MachineRecord>, Vec<&MachineRecord>) = running.partition(|other| runs_once(other));
-        if heirs.is_empty() {
-            heirs.extend(new());
+        let colocated: Vec<&MachineRecord> = group.iter().copied().filter(|other| owner(other) == Some(node)).collect();
+        let leaving: BTreeSet<MachineId> = colocated.iter().map(|other| other.id).collect();
+        let running = colocated.into_iter().filter(|other| other.desired == Desired::Running);
+        let (once, mut to_place): (Vec<&MachineRecord>, Vec<&MachineRecord>) =
+            running.partition(|other| runs_once(other));
+        if to_place.is_empty() {
+            to_place.extend(new());
         }
-        if heirs.is_empty() {
-            heirs = once;
+        if to_place.is_empty() {
+            to_place = once;
         }
-        if heirs.is_empty() {
-            heirs.push(machine);
+        if to_place.is_empty() {
+            to_place.push(machine);
         }
-        self.company(heirs, &leaving)
+        self.placement_group(to_place, &leaving)
     }
 
     /// Another machine of its group that has an owner and writes to volumes. A machine without an owner can only join it.
-    pub fn holder<'a>(&'a self, machine: &'a MachineRecord) -> Option<&'a MachineRecord> {
+    pub fn group_anchor<'a>(&'a self, machine: &'a MachineRecord) -> Option<&'a MachineRecord> {
         let holds = |other: &&MachineRecord| {
             other.placement.is_some() && other.desired != Desired::Deleted && other.spec.options.writes_to(None)
         };
@@ -311,8 +318,8 @@ impl State {
     }
 
     /// The nodes with good copies of all volumes of a machine, and of those that get a node together with it.
-    pub fn copied_to(&self, machine: &MachineRecord) -> BTreeSet<NodeId> {
-        self.placed_with(machine).copied_to()
+    pub fn copy_nodes(&self, machine: &MachineRecord) -> BTreeSet<NodeId> {
+        self.scheduling_group(machine).copy_nodes()
     }
 
     /// Whether a machine, or another one of its group, runs under a lease.
@@ -325,42 +332,51 @@ impl State {
     pub(super) fn check_group(&self, machine: &MachineRecord) -> Result<(), Refusal> {
         let group = self.group(machine);
         if group.len() > GROUP_MACHINES_MAX {
-            let words = format!("{} machines would share volumes, and at most {GROUP_MACHINES_MAX} can", group.len());
-            return Err(Refusal::new(codes::LIMIT, words)
+            let message = format!("{} machines would share volumes, and at most {GROUP_MACHINES_MAX} can", group.len());
+            return Err(Refusal::new(codes::LIMIT, message)
                 .field("machine", &machine.name)
                 .hint("give some of them volumes of their own"));
         }
-        let mut ties = group.into_iter().flat_map(|other| self.ties(other));
-        let Some((first, node, how)) = ties.next() else { return Ok(()) };
-        let Some((second, other, so)) = ties.find(|(_, other, _)| *other != node) else { return Ok(()) };
+        let mut constraints = group.into_iter().flat_map(|other| self.node_constraints(other));
+        let Some((first, node, first_kind)) = constraints.next() else { return Ok(()) };
+        let Some((second, other, second_kind)) = constraints.find(|(_, other, _)| *other != node) else {
+            return Ok(());
+        };
         let (from, to) = (self.name_of(node), self.name_of(other));
         let (one, two) = (&first.name, &second.name);
-        let why = format!("{one} {how} {from}, {two} {so} {to}");
-        let words = match first.id == second.id {
-            true => format!("{one} cannot be on two nodes: it {how} {from} and {so} {to}"),
+        let why = format!("{one} {first_kind} {from}, {two} {second_kind} {to}");
+        let message = match first.id == second.id {
+            true => format!("{one} cannot be on two nodes: it {first_kind} {from} and {second_kind} {to}"),
             false => format!("{one} and {two} would share volumes, and have to be on one node for that: {why}"),
         };
-        let hint = match (how, so) {
-            (_, Tie::Owner) => format!("smartnode machine move {two} --to {from}"),
-            (_, Tie::Pinned) => format!("pin both to one node, or none: smartnode machine update {two} --node none"),
-            (Tie::Owner, Tie::Directory) => format!("smartnode machine move {one} --to {to}"),
-            (Tie::Pinned, Tie::Directory) => format!("pin {one} to {to}, or to no node"),
-            (Tie::Directory, Tie::Directory) => "use directories of one node, or an export of an NFS server".into(),
+        let hint = match (first_kind, second_kind) {
+            (_, NodeConstraint::Owner) => format!("smartnode machine move {two} --to {from}"),
+            (_, NodeConstraint::Pinned) => {
+                format!("pin both to one node, or none: smartnode machine update {two} --node none")
+            }
+            (NodeConstraint::Owner, NodeConstraint::Directory) => format!("smartnode machine move {one} --to {to}"),
+            (NodeConstraint::Pinned, NodeConstraint::Directory) => format!("pin {one} to {to}, or to no node"),
+            (NodeConstraint::Directory, NodeConstraint::Directory) => {
+                "use directories of one node, or an export of an NFS server".into()
+            }
         };
-        let is_pinned = how == Tie::Pinned || so == Tie::Pinned;
-        Err(Refusal::new(if is_pinned { codes::PINNED } else { codes::IN_USE }, words)
+        let is_pinned = first_kind == NodeConstraint::Pinned || second_kind == NodeConstraint::Pinned;
+        Err(Refusal::new(if is_pinned { codes::PINNED } else { codes::IN_USE }, message)
             .field("machine", &machine.name)
             .hint(hint))
     }
 
     /// The nodes on which a machine has to be, each with the reason. One that only reads volumes follows the others.
-    fn ties<'a>(&'a self, machine: &'a MachineRecord) -> impl Iterator<Item = (&'a MachineRecord, NodeId, Tie)> + 'a {
-        let stays = machine.desired != Desired::Deleted;
-        let is_there = move |node: &NodeId| stays && self.nodes.contains_key(node);
-        let placed = owner(machine).filter(is_there).filter(|_| machine.spec.options.writes_to(None));
-        let pinned = machine.spec.pinned.map(|node| (node, Tie::Pinned));
-        let first = pinned.or_else(|| placed.map(|node| (node, Tie::Owner)));
-        let directories = self.folder_nodes(machine).filter(is_there).map(|node| (node, Tie::Directory));
-        first.into_iter().chain(directories).map(move |(node, tie)| (machine, node, tie))
+    fn node_constraints<'a>(
+        &'a self,
+        machine: &'a MachineRecord,
+    ) -> impl Iterator<Item = (&'a MachineRecord, NodeId, NodeConstraint)> + 'a {
+        let is_live = machine.desired != Desired::Deleted;
+        let applies = move |node: &NodeId| is_live && self.nodes.contains_key(node);
+        let placed = owner(machine).filter(applies).filter(|_| machine.spec.options.writes_to(None));
+        let pinned = machine.spec.pinned.map(|node| (node, NodeConstraint::Pinned));
+        let first = pinned.or_else(|| placed.map(|node| (node, NodeConstraint::Owner)));
+        let directories = self.host_dir_nodes(machine).filter(applies).map(|node| (node, NodeConstraint::Directory));
+        first.into_iter().chain(directories).map(move |(node, constraint)| (machine, node, constraint))
     }
 }

@@ -68,13 +68,13 @@ impl State {
         name: &Name,
         image: &PulledImage,
     ) -> Result<Outcome, Refusal> {
-        let PulledImage { digest, size_bytes, reference, named } = image;
-        if let Some(long) = [reference, named].into_iter().find(|text| text.len() > SOURCE_BYTES_MAX) {
+        let PulledImage { digest, size_bytes, reference, resolved_digest } = image;
+        if let Some(long) = [reference, resolved_digest].into_iter().find(|text| text.len() > SOURCE_BYTES_MAX) {
             let message = format!("names of images in registries have at most {SOURCE_BYTES_MAX} bytes");
             return Err(Refusal::new(codes::INVALID, message).field("reference", long));
         }
-        let (reference, named) = (reference.clone(), named.clone());
-        let source = ImageSource { reference, named, ..ImageSource::default() };
+        let (reference, resolved_digest) = (reference.clone(), resolved_digest.clone());
+        let source = ImageSource { reference, named: resolved_digest, ..ImageSource::default() };
         self.put_image(tenant, name, (*digest, *size_bytes), source, None)
     }
 

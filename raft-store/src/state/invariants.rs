@@ -9,8 +9,8 @@ use super::claims::reservations;
 use super::nodes::FORMER_NODES_MAX;
 use super::secrets::SECRETS_MAX;
 use super::services::SERVICES_MAX;
-use super::{NodeClaims, State, TROUBLES_MAX};
-use crate::command::TroubleKey;
+use super::{ALERTS_MAX, NodeClaims, State};
+use crate::command::AlertKey;
 
 impl State {
     /// Recomputes all data that is updated incrementally, and checks the invariants I3 (the part that the ledger knows)
@@ -30,9 +30,9 @@ impl State {
         self.check_secrets()?;
         self.check_access()?;
         self.check_policies()?;
-        self.check_reach()?;
+        self.check_connectivity()?;
         self.check_deployments()?;
-        self.check_walls()?;
+        self.check_tenant_policies()?;
         self.check_bounds()?;
         if self.derive_index() != self.index {
             return Err(format!("the index is {:?}, the records imply {:?}", self.index, self.derive_index()));
@@ -66,8 +66,8 @@ impl State {
         if let Some((tenant, name)) = self.secrets.keys().find(|(tenant, _)| !self.tenants.contains_key(tenant)) {
             return Err(format!("tenant {tenant} of secret {name} is gone"));
         }
-        let tenant_of = |key: &TroubleKey| key.tenant.clone().filter(|tenant| !self.tenants.contains_key(tenant));
-        if let Some(tenant) = self.troubles.keys().find_map(tenant_of) {
+        let tenant_of = |key: &AlertKey| key.tenant.clone().filter(|tenant| !self.tenants.contains_key(tenant));
+        if let Some(tenant) = self.alerts.keys().find_map(tenant_of) {
             return Err(format!("tenant {tenant} of a trouble is gone"));
         }
         match self.tenants.values().find(|t| t.parent.as_ref().is_some_and(|p| !self.tenants.contains_key(p))) {
@@ -77,15 +77,15 @@ impl State {
     }
 
     fn check_placements(&self) -> Result<(), String> {
-        if let Some(placed) = self.placed.values().find(|p| p.revision > self.settings.index) {
+        if let Some(placed) = self.placement_revisions.values().find(|p| p.revision > self.settings.index) {
             return Err(format!("the placements of node {:?} change in the future", placed.node));
         }
-        if let Some(gone) = self.placed.keys().find(|node| !self.nodes.contains_key(*node)) {
+        if let Some(gone) = self.placement_revisions.keys().find(|node| !self.nodes.contains_key(*node)) {
             return Err(format!("node {gone:?} is removed, and its placements have a revision"));
         }
         for machine in self.machines.values() {
             let Some(placement) = &machine.placement else { continue };
-            if self.nodes.contains_key(&placement.node) && !self.placed.contains_key(&placement.node) {
+            if self.nodes.contains_key(&placement.node) && !self.placement_revisions.contains_key(&placement.node) {
                 return Err(format!("the placements of node {:?} have no revision", placement.node));
             }
             if placement.epoch != machine.epoch {
@@ -103,16 +103,16 @@ impl State {
 
     /// I4 for nodes. It does not hold for tenants, since a quota can be lowered to less than the tenant uses.
     fn check_capacity(&self) -> Result<(), String> {
-        let mut promised: BTreeMap<NodeId, NodeClaims> = BTreeMap::new();
+        let mut reserved: BTreeMap<NodeId, NodeClaims> = BTreeMap::new();
         for machine in self.machines.values() {
             let Some(placement) = &machine.placement else { continue };
             for node in reservations(placement).chain([placement.node]) {
-                let sum = promised.entry(node).or_default();
+                let sum = reserved.entry(node).or_default();
                 sum.cpu_millis += u64::from(machine.spec.resources.cpu_millis);
                 sum.memory_bytes += machine.spec.resources.memory_bytes;
             }
         }
-        for (node, sum) in promised {
+        for (node, sum) in reserved {
             let Some(record) = self.nodes.get(&node) else { continue };
             let capacity = record.capacity;
             if sum.cpu_millis > u64::from(capacity.cpu_millis) || sum.memory_bytes > capacity.memory_bytes {
@@ -138,7 +138,7 @@ impl State {
 
     /// Every machine of a service exists, and belongs to that service only.
     fn check_services(&self) -> Result<(), String> {
-        let mut seen = BTreeMap::new();
+        let mut owners = BTreeMap::new();
         for ((tenant, name), service) in &self.services {
             if (&service.tenant, &service.name) != (tenant, name) || !self.tenants.contains_key(tenant) {
                 return Err(format!("service {name} is under another name, or its tenant {tenant} is gone"));
@@ -150,7 +150,7 @@ impl State {
                 if self.machines.get(machine).is_none_or(|record| record.tenant != *tenant) {
                     return Err(format!("machine {machine:?} of service {name} is not there"));
                 }
-                if let Some(other) = seen.insert(*machine, name) {
+                if let Some(other) = owners.insert(*machine, name) {
                     return Err(format!("services {name} and {other} both have machine {machine:?}"));
                 }
             }
@@ -184,15 +184,15 @@ impl State {
             ("certificates", self.certificates.len(), CERTIFICATES_MAX),
             ("secrets", self.secrets.len(), SECRETS_MAX),
             ("former nodes", self.former_nodes.len(), FORMER_NODES_MAX),
-            ("troubles", self.troubles.len(), TROUBLES_MAX),
+            ("troubles", self.alerts.len(), ALERTS_MAX),
             ("members", self.members.len(), ACCESS_MAX),
-            ("API tokens", self.api_tokens.len(), ACCESS_MAX + ACCESS_OF_TENANT_MAX),
-            ("balanced machines", self.settings.later.balanced.len(), BALANCED_MAX),
+            ("API tokens", self.api_tokens.len(), ACCESS_MAX + ACCESS_PER_TENANT_MAX),
+            ("balanced machines", self.settings.extension.balanced.len(), BALANCE_MOVES_MAX),
             ("answers", self.idempotency.len(), IDEMPOTENCY_RECORDS_MAX),
             ("audit entries", self.audit.len(), super::AUDIT_FOR_SINKS_MAX),
         ];
-        match bounds.iter().find(|(_, have, max)| have > max) {
-            Some((what, have, max)) => Err(format!("{have} {what}, at most {max} are allowed")),
+        match bounds.iter().find(|(_, actual, max)| actual > max) {
+            Some((what, actual, max)) => Err(format!("{actual} {what}, at most {max} are allowed")),
             None if self.idempotency.len() != self.idempotency_order.len() => Err("an answer has no place".into()),
             None => Ok(()),
         }

@@ -6,7 +6,7 @@ use fabric::model::{Desired, MachineRecord, MachineSpec, Name, check};
 use fabric::rpc::Refusal;
 
 use super::nodes::patched;
-use super::placing::forget_failures;
+use super::placement::clear_failures;
 use super::volumes::leased;
 use super::{State, check_name, check_revision};
 use crate::codes;
@@ -19,7 +19,7 @@ pub(super) fn no_machine(id: MachineId) -> Refusal {
 }
 
 /// Only a machine that is to be deleted may be removed from the ledger.
-pub(super) fn to_be_deleted(machine: &MachineRecord) -> Result<(), Refusal> {
+pub(super) fn check_deleted(machine: &MachineRecord) -> Result<(), Refusal> {
     if machine.desired == Desired::Deleted {
         return Ok(());
     }
@@ -33,7 +33,7 @@ impl State {
     }
 
     /// The machine, unless it is being deleted.
-    pub(super) fn living(&self, id: MachineId, expected: Option<u64>) -> Result<&MachineRecord, Refusal> {
+    pub(super) fn live_machine(&self, id: MachineId, expected: Option<u64>) -> Result<&MachineRecord, Refusal> {
         let machine = self.machine_of(id)?;
         check_revision(expected, machine.revision)?;
         if machine.desired == Desired::Deleted {
@@ -70,11 +70,11 @@ impl State {
         }
         let image = self.image_of(tenant, &spec.image)?.digest;
         let spec = self.with_secrets(tenant, spec)?;
-        self.make_machine((id, tenant, name), &spec, image, desired)
+        self.add_machine((id, tenant, name), &spec, image, desired)
     }
 
     /// Adds a machine. Its name, spec and image must have been checked.
-    pub(super) fn make_machine(
+    pub(super) fn add_machine(
         &mut self,
         (id, tenant, name): (MachineId, &Name, &Name),
         spec: &MachineSpec,
@@ -91,13 +91,13 @@ impl State {
         self.check_next_machine(tenant, spec)?;
         self.check_ports(id, tenant, spec)?;
         self.check_volumes((id, tenant), spec, None)?;
-        let made = MachineRecord::new((id, tenant.clone(), name.clone()), leased(spec.clone()), image, self.now_ms());
-        self.check_group(&made)?;
-        let assigned = self.assign(id, tenant, &spec.networks)?;
+        let record = MachineRecord::new((id, tenant.clone(), name.clone()), leased(spec.clone()), image, self.now_ms());
+        self.check_group(&record)?;
+        let assigned = self.assign_addresses(id, tenant, &spec.networks)?;
         let revision = self.revision();
-        let interfaces = self.keep_assigned(assigned);
-        self.make_volumes(id, tenant, spec);
-        self.insert_machine(MachineRecord { interfaces, desired, revision, ..made });
+        let interfaces = self.commit_addresses(assigned);
+        self.create_missing_volumes(id, tenant, spec);
+        self.insert_machine(MachineRecord { interfaces, desired, revision, ..record });
         Ok(Outcome::Created { id, revision })
     }
 
@@ -105,16 +105,16 @@ impl State {
         &mut self,
         id: MachineId,
         desired: Desired,
-        over: Option<u64>,
+        exited_run: Option<u64>,
         expected: Option<u64>,
     ) -> Result<Outcome, Refusal> {
         let machine = self.machine_of(id)?;
-        let anew = desired == Desired::Running && over == Some(machine.restarts);
-        if desired == machine.desired && !anew {
+        let needs_new_run = desired == Desired::Running && exited_run == Some(machine.restarts);
+        if desired == machine.desired && !needs_new_run {
             check_revision(expected, machine.revision)?;
             return Ok(Outcome::Done { revision: machine.revision });
         }
-        let machine = self.living(id, expected)?;
+        let machine = self.live_machine(id, expected)?;
         let owner = machine.placement.map(|p| p.node);
         if desired == Desired::Deleted && owner.is_none_or(|node| !self.nodes.contains_key(&node)) {
             // Without an owner, no node has to destroy the machine first.
@@ -123,13 +123,13 @@ impl State {
         }
         self.change_machine(id, |machine| {
             machine.desired = desired;
-            machine.waiting = None;
+            machine.wait_reason = None;
             if desired == Desired::Running {
                 // This is a new request of the user: it ends the back-off after earlier failures, and replaces a run
                 // that has ended.
-                forget_failures(machine);
+                clear_failures(machine);
                 machine.restarts += 1;
-                machine.ended = None;
+                machine.exit_code = None;
             }
             if let (Desired::Deleted, Some(placement)) = (desired, &mut machine.placement) {
                 // A machine that is to be destroyed is not moved. This competes with MoveSwitch in the same way as a
@@ -146,7 +146,7 @@ impl State {
         patch: &LabelPatch,
         expected: Option<u64>,
     ) -> Result<Outcome, Refusal> {
-        let machine = self.living(id, expected)?;
+        let machine = self.live_machine(id, expected)?;
         let labels = patched(&machine.spec.labels, patch)?;
         // A machine that leaves a service may no longer share its ports.
         self.check_ports(id, &machine.tenant, &MachineSpec { labels: labels.clone(), ..machine.spec.clone() })?;
@@ -164,7 +164,7 @@ impl State {
     }
 
     pub(super) fn restart_machine(&mut self, id: MachineId, expected: Option<u64>) -> Result<Outcome, Refusal> {
-        let machine = self.living(id, expected)?;
+        let machine = self.live_machine(id, expected)?;
         if machine.desired != Desired::Running {
             return Err(Refusal::new(codes::NOT_WANTED, format!("machine {} is stopped", machine.name))
                 .field("machine", &machine.name)
@@ -173,7 +173,7 @@ impl State {
         self.change_machine(id, |machine| {
             machine.restarts += 1;
             // This is a new request of the user, like a start.
-            forget_failures(machine);
+            clear_failures(machine);
         });
         Ok(Outcome::Done { revision: self.revision() })
     }
@@ -185,21 +185,21 @@ impl State {
         let leaving: Vec<MachineId> = self.machines.values().filter(is_leaving).map(|machine| machine.id).collect();
         let mut after = (!leaving.is_empty()).then(|| self.clone())?;
         leaving.into_iter().for_each(|machine| after.delete_machine(machine));
-        after.count(self);
+        after.update_tallies(self);
         Some(after)
     }
 
     /// The state without a machine.
-    pub fn without(&self, machine: MachineId) -> State {
+    pub fn without_machine(&self, machine: MachineId) -> State {
         let mut after = self.clone();
         after.delete_machine(machine);
-        after.count(self);
+        after.update_tallies(self);
         after
     }
 
     pub(super) fn forget(&mut self, actor: NodeId, id: MachineId, epoch: u64) -> Result<Outcome, Refusal> {
         let Some(machine) = self.machines.get(&id) else { return Ok(Outcome::Removed) };
-        to_be_deleted(machine)?;
+        check_deleted(machine)?;
         if machine.placement.is_some() {
             self.owned_placement(actor, id, epoch)?;
         }

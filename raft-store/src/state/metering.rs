@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fabric::ids::NodeId;
-use fabric::model::{Amounts, Billed, BilledV1, HOUR_MS, Name, UsageRecord, UsageRecordV1, add_amounts, month_of};
+use fabric::model::{
+    Amounts, BilledKind, BilledKindV1, HOUR_MS, Name, UsageRecord, UsageRecordV1, add_amounts, month_of,
+};
 use fabric::records;
 use fabric::rpc::Refusal;
 use imbl::{OrdMap, Vector};
@@ -24,9 +26,9 @@ const AGE_HOURS_MAX: u64 = 366 * 24;
 /// Lines of one tenant in one month, and of all. Further things share a line.
 pub(super) const LINES_MAX: [usize; 2] = [2_000, 300_000];
 /// Records that wait for sinks.
-const WAITING_MAX: usize = 50_000;
+const UNDELIVERED_MAX: usize = 50_000;
 /// Deleted tenants that are remembered.
-const HEIRS_MAX: usize = 10_000;
+const PAYERS_MAX: usize = 10_000;
 /// Longest source and name of a record.
 const TEXT_BYTES_MAX: usize = 300;
 /// The name of a shared line.
@@ -40,7 +42,7 @@ pub struct BillKeyV1 {
     /// Its name; `acme (deleted)` for one that is gone.
     pub tenant: String,
     /// What the line is about.
-    pub kind: BilledV1,
+    pub kind: BilledKindV1,
     /// Its name.
     pub name: String,
 }
@@ -49,16 +51,18 @@ pub type BillKey = BillKeyV1;
 
 impl BillKeyV1 {
     /// The line after its tenant was deleted.
-    fn inherited(self, heir: Option<&Name>) -> Self {
-        match heir {
-            Some(heir) => BillKey { tenant: heir.to_string(), name: format!("{}/{}", self.tenant, self.name), ..self },
+    fn inherited(self, payer: Option<&Name>) -> Self {
+        match payer {
+            Some(payer) => {
+                BillKey { tenant: payer.to_string(), name: format!("{}/{}", self.tenant, self.name), ..self }
+            }
             None => BillKey { tenant: format!("{} (deleted)", self.tenant), ..self },
         }
     }
 
     /// The least key of a tenant in a month.
     fn first(month: u32, tenant: &str) -> Self {
-        BillKey { month, tenant: tenant.to_owned(), kind: Billed::Machine, name: String::new() }
+        BillKey { month, tenant: tenant.to_owned(), kind: BilledKind::Machine, name: String::new() }
     }
 }
 
@@ -72,7 +76,7 @@ pub struct LastBatchV1(pub NodeId, pub u64);
 
 /// A deleted tenant in a snapshot, with the one that pays for it and the time of its deletion.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct HeirV1(pub Name, pub (Name, u64));
+pub struct PayerV1(pub Name, pub (Name, u64));
 
 /// The records of one entry.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -83,7 +87,7 @@ pub struct ClosedUsageV1 {
     pub records: Vec<UsageRecordV1>,
 }
 
-records!(BillLineV1 = (577, 1), LastBatchV1 = (578, 1), ClosedUsageV1 = (579, 1), HeirV1 = (590, 1));
+records!(BillLineV1 = (577, 1), LastBatchV1 = (578, 1), ClosedUsageV1 = (579, 1), PayerV1 = (590, 1));
 
 /// Recent ACME orders, each with its top-level tenant and its stamp.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -99,9 +103,9 @@ pub struct Metering {
     /// The number of each node's last batch.
     pub batches: OrdMap<NodeId, u64>,
     /// For deleted tenants, the one above that pays for their late records, and when they were deleted.
-    pub heirs: OrdMap<Name, (Name, u64)>,
+    pub payers: OrdMap<Name, (Name, u64)>,
     /// Records that a sink has not got yet, oldest first.
-    pub waiting: Vector<Arc<ClosedUsageV1>>,
+    pub undelivered: Vector<Arc<ClosedUsageV1>>,
     /// Orders that count towards the tenants' shares of the ACME account.
     pub acme_orders: Arc<AcmeOrdersV1>,
 }
@@ -112,7 +116,7 @@ impl Metering {
         self.lines.range(BillKey::first(month, "")..).take_while(move |(key, _)| key.month == month)
     }
 
-    fn of_tenant<'a>(&'a self, month: u32, tenant: &'a str) -> impl Iterator<Item = &'a BillKey> + 'a {
+    fn tenant_keys<'a>(&'a self, month: u32, tenant: &'a str) -> impl Iterator<Item = &'a BillKey> + 'a {
         let keys = self.lines.range(BillKey::first(month, tenant)..).map(|(key, _)| key);
         keys.take_while(move |key| key.month == month && key.tenant == tenant)
     }
@@ -124,7 +128,7 @@ impl Metering {
 
     fn add(&mut self, mut key: BillKey, amounts: &Amounts) {
         if !self.lines.contains_key(&key)
-            && (self.lines.len() >= LINES_MAX[1] || self.of_tenant(key.month, &key.tenant).count() >= LINES_MAX[0])
+            && (self.lines.len() >= LINES_MAX[1] || self.tenant_keys(key.month, &key.tenant).count() >= LINES_MAX[0])
         {
             key.name = OTHERS.to_owned();
         }
@@ -135,22 +139,22 @@ impl Metering {
     /// operators, apart from those of a later tenant of that name.
     pub(super) fn retire(&mut self, tenant: &Name, parent: Option<&Name>, now_ms: u64) {
         for month in self.months() {
-            for key in self.of_tenant(month, tenant.as_str()).cloned().collect::<Vec<_>>() {
+            for key in self.tenant_keys(month, tenant.as_str()).cloned().collect::<Vec<_>>() {
                 let amounts = self.lines.remove(&key).unwrap_or_default();
                 self.add(key.inherited(parent), &amounts);
             }
         }
         Arc::make_mut(&mut self.acme_orders).0.retain(|(payer, _)| payer != tenant);
-        let wards = self.heirs.iter().filter(|(_, (heir, _))| heir == tenant).map(|(gone, _)| gone.clone());
-        for gone in wards.chain([tenant.clone()]).collect::<Vec<_>>() {
+        let dependents = self.payers.iter().filter(|(_, (heir, _))| heir == tenant).map(|(deleted, _)| deleted.clone());
+        for deleted in dependents.chain([tenant.clone()]).collect::<Vec<_>>() {
             match parent {
-                Some(parent) => self.heirs.insert(gone, (parent.clone(), now_ms)),
-                None => self.heirs.remove(&gone),
+                Some(parent) => self.payers.insert(deleted, (parent.clone(), now_ms)),
+                None => self.payers.remove(&deleted),
             };
         }
-        let oldest = self.heirs.iter().filter(|_| self.heirs.len() > HEIRS_MAX).min_by_key(|(_, (_, at_ms))| *at_ms);
-        if let Some(oldest) = oldest.map(|(gone, _)| gone.clone()) {
-            self.heirs.remove(&oldest);
+        let oldest = self.payers.iter().filter(|_| self.payers.len() > PAYERS_MAX).min_by_key(|(_, (_, at_ms))| *at_ms);
+        if let Some(oldest) = oldest.map(|(deleted, _)| deleted.clone()) {
+            self.payers.remove(&oldest);
         }
     }
 }
@@ -160,31 +164,31 @@ impl State {
     pub fn line_of(&self, record: &UsageRecord) -> BillKey {
         let now = self.now_ms() / HOUR_MS;
         // The ledger's time stands still between entries, so records that are still open may be ahead of it.
-        let is_likely = (now.saturating_sub(AGE_HOURS_MAX)..=now + 1).contains(&record.hour);
-        let month = month_of(if is_likely { record.hour } else { now } * HOUR_MS);
+        let is_plausible = (now.saturating_sub(AGE_HOURS_MAX)..=now + 1).contains(&record.hour);
+        let month = month_of(if is_plausible { record.hour } else { now } * HOUR_MS);
         let key = BillKey { month, tenant: record.tenant.to_string(), kind: record.kind, name: record.name.clone() };
-        match self.metering.heirs.get(&record.tenant) {
+        match self.metering.payers.get(&record.tenant) {
             _ if self.tenants.get(&record.tenant).is_some_and(|tenant| tenant.created_ms <= record.since_ms) => key,
             None if self.metering.lines.len() >= LINES_MAX[1] => BillKey { tenant: OTHERS.to_owned(), ..key },
-            heir => key.inherited(heir.map(|(heir, _)| heir)),
+            payer => key.inherited(payer.map(|(payer, _)| payer)),
         }
     }
 
     /// Frees a slot in a full list of deleted tenants, at the expense of the tenant that has deleted the most.
-    pub(super) fn trim_heirs(&mut self) {
-        let heirs = &self.metering.heirs;
-        if !self.has_shares() || heirs.len() < HEIRS_MAX {
+    pub(super) fn trim_payers(&mut self) {
+        let payers = &self.metering.payers;
+        if !self.has_shares() || payers.len() < PAYERS_MAX {
             return;
         }
         let mut counts: BTreeMap<&Name, usize> = BTreeMap::new();
-        heirs.values().for_each(|(heir, _)| *counts.entry(heir).or_default() += 1);
-        let oldest = heirs.iter().max_by_key(|(_, (heir, at_ms))| (counts[heir], std::cmp::Reverse(*at_ms)));
+        payers.values().for_each(|(payer, _)| *counts.entry(payer).or_default() += 1);
+        let oldest = payers.iter().max_by_key(|(_, (payer, at_ms))| (counts[payer], std::cmp::Reverse(*at_ms)));
         if let Some(deleted) = oldest.map(|(deleted, _)| deleted.clone()) {
-            self.metering.heirs.remove(&deleted);
+            self.metering.payers.remove(&deleted);
         }
     }
 
-    pub(super) fn take_usage(&mut self, node: NodeId, batch: u64, records: &[UsageRecord]) -> Result<(), Refusal> {
+    pub(super) fn record_usage(&mut self, node: NodeId, batch: u64, records: &[UsageRecord]) -> Result<(), Refusal> {
         let is_text = |text: &String| text.len() <= TEXT_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
         let is_valid = |it: &UsageRecord| it.tenant.is_valid() && is_text(&it.source) && is_text(&it.name);
         if records.len() > USAGE_BATCH_MAX || !records.iter().all(is_valid) {
@@ -205,15 +209,15 @@ impl State {
             }
             self.metering.add(key, &record.amounts);
         }
-        let (index, sent) = (self.revision(), self.least_cursor(&[Topic::Usage]).unwrap_or(u64::MAX));
+        let (index, sent) = (self.revision(), self.min_sink_cursor(&[Topic::Usage]).unwrap_or(u64::MAX));
         let metering = &mut self.metering;
         if let Some(last) = metering.months().into_iter().rev().nth(USAGE_MONTHS_MAX) {
             super::retain(&mut metering.lines, |key, _| key.month > last);
         }
-        metering.waiting.push_back(Arc::new(ClosedUsageV1 { index, records: records.to_vec() }));
-        let mut count: usize = metering.waiting.iter().map(|closed| closed.records.len().max(1)).sum();
-        while self.metering.waiting.front().is_some_and(|oldest| oldest.index <= sent || count > WAITING_MAX) {
-            let Some(oldest) = self.metering.waiting.pop_front() else { break };
+        metering.undelivered.push_back(Arc::new(ClosedUsageV1 { index, records: records.to_vec() }));
+        let mut count: usize = metering.undelivered.iter().map(|closed| closed.records.len().max(1)).sum();
+        while self.metering.undelivered.front().is_some_and(|oldest| oldest.index <= sent || count > UNDELIVERED_MAX) {
+            let Some(oldest) = self.metering.undelivered.pop_front() else { break };
             count -= oldest.records.len().max(1);
             if oldest.index > sent {
                 self.count_evicted_usage(&oldest);

@@ -7,12 +7,14 @@
 
 mod access;
 mod acme;
+mod alerts;
 mod audit;
 mod authorize;
 mod certificates;
 mod claims;
 mod clock;
 mod cluster;
+mod connectivity;
 mod dedication;
 mod deployments;
 mod disks;
@@ -23,16 +25,16 @@ pub mod encryption;
 mod groups;
 mod images;
 mod invariants;
+mod machine_updates;
 mod machines;
 mod metering;
-mod moving;
+mod migration;
 mod networks;
 mod node_locks;
 mod nodes;
 mod origins;
-mod placing;
+mod placement;
 mod policies;
-mod reach;
 mod records;
 mod resources;
 mod rotation;
@@ -44,15 +46,13 @@ mod shares;
 mod sinks;
 mod table;
 mod tally;
+mod tenant_policy;
 mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
-mod troubles;
-mod updating;
+mod units;
 pub(crate) mod usage_gaps;
 mod volumes;
-mod walls;
-mod words;
 
 use std::sync::Arc;
 
@@ -65,33 +65,33 @@ use fabric::rpc::Refusal;
 use imbl::{OrdMap, Vector};
 
 pub use access::*;
+pub use alerts::*;
 pub use certificates::*;
 pub use claims::{NodeClaims, Usage};
+pub use connectivity::{FLOATING_MACHINES_MAX, GATEWAYS_MAX, ROUTES_MAX, VPN_CLIENTS_MAX};
 pub use deployments::*;
 pub use disks::DISK_AWAY;
 pub use domain_logins::INHERITED_LOGIN_LEVEL;
 pub use domains::{DomainRecord, DomainRecordV1};
 pub use eligibility::{Ineligible, Purpose};
-pub use groups::Company;
+pub use groups::PlacementGroup;
 pub use metering::*;
-pub use moving::KeyedMove;
+pub use migration::KeyedMove;
 pub use node_locks::NODE_LOCKS_LEVEL;
 pub use origins::{VolumeOrigin, VolumeOriginV1};
-pub use placing::{move_id_for, unsettled};
+pub use placement::{move_id_for, unsettled_move};
 pub use policies::*;
-pub use reach::{FLOATING_MACHINES_MAX, GATEWAYS_MAX, ROUTES_MAX, VPN_CLIENTS_MAX};
 pub use records::*;
 pub use secrets::*;
 pub use sinks::{LogError, SINK_HEALTH_LEVEL, SinkHealth};
 pub use table::Table;
-pub use troubles::*;
+pub use tenant_policy::{TenantPolicyRecord, TenantPolicyRecordV1};
+pub use units::{bytes as words_of_bytes, cores as words_of_cores};
 pub use volumes::impact::RemovalImpact;
-pub use walls::{WallRecord, WallRecordV1};
-pub use words::{bytes as words_of_bytes, cores as words_of_cores};
 
 use crate::codes;
 use crate::command::{
-    AcmeAccount, Actor, Command, CommandV1, DeploymentKey, Envelope, Outcome, PolicyKey, SecretKey, TroubleKey,
+    AcmeAccount, Actor, AlertKey, Command, CommandV1, DeploymentKey, Envelope, Outcome, PolicyKey, SecretKey,
 };
 
 /// Position and time of an entry in the log.
@@ -125,7 +125,7 @@ pub struct State {
     /// Planned absences in force.
     pub absences: OrdMap<NodeId, AbsenceRecord>,
     /// Admitted nodes that are or were named by a placement, with the last change of such a placement.
-    pub placed: OrdMap<NodeId, PlacedRecord>,
+    pub placement_revisions: OrdMap<NodeId, PlacementRevision>,
     /// Removed nodes.
     pub tombstones: OrdMap<NodeId, Tombstone>,
     /// Names of the nodes that were removed last.
@@ -153,7 +153,7 @@ pub struct State {
     /// Parts of the keys with which secrets are encrypted, by number.
     pub secret_keys: OrdMap<u64, SecretKey>,
     /// Problems that were noted and have not ended.
-    pub troubles: OrdMap<TroubleKey, TroubleRecord>,
+    pub alerts: OrdMap<AlertKey, AlertRecord>,
     /// Members by (tenant, name).
     pub members: OrdMap<(Name, Name), MemberRecord>,
     /// Tokens of the admin API.
@@ -163,7 +163,7 @@ pub struct State {
     /// Projects and apps.
     pub deployments: OrdMap<DeploymentKey, Arc<DeploymentRecord>>,
     /// Walls by tenant. A tenant from before feature level 4 may have none.
-    pub walls: OrdMap<Name, WallRecord>,
+    pub tenant_policies: OrdMap<Name, TenantPolicyRecord>,
     /// Domains that tenants own, by name.
     pub domains: OrdMap<String, DomainRecord>,
     /// Standing orders.
@@ -191,24 +191,24 @@ impl State {
     /// # Errors
     /// The refusal, in the user's words.
     pub fn apply(&mut self, entry: EntryContext, envelope: &Envelope) -> Result<Outcome, Refusal> {
-        if let Some((deployment, step)) = self.step_in(envelope) {
-            return self.apply(entry, &step).inspect(|_| self.note_step(&deployment, &step.command));
+        if let Some((deployment, step)) = self.unwrap_step(envelope) {
+            return self.apply(entry, &step).inspect(|_| self.record_step(&deployment, &step.command));
         }
         self.settings.index = entry.index;
         self.settings.at_ms = self.settings.at_ms.max(entry.at_ms);
-        if let Some(answer) = self.remembered(envelope) {
-            return answer;
+        if let Some(response) = self.cached_response(envelope) {
+            return response;
         }
         let subject = self.subject(&envelope.command);
         let result = self
             .authorize(&envelope.actor, &envelope.command)
             .and_then(|()| self.check_level(&envelope.command))
             .and_then(|()| self.check_ca_key(&envelope.command))
-            .and_then(|()| self.check_alone(&envelope.command))
-            .and_then(|()| self.execute_within_walls(&entry, envelope));
-        self.remember(entry.index, envelope, &result);
-        if !matches!(&envelope.command, Command::Policy(ask) if ask.key().is_none() && result.is_ok()) {
-            self.note(entry.index, envelope, subject, &result);
+            .and_then(|()| self.check_standalone(&envelope.command))
+            .and_then(|()| self.execute_with_limits(&entry, envelope));
+        self.cache_response(entry.index, envelope, &result);
+        if !matches!(&envelope.command, Command::Policy(request) if request.key().is_none() && result.is_ok()) {
+            self.append_audit(entry.index, envelope, subject, &result);
         }
         result
     }
@@ -251,43 +251,47 @@ impl State {
                 self.set_machine_firewall(*machine, rules, *expected_revision)
             }
             CreateMachine { id, tenant, name, spec, desired } => self.create_machine(*id, tenant, name, spec, *desired),
-            SetDesired { machine, desired, over, expected_revision } => {
-                self.set_desired(*machine, *desired, *over, *expected_revision)
+            SetDesired { machine, desired, exited_run, expected_revision } => {
+                self.set_desired(*machine, *desired, *exited_run, *expected_revision)
             }
-            UpdateLabels { machine, patch, expected_revision: known } => self.update_labels(*machine, patch, *known),
+            UpdateLabels { machine, patch, expected_revision: expected } => {
+                self.update_labels(*machine, patch, *expected)
+            }
             RestartMachine { machine, expected_revision } => self.restart_machine(*machine, *expected_revision),
             Forget { machine, epoch } => self.forget(actor.node, *machine, *epoch),
             Place { items } => self.place(items),
             Confirm { machine, epoch } => self.confirm(actor.node, *machine, *epoch),
-            Ended { machine, epoch, restarts, code } => self.ended(actor.node, *machine, *epoch, *restarts, *code),
-            Failed { machine, epoch, reason, back_off_ms, here } => {
-                self.failed((actor.node, *here), *machine, *epoch, reason, *back_off_ms)
+            Ended { machine, epoch, restarts, code } => {
+                self.machine_exited(actor.node, *machine, *epoch, *restarts, *code)
+            }
+            Failed { machine, epoch, reason, back_off_ms, keep_on_node: here } => {
+                self.machine_failed((actor.node, *here), *machine, *epoch, reason, *back_off_ms)
             }
             Release { machine, epoch } => self.release(actor.node, *machine, *epoch),
-            Takeover { machine, epoch, from, candidates, judged_term, reason } => {
-                self.takeover(*machine, *epoch, *from, (candidates, reason), *judged_term == entry.term)
+            Takeover { machine, epoch, from, candidates, leader_term, reason } => {
+                self.takeover(*machine, *epoch, *from, (candidates, reason), *leader_term == entry.term)
             }
             MoveBegin { machine, from_epoch, id, to } => self.move_begin(*machine, *from_epoch, *id, *to),
             MoveSwitch { machine, id, from_epoch } => self.move_switch(actor.node, *machine, *id, *from_epoch),
             MoveAbort { machine, id, from_epoch } => self.move_abort(*machine, *id, *from_epoch),
             UseDisk { machine, own, expected_revision } => self.use_disk(*machine, *own, *expected_revision),
-            ForgetLost { machine, epoch, from, judged_term } => {
-                self.forget_lost(*machine, *epoch, *from, *judged_term == entry.term)
+            ForgetLost { machine, epoch, from, leader_term } => {
+                self.forget_lost(*machine, *epoch, *from, *leader_term == entry.term)
             }
             UpdateMachine { machine, update, revision } => self.update_machine(*machine, update, *revision),
             MoveMeasured { machine, epoch, outage_ms, sync_ms } => {
                 self.move_measured(actor.node, *machine, *epoch, (*outage_ms, *sync_ms))
             }
-            Service { tenant, name, ask } => self.ask_service(tenant, name, ask),
-            Volume(command) => self.volume(actor.node, command),
-            Door { ask } => self.ask_door(actor.node, ask),
-            Secret(ask) => self.ask_secret(ask),
-            Setting(ask) => self.ask_setting(ask),
-            Trouble(ask) => self.note_troubles(ask),
-            Access(ask) => self.ask_access(ask),
-            Deploy(deploy) => self.ask_deploy(actor, deploy),
-            Wall(ask) => self.ask_walls(ask),
-            Policy(ask) => self.ask_policy(actor, ask),
+            Service { tenant, name, command: request } => self.apply_service(tenant, name, request),
+            Volume(command) => self.apply_volume(actor.node, command),
+            Ingress { command: request } => self.apply_ingress(actor.node, request),
+            Secret(request) => self.apply_secret(request),
+            Setting(request) => self.apply_setting(request),
+            Alert(request) => self.apply_alerts(request),
+            Access(request) => self.apply_access(request),
+            Deploy(deploy) => self.apply_deploy(actor, deploy),
+            Wall(request) => self.apply_tenant_policy(request),
+            Policy(request) => self.apply_policy(actor, request),
         }
     }
 
@@ -299,7 +303,7 @@ impl State {
             cas: self.cas.clone(),
             nodes: self.nodes.clone(),
             absences: self.absences.clone(),
-            placed: self.placed.clone(),
+            placement_revisions: self.placement_revisions.clone(),
             tombstones: self.tombstones.clone(),
             former_nodes: self.former_nodes.clone(),
             tokens: self.tokens.clone(),
@@ -313,12 +317,12 @@ impl State {
             accounts: self.accounts.clone(),
             secrets: self.secrets.clone(),
             secret_keys: self.secret_keys.clone(),
-            troubles: self.troubles.clone(),
+            alerts: self.alerts.clone(),
             members: self.members.clone(),
             api_tokens: self.api_tokens.clone(),
             volume_origins: self.volume_origins.clone(),
             deployments: self.deployments.clone(),
-            walls: self.walls.clone(),
+            tenant_policies: self.tenant_policies.clone(),
             domains: self.domains.clone(),
             policies: self.policies.clone(),
             metering: self.metering.clone(),
@@ -366,8 +370,8 @@ impl State {
     /// The revision of a node's placements: the index of the last entry that changed a placement which named the node
     /// before or after the change. A node that has applied the log up to this index knows which machines it owns and
     /// which it has lost.
-    pub fn placed_on(&self, node: NodeId) -> u64 {
-        self.placed.get(&node).map_or(0, |placed| placed.revision)
+    pub fn placement_revision(&self, node: NodeId) -> u64 {
+        self.placement_revisions.get(&node).map_or(0, |placed| placed.revision)
     }
 
     /// Machines that are to run and have no owner.
@@ -376,9 +380,9 @@ impl State {
     }
 
     /// Declared resources of a node that are not guaranteed to any machine; zero for an unknown node.
-    pub fn free(&self, node: NodeId) -> Capacity {
+    pub fn free_capacity(&self, node: NodeId) -> Capacity {
         let Some(record) = self.nodes.get(&node) else { return Capacity::default() };
-        self.index.claims.get(&node).map_or(record.capacity, |claims| claims.left_of(record.capacity))
+        self.index.claims.get(&node).map_or(record.capacity, |claims| claims.remaining(record.capacity))
     }
 
     /// Resources that are guaranteed to a tenant and the tenants below it.
@@ -397,9 +401,10 @@ impl State {
 }
 
 /// Removes the records for which `stays` is false.
-fn retain<K: Ord + Clone, V: Clone>(records: &mut OrdMap<K, V>, stays: impl Fn(&K, &V) -> bool) {
-    let gone: Vec<K> = records.iter().filter(|(key, record)| !stays(key, record)).map(|(key, _)| key.clone()).collect();
-    gone.iter().for_each(|key| drop(records.remove(key)));
+fn retain<K: Ord + Clone, V: Clone>(records: &mut OrdMap<K, V>, keep: impl Fn(&K, &V) -> bool) {
+    let removed: Vec<K> =
+        records.iter().filter(|(key, record)| !keep(key, record)).map(|(key, _)| key.clone()).collect();
+    removed.iter().for_each(|key| drop(records.remove(key)));
 }
 
 /// Checks the caller's `If-Match`.

@@ -17,22 +17,22 @@ use fabric::model::{
 use fabric::rpc::Refusal;
 
 use super::machines::no_machine;
-use super::services::Key;
+use super::services::ServiceKey;
 use super::{State, check_name, check_revision};
 use crate::codes;
 use crate::command::Outcome;
 
 /// Machines and addresses in a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Members {
+pub(crate) struct NetworkMembers {
     pub machines: BTreeSet<MachineId>,
     /// These include the link-local ones, which stand for hardware addresses.
     pub addresses: BTreeMap<IpAddr, MachineId>,
     /// Addresses that are reserved for services.
-    pub services: BTreeMap<IpAddr, Key>,
+    pub services: BTreeMap<IpAddr, ServiceKey>,
 }
 
-impl Members {
+impl NetworkMembers {
     pub(super) fn is_empty(&self) -> bool {
         self.machines.is_empty() && self.services.is_empty()
     }
@@ -42,37 +42,36 @@ impl Members {
     }
 
     /// Number of addresses in a subnet that nobody has.
-    pub(super) fn room(&self, subnet: &Subnet) -> u64 {
+    pub(super) fn free_count(&self, subnet: &Subnet) -> u64 {
         let all = subnet.base()..=subnet.last();
         let taken = self.addresses.range(all.clone()).count() + self.services.range(all).count();
         // Three addresses are never assigned.
-        last_number(subnet).saturating_sub(2).saturating_sub(taken as u64)
+        last_offset(subnet).saturating_sub(2).saturating_sub(taken as u64)
     }
 
     /// The first free address of a subnet after the one with the number `after`, and its number. The search starts over
     /// at the end of the subnet, and leaves out what is in `avoided`.
     pub(super) fn free_after(&self, subnet: &Subnet, after: u64, avoided: &BTreeSet<IpAddr>) -> Option<(u64, IpAddr)> {
-        let last = last_number(subnet);
-        let behind = |n: u64| if n < last { n + 1 } else { 0 };
-        let numbers = std::iter::successors(Some(behind(after)), |n| Some(behind(*n)));
+        let last = last_offset(subnet);
+        let next = |n: u64| if n < last { n + 1 } else { 0 };
+        let numbers = std::iter::successors(Some(next(after)), |n| Some(next(*n)));
         // Among this many consecutive numbers one is free, unless the subnet has fewer. Three addresses are never
         // assigned.
         let enough = self.addresses.len() + self.services.len() + avoided.len() + 4;
         let mut addresses = numbers.take(enough).filter_map(|n| Some((n, subnet.nth(n)?)));
-        addresses.find(|(_, address)| {
-            subnet.may_be_assigned(*address) && self.is_free(address) && !avoided.contains(address)
-        })
+        addresses
+            .find(|(_, address)| subnet.is_assignable(*address) && self.is_free(address) && !avoided.contains(address))
     }
 }
 
 /// The distance of a subnet's last address from its first one, or the largest number if that is smaller.
-pub(super) fn last_number(subnet: &Subnet) -> u64 {
+pub(super) fn last_offset(subnet: &Subnet) -> u64 {
     let width = if subnet.base().is_ipv4() { 32 } else { 128 };
     1u64.checked_shl(width - u32::from(subnet.prefix())).map_or(u64::MAX, |size| size - 1)
 }
 
 /// An interface that is about to be assigned to a machine, with the new value of [`NetworkRecord::assigned`].
-pub(super) struct Assigned {
+pub(super) struct AddressAssignment {
     pub interface: Interface,
     cursors: Vec<u64>,
 }
@@ -158,7 +157,7 @@ impl State {
             subnets: subnets.to_vec(),
             mtu,
             firewall: firewall.to_vec(),
-            assigned: vec![0; subnets.len()],
+            last_assigned: vec![0; subnets.len()],
             created_ms,
             revision,
         });
@@ -181,8 +180,8 @@ impl State {
                 .hint("take another part of 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 or fd00::/8"))
         };
         for other in self.networks_of(tenant) {
-            let meets = |subnet: &&Subnet| other.subnets.iter().any(|taken| taken.overlaps(subnet));
-            if let Some(subnet) = subnets.iter().find(meets) {
+            let overlaps = |subnet: &&Subnet| other.subnets.iter().any(|taken| taken.overlaps(subnet));
+            if let Some(subnet) = subnets.iter().find(overlaps) {
                 return overlap(subnet, format!("network {}", other.name));
             }
         }
@@ -217,7 +216,9 @@ impl State {
                 .field("network", name)
                 .hint("delete them first, with --wait"));
         }
-        let joins = |service: &&ServiceRecord| service.spec.machine.networks.iter().any(|place| place.network == *name);
+        let joins = |service: &&ServiceRecord| {
+            service.spec.machine.networks.iter().any(|attachment| attachment.network == *name)
+        };
         if let Some(service) = self.services_of(tenant).find(joins) {
             return Err(Refusal::new(codes::IN_USE, format!("network {name} is used by service {}", service.name))
                 .field("network", name)
@@ -225,7 +226,7 @@ impl State {
         }
         self.clear_network(&network.clone())?;
         self.networks.remove(&vni);
-        self.give_back_addresses(vni);
+        self.release_service_addresses(vni);
         if let Some(names) = self.index.network_names.get_mut(tenant) {
             names.remove(name);
             if names.is_empty() {
@@ -262,7 +263,7 @@ impl State {
         rules: &[FirewallRule],
         expected: Option<u64>,
     ) -> Result<Outcome, Refusal> {
-        self.living(id, expected)?;
+        self.live_machine(id, expected)?;
         check::firewall(rules)?;
         let revision = self.revision();
         // The index does not depend on firewall rules.
@@ -277,12 +278,12 @@ impl State {
     }
 
     /// The interfaces for a new machine.
-    pub(super) fn assign(
+    pub(super) fn assign_addresses(
         &self,
         machine: MachineId,
         tenant: &Name,
         networks: &[Attachment],
-    ) -> Result<Vec<Assigned>, Refusal> {
+    ) -> Result<Vec<AddressAssignment>, Refusal> {
         networks
             .iter()
             .map(|wanted| self.assign_one(machine, self.network_of(tenant, &wanted.network)?, wanted))
@@ -291,17 +292,27 @@ impl State {
 
     /// The interfaces that replace those of a machine. In networks in which it stays, it keeps its addresses unless the
     /// spec asks for others.
-    pub(super) fn reassign(&self, machine: &MachineRecord, networks: &[Attachment]) -> Result<Vec<Assigned>, Refusal> {
-        let with_kept = |wanted: &Attachment| {
-            let mut places = machine.spec.networks.iter().zip(&machine.interfaces);
-            let had = places.find(|(place, _)| place.network == wanted.network).map(|(_, interface)| interface);
-            let asks = |had: &IpAddr| wanted.addresses.iter().any(|address| address.is_ipv4() == had.is_ipv4());
-            let kept = had.into_iter().flat_map(|interface| &interface.addresses).filter(|address| !asks(address));
-            let addresses = wanted.addresses.iter().chain(kept).copied().collect();
+    pub(super) fn reassign_addresses(
+        &self,
+        machine: &MachineRecord,
+        networks: &[Attachment],
+    ) -> Result<Vec<AddressAssignment>, Refusal> {
+        let with_existing = |wanted: &Attachment| {
+            let mut attachments = machine.spec.networks.iter().zip(&machine.interfaces);
+            let current = attachments
+                .find(|(attachment, _)| attachment.network == wanted.network)
+                .map(|(_, interface)| interface);
+            let is_overridden =
+                |current: &IpAddr| wanted.addresses.iter().any(|address| address.is_ipv4() == current.is_ipv4());
+            let retained = current
+                .into_iter()
+                .flat_map(|interface| &interface.addresses)
+                .filter(|address| !is_overridden(address));
+            let addresses = wanted.addresses.iter().chain(retained).copied().collect();
             Attachment { network: wanted.network.clone(), addresses }
         };
-        let wanted: Vec<Attachment> = networks.iter().map(with_kept).collect();
-        self.assign(machine.id, &machine.tenant, &wanted)
+        let wanted: Vec<Attachment> = networks.iter().map(with_existing).collect();
+        self.assign_addresses(machine.id, &machine.tenant, &wanted)
     }
 
     fn assign_one(
@@ -309,9 +320,9 @@ impl State {
         machine: MachineId,
         network: &NetworkRecord,
         wanted: &Attachment,
-    ) -> Result<Assigned, Refusal> {
-        let nobody = Members::default();
-        let members = self.index.members.get(&network.vni).unwrap_or(&nobody);
+    ) -> Result<AddressAssignment, Refusal> {
+        let empty = NetworkMembers::default();
+        let members = self.index.members.get(&network.vni).unwrap_or(&empty);
         let mac = Mac::of(machine, network.vni);
         if self.lan_of(network).is_some() && wanted.addresses.len() < network.subnets.len() {
             let name = &network.name;
@@ -326,8 +337,7 @@ impl State {
         for address in wanted.addresses.iter().copied().chain([IpAddr::V6(mac.link_local())]) {
             self.check_free(machine, network, members, address)?;
         }
-        if let Some(foreign) =
-            wanted.addresses.iter().find(|it| !network.subnets.iter().any(|s| s.may_be_assigned(**it)))
+        if let Some(foreign) = wanted.addresses.iter().find(|it| !network.subnets.iter().any(|s| s.is_assignable(**it)))
         {
             let subnets: Vec<String> = network.subnets.iter().map(ToString::to_string).collect();
             let message = format!("{foreign} is no address for machines of network {}", network.name);
@@ -335,14 +345,14 @@ impl State {
                 .field("networks", foreign)
                 .hint(format!("take one of {}, neither the first two nor the last one", subnets.join(" or "))));
         }
-        let mut assigned = Assigned {
+        let mut assigned = AddressAssignment {
             interface: Interface { vni: network.vni, addresses: Vec::new() },
-            cursors: network.assigned.clone(),
+            cursors: network.last_assigned.clone(),
         };
         for (subnet, cursor) in network.subnets.iter().zip(&mut assigned.cursors) {
-            let asked = wanted.addresses.iter().find(|address| subnet.contains(**address)).copied();
+            let requested = wanted.addresses.iter().find(|address| subnet.contains(**address)).copied();
             let address =
-                asked.or_else(|| free_address(subnet, cursor, mac, (members, &reserved))).ok_or_else(|| {
+                requested.or_else(|| free_address(subnet, cursor, mac, (members, &reserved))).ok_or_else(|| {
                     Refusal::new(codes::LIMIT, format!("{subnet} of network {} is full", network.name))
                         .field("networks", &network.name)
                         .hint("delete machines of it, or make a network with a shorter prefix")
@@ -356,7 +366,7 @@ impl State {
         &self,
         machine: MachineId,
         network: &NetworkRecord,
-        members: &Members,
+        members: &NetworkMembers,
         address: IpAddr,
     ) -> Result<(), Refusal> {
         let holder = match (members.addresses.get(&address), members.services.get(&address)) {
@@ -377,14 +387,14 @@ impl State {
     }
 
     /// Records the interfaces that [`State::assign`] has chosen, once the machine has passed all checks.
-    pub(super) fn keep_assigned(&mut self, assigned: Vec<Assigned>) -> Vec<Interface> {
-        let keep = |Assigned { interface, cursors }| {
+    pub(super) fn commit_addresses(&mut self, assigned: Vec<AddressAssignment>) -> Vec<Interface> {
+        let commit = |AddressAssignment { interface, cursors }| {
             if let Some(network) = self.networks.get_mut(&interface.vni) {
-                network.assigned = cursors;
+                network.last_assigned = cursors;
             }
             interface
         };
-        assigned.into_iter().map(keep).collect()
+        assigned.into_iter().map(commit).collect()
     }
 
     /// Adds a machine's interfaces to the index.
@@ -413,14 +423,14 @@ impl State {
     /// I3, the part that the ledger knows: every address belongs to its network and has one owner.
     pub(super) fn check_networks(&self) -> Result<(), String> {
         for (vni, network) in &self.networks {
-            let sound = network.vni == *vni && network.assigned.len() == network.subnets.len();
-            if !sound || !self.tenants.contains_key(&network.tenant) {
+            let is_consistent = network.vni == *vni && network.last_assigned.len() == network.subnets.len();
+            if !is_consistent || !self.tenants.contains_key(&network.tenant) {
                 return Err(format!("network {vni:?} is under another number, or its tenant is gone: {network:?}"));
             }
-            let meets = |other: &NetworkRecord| {
+            let overlaps = |other: &NetworkRecord| {
                 other.vni != *vni && network.subnets.iter().any(|one| other.subnets.iter().any(|two| one.overlaps(two)))
             };
-            if let Some(other) = self.networks_of(&network.tenant).find(|other| meets(other)) {
+            if let Some(other) = self.networks_of(&network.tenant).find(|other| overlaps(other)) {
                 return Err(format!("networks {} and {} of one tenant overlap", network.name, other.name));
             }
         }
@@ -434,7 +444,7 @@ impl State {
                 let Some(network) = network else {
                     return Err(format!("machine {:?} is in no network of its tenant: {interface:?}", machine.id));
                 };
-                let fits = |(subnet, address): (&Subnet, &IpAddr)| subnet.may_be_assigned(*address);
+                let fits = |(subnet, address): (&Subnet, &IpAddr)| subnet.is_assignable(*address);
                 let all_fit = network.subnets.iter().zip(&interface.addresses).all(fits);
                 if !all_fit || network.subnets.len() != interface.addresses.len() {
                     return Err(format!("machine {:?} has addresses of another network: {interface:?}", machine.id));
@@ -456,11 +466,11 @@ fn free_address(
     subnet: &Subnet,
     cursor: &mut u64,
     mac: Mac,
-    (members, reserved): (&Members, &BTreeSet<IpAddr>),
+    (members, reserved): (&NetworkMembers, &BTreeSet<IpAddr>),
 ) -> Option<IpAddr> {
     if let (IpAddr::V6(base), 64) = (subnet.base(), subnet.prefix()) {
         let own = IpAddr::V6(mac.address_in(base));
-        if subnet.may_be_assigned(own) && members.is_free(&own) && !reserved.contains(&own) {
+        if subnet.is_assignable(own) && members.is_free(&own) && !reserved.contains(&own) {
             return Some(own);
         }
     }

@@ -31,13 +31,13 @@ impl State {
         if is_from_node_itself(actor, old) {
             self.check_node_locks(old, new)?;
             if !new.cordoned {
-                self.settings.later.self_cordoned.remove(&new.id);
+                self.settings.extension.self_cordoned.remove(&new.id);
             } else if !old.cordoned {
-                self.settings.later.self_cordoned.insert(new.id);
+                self.settings.extension.self_cordoned.insert(new.id);
             }
             return Ok(());
         }
-        let settings = &mut self.settings.later;
+        let settings = &mut self.settings.extension;
         if patch.cordoned.is_some() {
             settings.self_cordoned.remove(&new.id);
         }
@@ -51,7 +51,7 @@ impl State {
     }
 
     fn check_node_locks(&self, old: &NodeRecord, new: &NodeRecord) -> Result<(), Refusal> {
-        let (settings, name) = (&self.settings.later, &old.name);
+        let (settings, name) = (&self.settings.extension, &old.name);
         let reopens = !new.cordoned || (old.draining && !new.draining);
         let (setting, command) = if old.cordoned && reopens && !settings.self_cordoned.contains(&old.id) {
             ("cordon", format!("uncordon {name}"))
@@ -67,7 +67,7 @@ impl State {
     }
 
     pub(super) fn remove_node_locks(&mut self, node: NodeId) {
-        let settings = &mut self.settings.later;
+        let settings = &mut self.settings.extension;
         for nodes in [&mut settings.self_cordoned, &mut settings.locked_zones, &mut settings.locked_labels] {
             nodes.remove(&node);
         }
@@ -75,7 +75,7 @@ impl State {
 
     /// Part of [`State::check_invariants`].
     pub(super) fn check_node_lock_invariants(&self) -> Result<(), String> {
-        let settings = &self.settings.later;
+        let settings = &self.settings.extension;
         let is_open = |node: &&NodeId| !self.nodes.get(*node).is_some_and(|record| record.cordoned);
         if let Some(node) = settings.self_cordoned.iter().find(is_open) {
             return Err(format!("node {node} is marked as self-cordoned but has no cordon"));

@@ -9,7 +9,7 @@ use fabric::model::{Capacity, Desired, Labels, Name, NodeRecord, Role, Tombstone
 use fabric::rpc::Refusal;
 
 use super::cluster::millis;
-use super::{AbsenceRecord, FormerNodeRecord, State, check_name, check_revision, words};
+use super::{AbsenceRecord, FormerNodeRecord, State, check_name, check_revision, units};
 use crate::codes;
 use crate::command::{Actor, LabelPatch, NodePatch, Outcome};
 use crate::limits::TOMBSTONES_MAX;
@@ -21,7 +21,7 @@ impl State {
     /// Checks a node's record before it is accepted.
     pub(super) fn check_node(&self, node: &NodeRecord) -> Result<(), Refusal> {
         check_name("name", &node.name)?;
-        if node.id != NodeId::of_public_key(&node.public_key) {
+        if node.id != NodeId::from_public_key(&node.public_key) {
             return Err(Refusal::new(codes::INVALID, "the node's id is not the hash of its key").field("id", node.id));
         }
         check::labels(&node.labels)?;
@@ -32,13 +32,13 @@ impl State {
 
     /// Whether a node was admitted as a witness. It is cordoned for good.
     pub fn is_witness(&self, node: NodeId) -> bool {
-        self.settings.later.witnesses.contains(&node)
+        self.settings.extension.witnesses.contains(&node)
     }
 
     pub(super) fn insert_node(&mut self, node: &NodeRecord, role: Role) -> Outcome {
         let is_witness = role == Role::Witness;
         if is_witness {
-            self.settings.later.witnesses.insert(node.id);
+            self.settings.extension.witnesses.insert(node.id);
         }
         let record = NodeRecord {
             role: if is_witness { Role::Worker } else { role },
@@ -69,21 +69,23 @@ impl State {
         let record = self.check_token(token, secret_hash)?;
         let admitted_before = record.admitted.contains(&node.id);
         let role = record.role;
-        if let (true, Some(known)) = (admitted_before, self.nodes.get(&node.id)) {
-            return Ok(Outcome::Admitted { node: Box::new(known.clone()) });
+        if let (true, Some(existing)) = (admitted_before, self.nodes.get(&node.id)) {
+            return Ok(Outcome::Admitted { node: Box::new(existing.clone()) });
         }
         if record.expires_ms <= self.now_ms() {
-            return Err(Refusal::new(codes::TOKEN_EXPIRED, "the token's time is over").field("token", token).hint(NEW));
+            return Err(Refusal::new(codes::TOKEN_EXPIRED, "the token's time is over")
+                .field("token", token)
+                .hint(NEW_TOKEN_HINT));
         }
-        if let Some(known) = self.nodes.get(&node.id) {
+        if let Some(existing) = self.nodes.get(&node.id) {
             // Admitted by another token before: nothing to do, and no use is burned.
-            return Ok(Outcome::Admitted { node: Box::new(known.clone()) });
+            return Ok(Outcome::Admitted { node: Box::new(existing.clone()) });
         }
         if record.admitted.len() >= record.uses as usize {
             let uses = count(record.uses as usize, "node");
             return Err(Refusal::new(codes::TOKEN_USED_UP, format!("the token admitted {uses} and is used up"))
                 .field("token", token)
-                .hint(NEW));
+                .hint(NEW_TOKEN_HINT));
         }
         self.check_name_is_free(node)?;
         if self.nodes.len() >= NODES_MAX {
@@ -135,7 +137,7 @@ impl State {
         patch.address.as_deref().map_or(Ok(()), check_address)?;
         if let Some(capacity) = &patch.capacity {
             check_capacity(capacity)?;
-            self.check_promises_fit(node, capacity)?;
+            self.check_claims_fit(node, capacity)?;
         }
         let new = NodeRecord {
             labels,
@@ -157,14 +159,14 @@ impl State {
     }
 
     /// I4: the resources promised to machines on a node stay within those that it declares.
-    fn check_promises_fit(&self, node: &NodeRecord, capacity: &Capacity) -> Result<(), Refusal> {
+    fn check_claims_fit(&self, node: &NodeRecord, capacity: &Capacity) -> Result<(), Refusal> {
         let Some(claims) = self.index.claims.get(&node.id) else { return Ok(()) };
         if claims.cpu_millis <= u64::from(capacity.cpu_millis) && claims.memory_bytes <= capacity.memory_bytes {
             return Ok(());
         }
-        let promised = format!("{} and {}", words::cores(claims.cpu_millis), words::bytes(claims.memory_bytes, true));
-        Err(Refusal::new(codes::IN_USE, format!("{promised} are guaranteed to machines on node {}", node.name))
-            .field("capacity", words::bytes(capacity.memory_bytes, false))
+        let guaranteed = format!("{} and {}", units::cores(claims.cpu_millis), units::bytes(claims.memory_bytes, true));
+        Err(Refusal::new(codes::IN_USE, format!("{guaranteed} are guaranteed to machines on node {}", node.name))
+            .field("capacity", units::bytes(capacity.memory_bytes, false))
             .hint("move machines away first: `smartnode node drain`"))
     }
 
@@ -216,23 +218,23 @@ impl State {
         }
         self.check_not_last_voter(id)?;
         if !force {
-            self.check_empty(node)?;
+            self.check_node_empty(node)?;
         }
         let claims = self.index.claims.get(&id).cloned().unwrap_or_default();
         let name = node.name.clone();
         self.index.node_names.remove(&name);
         self.nodes.remove(&id);
-        self.settings.later.witnesses.remove(&id);
+        self.settings.extension.witnesses.remove(&id);
         self.remove_node_locks(id);
         if claims.owned.is_empty() {
             // Otherwise its machines may run until the end of the absence, which a new leader must know, too.
             self.absences.remove(&id);
         }
-        self.placed.remove(&id);
-        self.lose_volumes(id);
-        self.bury(tombstone);
-        self.remember_node(id, name);
-        self.settle_removed(&claims.owned.into_iter().chain(claims.reserved).collect::<Vec<_>>(), id);
+        self.placement_revisions.remove(&id);
+        self.remove_node_from_volumes(id);
+        self.add_tombstone(tombstone);
+        self.record_former_node(id, name);
+        self.detach_removed_node(&claims.owned.into_iter().chain(claims.reserved).collect::<Vec<_>>(), id);
         Ok(Outcome::Removed)
     }
 
@@ -258,16 +260,16 @@ impl State {
     /// Updates the machines of a removed node. It stays the owner of its machines until a takeover, because its lease
     /// may still be valid. Moves to it are aborted. Machines that are to be deleted are removed at once, since the node
     /// will not report that it has destroyed them.
-    fn settle_removed(&mut self, machines: &[MachineId], gone: NodeId) {
+    fn detach_removed_node(&mut self, machines: &[MachineId], removed: NodeId) {
         for id in machines {
             let Some(machine) = self.machines.get(id) else { continue };
-            let owned = machine.placement.is_some_and(|p| p.node == gone);
+            let owned = machine.placement.is_some_and(|p| p.node == removed);
             if owned && machine.desired == Desired::Deleted {
                 self.delete_machine(*id);
             } else {
                 self.change_machine(*id, |machine| {
                     if let Some(placement) = &mut machine.placement {
-                        placement.moving = placement.moving.filter(|m| m.to != gone && !owned);
+                        placement.moving = placement.moving.filter(|m| m.to != removed && !owned);
                     }
                 });
             }
@@ -275,7 +277,7 @@ impl State {
     }
 
     /// Keeps the name of a removed node, if the feature level says that every program does so.
-    fn remember_node(&mut self, node: NodeId, name: Name) {
+    fn record_former_node(&mut self, node: NodeId, name: Name) {
         if self.settings.feature_level < 4 {
             return;
         }
@@ -287,7 +289,7 @@ impl State {
         }
     }
 
-    fn bury(&mut self, tombstone: &Tombstone) {
+    fn add_tombstone(&mut self, tombstone: &Tombstone) {
         self.tombstones.insert(tombstone.node, tombstone.clone());
         if self.tombstones.len() > TOMBSTONES_MAX {
             let oldest = self.tombstones.values().map(|t| (t.removed_ms, t.node)).min();
@@ -299,7 +301,7 @@ impl State {
     }
 }
 
-const NEW: &str = "make another: `smartnode token create`";
+const NEW_TOKEN_HINT: &str = "make another: `smartnode token create`";
 
 /// The labels after a change, if they are valid.
 pub(super) fn patched(labels: &Labels, patch: &LabelPatch) -> Result<Labels, Refusal> {
@@ -332,5 +334,5 @@ fn check_capacity(capacity: &Capacity) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::new(codes::INVALID, "no host has this capacity")
-        .field("capacity", words::bytes(capacity.memory_bytes, false)))
+        .field("capacity", units::bytes(capacity.memory_bytes, false)))
 }

@@ -13,7 +13,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::{SinkHealth, State, clip, retain};
 use crate::codes;
 use crate::command::{
-    Actor, Outcome, Policy, PolicyAsk, PolicyKey, PolicyKeyV1, PolicyKind, PolicyV1, Provider, Sink, Standing, Topic,
+    Actor, Outcome, Policy, PolicyCommand, PolicyKey, PolicyKeyV1, PolicyKind, PolicyStatus, PolicyV1, Provider, Sink,
+    Topic,
 };
 use crate::limits::REASON_BYTES_MAX;
 
@@ -24,7 +25,7 @@ pub const AUDIT_FOR_SINKS_MAX: usize = 50_000;
 /// Most bytes of a record.
 const POLICY_BYTES_MAX: usize = 128 << 10;
 /// The same for one of a tenant.
-const OF_TENANT_BYTES_MAX: usize = 16 << 10;
+const TENANT_POLICY_BYTES_MAX: usize = 16 << 10;
 
 /// A policy, and how it stands.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -34,11 +35,11 @@ pub struct PolicyRecordV1 {
     /// The order.
     pub policy: PolicyV1,
     /// The tenant of the token that has given it; none for an operator.
-    pub by: Option<Name>,
+    pub set_by: Option<Name>,
     /// See [`Standing::mark`].
-    pub mark: u64,
+    pub watermark: u64,
     /// What is wrong with it, and since when, Unix milliseconds.
-    pub trouble: Option<(String, u64)>,
+    pub problem: Option<(String, u64)>,
     /// Ledger index of the last order.
     pub revision: u64,
     /// Extension fields, which only sinks use.
@@ -70,7 +71,7 @@ impl PolicyRecordV1 {
 }
 
 /// What users call a kind, and how many of it a tenant or the cluster may have.
-fn described(kind: PolicyKind) -> (&'static str, usize) {
+fn name_and_limit(kind: PolicyKind) -> (&'static str, usize) {
     match kind {
         PolicyKind::Sink => ("sink", 20),
         PolicyKind::Mute => ("mute", 200),
@@ -78,7 +79,7 @@ fn described(kind: PolicyKind) -> (&'static str, usize) {
         PolicyKind::Budget => ("budget", 1),
         PolicyKind::Logs => ("retention", 1),
         PolicyKind::Provider => ("provider of logins", 1),
-        PolicyKind::Door => ("login for the domain", 1_000),
+        PolicyKind::IngressLogin => ("login for the domain", 1_000),
         PolicyKind::Client => ("VPN client", 250),
         PolicyKind::Floating => ("floating address", 64),
         PolicyKind::Routes => ("list of routes", NETWORKS_PER_TENANT_MAX),
@@ -86,9 +87,9 @@ fn described(kind: PolicyKind) -> (&'static str, usize) {
     }
 }
 
-pub(super) fn missing(key: &PolicyKey) -> Refusal {
-    let words = format!("there is no {} {}", described(key.kind).0, clip(&key.name, REASON_BYTES_MAX));
-    Refusal::new(codes::NOT_FOUND, words.trim_end())
+pub(super) fn no_policy(key: &PolicyKey) -> Refusal {
+    let message = format!("there is no {} {}", name_and_limit(key.kind).0, clip(&key.name, REASON_BYTES_MAX));
+    Refusal::new(codes::NOT_FOUND, message.trim_end())
 }
 
 impl State {
@@ -122,15 +123,15 @@ impl State {
     pub fn is_over_budget(&self, tenant: &Name) -> bool {
         let stops = |tenant: &Name| {
             let budget = self.policies.get(&PolicyKey::new(PolicyKind::Budget, Some(tenant), ""));
-            budget.is_some_and(|it| it.mark >= 100 && matches!(it.policy, Policy::Budget { stops: true, .. }))
+            budget.is_some_and(|it| it.watermark >= 100 && matches!(it.policy, Policy::Budget { stops: true, .. }))
         };
         self.policies_of(PolicyKind::Budget).next().is_some() && self.lineage(tenant).iter().any(stops)
     }
 
     /// The least index up to which all sinks with one of these topics have got everything.
-    pub(super) fn least_cursor(&self, topics: &[Topic]) -> Option<u64> {
-        let gets = |sink: &Sink| sink.topics.iter().any(|topic| topics.contains(topic));
-        self.policies_of(PolicyKind::Sink).filter(|it| it.sink().is_some_and(gets)).map(|it| it.mark).min()
+    pub(super) fn min_sink_cursor(&self, topics: &[Topic]) -> Option<u64> {
+        let subscribes = |sink: &Sink| sink.topics.iter().any(|topic| topics.contains(topic));
+        self.policies_of(PolicyKind::Sink).filter(|it| it.sink().is_some_and(subscribes)).map(|it| it.watermark).min()
     }
 
     /// Drops the oldest entries of the audit beyond its size, unless a sink waits for them.
@@ -138,7 +139,7 @@ impl State {
         if self.audit.len() <= AUDIT_ENTRIES_MAX {
             return;
         }
-        let sent = self.least_cursor(&[Topic::Alarms, Topic::Events, Topic::Audit]).unwrap_or(u64::MAX);
+        let sent = self.min_sink_cursor(&[Topic::Alarms, Topic::Events, Topic::Audit]).unwrap_or(u64::MAX);
         while self.audit.len() > AUDIT_ENTRIES_MAX
             && (self.audit[0].index <= sent || self.audit.len() > AUDIT_FOR_SINKS_MAX)
         {
@@ -147,48 +148,51 @@ impl State {
     }
 
     /// Whether a tenant may send a request. It does not change a budget or a retention that was given from above.
-    pub(super) fn allows_of_policies(&self, actor: &Name, ask: &PolicyAsk) -> bool {
-        let Some(key) = ask.key() else { return false };
+    pub(super) fn allows_policy_command(&self, actor: &Name, command: &PolicyCommand) -> bool {
+        let Some(key) = command.key() else { return false };
         let is_within = |tenant: &Option<Name>| tenant.as_ref().is_some_and(|tenant| self.is_within(tenant, actor));
-        let given = self.policies.get(key).filter(|_| matches!(key.kind, PolicyKind::Budget | PolicyKind::Logs));
-        is_within(&key.tenant) && key.kind != PolicyKind::Lan && given.is_none_or(|given| is_within(&given.by))
+        let existing = self.policies.get(key).filter(|_| matches!(key.kind, PolicyKind::Budget | PolicyKind::Logs));
+        is_within(&key.tenant)
+            && key.kind != PolicyKind::Lan
+            && existing.is_none_or(|existing| is_within(&existing.set_by))
     }
 
-    pub(super) fn ask_policy(&mut self, actor: &Actor, ask: &PolicyAsk) -> Result<Outcome, Refusal> {
-        match ask {
-            PolicyAsk::Put { key, policy } => {
-                let policy = self.fit_to_network(actor, key, policy)?;
+    pub(super) fn apply_policy(&mut self, actor: &Actor, command: &PolicyCommand) -> Result<Outcome, Refusal> {
+        match command {
+            PolicyCommand::Put { key, policy } => {
+                let policy = self.resolve_network_policy(actor, key, policy)?;
                 self.put_policy(actor, key, &policy)?;
                 self.mirror_routes(key);
             }
-            PolicyAsk::Attach { key, interface, subnets, mtu } => {
+            PolicyCommand::Attach { key, interface, subnets, mtu } => {
                 self.create_lan(key, interface, subnets, *mtu)?;
                 self.put_policy(actor, key, &Policy::Lan { interface: interface.clone() })?;
             }
-            PolicyAsk::Carry { client, revision } => self.carry_client(actor.node, client, *revision)?,
-            PolicyAsk::Delete(key) if matches!(key.kind, PolicyKind::Routes | PolicyKind::Lan) => {
+            PolicyCommand::SetGateway { client, revision } => self.set_vpn_gateway(actor.node, client, *revision)?,
+            PolicyCommand::Delete(key) if matches!(key.kind, PolicyKind::Routes | PolicyKind::Lan) => {
                 return Err(Refusal::new(codes::INVALID, "this ends with its network"));
             }
-            PolicyAsk::Delete(key) => {
-                return self.policies.remove(key).map(|_| Outcome::Removed).ok_or_else(|| missing(key));
+            PolicyCommand::Delete(key) => {
+                return self.policies.remove(key).map(|_| Outcome::Removed).ok_or_else(|| no_policy(key));
             }
-            PolicyAsk::Test(key) => {
-                let record = self.policies.get_mut(key).filter(|it| it.sink().is_some()).ok_or_else(|| missing(key))?;
+            PolicyCommand::Test(key) => {
+                let record =
+                    self.policies.get_mut(key).filter(|it| it.sink().is_some()).ok_or_else(|| no_policy(key))?;
                 // The sender begins anew with a new revision, and does not wait for its next try.
                 let record = Arc::make_mut(record);
-                (record.trouble, record.revision) = (None, self.settings.index);
+                (record.problem, record.revision) = (None, self.settings.index);
                 (record.health.test_error, record.health.log_error) = (None, None);
             }
-            PolicyAsk::Note(all) => all.iter().for_each(|standing| self.note_standing(standing)),
-            PolicyAsk::Report(all) => all.iter().for_each(|report| self.report_sink(actor.node, report)),
-            PolicyAsk::Usage { batch, records } => self.take_usage(actor.node, *batch, records)?,
+            PolicyCommand::UpdateStatus(all) => all.iter().for_each(|status| self.update_policy_status(status)),
+            PolicyCommand::Report(all) => all.iter().for_each(|report| self.report_sink(actor.node, report)),
+            PolicyCommand::Usage { batch, records } => self.record_usage(actor.node, *batch, records)?,
         }
         Ok(Outcome::Done { revision: self.revision() })
     }
 
     fn put_policy(&mut self, actor: &Actor, key: &PolicyKey, policy: &Policy) -> Result<(), Refusal> {
         key.tenant.as_ref().map(|tenant| self.tenant_of(tenant)).transpose()?;
-        let (what, most) = described(key.kind);
+        let (what, limit) = name_and_limit(key.kind);
         let fits = match key.kind {
             PolicyKind::Sink | PolicyKind::Mute => true,
             PolicyKind::Prices | PolicyKind::Provider => key.tenant.is_none(),
@@ -198,49 +202,50 @@ impl State {
             return Err(Refusal::new(codes::INVALID, format!("this is no {what}")));
         }
         let (now_ms, revision) = (self.now_ms(), self.revision());
-        let is_over = |it: &PolicyRecord| matches!(it.policy, Policy::Mute { until_ms, .. } if until_ms <= now_ms);
-        let (over, others): (Vec<_>, Vec<_>) =
-            self.policies_in(key.kind, key.tenant.as_ref()).into_iter().cloned().partition(|it| is_over(it));
-        let known = self.policies.get(key);
-        if known.is_none() && others.len() >= most {
+        let is_expired = |it: &PolicyRecord| matches!(it.policy, Policy::Mute { until_ms, .. } if until_ms <= now_ms);
+        let (expired, others): (Vec<_>, Vec<_>) =
+            self.policies_in(key.kind, key.tenant.as_ref()).into_iter().cloned().partition(|it| is_expired(it));
+        let existing = self.policies.get(key);
+        if existing.is_none() && others.len() >= limit {
             let message = match self.has_shares() {
-                true => format!("cannot add another {what}: {} exist, and the limit is {most}", others.len()),
-                false => format!("no further {what} fits: at most {most}"),
+                true => format!("cannot add another {what}: {} exist, and the limit is {limit}", others.len()),
+                false => format!("no further {what} fits: at most {limit}"),
             };
             return Err(Refusal::new(codes::LIMIT, message).hint("delete one first"));
         }
-        let is_new_sink = known.is_none() && key.kind == PolicyKind::Sink && key.tenant.is_some();
+        let is_new_sink = existing.is_none() && key.kind == PolicyKind::Sink && key.tenant.is_some();
         if is_new_sink && self.policies_of(PolicyKind::Sink).count() >= SINKS_MAX {
             return Err(Refusal::new(codes::LIMIT, format!("the cluster has {SINKS_MAX} sinks, and no more fit")));
         }
         // A sink that is replaced goes on where it was. A new budget stops nothing until it has been judged.
-        let mark = if key.kind == PolicyKind::Sink { known.map_or(revision, |known| known.mark) } else { 0 };
-        let (policy, by) = (policy.clone(), actor.tenant.clone());
+        let watermark =
+            if key.kind == PolicyKind::Sink { existing.map_or(revision, |existing| existing.watermark) } else { 0 };
+        let (policy, set_by) = (policy.clone(), actor.tenant.clone());
         let health = SinkHealth::default();
-        let record = PolicyRecord { key: key.clone(), policy, by, mark, trouble: None, revision, health };
-        let bytes_max = if key.tenant.is_some() { OF_TENANT_BYTES_MAX } else { POLICY_BYTES_MAX };
+        let record = PolicyRecord { key: key.clone(), policy, set_by, watermark, problem: None, revision, health };
+        let bytes_max = if key.tenant.is_some() { TENANT_POLICY_BYTES_MAX } else { POLICY_BYTES_MAX };
         if fabric::wire::encode(&record).len() > bytes_max {
             return Err(Refusal::new(codes::INVALID, format!("a {what} has at most {} KiB", bytes_max >> 10)));
         }
-        over.iter().for_each(|over| drop(self.policies.remove(&over.key)));
+        expired.iter().for_each(|expired| drop(self.policies.remove(&expired.key)));
         self.policies.insert(key.clone(), Arc::new(record));
         Ok(())
     }
 
-    fn note_standing(&mut self, standing: &Standing) {
+    fn update_policy_status(&mut self, status: &PolicyStatus) {
         let now_ms = self.now_ms();
-        let Some(record) = self.policies.get_mut(&standing.key).filter(|it| it.revision == standing.revision) else {
+        let Some(record) = self.policies.get_mut(&status.key).filter(|it| it.revision == status.revision) else {
             return;
         };
         let record = Arc::make_mut(record);
-        let since_ms = record.trouble.as_ref().map_or(now_ms, |(_, since_ms)| *since_ms);
-        record.mark = standing.mark;
-        record.trouble = standing.trouble.as_ref().map(|words| (clip(words, REASON_BYTES_MAX), since_ms));
+        let since_ms = record.problem.as_ref().map_or(now_ms, |(_, since_ms)| *since_ms);
+        record.watermark = status.watermark;
+        record.problem = status.problem.as_ref().map(|message| (clip(message, REASON_BYTES_MAX), since_ms));
     }
 
     /// Removes the policies of a tenant that is deleted, and what groups were granted in it: a later tenant of that name is
     /// somebody else's.
-    pub(super) fn forget_policies(&mut self, tenant: &Name) {
+    pub(super) fn remove_tenant_policies(&mut self, tenant: &Name) {
         retain(&mut self.policies, |key, _| key.tenant.as_ref() != Some(tenant));
         if let Some(record) = self.policies.get_mut(&PolicyKey::new(PolicyKind::Provider, None, ""))
             && let Policy::Provider(provider) = &mut Arc::make_mut(record).policy

@@ -10,13 +10,13 @@ use fabric::records;
 use rkyv::with::Skip;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::command::Answer;
+use crate::command::CommandResponse;
 
 /// Settings of the cluster that were added after the first format. Older programs drop fields that they do not know, so
 /// each further field needs a new feature level.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
-pub struct LaterSettings {
+pub struct SettingsExtension {
     /// The nodes must have been uneven for this long before the cluster balances them itself, milliseconds; none means
     /// never.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -30,7 +30,7 @@ pub struct LaterSettings {
     /// The ports of front doors, by node.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "doors")]
-    pub doors: BTreeMap<NodeId, Vec<u16>>,
+    pub ingress_ports: BTreeMap<NodeId, Vec<u16>>,
     /// Hours of usage lost by restores, by month. Set only when a backup is restored, never by an entry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub usage_gaps: BTreeMap<u32, u32>,
@@ -101,18 +101,18 @@ pub struct SettingsV1 {
     pub vni: u32,
     /// Settings that were added after the first format.
     #[rkyv(with = Skip)]
-    pub later: LaterSettings,
+    pub extension: SettingsExtension,
 }
 /// Current version of the settings.
 pub type Settings = SettingsV1;
 
 impl Extensible for SettingsV1 {
-    type Extension = LaterSettings;
-    fn extension(&self) -> Option<&LaterSettings> {
-        Some(&self.later)
+    type Extension = SettingsExtension;
+    fn extension(&self) -> Option<&SettingsExtension> {
+        Some(&self.extension)
     }
-    fn extension_mut(&mut self) -> Option<&mut LaterSettings> {
-        Some(&mut self.later)
+    fn extension_mut(&mut self) -> Option<&mut SettingsExtension> {
+        Some(&mut self.extension)
     }
 }
 
@@ -175,14 +175,14 @@ pub type AbsenceRecord = AbsenceRecordV1;
 
 /// The smallest revision of a view that shows all placements which name this node, and none that no longer does.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PlacedRecordV1 {
+pub struct PlacementRevisionV1 {
     /// The node.
     pub node: NodeId,
     /// Ledger index of the last change of a placement that named the node before or after it.
     pub revision: u64,
 }
 /// Current version of the record.
-pub type PlacedRecord = PlacedRecordV1;
+pub type PlacementRevision = PlacementRevisionV1;
 
 /// The name of a removed node, for readers of records that still refer to it: machines and volumes name the last node
 /// that had them.
@@ -210,7 +210,7 @@ pub struct IdempotencyRecordV1 {
     /// Ledger index of the first entry with the key.
     pub index: u64,
     /// The answer.
-    pub answer: Answer,
+    pub response: CommandResponse,
 }
 /// Current version of an idempotency record.
 pub type IdempotencyRecord = IdempotencyRecordV1;
@@ -231,7 +231,7 @@ pub struct AuditEntryV1 {
     /// The tenant of the object; none when it belongs to the cluster.
     pub tenant: Option<Name>,
     /// The object, by name if it had one.
-    pub about: String,
+    pub target: String,
     /// `ok`, perhaps followed by a colon and further details, or the code of the refusal.
     pub result: String,
     /// Hash of the entry before.
@@ -254,6 +254,6 @@ records!(
     AbsenceRecordV1 = (113, 1),
     IdempotencyRecordV1 = (114, 1),
     AuditEntryV1 = (115, 1),
-    PlacedRecordV1 = (116, 1),
+    PlacementRevisionV1 = (116, 1),
     FormerNodeRecordV1 = (117, 1),
 );

@@ -46,7 +46,7 @@ pub struct Tally([u64; RESOURCES]);
 impl Tally {
     /// The amount that counts towards a limit; none if nodes enforce that limit.
     pub fn used(&self, bound: Bound) -> Option<u64> {
-        self.0[..Bound::COUNTED].get(bound as usize).copied()
+        self.0[..Bound::LEDGER_BOUND_COUNT].get(bound as usize).copied()
     }
 
     pub(super) fn plus(self, other: Tally) -> Tally {

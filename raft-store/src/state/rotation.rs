@@ -7,14 +7,14 @@ use fabric::rpc::Refusal;
 
 use super::{CaRecord, CaRotation, State, retain};
 use crate::codes;
-use crate::command::{Ca, CaCommand, Command, Outcome, SettingAsk};
+use crate::command::{Ca, CaCommand, Command, Outcome, SettingCommand};
 
 /// Most nodes that an error message names.
 const NAMED_NODES_MAX: usize = 5;
 
 impl From<CaCommand> for Command {
     fn from(command: CaCommand) -> Self {
-        Command::Setting(Box::new(SettingAsk::Ca(Box::new(command))))
+        Command::Setting(Box::new(SettingCommand::Ca(Box::new(command))))
     }
 }
 
@@ -31,13 +31,13 @@ impl State {
 
     /// The nodes that have not confirmed the last CA change.
     pub fn nodes_pending_ca(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let pending = self.settings.later.ca_rotation.iter().flat_map(|rotation| &rotation.pending);
+        let pending = self.settings.extension.ca_rotation.iter().flat_map(|rotation| &rotation.pending);
         pending.copied().filter(|node| self.nodes.contains_key(node))
     }
 
     /// When the cluster was created, Unix milliseconds.
-    pub(crate) fn founded_ms(&self) -> u64 {
-        match &self.settings.later.ca_rotation {
+    pub(crate) fn cluster_created_ms(&self) -> u64 {
+        match &self.settings.extension.ca_rotation {
             Some(rotation) => rotation.founded_ms,
             None => self.cas.values().map(|ca| ca.added_ms).min().unwrap_or(0),
         }
@@ -45,7 +45,7 @@ impl State {
 
     /// A joining node gets a single certificate, possibly from a voter that lags, so the leader must update it.
     pub(crate) fn mark_pending_ca(&mut self, node: NodeId) {
-        if let Some(rotation) = &mut self.settings.later.ca_rotation {
+        if let Some(rotation) = &mut self.settings.extension.ca_rotation {
             rotation.pending.insert(node);
         }
     }
@@ -59,7 +59,9 @@ impl State {
             CaCommand::Rotate(ca) => self.rotate_ca(ca)?,
             CaCommand::Retire { ca, force } => self.retire_ca(*ca, *force)?,
             CaCommand::Confirm { revision, nodes } => {
-                if let Some(rotation) = self.settings.later.ca_rotation.as_mut().filter(|it| it.revision == *revision) {
+                if let Some(rotation) =
+                    self.settings.extension.ca_rotation.as_mut().filter(|it| it.revision == *revision)
+                {
                     rotation.pending.retain(|node| !nodes.contains(node) && self.nodes.contains_key(node));
                 }
             }
@@ -74,7 +76,7 @@ impl State {
         let rotation = CaRotation { old_tokens: self.tokens.keys().copied().collect(), ..self.next_ca_change() };
         self.add_ca(ca)?;
         self.reencrypt();
-        self.settings.later.ca_rotation = Some(rotation);
+        self.settings.extension.ca_rotation = Some(rotation);
         Ok(())
     }
 
@@ -93,7 +95,7 @@ impl State {
         // Nodes that had not seen the new CA yet may have written values with the old key.
         self.reencrypt();
         let change = self.next_ca_change();
-        if let Some(rotation) = self.settings.later.ca_rotation.replace(change) {
+        if let Some(rotation) = self.settings.extension.ca_rotation.replace(change) {
             retain(&mut self.tokens, |id, _| !rotation.old_tokens.contains(id));
         }
         self.cas.remove(&ca);
@@ -105,7 +107,7 @@ impl State {
             revision: self.revision(),
             pending: self.nodes.keys().copied().collect(),
             old_tokens: Vec::new(),
-            founded_ms: self.founded_ms(),
+            founded_ms: self.cluster_created_ms(),
         }
     }
 
@@ -113,7 +115,7 @@ impl State {
     /// tombstone would end with the old CA while the removed node holds a certificate of the new one.
     pub(super) fn check_ca_key(&self, command: &Command) -> Result<(), Refusal> {
         let is_current = match command {
-            _ if self.settings.later.ca_rotation.is_none() => true,
+            _ if self.settings.extension.ca_rotation.is_none() => true,
             Command::RemoveNode { tombstone, .. } => self.current_ca().is_some_and(|(ca, _)| *ca == tombstone.ca),
             command => self.can_decrypt(command),
         };

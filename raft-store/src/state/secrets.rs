@@ -9,14 +9,14 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use fabric::model::{Desired, MachineOptions, MachineSpec, Name, SECRET_BYTES_MAX, SecretUse, ServiceRecord};
+use fabric::model::{Desired, MachineOptions, MachineSpec, Name, SECRET_BYTES_MAX, SecretRef, ServiceRecord};
 use fabric::records;
 use fabric::rpc::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{State, check_name, check_revision, retain};
 use crate::codes;
-use crate::command::{Outcome, Resealed, SecretAsk, SecretKey, SecretKeyV1};
+use crate::command::{Outcome, Resealed, SecretCommand, SecretKey, SecretKeyV1};
 
 /// Most secrets of one cluster, and bytes of all their values.
 pub(super) const SECRETS_MAX: usize = 10_000;
@@ -38,7 +38,7 @@ pub struct SecretVersionV1 {
     /// The encrypted value; empty on nodes that must not have it (spares).
     pub sealed: Vec<u8>,
     /// When it was set, Unix milliseconds.
-    pub made_ms: u64,
+    pub created_ms: u64,
 }
 /// Current version of a secret's value.
 pub type SecretVersion = SecretVersionV1;
@@ -77,8 +77,8 @@ impl SecretRecordV1 {
 }
 
 /// The versions of a secret that options name.
-fn named<'a>(options: &'a MachineOptions, name: &'a Name) -> impl Iterator<Item = u64> + 'a {
-    let uses = options.secrets.values().filter_map(|text| SecretUse::parse(text));
+fn referenced_versions<'a>(options: &'a MachineOptions, name: &'a Name) -> impl Iterator<Item = u64> + 'a {
+    let uses = options.secrets.values().filter_map(|text| SecretRef::parse(text));
     uses.filter(move |used| used.name == *name).filter_map(|used| used.version)
 }
 
@@ -99,7 +99,7 @@ impl State {
         self.secret_keys.get_max().map_or(0, |(number, _)| *number)
     }
 
-    fn known_secret(&self, tenant: &Name, name: &Name) -> Result<&Arc<SecretRecord>, Refusal> {
+    fn secret_of(&self, tenant: &Name, name: &Name) -> Result<&Arc<SecretRecord>, Refusal> {
         check_name("secret", name)?;
         self.secret(tenant, name).ok_or_else(|| no_secret(tenant, name))
     }
@@ -115,14 +115,14 @@ impl State {
         }
         let mut spec = spec.clone();
         for text in spec.options.secrets.values_mut() {
-            let Some(SecretUse { name, version }) = SecretUse::parse(text) else { continue };
-            let secret = self.known_secret(tenant, &name)?;
+            let Some(SecretRef { name, version }) = SecretRef::parse(text) else { continue };
+            let secret = self.secret_of(tenant, &name)?;
             let number = version.unwrap_or_else(|| secret.version());
-            if !secret.versions.iter().any(|known| known.number == number) {
-                let words = format!("secret {name} has no version {number} any more, but {}", secret.version());
-                return Err(Refusal::new(codes::NOT_FOUND, words).field("secret", text));
+            if !secret.versions.iter().any(|existing| existing.number == number) {
+                let message = format!("secret {name} has no version {number} any more, but {}", secret.version());
+                return Err(Refusal::new(codes::NOT_FOUND, message).field("secret", text));
             }
-            *text = SecretUse { name, version: Some(number) }.to_string();
+            *text = SecretRef { name, version: Some(number) }.to_string();
         }
         Ok(Cow::Owned(spec))
     }
@@ -130,17 +130,17 @@ impl State {
     /// Users of a secret, which therefore cannot be deleted: services, and machines that belong to no service, each
     /// with its kind.
     pub fn users_of_secret(&self, tenant: &Name, name: &Name) -> BTreeSet<String> {
-        let uses = |options: &MachineOptions| named(options, name).next().is_some();
+        let uses = |options: &MachineOptions| referenced_versions(options, name).next().is_some();
         let is_needed = |service: &&ServiceRecord| {
             // If an update fails, the service returns to its last good template.
-            let before = service.proven.and_then(|template| service.made_of(template));
+            let before = service.last_good.and_then(|template| service.find_template(template));
             uses(&service.spec.machine.options) || before.is_some_and(|(machine, _)| uses(&machine.options))
         };
         let services = self.services_of(tenant).filter(is_needed).map(|service| format!("service {}", service.name));
         let machines = self.machines_of(tenant).filter(|machine| {
             // A machine that is being removed has already got its secrets.
-            let stays = machine.desired != Desired::Deleted && !self.is_leaving(machine.id);
-            stays && uses(&machine.spec.options)
+            let is_active = machine.desired != Desired::Deleted && !self.is_leaving(machine.id);
+            is_active && uses(&machine.spec.options)
         });
         let machines = machines.map(|machine| match self.service_of(machine.id) {
             Some(service) => format!("service {}", service.name),
@@ -150,25 +150,26 @@ impl State {
     }
 
     /// The versions of a secret that are used by machines, by services, or by templates to which services may return.
-    fn versions_named(&self, tenant: &Name, name: &Name) -> BTreeSet<u64> {
+    fn secret_versions_in_use(&self, tenant: &Name, name: &Name) -> BTreeSet<u64> {
         let templates = self.services_of(tenant).flat_map(|service| {
             let earlier = service.history.iter().map(|template| &template.machine);
-            earlier.chain([&service.spec.machine]).flat_map(move |machine| named(&machine.options, name))
+            earlier.chain([&service.spec.machine]).flat_map(move |machine| referenced_versions(&machine.options, name))
         });
-        let machines = self.machines_of(tenant).flat_map(move |machine| named(&machine.spec.options, name));
+        let machines =
+            self.machines_of(tenant).flat_map(move |machine| referenced_versions(&machine.spec.options, name));
         templates.chain(machines).collect()
     }
 
-    pub(super) fn ask_secret(&mut self, ask: &SecretAsk) -> Result<Outcome, Refusal> {
-        match ask {
-            SecretAsk::Set { tenant, name, key, sealed, expected_revision } => {
+    pub(super) fn apply_secret(&mut self, command: &SecretCommand) -> Result<Outcome, Refusal> {
+        match command {
+            SecretCommand::Set { tenant, name, key, sealed, expected_revision } => {
                 self.set_secret((tenant, name), (*key, sealed), *expected_revision)
             }
-            SecretAsk::Delete { tenant, name, expected_revision } => {
+            SecretCommand::Delete { tenant, name, expected_revision } => {
                 self.delete_secret(tenant, name, *expected_revision)
             }
-            SecretAsk::Rotate(key) => self.rotate_secrets(key),
-            SecretAsk::Reseal { key, values } => self.reseal_secrets(*key, values),
+            SecretCommand::Rotate(key) => self.rotate_secrets(key),
+            SecretCommand::Reseal { key, values } => self.reseal_secrets(*key, values),
         }
     }
 
@@ -180,31 +181,33 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         check_name("name", name)?;
         self.tenant_of(tenant)?;
-        let known = self.secret(tenant, name);
-        check_revision(expected, known.map_or(0, |known| known.revision))?;
+        let existing = self.secret(tenant, name);
+        check_revision(expected, existing.map_or(0, |existing| existing.revision))?;
         self.check_secret_key(key)?;
         if !(1..=SECRET_BYTES_MAX + SEAL_BYTES_MAX).contains(&sealed.len()) {
-            let words = format!("a secret has at most {} KiB", SECRET_BYTES_MAX >> 10);
-            return Err(Refusal::new(codes::INVALID, words).field("value", format!("{} bytes", sealed.len())));
+            let message = format!("a secret has at most {} KiB", SECRET_BYTES_MAX >> 10);
+            return Err(Refusal::new(codes::INVALID, message).field("value", format!("{} bytes", sealed.len())));
         }
         let bytes: usize = self.secrets.values().flat_map(|it| &it.versions).map(|version| version.sealed.len()).sum();
-        if (known.is_none() && self.secrets.len() >= SECRETS_MAX) || bytes + sealed.len() > BYTES_MAX {
-            let words = format!("there are {SECRETS_MAX} secrets, or {} MiB of them, and no more fit", BYTES_MAX >> 20);
-            return Err(Refusal::new(codes::LIMIT, words).hint("delete some: `smartnode secret list`"));
+        if (existing.is_none() && self.secrets.len() >= SECRETS_MAX) || bytes + sealed.len() > BYTES_MAX {
+            let message =
+                format!("there are {SECRETS_MAX} secrets, or {} MiB of them, and no more fit", BYTES_MAX >> 20);
+            return Err(Refusal::new(codes::LIMIT, message).hint("delete some: `smartnode secret list`"));
         }
-        let (made_ms, revision) = (self.now_ms(), self.revision());
-        let (number, created_ms) = known.map_or((1, made_ms), |known| (known.version() + 1, known.created_ms));
-        let in_use = self.versions_named(tenant, name);
-        let earlier = known.into_iter().flat_map(|known| &known.versions);
+        let (now_ms, revision) = (self.now_ms(), self.revision());
+        let (number, created_ms) =
+            existing.map_or((1, now_ms), |existing| (existing.version() + 1, existing.created_ms));
+        let in_use = self.secret_versions_in_use(tenant, name);
+        let earlier = existing.into_iter().flat_map(|existing| &existing.versions);
         let mut versions: Vec<SecretVersion> =
             earlier.filter(|version| in_use.contains(&version.number)).cloned().collect();
         if versions.len() >= VERSIONS_MAX {
-            let words = format!("{VERSIONS_MAX} earlier values of secret {name} are in use");
-            return Err(Refusal::new(codes::LIMIT, words)
+            let message = format!("{VERSIONS_MAX} earlier values of secret {name} are in use");
+            return Err(Refusal::new(codes::LIMIT, message)
                 .field("secret", name)
                 .hint(format!("give its services the present one: smartnode service update NAME --secret {name}")));
         }
-        versions.push(SecretVersion { number, key, sealed: sealed.to_vec(), made_ms });
+        versions.push(SecretVersion { number, key, sealed: sealed.to_vec(), created_ms: now_ms });
         let (tenant, name) = (tenant.clone(), name.clone());
         let record = SecretRecord { tenant: tenant.clone(), name: name.clone(), versions, created_ms, revision };
         self.secrets.insert((tenant, name), Arc::new(record));
@@ -212,7 +215,7 @@ impl State {
     }
 
     fn delete_secret(&mut self, tenant: &Name, name: &Name, expected: Option<u64>) -> Result<Outcome, Refusal> {
-        check_revision(expected, self.known_secret(tenant, name)?.revision)?;
+        check_revision(expected, self.secret_of(tenant, name)?.revision)?;
         if let Some(user) = self.users_of_secret(tenant, name).first() {
             return Err(Refusal::new(codes::IN_USE, format!("secret {name} is used by {user}"))
                 .field("secret", name)
@@ -228,17 +231,17 @@ impl State {
         if key == newest {
             return Ok(());
         }
-        let words = format!("secrets are encrypted with key {newest} by now, and not with {key}");
-        Err(Refusal::new(OTHER_KEY, words).hint("try again"))
+        let message = format!("secrets are encrypted with key {newest} by now, and not with {key}");
+        Err(Refusal::new(OTHER_KEY, message).hint("try again"))
     }
 
     fn rotate_secrets(&mut self, key: &SecretKey) -> Result<Outcome, Refusal> {
         if key.number != self.secret_key() + 1 || key.part.is_none() {
-            let words = format!("the key of secrets is {} by now: somebody else has rotated it", self.secret_key());
-            return Err(Refusal::new(OTHER_KEY, words).hint("try again"));
+            let message = format!("the key of secrets is {} by now: somebody else has rotated it", self.secret_key());
+            return Err(Refusal::new(OTHER_KEY, message).hint("try again"));
         }
         self.secret_keys.insert(key.number, key.clone());
-        self.forget_secret_keys();
+        self.prune_secret_keys();
         Ok(Outcome::Done { revision: self.revision() })
     }
 
@@ -250,16 +253,18 @@ impl State {
         }
         for Resealed { tenant, name, version, sealed } in values {
             let Some(secret) = self.secrets.get_mut(&(tenant.clone(), name.clone())) else { continue };
-            if let Some(known) = Arc::make_mut(secret).versions.iter_mut().find(|known| known.number == *version) {
-                (known.key, known.sealed) = (key, sealed.clone());
+            if let Some(existing) =
+                Arc::make_mut(secret).versions.iter_mut().find(|existing| existing.number == *version)
+            {
+                (existing.key, existing.sealed) = (key, sealed.clone());
             }
         }
-        self.forget_secret_keys();
+        self.prune_secret_keys();
         Ok(Outcome::Done { revision: self.revision() })
     }
 
     /// Removes keys with which no value is encrypted any more.
-    fn forget_secret_keys(&mut self) {
+    fn prune_secret_keys(&mut self) {
         let newest = self.secret_key();
         let used: BTreeSet<u64> =
             self.secrets.values().flat_map(|secret| &secret.versions).map(|version| version.key).collect();

@@ -8,8 +8,8 @@
 
 mod addresses;
 mod demand;
-mod replacing;
-mod tending;
+mod reconcile;
+mod replacement;
 
 use std::collections::BTreeSet;
 
@@ -17,14 +17,14 @@ use fabric::ids::{MachineId, NodeId};
 use fabric::limits::NAME_BYTES_MAX;
 use fabric::model::{
     Desired, JobRun, MachineHistory, MachineRecord, Name, Rollout, RolloutState, SERVICE_LABEL, ServiceChange,
-    ServiceOrder, ServiceRecord, ServiceSpec,
+    ServiceRecord, ServiceSpec, ServiceSpecUpdate,
 };
 use fabric::rpc::Refusal;
 
 use super::service_tokens::issue_if_enabled;
 use super::{State, check_name, check_revision};
 use crate::codes;
-use crate::command::{Command, CommandV1, Outcome, ServiceAsk};
+use crate::command::{Command, CommandV1, Outcome, ServiceCommand};
 
 /// Most services in one cluster.
 pub(super) const SERVICES_MAX: usize = 10_000;
@@ -34,7 +34,7 @@ const NUMBER_BYTES_MAX: usize = 7;
 const PART_OF_SERVICE: &str = "part-of-service";
 
 /// Tenant and name of a service.
-pub(super) type Key = (Name, Name);
+pub(super) type ServiceKey = (Name, Name);
 
 impl State {
     /// The tenant's service with that name.
@@ -50,13 +50,13 @@ impl State {
 
     /// The service that a machine belongs to. A label alone does not make a machine part of a service.
     pub fn service_of(&self, machine: MachineId) -> Option<&ServiceRecord> {
-        self.services.get(self.index.serving.get(&machine)?)
+        self.services.get(self.index.machine_services.get(&machine)?)
     }
 
     /// Whether ports and names no longer lead to a machine, because it is being replaced.
     pub fn is_leaving(&self, machine: MachineId) -> bool {
         let member = self.service_of(machine).and_then(|service| service.members.get(&machine));
-        member.is_some_and(|member| member.leaving_ms.is_some())
+        member.is_some_and(|member| member.drain_start_ms.is_some())
     }
 
     /// Sorts the candidates for a machine of a service: zones and nodes with the fewest of the service's other machines
@@ -70,7 +70,7 @@ impl State {
         candidates.sort_by_cached_key(|node| {
             let in_zone = taken.iter().filter(|other| zone(other) == zone(node)).count();
             (
-                machine.spec.options.history.failed_lately(*node),
+                machine.spec.options.history.failure_recency(*node),
                 in_zone,
                 taken.iter().filter(|other| *other == node).count(),
             )
@@ -83,11 +83,12 @@ impl State {
     pub fn taken_numbers(&self, service: &ServiceRecord) -> BTreeSet<u32> {
         let (tenant, own) = (&service.tenant, &service.name);
         // All names with the service's name as prefix are adjacent.
-        let begins = |name: &&Name| name.as_str().starts_with(own.as_str());
+        let has_prefix = |name: &&Name| name.as_str().starts_with(own.as_str());
         let machines = self.index.machine_names.get(tenant).into_iter().flat_map(|names| names.range(own.clone()..));
-        let machines = machines.map(|(name, _)| name).take_while(begins);
+        let machines = machines.map(|(name, _)| name).take_while(has_prefix);
         let services = self.services.range((tenant.clone(), own.clone())..);
-        let services = services.take_while(|((of, _), _)| of == tenant).map(|((_, name), _)| name).take_while(begins);
+        let services =
+            services.take_while(|((owner, _), _)| owner == tenant).map(|((_, name), _)| name).take_while(has_prefix);
         let number = |name: &Name| name.as_str().strip_prefix(own.as_str())?.strip_prefix('-')?.parse::<u32>().ok();
         machines.chain(services).filter_map(number).collect()
     }
@@ -97,25 +98,25 @@ impl State {
         if self.service(tenant, name).is_none() {
             return Ok(());
         }
-        let words = format!("tenant {tenant} has a service {name}, whose name would lead to this machine alone");
-        Err(Refusal::new(codes::EXISTS, words).field("name", name).hint("choose another name"))
+        let message = format!("tenant {tenant} has a service {name}, whose name would lead to this machine alone");
+        Err(Refusal::new(codes::EXISTS, message).field("name", name).hint("choose another name"))
     }
 
     /// Refuses a service with the name of a machine. A machine on which a user has set a service's label may share the
     /// name.
     fn check_no_machine(&self, tenant: &Name, name: &Name) -> Result<(), Refusal> {
-        let takes = |machine: &&MachineRecord| {
-            let is_alone = machine.spec.service().is_none() || self.service_of(machine.id).is_some();
-            is_alone && machine.desired != Desired::Deleted
+        let conflicts = |machine: &&MachineRecord| {
+            let owns_name = machine.spec.service().is_none() || self.service_of(machine.id).is_some();
+            owns_name && machine.desired != Desired::Deleted
         };
-        let Some(machine) = self.machine_by_name(tenant, name).filter(takes) else { return Ok(()) };
-        let words = format!("tenant {tenant} has a machine {}, to which the service's name would lead", machine.name);
-        Err(Refusal::new(codes::EXISTS, words)
+        let Some(machine) = self.machine_by_name(tenant, name).filter(conflicts) else { return Ok(()) };
+        let message = format!("tenant {tenant} has a machine {}, to which the service's name would lead", machine.name);
+        Err(Refusal::new(codes::EXISTS, message)
             .field("name", name)
             .hint(format!("choose another name, or delete the machine first: smartnode machine delete {name}")))
     }
 
-    pub(super) fn known_service(&self, tenant: &Name, name: &Name) -> Result<&ServiceRecord, Refusal> {
+    pub(super) fn require_service(&self, tenant: &Name, name: &Name) -> Result<&ServiceRecord, Refusal> {
         check_name("service", name)?;
         self.service(tenant, name).ok_or_else(|| {
             Refusal::new(codes::NOT_FOUND, format!("tenant {tenant} has no service {name}"))
@@ -126,7 +127,7 @@ impl State {
 
     /// The requested spec, with the label by which the machines share their ports and a name. Checks that everything
     /// that the spec names exists.
-    fn checked(&self, tenant: &Name, name: &Name, spec: &ServiceSpec) -> Result<ServiceSpec, Refusal> {
+    fn validated_service_spec(&self, tenant: &Name, name: &Name, spec: &ServiceSpec) -> Result<ServiceSpec, Refusal> {
         let mut spec = spec.clone();
         spec.machine.labels.insert(SERVICE_LABEL.to_owned(), name.to_string());
         // The history of one machine does not apply to others.
@@ -136,7 +137,7 @@ impl State {
             self.node_of(node)?;
         }
         let missing = |network: &&Name| self.network_by_name(tenant, network).is_none();
-        if let Some(network) = spec.machine.networks.iter().map(|place| &place.network).find(missing) {
+        if let Some(network) = spec.machine.networks.iter().map(|attachment| &attachment.network).find(missing) {
             return Err(Refusal::new(codes::NOT_FOUND, format!("tenant {tenant} has no network {network}"))
                 .field("network", network)
                 .hint("`smartnode network create` makes one"));
@@ -146,18 +147,23 @@ impl State {
         Ok(spec)
     }
 
-    pub(super) fn ask_service(&mut self, tenant: &Name, name: &Name, ask: &ServiceAsk) -> Result<Outcome, Refusal> {
-        match ask {
-            ServiceAsk::Create(order) => self.create_service(tenant, name, order),
-            ServiceAsk::Change { change, expected_revision } => {
+    pub(super) fn apply_service(
+        &mut self,
+        tenant: &Name,
+        name: &Name,
+        command: &ServiceCommand,
+    ) -> Result<Outcome, Refusal> {
+        match command {
+            ServiceCommand::Create(request) => self.create_service(tenant, name, request),
+            ServiceCommand::Change { change, expected_revision } => {
                 self.change_service(tenant, name, change, *expected_revision)
             }
-            ServiceAsk::Delete { expected_revision } => self.delete_service(tenant, name, *expected_revision),
-            ServiceAsk::Tend(decided) => self.tend_service(tenant, name, decided),
+            ServiceCommand::Delete { expected_revision } => self.delete_service(tenant, name, *expected_revision),
+            ServiceCommand::Reconcile(steps) => self.reconcile_service(tenant, name, steps),
         }
     }
 
-    fn create_service(&mut self, tenant: &Name, name: &Name, order: &ServiceOrder) -> Result<Outcome, Refusal> {
+    fn create_service(&mut self, tenant: &Name, name: &Name, request: &ServiceSpecUpdate) -> Result<Outcome, Refusal> {
         check_name("name", name)?;
         self.tenant_of(tenant)?;
         if name.as_str().len() + NUMBER_BYTES_MAX > NAME_BYTES_MAX {
@@ -178,7 +184,7 @@ impl State {
         if self.services.len() >= SERVICES_MAX {
             return Err(Refusal::new(codes::LIMIT, format!("there are {SERVICES_MAX} services, and no more fit")));
         }
-        let spec = self.checked(tenant, name, &order.spec)?;
+        let spec = self.validated_service_spec(tenant, name, &request.spec)?;
         let image = self.image_of(tenant, &spec.machine.image)?.digest;
         let (created_ms, revision) = (self.now_ms(), self.revision());
         let key = (tenant.clone(), name.clone());
@@ -192,11 +198,11 @@ impl State {
     fn put_service(&mut self, service: ServiceRecord) {
         let key = (service.tenant.clone(), service.name.clone());
         if let Some(before) = self.services.get(&key) {
-            self.index.keep_domains(before, false);
-            self.index.keep_addresses(before, false);
+            self.index.index_domains(before, false);
+            self.index.index_addresses(before, false);
         }
-        self.index.keep_domains(&service, true);
-        self.index.keep_addresses(&service, true);
+        self.index.index_domains(&service, true);
+        self.index.index_addresses(&service, true);
         self.services.insert(key, service);
     }
 
@@ -207,21 +213,21 @@ impl State {
         change: &ServiceChange,
         expected: Option<u64>,
     ) -> Result<Outcome, Refusal> {
-        let service = self.known_service(tenant, name)?;
+        let service = self.require_service(tenant, name)?;
         check_revision(expected, service.revision)?;
         let now_ms = self.now_ms();
         let mut changed = match change {
-            ServiceChange::Spec(order) => self.respecified(service, order)?,
+            ServiceChange::Spec(request) => self.with_service_spec(service, request)?,
             ServiceChange::RollBack(to) => {
-                let back = returned(service, *to, now_ms)?;
+                let restored = rolled_back(service, *to, now_ms)?;
                 // Names that only an earlier template uses are not reserved, so its secrets, ports and domains are
                 // checked again.
-                self.with_secrets(tenant, &back.spec.machine)?;
-                self.check_ports(MachineId::default(), tenant, &back.spec.machine)?;
-                back
+                self.with_secrets(tenant, &restored.spec.machine)?;
+                self.check_ports(MachineId::default(), tenant, &restored.spec.machine)?;
+                restored
             }
             ServiceChange::Resume => resumed(service, now_ms),
-            ServiceChange::Run => begun(service, now_ms)?,
+            ServiceChange::Run => with_new_run(service, now_ms)?,
             ServiceChange::RotateToken => self.with_rotated_token(service)?,
         };
         issue_if_enabled(&mut changed, service.spec.machine.options.api, self.next_token_generation(), now_ms);
@@ -235,7 +241,7 @@ impl State {
         // Steps that were decided from the former spec are void.
         changed.steps += 1;
         // This is a new request of the user.
-        (changed.failures, changed.not_before_ms, changed.waiting) = (0, 0, None);
+        (changed.failures, changed.not_before_ms, changed.wait_reason) = (0, 0, None);
         if changed.rollout.state == RolloutState::RolledBack {
             changed.rollout = Rollout { state: RolloutState::Done, since_ms: now_ms, reason: None };
         }
@@ -244,34 +250,38 @@ impl State {
     }
 
     /// The service with another spec.
-    fn respecified(&self, service: &ServiceRecord, order: &ServiceOrder) -> Result<ServiceRecord, Refusal> {
-        let spec = self.checked(&service.tenant, &service.name, &order.spec)?;
+    fn with_service_spec(
+        &self,
+        service: &ServiceRecord,
+        request: &ServiceSpecUpdate,
+    ) -> Result<ServiceRecord, Refusal> {
+        let spec = self.validated_service_spec(&service.tenant, &service.name, &request.spec)?;
         let kind = |spec: &ServiceSpec| (spec.job.is_some(), spec.every_node);
         if kind(&spec) != kind(&service.spec) {
-            let words = "a service, a job and a service of every node do not become one another";
-            return Err(Refusal::new(codes::INVALID, words)
+            let message = "a service, a job and a service of every node do not become one another";
+            return Err(Refusal::new(codes::INVALID, message)
                 .field("service", &service.name)
                 .hint("create another one, and delete this one"));
         }
-        let image = match spec.machine.image == service.spec.machine.image && !order.pull {
+        let image = match spec.machine.image == service.spec.machine.image && !request.pull {
             true => service.image,
             false => self.image_of(&service.tenant, &spec.machine.image)?.digest,
         };
         let (mut changed, now_ms) = (service.clone(), self.now_ms());
         if spec.machine != service.spec.machine || image != service.image {
-            changed.adopt(spec.machine.clone(), image, now_ms);
-            changed.rollout = begins(&changed, now_ms);
-            if service.scaled == 0 {
+            changed.set_template(spec.machine.clone(), image, now_ms);
+            changed.rollout = initial_rollout(&changed, now_ms);
+            if service.scaled_replicas == 0 {
                 // The new template is tried at once with one machine, even if there are no requests.
-                (changed.scaled, changed.scaled_ms) = (1, now_ms);
+                (changed.scaled_replicas, changed.scaled_ms) = (1, now_ms);
             }
         }
         if service.spec.scaling.is_none() {
             // From here on the number follows the load, if the new spec asks for that.
-            changed.scaled = spec.replicas;
+            changed.scaled_replicas = spec.replicas;
         }
         changed.spec = spec;
-        if times(&changed.spec) != times(&service.spec) {
+        if job_schedule(&changed.spec) != job_schedule(&service.spec) {
             // The new schedule counts from now on, so none of its earlier times was missed.
             changed.rollout.since_ms = now_ms;
         }
@@ -279,15 +289,15 @@ impl State {
     }
 
     fn delete_service(&mut self, tenant: &Name, name: &Name, expected: Option<u64>) -> Result<Outcome, Refusal> {
-        let service = self.known_service(tenant, name)?;
+        let service = self.require_service(tenant, name)?;
         check_revision(expected, service.revision)?;
         let machines: Vec<MachineId> = service.members.keys().copied().collect();
         if let Some(service) = self.services.remove(&(tenant.clone(), name.clone())) {
-            self.index.keep_domains(&service, false);
-            self.index.keep_addresses(&service, false);
+            self.index.index_domains(&service, false);
+            self.index.index_addresses(&service, false);
         }
         for machine in machines {
-            self.index.serving.remove(&machine);
+            self.index.machine_services.remove(&machine);
             // This is refused only when the machine is already being deleted.
             let _ = self.set_desired(machine, Desired::Deleted, None, None);
         }
@@ -296,7 +306,7 @@ impl State {
 
     /// Removes a machine whose record was deleted from its service.
     pub(super) fn leave_service(&mut self, machine: MachineId) {
-        let service = self.index.serving.remove(&machine).and_then(|key| self.services.get_mut(&key));
+        let service = self.index.machine_services.remove(&machine).and_then(|key| self.services.get_mut(&key));
         if let Some(service) = service {
             service.members.remove(&machine);
         }
@@ -304,7 +314,7 @@ impl State {
 
     /// Refuses to change a single machine of a service, since it would differ from the service's spec. Such machines
     /// are changed through the service.
-    pub(super) fn check_alone(&self, command: &Command) -> Result<(), Refusal> {
+    pub(super) fn check_standalone(&self, command: &Command) -> Result<(), Refusal> {
         use CommandV1::*;
         let machine = match command {
             SetDesired { machine, desired: Desired::Stopped, .. }
@@ -314,16 +324,16 @@ impl State {
             _ => return Ok(()),
         };
         let Some(service) = self.service_of(machine) else { return Ok(()) };
-        let (own, service) = (self.machine_of(machine)?.name.clone(), &service.name);
-        let words = format!("machine {own} belongs to service {service}, which keeps its machines alike");
-        Err(Refusal::new(PART_OF_SERVICE, words)
-            .field("machine", own)
+        let (name, service) = (self.machine_of(machine)?.name.clone(), &service.name);
+        let message = format!("machine {name} belongs to service {service}, which keeps its machines alike");
+        Err(Refusal::new(PART_OF_SERVICE, message)
+            .field("machine", name)
             .hint(format!("smartnode service update {service}, or smartnode service scale {service}=N")))
     }
 }
 
 /// The first state of an update. A job has no machines to replace: its next run uses the new template.
-fn begins(service: &ServiceRecord, now_ms: u64) -> Rollout {
+fn initial_rollout(service: &ServiceRecord, now_ms: u64) -> Rollout {
     match service.spec.job.is_some() {
         true => service.rollout.clone(),
         false => Rollout { state: RolloutState::Running, since_ms: now_ms, reason: None },
@@ -331,12 +341,12 @@ fn begins(service: &ServiceRecord, now_ms: u64) -> Rollout {
 }
 
 /// Schedule and time zone of a job.
-fn times(spec: &ServiceSpec) -> Option<(Option<&str>, &str)> {
+fn job_schedule(spec: &ServiceSpec) -> Option<(Option<&str>, &str)> {
     spec.job.as_ref().map(|job| (job.schedule.as_deref(), job.time_zone.as_str()))
 }
 
 /// The service with an earlier template.
-fn returned(service: &ServiceRecord, to: Option<u64>, now_ms: u64) -> Result<ServiceRecord, Refusal> {
+fn rolled_back(service: &ServiceRecord, to: Option<u64>, now_ms: u64) -> Result<ServiceRecord, Refusal> {
     let name = &service.name;
     let Some(template) = to.or_else(|| service.history.last().map(|earlier| earlier.number)) else {
         return Err(
@@ -345,12 +355,12 @@ fn returned(service: &ServiceRecord, to: Option<u64>, now_ms: u64) -> Result<Ser
     };
     let mut changed = service.clone();
     if template != service.template {
-        if !changed.return_to(template, now_ms) {
+        if !changed.roll_back_to(template, now_ms) {
             return Err(Refusal::new(codes::NOT_FOUND, format!("service {name} has no template {template} any more"))
                 .field("to", template)
                 .hint(format!("smartnode service inspect {name} shows those that it has")));
         }
-        changed.rollout = begins(&changed, now_ms);
+        changed.rollout = initial_rollout(&changed, now_ms);
     }
     Ok(changed)
 }
@@ -365,7 +375,7 @@ fn resumed(service: &ServiceRecord, now_ms: u64) -> ServiceRecord {
 }
 
 /// The service with one more run of its job.
-fn begun(service: &ServiceRecord, now_ms: u64) -> Result<ServiceRecord, Refusal> {
+fn with_new_run(service: &ServiceRecord, now_ms: u64) -> Result<ServiceRecord, Refusal> {
     let name = &service.name;
     let Some(job) = &service.spec.job else {
         return Err(Refusal::new(codes::INVALID, format!("service {name} is no job")).field("service", name));
@@ -374,6 +384,6 @@ fn begun(service: &ServiceRecord, now_ms: u64) -> Result<ServiceRecord, Refusal>
         return Err(Refusal::new(codes::IN_USE, format!("run {} of {name} goes on", run.number)).field("service", name));
     }
     let mut changed = service.clone();
-    changed.add_run(JobRun { due_ms: now_ms, begun_ms: now_ms, ..JobRun::default() });
+    changed.add_run(JobRun { due_ms: now_ms, started_ms: now_ms, ..JobRun::default() });
     Ok(changed)
 }

@@ -4,41 +4,42 @@
 //! moved back and forth, even if the leader changes.
 
 use fabric::ids::MachineId;
-use fabric::limits::{BALANCE_AFTER_MS, BALANCE_REST, BALANCED_MAX};
+use fabric::limits::{BALANCE_AFTER_MS, BALANCE_COOLDOWN, BALANCE_MOVES_MAX};
 use fabric::rpc::Refusal;
 
 use super::cluster::millis;
-use super::volumes::backups::{begun, note};
+use super::volumes::backups::{new_schedule, record_result};
 use super::{State, clip};
 use crate::codes;
-use crate::command::{Command, Outcome, SettingAsk};
+use crate::command::{Command, Outcome, SettingCommand};
 use crate::limits::REASON_BYTES_MAX;
 
 /// Whether a machine that was moved for balancing at `at_ms` must still stay where it is.
-fn rests(at_ms: u64, now_ms: u64) -> bool {
-    at_ms.saturating_add(millis(BALANCE_REST)) > now_ms
+fn in_cooldown(at_ms: u64, now_ms: u64) -> bool {
+    at_ms.saturating_add(millis(BALANCE_COOLDOWN)) > now_ms
 }
 
 impl State {
-    pub(super) fn ask_setting(&mut self, ask: &SettingAsk) -> Result<Outcome, Refusal> {
+    pub(super) fn apply_setting(&mut self, ask: &SettingCommand) -> Result<Outcome, Refusal> {
         match ask {
-            SettingAsk::Quota { tenant, limits, expected_revision } => {
+            SettingCommand::Quota { tenant, limits, expected_revision } => {
                 self.limit_tenant(tenant, limits, *expected_revision)
             }
-            SettingAsk::CorrectTime { time_ms } => Ok(self.correct_time(*time_ms)),
-            SettingAsk::Ca(command) => self.change_ca(command),
-            SettingAsk::Balance { after_ms } => self.set_balancing(*after_ms),
-            SettingAsk::Rebalance { machines, .. } => self.rebalance(machines),
-            SettingAsk::BackUp { plan } => {
-                let known = self.settings.later.backup.as_deref();
-                self.settings.later.backup = plan.as_deref().map(|plan| begun(plan, known)).transpose()?.map(Box::new);
+            SettingCommand::CorrectTime { time_ms } => Ok(self.correct_time(*time_ms)),
+            SettingCommand::Ca(command) => self.change_ca(command),
+            SettingCommand::Balance { after_ms } => self.set_balancing(*after_ms),
+            SettingCommand::Rebalance { machines, .. } => self.rebalance(machines),
+            SettingCommand::BackUp { plan } => {
+                let current = self.settings.extension.backup.as_deref();
+                self.settings.extension.backup =
+                    plan.as_deref().map(|plan| new_schedule(plan, current)).transpose()?.map(Box::new);
                 Ok(Outcome::Done { revision: self.revision() })
             }
-            SettingAsk::BackedUp { made_ms, problem } => {
+            SettingCommand::BackedUp { created_ms, problem } => {
                 let now_ms = self.now_ms();
                 // The schedule may have been removed meanwhile.
-                if let Some(plan) = &mut self.settings.later.backup {
-                    note(plan, now_ms, *made_ms, problem.as_deref());
+                if let Some(plan) = &mut self.settings.extension.backup {
+                    record_result(plan, now_ms, *created_ms, problem.as_deref());
                 }
                 Ok(Outcome::Done { revision: self.revision() })
             }
@@ -46,44 +47,44 @@ impl State {
     }
 
     /// Whether a machine was moved for balancing so shortly before `now_ms` that it must not move again.
-    pub fn is_balanced(&self, machine: MachineId, now_ms: u64) -> bool {
-        self.settings.later.balanced.get(&machine).is_some_and(|at_ms| rests(*at_ms, now_ms))
+    pub fn in_balance_cooldown(&self, machine: MachineId, now_ms: u64) -> bool {
+        self.settings.extension.balanced.get(&machine).is_some_and(|at_ms| in_cooldown(*at_ms, now_ms))
     }
 
     fn set_balancing(&mut self, after_ms: Option<u64>) -> Result<Outcome, Refusal> {
         if let Some(after_ms) = after_ms.filter(|after_ms| !BALANCE_AFTER_MS.contains(after_ms)) {
-            let words = "the nodes are balanced once they have been uneven for 1 second to 1 day";
-            return Err(Refusal::new(codes::INVALID, words).field("after_ms", after_ms));
+            let message = "the nodes are balanced once they have been uneven for 1 second to 1 day";
+            return Err(Refusal::new(codes::INVALID, message).field("after_ms", after_ms));
         }
-        self.settings.later.balance_after_ms = after_ms;
+        self.settings.extension.balance_after_ms = after_ms;
         Ok(Outcome::Done { revision: self.revision() })
     }
 
     fn rebalance(&mut self, machines: &[MachineId]) -> Result<Outcome, Refusal> {
         let now_ms = self.now_ms();
-        if self.settings.later.balance_after_ms.is_none() {
+        if self.settings.extension.balance_after_ms.is_none() {
             return Err(Refusal::new(codes::DENIED, "the nodes are balanced only when somebody asks for it"));
         }
-        if let Some(machine) = machines.iter().find(|machine| self.is_balanced(**machine, now_ms)) {
-            let words = "it has moved within the last hour to even out the nodes";
-            return Err(Refusal::new(codes::TOO_EARLY, words).field("machine", machine));
+        if let Some(machine) = machines.iter().find(|machine| self.in_balance_cooldown(**machine, now_ms)) {
+            let message = "it has moved within the last hour to even out the nodes";
+            return Err(Refusal::new(codes::TOO_EARLY, message).field("machine", machine));
         }
-        let balanced = &self.settings.later.balanced;
-        let resting = balanced.values().filter(|at_ms| rests(**at_ms, now_ms)).count();
-        if resting + machines.len() > BALANCED_MAX {
-            let words = format!("{BALANCED_MAX} machines an hour move to even out the nodes, and no more");
-            return Err(Refusal::new(codes::LIMIT, words));
+        let balanced = &self.settings.extension.balanced;
+        let recent = balanced.values().filter(|at_ms| in_cooldown(**at_ms, now_ms)).count();
+        if recent + machines.len() > BALANCE_MOVES_MAX {
+            let message = format!("{BALANCE_MOVES_MAX} machines an hour move to even out the nodes, and no more");
+            return Err(Refusal::new(codes::LIMIT, message));
         }
-        let balanced = &mut self.settings.later.balanced;
-        balanced.retain(|_, at_ms| rests(*at_ms, now_ms));
+        let balanced = &mut self.settings.extension.balanced;
+        balanced.retain(|_, at_ms| in_cooldown(*at_ms, now_ms));
         balanced.extend(machines.iter().map(|machine| (*machine, now_ms)));
         Ok(Outcome::Done { revision: self.revision() })
     }
 }
 
 /// Why machines are moved for balancing, in the words of the node that decided it.
-pub(super) fn reason(command: &Command) -> Option<String> {
-    let Command::Setting(ask) = command else { return None };
-    let SettingAsk::Rebalance { reason, .. } = &**ask else { return None };
+pub(super) fn rebalance_details(command: &Command) -> Option<String> {
+    let Command::Setting(setting) = command else { return None };
+    let SettingCommand::Rebalance { reason, .. } = &**setting else { return None };
     Some(clip(reason, REASON_BYTES_MAX))
 }

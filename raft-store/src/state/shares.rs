@@ -2,12 +2,12 @@
 //!
 //! Only growth is refused, so a tenant that is above a limit keeps what it has.
 
-use fabric::limits::{ACCESS_MAX, ACCESS_OF_TENANT_MAX, IMAGES_MAX, MACHINES_MAX, NETWORKS_MAX, TENANTS_MAX};
+use fabric::limits::{ACCESS_MAX, ACCESS_PER_TENANT_MAX, IMAGES_MAX, MACHINES_MAX, NETWORKS_MAX, TENANTS_MAX};
 use fabric::model::{Bound, Name};
 use fabric::rpc::Refusal;
 
 use super::resources::{Resource, SHARES_LEVEL, Tally};
-use super::{State, words};
+use super::{State, units};
 use crate::codes;
 use crate::command::Actor;
 
@@ -47,7 +47,7 @@ pub(super) const SHARED_TABLES: [SharedTable; 17] = [
     table(Resource::ApiTokens, "API tokens", ACCESS_MAX),
     table(Resource::Sinks, "sinks", super::SINKS_MAX),
     table(Resource::VpnClients, "VPN clients", super::VPN_CLIENTS_MAX),
-    table(Resource::Alerts, "alerts", super::TROUBLES_MAX),
+    table(Resource::Alerts, "alerts", super::ALERTS_MAX),
     table(Resource::UsageLines, "usage lines", super::metering::LINES_MAX[1]),
     SharedTable { resource: Resource::LedgerBytes, noun: "ledger space", pool: LEDGER_POOL_BYTES },
 ];
@@ -65,7 +65,7 @@ pub(super) struct Growth {
 }
 
 fn amount(value: u64, is_bytes: bool, round_up: bool) -> String {
-    if is_bytes { words::bytes(value, round_up) } else { value.to_string() }
+    if is_bytes { units::bytes(value, round_up) } else { value.to_string() }
 }
 
 impl State {
@@ -108,8 +108,8 @@ impl State {
             };
             let Some(limit) = self.limit_of(tenant, bound, by_token).filter(|limit| used > *limit) else { continue };
             // Rounding in opposite directions keeps the two numbers distinct.
-            let used = amount(used, bound.is_of_bytes(), true);
-            let limit = amount(limit, bound.is_of_bytes(), !self.has_shares());
+            let used = amount(used, bound.is_in_bytes(), true);
+            let limit = amount(limit, bound.is_in_bytes(), !self.has_shares());
             let message = format!("the quota of tenant {tenant} is exceeded: {used} of {limit} {name}");
             let hint = format!("delete some, or have the limit raised: smartnode tenant update NAME --limit {name}=N");
             return Err(Refusal::new(codes::QUOTA, message).field(name, used).hint(hint));
@@ -152,14 +152,14 @@ impl State {
         }
     }
 
-    pub(super) fn check_all_bytes(&self, actor: &Actor) -> Result<(), Refusal> {
+    pub(super) fn check_ledger_size(&self, actor: &Actor) -> Result<(), Refusal> {
         let used = self.index.totals[Resource::LedgerBytes];
         let limit = if actor.tenant.is_some() { LEDGER_POOL_BYTES } else { LEDGER_BYTES_MAX };
         if used < limit {
             return Ok(());
         }
         let size = match self.has_shares() {
-            true => format!(" ({} of {})", words::bytes(used, true), words::bytes(limit, false)),
+            true => format!(" ({} of {})", units::bytes(used, true), units::bytes(limit, false)),
             false => String::new(),
         };
         Err(Refusal::new(codes::LIMIT, format!("the ledger is full{size}: only deletions are accepted"))
@@ -170,12 +170,12 @@ impl State {
 /// The fixed limit on the members and tokens of a top-level tenant.
 fn check_access_limit(top: &Name, table: &SharedTable, used: u64) -> Result<(), Refusal> {
     let hint = match table.resource {
-        _ if used <= ACCESS_OF_TENANT_MAX as u64 => return Ok(()),
+        _ if used <= ACCESS_PER_TENANT_MAX as u64 => return Ok(()),
         Resource::Members => "remove a member first: smartnode member remove NAME",
         Resource::ApiTokens => "revoke a token first: smartnode token revoke ID",
         _ => return Ok(()),
     };
     let noun = table.noun;
-    let message = format!("too many {noun} in tenant {top} and its sub-tenants: {used} of {ACCESS_OF_TENANT_MAX}");
+    let message = format!("too many {noun} in tenant {top} and its sub-tenants: {used} of {ACCESS_PER_TENANT_MAX}");
     Err(Refusal::new(codes::LIMIT, message).hint(hint))
 }

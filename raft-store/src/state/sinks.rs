@@ -52,8 +52,9 @@ impl State {
 
     /// The current error of a sink or budget, and when it began.
     pub fn policy_error(&self, record: &PolicyRecord) -> Option<(String, u64)> {
-        let of_logs = || self.log_error(record).map(|it| (format!("failed to send logs: {}", it.reason), it.since_ms));
-        record.trouble.clone().or_else(of_logs)
+        let from_logs =
+            || self.log_error(record).map(|it| (format!("failed to send logs: {}", it.reason), it.since_ms));
+        record.problem.clone().or_else(from_logs)
     }
 
     /// Whether a report by `node` would change a sink's log error. Only the node that set an error replaces or clears it,
@@ -91,7 +92,8 @@ impl State {
         for tenant in evicted.records.iter().filter_map(|record| self.line_of(record).tenant.parse().ok()) {
             self.lineage(&tenant).into_iter().for_each(|tenant| *by_tenant.entry(tenant).or_default() += 1);
         }
-        let sinks: Vec<_> = self.policies_of(PolicyKind::Sink).filter(|it| it.mark < evicted.index).cloned().collect();
+        let sinks: Vec<_> =
+            self.policies_of(PolicyKind::Sink).filter(|it| it.watermark < evicted.index).cloned().collect();
         for mut record in sinks {
             let count = match &record.key.tenant {
                 Some(tenant) => by_tenant.get(tenant).copied().unwrap_or(0),

@@ -12,21 +12,22 @@ use imbl::ordmap::DiffItem;
 use super::domains::hosts;
 use super::resources::{Resource, Tally};
 use super::shares::Growth;
-use super::walls::WALLS_LEVEL;
+use super::tenant_policy::TENANT_POLICY_LEVEL;
 use super::{DeploymentRecord, EntryContext, State};
 use crate::codes;
 use crate::command::{
-    AccessAsk, Command, CommandV1, DeployAsk, DoorAsk, Envelope, Outcome, PolicyAsk, PolicyKind, ServiceAsk, WallAsk,
+    AccessCommand, Command, CommandV1, DeployAction, Envelope, IngressCommand, Outcome, PolicyCommand, PolicyKind,
+    ServiceCommand, TenantPolicyCommand,
 };
 
 /// A record counts with at least so many bytes, since the index and gossip grow with it, too.
-const LEAST_BYTES: u64 = 1 << 10;
+const RECORD_BYTES_MIN: u64 = 1 << 10;
 /// The same for a machine.
-const MACHINE_BYTES: u64 = 8 << 10;
+const MACHINE_BYTES_MIN: u64 = 8 << 10;
 
 fn tally(bytes: usize, counts: &[(Resource, u64)]) -> Tally {
     let mut tally = Tally::default();
-    tally[Resource::LedgerBytes] = (bytes as u64).max(LEAST_BYTES);
+    tally[Resource::LedgerBytes] = (bytes as u64).max(RECORD_BYTES_MIN);
     counts.iter().for_each(|(resource, count)| tally[*resource] = tally[*resource].max(*count));
     tally
 }
@@ -34,23 +35,24 @@ fn tally(bytes: usize, counts: &[(Resource, u64)]) -> Tally {
 pub(super) fn machine_tally(machine: &MachineRecord) -> Tally {
     let counts = [
         (Resource::Machines, 1),
-        (Resource::LedgerBytes, MACHINE_BYTES),
+        (Resource::LedgerBytes, MACHINE_BYTES_MIN),
         (Resource::Processes, machine.spec.resources.pids_max.into()),
         (Resource::Addresses, machine.interfaces.iter().map(|interface| interface.addresses.len() as u64).sum()),
     ];
-    tally(bytes(machine), &counts)
+    tally(record_bytes(machine), &counts)
 }
 
-fn bytes(record: &impl Extensible) -> usize {
+fn record_bytes(record: &impl Extensible) -> usize {
     fabric::wire::encoded_len(record) + record.extension_frame().map_or(0, |frame| frame.len())
 }
 
-fn bytes_of_deployment(record: &DeploymentRecord) -> usize {
-    let notes =
-        |order: &super::DeploymentOrder| order.ending.iter().flat_map(|it| &it.notes).map(String::len).sum::<usize>();
-    let orders: usize = record.orders.iter().map(|order| order.task.len() + notes(order)).sum();
-    let versions: usize = record.versions.iter().map(|version| version.wishes.len()).sum();
-    orders + versions + record.staged.as_ref().map_or(0, |(_, staged)| staged.len())
+fn deployment_bytes(record: &DeploymentRecord) -> usize {
+    let notes = |request: &super::DeploymentRequest| {
+        request.result.iter().flat_map(|it| &it.notes).map(String::len).sum::<usize>()
+    };
+    let requests: usize = record.requests.iter().map(|request| request.task.len() + notes(request)).sum();
+    let versions: usize = record.versions.iter().map(|version| version.spec.len()).sum();
+    requests + versions + record.staged.as_ref().map_or(0, |(_, staged)| staged.len())
 }
 
 /// The records that differ, each as it was and as it is.
@@ -67,7 +69,7 @@ fn changes<'a, K: Ord, V: PartialEq>(
 }
 
 /// Adds a record's old and new tally to `found`, unless they are equal, as for most placement changes.
-fn note_change(found: &mut [Vec<(Name, Tally)>; 2], sides: [Option<(&Name, Tally)>; 2]) {
+fn push_change(found: &mut [Vec<(Name, Tally)>; 2], sides: [Option<(&Name, Tally)>; 2]) {
     if sides[0] != sides[1] {
         for (found, side) in found.iter_mut().zip(sides) {
             found.extend(side.map(|(tenant, tally)| (tenant.clone(), tally)));
@@ -76,7 +78,7 @@ fn note_change(found: &mut [Vec<(Name, Tally)>; 2], sides: [Option<(&Name, Tally
 }
 
 /// What records that differ counted before, and what they count now, each with its tenant.
-fn recounted(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
+fn tally_diff(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
     let mut found: [Vec<(Name, Tally)>; 2] = Default::default();
     macro_rules! count {
         ($($($field:tt).+: |$it:ident| $tenant:expr, $tally:expr;)*) => {$(
@@ -88,17 +90,17 @@ fn recounted(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
     }
     count! {
         machines.0: |it| &it.tenant, machine_tally(it);
-        services: |it| &it.tenant, tally(bytes(it), &[(Resource::Services, 1)]);
+        services: |it| &it.tenant, tally(record_bytes(it), &[(Resource::Services, 1)]);
         networks: |it| &it.tenant, tally(fabric::wire::encoded_len(it), &[(Resource::Networks, 1)]);
-        images: |it| &it.tenant, tally(bytes(it), &[(Resource::Images, 1), (Resource::ImageBytes, it.size_bytes.min(1 << 48))]);
-        volumes: |it| &it.tenant, tally(bytes(it), &[(Resource::VolumeCount, (!it.deleted).into()), (Resource::VolumeRecords, 1)]);
+        images: |it| &it.tenant, tally(record_bytes(it), &[(Resource::Images, 1), (Resource::ImageBytes, it.size_bytes.min(1 << 48))]);
+        volumes: |it| &it.tenant, tally(record_bytes(it), &[(Resource::VolumeCount, (!it.deleted).into()), (Resource::VolumeRecords, 1)]);
         volume_origins: |it| &it.tenant, tally(it.bytes(), &[]);
         secrets: |it| &it.tenant, tally(fabric::wire::encoded_len(&**it), &[
             (Resource::Secrets, 1),
             (Resource::SecretBytes, it.versions.iter().map(|version| version.sealed.len() as u64).sum()),
         ]);
         certificates: |it| &it.tenant, tally(fabric::wire::encoded_len(&**it), &[(Resource::Certificates, 1)]);
-        deployments: |it| &it.key.tenant, tally(bytes_of_deployment(it), &[
+        deployments: |it| &it.key.tenant, tally(deployment_bytes(it), &[
             (Resource::Projects, (!it.versions.is_empty() || it.running().is_some()).into()),
             (Resource::Deployments, 1),
         ]);
@@ -109,7 +111,7 @@ fn recounted(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
         ]);
         members: |it| &it.tenant, tally(0, &[(Resource::Members, 1)]);
         api_tokens: |it| &it.tenant, tally(0, &[(Resource::ApiTokens, 1)]);
-        troubles: |it| &it.key.tenant, Tally::one(Resource::Alerts);
+        alerts: |it| &it.key.tenant, Tally::one(Resource::Alerts);
         tenants: |it| &it.parent, tally(0, &[(Resource::Tenants, 1)]);
     }
     let (old, new) = (&before.metering.lines, &after.metering.lines);
@@ -126,7 +128,7 @@ fn recounted(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
 }
 
 /// Whether a client takes more by a command. What nodes report, and what stops or deletes, is never refused for a limit.
-fn takes(command: &Command) -> bool {
+fn may_grow_usage(command: &Command) -> bool {
     use CommandV1::*;
     match command {
         CreateMachine { .. }
@@ -140,72 +142,76 @@ fn takes(command: &Command) -> bool {
         | CreateTenant { .. } => true,
         // A tenant at its limits must still be able to revoke a leaked token.
         Service { .. } if command.verb() == "rotate-service-token" => false,
-        Service { ask, .. } => matches!(**ask, ServiceAsk::Create(_) | ServiceAsk::Change { .. }),
-        Volume(asked) => asked.named().is_some() && command.verb() != "delete-volume",
+        Service { command: request, .. } => {
+            matches!(**request, ServiceCommand::Create(_) | ServiceCommand::Change { .. })
+        }
+        Volume(volume) => volume.qualified_name().is_some() && command.verb() != "delete-volume",
         Secret(_) => command.verb() == "set-secret",
-        Door { .. } => matches!(command.verb(), "put-certificate" | "order-certificate"),
-        Access(ask) => matches!(**ask, AccessAsk::PutMember { .. } | AccessAsk::CreateToken(_)),
-        Deploy(deploy) => match &deploy.ask {
-            DeployAsk::Begin(order) => !order.removes,
-            ask => matches!(ask, DeployAsk::Stage { .. }),
+        Ingress { .. } => matches!(command.verb(), "put-certificate" | "order-certificate"),
+        Access(request) => matches!(**request, AccessCommand::PutMember { .. } | AccessCommand::CreateToken(_)),
+        Deploy(deploy) => match &deploy.action {
+            DeployAction::Begin(new) => !new.removes,
+            request => matches!(request, DeployAction::Stage { .. }),
         },
-        Policy(ask) => matches!(**ask, PolicyAsk::Put { .. } | PolicyAsk::Attach { .. }),
-        Wall(ask) => matches!(**ask, WallAsk::Create { .. } | WallAsk::Claim { .. }),
+        Policy(request) => matches!(**request, PolicyCommand::Put { .. } | PolicyCommand::Attach { .. }),
+        Wall(request) => matches!(**request, TenantPolicyCommand::Create { .. } | TenantPolicyCommand::Claim { .. }),
         _ => false,
     }
 }
 
 /// Refuses a token that gives a machine devices or capabilities, or changes what runs beside them.
 fn check_privileges(old: Option<(&MachineSpec, bool)>, new: &MachineSpec) -> Result<(), Refusal> {
-    let runs = |spec: &MachineSpec| {
+    let workload = |spec: &MachineSpec| {
         let mut spec = MachineSpec { resources: Resources::default(), labels: Default::default(), ..spec.clone() };
         spec.options.history = Default::default();
         spec
     };
-    if !new.options.is_privileged() || old.is_some_and(|(old, is_same_image)| is_same_image && runs(old) == runs(new)) {
+    if !new.options.is_privileged()
+        || old.is_some_and(|(old, is_same_image)| is_same_image && workload(old) == workload(new))
+    {
         return Ok(());
     }
-    let words = "only operators decide what runs with devices or further capabilities";
-    Err(Refusal::new(codes::DENIED, words).hint("leave out devices and cap_add, or ask an operator"))
+    let message = "only operators decide what runs with devices or further capabilities";
+    Err(Refusal::new(codes::DENIED, message).hint("leave out devices and cap_add, or ask an operator"))
 }
 
 impl State {
     /// Executes a command, counts what it has changed, and undoes it if it has taken too much.
-    pub(super) fn execute_within_walls(
+    pub(super) fn execute_with_limits(
         &mut self,
         entry: &EntryContext,
         envelope: &Envelope,
     ) -> Result<Outcome, Refusal> {
         let Envelope { actor, command, .. } = envelope;
-        let is_judged = self.settings.feature_level >= WALLS_LEVEL && self.is_limited(command);
+        let is_limited = self.settings.feature_level >= TENANT_POLICY_LEVEL && self.is_limited(command);
         // A service that scales itself is no API token, and goes on as before there were walls.
         let token = actor.tenant.as_ref().filter(|_| !actor.subject.starts_with("service "));
-        if is_judged {
-            self.check_all_bytes(actor)?;
+        if is_limited {
+            self.check_ledger_size(actor)?;
         }
         // A removal is exempt from the tenant's limits, but must not fill the table with new records.
         if let Command::Deploy(deploy) = command
-            && matches!(&deploy.ask, DeployAsk::Begin(order) if order.removes)
+            && matches!(&deploy.action, DeployAction::Begin(request) if request.removes)
             && self.has_shares()
             && token.is_some()
             && !self.deployments.contains_key(&deploy.key)
         {
             self.check_one_more(&deploy.key.tenant, Resource::Deployments)?;
         }
-        let binds_operators = self.has_shares() && matches!(command, Command::Access(_) | Command::Door { .. });
-        let may_fail =
-            is_judged && (token.is_some() || binds_operators || !self.walls.is_empty() || !self.domains.is_empty());
+        let binds_operators = self.has_shares() && matches!(command, Command::Access(_) | Command::Ingress { .. });
+        let may_fail = is_limited
+            && (token.is_some() || binds_operators || !self.tenant_policies.is_empty() || !self.domains.is_empty());
         // While a copy has the index, each change of it copies a part.
         let before = if may_fail { self.clone() } else { self.records() };
         let result = self.execute(entry, command, actor);
-        let grown = self.count(&before);
+        let grown = self.update_tallies(&before);
         if may_fail && result.is_ok() {
-            let judged =
+            let checked =
                 self.check_owners(&before, token.is_some()).and_then(|()| self.check_changes(&before, &grown, token));
-            judged.inspect_err(|_| *self = before)?;
+            checked.inspect_err(|_| *self = before)?;
         }
-        if is_judged && result.is_ok() && token == actor.tenant.as_ref() {
-            self.note_requester(command, token);
+        if is_limited && result.is_ok() && token == actor.tenant.as_ref() {
+            self.record_requester(command, token);
         }
         result
     }
@@ -213,18 +219,18 @@ impl State {
     /// Whether limits apply to a command. A node's certificate request is limited only if it adds a record, so that a
     /// tenant above a limit still gets renewals.
     fn is_limited(&self, command: &Command) -> bool {
-        if let Command::Door { ask } = command
-            && let DoorAsk::Certificate { tenant, domain, ask, .. } = &**ask
+        if let Command::Ingress { command: request } = command
+            && let IngressCommand::Certificate { tenant, domain, command: request, .. } = &**request
             && self.has_shares()
-            && !ask.is_of_tenants()
+            && !request.is_from_tenant()
         {
             return !self.certificates.contains_key(&(tenant.clone(), domain.clone()));
         }
-        takes(command)
+        may_grow_usage(command)
     }
 
     /// Records who changed a service, so that the same limits apply to the machines that are created for it later.
-    fn note_requester(&mut self, command: &Command, token: Option<&Name>) {
+    fn record_requester(&mut self, command: &Command, token: Option<&Name>) {
         let Command::Service { tenant, name, .. } = command else { return };
         let changed = self.service(tenant, name).filter(|service| service.revision == self.revision());
         if !self.has_shares() || changed.is_none_or(|service| service.options.requested_by.as_ref() == token) {
@@ -234,12 +240,12 @@ impl State {
         if let Some(service) = self.services.get_mut(&(tenant.clone(), name.clone())) {
             service.options.requested_by = token.cloned();
         }
-        self.count(&before);
+        self.update_tallies(&before);
     }
 
     /// Brings the index up to date with what has changed since `before`. Returns the tenants whose records are new or changed.
-    pub(super) fn count(&mut self, before: &State) -> Vec<Name> {
-        let [old, new] = recounted(before, self);
+    pub(super) fn update_tallies(&mut self, before: &State) -> Vec<Name> {
+        let [old, new] = tally_diff(before, self);
         for (tenant, tally) in old {
             self.adjust_tallies(before.lineage(&tenant), tally, Tally::minus);
         }
@@ -257,9 +263,11 @@ impl State {
         // These tables also have records that count for no tenant.
         self.index.totals[Resource::Tenants] = self.tenants.len() as u64;
         self.index.totals[Resource::UsageLines] = self.metering.lines.len() as u64;
-        if !self.walls.ptr_eq(&before.walls) {
-            let nodes =
-                self.walls.values().flat_map(|walls| walls.nodes.iter().map(|node| (*node, walls.tenant.clone())));
+        if !self.tenant_policies.ptr_eq(&before.tenant_policies) {
+            let nodes = self
+                .tenant_policies
+                .values()
+                .flat_map(|policy| policy.nodes.iter().map(|node| (*node, policy.tenant.clone())));
             self.index.dedicated = nodes.collect();
         }
         new.into_iter().map(|(tenant, _)| tenant).collect()
@@ -297,7 +305,8 @@ impl State {
             return Ok(());
         }
         let (processes, addresses) = (spec.resources.pids_max.into(), spec.networks.len() as u64);
-        let more = tally(MACHINE_BYTES as usize, &[(Resource::Processes, processes), (Resource::Addresses, addresses)]);
+        let more =
+            tally(MACHINE_BYTES_MIN as usize, &[(Resource::Processes, processes), (Resource::Addresses, addresses)]);
         self.check_limits(tenant, None, &|name| Growth { before: self.tally(name), after: self.tally(name).plus(more) })
     }
 
@@ -313,8 +322,9 @@ impl State {
             if by_token {
                 check_privileges(old, new)?;
             }
-            let place = |port: Publish| (port.ip, port.host_port);
-            let had = |port: Publish| old.is_some_and(|(old, _)| old.ports().any(|(_, had)| place(had) == place(port)));
+            let address = |port: Publish| (port.ip, port.host_port);
+            let had =
+                |port: Publish| old.is_some_and(|(old, _)| old.ports().any(|(_, had)| address(had) == address(port)));
             for (_, port) in new.ports().filter(|(_, port)| !had(*port)) {
                 self.check_port_owner(tenant, &port, by_token)?;
             }

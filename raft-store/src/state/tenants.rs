@@ -5,8 +5,8 @@ use fabric::limits::TENANTS_MAX;
 use fabric::model::{Limit, Name, Quota, Resources, TenantRecord};
 use fabric::rpc::Refusal;
 
-use super::walls::WALLS_LEVEL;
-use super::{State, Usage, WallRecord, check_name, check_revision, retain, words};
+use super::tenant_policy::TENANT_POLICY_LEVEL;
+use super::{State, TenantPolicyRecord, Usage, check_name, check_revision, retain, units};
 use crate::codes;
 use crate::command::Outcome;
 use crate::limits::TENANT_DEPTH_MAX;
@@ -53,8 +53,8 @@ impl State {
         }
         let record = TenantRecord { name: name.clone(), parent: parent.cloned(), quota, created_ms, revision };
         self.tenants.insert(name.clone(), record);
-        if self.settings.feature_level >= WALLS_LEVEL {
-            self.walls.insert(name.clone(), WallRecord::new(name.clone(), true));
+        if self.settings.feature_level >= TENANT_POLICY_LEVEL {
+            self.tenant_policies.insert(name.clone(), TenantPolicyRecord::new(name.clone(), true));
         }
         Ok(Outcome::Done { revision })
     }
@@ -104,18 +104,18 @@ impl State {
         deployments.iter().for_each(|key| self.remove_deployment(key));
         let (parent, now_ms) = (self.tenant_of(name)?.parent.clone(), self.now_ms());
         if parent.is_some() {
-            self.trim_heirs();
+            self.trim_payers();
         }
         self.metering.retire(name, parent.as_ref(), now_ms);
         self.tenants.remove(name);
-        self.walls.remove(name);
-        self.settings.later.require_dedicated.remove(name);
-        self.forget_policies(name);
-        self.forget_routes(|(tenant, _)| tenant == name);
+        self.tenant_policies.remove(name);
+        self.settings.extension.require_dedicated.remove(name);
+        self.remove_tenant_policies(name);
+        self.remove_routes(|(tenant, _)| tenant == name);
         retain(&mut self.domains, |_, domain| domain.tenant != *name);
         retain(&mut self.certificates, |(tenant, _), _| tenant != name);
         retain(&mut self.secrets, |(tenant, _), _| tenant != name);
-        retain(&mut self.troubles, |key, _| key.tenant.as_ref() != Some(name));
+        retain(&mut self.alerts, |key, _| key.tenant.as_ref() != Some(name));
         retain(&mut self.members, |(tenant, _), _| tenant != name);
         retain(&mut self.api_tokens, |_, token| token.tenant.as_ref() != Some(name));
         Ok(Outcome::Removed)
@@ -127,13 +127,13 @@ impl State {
         // The command cannot name the later limits, so they stay the same.
         let quota = Quota { later: tenant.quota.later, ..quota };
         if tenant.quota != quota
-            && let Some(over) = exceeded(&quota, &Usage::default(), &self.usage(name))
+            && let Some(excess) = exceeded(&quota, &Usage::default(), &self.usage(name))
         {
-            return Err(Refusal::new(codes::IN_USE, format!("tenant {name} uses more already: {}", over.words()))
-                .field(over.field, over.limit)
+            return Err(Refusal::new(codes::IN_USE, format!("tenant {name} uses more already: {}", excess.describe()))
+                .field(excess.field, excess.limit)
                 .hint("delete machines first, or allow more"));
         }
-        Ok(self.give_quota(name, quota))
+        Ok(self.store_quota(name, quota))
     }
 
     /// Like [`State::set_quota`], but also accepts limits below what the tenant uses. Nothing is stopped then, and only
@@ -148,10 +148,10 @@ impl State {
         check_revision(expected, tenant.revision)?;
         let mut quota = tenant.quota;
         limits.iter().for_each(|limit| quota.set(*limit));
-        Ok(self.give_quota(name, quota))
+        Ok(self.store_quota(name, quota))
     }
 
-    fn give_quota(&mut self, name: &Name, quota: Quota) -> Outcome {
+    fn store_quota(&mut self, name: &Name, quota: Quota) -> Outcome {
         let mut revision = self.revision();
         if let Some(tenant) = self.tenants.get_mut(name) {
             if tenant.quota == quota {
@@ -168,13 +168,13 @@ impl State {
         &self,
         tenant: &Name,
         resources: &Resources,
-        was: Option<&Resources>,
+        old: Option<&Resources>,
     ) -> Result<(), Refusal> {
-        let (cpu_was, memory_was) = was.map_or((0, 0), |was| (u64::from(was.cpu_millis), was.memory_bytes));
+        let (old_cpu, old_memory) = old.map_or((0, 0), |old| (u64::from(old.cpu_millis), old.memory_bytes));
         let wanted = |used: Usage| Usage {
-            cpu_millis: (used.cpu_millis + u64::from(resources.cpu_millis)).saturating_sub(cpu_was),
-            memory_bytes: (used.memory_bytes + resources.memory_bytes).saturating_sub(memory_was),
-            machines: used.machines + u32::from(was.is_none()),
+            cpu_millis: (used.cpu_millis + u64::from(resources.cpu_millis)).saturating_sub(old_cpu),
+            memory_bytes: (used.memory_bytes + resources.memory_bytes).saturating_sub(old_memory),
+            machines: used.machines + u32::from(old.is_none()),
             ..used
         };
         self.check_usage(tenant, wanted)
@@ -182,9 +182,9 @@ impl State {
     }
 
     /// The same for the bytes of a volume, which replace `was` bytes.
-    pub(super) fn check_space(&self, tenant: &Name, was: u64, bytes: u64) -> Result<(), Refusal> {
+    pub(super) fn check_volume_quota(&self, tenant: &Name, old_bytes: u64, bytes: u64) -> Result<(), Refusal> {
         let wanted = |used: Usage| {
-            let volume_bytes = used.volume_bytes.saturating_sub(was).saturating_add(bytes);
+            let volume_bytes = used.volume_bytes.saturating_sub(old_bytes).saturating_add(bytes);
             Usage { volume_bytes, ..used }
         };
         self.check_usage(tenant, wanted).map_err(|refusal| {
@@ -197,9 +197,9 @@ impl State {
         for name in self.lineage(tenant) {
             let Some(record) = self.tenants.get(&name) else { continue };
             let used = self.usage(&name);
-            if let Some(over) = exceeded(&record.quota, &used, &wanted(used)) {
-                let words = format!("the quota of tenant {name} is exceeded: {}", over.words());
-                return Err(Refusal::new(codes::QUOTA, words).field(over.field, over.wanted));
+            if let Some(excess) = exceeded(&record.quota, &used, &wanted(used)) {
+                let message = format!("the quota of tenant {name} is exceeded: {}", excess.describe());
+                return Err(Refusal::new(codes::QUOTA, message).field(excess.field, excess.wanted));
             }
         }
         Ok(())
@@ -207,32 +207,32 @@ impl State {
 }
 
 /// A limit that would be exceeded.
-pub(super) struct Exceeded {
+pub(super) struct ExceededLimit {
     field: &'static str,
     wanted: String,
     limit: String,
 }
 
-impl Exceeded {
-    fn words(&self) -> String {
+impl ExceededLimit {
+    fn describe(&self) -> String {
         format!("{} of {} {}", self.wanted, self.limit, self.field)
     }
 }
 
 /// The first limit that the `wanted` use would exceed. If a limit was lowered to less than is `used`, the present use
 /// is accepted, but may not grow.
-pub(super) fn exceeded(quota: &Quota, used: &Usage, wanted: &Usage) -> Option<Exceeded> {
-    let over = |field, limit: Option<u64>, (used, wanted): (u64, u64), words: fn(u64) -> String| {
-        limit.filter(|limit| wanted > (*limit).max(used)).map(|limit| Exceeded {
+pub(super) fn exceeded(quota: &Quota, used: &Usage, wanted: &Usage) -> Option<ExceededLimit> {
+    let check = |field, limit: Option<u64>, (used, wanted): (u64, u64), format: fn(u64) -> String| {
+        limit.filter(|limit| wanted > (*limit).max(used)).map(|limit| ExceededLimit {
             field,
-            wanted: words(wanted),
-            limit: words(limit),
+            wanted: format(wanted),
+            limit: format(limit),
         })
     };
-    let bytes = |count: u64| words::bytes(count, true);
+    let bytes = |count: u64| units::bytes(count, true);
     let machines = (u64::from(used.machines), u64::from(wanted.machines));
-    over("machines", quota.machines.map(u64::from), machines, |n| n.to_string())
-        .or_else(|| over("cpu", quota.cpu_millis, (used.cpu_millis, wanted.cpu_millis), words::cores))
-        .or_else(|| over("memory", quota.memory_bytes, (used.memory_bytes, wanted.memory_bytes), bytes))
-        .or_else(|| over("volumes", quota.later.volume_bytes, (used.volume_bytes, wanted.volume_bytes), bytes))
+    check("machines", quota.machines.map(u64::from), machines, |n| n.to_string())
+        .or_else(|| check("cpu", quota.cpu_millis, (used.cpu_millis, wanted.cpu_millis), units::cores))
+        .or_else(|| check("memory", quota.memory_bytes, (used.memory_bytes, wanted.memory_bytes), bytes))
+        .or_else(|| check("volumes", quota.later.volume_bytes, (used.volume_bytes, wanted.volume_bytes), bytes))
 }

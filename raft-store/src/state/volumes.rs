@@ -10,28 +10,28 @@
 pub(super) mod backups;
 mod damage;
 mod deletion;
+mod external;
 mod group;
-mod homes;
 pub(super) mod impact;
-mod last;
+mod last_copy;
 mod lost;
-mod outside;
 mod peers;
+mod primaries;
 mod restore;
 
 use std::collections::BTreeSet;
 
 use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::{
-    Beginning, Desired, LaterQuota, MachineRecord, MachineSpec, Name, Quota, VOLUME_BYTES, VOLUME_COPIES_MAX,
-    VOLUME_EVERY_MS, VolumeCopy, VolumeHome, VolumeMount, VolumeRecord, check_volume,
+    Desired, EpochOrigin, MachineRecord, MachineSpec, Name, Quota, QuotaExtension, VOLUME_BYTES_DEFAULT,
+    VOLUME_COPIES_MAX, VOLUME_SYNC_INTERVAL_MS, VolumeCopy, VolumeMount, VolumePrimary, VolumeRecord, check_volume,
 };
 use fabric::rpc::Refusal;
 
 use self::deletion::Retention;
 use super::groups::good_copies;
-use super::placing::{not_settled, unsettled};
-use super::{Company, State, check_name, check_revision, words};
+use super::placement::{not_settled, unsettled_move};
+use super::{PlacementGroup, State, check_name, check_revision, units};
 use crate::codes;
 use crate::command::{Outcome, VolumeCommand};
 
@@ -42,52 +42,52 @@ const INHERITED_COPIES_LEVEL: u32 = 5;
 
 /// The nodes that hold any part of a volume, according to the ledger.
 fn holders(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
-    let home = volume.home.iter().flat_map(|home| std::iter::once(home.node).chain(home.from));
-    home.chain(volume.copies.iter().map(|copy| copy.node))
+    let primary = volume.primary.iter().flat_map(|primary| std::iter::once(primary.node).chain(primary.from));
+    primary.chain(volume.copies.iter().map(|copy| copy.node))
 }
 
 /// The home that follows another one. If the last epoch was never settled, no node has relied on its content.
-fn next_home(last: Option<VolumeHome>, node: NodeId, since_ms: u64) -> VolumeHome {
-    let (begins, from) = (Beginning::Empty, None);
-    let home = VolumeHome { node, epoch: 1, begins, from, settled: false, lost: false, since_ms };
-    let Some(last) = last else { return home };
-    VolumeHome {
+fn next_primary(last: Option<VolumePrimary>, node: NodeId, since_ms: u64) -> VolumePrimary {
+    let (begins, from) = (EpochOrigin::Empty, None);
+    let primary = VolumePrimary { node, epoch: 1, origin: begins, from, settled: false, lost: false, since_ms };
+    let Some(last) = last else { return primary };
+    VolumePrimary {
         epoch: last.epoch + 1,
-        begins: if last.settled { Beginning::Epoch(last.epoch) } else { last.begins },
+        origin: if last.settled { EpochOrigin::Epoch(last.epoch) } else { last.origin },
         from: if last.settled { Some(last.node).filter(|_| !last.lost) } else { last.from },
-        ..home
+        ..primary
     }
 }
 
 /// The volume from whose content this one is being made.
 fn source_of(volume: &VolumeRecord) -> Option<VolumeId> {
-    match volume.home.filter(|home| !home.settled && !volume.deleted)?.begins {
-        Beginning::Volume(source) => Some(source),
-        Beginning::Empty | Beginning::Epoch(_) => None,
+    match volume.primary.filter(|primary| !primary.settled && !volume.deleted)?.origin {
+        EpochOrigin::Volume(source) => Some(source),
+        EpochOrigin::Empty | EpochOrigin::Epoch(_) => None,
     }
 }
 
 /// Bytes that a volume may use on all its nodes together.
-fn space(size_bytes: u64, copies: u32) -> u64 {
+fn total_bytes(size_bytes: u64, copies: u32) -> u64 {
     size_bytes.saturating_mul(1 + u64::from(copies))
 }
 
 /// The volume once its home has settled: older copies are no longer good.
 fn settled(mut volume: VolumeRecord) -> VolumeRecord {
-    if let Some(home) = &mut volume.home {
-        (home.settled, home.from, home.lost) = (true, None, false);
-        let (node, epoch) = (home.node, home.epoch);
+    if let Some(primary) = &mut volume.primary {
+        (primary.settled, primary.from, primary.lost) = (true, None, false);
+        let (node, epoch) = (primary.node, primary.epoch);
         volume.copies.retain(|copy| copy.epoch == epoch && copy.node != node);
     }
     volume
 }
 
 /// The volume without the parts on a node. A home stays unless the volume is deleted, since it says where the content was.
-fn without(mut volume: VolumeRecord, node: NodeId) -> VolumeRecord {
+fn without_node(mut volume: VolumeRecord, node: NodeId) -> VolumeRecord {
     volume.copies.retain(|copy| copy.node != node);
-    volume.home = volume.home.filter(|home| home.node != node || !volume.deleted);
-    if let Some(home) = &mut volume.home {
-        home.from = home.from.filter(|from| *from != node);
+    volume.primary = volume.primary.filter(|primary| primary.node != node || !volume.deleted);
+    if let Some(primary) = &mut volume.primary {
+        primary.from = primary.from.filter(|from| *from != node);
     }
     volume
 }
@@ -147,48 +147,49 @@ impl State {
     ///
     /// # Errors
     /// The reason why it cannot.
-    pub fn check_travel(&self, machine: &MachineRecord, to: NodeId) -> Result<(), Refusal> {
-        let company = self.moved_with(machine);
-        company.machines().iter().try_for_each(|machine| self.check_folders(machine, to))?;
-        let at = machine.placement.map(|placement| placement.node);
-        for volume in company.volumes() {
-            let Some(home) = volume.home.filter(|home| home.node != to) else { continue };
-            if home.lost && Some(home.node) == at {
+    pub fn check_volume_migration(&self, machine: &MachineRecord, to: NodeId) -> Result<(), Refusal> {
+        let group = self.migration_group(machine);
+        group.machines().iter().try_for_each(|machine| self.check_host_dirs(machine, to))?;
+        let owner = machine.placement.map(|placement| placement.node);
+        for volume in group.volumes() {
+            let Some(primary) = volume.primary.filter(|primary| primary.node != to) else { continue };
+            if primary.lost && Some(primary.node) == owner {
                 // The node has no content that could be sent.
-                self.check_copy((machine, &company), volume, to)?;
+                self.check_copy((machine, &group), volume, to)?;
                 continue;
             }
-            let refuse = |words: String| Err(Refusal::new(codes::IN_USE, words).field("machine", &machine.name));
-            if Some(home.node) != at {
-                let words = format!("its volume {} is on {}", volume.name, self.name_of(home.node));
-                return refuse(words).map_err(|refusal| {
-                    refusal.hint(format!("smartnode machine move {} --to {}", machine.name, self.name_of(home.node)))
+            let refuse = |message: String| Err(Refusal::new(codes::IN_USE, message).field("machine", &machine.name));
+            if Some(primary.node) != owner {
+                let message = format!("its volume {} is on {}", volume.name, self.name_of(primary.node));
+                return refuse(message).map_err(|refusal| {
+                    refusal.hint(format!("smartnode machine move {} --to {}", machine.name, self.name_of(primary.node)))
                 });
             }
-            if let Some(other) = self.staying_user(&company, volume) {
-                let words = format!("machine {} uses the volume {}, too", other.name, volume.name);
-                return refuse(words).map_err(|refusal| refusal.hint(self.how_to_free(other)));
+            if let Some(other) = self.staying_user(&group, volume) {
+                let message = format!("machine {} uses the volume {}, too", other.name, volume.name);
+                return refuse(message).map_err(|refusal| refusal.hint(self.release_hint(other)));
             }
-            self.check_unread(volume)?;
+            self.check_not_clone_source(volume)?;
         }
         Ok(())
     }
 
     /// A machine that keeps a volume on its node, because it uses the volume and does not move with these machines.
-    fn staying_user(&self, company: &Company<'_>, volume: &VolumeRecord) -> Option<&MachineRecord> {
-        let along = company.ids();
+    fn staying_user(&self, group: &PlacementGroup<'_>, volume: &VolumeRecord) -> Option<&MachineRecord> {
+        let ids = group.ids();
         let stays = |user: &&MachineRecord| {
             let writes = user.spec.options.writes_to(Some(&volume.name));
             // A machine that has no node yet follows the volume.
-            let is_there = !self.has_groups() || user.placement.map(|at| at.node) == volume.home.map(|home| home.node);
+            let is_on_primary =
+                !self.has_groups() || user.placement.map(|at| at.node) == volume.primary.map(|primary| primary.node);
             let uses = user.desired == Desired::Running || (user.placement.is_some() && writes);
-            uses && is_there && !along.contains(&user.id)
+            uses && is_on_primary && !ids.contains(&user.id)
         };
         self.users_of(volume).into_iter().find(stays)
     }
 
     /// The command by which a user lets a volume leave its node, if this machine keeps it there.
-    fn how_to_free(&self, machine: &MachineRecord) -> String {
+    fn release_hint(&self, machine: &MachineRecord) -> String {
         match machine.desired {
             Desired::Deleted if self.has_groups() => "it is being deleted: try again in a moment".to_owned(),
             _ => format!("stop it first: smartnode machine stop {}", machine.name),
@@ -196,19 +197,19 @@ impl State {
     }
 
     /// Refuses while another volume is being made from this one, which must stay on its node until then.
-    fn check_unread(&self, volume: &VolumeRecord) -> Result<(), Refusal> {
-        let made = self.index.made_from.get(&volume.id).and_then(BTreeSet::first);
-        match made.and_then(|other| self.volumes.get(other)) {
+    fn check_not_clone_source(&self, volume: &VolumeRecord) -> Result<(), Refusal> {
+        let target = self.index.pending_clones.get(&volume.id).and_then(BTreeSet::first);
+        match target.and_then(|other| self.volumes.get(other)) {
             Some(other) => {
-                let words = format!("{} is being made from volume {}", other.name, volume.name);
+                let message = format!("{} is being made from volume {}", other.name, volume.name);
                 let is_damaged = |volume: &VolumeRecord| volume.damage().is_some();
-                let is_stuck = is_damaged(volume) || self.volumes_beside(volume).into_iter().any(is_damaged);
+                let is_stuck = is_damaged(volume) || self.sibling_volumes(volume).into_iter().any(is_damaged);
                 // A restore also reads from another volume, but its target must not be deleted.
-                let hint = match is_stuck && other.home.is_some_and(|home| home.epoch == 1) {
+                let hint = match is_stuck && other.primary.is_some_and(|primary| primary.epoch == 1) {
                     true => format!("damaged data cannot be copied; to cancel: smartnode volume delete {}", other.name),
                     false => "try again when that is done".to_owned(),
                 };
-                Err(refused(codes::IN_USE, &volume.name, words).hint(hint))
+                Err(volume_error(codes::IN_USE, &volume.name, message).hint(hint))
             }
             None => Ok(()),
         }
@@ -221,7 +222,7 @@ impl State {
         spec: &MachineSpec,
         at: Option<NodeId>,
     ) -> Result<(), Refusal> {
-        outside::check_named(spec)?;
+        external::check_no_replica_volumes(spec)?;
         let mut new = BTreeSet::new();
         for mount in spec.options.mounts() {
             let Some(name) = mount.volume() else { continue };
@@ -229,16 +230,16 @@ impl State {
                 new.insert(name);
                 continue;
             };
-            if let Some(outside) = &volume.options.outside {
-                self.check_use(&mount, outside, at)?;
+            if let Some(external) = &volume.options.outside {
+                self.check_external_mount(&mount, external, at)?;
                 continue;
             }
-            let refuse = |words: String, hint: String| Err(refused(codes::IN_USE, &name, words).hint(hint));
-            let elsewhere = volume.home.filter(|home| home.settled || home.begins != Beginning::Empty);
-            if let (Some(home), Some(at)) = (elsewhere, at)
-                && home.node != at
+            let refuse = |message: String, hint: String| Err(volume_error(codes::IN_USE, &name, message).hint(hint));
+            let elsewhere = volume.primary.filter(|primary| primary.settled || primary.origin != EpochOrigin::Empty);
+            if let (Some(primary), Some(at)) = (elsewhere, at)
+                && primary.node != at
             {
-                let owner = self.name_of(home.node);
+                let owner = self.name_of(primary.node);
                 return refuse(
                     format!("the volume {name} is on {owner}"),
                     format!("move the machine to {owner} first"),
@@ -248,16 +249,16 @@ impl State {
                 continue;
             }
             if volume.snapshot_of.is_some() {
-                let words = format!("{name} is a snapshot, and only to be read");
-                return refuse(words, format!("smartnode volume clone {name} NEW-NAME, or {name}:PATH:ro"));
+                let message = format!("{name} is a snapshot, and only to be read");
+                return refuse(message, format!("smartnode volume clone {name} NEW-NAME, or {name}:PATH:ro"));
             }
             let is_disk =
                 |user: &MachineRecord| user.spec.options.disk().is_some_and(|disk| disk.source == mount.source);
             // A machine's disk has a layout of its own, into which no other machine may write.
-            let is_alone = |user: &MachineRecord| !self.has_groups() || mount.is_disk() || is_disk(user);
+            let is_exclusive = |user: &MachineRecord| !self.has_groups() || mount.is_disk() || is_disk(user);
             let writes = |user: &&MachineRecord| user.id != id && user.spec.options.writes_to(Some(&name));
-            if let Some(other) = self.users_of(volume).into_iter().filter(writes).find(|user| is_alone(user)) {
-                let words = match self.has_groups() {
+            if let Some(other) = self.users_of(volume).into_iter().filter(writes).find(|user| is_exclusive(user)) {
+                let message = match self.has_groups() {
                     false => format!("machine {} writes to the volume {name}, and only one machine can", other.name),
                     true if is_disk(other) => format!("the volume {name} is the disk of machine {}", other.name),
                     true => format!(
@@ -265,12 +266,12 @@ impl State {
                         other.name
                     ),
                 };
-                return refuse(words, format!("others can read it: {name}:PATH:ro"));
+                return refuse(message, format!("others can read it: {name}:PATH:ro"));
             }
         }
-        self.check_count(new.len())?;
+        self.check_volume_count(new.len())?;
         let (copies, _) = self.inherited_copies(tenant, spec);
-        self.check_space(tenant, 0, space(VOLUME_BYTES, copies) * new.len() as u64)
+        self.check_volume_quota(tenant, 0, total_bytes(VOLUME_BYTES_DEFAULT, copies) * new.len() as u64)
     }
 
     /// Copy count and sync interval for a machine's new volumes. They match its disk, because one volume without a copy
@@ -278,7 +279,7 @@ impl State {
     fn inherited_copies(&self, tenant: &Name, spec: &MachineSpec) -> (u32, u64) {
         let disk = spec.options.disk().and_then(|mount| self.volume_by_name(tenant, &mount.volume()?));
         disk.filter(|_| self.settings.feature_level >= INHERITED_COPIES_LEVEL)
-            .map_or((0, VOLUME_EVERY_MS), |disk| (disk.copies_wanted, disk.every_ms))
+            .map_or((0, VOLUME_SYNC_INTERVAL_MS), |disk| (disk.copies_wanted, disk.interval_ms))
     }
 
     /// The same for a machine that gets another spec.
@@ -287,17 +288,18 @@ impl State {
         if spec.options.volumes == machine.spec.options.volumes {
             return if spec.pinned == machine.spec.pinned { Ok(()) } else { self.check_group(&changed()) };
         }
-        if machine.placement.is_some_and(|placement| placement.moving.is_some() || unsettled(&placement).is_some()) {
+        if machine.placement.is_some_and(|placement| placement.moving.is_some() || unsettled_move(&placement).is_some())
+        {
             return Err(not_settled(machine));
         }
         let at = machine.placement.map(|placement| placement.node);
         self.check_volumes((machine.id, &machine.tenant), spec, at)?;
         let changed = changed();
         self.check_group(&changed)?;
-        self.on_its_way(&changed).map_or(Ok(()), |other| Err(not_settled(other)))
+        self.migrating_peer(&changed).map_or(Ok(()), |other| Err(not_settled(other)))
     }
 
-    fn check_count(&self, new: usize) -> Result<(), Refusal> {
+    fn check_volume_count(&self, new: usize) -> Result<(), Refusal> {
         if self.volumes.len() + new <= VOLUMES_MAX {
             return Ok(());
         }
@@ -306,7 +308,7 @@ impl State {
     }
 
     /// Creates the volumes of a machine that do not exist yet.
-    pub(super) fn make_volumes(&mut self, machine: MachineId, tenant: &Name, spec: &MachineSpec) {
+    pub(super) fn create_missing_volumes(&mut self, machine: MachineId, tenant: &Name, spec: &MachineSpec) {
         let names: BTreeSet<Name> = spec.options.mounts().filter_map(|mount| mount.volume()).collect();
         for name in names {
             if self.volume_by_name(tenant, &name).is_some() {
@@ -318,13 +320,18 @@ impl State {
             let mut id = VolumeId::default();
             id.0.copy_from_slice(&hash.finalize().as_bytes()[..16]);
             let key = (id, tenant.clone(), name);
-            self.put_volume(VolumeRecord::new(key, VOLUME_BYTES, self.inherited_copies(tenant, spec), self.now_ms()));
+            self.put_volume(VolumeRecord::new(
+                key,
+                VOLUME_BYTES_DEFAULT,
+                self.inherited_copies(tenant, spec),
+                self.now_ms(),
+            ));
         }
     }
 
     /// Whether a volume's home follows a machine to its new node: no other machine that writes to the volume stays
     /// elsewhere. If the machine only reads, the home follows those that write.
-    fn follows(&self, machine: &MachineRecord, volume: &VolumeRecord, node: NodeId) -> bool {
+    fn primary_follows(&self, machine: &MachineRecord, volume: &VolumeRecord, node: NodeId) -> bool {
         let stays = |user: &MachineRecord| match user.placement {
             // A machine that is being deleted does not start again.
             Some(at) if self.has_groups() => at.node != node && user.desired != Desired::Deleted,
@@ -335,19 +342,19 @@ impl State {
     }
 
     /// Makes the new owner of a machine the home of its volumes. Machines that share them must have that owner, too.
-    pub(super) fn bring_volumes(&mut self, id: MachineId, node: NodeId) {
+    pub(super) fn move_primaries(&mut self, id: MachineId, node: NodeId) {
         let Some(machine) = self.machines.get(&id) else { return };
-        let away = |volume: &&VolumeRecord| {
-            volume.options.outside.is_none() && volume.home.is_none_or(|home| home.node != node)
+        let is_elsewhere = |volume: &&VolumeRecord| {
+            volume.options.outside.is_none() && volume.primary.is_none_or(|primary| primary.node != node)
         };
         let volumes = self.mounts_of(machine).map(|(_, volume)| volume);
-        let brought = volumes.filter(away).filter(|volume| self.follows(machine, volume, node));
-        let brought: Vec<VolumeRecord> = brought.cloned().collect();
+        let moved = volumes.filter(is_elsewhere).filter(|volume| self.primary_follows(machine, volume, node));
+        let moved: Vec<VolumeRecord> = moved.cloned().collect();
         let since_ms = self.now_ms();
-        for volume in brought {
+        for volume in moved {
             self.end_back_offs(&volume);
-            let home = next_home(restore::failover_home(&volume), node, since_ms);
-            self.put_volume(VolumeRecord { home: Some(home), ..volume });
+            let primary = next_primary(restore::failover_primary(&volume), node, since_ms);
+            self.put_volume(VolumeRecord { primary: Some(primary), ..volume });
         }
     }
 
@@ -357,8 +364,9 @@ impl State {
         let Some(machine) = self.machines.get(&id) else { return };
         let Some(placement) = machine.placement else { return };
         let open = |volume: &VolumeRecord| {
-            let is_open = |home: VolumeHome| home.lost || (!home.settled && home.since_ms <= placement.since_ms);
-            volume.home.is_some_and(|home| home.node == placement.node && is_open(home))
+            let is_open =
+                |primary: VolumePrimary| primary.lost || (!primary.settled && primary.since_ms <= placement.since_ms);
+            volume.primary.is_some_and(|primary| primary.node == placement.node && is_open(primary))
         };
         let volumes = self.mounts_of(machine).map(|(_, volume)| volume);
         let open: Vec<VolumeRecord> = volumes.filter(|volume| open(volume)).cloned().collect();
@@ -366,16 +374,16 @@ impl State {
     }
 
     /// Carries out a request about a volume.
-    pub(super) fn volume(&mut self, actor: NodeId, command: &VolumeCommand) -> Result<Outcome, Refusal> {
-        self.check_asked(command)?;
+    pub(super) fn apply_volume(&mut self, actor: NodeId, command: &VolumeCommand) -> Result<Outcome, Refusal> {
+        self.check_command_volume(command)?;
         match command {
             VolumeCommand::Create { .. } => self.create_volume(command),
-            VolumeCommand::Change { tenant, name, size_bytes, copies, every_ms, expected_revision } => {
+            VolumeCommand::Change { tenant, name, size_bytes, copies, sync_interval_ms, expected_revision } => {
                 let volume = self.volume_named(tenant, name, *expected_revision)?;
                 let changed = VolumeRecord {
                     size_bytes: size_bytes.unwrap_or(volume.size_bytes),
                     copies_wanted: copies.unwrap_or(volume.copies_wanted),
-                    every_ms: every_ms.unwrap_or(volume.every_ms),
+                    interval_ms: sync_interval_ms.unwrap_or(volume.interval_ms),
                     ..volume.clone()
                 };
                 self.change_volume(changed)
@@ -386,17 +394,19 @@ impl State {
             VolumeCommand::Delete { tenant, name, expected_revision } => {
                 self.delete_volume(tenant, name, *expected_revision)
             }
-            VolumeCommand::Settle { volume, epoch, copies } => self.settle_volume(actor, (*volume, *epoch), copies),
+            VolumeCommand::ReportCopies { volume, epoch, copies } => {
+                self.settle_volume(actor, (*volume, *epoch), copies)
+            }
             VolumeCommand::Import { .. } => self.import_volume(actor, command),
             VolumeCommand::LimitTenant { name, parent, quota, volume_bytes } => {
-                let later = LaterQuota { volume_bytes: Some(*volume_bytes) };
-                self.create_tenant(name, parent.as_ref(), Quota { later, ..*quota })
+                let extension = QuotaExtension { volume_bytes: Some(*volume_bytes) };
+                self.create_tenant(name, parent.as_ref(), Quota { later: extension, ..*quota })
             }
             VolumeCommand::Schedule { tenant, name, plan, expected_revision } => {
                 self.schedule_backups((tenant, name), plan.as_deref(), *expected_revision)
             }
-            VolumeCommand::BackedUp { volume, epoch, made_ms, problem } => {
-                self.note_backup(actor, (*volume, *epoch), *made_ms, problem.as_deref())
+            VolumeCommand::BackedUp { volume, epoch, created_ms, problem } => {
+                self.record_backup(actor, (*volume, *epoch), *created_ms, problem.as_deref())
             }
             VolumeCommand::Damaged { volume, epoch, reason, is_mountable } => {
                 self.report_damage(actor, (*volume, *epoch), reason.as_deref(), *is_mountable)
@@ -406,14 +416,14 @@ impl State {
             }
             VolumeCommand::Lost { volume, epoch } => self.lose_content(actor, *volume, *epoch),
             VolumeCommand::Resume { volume, epoch, .. } => {
-                let revision = self.volume_at_home(actor, *volume, *epoch)?.revision;
+                let revision = self.volume_on_primary(actor, *volume, *epoch)?.revision;
                 Ok(Outcome::Done { revision })
             }
-            VolumeCommand::Rehome { volume, epoch, to } => self.rehome_volume(actor, (*volume, *epoch), *to),
-            VolumeCommand::RestoreKept(ask) => self.restore_kept(ask),
+            VolumeCommand::SetPrimary { volume, epoch, to } => self.set_volume_primary(actor, (*volume, *epoch), *to),
+            VolumeCommand::RestoreRetained(ask) => self.restore_retained(ask),
             VolumeCommand::SetOrigin(request) => self.set_origin(request),
             VolumeCommand::Group(request) => self.volume_group(request),
-            VolumeCommand::Mount(ask) => self.mount_volume(ask),
+            VolumeCommand::Mount(ask) => self.create_external_volume(ask),
             VolumeCommand::Forget { volume } => self.release_deleted(actor, *volume, Retention::Done),
             VolumeCommand::PassRetention { volume } => self.release_deleted(actor, *volume, Retention::Failed),
             VolumeCommand::Undelete(request) => self.undelete_volume(request),
@@ -423,7 +433,7 @@ impl State {
     fn volume_named(&self, tenant: &Name, name: &Name, expected: Option<u64>) -> Result<&VolumeRecord, Refusal> {
         check_name("volume", name)?;
         let volume = self.volume_by_name(tenant, name).ok_or_else(|| {
-            refused(codes::NOT_FOUND, name, format!("tenant {tenant} has no volume {name}"))
+            volume_error(codes::NOT_FOUND, name, format!("tenant {tenant} has no volume {name}"))
                 .hint("`smartnode volume list` shows its volumes, `smartnode volume create` makes one")
         })?;
         check_revision(expected, volume.revision)?;
@@ -436,12 +446,14 @@ impl State {
         if copies as usize <= others {
             return Ok(());
         }
-        let words = format!("{copies} copies need {copies} nodes beside the volume's own, and there are {others}");
-        Err(Refusal::new(codes::CAPACITY, words).field("copies", copies).hint("ask for fewer, or let more nodes join"))
+        let message = format!("{copies} copies need {copies} nodes beside the volume's own, and there are {others}");
+        Err(Refusal::new(codes::CAPACITY, message)
+            .field("copies", copies)
+            .hint("ask for fewer, or let more nodes join"))
     }
 
     /// Checks that a volume with this name can be created.
-    fn check_new(&self, id: VolumeId, (tenant, name): (&Name, &Name), copies: u32) -> Result<(), Refusal> {
+    fn check_new_volume(&self, id: VolumeId, (tenant, name): (&Name, &Name), copies: u32) -> Result<(), Refusal> {
         self.check_available((tenant, name), self.volumes.contains_key(&id))?;
         self.check_copies(copies)
     }
@@ -450,44 +462,56 @@ impl State {
         check_name("name", name)?;
         self.tenant_of(tenant)?;
         if self.volume_by_name(tenant, name).is_some() || is_id_taken {
-            return Err(refused(codes::EXISTS, name, format!("tenant {tenant} has a volume {name} already"))
+            return Err(volume_error(codes::EXISTS, name, format!("tenant {tenant} has a volume {name} already"))
                 .hint("choose another name, or delete that one first"));
         }
-        self.check_count(1)
+        self.check_volume_count(1)
     }
 
     fn create_volume(&mut self, command: &VolumeCommand) -> Result<Outcome, Refusal> {
-        let VolumeCommand::Create { id, tenant, name, size_bytes, copies, every_ms, of, snapshot } = command else {
+        let VolumeCommand::Create { id, tenant, name, size_bytes, copies, sync_interval_ms, source: of, snapshot } =
+            command
+        else {
             return Err(Refusal::internal("another command makes no volume"));
         };
-        self.check_new(*id, (tenant, name), *copies)?;
+        self.check_new_volume(*id, (tenant, name), *copies)?;
         let source = of.as_ref().map(|of| self.volume_named(tenant, of, None)).transpose()?;
         let size_bytes = source.map_or(*size_bytes, |source| source.size_bytes);
-        check_volume(size_bytes, *copies, *every_ms)?;
-        self.check_space(tenant, 0, space(size_bytes, *copies))?;
-        let home = source.map(|source| self.copied_at(source)).transpose()?.flatten();
+        check_volume(size_bytes, *copies, *sync_interval_ms)?;
+        self.check_volume_quota(tenant, 0, total_bytes(size_bytes, *copies))?;
+        let primary = source.map(|source| self.clone_primary(source)).transpose()?.flatten();
         let snapshot_of = source.filter(|_| *snapshot).map(|source| source.id);
         let key = (*id, tenant.clone(), name.clone());
-        let volume = VolumeRecord::new(key, size_bytes, (*copies, *every_ms), self.now_ms());
-        self.put_volume(VolumeRecord { snapshot_of, home, ..volume });
+        let volume = VolumeRecord::new(key, size_bytes, (*copies, *sync_interval_ms), self.now_ms());
+        self.put_volume(VolumeRecord { snapshot_of, primary, ..volume });
         Ok(Outcome::Done { revision: self.revision() })
     }
 
     /// The home of the volume from which another one is made; none when it has no content yet. That node reads the content.
-    fn copied_at(&self, source: &VolumeRecord) -> Result<Option<VolumeHome>, Refusal> {
-        let Some(home) = source.home.filter(|home| home.settled || home.begins != Beginning::Empty) else {
+    fn clone_primary(&self, source: &VolumeRecord) -> Result<Option<VolumePrimary>, Refusal> {
+        let Some(primary) = source.primary.filter(|primary| primary.settled || primary.origin != EpochOrigin::Empty)
+        else {
             return Ok(None);
         };
-        if !home.settled || home.lost || !self.nodes.contains_key(&home.node) {
-            let words = format!("the content of volume {} is not there yet", source.name);
-            return Err(refused(codes::IN_USE, &source.name, words).hint("try again when it is: smartnode volume list"));
+        if !primary.settled || primary.lost || !self.nodes.contains_key(&primary.node) {
+            let message = format!("the content of volume {} is not there yet", source.name);
+            return Err(
+                volume_error(codes::IN_USE, &source.name, message).hint("try again when it is: smartnode volume list")
+            );
         }
         if source.damage().is_some() {
-            return Err(refused(codes::IN_USE, &source.name, format!("volume {} is damaged", source.name))
+            return Err(volume_error(codes::IN_USE, &source.name, format!("volume {} is damaged", source.name))
                 .hint(format!("smartnode volume repair {}", source.name)));
         }
-        let begins = Beginning::Volume(source.id);
-        Ok(Some(VolumeHome { epoch: 1, begins, from: None, settled: false, since_ms: self.now_ms(), ..home }))
+        let begins = EpochOrigin::Volume(source.id);
+        Ok(Some(VolumePrimary {
+            epoch: 1,
+            origin: begins,
+            from: None,
+            settled: false,
+            since_ms: self.now_ms(),
+            ..primary
+        }))
     }
 
     fn change_volume(&mut self, changed: VolumeRecord) -> Result<Outcome, Refusal> {
@@ -495,31 +519,32 @@ impl State {
             return Ok(Outcome::Done { revision: changed.revision });
         };
         if changed.size_bytes < volume.size_bytes {
-            let words = format!("volume {} has {}", volume.name, words::bytes(volume.size_bytes, false));
-            return Err(Refusal::new(codes::INVALID, format!("{words}, and volumes only grow"))
-                .field("size", words::bytes(changed.size_bytes, false))
+            let message = format!("volume {} has {}", volume.name, units::bytes(volume.size_bytes, false));
+            return Err(Refusal::new(codes::INVALID, format!("{message}, and volumes only grow"))
+                .field("size", units::bytes(changed.size_bytes, false))
                 .hint("copy what it holds to a smaller one"));
         }
-        check_volume(changed.size_bytes, changed.copies_wanted, changed.every_ms)?;
+        check_volume(changed.size_bytes, changed.copies_wanted, changed.interval_ms)?;
         if changed.copies_wanted > volume.copies_wanted {
             self.check_copies(changed.copies_wanted)?;
         }
-        let [before, after] = [volume, &changed].map(|volume| space(volume.size_bytes, volume.copies_wanted));
+        let [before, after] = [volume, &changed].map(|volume| total_bytes(volume.size_bytes, volume.copies_wanted));
         if after > before {
-            self.check_space(&volume.tenant, before, after)?;
+            self.check_volume_quota(&volume.tenant, before, after)?;
         }
         self.put_volume(changed);
         Ok(Outcome::Done { revision: self.revision() })
     }
 
     /// The volume, if the reporting node is its home in this epoch.
-    fn volume_at_home(&self, actor: NodeId, id: VolumeId, epoch: u64) -> Result<&VolumeRecord, Refusal> {
-        let is_home =
-            |volume: &&VolumeRecord| volume.home.is_some_and(|home| (home.node, home.epoch) == (actor, epoch));
-        let volume = self.volumes.get(&id).filter(is_home).filter(|volume| !volume.deleted);
+    fn volume_on_primary(&self, actor: NodeId, id: VolumeId, epoch: u64) -> Result<&VolumeRecord, Refusal> {
+        let is_primary = |volume: &&VolumeRecord| {
+            volume.primary.is_some_and(|primary| (primary.node, primary.epoch) == (actor, epoch))
+        };
+        let volume = self.volumes.get(&id).filter(is_primary).filter(|volume| !volume.deleted);
         volume.ok_or_else(|| {
-            let words = format!("this node is not the home of volume {} in epoch {epoch}", id.short());
-            Refusal::new(codes::STALE_EPOCH, words).field("epoch", epoch)
+            let message = format!("this node is not the home of volume {} in epoch {epoch}", id.short());
+            Refusal::new(codes::STALE_EPOCH, message).field("epoch", epoch)
         })
     }
 
@@ -529,7 +554,7 @@ impl State {
         (id, epoch): (VolumeId, u64),
         copies: &[NodeId],
     ) -> Result<Outcome, Refusal> {
-        let volume = self.volume_at_home(actor, id, epoch)?;
+        let volume = self.volume_on_primary(actor, id, epoch)?;
         if copies.len() > VOLUME_COPIES_MAX as usize {
             return Err(Refusal::new(codes::INVALID, format!("a volume has at most {VOLUME_COPIES_MAX} copies"))
                 .field("copies", copies.len()));
@@ -537,16 +562,16 @@ impl State {
         let others: BTreeSet<NodeId> =
             copies.iter().copied().filter(|node| *node != actor && self.nodes.contains_key(node)).collect();
         let copies = others.into_iter().map(|node| VolumeCopy { node, epoch }).collect();
-        let told = VolumeRecord { copies, ..settled(volume.clone()) };
-        if told == *volume {
+        let updated = VolumeRecord { copies, ..settled(volume.clone()) };
+        if updated == *volume {
             return Ok(Outcome::Done { revision: volume.revision });
         }
-        self.put_volume(told);
+        self.put_volume(updated);
         Ok(Outcome::Done { revision: self.revision() })
     }
 
     /// Stores a changed record. A deleted volume is removed once no node holds any part of it.
-    fn keep_volume(&mut self, volume: VolumeRecord) {
+    fn store_volume(&mut self, volume: VolumeRecord) {
         if volume.deleted {
             self.volume_origins.remove(&volume.id);
         }
@@ -569,7 +594,7 @@ impl State {
             self.index.volumes_on.entry(node).or_default().insert(volume.id);
         }
         if let Some(source) = source_of(&volume) {
-            self.index.made_from.entry(source).or_default().insert(volume.id);
+            self.index.pending_clones.entry(source).or_default().insert(volume.id);
         }
         self.volumes.insert(volume.id, volume);
     }
@@ -582,31 +607,31 @@ impl State {
             self.index.volume_names.remove(&name);
         }
         for node in holders(&volume) {
-            let Some(there) = self.index.volumes_on.get_mut(&node) else { continue };
-            there.remove(&id);
-            if there.is_empty() {
+            let Some(on_node) = self.index.volumes_on.get_mut(&node) else { continue };
+            on_node.remove(&id);
+            if on_node.is_empty() {
                 self.index.volumes_on.remove(&node);
             }
         }
         if let Some(source) = source_of(&volume)
-            && let Some(made) = self.index.made_from.get_mut(&source)
+            && let Some(clones) = self.index.pending_clones.get_mut(&source)
         {
-            made.remove(&id);
-            if made.is_empty() {
-                self.index.made_from.remove(&source);
+            clones.remove(&id);
+            if clones.is_empty() {
+                self.index.pending_clones.remove(&source);
             }
         }
     }
 
     /// Adds or subtracts a volume for its tenant and all tenants above.
-    fn charge_volume(&mut self, volume: &VolumeRecord, up: bool) {
+    fn charge_volume(&mut self, volume: &VolumeRecord, add: bool) {
         if volume.deleted {
             return;
         }
-        let bytes = space(volume.size_bytes, volume.copies_wanted);
+        let bytes = total_bytes(volume.size_bytes, volume.copies_wanted);
         self.charge(&volume.tenant, |usage| {
             usage.volume_bytes =
-                if up { usage.volume_bytes.saturating_add(bytes) } else { usage.volume_bytes.saturating_sub(bytes) };
+                if add { usage.volume_bytes.saturating_add(bytes) } else { usage.volume_bytes.saturating_sub(bytes) };
         });
     }
 
@@ -630,14 +655,14 @@ impl State {
     pub(super) fn check_volume_rules(&self) -> Result<(), String> {
         for (id, volume) in &self.volumes {
             let name = &volume.name;
-            if volume.id != *id || volume.home.is_some_and(|home| home.settled && home.from.is_some()) {
+            if volume.id != *id || volume.primary.is_some_and(|primary| primary.settled && primary.from.is_some()) {
                 return Err(format!("volume {name} is under another id, or settled and not"));
             }
-            if !volume.deleted && self.volume_by_name(&volume.tenant, name).map(|known| known.id) != Some(*id) {
+            if !volume.deleted && self.volume_by_name(&volume.tenant, name).map(|found| found.id) != Some(*id) {
                 return Err(format!("two volumes of tenant {} are named {name}", volume.tenant));
             }
             if volume.options.outside.is_some() {
-                outside::check_rules(volume)?;
+                external::check_rules(volume)?;
                 continue;
             }
             let writes = |user: &&MachineRecord| user.spec.options.writes_to(Some(name));
@@ -650,8 +675,9 @@ impl State {
             let writers = writers.iter().filter(|writer| !self.has_groups() || writer.desired != Desired::Deleted);
             let mut owners = writers.filter_map(|writer| Some(writer.placement?.node));
             // The home of a volume may have changed already when the node of its machine was removed.
-            let is_elsewhere =
-                |owner: NodeId| self.nodes.contains_key(&owner) && volume.home.is_none_or(|home| home.node != owner);
+            let is_elsewhere = |owner: NodeId| {
+                self.nodes.contains_key(&owner) && volume.primary.is_none_or(|primary| primary.node != owner)
+            };
             if owners.any(is_elsewhere) {
                 return Err(format!("volume {name} is not where a machine is that writes to it"));
             }
@@ -661,6 +687,6 @@ impl State {
 }
 
 /// A refusal that names the volume.
-fn refused(code: &str, name: &Name, words: String) -> Refusal {
-    Refusal::new(code, words).field("volume", name)
+fn volume_error(code: &str, name: &Name, message: String) -> Refusal {
+    Refusal::new(code, message).field("volume", name)
 }

@@ -25,7 +25,7 @@ pub enum StoreError {
     },
     /// It is not the file that this node has written.
     #[error("the ledger's file {file} is not the one that this node has written: what that one promised is lost")]
-    Other {
+    Foreign {
         /// File in the data directory.
         file: &'static str,
     },

@@ -18,27 +18,27 @@ thread_local! {
 ///
 /// The values that `read` uses are dropped with the panic, so no half-finished work is visible afterwards.
 pub(super) fn guarded<T>(read: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
-    static QUIET: Once = Once::new();
-    QUIET.call_once(|| {
-        let others = take_hook();
+    static INSTALL_HOOK: Once = Once::new();
+    INSTALL_HOOK.call_once(|| {
+        let previous_hook = take_hook();
         set_hook(Box::new(move |panic| {
             if GUARDED.get() {
                 tracing::warn!(%panic, "the ledger's file could not be used");
             } else {
-                others(panic);
+                previous_hook(panic);
             }
         }));
     });
     let outer = GUARDED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(read));
     GUARDED.set(outer);
-    result.unwrap_or_else(|panic| Err(damaged("a page", words(&*panic))))
+    result.unwrap_or_else(|panic| Err(damaged("a page", panic_message(&*panic))))
 }
 
 /// The message of a panic, on one line.
-fn words(panic: &(dyn Any + Send)) -> String {
-    let said = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
-    said.unwrap_or("it cannot be read").split_whitespace().collect::<Vec<_>>().join(" ")
+fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let message = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
+    message.unwrap_or("it cannot be read").split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -47,7 +47,7 @@ mod tests {
     use openraft::storage::{IOFlushed, RaftLogStorage};
     use openraft::type_config::TypeConfigExt;
 
-    use super::super::suite::disk::MemoryDisk;
+    use super::super::conformance::disk::MemoryDisk;
     use super::super::{FILE, JOURNAL, LogStore, StateMachine, Store};
     use super::*;
     use crate::limits::FEATURE_LEVEL;
@@ -59,31 +59,31 @@ mod tests {
         StateMachine::load(store, std::sync::Arc::new(KernelClock), FEATURE_LEVEL).map(drop)
     }
 
-    async fn filled(disk: &MemoryDisk) {
+    async fn fill_log(disk: &MemoryDisk) {
         let store = Store::open(disk, &KernelEntropy, false).unwrap();
         let machine = StateMachine::load(store.clone(), std::sync::Arc::new(KernelClock), FEATURE_LEVEL).unwrap();
         let mut log = LogStore::new(store, std::sync::Arc::new(disk.clone()), machine.shared.halt.clone());
         for index in 0..60 {
             let payload = openraft::EntryPayload::Normal(Proposal(bytes::Bytes::from(vec![7; 300])));
-            let (tell, told) = TC::oneshot();
+            let (ack_tx, ack_rx) = TC::oneshot();
             let entry = Entry { log_id: log_id(1, index), payload };
-            log.append(vec![entry], IOFlushed::signal(tell)).await.unwrap();
-            told.await.unwrap().unwrap();
+            log.append(vec![entry], IOFlushed::signal(ack_tx)).await.unwrap();
+            ack_rx.await.unwrap().unwrap();
         }
     }
 
     #[test]
-    fn a_flipped_byte_anywhere_is_an_error_or_nothing_and_never_a_panic() {
+    fn flipped_byte_never_causes_a_panic() {
         let disk = MemoryDisk::new(1);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-        runtime.block_on(filled(&disk));
+        runtime.block_on(fill_log(&disk));
         drop(start(&disk));
-        let (whole, journal) = (disk.bytes(FILE), disk.bytes(JOURNAL));
+        let (database, journal) = (disk.bytes(FILE), disk.bytes(JOURNAL));
         let (mut refused, mut caught) = (0, 0);
         // The structure of each page is at its beginning.
-        let offsets = (0..whole.len()).filter(|at| at % 4096 < 64 || at % 509 == 0).filter(|at| at % 3 == 0);
+        let offsets = (0..database.len()).filter(|at| at % 4096 < 64 || at % 509 == 0).filter(|at| at % 3 == 0);
         for at in offsets {
-            let mut bytes = whole.clone();
+            let mut bytes = database.clone();
             bytes[at] ^= 0x41;
             disk.set_bytes(FILE, bytes);
             // A successful start has written to the journal, so it is restored.
@@ -100,13 +100,13 @@ mod tests {
         }
         assert!(caught > 0 && refused > caught, "{caught} of {refused} were panics");
         // The original file is still intact.
-        disk.set_bytes(FILE, whole);
+        disk.set_bytes(FILE, database);
         disk.set_bytes(JOURNAL, journal);
         start(&disk).unwrap();
     }
 
     #[test]
-    fn a_panic_is_told_on_one_line_as_damage_of_the_file() {
+    fn panic_is_reported_as_one_line_of_file_damage() {
         let error = guarded::<()>(|| panic!("two\n lines")).unwrap_err();
         assert!(
             error.to_string().starts_with("a page in the ledger's file ledger.redb is damaged (two lines)"),

@@ -11,23 +11,23 @@ pub(crate) struct Halt(watch::Sender<Option<String>>);
 
 impl Halt {
     /// Records a reason, if it is the first.
-    pub(crate) fn because(&self, reason: impl ToString) {
-        self.keep(reason, false);
+    pub(crate) fn trigger(&self, reason: impl ToString) {
+        self.record(reason, false);
     }
 
     /// The same for the end of openraft.
-    pub(crate) fn ended(&self, error: &Fatal<TC>) {
-        self.keep(error, matches!(error, Fatal::Stopped));
+    pub(crate) fn on_fatal(&self, error: &Fatal<TC>) {
+        self.record(error, matches!(error, Fatal::Stopped));
     }
 
     /// `asked_for` means that the ledger was stopped on purpose, which is no error.
-    fn keep(&self, reason: impl ToString, asked_for: bool) {
+    fn record(&self, reason: impl ToString, is_requested: bool) {
         self.0.send_if_modified(|current| {
             if current.is_some() {
                 return false;
             }
             let reason = reason.to_string();
-            if asked_for {
+            if is_requested {
                 tracing::debug!("the ledger of this node has been told to stop");
             } else {
                 tracing::error!(%reason, "the ledger of this node halts");

@@ -7,7 +7,7 @@
 //! the note.
 
 use fabric::records;
-use fabric::seams::{Disk, Entropy, draw};
+use fabric::seams::{Disk, Entropy, random_bytes};
 use fabric::wire;
 use redb::Database;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -17,7 +17,7 @@ use super::layout::{FILE, KEY_IDENTITY};
 use super::records::record;
 
 /// The note's name in the data directory.
-pub(crate) const NOTE: &str = "ledger-id";
+pub(crate) const MARKER_FILE: &str = "ledger-id";
 
 /// The id of a ledger's file.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,37 +29,41 @@ records!(IdentityV1 = (125, 1));
 
 impl IdentityV1 {
     /// The id of a file that is about to be created.
-    pub(super) fn draw(entropy: &dyn Entropy) -> Self {
-        IdentityV1 { id: draw(entropy) }
+    pub(super) fn generate(entropy: &dyn Entropy) -> Self {
+        IdentityV1 { id: random_bytes(entropy) }
     }
 }
 
 fn disk_failed(action: &'static str) -> impl FnOnce(std::io::Error) -> StoreError {
-    error::disk_failed(NOTE, action)
+    error::disk_failed(MARKER_FILE, action)
 }
 
 /// The id in the note; none when this node has not written a ledger yet.
-pub(super) fn noted(disk: &dyn Disk) -> Result<Option<IdentityV1>, StoreError> {
-    let content = disk.read(NOTE).map_err(disk_failed("reading its note"))?;
-    let note = content.map(|frame| wire::decode(&frame)).transpose();
-    note.map_err(|cause| StoreError::Damaged { file: NOTE, what: "the note".into(), cause: cause.to_string() })
+pub(super) fn read_marker(disk: &dyn Disk) -> Result<Option<IdentityV1>, StoreError> {
+    let content = disk.read(MARKER_FILE).map_err(disk_failed("reading its note"))?;
+    let marker = content.map(|frame| wire::decode(&frame)).transpose();
+    marker.map_err(|cause| StoreError::Damaged { file: MARKER_FILE, what: "the note".into(), cause: cause.to_string() })
 }
 
 /// Refuses to start without the ledger that was written earlier. The note proves that there was one, or the caller does
 /// with `begun`, in case both the database and the note are gone.
-pub(super) fn check_there(disk: &dyn Disk, note: Option<&IdentityV1>, begun: bool) -> Result<(), StoreError> {
-    let there = disk.exists(FILE).map_err(disk_failed("looking for it"))?;
-    if (note.is_some() || begun) && !there { Err(StoreError::Lost { file: FILE }) } else { Ok(()) }
+pub(super) fn check_exists(disk: &dyn Disk, marker: Option<&IdentityV1>, must_exist: bool) -> Result<(), StoreError> {
+    let exists = disk.exists(FILE).map_err(disk_failed("looking for it"))?;
+    if (marker.is_some() || must_exist) && !exists { Err(StoreError::Lost { file: FILE }) } else { Ok(()) }
 }
 
 /// Compares the database's id with the note, or writes the note if there is none. Returns the id.
-pub(super) fn check(database: &Database, disk: &dyn Disk, note: Option<IdentityV1>) -> Result<IdentityV1, StoreError> {
+pub(super) fn check(
+    database: &Database,
+    disk: &dyn Disk,
+    marker: Option<IdentityV1>,
+) -> Result<IdentityV1, StoreError> {
     let own: IdentityV1 =
         record(database, KEY_IDENTITY)?.ok_or_else(|| damaged("the record of its id", "it is missing"))?;
-    match note {
-        Some(note) if note == own => {}
-        Some(_) => return Err(StoreError::Other { file: FILE }),
-        None => disk.write(NOTE, &wire::encode(&own)).map_err(disk_failed("noting it"))?,
+    match marker {
+        Some(marker) if marker == own => {}
+        Some(_) => return Err(StoreError::Foreign { file: FILE }),
+        None => disk.write(MARKER_FILE, &wire::encode(&own)).map_err(disk_failed("noting it"))?,
     }
     Ok(own)
 }
@@ -67,7 +71,7 @@ pub(super) fn check(database: &Database, disk: &dyn Disk, note: Option<IdentityV
 #[cfg(test)]
 mod tests {
     use super::super::Store;
-    use super::super::suite::disk::MemoryDisk;
+    use super::super::conformance::disk::MemoryDisk;
     use super::*;
     use fabric::seams::real::KernelEntropy;
 
@@ -76,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ledger_that_was_written_must_be_there() {
+    fn missing_ledger_prevents_startup() {
         let disk = MemoryDisk::new(8);
         assert!(matches!(Store::open(&disk, &KernelEntropy, true), Err(StoreError::Lost { .. })));
         drop(open(&disk).unwrap());
@@ -95,23 +99,23 @@ mod tests {
     }
 
     #[test]
-    fn another_ledger_is_not_taken_for_it() {
+    fn foreign_ledger_is_rejected() {
         let (disk, other) = (MemoryDisk::new(9), MemoryDisk::new(10));
         drop(open(&disk).unwrap());
         drop(open(&other).unwrap());
-        disk.write(NOTE, &other.read(NOTE).unwrap().unwrap()).unwrap();
-        assert!(matches!(open(&disk), Err(StoreError::Other { .. })));
-        disk.write(NOTE, b"nonsense").unwrap();
+        disk.write(MARKER_FILE, &other.read(MARKER_FILE).unwrap().unwrap()).unwrap();
+        assert!(matches!(open(&disk), Err(StoreError::Foreign { .. })));
+        disk.write(MARKER_FILE, b"nonsense").unwrap();
         assert!(matches!(open(&disk), Err(StoreError::Damaged { .. })));
     }
 
     #[test]
-    fn a_crash_before_the_note_is_made_good() {
+    fn missing_marker_is_rewritten_after_a_crash() {
         let disk = MemoryDisk::new(11);
         drop(open(&disk).unwrap());
-        let note = disk.read(NOTE).unwrap();
-        disk.remove(NOTE).unwrap();
+        let marker = disk.read(MARKER_FILE).unwrap();
+        disk.remove(MARKER_FILE).unwrap();
         drop(Store::open(&disk, &KernelEntropy, true).unwrap());
-        assert_eq!(disk.read(NOTE).unwrap(), note, "the same ledger");
+        assert_eq!(disk.read(MARKER_FILE).unwrap(), marker, "the same ledger");
     }
 }

@@ -37,7 +37,7 @@ use redb::{StorageBackend, WriteTransaction};
 use super::error::{self, StoreError, disk_failed};
 use super::identity::IdentityV1;
 use super::layout::{KEY_COMMIT, KEY_JOURNAL};
-use super::memory::{APPENDING, Taken, weight};
+use super::memory::{APPENDING, SyncBatch, weight};
 use super::records::put;
 use crate::codec::{CommitV1, EntryV1, JournalHeadV1, JournalRecordV1, LogIdV1};
 use crate::tuning::JOURNAL_BYTES;
@@ -48,16 +48,16 @@ pub(crate) const JOURNAL: &str = "ledger.journal";
 /// Smallest unit that a disk writes as a whole.
 const SECTOR: usize = 512;
 /// Position of the number of the last commit, and of the first record.
-const COMMIT: usize = SECTOR;
-const RECORDS: usize = 2 * SECTOR;
+const COMMIT_OFFSET: usize = SECTOR;
+const RECORDS_OFFSET: usize = 2 * SECTOR;
 /// Bytes of the head's tag in a seal, and of the whole seal.
 const TAG_BYTES: usize = 16;
 const SEAL_BYTES: usize = TAG_BYTES + 12;
 /// Bytes of a frame that fit into a sector.
-const LOAD: usize = SECTOR - SEAL_BYTES;
+const PAYLOAD_BYTES: usize = SECTOR - SEAL_BYTES;
 /// A tag that differs in at most this many bits is the expected one and was damaged: the tags of two heads differ in
 /// about 64.
-const ROTTEN_BITS_MAX: u32 = 8;
+const FLIPPED_BITS_MAX: u32 = 8;
 /// Appends with more bytes are written to the database at once.
 const RECORD_BYTES_MAX: usize = JOURNAL_BYTES / 4;
 
@@ -77,7 +77,7 @@ pub(super) struct Journal {
 }
 
 /// The journal's head and commit after a transaction.
-pub(super) struct Next {
+pub(super) struct JournalPosition {
     head: JournalHeadV1,
     commit: CommitV1,
 }
@@ -109,19 +109,19 @@ impl Journal {
         file.read(0, &mut bytes).map_err(disk_failed(JOURNAL, "reading it"))?;
         match frame_at(&bytes, 0).map(wire::decode::<IdentityV1>) {
             Some(Ok(found)) if found == ledger => {}
-            Some(Ok(_)) => return Err(StoreError::Other { file: JOURNAL }),
+            Some(Ok(_)) => return Err(StoreError::Foreign { file: JOURNAL }),
             Some(Err(cause)) => return Err(damaged("the record of its id", cause)),
             None => return Err(damaged("the record of its id", "it is missing")),
         }
-        if !is_noted(&bytes, commit)? {
+        if !is_commit_recorded(&bytes, commit)? {
             // This must happen before the next commit: a second one that is not noted would look like damage.
-            note_commit(&*file, commit)?;
+            record_commit(&*file, commit)?;
         }
         let records = scan(&bytes, head)?;
         let committed = records.last().and_then(|record| record.committed).map(LogId::from);
         let entries = records.into_iter().flat_map(|record| record.entries).map(EntryV1::into_entry);
         let entries = entries.collect::<Result<_, _>>().map_err(|cause| damaged("an entry", cause))?;
-        Ok(Journal { file, head, fresh: Some(fresh), commit, records: 0, end: RECORDS, entries, committed })
+        Ok(Journal { file, head, fresh: Some(fresh), commit, records: 0, end: RECORDS_OFFSET, entries, committed })
     }
 
     /// How far the log was known to be committed when the newest record was written.
@@ -130,15 +130,15 @@ impl Journal {
     }
 
     /// Makes entries durable. False when there is no room for them: then a transaction has to take everything.
-    pub(super) fn append(&mut self, taken: &Taken) -> Result<bool, StoreError> {
-        if taken.entries.is_empty() {
+    pub(super) fn append(&mut self, batch: &SyncBatch) -> Result<bool, StoreError> {
+        if batch.entries.is_empty() {
             return Ok(true);
         }
-        if taken.entries.iter().map(weight).sum::<usize>() > RECORD_BYTES_MAX {
+        if batch.entries.iter().map(weight).sum::<usize>() > RECORD_BYTES_MAX {
             return Ok(false);
         }
-        let committed = taken.committed.map(LogIdV1::from);
-        let entries = taken.entries.iter().map(EntryV1::from).collect();
+        let committed = batch.committed.map(LogIdV1::from);
+        let entries = batch.entries.iter().map(EntryV1::from).collect();
         let record = JournalRecordV1 { head: self.head, number: self.records, committed, entries };
         let bytes = sealed(&tag(self.head), &wire::encode(&record));
         if self.end + bytes.len() > JOURNAL_BYTES {
@@ -148,34 +148,34 @@ impl Journal {
         written.map_err(disk_failed(JOURNAL, APPENDING))?;
         self.end += bytes.len();
         self.records += 1;
-        self.entries.extend(taken.entries.iter().cloned());
-        self.committed = taken.committed;
+        self.entries.extend(batch.entries.iter().cloned());
+        self.committed = batch.committed;
         Ok(true)
     }
 
     /// Writes all entries into the database as part of a transaction. After its commit, pass the result to
     /// [`Journal::begin`].
-    pub(super) fn put(&self, transaction: &WriteTransaction) -> Result<Next, StoreError> {
+    pub(super) fn put(&self, transaction: &WriteTransaction) -> Result<JournalPosition, StoreError> {
         let commit = CommitV1 { number: self.commit.number + 1 };
         put(transaction, KEY_COMMIT, &commit)?;
         if self.entries.is_empty() && self.fresh.is_none() {
-            return Ok(Next { head: self.head, commit });
+            return Ok(JournalPosition { head: self.head, commit });
         }
-        let taken = Taken::of(self.entries.clone(), self.committed);
-        taken.put(transaction)?;
+        let batch = SyncBatch::new(self.entries.clone(), self.committed);
+        batch.put(transaction)?;
         let following = JournalHeadV1 { generation: self.head.generation + 1, ..self.head };
         let head = self.fresh.unwrap_or(following);
         put(transaction, KEY_JOURNAL, &head)?;
-        Ok(Next { head, commit })
+        Ok(JournalPosition { head, commit })
     }
 
     /// Call this when the transaction was committed, and before anything in it is acknowledged.
-    pub(super) fn begin(&mut self, next: Next) -> Result<(), StoreError> {
-        note_commit(&*self.file, next.commit)?;
+    pub(super) fn advance(&mut self, next: JournalPosition) -> Result<(), StoreError> {
+        record_commit(&*self.file, next.commit)?;
         self.commit = next.commit;
         if next.head != self.head {
             (self.head, self.fresh) = (next.head, None);
-            (self.records, self.end) = (0, RECORDS);
+            (self.records, self.end) = (0, RECORDS_OFFSET);
             self.entries.clear();
         }
         Ok(())
@@ -183,8 +183,8 @@ impl Journal {
 }
 
 /// Creates the journal for a ledger whose database is created next. It has a temporary name until it is complete.
-pub(super) fn make(disk: &dyn Disk, ledger: IdentityV1) -> Result<(), StoreError> {
-    let made = || {
+pub(super) fn create(disk: &dyn Disk, ledger: IdentityV1) -> Result<(), StoreError> {
+    let write_file = || {
         let fresh = format!("{JOURNAL}.new");
         disk.remove(&fresh)?;
         let file = disk.storage(&fresh, false)?;
@@ -198,7 +198,7 @@ pub(super) fn make(disk: &dyn Disk, ledger: IdentityV1) -> Result<(), StoreError
         drop(file);
         disk.rename(&fresh, JOURNAL)
     };
-    made().map_err(disk_failed(JOURNAL, "making it"))
+    write_file().map_err(disk_failed(JOURNAL, "making it"))
 }
 
 fn damaged(what: impl Into<String>, cause: impl ToString) -> StoreError {
@@ -212,17 +212,17 @@ fn sector_of<T: wire::Record>(record: &T) -> Vec<u8> {
     bytes
 }
 
-fn note_commit(file: &dyn StorageBackend, commit: CommitV1) -> Result<(), StoreError> {
-    let noted = file.write(COMMIT as u64, &sector_of(&commit)).and_then(|()| file.sync_data());
-    noted.map_err(disk_failed(JOURNAL, "noting a commit"))
+fn record_commit(file: &dyn StorageBackend, commit: CommitV1) -> Result<(), StoreError> {
+    let result = file.write(COMMIT_OFFSET as u64, &sector_of(&commit)).and_then(|()| file.sync_data());
+    result.map_err(disk_failed(JOURNAL, "noting a commit"))
 }
 
 /// Refuses a database that is older than its last noted commit. Returns false when the database is one commit ahead,
 /// because the node stopped before it noted that.
-fn is_noted(bytes: &[u8], found: CommitV1) -> Result<bool, StoreError> {
-    let noted = frame_at(bytes, COMMIT).ok_or("it is missing".to_owned());
-    let noted = noted.and_then(|frame| wire::decode::<CommitV1>(frame).map_err(|cause| cause.to_string()));
-    let CommitV1 { number } = noted.map_err(|cause| damaged("the number of the last commit", cause))?;
+fn is_commit_recorded(bytes: &[u8], found: CommitV1) -> Result<bool, StoreError> {
+    let recorded = frame_at(bytes, COMMIT_OFFSET).ok_or("it is missing".to_owned());
+    let recorded = recorded.and_then(|frame| wire::decode::<CommitV1>(frame).map_err(|cause| cause.to_string()));
+    let CommitV1 { number } = recorded.map_err(|cause| damaged("the number of the last commit", cause))?;
     if found.number == number || Some(found.number) == number.checked_add(1) {
         return Ok(found.number == number);
     }
@@ -234,102 +234,104 @@ fn is_noted(bytes: &[u8], found: CommitV1) -> Result<bool, StoreError> {
 
 /// The records of `head`, in order.
 fn scan(bytes: &[u8], head: JournalHeadV1) -> Result<Vec<JournalRecordV1>, StoreError> {
-    let (tag, mut records, mut at) = (tag(head), Vec::new(), RECORDS);
-    let rotten = |number: usize, cause: String| damaged(format!("record {number}"), cause);
-    while let Some((frame, length)) = frame_in(bytes, at, &tag).map_err(|cause| rotten(records.len(), cause))? {
-        let record = of_head(&frame, head).map_err(|cause| rotten(records.len(), cause))?;
+    let (tag, mut records, mut offset) = (tag(head), Vec::new(), RECORDS_OFFSET);
+    let corrupt = |number: usize, cause: String| damaged(format!("record {number}"), cause);
+    while let Some((frame, length)) =
+        read_sealed_frame(bytes, offset, &tag).map_err(|cause| corrupt(records.len(), cause))?
+    {
+        let record = decode_record(&frame, head).map_err(|cause| corrupt(records.len(), cause))?;
         if record.number != records.len() as u64 {
-            return Err(rotten(records.len(), format!("it says that it is record {}", record.number)));
+            return Err(corrupt(records.len(), format!("it says that it is record {}", record.number)));
         }
         records.push(record);
-        at += length;
+        offset += length;
     }
     // A damaged record was written, too.
-    let behind = |at| match frame_in(bytes, at, &tag) {
-        Ok(found) => found.is_some_and(|(frame, _)| of_head(&frame, head).is_ok()),
+    let has_record = |offset| match read_sealed_frame(bytes, offset, &tag) {
+        Ok(found) => found.is_some_and(|(frame, _)| decode_record(&frame, head).is_ok()),
         Err(_) => true,
     };
-    if (at..bytes.len()).step_by(SECTOR).any(behind) {
-        return Err(rotten(records.len(), "records that were written after it are there".to_owned()));
+    if (offset..bytes.len()).step_by(SECTOR).any(has_record) {
+        return Err(corrupt(records.len(), "records that were written after it are there".to_owned()));
     }
     Ok(records)
 }
 
-fn of_head(frame: &[u8], head: JournalHeadV1) -> Result<JournalRecordV1, String> {
+fn decode_record(frame: &[u8], head: JournalHeadV1) -> Result<JournalRecordV1, String> {
     let record: JournalRecordV1 = wire::decode(frame).map_err(|cause| cause.to_string())?;
     if record.head == head { Ok(record) } else { Err("it is another head's".to_owned()) }
 }
 
 /// The tag of all sectors under a head.
 fn tag(head: JournalHeadV1) -> [u8; TAG_BYTES] {
-    let hash = blake3::Hasher::new().update(&head.run).update(&head.generation.to_le_bytes()).finalize();
+    let hash = blake3::Hasher::new().update(&head.nonce).update(&head.generation.to_le_bytes()).finalize();
     *hash.as_bytes().first_chunk().expect("a hash is longer")
 }
 
 /// A frame in sectors, each with its seal.
 fn sealed(tag: &[u8; TAG_BYTES], frame: &[u8]) -> Vec<u8> {
-    let pieces = frame.len().div_ceil(LOAD) as u16;
-    let sector = |(number, piece): (usize, &[u8])| {
+    let chunks = frame.len().div_ceil(PAYLOAD_BYTES) as u16;
+    let sector = |(number, chunk): (usize, &[u8])| {
         let mut sector = [0; SECTOR];
         sector[..TAG_BYTES].copy_from_slice(tag);
         sector[SEAL_BYTES - 4..][..2].copy_from_slice(&(number as u16).to_le_bytes());
-        sector[SEAL_BYTES - 2..][..2].copy_from_slice(&pieces.to_le_bytes());
-        sector[SEAL_BYTES..][..piece.len()].copy_from_slice(piece);
-        let sum = sum(&sector);
+        sector[SEAL_BYTES - 2..][..2].copy_from_slice(&chunks.to_le_bytes());
+        sector[SEAL_BYTES..][..chunk.len()].copy_from_slice(chunk);
+        let sum = checksum(&sector);
         sector[TAG_BYTES..][..sum.len()].copy_from_slice(&sum);
         sector
     };
-    frame.chunks(LOAD).enumerate().flat_map(sector).collect()
+    frame.chunks(PAYLOAD_BYTES).enumerate().flat_map(sector).collect()
 }
 
 /// The checksum of a sector, without the bytes that store it.
-fn sum(sector: &[u8]) -> [u8; 8] {
+fn checksum(sector: &[u8]) -> [u8; 8] {
     let hash = blake3::Hasher::new().update(&sector[..TAG_BYTES]).update(&sector[TAG_BYTES + 8..]).finalize();
     *hash.as_bytes().first_chunk().expect("a hash is longer")
 }
 
 /// A sector that was written under a certain tag.
-struct Piece<'a> {
+struct Chunk<'a> {
     number: u16,
-    pieces: u16,
-    load: &'a [u8],
+    chunks: u16,
+    payload: &'a [u8],
 }
 
 /// The sector at an offset, if it was written under this tag. An error means that it was damaged since.
-fn piece_at<'a>(bytes: &'a [u8], at: usize, tag: &[u8; TAG_BYTES]) -> Result<Option<Piece<'a>>, String> {
-    let Some(sector) = bytes.get(at..at + SECTOR) else { return Ok(None) };
-    let other_bits: u32 = sector.iter().zip(tag).map(|(one, other)| (one ^ other).count_ones()).sum();
-    if other_bits > ROTTEN_BITS_MAX {
+fn chunk_at<'a>(bytes: &'a [u8], offset: usize, tag: &[u8; TAG_BYTES]) -> Result<Option<Chunk<'a>>, String> {
+    let Some(sector) = bytes.get(offset..offset + SECTOR) else { return Ok(None) };
+    let flipped_bits: u32 = sector.iter().zip(tag).map(|(one, other)| (one ^ other).count_ones()).sum();
+    if flipped_bits > FLIPPED_BITS_MAX {
         return Ok(None);
     }
-    if other_bits > 0 || sector[TAG_BYTES..][..8] != sum(sector) {
-        return Err(format!("the sector at byte {at} differs from what was written"));
+    if flipped_bits > 0 || sector[TAG_BYTES..][..8] != checksum(sector) {
+        return Err(format!("the sector at byte {offset} differs from what was written"));
     }
-    let word = |at: usize| u16::from_le_bytes([sector[at], sector[at + 1]]);
-    let (number, pieces) = (word(SEAL_BYTES - 4), word(SEAL_BYTES - 2));
-    Ok(Some(Piece { number, pieces, load: &sector[SEAL_BYTES..] }))
+    let word = |offset: usize| u16::from_le_bytes([sector[offset], sector[offset + 1]]);
+    let (number, chunks) = (word(SEAL_BYTES - 4), word(SEAL_BYTES - 2));
+    Ok(Some(Chunk { number, chunks, payload: &sector[SEAL_BYTES..] }))
 }
 
 /// The frame that begins at an offset, if all of it is there, and the number of its bytes. Content of clients is always
 /// inside sealed sectors, so it can neither make this slow nor look like a record.
-fn frame_in(bytes: &[u8], at: usize, tag: &[u8; TAG_BYTES]) -> Result<Option<(Vec<u8>, usize)>, String> {
-    let Some(first) = piece_at(bytes, at, tag)?.filter(|piece| piece.number == 0) else { return Ok(None) };
-    let mut frame = first.load.to_vec();
-    for number in 1..first.pieces {
-        let next = piece_at(bytes, at + usize::from(number) * SECTOR, tag)?;
-        let Some(piece) = next.filter(|piece| (piece.number, piece.pieces) == (number, first.pieces)) else {
+fn read_sealed_frame(bytes: &[u8], offset: usize, tag: &[u8; TAG_BYTES]) -> Result<Option<(Vec<u8>, usize)>, String> {
+    let Some(first) = chunk_at(bytes, offset, tag)?.filter(|chunk| chunk.number == 0) else { return Ok(None) };
+    let mut frame = first.payload.to_vec();
+    for number in 1..first.chunks {
+        let next = chunk_at(bytes, offset + usize::from(number) * SECTOR, tag)?;
+        let Some(chunk) = next.filter(|chunk| (chunk.number, chunk.chunks) == (number, first.chunks)) else {
             return Ok(None);
         };
-        frame.extend_from_slice(piece.load);
+        frame.extend_from_slice(chunk.payload);
     }
     let length = frame_at(&frame, 0).ok_or("it is no frame")?.len();
     frame.truncate(length);
-    Ok(Some((frame, usize::from(first.pieces) * SECTOR)))
+    Ok(Some((frame, usize::from(first.chunks) * SECTOR)))
 }
 
 /// The frame that begins at an offset, if its length is plausible.
-fn frame_at(bytes: &[u8], at: usize) -> Option<&[u8]> {
-    let rest = bytes.get(at..)?;
+fn frame_at(bytes: &[u8], offset: usize) -> Option<&[u8]> {
+    let rest = bytes.get(offset..)?;
     rest.get(..wire::frame_bytes(rest.first_chunk::<HEADER_BYTES>()?).ok()?)
 }
 
@@ -342,7 +344,7 @@ mod tests {
     use openraft::storage::IOFlushed;
     use openraft::type_config::TypeConfigExt;
 
-    use super::super::suite::disk::MemoryDisk;
+    use super::super::conformance::disk::MemoryDisk;
     use super::super::{FILE, Store};
     use super::*;
     use crate::codec::VoteV1;
@@ -354,8 +356,8 @@ mod tests {
 
     fn append(store: &Store, index: u64, content: &[u8]) {
         let payload = EntryPayload::Normal(Proposal(Bytes::copy_from_slice(content)));
-        let (tell, _told) = TC::oneshot();
-        store.enqueue_for_test(vec![Entry { log_id: log_id(1, index), payload }], IOFlushed::signal(tell)).unwrap();
+        let (ack_tx, _ack_rx) = TC::oneshot();
+        store.enqueue_for_test(vec![Entry { log_id: log_id(1, index), payload }], IOFlushed::signal(ack_tx)).unwrap();
         store.flush_for_test().unwrap();
     }
 
@@ -368,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn appends_write_the_journal_alone_and_the_next_start_takes_it_in() {
+    fn appends_go_to_the_journal_and_are_replayed_on_start() {
         let disk = MemoryDisk::new(21);
         let store = open(&disk).unwrap();
         let before = bytes(&disk, FILE);
@@ -385,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_journal_goes_into_the_database_and_begins_anew() {
+    fn full_journal_is_flushed_to_the_database_and_reused() {
         let disk = MemoryDisk::new(22);
         let store = open(&disk).unwrap();
         let content = vec![7; RECORD_BYTES_MAX / 2];
@@ -399,11 +401,11 @@ mod tests {
     }
 
     const VOTE: VoteV1 = VoteV1 { term: 7, node: NodeId([1; 32]), committed: false };
-    const HEAD: JournalHeadV1 = JournalHeadV1 { run: [5; 16], generation: 7 };
+    const HEAD: JournalHeadV1 = JournalHeadV1 { nonce: [5; 16], generation: 7 };
 
     /// A file with one record for each of these content lengths, and the sector at which each begins.
-    fn written(contents: &[usize]) -> (Vec<u8>, Vec<usize>) {
-        let (mut bytes, mut begins) = (vec![0; RECORDS], Vec::new());
+    fn journal_with(contents: &[usize]) -> (Vec<u8>, Vec<usize>) {
+        let (mut bytes, mut begins) = (vec![0; RECORDS_OFFSET], Vec::new());
         for (number, length) in contents.iter().enumerate() {
             let payload = EntryPayload::Normal(Proposal(Bytes::from(vec![b'x'; *length])));
             let entries = vec![EntryV1::from(&Entry { log_id: log_id(1, number as u64), payload })];
@@ -416,8 +418,8 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_lacks_a_sector_ends_the_journal_or_is_missed_by_those_behind_it() {
-        let (bytes, begins) = written(&[10, 10, 3 * SECTOR]);
+    fn missing_sector_is_tolerated_only_in_the_last_record() {
+        let (bytes, begins) = journal_with(&[10, 10, 3 * SECTOR]);
         assert_eq!(scan(&bytes, HEAD).unwrap().len(), 3);
         let without = |sector: usize, by: JournalHeadV1| {
             let mut bytes = bytes.clone();
@@ -435,13 +437,13 @@ mod tests {
     #[test]
     fn a_flipped_bit_is_noticed_in_the_last_record_too() {
         for contents in [&[10, 10][..], &[10, 2 * SECTOR]] {
-            let (bytes, begins) = written(contents);
-            for at in RECORDS..bytes.len() - 2 * SECTOR {
+            let (bytes, begins) = journal_with(contents);
+            for offset in RECORDS_OFFSET..bytes.len() - 2 * SECTOR {
                 let mut bytes = bytes.clone();
-                bytes[at] ^= 1 << (at % 8);
-                let number = usize::from(at >= begins[1] * SECTOR);
+                bytes[offset] ^= 1 << (offset % 8);
+                let number = usize::from(offset >= begins[1] * SECTOR);
                 let error = scan(&bytes, HEAD).expect_err("it is noticed").to_string();
-                assert!(error.contains(&format!("record {number}")), "byte {at}: {error}");
+                assert!(error.contains(&format!("record {number}")), "byte {offset}: {error}");
             }
         }
     }
@@ -463,11 +465,11 @@ mod tests {
     }
 
     #[test]
-    fn what_a_quiet_ledger_has_written_is_in_the_database_where_damage_is_noticed() {
+    fn after_a_checkpoint_only_database_damage_matters() {
         let disk = MemoryDisk::new(25);
         let store = open(&disk).unwrap();
         append(&store, 0, b"the content of 0");
-        store.settle_for_test().unwrap();
+        store.checkpoint_for_test().unwrap();
         drop(store);
         let disk = disk.reboot();
         assert!(disk.corrupt(JOURNAL, b"the content of 0", b"THE"), "an old record, which counts no more");
@@ -477,14 +479,15 @@ mod tests {
     }
 
     #[test]
-    fn content_that_looks_like_a_later_record_is_none() {
+    fn client_data_cannot_forge_a_record() {
         // Content of a client, at any offset, that imitates a record even with the right head. The seals of its own
         // record protect against it.
         let later = JournalRecordV1 { head: HEAD, number: 9, committed: None, entries: Vec::new() };
         let forged = sealed(&tag(HEAD), &wire::encode(&later));
         for before in 0..SECTOR {
-            let around = sealed(&tag(HEAD), &[&vec![0; LOAD + before][..], &forged, &[0; LOAD]].concat());
-            let bytes = [&[0; RECORDS][..], &[0; SECTOR], &around[SECTOR..], &[0; SECTOR]].concat();
+            let around =
+                sealed(&tag(HEAD), &[&vec![0; PAYLOAD_BYTES + before][..], &forged, &[0; PAYLOAD_BYTES]].concat());
+            let bytes = [&[0; RECORDS_OFFSET][..], &[0; SECTOR], &around[SECTOR..], &[0; SECTOR]].concat();
             assert_eq!(scan(&bytes, HEAD).unwrap(), [], "it lacks its first sector, and nothing was written behind it");
         }
     }
@@ -495,7 +498,7 @@ mod tests {
         let disk = MemoryDisk::new(26);
         let store = open(&disk).unwrap();
         append(&store, 0, b"x");
-        store.settle_for_test().unwrap();
+        store.checkpoint_for_test().unwrap();
         let earlier = bytes(&disk, FILE);
         let vote = Vote::from(VOTE);
         store.save_vote_synced(&vote).unwrap();
@@ -508,11 +511,11 @@ mod tests {
             assert!(error.contains("the last commit") && error.contains(FILE), "{error}");
         }
         disk.write(FILE, &later).unwrap();
-        assert_eq!(open(&disk).unwrap().promises_for_test().0, Some(vote));
+        assert_eq!(open(&disk).unwrap().vote_and_purged_for_test().0, Some(vote));
     }
 
     #[test]
-    fn a_commit_that_was_not_noted_counts() {
+    fn unrecorded_last_commit_is_accepted() {
         let disk = MemoryDisk::new(30);
         let store = open(&disk).unwrap();
         let journal = bytes(&disk, JOURNAL);
@@ -521,12 +524,12 @@ mod tests {
         drop(store);
         let disk = disk.reboot();
         disk.write(JOURNAL, &journal).unwrap();
-        assert_eq!(open(&disk).unwrap().promises_for_test().0, Some(vote));
-        assert_eq!(open(&disk).unwrap().promises_for_test().0, Some(vote));
+        assert_eq!(open(&disk).unwrap().vote_and_purged_for_test().0, Some(vote));
+        assert_eq!(open(&disk).unwrap().vote_and_purged_for_test().0, Some(vote));
     }
 
     #[test]
-    fn anothers_journal_and_an_empty_one_are_refused() {
+    fn foreign_or_zeroed_journal_is_rejected() {
         let (disk, other) = (MemoryDisk::new(28), MemoryDisk::new(29));
         let store = open(&disk).unwrap();
         append(&store, 0, b"x");
@@ -534,7 +537,7 @@ mod tests {
         let disk = disk.reboot();
         let good = bytes(&disk, JOURNAL);
         disk.write(JOURNAL, &bytes(&other.reboot(), JOURNAL)).unwrap();
-        assert!(matches!(open(&disk), Err(StoreError::Other { file: JOURNAL })));
+        assert!(matches!(open(&disk), Err(StoreError::Foreign { file: JOURNAL })));
         disk.write(JOURNAL, &vec![0; JOURNAL_BYTES]).unwrap();
         assert!(matches!(open(&disk), Err(StoreError::Damaged { file: JOURNAL, .. })));
         disk.write(JOURNAL, &good).unwrap();
@@ -542,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn a_journal_that_is_gone_or_cut_short_is_missed() {
+    fn missing_or_truncated_journal_is_rejected() {
         let disk = MemoryDisk::new(27);
         drop(open(&disk).unwrap());
         disk.rename(JOURNAL, "aside").unwrap();

@@ -34,10 +34,10 @@ use super::error::{During, StoreError, damaged};
 use super::guarded::guarded;
 use super::halt::Halt;
 use super::layout::{KEY_PURGED, KEY_VOTE, LOG};
-use super::memory::{APPENDING, Destination, Queue, Taken, weight};
+use super::memory::{APPENDING, Destination, Queue, SyncBatch, weight};
 use super::records::put;
 use crate::codec::{EntryV1, LogIdV1, VoteV1};
-use crate::tuning::{JOURNAL_SETTLES, LOG_QUEUE_BYTES, READ_BYTES, SWEPT_PER_TRANSACTION};
+use crate::tuning::{JOURNAL_IDLE_TIMEOUT, LOG_QUEUE_BYTES, READ_BYTES, SWEPT_PER_TRANSACTION};
 use crate::types::{Entry, LogId, TC, Vote};
 
 fn decode(index: u64, frame: &[u8]) -> Result<Entry, StoreError> {
@@ -69,7 +69,7 @@ impl Store {
             if next.is_some_and(|next| next != index) {
                 return Err(damaged(format!("log entry {}", next.unwrap_or(0)), "it is missing"));
             }
-            memory.remember(decode(index, value.value())?);
+            memory.push(decode(index, value.value())?);
             next = Some(index + 1);
         }
         Ok(())
@@ -140,10 +140,10 @@ impl Store {
         for entry in entries {
             memory.queue.bytes += weight(&entry);
             memory.queue.entries.push(entry.clone());
-            memory.remember(entry);
+            memory.push(entry);
         }
         memory.queue.callbacks.push(callback);
-        self.tell_growth(memory.grown);
+        self.publish_growth(memory.grown_bytes);
         Ok(memory.queue.bytes > LOG_QUEUE_BYTES)
     }
 
@@ -153,56 +153,56 @@ impl Store {
             return Ok(());
         }
         let mut journal = self.journal();
-        let taken = self.take_queue()?;
-        let appended = guarded(|| journal.append(&taken));
+        let batch = self.take_queue()?;
+        let appended = guarded(|| journal.append(&batch));
         if let Ok(false) = appended {
-            return self.transact(&mut journal, taken, APPENDING, |_| Ok(()));
+            return self.transact(&mut journal, batch, APPENDING, |_| Ok(()));
         }
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        self.taken_done(taken, appended.as_ref().map(|_| Destination::InJournal));
+        self.complete_batch(batch, appended.as_ref().map(|_| Destination::InJournal));
         appended.map(drop)
     }
 
     /// Whether the journal has entries that are not in the database.
-    fn is_unsettled(&self) -> bool {
-        self.memory().queue.unfolded.is_some()
+    fn needs_checkpoint(&self) -> bool {
+        self.memory().queue.journal_start.is_some()
     }
 
     /// Moves the journal's entries into the database.
-    fn settle(&self) -> Result<(), StoreError> {
-        if self.is_unsettled() { self.write(APPENDING, |_| Ok(())) } else { Ok(()) }
+    fn checkpoint(&self) -> Result<(), StoreError> {
+        if self.needs_checkpoint() { self.write(APPENDING, |_| Ok(())) } else { Ok(()) }
     }
 
     /// Takes the waiting entries, which the next transaction must write.
-    pub(super) fn take_queue(&self) -> Result<Taken, StoreError> {
+    pub(super) fn take_queue(&self) -> Result<SyncBatch, StoreError> {
         let mut memory = self.memory();
         if let Some(reason) = &memory.failed {
             return Err(StoreError::Stopped { reason: reason.clone() });
         }
-        let Queue { entries, callbacks, unfolded, .. } = std::mem::take(&mut memory.queue);
-        memory.queue.unfolded = unfolded.or(entries.first().map(|entry| entry.log_id.index));
+        let Queue { entries, callbacks, journal_start, .. } = std::mem::take(&mut memory.queue);
+        memory.queue.journal_start = journal_start.or(entries.first().map(|entry| entry.log_id.index));
         let committed = memory.committed.filter(|_| !entries.is_empty());
-        Ok(Taken { entries, callbacks, committed })
+        Ok(SyncBatch { entries, callbacks, committed })
     }
 
     /// Calls the callbacks of the entries that a sync has written. After a failure nothing more is written: the entries
     /// are neither in the queue nor on disk, so further ones would leave a gap.
-    pub(super) fn taken_done(&self, mut taken: Taken, done: Result<Destination, &StoreError>) {
+    pub(super) fn complete_batch(&self, mut batch: SyncBatch, result: Result<Destination, &StoreError>) {
         let mut memory = self.memory();
-        match done {
-            Ok(Destination::InDatabase) => memory.queue.unfolded = None,
+        match result {
+            Ok(Destination::InDatabase) => memory.queue.journal_start = None,
             Ok(Destination::InJournal) => {}
             Err(error) => {
                 if memory.failed.is_none() {
                     memory.failed = Some(error.to_string());
                     memory.is_full.store(error.is_full(), Ordering::Relaxed);
                 }
-                taken.callbacks.extend(std::mem::take(&mut memory.queue.callbacks));
+                batch.callbacks.extend(std::mem::take(&mut memory.queue.callbacks));
             }
         }
         drop(memory);
-        for callback in taken.callbacks {
-            callback.io_completed(match done {
+        for callback in batch.callbacks {
+            callback.io_completed(match result {
                 Ok(_) => Ok(()),
                 Err(error) => Err(io::Error::other(error.to_string())),
             });
@@ -210,8 +210,8 @@ impl Store {
     }
 
     /// Whether this node knows of an epoch whose ledger it does not have yet.
-    pub(crate) fn vote_waits(&self) -> Arc<AtomicBool> {
-        self.memory().vote_waits.clone()
+    pub(crate) fn vote_deferred(&self) -> Arc<AtomicBool> {
+        self.memory().vote_deferred.clone()
     }
 
     /// Whether writing has stopped because the disk is full.
@@ -224,16 +224,16 @@ impl Store {
             // The task that writes a snapshot holds this lock while it checks which vote waits for the snapshot.
             let _writing = self.journal();
             let mut memory = self.memory();
-            if memory.is_outrun_by(vote) {
+            if memory.is_from_later_epoch(vote) {
                 memory.vote = Some(*vote);
-                memory.vote_waits.store(true, Ordering::Relaxed);
+                memory.vote_deferred.store(true, Ordering::Relaxed);
                 return Ok(());
             }
         }
         self.write("saving a vote", |transaction| put(transaction, KEY_VOTE, &VoteV1::from(vote)))?;
         let mut memory = self.memory();
         memory.vote = Some(*vote);
-        memory.vote_waits.store(false, Ordering::Relaxed);
+        memory.vote_deferred.store(false, Ordering::Relaxed);
         Ok(())
     }
 
@@ -297,8 +297,8 @@ impl Store {
         read.open_table(LOG).during("counting the log")?.len().during("counting the log")
     }
 
-    pub(super) fn settle_for_test(&self) -> Result<(), StoreError> {
-        self.settle()
+    pub(super) fn checkpoint_for_test(&self) -> Result<(), StoreError> {
+        self.checkpoint()
     }
 
     pub(super) fn flush_for_test(&self) -> Result<(), StoreError> {
@@ -307,11 +307,11 @@ impl Store {
 
     pub(super) fn entries_for_test(&self) -> Result<Vec<Entry>, StoreError> {
         // Reads from disk, not from memory.
-        self.memory().forget_tail();
+        self.memory().clear_tail();
         self.entries(0, u64::MAX, usize::MAX)
     }
 
-    pub(super) fn promises_for_test(&self) -> (Option<Vote>, Option<LogId>) {
+    pub(super) fn vote_and_purged_for_test(&self) -> (Option<Vote>, Option<LogId>) {
         let memory = self.memory();
         (memory.vote, memory.purged)
     }
@@ -337,37 +337,37 @@ fn bounds(range: impl RangeBounds<u64>) -> (u64, u64) {
 pub(crate) struct LogStore {
     store: Store,
     halt: Halt,
-    wake: Wake,
-    ended: watch::Receiver<()>,
+    wake: WriterWaker,
+    closed: watch::Receiver<()>,
 }
 
 /// Wakes the writer of the log. A second wake-up is dropped while one is waiting.
 #[derive(Clone)]
-enum Wake {
+enum WriterWaker {
     /// A task, when the runtime has a single thread, as in the simulator.
     Task(mpsc::Sender<()>),
     /// A separate thread, so that no append blocks a worker thread of the runtime while the disk syncs.
     Thread(std::sync::mpsc::SyncSender<()>),
 }
 
-impl Wake {
-    fn up(&self) {
+impl WriterWaker {
+    fn notify(&self) {
         match self {
-            Wake::Task(wake) => drop(wake.try_send(())),
-            Wake::Thread(wake) => drop(wake.try_send(())),
+            WriterWaker::Task(wake) => drop(wake.try_send(())),
+            WriterWaker::Thread(wake) => drop(wake.try_send(())),
         }
     }
 }
 
 /// Why the writer of the log wakes up.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Woken {
+enum WakeReason {
     /// Something was appended.
     Appended,
     /// Nothing was appended for a while.
-    Quiet,
+    Idle,
     /// The last handle of the log was dropped.
-    Over,
+    Closed,
 }
 
 /// Writes the entries that gather in the queue. Moves the journal's entries into the database after a pause and at the
@@ -377,12 +377,12 @@ struct Writer {
     disk: Arc<dyn Disk>,
     halt: Halt,
     /// Dropped last, so that tasks that wait for it may open the files again.
-    _ended: watch::Sender<()>,
+    _closed: watch::Sender<()>,
 }
 
 impl Writer {
     /// Starts the writer.
-    fn spawn(self) -> Wake {
+    fn spawn(self) -> WriterWaker {
         match Handle::current().runtime_flavor() {
             RuntimeFlavor::MultiThread => {
                 let (wake, woken) = std::sync::mpsc::sync_channel(1);
@@ -392,29 +392,29 @@ impl Writer {
                     reason = "a runtime of one thread, as the simulator's, has a task"
                 )]
                 thread.spawn(move || self.run_on_thread(&woken)).expect("the system has a thread for the ledger");
-                Wake::Thread(wake)
+                WriterWaker::Thread(wake)
             }
             _ => {
                 let (wake, woken) = mpsc::channel(1);
                 tokio::spawn(self.run_as_task(woken));
-                Wake::Task(wake)
+                WriterWaker::Task(wake)
             }
         }
     }
 
     fn run_on_thread(self, woken: &std::sync::mpsc::Receiver<()>) {
         loop {
-            let come = match self.patience() {
-                Some(quiet) => woken.recv_timeout(quiet),
+            let received = match self.idle_timeout() {
+                Some(idle) => woken.recv_timeout(idle),
                 None => woken.recv().map_err(|_| RecvTimeoutError::Disconnected),
             };
-            let why = match come {
-                Ok(()) => Woken::Appended,
-                Err(RecvTimeoutError::Timeout) => Woken::Quiet,
-                Err(RecvTimeoutError::Disconnected) => Woken::Over,
+            let why = match received {
+                Ok(()) => WakeReason::Appended,
+                Err(RecvTimeoutError::Timeout) => WakeReason::Idle,
+                Err(RecvTimeoutError::Disconnected) => WakeReason::Closed,
             };
             self.work(why);
-            if why == Woken::Over {
+            if why == WakeReason::Closed {
                 return;
             }
         }
@@ -422,17 +422,17 @@ impl Writer {
 
     async fn run_as_task(self, mut woken: mpsc::Receiver<()>) {
         loop {
-            let why = match timeout(self.patience().unwrap_or(Duration::MAX), woken.recv()).await {
-                Ok(Some(())) => Woken::Appended,
-                Ok(None) => Woken::Over,
-                Err(_) => Woken::Quiet,
+            let why = match timeout(self.idle_timeout().unwrap_or(Duration::MAX), woken.recv()).await {
+                Ok(Some(())) => WakeReason::Appended,
+                Ok(None) => WakeReason::Closed,
+                Err(_) => WakeReason::Idle,
             };
-            let takes = if why == Woken::Appended { self.disk.sync_takes() } else { Duration::ZERO };
-            if !takes.is_zero() {
-                sleep(takes).await;
+            let sync_delay = if why == WakeReason::Appended { self.disk.sync_latency() } else { Duration::ZERO };
+            if !sync_delay.is_zero() {
+                sleep(sync_delay).await;
             }
             self.work(why);
-            if why == Woken::Over {
+            if why == WakeReason::Closed {
                 return;
             }
             // Tasks whose entries were just written run first, since their next entries may fit into the next sync.
@@ -441,25 +441,25 @@ impl Writer {
     }
 
     /// How long to wait for further entries; none means without limit.
-    fn patience(&self) -> Option<Duration> {
-        self.store.is_unsettled().then_some(JOURNAL_SETTLES)
+    fn idle_timeout(&self) -> Option<Duration> {
+        self.store.needs_checkpoint().then_some(JOURNAL_IDLE_TIMEOUT)
     }
 
-    fn work(&self, why: Woken) {
+    fn work(&self, why: WakeReason) {
         let done = match why {
-            Woken::Appended => self.store.flush(),
-            Woken::Quiet => self.store.settle(),
-            Woken::Over => self.store.flush().and_then(|()| self.store.settle()),
+            WakeReason::Appended => self.store.flush(),
+            WakeReason::Idle => self.store.checkpoint(),
+            WakeReason::Closed => self.store.flush().and_then(|()| self.store.checkpoint()),
         };
         if let Err(error) = done {
-            self.halt.because(&error);
+            self.halt.trigger(&error);
         }
     }
 }
 
 /// Runs code that waits for the disk or for another writer. On a runtime with several threads, another one takes over
 /// this worker's tasks meanwhile. The simulator has a single thread, and time stands still there.
-pub(super) fn in_place<T>(blocking: impl FnOnce() -> T) -> T {
+pub(super) fn run_blocking<T>(blocking: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(blocking),
         _ => blocking(),
@@ -468,20 +468,20 @@ pub(super) fn in_place<T>(blocking: impl FnOnce() -> T) -> T {
 
 impl LogStore {
     pub(crate) fn new(store: Store, disk: Arc<dyn Disk>, halt: Halt) -> Self {
-        let (sender, ended) = watch::channel(());
-        let wake = Writer { store: store.clone(), disk, halt: halt.clone(), _ended: sender }.spawn();
-        LogStore { store, halt, wake, ended }
+        let (sender, closed) = watch::channel(());
+        let wake = Writer { store: store.clone(), disk, halt: halt.clone(), _closed: sender }.spawn();
+        LogStore { store, halt, wake, closed }
     }
 
     /// Closes when the writer has ended and closed its files, some time after the last handle was dropped.
-    pub(crate) fn ended(&self) -> watch::Receiver<()> {
-        self.ended.clone()
+    pub(crate) fn closed(&self) -> watch::Receiver<()> {
+        self.closed.clone()
     }
 
     /// Passes an error on to openraft, which then stops this voter. The reason is kept for the status.
-    fn checked<T>(&self, result: Result<T, StoreError>) -> io::Result<T> {
+    fn or_halt<T>(&self, result: Result<T, StoreError>) -> io::Result<T> {
         result.map_err(|error| {
-            self.halt.because(&error);
+            self.halt.trigger(&error);
             error.into()
         })
     }
@@ -493,11 +493,11 @@ impl RaftLogReader<TC> for LogStore {
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (first, end) = bounds(range);
-        self.checked(self.store.entries(first, end, usize::MAX))
+        self.or_halt(self.store.entries(first, end, usize::MAX))
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.checked(self.store.entries(start, end, READ_BYTES))
+        self.or_halt(self.store.entries(start, end, READ_BYTES))
     }
 
     async fn entries_stream<R>(&mut self, range: R) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
@@ -509,7 +509,7 @@ impl RaftLogReader<TC> for LogStore {
             if next >= end {
                 return None;
             }
-            match log.checked(log.store.entries(next, end, READ_BYTES)) {
+            match log.or_halt(log.store.entries(next, end, READ_BYTES)) {
                 Ok(entries) => {
                     let after = entries.last()?.log_id.index + 1;
                     let items: Vec<io::Result<Entry>> = entries.into_iter().map(Ok).collect();
@@ -539,7 +539,7 @@ impl RaftLogStorage<TC> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.checked(in_place(|| self.store.save_vote_synced(vote)))
+        self.or_halt(run_blocking(|| self.store.save_vote_synced(vote)))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -556,18 +556,18 @@ impl RaftLogStorage<TC> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        if self.checked(self.store.enqueue(entries.into_iter().collect(), callback))? {
-            return self.checked(in_place(|| self.store.flush()));
+        if self.or_halt(self.store.enqueue(entries.into_iter().collect(), callback))? {
+            return self.or_halt(run_blocking(|| self.store.flush()));
         }
-        self.wake.up();
+        self.wake.notify();
         Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
-        self.checked(in_place(|| self.store.truncate(last_log_id)))
+        self.or_halt(run_blocking(|| self.store.truncate(last_log_id)))
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        self.checked(in_place(|| self.store.purge_up_to(log_id)))
+        self.or_halt(run_blocking(|| self.store.purge_up_to(log_id)))
     }
 }

@@ -20,20 +20,20 @@ use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::{broadcast, watch};
 
 use super::Store;
-use super::applied::Machine;
+use super::applied::AppliedState;
 use super::error::{StoreError, damaged};
 use super::guarded::guarded;
 use super::halt::Halt;
-use super::snapshots::{decode_machine, encode_state};
+use super::snapshots::{decode_state, encode_state};
 use crate::command::{Command, Envelope};
-use crate::lease::Book;
+use crate::lease::LeaseTable;
 use crate::snapshot::CaKeys;
 use crate::state::{EntryContext, State};
 use crate::tuning::{APPLIED_BACKLOG, APPLY_BATCH, READ_BYTES};
 use crate::types::{LogId, Payload, Reply, Snapshot, SnapshotData, SnapshotMeta, StoredMembership, TC, term_of};
 
 /// A node that was allowed to rebuild the ledger keeps other nodes from it for this long.
-const REBUILD: Duration = Duration::from_secs(30);
+const REBUILD_CLAIM_TTL: Duration = Duration::from_secs(30);
 
 /// An applied entry, for tasks that announce changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub struct AppliedEntry {
     /// Name of the command, see `Command::verb`.
     pub verb: &'static str,
     /// Object of the command, see `Command::about`.
-    pub about: String,
+    pub target: String,
     /// The credential that was used.
     pub subject: String,
     /// The refusal's code, if it was refused.
@@ -55,61 +55,61 @@ pub struct AppliedEntry {
 /// The state, which openraft writes and the ledger's callers read.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    machine: RwLock<Machine>,
-    leases: Mutex<Book>,
+    machine: RwLock<AppliedState>,
+    leases: Mutex<LeaseTable>,
     /// The node that is rebuilding the ledger, and since when.
     rebuilder: Mutex<Option<(NodeId, Duration)>>,
     clock: Arc<dyn Clock>,
     /// Newest feature level that this program supports.
-    pub(crate) follows: u32,
+    pub(crate) max_feature_level: u32,
     pub(crate) applied: watch::Sender<u64>,
     pub(crate) events: broadcast::Sender<AppliedEntry>,
     pub(crate) halt: Halt,
     /// This node is a worker. If it has a log, it is a witness, and applies no command.
-    blind: AtomicBool,
+    is_worker: AtomicBool,
 }
 
 impl Shared {
-    fn new(machine: Machine, clock: Arc<dyn Clock>, follows: u32) -> Self {
+    fn new(machine: AppliedState, clock: Arc<dyn Clock>, max_feature_level: u32) -> Self {
         let index = machine.applied_index();
-        let mut leases = Book::default();
-        note_absences(&mut leases, clock.boottime(), &machine.state);
+        let mut leases = LeaseTable::default();
+        restore_absences(&mut leases, clock.boottime(), &machine.state);
         Shared {
             machine: RwLock::new(machine),
             leases: Mutex::new(leases),
             rebuilder: Mutex::default(),
             clock,
-            follows,
+            max_feature_level,
             applied: watch::Sender::new(index),
             events: broadcast::Sender::new(APPLIED_BACKLOG),
             halt: Halt::default(),
-            blind: AtomicBool::new(false),
+            is_worker: AtomicBool::new(false),
         }
     }
 
     /// Says that this node reads no commands, before any is applied.
-    pub(crate) fn make_blind(&self) {
-        self.blind.store(true, Ordering::Relaxed);
+    pub(crate) fn mark_worker(&self) {
+        self.is_worker.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_blind(&self) -> bool {
-        self.blind.load(Ordering::Relaxed)
+    pub(crate) fn is_worker(&self) -> bool {
+        self.is_worker.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Machine> {
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, AppliedState> {
         self.machine.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The lease book, which is updated with each entry in the order of the log.
-    pub(crate) fn leases(&self) -> MutexGuard<'_, Book> {
+    pub(crate) fn leases(&self) -> MutexGuard<'_, LeaseTable> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Allows a node to rebuild the ledger. False when another node is doing that, since there would be two ledgers.
-    pub(crate) fn may_rebuild(&self, node: NodeId) -> bool {
+    pub(crate) fn try_claim_rebuild(&self, node: NodeId) -> bool {
         let now = self.clock.boottime();
         let mut rebuilder = self.rebuilder.lock().unwrap_or_else(PoisonError::into_inner);
-        let free = rebuilder.is_none_or(|(other, since)| other == node || since + REBUILD <= now);
+        let free = rebuilder.is_none_or(|(other, since)| other == node || since + REBUILD_CLAIM_TTL <= now);
         if free {
             *rebuilder = Some((node, now));
         }
@@ -117,29 +117,29 @@ impl Shared {
     }
 
     /// Notes that a node is no longer rebuilding the ledger.
-    pub(crate) fn has_rebuilt(&self, node: NodeId) {
+    pub(crate) fn release_rebuild(&self, node: NodeId) {
         let mut rebuilder = self.rebuilder.lock().unwrap_or_else(PoisonError::into_inner);
         *rebuilder = rebuilder.filter(|(other, _)| *other != node);
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Machine> {
+    fn write(&self) -> RwLockWriteGuard<'_, AppliedState> {
         // After a panic in `apply` an entry may be half applied, so the state must not be used again.
         self.machine.write().expect("apply does not panic")
     }
 
-    fn apply_one(&self, machine: &mut Machine, id: LogId, payload: Payload) -> Result<Reply, StoreError> {
+    fn apply_one(&self, machine: &mut AppliedState, id: LogId, payload: Payload) -> Result<Reply, StoreError> {
         let reply = match payload {
             EntryPayload::Blank => None,
-            EntryPayload::Normal(_) if self.is_blind() => None,
+            EntryPayload::Normal(_) if self.is_worker() => None,
             EntryPayload::Membership(membership) => {
                 machine.membership = StoredMembership::new(Some(id), membership);
                 None
             }
             EntryPayload::Normal(proposal) => {
-                let envelope = decode(id.index, &proposal.0, self.follows)?;
+                let envelope = decode(id.index, &proposal.0, self.max_feature_level)?;
                 let context = EntryContext::of(id.index, term_of(&id), &envelope);
                 let result = machine.state.apply(context, &envelope);
-                self.note_outcome(&envelope, result.is_ok());
+                self.update_leases(&envelope, result.is_ok());
                 if let Ok(outcome) = &result {
                     machine.results.record(&machine.state, &envelope, outcome);
                 }
@@ -148,7 +148,7 @@ impl Shared {
                     index: id.index,
                     at_ms: machine.state.now_ms(),
                     verb: envelope.command.verb(),
-                    about: envelope.command.about(),
+                    target: envelope.command.audit_target(),
                     subject: envelope.actor.subject,
                     refused: result.as_ref().err().map(|refusal| refusal.code.clone()),
                 });
@@ -156,52 +156,54 @@ impl Shared {
             }
         };
         machine.applied = Some(id);
-        self.leases().applied(self.clock.boottime(), term_of(&id));
+        self.leases().on_applied(self.clock.boottime(), term_of(&id));
         Ok(reply)
     }
 
     /// Updates the lease book with the result of an entry.
-    fn note_outcome(&self, envelope: &Envelope, done: bool) {
+    fn update_leases(&self, envelope: &Envelope, succeeded: bool) {
         match &envelope.command {
-            Command::PlanAbsence { node, for_ms } if done => {
-                self.leases().absence(self.clock.boottime(), *node, Duration::from_millis(*for_ms));
+            Command::PlanAbsence { node, for_ms } if succeeded => {
+                self.leases().record_absence(self.clock.boottime(), *node, Duration::from_millis(*for_ms));
             }
             // Only the absent node itself can end an absence on which it relies.
-            Command::EndAbsence { node } if done && envelope.actor.node == *node => self.leases().absence_ended(*node),
-            Command::Takeover { from, judged_term, .. } | Command::ForgetLost { from, judged_term, .. } => {
-                self.leases().end_takeover(*judged_term, *from);
+            Command::EndAbsence { node } if succeeded && envelope.actor.node == *node => {
+                self.leases().end_absence(*node)
+            }
+            Command::Takeover { from, leader_term, .. } | Command::ForgetLost { from, leader_term, .. } => {
+                self.leases().end_takeover(*leader_term, *from);
             }
             _ => {}
         }
     }
 
-    fn replace(&self, machine: Machine) {
+    fn replace(&self, machine: AppliedState) {
         let index = machine.applied_index();
-        note_absences(&mut self.leases(), self.clock.boottime(), &machine.state);
+        restore_absences(&mut self.leases(), self.clock.boottime(), &machine.state);
         *self.write() = machine;
         self.applied.send_replace(index);
     }
 }
 
-fn note_absences(leases: &mut Book, now: Duration, state: &State) {
+fn restore_absences(leases: &mut LeaseTable, now: Duration, state: &State) {
     for absence in state.absences.values() {
-        leases.absence(now, absence.node, Duration::from_millis(absence.for_ms));
+        leases.record_absence(now, absence.node, Duration::from_millis(absence.for_ms));
     }
 }
 
 /// Refuses a state whose feature level this program does not know, since it would apply entries differently from other
 /// nodes.
-fn check_follows(machine: &Machine, follows: u32) -> Result<(), StoreError> {
+fn check_feature_level(machine: &AppliedState, max_feature_level: u32) -> Result<(), StoreError> {
     let level = machine.state.settings.feature_level;
-    if level <= follows {
+    if level <= max_feature_level {
         return Ok(());
     }
-    let cause = format!("its feature level is {level}, this program knows up to {follows}");
+    let cause = format!("its feature level is {level}, this program knows up to {max_feature_level}");
     Err(StoreError::Unknown { index: machine.applied_index(), cause })
 }
 
 /// Decodes a command that is about to be applied.
-fn decode(index: u64, frame: &[u8], follows: u32) -> Result<Envelope, StoreError> {
+fn decode(index: u64, frame: &[u8], max_feature_level: u32) -> Result<Envelope, StoreError> {
     let envelope: Envelope = match extension::decode(frame) {
         Ok(envelope) => envelope,
         Err(cause @ (WireError::Type { .. } | WireError::Protocol(_))) => {
@@ -209,7 +211,7 @@ fn decode(index: u64, frame: &[u8], follows: u32) -> Result<Envelope, StoreError
         }
         Err(cause) => return Err(damaged(format!("the command of log entry {index}"), cause)),
     };
-    match envelope.command.halts(follows) {
+    match envelope.command.halt_reason(max_feature_level) {
         Some(cause) => Err(StoreError::Unknown { index, cause }),
         None => Ok(envelope),
     }
@@ -227,15 +229,15 @@ pub(crate) struct StateMachine {
 
 impl StateMachine {
     /// Loads the latest snapshot; openraft then replays the committed entries after it.
-    pub(crate) fn load(store: Store, clock: Arc<dyn Clock>, follows: u32) -> Result<Self, StoreError> {
+    pub(crate) fn load(store: Store, clock: Arc<dyn Clock>, max_feature_level: u32) -> Result<Self, StoreError> {
         let machine = guarded(|| store.load_snapshot())?.unwrap_or_default();
-        check_follows(&machine, follows)?;
-        Ok(StateMachine { store, shared: Arc::new(Shared::new(machine, clock, follows)) })
+        check_feature_level(&machine, max_feature_level)?;
+        Ok(StateMachine { store, shared: Arc::new(Shared::new(machine, clock, max_feature_level)) })
     }
 
     /// The state after all entries of this node's log, even those that are not known to be committed, and the id of the
     /// last one.
-    pub(crate) fn with_whole_log(&self) -> Result<(State, Option<LogId>), StoreError> {
+    pub(crate) fn replay_whole_log(&self) -> Result<(State, Option<LogId>), StoreError> {
         let (mut state, mut last) = {
             let machine = self.shared.read();
             (machine.state.clone(), machine.applied)
@@ -249,7 +251,7 @@ impl StateMachine {
             for entry in entries {
                 let id = entry.log_id;
                 if let EntryPayload::Normal(proposal) = entry.payload {
-                    let envelope = decode(id.index, &proposal.0, self.shared.follows)?;
+                    let envelope = decode(id.index, &proposal.0, self.shared.max_feature_level)?;
                     // A refused command changes nothing, as usual.
                     let _ = state.apply(EntryContext::of(id.index, term_of(&id), &envelope), &envelope);
                 }
@@ -258,9 +260,9 @@ impl StateMachine {
         }
     }
 
-    fn checked<T>(&self, result: Result<T, StoreError>) -> io::Result<T> {
+    fn or_halt<T>(&self, result: Result<T, StoreError>) -> io::Result<T> {
         result.map_err(|error| {
-            self.shared.halt.because(&error);
+            self.shared.halt.trigger(&error);
             error.into()
         })
     }
@@ -286,7 +288,7 @@ impl RaftStateMachine<TC> for StateMachine {
                 let mut machine = self.shared.write();
                 for item in batch {
                     let (entry, responder) = item?;
-                    let reply = self.checked(self.shared.apply_one(&mut machine, entry.log_id, entry.payload))?;
+                    let reply = self.or_halt(self.shared.apply_one(&mut machine, entry.log_id, entry.payload))?;
                     if let Some(responder) = responder {
                         replies.push((responder, reply));
                     }
@@ -306,17 +308,17 @@ impl RaftStateMachine<TC> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        let machine = self.checked(decode_machine(meta, &snapshot))?;
-        self.checked(check_follows(&machine, self.shared.follows))?;
+        let machine = self.or_halt(decode_state(meta, &snapshot))?;
+        self.or_halt(check_feature_level(&machine, self.shared.max_feature_level))?;
         let installed = self.store.write_snapshot(meta, snapshot).await;
-        self.checked(installed)?;
+        self.or_halt(installed)?;
         self.shared.replace(machine);
         tracing::info!(last = ?meta.last_log_id, "took over a snapshot of the ledger");
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        self.checked(self.store.current_snapshot())
+        self.or_halt(self.store.current_snapshot())
     }
 }
 
@@ -333,7 +335,7 @@ impl RaftSnapshotBuilder<TC> for StateMachine {
         let snapshot = encode_state(&state, CaKeys::With).await;
         drop(state);
         let written = self.store.write_snapshot(&meta, snapshot.clone()).await;
-        self.checked(written)?;
+        self.or_halt(written)?;
         tracing::info!(last = ?meta.last_log_id, bytes = snapshot.len(), "made a snapshot of the ledger");
         Ok(Snapshot { meta, snapshot })
     }

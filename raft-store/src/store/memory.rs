@@ -26,10 +26,10 @@ pub(super) const APPENDING: &str = "appending to the log";
 
 /// Everything that is known of the log without reading the disk.
 #[derive(Default)]
-pub(super) struct Memory {
+pub(super) struct LogCache {
     pub(super) vote: Option<Vote>,
     /// Whether the vote is not on disk yet, because it waits for a snapshot of its epoch.
-    pub(super) vote_waits: Arc<AtomicBool>,
+    pub(super) vote_deferred: Arc<AtomicBool>,
     /// Epoch of the snapshot on disk; 0 when there is none.
     snapshot_epoch: u64,
     pub(super) committed: Option<LogId>,
@@ -46,7 +46,7 @@ pub(super) struct Memory {
     /// Whether writing has stopped because the disk is full.
     pub(super) is_full: Arc<AtomicBool>,
     /// Bytes of all entries that were read or appended since the start.
-    pub(super) grown: u64,
+    pub(super) grown_bytes: u64,
 }
 
 /// Appended entries that no sync has written yet.
@@ -58,12 +58,12 @@ pub(super) struct Queue {
     pub(super) callbacks: Vec<IOFlushed<TC>>,
     /// First index that was taken from the queue and is not in the database yet. Entries from there on must stay in
     /// memory.
-    pub(super) unfolded: Option<u64>,
+    pub(super) journal_start: Option<u64>,
 }
 
 /// Entries that one sync writes.
 #[derive(Default)]
-pub(super) struct Taken {
+pub(super) struct SyncBatch {
     pub(super) entries: Vec<Entry>,
     pub(super) callbacks: Vec<IOFlushed<TC>>,
     pub(super) committed: Option<LogId>,
@@ -76,20 +76,20 @@ pub(super) enum Destination {
     InDatabase,
 }
 
-impl Memory {
+impl LogCache {
     pub(super) fn new(vote: Option<Vote>, committed: Option<LogId>, purged: Option<LogId>) -> Self {
-        Memory { vote, committed, purged, last: purged, ..Memory::default() }
+        LogCache { vote, committed, purged, last: purged, ..LogCache::default() }
     }
 
-    pub(super) fn remember(&mut self, entry: Entry) {
+    pub(super) fn push(&mut self, entry: Entry) {
         if self.last.is_some_and(|last| last.index + 1 != entry.log_id.index) {
-            self.forget_tail();
+            self.clear_tail();
         }
         self.last = Some(entry.log_id);
-        self.grown += weight(&entry) as u64;
+        self.grown_bytes += weight(&entry) as u64;
         self.tail_bytes += weight(&entry);
         self.tail.insert(entry.log_id.index, entry);
-        let unwritten = self.unwritten();
+        let unwritten = self.first_unwritten();
         while self.tail_bytes > LOG_TAIL_BYTES && self.tail.len() > 1 {
             let Some(first) = self.tail.first_entry().filter(|first| *first.key() < unwritten) else { break };
             self.tail_bytes -= weight(&first.remove());
@@ -97,9 +97,9 @@ impl Memory {
     }
 
     /// The first index whose entry may be only in memory.
-    fn unwritten(&self) -> u64 {
+    fn first_unwritten(&self) -> u64 {
         let queued = self.queue.entries.first().map(|entry| entry.log_id.index);
-        self.queue.unfolded.or(queued).unwrap_or(u64::MAX)
+        self.queue.journal_start.or(queued).unwrap_or(u64::MAX)
     }
 
     /// The first index that was not purged.
@@ -114,21 +114,22 @@ impl Memory {
     }
 
     /// Whether a vote is in a later epoch than everything on disk.
-    pub(super) fn is_outrun_by(&self, vote: &Vote) -> bool {
+    pub(super) fn is_from_later_epoch(&self, vote: &Vote) -> bool {
         let log = self.last.map_or(0, |last| epoch_of(term_of(&last)));
         let own = log.max(self.snapshot_epoch);
         own > 0 && epoch_of(vote.leader_id.term) > own
     }
 
     /// Notes a snapshot that is on disk, or that the present transaction writes. Returns the vote that waited for it.
-    pub(super) fn has_snapshot(&mut self, last: Option<LogId>) -> Option<Vote> {
+    pub(super) fn record_snapshot(&mut self, last: Option<LogId>) -> Option<Vote> {
         self.snapshot_epoch = last.map_or(0, |last| epoch_of(term_of(&last))).max(self.snapshot_epoch);
-        let vote = self.vote.filter(|vote| self.vote_waits.load(Ordering::Relaxed) && !self.is_outrun_by(vote))?;
-        self.vote_waits.store(false, Ordering::Relaxed);
+        let vote =
+            self.vote.filter(|vote| self.vote_deferred.load(Ordering::Relaxed) && !self.is_from_later_epoch(vote))?;
+        self.vote_deferred.store(false, Ordering::Relaxed);
         Some(vote)
     }
 
-    pub(super) fn forget_tail(&mut self) {
+    pub(super) fn clear_tail(&mut self) {
         self.tail.clear();
         self.tail_bytes = 0;
     }
@@ -140,9 +141,9 @@ impl Memory {
     }
 }
 
-impl Taken {
-    pub(super) fn of(entries: Vec<Entry>, committed: Option<LogId>) -> Self {
-        Taken { entries, committed, callbacks: Vec::new() }
+impl SyncBatch {
+    pub(super) fn new(entries: Vec<Entry>, committed: Option<LogId>) -> Self {
+        SyncBatch { entries, committed, callbacks: Vec::new() }
     }
 
     /// Writes the entries and the commit index, which needs no sync of its own.

@@ -11,7 +11,7 @@
 
 mod applied;
 #[cfg(test)]
-mod cuts;
+mod conformance;
 mod error;
 mod guarded;
 mod halt;
@@ -22,17 +22,17 @@ mod log;
 mod machine;
 mod memory;
 #[cfg(test)]
+mod power_cut_tests;
+#[cfg(test)]
 mod queue_tests;
 mod records;
 mod results;
 mod snapshots;
-#[cfg(test)]
-mod suite;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::seams::{Disk, Entropy, draw, open_database};
+use fabric::seams::{Disk, Entropy, open_database, random_bytes};
 use fabric::wire::{self, WireError};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, WriteTransaction};
 use tokio::sync::watch;
@@ -44,7 +44,7 @@ use crate::types::{LogId, SnapshotData, SnapshotMeta, Vote};
 pub use error::StoreError;
 use error::{During, damaged, disk_failed};
 use identity::IdentityV1;
-pub(crate) use identity::NOTE;
+pub(crate) use identity::MARKER_FILE;
 pub(crate) use journal::JOURNAL;
 use journal::Journal;
 pub(crate) use layout::FILE;
@@ -54,7 +54,7 @@ use layout::{
 pub(crate) use log::LogStore;
 pub use machine::AppliedEntry;
 pub(crate) use machine::{Raft, Shared, StateMachine};
-use memory::{Destination, Memory, Taken};
+use memory::{Destination, LogCache, SyncBatch};
 use records::record;
 pub use results::Versioned;
 pub(crate) use snapshots::encode_state;
@@ -65,7 +65,7 @@ pub(crate) struct Store {
     database: Arc<Database>,
     /// Locked by each writer of the disk, before `memory`.
     journal: Arc<Mutex<Journal>>,
-    memory: Arc<Mutex<Memory>>,
+    memory: Arc<Mutex<LogCache>>,
     generation: Arc<AtomicU64>,
     /// Locked by each writer of a snapshot. openraft may build one while it installs another, and the switch to either
     /// removes the chunks of earlier ones.
@@ -78,26 +78,26 @@ pub(crate) struct Store {
 impl Store {
     /// Opens the database and verifies every record of the log. Creates the database if there never was one; the caller
     /// excludes that with `begun` if it knows of an earlier one.
-    pub(crate) fn open(disk: &dyn Disk, entropy: &dyn Entropy, begun: bool) -> Result<Self, StoreError> {
-        guarded::guarded(|| Store::read(disk, entropy, begun))
+    pub(crate) fn open(disk: &dyn Disk, entropy: &dyn Entropy, must_exist: bool) -> Result<Self, StoreError> {
+        guarded::guarded(|| Store::read(disk, entropy, must_exist))
     }
 
-    fn read(disk: &dyn Disk, entropy: &dyn Entropy, begun: bool) -> Result<Self, StoreError> {
-        let note = identity::noted(disk)?;
-        identity::check_there(disk, note.as_ref(), begun)?;
-        let fresh = IdentityV1::draw(entropy);
+    fn read(disk: &dyn Disk, entropy: &dyn Entropy, must_exist: bool) -> Result<Self, StoreError> {
+        let marker = identity::read_marker(disk)?;
+        identity::check_exists(disk, marker.as_ref(), must_exist)?;
+        let fresh = IdentityV1::generate(entropy);
         let database = if disk.exists(FILE).map_err(disk_failed(FILE, "looking for it"))? {
             open_verified(disk, fresh)?
         } else {
-            journal::make(disk, fresh)?;
+            journal::create(disk, fresh)?;
             open_database(disk, FILE, DATABASE_CACHE_BYTES, |database| prepare(database, fresh)).map_err(open_failed)?
         };
         check_format(&database)?;
-        let id = identity::check(&database, disk, note)?;
+        let id = identity::check(&database, disk, marker)?;
         let missing = |what| move || damaged(what, "it is missing");
         let head = record(&database, KEY_JOURNAL)?.ok_or_else(missing("the head of the journal"))?;
         let commit = record(&database, KEY_COMMIT)?.ok_or_else(missing("the number of the last commit"))?;
-        let fresh = JournalHeadV1 { run: draw(entropy), generation: 0 };
+        let fresh = JournalHeadV1 { nonce: random_bytes(entropy), generation: 0 };
         let journal = Journal::open(disk, id, (head, commit), fresh)?;
         let vote = record::<VoteV1>(&database, KEY_VOTE)?.map(Vote::from);
         let committed = record::<LogIdV1>(&database, KEY_COMMITTED)?.map(LogId::from).max(journal.committed());
@@ -105,7 +105,7 @@ impl Store {
         let store = Store {
             database: Arc::new(database),
             journal: Arc::new(Mutex::new(journal)),
-            memory: Arc::new(Mutex::new(Memory::new(vote, committed, purged))),
+            memory: Arc::new(Mutex::new(LogCache::new(vote, committed, purged))),
             generation: Arc::default(),
             snapshot: Arc::default(),
             growth: Arc::default(),
@@ -114,20 +114,20 @@ impl Store {
         // What the last run has left in the journal.
         store.write("taking the journal in", |_| Ok(()))?;
         store.verify_log()?;
-        store.tell_growth(store.memory().grown);
+        store.publish_growth(store.memory().grown_bytes);
         store.discard_unfinished_snapshots()?;
         Ok(store)
     }
 
     /// Creates the files of a ledger that begins with a snapshot. If the directory has an earlier ledger, no node may
     /// rely on it.
-    pub(crate) async fn begin(
+    pub(crate) async fn create_from_snapshot(
         disk: &dyn Disk,
         entropy: &dyn Entropy,
         vote: &Vote,
         (meta, snapshot): (&SnapshotMeta, SnapshotData),
     ) -> Result<(), StoreError> {
-        for file in [FILE, JOURNAL, NOTE] {
+        for file in [FILE, JOURNAL, MARKER_FILE] {
             disk.remove(file).map_err(disk_failed(file, "removing an earlier one"))?;
         }
         let store = Store::open(disk, entropy, false)?;
@@ -135,7 +135,7 @@ impl Store {
         store.write_snapshot(meta, snapshot).await
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+    fn memory(&self) -> MutexGuard<'_, LogCache> {
         // After a commit the fields are replaced one by one, so a panic while the lock is held cannot leave one half
         // changed.
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
@@ -153,14 +153,14 @@ impl Store {
         change: impl FnOnce(&WriteTransaction) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let mut journal = self.journal();
-        let taken = self.take_queue()?;
-        self.transact(&mut journal, taken, action, change)
+        let batch = self.take_queue()?;
+        self.transact(&mut journal, batch, action, change)
     }
 
     fn transact<T>(
         &self,
         journal: &mut Journal,
-        taken: Taken,
+        batch: SyncBatch,
         action: &'static str,
         change: impl FnOnce(&WriteTransaction) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -168,15 +168,15 @@ impl Store {
             let mut transaction = self.database.begin_write().during(action)?;
             transaction.set_durability(Durability::Immediate).during(action)?;
             let next = journal.put(&transaction)?;
-            taken.put(&transaction)?;
+            batch.put(&transaction)?;
             let out = change(&transaction)?;
             self.sweep(&transaction)?;
             transaction.commit().during(action)?;
-            journal.begin(next)?;
+            journal.advance(next)?;
             Ok(out)
         });
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        self.taken_done(taken, done.as_ref().map(|_| Destination::InDatabase));
+        self.complete_batch(batch, done.as_ref().map(|_| Destination::InDatabase));
         done
     }
 
@@ -200,9 +200,9 @@ impl Store {
         self.growth.subscribe()
     }
 
-    fn tell_growth(&self, bytes: u64) {
+    fn publish_growth(&self, bytes: u64) {
         let steps = bytes / LOG_GROWTH_STEP;
-        self.growth.send_if_modified(|told| std::mem::replace(told, steps) != steps);
+        self.growth.send_if_modified(|published| std::mem::replace(published, steps) != steps);
     }
 
     fn next_generation(&self) -> u64 {
@@ -252,7 +252,7 @@ fn prepare(database: &Database, fresh: IdentityV1) -> Result<(), redb::Error> {
         if meta.get(KEY_FORMAT)?.is_none() {
             meta.insert(KEY_FORMAT, wire::encode(&FormatV1 { version: FORMAT }).as_slice())?;
             meta.insert(KEY_IDENTITY, wire::encode(&fresh).as_slice())?;
-            let head = JournalHeadV1 { run: [0; 16], generation: 0 };
+            let head = JournalHeadV1 { nonce: [0; 16], generation: 0 };
             meta.insert(KEY_JOURNAL, wire::encode(&head).as_slice())?;
             meta.insert(KEY_COMMIT, wire::encode(&CommitV1 { number: 0 }).as_slice())?;
         }

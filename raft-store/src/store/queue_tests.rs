@@ -7,8 +7,8 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::OneshotReceiverOf;
 
+use super::conformance::disk::MemoryDisk;
 use super::halt::Halt;
-use super::suite::disk::MemoryDisk;
 use super::{LogStore, Store};
 use crate::codec::VoteV1;
 use crate::types::{Entry, Proposal, SnapshotData, SnapshotMeta, TC, Vote, log_id};
@@ -20,8 +20,8 @@ fn entry(index: u64, bytes: usize) -> Entry {
 }
 
 async fn append(log: &mut LogStore, entries: Vec<Entry>) -> (std::io::Result<()>, Flushed) {
-    let (tell, told) = TC::oneshot();
-    (log.append(entries, IOFlushed::signal(tell)).await, told)
+    let (ack_tx, ack) = TC::oneshot();
+    (log.append(entries, IOFlushed::signal(ack_tx)).await, ack)
 }
 
 fn on_a_paused_clock(test: impl Future<Output = ()>) {
@@ -38,34 +38,34 @@ fn open(disk: &MemoryDisk) -> (Store, LogStore, Halt) {
 }
 
 #[test]
-fn what_is_appended_is_read_at_once_and_promised_after_one_sync_for_all() {
+fn appends_are_readable_at_once_and_share_one_sync() {
     on_a_paused_clock(async {
         let (store, mut log, _) = open(&MemoryDisk::new(1));
         let before = syncs(&store);
-        let mut told = Vec::new();
+        let mut ack = Vec::new();
         for index in 0..10 {
-            told.push(append(&mut log, vec![entry(index, 50)]).await);
+            ack.push(append(&mut log, vec![entry(index, 50)]).await);
         }
         assert_eq!(log.try_get_log_entries(0..10).await.unwrap().len(), 10);
         assert_eq!(syncs(&store), before, "nothing was written yet");
-        for (taken, told) in told {
-            taken.unwrap();
-            told.await.unwrap().unwrap();
+        for (result, ack) in ack {
+            result.unwrap();
+            ack.await.unwrap().unwrap();
         }
         assert_eq!(syncs(&store), before + 1, "one sync for all");
     });
 }
 
 #[test]
-fn a_vote_is_saved_behind_the_entries_before_it_in_the_same_sync() {
+fn vote_and_earlier_entries_share_one_sync() {
     on_a_paused_clock(async {
         let disk = MemoryDisk::new(2);
         let (store, mut log, _) = open(&disk);
         let before = syncs(&store);
-        let (_, told) = append(&mut log, vec![entry(0, 50)]).await;
+        let (_, ack) = append(&mut log, vec![entry(0, 50)]).await;
         let vote = Vote::from(VoteV1 { term: 3, node: Default::default(), committed: false });
         log.save_vote(&vote).await.unwrap();
-        assert!(matches!(told.now_or_never(), Some(Ok(Ok(())))));
+        assert!(matches!(ack.now_or_never(), Some(Ok(Ok(())))));
         assert_eq!(syncs(&store), before + 1);
         drop((store, log));
         let (_, mut log, _) = open(&disk.reboot());
@@ -75,7 +75,7 @@ fn a_vote_is_saved_behind_the_entries_before_it_in_the_same_sync() {
 }
 
 #[test]
-fn entries_beyond_the_tail_stay_readable_until_they_are_written_and_after() {
+fn entries_evicted_from_the_tail_stay_readable() {
     on_a_paused_clock(async {
         let (store, mut log, _) = open(&MemoryDisk::new(3));
         let big = crate::tuning::LOG_TAIL_BYTES / 4;
@@ -93,7 +93,7 @@ fn entries_beyond_the_tail_stay_readable_until_they_are_written_and_after() {
 }
 
 #[test]
-fn what_only_the_journal_has_stays_readable_however_much_comes_behind_it() {
+fn journal_only_entries_are_never_evicted() {
     on_a_paused_clock(async {
         let (store, mut log, _) = open(&MemoryDisk::new(9));
         for index in 0..2 {
@@ -109,7 +109,7 @@ fn what_only_the_journal_has_stays_readable_however_much_comes_behind_it() {
 }
 
 #[test]
-fn a_committed_entry_that_is_missing_is_no_end_of_the_log() {
+fn missing_committed_entry_is_an_error() {
     on_a_paused_clock(async {
         let disk = MemoryDisk::new(10);
         let (store, mut log, _) = open(&disk);
@@ -127,14 +127,14 @@ fn a_committed_entry_that_is_missing_is_no_end_of_the_log() {
 }
 
 #[test]
-fn too_long_a_queue_is_written_by_who_appends() {
+fn appender_flushes_an_oversized_queue() {
     on_a_paused_clock(async {
         let (store, mut log, _) = open(&MemoryDisk::new(4));
         let before = syncs(&store);
-        let (_, told) =
+        let (_, ack) =
             append(&mut log, (0..3).map(|index| entry(index, crate::tuning::LOG_QUEUE_BYTES / 3)).collect()).await;
         assert_eq!(syncs(&store), before + 1);
-        assert!(matches!(told.now_or_never(), Some(Ok(Ok(())))));
+        assert!(matches!(ack.now_or_never(), Some(Ok(Ok(())))));
     });
 }
 
@@ -145,28 +145,28 @@ fn a_failed_sync_fails_every_callback_and_halts() {
         let (_, mut log, halt) = open(&disk);
         disk.set_full(true);
         let (first, second) = (append(&mut log, vec![entry(0, 50)]).await, append(&mut log, vec![entry(1, 50)]).await);
-        for (taken, told) in [first, second] {
-            taken.unwrap();
-            assert!(told.await.unwrap().is_err());
+        for (result, ack) in [first, second] {
+            result.unwrap();
+            assert!(ack.await.unwrap().is_err());
         }
         assert!(halt.reason().is_some());
         disk.set_full(false);
-        let (taken, told) = append(&mut log, vec![entry(2, 50)]).await;
-        assert!(taken.is_err() && told.await.unwrap().is_err(), "there would be a hole");
+        let (result, ack) = append(&mut log, vec![entry(2, 50)]).await;
+        assert!(result.is_err() && ack.await.unwrap().is_err(), "there would be a hole");
     });
 }
 
 #[test]
-fn a_panic_of_the_database_fails_who_waits_and_whatever_comes_after() {
+fn database_panic_fails_pending_and_later_writes() {
     on_a_paused_clock(async {
         let disk = MemoryDisk::new(7);
         let (store, mut log, _) = open(&disk);
         append(&mut log, vec![entry(0, 50)]).await.1.await.unwrap().unwrap();
-        let (_, told) = append(&mut log, vec![entry(1, 50)]).await;
+        let (_, ack) = append(&mut log, vec![entry(1, 50)]).await;
         let error = store.write("testing", |_| -> Result<(), _> { panic!("a page has rotted") }).unwrap_err();
         assert!(error.to_string().contains("a page has rotted"), "{error}");
-        assert!(told.await.unwrap().is_err(), "its entry went with the panic");
-        assert!(append(&mut log, vec![entry(2, 50)]).await.0.is_err() && store.settle_for_test().is_err());
+        assert!(ack.await.unwrap().is_err(), "its entry went with the panic");
+        assert!(append(&mut log, vec![entry(2, 50)]).await.0.is_err() && store.checkpoint_for_test().is_err());
         drop((store, log));
         let (_, mut log, _) = open(&disk.reboot());
         assert_eq!(log.try_get_log_entries(0..3).await.unwrap().len(), 1);
@@ -174,12 +174,12 @@ fn a_panic_of_the_database_fails_who_waits_and_whatever_comes_after() {
 }
 
 #[test]
-fn purged_entries_are_gone_at_once_and_leave_the_disk_in_pieces() {
+fn purged_entries_vanish_at_once_and_are_swept_in_batches() {
     on_a_paused_clock(async {
         let disk = MemoryDisk::new(6);
         let (store, mut log, _) = open(&disk);
-        let pieces = 3;
-        let last = pieces * crate::tuning::SWEPT_PER_TRANSACTION;
+        let batches = 3;
+        let last = batches * crate::tuning::SWEPT_PER_TRANSACTION;
         append(&mut log, (0..=last).map(|index| entry(index, 1)).collect()).await.1.await.unwrap().unwrap();
         log.purge(log_id(1, last - 1)).await.unwrap();
         let on_disk = |store: &Store| store.stored_for_test().unwrap();
@@ -188,11 +188,11 @@ fn purged_entries_are_gone_at_once_and_leave_the_disk_in_pieces() {
         drop((store, log));
         let (store, mut log, _) = open(&disk.reboot());
         assert_eq!(log.try_get_log_entries(0..last + 1).await.unwrap().len(), 1);
-        for index in 1..=pieces {
+        for index in 1..=batches {
             append(&mut log, vec![entry(last + index, 1)]).await.1.await.unwrap().unwrap();
-            store.settle_for_test().unwrap();
+            store.checkpoint_for_test().unwrap();
         }
-        assert_eq!(on_disk(&store), 1 + pieces);
+        assert_eq!(on_disk(&store), 1 + batches);
     });
 }
 
@@ -200,8 +200,8 @@ fn purged_entries_are_gone_at_once_and_leave_the_disk_in_pieces() {
 type Write = (&'static str, futures_util::future::BoxFuture<'static, ()>);
 
 fn writes(store: &Store, log: &LogStore) -> Vec<Write> {
-    let of = |log: &LogStore| log.clone();
-    let (mut voting, mut truncating, mut purging, mut appending) = (of(log), of(log), of(log), of(log));
+    let handle = |log: &LogStore| log.clone();
+    let (mut voting, mut truncating, mut purging, mut appending) = (handle(log), handle(log), handle(log), handle(log));
     let store = store.clone();
     let vote = Vote::from(VoteV1 { term: 3, node: Default::default(), committed: false });
     let meta = SnapshotMeta { last_log_id: Some(log_id(1, 0)), ..SnapshotMeta::default() };
@@ -216,9 +216,9 @@ fn writes(store: &Store, log: &LogStore) -> Vec<Write> {
 }
 
 #[test]
-fn other_tasks_go_on_while_something_waits_for_the_disk() {
+fn disk_waits_do_not_block_other_tasks() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_time().build().unwrap();
-    let _here = runtime.enter();
+    let _runtime = runtime.enter();
     let (store, mut log, _) = open(&MemoryDisk::new(8));
     runtime.block_on(async { append(&mut log, vec![entry(0, 50)]).await.1.await.unwrap().unwrap() });
     for (what, write) in writes(&store, &log) {
@@ -226,9 +226,9 @@ fn other_tasks_go_on_while_something_waits_for_the_disk() {
         let writing = store.journal();
         let waiting = runtime.spawn(write);
         // There is a single worker, which runs the spawned tasks in turn.
-        let (tell, told) = std::sync::mpsc::channel();
-        runtime.spawn(async move { tell.send(()).unwrap() });
-        told.recv_timeout(fabric::testing::deadline()).unwrap_or_else(|_| panic!("{what} holds the worker"));
+        let (ack_tx, ack) = std::sync::mpsc::channel();
+        runtime.spawn(async move { ack_tx.send(()).unwrap() });
+        ack.recv_timeout(fabric::testing::deadline()).unwrap_or_else(|_| panic!("{what} holds the worker"));
         assert!(!waiting.is_finished(), "{what} did not wait");
         drop(writing);
         runtime.block_on(waiting).unwrap();

@@ -10,7 +10,7 @@ use fabric::model::{
     ImageRecord, MachineRecord, Name, NetworkRecord, NodeRecord, ServiceRecord, TenantRecord, VolumeRecord,
 };
 
-use crate::command::{AccessAsk, Command, Envelope, Outcome, SettingAsk, VolumeCommand};
+use crate::command::{AccessCommand, Command, Envelope, Outcome, SettingCommand, VolumeCommand};
 use crate::state::{MemberRecord, SecretRecord, State};
 
 /// Writes whose records are kept.
@@ -66,7 +66,7 @@ struct WriteResult {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Results(VecDeque<WriteResult>);
+pub(crate) struct ResultCache(VecDeque<WriteResult>);
 
 fn revision_of(outcome: &Outcome) -> Option<u64> {
     match outcome {
@@ -76,12 +76,12 @@ fn revision_of(outcome: &Outcome) -> Option<u64> {
 }
 
 /// The object of a command, unless it has changed since `revision`, as it may have before a repeated request.
-fn written(state: &State, command: &Command, revision: u64) -> Option<AnyRecord> {
+fn written_record(state: &State, command: &Command, revision: u64) -> Option<AnyRecord> {
     use crate::command::CommandV1::*;
     fn copy<T: Versioned>(record: Option<&T>, revision: u64) -> Option<AnyRecord> {
         Some(Arc::new(record.filter(|record| record.revision() <= revision)?.clone()))
     }
-    let of_tenant = |name: &Name| copy(state.tenants.get(name), revision);
+    let tenant_record = |name: &Name| copy(state.tenants.get(name), revision);
     match command {
         CreateMachine { id: machine, .. }
         | SetDesired { machine, .. }
@@ -92,8 +92,8 @@ fn written(state: &State, command: &Command, revision: u64) -> Option<AnyRecord>
         | UseDisk { machine, .. }
         | MoveAbort { machine, .. } => Some(state.machines.share(machine).filter(|it| it.revision <= revision)?),
         UpdateNode { node, .. } => copy(state.nodes.get(node), revision),
-        CreateTenant { name, .. } | SetQuota { name, .. } => of_tenant(name),
-        Wall(request) => of_tenant(request.subject().0?),
+        CreateTenant { name, .. } | SetQuota { name, .. } => tenant_record(name),
+        Wall(request) => tenant_record(request.subject().0?),
         Service { tenant, name, .. } => copy(state.service(tenant, name), revision),
         CreateNetwork { tenant, name, .. } | SetNetworkFirewall { tenant, name, .. } => {
             copy(state.network_by_name(tenant, name), revision)
@@ -102,26 +102,26 @@ fn written(state: &State, command: &Command, revision: u64) -> Option<AnyRecord>
             copy(state.images.get(&(tenant.clone(), name.clone())), revision)
         }
         Volume(request) => match &**request {
-            VolumeCommand::LimitTenant { name, .. } => of_tenant(name),
-            _ => request.named().and_then(|(tenant, name)| copy(state.volume_by_name(tenant, name), revision)),
+            VolumeCommand::LimitTenant { name, .. } => tenant_record(name),
+            _ => request.qualified_name().and_then(|(tenant, name)| copy(state.volume_by_name(tenant, name), revision)),
         },
         Secret(request) => {
-            let (tenant, name) = request.named()?;
+            let (tenant, name) = request.qualified_name()?;
             copy(Some(&state.secret(tenant, name)?.without_values()), revision)
         }
         Setting(request) => {
-            let SettingAsk::Quota { tenant, .. } = &**request else { return None };
-            of_tenant(tenant)
+            let SettingCommand::Quota { tenant, .. } = &**request else { return None };
+            tenant_record(tenant)
         }
         Access(request) => {
-            let AccessAsk::PutMember { tenant, name, .. } = &**request else { return None };
+            let AccessCommand::PutMember { tenant, name, .. } = &**request else { return None };
             copy(state.members.get(&(tenant.clone(), name.clone())), revision)
         }
         _ => None,
     }
 }
 
-impl Results {
+impl ResultCache {
     /// Keeps the record of an entry that was just applied to `state`.
     pub(crate) fn record(&mut self, state: &State, envelope: &Envelope, outcome: &Outcome) {
         let command = &envelope.command;
@@ -129,7 +129,7 @@ impl Results {
             items.iter().filter_map(|item| state.machines.share(&item.machine)).for_each(|it| self.add_placement(it));
         }
         let Some(revision) = revision_of(outcome).filter(|_| !envelope.actor.is_fabric()) else { return };
-        let Some(record) = written(state, command, revision) else { return };
+        let Some(record) = written_record(state, command, revision) else { return };
         let awaits_placement = matches!(command, Command::CreateMachine { .. } | Command::UpdateMachine { .. })
             && record.downcast_ref::<MachineRecord>().is_some_and(|machine| machine.placement.is_none());
         if self.0.len() == RESULTS_MAX {
@@ -155,10 +155,10 @@ impl Results {
     /// See `Ledger::as_written`.
     pub(crate) fn as_written<T: Versioned>(&self, outcome: &Outcome, current: T) -> T {
         let Some(revision) = revision_of(outcome).filter(|it| *it != current.revision()) else { return current };
-        let kept = self.find::<T>(revision, |written, record| written == revision && current.is_version_of(record));
+        let cached = self.find::<T>(revision, |written, record| written == revision && current.is_version_of(record));
         // A replica that lacks the write must not label older content with its revision.
         let revision = revision.min(current.revision());
-        kept.unwrap_or_else(|| current.with_revision(revision))
+        cached.unwrap_or_else(|| current.with_revision(revision))
     }
 }
 
@@ -170,8 +170,8 @@ mod tests {
 
     #[test]
     fn a_result_includes_the_placement_and_keeps_its_revision_after_eviction() {
-        let (mut world, mut results) = (World::new(), Results::default());
-        let write = |world: &mut World, results: &mut Results, command: Command| {
+        let (mut world, mut results) = (World::new(), ResultCache::default());
+        let write = |world: &mut World, results: &mut ResultCache, command: Command| {
             let actor = Actor { subject: "root".into(), ..Actor::fabric(node_id(1)) };
             let outcome = world.ok(command.clone());
             results.record(&world.state, &Envelope { actor, idempotency: None, at_ms: 0, command }, &outcome);
@@ -184,6 +184,6 @@ mod tests {
         let (_, current) = write(&mut world, &mut results, restart());
         assert_eq!(results.as_written(&created, current.clone()), placed);
         assert_eq!(results.as_written(&restarted, current.clone()), first);
-        assert_eq!(Results::default().as_written(&restarted, current).revision, first.revision);
+        assert_eq!(ResultCache::default().as_written(&restarted, current).revision, first.revision);
     }
 }

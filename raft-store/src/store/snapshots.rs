@@ -10,10 +10,10 @@ use fabric::wire::{self, HEADER_BYTES};
 use redb::ReadableDatabase;
 
 use super::Store;
-use super::applied::Machine;
+use super::applied::AppliedState;
 use super::error::{During, StoreError, damaged};
 use super::layout::{CHUNKS, KEY_SNAPSHOT, KEY_VOTE};
-use super::log::in_place;
+use super::log::run_blocking;
 use super::records::{put, record_in};
 use crate::codec::{SnapshotChunkV1, SnapshotHeadV1, SnapshotMetaV1, VoteV1};
 use crate::snapshot::{self, CaKeys, SnapshotError};
@@ -45,9 +45,9 @@ pub(crate) async fn encode_state(state: &State, keys: CaKeys) -> SnapshotData {
 }
 
 /// Reads the state from a snapshot.
-pub(crate) fn decode_machine(meta: &SnapshotMeta, snapshot: &SnapshotData) -> Result<Machine, StoreError> {
+pub(crate) fn decode_state(meta: &SnapshotMeta, snapshot: &SnapshotData) -> Result<AppliedState, StoreError> {
     let bad = |cause: &dyn std::fmt::Display| damaged("the snapshot", cause);
-    let unread = |cause: SnapshotError| match cause {
+    let to_store_error = |cause: SnapshotError| match cause {
         // This is valid data of a later program. If it were reported as damage, the operator would give up this node.
         SnapshotError::Unknown { .. } => {
             StoreError::Unknown { index: meta.last_log_id.map_or(0, |last| last.index), cause: cause.to_string() }
@@ -62,7 +62,7 @@ pub(crate) fn decode_machine(meta: &SnapshotMeta, snapshot: &SnapshotData) -> Re
         while let Some(head) = pending[at..].first_chunk::<HEADER_BYTES>() {
             let length = wire::frame_bytes(head).map_err(|cause| bad(&cause))?;
             let Some(record) = pending[at..].get(..length) else { break };
-            reader.push(record).map_err(unread)?;
+            reader.push(record).map_err(to_store_error)?;
             at += length;
         }
         pending.drain(..at);
@@ -71,7 +71,7 @@ pub(crate) fn decode_machine(meta: &SnapshotMeta, snapshot: &SnapshotData) -> Re
         return Err(bad(&"its last record is cut short"));
     }
     let state = reader.finish().map_err(|cause| bad(&cause))?;
-    Ok(Machine {
+    Ok(AppliedState {
         state,
         applied: meta.last_log_id,
         membership: meta.last_membership.clone(),
@@ -87,7 +87,7 @@ impl Store {
     /// Removes the chunks of snapshots that were not completed.
     pub(super) fn discard_unfinished_snapshots(&self) -> Result<(), StoreError> {
         let head = self.snapshot_head()?;
-        self.memory().has_snapshot(head.as_ref().and_then(|head| head.meta.last).map(LogId::from));
+        self.memory().record_snapshot(head.as_ref().and_then(|head| head.meta.last).map(LogId::from));
         let current = head.map_or(0, |head| head.generation);
         self.generation.store(current, Ordering::Relaxed);
         let action = "discarding an unfinished snapshot";
@@ -107,7 +107,7 @@ impl Store {
 
     /// Writes a snapshot and makes it the current one, unless there is a newer one by then.
     pub(super) async fn write_snapshot(&self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), StoreError> {
-        let _alone = self.snapshot.lock().await;
+        let _guard = self.snapshot.lock().await;
         let generation = self.next_generation();
         let digest = snapshot.digest();
         let count = snapshot.chunks.len() as u32;
@@ -121,11 +121,11 @@ impl Store {
                     Ok(())
                 })
             };
-            in_place(write)?;
+            run_blocking(write)?;
             tokio::task::yield_now().await;
         }
         let head = SnapshotHeadV1 { generation, chunks: count, digest, meta: SnapshotMetaV1::from(meta) };
-        in_place(|| self.switch_snapshot(&head))
+        run_blocking(|| self.switch_snapshot(&head))
     }
 
     fn switch_snapshot(&self, head: &SnapshotHeadV1) -> Result<(), StoreError> {
@@ -138,7 +138,7 @@ impl Store {
                 _ => {
                     put(transaction, KEY_SNAPSHOT, head)?;
                     // Nothing is written after a failed transaction, so this can be noted before the commit.
-                    let vote = self.memory().has_snapshot(head.meta.last.map(LogId::from));
+                    let vote = self.memory().record_snapshot(head.meta.last.map(LogId::from));
                     vote.map_or(Ok(()), |vote| put(transaction, KEY_VOTE, &VoteV1::from(&vote)))?;
                     head.generation
                 }
@@ -176,9 +176,9 @@ impl Store {
     }
 
     /// The state of the current snapshot.
-    pub(super) fn load_snapshot(&self) -> Result<Option<Machine>, StoreError> {
+    pub(super) fn load_snapshot(&self) -> Result<Option<AppliedState>, StoreError> {
         match self.current_snapshot()? {
-            Some(snapshot) => decode_machine(&snapshot.meta, &snapshot.snapshot).map(Some),
+            Some(snapshot) => decode_state(&snapshot.meta, &snapshot.snapshot).map(Some),
             None => Ok(None),
         }
     }
@@ -189,7 +189,7 @@ mod tests {
     use fabric::ids::NodeId;
     use fabric::seams::real::KernelEntropy;
 
-    use super::super::suite::disk::MemoryDisk;
+    use super::super::conformance::disk::MemoryDisk;
     use super::*;
     use crate::types::{StoredMembership, Vote, log_id, next_epoch};
 
@@ -198,15 +198,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_later_program_wrote_is_no_damage() {
+    fn snapshot_from_a_newer_version_is_not_reported_as_damage() {
         let later = Bytes::from(wire::encode(&fabric::rpc::Refusal::new("a", "record of then")));
         let meta = SnapshotMeta { last_log_id: Some(log_id(3, 5)), last_membership: StoredMembership::default() };
-        let error = decode_machine(&meta, &SnapshotData { chunks: vec![later] }).unwrap_err();
+        let error = decode_state(&meta, &SnapshotData { chunks: vec![later] }).unwrap_err();
         assert!(matches!(error, StoreError::Unknown { index: 5, .. }), "{error}");
     }
 
     #[tokio::test]
-    async fn a_vote_of_a_later_epoch_comes_to_the_disk_with_its_ledger() {
+    async fn later_epoch_vote_is_persisted_with_its_snapshot() {
         let (term, empty) = (next_epoch(4), || SnapshotData { chunks: Vec::new() });
         let upto = |term, index| SnapshotMeta {
             last_log_id: Some(log_id(term, index)),
@@ -217,19 +217,23 @@ mod tests {
         store.write_snapshot(&upto(3, 5), empty()).await.unwrap();
         store.save_vote_synced(&vote(4)).unwrap();
         store.save_vote_synced(&vote(term)).unwrap();
-        assert_eq!(store.promises_for_test().0, Some(vote(term)));
-        assert!(store.vote_waits().load(Ordering::Relaxed));
+        assert_eq!(store.vote_and_purged_for_test().0, Some(vote(term)));
+        assert!(store.vote_deferred().load(Ordering::Relaxed));
         drop(store);
 
         let disk = disk.reboot();
         let store = Store::open(&disk, &KernelEntropy, false).unwrap();
-        assert_eq!(store.promises_for_test().0, Some(vote(4)), "a crash before the snapshot leaves the old ledger");
+        assert_eq!(
+            store.vote_and_purged_for_test().0,
+            Some(vote(4)),
+            "a crash before the snapshot leaves the old ledger"
+        );
         store.save_vote_synced(&vote(term)).unwrap();
         store.write_snapshot(&upto(term, next_epoch(5)), empty()).await.unwrap();
-        assert!(!store.vote_waits().load(Ordering::Relaxed));
+        assert!(!store.vote_deferred().load(Ordering::Relaxed));
         drop(store);
 
         let store = Store::open(&disk.reboot(), &KernelEntropy, false).unwrap();
-        assert_eq!(store.promises_for_test().0, Some(vote(term)));
+        assert_eq!(store.vote_and_purged_for_test().0, Some(vote(term)));
     }
 }

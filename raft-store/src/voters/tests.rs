@@ -36,13 +36,13 @@ fn settle(mut membership: Membership, nodes: &[Candidate]) -> Membership {
     for _ in 0..50 {
         match plan(&membership, nodes, &Config::default()) {
             None => return membership,
-            Some(change) => perform(&mut membership, change),
+            Some(change) => apply(&mut membership, change),
         }
     }
     panic!("the plan does not settle: {membership:?}");
 }
 
-fn perform(membership: &mut Membership, change: Change) {
+fn apply(membership: &mut Membership, change: Change) {
     match change {
         Change::AddLearner(id) => assert!(membership.learners.insert(id) && !membership.voters.contains(&id)),
         Change::RemoveLearner(id) => assert!(membership.learners.remove(&id)),
@@ -71,7 +71,7 @@ fn a_cluster_grows_to_its_targets() {
 }
 
 #[test]
-fn two_voters_are_never_made() {
+fn never_plans_exactly_two_voters() {
     let mut three = nodes(&[1, 2, 3]);
     three[2].alive = false;
     three[2].silent_for = None;
@@ -111,7 +111,7 @@ fn a_voter_is_replaced_when_it_is_down_and_silent_long_enough() {
 }
 
 #[test]
-fn a_lost_voter_without_a_replacement_keeps_its_seat() {
+fn lost_voter_stays_without_a_replacement() {
     let mut three = nodes(&[1, 2, 3]);
     three[2].alive = false;
     three[2].silent_for = None;
@@ -119,7 +119,7 @@ fn a_lost_voter_without_a_replacement_keeps_its_seat() {
 }
 
 #[test]
-fn a_removed_voter_goes_at_once() {
+fn removed_voter_is_dropped_immediately() {
     let start = members(1, &[1, 2, 9], &[4]);
     let mut three = nodes(&[1, 2, 4]);
     three[2].caught_up = false;
@@ -149,33 +149,36 @@ fn nothing_is_changed_without_a_quorum() {
 }
 
 #[test]
-fn a_shrinking_cluster_gives_up_voters() {
+fn shrinking_cluster_reduces_its_voters() {
     assert_eq!(settle(members(1, &[1, 2, 3, 4, 5], &[]), &nodes(&[1, 2, 3])), members(1, &[1, 2, 3], &[]));
     assert_eq!(settle(members(2, &[1, 2, 3], &[]), &nodes(&[1, 2])).voters, set(&[2]), "the leader is the last to go");
 }
 
 #[test]
-fn tolerance_in_words() {
-    let say = |voters: &[(&str, bool)], nodes| {
+fn tolerance_messages() {
+    let describe = |voters: &[(&str, bool)], nodes| {
         let voters: Vec<_> = voters.iter().map(|(name, alive)| ((*name).to_owned(), *alive)).collect();
         let tolerance = tolerance(&voters, nodes);
-        (tolerance.failures, tolerance.words)
+        (tolerance.failures, tolerance.message)
     };
-    let words = |failures, text: &str| (failures, text.to_owned());
-    assert_eq!(say(&[], 0), words(None, "this node does not know yet which nodes are its cluster's voters"));
-    assert_eq!(say(&[("n1", true)], 1), words(Some(0), "losing n1 stops writes: add two nodes"));
-    assert_eq!(say(&[("n1", true)], 2), words(Some(0), "losing n1 stops writes: add a third node, or a witness"));
-    assert_eq!(say(&[("n1", true)], 3), words(Some(0), "losing n1 stops writes: more voters are on their way"));
+    let expected = |failures, text: &str| (failures, text.to_owned());
+    assert_eq!(describe(&[], 0), expected(None, "this node does not know yet which nodes are its cluster's voters"));
+    assert_eq!(describe(&[("n1", true)], 1), expected(Some(0), "losing n1 stops writes: add two nodes"));
+    assert_eq!(
+        describe(&[("n1", true)], 2),
+        expected(Some(0), "losing n1 stops writes: add a third node, or a witness")
+    );
+    assert_eq!(describe(&[("n1", true)], 3), expected(Some(0), "losing n1 stops writes: more voters are on their way"));
     let three = [("n1", true), ("n2", true), ("n3", true)];
-    assert_eq!(say(&three, 3), words(Some(1), "any one of n1, n2 and n3 may fail"));
+    assert_eq!(describe(&three, 3), expected(Some(1), "any one of n1, n2 and n3 may fail"));
     let two = [("n1", true), ("n2", true), ("n3", false)];
-    assert_eq!(say(&two, 3), words(Some(0), "losing n1 or n2 stops writes: bring n3 back"));
+    assert_eq!(describe(&two, 3), expected(Some(0), "losing n1 or n2 stops writes: bring n3 back"));
     let one = [("n1", true), ("n2", false), ("n3", false)];
     assert_eq!(
-        say(&one, 3),
-        words(None, "writes have stopped: 1 of 3 voters are alive, 2 are needed: bring n2 or n3 back")
+        describe(&one, 3),
+        expected(None, "writes have stopped: 1 of 3 voters are alive, 2 are needed: bring n2 or n3 back")
     );
-    assert_eq!(say(&[("a", true), ("b", true), ("c", true), ("d", true), ("e", true)], 9).0, Some(2));
+    assert_eq!(describe(&[("a", true), ("b", true), ("c", true), ("d", true), ("e", true)], 9).0, Some(2));
 }
 
 fn candidate() -> impl Strategy<Value = Candidate> {
@@ -221,13 +224,13 @@ proptest! {
             if let Change::AddLearner(n) = &change {
                 prop_assert!(may_vote(n));
             }
-            perform(&mut now, change);
+            apply(&mut now, change);
         }
     }
 }
 
 #[test]
-fn who_is_about_to_go_gives_up_its_seat_and_counts_until_then() {
+fn leaving_voter_counts_until_it_is_replaced() {
     let leaving =
         |gone: u8, ids: &[u8]| ids.iter().map(|n| Candidate { leaving: *n == gone, ..node(*n) }).collect::<Vec<_>>();
     // Two of three voters remain, and both are needed for the change.

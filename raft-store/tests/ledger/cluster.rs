@@ -4,7 +4,7 @@ use crate::common::{Cluster, eventually, run, tenant};
 use raft_store::command::Actor;
 
 #[test]
-fn one_node_makes_a_cluster_and_finds_it_again_after_a_restart() {
+fn single_node_cluster_survives_a_restart() {
     run(async {
         let mut cluster = Cluster::new(1).await;
         cluster.init().await;
@@ -21,7 +21,7 @@ fn one_node_makes_a_cluster_and_finds_it_again_after_a_restart() {
 }
 
 #[test]
-fn a_refusal_is_not_a_time_out() {
+fn rejected_write_is_not_reported_as_timeout() {
     run(async {
         let cluster = Cluster::new(1).await;
         cluster.init().await;
@@ -36,8 +36,8 @@ fn a_refusal_is_not_a_time_out() {
 #[test]
 fn three_nodes_become_three_voters_and_any_of_them_accepts_writes() {
     run(async {
-        let cluster = Cluster::made(3).await;
-        cluster.voters(3).await;
+        let cluster = Cluster::bootstrap(3).await;
+        cluster.wait_for_voters(3).await;
         for number in 0..30 {
             cluster.write(number % 3, tenant(number)).await.unwrap();
         }
@@ -53,8 +53,8 @@ fn three_nodes_become_three_voters_and_any_of_them_accepts_writes() {
 #[test]
 fn a_lost_leader_is_replaced_and_no_acknowledged_write_is_lost() {
     run(async {
-        let mut cluster = Cluster::made(3).await;
-        cluster.voters(3).await;
+        let mut cluster = Cluster::bootstrap(3).await;
+        cluster.wait_for_voters(3).await;
         let mut acknowledged = Vec::new();
         for number in 0..1_000 {
             if number % 250 == 125 {
@@ -79,8 +79,8 @@ fn a_lost_leader_is_replaced_and_no_acknowledged_write_is_lost() {
 #[test]
 fn an_isolated_leader_acknowledges_nothing_and_follows_after_the_heal() {
     run(async {
-        let cluster = Cluster::made(3).await;
-        cluster.voters(3).await;
+        let cluster = Cluster::bootstrap(3).await;
+        cluster.wait_for_voters(3).await;
         let old = cluster.leader().await;
         cluster.isolate(old);
         let other = (old + 1) % 3;
@@ -96,41 +96,41 @@ fn an_isolated_leader_acknowledges_nothing_and_follows_after_the_heal() {
 }
 
 #[test]
-fn a_follower_that_was_away_for_long_catches_up_by_a_snapshot() {
+fn lagging_follower_catches_up_from_a_snapshot() {
     run(async {
-        let mut cluster = Cluster::made(3).await;
-        cluster.voters(3).await;
+        let mut cluster = Cluster::bootstrap(3).await;
+        cluster.wait_for_voters(3).await;
         let leader = cluster.leader().await;
-        let away = (leader + 1) % 3;
-        cluster.kill(away).await;
+        let lagging = (leader + 1) % 3;
+        cluster.kill(lagging).await;
         // The hosts make a snapshot every 300 entries and keep 150 behind it.
         for number in 0..1_000 {
             cluster.write(leader, tenant(number)).await.unwrap();
         }
-        cluster.start(away).await.unwrap();
+        cluster.start(lagging).await.unwrap();
         eventually("the follower has caught up", || {
-            (cluster.read(away, |state| state.tenants.len()) == 1_001).then_some(())
+            (cluster.read(lagging, |state| state.tenants.len()) == 1_001).then_some(())
         })
         .await;
         // At first the node may show a copy that it has fetched, which has no CA keys, until its own log is as new.
         eventually("both hold the same state", || {
-            let [there, here] = [leader, away].map(|at| cluster.read(at, |state| state.digest()));
-            (there == here).then_some(())
+            let [on_leader, on_follower] = [leader, lagging].map(|at| cluster.read(at, |state| state.digest()));
+            (on_leader == on_follower).then_some(())
         })
         .await;
         // The node can restart from the snapshot that it received.
-        cluster.kill(away).await;
-        cluster.start(away).await.unwrap();
-        cluster.ledger(away).linearizable().await.unwrap();
-        assert_eq!(cluster.read(away, |state| state.tenants.len()), 1_001);
+        cluster.kill(lagging).await;
+        cluster.start(lagging).await.unwrap();
+        cluster.ledger(lagging).linearizable().await.unwrap();
+        assert_eq!(cluster.read(lagging, |state| state.tenants.len()), 1_001);
     });
 }
 
 #[test]
-fn large_commands_do_not_fill_the_disks_of_voters_though_they_are_refused() {
+fn large_rejected_commands_do_not_fill_voter_disks() {
     run(async {
-        let cluster = Cluster::made(3).await;
-        cluster.voters(3).await;
+        let cluster = Cluster::bootstrap(3).await;
+        cluster.wait_for_voters(3).await;
         cluster.write(0, tenant(1)).await.unwrap();
         let verbose = Actor { subject: "x".repeat(200_000), ..Actor::fabric(crate::common::id_of(1)) };
         // Fewer entries than between two snapshots, but a hundred times the bytes.
@@ -145,10 +145,10 @@ fn large_commands_do_not_fill_the_disks_of_voters_though_they_are_refused() {
 }
 
 #[test]
-fn five_nodes_bear_the_loss_of_two_and_stop_at_three() {
+fn five_voters_tolerate_two_failures_but_not_three() {
     run(async {
-        let mut cluster = Cluster::made(7).await;
-        cluster.voters(5).await;
+        let mut cluster = Cluster::bootstrap(7).await;
+        cluster.wait_for_voters(5).await;
         let leader = cluster.leader().await;
         assert_eq!(cluster.ledger(leader).status().tolerance, Some(2));
         let voters = cluster.ledger(leader).status().voters;
@@ -158,8 +158,8 @@ fn five_nodes_bear_the_loss_of_two_and_stop_at_three() {
         }
         cluster.write(leader, tenant(1)).await.unwrap();
         assert_eq!(cluster.ledger(leader).status().tolerance, Some(0));
-        let words = cluster.ledger(leader).status().tolerance_words;
-        assert!(words.contains("stops writes"), "{words}");
+        let message = cluster.ledger(leader).status().tolerance_message;
+        assert!(message.contains("stops writes"), "{message}");
         cluster.kill(others[2]).await;
         assert!(cluster.write(leader, tenant(2)).await.is_err());
         assert_eq!(cluster.ledger(leader).status().tolerance, None);
@@ -172,14 +172,14 @@ fn five_nodes_bear_the_loss_of_two_and_stop_at_three() {
 }
 
 #[test]
-fn a_one_way_cut_of_the_leader_does_not_stop_writes() {
+fn asymmetric_partition_of_the_leader_does_not_stop_writes() {
     run(async {
-        let cluster = Cluster::made(3).await;
-        cluster.voters(3).await;
+        let cluster = Cluster::bootstrap(3).await;
+        cluster.wait_for_voters(3).await;
         let leader = cluster.leader().await;
         // The leader can send, but receives no answer.
         for at in (0..3).filter(|at| *at != leader) {
-            cluster.net.cut_one_way(cluster.hosts[at].id, cluster.hosts[leader].id);
+            cluster.net.cut_direction(cluster.hosts[at].id, cluster.hosts[leader].id);
         }
         let other = (leader + 1) % 3;
         cluster.write(other, tenant(1)).await.unwrap();
@@ -189,10 +189,10 @@ fn a_one_way_cut_of_the_leader_does_not_stop_writes() {
 }
 
 #[test]
-fn a_voter_whose_disk_is_full_stops_cleanly_and_says_so() {
+fn voter_with_a_full_disk_halts_and_reports_it() {
     run(async {
-        let mut cluster = Cluster::made(3).await;
-        cluster.voters(3).await;
+        let mut cluster = Cluster::bootstrap(3).await;
+        cluster.wait_for_voters(3).await;
         let leader = cluster.leader().await;
         cluster.hosts[leader].disk.set_full(true);
         // The write may succeed through the others, or its outcome may stay unknown. But it is never acknowledged and
@@ -205,17 +205,17 @@ fn a_voter_whose_disk_is_full_stops_cleanly_and_says_so() {
         cluster.kill(leader).await;
         cluster.start(leader).await.unwrap();
         cluster.ledger(leader).linearizable().await.unwrap();
-        let there = cluster.read(leader, |state| state.tenants.contains_key(&crate::common::name("t1")));
-        assert!(there || written.is_err());
+        let exists = cluster.read(leader, |state| state.tenants.contains_key(&crate::common::name("t1")));
+        assert!(exists || written.is_err());
     });
 }
 
 /// Such a voter refuses to start (`begun`), but a leader that meets one all the same must not stop.
 #[test]
-fn a_voter_that_has_lost_its_log_ends_no_other() {
+fn voter_with_a_lost_log_halts_no_other_node() {
     run(async {
-        let mut cluster = Cluster::made(3).await;
-        cluster.voters(3).await;
+        let mut cluster = Cluster::bootstrap(3).await;
+        cluster.wait_for_voters(3).await;
         for number in 0..20 {
             cluster.write(0, tenant(number)).await.unwrap();
         }
@@ -225,8 +225,8 @@ fn a_voter_that_has_lost_its_log_ends_no_other() {
         cluster.hosts[victim].disk = crate::common::disk::MemoryDisk::new(99);
         cluster.start(victim).await.unwrap();
         cluster.write(leader, tenant(20)).await.unwrap();
-        let all = || (cluster.read(victim, |state| state.tenants.len()) == 22).then_some(());
-        eventually("it is fed anew", all).await;
+        let caught_up = || (cluster.read(victim, |state| state.tenants.len()) == 22).then_some(());
+        eventually("it is fed anew", caught_up).await;
         for at in 0..3 {
             assert_eq!(cluster.ledger(at).status().halted, None);
         }

@@ -9,13 +9,13 @@ use fabric::model::Role;
 use fabric::seams::real::{HostUdp, KernelClock, KernelEntropy};
 use fabric::seams::{Clock, Seams};
 use raft_store::command::{Actor, Ca, Command};
-use raft_store::ledger::{Part, restore};
+use raft_store::ledger::{LedgerRole, restore};
 
 use crate::common::disk::MemoryDisk;
 use crate::common::{Cluster, Host, eventually, id_of, init_command, name, poll_pause, record, run, tenant};
 
 /// A cluster whose CA can sign certificates.
-async fn made(count: u8) -> Cluster {
+async fn bootstrap(count: u8) -> Cluster {
     let cluster = Cluster::new(count).await;
     let ca = CaKey::generate(&KernelEntropy, KernelClock.wall());
     let Command::InitCluster { cluster_id, feature_level, node, tenant, .. } = init_command(1) else {
@@ -32,10 +32,10 @@ async fn made(count: u8) -> Cluster {
 }
 
 /// Recovers on the survivor that is allowed to, once no node hears a leader any more.
-async fn until_recovered(cluster: &Cluster, left: &[usize], dead: &BTreeSet<fabric::ids::NodeId>) -> usize {
+async fn until_recovered(cluster: &Cluster, survivors: &[usize], dead: &BTreeSet<fabric::ids::NodeId>) -> usize {
     let deadline = tokio::time::Instant::now() + fabric::testing::deadline();
     loop {
-        for at in left {
+        for at in survivors {
             let ledger = cluster.ledger(*at);
             match ledger.recover(Actor::fabric(ledger.node()), dead.clone()).await {
                 Ok(recovery) => {
@@ -50,39 +50,40 @@ async fn until_recovered(cluster: &Cluster, left: &[usize], dead: &BTreeSet<fabr
 }
 
 #[test]
-fn a_survivor_goes_on_alone_and_whoever_was_given_up_has_no_say() {
+fn survivor_recovers_and_revoked_voters_are_ignored() {
     run(async {
-        let mut cluster = made(4).await;
-        cluster.voters(3).await;
+        let mut cluster = bootstrap(4).await;
+        cluster.wait_for_voters(3).await;
         for number in 0..20 {
             cluster.write(number % 4, tenant(number)).await.unwrap();
         }
         eventually("everybody has all", || {
-            let whole = |at: &usize| {
-                cluster.ledger(*at).status().part != Part::Spare && cluster.read(*at, |state| state.tenants.len()) == 21
+            let caught_up = |at: &usize| {
+                cluster.ledger(*at).status().role != LedgerRole::Spare
+                    && cluster.read(*at, |state| state.tenants.len()) == 21
             };
-            (0..4).all(|at| whole(&at)).then_some(())
+            (0..4).all(|at| caught_up(&at)).then_some(())
         })
         .await;
         let voters = cluster.ledger(0).status().voters;
         let lost: Vec<usize> = (0..4).filter(|at| voters.contains(&cluster.hosts[*at].id)).take(2).collect();
-        let left: Vec<usize> = (0..4).filter(|at| !lost.contains(at)).collect();
+        let survivors: Vec<usize> = (0..4).filter(|at| !lost.contains(at)).collect();
         // The last one was admitted after the survivors' replicas were written.
         let dead: BTreeSet<_> = lost.iter().map(|at| cluster.hosts[*at].id).chain([id_of(9)]).collect();
 
-        let early = cluster.ledger(left[0]).plan_recovery(dead.clone()).await.unwrap_err();
+        let early = cluster.ledger(survivors[0]).plan_recovery(dead.clone()).await.unwrap_err();
         assert!(early.to_string().contains("it is not gone"), "{early}");
         for at in &lost {
             cluster.kill(*at).await;
         }
-        let survivor = until_recovered(&cluster, &left, &dead).await;
+        let survivor = until_recovered(&cluster, &survivors, &dead).await;
         cluster.write(survivor, tenant(100)).await.unwrap();
         eventually("the other one follows", || {
-            let here = |at: &usize| {
+            let recovered = |at: &usize| {
                 let status = cluster.ledger(*at).status();
                 (status.epoch, cluster.read(*at, |state| state.tenants.len())) == (2, 22)
             };
-            left.iter().all(here).then_some(())
+            survivors.iter().all(recovered).then_some(())
         })
         .await;
 
@@ -91,29 +92,29 @@ fn a_survivor_goes_on_alone_and_whoever_was_given_up_has_no_say() {
             cluster.start(*at).await.unwrap();
         }
         eventually("both have heard that their time is over", || {
-            let heard = |at: &usize| {
+            let superseded = |at: &usize| {
                 let status = cluster.ledger(*at).status();
-                status.term >= 1_000_000_000 && status.part != Part::Leader
+                status.term >= 1_000_000_000 && status.role != LedgerRole::Leader
             };
-            lost.iter().all(heard).then_some(())
+            lost.iter().all(superseded).then_some(())
         })
         .await;
         for number in 200..220 {
-            cluster.write(left[number % 2], tenant(number)).await.unwrap();
+            cluster.write(survivors[number % 2], tenant(number)).await.unwrap();
         }
         let (epoch, members) = cluster.read(survivor, |state| (state.settings.epoch, state.nodes.len()));
         assert_eq!((epoch, members), (2, 2));
         assert!(cluster.read(survivor, |state| dead.iter().all(|node| state.tombstones.contains_key(node))));
         // A second recovery is refused, because there is a leader.
-        let again = cluster.ledger(left[1]).plan_recovery(dead).await.unwrap_err();
+        let again = cluster.ledger(survivors[1]).plan_recovery(dead).await.unwrap_err();
         assert!(again.to_string().contains("is not gone"), "{again}");
     });
 }
 
 #[test]
-fn a_new_node_begins_with_the_state_that_a_backup_has() {
+fn new_node_starts_from_a_restored_backup() {
     run(async {
-        let mut cluster = made(1).await;
+        let mut cluster = bootstrap(1).await;
         for number in 0..5 {
             cluster.write(0, tenant(number)).await.unwrap();
         }
@@ -128,11 +129,11 @@ fn a_new_node_begins_with_the_state_that_a_backup_has() {
             udp: Arc::new(HostUdp),
         };
         // The host has a new key, and the name of the node that it replaces.
-        let founder = fabric::model::NodeRecord { name: name("n1"), ..record(9, Role::Voter) };
+        let first_node = fabric::model::NodeRecord { name: name("n1"), ..record(9, Role::Voter) };
         for _ in 0..2 {
             // The second attempt replaces the remains of an interrupted one.
-            let tombstones = restore(&seams, state.clone(), term, &founder).await.unwrap();
-            assert_eq!(tombstones.iter().map(|stone| stone.node).collect::<Vec<_>>(), [id_of(1)]);
+            let tombstones = restore(&seams, state.clone(), term, &first_node).await.unwrap();
+            assert_eq!(tombstones.iter().map(|tombstone| tombstone.node).collect::<Vec<_>>(), [id_of(1)]);
         }
         cluster.hosts.push(Host {
             id: id_of(9),
@@ -140,7 +141,7 @@ fn a_new_node_begins_with_the_state_that_a_backup_has() {
             ledger: None,
             role: Role::Voter,
             seed: 9,
-            behind: Duration::ZERO,
+            clock_lag: Duration::ZERO,
         });
         cluster.start(1).await.unwrap();
         cluster.write(1, tenant(5)).await.unwrap();

@@ -4,72 +4,73 @@ use std::time::Duration;
 
 use crate::common::{Cluster, eventually, id_of, machine, machine_id, place, run, tenant};
 use raft_store::command::{Actor, Command};
-use raft_store::ledger::{LedgerError, Part};
+use raft_store::ledger::{LedgerError, LedgerRole};
 use tokio::time::Instant;
 
 #[test]
-fn a_follower_that_cannot_hear_the_leader_writes_through_another() {
+fn follower_cut_off_from_the_leader_writes_through_a_relay() {
     run(async {
         let cluster = Cluster::with_worker().await;
         let leader = cluster.leader().await;
-        let deaf = (leader + 1) % 3;
-        cluster.net.cut_one_way(cluster.hosts[leader].id, cluster.hosts[deaf].id);
+        let cut_off = (leader + 1) % 3;
+        cluster.net.cut_direction(cluster.hosts[leader].id, cluster.hosts[cut_off].id);
         for number in 0..5 {
-            cluster.write(deaf, tenant(number)).await.unwrap();
+            cluster.write(cut_off, tenant(number)).await.unwrap();
         }
         // The leader was not deposed, and every write was carried out once.
-        assert_eq!(cluster.ledger(leader).status().part, Part::Leader);
+        assert_eq!(cluster.ledger(leader).status().role, LedgerRole::Leader);
         cluster.ledger(leader).linearizable().await.unwrap();
         assert_eq!(cluster.read(leader, |state| state.tenants.len()), 6);
-        let made = |state: &raft_store::state::State| state.audit.iter().filter(|e| e.verb == "create-tenant").count();
-        assert_eq!(cluster.read(leader, made), 5);
+        let created =
+            |state: &raft_store::state::State| state.audit.iter().filter(|e| e.verb == "create-tenant").count();
+        assert_eq!(cluster.read(leader, created), 5);
         // The same when the node can neither send to the leader nor hear it.
-        cluster.net.cut_one_way(cluster.hosts[deaf].id, cluster.hosts[leader].id);
-        cluster.write(deaf, tenant(5)).await.unwrap();
+        cluster.net.cut_direction(cluster.hosts[cut_off].id, cluster.hosts[leader].id);
+        cluster.write(cut_off, tenant(5)).await.unwrap();
         cluster.net.heal();
-        cluster.ledger(deaf).linearizable().await.unwrap();
-        assert_eq!(cluster.read(deaf, |state| state.tenants.len()), 7);
+        cluster.ledger(cut_off).linearizable().await.unwrap();
+        assert_eq!(cluster.read(cut_off, |state| state.tenants.len()), 7);
     });
 }
 
 /// Largest difference between two readings of clocks at the same moment of a test.
-const ROUNDING: Duration = Duration::from_millis(50);
+const TOLERANCE: Duration = Duration::from_millis(50);
 
 /// Kind of the request that renews a lease through another member.
 const RELAY_RENEW: fabric::rpc::Kind = 112;
 
 #[test]
-fn a_lease_is_renewed_through_another_and_counts_from_the_first_asking() {
+fn relayed_lease_counts_from_the_first_request() {
     run(async {
         let cluster = Cluster::with_worker().await;
         let leader = cluster.leader().await;
-        let deaf = (leader + 1) % 3;
+        let cut_off = (leader + 1) % 3;
         let renew = async |host: usize| {
             // A node that knows no leader may choose the silent leader itself as the relay.
             for _ in 0..6 {
-                let begun = Instant::now();
+                let started = Instant::now();
                 if let Ok(renewal) = cluster.ledger(host).renew_lease().await {
-                    return (renewal, begun.elapsed());
+                    return (renewal, started.elapsed());
                 }
             }
             panic!("host {host} gets no lease");
         };
         let term = renew(leader).await.0.grant.term;
-        for host in [deaf, 3] {
+        for host in [cut_off, 3] {
             let (one, other) = (cluster.hosts[leader].id, cluster.hosts[host].id);
-            cluster.net.cut_one_way(one, other);
+            cluster.net.cut_direction(one, other);
             let (first, took) = renew(host).await;
             let (second, _) = renew(host).await;
             assert_eq!(first.grant.term, term, "the same leader grants it");
             // The holder's lease is shorter by the time that the detour took. Both clocks are read within a few
             // instructions.
-            assert!(took > ROUNDING && second.sent - first.sent + ROUNDING > took, "{first:?} {second:?} {took:?}");
+            assert!(took > TOLERANCE && second.sent - first.sent + TOLERANCE > took, "{first:?} {second:?} {took:?}");
             // The same when the node can neither send to the leader nor hear it.
-            cluster.net.cut_one_way(other, one);
+            cluster.net.cut_direction(other, one);
             assert_eq!(renew(host).await.0.grant.term, term);
             cluster.net.heal();
         }
-        assert_eq!(cluster.ledger(leader).status().part, Part::Leader);
+        assert_eq!(cluster.ledger(leader).status().role, LedgerRole::Leader);
         // No node uses the worker as a relay, since it does not hear the leader and the leader would not accept the
         // request.
         assert!(!cluster.net.called.lock().unwrap().contains(&(id_of(4), RELAY_RENEW)));
@@ -77,7 +78,7 @@ fn a_lease_is_renewed_through_another_and_counts_from_the_first_asking() {
 }
 
 #[test]
-fn a_worker_writes_about_itself_through_another_and_no_more() {
+fn relayed_worker_writes_only_its_own_records() {
     run(async {
         let cluster = Cluster::with_worker().await;
         let leader = cluster.leader().await;
@@ -85,9 +86,11 @@ fn a_worker_writes_about_itself_through_another_and_no_more() {
             cluster.write(leader, command).await.unwrap();
         }
         cluster.write(leader, place(machine_id(1), 0, id_of(4))).await.unwrap();
-        eventually("the worker knows its machine", || (cluster.ledger(3).mine().machines.len() == 1).then_some(()))
-            .await;
-        cluster.net.cut_one_way(cluster.hosts[leader].id, id_of(4));
+        eventually("the worker knows its machine", || {
+            (cluster.ledger(3).local_view().machines.len() == 1).then_some(())
+        })
+        .await;
+        cluster.net.cut_direction(cluster.hosts[leader].id, id_of(4));
         cluster.write(3, Command::Confirm { machine: machine_id(1), epoch: 1 }).await.unwrap();
         let denied = |error: &LedgerError| matches!(error, LedgerError::Refused(refusal) if refusal.code == "denied");
         let error = cluster.write(3, tenant(1)).await.unwrap_err();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::common::{Cluster, eventually, id_of, machine, machine_id, name, place, run, tenant};
 use raft_store::command::{Command, NodePatch};
-use raft_store::ledger::{LedgerError, Part};
+use raft_store::ledger::{LedgerError, LedgerRole};
 
 /// A change of the worker's own record, which is in its feed.
 fn cordon(cordoned: bool) -> Command {
@@ -14,51 +14,51 @@ fn cordon(cordoned: bool) -> Command {
 }
 
 #[test]
-fn a_worker_is_fed_its_machines_and_keeps_them_over_a_restart() {
+fn worker_receives_its_machines_and_keeps_them_across_restarts() {
     run(async {
         let mut cluster = Cluster::with_worker().await;
         for command in machine(1, false) {
             cluster.write(0, command).await.unwrap();
         }
         cluster.write(1, place(machine_id(1), 0, id_of(4))).await.unwrap();
-        let mine = eventually("the worker knows its machine", || {
-            let mine = cluster.ledger(3).mine();
-            (mine.machines.len() == 1).then_some(mine)
+        let view = eventually("the worker knows its machine", || {
+            let view = cluster.ledger(3).local_view();
+            (view.machines.len() == 1).then_some(view)
         })
         .await;
-        assert_eq!(mine.machines[0].id, machine_id(1));
+        assert_eq!(view.machines[0].id, machine_id(1));
         // The worker's reads show these machines. If anything else is missing there, that does not mean that it is
         // gone.
         assert_eq!(cluster.read(3, |state| state.machines_on(id_of(4)).count()), 1);
         cluster.ledger(3).linearizable().await.unwrap();
         assert_eq!(cluster.read(3, |state| state.nodes.len()), 1);
-        assert_eq!(cluster.ledger(3).status().part, Part::Spare);
+        assert_eq!(cluster.ledger(3).status().role, LedgerRole::Spare);
         // The worker confirms by a forwarded write, which then appears in its feed.
         let confirm = Command::Confirm { machine: machine_id(1), epoch: 1 };
         cluster.write(3, confirm).await.unwrap();
         eventually("the confirmation comes back", || {
-            cluster.ledger(3).mine().machines[0].placement.filter(|placement| placement.confirmed)
+            cluster.ledger(3).local_view().machines[0].placement.filter(|placement| placement.confirmed)
         })
         .await;
         // After a restart without a network the worker still knows its machines.
         cluster.kill(3).await;
         cluster.isolate(3);
         cluster.start(3).await.unwrap();
-        assert_eq!(cluster.ledger(3).mine().machines.len(), 1);
-        assert_eq!(cluster.ledger(3).mine().node.unwrap().name, name("n4"));
+        assert_eq!(cluster.ledger(3).local_view().machines.len(), 1);
+        assert_eq!(cluster.ledger(3).local_view().node.unwrap().name, name("n4"));
     });
 }
 
 #[test]
-fn a_worker_goes_by_the_cluster_s_time_whatever_its_own_clock_says() {
+fn worker_uses_cluster_time_despite_a_wrong_clock() {
     run(async {
         let mut cluster = Cluster::with_worker().await;
         cluster.kill(3).await;
-        cluster.hosts[3].behind = Duration::from_secs(3600);
+        cluster.hosts[3].clock_lag = Duration::from_secs(3600);
         cluster.start(3).await.unwrap();
         for at in [0, 3] {
             let index = cluster.write(0, cordon(at == 0)).await.unwrap();
-            eventually("the worker is fed", || (cluster.ledger(3).mine().at.1 >= index).then_some(())).await;
+            eventually("the worker is fed", || (cluster.ledger(3).local_view().at.1 >= index).then_some(())).await;
             let (stamp, shown) = (cluster.read(0, |state| state.settings.at_ms), cluster.ledger(3).now_ms());
             assert!((stamp..stamp + 60_000).contains(&shown), "{shown} is not soon after {stamp}");
         }
@@ -68,12 +68,12 @@ fn a_worker_goes_by_the_cluster_s_time_whatever_its_own_clock_says() {
         cluster.ledger(3).linearizable().await.unwrap();
         assert!(cluster.read(3, |state| state.settings.at_ms) >= stamp);
         // After a restart without a network, the worker continues with the time of the last change that concerned it.
-        let told = cluster.ledger(3).mine().at_ms;
+        let last_change_ms = cluster.ledger(3).local_view().at_ms;
         cluster.kill(3).await;
         cluster.isolate(3);
         cluster.start(3).await.unwrap();
         let now = cluster.ledger(3).now_ms();
-        assert!(now > told - 60_000, "{now} is long before {told}");
+        assert!(now > last_change_ms - 60_000, "{now} is long before {last_change_ms}");
     });
 }
 
@@ -88,13 +88,14 @@ fn a_worker_is_not_held_back_by_a_member_that_is_cut_off() {
         // This must hold whichever member feeds the worker. Each follower in turn hears no other member, but can still
         // talk to the worker.
         let leader = cluster.leader().await;
-        for deaf in (0..3).filter(|at| *at != leader) {
-            for other in (0..3).filter(|at| *at != deaf) {
-                cluster.net.cut_one_way(cluster.hosts[other].id, cluster.hosts[deaf].id);
+        for cut_off in (0..3).filter(|at| *at != leader) {
+            for other in (0..3).filter(|at| *at != cut_off) {
+                cluster.net.cut_direction(cluster.hosts[other].id, cluster.hosts[cut_off].id);
             }
-            let patch = cordon(deaf % 2 == 0);
+            let patch = cordon(cut_off % 2 == 0);
             let index = cluster.write(leader, patch).await.unwrap();
-            eventually("the worker is fed by another", || (cluster.ledger(3).mine().at.1 >= index).then_some(())).await;
+            eventually("the worker is fed by another", || (cluster.ledger(3).local_view().at.1 >= index).then_some(()))
+                .await;
             cluster.net.heal();
         }
     });
@@ -104,7 +105,7 @@ fn a_worker_is_not_held_back_by_a_member_that_is_cut_off() {
 const PAGE: u16 = 391;
 
 #[test]
-fn a_worker_s_linearizable_read_shows_what_became_of_its_machines() {
+fn linearizable_read_on_a_worker_shows_machine_changes() {
     run(async {
         let cluster = Cluster::with_worker().await;
         for number in [1, 2] {
@@ -118,11 +119,11 @@ fn a_worker_s_linearizable_read_shows_what_became_of_its_machines() {
         assert_eq!(owned(&cluster), 2, "no waiting for the feed");
         // Entries that do not concern the worker bring no page, so it must not wait for one.
         let index = cluster.write(0, tenant(1)).await.unwrap();
-        let begun = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         cluster.ledger(3).wait_applied(index).await.unwrap();
         cluster.ledger(3).linearizable().await.unwrap();
         // Waiting for the feed would take 5 s, so the general deadline cannot be used here.
-        assert!(begun.elapsed() < fabric::testing::scaled(Duration::from_secs(4)), "{:?}", begun.elapsed());
+        assert!(started.elapsed() < fabric::testing::scaled(Duration::from_secs(4)), "{:?}", started.elapsed());
         assert!(*cluster.ledger(3).changed().borrow() >= index);
 
         // A machine that the worker releases is missing in its view, but still exists.
@@ -136,7 +137,7 @@ fn a_worker_s_linearizable_read_shows_what_became_of_its_machines() {
 }
 
 #[test]
-fn a_worker_whose_feed_is_cut_does_not_take_its_view_for_current() {
+fn worker_without_a_feed_treats_its_view_as_stale() {
     run(async {
         let cluster = Cluster::with_worker().await;
         for command in machine(1, false) {
@@ -158,7 +159,7 @@ fn a_worker_whose_feed_is_cut_does_not_take_its_view_for_current() {
 }
 
 #[test]
-fn a_worker_s_lease_waits_for_news_of_its_own_machines_alone() {
+fn worker_lease_depends_only_on_its_own_machines() {
     run(async {
         let cluster = Cluster::with_worker().await;
         for command in machine(1, true) {
@@ -182,7 +183,7 @@ fn a_worker_s_lease_waits_for_news_of_its_own_machines_alone() {
 }
 
 #[test]
-fn a_worker_cannot_speak_for_others_nor_read_everything() {
+fn worker_cannot_impersonate_nodes_or_read_all_state() {
     run(async {
         let cluster = Cluster::with_worker().await;
         let error = cluster.write(3, tenant(1)).await.unwrap_err();
@@ -199,17 +200,19 @@ fn a_worker_cannot_speak_for_others_nor_read_everything() {
 fn a_spare_reads_everything_but_the_ca_keys() {
     run(async {
         // Eight admitted nodes: five voters, two standbys, and the eighth is a spare.
-        let cluster = Cluster::made(8).await;
-        cluster.voters(5).await;
+        let cluster = Cluster::bootstrap(8).await;
+        cluster.wait_for_voters(5).await;
         eventually("two standbys", || {
-            let at =
-                cluster.hosts.iter().position(|host| host.ledger.as_ref().unwrap().status().part == Part::Leader)?;
+            let at = cluster
+                .hosts
+                .iter()
+                .position(|host| host.ledger.as_ref().unwrap().status().role == LedgerRole::Leader)?;
             (cluster.ledger(at).status().standbys.len() == 2).then_some(())
         })
         .await;
         let spare = eventually("one spare", || {
-            let parts: Vec<Part> = (0..8).map(|at| cluster.ledger(at).status().part).collect();
-            let spares: Vec<usize> = (0..8).filter(|at| parts[*at] == Part::Spare).collect();
+            let parts: Vec<LedgerRole> = (0..8).map(|at| cluster.ledger(at).status().role).collect();
+            let spares: Vec<usize> = (0..8).filter(|at| parts[*at] == LedgerRole::Spare).collect();
             (spares.len() == 1).then(|| spares[0])
         })
         .await;

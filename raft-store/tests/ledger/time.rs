@@ -11,14 +11,14 @@ const HOUR: Duration = Duration::from_secs(3_600);
 #[test]
 fn a_voter_and_the_witness_correct_the_time_on_all_nodes() {
     run(async {
-        let mut cluster = Cluster::of_two().await;
+        let mut cluster = Cluster::with_two_voters().await;
         cluster.admit(3, Role::Witness).await;
-        let is_seated = || Some(cluster.ledger(0).status()).filter(|it| !it.changing && it.witnesses.len() == 1);
-        eventually("the witness votes", is_seated).await;
+        let is_voting = || Some(cluster.ledger(0).status()).filter(|it| !it.changing && it.witnesses.len() == 1);
+        eventually("the witness votes", is_voting).await;
         let before_ms = cluster.read(0, |state| state.settings.at_ms);
         for at in [1, 2] {
             cluster.kill(at).await;
-            cluster.hosts[at].behind = 2 * HOUR;
+            cluster.hosts[at].clock_lag = 2 * HOUR;
             cluster.start(at).await.unwrap();
         }
         for ledger in [0, 1, 2].map(|at| cluster.ledger(at)) {

@@ -7,7 +7,7 @@ use crate::common::{Cluster, eventually, id_of, name, run, tenant};
 
 const WITNESS: usize = 2;
 
-async fn seat(cluster: &Cluster) {
+async fn add_witness(cluster: &Cluster) {
     cluster.admit(3, Role::Witness).await;
     for at in 0..3 {
         let votes = || Some(cluster.ledger(at).status()).filter(|it| !it.changing && it.witnesses == [id_of(3)]);
@@ -17,14 +17,14 @@ async fn seat(cluster: &Cluster) {
 }
 
 #[test]
-fn writes_that_only_the_witness_has_left_reach_the_other_voter() {
+fn witness_replicates_missed_writes_to_the_other_voter() {
     run(async {
-        let mut cluster = Cluster::of_two().await;
+        let mut cluster = Cluster::with_two_voters().await;
         // Enough for a snapshot, with which the witness begins.
         for number in 0..700 {
             cluster.write(0, tenant(number)).await.unwrap();
         }
-        seat(&cluster).await;
+        add_witness(&cluster).await;
         let leader = cluster.leader().await;
         let other = 1 - leader;
         cluster.kill(other).await;
@@ -60,10 +60,10 @@ fn writes_that_only_the_witness_has_left_reach_the_other_voter() {
 }
 
 #[test]
-fn a_voter_that_lacks_more_than_the_witness_has_kept_waits_for_the_other_one() {
+fn voter_behind_the_witness_log_waits_for_the_other_voter() {
     run(async {
-        let mut cluster = Cluster::of_two().await;
-        seat(&cluster).await;
+        let mut cluster = Cluster::with_two_voters().await;
+        add_witness(&cluster).await;
         let leader = cluster.leader().await;
         let other = 1 - leader;
         cluster.kill(other).await;
@@ -83,8 +83,8 @@ fn a_voter_that_lacks_more_than_the_witness_has_kept_waits_for_the_other_one() {
 fn a_voter_catches_up_from_the_witness_across_a_ca_retirement() {
     for misses_retirement in [false, true] {
         run(async move {
-            let mut cluster = Cluster::of_two().await;
-            seat(&cluster).await;
+            let mut cluster = Cluster::with_two_voters().await;
+            add_witness(&cluster).await;
             let leader = cluster.leader().await;
             let other = 1 - leader;
             cluster.write(leader, Command::SetFeatureLevel { level: CA_ROTATION_LEVEL }).await.unwrap();

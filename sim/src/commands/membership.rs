@@ -7,16 +7,16 @@ use anyhow::ensure;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
-use smartnode_sim::crowd::{Crowd, LEARNING, Outcome, Plan};
+use smartnode_sim::crowd::{MembershipSim, Outcome, Plan, SETTLE_TIME};
 use smartnode_sim::limits::CROWD_MAX;
 use tokio::time::Instant;
 
-use crate::commands::{Output, lines, tell};
+use crate::commands::{Output, lines, print_result};
 
 /// Most false deaths that are listed one by one.
 const FALSE_DEATHS_LISTED: usize = 10;
 /// Default number of nodes that die.
-const DEATHS: usize = 10;
+const DEFAULT_DEATHS: usize = 10;
 
 /// Runs the membership of many nodes alone.
 #[derive(Debug, Args)]
@@ -76,13 +76,13 @@ impl RunMembership {
         ensure!((1..=86_400).contains(&self.seconds), "--seconds {}: 1 to 86400", self.seconds);
         ensure!((1..=3_600).contains(&self.pause), "--pause {}: 1 to 3600", self.pause);
         let pauses = (self.nodes as f64 * self.paused / 100.0) as usize;
-        let deaths = self.deaths.unwrap_or(DEATHS.min(self.nodes / 5));
-        let (touched, most) = (deaths.saturating_add(pauses), self.nodes - 2);
-        ensure!(touched <= most, "{touched} nodes die or are paused: at most {most} of {}", self.nodes);
-        let least = LEARNING.as_secs() + 2;
-        ensure!(touched == 0 || self.seconds >= least, "--seconds {}: {least} or more where nodes die", self.seconds);
-        let least = least + self.pause;
-        ensure!(pauses == 0 || self.seconds >= least, "--seconds {}: {least} or more with such pauses", self.seconds);
+        let deaths = self.deaths.unwrap_or(DEFAULT_DEATHS.min(self.nodes / 5));
+        let (affected, max) = (deaths.saturating_add(pauses), self.nodes - 2);
+        ensure!(affected <= max, "{affected} nodes die or are paused: at most {max} of {}", self.nodes);
+        let min = SETTLE_TIME.as_secs() + 2;
+        ensure!(affected == 0 || self.seconds >= min, "--seconds {}: {min} or more where nodes die", self.seconds);
+        let min = min + self.pause;
+        ensure!(pauses == 0 || self.seconds >= min, "--seconds {}: {min} or more with such pauses", self.seconds);
         Ok(Plan {
             seed: self.seed,
             nodes: self.nodes,
@@ -98,40 +98,40 @@ impl RunMembership {
     ///
     /// # Errors
     /// When the numbers are out of bounds.
-    pub fn go(&self) -> anyhow::Result<ExitCode> {
+    pub fn execute(&self) -> anyhow::Result<ExitCode> {
         let plan = self.plan()?;
-        let meeting = bar(self.nodes as u64, "nodes know each other");
-        let crowd = Crowd::new(plan, |ready| meeting.set_position(ready as u64));
-        meeting.finish_and_clear();
-        let passing = bar(self.seconds, "simulated seconds");
-        let begun = Instant::now();
-        let (outcome, counters) = crowd.run(|second| passing.set_position(second));
-        let wall = begun.elapsed();
-        passing.finish_and_clear();
+        let setup_bar = bar(self.nodes as u64, "nodes know each other");
+        let sim = MembershipSim::new(plan, |ready| setup_bar.set_position(ready as u64));
+        setup_bar.finish_and_clear();
+        let run_bar = bar(self.seconds, "simulated seconds");
+        let started = Instant::now();
+        let (outcome, counters) = sim.run(|second| run_bar.set_position(second));
+        let wall = started.elapsed();
+        run_bar.finish_and_clear();
         let worst = counters.iter().map(|counters| counters.health).max().unwrap_or_default();
         let summary = self.summary(&outcome, worst, wall);
-        tell(&match self.output {
+        print_result(&match self.output {
             Output::Json => lines([serde_json::to_string(&summary)?]),
-            Output::Text => told(&summary, &outcome),
+            Output::Text => report_text(&summary, &outcome),
         })?;
-        let clean = outcome.false_deaths.is_empty() && outcome.unaware == 0;
+        let clean = outcome.false_deaths.is_empty() && outcome.undetected == 0;
         Ok(if clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
     fn summary(&self, outcome: &Outcome, health_worst: u8, wall: Duration) -> Summary {
-        let at = |permille: usize| {
-            let place = (outcome.detections.len() * permille).div_ceil(1_000).max(1) - 1;
-            outcome.detections.get(place).map_or(0, |took| took.as_millis() as u64)
+        let percentile = |permille: usize| {
+            let index = (outcome.detections.len() * permille).div_ceil(1_000).max(1) - 1;
+            outcome.detections.get(index).map_or(0, |took| took.as_millis() as u64)
         };
         let node_seconds = self.nodes as f64 * self.seconds as f64;
         Summary {
             nodes: self.nodes,
             seconds: self.seconds,
             seed: self.seed,
-            detection_p50_ms: at(500),
-            detection_p99_ms: at(990),
-            detection_max_ms: at(1_000),
-            unaware: outcome.unaware,
+            detection_p50_ms: percentile(500),
+            detection_p99_ms: percentile(990),
+            detection_max_ms: percentile(1_000),
+            unaware: outcome.undetected,
             false_deaths: outcome.false_deaths.len(),
             bytes_per_node_second: outcome.bytes as f64 / node_seconds,
             datagrams_per_node_second: outcome.datagrams as f64 / node_seconds,
@@ -147,7 +147,7 @@ fn bar(length: u64, what: &str) -> ProgressBar {
 }
 
 /// The result as text.
-fn told(summary: &Summary, outcome: &Outcome) -> String {
+fn report_text(summary: &Summary, outcome: &Outcome) -> String {
     let mut told = vec![format!("{} nodes, {} s, seed {}", summary.nodes, summary.seconds, summary.seed)];
     if !outcome.detections.is_empty() {
         let Summary { detection_p50_ms, detection_p99_ms, detection_max_ms, .. } = summary;
@@ -159,10 +159,10 @@ fn told(summary: &Summary, outcome: &Outcome) -> String {
     }
     told.push(format!("survivors that do not know of a death: {}", summary.unaware));
     told.push(format!("false deaths: {}", summary.false_deaths));
-    let some = outcome.false_deaths.iter().take(FALSE_DEATHS_LISTED);
-    told.extend(
-        some.map(|(by, of, when)| format!("  node {by} held node {of} for dead at {:.3} s", when.as_secs_f64())),
-    );
+    let listed = outcome.false_deaths.iter().take(FALSE_DEATHS_LISTED);
+    told.extend(listed.map(|(observer, subject, when)| {
+        format!("  node {observer} held node {subject} for dead at {:.3} s", when.as_secs_f64())
+    }));
     told.push(format!(
         "a node sends {:.0} bytes in {:.1} datagrams a second",
         summary.bytes_per_node_second, summary.datagrams_per_node_second

@@ -20,7 +20,7 @@ use smartnode_sim::software::fragile::Fragile;
 use smartnode_sim::software::ledger::Ledgers;
 use smartnode_sim::software::node::Nodes;
 use smartnode_sim::software::ping::{Ping, Pings};
-use smartnode_sim::trace::{Lines, Sink, Trace};
+use smartnode_sim::trace::{Lines, Trace, TraceSink};
 use smartnode_sim::world::{Config, RunError, World};
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -37,10 +37,10 @@ pub mod swarm;
 /// Length of the calm at the end.
 const CALM: Duration = Duration::from_secs(15);
 /// Nodes and seconds from which on a long swarm must reach every situation.
-const EVERYWHERE_NODES: u64 = 5;
-const EVERYWHERE_SECONDS: u64 = 60;
+const COVERAGE_NODES_MIN: u64 = 5;
+const COVERAGE_SECONDS_MIN: u64 = 60;
 /// Length of the time without faults at the start.
-const PEACE: Duration = Duration::from_secs(3);
+const WARMUP: Duration = Duration::from_secs(3);
 
 /// What of a run is not its seed. Together with the seed it is the whole run.
 #[derive(Debug, Clone, PartialEq, Args)]
@@ -70,7 +70,7 @@ pub struct Settings {
 ///
 /// # Errors
 /// When it cannot be written.
-pub fn tell(text: &str) -> anyhow::Result<()> {
+pub fn print_result(text: &str) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context("the result cannot be written"),
@@ -79,12 +79,12 @@ pub fn tell(text: &str) -> anyhow::Result<()> {
 }
 
 /// Writes a message to standard error, and ignores failures.
-pub fn say(text: impl fmt::Display) {
-    let _unheard = writeln!(io::stderr(), "{text}");
+pub fn print_note(text: impl fmt::Display) {
+    let _ignored = writeln!(io::stderr(), "{text}");
 }
 
 /// This program as it was called, for commands that can be pasted.
-pub fn program() -> String {
+pub fn binary_name() -> String {
     std::env::args().next().unwrap_or_else(|| "smartnode-sim".to_owned())
 }
 
@@ -92,7 +92,7 @@ pub fn program() -> String {
 ///
 /// # Errors
 /// When the file cannot be created.
-pub fn trace_file(path: Option<&Path>) -> anyhow::Result<Option<Box<dyn Sink>>> {
+pub fn trace_file(path: Option<&Path>) -> anyhow::Result<Option<Box<dyn TraceSink>>> {
     let Some(path) = path else { return Ok(None) };
     #[expect(clippy::disallowed_methods, reason = "the trace is a file of the real host")]
     let file = std::fs::File::create(path).with_context(|| format!("cannot make {}", path.display()))?;
@@ -153,17 +153,17 @@ pub enum SoftwareKind {
 }
 
 /// In one of so many seeds all hosts begin with an earlier version of the program, and are upgraded one by one.
-const UPGRADED_SEEDS: u64 = 3;
+const UPGRADE_SEED_PERIOD: u64 = 3;
 
 impl Settings {
     fn software(&self, seed: u64) -> anyhow::Result<Arc<dyn Software>> {
-        let (calm_us, budget) = (self.calm_us(), Budget::of(self.operations));
+        let (calm_us, budget) = (self.calm_us(), Budget::new(self.operations));
         Ok(match self.software {
             SoftwareKind::Ping => Arc::new(Pings(Arc::new(Ping::new(seed)?))),
             SoftwareKind::Calls => Arc::new(Calls::new(Cluster::new(seed, self.nodes)?, calm_us)),
             SoftwareKind::Ledger => Arc::new(Ledgers::new(Cluster::new(seed, self.nodes)?, calm_us, budget)),
             SoftwareKind::Node => {
-                let upgrades = seed.is_multiple_of(UPGRADED_SEEDS).then_some(seed / UPGRADED_SEEDS);
+                let upgrades = seed.is_multiple_of(UPGRADE_SEED_PERIOD).then_some(seed / UPGRADE_SEED_PERIOD);
                 let nodes = Nodes::new(calm_us, budget, upgrades).with_rotations(seed);
                 // The database workload damages volumes, so it runs only where disks may rot.
                 Arc::new(if self.faults.has(Fault::Rot) { nodes.with_database(seed) } else { nodes })
@@ -174,7 +174,7 @@ impl Settings {
             SoftwareKind::LeakProcess => Arc::new(leaks::PROCESS),
             SoftwareKind::LeakFork => Arc::new(leaks::FORK),
             SoftwareKind::LeakSocket => Arc::new(leaks::SOCKET),
-            SoftwareKind::LeakName => Arc::new(leaks::NAME),
+            SoftwareKind::LeakName => Arc::new(leaks::DNS_LOOKUP),
             SoftwareKind::LeakFile => Arc::new(leaks::FILE),
             SoftwareKind::LeakMetadata => Arc::new(leaks::METADATA),
             SoftwareKind::LeakRename => Arc::new(leaks::RENAME),
@@ -193,7 +193,7 @@ impl Settings {
             seed,
             hosts: self.nodes,
             length: Duration::from_secs(self.seconds),
-            peace: PEACE,
+            warm_up: WARMUP,
             calm: CALM,
             faults: self.faults.clone(),
             skip: self.skip.clone().unwrap_or_default(),
@@ -212,17 +212,17 @@ impl Settings {
     ///
     /// # Errors
     /// When the run cannot start, or the trace cannot be written: this error has the command that repeats the run.
-    pub fn run(&self, seed: u64, sink: Option<Box<dyn Sink>>) -> anyhow::Result<Report> {
+    pub fn run(&self, seed: u64, sink: Option<Box<dyn TraceSink>>) -> anyhow::Result<Report> {
         let world = World::new(self.config(seed), self.software(seed)?, Trace::new(sink))?;
-        let heard = LoggedSituations::default();
-        let listening = LevelFilter::current() == LevelFilter::OFF;
-        let _listens =
-            listening.then(|| tracing::subscriber::set_default(tracing_subscriber::registry().with(heard.clone())));
-        let ran = world.run().map(|report| report.with(heard.counts()));
-        ran.map_err(|error| match error {
+        let logged = LoggedSituations::default();
+        let counts_logs = LevelFilter::current() == LevelFilter::OFF;
+        let _guard =
+            counts_logs.then(|| tracing::subscriber::set_default(tracing_subscriber::registry().with(logged.clone())));
+        let result = world.run().map(|report| report.with_counts(logged.counts()));
+        result.map_err(|error| match error {
             RunError::Trace { .. } => anyhow::Error::new(error).context(format!(
                 "the run ended early; once there is room, run it again: {} run --seed {seed} {}",
-                program(),
+                binary_name(),
                 self.arguments()
             )),
             other => other.into(),
@@ -231,10 +231,10 @@ impl Settings {
 
     /// Whether a long swarm with these settings must reach every situation: not with few hosts, short runs, or parts
     /// left out.
-    pub fn comes_everywhere(&self) -> bool {
-        let large = self.nodes >= EVERYWHERE_NODES && self.seconds >= EVERYWHERE_SECONDS;
-        let whole = self.software == SoftwareKind::Node && self.faults.is_all() && self.operations == OPERATIONS_MAX;
-        large && whole && self.skip.is_none()
+    pub fn expects_full_coverage(&self) -> bool {
+        let large = self.nodes >= COVERAGE_NODES_MIN && self.seconds >= COVERAGE_SECONDS_MIN;
+        let complete = self.software == SoftwareKind::Node && self.faults.is_all() && self.operations == OPERATIONS_MAX;
+        large && complete && self.skip.is_none()
     }
 
     /// The options that give the same settings.

@@ -8,7 +8,7 @@ use clap::Args;
 use smartnode_sim::actor::HostId;
 use smartnode_sim::timeline::{Filter, PREFIX_MIN, Timeline};
 
-use crate::commands::{Settings, say};
+use crate::commands::{Settings, print_note};
 
 /// Tells what happens in a seed's run.
 #[derive(Debug, Args)]
@@ -32,7 +32,7 @@ pub struct Replay {
 }
 
 /// Whether the reader of the output has closed the pipe, as `head` does.
-fn is_heard_enough(error: &anyhow::Error) -> bool {
+fn is_broken_pipe(error: &anyhow::Error) -> bool {
     let io = |cause: &(dyn std::error::Error + 'static)| cause.downcast_ref().map(io::Error::kind);
     error.chain().any(|cause| io(cause) == Some(io::ErrorKind::BrokenPipe))
 }
@@ -57,16 +57,16 @@ impl Replay {
     ///
     /// # Errors
     /// When the run cannot start, the node or machine does not exist in it, or the output fails.
-    pub fn go(&self) -> anyhow::Result<ExitCode> {
+    pub fn execute(&self) -> anyhow::Result<ExitCode> {
         self.settings.check()?;
         let (timeline, findings) = Timeline::new(BufWriter::new(io::stdout()), self.filter()?);
-        let ran = self.settings.run(self.seed, Some(Box::new(timeline)));
-        if ran.as_ref().is_err_and(is_heard_enough) {
+        let result = self.settings.run(self.seed, Some(Box::new(timeline)));
+        if result.as_ref().is_err_and(is_broken_pipe) {
             return Ok(ExitCode::SUCCESS);
         }
-        let report = ran.context("the story was not told to its end")?;
-        say(report.line());
-        if let Some(machine) = self.machine.as_ref().filter(|_| !findings.machine()) {
+        let report = result.context("the story was not told to its end")?;
+        print_note(report.summary());
+        if let Some(machine) = self.machine.as_ref().filter(|_| !findings.matched()) {
             match findings.names() {
                 names if names.is_empty() => bail!("there is no machine {machine:?}: this run made none"),
                 names => bail!("there is no machine {machine:?}: this run made {}", names.join(", ")),

@@ -8,7 +8,7 @@ use clap::Args;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 
-use crate::commands::{Output, Settings, lines, program, tell, trace_file};
+use crate::commands::{Output, Settings, binary_name, lines, print_result, trace_file};
 use crate::logs;
 
 /// Runs one seed.
@@ -39,7 +39,7 @@ impl Run {
     ///
     /// # Errors
     /// When it cannot start, or its trace cannot be written.
-    pub fn go(&self) -> anyhow::Result<ExitCode> {
+    pub fn execute(&self) -> anyhow::Result<ExitCode> {
         self.settings.check()?;
         if self.with_parent {
             set_pdeathsig(Signal::SIGKILL)?;
@@ -49,11 +49,11 @@ impl Run {
         }
         let report = self.settings.run(self.seed, trace_file(self.trace.as_deref())?)?;
         if self.output == Output::Json {
-            tell(&lines([serde_json::to_string(&report)?]))?;
+            print_result(&lines([serde_json::to_string(&report)?]))?;
         } else {
-            let replay = format!("replay: {} replay {} {}", program(), self.seed, self.settings.arguments());
+            let replay = format!("replay: {} replay {} {}", binary_name(), self.seed, self.settings.arguments());
             let findings = report.violations.iter().chain((!report.is_clean()).then_some(&replay));
-            tell(&lines(iter::once(report.line()).chain(findings.map(|line| format!("  {line}")))))?;
+            print_result(&lines(iter::once(report.summary()).chain(findings.map(|line| format!("  {line}")))))?;
         }
         Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }

@@ -15,10 +15,10 @@ use smartnode_sim::report::Report;
 use smartnode_sim::scenario::{Scenario, decode, parse};
 use smartnode_sim::software::budget::Budget;
 use smartnode_sim::software::node::Nodes;
-use smartnode_sim::trace::{Record, Sink, Trace};
+use smartnode_sim::trace::{Record, Trace, TraceSink};
 use smartnode_sim::world::{Config, World};
 
-use crate::commands::{CALM, PEACE, lines, program, say, tell, trace_file};
+use crate::commands::{CALM, WARMUP, binary_name, lines, print_note, print_result, trace_file};
 
 /// Runs a scenario.
 #[derive(Debug, Args)]
@@ -49,27 +49,27 @@ struct Transcript(Arc<Mutex<TranscriptText>>);
 struct TranscriptText {
     text: String,
     /// The last state that was written.
-    facts: String,
+    last_state: String,
 }
 
 impl Transcript {
-    fn kept(&self) -> MutexGuard<'_, TranscriptText> {
+    fn lock(&self) -> MutexGuard<'_, TranscriptText> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn line(&self, held: bool, line: &str) {
-        self.kept().text += &format!("{:<6} {line}\n", if held { "ok" } else { "FAILED" });
+    fn push_line(&self, passed: bool, line: &str) {
+        self.lock().text += &format!("{:<6} {line}\n", if passed { "ok" } else { "FAILED" });
     }
 }
 
-impl Sink for Transcript {
-    fn take(&mut self, _: u64, record: &Record<'_>) -> io::Result<()> {
-        let Record::Script { line, held, facts } = record else { return Ok(()) };
-        let before = std::mem::replace(&mut self.kept().facts, (*facts).to_owned());
+impl TraceSink for Transcript {
+    fn write(&mut self, _: u64, record: &Record<'_>) -> io::Result<()> {
+        let Record::Script { line, passed: held, facts } = record else { return Ok(()) };
+        let before = std::mem::replace(&mut self.lock().last_state, (*facts).to_owned());
         if before != *facts {
-            self.kept().text += &format!("       {facts}\n");
+            self.lock().text += &format!("       {facts}\n");
         }
-        self.line(*held, line);
+        self.push_line(*held, line);
         Ok(())
     }
 
@@ -79,12 +79,12 @@ impl Sink for Transcript {
 }
 
 /// Sends records to one sink, and to a second one if there is any.
-struct Both(Box<dyn Sink>, Option<Box<dyn Sink>>);
+struct Tee(Box<dyn TraceSink>, Option<Box<dyn TraceSink>>);
 
-impl Sink for Both {
-    fn take(&mut self, at_us: u64, record: &Record<'_>) -> io::Result<()> {
-        self.0.take(at_us, record)?;
-        self.1.as_mut().map_or(Ok(()), |other| other.take(at_us, record))
+impl TraceSink for Tee {
+    fn write(&mut self, at_us: u64, record: &Record<'_>) -> io::Result<()> {
+        self.0.write(at_us, record)?;
+        self.1.as_mut().map_or(Ok(()), |other| other.write(at_us, record))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -94,27 +94,27 @@ impl Sink for Both {
 }
 
 /// Reads a file, at most one byte more than `most`: a device has no end.
-fn read(path: &Path, most: usize) -> anyhow::Result<Vec<u8>> {
+fn read(path: &Path, max: usize) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     #[expect(clippy::disallowed_methods, reason = "script and record are files of the real host")]
-    let read = File::open(path).and_then(|file| file.take(most as u64 + 1).read_to_end(&mut bytes));
+    let read = File::open(path).and_then(|file| file.take(max as u64 + 1).read_to_end(&mut bytes));
     read.with_context(|| format!("cannot read {}", path.display()))?;
     Ok(bytes)
 }
 
 /// The canonical path of a file that need not exist. `None` if its directory does not exist.
-fn place(path: &Path) -> Option<PathBuf> {
+fn canonical_path(path: &Path) -> Option<PathBuf> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     path.canonicalize().ok().or_else(|| Some(directory.canonicalize().ok()?.join(path.file_name()?)))
 }
 
 /// Replaces a record atomically.
-fn keep(record: &Path, text: &str) -> io::Result<()> {
-    let fresh = record.with_extension("out.new");
+fn save(record: &Path, text: &str) -> io::Result<()> {
+    let temp = record.with_extension("out.new");
     #[expect(clippy::disallowed_methods, reason = "the record is a file of the real host")]
-    let kept = std::fs::write(&fresh, text).and_then(|()| std::fs::rename(&fresh, record));
+    let result = std::fs::write(&temp, text).and_then(|()| std::fs::rename(&temp, record));
     #[expect(clippy::disallowed_methods, reason = "and so is what is left of it where there was no room")]
-    kept.inspect_err(|_| drop(std::fs::remove_file(&fresh)))
+    result.inspect_err(|_| drop(std::fs::remove_file(&temp)))
 }
 
 /// The first line, from 1, in which two texts differ.
@@ -131,36 +131,38 @@ impl RunScenario {
     ///
     /// # Errors
     /// When the script cannot be read, or the record cannot be written.
-    pub fn go(&self) -> anyhow::Result<ExitCode> {
-        let (shown, beside) = (self.file.display(), self.file.with_extension("out"));
-        let named = self.file.extension().is_some_and(|suffix| suffix == SUFFIX);
-        ensure!(named, "{shown} is no script by its name, which ends in .{SUFFIX}: beside it goes its record");
-        let trace = self.trace.as_deref().and_then(place);
-        let clash = [&self.file, &beside].into_iter().any(|path| trace.is_some() && place(path) == trace);
+    pub fn execute(&self) -> anyhow::Result<ExitCode> {
+        let (script, record_path) = (self.file.display(), self.file.with_extension("out"));
+        let has_suffix = self.file.extension().is_some_and(|suffix| suffix == SUFFIX);
+        ensure!(has_suffix, "{script} is no script by its name, which ends in .{SUFFIX}: beside it goes its record");
+        let trace = self.trace.as_deref().and_then(canonical_path);
+        let clash = [&self.file, &record_path].into_iter().any(|path| trace.is_some() && canonical_path(path) == trace);
         ensure!(!clash, "--trace would overwrite the script or its record: name another file");
         let bytes = read(&self.file, SCENARIO_BYTES_MAX)?;
-        ensure!(bytes.len() <= SCENARIO_BYTES_MAX, "{shown} has more than {SCENARIO_BYTES_MAX} bytes");
+        ensure!(bytes.len() <= SCENARIO_BYTES_MAX, "{script} has more than {SCENARIO_BYTES_MAX} bytes");
         let scenario = decode(&bytes).and_then(|text| parse(text, CALM));
-        let scenario = scenario.with_context(|| format!("cannot read {shown}"))?;
-        ensure!(!scenario.steps.is_empty(), "{shown} does nothing and expects nothing: a step begins with at");
+        let scenario = scenario.with_context(|| format!("cannot read {script}"))?;
+        ensure!(!scenario.steps.is_empty(), "{script} does nothing and expects nothing: a step begins with at");
         let (report, transcript) = self.run(&scenario)?;
-        tell(&(transcript.clone() + &lines(report.violations.iter().map(|violation| format!("  {violation}")))))?;
-        say(report.line());
-        let mut good = report.is_clean();
+        print_result(
+            &(transcript.clone() + &lines(report.violations.iter().map(|violation| format!("  {violation}")))),
+        )?;
+        print_note(report.summary());
+        let mut passed = report.is_clean();
         if self.check {
-            let record = read(&beside, transcript.len())?;
+            let record = read(&record_path, transcript.len())?;
             if let Some(line) = first_difference(&String::from_utf8_lossy(&record), &transcript) {
-                let record = beside.display();
-                say(format_args!(
-                    "{record} says something else in line {line}; if that is right: {} scenario {shown}",
-                    program()
+                let record = record_path.display();
+                print_note(format_args!(
+                    "{record} says something else in line {line}; if that is right: {} scenario {script}",
+                    binary_name()
                 ));
-                good = false;
+                passed = false;
             }
         } else if self.seed.is_none() {
-            keep(&beside, &transcript).with_context(|| format!("cannot write {}", beside.display()))?;
+            save(&record_path, &transcript).with_context(|| format!("cannot write {}", record_path.display()))?;
         }
-        Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
     fn run(&self, scenario: &Scenario) -> anyhow::Result<(Report, String)> {
@@ -169,7 +171,7 @@ impl RunScenario {
             seed: self.seed.unwrap_or(scenario.seed),
             hosts: scenario.nodes,
             length,
-            peace: PEACE,
+            warm_up: WARMUP,
             calm: CALM,
             faults: scenario.faults.clone(),
             skip: Skip::default(),
@@ -177,11 +179,11 @@ impl RunScenario {
         let calm_us = length.saturating_sub(CALM).as_micros() as u64;
         let software = Arc::new(Nodes::new(calm_us, Budget::default(), None));
         let transcript = Transcript::default();
-        let sinks = Both(Box::new(transcript.clone()), trace_file(self.trace.as_deref())?);
+        let sinks = Tee(Box::new(transcript.clone()), trace_file(self.trace.as_deref())?);
         let world = World::new(config, software, Trace::new(Some(Box::new(sinks))))?;
         let report = world.with_script(scenario.steps.clone()).run()?;
-        transcript.line(report.is_clean(), "invariants, and convergence in the calm");
-        let text = std::mem::take(&mut transcript.kept().text);
+        transcript.push_line(report.is_clean(), "invariants, and convergence in the calm");
+        let text = std::mem::take(&mut transcript.lock().text);
         Ok((report, text))
     }
 }

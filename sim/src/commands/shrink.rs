@@ -7,11 +7,11 @@ use anyhow::{bail, ensure};
 use clap::Args;
 use smartnode_sim::report::{Report, kind};
 
-use crate::commands::{Settings, child, lines, program, say, tell};
+use crate::commands::{Settings, binary_name, child, lines, print_note, print_result};
 
-mod smaller;
+mod shrinker;
 
-use smaller::Shrinker;
+use shrinker::Shrinker;
 
 /// Looks for fewer nodes, seconds, faults and operations that still fail.
 #[derive(Debug, Args)]
@@ -33,7 +33,7 @@ impl Shrink {
     ///
     /// # Errors
     /// When a number is out of bounds, or the seed does not fail at first.
-    pub fn go(&self) -> anyhow::Result<ExitCode> {
+    pub fn execute(&self) -> anyhow::Result<ExitCode> {
         self.settings.check()?;
         ensure!(self.runs > 0, "--runs is 0: at least the first run is needed");
         ensure!(self.wall > 0, "--wall is 0: a run takes a second or more");
@@ -41,29 +41,29 @@ impl Shrink {
         let (seed, wall) = (self.seed, Duration::from_secs(self.wall));
         let run = |settings: &Settings| runtime.block_on(child::run(seed, settings, wall));
         let first = run(&self.settings)?;
-        let Some(violation) = first.failed.first() else {
-            bail!("seed {seed} does not fail: {} run --seed {seed} {}", program(), self.settings.arguments());
+        let Some(violation) = first.failures.first() else {
+            bail!("seed {seed} does not fail: {} run --seed {seed} {}", binary_name(), self.settings.arguments());
         };
         let wanted = kind(violation).to_owned();
-        say(format_args!("seed {seed} fails by {wanted}: {violation}"));
+        print_note(format_args!("seed {seed} fails by {wanted}: {violation}"));
         let mut shrinker = Shrinker::new(self.settings.clone(), first.report.as_ref());
         let mut last = first;
         for count in 1..self.runs {
             let Some(candidate) = shrinker.candidate() else { break };
             let outcome = run(&candidate)?;
-            let same = outcome.failed.first().is_some_and(|violation| kind(violation) == wanted);
+            let same = outcome.failures.first().is_some_and(|violation| kind(violation) == wanted);
             let result = if same { "still fails" } else { "does not" };
-            say(format_args!("{count:>4} {result}: {}", candidate.arguments()));
-            shrinker.learn(same.then_some(outcome.report.as_ref()));
+            print_note(format_args!("{count:>4} {result}: {}", candidate.arguments()));
+            shrinker.record(same.then_some(outcome.report.as_ref()));
             if same {
                 last = outcome;
             }
         }
         if shrinker.candidate().is_some() {
-            say(format_args!("--runs {} ended this: with more, a smaller one may be found", self.runs));
+            print_note(format_args!("--runs {} ended this: with more, a smaller one may be found", self.runs));
         }
-        let replay = format!("{} replay {seed} {}", program(), shrinker.smallest().arguments());
-        tell(&lines(last.failed.iter().chain([&replay])))?;
+        let replay = format!("{} replay {seed} {}", binary_name(), shrinker.smallest().arguments());
+        print_result(&lines(last.failures.iter().chain([&replay])))?;
         Ok(ExitCode::SUCCESS)
     }
 }

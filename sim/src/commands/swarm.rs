@@ -20,10 +20,10 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::commands::child::{self, Outcome};
-use crate::commands::{Output, Settings, lines, program, say, tell};
+use crate::commands::{Output, Settings, binary_name, lines, print_note, print_result};
 
 /// Number of seeds from which on a swarm of whole nodes under all faults must reach every situation of `coverage`.
-const LONG_SWARM: u64 = 500;
+const COVERAGE_SEEDS_MIN: u64 = 500;
 
 /// Runs many seeds, each in a process of its own.
 #[derive(Debug, Args)]
@@ -80,29 +80,29 @@ struct Summary {
 }
 
 impl Summary {
-    fn take(&mut self, outcome: Outcome, settings: &Settings) {
-        for (what, count) in outcome.report.into_iter().flat_map(|report| report.tally) {
-            *self.tally.entry(what).or_default() += count;
+    fn add(&mut self, outcome: Outcome, settings: &Settings) {
+        for (situation, count) in outcome.report.into_iter().flat_map(|report| report.tally) {
+            *self.tally.entry(situation).or_default() += count;
         }
-        if outcome.failed.is_empty() {
+        if outcome.failures.is_empty() {
             self.clean += 1;
             return;
         }
         self.failed += 1;
-        let (seed, violations) = (outcome.seed, outcome.failed);
-        let replay = format!("{} replay {seed} {}", program(), settings.arguments());
+        let (seed, violations) = (outcome.seed, outcome.failures);
+        let replay = format!("{} replay {seed} {}", binary_name(), settings.arguments());
         self.failures.push(Failure { seed, violations, replay });
         self.failures.sort_by_key(|failure| failure.seed);
         self.failures.truncate(FAILURES_LISTED_MAX);
     }
 
     /// How many seeds have been run.
-    fn ran(&self) -> u64 {
+    fn completed(&self) -> u64 {
         self.clean + self.failed
     }
 
     /// The result as text.
-    fn told(&self) -> String {
+    fn text(&self) -> String {
         let mut told = Vec::new();
         for Failure { seed, violations, replay } in &self.failures {
             told.push(format!("seed {seed} FAILED"));
@@ -115,7 +115,7 @@ impl Summary {
         }
         let Summary { from, seeds, clean, failed, wall_seconds, node_seconds_per_second, .. } = self;
         let last = from + (seeds - 1);
-        let left = match seeds - self.ran() {
+        let left = match seeds - self.completed() {
             0 => String::new(),
             left => format!(", {left} not run"),
         };
@@ -155,7 +155,7 @@ impl Swarm {
     ///
     /// # Errors
     /// When it cannot start.
-    pub fn go(&self) -> anyhow::Result<ExitCode> {
+    pub fn execute(&self) -> anyhow::Result<ExitCode> {
         self.settings.check()?;
         ensure!((1..=SEEDS_MAX).contains(&self.seeds), "--seeds is {}, allowed are 1 to {SEEDS_MAX}", self.seeds);
         ensure!(self.wall > 0, "--wall is 0: a run takes a second or more");
@@ -164,49 +164,49 @@ impl Swarm {
         ensure!((1..=JOBS_MAX).contains(&jobs), "--jobs is {jobs}, allowed are 1 to {JOBS_MAX}");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut summary = Summary { from: self.from, seeds: self.seeds, ..Summary::default() };
-        let ended = runtime.block_on(self.run(self.from..=last, jobs, &mut summary));
+        let result = runtime.block_on(self.run(self.from..=last, jobs, &mut summary));
         // A short or interrupted swarm need not reach every situation.
-        let whole = self.settings.comes_everywhere() && summary.ran() == self.seeds;
-        if whole && self.seeds >= LONG_SWARM {
+        let is_complete = self.settings.expects_full_coverage() && summary.completed() == self.seeds;
+        if is_complete && self.seeds >= COVERAGE_SEEDS_MIN {
             summary.unreached = coverage::missing(&summary.tally);
         }
-        tell(&match self.output {
+        print_result(&match self.output {
             Output::Json => lines([serde_json::to_string_pretty(&summary)?]),
-            Output::Text => summary.told(),
+            Output::Text => summary.text(),
         })?;
-        ended?;
+        result?;
         Ok(if summary.failed == 0 && summary.unreached.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
     /// Runs seeds into `summary` until all are done, an error or a violation ends the swarm, or it is interrupted. That
     /// also ends the runs in progress.
     async fn run(&self, mut seeds: RangeInclusive<u64>, jobs: u64, summary: &mut Summary) -> anyhow::Result<()> {
-        let (began, bar) = (Instant::now(), bar(self.seeds)?);
+        let (started, bar) = (Instant::now(), bar(self.seeds)?);
         let wall = Duration::from_secs(self.wall);
         let mut running = JoinSet::new();
         let mut interrupted = pin!(interruption()?);
-        let ended = loop {
+        let result = loop {
             while (running.len() as u64) < jobs
                 && let Some(seed) = seeds.next()
             {
                 let settings = self.settings.clone();
                 running.spawn(async move { child::run(seed, &settings, wall).await });
             }
-            let ended = tokio::select! {
+            let result = tokio::select! {
                 biased;
                 signal = &mut interrupted => break Err(anyhow!("ended by {signal}")),
-                ended = running.join_next() => ended,
+                result = running.join_next() => result,
             };
-            let Some(ended) = ended else { break Ok(()) };
-            let outcome = match ended? {
+            let Some(result) = result else { break Ok(()) };
+            let outcome = match result? {
                 Ok(outcome) => outcome,
                 Err(error) => break Err(error).context("cannot start a run"),
             };
             self.progress(&bar, &outcome, summary);
             // A violation after a panic is a consequence of the panic.
-            let found = outcome.failed.first().filter(|violation| report::is_of_invariant(violation));
+            let found = outcome.failures.first().filter(|violation| report::is_invariant_violation(violation));
             let found = found.map(|violation| format!("seed {}: {violation}", outcome.seed));
-            summary.take(outcome, &self.settings);
+            summary.add(outcome, &self.settings);
             bar.inc(1);
             if let Some(found) = found.filter(|_| self.until_found) {
                 summary.found = Some(found);
@@ -217,22 +217,22 @@ impl Swarm {
             }
         };
         bar.finish_and_clear();
-        summary.wall_seconds = began.elapsed().as_secs_f64();
-        let simulated = [summary.ran(), self.settings.nodes, self.settings.seconds].map(|n| n as f64);
+        summary.wall_seconds = started.elapsed().as_secs_f64();
+        let simulated = [summary.completed(), self.settings.nodes, self.settings.seconds].map(|n| n as f64);
         let spent = summary.wall_seconds * jobs.min(self.seeds) as f64;
         summary.node_seconds_per_second = simulated.into_iter().product::<f64>() / spent;
-        ended
+        result
     }
 
     /// Prints a failure at once. If no progress bar can be drawn, also prints the progress after every tenth of the
     /// seeds.
     fn progress(&self, bar: &ProgressBar, outcome: &Outcome, summary: &mut Summary) {
-        if let Some(first) = outcome.failed.first() {
-            bar.suspend(|| say(format_args!("seed {}: {first}", outcome.seed)));
+        if let Some(first) = outcome.failures.first() {
+            bar.suspend(|| print_note(format_args!("seed {}: {first}", outcome.seed)));
         }
-        let done = summary.ran() + 1;
+        let done = summary.completed() + 1;
         if bar.is_hidden() && done.is_multiple_of(self.seeds.div_ceil(10)) {
-            say(format_args!("{done} of {} seeds", self.seeds));
+            print_note(format_args!("{done} of {} seeds", self.seeds));
         }
     }
 }

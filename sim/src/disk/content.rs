@@ -80,7 +80,7 @@ impl Content {
     /// Makes all changes durable.
     pub fn sync(&mut self) {
         for change in std::mem::take(&mut self.pending) {
-            self.settle(change);
+            self.persist(change);
         }
     }
 
@@ -90,7 +90,7 @@ impl Content {
     }
 
     /// Drops clean pages from the cache: reads return the disk's content with the pending changes.
-    pub fn forget_clean(&mut self) {
+    pub fn drop_clean_pages(&mut self) {
         self.cached.clone_from(&self.synced);
         for change in &self.pending {
             match change {
@@ -104,7 +104,7 @@ impl Content {
     pub fn cut(&mut self, loss: Loss, rng: &mut StdRng) -> bool {
         let pending = std::mem::take(&mut self.pending);
         let mut torn = false;
-        let kept = match loss {
+        let surviving = match loss {
             Loss::DropAll => Vec::new(),
             Loss::Prefix => {
                 let keep = rng.random_range(0..=pending.len());
@@ -112,19 +112,19 @@ impl Content {
             }
             Loss::Subset => keep_some(pending, rng),
             Loss::Torn => {
-                let (kept, is_torn) = self.tear(pending, rng);
+                let (surviving, is_torn) = self.tear(pending, rng);
                 torn = is_torn;
-                kept
+                surviving
             }
         };
-        for change in kept {
-            self.settle(change);
+        for change in surviving {
+            self.persist(change);
         }
         self.cached = self.synced.clone();
         torn
     }
 
-    fn settle(&mut self, change: Change) {
+    fn persist(&mut self, change: Change) {
         match change {
             Change::Write { at, data } => put(&mut self.synced, at, &data),
             Change::Length(length) => self.synced.resize(length as usize, 0),
@@ -137,16 +137,16 @@ impl Content {
     fn tear(&mut self, pending: Vec<Change>, rng: &mut StdRng) -> (Vec<Change>, bool) {
         let (lengths, writes): (Vec<_>, Vec<_>) = pending.into_iter().partition(|c| matches!(c, Change::Length(_)));
         let keep = rng.random_range(0..=lengths.len());
-        lengths.into_iter().take(keep).for_each(|change| self.settle(change));
+        lengths.into_iter().take(keep).for_each(|change| self.persist(change));
         let length = self.synced.len() as u64;
         let numbered = |(write, change)| sectors_of(change).into_iter().map(move |sector| (write, sector));
         let mut sectors: Vec<(usize, Change)> = writes.into_iter().enumerate().flat_map(numbered).collect();
         sectors.retain(|(_, c)| matches!(c, Change::Write { at, data } if at + data.len() as u64 <= length));
         sectors.shuffle(rng);
-        let all = parts(&sectors);
-        let kept = keep_some(sectors, rng);
-        let torn = parts(&kept).iter().any(|(write, count)| all.get(write) > Some(count));
-        (kept.into_iter().map(|(_, sector)| sector).collect(), torn)
+        let all = sector_counts(&sectors);
+        let surviving = keep_some(sectors, rng);
+        let torn = sector_counts(&surviving).iter().any(|(write, count)| all.get(write) > Some(count));
+        (surviving.into_iter().map(|(_, sector)| sector).collect(), torn)
     }
 
     /// Flips one synced bit, as bit rot does. Returns `false` when no written sector was found.
@@ -157,8 +157,8 @@ impl Content {
         let (sector, length) = (SECTOR_BYTES as usize, self.synced.len());
         let written =
             |at: &usize| self.synced[at - at % sector..length.min(at - at % sector + sector)].iter().any(|b| *b != 0);
-        let mut places = (0..ROT_TRIES).map(|_| rng.random_range(0..length));
-        let Some(at) = places.find(written) else { return false };
+        let mut offsets = (0..ROT_TRIES).map(|_| rng.random_range(0..length));
+        let Some(at) = offsets.find(written) else { return false };
         let mask = 1_u8 << (rng.next_u32() % 8);
         self.synced[at] ^= mask;
         if let Some(byte) = self.cached.get_mut(at) {
@@ -177,7 +177,7 @@ fn keep_some<T>(mut changes: Vec<T>, rng: &mut StdRng) -> Vec<T> {
 }
 
 /// The number of sectors of each write.
-fn parts(sectors: &[(usize, Change)]) -> BTreeMap<usize, usize> {
+fn sector_counts(sectors: &[(usize, Change)]) -> BTreeMap<usize, usize> {
     let mut parts = BTreeMap::new();
     sectors.iter().for_each(|(write, _)| *parts.entry(*write).or_default() += 1);
     parts
@@ -186,11 +186,11 @@ fn parts(sectors: &[(usize, Change)]) -> BTreeMap<usize, usize> {
 fn sectors_of(change: Change) -> Vec<Change> {
     let Change::Write { at, data } = change else { return Vec::new() };
     let end = at + data.len() as u64;
-    let piece = |sector: u64| {
+    let slice = |sector: u64| {
         let (start, stop) = ((sector * SECTOR_BYTES).max(at), ((sector + 1) * SECTOR_BYTES).min(end));
         Change::Write { at: start, data: data[(start - at) as usize..(stop - at) as usize].to_vec() }
     };
-    (at / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES)).map(piece).collect()
+    (at / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES)).map(slice).collect()
 }
 
 #[cfg(test)]
@@ -199,7 +199,7 @@ mod tests {
     use crate::random::stream;
 
     #[test]
-    fn what_is_synced_survives_every_loss_and_what_is_not_may_go() {
+    fn synced_data_survives_every_kind_of_loss() {
         for loss in Loss::ALL {
             for seed in 0..50 {
                 let mut content = Content::default();
@@ -224,8 +224,8 @@ mod tests {
             content.sync();
             content.write(10, &[1; 4000]);
             content.cut(Loss::Torn, &mut stream(seed, "cut", &[]));
-            let kept = content.bytes().iter().filter(|b| **b == 1).count();
-            kept > 0 && kept < 4000
+            let surviving = content.bytes().iter().filter(|b| **b == 1).count();
+            surviving > 0 && surviving < 4000
         });
         assert!(torn);
     }

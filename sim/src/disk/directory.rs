@@ -26,7 +26,7 @@ pub struct Directory {
     pending: Vec<Change>,
 }
 
-fn settle(names: &mut BTreeMap<String, Inode>, change: &Change) {
+fn apply(names: &mut BTreeMap<String, Inode>, change: &Change) {
     match change {
         Change::Link(name, inode) => {
             names.insert(name.clone(), *inode);
@@ -44,7 +44,7 @@ fn settle(names: &mut BTreeMap<String, Inode>, change: &Change) {
 
 impl Directory {
     fn change(&mut self, change: Change) {
-        settle(&mut self.cached, &change);
+        apply(&mut self.cached, &change);
         self.pending.push(change);
     }
 
@@ -71,7 +71,7 @@ impl Directory {
     /// Makes all changes durable.
     pub fn sync(&mut self) {
         for change in std::mem::take(&mut self.pending) {
-            settle(&mut self.synced, &change);
+            apply(&mut self.synced, &change);
         }
     }
 
@@ -79,7 +79,7 @@ impl Directory {
     pub fn cut(&mut self, loss: Loss, rng: &mut StdRng) {
         let keep = if loss == Loss::DropAll { 0 } else { rng.random_range(0..=self.pending.len()) };
         for change in std::mem::take(&mut self.pending).iter().take(keep) {
-            settle(&mut self.synced, change);
+            apply(&mut self.synced, change);
         }
         self.cached = self.synced.clone();
     }
@@ -90,7 +90,7 @@ impl Directory {
     }
 
     /// Every file that has a name, durable or not.
-    pub fn named(&self) -> BTreeSet<Inode> {
+    pub fn linked_inodes(&self) -> BTreeSet<Inode> {
         self.synced.values().chain(self.cached.values()).copied().collect()
     }
 }

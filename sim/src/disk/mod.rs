@@ -27,7 +27,7 @@ pub use content::Loss;
 use directory::{Directory, Inode};
 
 use crate::limits::{DISK_BYTES, HEADROOM_BYTES, SMALL_FILE_BYTES_MAX, SYNC_US};
-use crate::power::{Supply, Switch};
+use crate::power::{PowerSupply, PowerSwitch};
 
 /// Counts of a disk's operations and faults since the world began.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl Counts {
 
 /// The faults of a disk.
 #[derive(Debug, Clone, Copy)]
-pub struct Trouble {
+pub struct DiskFaults {
     /// Capacity in bytes. Writes beyond it fail with `StorageFull`.
     pub capacity_bytes: u64,
     /// Number of further syncs that fail with an IO error.
@@ -68,9 +68,9 @@ pub struct Trouble {
     pub sync_us: u64,
 }
 
-impl Default for Trouble {
+impl Default for DiskFaults {
     fn default() -> Self {
-        Trouble { capacity_bytes: DISK_BYTES, failing_syncs: 0, failing_writes: 0, sync_us: SYNC_US }
+        DiskFaults { capacity_bytes: DISK_BYTES, failing_syncs: 0, failing_writes: 0, sync_us: SYNC_US }
     }
 }
 
@@ -85,11 +85,11 @@ struct Medium {
     growing: BTreeSet<Inode>,
     /// End of the blocks that these files had allocated when the disk became full.
     allocated: BTreeMap<Inode, u64>,
-    switch: Switch,
+    switch: PowerSwitch,
     rng: StdRng,
     /// The power is cut after so many more operations.
     armed: Option<(u64, Loss)>,
-    trouble: Trouble,
+    faults: DiskFaults,
     /// Whether a caller has already slept for the next sync.
     slept: bool,
     counts: Counts,
@@ -104,15 +104,15 @@ impl Medium {
         }
         self.counts.torn += u64::from(torn);
         self.open.clear();
-        self.forget_nameless();
+        self.drop_unlinked();
         self.armed = None;
         self.counts.cuts += 1;
         self.switch.off();
     }
 
-    fn forget_nameless(&mut self) {
-        let (named, open) = (self.names.named(), &self.open);
-        self.files.retain(|inode, _| named.contains(inode) || open.contains(inode));
+    fn drop_unlinked(&mut self) {
+        let (linked, open) = (self.names.linked_inodes(), &self.open);
+        self.files.retain(|inode, _| linked.contains(inode) || open.contains(inode));
         self.growing.retain(|inode| self.files.contains_key(inode));
     }
 
@@ -121,7 +121,7 @@ impl Medium {
         match self.armed {
             Some((0, loss)) => {
                 self.cut(loss);
-                Err(power_is_gone())
+                Err(power_lost())
             }
             Some((left, loss)) => {
                 self.armed = Some((left - 1, loss));
@@ -135,7 +135,7 @@ impl Medium {
         self.files.get_mut(&inode).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    fn make(&mut self, name: &str) -> Inode {
+    fn create(&mut self, name: &str) -> Inode {
         self.next_inode += 1;
         self.files.insert(self.next_inode, Content::default());
         self.names.link(name, self.next_inode);
@@ -148,7 +148,7 @@ impl Medium {
         }
         let grows = end.saturating_sub(self.file(inode)?.bytes().len() as u64);
         let used: u64 = self.files.values().map(|file| file.bytes().len() as u64).sum();
-        if grows > 0 && used + grows > self.trouble.capacity_bytes {
+        if grows > 0 && used + grows > self.faults.capacity_bytes {
             self.counts.full += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -159,8 +159,8 @@ impl Medium {
         self.step()?;
         let end = at.checked_add(data.len() as u64).ok_or(io::ErrorKind::FileTooLarge)?;
         self.ensure_fits(inode, end)?;
-        if let Some(left) = self.trouble.failing_writes.checked_sub(1) {
-            self.trouble.failing_writes = left;
+        if let Some(left) = self.faults.failing_writes.checked_sub(1) {
+            self.faults.failing_writes = left;
             self.counts.failed_writes += 1;
             return Err(io_error());
         }
@@ -189,25 +189,25 @@ impl Medium {
         self.step()?;
         self.counts.syncs += 1;
         let slept = std::mem::take(&mut self.slept);
-        self.counts.stalled_us += if slept { 0 } else { self.trouble.sync_us };
+        self.counts.stalled_us += if slept { 0 } else { self.faults.sync_us };
         Ok(())
     }
 
     /// Whether the current sync fails.
     fn sync_fails(&mut self) -> bool {
-        let left = self.trouble.failing_syncs.checked_sub(1);
-        self.trouble.failing_syncs = left.unwrap_or(0);
+        let left = self.faults.failing_syncs.checked_sub(1);
+        self.faults.failing_syncs = left.unwrap_or(0);
         self.counts.failed_syncs += u64::from(left.is_some());
         left.is_some()
     }
 
-    fn sync_names(&mut self) -> io::Result<()> {
+    fn sync_directory(&mut self) -> io::Result<()> {
         self.begin_sync()?;
         if self.sync_fails() {
             return Err(io_error());
         }
         self.names.sync();
-        self.forget_nameless();
+        self.drop_unlinked();
         Ok(())
     }
 }
@@ -216,7 +216,7 @@ fn io_error() -> io::Error {
     io::Error::other("input/output error (simulated)")
 }
 
-fn power_is_gone() -> io::Error {
+fn power_lost() -> io::Error {
     io::Error::other("the power is gone")
 }
 
@@ -240,10 +240,10 @@ impl HostDisk {
             open: BTreeSet::new(),
             growing: BTreeSet::new(),
             allocated: BTreeMap::new(),
-            switch: Switch::default(),
+            switch: PowerSwitch::default(),
             rng,
             armed: None,
-            trouble: Trouble::default(),
+            faults: DiskFaults::default(),
             slept: false,
             counts: Counts::default(),
         };
@@ -251,7 +251,7 @@ impl HostDisk {
     }
 
     /// Turns the host on. Returns its power supply, and this boot's view of the disk.
-    pub fn boot(&self) -> (Supply, Arc<SimDisk>) {
+    pub fn boot(&self) -> (PowerSupply, Arc<SimDisk>) {
         let mut medium = lock(&self.medium);
         medium.slept = false;
         let supply = medium.switch.on();
@@ -284,53 +284,53 @@ impl HostDisk {
     }
 
     /// Sets the faults of the disk.
-    pub fn trouble(&self, trouble: Trouble) {
-        lock(&self.medium).trouble = trouble;
+    pub fn set_faults(&self, trouble: DiskFaults) {
+        lock(&self.medium).faults = trouble;
     }
 
     /// Leaves so many bytes free. With `allocates`, growing files can also use the blocks that they have allocated
     /// ahead, as on file systems that support this.
-    pub fn fill(&self, room_bytes: u64, allocates: bool) {
-        let capacity_bytes = self.used_bytes() + room_bytes;
+    pub fn fill(&self, free_bytes: u64, preallocated: bool) {
+        let capacity_bytes = self.used_bytes() + free_bytes;
         let mut medium = lock(&self.medium);
-        medium.trouble.capacity_bytes = capacity_bytes;
+        medium.faults.capacity_bytes = capacity_bytes;
         let Medium { files, growing, .. } = &*medium;
         let ahead = |inode: &Inode| Some((*inode, files.get(inode)?.bytes().len() as u64 + HEADROOM_BYTES));
-        let allocated = growing.iter().filter(|_| allocates).filter_map(ahead).collect();
+        let allocated = growing.iter().filter(|_| preallocated).filter_map(ahead).collect();
         medium.allocated = allocated;
     }
 
     /// Makes each sync take so many microseconds.
-    pub fn slow(&self, sync_us: u64) {
-        lock(&self.medium).trouble.sync_us = sync_us;
+    pub fn set_sync_latency(&self, sync_us: u64) {
+        lock(&self.medium).faults.sync_us = sync_us;
     }
 
     /// Makes so many further syncs fail.
     pub fn fail_syncs(&self, syncs: u32) {
-        lock(&self.medium).trouble.failing_syncs = syncs;
+        lock(&self.medium).faults.failing_syncs = syncs;
     }
 
     /// Makes so many further writes fail.
     pub fn fail_writes(&self, writes: u32) {
-        lock(&self.medium).trouble.failing_writes = writes;
+        lock(&self.medium).faults.failing_writes = writes;
     }
 
     /// Ends all faults.
-    pub fn mend(&self) {
-        self.trouble(Trouble::default());
+    pub fn clear_faults(&self) {
+        self.set_faults(DiskFaults::default());
         lock(&self.medium).allocated.clear();
     }
 
     /// Flips one written bit of a durable file, and returns the file's name. Half of the time, larger files are
     /// likelier to be hit.
-    pub fn rot_somewhere(&self) -> Option<String> {
+    pub fn flip_random_bit(&self) -> Option<String> {
         let mut medium = lock(&self.medium);
         let Medium { files, names, rng, .. } = &mut *medium;
         let size = |inode: &Inode| files.get(inode).map_or(0, |file| file.synced().len());
-        let named: Vec<(String, Inode)> = names.synced().map(|(name, inode)| (name.to_owned(), inode)).collect();
+        let entries: Vec<(String, Inode)> = names.synced().map(|(name, inode)| (name.to_owned(), inode)).collect();
         let by_size = rng.random_bool(0.5);
         let weight = |(_, inode): &(String, Inode)| if by_size { size(inode) } else { 1 };
-        let (name, inode) = named.choose_weighted(rng, weight).ok()?.clone();
+        let (name, inode) = entries.choose_weighted(rng, weight).ok()?.clone();
         files.get_mut(&inode)?.rot(rng).then_some(name)
     }
 
@@ -342,7 +342,7 @@ impl HostDisk {
         medium.names = Directory::default();
         medium.growing.clear();
         medium.allocated.clear();
-        medium.trouble = Trouble::default();
+        medium.faults = DiskFaults::default();
     }
 
     /// Counts of its operations and faults.
@@ -352,7 +352,7 @@ impl HostDisk {
 
     /// Its size, and the bytes that can still be written.
     pub fn space(&self) -> (u64, u64) {
-        let (used, capacity) = (self.used_bytes(), lock(&self.medium).trouble.capacity_bytes);
+        let (used, capacity) = (self.used_bytes(), lock(&self.medium).faults.capacity_bytes);
         (DISK_BYTES, capacity.saturating_sub(used))
     }
 
@@ -379,7 +379,7 @@ impl HostDisk {
 #[derive(Debug)]
 pub struct SimDisk {
     medium: Arc<Mutex<Medium>>,
-    supply: Supply,
+    supply: PowerSupply,
 }
 
 impl SimDisk {
@@ -391,18 +391,18 @@ impl SimDisk {
 
 fn powered<T>(
     medium: &Mutex<Medium>,
-    supply: &Supply,
+    supply: &PowerSupply,
     work: impl FnOnce(&mut Medium) -> io::Result<T>,
 ) -> io::Result<T> {
     let mut medium = lock(medium);
     if !supply.is_on() {
-        return Err(power_is_gone());
+        return Err(power_lost());
     }
     work(&mut medium)
 }
 
 /// Checks a name as the real directory does.
-fn check(name: &str) -> io::Result<()> {
+fn check_name(name: &str) -> io::Result<()> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"._-/".contains(&b);
     let nested = name.bytes().filter(|b| *b == b'/').count();
     if name.is_empty() || !name.bytes().all(plain) || name.contains("..") || name.starts_with('/') || nested > 1 {
@@ -412,14 +412,14 @@ fn check(name: &str) -> io::Result<()> {
 }
 
 impl Disk for SimDisk {
-    fn sync_takes(&self) -> Duration {
+    fn sync_latency(&self) -> Duration {
         let mut medium = lock(&self.medium);
         medium.slept = true;
-        Duration::from_micros(medium.trouble.sync_us)
+        Duration::from_micros(medium.faults.sync_us)
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        check(name)?;
+        check_name(name)?;
         self.with(|medium| {
             let Some(inode) = medium.names.get(name) else { return Ok(None) };
             let bytes = medium.file(inode)?.bytes();
@@ -431,11 +431,11 @@ impl Disk for SimDisk {
     }
 
     fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
-        check(name)?;
+        check_name(name)?;
         let temporary = format!("{name}.tmp");
         let inode = self.with(|medium| {
             medium.step()?;
-            Ok(medium.make(&temporary))
+            Ok(medium.create(&temporary))
         })?;
         self.with(|medium| medium.write(inode, 0, content))?;
         self.with(|medium| medium.sync(inode))?;
@@ -443,7 +443,7 @@ impl Disk for SimDisk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        check(name)?;
+        check_name(name)?;
         if !self.exists(name)? {
             return Ok(());
         }
@@ -452,40 +452,40 @@ impl Disk for SimDisk {
             medium.names.unlink(name);
             Ok(())
         })?;
-        self.with(Medium::sync_names)
+        self.with(Medium::sync_directory)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        check(from)?;
-        check(to)?;
+        check_name(from)?;
+        check_name(to)?;
         self.with(|medium| {
             medium.names.get(from).ok_or(io::ErrorKind::NotFound)?;
             medium.step()?;
             medium.names.rename(from, to);
             Ok(())
         })?;
-        self.with(Medium::sync_names)
+        self.with(Medium::sync_directory)
     }
 
     fn exists(&self, name: &str) -> io::Result<bool> {
-        check(name)?;
+        check_name(name)?;
         self.with(|medium| Ok(medium.names.get(name).is_some()))
     }
 
     fn storage(&self, name: &str, grows: bool) -> io::Result<Box<dyn redb::StorageBackend>> {
-        check(name)?;
+        check_name(name)?;
         let inode = self.with(|medium| {
             let inode = match medium.names.get(name) {
                 Some(inode) => inode,
                 None => {
                     medium.step()?;
-                    medium.make(name)
+                    medium.create(name)
                 }
             };
             if !medium.open.insert(inode) {
                 return Err(io::Error::new(io::ErrorKind::ResourceBusy, format!("{name} is open already")));
             }
-            medium.file(inode)?.forget_clean();
+            medium.file(inode)?.drop_clean_pages();
             if grows {
                 medium.growing.insert(inode);
             }
@@ -500,7 +500,7 @@ impl Disk for SimDisk {
 #[derive(Debug)]
 struct Storage {
     medium: Arc<Mutex<Medium>>,
-    supply: Supply,
+    supply: PowerSupply,
     inode: Inode,
     released: AtomicBool,
 }

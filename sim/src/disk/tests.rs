@@ -34,7 +34,7 @@ fn a_replaced_file_is_old_or_new_after_a_cut_at_any_step() {
 }
 
 #[test]
-fn a_boot_without_power_can_do_nothing() {
+fn all_operations_fail_after_a_power_cut() {
     let disk = disk(1);
     let (supply, old) = disk.boot();
     let database = old.storage("d", true).unwrap();
@@ -48,7 +48,7 @@ fn a_boot_without_power_can_do_nothing() {
 }
 
 #[test]
-fn the_end_of_the_daemon_alone_loses_nothing() {
+fn daemon_exit_keeps_unsynced_writes() {
     let disk = disk(1);
     let (_, old) = disk.boot();
     let database = old.storage("d", true).unwrap();
@@ -66,7 +66,7 @@ fn a_full_disk_refuses_growth_and_keeps_the_old_file() {
     let disk = disk(1);
     let (_, files) = disk.boot();
     files.write("a", &[1; 100]).unwrap();
-    disk.trouble(Trouble { capacity_bytes: 150, ..Trouble::default() });
+    disk.set_faults(DiskFaults { capacity_bytes: 150, ..DiskFaults::default() });
     assert_eq!(files.write("a", &[2; 100]).unwrap_err().kind(), io::ErrorKind::StorageFull);
     assert_eq!(files.read("a").unwrap().unwrap(), [1; 100]);
 }
@@ -76,16 +76,16 @@ fn a_failed_sync_fails_the_write_and_keeps_the_old_file() {
     let disk = disk(1);
     let (_, files) = disk.boot();
     files.write("a", b"old").unwrap();
-    disk.trouble(Trouble { failing_syncs: 1, ..Trouble::default() });
+    disk.set_faults(DiskFaults { failing_syncs: 1, ..DiskFaults::default() });
     assert!(files.write("a", b"new").is_err());
     assert_eq!(files.read("a").unwrap().unwrap(), b"old");
     files.write("a", b"new").unwrap();
-    assert_eq!(disk.rot_somewhere().as_deref(), Some("a"));
+    assert_eq!(disk.flip_random_bit().as_deref(), Some("a"));
     assert_ne!(files.read("a").unwrap().unwrap(), b"new");
 }
 
 #[test]
-fn a_host_stands_still_for_each_sync_that_nobody_has_slept_for() {
+fn sync_stalls_the_host_unless_the_caller_slept() {
     let disk = disk(1);
     let (_, files) = disk.boot();
     let file = files.storage("d", true).unwrap();
@@ -94,17 +94,17 @@ fn a_host_stands_still_for_each_sync_that_nobody_has_slept_for() {
         sync();
         disk.counts().stalled_us - before
     };
-    disk.slow(7_000);
+    disk.set_sync_latency(7_000);
     assert_eq!(stalled(&|| file.sync_data().unwrap()), 7_000);
-    assert_eq!(files.sync_takes().as_micros(), 7_000);
+    assert_eq!(files.sync_latency().as_micros(), 7_000);
     assert_eq!(stalled(&|| file.sync_data().unwrap()), 0);
     assert_eq!(stalled(&|| file.sync_data().unwrap()), 7_000);
-    disk.mend();
-    assert!(files.sync_takes().as_micros() < 7_000);
+    disk.clear_faults();
+    assert!(files.sync_latency().as_micros() < 7_000);
 }
 
 #[test]
-fn a_growing_file_has_what_it_allocated_ahead_on_a_full_disk() {
+fn growing_file_uses_preallocated_blocks_on_full_disk() {
     let disk = disk(1);
     let (_, files) = disk.boot();
     let (grows, fixed) = (files.storage("grows", true).unwrap(), files.storage("fixed", false).unwrap());
@@ -113,12 +113,12 @@ fn a_growing_file_has_what_it_allocated_ahead_on_a_full_disk() {
     assert!(grows.set_len(HEADROOM_BYTES + 1).is_err());
     disk.fill(0, false);
     assert!(grows.write(4096, &[1; 4096]).is_err(), "on a file system that cannot");
-    disk.mend();
+    disk.clear_faults();
     assert!(fixed.write(0, &[1; 4096]).is_ok());
 }
 
 #[test]
-fn names_stay_inside() {
+fn names_cannot_escape_the_directory() {
     let (_, files) = disk(1).boot();
     for name in ["", "../a", "/a", "a/b/c", "a b"] {
         assert!(files.write(name, b"x").is_err(), "{name:?}");
@@ -152,7 +152,7 @@ fn commit(database: &Database, n: u64, rng: &mut StdRng, durability: Durability)
 }
 
 /// The number of the last transaction. Checks that all earlier ones are there.
-fn last(database: &Database) -> Result<u64, redb::Error> {
+fn last_committed(database: &Database) -> Result<u64, redb::Error> {
     let table = database.begin_read()?.open_table(TABLE)?;
     let number = |value: &[u8]| value.try_into().map_or(0, u64::from_le_bytes);
     let last = table.get(0)?.map_or(0, |value| number(value.value()));
@@ -175,7 +175,7 @@ fn torture(seed: u64, durability: Durability) -> u64 {
         disk.arm(rng.random_range(0..120), loss);
         let mut run = || -> Result<(), redb::Error> {
             let database = open(&disk)?;
-            let start = last(&database)?;
+            let start = last_committed(&database)?;
             for n in start + 1..start + 20 {
                 commit(&database, n, &mut rng, durability)?;
                 acknowledged = n;
@@ -185,7 +185,7 @@ fn torture(seed: u64, durability: Durability) -> u64 {
         // redb may panic when its disk fails. That would end the process, as a power cut does.
         let _ = catch_unwind(AssertUnwindSafe(&mut run));
         disk.cut(loss);
-        let found = last(&open(&disk).unwrap()).unwrap();
+        let found = last_committed(&open(&disk).unwrap()).unwrap();
         lost += u64::from(found < acknowledged);
         acknowledged = found;
     }
@@ -199,7 +199,7 @@ fn redb_loses_nothing_acknowledged_in_a_thousand_power_cuts() {
 }
 
 #[test]
-fn without_a_sync_the_same_test_sees_losses() {
+fn unsynced_commits_are_lost_as_a_negative_control() {
     let lost: u64 = (0..10).map(|seed| torture(seed, Durability::None)).sum();
     assert!(lost > 0, "the negative control saw nothing");
 }
@@ -224,7 +224,7 @@ fn the_same_seed_leaves_the_same_disk() {
 /// After a failed sync, Linux still shows the unwritten pages as if they were clean. Data that builds on them is lost
 /// at the next power cut, even if it was acknowledged. So a database is opened with what the disk really holds.
 #[test]
-fn what_a_failed_sync_left_in_the_cache_is_not_built_upon() {
+fn reopen_after_failed_sync_discards_cached_pages() {
     for seed in 0..60 {
         let (disk, mut rng) = (disk(seed), crate::random::stream(seed, "failed-sync", &[]));
         let database = open(&disk).unwrap();
@@ -236,26 +236,26 @@ fn what_a_failed_sync_left_in_the_cache_is_not_built_upon() {
         disk.end_process();
         drop(database);
         let database = open(&disk).unwrap();
-        let kept = last(&database).unwrap();
-        assert!(kept >= 3, "seed {seed}: it kept {kept}");
-        commit(&database, kept + 1, &mut rng, Durability::Immediate).unwrap();
+        let recovered = last_committed(&database).unwrap();
+        assert!(recovered >= 3, "seed {seed}: it kept {recovered}");
+        commit(&database, recovered + 1, &mut rng, Durability::Immediate).unwrap();
         disk.cut(Loss::Subset);
         drop(database);
-        assert_eq!(last(&open(&disk).unwrap()).unwrap(), kept + 1, "seed {seed}");
+        assert_eq!(last_committed(&open(&disk).unwrap()).unwrap(), recovered + 1, "seed {seed}");
     }
 }
 
 #[test]
-fn rot_hits_what_was_written_and_a_new_disk_is_empty() {
+fn bit_rot_hits_written_data_and_wipe_empties_disk() {
     let disk = disk(1);
     let files = disk.boot().1;
     files.write("a", b"a small file").unwrap();
     drop(open(&disk).unwrap());
     let before = disk.digest();
-    let hit: Vec<String> = (0..20).map(|_| disk.rot_somewhere().unwrap()).collect();
+    let hit: Vec<String> = (0..20).map(|_| disk.flip_random_bit().unwrap()).collect();
     assert!(hit.iter().any(|name| name == "a") && hit.iter().any(|name| name != "a"), "{hit:?}");
     assert!(disk.digest() != before);
     disk.wipe();
-    assert_eq!((disk.used_bytes(), disk.rot_somewhere()), (0, None));
+    assert_eq!((disk.used_bytes(), disk.flip_random_bit()), (0, None));
     assert_eq!(disk.boot().1.read("a").unwrap(), None);
 }

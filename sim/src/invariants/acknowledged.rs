@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_that_is_not_there_is_named() {
+    fn missing_acknowledged_write_is_reported() {
         let names: Vec<Name> = ["t-1", "t-2"].map(|name| name.parse().unwrap()).into();
         assert_eq!(check(&State::default(), [].iter()), None);
         let found = check(&State::default(), names.iter()).unwrap();

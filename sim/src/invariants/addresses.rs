@@ -11,7 +11,7 @@ use fabric::model::{MachineRecord, PortKind, Publish, Vni, check};
 use raft_store::state::State;
 
 /// Whether two machines may publish the same port, because they belong to one service.
-fn share(one: &MachineRecord, other: &MachineRecord) -> bool {
+fn same_service(one: &MachineRecord, other: &MachineRecord) -> bool {
     one.spec.service().is_some() && one.tenant == other.tenant && one.spec.service() == other.spec.service()
 }
 
@@ -21,7 +21,7 @@ pub fn check(state: &State) -> Option<String> {
 }
 
 fn addresses(state: &State) -> Option<String> {
-    let mut held: BTreeMap<(Vni, IpAddr), MachineId> = BTreeMap::new();
+    let mut owners: BTreeMap<(Vni, IpAddr), MachineId> = BTreeMap::new();
     for machine in state.machines.values() {
         for interface in &machine.interfaces {
             let network = state.networks.get(&interface.vni);
@@ -29,7 +29,7 @@ fn addresses(state: &State) -> Option<String> {
                 return Some(format!("I3: {} is in network {}, which is not its tenant's", machine.id, interface.vni));
             }
             for address in interface.claims(machine.id) {
-                if let Some(other) = held.insert((interface.vni, address), machine.id) {
+                if let Some(other) = owners.insert((interface.vni, address), machine.id) {
                     return Some(format!("I3: {address} is that of {other} and of {}", machine.id));
                 }
             }
@@ -39,7 +39,7 @@ fn addresses(state: &State) -> Option<String> {
     for service in state.services.values() {
         let own = service.options.addresses.iter();
         for (vni, address) in own.flat_map(|(vni, own)| own.iter().map(move |address| (*vni, *address))) {
-            if let Some(machine) = held.get(&(vni, address)) {
+            if let Some(machine) = owners.get(&(vni, address)) {
                 return Some(format!("I3: {address} is that of service {} and of {machine}", service.name));
             }
             if let Some(other) = reserved.insert((vni, address), &service.name) {
@@ -47,7 +47,7 @@ fn addresses(state: &State) -> Option<String> {
             }
         }
     }
-    let leaked = state.address_holders().find(|(vni, address, id)| held.get(&(*vni, *address)) != Some(id));
+    let leaked = state.address_holders().find(|(vni, address, id)| owners.get(&(*vni, *address)) != Some(id));
     leaked.map(|(vni, address, id)| format!("I3: {address} in network {vni} counts as that of {id}, which lacks it"))
 }
 
@@ -55,14 +55,14 @@ fn ports(state: &State) -> Option<String> {
     let mut held: BTreeMap<(PortKind, u16), Vec<(Publish, &MachineRecord)>> = BTreeMap::new();
     for machine in state.machines.values() {
         for (kind, port) in machine.spec.ports() {
-            held.entry((kind.on_hosts(), port.host_port)).or_default().push((port, machine));
+            held.entry((kind.host_protocol(), port.host_port)).or_default().push((port, machine));
         }
     }
     for ((kind, port), holders) in &held {
-        let port = kind.written(*port);
+        let port = kind.format_port(*port);
         for (at, (one, first)) in holders.iter().enumerate() {
             let clashes = |(other, second): &&(Publish, &MachineRecord)| {
-                check::share_address(one.ip, other.ip) && !share(first, second)
+                check::addresses_overlap(one.ip, other.ip) && !same_service(first, second)
             };
             if let Some((_, second)) = holders[at + 1..].iter().find(clashes) {
                 return Some(format!("I3: port {port} is published by {} and by {}", first.id, second.id));
@@ -73,7 +73,7 @@ fn ports(state: &State) -> Option<String> {
         !held.get(port).is_some_and(|holders| holders.iter().any(|(_, machine)| machine.id == *id))
     });
     leaked.map(|((kind, port), id, _)| {
-        format!("I3: port {} counts as that of {id}, which does not publish it", kind.written(port))
+        format!("I3: port {} counts as that of {id}, which does not publish it", kind.format_port(port))
     })
 }
 
@@ -86,7 +86,7 @@ mod tests {
     use crate::invariants::fixtures::{machine, state};
 
     #[test]
-    fn an_address_of_two_services_is_told() {
+    fn address_shared_by_two_services_is_reported() {
         let mut state = state([machine(1, 1), machine(2, 2)]);
         let mut serve = |name: &str, last: u8| {
             let (key, spec) = (("default".parse().unwrap(), name.parse().unwrap()), machine(1, 1).spec);
@@ -100,18 +100,18 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_two_machines_is_told_unless_they_are_one_service() {
-        let of = |n, service: Option<&str>, port| {
+    fn shared_port_is_reported_except_within_a_service() {
+        let publisher = |n, service: Option<&str>, port| {
             let mut machine = machine(n, n);
             machine.spec.publish[0].host_port = port;
             machine.spec.labels.extend(service.map(|name| (SERVICE_LABEL.to_owned(), name.to_owned())));
             machine
         };
-        assert_eq!(check(&state([of(1, None, 80), of(2, None, 81)])), None);
-        assert_eq!(check(&state([of(1, Some("web"), 80), of(2, Some("web"), 80)])), None);
+        assert_eq!(check(&state([publisher(1, None, 80), publisher(2, None, 81)])), None);
+        assert_eq!(check(&state([publisher(1, Some("web"), 80), publisher(2, Some("web"), 80)])), None);
         for other in [None, Some("mail")] {
-            let told = check(&state([of(1, Some("web"), 80), of(2, other, 80)])).unwrap();
-            assert!(told.contains("is published by"), "{told}");
+            let violation = check(&state([publisher(1, Some("web"), 80), publisher(2, other, 80)])).unwrap();
+            assert!(violation.contains("is published by"), "{violation}");
         }
     }
 }

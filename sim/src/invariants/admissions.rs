@@ -8,7 +8,7 @@ use fabric::ids::{NodeId, TokenId};
 
 #[derive(Debug)]
 struct Uses {
-    most: usize,
+    max: usize,
     admitted: BTreeSet<NodeId>,
 }
 
@@ -20,23 +20,23 @@ pub struct Admissions {
 
 impl Admissions {
     /// Notes that a token was created, for so many nodes.
-    pub fn made(&mut self, token: TokenId, most: usize) {
-        self.tokens.insert(token, Uses { most, admitted: BTreeSet::new() });
+    pub fn record_token(&mut self, token: TokenId, max: usize) {
+        self.tokens.insert(token, Uses { max, admitted: BTreeSet::new() });
     }
 
     /// Notes that a node was admitted by a token. Describes the violation if that was one node too many.
-    pub fn admitted(&mut self, token: TokenId, node: NodeId) -> Option<String> {
+    pub fn record_admission(&mut self, token: TokenId, node: NodeId) -> Option<String> {
         let Some(uses) = self.tokens.get_mut(&token) else {
             return Some(format!("I4: token {token} admitted {} and was never made", node.short()));
         };
         uses.admitted.insert(node);
-        let (all, most) = (uses.admitted.len(), uses.most);
-        (all > most).then(|| format!("I4: token {token}, made for {most}, admitted {} as its node {all}", node.short()))
+        let (all, max) = (uses.admitted.len(), uses.max);
+        (all > max).then(|| format!("I4: token {token}, made for {max}, admitted {} as its node {all}", node.short()))
     }
 
     /// Tokens that have admitted as many nodes as they were created for.
     pub fn used_up(&self) -> impl Iterator<Item = TokenId> + '_ {
-        self.tokens.iter().filter(|(_, uses)| uses.admitted.len() >= uses.most).map(|(token, _)| *token)
+        self.tokens.iter().filter(|(_, uses)| uses.admitted.len() >= uses.max).map(|(token, _)| *token)
     }
 }
 
@@ -45,15 +45,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_node_too_many_is_told_and_the_same_one_again_is_none() {
+    fn extra_node_is_reported_but_readmission_is_not() {
         let mut admissions = Admissions::default();
         let (token, node) = (TokenId([1; 8]), |n| NodeId([n; 32]));
-        admissions.made(token, 1);
+        admissions.record_token(token, 1);
         assert_eq!(admissions.used_up().count(), 0);
-        assert_eq!(admissions.admitted(token, node(1)), None);
-        assert_eq!(admissions.admitted(token, node(1)), None, "asked again after a crash");
+        assert_eq!(admissions.record_admission(token, node(1)), None);
+        assert_eq!(admissions.record_admission(token, node(1)), None, "asked again after a crash");
         assert_eq!(admissions.used_up().collect::<Vec<_>>(), [token]);
-        assert!(admissions.admitted(token, node(2)).unwrap().contains("made for 1, admitted"));
-        assert!(admissions.admitted(TokenId([2; 8]), node(3)).unwrap().contains("never made"));
+        assert!(admissions.record_admission(token, node(2)).unwrap().contains("made for 1, admitted"));
+        assert!(admissions.record_admission(TokenId([2; 8]), node(3)).unwrap().contains("never made"));
     }
 }

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_several_wrong_clocks_excuse_an_error_and_only_until_recovery() {
+    fn error_is_tolerated_only_with_several_wrong_clocks_before_recovery() {
         let sample = |now_s: u64, error_s: u64| Sample {
             time_ms: (EPOCH.as_secs() + now_s + error_s) * 1000,
             now_us: now_s * 1_000_000,

@@ -19,7 +19,7 @@ pub struct View {
     /// Nodes that are alive by its membership.
     pub alive: BTreeSet<NodeId>,
     /// Nodes whose state its gossip has.
-    pub heard: BTreeSet<NodeId>,
+    pub gossiped: BTreeSet<NodeId>,
     /// The voters, by its ledger.
     pub voters: BTreeSet<NodeId>,
     /// The nodes of the cluster and their roles, by its ledger. `None` if it has only a part of the ledger.
@@ -32,33 +32,32 @@ fn short(nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
 
 /// Describes all violations by the hosts that are up.
 pub fn check(views: &BTreeMap<HostId, View>) -> Vec<String> {
-    let mut failed = Vec::new();
+    let mut violations = Vec::new();
     let hosts: BTreeSet<NodeId> = views.values().map(|view| view.node).collect();
     let reference = views.values().next().map(|view| &view.voters);
     for (host, view) in views {
-        let View { node, alive, heard, voters, nodes } = view;
-        let nobody = |known: &BTreeSet<NodeId>| short(known.difference(&hosts).copied());
+        let View { node, alive, gossiped, voters, nodes } = view;
+        let unexpected = |known: &BTreeSet<NodeId>| short(known.difference(&hosts).copied());
         let missing = |known: &BTreeSet<NodeId>| short(hosts.difference(known).copied().filter(|other| other != node));
         let listed = nodes.as_ref().map(|nodes| nodes.keys().copied().collect::<BTreeSet<_>>());
-        let known = [("ledger", listed.as_ref()), ("membership", Some(alive)), ("gossip", Some(heard))];
-        for (what, known) in known.into_iter().filter_map(|(what, known)| Some((what, known?))) {
+        let known = [("ledger", listed.as_ref()), ("membership", Some(alive)), ("gossip", Some(gossiped))];
+        for (source, known) in known.into_iter().filter_map(|(source, known)| Some((source, known?))) {
             // Gossip may keep the last state of a removed node until it hears of the removal.
-            let strangers = if what == "gossip" { Vec::new() } else { nobody(known) };
+            let extra = if source == "gossip" { Vec::new() } else { unexpected(known) };
             let missing = missing(known);
-            if !strangers.is_empty() || !missing.is_empty() {
-                failed.push(format!(
-                    "I9: the {what} of {host} has {strangers:?}, who are no hosts, and lacks {missing:?}"
-                ));
+            if !extra.is_empty() || !missing.is_empty() {
+                violations
+                    .push(format!("I9: the {source} of {host} has {extra:?}, who are no hosts, and lacks {missing:?}"));
             }
         }
-        let may = nodes.as_ref().map(|nodes| nodes.values().filter(|role| **role == Role::Voter).count());
-        let target = may.map_or(voters.len(), |may| voters::target(may, &voters::Config::default()));
+        let eligible = nodes.as_ref().map(|nodes| nodes.values().filter(|role| **role == Role::Voter).count());
+        let target = eligible.map_or(voters.len(), |eligible| voters::target(eligible, &voters::Config::default()));
         if voters.len() != target || !voters.is_subset(&hosts) || Some(voters) != reference {
             let voters = short(voters.iter().copied());
-            failed.push(format!("I9: {voters:?} vote as {host} has it, {target} of the hosts should"));
+            violations.push(format!("I9: {voters:?} vote as {host} has it, {target} of the hosts should"));
         }
     }
-    failed
+    violations
 }
 
 #[cfg(test)]
@@ -69,11 +68,11 @@ mod tests {
         let node = |n| NodeId([n; 32]);
         let set = |of: &[u8]| of.iter().map(|n| node(*n)).collect::<BTreeSet<_>>();
         let nodes = Some([1, 2].map(|n| (node(n), Role::Voter)).into());
-        View { node: node(n), alive: set(alive), heard: set(&[1, 2]), voters: set(voters), nodes }
+        View { node: node(n), alive: set(alive), gossiped: set(&[1, 2]), voters: set(voters), nodes }
     }
 
     #[test]
-    fn who_is_not_seen_or_not_there_and_who_does_not_vote_is_told() {
+    fn missing_nodes_extra_nodes_and_wrong_voters_are_reported() {
         let views = |one, two| BTreeMap::from([(HostId(1), one), (HostId(2), two)]);
         let good = views(view(1, &[2], &[1]), view(2, &[1, 2], &[1]));
         assert_eq!(check(&good), Vec::<String>::new());
@@ -83,10 +82,10 @@ mod tests {
         assert!(found[1].contains("vote as h2 has it, 1 of the hosts should"), "{found:?}");
         assert_eq!(check(&views(view(1, &[2], &[1]), view(2, &[1], &[2]))).len(), 1, "they do not agree");
         assert_eq!(check(&views(view(1, &[2], &[7]), view(2, &[1], &[7]))).len(), 2, "a node that is gone votes");
-        let mut strange = good.clone();
-        strange.get_mut(&HostId(2)).unwrap().nodes.as_mut().unwrap().insert(NodeId([7; 32]), Role::Worker);
-        strange.get_mut(&HostId(1)).unwrap().heard.remove(&NodeId([2; 32]));
-        let found = check(&strange);
+        let mut diverged = good.clone();
+        diverged.get_mut(&HostId(2)).unwrap().nodes.as_mut().unwrap().insert(NodeId([7; 32]), Role::Worker);
+        diverged.get_mut(&HostId(1)).unwrap().gossiped.remove(&NodeId([2; 32]));
+        let found = check(&diverged);
         assert!(
             found[0].contains("the gossip of h1") && found[1].contains("the ledger of h2 has [\"0707"),
             "{found:?}"

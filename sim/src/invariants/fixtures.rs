@@ -23,8 +23,8 @@ pub fn machine(n: u8, owner: u8) -> MachineRecord {
     };
     let key = (MachineId([n; 16]), "default".parse().unwrap(), format!("m{n}").parse().unwrap());
     let spec = MachineSpec { publish, ..MachineSpec::new("shell".parse().unwrap()) };
-    let made = MachineRecord::new(key, spec, Digest([0; 32]), 0);
-    MachineRecord { epoch: 1, placement: Some(placement), revision: 1, ..made }
+    let record = MachineRecord::new(key, spec, Digest([0; 32]), 0);
+    MachineRecord { epoch: 1, placement: Some(placement), revision: 1, ..record }
 }
 
 /// A state of these machines alone.
@@ -37,6 +37,6 @@ pub fn state(machines: [MachineRecord; 2]) -> State {
 /// A node with capacity for one machine.
 pub fn node_record(n: u8) -> NodeRecord {
     let Resources { cpu_millis, memory_bytes, .. } = Resources::default();
-    let made = NodeRecord::new((node(n), [n; 32]), format!("n{n}").parse().unwrap(), Role::Voter);
-    NodeRecord { capacity: Capacity { cpu_millis, memory_bytes, disk_bytes: 0 }, revision: 1, ..made }
+    let record = NodeRecord::new((node(n), [n; 32]), format!("n{n}").parse().unwrap(), Role::Voter);
+    NodeRecord { capacity: Capacity { cpu_millis, memory_bytes, disk_bytes: 0 }, revision: 1, ..record }
 }

@@ -13,12 +13,12 @@ use crate::ids::HostId;
 pub struct Garbage {
     sent: u64,
     /// The hosts that answered each host in its last round of questions to all.
-    answered: BTreeMap<HostId, BTreeSet<HostId>>,
+    responders: BTreeMap<HostId, BTreeSet<HostId>>,
 }
 
 impl Garbage {
     /// Notes that garbage was sent instead of a message.
-    pub fn sent(&mut self) {
+    pub fn record_sent(&mut self) {
         self.sent += 1;
     }
 
@@ -28,16 +28,17 @@ impl Garbage {
     }
 
     /// Notes the hosts that answered proper questions of `asking`. This replaces the answers of earlier rounds.
-    pub fn answered(&mut self, asking: HostId, by: BTreeSet<HostId>) {
-        self.answered.insert(asking, by);
+    pub fn record_responders(&mut self, prober: HostId, hosts: BTreeSet<HostId>) {
+        self.responders.insert(prober, hosts);
     }
 
     /// Describes all hosts that did not answer another one.
     pub fn check(&self, up: &[HostId]) -> Vec<String> {
-        let pairs = up.iter().flat_map(|asking| up.iter().map(move |by| (*asking, *by)));
-        let answers = |(asking, by): &(HostId, HostId)| self.answered.get(asking).is_some_and(|all| all.contains(by));
-        let silent = pairs.filter(|pair| pair.0 != pair.1 && !answers(pair));
-        silent.map(|(asking, by)| format!("I8: {by} does not answer {asking} after the garbage")).collect()
+        let pairs = up.iter().flat_map(|prober| up.iter().map(move |peer| (*prober, *peer)));
+        let responded =
+            |(prober, peer): &(HostId, HostId)| self.responders.get(prober).is_some_and(|all| all.contains(peer));
+        let unresponsive = pairs.filter(|pair| pair.0 != pair.1 && !responded(pair));
+        unresponsive.map(|(prober, peer)| format!("I8: {peer} does not answer {prober} after the garbage")).collect()
     }
 }
 
@@ -46,14 +47,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_not_answer_is_named() {
+    fn unresponsive_host_is_reported() {
         let mut garbage = Garbage::default();
-        garbage.sent();
-        garbage.answered(HostId(1), BTreeSet::from([HostId(2)]));
+        garbage.record_sent();
+        garbage.record_responders(HostId(1), BTreeSet::from([HostId(2)]));
         assert_eq!(garbage.check(&[HostId(1), HostId(2)]), ["I8: h1 does not answer h2 after the garbage"]);
-        garbage.answered(HostId(2), BTreeSet::from([HostId(1)]));
+        garbage.record_responders(HostId(2), BTreeSet::from([HostId(1)]));
         assert!(garbage.check(&[HostId(1), HostId(2)]).is_empty() && garbage.count() == 1);
-        garbage.answered(HostId(2), BTreeSet::new());
+        garbage.record_responders(HostId(2), BTreeSet::new());
         assert_eq!(garbage.check(&[HostId(1), HostId(2)]), ["I8: h1 does not answer h2 after the garbage"]);
     }
 }

@@ -7,11 +7,14 @@
 use std::collections::BTreeSet;
 
 use fabric::ids::NodeId;
-use fabric::model::{Beginning, VolumeRecord};
+use fabric::model::{EpochOrigin, VolumeRecord};
 
 /// The primary whose content an unfinished restore replaces.
 fn restoring(volume: &VolumeRecord) -> Option<NodeId> {
-    volume.home.filter(|home| !home.settled && matches!(home.begins, Beginning::Volume(_))).map(|home| home.node)
+    volume
+        .primary
+        .filter(|primary| !primary.settled && matches!(primary.origin, EpochOrigin::Volume(_)))
+        .map(|primary| primary.node)
 }
 
 /// The nodes with a good copy of one volume at the last check.
@@ -42,7 +45,7 @@ impl GoodCopies {
 #[cfg(test)]
 mod tests {
     use fabric::ids::VolumeId;
-    use fabric::model::VolumeHome;
+    use fabric::model::VolumePrimary;
 
     use super::*;
 
@@ -52,9 +55,10 @@ mod tests {
 
     fn violates(before: &[NodeId], after: &[NodeId], is_restoring: bool) -> bool {
         let key = (VolumeId([1; 16]), "default".parse().unwrap(), "data".parse().unwrap());
-        let (begins, settled) = (Beginning::Volume(VolumeId([2; 16])), !is_restoring);
-        let home = VolumeHome { node: PRIMARY, epoch: 2, begins, from: None, settled, lost: false, since_ms: 0 };
-        let volume = VolumeRecord { home: Some(home), ..VolumeRecord::new(key, 1 << 30, (1, 1_000), 0) };
+        let (begins, settled) = (EpochOrigin::Volume(VolumeId([2; 16])), !is_restoring);
+        let primary =
+            VolumePrimary { node: PRIMARY, epoch: 2, origin: begins, from: None, settled, lost: false, since_ms: 0 };
+        let volume = VolumeRecord { primary: Some(primary), ..VolumeRecord::new(key, 1 << 30, (1, 1_000), 0) };
         let mut copies = GoodCopies(before.iter().copied().collect());
         copies.check(&volume, after.iter().copied().collect(), |node| node != REMOVED).is_some()
     }

@@ -20,14 +20,14 @@ pub enum Operation {
     /// Returned this value.
     Read(u64),
     /// Was refused: it had no effect and never will have one.
-    Nothing,
+    Rejected,
 }
 
 /// One client's call, in world time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Call {
     /// When it was sent, in microseconds.
-    pub begun_us: u64,
+    pub started_us: u64,
     /// When it was answered; `None` without an answer.
     pub ended_us: Option<u64>,
     /// The operation.
@@ -40,7 +40,7 @@ pub enum Verdict {
     /// A single copy could have given these answers.
     Linearizable,
     /// It could not: the reason, in words.
-    Not(String),
+    Violation(String),
     /// Not decided within the bound.
     Undecided,
 }
@@ -50,14 +50,14 @@ const STEPS_MAX: u64 = 500_000;
 
 /// Time after which other calls count as later than this one. Hosts are stepped one after another in a quantum, so
 /// events of two hosts in the same quantum have no order.
-fn over_us(call: &Call) -> u64 {
+fn completed_us(call: &Call) -> u64 {
     call.ended_us.map_or(u64::MAX, |ended| ended + QUANTUM_US)
 }
 
 struct Search<'a> {
     calls: &'a [Call],
     /// Dead ends: completed calls, as bits, with the register's value after them.
-    seen: BTreeSet<(Vec<u64>, u64)>,
+    visited: BTreeSet<(Vec<u64>, u64)>,
     done: Vec<u64>,
     steps: u64,
     /// The most answered calls that an order explained, and a call that it could not explain.
@@ -65,7 +65,7 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    fn has(&self, at: usize) -> bool {
+    fn is_done(&self, at: usize) -> bool {
         self.done[at / 64] & (1 << (at % 64)) != 0
     }
 
@@ -77,27 +77,27 @@ impl Search<'_> {
     /// loop ends at the first call that starts after another one has ended.
     fn next(&self) -> Vec<usize> {
         let mut horizon = u64::MAX;
-        let mut open = Vec::new();
-        for (at, call) in self.calls.iter().enumerate().filter(|(at, _)| !self.has(*at)) {
-            if call.begun_us >= horizon {
+        let mut candidates = Vec::new();
+        for (at, call) in self.calls.iter().enumerate().filter(|(at, _)| !self.is_done(*at)) {
+            if call.started_us >= horizon {
                 break;
             }
-            horizon = horizon.min(over_us(call));
-            open.push(at);
+            horizon = horizon.min(completed_us(call));
+            candidates.push(at);
         }
         // Answered calls first, in order of their answers. Unanswered writes come last, since most of them had no
         // effect.
-        open.sort_by_key(|at| (self.calls[*at].ended_us.is_none(), self.calls[*at].ended_us));
-        open
+        candidates.sort_by_key(|at| (self.calls[*at].ended_us.is_none(), self.calls[*at].ended_us));
+        candidates
     }
 }
 
 /// One level of the search: its candidates, and the next one to try.
 struct Level {
-    open: Vec<usize>,
+    candidates: Vec<usize>,
     next: usize,
     value: u64,
-    took: Option<usize>,
+    chosen: Option<usize>,
 }
 
 /// The calls that an order has to explain. A write can be left out if it got no answer and no client read its value.
@@ -105,7 +105,7 @@ fn relevant(calls: &[Call]) -> Vec<Call> {
     let read = |call: &Call| if let Operation::Read(value) = call.operation { Some(value) } else { None };
     let read: BTreeSet<u64> = calls.iter().filter_map(read).collect();
     let counts = |call: &&Call| match call.operation {
-        Operation::Nothing => false,
+        Operation::Rejected => false,
         Operation::Write(value) => call.ended_us.is_some() || read.contains(&value),
         Operation::Read(_) => true,
     };
@@ -115,24 +115,24 @@ fn relevant(calls: &[Call]) -> Vec<Call> {
 /// Judges the calls on one register.
 pub fn check(calls: &[Call]) -> Verdict {
     let mut calls = relevant(calls);
-    calls.sort_by_key(|call| call.begun_us);
-    let answered = calls.iter().filter(|call| call.ended_us.is_some()).count();
+    calls.sort_by_key(|call| call.started_us);
+    let completed = calls.iter().filter(|call| call.ended_us.is_some()).count();
     let done = vec![0; calls.len().div_ceil(64)];
-    let mut search = Search { calls: &calls, seen: BTreeSet::new(), done, steps: 0, furthest: (0, 0) };
-    let mut levels = vec![Level { open: search.next(), next: 0, value: 0, took: None }];
+    let mut search = Search { calls: &calls, visited: BTreeSet::new(), done, steps: 0, furthest: (0, 0) };
+    let mut levels = vec![Level { candidates: search.next(), next: 0, value: 0, chosen: None }];
     let mut explained = 0;
     while let Some(level) = levels.last_mut() {
-        if explained == answered {
+        if explained == completed {
             return Verdict::Linearizable;
         }
         search.steps += 1;
         if search.steps > STEPS_MAX {
             return Verdict::Undecided;
         }
-        let Some(at) = level.open.get(level.next).copied() else {
-            let took = level.took;
+        let Some(at) = level.candidates.get(level.next).copied() else {
+            let chosen = level.chosen;
             levels.pop();
-            if let Some(at) = took {
+            if let Some(at) = chosen {
                 search.flip(at);
                 explained -= usize::from(search.calls[at].ended_us.is_some());
             }
@@ -142,7 +142,7 @@ pub fn check(calls: &[Call]) -> Verdict {
         let value = match search.calls[at].operation {
             Operation::Write(value) => value,
             Operation::Read(value) if value == level.value => value,
-            Operation::Read(_) | Operation::Nothing => {
+            Operation::Read(_) | Operation::Rejected => {
                 if explained >= search.furthest.0 {
                     search.furthest = (explained, at);
                 }
@@ -150,28 +150,28 @@ pub fn check(calls: &[Call]) -> Verdict {
             }
         };
         search.flip(at);
-        if !search.seen.insert((search.done.clone(), value)) {
+        if !search.visited.insert((search.done.clone(), value)) {
             search.flip(at);
             continue;
         }
         explained += usize::from(search.calls[at].ended_us.is_some());
-        levels.push(Level { open: search.next(), next: 0, value, took: Some(at) });
+        levels.push(Level { candidates: search.next(), next: 0, value, chosen: Some(at) });
     }
     let (explained, at) = search.furthest;
-    Verdict::Not(format!("no order explains {:?}; the best one explains {explained} of {answered}", calls[at]))
+    Verdict::Violation(format!("no order explains {:?}; the best one explains {explained} of {completed}", calls[at]))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn call(begun_ms: u64, ended_ms: impl Into<Option<u64>>, operation: Operation) -> Call {
-        Call { begun_us: begun_ms * 1_000, ended_us: ended_ms.into().map(|ms| ms * 1_000), operation }
+    fn call(started_ms: u64, ended_ms: impl Into<Option<u64>>, operation: Operation) -> Call {
+        Call { started_us: started_ms * 1_000, ended_us: ended_ms.into().map(|ms| ms * 1_000), operation }
     }
     use Operation::{Read, Write};
 
     #[test]
-    fn an_order_that_fits_the_times_is_found() {
+    fn concurrent_writes_are_linearizable() {
         assert_eq!(check(&[]), Verdict::Linearizable);
         // Two concurrent writes: either may be last, and a read in between may return the later one first.
         let calls = [call(0, 50, Write(1)), call(10, 60, Write(2)), call(20, 40, Read(2)), call(70, 80, Read(1))];
@@ -179,21 +179,21 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_read_is_seen() {
+    fn stale_read_is_detected() {
         let calls = [call(0, 10, Write(1)), call(20, 30, Write(2)), call(40, 50, Read(1))];
-        let Verdict::Not(words) = check(&calls) else { panic!("it is stale") };
-        assert!(words.contains("Read(1)") && words.contains("2 of 3"), "{words}");
+        let Verdict::Violation(reason) = check(&calls) else { panic!("it is stale") };
+        assert!(reason.contains("Read(1)") && reason.contains("2 of 3"), "{reason}");
         let back = [call(0, 100, Write(1)), call(10, 20, Read(1)), call(30, 40, Read(0))];
-        assert!(matches!(check(&back), Verdict::Not(_)), "a read after a read goes back");
+        assert!(matches!(check(&back), Verdict::Violation(_)), "a read after a read goes back");
     }
 
     #[test]
-    fn a_write_without_an_answer_may_come_late_or_never() {
+    fn unacknowledged_write_may_apply_late_or_never() {
         let late = [call(0, None, Write(1)), call(10, 20, Read(0)), call(30, 40, Read(1))];
         assert_eq!(check(&late), Verdict::Linearizable);
         assert_eq!(check(&late[..2]), Verdict::Linearizable);
         let twice = [call(0, None, Write(1)), call(10, 20, Read(1)), call(30, 40, Write(2)), call(50, 60, Read(1))];
-        assert!(matches!(check(&twice), Verdict::Not(_)), "one write has its effect once");
+        assert!(matches!(check(&twice), Verdict::Violation(_)), "one write has its effect once");
     }
 
     #[test]
@@ -206,6 +206,6 @@ mod tests {
         }
         assert_eq!(check(&calls), Verdict::Linearizable);
         calls.push(call(90_000, 90_001, Read(3)));
-        assert!(matches!(check(&calls), Verdict::Not(_)));
+        assert!(matches!(check(&calls), Verdict::Violation(_)));
     }
 }

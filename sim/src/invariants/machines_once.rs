@@ -6,40 +6,49 @@ use std::collections::BTreeMap;
 use fabric::ids::MachineId;
 
 use crate::ids::HostId;
-use crate::kernel::Running;
+use crate::kernel::RunningMachine;
 
 /// Describes all differences between the machines `wanted` by the ledger, with host and epoch, and those that run.
-pub fn check(wanted: &BTreeMap<MachineId, Option<(HostId, u64)>>, running: &[(HostId, Running)]) -> Vec<String> {
-    let mut failed = Vec::new();
-    for (id, place) in wanted {
-        let Some((host, epoch)) = place else {
-            failed.push(format!("I9: machine {id:?} should run and has no owner"));
+pub fn check(wanted: &BTreeMap<MachineId, Option<(HostId, u64)>>, running: &[(HostId, RunningMachine)]) -> Vec<String> {
+    let mut violations = Vec::new();
+    for (id, placement) in wanted {
+        let Some((host, epoch)) = placement else {
+            violations.push(format!("I9: machine {id:?} should run and has no owner"));
             continue;
         };
         if !running.iter().any(|(at, machine)| (at, machine.id, machine.epoch) == (host, *id, *epoch)) {
-            failed.push(format!("I9: machine {id:?} should run on {host} in epoch {epoch} and does not"));
+            violations.push(format!("I9: machine {id:?} should run on {host} in epoch {epoch} and does not"));
         }
     }
     for (at, machine) in running {
-        let place = wanted.get(&machine.id).copied().flatten();
-        if place != Some((*at, machine.epoch)) {
+        let placement = wanted.get(&machine.id).copied().flatten();
+        if placement != Some((*at, machine.epoch)) {
             let (id, epoch) = (machine.id, machine.epoch);
-            failed.push(format!("I9: machine {id:?} runs on {at} in epoch {epoch}; the ledger names {place:?}"));
+            violations
+                .push(format!("I9: machine {id:?} runs on {at} in epoch {epoch}; the ledger names {placement:?}"));
         }
     }
-    failed
+    violations
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kernel::Content;
+    use crate::kernel::DiskContent;
 
     #[test]
-    fn what_is_missing_and_what_is_too_much_is_named() {
+    fn missing_and_extra_machines_are_reported() {
         let id = |n| MachineId([n; 16]);
         let on = |host, n, epoch| {
-            (HostId(host), Running { id: id(n), epoch, exclusive: false, disk: Content { born: epoch, writes: 0 } })
+            (
+                HostId(host),
+                RunningMachine {
+                    id: id(n),
+                    epoch,
+                    exclusive: false,
+                    disk: DiskContent { created_epoch: epoch, writes: 0 },
+                },
+            )
         };
         let wanted = BTreeMap::from([(id(1), Some((HostId(1), 4))), (id(2), Some((HostId(2), 1))), (id(3), None)]);
         assert_eq!(check(&BTreeMap::from([(id(1), Some((HostId(1), 4)))]), &[on(1, 1, 4)]), Vec::<String>::new());

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use crate::ids::HostId;
-use crate::kernel::Running;
+use crate::kernel::RunningMachine;
 
 /// Describes the first violation among the running machines.
-pub fn check(running: impl IntoIterator<Item = (HostId, Running)>) -> Option<String> {
+pub fn check(running: impl IntoIterator<Item = (HostId, RunningMachine)>) -> Option<String> {
     let mut owners = BTreeMap::new();
     for (host, machine) in running.into_iter().filter(|(_, machine)| machine.exclusive) {
         if let Some((other, epoch)) = owners.insert(machine.id, (host, machine.epoch)) {
@@ -25,14 +25,14 @@ pub fn check(running: impl IntoIterator<Item = (HostId, Running)>) -> Option<Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kernel::Content;
+    use crate::kernel::DiskContent;
     use fabric::ids::MachineId;
 
     #[test]
-    fn two_owners_are_a_violation_only_of_an_exclusive_machine() {
-        let disk = Content { born: 1, writes: 0 };
+    fn only_exclusive_machines_need_a_single_owner() {
+        let disk = DiskContent { created_epoch: 1, writes: 0 };
         let on = |host, machine, exclusive| {
-            (HostId(host), Running { id: MachineId([machine; 16]), epoch: host, exclusive, disk })
+            (HostId(host), RunningMachine { id: MachineId([machine; 16]), epoch: host, exclusive, disk })
         };
         assert_eq!(check([on(1, 1, true), on(2, 2, true), on(1, 3, false), on(2, 3, false)]), None);
         let found = check([on(1, 1, true), on(2, 1, true)]).unwrap();

@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use fabric::ids::MachineId;
 
 use crate::ids::HostId;
-use crate::kernel::Running;
+use crate::kernel::RunningMachine;
 
 /// The disk that belongs to each machine.
 #[derive(Debug, Default)]
 pub struct OwnDisks {
     /// The epoch in which each machine's first disk was created.
-    born: BTreeMap<MachineId, u64>,
+    first_epochs: BTreeMap<MachineId, u64>,
     /// Machines whose disk an operator has abandoned, or was about to.
     abandoned: BTreeSet<MachineId>,
 }
@@ -30,17 +30,17 @@ impl OwnDisks {
     /// disk, by the ledger of its host.
     pub fn check(
         &mut self,
-        running: &[(HostId, Running)],
+        running: &[(HostId, RunningMachine)],
         waits: impl Fn(HostId, MachineId) -> bool,
     ) -> Option<String> {
-        let OwnDisks { born, abandoned } = self;
+        let OwnDisks { first_epochs: born, abandoned } = self;
         running.iter().find_map(|(host, machine)| {
-            let Running { id, epoch, disk, .. } = *machine;
-            let own = *born.entry(id).or_insert(disk.born);
-            let other = disk.born != own && !abandoned.contains(&id) && waits(*host, id);
-            other.then(|| {
-                let made = disk.born;
-                format!("machine {id:?} waits for its disk of epoch {own}, and runs on {host} in epoch {epoch} on one of epoch {made}")
+            let RunningMachine { id, epoch, disk, .. } = *machine;
+            let own = *born.entry(id).or_insert(disk.created_epoch);
+            let is_wrong_disk = disk.created_epoch != own && !abandoned.contains(&id) && waits(*host, id);
+            is_wrong_disk.then(|| {
+                let disk_epoch = disk.created_epoch;
+                format!("machine {id:?} waits for its disk of epoch {own}, and runs on {host} in epoch {epoch} on one of epoch {disk_epoch}")
             })
         })
     }
@@ -49,14 +49,14 @@ impl OwnDisks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kernel::Content;
+    use crate::kernel::DiskContent;
 
     #[test]
     fn only_a_machine_that_does_not_wait_may_run_on_another_disk() {
         let machine = MachineId([1; 16]);
         let on = |host, epoch, born| {
-            let disk = Content { born, writes: 3 };
-            [(HostId(host), Running { id: machine, epoch, exclusive: false, disk })]
+            let disk = DiskContent { created_epoch: born, writes: 3 };
+            [(HostId(host), RunningMachine { id: machine, epoch, exclusive: false, disk })]
         };
         let mut disks = OwnDisks::default();
         assert_eq!(disks.check(&on(1, 2, 2), |_, _| true), None, "its first");

@@ -23,14 +23,14 @@ pub struct SameState {
 impl SameState {
     /// Compares an entry that a host has applied, described in words, with that of the other hosts. Describes the
     /// difference, if any.
-    pub fn applied(&mut self, host: HostId, index: u64, entry: &str) -> Option<String> {
+    pub fn check_entry(&mut self, host: HostId, index: u64, entry: &str) -> Option<String> {
         let (other, first) = self.entries.entry(index).or_insert_with(|| (host, entry.to_owned()));
         (first != entry).then(|| format!("I10: at index {index} {host} applied {entry}, {other} {first}"))
     }
 
     /// Compares the digest of a host's state at an index with that of the other hosts. Describes the difference, if
     /// any.
-    pub fn shown(&mut self, host: HostId, at: (u64, u64), digest: Digest) -> Option<String> {
+    pub fn check_digest(&mut self, host: HostId, at: (u64, u64), digest: Digest) -> Option<String> {
         self.compared += u64::from(self.digests.contains_key(&at));
         let (other, first) = self.digests.entry(at).or_insert((host, digest));
         let (epoch, index) = at;
@@ -54,13 +54,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_differs_is_named_with_the_index() {
+    fn divergence_reports_host_and_index() {
         let mut same = SameState::default();
-        assert_eq!(same.applied(HostId(1), 7, "put a"), None);
-        assert_eq!(same.applied(HostId(2), 7, "put a"), None);
-        assert!(same.applied(HostId(3), 7, "put b").unwrap().contains("at index 7 h3 applied put b, h1 put a"));
-        assert_eq!(same.shown(HostId(1), (1, 16), Digest([1; 32])), None);
-        assert_eq!(same.shown(HostId(2), (2, 16), Digest([2; 32])), None, "another epoch");
-        assert!(same.shown(HostId(2), (1, 16), Digest([3; 32])).is_some());
+        assert_eq!(same.check_entry(HostId(1), 7, "put a"), None);
+        assert_eq!(same.check_entry(HostId(2), 7, "put a"), None);
+        assert!(same.check_entry(HostId(3), 7, "put b").unwrap().contains("at index 7 h3 applied put b, h1 put a"));
+        assert_eq!(same.check_digest(HostId(1), (1, 16), Digest([1; 32])), None);
+        assert_eq!(same.check_digest(HostId(2), (2, 16), Digest([2; 32])), None, "another epoch");
+        assert!(same.check_digest(HostId(2), (1, 16), Digest([3; 32])).is_some());
     }
 }

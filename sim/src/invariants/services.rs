@@ -15,29 +15,29 @@ pub fn check(state: &State, must_run: &dyn Fn(&Name) -> bool) -> Vec<String> {
         .services
         .values()
         .filter(|service| must_run(&service.tenant))
-        .filter_map(|service| unsettled(state, service))
+        .filter_map(|service| check_service(state, service))
         .collect()
 }
 
-fn unsettled(state: &State, service: &ServiceRecord) -> Option<String> {
-    let there = service.members.iter().filter_map(|(id, member)| Some((member, state.machines.get(id)?)));
+fn check_service(state: &State, service: &ServiceRecord) -> Option<String> {
+    let members = service.members.iter().filter_map(|(id, member)| Some((member, state.machines.get(id)?)));
     // A replaced machine may finish its requests until its time for that is over.
     let drains = |since_ms| since_ms + service.spec.update.drain_ms > state.now_ms();
-    let there = there.filter(|(member, _)| !member.leaving_ms.is_some_and(drains));
-    let there: Vec<_> = there.filter(|(_, machine)| machine.desired != Desired::Deleted).collect();
-    let placed = there.iter().filter_map(|(_, machine)| machine.placement.map(|placement| placement.since_ms));
+    let members = members.filter(|(member, _)| !member.drain_start_ms.is_some_and(drains));
+    let members: Vec<_> = members.filter(|(_, machine)| machine.desired != Desired::Deleted).collect();
+    let placed = members.iter().filter_map(|(_, machine)| machine.placement.map(|placement| placement.since_ms));
     let changed_ms = placed.chain([service.rollout.since_ms]).max().unwrap_or(0);
     if changed_ms + SETTLED_AFTER_MS > state.now_ms() {
         return None;
     }
     let (name, wanted, state) = (&service.name, service.replicas() as usize, service.rollout.state);
-    let other = there.iter().filter(|(member, _)| member.template != service.template).count();
+    let outdated = members.iter().filter(|(member, _)| member.template != service.template).count();
     let is_done = matches!(state, RolloutState::Done | RolloutState::RolledBack);
     // A paused rollout may have machines of several templates.
-    let is_well = state == RolloutState::Paused || (is_done && other == 0);
-    (there.len() != wanted || !is_well).then(|| {
-        let machines = there.len();
-        format!("I9: service {name} is {state:?} and has {machines} machines, {other} of them others; {wanted} are asked for")
+    let is_converged = state == RolloutState::Paused || (is_done && outdated == 0);
+    (members.len() != wanted || !is_converged).then(|| {
+        let machines = members.len();
+        format!("I9: service {name} is {state:?} and has {machines} machines, {outdated} of them others; {wanted} are asked for")
     })
 }
 
@@ -57,7 +57,7 @@ mod tests {
     /// Two machines of a template, and a service that has completed the rollout of its second template.
     fn state(template: u64, at_ms: u64) -> State {
         let mut state = fixtures::state([machine(1, 1), machine(2, 2)]);
-        let member = |number| ServiceMember { number, template, node: None, run: 0, leaving_ms: None };
+        let member = |number| ServiceMember { number, template, node: None, run: 0, drain_start_ms: None };
         let members = [1, 2].map(|n| (MachineId([n; 16]), member(u32::from(n)))).into();
         let spec = ServiceSpec { replicas: 2, ..ServiceSpec::new(MachineSpec::new("shell".parse().unwrap())) };
         let key = ("default".parse().unwrap(), "web".parse().unwrap());
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_is_not_what_is_asked_for_is_told_after_a_while() {
+    fn unconverged_service_is_reported_after_grace_period() {
         assert_eq!(check(&state(2, 60_000)), Vec::<String>::new());
         assert_eq!(check(&state(1, 6_000)), Vec::<String>::new(), "its machines are being replaced");
         let found = check(&state(1, 60_000));

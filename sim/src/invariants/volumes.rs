@@ -16,32 +16,32 @@ pub struct Contents(BTreeMap<VolumeId, u64>);
 
 impl Contents {
     /// Notes that the volume keeps this content from now on.
-    pub fn relied(&mut self, volume: VolumeId, made: u64) {
-        self.0.insert(volume, made);
+    pub fn pin(&mut self, volume: VolumeId, content_id: u64) {
+        self.0.insert(volume, content_id);
     }
 
     /// Describes the violation when a machine attaches a volume with this content.
-    pub fn given(&self, volume: VolumeId, made: u64) -> Option<String> {
-        let known = *self.0.get(&volume).filter(|known| **known != made)?;
-        Some(format!("I6: a machine is given volume {volume:?} with content {made}, and {known} is its own"))
+    pub fn check_attach(&self, volume: VolumeId, content_id: u64) -> Option<String> {
+        let expected = *self.0.get(&volume).filter(|expected| **expected != content_id)?;
+        Some(format!("I6: a machine is given volume {volume:?} with content {content_id}, and {expected} is its own"))
     }
 }
 
 /// Describes a machine whose volumes have their copies on different nodes although all copies are complete: no single
 /// node could then continue the machine.
-pub fn apart(state: &State, alive: impl Fn(NodeId) -> bool) -> Option<String> {
+pub fn check_colocation(state: &State, alive: impl Fn(NodeId) -> bool) -> Option<String> {
     let nodes = |volume: &VolumeRecord| volume.copies.iter().map(|copy| copy.node).collect::<BTreeSet<_>>();
-    let follows = |volume: &&VolumeRecord| {
+    let is_replicated = |volume: &&VolumeRecord| {
         let is_complete = volume.copies_wanted > 0 && volume.copies.len() == volume.copies_wanted as usize;
-        is_complete && volume.home.is_some_and(|home| home.settled && alive(home.node))
+        is_complete && volume.primary.is_some_and(|home| home.settled && alive(home.node))
     };
     // Without a placed machine, the primaries themselves may be on different nodes.
     state.machines.values().filter(|machine| machine.placement.is_some()).find_map(|machine| {
         let mut volumes: Vec<&VolumeRecord> =
-            state.mounts_of(machine).map(|(_, volume)| volume).filter(follows).collect();
+            state.mounts_of(machine).map(|(_, volume)| volume).filter(is_replicated).collect();
         volumes.sort_by_key(|volume| volume.copies.len());
-        let two = volumes.windows(2).find(|two| !nodes(two[0]).is_subset(&nodes(two[1])))?;
-        Some(format!("I9: the copies of {} and {}, which {} uses, are apart", two[0].name, two[1].name, machine.name))
+        let pair = volumes.windows(2).find(|pair| !nodes(pair[0]).is_subset(&nodes(pair[1])))?;
+        Some(format!("I9: the copies of {} and {}, which {} uses, are apart", pair[0].name, pair[1].name, machine.name))
     })
 }
 
@@ -50,11 +50,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_content_is_noticed_once_one_was_relied_on() {
+    fn changed_content_is_reported_once_pinned() {
         let (mut contents, volume) = (Contents::default(), VolumeId([1; 16]));
-        assert_eq!(contents.given(volume, 1), None);
-        contents.relied(volume, 2);
-        assert_eq!(contents.given(volume, 2), None);
-        assert!(contents.given(volume, 3).unwrap().contains("content 3"));
+        assert_eq!(contents.check_attach(volume, 1), None);
+        contents.pin(volume, 2);
+        assert_eq!(contents.check_attach(volume, 2), None);
+        assert!(contents.check_attach(volume, 3).unwrap().contains("content 3"));
     }
 }

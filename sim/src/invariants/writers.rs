@@ -8,7 +8,7 @@ use fabric::ids::MachineId;
 use raft_store::state::State;
 
 use crate::ids::HostId;
-use crate::kernel::Running;
+use crate::kernel::RunningMachine;
 
 /// The volumes to which each machine writes, as `tenant/volume`. Machines keep theirs for good.
 #[derive(Debug, Default)]
@@ -16,7 +16,7 @@ pub struct Writers(BTreeMap<MachineId, Vec<String>>);
 
 impl Writers {
     /// Notes the machines that are new in a state.
-    pub fn learn(&mut self, state: &State) {
+    pub fn update(&mut self, state: &State) {
         for record in state.machines.values() {
             self.0.entry(record.id).or_insert_with(|| {
                 let written = record.spec.options.mounts().filter(|mount| !mount.read_only);
@@ -26,15 +26,15 @@ impl Writers {
     }
 
     /// Describes the first violation among the machines that run now.
-    pub fn check(&self, running: &[(HostId, Running)]) -> Option<String> {
+    pub fn check(&self, running: &[(HostId, RunningMachine)]) -> Option<String> {
         let mut first: BTreeMap<&str, (HostId, MachineId)> = BTreeMap::new();
-        running.iter().find_map(|(host, Running { id, .. })| {
+        running.iter().find_map(|(host, RunningMachine { id, .. })| {
             let mut written = self.0.get(id).into_iter().flatten();
             written.find_map(|volume| {
-                let (there, other) = *first.entry(volume).or_insert((*host, *id));
-                (there != *host).then(|| {
+                let (other_host, other) = *first.entry(volume).or_insert((*host, *id));
+                (other_host != *host).then(|| {
                     format!(
-                        "I1: machine {other:?} on {there} and machine {id:?} on {host} write to the volume {volume}"
+                        "I1: machine {other:?} on {other_host} and machine {id:?} on {host} write to the volume {volume}"
                     )
                 })
             })
@@ -46,21 +46,21 @@ impl Writers {
 mod tests {
     use super::*;
     use crate::invariants::fixtures::{machine, state};
-    use crate::kernel::Content;
+    use crate::kernel::DiskContent;
 
     #[test]
     fn a_volume_is_written_on_one_host() {
-        let of = |number, mount: &str| {
+        let mounting = |number, mount: &str| {
             let mut record = machine(number, 1);
             record.spec.options.volumes = vec![mount.to_owned()];
             record
         };
         let mut writers = Writers::default();
-        writers.learn(&state([of(1, "a:/a"), of(2, "a:/b")]));
-        writers.learn(&state([of(3, "a:/a:ro"), of(4, "b:/a")]));
+        writers.update(&state([mounting(1, "a:/a"), mounting(2, "a:/b")]));
+        writers.update(&state([mounting(3, "a:/a:ro"), mounting(4, "b:/a")]));
         let on = |host, number| {
-            let disk = Content { born: 1, writes: 0 };
-            (HostId(host), Running { id: MachineId([number; 16]), epoch: 1, exclusive: true, disk })
+            let disk = DiskContent { created_epoch: 1, writes: 0 };
+            (HostId(host), RunningMachine { id: MachineId([number; 16]), epoch: 1, exclusive: true, disk })
         };
         assert_eq!(writers.check(&[on(1, 1), on(1, 2), on(2, 3), on(2, 4), on(2, 5)]), None);
         let found = writers.check(&[on(1, 1), on(2, 2)]).unwrap();

@@ -7,37 +7,37 @@ use std::io;
 use std::time::Duration;
 
 use fabric::ids::MachineId;
-use smartnode_runtime::{AWAITING, Duplex, Frozen, Launch, Monitor, RuntimeError};
-use smartnode_vm::plan::{self, Plan, Shape};
-use smartnode_vm::talk;
+use smartnode_runtime::{Duplex, Frozen, INCOMING_EPOCH, Launch, Monitor, RuntimeError};
+use smartnode_vm::plan::{self, GuestLayout, Plan};
+use smartnode_vm::protocol;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex};
 use tokio::time::sleep;
 
-use super::{Content, FakeRuntime, Kernel, Machine, down};
+use super::{DiskContent, FakeRuntime, Kernel, Machine, down_error};
 
 /// Time for which memory is sent while the guest runs.
-const COPYING: Duration = Duration::from_millis(200);
+const PRECOPY_DURATION: Duration = Duration::from_millis(200);
 const PIPE_BYTES: usize = 16 << 10;
 
 /// Where the guest of a machine is. The program of a container is always here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    Here,
+    Active,
     /// It stands for the rest of its memory.
     Paused,
-    Expected,
+    Incoming,
     /// It has arrived, and waits for SWITCH.
-    Held(Content),
+    Received(DiskContent),
 }
 
 impl Stage {
     pub fn of(launch: &Launch) -> Self {
-        if launch.epoch == AWAITING { Stage::Expected } else { Stage::Here }
+        if launch.epoch == INCOMING_EPOCH { Stage::Incoming } else { Stage::Active }
     }
 }
 
 fn plan(launch: &Launch) -> Option<Plan> {
-    serde_json::from_str(launch.spec.options.files.get(plan::PLACE)?).ok()
+    serde_json::from_str(launch.spec.options.files.get(plan::PATH)?).ok()
 }
 
 /// A connection to the monitor of one run of a machine.
@@ -54,35 +54,35 @@ impl Connection {
         machine.map(work).ok_or_else(|| io::ErrorKind::BrokenPipe.into())
     }
 
-    async fn send(self, shape: Shape, control: DuplexStream, mut memory: DuplexStream) -> io::Result<()> {
+    async fn send(self, shape: GuestLayout, control: DuplexStream, mut memory: DuplexStream) -> io::Result<()> {
         let mut control = BufReader::new(control);
         control.write_all(format!("{}\n", serde_json::json!(shape)).as_bytes()).await?;
         if control.read_line(&mut String::new()).await? == 0 {
             return Ok(());
         }
-        control.write_all(format!("{} 1\n", talk::LEFT).as_bytes()).await?;
+        control.write_all(format!("{} 1\n", protocol::REMAINING).as_bytes()).await?;
         memory.write_u8(0).await?;
         tokio::select! {
             biased;
             _ = control.read_u8() => return Ok(()),
-            () = sleep(COPYING) => {}
+            () = sleep(PRECOPY_DURATION) => {}
         }
         let content = self.with(|machine| {
             machine.stage = Stage::Paused;
             machine.disk
         })?;
-        control.write_all(format!("{}\n", talk::PAUSED).as_bytes()).await?;
-        memory.write_all(&[content.born.to_be_bytes(), content.writes.to_be_bytes()].concat()).await?;
-        control.write_all(format!("{}\n", talk::DONE).as_bytes()).await?;
+        control.write_all(format!("{}\n", protocol::PAUSED).as_bytes()).await?;
+        memory.write_all(&[content.created_epoch.to_be_bytes(), content.writes.to_be_bytes()].concat()).await?;
+        control.write_all(format!("{}\n", protocol::DONE).as_bytes()).await?;
         control.read_u8().await.map(drop)
     }
 
     async fn receive(self, mut control: DuplexStream, mut memory: DuplexStream) -> io::Result<()> {
-        control.write_all(format!("{}\n", talk::READY).as_bytes()).await?;
+        control.write_all(format!("{}\n", protocol::READY).as_bytes()).await?;
         memory.read_u8().await?;
-        let content = Content { born: memory.read_u64().await?, writes: memory.read_u64().await? };
-        self.with(|machine| machine.stage = Stage::Held(content))?;
-        control.write_all(format!("{}\n", talk::DONE).as_bytes()).await?;
+        let content = DiskContent { created_epoch: memory.read_u64().await?, writes: memory.read_u64().await? };
+        self.with(|machine| machine.stage = Stage::Received(content))?;
+        control.write_all(format!("{}\n", protocol::DONE).as_bytes()).await?;
         control.read_u8().await.map(drop)
     }
 }
@@ -90,51 +90,56 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         let _ = self.with(|machine| match machine.stage {
-            Stage::Here | Stage::Paused => machine.stage = Stage::Here,
-            Stage::Expected | Stage::Held(_) => machine.end("the guest that was to come stays where it is"),
+            Stage::Active | Stage::Paused => machine.stage = Stage::Active,
+            Stage::Incoming | Stage::Received(_) => machine.terminate("the guest that was to come stays where it is"),
         });
     }
 }
 
 impl FakeRuntime {
-    pub(super) fn open_monitor(&self, id: MachineId, order: &str) -> Result<Monitor, RuntimeError> {
+    pub(super) fn open_monitor(&self, id: MachineId, command: &str) -> Result<Monitor, RuntimeError> {
         let (run, plan) = self.with_up(id, |machine| (machine.run, plan(&machine.launch)))?;
-        let hardware = plan.ok_or_else(|| down(id))?.hardware;
+        let hardware = plan.ok_or_else(|| down_error(id))?.hardware;
         let connection = Connection { kernel: self.kernel.clone(), id, run };
-        let ((control, its_control), (memory, its_memory)) = (duplex(PIPE_BYTES), duplex(PIPE_BYTES));
-        let (is_source, changed) = (order == talk::SEND, self.changed.clone());
+        let ((control, vm_control), (memory, vm_memory)) = (duplex(PIPE_BYTES), duplex(PIPE_BYTES));
+        let (is_source, changed) = (command == protocol::SEND, self.changed.clone());
         tokio::spawn(async move {
-            let shape = Shape { sizes: vec![1; hardware.files().len()], hardware };
+            let shape = GuestLayout { sizes: vec![1; hardware.files().len()], hardware };
             let _ = match is_source {
-                true => connection.send(shape, its_control, its_memory).await,
-                false => connection.receive(its_control, its_memory).await,
+                true => connection.send(shape, vm_control, vm_memory).await,
+                false => connection.receive(vm_control, vm_memory).await,
             };
             changed.send_modify(|version| *version += 1);
         });
         Ok(Monitor { control: Box::new(control), memory: Box::new(memory) })
     }
 
-    pub(super) fn reload(&self, launch: &Launch, order: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
+    pub(super) fn reload(
+        &self,
+        launch: &Launch,
+        command: Option<&str>,
+    ) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
         let id = launch.id;
-        if order.is_some() && self.kernel.start_fails() {
+        if command.is_some() && self.kernel.start_fails() {
             return Err(RuntimeError::Start { id, reason: "the guest could not go on (simulated)".to_owned() });
         }
-        let goes_on = self.with_up(id, |machine| {
-            let awaited = plan(&machine.launch).and_then(|plan| Some(format!("{} {}", talk::RUN, plan.arrival?.id)));
-            if let (Stage::Held(memory), true) = (machine.stage, awaited.as_deref() == order) {
-                (machine.stage, machine.disk) = (Stage::Here, memory);
+        let resumed = self.with_up(id, |machine| {
+            let expected =
+                plan(&machine.launch).and_then(|plan| Some(format!("{} {}", protocol::RUN, plan.arrival?.id)));
+            if let (Stage::Received(memory), true) = (machine.stage, expected.as_deref() == command) {
+                (machine.stage, machine.disk) = (Stage::Active, memory);
             }
             (machine.launch, machine.deadline, machine.frozen) =
                 (launch.clone(), launch.lease_deadline, Frozen::default());
-            machine.stage == Stage::Here
+            machine.stage == Stage::Active
         })?;
-        self.tell(id, format_args!("goes on in epoch {}: {goes_on}", launch.epoch));
-        self.kernel.count(|counts| match order {
-            Some(_) => counts.guests_arrived += u64::from(goes_on),
+        self.trace(id, format_args!("goes on in epoch {}: {resumed}", launch.epoch));
+        self.kernel.count(|counts| match command {
+            Some(_) => counts.guests_arrived += u64::from(resumed),
             None => counts.guests_returned += 1,
         });
-        let answer = format!("{}\n", if goes_on { talk::DONE } else { "the memory of this move is not here" });
-        let told = tokio::io::join(io::Cursor::new(answer), tokio::io::sink());
-        Ok(order.map(|_| Box::new(told) as Box<dyn Duplex>))
+        let response = format!("{}\n", if resumed { protocol::DONE } else { "the memory of this move is not here" });
+        let stream = tokio::io::join(io::Cursor::new(response), tokio::io::sink());
+        Ok(command.map(|_| Box::new(stream) as Box<dyn Duplex>))
     }
 }

@@ -6,7 +6,7 @@ use fabric::model::{ImageConfig, MachineSpec};
 use smartnode_runtime::SecretFiles;
 
 use super::*;
-use crate::power::Switch;
+use crate::power::PowerSwitch;
 
 /// A clock that a test sets, in seconds.
 #[derive(Debug, Default)]
@@ -44,8 +44,8 @@ fn paused() -> tokio::runtime::Runtime {
 }
 
 #[test]
-fn machines_outlive_the_daemon_and_end_with_the_power() {
-    let (kernel, clock, switch) = (Kernel::default(), Arc::new(ManualClock::default()), Switch::default());
+fn machines_survive_daemon_restart_but_not_power_cut() {
+    let (kernel, clock, switch) = (Kernel::default(), Arc::new(ManualClock::default()), PowerSwitch::default());
     let first = kernel.attach(clock.clone(), switch.on(), None);
     paused().block_on(first.start(&launch(None))).unwrap();
     switch.off();
@@ -58,28 +58,28 @@ fn machines_outlive_the_daemon_and_end_with_the_power() {
 }
 
 #[test]
-fn a_disk_that_was_kept_aside_changes_places_with_the_machine_s_own() {
-    let (kernel, clock, switch) = (Kernel::default(), Arc::new(ManualClock::default()), Switch::default());
+fn restoring_quarantined_disk_quarantines_the_current_one() {
+    let (kernel, clock, switch) = (Kernel::default(), Arc::new(ManualClock::default()), PowerSwitch::default());
     let runtime = kernel.attach(clock, switch.on(), None);
     let (first, next) = (launch(None), Launch { epoch: 2, ..launch(None) });
-    let now = Moment { host: Duration::ZERO, ledger: Duration::from_secs(5) };
+    let now = DualTimestamp { host: Duration::ZERO, ledger: Duration::from_secs(5) };
     paused().block_on(async {
         runtime.prepare(&first).await.unwrap();
         runtime.quarantine(first.id, now).await.unwrap();
         runtime.prepare(&next).await.unwrap();
-        let old = runtime.kept_disks().await.unwrap().remove(0);
+        let old = runtime.quarantined_disks().await.unwrap().remove(0);
         runtime.restore_disk(&old.id, &next, now).await.unwrap();
-        assert_eq!(runtime.content(first.id), Some(Content { born: 1, writes: 0 }));
-        let kept = runtime.kept_disks().await.unwrap();
-        assert_eq!(kept.iter().map(|disk| disk.epoch).collect::<Vec<_>>(), [2], "the other one is kept now");
-        runtime.delete_disk(&kept[0].id).await.unwrap();
-        assert!(matches!(runtime.delete_disk(&kept[0].id).await, Err(RuntimeError::NoDisk(_))));
+        assert_eq!(runtime.content(first.id), Some(DiskContent { created_epoch: 1, writes: 0 }));
+        let quarantined = runtime.quarantined_disks().await.unwrap();
+        assert_eq!(quarantined.iter().map(|disk| disk.epoch).collect::<Vec<_>>(), [2], "the other one is kept now");
+        runtime.delete_disk(&quarantined[0].id).await.unwrap();
+        assert!(matches!(runtime.delete_disk(&quarantined[0].id).await, Err(RuntimeError::NoDisk(_))));
     });
 }
 
 #[test]
-fn a_lease_that_ends_freezes_the_machine_without_anybody_asking() {
-    let (kernel, clock, switch) = (Kernel::default(), Arc::new(ManualClock::default()), Switch::default());
+fn expired_lease_freezes_machine_without_the_daemon() {
+    let (kernel, clock, switch) = (Kernel::default(), Arc::new(ManualClock::default()), PowerSwitch::default());
     let runtime = kernel.attach(clock.clone(), switch.on(), None);
     let id = launch(None).id;
     paused().block_on(runtime.start(&launch(Some(LEASE_TTL)))).unwrap();
@@ -95,15 +95,15 @@ fn a_lease_that_ends_freezes_the_machine_without_anybody_asking() {
 }
 
 #[test]
-fn a_supervisor_that_hangs_freezes_nothing_and_does_later_what_it_was_told() {
-    let (kernel, clock, switch) = (Kernel::default(), Arc::new(ManualClock::default()), Switch::default());
+fn hung_supervisor_misses_deadline_and_queues_commands() {
+    let (kernel, clock, switch) = (Kernel::default(), Arc::new(ManualClock::default()), PowerSwitch::default());
     let runtime = kernel.attach(clock.clone(), switch.on(), None);
     let id = launch(None).id;
     paused().block_on(runtime.start(&launch(Some(LEASE_TTL)))).unwrap();
     kernel.hang();
     assert_eq!(kernel.running(2 * LEASE_TTL).len(), 1, "its deadline goes by");
-    let told = paused().block_on(runtime.freeze(id));
-    assert!(matches!(told, Err(RuntimeError::Timeout { what: "freeze", .. })), "{told:?}");
+    let result = paused().block_on(runtime.freeze(id));
+    assert!(matches!(result, Err(RuntimeError::Timeout { what: "freeze", .. })), "{result:?}");
     assert_eq!(kernel.running(Duration::ZERO).len(), 1);
     kernel.unhang(Duration::ZERO);
     assert_eq!(kernel.running(Duration::ZERO).len(), 0, "what it was told waited for it");

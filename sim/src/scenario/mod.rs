@@ -15,11 +15,11 @@ use crate::disk::Loss;
 use crate::faults::{Action, Faults};
 use crate::ids::HostId;
 
+mod move_kill;
 mod parse;
-mod strike;
 
+pub use move_kill::{MoveKill, PHASES, Victim};
 pub use parse::{ScenarioError, decode, parse};
-pub use strike::{PHASES, Strike, Victim};
 
 /// A group of hosts, named by number or by role.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum Group {
 
 /// An action of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Deed {
+pub enum ScriptAction {
     /// Blocks packets from the first group to the second, or in both directions.
     Cut {
         /// The first group.
@@ -49,7 +49,7 @@ pub enum Deed {
     /// Delays packets from the first group to the second by so many microseconds.
     Slow(Group, Group, u64),
     /// Puts hosts behind NAT for good.
-    Hide(Group),
+    EnableNat(Group),
     /// Ends cuts and slow links.
     Heal,
     /// Power cuts of so many microseconds. Unsynced writes are lost.
@@ -61,7 +61,7 @@ pub enum Deed {
     /// Stops the hosts with their clocks for so many microseconds.
     StopClock(Group, u64),
     /// Sets wall clocks, wrong by so many microseconds.
-    Wall(Group, i64),
+    SkewClock(Group, i64),
     /// Makes each sync take so many microseconds.
     SlowDisk(Group, u64),
     /// Leaves no space on the disks.
@@ -69,15 +69,15 @@ pub enum Deed {
     /// Makes so many syncs fail.
     FailSyncs(Group, u32),
     /// Ends all disk faults.
-    Mend(Group),
+    RepairDisk(Group),
     /// Ends one machine of each host, with its supervisor.
-    EndMachine(Group),
+    KillMachine(Group),
     /// Makes so many starts of machines fail.
     FailStarts(Group, u32),
     /// Makes the supervisors hang for so many microseconds.
     Hang(Group, u64),
     /// Cuts the power for so many microseconds, and flips a bit of the synced data meanwhile.
-    Rot(Group, u64),
+    BitRot(Group, u64),
     /// Cuts the power for so many microseconds. The hosts come back with empty disks.
     LoseDisk(Group, u64),
     /// Makes the nodes leave the cluster, and join again.
@@ -85,32 +85,32 @@ pub enum Deed {
     /// Gives the daemons the processor only once in so many microseconds; 0 ends that.
     Busy(Group, u64),
     /// Kills a daemon during the next move of a machine with a volume.
-    Strike(Strike),
+    MoveKill(MoveKill),
 }
 
-impl Deed {
+impl ScriptAction {
     /// Whether it names the leader.
-    pub fn names_leader(&self) -> bool {
+    pub fn targets_leader(&self) -> bool {
         let (first, second) = match self {
-            Deed::Cut { from, to, .. } | Deed::Slow(from, to, _) => (Some(from), Some(to)),
-            Deed::Heal | Deed::Strike(_) => (None, None),
-            Deed::Crash(who, _)
-            | Deed::Kill(who, _)
-            | Deed::Pause(who, _)
-            | Deed::StopClock(who, _)
-            | Deed::Wall(who, _)
-            | Deed::SlowDisk(who, _)
-            | Deed::FillDisk(who)
-            | Deed::FailSyncs(who, _)
-            | Deed::Hide(who)
-            | Deed::Mend(who)
-            | Deed::EndMachine(who)
-            | Deed::FailStarts(who, _)
-            | Deed::Hang(who, _)
-            | Deed::Rot(who, _)
-            | Deed::LoseDisk(who, _)
-            | Deed::Busy(who, _)
-            | Deed::Leave(who) => (Some(who), None),
+            ScriptAction::Cut { from, to, .. } | ScriptAction::Slow(from, to, _) => (Some(from), Some(to)),
+            ScriptAction::Heal | ScriptAction::MoveKill(_) => (None, None),
+            ScriptAction::Crash(group, _)
+            | ScriptAction::Kill(group, _)
+            | ScriptAction::Pause(group, _)
+            | ScriptAction::StopClock(group, _)
+            | ScriptAction::SkewClock(group, _)
+            | ScriptAction::SlowDisk(group, _)
+            | ScriptAction::FillDisk(group)
+            | ScriptAction::FailSyncs(group, _)
+            | ScriptAction::EnableNat(group)
+            | ScriptAction::RepairDisk(group)
+            | ScriptAction::KillMachine(group)
+            | ScriptAction::FailStarts(group, _)
+            | ScriptAction::Hang(group, _)
+            | ScriptAction::BitRot(group, _)
+            | ScriptAction::LoseDisk(group, _)
+            | ScriptAction::Busy(group, _)
+            | ScriptAction::Leave(group) => (Some(group), None),
         };
         first == Some(&Group::Leader) || second == Some(&Group::Leader)
     }
@@ -139,7 +139,7 @@ pub enum Expectation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepKind {
     /// Carry out an action.
-    Do(Deed),
+    Do(ScriptAction),
     /// Check a condition.
     Expect(Expectation),
 }
@@ -152,7 +152,7 @@ pub struct Step {
     /// The line as written.
     pub text: String,
     /// Its action or condition.
-    pub what: StepKind,
+    pub kind: StepKind,
 }
 
 /// A whole script.
@@ -172,20 +172,20 @@ pub struct Scenario {
 
 /// The hosts and their roles at a given time.
 #[derive(Debug, Clone, Copy)]
-pub struct Cast<'a> {
+pub struct HostRoles<'a> {
     /// All hosts.
     pub hosts: &'a [HostId],
     /// The leader of the ledger.
     pub leader: Option<HostId>,
 }
 
-impl Cast<'_> {
+impl HostRoles<'_> {
     /// The hosts of a group. `rest` is the other group of the line.
     ///
     /// # Errors
     /// When the group needs a leader and there is none.
-    pub fn hosts(&self, who: &Group, rest: Option<&Group>) -> Result<Vec<HostId>, String> {
-        match who {
+    pub fn hosts(&self, group: &Group, rest: Option<&Group>) -> Result<Vec<HostId>, String> {
+        match group {
             Group::Hosts(hosts) => Ok(hosts.clone()),
             Group::Leader => Ok(vec![self.leader.ok_or("nobody leads")?]),
             Group::Follower => {
@@ -211,46 +211,50 @@ impl Cast<'_> {
         if pairs.is_empty() { Err("there are no two hosts between which that could be".to_owned()) } else { Ok(pairs) }
     }
 
-    fn each(&self, who: &Group, action: impl Fn(HostId) -> Action) -> Result<Vec<Action>, String> {
-        Ok(self.hosts(who, None)?.into_iter().map(action).collect())
+    fn per_host(&self, group: &Group, action: impl Fn(HostId) -> Action) -> Result<Vec<Action>, String> {
+        Ok(self.hosts(group, None)?.into_iter().map(action).collect())
     }
 
     /// The world's actions for a deed.
     ///
     /// # Errors
     /// As [`Cast::hosts`].
-    pub fn actions(&self, deed: &Deed) -> Result<Vec<Action>, String> {
-        match deed {
-            Deed::Cut { from, to, both } => {
+    pub fn actions(&self, action: &ScriptAction) -> Result<Vec<Action>, String> {
+        match action {
+            ScriptAction::Cut { from, to, both } => {
                 let mut pairs = self.pairs(from, to)?;
                 if *both {
                     pairs.extend(self.pairs(to, from)?);
                 }
                 Ok(vec![Action::Cut(pairs)])
             }
-            Deed::Slow(from, to, extra_us) => {
+            ScriptAction::Slow(from, to, extra_us) => {
                 let slow = |(from, to)| Action::Slow(from, to, *extra_us);
                 Ok(self.pairs(from, to)?.into_iter().map(slow).collect())
             }
-            Deed::Heal => Ok(vec![Action::Heal]),
-            Deed::Crash(who, length_us) => self.each(who, |host| Action::Crash(host, Loss::DropAll, *length_us)),
-            Deed::Kill(who, length_us) => self.each(who, |host| Action::EndDaemon(host, *length_us)),
-            Deed::Pause(who, length_us) => self.each(who, |host| Action::Pause(host, *length_us)),
-            Deed::StopClock(who, length_us) => self.each(who, |host| Action::StopClock(host, *length_us)),
-            Deed::Wall(who, offset_us) => self.each(who, |host| Action::SetWall(host, *offset_us)),
-            Deed::SlowDisk(who, sync_us) => self.each(who, |host| Action::SlowDisk(host, *sync_us)),
-            Deed::FillDisk(who) => self.each(who, |host| Action::FillDisk(host, 0, true)),
-            Deed::FailSyncs(who, syncs) => self.each(who, |host| Action::FailSyncs(host, *syncs)),
-            Deed::Hide(who) => self.each(who, Action::Hide),
-            Deed::Mend(who) => self.each(who, Action::MendDisk),
-            Deed::EndMachine(who) => self.each(who, |host| Action::EndMachine(host, 0)),
-            Deed::FailStarts(who, starts) => self.each(who, |host| Action::FailStarts(host, *starts)),
-            Deed::Hang(who, length_us) => self.each(who, |host| Action::Hang(host, *length_us, false)),
-            Deed::Rot(who, length_us) => self.each(who, |host| Action::Rot(host, *length_us)),
-            Deed::LoseDisk(who, length_us) => self.each(who, |host| Action::LoseDisk(host, *length_us)),
-            Deed::Leave(who) => self.each(who, Action::Leave),
-            Deed::Busy(who, late_us) => self.each(who, |host| Action::Busy(host, *late_us)),
-            Deed::Strike(strike) => Ok(vec![Action::Strike(*strike)]),
+            ScriptAction::Heal => Ok(vec![Action::Heal]),
+            ScriptAction::Crash(group, length_us) => {
+                self.per_host(group, |host| Action::Crash(host, Loss::DropAll, *length_us))
+            }
+            ScriptAction::Kill(group, length_us) => self.per_host(group, |host| Action::EndDaemon(host, *length_us)),
+            ScriptAction::Pause(group, length_us) => self.per_host(group, |host| Action::Pause(host, *length_us)),
+            ScriptAction::StopClock(group, length_us) => {
+                self.per_host(group, |host| Action::StopClock(host, *length_us))
+            }
+            ScriptAction::SkewClock(group, offset_us) => self.per_host(group, |host| Action::SetWall(host, *offset_us)),
+            ScriptAction::SlowDisk(group, sync_us) => self.per_host(group, |host| Action::SlowDisk(host, *sync_us)),
+            ScriptAction::FillDisk(group) => self.per_host(group, |host| Action::FillDisk(host, 0, true)),
+            ScriptAction::FailSyncs(group, syncs) => self.per_host(group, |host| Action::FailSyncs(host, *syncs)),
+            ScriptAction::EnableNat(group) => self.per_host(group, Action::Hide),
+            ScriptAction::RepairDisk(group) => self.per_host(group, Action::RepairDisk),
+            ScriptAction::KillMachine(group) => self.per_host(group, |host| Action::EndMachine(host, 0)),
+            ScriptAction::FailStarts(group, starts) => self.per_host(group, |host| Action::FailStarts(host, *starts)),
+            ScriptAction::Hang(group, length_us) => self.per_host(group, |host| Action::Hang(host, *length_us, false)),
+            ScriptAction::BitRot(group, length_us) => self.per_host(group, |host| Action::Rot(host, *length_us)),
+            ScriptAction::LoseDisk(group, length_us) => self.per_host(group, |host| Action::LoseDisk(host, *length_us)),
+            ScriptAction::Leave(group) => self.per_host(group, Action::Leave),
+            ScriptAction::Busy(group, late_us) => self.per_host(group, |host| Action::Busy(host, *late_us)),
+            ScriptAction::MoveKill(strike) => Ok(vec![Action::Strike(*strike)]),
         }
     }
 }
@@ -260,23 +264,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_for_hosts_become_hosts() {
+    fn host_groups_resolve_to_hosts() {
         let hosts = [HostId(1), HostId(2), HostId(3)];
-        let cast = Cast { hosts: &hosts, leader: Some(HostId(2)) };
-        let cut = |both| Deed::Cut { from: Group::Leader, to: Group::Others, both };
-        let one_way = vec![(HostId(2), HostId(1)), (HostId(2), HostId(3))];
-        assert_eq!(cast.actions(&cut(false)).unwrap(), [Action::Cut(one_way)]);
-        let Action::Cut(pairs) = &cast.actions(&cut(true)).unwrap()[0] else { panic!("a cut") };
+        let roles = HostRoles { hosts: &hosts, leader: Some(HostId(2)) };
+        let cut = |both| ScriptAction::Cut { from: Group::Leader, to: Group::Others, both };
+        let outbound = vec![(HostId(2), HostId(1)), (HostId(2), HostId(3))];
+        assert_eq!(roles.actions(&cut(false)).unwrap(), [Action::Cut(outbound)]);
+        let Action::Cut(pairs) = &roles.actions(&cut(true)).unwrap()[0] else { panic!("a cut") };
         assert_eq!(pairs.len(), 4);
-        let link = Deed::Cut { from: Group::Leader, to: Group::Follower, both: false };
-        assert_eq!(cast.actions(&link).unwrap(), [Action::Cut(vec![(HostId(2), HostId(1))])]);
-        let nobody = Cast { leader: None, ..cast };
-        assert_eq!(nobody.actions(&cut(true)).unwrap_err(), "nobody leads");
-        assert_eq!(nobody.hosts(&Group::Follower, None).unwrap_err(), "nobody leads");
-        let alone = Cast { hosts: &hosts[..1], leader: Some(HostId(1)) };
+        let link = ScriptAction::Cut { from: Group::Leader, to: Group::Follower, both: false };
+        assert_eq!(roles.actions(&link).unwrap(), [Action::Cut(vec![(HostId(2), HostId(1))])]);
+        let leaderless = HostRoles { leader: None, ..roles };
+        assert_eq!(leaderless.actions(&cut(true)).unwrap_err(), "nobody leads");
+        assert_eq!(leaderless.hosts(&Group::Follower, None).unwrap_err(), "nobody leads");
+        let alone = HostRoles { hosts: &hosts[..1], leader: Some(HostId(1)) };
         assert_eq!(alone.hosts(&Group::Follower, None).unwrap_err(), "nobody follows");
-        assert_eq!(nobody.actions(&Deed::Pause(Group::Others, 5)).unwrap().len(), 3, "all, where nobody is named");
-        let itself = Deed::Slow(Group::Hosts(hosts[..1].to_vec()), Group::Hosts(hosts[..1].to_vec()), 5);
-        assert!(cast.actions(&itself).unwrap_err().contains("no two hosts"));
+        assert_eq!(
+            leaderless.actions(&ScriptAction::Pause(Group::Others, 5)).unwrap().len(),
+            3,
+            "all, where nobody is named"
+        );
+        let itself = ScriptAction::Slow(Group::Hosts(hosts[..1].to_vec()), Group::Hosts(hosts[..1].to_vec()), 5);
+        assert!(roles.actions(&itself).unwrap_err().contains("no two hosts"));
     }
 }

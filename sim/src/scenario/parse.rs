@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use super::{Deed, Expectation, Group, PHASES, Scenario, Step, StepKind, Strike, Victim};
+use super::{Expectation, Group, MoveKill, PHASES, Scenario, ScriptAction, Step, StepKind, Victim};
 use crate::faults::Faults;
 use crate::ids::HostId;
 use crate::limits::{RUN_MAX, SCENARIO_LINES_MAX, SCENARIO_NODES_MAX, WALL_MAX};
@@ -26,42 +26,42 @@ pub struct ScenarioError {
 const PROBLEM_CHARS_MAX: usize = 600;
 
 /// The words of one line.
-struct Words<'a> {
+struct Tokens<'a> {
     line: usize,
     text: &'a str,
-    words: Vec<(usize, &'a str)>,
+    tokens: Vec<(usize, &'a str)>,
     next: usize,
     /// The column after the last word.
     end: usize,
 }
 
-impl<'a> Words<'a> {
-    fn of(line: usize, text: &'a str) -> Self {
+impl<'a> Tokens<'a> {
+    fn new(line: usize, text: &'a str) -> Self {
         let code = text.split('#').next().unwrap_or_default();
-        let begin = |word: &str| code[..word.as_ptr() as usize - code.as_ptr() as usize].chars().count() + 1;
-        let words = code.split_whitespace().map(|word| (begin(word), word)).collect();
+        let column_of = |word: &str| code[..word.as_ptr() as usize - code.as_ptr() as usize].chars().count() + 1;
+        let tokens = code.split_whitespace().map(|word| (column_of(word), word)).collect();
         let end = code.trim_end().chars().count() + 1;
-        Words { line, text: code.trim(), words, next: 0, end }
+        Tokens { line, text: code.trim(), tokens, next: 0, end }
     }
 
     /// An error at the word that was read last, or at the end of the line if that is missing.
-    fn complain(&self, problem: impl Into<String>) -> ScenarioError {
-        let at = self.next.saturating_sub(1).min(self.words.len().saturating_sub(1));
-        let column = self.words.get(at).map_or(1, |(column, _)| *column);
+    fn error(&self, problem: impl Into<String>) -> ScenarioError {
+        let at = self.next.saturating_sub(1).min(self.tokens.len().saturating_sub(1));
+        let column = self.tokens.get(at).map_or(1, |(column, _)| *column);
         let problem: String = problem.into().chars().take(PROBLEM_CHARS_MAX).collect();
         ScenarioError { line: self.line, column, problem }
     }
 
-    fn take(&mut self, wanted: &str) -> Result<&'a str, ScenarioError> {
-        let Some((_, word)) = self.words.get(self.next).copied() else {
-            return Err(ScenarioError { line: self.line, column: self.end, problem: format!("{wanted} is missing") });
+    fn take(&mut self, expected: &str) -> Result<&'a str, ScenarioError> {
+        let Some((_, word)) = self.tokens.get(self.next).copied() else {
+            return Err(ScenarioError { line: self.line, column: self.end, problem: format!("{expected} is missing") });
         };
         self.next += 1;
         Ok(word)
     }
 
-    fn has(&mut self, word: &str) -> bool {
-        let found = self.words.get(self.next).is_some_and(|(_, next)| *next == word);
+    fn eat(&mut self, word: &str) -> bool {
+        let found = self.tokens.get(self.next).is_some_and(|(_, next)| *next == word);
         self.next += usize::from(found);
         found
     }
@@ -69,13 +69,13 @@ impl<'a> Words<'a> {
     fn expect(&mut self, word: &str) -> Result<(), ScenarioError> {
         match self.take(&format!("{word:?}"))? {
             found if found == word => Ok(()),
-            found => Err(self.complain(format!("{found:?} where {word:?} belongs"))),
+            found => Err(self.error(format!("{found:?} where {word:?} belongs"))),
         }
     }
 
-    fn number<T: std::str::FromStr>(&mut self, wanted: &str) -> Result<T, ScenarioError> {
-        let word = self.take(wanted)?;
-        word.parse().map_err(|_| self.complain(format!("{word:?} is not {wanted}")))
+    fn number<T: std::str::FromStr>(&mut self, expected: &str) -> Result<T, ScenarioError> {
+        let word = self.take(expected)?;
+        word.parse().map_err(|_| self.error(format!("{word:?} is not {expected}")))
     }
 
     /// A duration in microseconds, at most that of the longest run: `300ms` or `20s`.
@@ -83,7 +83,7 @@ impl<'a> Words<'a> {
         self.time_within(RUN_MAX)
     }
 
-    fn time_within(&mut self, most: Duration) -> Result<u64, ScenarioError> {
+    fn time_within(&mut self, max: Duration) -> Result<u64, ScenarioError> {
         let word = self.take("a time such as 20s or 300ms")?;
         let (digits, unit) = match (word.strip_suffix("ms"), word.strip_suffix('s')) {
             (Some(digits), _) => (digits, 1_000),
@@ -91,11 +91,11 @@ impl<'a> Words<'a> {
             (None, None) => ("", 0),
         };
         let number = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
-        let number = number.filter(|us| u128::from(*us) <= most.as_micros());
-        number.ok_or_else(|| self.complain(format!("{word:?} is no time such as 20s or 300ms")))
+        let number = number.filter(|us| u128::from(*us) <= max.as_micros());
+        number.ok_or_else(|| self.error(format!("{word:?} is no time such as 20s or 300ms")))
     }
 
-    fn who(&mut self, nodes: u64) -> Result<Group, ScenarioError> {
+    fn group(&mut self, nodes: u64) -> Result<Group, ScenarioError> {
         let word = self.take("who: leader, follower, others, or hosts such as h1,h3")?;
         match word {
             "leader" => return Ok(Group::Leader),
@@ -104,24 +104,24 @@ impl<'a> Words<'a> {
             _ => {}
         }
         let host = |name: &str| {
-            let known = (1..=nodes).map(HostId).find(|host| host.to_string() == name);
-            known.ok_or_else(|| self.complain(format!("{name:?} is none of leader, follower, others, h1 to h{nodes}")))
+            let matched = (1..=nodes).map(HostId).find(|host| host.to_string() == name);
+            matched.ok_or_else(|| self.error(format!("{name:?} is none of leader, follower, others, h1 to h{nodes}")))
         };
         let hosts: Vec<HostId> = word.split(',').map(host).collect::<Result<_, _>>()?;
-        let twice = hosts.iter().enumerate().find(|(at, host)| hosts[..*at].contains(host));
-        match twice {
-            Some((_, host)) => Err(self.complain(format!("{host} is named twice"))),
+        let duplicate = hosts.iter().enumerate().find(|(at, host)| hosts[..*at].contains(host));
+        match duplicate {
+            Some((_, host)) => Err(self.error(format!("{host} is named twice"))),
             None => Ok(Group::Hosts(hosts)),
         }
     }
 
-    fn end(&mut self) -> Result<(), ScenarioError> {
-        match self.words.get(self.next) {
+    fn expect_end(&mut self) -> Result<(), ScenarioError> {
+        match self.tokens.get(self.next) {
             None => Ok(()),
             Some((_, word)) => {
                 let word = word.to_owned();
                 self.next += 1;
-                Err(self.complain(format!("{word:?} is one word too many")))
+                Err(self.error(format!("{word:?} is one word too many")))
             }
         }
     }
@@ -152,100 +152,100 @@ const VERBS: [&str; 20] = [
 ];
 
 /// The duration of an action: `for 2s`.
-fn length(words: &mut Words<'_>) -> Result<u64, ScenarioError> {
-    words.expect("for")?;
-    match words.time()? {
-        0 => Err(words.complain("what lasts no time does nothing")),
+fn duration(tokens: &mut Tokens<'_>) -> Result<u64, ScenarioError> {
+    tokens.expect("for")?;
+    match tokens.time()? {
+        0 => Err(tokens.error("what lasts no time does nothing")),
         length => Ok(length),
     }
 }
 
 /// The daemon to kill, the phase of the move, and the downtime: `source in switch for 2s`.
-fn strike(words: &mut Words<'_>) -> Result<Deed, ScenarioError> {
+fn move_kill(tokens: &mut Tokens<'_>) -> Result<ScriptAction, ScenarioError> {
     let names = Victim::ALL.map(|(_, name)| name).join(", ");
-    let word = words.take(&format!("who is killed: {names}"))?;
-    let known = Victim::ALL.into_iter().find(|(_, name)| *name == word);
-    let (victim, _) = known.ok_or_else(|| words.complain(format!("{word:?} is none of {names}")))?;
-    words.expect("in")?;
-    let word = words.take("a phase of a move")?;
-    let known = PHASES.into_iter().find(|phase| *phase == word);
-    let phase = known.ok_or_else(|| words.complain(format!("{word:?} is none of {}", PHASES.join(", "))))?;
-    Ok(Deed::Strike(Strike { victim, phase, down_us: length(words)?, scripted: true }))
+    let word = tokens.take(&format!("who is killed: {names}"))?;
+    let matched = Victim::ALL.into_iter().find(|(_, name)| *name == word);
+    let (victim, _) = matched.ok_or_else(|| tokens.error(format!("{word:?} is none of {names}")))?;
+    tokens.expect("in")?;
+    let word = tokens.take("a phase of a move")?;
+    let matched = PHASES.into_iter().find(|phase| *phase == word);
+    let phase = matched.ok_or_else(|| tokens.error(format!("{word:?} is none of {}", PHASES.join(", "))))?;
+    Ok(ScriptAction::MoveKill(MoveKill { victim, phase, down_us: duration(tokens)?, scripted: true }))
 }
 
-fn deed(words: &mut Words<'_>, nodes: u64) -> Result<Deed, ScenarioError> {
-    let verb = words.take("what is done")?;
+fn action(tokens: &mut Tokens<'_>, nodes: u64) -> Result<ScriptAction, ScenarioError> {
+    let verb = tokens.take("what is done")?;
     if verb == "heal" {
-        return Ok(Deed::Heal);
+        return Ok(ScriptAction::Heal);
     }
     if !VERBS.contains(&verb) {
-        return Err(words.complain(format!("{verb:?} is none of expect, heal, {}", VERBS.join(", "))));
+        return Err(tokens.error(format!("{verb:?} is none of expect, heal, {}", VERBS.join(", "))));
     }
     if verb == "strike" {
-        return strike(words);
+        return move_kill(tokens);
     }
-    let who = words.who(nodes)?;
+    let group = tokens.group(nodes)?;
     Ok(match verb {
         "cut" => {
-            let both = words.has("from");
+            let both = tokens.eat("from");
             if !both {
-                words.expect("to")?;
+                tokens.expect("to")?;
             }
-            Deed::Cut { from: who, to: words.who(nodes)?, both }
+            ScriptAction::Cut { from: group, to: tokens.group(nodes)?, both }
         }
         "slow" => {
-            words.expect("to")?;
-            let to = words.who(nodes)?;
-            words.expect("by")?;
-            Deed::Slow(who, to, words.time()?)
+            tokens.expect("to")?;
+            let to = tokens.group(nodes)?;
+            tokens.expect("by")?;
+            ScriptAction::Slow(group, to, tokens.time()?)
         }
-        "crash" => Deed::Crash(who, length(words)?),
-        "kill" => Deed::Kill(who, length(words)?),
-        "pause" => Deed::Pause(who, length(words)?),
-        "stop-clock" => Deed::StopClock(who, length(words)?),
+        "crash" => ScriptAction::Crash(group, duration(tokens)?),
+        "kill" => ScriptAction::Kill(group, duration(tokens)?),
+        "pause" => ScriptAction::Pause(group, duration(tokens)?),
+        "stop-clock" => ScriptAction::StopClock(group, duration(tokens)?),
         "wall" => {
-            let back = words.has("back");
-            let offset = words.time_within(WALL_MAX)? as i64;
-            Deed::Wall(who, if back { -offset } else { offset })
+            let back = tokens.eat("back");
+            let offset = tokens.time_within(WALL_MAX)? as i64;
+            ScriptAction::SkewClock(group, if back { -offset } else { offset })
         }
-        "slow-disk" => Deed::SlowDisk(who, words.time()?),
-        "fill-disk" => Deed::FillDisk(who),
-        "fail-syncs" => Deed::FailSyncs(who, words.number("a number of syncs")?),
-        "hide" => Deed::Hide(who),
-        "mend" => Deed::Mend(who),
-        "end-machine" => Deed::EndMachine(who),
-        "hang" => Deed::Hang(who, length(words)?),
-        "rot" => Deed::Rot(who, length(words)?),
-        "lose-disk" => Deed::LoseDisk(who, length(words)?),
-        "leave" => Deed::Leave(who),
-        "busy" => Deed::Busy(who, words.time()?),
-        _ => Deed::FailStarts(who, words.number("a number of starts")?),
+        "slow-disk" => ScriptAction::SlowDisk(group, tokens.time()?),
+        "fill-disk" => ScriptAction::FillDisk(group),
+        "fail-syncs" => ScriptAction::FailSyncs(group, tokens.number("a number of syncs")?),
+        "hide" => ScriptAction::EnableNat(group),
+        "mend" => ScriptAction::RepairDisk(group),
+        "end-machine" => ScriptAction::KillMachine(group),
+        "hang" => ScriptAction::Hang(group, duration(tokens)?),
+        "rot" => ScriptAction::BitRot(group, duration(tokens)?),
+        "lose-disk" => ScriptAction::LoseDisk(group, duration(tokens)?),
+        "leave" => ScriptAction::Leave(group),
+        "busy" => ScriptAction::Busy(group, tokens.time()?),
+        _ => ScriptAction::FailStarts(group, tokens.number("a number of starts")?),
     })
 }
 
-fn expectation(words: &mut Words<'_>, nodes: u64) -> Result<Expectation, ScenarioError> {
-    match words.take("what is expected")? {
-        "leader" => Ok(Expectation::Leader(words.has("other"))),
+fn expectation(tokens: &mut Tokens<'_>, nodes: u64) -> Result<Expectation, ScenarioError> {
+    match tokens.take("what is expected")? {
+        "leader" => Ok(Expectation::Leader(tokens.eat("other"))),
         "machines" => Ok(Expectation::Machines),
         "volumes" => Ok(Expectation::Volumes),
-        "term" => Ok(Expectation::Term(words.number("a term")?)),
+        "term" => Ok(Expectation::Term(tokens.number("a term")?)),
         "voters" => {
-            let voters = words.number("a number of voters")?;
+            let voters = tokens.number("a number of voters")?;
             if !(1..=nodes).contains(&(voters as u64)) {
-                return Err(words.complain(format!("voters are 1 to {nodes}: there are no more nodes")));
+                return Err(tokens.error(format!("voters are 1 to {nodes}: there are no more nodes")));
             }
             Ok(Expectation::Voters(voters))
         }
-        "writes" => Ok(Expectation::Writes(words.who(nodes)?, true)),
+        "writes" => Ok(Expectation::Writes(tokens.group(nodes)?, true)),
         "no" => {
-            words.expect("writes")?;
-            Ok(Expectation::Writes(words.who(nodes)?, false))
+            tokens.expect("writes")?;
+            Ok(Expectation::Writes(tokens.group(nodes)?, false))
         }
         verb @ ("sees" | "misses") => {
-            let (who, whom) = (words.who(nodes)?, words.who(nodes)?);
-            Ok(Expectation::Sees(who, whom, verb == "sees"))
+            let (observers, targets) = (tokens.group(nodes)?, tokens.group(nodes)?);
+            Ok(Expectation::Sees(observers, targets, verb == "sees"))
         }
-        other => Err(words.complain(format!(
+        other => Err(tokens.error(format!(
             "{other:?} is none of leader, machines, volumes, term, voters, writes, no writes, sees, misses"
         ))),
     }
@@ -271,83 +271,81 @@ pub fn decode(bytes: &[u8]) -> Result<&str, ScenarioError> {
 pub fn parse(text: &str, calm: Duration) -> Result<Scenario, ScenarioError> {
     let faults = Faults::of([]);
     let mut scenario = Scenario { seed: 1, nodes: 3, seconds: 60, faults, steps: Vec::new() };
-    let mut said = BTreeSet::new();
-    for (at, line) in text.lines().enumerate() {
-        let mut words = Words::of(at + 1, line);
-        if words.words.is_empty() {
+    let mut directives = BTreeSet::new();
+    for (index, line) in text.lines().enumerate() {
+        let mut tokens = Tokens::new(index + 1, line);
+        if tokens.tokens.is_empty() {
             continue;
         }
-        if at >= SCENARIO_LINES_MAX {
-            return Err(words.complain(format!("more than {SCENARIO_LINES_MAX} lines")));
+        if index >= SCENARIO_LINES_MAX {
+            return Err(tokens.error(format!("more than {SCENARIO_LINES_MAX} lines")));
         }
-        let is_step = scenario_line(&mut words, &mut scenario, calm)?;
-        words.end()?;
+        let is_step = scenario_line(&mut tokens, &mut scenario, calm)?;
+        tokens.expect_end()?;
         if is_step {
             continue;
         }
-        words.next = 1;
+        tokens.next = 1;
         if !scenario.steps.is_empty() {
-            return Err(words.complain("what a run is of comes before what is done in it"));
+            return Err(tokens.error("what a run is of comes before what is done in it"));
         }
-        let (_, what) = words.words[0];
-        if !said.insert(what) {
-            return Err(words.complain(format!("{what:?} was said before")));
+        let (_, directive) = tokens.tokens[0];
+        if !directives.insert(directive) {
+            return Err(tokens.error(format!("{directive:?} was said before")));
         }
     }
     Ok(scenario)
 }
 
 /// Reads one line. Returns `true` for a step.
-fn scenario_line(words: &mut Words<'_>, scenario: &mut Scenario, calm: Duration) -> Result<bool, ScenarioError> {
-    match words.take("a word")? {
-        "seed" => scenario.seed = words.number("a seed")?,
+fn scenario_line(tokens: &mut Tokens<'_>, scenario: &mut Scenario, calm: Duration) -> Result<bool, ScenarioError> {
+    match tokens.take("a word")? {
+        "seed" => scenario.seed = tokens.number("a seed")?,
         "nodes" => {
-            scenario.nodes = words.number("a number of nodes")?;
+            scenario.nodes = tokens.number("a number of nodes")?;
             if !(1..=SCENARIO_NODES_MAX).contains(&scenario.nodes) {
-                return Err(words.complain(format!("nodes are 1 to {SCENARIO_NODES_MAX}")));
+                return Err(tokens.error(format!("nodes are 1 to {SCENARIO_NODES_MAX}")));
             }
         }
         "seconds" => {
-            scenario.seconds = words.number("a number of seconds")?;
+            scenario.seconds = tokens.number("a number of seconds")?;
             if !(calm.as_secs() + 5..=RUN_MAX.as_secs()).contains(&scenario.seconds) {
-                return Err(words.complain(format!("seconds are {} to {}", calm.as_secs() + 5, RUN_MAX.as_secs())));
+                return Err(tokens.error(format!("seconds are {} to {}", calm.as_secs() + 5, RUN_MAX.as_secs())));
             }
         }
         "faults" => {
-            let list = words.take("a list of faults")?;
-            scenario.faults = list.parse().map_err(|error| words.complain(format!("{error}")))?;
+            let list = tokens.take("a list of faults")?;
+            scenario.faults = list.parse().map_err(|error| tokens.error(format!("{error}")))?;
         }
         "at" => {
-            let step = step(words, scenario, calm)?;
+            let step = step(tokens, scenario, calm)?;
             scenario.steps.push(step);
             return Ok(true);
         }
-        other => return Err(words.complain(format!("{other:?} is none of seed, nodes, seconds, faults, at"))),
+        other => return Err(tokens.error(format!("{other:?} is none of seed, nodes, seconds, faults, at"))),
     }
     Ok(false)
 }
 
-fn step(words: &mut Words<'_>, scenario: &Scenario, calm: Duration) -> Result<Step, ScenarioError> {
-    let at_us = words.time()?;
+fn step(tokens: &mut Tokens<'_>, scenario: &Scenario, calm: Duration) -> Result<Step, ScenarioError> {
+    let at_us = tokens.time()?;
     if scenario.steps.last().is_some_and(|last| last.at_us > at_us) {
-        return Err(words.complain("this time is before that of the line above"));
+        return Err(tokens.error("this time is before that of the line above"));
     }
     let end_us = scenario.seconds * 1_000_000;
     let calm_us = end_us - calm.as_micros() as u64;
-    let what = if words.has("expect") {
+    let kind = if tokens.eat("expect") {
         if at_us >= end_us {
-            return Err(words.complain(format!("the run ends at {} s", scenario.seconds)));
+            return Err(tokens.error(format!("the run ends at {} s", scenario.seconds)));
         }
-        StepKind::Expect(expectation(words, scenario.nodes)?)
+        StepKind::Expect(expectation(tokens, scenario.nodes)?)
     } else {
         if at_us >= calm_us {
-            return Err(
-                words.complain(format!("nothing is done in the calm, which begins at {} s", calm_us / 1_000_000))
-            );
+            return Err(tokens.error(format!("nothing is done in the calm, which begins at {} s", calm_us / 1_000_000)));
         }
-        StepKind::Do(deed(words, scenario.nodes)?)
+        StepKind::Do(action(tokens, scenario.nodes)?)
     };
-    Ok(Step { at_us, text: words.text.split_whitespace().collect::<Vec<_>>().join(" "), what })
+    Ok(Step { at_us, text: tokens.text.split_whitespace().collect::<Vec<_>>().join(" "), kind })
 }
 
 #[cfg(test)]
@@ -357,22 +355,22 @@ mod tests {
     const CALM: Duration = Duration::from_secs(15);
 
     #[test]
-    fn a_script_is_read() {
+    fn parses_a_script() {
         let text = "# a cut\nnodes 5\nseconds 50 # short\n\nat 10s cut leader to others\nat 12s expect leader other\n\
                     at 12500ms slow-disk h1,h2 80ms\nat 49s expect no writes h5\n";
         let scenario = parse(text, CALM).unwrap();
         assert_eq!((scenario.nodes, scenario.seconds, scenario.steps.len()), (5, 50, 4));
-        let cut = Deed::Cut { from: Group::Leader, to: Group::Others, both: false };
-        let first = Step { at_us: 10_000_000, text: "at 10s cut leader to others".to_owned(), what: StepKind::Do(cut) };
+        let cut = ScriptAction::Cut { from: Group::Leader, to: Group::Others, both: false };
+        let first = Step { at_us: 10_000_000, text: "at 10s cut leader to others".to_owned(), kind: StepKind::Do(cut) };
         assert_eq!(scenario.steps[0], first);
-        let slow = Deed::SlowDisk(Group::Hosts(vec![HostId(1), HostId(2)]), 80_000);
-        assert_eq!((scenario.steps[2].at_us, &scenario.steps[2].what), (12_500_000, &StepKind::Do(slow)));
+        let slow = ScriptAction::SlowDisk(Group::Hosts(vec![HostId(1), HostId(2)]), 80_000);
+        assert_eq!((scenario.steps[2].at_us, &scenario.steps[2].kind), (12_500_000, &StepKind::Do(slow)));
         let silent = Expectation::Writes(Group::Hosts(vec![HostId(5)]), false);
-        assert_eq!(scenario.steps[3].what, StepKind::Expect(silent));
+        assert_eq!(scenario.steps[3].kind, StepKind::Expect(silent));
     }
 
     #[test]
-    fn bytes_that_are_no_text_are_told_with_line_and_column() {
+    fn invalid_utf8_reports_line_and_column() {
         assert_eq!(decode("nodes 3 # fünf\n".as_bytes()), Ok("nodes 3 # fünf\n"));
         for (bytes, place) in [
             (&b"\xff"[..], "line 1, column 1"),
@@ -384,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_told_with_line_and_column() {
+    fn syntax_errors_report_line_and_column() {
         let cases = [
             ("nodes x", "line 1, column 7: \"x\" is not a number of nodes"),
             ("nodes 0", "line 1, column 7: nodes are 1 to"),

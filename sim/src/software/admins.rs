@@ -8,10 +8,10 @@ use std::time::Duration;
 use fabric::ids::NodeId;
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Capacity, NodeRecord, Role};
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use fabric::token::JoinToken;
 use raft_store::codes;
-use raft_store::command::{Actor, Command, SettingAsk};
+use raft_store::command::{Actor, Command, SettingCommand};
 use raft_store::ledger::LedgerError;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -30,19 +30,19 @@ use crate::software::roster::Roster;
 /// Shortest and longest pause between two rounds of one administrator, in milliseconds.
 const PAUSE_MS: std::ops::Range<u64> = 300..1_200;
 /// Probability that a round drains a node, and that it tries a used-up token.
-const DRAINS: f64 = 0.02;
-const TRIES: f64 = 0.05;
+const DRAIN_CHANCE: f64 = 0.02;
+const TOKEN_REUSE_CHANCE: f64 = 0.05;
 /// Absence that a stopping daemon announces, and the time-out of the announcement. A later leader starts counting the
 /// absence anew, so it must be shorter than the calm.
-const ABSENCE: Duration = Duration::from_secs(10);
-const LAST_WORD: Duration = Duration::from_secs(2);
+const ANNOUNCED_DOWNTIME: Duration = Duration::from_secs(10);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Probability that a host joins again as a worker, and the number of other voters that this requires.
-const WORKERS: f64 = 0.3;
-const VOTERS_LEAST: usize = 3;
+const WORKER_CHANCE: f64 = 0.3;
+const VOTERS_MIN: usize = 3;
 /// Probability that an administrator removes a cordon that it sees, before the calm.
-const UNCORDONS: f64 = 0.2;
+const UNCORDON_CHANCE: f64 = 0.2;
 /// The cluster balances its nodes itself in one of so many runs, once they have been uneven for so long.
-const BALANCED: u64 = 3;
+const BALANCE_ONE_IN: u64 = 3;
 const BALANCE_AFTER_MS: u64 = 2_000;
 
 /// The administrators. Clones share their knowledge.
@@ -59,54 +59,57 @@ impl Admins {
     }
 
     /// Works at one node until its boot ends. Steps that other hosts need to return are also done in the calm.
-    pub async fn work(&self, boot: &Boot, node: &Node) {
+    pub async fn run(&self, boot: &Boot, node: &Node) {
         let (backend, context) = (node.backend(), node.context());
         let mut rng = StdRng::seed_from_u64(boot.seed ^ 2);
         loop {
             sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
             if has_stale_view(context) {
-                self.roster.reached("stale-view");
+                self.roster.cover("stale-view");
             }
-            self.remove(boot, &backend, context, &mut rng).await;
-            let workers = rng.random_bool(WORKERS);
-            self.let_in(boot, &backend, workers).await;
+            self.remove_lost_node(boot, &backend, context, &mut rng).await;
+            let as_worker = rng.random_bool(WORKER_CHANCE);
+            self.issue_token(boot, &backend, as_worker).await;
             let calm = boot.recorder.world_us() >= boot.calm_us;
-            if self.is_cordoned(boot, context) && (calm || rng.random_bool(UNCORDONS)) {
-                let done = backend.cordon(&write(&backend), context.cluster.name.as_str(), false).await;
-                boot.recorder.event(format_args!("admin uncordons: {:?}", done.map(drop).map_err(|f| f.refusal.code)));
+            if self.is_cordoned(boot, context) && (calm || rng.random_bool(UNCORDON_CHANCE)) {
+                let result = backend.cordon(&root_write(&backend), context.cluster.name.as_str(), false).await;
+                boot.recorder
+                    .event(format_args!("admin uncordons: {:?}", result.map(drop).map_err(|f| f.refusal.code)));
             }
             self.balance(boot, context, calm).await;
-            if !calm && rng.random_bool(DRAINS) && self.budget.take() {
+            if !calm && rng.random_bool(DRAIN_CHANCE) && self.budget.take() {
                 self.drain(boot, &backend, context, &mut rng).await;
             }
-            if !calm && rng.random_bool(TRIES) && self.budget.take() {
-                self.try_used(boot, context).await;
+            if !calm && rng.random_bool(TOKEN_REUSE_CHANCE) && self.budget.take() {
+                self.reuse_token(boot, context).await;
             }
         }
     }
 
     /// Removes a node whose data is lost.
-    async fn remove(&self, boot: &Boot, backend: &NodeBackend, context: &Context, rng: &mut StdRng) {
-        let gone = self.roster.gone();
+    async fn remove_lost_node(&self, boot: &Boot, backend: &NodeBackend, context: &Context, rng: &mut StdRng) {
+        let lost = self.roster.lost_nodes();
         let member =
-            context.cluster.ledger.read(|state| gone.into_iter().filter(|id| state.nodes.contains_key(id)).choose(rng));
+            context.cluster.ledger.read(|state| lost.into_iter().filter(|id| state.nodes.contains_key(id)).choose(rng));
         let Some(id) = member.filter(|_| rng.random_bool(0.5)) else { return };
-        let done = backend.remove_node(&write(backend), &id.to_string(), true).await;
-        boot.recorder.event(format_args!("admin removes {}: {:?}", id.short(), done.map_err(|f| f.refusal.code)));
+        let result = backend.remove_node(&root_write(backend), &id.to_string(), true).await;
+        boot.recorder.event(format_args!("admin removes {}: {:?}", id.short(), result.map_err(|f| f.refusal.code)));
     }
 
     /// Creates a token for a host that waits for one.
-    async fn let_in(&self, boot: &Boot, backend: &NodeBackend, as_worker: bool) {
+    async fn issue_token(&self, boot: &Boot, backend: &NodeBackend, as_worker: bool) {
         let Some(host) = self.roster.next_waiting() else { return };
         let role =
-            if as_worker && self.roster.others_who_vote(host) >= VOTERS_LEAST { Role::Worker } else { Role::Voter };
-        self.roster.joins_as(host, role);
+            if as_worker && self.roster.other_voter_count(host) >= VOTERS_MIN { Role::Worker } else { Role::Voter };
+        self.roster.set_role(host, role);
         let token = NewToken { role, ttl_ms: CERTIFICATE_TTL.as_millis() as u64, uses: 1 };
-        let made = backend.create_token(&write(backend), token).await;
-        boot.recorder
-            .event(format_args!("admin makes a token for {host}: {:?}", made.as_ref().map(|made| made.view.id)));
-        match made.map(|made| made.token.parse::<JoinToken>()) {
-            Ok(Ok(token)) => self.roster.give(host, token),
+        let created = backend.create_token(&root_write(backend), token).await;
+        boot.recorder.event(format_args!(
+            "admin makes a token for {host}: {:?}",
+            created.as_ref().map(|created| created.view.id)
+        ));
+        match created.map(|created| created.token.parse::<JoinToken>()) {
+            Ok(Ok(token)) => self.roster.set_token(host, token),
             Ok(Err(error)) => boot.recorder.violation(&format!("a token that was made is none: {error}")),
             Err(_) => {}
         }
@@ -125,31 +128,31 @@ impl Admins {
     /// missing.
     async fn balance(&self, boot: &Boot, context: &Context, calm: bool) {
         let ledger = &context.cluster.ledger;
-        let is_on = ledger.read(|state| state.settings.later.balance_after_ms.is_some());
-        let begins = !calm && !is_on && boot.host == HostId(1) && boot.seed.is_multiple_of(BALANCED);
-        let ends = calm && is_on;
-        if !(begins || ends) {
+        let is_on = ledger.read(|state| state.settings.extension.balance_after_ms.is_some());
+        let enable = !calm && !is_on && boot.host == HostId(1) && boot.seed.is_multiple_of(BALANCE_ONE_IN);
+        let disable = calm && is_on;
+        if !(enable || disable) {
             return;
         }
-        let ask = SettingAsk::Balance { after_ms: begins.then_some(BALANCE_AFTER_MS) };
-        let done = ledger.write(Actor::fabric(context.cluster.me), None, Command::Setting(Box::new(ask))).await;
+        let command = SettingCommand::Balance { after_ms: enable.then_some(BALANCE_AFTER_MS) };
+        let result = ledger.write(Actor::fabric(context.cluster.me), None, Command::Setting(Box::new(command))).await;
         boot.recorder
-            .event(format_args!("admin has nodes balanced: {begins}: {:?}", done.map(|applied| applied.index)));
+            .event(format_args!("admin has nodes balanced: {enable}: {:?}", result.map(|applied| applied.index)));
     }
 
     /// Drains a random node.
     async fn drain(&self, boot: &Boot, backend: &NodeBackend, context: &Context, rng: &mut StdRng) {
         let node = context.cluster.ledger.read(|state| state.nodes.values().map(|node| node.name.clone()).choose(rng));
         let Some(name) = node else { return };
-        let begun = backend.drain(&write(backend), name.as_str()).await;
-        boot.recorder.event(format_args!("admin drains {name}: {:?}", begun.map(drop).map_err(|f| f.refusal.code)));
+        let started = backend.drain(&root_write(backend), name.as_str()).await;
+        boot.recorder.event(format_args!("admin drains {name}: {:?}", started.map(drop).map_err(|f| f.refusal.code)));
     }
 
     /// Tries a used-up token, for a node that does not exist.
-    async fn try_used(&self, boot: &Boot, context: &Context) {
-        let Some(token) = self.roster.used_up() else { return };
-        let public_key: [u8; 32] = draw(&*boot.seams.entropy);
-        let id = NodeId::of_public_key(&public_key);
+    async fn reuse_token(&self, boot: &Boot, context: &Context) {
+        let Some(token) = self.roster.exhausted_token() else { return };
+        let public_key: [u8; 32] = random_bytes(&*boot.seams.entropy);
+        let id = NodeId::from_public_key(&public_key);
         let name = format!("nobody-{}", id.short()).parse().expect("a valid name");
         let node = NodeRecord {
             capacity: Capacity { cpu_millis: 1_000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 },
@@ -158,21 +161,25 @@ impl Admins {
             ..NodeRecord::new((id, public_key), name, Role::Worker)
         };
         let admit = Command::AdmitNode { token: token.id, secret_hash: token.secret_hash(), node: Box::new(node) };
-        let answer = context.cluster.ledger.write(Actor::fabric(context.cluster.me), None, admit).await;
-        boot.recorder.event(format_args!("a used token is shown: {:?}", answer.as_ref().map(|applied| applied.index)));
-        match answer {
+        let result = context.cluster.ledger.write(Actor::fabric(context.cluster.me), None, admit).await;
+        boot.recorder.event(format_args!("a used token is shown: {:?}", result.as_ref().map(|applied| applied.index)));
+        match result {
             Err(LedgerError::Refused(refusal)) if refusal.code == codes::TOKEN_USED_UP => {
-                self.roster.reached("used-token-refused");
+                self.roster.cover("used-token-refused");
             }
             Err(_) => {}
-            Ok(_) => self.roster.admitted(&token, id).into_iter().for_each(|found| boot.recorder.violation(&found)),
+            Ok(_) => self
+                .roster
+                .record_admission(&token, id)
+                .into_iter()
+                .for_each(|violation| boot.recorder.violation(&violation)),
         }
     }
 
     /// Makes this node leave once it is asked to. Returns when it has left, or was removed.
     pub async fn leave(&self, boot: &Boot, node: &Node) {
         let (backend, context) = (node.backend(), node.context().clone());
-        let asked = async {
+        let poll_requests = async {
             loop {
                 sleep(Duration::from_millis(200)).await;
                 if self.roster.is_leaving(boot.host) {
@@ -183,8 +190,8 @@ impl Admins {
         tokio::select! {
             biased;
             () = context.cluster.shutdown.cancelled() => {}
-            () = context.cluster.transport.expelled() => {}
-            () = asked => {}
+            () = context.cluster.transport.wait_removed() => {}
+            () = poll_requests => {}
         }
     }
 
@@ -193,11 +200,11 @@ impl Admins {
     pub async fn stop(&self, boot: &Boot, node: &Node) -> u64 {
         loop {
             sleep(Duration::from_millis(200)).await;
-            let Some(down_us) = self.roster.stopping(boot.host) else { continue };
-            let said = timeout(LAST_WORD, node.context().lease.leave(ABSENCE)).await;
+            let Some(down_us) = self.roster.requested_stop(boot.host) else { continue };
+            let announced = timeout(ANNOUNCE_TIMEOUT, node.context().lease.begin_absence(ANNOUNCED_DOWNTIME)).await;
             boot.recorder.event(format_args!(
                 "the daemon is told to stop; its absence is announced: {}",
-                matches!(said, Ok(Ok(())))
+                matches!(announced, Ok(Ok(())))
             ));
             return down_us;
         }
@@ -205,16 +212,18 @@ impl Admins {
 
     /// Asks once, and waits for the result. If the request fails, the node stays.
     async fn try_leaving(&self, boot: &Boot, backend: &NodeBackend, context: &Arc<Context>) {
-        let begun = backend.leave(&write(backend), LeaveCluster::default()).await;
-        boot.recorder
-            .event(format_args!("admin leaves: {:?}", begun.as_ref().map(|view| view.id).map_err(|f| &f.refusal.code)));
-        let Ok(view) = begun else { return self.roster.stays(boot.host) };
+        let started = backend.leave(&root_write(backend), LeaveCluster::default()).await;
+        boot.recorder.event(format_args!(
+            "admin leaves: {:?}",
+            started.as_ref().map(|view| view.id).map_err(|f| &f.refusal.code)
+        ));
+        let Ok(view) = started else { return self.roster.cancel_leave(boot.host) };
         loop {
             sleep(Duration::from_millis(100)).await;
-            let now = context.operations.list().into_iter().find(|other| other.id == view.id);
-            if let Some(failed) = now.filter(|view| view.state == OperationState::Failed) {
+            let current = context.operations.list().into_iter().find(|other| other.id == view.id);
+            if let Some(failed) = current.filter(|view| view.state == OperationState::Failed) {
                 boot.recorder.event(format_args!("it stays: {:?}", failed.error.map(|refusal| refusal.code)));
-                return self.roster.stays(boot.host);
+                return self.roster.cancel_leave(boot.host);
             }
         }
     }
@@ -222,11 +231,11 @@ impl Admins {
 
 /// Whether this node holds a lease under which it may not thaw machines until its view of the ledger is newer.
 fn has_stale_view(context: &Context) -> bool {
-    let (lease, now) = (context.lease.held(), context.cluster.clock.boottime());
+    let (lease, now) = (context.lease.current(), context.cluster.clock.boottime());
     let view = context.cluster.ledger.read_at(|index, _| index);
     lease.may_thaw(now, u64::MAX, true) && !lease.may_thaw(now, view, true)
 }
 
-fn write(backend: &NodeBackend) -> Write {
+fn root_write(backend: &NodeBackend) -> Write {
     Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false }
 }

@@ -8,23 +8,23 @@ use crate::limits::OPERATIONS_MAX;
 /// Number of operations that may still be started. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Budget {
-    all: u64,
+    limit: u64,
     spent: Arc<AtomicU64>,
 }
 
 impl Budget {
     /// A budget of so many operations.
-    pub fn of(all: u64) -> Self {
-        Budget { all, spent: Arc::default() }
+    pub fn new(limit: u64) -> Self {
+        Budget { limit, spent: Arc::default() }
     }
 
     /// Takes one operation from the budget. Returns `false` if none is left.
     pub fn take(&self) -> bool {
-        let left = self.spent.load(Ordering::Relaxed) < self.all;
-        if left {
+        let available = self.spent.load(Ordering::Relaxed) < self.limit;
+        if available {
             self.spent.fetch_add(1, Ordering::Relaxed);
         }
-        left
+        available
     }
 
     /// Number of operations taken.
@@ -35,7 +35,7 @@ impl Budget {
 
 impl Default for Budget {
     fn default() -> Self {
-        Budget::of(OPERATIONS_MAX)
+        Budget::new(OPERATIONS_MAX)
     }
 }
 
@@ -44,8 +44,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_budget_is_shared_and_ends() {
-        let budget = Budget::of(2);
+    fn clones_share_one_limited_budget() {
+        let budget = Budget::new(2);
         let other = budget.clone();
         assert!(budget.take() && other.take() && !budget.take());
         assert_eq!(other.spent(), 2);

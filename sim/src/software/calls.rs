@@ -19,43 +19,43 @@ const ECHO: Kind = 60_000;
 #[derive(Debug, Default)]
 struct CallCounts {
     calls: u64,
-    answered: u64,
+    succeeded: u64,
     /// Time of the last answered call of each pair (from, to), in microseconds.
-    spoken: BTreeMap<(HostId, HostId), u64>,
+    last_success_us: BTreeMap<(HostId, HostId), u64>,
 }
 
 /// Hosts that call each other.
 #[derive(Debug)]
 pub struct Calls {
     cluster: Arc<Cluster>,
-    known: Arc<Mutex<CallCounts>>,
+    counts: Arc<Mutex<CallCounts>>,
     calm_us: u64,
 }
 
-fn lock(known: &Mutex<CallCounts>) -> MutexGuard<'_, CallCounts> {
-    known.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(counts: &Mutex<CallCounts>) -> MutexGuard<'_, CallCounts> {
+    counts.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Calls {
     /// Calls between the hosts of this cluster. The calm begins at `calm_us`.
     pub fn new(cluster: Cluster, calm_us: u64) -> Self {
-        Calls { cluster: Arc::new(cluster), known: Arc::default(), calm_us }
+        Calls { cluster: Arc::new(cluster), counts: Arc::default(), calm_us }
     }
 }
 
-async fn call(cluster: &Cluster, transport: &Transport, boot: &Boot, known: &Mutex<CallCounts>) {
+async fn call(cluster: &Cluster, transport: &Transport, boot: &Boot, counts: &Mutex<CallCounts>) {
     let ids = cluster.ids();
     for count in 0_u64.. {
         let to = HostId((boot.host.0 + count) % boot.hosts + 1);
-        let question = vec![count as u8; 1 + (count as usize * 97) % 5_000];
-        let answer = transport.call(ids[&to], ECHO, question.clone(), Duration::from_secs(2)).await;
-        boot.recorder.event(format_args!("call {count} to {to}: {:?}", answer.as_ref().map(Vec::len)));
-        lock(known).calls += 1;
-        match answer {
-            Ok(answer) if answer == question => {
-                let mut known = lock(known);
-                known.answered += 1;
-                known.spoken.insert((boot.host, to), boot.recorder.world_us());
+        let request = vec![count as u8; 1 + (count as usize * 97) % 5_000];
+        let response = transport.call(ids[&to], ECHO, request.clone(), Duration::from_secs(2)).await;
+        boot.recorder.event(format_args!("call {count} to {to}: {:?}", response.as_ref().map(Vec::len)));
+        lock(counts).calls += 1;
+        match response {
+            Ok(response) if response == request => {
+                let mut counts = lock(counts);
+                counts.succeeded += 1;
+                counts.last_success_us.insert((boot.host, to), boot.recorder.world_us());
             }
             Ok(_) => boot.recorder.violation(&format!("another answer than the question, from {to}")),
             Err(_) => {}
@@ -66,28 +66,29 @@ async fn call(cluster: &Cluster, transport: &Transport, boot: &Boot, known: &Mut
 
 impl Software for Calls {
     fn boot(&self, boot: Boot) -> BoxFuture<()> {
-        let (cluster, known) = (self.cluster.clone(), self.known.clone());
+        let (cluster, counts) = (self.cluster.clone(), self.counts.clone());
         Box::pin(async move {
             let mut router = Router::default();
             router.on(ECHO, |_, body| async move { Ok(body) });
             match cluster.transport(&boot, router) {
-                Ok(transport) => call(&cluster, &transport, &boot, &known).await,
+                Ok(transport) => call(&cluster, &transport, &boot, &counts).await,
                 Err(error) => boot.recorder.violation(&format!("no transport: {error}")),
             }
         })
     }
 
-    fn ended(&self, _: HostId) {}
+    fn on_boot_ended(&self, _: HostId) {}
 
-    fn verdict(&self, up: &[HostId]) -> Vec<String> {
-        let known = lock(&self.known);
+    fn final_violations(&self, up: &[HostId]) -> Vec<String> {
+        let counts = lock(&self.counts);
         let pairs = up.iter().flat_map(|from| up.iter().map(move |to| (*from, *to)));
-        let silent = |pair: &(HostId, HostId)| known.spoken.get(pair).is_none_or(|at_us| *at_us <= self.calm_us);
+        let silent =
+            |pair: &(HostId, HostId)| counts.last_success_us.get(pair).is_none_or(|at_us| *at_us <= self.calm_us);
         pairs.filter(silent).map(|(from, to)| format!("no call from {from} to {to} in the calm")).collect()
     }
 
     fn counts(&self) -> BTreeMap<String, u64> {
-        let known = lock(&self.known);
-        tally([("calls", known.calls), ("answered", known.answered)])
+        let counts = lock(&self.counts);
+        tally([("calls", counts.calls), ("answered", counts.succeeded)])
     }
 }

@@ -54,7 +54,7 @@ impl Clocks {
                     return boot.recorder.violation(&violation);
                 }
                 if sample.is_after_recovery() && ledger.read(|state| state.stamp_offset_ms() > 0) {
-                    roster.reached("time-recovered");
+                    roster.cover("time-recovered");
                 }
             }
         }

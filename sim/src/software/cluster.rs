@@ -45,8 +45,8 @@ impl Cluster {
     /// When its certificates cannot be created.
     pub fn new(seed: u64, hosts: u64) -> Result<Self, IdentityError> {
         let entropy = SeededEntropy::new(random::stream(seed, "cluster", &[]));
-        let mut maker = Ambient::new(0, random::stream(seed, "maker", &[]));
-        within(&mut maker, 0, || {
+        let mut ambient = Ambient::new(0, random::stream(seed, "maker", &[]));
+        within(&mut ambient, 0, || {
             let ca = CaKey::generate(&entropy, EPOCH);
             let admit = |host| {
                 let key = NodeKey::generate(&entropy);
@@ -79,7 +79,7 @@ impl Cluster {
         let trust = Arc::new(RwLock::new(self.trust.clone()));
         let credentials = &self.credentials[&boot.host];
         let transport = Transport::start(&config, &boot.seams, credentials, trust, handlers)?;
-        self.ids().into_iter().for_each(|(host, id)| transport.learn(id, self.address(host)));
+        self.ids().into_iter().for_each(|(host, id)| transport.set_peer_address(id, self.address(host)));
         Ok(transport)
     }
 }

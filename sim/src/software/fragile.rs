@@ -19,9 +19,9 @@ impl Software for Fragile {
         })
     }
 
-    fn ended(&self, _: HostId) {}
+    fn on_boot_ended(&self, _: HostId) {}
 
-    fn verdict(&self, _: &[HostId]) -> Vec<String> {
+    fn final_violations(&self, _: &[HostId]) -> Vec<String> {
         Vec::new()
     }
 

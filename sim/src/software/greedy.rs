@@ -9,7 +9,7 @@ use std::time::Duration;
 use fabric::codes;
 use fabric::ids::{Digest, TokenId};
 use fabric::model::{AccessRole, Bound, MachineSpec, Name, ServiceSpec};
-use raft_store::command::{Actor, Command, TenantChange, WallAsk};
+use raft_store::command::{Actor, Command, TenantChange, TenantPolicyCommand};
 use raft_store::ledger::Ledger;
 use raft_store::state::State;
 use rand::rngs::StdRng;
@@ -22,7 +22,7 @@ use tokio::time::sleep;
 
 use crate::actor::Boot;
 use crate::software::budget::Budget;
-use crate::software::history::is_whole;
+use crate::software::history::is_full_replica;
 use crate::software::roster::Roster;
 
 /// The tenant, and its image.
@@ -32,24 +32,24 @@ const BYTES_MAX: u64 = 24 << 10;
 /// Shortest and longest pause of one client, in milliseconds.
 const PAUSE_MS: std::ops::Range<u64> = 1_000..8_000;
 /// Probability that an operator replaces the token.
-const REVOKES: f64 = 0.15;
+const REVOKE_CHANCE: f64 = 0.15;
 
 /// A token, with an index of the ledger at which it has been revoked.
 type Token = (String, TokenId, Option<u64>);
 
 /// The tokens that were made. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Greedy(Arc<Mutex<Vec<Token>>>);
+pub struct GreedyTenant(Arc<Mutex<Vec<Token>>>);
 
 fn tenant() -> Name {
     TENANT.parse().expect("a valid name")
 }
 
 /// The request for the tenant or its image, if one of them is missing.
-fn missing(ledger: &Ledger) -> Option<Command> {
+fn setup_command(ledger: &Ledger) -> Option<Command> {
     if !ledger.read(|state| state.tenants.contains_key(&tenant())) {
         let change = TenantChange { limits: vec![(Bound::LedgerBytes, Some(BYTES_MAX))], ..TenantChange::default() };
-        return Some(Command::Wall(Box::new(WallAsk::Create { tenant: tenant(), parent: None, change })));
+        return Some(Command::Wall(Box::new(TenantPolicyCommand::Create { tenant: tenant(), parent: None, change })));
     }
     let (name, digest) = (tenant(), Digest::of(TENANT.as_bytes()));
     let is_missing = !ledger.read(|state| state.images.contains_key(&(tenant(), tenant())));
@@ -63,57 +63,57 @@ pub fn check(state: &State) -> Option<String> {
         .then(|| format!("I4: the services of tenant {TENANT} have {bytes} bytes, and may have {BYTES_MAX}"))
 }
 
-impl Greedy {
+impl GreedyTenant {
     fn tokens(&self) -> MutexGuard<'_, Vec<Token>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Revokes the tokens that are valid, which makes room for a new one.
-    async fn replace(&self, backend: &NodeBackend, ledger: &Ledger) {
+    async fn rotate_token(&self, backend: &NodeBackend, ledger: &Ledger) {
         let write = Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false };
         let valid: Vec<TokenId> =
             self.tokens().iter().filter(|(.., revoked)| revoked.is_none()).map(|(_, id, _)| *id).collect();
         for id in valid {
-            let command = Command::Access(Box::new(raft_store::command::AccessAsk::RevokeToken { id }));
+            let command = Command::Access(Box::new(raft_store::command::AccessCommand::RevokeToken { id }));
             if let Ok(applied) = ledger.write(Actor::fabric(ledger.node()), None, command).await {
                 self.tokens().iter_mut().filter(|token| token.1 == id).for_each(|token| token.2 = Some(applied.index));
             }
         }
         let (tenant, role, ttl_ms) = (Some(tenant()), Some(AccessRole::Member), 86_400_000);
         let new = NewApiToken { tenant, member: None, role, name: None, services: vec![], from: vec![], ttl_ms };
-        if let Ok(made) = backend.create_api_token(&write, new).await {
-            self.tokens().extend(made.view.id.parse().ok().map(|id| (made.token, id, None)));
+        if let Ok(created) = backend.create_api_token(&write, new).await {
+            self.tokens().extend(created.view.id.parse().ok().map(|id| (created.token, id, None)));
         }
     }
 
     /// Works at one node until the calm begins.
-    pub async fn work(&self, boot: &Boot, node: &Node, (budget, roster): (&Budget, &Roster)) {
+    pub async fn run(&self, boot: &Boot, node: &Node, (budget, roster): (&Budget, &Roster)) {
         let (backend, ledger) = (node.backend(), &node.context().cluster.ledger);
         let mut rng = StdRng::seed_from_u64(boot.seed.rotate_left(29));
         loop {
             sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
-            if boot.recorder.world_us() >= boot.calm_us || !is_whole(ledger) || !budget.take() {
+            if boot.recorder.world_us() >= boot.calm_us || !is_full_replica(ledger) || !budget.take() {
                 return;
             }
-            if let Some(command) = missing(ledger) {
+            if let Some(command) = setup_command(ledger) {
                 let _ = ledger.write(Actor::fabric(ledger.node()), None, command).await;
                 continue;
             }
             // One of the last two, so that some are revoked.
             let chosen =
                 self.tokens().iter().rev().take(2).collect::<Vec<_>>().choose(&mut rng).map(|token| (*token).clone());
-            let Some((token, id, revoked)) = chosen.filter(|_| !rng.random_bool(REVOKES)) else {
-                self.replace(&backend, ledger).await;
+            let Some((token, id, revoked)) = chosen.filter(|_| !rng.random_bool(REVOKE_CHANCE)) else {
+                self.rotate_token(&backend, ledger).await;
                 continue;
             };
-            let has_arrived = revoked.is_some_and(|index| ledger.read(|state| state.settings.index >= index));
-            let caller = match (backend.authenticate(&token, None).await, has_arrived) {
+            let is_revoked = revoked.is_some_and(|index| ledger.read(|state| state.settings.index >= index));
+            let caller = match (backend.authenticate(&token, None).await, is_revoked) {
                 (Ok(caller), false) => caller,
                 (Ok(_), true) => {
                     return boot.recorder.violation(&format!("I8: token {id} is accepted after its revocation"));
                 }
                 (Err(_), true) => {
-                    roster.reached("revoked-token-refused");
+                    roster.cover("revoked-token-refused");
                     continue;
                 }
                 (Err(_), false) => continue,
@@ -122,11 +122,11 @@ impl Greedy {
             let (spec, name) =
                 (ServiceSpec { replicas: 0, ..ServiceSpec::new(machine) }, format!("s{}", rng.random::<u32>()));
             let write = Write { caller, idempotency: None, if_revision: None, dry_run: false };
-            let made = backend.create_service(&write, &tenant(), &name.parse().expect("a valid name"), spec).await;
-            if made.is_err_and(|failure| failure.refusal.code == codes::QUOTA) {
-                roster.reached("ledger-bytes-refused");
+            let created = backend.create_service(&write, &tenant(), &name.parse().expect("a valid name"), spec).await;
+            if created.is_err_and(|failure| failure.refusal.code == codes::QUOTA) {
+                roster.cover("ledger-bytes-refused");
             }
-            ledger.read(check).into_iter().for_each(|found| boot.recorder.violation(&found));
+            ledger.read(check).into_iter().for_each(|violation| boot.recorder.violation(&violation));
         }
     }
 }

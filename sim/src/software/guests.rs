@@ -11,7 +11,7 @@ pub fn options(mut options: MachineOptions, machine: &Name, draw: u64) -> Machin
 }
 
 /// The spec of a machine, with what a virtual one needs.
-pub fn fitted(mut spec: MachineSpec) -> MachineSpec {
+pub fn adjust_spec(mut spec: MachineSpec) -> MachineSpec {
     if spec.options.is_vm() {
         spec.resources.memory_bytes = 128 << 20;
         spec.publish.retain(|_| !spec.networks.is_empty());

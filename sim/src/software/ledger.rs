@@ -10,10 +10,10 @@ use fabric::model::{Capacity, NodeRecord, Role};
 use fabric::rpc::{BoxFuture, Router};
 use fabric::transport::Transport;
 use raft_store::command::{Actor, Ca, Command};
-use raft_store::ledger::{Ledger, LedgerConfig, LedgerError, StartError, Surroundings};
+use raft_store::ledger::{GossipHints, Ledger, LedgerConfig, LedgerError, StartError};
 use raft_store::limits::FEATURE_LEVEL;
 
-use crate::actor::{Boot, Ending, HostId, Software};
+use crate::actor::{Boot, ExitAction, HostId, Software};
 use crate::invariants::takeovers::Takeover;
 use crate::software::budget::Budget;
 use crate::software::cluster::Cluster;
@@ -22,14 +22,14 @@ use crate::software::history::History;
 /// Reports every node as alive.
 struct AllAlive(BTreeSet<NodeId>);
 
-impl Surroundings for AllAlive {
+impl GossipHints for AllAlive {
     fn alive(&self) -> BTreeSet<NodeId> {
         self.0.clone()
     }
     fn ledger_nodes(&self) -> Vec<NodeId> {
         self.0.iter().copied().collect()
     }
-    fn heard_of(&self) -> BTreeSet<NodeId> {
+    fn possible_replicas(&self) -> BTreeSet<NodeId> {
         self.0.clone()
     }
     fn feature_level(&self, _: NodeId) -> Option<u32> {
@@ -64,7 +64,7 @@ fn record(cluster: &Cluster, host: HostId) -> Option<NodeRecord> {
 }
 
 /// The first host creates the cluster and admits the others. Each step may be repeated after a crash.
-async fn found(cluster: &Cluster, boot: &Boot, ledger: &Ledger) -> Result<(), LedgerError> {
+async fn bootstrap(cluster: &Cluster, boot: &Boot, ledger: &Ledger) -> Result<(), LedgerError> {
     let actor = Actor::fabric(ledger.node());
     let Some(node) = record(cluster, boot.host) else { return Ok(()) };
     let (token, secret_hash) = (TokenId([1; 8]), Digest([1; 32]));
@@ -78,8 +78,8 @@ async fn found(cluster: &Cluster, boot: &Boot, ledger: &Ledger) -> Result<(), Le
     };
     ledger.init(actor.clone(), init).await?;
     let create = Command::CreateToken { id: token, secret_hash, role: Role::Voter, uses: boot.hosts as u32, ttl_ms };
-    let made = ledger.write(actor.clone(), None, create).await;
-    boot.recorder.event(format_args!("token: {:?}", made.map(|made| made.index)));
+    let created = ledger.write(actor.clone(), None, create).await;
+    boot.recorder.event(format_args!("token: {:?}", created.map(|created| created.index)));
     for host in (2..=boot.hosts).map(HostId) {
         let Some(node) = record(cluster, host) else { continue };
         let admit = Command::AdmitNode { token, secret_hash, node: Box::new(node) };
@@ -94,10 +94,15 @@ async fn start(cluster: &Cluster, boot: &Boot) -> anyhow::Result<(Transport, Led
     let registration = Ledger::register(&mut router);
     let transport = cluster.transport(boot, router)?;
     let address = cluster.address(boot.host).to_string();
-    let config =
-        LedgerConfig { node: transport.id(), address, role: Role::Voter, begun: false, follows: FEATURE_LEVEL };
-    let around = Arc::new(AllAlive(cluster.ids().into_values().collect()));
-    let started = registration.start(config, boot.seams.clone(), Arc::new(transport.clone()), around).await;
+    let config = LedgerConfig {
+        node: transport.id(),
+        address,
+        role: Role::Voter,
+        must_exist: false,
+        max_feature_level: FEATURE_LEVEL,
+    };
+    let environment = Arc::new(AllAlive(cluster.ids().into_values().collect()));
+    let started = registration.start(config, boot.seams.clone(), Arc::new(transport.clone()), environment).await;
     Ok((transport, started.map_err(|error: StartError| anyhow::Error::from(error))?))
 }
 
@@ -114,38 +119,38 @@ impl Software for Ledgers {
                 // A failing disk ends the program, and its systemd unit would restart it.
                 Err(error) if boot.disk.counts().failures() > failures => {
                     boot.recorder.event(format_args!("does not start: {error:#}"));
-                    return boot.exit.leave(Ending::Restart);
+                    return boot.exit.request(ExitAction::Restart);
                 }
                 Err(error) => return boot.recorder.violation(&format!("does not start: {error:#}")),
             };
             if boot.host == HostId(1) {
-                while let Err(error) = found(&cluster, &boot, &ledger).await {
+                while let Err(error) = bootstrap(&cluster, &boot, &ledger).await {
                     boot.recorder.event(format_args!("founding: {error}"));
                     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
                 }
             }
-            let work = async { tokio::join!(history.watch::<()>(&boot, &ledger), history.work(&boot, &ledger)).0 };
+            let work = async { tokio::join!(history.watch::<()>(&boot, &ledger), history.run(&boot, &ledger)).0 };
             tokio::select! {
                 biased;
                 reason = ledger.halted() => {
                     boot.recorder.event(format_args!("the ledger has stopped: {reason}"));
-                    boot.exit.leave(Ending::Restart);
+                    boot.exit.request(ExitAction::Restart);
                 }
                 () = work => {}
             }
         })
     }
 
-    fn ended(&self, host: HostId) {
-        self.history.ended(host);
+    fn on_boot_ended(&self, host: HostId) {
+        self.history.on_exit(host);
     }
 
-    fn verdict(&self, up: &[HostId]) -> Vec<String> {
+    fn final_violations(&self, up: &[HostId]) -> Vec<String> {
         self.history.verdict(up, self.calm_us)
     }
 
     fn takeovers(&self) -> Vec<Takeover> {
-        self.history.takeovers()
+        self.history.drain_takeovers()
     }
 
     fn counts(&self) -> BTreeMap<String, u64> {

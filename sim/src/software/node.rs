@@ -18,69 +18,69 @@ use fabric::ids::{Digest, NodeId, TokenId};
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Capacity, DISK_FORMAT_LABEL, Hypervisor, Labels, Role};
 use fabric::rpc::{BoxFuture, Refusal};
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use fabric::token::JoinToken;
 use fabric::transport::Stream;
 use netvirt::plane::Plane;
 use raft_store::command::{Actor, Command};
 use raft_store::ledger::Ledger;
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
-use smartnode_daemon::{Node, Parts};
+use smartnode_daemon::{HostServices, Node};
 use smartnode_machines::context::Context;
-use smartnode_member::founding::{self, Own};
+use smartnode_member::bootstrap::{self, MemberOptions};
 use smartnode_member::host::{Host, Usage};
-use smartnode_member::start::{NodeConfig, member};
+use smartnode_member::start::{NodeConfig, member_id};
 use smartnode_settings::dir::ClusterFile;
-use smartnode_storage::images::Packed;
+use smartnode_storage::images::PackedImage;
 use smartnode_storage::images::config::ImageConfig;
-use smartnode_storage::images::service::{ImageDetails, Images, Ready};
+use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage};
 use smartnode_storage::space::DiskSpace;
 use smartnode_traffic::overlay::driver::Overlay;
 use tokio::time::sleep;
 
-use crate::actor::{Boot, Ending, HostId, Moment, Software};
+use crate::actor::{Boot, CheckContext, ExitAction, HostId, Software};
 use crate::disk::HostDisk;
 use crate::invariants::converged::{self, View};
-use crate::invariants::moved::Destroyed;
+use crate::invariants::moved::DestroyedCopy;
 use crate::invariants::takeovers::Takeover;
 use crate::invariants::trusted_cas;
-use crate::invariants::{last_copies, volumes, wishes};
-use crate::kernel::Running;
+use crate::invariants::{deployments, last_copies, volumes};
+use crate::kernel::RunningMachine;
 use crate::net::address;
 use crate::ports::FakePorts;
-use crate::scenario::{Expectation, Strike};
+use crate::scenario::{Expectation, MoveKill};
 use crate::software::admins::Admins;
 use crate::software::budget::Budget;
 use crate::software::clocks::Clocks;
 use crate::software::cluster::PORT;
 use crate::software::database::{self, Database};
-use crate::software::greedy::{self, Greedy};
-use crate::software::gremlins::Gremlins;
-use crate::software::history::{History, WRITES_IN_CALM_US, is_whole};
+use crate::software::fuzzer::Fuzzer;
+use crate::software::greedy::{self, GreedyTenant};
+use crate::software::history::{History, WRITES_IN_CALM_US, is_full_replica};
 use crate::software::operators::Operators;
 use crate::software::projects;
 use crate::software::roster::Roster;
 use crate::software::rotations::Rotations;
-use crate::software::sinks::Listener;
-use crate::switches::{Air, FakeSwitches};
-use crate::volumes::{FakeVolumes, Vaults};
+use crate::software::sinks::FakeSink;
+use crate::switches::{FakeSwitches, OverlayNet};
+use crate::volumes::{FakeVolumes, VolumeStore};
 
 /// Pause between two attempts of any step.
-const RETRY: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Time after which a running node has read all that it needs from its disk.
-const PROVEN: Duration = Duration::from_secs(3);
+const DISK_VERIFIED_AFTER: Duration = Duration::from_secs(3);
 /// Entries between two snapshots of a ledger: so few that a run creates, sends and starts from several.
 const SNAPSHOT_EVERY: std::ops::Range<u64> = 100..400;
 /// Time for which a failed disk operation explains the exit of a node.
-const EXPLAINS: Duration = Duration::from_secs(2);
+const DISK_FAILURE_WINDOW: Duration = Duration::from_secs(2);
 /// The host that founds the cluster.
-const FOUNDER: HostId = HostId(1);
+const BOOTSTRAP_HOST: HostId = HostId(1);
 
 /// A host of fixed size that is never busy, but whose disk can become full.
 #[derive(Debug)]
-struct QuietHost(HostDisk);
+struct IdleHost(HostDisk);
 
-impl Host for QuietHost {
+impl Host for IdleHost {
     fn total(&self) -> Capacity {
         Capacity { cpu_millis: 8_000, memory_bytes: 16 << 30, disk_bytes: 1 << 40 }
     }
@@ -102,16 +102,16 @@ struct AllImages;
 
 #[async_trait]
 impl Images for AllImages {
-    async fn fetch(&self, _: Digest, _: Vec<NodeId>) -> Result<Ready, Refusal> {
+    async fn fetch(&self, _: Digest, _: Vec<NodeId>) -> Result<ReadyImage, Refusal> {
         let (command, env, workdir) = (vec!["simulated".to_owned()], Vec::new(), String::new());
         let config = ImageConfig { labels: [(DISK_FORMAT_LABEL.into(), "raw".into())].into(), ..Default::default() };
-        Ok(Ready { rootfs: PathBuf::from("simulated"), command, env, workdir, config })
+        Ok(ReadyImage { rootfs: PathBuf::from("simulated"), command, env, workdir, config })
     }
-    async fn pack(&self, _: Vec<String>, _: bool) -> Result<Packed, Refusal> {
+    async fn pack(&self, _: Vec<String>, _: bool) -> Result<PackedImage, Refusal> {
         Err(Refusal::internal("simulated hosts have no files to pack"))
     }
-    async fn pack_program(&self, _: Vec<PathBuf>) -> Result<Packed, Refusal> {
-        Ok(Packed { digest: Digest::of(b"monitor"), size_bytes: 1, manifest: Default::default(), skipped: 0 })
+    async fn pack_own_binary(&self, _: Vec<PathBuf>) -> Result<PackedImage, Refusal> {
+        Ok(PackedImage { digest: Digest::of(b"monitor"), size_bytes: 1, manifest: Default::default(), skipped: 0 })
     }
     async fn inspect(&self, digest: Digest) -> Result<ImageDetails, Refusal> {
         Ok(ImageDetails { digest, size_bytes: 1, entries: 1, config: ImageConfig::default(), origin: None })
@@ -133,15 +133,15 @@ pub struct Nodes {
     history: History,
     operators: Operators,
     budget: Budget,
-    greedy: Greedy,
-    listener: Listener,
+    greedy: GreedyTenant,
+    sink: FakeSink,
     /// The running nodes.
     running: Arc<Mutex<BTreeMap<HostId, Arc<Context>>>>,
     roster: Roster,
     admins: Admins,
-    gremlins: Gremlins,
-    air: Air,
-    vaults: Vaults,
+    fuzzer: Fuzzer,
+    overlay_net: OverlayNet,
+    volume_store: VolumeStore,
     database: Option<Database>,
     rotations: Option<Rotations>,
     clocks: Clocks,
@@ -162,21 +162,21 @@ impl Nodes {
     pub fn new(calm_us: u64, budget: Budget, upgrades: Option<u64>) -> Self {
         let roster = Roster::default();
         let (history, operators) = (History::new(budget.clone()), Operators::new(budget.clone()));
-        let (admins, gremlins) = (Admins::new(roster.clone(), budget.clone()), Gremlins::new(roster.clone()));
-        let (running, air, vaults) = (Arc::default(), Air::default(), Vaults::default());
-        let (greedy, listener) = (Greedy::default(), Listener::default());
+        let (admins, fuzzer) = (Admins::new(roster.clone(), budget.clone()), Fuzzer::new(roster.clone()));
+        let (running, overlay_net, volume_store) = (Arc::default(), OverlayNet::default(), VolumeStore::default());
+        let (greedy, sink) = (GreedyTenant::default(), FakeSink::default());
         Nodes {
             history,
             operators,
             budget,
             greedy,
-            listener,
+            sink,
             running,
             roster,
             admins,
-            gremlins,
-            air,
-            vaults,
+            fuzzer,
+            overlay_net,
+            volume_store,
             database: None,
             rotations: None,
             clocks: Clocks::default(),
@@ -187,7 +187,7 @@ impl Nodes {
 
     /// Adds the database workload of the run with this seed.
     pub fn with_database(self, seed: u64) -> Self {
-        Nodes { database: Some(Database::new(seed, self.vaults.clone(), self.budget.clone())), ..self }
+        Nodes { database: Some(Database::new(seed, self.volume_store.clone(), self.budget.clone())), ..self }
     }
 
     /// Adds CA rotations to the runs of even seeds.
@@ -210,20 +210,24 @@ impl Nodes {
             let context = running.get(host)?;
             let nodes =
                 context.cluster.ledger.read(|state| state.nodes.iter().map(|(id, node)| (*id, node.role)).collect());
-            let nodes = is_whole(&context.cluster.ledger).then_some(nodes);
+            let nodes = is_full_replica(&context.cluster.ledger).then_some(nodes);
             let alive = context.cluster.membership.active().into_keys().collect();
-            let heard = context.cluster.gossip.states().keys().copied().collect();
+            let gossiped = context.cluster.gossip.states().keys().copied().collect();
             let voters = context.cluster.ledger.status().voters.into_iter().collect();
-            Some((*host, View { node: context.cluster.me, alive, heard, voters, nodes }))
+            Some((*host, View { node: context.cluster.me, alive, gossiped, voters, nodes }))
         };
         up.iter().filter_map(view).collect()
     }
 
     /// Describes how an expectation is violated, if it is. Returns an error if it names a role that no host has.
-    fn judge(&self, expectation: &Expectation, moment: &Moment<'_>) -> Result<Option<String>, String> {
-        let Moment { now_us, up, cast, last_leader } = *moment;
+    fn check_expectation(
+        &self,
+        expectation: &Expectation,
+        snapshot: &CheckContext<'_>,
+    ) -> Result<Option<String>, String> {
+        let CheckContext { now_us, up, cast: roles, last_leader } = *snapshot;
         Ok(match expectation {
-            Expectation::Leader(other) => match cast.leader {
+            Expectation::Leader(other) => match roles.leader {
                 _ if *other && last_leader.is_none() => {
                     return Err("no step before this one did anything to a leader".to_owned());
                 }
@@ -231,33 +235,33 @@ impl Nodes {
                 Some(leader) if *other && Some(leader) == last_leader => Some(format!("{leader} leads still")),
                 Some(_) => None,
             },
-            Expectation::Writes(who, wanted) => {
+            Expectation::Writes(group, expected) => {
                 if now_us > self.calm_us + WRITES_IN_CALM_US {
                     return Err("clients write until 7 s before the end, and then no more".to_owned());
                 }
-                let hosts = cast.hosts(who, None)?;
-                let wrong = hosts.into_iter().find(|host| self.history.has_written(*host, now_us) != *wanted);
-                wrong.map(|host| format!("{host} {}", if *wanted { "writes nothing" } else { "writes" }))
+                let hosts = roles.hosts(group, None)?;
+                let wrong = hosts.into_iter().find(|host| self.history.has_written(*host, now_us) != *expected);
+                wrong.map(|host| format!("{host} {}", if *expected { "writes nothing" } else { "writes" }))
             }
             Expectation::Voters(count) => {
                 let voters = self.history.ledger(up).map_or(0, |ledger| ledger.status().voters.len());
                 (voters != *count).then(|| format!("{voters} vote"))
             }
-            Expectation::Term(most) => {
+            Expectation::Term(max) => {
                 let term = self.history.ledger(up).map_or(0, |ledger| ledger.status().term);
-                (term > *most).then(|| format!("the term is {term}"))
+                (term > *max).then(|| format!("the term is {term}"))
             }
-            Expectation::Sees(who, whom, wanted) => {
+            Expectation::Sees(group, targets, expected) => {
                 let views = self.views(up);
-                let pairs = cast.pairs(who, whom)?;
+                let pairs = roles.pairs(group, targets)?;
                 if let Some((down, _)) = pairs.iter().find(|(one, _)| !views.contains_key(one)) {
                     return Ok(Some(format!("{down} is down and sees nobody")));
                 }
                 // A host that is down is identified by its last node id.
                 let sees =
                     |one: &HostId, other: &HostId| Some(views.get(one)?.alive.contains(&self.roster.node(*other)?));
-                let mut wrong = pairs.iter().filter(|(one, other)| sees(one, other) != Some(*wanted));
-                wrong.next().map(|(one, other)| format!("{one} {} {other}", if *wanted { "misses" } else { "sees" }))
+                let mut wrong = pairs.iter().filter(|(one, other)| sees(one, other) != Some(*expected));
+                wrong.next().map(|(one, other)| format!("{one} {} {other}", if *expected { "misses" } else { "sees" }))
             }
             Expectation::Machines => {
                 let ledger = self.history.ledger(up).ok_or("nobody has a ledger")?;
@@ -265,7 +269,9 @@ impl Nodes {
             }
             Expectation::Volumes => {
                 let ledger = self.history.ledger(up).ok_or("nobody has a ledger")?;
-                self.operators.spared().or_else(|| ledger.read(|state| self.vaults.lacks(state)))
+                self.operators
+                    .pending_kill()
+                    .or_else(|| ledger.read(|state| self.volume_store.check_latest_writes(state)))
             }
         })
     }
@@ -276,24 +282,27 @@ impl Nodes {
         let must_run = ledger.read(|state| {
             let machines = || state.machines.values().filter(|machine| database::owns(&machine.tenant));
             let is_on = |node| machines().any(|machine| machine.placement.is_some_and(|at| at.node == node));
-            self.vaults.intact_nodes(state).into_iter().any(|node| is_on(node) || state.free(node).cpu_millis > 0)
+            self.volume_store
+                .intact_nodes(state)
+                .into_iter()
+                .any(|node| is_on(node) || state.free_capacity(node).cpu_millis > 0)
         });
         self.operators.verdict(up, ledger, &|tenant| must_run || !database::owns(tenant))
     }
 
     /// Creates or joins a cluster, until this host's directory is that of a member.
-    async fn enter(&self, boot: &Boot) -> anyhow::Result<()> {
+    async fn ensure_member(&self, boot: &Boot) -> anyhow::Result<()> {
         let installs = self.roster.installs(boot.host);
         let name = if installs == 0 { boot.host.to_string() } else { format!("{}-{installs}", boot.host) };
-        let own = Own {
+        let identity = MemberOptions {
             name: name.parse()?,
             advertise: SocketAddr::new(address(boot.host), PORT),
             zone: String::new(),
             labels: Labels::new(),
             feature_level: feature_level_of(self.version(boot)).unwrap_or(FEATURE_LEVEL),
         };
-        if boot.host == FOUNDER && installs == 0 {
-            founding::init(&boot.seams, &QuietHost(boot.disk.clone()), &own)?;
+        if boot.host == BOOTSTRAP_HOST && installs == 0 {
+            bootstrap::init(&boot.seams, &IdleHost(boot.disk.clone()), &identity)?;
             return Ok(());
         }
         let peers: Vec<SocketAddr> = (1..=boot.hosts)
@@ -307,30 +316,34 @@ impl Nodes {
                 return Ok(());
             }
             let node = NodeKey::load_or_generate(&*boot.seams.disk, &*boot.seams.entropy)?.id();
-            self.roster.is(boot.host, node);
+            self.roster.set_node(boot.host, node);
             if let Some(token) = self.roster.token(boot.host) {
-                let (host, once) = (QuietHost(boot.disk.clone()), Duration::ZERO);
-                match founding::join(&boot.seams, &host, &own, &peers, &token, once).await {
+                let (host, no_retry) = (IdleHost(boot.disk.clone()), Duration::ZERO);
+                match bootstrap::join(&boot.seams, &host, &identity, &peers, &token, no_retry).await {
                     Ok(_) => {
-                        let found = self.roster.admitted(&token, node);
-                        found.into_iter().for_each(|found| boot.recorder.violation(&found));
+                        let violation = self.roster.record_admission(&token, node);
+                        violation.into_iter().for_each(|violation| boot.recorder.violation(&violation));
                         return Ok(());
                     }
                     Err(error) => boot.recorder.event(format_args!("not joined: {error}")),
                 }
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Creates the join token, unless there is one.
-    async fn make_token(&self, boot: &Boot, node: &Node) {
+    async fn create_token(&self, boot: &Boot, node: &Node) {
         let context = node.context();
         let ca = { context.cluster.trust.read().unwrap_or_else(PoisonError::into_inner).cas().next().map(Digest::of) };
         let Some(ca) = ca else { return boot.recorder.violation("a founder trusts no CA") };
         let uses = boot.hosts.saturating_sub(1).max(1);
-        while !self.roster.has_first() {
-            let token = JoinToken { id: TokenId(draw(&*boot.seams.entropy)), secret: draw(&*boot.seams.entropy), ca };
+        while !self.roster.has_initial_token() {
+            let token = JoinToken {
+                id: TokenId(random_bytes(&*boot.seams.entropy)),
+                secret: random_bytes(&*boot.seams.entropy),
+                ca,
+            };
             let create = Command::CreateToken {
                 id: token.id,
                 secret_hash: token.secret_hash(),
@@ -339,26 +352,31 @@ impl Nodes {
                 ttl_ms: CERTIFICATE_TTL.as_millis() as u64,
             };
             match context.cluster.ledger.write(Actor::fabric(context.cluster.me), None, create).await {
-                Ok(_) => self.roster.give_first(token, uses as usize),
+                Ok(_) => self.roster.set_initial_token(token, uses as usize),
                 Err(error) => boot.recorder.event(format_args!("no token: {error}")),
             }
         }
     }
 
     /// Runs a node until its daemon ends. Returns how the world reacts to that.
-    async fn run(&self, boot: &Boot) -> anyhow::Result<Ending> {
-        self.enter(boot).await?;
-        let me = member(&*boot.seams.disk)?;
-        let switches = FakeSwitches::new(boot, &self.air);
-        let parts = Parts {
-            host: Arc::new(QuietHost(boot.disk.clone())),
+    async fn run(&self, boot: &Boot) -> anyhow::Result<ExitAction> {
+        self.ensure_member(boot).await?;
+        let me = member_id(&*boot.seams.disk)?;
+        let switches = FakeSwitches::new(boot, &self.overlay_net);
+        let parts = HostServices {
+            host: Arc::new(IdleHost(boot.disk.clone())),
             runtime: boot.machines.clone(),
             layers: boot.layers.clone(),
-            volumes: Arc::new(FakeVolumes::new(self.vaults.clone(), me, boot.recorder.clone(), boot.machines.clone())),
+            volumes: Arc::new(FakeVolumes::new(
+                self.volume_store.clone(),
+                me,
+                boot.recorder.clone(),
+                boot.machines.clone(),
+            )),
             ports: Arc::new(FakePorts::default()),
             overlay: Overlay::new(me, Plane::new(me, boot.seams.clock.clone()), Box::new(switches)),
             images: Box::new(|_| Arc::new(AllImages)),
-            post: Arc::new(self.listener.clone()),
+            sink_transport: Arc::new(self.sink.clone()),
         };
         let listen = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), PORT);
         let snapshot_every = Some(SNAPSHOT_EVERY.start + boot.seed % (SNAPSHOT_EVERY.end - SNAPSHOT_EVERY.start));
@@ -368,20 +386,20 @@ impl Nodes {
             advertise: None,
             zone: None,
             labels: None,
-            ports_kept: BTreeSet::new(),
+            reserved_ports: BTreeSet::new(),
             snapshot_every,
         };
         let node = Node::start(boot.seams.clone(), parts, config).await?;
         boot.recorder.event(format_args!("node {:?} runs", node.context().cluster.me));
-        self.roster.is(boot.host, node.context().cluster.me);
-        if boot.host == FOUNDER && self.roster.installs(boot.host) == 0 {
-            self.make_token(boot, &node).await;
+        self.roster.set_node(boot.host, node.context().cluster.me);
+        if boot.host == BOOTSTRAP_HOST && self.roster.installs(boot.host) == 0 {
+            self.create_token(boot, &node).await;
         }
         self.running().insert(boot.host, node.context().clone());
         let ledger = node.context().cluster.ledger.clone();
-        let life = async {
-            let ending = self.live(boot, &node).await?;
-            if let Ending::Stopped(_) = ending {
+        let daemon = async {
+            let ending = self.run_workloads(boot, &node).await?;
+            if let ExitAction::Stopped(_) = ending {
                 node.stop().await;
             }
             Ok(ending)
@@ -390,33 +408,33 @@ impl Nodes {
         tokio::select! {
             biased;
             never = self.history.watch(boot, &ledger) => never,
-            ending = life => ending,
+            ending = daemon => ending,
         }
     }
 
     /// Runs clients, operators and the other software at a node until its daemon ends.
-    async fn live(&self, boot: &Boot, node: &Node) -> anyhow::Result<Ending> {
+    async fn run_workloads(&self, boot: &Boot, node: &Node) -> anyhow::Result<ExitAction> {
         let ledger = &node.context().cluster.ledger;
         let database = async {
             if let Some(database) = &self.database {
-                database.work(boot, ledger, &self.roster).await;
+                database.run(boot, ledger, &self.roster).await;
             }
         };
         let rotations = async {
             if let Some(rotations) = &self.rotations {
-                rotations.work(boot, node, &self.budget, &self.roster).await;
+                rotations.run(boot, node, &self.budget, &self.roster).await;
             }
         };
         let work = async {
             tokio::join!(
-                self.history.work(boot, ledger),
-                self.operators.work(boot, node),
-                projects::work(boot, node, &self.budget),
-                self.greedy.work(boot, node, (&self.budget, &self.roster)),
-                self.listener.work(boot, node),
-                self.admins.work(boot, node),
-                self.gremlins.work(boot, node),
-                self.prove(boot),
+                self.history.run(boot, ledger),
+                self.operators.run(boot, node),
+                projects::run(boot, node, &self.budget),
+                self.greedy.run(boot, node, (&self.budget, &self.roster)),
+                self.sink.run(boot, node),
+                self.admins.run(boot, node),
+                self.fuzzer.run(boot, node),
+                self.confirm_disk(boot),
                 self.clocks.watch(boot, ledger, &self.roster),
                 database,
                 rotations,
@@ -430,114 +448,116 @@ impl Nodes {
             () = self.admins.leave(boot, node) => {
                 let me = node.context().cluster.me;
                 anyhow::ensure!(self.roster.has_left(me), "{} was removed, and nobody had asked for that", me.short());
-                self.roster.reached("left");
+                self.roster.cover("left");
                 let others = self.roster.others(boot.host).into_iter().filter_map(|(host, _)| self.history.ledger(&[host]));
-                let found = others.into_iter().find_map(|ledger| ledger.read(|state| last_copies::left(state, me)));
-                found.into_iter().for_each(|found| boot.recorder.violation(&found));
-                Ending::Reinstall
+                let violation = others.into_iter().find_map(|ledger| ledger.read(|state| last_copies::check_leave(state, me)));
+                violation.into_iter().for_each(|violation| boot.recorder.violation(&violation));
+                ExitAction::Reinstall
             }
-            down_us = self.admins.stop(boot, node) => Ending::Stopped(down_us),
-            () = work => Ending::Restart,
+            down_us = self.admins.stop(boot, node) => ExitAction::Stopped(down_us),
+            () = work => ExitAction::Restart,
         })
     }
 
     /// Notes that a disk's content is good, once a node has run with it for a while.
-    async fn prove(&self, boot: &Boot) {
-        sleep(PROVEN).await;
-        self.roster.is_well(boot.host);
+    async fn confirm_disk(&self, boot: &Boot) {
+        sleep(DISK_VERIFIED_AFTER).await;
+        self.roster.mark_healthy(boot.host);
     }
 }
 
 /// Keeps in `failures` how many disk operations had failed a while ago: they no longer explain an exit. Never returns.
-async fn forget<T>(boot: &Boot, failures: &AtomicU64) -> T {
+async fn expire_failures<T>(boot: &Boot, failures: &AtomicU64) -> T {
     loop {
-        let now = boot.disk.counts().failures();
-        sleep(EXPLAINS).await;
-        failures.store(now, Ordering::Relaxed);
+        let count = boot.disk.counts().failures();
+        sleep(DISK_FAILURE_WINDOW).await;
+        failures.store(count, Ordering::Relaxed);
     }
 }
 
 impl Software for Nodes {
     fn boot(&self, boot: Boot) -> BoxFuture<()> {
         let this = self.clone();
-        self.roster.boots(boot.host);
+        self.roster.record_boot(boot.host);
         Box::pin(async move {
             let failures = AtomicU64::new(boot.disk.counts().failures());
             let running = async {
                 tokio::select! {
                     biased;
                     ending = this.run(&boot) => ending,
-                    never = forget(&boot, &failures) => never,
+                    never = expire_failures(&boot, &failures) => never,
                 }
             };
             let ending = running.await.unwrap_or_else(|error| {
                 boot.recorder.event(format_args!("the daemon ends: {error:#}"));
                 // A failing disk is a reason for a node to exit. Without such a reason it must keep running.
                 if !boot.has_power() || boot.disk.counts().failures() > failures.load(Ordering::Relaxed) {
-                    return Ending::Restart;
+                    return ExitAction::Restart;
                 }
-                let told = format!("{error:#}");
+                let message = format!("{error:#}");
                 // A node must refuse corrupted data with a message that says so. Its operator then reinstalls it.
-                if this.roster.is_rotten(boot.host) && ["damaged", "corrupted"].iter().any(|word| told.contains(word)) {
-                    this.roster.reached("rot-refused");
-                    return Ending::Reinstall;
+                if this.roster.is_corrupted(boot.host)
+                    && ["damaged", "corrupted"].iter().any(|word| message.contains(word))
+                {
+                    this.roster.cover("rot-refused");
+                    return ExitAction::Reinstall;
                 }
                 // The operator follows this advice.
-                if told.contains("upgrade this node") {
-                    this.roster.is_outdated(boot.host);
-                    this.roster.reached("outdated");
-                    return Ending::Restart;
+                if message.contains("upgrade this node") {
+                    this.roster.upgrade(boot.host);
+                    this.roster.cover("outdated");
+                    return ExitAction::Restart;
                 }
                 // A panic has already been reported as such.
-                if !told.contains("panicked") {
-                    boot.recorder.violation(&format!("I8: the node ends: {told}"));
+                if !message.contains("panicked") {
+                    boot.recorder.violation(&format!("I8: the node ends: {message}"));
                 }
-                Ending::Restart
+                ExitAction::Restart
             });
-            boot.exit.leave(ending);
+            boot.exit.request(ending);
         })
     }
 
-    fn ended(&self, host: HostId) {
-        self.operators.ended(host);
-        self.history.ended(host);
-        let gone = self.running().remove(&host);
-        drop(gone);
+    fn on_boot_ended(&self, host: HostId) {
+        self.operators.on_exit(host);
+        self.history.on_exit(host);
+        let removed = self.running().remove(&host);
+        drop(removed);
     }
 
-    fn verdict(&self, up: &[HostId]) -> Vec<String> {
-        let mut failed = self.history.verdict(up, self.calm_us);
+    fn final_violations(&self, up: &[HostId]) -> Vec<String> {
+        let mut violations = self.history.verdict(up, self.calm_us);
         if up.is_empty() {
-            failed.push("I9: no host is up at the end of the calm".to_owned());
+            violations.push("I9: no host is up at the end of the calm".to_owned());
         }
         let views = self.views(up);
         let newcomer =
             |(host, view): &(&HostId, &View)| self.roster.installs(**host) > 0 && view.voters.contains(&view.node);
-        views.iter().filter(newcomer).for_each(|_| self.roster.reached("voter-replaced"));
-        failed.extend(self.gremlins.verdict(up));
-        failed.extend(converged::check(&views));
+        views.iter().filter(newcomer).for_each(|_| self.roster.cover("voter-replaced"));
+        violations.extend(self.fuzzer.verdict(up));
+        violations.extend(converged::check(&views));
         if let Some(ledger) = self.history.ledger(up) {
-            failed.extend(self.machine_violations(up, &ledger));
-            failed.extend(self.operators.settled(&ledger));
+            violations.extend(self.machine_violations(up, &ledger));
+            violations.extend(self.operators.check_final(&ledger));
             for cluster in self.running().values().map(|context| &context.cluster) {
                 let trust = cluster.trust.read().unwrap_or_else(PoisonError::into_inner);
-                failed.extend(ledger.read(|state| trusted_cas::converged(state, cluster.me, &trust)));
+                violations.extend(ledger.read(|state| trusted_cas::converged(state, cluster.me, &trust)));
             }
-            failed.extend(ledger.read(wishes::check));
-            failed.extend(ledger.read(greedy::check));
-            failed.extend(ledger.read(|state| self.listener.verdict(state)));
+            violations.extend(ledger.read(deployments::check));
+            violations.extend(ledger.read(greedy::check));
+            violations.extend(ledger.read(|state| self.sink.verdict(state)));
             let alive: BTreeSet<NodeId> = up.iter().filter_map(|host| self.roster.node(*host)).collect();
-            failed.extend(ledger.read(|state| self.vaults.spoilt(state, |node| alive.contains(&node))));
-            failed.extend(ledger.read(|state| volumes::apart(state, |node| alive.contains(&node))));
+            violations.extend(ledger.read(|state| self.volume_store.check_copies(state, |node| alive.contains(&node))));
+            violations.extend(ledger.read(|state| volumes::check_colocation(state, |node| alive.contains(&node))));
         }
-        if let Some(first) = failed.first_mut() {
-            first.push_str(&self.vaults.explain());
+        if let Some(first) = violations.first_mut() {
+            first.push_str(&self.volume_store.explain());
         }
-        failed
+        violations
     }
 
     fn may_lose(&self, host: HostId, up: &[HostId]) -> bool {
-        let gone = self.roster.gone();
+        let lost = self.roster.lost_nodes();
         if self.roster.has_others_without_data(host) || up.len() < 3 {
             return false;
         }
@@ -545,9 +565,9 @@ impl Software for Nodes {
         let ledgers = up.iter().map(|host| self.history.ledger(&[*host]));
         ledgers.into_iter().all(|ledger| {
             ledger.is_some_and(|ledger| {
-                let (voters, learned) =
-                    (ledger.status().voters, ledger.read(|state| !state.nodes.keys().any(|id| gone.contains(id))));
-                learned && voters.len() >= 3 && !voters.iter().any(|id| gone.contains(id))
+                let (voters, all_removed) =
+                    (ledger.status().voters, ledger.read(|state| !state.nodes.keys().any(|id| lost.contains(id))));
+                all_removed && voters.len() >= 3 && !voters.iter().any(|id| lost.contains(id))
             })
         })
     }
@@ -556,34 +576,39 @@ impl Software for Nodes {
         self.clocks.record_jump(host, self.history.ledger(&[host]).as_ref());
     }
 
-    fn rotted(&self, host: HostId) {
-        self.roster.rotted(host);
-        self.roster.node(host).into_iter().for_each(|node| self.vaults.rot(node));
+    fn disk_corrupted(&self, host: HostId) {
+        self.roster.mark_corrupted(host);
+        self.roster.node(host).into_iter().for_each(|node| self.volume_store.inject_bit_rot(node));
     }
 
-    fn wiped(&self, host: HostId) {
-        self.roster.node(host).into_iter().for_each(|node| self.vaults.lose(node));
-        self.roster.wiped(host);
+    fn disk_wiped(&self, host: HostId) {
+        self.roster.node(host).into_iter().for_each(|node| self.volume_store.lose_disk(node));
+        self.roster.record_wipe(host);
     }
 
-    fn leaves(&self, host: HostId) {
-        self.roster.leaves(host);
+    fn request_leave(&self, host: HostId) {
+        self.roster.request_leave(host);
     }
 
-    fn stops(&self, host: HostId, down_us: u64) {
-        self.roster.stops(host, down_us);
+    fn request_stop(&self, host: HostId, down_us: u64) {
+        self.roster.request_stop(host, down_us);
     }
 
-    fn strikes(&self, strike: Strike) {
-        self.operators.expect_strike(strike);
+    fn kill_during_move(&self, strike: MoveKill) {
+        self.operators.queue_kill(strike);
     }
 
     fn takeovers(&self) -> Vec<Takeover> {
-        self.history.takeovers()
+        self.history.drain_takeovers()
     }
 
-    fn judge(&self, running: &[(HostId, Running)], destroyed: &[Destroyed], takeovers: &[Takeover]) -> Option<String> {
-        let violation = self.operators.judge(running, destroyed, (takeovers, &self.history.told()));
+    fn check_machines(
+        &self,
+        running: &[(HostId, RunningMachine)],
+        destroyed: &[DestroyedCopy],
+        takeovers: &[Takeover],
+    ) -> Option<String> {
+        let violation = self.operators.check_step(running, destroyed, (takeovers, &self.history.drain_disk_events()));
         violation.or_else(|| self.database.as_ref()?.write(running, &self.roster))
     }
 
@@ -591,28 +616,28 @@ impl Software for Nodes {
         self.history.leader(up)
     }
 
-    fn expect(&self, expectation: &Expectation, moment: &Moment<'_>) -> Option<String> {
-        self.judge(expectation, moment).unwrap_or_else(Some)
+    fn expect(&self, expectation: &Expectation, snapshot: &CheckContext<'_>) -> Option<String> {
+        self.check_expectation(expectation, snapshot).unwrap_or_else(Some)
     }
 
-    fn facts(&self, up: &[HostId]) -> String {
-        let leads = self.views(self.history.leader(up).as_slice()).into_iter().next();
-        let leads = leads.map_or("nobody leads".to_owned(), |(host, view)| {
+    fn state_summary(&self, up: &[HostId]) -> String {
+        let leader = self.views(self.history.leader(up).as_slice()).into_iter().next();
+        let leader = leader.map_or("nobody leads".to_owned(), |(host, view)| {
             let others = view.alive.iter().filter(|node| **node != view.node).count();
             format!("{host} leads, others alive to it: {others}, voters: {}", view.voters.len())
         });
         let takeovers = self.history.counts().get("takeovers").copied().unwrap_or_default();
-        format!("{leads}, takeovers so far: {takeovers}")
+        format!("{leader}, takeovers so far: {takeovers}")
     }
 
     fn counts(&self) -> BTreeMap<String, u64> {
         let mut counts = self.history.counts();
         counts.extend(self.operators.counts());
         counts.extend(self.roster.counts());
-        counts.extend(self.vaults.counts());
-        counts.extend(self.listener.counts());
-        counts.insert("garbage".to_owned(), self.gremlins.played());
-        counts.insert("frames".to_owned(), self.air.delivered());
+        counts.extend(self.volume_store.counts());
+        counts.extend(self.sink.counts());
+        counts.insert("garbage".to_owned(), self.fuzzer.sent_count());
+        counts.insert("frames".to_owned(), self.overlay_net.delivered());
         counts
     }
 }

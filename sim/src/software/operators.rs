@@ -27,24 +27,24 @@ use smartnode_api::types::MachineChange;
 use smartnode_backend::NodeBackend;
 use smartnode_daemon::Node;
 use smartnode_machines::context::Context;
-use smartnode_machines::moving;
+use smartnode_machines::migration;
 use smartnode_machines::operations::Progress;
-use smartnode_member::founding::DEFAULT_TENANT;
+use smartnode_member::bootstrap::DEFAULT_TENANT;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::actor::{Blow, Boot, Harm, HostId, Recorder, Stroke};
-use crate::invariants::moved::{Destroyed, DiskEvent, Moved};
-use crate::invariants::orders::{Orders, Outcome, Ticket, Value};
+use crate::actor::{Boot, FaultTrigger, HostId, Recorder, TargetedFault, TargetedFaultKind};
+use crate::invariants::machine_commands::{Outcome, Ticket, Value, WriteHistory};
+use crate::invariants::moved::{DestroyedCopy, DiskEvent, MoveChecker};
 use crate::invariants::own_disk::OwnDisks;
 use crate::invariants::takeovers::Takeover;
 use crate::invariants::writers::Writers;
-use crate::invariants::{as_recorded, machines_once, promises, services};
-use crate::kernel::{FakeRuntime, Running};
-use crate::scenario::Strike;
+use crate::invariants::{applied_spec, capacity, machines_once, services};
+use crate::kernel::{FakeRuntime, RunningMachine};
+use crate::scenario::MoveKill;
 use crate::software::budget::Budget;
-use crate::software::history::{is_shown, is_whole};
-use crate::software::{database, guests, outside, served, sharing, strikes};
+use crate::software::history::{is_full_replica, is_up_to_date};
+use crate::software::{database, external_volumes, guests, move_kills, service, sharing};
 
 /// Most machines in the cluster at once.
 const MACHINES_MAX: usize = 8;
@@ -55,41 +55,41 @@ const CPU_MILLIS: u32 = 2_500;
 /// Shortest and longest pause between two operations of one operator, in milliseconds.
 const PAUSE_MS: std::ops::Range<u64> = 300..2_000;
 /// Probability that an operator's next operation is a move.
-const MOVES: f64 = 0.3;
+const MOVE_CHANCE: f64 = 0.3;
 /// Probability that a move's source is cut off in SWITCH, and the interval at which the operator checks for that phase.
-const BLOWS: f64 = 0.1;
-const STRUCK: &str = "cut-off-in-switch";
-const LOOK: Duration = Duration::from_millis(2);
+const ISOLATE_CHANCE: f64 = 0.1;
+const ISOLATED_COUNTER: &str = "cut-off-in-switch";
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Probability that an operator first reads all machines.
-const LOOKS: f64 = 0.15;
+const READ_CHANCE: f64 = 0.15;
 /// Probability that an operator changes the service instead of a machine.
-const CHANGES_SERVICE: f64 = 0.1;
+const SERVICE_CHANCE: f64 = 0.1;
 /// The label that operators change.
-const TURN: &str = "turn";
+const LABEL_KEY: &str = "turn";
 /// Delay of the cut after SWITCH has begun, so that the request, or its answer, may arrive or not.
-const BLOW_AFTER_MS: std::ops::Range<u64> = 0..16;
+const ISOLATE_AFTER_MS: std::ops::Range<u64> = 0..16;
 /// Duration of the cut: a write times out after ten seconds.
-const BLOW_US: std::ops::Range<u64> = 1_000_000..25_000_000;
+const ISOLATION_US: std::ops::Range<u64> = 1_000_000..25_000_000;
 /// Probability that a move takes a machine that was just placed, if there is one.
-const MOVES_NEW: f64 = 0.5;
+const MOVE_NEW_CHANCE: f64 = 0.5;
 /// The kind of a move in the list of operations.
 const MOVE: &str = "move";
 /// Ports that machines publish, and how many machines may publish the same one.
 const PORTS: std::ops::Range<u16> = 8_000..8_004;
 const PORT_SHARED_BY: usize = 2;
 /// Probability that a machine publishes a port, and that it does so as part of a service.
-const PUBLISHES: f64 = 0.5;
-const SERVES: f64 = 0.5;
+const PUBLISH_CHANCE: f64 = 0.5;
+const SERVE_CHANCE: f64 = 0.5;
 /// The network of each tenant, its addresses, and the probability that a machine is in it.
 const NETWORK: &str = "lan";
 const SUBNETS: [&str; 2] = ["172.30.0.0/24", "fd05::/64"];
-const JOINS: f64 = 0.7;
+const NETWORK_CHANCE: f64 = 0.7;
 /// The image of every machine.
 const IMAGE: &str = "simulated";
 /// The code of a request whose outcome is unknown.
 const TIMEOUT: &str = "timeout";
 /// A tenant below the first one, whose quota covers the machines of both.
-const LOWER: &str = "lower";
+const CHILD_TENANT: &str = "lower";
 
 #[derive(Default)]
 struct OperatorsState {
@@ -98,32 +98,32 @@ struct OperatorsState {
     nodes: BTreeMap<NodeId, HostId>,
     /// The running nodes.
     contexts: BTreeMap<HostId, Arc<Context>>,
-    blows: BTreeMap<HostId, Blow>,
-    moved: Moved,
+    triggers: BTreeMap<HostId, FaultTrigger>,
+    moved: MoveChecker,
     disks: OwnDisks,
     writers: Writers,
     /// The ledger index at which each host's machines were last read.
     scanned: BTreeMap<HostId, u64>,
-    orders: Orders,
+    writes: WriteHistory,
     /// Machines that the service has had. It deletes them when it needs to.
-    served: BTreeSet<MachineId>,
+    service_machines: BTreeSet<MachineId>,
     /// The last label that was ordered. No label is used twice.
     label: u64,
     /// Names of machines whose creation was refused. None of them may ever exist.
     refused: BTreeSet<Name>,
     /// How often each situation that depends on chance has occurred.
-    reached: BTreeMap<String, u64>,
+    coverage: BTreeMap<String, u64>,
     /// Kills that a script asks for, the next one first.
-    strikes: VecDeque<Strike>,
+    scripted_kills: VecDeque<MoveKill>,
     acknowledged: u64,
     /// Highest epoch of any machine.
-    epochs: u64,
+    max_epoch: u64,
 }
 
 /// The operators. Clones share their knowledge.
 #[derive(Clone)]
 pub struct Operators {
-    known: Arc<Mutex<OperatorsState>>,
+    inner: Arc<Mutex<OperatorsState>>,
     budget: Budget,
 }
 
@@ -132,56 +132,56 @@ fn name(text: &str) -> Name {
 }
 
 /// Harm during a move.
-enum Fate {
+enum MoveFault {
     /// Its source is cut off, so many milliseconds after SWITCH has begun, for so many microseconds.
-    CutOff(u64, u64),
+    Isolate(u64, u64),
     /// A daemon is killed.
-    Strike(Strike),
+    Kill(MoveKill),
 }
 
 /// A request of an operator.
-enum Order {
+enum Request {
     /// A command that concerns no single machine.
     Ledger(Command),
-    Make(Name, Box<NewMachine>),
-    Want(Box<MachineRecord>, Desired),
+    Create(Name, Box<NewMachine>),
+    SetDesired(Box<MachineRecord>, Desired),
     Restart(Box<MachineRecord>),
     Label(Box<MachineRecord>, u64),
     Change(Box<MachineRecord>, Box<MachineChange>),
 }
 
-impl Order {
+impl Request {
     /// The value to which it sets an existing machine.
     fn value(&self) -> Option<(MachineId, Value)> {
         match self {
-            Order::Ledger(_) | Order::Make(..) | Order::Restart(_) | Order::Change(..) => None,
-            Order::Want(record, desired) => Some((record.id, Value::Desired(*desired))),
-            Order::Label(record, label) => Some((record.id, Value::Label(*label))),
+            Request::Ledger(_) | Request::Create(..) | Request::Restart(_) | Request::Change(..) => None,
+            Request::SetDesired(record, desired) => Some((record.id, Value::Desired(*desired))),
+            Request::Label(record, label) => Some((record.id, Value::Label(*label))),
         }
     }
 }
 
 /// Describes a request and its answer. For a new machine the text has its name and id, so that a timeline can follow
 /// both.
-fn told(order: &Order, answer: &Result<Option<MachineView>, Failure>) -> String {
-    let what = match order {
-        Order::Ledger(command) => format!("{} {}", command.verb(), command.about()),
-        Order::Make(tenant, new) => match answer {
-            Ok(Some(made)) => format!("create-machine {tenant}/{} as {}", new.name, made.record.id),
+fn describe(request: &Request, result: &Result<Option<MachineView>, Failure>) -> String {
+    let action = match request {
+        Request::Ledger(command) => format!("{} {}", command.verb(), command.audit_target()),
+        Request::Create(tenant, new) => match result {
+            Ok(Some(created)) => format!("create-machine {tenant}/{} as {}", new.name, created.record.id),
             _ => format!("create-machine {tenant}/{}", new.name),
         },
-        Order::Want(record, desired) => format!("{desired:?} {}", record.id),
-        Order::Restart(record) => format!("restart-machine {}", record.id),
-        Order::Label(record, label) => format!("label {label} {}", record.id),
-        Order::Change(record, change) => format!("update-machine {} restart: {}", record.id, change.restart),
+        Request::SetDesired(record, desired) => format!("{desired:?} {}", record.id),
+        Request::Restart(record) => format!("restart-machine {}", record.id),
+        Request::Label(record, label) => format!("label {label} {}", record.id),
+        Request::Change(record, change) => format!("update-machine {} restart: {}", record.id, change.restart),
     };
-    let revision = answer.as_ref().map(|view| view.as_ref().map_or(0, |view| view.record.revision));
-    format!("operator {what}: {:?}", revision.map_err(|failure| &failure.refusal.code))
+    let revision = result.as_ref().map(|view| view.as_ref().map_or(0, |view| view.record.revision));
+    format!("operator {action}: {:?}", revision.map_err(|failure| &failure.refusal.code))
 }
 
 /// The outcome of a request, by its answer.
-fn outcome<T>(answer: &Result<T, Failure>) -> Outcome {
-    match answer {
+fn outcome<T>(result: &Result<T, Failure>) -> Outcome {
+    match result {
         Ok(_) => Outcome::Done,
         Err(failure) if failure.refusal.code == TIMEOUT => Outcome::Unknown,
         Err(_) => Outcome::Refused,
@@ -190,41 +190,41 @@ fn outcome<T>(answer: &Result<T, Failure>) -> Outcome {
 
 impl OperatorsState {
     /// Describes all violations by the machines that a read between these times returned.
-    fn shown(&mut self, ledger: &Ledger, read: (u64, u64)) -> Vec<String> {
-        let see = |id: MachineId| {
-            let record =
-                ledger.read(|state| state.machines.get(&id).map(|it| (it.desired, it.spec.labels.get(TURN).cloned())));
+    fn check_read(&mut self, ledger: &Ledger, read: (u64, u64)) -> Vec<String> {
+        let observe = |id: MachineId| {
+            let record = ledger
+                .read(|state| state.machines.get(&id).map(|it| (it.desired, it.spec.labels.get(LABEL_KEY).cloned())));
             let (desired, label) = record.unzip();
             let label = label.map(|label| label.and_then(|label| label.parse().ok()).unwrap_or(0));
             (id, desired.unwrap_or(Desired::Deleted), label)
         };
-        let there = |state: &State| {
+        let find_refused = |state: &State| {
             let refused = state.machines.values().find(|record| self.refused.contains(&record.name));
             refused.map(|record| format!("I2: machine {} is there, and was refused", record.name))
         };
-        let refused = ledger.read(there);
-        let cut = ledger.read(|state| {
+        let refused = ledger.read(find_refused);
+        let altered = ledger.read(|state| {
             let mut machines = state.machines.values().filter(|record| is_operated(record));
             // The ledger itself writes the history.
-            let asked = |record: &MachineRecord| MachineOptions {
+            let requested = |record: &MachineRecord| MachineOptions {
                 history: MachineHistory::default(),
                 ..record.spec.options.clone()
             };
-            machines.find(|record| asked(record) != options(&record.name)).map(|record| record.name.clone())
+            machines.find(|record| requested(record) != options(&record.name)).map(|record| record.name.clone())
         });
-        let cut = cut.map(|name| format!("I2: machine {name} has lost options, or got others"));
-        let seen: Vec<_> = self.orders.machines().into_iter().map(see).collect();
-        let judge = |(id, desired, label): (MachineId, Desired, Option<u64>)| {
+        let altered = altered.map(|name| format!("I2: machine {name} has lost options, or got others"));
+        let observed: Vec<_> = self.writes.machines().into_iter().map(observe).collect();
+        let check = |(id, desired, label): (MachineId, Desired, Option<u64>)| {
             let values = [Some(Value::Desired(desired)), label.map(Value::Label)].into_iter().flatten();
-            values.filter_map(|value| self.orders.shown(id, value, read)).collect::<Vec<_>>()
+            values.filter_map(|value| self.writes.check_read(id, value, read)).collect::<Vec<_>>()
         };
-        seen.into_iter().flat_map(judge).chain(refused).chain(cut).collect()
+        observed.into_iter().flat_map(check).chain(refused).chain(altered).collect()
     }
 }
 
 /// Whether operators change a machine. They only move those of other workloads.
 fn is_operated(record: &MachineRecord) -> bool {
-    !served::is_served(record) && !database::owns(&record.tenant)
+    !service::owns(record) && !database::owns(&record.tenant)
 }
 
 fn has_volume(record: &MachineRecord) -> bool {
@@ -232,11 +232,11 @@ fn has_volume(record: &MachineRecord) -> bool {
 }
 
 /// A machine to move and its destination, if there is any. With `wanted`, the machine has a volume.
-fn next_move(ledger: &Ledger, wanted: bool, rng: &mut StdRng) -> Option<(MachineRecord, NodeId)> {
+fn next_move(ledger: &Ledger, needs_volume: bool, rng: &mut StdRng) -> Option<(MachineRecord, NodeId)> {
     let (movable, nodes) = ledger.read(|state| {
         let placed = state.machines.values().filter(|record| record.placement.is_some());
         let movable = placed.filter(|record| record.desired != Desired::Deleted);
-        let movable: Vec<_> = movable.filter(|record| !wanted || has_volume(record)).cloned().collect();
+        let movable: Vec<_> = movable.filter(|record| !needs_volume || has_volume(record)).cloned().collect();
         (movable, state.nodes.keys().copied().collect::<Vec<_>>())
     });
     // A machine that was just placed may not have started yet: its move then takes what exists of it.
@@ -245,7 +245,7 @@ fn next_move(ledger: &Ledger, wanted: bool, rng: &mut StdRng) -> Option<(Machine
         .filter(|record| record.placement.is_some_and(|at| !at.confirmed && at.moving.is_none()))
         .collect();
     let record = match new.choose(rng) {
-        Some(record) if rng.random_bool(MOVES_NEW) => (*record).clone(),
+        Some(record) if rng.random_bool(MOVE_NEW_CHANCE) => (*record).clone(),
         _ => movable.choose(rng)?.clone(),
     };
     let owner = record.placement.map(|placement| placement.node);
@@ -258,7 +258,7 @@ fn next_port(ledger: &Ledger, rng: &mut StdRng) -> Option<Publish> {
     let host_port = rng.random_range(PORTS);
     let has = |record: &MachineRecord| record.spec.publish.iter().any(|port| port.host_port == host_port);
     let others = ledger.read(|state| state.machines.values().filter(|record| has(record)).count());
-    let publishes = others < PORT_SHARED_BY && rng.random_bool(PUBLISHES);
+    let publishes = others < PORT_SHARED_BY && rng.random_bool(PUBLISH_CHANCE);
     publishes.then_some(Publish { ip: None, host_port, machine_port: 80 })
 }
 
@@ -276,12 +276,12 @@ fn options(machine: &Name) -> MachineOptions {
 }
 
 /// Time between two rounds of copies: short enough for all copies to be complete at the end of the calm.
-const COPIED_EVERY_MS: u64 = 2_000;
+const SYNC_INTERVAL_MS: u64 = 2_000;
 
 /// Orders a volume that is a folder of a host or, if there are enough, a copy of a volume that has none.
-fn next_copies(ledger: &Ledger) -> Option<Order> {
-    if let Some(command) = ledger.read(outside::next) {
-        return Some(Order::Ledger(command));
+fn next_volume_request(ledger: &Ledger) -> Option<Request> {
+    if let Some(command) = ledger.read(external_volumes::next) {
+        return Some(Request::Ledger(command));
     }
     let is_single = |it: &VolumeRecord| it.copies_wanted == 0 && !it.deleted && it.options.outside.is_none();
     let single =
@@ -291,32 +291,33 @@ fn next_copies(ledger: &Ledger) -> Option<Order> {
         name: single.name,
         size_bytes: None,
         copies: Some(1),
-        every_ms: Some(COPIED_EVERY_MS),
+        sync_interval_ms: Some(SYNC_INTERVAL_MS),
         expected_revision: None,
     };
-    Some(Order::Ledger(Command::Volume(Box::new(change))))
+    Some(Request::Ledger(Command::Volume(Box::new(change))))
 }
 
 /// Gives a machine other limits, and sometimes another environment, which requires a restart.
-fn changed(record: Box<MachineRecord>, rng: &mut StdRng) -> Order {
+fn random_change(record: Box<MachineRecord>, rng: &mut StdRng) -> Request {
     let mut spec = record.spec.clone();
     spec.resources.memory_bytes = rng.random_range(1..5_u64) * (64 << 20);
     let restart = rng.random_bool(0.3);
     if restart && !spec.options.is_vm() {
-        spec.env = vec![(TURN.to_owned(), rng.random::<u32>().to_string())];
+        spec.env = vec![(LABEL_KEY.to_owned(), rng.random::<u32>().to_string())];
     }
-    Order::Change(record, Box::new(MachineChange { spec, restart, pull: false, keep_disk: false }))
+    Request::Change(record, Box::new(MachineChange { spec, restart, pull: false, keep_disk: false }))
 }
 
 fn waiting_reasons(state: &State) -> Vec<String> {
-    let reason =
-        |it: &MachineRecord| Some(format!("machine {:?} ({}) is waiting: {}", it.id, it.name, it.waiting.as_ref()?));
+    let reason = |it: &MachineRecord| {
+        Some(format!("machine {:?} ({}) is waiting: {}", it.id, it.name, it.wait_reason.as_ref()?))
+    };
     state.machines.values().filter_map(reason).collect()
 }
 
 /// Whether a machine waits for its disk.
-fn waits(record: &MachineRecord) -> bool {
-    record.spec.options.on_loss == OnLoss::Wait && record.placement.is_some() && record.waiting.is_some()
+fn waits_for_disk(record: &MachineRecord) -> bool {
+    record.spec.options.on_loss == OnLoss::Wait && record.placement.is_some() && record.wait_reason.is_some()
 }
 
 fn spec(exclusive: bool, publish: Option<Publish>, service: Option<String>, network: Option<Name>) -> MachineSpec {
@@ -339,131 +340,135 @@ impl fmt::Debug for Operators {
 impl Operators {
     /// Operators that together may start as many operations as `budget` allows.
     pub fn new(budget: Budget) -> Self {
-        Operators { known: Arc::default(), budget }
+        Operators { inner: Arc::default(), budget }
     }
 
-    fn known(&self) -> MutexGuard<'_, OperatorsState> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn inner(&self) -> MutexGuard<'_, OperatorsState> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Works at one node until the calm begins.
-    pub async fn work(&self, boot: &Boot, node: &Node) {
+    pub async fn run(&self, boot: &Boot, node: &Node) {
         let (backend, context) = (node.backend(), node.context());
         let ledger = &context.cluster.ledger;
         {
-            let mut known = self.known();
-            known.kernels.insert(boot.host, boot.machines.clone());
-            known.contexts.insert(boot.host, context.clone());
-            known.nodes.insert(ledger.node(), boot.host);
-            known.blows.insert(boot.host, boot.blow.clone());
+            let mut inner = self.inner();
+            inner.kernels.insert(boot.host, boot.machines.clone());
+            inner.contexts.insert(boot.host, context.clone());
+            inner.nodes.insert(ledger.node(), boot.host);
+            inner.triggers.insert(boot.host, boot.fault_trigger.clone());
         }
         let mut rng = StdRng::seed_from_u64(boot.seed);
-        let mut chance = StdRng::seed_from_u64(!boot.seed);
+        let mut kill_rng = StdRng::seed_from_u64(!boot.seed);
         // One move at a time, since it may last as long as the partition that it waits for.
-        let mut moving = JoinSet::new();
+        let mut moves = JoinSet::new();
         while boot.recorder.world_us() < boot.calm_us {
             sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
-            let ended = moving.try_join_next().is_some();
-            if (moving.is_empty() || ended) && rng.random_bool(MOVES) {
-                let wanted = self.known().strikes.front().copied();
-                let next = next_move(ledger, wanted.is_some(), &mut rng);
+            let ended = moves.try_join_next().is_some();
+            if (moves.is_empty() || ended) && rng.random_bool(MOVE_CHANCE) {
+                let scripted = self.inner().scripted_kills.front().copied();
+                let next = next_move(ledger, scripted.is_some(), &mut rng);
                 if let Some((record, to)) = next.filter(|_| self.budget.take()) {
-                    let is_cut = rng.random_bool(BLOWS);
-                    let cut = is_cut.then(|| (rng.random_range(BLOW_AFTER_MS), rng.random_range(BLOW_US)));
-                    let strike = wanted.or_else(|| strikes::drawn(&mut chance).filter(|_| has_volume(&record)));
-                    let fate = strike.map(Fate::Strike).or(cut.map(|(after, length)| Fate::CutOff(after, length)));
-                    moving.spawn(self.clone().move_machine(boot.recorder.clone(), context.clone(), (record, to), fate));
+                    let is_cut = rng.random_bool(ISOLATE_CHANCE);
+                    let cut = is_cut.then(|| (rng.random_range(ISOLATE_AFTER_MS), rng.random_range(ISOLATION_US)));
+                    let kill =
+                        scripted.or_else(|| move_kills::random_kill(&mut kill_rng).filter(|_| has_volume(&record)));
+                    let fault =
+                        kill.map(MoveFault::Kill).or(cut.map(|(after, length)| MoveFault::Isolate(after, length)));
+                    moves.spawn(self.clone().move_machine(boot.recorder.clone(), context.clone(), (record, to), fault));
                 }
                 continue;
             }
-            if !is_whole(ledger) {
+            if !is_full_replica(ledger) {
                 continue;
             }
-            if rng.random_bool(LOOKS) {
-                self.look(boot, ledger).await;
+            if rng.random_bool(READ_CHANCE) {
+                self.read_and_check(boot, ledger).await;
             }
-            let order = match rng.random_bool(CHANGES_SERVICE) {
-                true => Some(Order::Ledger(served::next(ledger, &mut rng))),
-                false => self.next(boot, ledger, &mut rng),
+            let request = match rng.random_bool(SERVICE_CHANCE) {
+                true => Some(Request::Ledger(service::next(ledger, &mut rng))),
+                false => self.next_request(boot, ledger, &mut rng),
             };
-            let Some(order) = order else { continue };
+            let Some(request) = request else { continue };
             if !self.budget.take() {
                 return;
             }
-            self.order(boot, ledger, &backend, order).await;
+            self.request(boot, ledger, &backend, request).await;
         }
     }
 
     /// Sends a request, and notes the result.
-    async fn order(&self, boot: &Boot, ledger: &Ledger, backend: &NodeBackend, order: Order) {
-        let begun_us = boot.recorder.world_us();
+    async fn request(&self, boot: &Boot, ledger: &Ledger, backend: &NodeBackend, request: Request) {
+        let started_us = boot.recorder.world_us();
         // The order is noted before it is sent, so that it counts as unknown if this host crashes.
-        let ticket = order.value().map(|(id, value)| {
-            let mut known = self.known();
-            known.orders.found(id);
-            known.orders.begin(id, value, begun_us)
+        let ticket = request.value().map(|(id, value)| {
+            let mut inner = self.inner();
+            inner.writes.record_existing(id);
+            inner.writes.begin(id, value, started_us)
         });
         let write = Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false };
-        let answer = match &order {
-            Order::Ledger(command) => {
+        let result = match &request {
+            Request::Ledger(command) => {
                 let done = ledger.write(Actor::fabric(ledger.node()), None, command.clone()).await;
                 done.map(|_| None).map_err(Failure::from)
             }
-            Order::Make(tenant, new) => backend.create_machine(&write, tenant, NewMachine::clone(new)).await.map(Some),
-            Order::Want(record, desired) => {
+            Request::Create(tenant, new) => {
+                backend.create_machine(&write, tenant, NewMachine::clone(new)).await.map(Some)
+            }
+            Request::SetDesired(record, desired) => {
                 backend.set_desired(&write, &record.tenant, &record.name, *desired).await.map(Some)
             }
-            Order::Restart(record) => backend.restart(&write, &record.tenant, &record.name).await.map(Some),
-            Order::Label(record, label) => {
-                let labels = Labels::from([(TURN.to_owned(), label.to_string())]);
+            Request::Restart(record) => backend.restart(&write, &record.tenant, &record.name).await.map(Some),
+            Request::Label(record, label) => {
+                let labels = Labels::from([(LABEL_KEY.to_owned(), label.to_string())]);
                 backend.update_labels(&write, &record.tenant, &record.name, labels).await.map(Some)
             }
-            Order::Change(record, change) => {
+            Request::Change(record, change) => {
                 let write = Write { if_revision: Some(record.revision), ..write };
                 let change = MachineChange::clone(change);
                 backend.update_machine(&write, &record.tenant, &record.name, change).await.map(Some)
             }
         };
-        boot.recorder.event(format_args!("{}", told(&order, &answer)));
-        let mut known = self.known();
-        known.acknowledged += u64::from(answer.is_ok());
-        let (outcome, now_us) = (outcome(&answer), boot.recorder.world_us());
-        match (&order, &answer) {
-            (Order::Make(..), Ok(Some(made))) => {
-                known.orders.made(made.record.id, begun_us, now_us);
+        boot.recorder.event(format_args!("{}", describe(&request, &result)));
+        let mut inner = self.inner();
+        inner.acknowledged += u64::from(result.is_ok());
+        let (outcome, now_us) = (outcome(&result), boot.recorder.world_us());
+        match (&request, &result) {
+            (Request::Create(..), Ok(Some(created))) => {
+                inner.writes.record_created(created.record.id, started_us, now_us);
             }
-            (Order::Make(_, new), Err(_)) if outcome == Outcome::Refused => {
-                known.refused.insert(new.name.clone());
+            (Request::Create(_, new), Err(_)) if outcome == Outcome::Refused => {
+                inner.refused.insert(new.name.clone());
             }
             _ => {}
         }
-        let end = |ticket: Ticket| known.orders.end(ticket, outcome, now_us);
-        ticket.and_then(end).into_iter().for_each(|found| boot.recorder.violation(&found));
-        if let (Order::Make(_, new), true) = (&order, answer.is_ok())
+        let end = |ticket: Ticket| inner.writes.end(ticket, outcome, now_us);
+        ticket.and_then(end).into_iter().for_each(|violation| boot.recorder.violation(&violation));
+        if let (Request::Create(_, new), true) = (&request, result.is_ok())
             && new.spec.options != MachineOptions::default()
         {
-            *known.reached.entry("options".to_owned()).or_default() += 1;
+            *inner.coverage.entry("options".to_owned()).or_default() += 1;
         }
-        if matches!((&order, &answer), (Order::Change(..), Ok(_))) {
-            *known.reached.entry("updated".to_owned()).or_default() += 1;
+        if matches!((&request, &result), (Request::Change(..), Ok(_))) {
+            *inner.coverage.entry("updated".to_owned()).or_default() += 1;
         }
-        if matches!(&answer, Err(failure) if failure.refusal.code == codes::QUOTA) {
-            *known.reached.entry("quota-refused".to_owned()).or_default() += 1;
+        if matches!(&result, Err(failure) if failure.refusal.code == codes::QUOTA) {
+            *inner.coverage.entry("quota-refused".to_owned()).or_default() += 1;
         }
     }
 
     /// Reads all machines linearizably, and judges the result.
-    async fn look(&self, boot: &Boot, ledger: &Ledger) {
-        let begun_us = boot.recorder.world_us();
-        if is_shown(ledger).await {
-            let found = self.known().shown(ledger, (begun_us, boot.recorder.world_us()));
-            found.into_iter().for_each(|found| boot.recorder.violation(&found));
+    async fn read_and_check(&self, boot: &Boot, ledger: &Ledger) {
+        let started_us = boot.recorder.world_us();
+        if is_up_to_date(ledger).await {
+            let violation = self.inner().check_read(ledger, (started_us, boot.recorder.world_us()));
+            violation.into_iter().for_each(|violation| boot.recorder.violation(&violation));
         }
     }
 
     /// Describes all violations by the machines after the calm, when all ledger replicas are equal.
-    pub fn settled(&self, ledger: &Ledger) -> Vec<String> {
-        self.known().shown(ledger, (u64::MAX, u64::MAX))
+    pub fn check_final(&self, ledger: &Ledger) -> Vec<String> {
+        self.inner().check_read(ledger, (u64::MAX, u64::MAX))
     }
 
     /// Moves a machine, as the admin port does.
@@ -472,168 +477,173 @@ impl Operators {
         recorder: Recorder,
         context: Arc<Context>,
         (record, to): (MachineRecord, NodeId),
-        fate: Option<Fate>,
+        fault: Option<MoveFault>,
     ) {
-        let begun = context.operations.begin(MOVE, Some(record.tenant.clone()), record.name.as_str());
-        let Ok(progress) = begun else { return };
+        let started = context.operations.begin(MOVE, Some(record.tenant.clone()), record.name.as_str());
+        let Ok(progress) = started else { return };
         recorder.event(format_args!("operator moves {} to {}", record.id, to.short()));
-        let moved = moving::driver::move_machine(&context, &record, to, None, &progress);
-        let struck = async {
-            match fate {
-                Some(Fate::CutOff(after_ms, length_us)) => {
-                    self.cut_off(&record, &progress, (after_ms, length_us)).await;
+        let migration = migration::driver::move_machine(&context, &record, to, None, &progress);
+        let inject = async {
+            match fault {
+                Some(MoveFault::Isolate(after_ms, length_us)) => {
+                    self.isolate_source(&record, &progress, (after_ms, length_us)).await;
                 }
-                Some(Fate::Strike(strike)) => self.strike(&context, (&record, to), &progress, strike).await,
+                Some(MoveFault::Kill(kill)) => self.kill(&context, (&record, to), &progress, kill).await,
                 None => {}
             }
             std::future::pending::<()>().await;
         };
-        let answer = tokio::select! {
+        let result = tokio::select! {
             biased;
-            answer = moved => answer,
-            () = struck => return,
+            result = migration => result,
+            () = inject => return,
         };
-        let told = answer.as_ref().map_err(|refusal| refusal.code.clone());
-        recorder.event(format_args!("operator's move of {}: {told:?}", record.id));
-        self.known().acknowledged += u64::from(answer.is_ok());
-        if answer.is_ok() && progress.view().moves.len() > 1 {
-            *self.known().reached.entry("moved-together".to_owned()).or_default() += 1;
+        let summary = result.as_ref().map_err(|refusal| refusal.code.clone());
+        recorder.event(format_args!("operator's move of {}: {summary:?}", record.id));
+        self.inner().acknowledged += u64::from(result.is_ok());
+        if result.is_ok() && progress.view().moves.len() > 1 {
+            *self.inner().coverage.entry("moved-together".to_owned()).or_default() += 1;
         }
-        match answer {
+        match result {
             Ok(()) => progress.done(),
             Err(refusal) => progress.failed(refusal),
         }
     }
 
     /// Cuts off the source of a move while SWITCH is proposed.
-    async fn cut_off(&self, record: &MachineRecord, progress: &Progress, (after_ms, length_us): (u64, u64)) {
+    async fn isolate_source(&self, record: &MachineRecord, progress: &Progress, (after_ms, length_us): (u64, u64)) {
         while progress.view().phase != "switch" {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         sleep(Duration::from_millis(after_ms)).await;
-        let known = self.known();
-        let source = record.placement.and_then(|placement| known.nodes.get(&placement.node));
-        let stroke = Stroke { harm: Harm::CutOff, situation: STRUCK, length_us };
-        source.and_then(|host| known.blows.get(host)).into_iter().for_each(|blow| blow.fall(stroke));
+        let inner = self.inner();
+        let source = record.placement.and_then(|placement| inner.nodes.get(&placement.node));
+        let fault = TargetedFault { kind: TargetedFaultKind::Isolate, situation: ISOLATED_COUNTER, length_us };
+        source.and_then(|host| inner.triggers.get(host)).into_iter().for_each(|trigger| trigger.request(fault));
     }
 
     /// Kills a daemon in a phase of a move.
-    async fn strike(
+    async fn kill(
         &self,
         context: &Context,
         (record, to): (&MachineRecord, NodeId),
         progress: &Progress,
-        strike: Strike,
+        kill: MoveKill,
     ) {
-        while guests::phase(&progress.view().phase) != strike.phase {
-            sleep(LOOK).await;
+        while guests::phase(&progress.view().phase) != kill.phase {
+            sleep(POLL_INTERVAL).await;
         }
-        let Some(victim) = strikes::victim(&context.cluster.ledger, record, to, strike.victim) else { return };
-        let mut known = self.known();
-        let host = known.nodes.get(&victim).filter(|host| known.contexts.contains_key(host));
-        let Some(blow) = host.and_then(|host| known.blows.get(host)).cloned() else { return };
+        let Some(victim) = move_kills::victim(&context.cluster.ledger, record, to, kill.victim) else { return };
+        let mut inner = self.inner();
+        let host = inner.nodes.get(&victim).filter(|host| inner.contexts.contains_key(host));
+        let Some(trigger) = host.and_then(|host| inner.triggers.get(host)).cloned() else { return };
         // Two moves may have waited for the same scripted kill.
-        if strike.scripted && known.strikes.pop_front_if(|next| *next == strike).is_none() {
+        if kill.scripted && inner.scripted_kills.pop_front_if(|next| *next == kill).is_none() {
             return;
         }
-        let (harm, situation) = (Harm::Kill(strike.scripted), strike.situation());
-        blow.fall(Stroke { harm, situation, length_us: strike.down_us });
+        let (harm, situation) = (TargetedFaultKind::Kill(kill.scripted), kill.situation());
+        trigger.request(TargetedFault { kind: harm, situation, length_us: kill.down_us });
     }
 
     /// Adds a kill for the next move of a machine with a volume.
-    pub fn expect_strike(&self, strike: Strike) {
-        self.known().strikes.push_back(strike);
+    pub fn queue_kill(&self, kill: MoveKill) {
+        self.inner().scripted_kills.push_back(kill);
     }
 
     /// Describes a scripted kill that no move has met yet.
-    pub fn spared(&self) -> Option<String> {
-        let known = self.known();
-        known.strikes.front().map(|strike| format!("no move has met this yet: {}", strike.situation()))
+    pub fn pending_kill(&self) -> Option<String> {
+        let inner = self.inner();
+        inner.scripted_kills.front().map(|kill| format!("no move has met this yet: {}", kill.situation()))
     }
 
     /// Describes the first violation by the machines that run now.
-    pub fn judge(
+    pub fn check_step(
         &self,
-        running: &[(HostId, Running)],
-        destroyed: &[Destroyed],
-        (takeovers, told): (&[Takeover], &[DiskEvent]),
+        running: &[(HostId, RunningMachine)],
+        destroyed: &[DestroyedCopy],
+        (takeovers, events): (&[Takeover], &[DiskEvent]),
     ) -> Option<String> {
-        let mut known = self.known();
-        let OperatorsState { moved, disks, writers, contexts, orders, served, scanned, .. } = &mut *known;
-        for (host, at) in &*contexts {
-            at.cluster.ledger.read_at(|index, state| {
+        let mut inner = self.inner();
+        let OperatorsState { moved, disks, writers, contexts, writes, service_machines: served, scanned, .. } =
+            &mut *inner;
+        for (host, context) in &*contexts {
+            context.cluster.ledger.read_at(|index, state| {
                 if scanned.insert(*host, index) != Some(index) {
-                    served.extend(served::machines(state));
-                    writers.learn(state);
+                    served.extend(service::machines(state));
+                    writers.update(state);
                 }
             });
         }
-        takeovers.iter().for_each(|takeover| moved.taken_over(*takeover));
-        told.iter().for_each(|told| moved.told(*told));
+        takeovers.iter().for_each(|takeover| moved.record_takeover(*takeover));
+        events.iter().for_each(|events| moved.record(*events));
         let mut destroyed = destroyed.iter();
         let lost = destroyed.find_map(|copy| {
-            let may_be_deleted = orders.may_be_deleted(copy.machine) || served.contains(&copy.machine);
-            moved.destroyed(copy, may_be_deleted)
+            let may_be_deleted = writes.may_be_deleted(copy.machine) || served.contains(&copy.machine);
+            moved.check_destroyed(copy, may_be_deleted)
         });
         let placed = |host, id| {
-            contexts.get(&host).and_then(|at| at.cluster.ledger.read(|state| state.machines.get(&id)?.placement))
+            contexts
+                .get(&host)
+                .and_then(|context| context.cluster.ledger.read(|state| state.machines.get(&id)?.placement))
         };
         let waits = |host, id| {
-            let is_to = |state: &State| state.machines.get(&id).map(|record| record.spec.options.on_loss);
-            contexts.get(&host).and_then(|at| at.cluster.ledger.read(is_to)) == Some(OnLoss::Wait)
+            let on_loss = |state: &State| state.machines.get(&id).map(|record| record.spec.options.on_loss);
+            contexts.get(&host).and_then(|context| context.cluster.ledger.read(on_loss)) == Some(OnLoss::Wait)
         };
-        let found = lost.or_else(|| moved.check(running, placed)).or_else(|| disks.check(running, waits));
-        found.or_else(|| writers.check(running))
+        let violation = lost.or_else(|| moved.check(running, placed)).or_else(|| disks.check(running, waits));
+        violation.or_else(|| writers.check(running))
     }
 
     /// Drops a boot that has ended, and counts the moves whose source or destination it was.
-    pub fn ended(&self, host: HostId) {
-        let mut known = self.known();
-        let mut reached = Vec::new();
-        for (source, context) in &known.contexts {
+    pub fn on_exit(&self, host: HostId) {
+        let mut inner = self.inner();
+        let mut coverage = Vec::new();
+        for (source, context) in &inner.contexts {
             let moves = context.operations.list().into_iter();
             for view in moves.filter(|view| view.kind == MOVE && view.state == OperationState::Running) {
-                let place = context.cluster.ledger.read(|state| {
+                let placement = context.cluster.ledger.read(|state| {
                     let mut machines = state.machines.values();
                     machines.find(|record| record.name.as_str() == view.subject)?.placement
                 });
-                let Some(place) = place.filter(|place| place.node == context.cluster.me) else { continue };
+                let Some(placement) = placement.filter(|placement| placement.node == context.cluster.me) else {
+                    continue;
+                };
                 let phase = view.phase.replace(' ', "-");
                 if *source == host {
-                    reached.push(format!("source-ends-in-{phase}"));
-                } else if place.moving.is_some_and(|moving| known.nodes.get(&moving.to) == Some(&host)) {
-                    reached.push(format!("destination-ends-in-{phase}"));
+                    coverage.push(format!("source-ends-in-{phase}"));
+                } else if placement.moving.is_some_and(|moving| inner.nodes.get(&moving.to) == Some(&host)) {
+                    coverage.push(format!("destination-ends-in-{phase}"));
                 }
             }
         }
-        for what in reached {
-            *known.reached.entry(what).or_default() += 1;
+        for situation in coverage {
+            *inner.coverage.entry(situation).or_default() += 1;
         }
-        let gone = known.contexts.remove(&host);
-        drop(known);
-        drop(gone);
+        let removed = inner.contexts.remove(&host);
+        drop(inner);
+        drop(removed);
     }
 
     /// The next request, if there is any.
-    fn next(&self, boot: &Boot, ledger: &Ledger, rng: &mut StdRng) -> Option<Order> {
-        let (first, lower) = (name(DEFAULT_TENANT), name(LOWER));
-        let tenant = if rng.random_bool(0.5) { first.clone() } else { lower.clone() };
-        let (made, image, joined, limited, machines) = ledger.read(|state| {
-            let made = state.tenants.contains_key(&lower);
+    fn next_request(&self, boot: &Boot, ledger: &Ledger, rng: &mut StdRng) -> Option<Request> {
+        let (parent, child) = (name(DEFAULT_TENANT), name(CHILD_TENANT));
+        let tenant = if rng.random_bool(0.5) { parent.clone() } else { child.clone() };
+        let (has_tenant, image, has_network, has_quota, machines) = ledger.read(|state| {
+            let has_tenant = state.tenants.contains_key(&child);
             let image = state.images.contains_key(&(tenant.clone(), name(IMAGE)));
-            let limited = state.tenants.get(&first).is_some_and(|record| record.quota.machines.is_some());
-            let joined = state.network_by_name(&tenant, &name(NETWORK)).is_some();
+            let has_quota = state.tenants.get(&parent).is_some_and(|record| record.quota.machines.is_some());
+            let has_network = state.network_by_name(&tenant, &name(NETWORK)).is_some();
             let machines = state.machines.values().filter(|record| is_operated(record)).cloned();
-            (made, image, joined, limited, machines.collect::<Vec<_>>())
+            (has_tenant, image, has_network, has_quota, machines.collect::<Vec<_>>())
         });
-        if !made {
-            let command = Command::CreateTenant { name: lower, parent: Some(first), quota: Quota::default() };
-            return Some(Order::Ledger(command));
+        if !has_tenant {
+            let command = Command::CreateTenant { name: child, parent: Some(parent), quota: Quota::default() };
+            return Some(Request::Ledger(command));
         }
         if !image {
             let digest = Digest::of(IMAGE.as_bytes());
             let image = name(IMAGE);
-            return Some(Order::Ledger(Command::PutImage {
+            return Some(Request::Ledger(Command::PutImage {
                 tenant,
                 name: image,
                 digest,
@@ -641,113 +651,116 @@ impl Operators {
                 expected_revision: None,
             }));
         }
-        if !joined {
+        if !has_network {
             // Both tenants use the same addresses.
             let subnets = SUBNETS.iter().filter_map(|subnet| subnet.parse().ok()).collect();
             let (name, mtu, firewall) = (name(NETWORK), None, vec![]);
-            return Some(Order::Ledger(Command::CreateNetwork { tenant, name, subnets, mtu, firewall }));
+            return Some(Request::Ledger(Command::CreateNetwork { tenant, name, subnets, mtu, firewall }));
         }
-        let most = (MACHINES_MAX as u64).min(MACHINES_PER_HOST * boot.hosts);
-        if !limited {
-            let quota = Quota { machines: Some(most as u32), ..Quota::default() };
-            return Some(Order::Ledger(Command::SetQuota { name: first, quota, expected_revision: None }));
+        let max = (MACHINES_MAX as u64).min(MACHINES_PER_HOST * boot.hosts);
+        if !has_quota {
+            let quota = Quota { machines: Some(max as u32), ..Quota::default() };
+            return Some(Request::Ledger(Command::SetQuota { name: parent, quota, expected_revision: None }));
         }
         // Operators ask for one machine more than the quota allows, which must be refused.
-        let fresh = machines.len() as u64 <= most && rng.random_bool(0.5);
-        if fresh || machines.is_empty() {
-            let own = name(&format!("m{:08x}", rng.random::<u32>()));
+        let create = machines.len() as u64 <= max && rng.random_bool(0.5);
+        if create || machines.is_empty() {
+            let machine_name = name(&format!("m{:08x}", rng.random::<u32>()));
             let publish = next_port(ledger, rng);
-            let service = publish.filter(|_| rng.random_bool(SERVES)).map(|port| format!("s{}", port.host_port));
-            let network = rng.random_bool(JOINS).then(|| name(NETWORK));
+            let service = publish.filter(|_| rng.random_bool(SERVE_CHANCE)).map(|port| format!("s{}", port.host_port));
+            let network = rng.random_bool(NETWORK_CHANCE).then(|| name(NETWORK));
             let spec = spec(rng.random_bool(0.6), publish, service, network);
-            let spec = guests::fitted(sharing::fitted(MachineSpec { options: options(&own), ..spec }));
-            let new = NewMachine { name: own, spec, desired: Desired::Running };
-            return Some(Order::Make(tenant, Box::new(new)));
+            let spec =
+                guests::adjust_spec(sharing::adjust_spec(MachineSpec { options: options(&machine_name), ..spec }));
+            let new = NewMachine { name: machine_name, spec, desired: Desired::Running };
+            return Some(Request::Create(tenant, Box::new(new)));
         }
         let record = Box::new(machines[rng.random_range(0..machines.len())].clone());
         match (rng.random_range(0..6), record.desired) {
             (_, Desired::Deleted) => None,
-            (0, _) => Some(Order::Want(record, Desired::Deleted)),
-            (1, Desired::Running) => Some(Order::Want(record, Desired::Stopped)),
-            (_, Desired::Stopped) => Some(Order::Want(record, Desired::Running)),
-            (2, _) => Some(Order::Restart(record)),
+            (0, _) => Some(Request::SetDesired(record, Desired::Deleted)),
+            (1, Desired::Running) => Some(Request::SetDesired(record, Desired::Stopped)),
+            (_, Desired::Stopped) => Some(Request::SetDesired(record, Desired::Running)),
+            (2, _) => Some(Request::Restart(record)),
             (3, _) => {
-                let mut known = self.known();
-                known.label += 1;
-                Some(Order::Label(record, known.label))
+                let mut inner = self.inner();
+                inner.label += 1;
+                Some(Request::Label(record, inner.label))
             }
-            (4, _) if waits(&record) => {
-                self.known().disks.abandon(record.id);
-                Some(Order::Ledger(Command::UseDisk { machine: record.id, own: false, expected_revision: None }))
+            (4, _) if waits_for_disk(&record) => {
+                self.inner().disks.abandon(record.id);
+                Some(Request::Ledger(Command::UseDisk { machine: record.id, own: false, expected_revision: None }))
             }
-            (5, _) => Some(changed(record, rng)),
-            _ => next_copies(ledger),
+            (5, _) => Some(random_change(record, rng)),
+            _ => next_volume_request(ledger),
         }
     }
 
     /// Describes all violations by the machines after the calm, based on the ledger of a host that is up. `must_run`
     /// selects the tenants whose machines and services have to be running.
     pub fn verdict(&self, up: &[HostId], ledger: &Ledger, must_run: &dyn Fn(&Name) -> bool) -> Vec<String> {
-        let mut known = self.known();
-        let nodes = known.nodes.clone();
-        let alive = known.contexts.iter().filter(|(host, _)| up.contains(host)).map(|(_, context)| context.cluster.me);
+        let mut inner = self.inner();
+        let nodes = inner.nodes.clone();
+        let alive = inner.contexts.iter().filter(|(host, _)| up.contains(host)).map(|(_, context)| context.cluster.me);
         let alive: BTreeSet<NodeId> = alive.collect();
-        let (wanted, epochs, left) = ledger.read(|state| {
-            let left = state.machines.values().filter(|record| record.desired == Desired::Deleted);
-            let left: Vec<_> = left.map(|record| format!("I9: machine {:?} should be gone", record.id)).collect();
+        let (expected, epochs, undeleted) = ledger.read(|state| {
+            let undeleted = state.machines.values().filter(|record| record.desired == Desired::Deleted);
+            let undeleted: Vec<_> =
+                undeleted.map(|record| format!("I9: machine {:?} should be gone", record.id)).collect();
             // A machine whose node is lost with its disk waits until an operator abandons the disk.
             let stuck = |record: &MachineRecord| {
-                waits(record) && record.placement.is_some_and(|placement| !alive.contains(&placement.node))
+                waits_for_disk(record) && record.placement.is_some_and(|placement| !alive.contains(&placement.node))
             };
             let running = state.machines.values().filter(|record| record.desired == Desired::Running);
             let running = running.filter(|record| must_run(&record.tenant));
             let running = running.filter(|record| !stuck(record) && !sharing::lacks_volumes(state, record, &alive));
             let running =
-                running.filter(|record| record.placement.is_some() || promises::fits_somewhere(state, record));
+                running.filter(|record| record.placement.is_some() || capacity::fits_somewhere(state, record));
             let place = |record: &fabric::model::MachineRecord| {
                 record.placement.and_then(|placement| Some((*nodes.get(&placement.node)?, placement.epoch)))
             };
-            let wanted: BTreeMap<_, _> = running.map(|record| (record.id, place(record))).collect();
-            (wanted, state.machines.values().map(|record| record.epoch).max().unwrap_or(0), left)
+            let expected: BTreeMap<_, _> = running.map(|record| (record.id, place(record))).collect();
+            (expected, state.machines.values().map(|record| record.epoch).max().unwrap_or(0), undeleted)
         });
-        known.epochs = epochs;
-        let kernels = up.iter().filter_map(|host| known.kernels.get(host).map(|kernel| (*host, kernel)));
-        let running: Vec<(HostId, Running)> = kernels
+        inner.max_epoch = epochs;
+        let kernels = up.iter().filter_map(|host| inner.kernels.get(host).map(|kernel| (*host, kernel)));
+        let running: Vec<(HostId, RunningMachine)> = kernels
             .flat_map(|(host, kernel)| kernel.running().into_iter().map(move |machine| (host, machine)))
             .filter(|(_, it)| ledger.read(|state| state.machines.get(&it.id).is_none_or(|it| must_run(&it.tenant))))
             .collect();
-        let mut failed = machines_once::check(&wanted, &running);
-        let given = |(host, machine): &(HostId, Running)| {
-            Some((*host, machine.id, known.kernels.get(host)?.given(machine.id)?))
+        let mut violations = machines_once::check(&expected, &running);
+        let actual_spec = |(host, machine): &(HostId, RunningMachine)| {
+            Some((*host, machine.id, inner.kernels.get(host)?.spec(machine.id)?))
         };
         let recorded = ledger.read(|state| state.machines.iter().map(|(id, it)| (*id, it.spec.clone())).collect());
-        failed.extend(as_recorded::check(&recorded, &running.iter().filter_map(given).collect::<Vec<_>>()));
-        failed.extend(left);
-        failed.extend(ledger.read(|state| services::check(state, must_run)));
-        failed.extend(ledger.read(outside::check));
-        if ledger.read(served::is_replaced) {
-            known.reached.insert("service-replaced".to_owned(), 1);
+        violations.extend(applied_spec::check(&recorded, &running.iter().filter_map(actual_spec).collect::<Vec<_>>()));
+        violations.extend(undeleted);
+        violations.extend(ledger.read(|state| services::check(state, must_run)));
+        violations.extend(ledger.read(external_volumes::check));
+        if ledger.read(service::is_replaced) {
+            inner.coverage.insert("service-replaced".to_owned(), 1);
         }
-        let closed = known.contexts.iter().filter(|(host, _)| up.contains(host)).flat_map(|(host, context)| {
-            let unpublished = context.hosting.unpublished.borrow();
+        let closed = inner.contexts.iter().filter(|(host, _)| up.contains(host)).flat_map(|(host, context)| {
+            let unpublished = context.hosting.port_errors.borrow();
             unpublished.values().map(|why| format!("I3: {host}: {why}")).collect::<Vec<_>>()
         });
-        failed.extend(closed);
-        if !failed.is_empty() {
-            failed.extend(ledger.read(waiting_reasons));
-            let owned = wanted.iter().filter_map(|(id, place)| Some((id, known.kernels.get(&place.as_ref()?.0)?)));
-            failed.extend(owned.map(|(id, kernel)| format!("machine {id:?} at its owner: {}", kernel.describe(*id))));
+        violations.extend(closed);
+        if !violations.is_empty() {
+            violations.extend(ledger.read(waiting_reasons));
+            let owned = expected.iter().filter_map(|(id, place)| Some((id, inner.kernels.get(&place.as_ref()?.0)?)));
+            violations
+                .extend(owned.map(|(id, kernel)| format!("machine {id:?} at its owner: {}", kernel.describe(*id))));
         }
-        failed
+        violations
     }
 
     /// Counts of operations and situations.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        let known = self.known();
-        let mut counts = known.reached.clone();
-        counts.insert("orders".to_owned(), known.acknowledged);
-        counts.insert("epochs".to_owned(), known.epochs);
-        counts.insert("moved".to_owned(), known.moved.arrived());
+        let inner = self.inner();
+        let mut counts = inner.coverage.clone();
+        counts.insert("orders".to_owned(), inner.acknowledged);
+        counts.insert("epochs".to_owned(), inner.max_epoch);
+        counts.insert("moved".to_owned(), inner.moved.arrivals());
         counts
     }
 }

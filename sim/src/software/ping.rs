@@ -21,20 +21,20 @@ use crate::random;
 use crate::report::tally;
 
 const PORT: u16 = 7420;
-const ANSWER_BYTES_MAX: usize = 64;
+const MESSAGE_BYTES_MAX: usize = 64;
 /// Pause between two pings, and between two attempts to count one.
 const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
-struct Wall(Arc<dyn Clock>);
+struct WallClock(Arc<dyn Clock>);
 
-impl rustls::time_provider::TimeProvider for Wall {
+impl rustls::time_provider::TimeProvider for WallClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(self.0.wall()))
     }
 }
 
-impl quinn::TimeSource for Wall {
+impl quinn::TimeSource for WallClock {
     fn now(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + self.0.wall()
     }
@@ -44,7 +44,7 @@ impl quinn::TimeSource for Wall {
 #[derive(Debug, Default)]
 struct PingCounts {
     /// The highest count that the host's disk has confirmed.
-    counted: u64,
+    persisted: u64,
     pongs: u64,
     last_pong_us: u64,
 }
@@ -54,8 +54,8 @@ struct PingCounts {
 pub struct Ping {
     certificate: CertificateDer<'static>,
     key: Vec<u8>,
-    known: Mutex<BTreeMap<HostId, PingCounts>>,
-    calm: Mutex<u64>,
+    stats: Mutex<BTreeMap<HostId, PingCounts>>,
+    calm_us: Mutex<u64>,
 }
 
 impl Ping {
@@ -64,18 +64,18 @@ impl Ping {
     /// # Errors
     /// When the shared certificate cannot be created.
     pub fn new(seed: u64) -> Result<Self, rcgen::Error> {
-        let mut maker = Ambient::new(0, random::stream(seed, "ping", &[]));
-        let (certificate, key) = within(&mut maker, 0, || {
+        let mut ambient = Ambient::new(0, random::stream(seed, "ping", &[]));
+        let (certificate, key) = within(&mut ambient, 0, || {
             let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519)?;
             let certificate = rcgen::CertificateParams::new(vec!["ping".to_owned()])?.self_signed(&key)?;
             Ok::<_, rcgen::Error>((certificate.der().clone(), key.serialize_der()))
         })?;
-        Ok(Ping { certificate, key, known: Mutex::default(), calm: Mutex::new(0) })
+        Ok(Ping { certificate, key, stats: Mutex::default(), calm_us: Mutex::new(0) })
     }
 
     fn endpoint(certificate: CertificateDer<'static>, key: Vec<u8>, boot: &Boot) -> anyhow::Result<quinn::Endpoint> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let wall = || Arc::new(Wall(boot.seams.clock.clone()));
+        let wall = || Arc::new(WallClock(boot.seams.clock.clone()));
         let mut roots = rustls::RootCertStore::empty();
         roots.add(certificate.clone())?;
         let versions = &[&rustls::version::TLS13];
@@ -97,8 +97,8 @@ impl Ping {
         Ok(endpoint)
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<HostId, PingCounts>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn stats(&self) -> MutexGuard<'_, BTreeMap<HostId, PingCounts>> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -106,8 +106,8 @@ async fn serve(endpoint: quinn::Endpoint) {
     while let Some(incoming) = endpoint.accept().await {
         tokio::spawn(async move {
             let Ok(connection) = incoming.await else { return };
-            while let Ok((mut out, mut question)) = connection.accept_bi().await {
-                if let Ok(bytes) = question.read_to_end(ANSWER_BYTES_MAX).await {
+            while let Ok((mut out, mut request)) = connection.accept_bi().await {
+                if let Ok(bytes) = request.read_to_end(MESSAGE_BYTES_MAX).await {
                     let _ = out.write_all(&bytes).await;
                     let _ = out.finish();
                 }
@@ -116,12 +116,12 @@ async fn serve(endpoint: quinn::Endpoint) {
     }
 }
 
-async fn ask(endpoint: &quinn::Endpoint, to: HostId, question: &[u8]) -> anyhow::Result<Vec<u8>> {
+async fn call(endpoint: &quinn::Endpoint, to: HostId, request: &[u8]) -> anyhow::Result<Vec<u8>> {
     let connection = endpoint.connect(SocketAddr::new(address(to), PORT), "ping")?.await?;
-    let (mut out, mut answer) = connection.open_bi().await?;
-    out.write_all(question).await?;
+    let (mut out, mut response) = connection.open_bi().await?;
+    out.write_all(request).await?;
     out.finish()?;
-    Ok(answer.read_to_end(ANSWER_BYTES_MAX).await?)
+    Ok(response.read_to_end(MESSAGE_BYTES_MAX).await?)
 }
 
 fn stored_count(boot: &Boot) -> io::Result<u64> {
@@ -132,9 +132,9 @@ fn stored_count(boot: &Boot) -> io::Result<u64> {
 /// The work of one boot. It ends with an error when its disk has no power any more.
 async fn ping(endpoint: quinn::Endpoint, boot: Boot, this: Arc<Ping>) -> io::Result<()> {
     let mut count = stored_count(&boot)?;
-    let counted = this.known().entry(boot.host).or_default().counted;
-    if count < counted {
-        boot.recorder.violation(&format!("its disk kept {counted} and now has {count}"));
+    let persisted = this.stats().entry(boot.host).or_default().persisted;
+    if count < persisted {
+        boot.recorder.violation(&format!("its disk kept {persisted} and now has {count}"));
     }
     tokio::spawn(serve(endpoint.clone()));
     loop {
@@ -146,16 +146,16 @@ async fn ping(endpoint: quinn::Endpoint, boot: Boot, this: Arc<Ping>) -> io::Res
             sleep(PAUSE).await;
             continue;
         }
-        this.known().entry(boot.host).or_default().counted = count;
+        this.stats().entry(boot.host).or_default().persisted = count;
         let to = HostId((boot.host.0 + count) % boot.hosts + 1);
-        let answer = timeout(Duration::from_secs(1), ask(&endpoint, to, &count.to_le_bytes())).await;
-        let good = matches!(answer, Ok(Ok(bytes)) if bytes == count.to_le_bytes());
+        let response = timeout(Duration::from_secs(1), call(&endpoint, to, &count.to_le_bytes())).await;
+        let good = matches!(response, Ok(Ok(bytes)) if bytes == count.to_le_bytes());
         boot.recorder.event(format_args!("ping {count} to {to}: {good}"));
         if good {
-            let mut known = this.known();
-            let known = known.entry(boot.host).or_default();
-            known.pongs += 1;
-            known.last_pong_us = boot.recorder.world_us();
+            let mut stats = this.stats();
+            let stats = stats.entry(boot.host).or_default();
+            stats.pongs += 1;
+            stats.last_pong_us = boot.recorder.world_us();
         }
         sleep(PAUSE).await;
     }
@@ -168,7 +168,7 @@ pub struct Pings(pub Arc<Ping>);
 impl Software for Pings {
     fn boot(&self, boot: Boot) -> BoxFuture<()> {
         let this = self.0.clone();
-        *this.calm.lock().unwrap_or_else(PoisonError::into_inner) = boot.calm_us;
+        *this.calm_us.lock().unwrap_or_else(PoisonError::into_inner) = boot.calm_us;
         Box::pin(async move {
             match Ping::endpoint(this.certificate.clone(), this.key.clone(), &boot) {
                 Ok(endpoint) => drop(ping(endpoint, boot, this).await),
@@ -177,18 +177,18 @@ impl Software for Pings {
         })
     }
 
-    fn ended(&self, _: HostId) {}
+    fn on_boot_ended(&self, _: HostId) {}
 
-    fn verdict(&self, up: &[HostId]) -> Vec<String> {
-        let (known, calm_us) = (self.0.known(), *self.0.calm.lock().unwrap_or_else(PoisonError::into_inner));
-        let silent = |host: &&HostId| known.get(host).is_none_or(|known| known.last_pong_us <= calm_us);
+    fn final_violations(&self, up: &[HostId]) -> Vec<String> {
+        let (stats, calm_us) = (self.0.stats(), *self.0.calm_us.lock().unwrap_or_else(PoisonError::into_inner));
+        let silent = |host: &&HostId| stats.get(host).is_none_or(|stats| stats.last_pong_us <= calm_us);
         up.iter().filter(silent).map(|host| format!("{host} got no answer in the calm")).collect()
     }
 
     fn counts(&self) -> BTreeMap<String, u64> {
-        let known = self.0.known();
-        let pongs: u64 = known.values().map(|known| known.pongs).sum();
-        let counted: u64 = known.values().map(|known| known.counted).sum();
-        tally([("pings", counted), ("pongs", pongs)])
+        let stats = self.0.stats();
+        let pongs: u64 = stats.values().map(|stats| stats.pongs).sum();
+        let persisted: u64 = stats.values().map(|stats| stats.persisted).sum();
+        tally([("pings", persisted), ("pongs", pongs)])
     }
 }

@@ -8,28 +8,28 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use smartnode_api::backend::{Backend, DeploymentBackend, Write};
-use smartnode_api::types::{EndProject, ProjectChange, ProjectSource, PutProject};
+use smartnode_api::types::{DownProject, ProjectChange, ProjectSource, PutProject};
 use smartnode_daemon::Node;
 use tokio::time::sleep;
 
 use crate::actor::Boot;
-use crate::invariants::wishes::{PROJECT, TURN};
+use crate::invariants::deployments::{PROJECT, VERSION_VAR};
 use crate::software::budget::Budget;
-use crate::software::history::is_whole;
-use crate::software::served;
+use crate::software::history::is_full_replica;
+use crate::software::service;
 
 /// Shortest and longest pause of one client, in milliseconds. Some orders end by themselves, and some by the next one.
 const PAUSE_MS: std::ops::Range<u64> = 2_000..40_000;
 /// Probability that a client takes the project down.
-const DOWNS: f64 = 0.1;
+const DOWN_CHANCE: f64 = 0.1;
 /// How long each wait of an order may take: its end must fit into the calm.
-const PATIENCE: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Two services with the same variable, of which one waits for the other.
-fn version(turn: u32) -> ProjectChange {
+fn version(number: u32) -> ProjectChange {
     let resources = json!({ "reservations": { "cpus": "0.001", "memory": "4m" } });
     let deploy = json!({ "resources": resources, "update_config": { "monitor": "500ms" } });
-    let db = json!({ "image": served::TENANT, "environment": { TURN: turn }, "deploy": deploy });
+    let db = json!({ "image": service::TENANT, "environment": { VERSION_VAR: number }, "deploy": deploy });
     let mut web = db.clone();
     web["depends_on"] = json!(["db"]);
     let source = ProjectSource { compose: json!({ "services": { "db": db, "web": web } }), ..Default::default() };
@@ -37,24 +37,27 @@ fn version(turn: u32) -> ProjectChange {
 }
 
 /// Works at one node until the calm begins.
-pub async fn work(boot: &Boot, node: &Node, budget: &Budget) {
+pub async fn run(boot: &Boot, node: &Node, budget: &Budget) {
     let (backend, ledger) = (node.backend(), &node.context().cluster.ledger);
     let mut rng = StdRng::seed_from_u64(boot.seed.rotate_left(17));
     loop {
         sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
-        if boot.recorder.world_us() >= boot.calm_us || !is_whole(ledger) || !budget.take() {
+        if boot.recorder.world_us() >= boot.calm_us || !is_full_replica(ledger) || !budget.take() {
             return;
         }
-        while let Some(command) = served::missing(ledger) {
+        while let Some(command) = service::setup_command(ledger) {
             if ledger.write(Actor::fabric(ledger.node()), None, command).await.is_err() {
                 break;
             }
         }
-        let change =
-            if rng.random_bool(DOWNS) { ProjectChange::Down(EndProject::default()) } else { version(rng.random()) };
+        let change = if rng.random_bool(DOWN_CHANCE) {
+            ProjectChange::Down(DownProject::default())
+        } else {
+            version(rng.random())
+        };
         let write = Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false };
-        let answer = backend.change_project(&write, (&served::tenant(), PROJECT), change, PATIENCE).await;
-        let told = answer.map_or_else(|failure| failure.refusal.code.clone(), |_| "begun".to_owned());
-        boot.recorder.event(format_args!("client changes project {PROJECT}: {told}"));
+        let result = backend.change_project(&write, (&service::tenant(), PROJECT), change, WAIT_TIMEOUT).await;
+        let outcome = result.map_or_else(|failure| failure.refusal.code.clone(), |_| "begun".to_owned());
+        boot.recorder.event(format_args!("client changes project {PROJECT}: {outcome}"));
     }
 }

@@ -19,11 +19,11 @@ struct HostRecords {
     /// The node of each host, once it has a key.
     nodes: BTreeMap<HostId, NodeId>,
     /// Nodes whose data is lost. They never come back.
-    gone: BTreeSet<NodeId>,
+    lost: BTreeSet<NodeId>,
     /// How often each host was reinstalled.
     installs: BTreeMap<HostId, u64>,
     /// The founder's token.
-    first: Option<JoinToken>,
+    initial_token: Option<JoinToken>,
     /// Tokens for reinstalled hosts.
     tokens: BTreeMap<HostId, JoinToken>,
     /// Hosts that wait for a token.
@@ -33,9 +33,9 @@ struct HostRecords {
     /// Hosts whose daemon should stop, and for how long, in microseconds.
     stopping: BTreeMap<HostId, u64>,
     /// Nodes that were ever asked to leave. Their removal may follow much later.
-    left: BTreeSet<NodeId>,
+    asked_to_leave: BTreeSet<NodeId>,
     /// Hosts with a corrupted disk that have not run for long since.
-    rotten: BTreeSet<HostId>,
+    corrupted: BTreeSet<HostId>,
     admissions: Admissions,
     /// Hosts that are workers.
     workers: BTreeSet<HostId>,
@@ -44,11 +44,11 @@ struct HostRecords {
     /// How often each host has booted.
     boots: BTreeMap<HostId, u64>,
     /// How often each situation occurred.
-    reached: BTreeMap<String, u64>,
+    coverage: BTreeMap<String, u64>,
 }
 
 /// A host is upgraded at one of its first so many restarts.
-const UPGRADED_AT: u64 = 3;
+const UPGRADE_WITHIN: u64 = 3;
 /// The version of the first feature level.
 const FIRST_VERSION: &str = "0.1.0";
 
@@ -57,203 +57,203 @@ const FIRST_VERSION: &str = "0.1.0";
 pub struct Roster(Arc<Mutex<HostRecords>>);
 
 impl Roster {
-    fn known(&self) -> MutexGuard<'_, HostRecords> {
+    fn records(&self) -> MutexGuard<'_, HostRecords> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts a situation that depends on chance.
-    pub fn reached(&self, what: &str) {
-        *self.known().reached.entry(what.to_owned()).or_default() += 1;
+    pub fn cover(&self, situation: &str) {
+        *self.records().coverage.entry(situation.to_owned()).or_default() += 1;
     }
 
     /// How often each situation occurred.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        self.known().reached.clone()
+        self.records().coverage.clone()
     }
 
     /// Notes that a host boots.
-    pub fn boots(&self, host: HostId) {
-        let mut known = self.known();
-        known.hosts.insert(host);
-        known.stopping.remove(&host);
-        *known.boots.entry(host).or_default() += 1;
+    pub fn record_boot(&self, host: HostId) {
+        let mut records = self.records();
+        records.hosts.insert(host);
+        records.stopping.remove(&host);
+        *records.boots.entry(host).or_default() += 1;
     }
 
     /// The version that a host runs in this boot. With `upgrades`, all hosts begin with the first version, and each is
     /// upgraded at one of its restarts. The number decides at which.
     pub fn version(&self, host: HostId, upgrades: Option<u64>) -> &'static str {
-        let mut known = self.known();
-        let boots = known.boots.get(&host).copied().unwrap_or(0);
-        let early = upgrades.is_some_and(|draw| boots <= 1 + draw.wrapping_add(host.0) % UPGRADED_AT);
-        if early && !known.upgraded.contains(&host) {
+        let mut records = self.records();
+        let boots = records.boots.get(&host).copied().unwrap_or(0);
+        let early = upgrades.is_some_and(|draw| boots <= 1 + draw.wrapping_add(host.0) % UPGRADE_WITHIN);
+        if early && !records.upgraded.contains(&host) {
             return FIRST_VERSION;
         }
-        known.upgraded.insert(host);
+        records.upgraded.insert(host);
         VERSION
     }
 
     /// Notes that a host's program has reported that it is too old.
-    pub fn is_outdated(&self, host: HostId) {
-        self.known().upgraded.insert(host);
+    pub fn upgrade(&self, host: HostId) {
+        self.records().upgraded.insert(host);
     }
 
     /// Notes that a host's daemon should stop.
-    pub fn stops(&self, host: HostId, down_us: u64) {
-        self.known().stopping.insert(host, down_us);
+    pub fn request_stop(&self, host: HostId, down_us: u64) {
+        self.records().stopping.insert(host, down_us);
     }
 
     /// For how long a host's daemon should stop, if it should.
-    pub fn stopping(&self, host: HostId) -> Option<u64> {
-        self.known().stopping.get(&host).copied()
+    pub fn requested_stop(&self, host: HostId) -> Option<u64> {
+        self.records().stopping.get(&host).copied()
     }
 
     /// How often a host was reinstalled.
     pub fn installs(&self, host: HostId) -> u64 {
-        self.known().installs.get(&host).copied().unwrap_or(0)
+        self.records().installs.get(&host).copied().unwrap_or(0)
     }
 
     /// Notes the node of a host.
-    pub fn is(&self, host: HostId, node: NodeId) {
-        self.known().nodes.insert(host, node);
+    pub fn set_node(&self, host: HostId, node: NodeId) {
+        self.records().nodes.insert(host, node);
     }
 
     /// The node of a host, or its last one if the host is down.
     pub fn node(&self, host: HostId) -> Option<NodeId> {
-        self.known().nodes.get(&host).copied()
+        self.records().nodes.get(&host).copied()
     }
 
     /// The other hosts and their nodes.
     pub fn others(&self, host: HostId) -> Vec<(HostId, NodeId)> {
-        self.known().nodes.iter().filter(|(other, _)| **other != host).map(|(host, node)| (*host, *node)).collect()
+        self.records().nodes.iter().filter(|(other, _)| **other != host).map(|(host, node)| (*host, *node)).collect()
     }
 
     /// Notes that a host's data is lost, and with it its node.
-    pub fn wiped(&self, host: HostId) {
-        let mut known = self.known();
-        let node = known.nodes.remove(&host);
-        known.gone.extend(node);
-        *known.installs.entry(host).or_default() += 1;
-        known.tokens.remove(&host);
-        known.leaving.remove(&host);
-        known.rotten.remove(&host);
+    pub fn record_wipe(&self, host: HostId) {
+        let mut records = self.records();
+        let node = records.nodes.remove(&host);
+        records.lost.extend(node);
+        *records.installs.entry(host).or_default() += 1;
+        records.tokens.remove(&host);
+        records.leaving.remove(&host);
+        records.corrupted.remove(&host);
     }
 
     /// Nodes whose data is lost.
-    pub fn gone(&self) -> BTreeSet<NodeId> {
-        self.known().gone.clone()
+    pub fn lost_nodes(&self) -> BTreeSet<NodeId> {
+        self.records().lost.clone()
     }
 
     /// Whether any other host may lack good data.
     pub fn has_others_without_data(&self, host: HostId) -> bool {
-        let known = self.known();
-        let missing = known.hosts.iter().any(|other| *other != host && !known.nodes.contains_key(other));
-        missing || known.rotten.iter().any(|other| *other != host)
+        let records = self.records();
+        let missing = records.hosts.iter().any(|other| *other != host && !records.nodes.contains_key(other));
+        missing || records.corrupted.iter().any(|other| *other != host)
     }
 
     /// Notes that a host's disk is corrupted.
-    pub fn rotted(&self, host: HostId) {
-        self.known().rotten.insert(host);
+    pub fn mark_corrupted(&self, host: HostId) {
+        self.records().corrupted.insert(host);
     }
 
     /// Whether a host's disk is corrupted, and the host has not run for long since.
-    pub fn is_rotten(&self, host: HostId) -> bool {
-        self.known().rotten.contains(&host)
+    pub fn is_corrupted(&self, host: HostId) -> bool {
+        self.records().corrupted.contains(&host)
     }
 
     /// Notes that a host has read its disk and runs with its content.
-    pub fn is_well(&self, host: HostId) {
-        self.known().rotten.remove(&host);
+    pub fn mark_healthy(&self, host: HostId) {
+        self.records().corrupted.remove(&host);
     }
 
     /// Notes that a host should leave.
-    pub fn leaves(&self, host: HostId) {
-        let mut known = self.known();
-        let Some(node) = known.nodes.get(&host).copied() else { return };
-        known.leaving.insert(host);
-        known.left.insert(node);
+    pub fn request_leave(&self, host: HostId) {
+        let mut records = self.records();
+        let Some(node) = records.nodes.get(&host).copied() else { return };
+        records.leaving.insert(host);
+        records.asked_to_leave.insert(node);
     }
 
     /// Whether a host should leave.
     pub fn is_leaving(&self, host: HostId) -> bool {
-        self.known().leaving.contains(&host)
+        self.records().leaving.contains(&host)
     }
 
     /// Notes that a host stays after all.
-    pub fn stays(&self, host: HostId) {
-        self.known().leaving.remove(&host);
+    pub fn cancel_leave(&self, host: HostId) {
+        self.records().leaving.remove(&host);
     }
 
     /// Whether this node was ever asked to leave.
     pub fn has_left(&self, node: NodeId) -> bool {
-        self.known().left.contains(&node)
+        self.records().asked_to_leave.contains(&node)
     }
 
     /// The token with which a host joins. Without one, the host is noted as waiting.
     pub fn token(&self, host: HostId) -> Option<JoinToken> {
-        let mut known = self.known();
-        let token = match known.installs.get(&host) {
-            None => known.first.clone(),
-            Some(_) => known.tokens.get(&host).cloned(),
+        let mut records = self.records();
+        let token = match records.installs.get(&host) {
+            None => records.initial_token.clone(),
+            Some(_) => records.tokens.get(&host).cloned(),
         };
         if token.is_none() {
-            known.waiting.insert(host);
+            records.waiting.insert(host);
         }
         token
     }
 
     /// Whether the founder has created its token.
-    pub fn has_first(&self) -> bool {
-        self.known().first.is_some()
+    pub fn has_initial_token(&self) -> bool {
+        self.records().initial_token.is_some()
     }
 
     /// Notes the founder's token, for so many nodes.
-    pub fn give_first(&self, token: JoinToken, uses: usize) {
-        let mut known = self.known();
-        known.admissions.made(token.id, uses);
-        known.first = Some(token);
+    pub fn set_initial_token(&self, token: JoinToken, uses: usize) {
+        let mut records = self.records();
+        records.admissions.record_token(token.id, uses);
+        records.initial_token = Some(token);
     }
 
     /// A reinstalled host that waits for its own token, if there is one. It no longer counts as waiting.
     pub fn next_waiting(&self) -> Option<HostId> {
-        let mut known = self.known();
-        let host = known.waiting.iter().copied().find(|host| known.installs.contains_key(host))?;
-        known.waiting.remove(&host);
+        let mut records = self.records();
+        let host = records.waiting.iter().copied().find(|host| records.installs.contains_key(host))?;
+        records.waiting.remove(&host);
         Some(host)
     }
 
     /// How many other hosts may vote.
-    pub fn others_who_vote(&self, host: HostId) -> usize {
-        let known = self.known();
-        known.hosts.iter().filter(|other| **other != host && !known.workers.contains(other)).count()
+    pub fn other_voter_count(&self, host: HostId) -> usize {
+        let records = self.records();
+        records.hosts.iter().filter(|other| **other != host && !records.workers.contains(other)).count()
     }
 
     /// Notes the role in which a host joins.
-    pub fn joins_as(&self, host: HostId, role: Role) {
-        let mut known = self.known();
-        known.workers.remove(&host);
+    pub fn set_role(&self, host: HostId, role: Role) {
+        let mut records = self.records();
+        records.workers.remove(&host);
         if role == Role::Worker {
-            known.workers.insert(host);
-            *known.reached.entry("worker".to_owned()).or_default() += 1;
+            records.workers.insert(host);
+            *records.coverage.entry("worker".to_owned()).or_default() += 1;
         }
     }
 
     /// Notes a token for one node.
-    pub fn give(&self, host: HostId, token: JoinToken) {
-        let mut known = self.known();
-        known.admissions.made(token.id, 1);
-        known.tokens.insert(host, token);
+    pub fn set_token(&self, host: HostId, token: JoinToken) {
+        let mut records = self.records();
+        records.admissions.record_token(token.id, 1);
+        records.tokens.insert(host, token);
     }
 
     /// Notes that a token has admitted a node. Describes the violation, if any.
-    pub fn admitted(&self, token: &JoinToken, node: NodeId) -> Option<String> {
-        self.known().admissions.admitted(token.id, node)
+    pub fn record_admission(&self, token: &JoinToken, node: NodeId) -> Option<String> {
+        self.records().admissions.record_admission(token.id, node)
     }
 
     /// A used-up token.
-    pub fn used_up(&self) -> Option<JoinToken> {
-        let known = self.known();
-        let used: BTreeSet<_> = known.admissions.used_up().collect();
-        known.first.iter().chain(known.tokens.values()).find(|token| used.contains(&token.id)).cloned()
+    pub fn exhausted_token(&self) -> Option<JoinToken> {
+        let records = self.records();
+        let used: BTreeSet<_> = records.admissions.used_up().collect();
+        records.initial_token.iter().chain(records.tokens.values()).find(|token| used.contains(&token.id)).cloned()
     }
 }
 
@@ -264,25 +264,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_was_wiped_is_nobody_until_it_has_a_token_of_its_own() {
+    fn wiped_host_needs_a_new_token() {
         let (roster, host, other) = (Roster::default(), HostId(2), HostId(1));
         let token = |n| JoinToken { id: TokenId([n; 8]), secret: [n; 16], ca: Digest::default() };
-        [host, other].into_iter().for_each(|host| roster.boots(host));
-        roster.give_first(token(1), 1);
+        [host, other].into_iter().for_each(|host| roster.record_boot(host));
+        roster.set_initial_token(token(1), 1);
         assert_eq!(roster.token(host).map(|token| token.id), Some(TokenId([1; 8])));
-        roster.is(host, NodeId([2; 32]));
-        roster.is(other, NodeId([1; 32]));
+        roster.set_node(host, NodeId([2; 32]));
+        roster.set_node(other, NodeId([1; 32]));
         assert!(!roster.has_others_without_data(other));
-        roster.leaves(host);
-        roster.wiped(host);
+        roster.request_leave(host);
+        roster.record_wipe(host);
         assert!(roster.has_others_without_data(other) && !roster.is_leaving(host) && roster.has_left(NodeId([2; 32])));
-        assert_eq!(roster.gone(), BTreeSet::from([NodeId([2; 32])]));
+        assert_eq!(roster.lost_nodes(), BTreeSet::from([NodeId([2; 32])]));
         assert_eq!(
             (roster.token(host).is_none(), roster.next_waiting(), roster.next_waiting()),
             (true, Some(host), None)
         );
-        roster.give(host, token(2));
-        assert_eq!(roster.admitted(&token(2), NodeId([3; 32])), None);
-        assert_eq!(roster.used_up().map(|token| token.id), Some(TokenId([2; 8])));
+        roster.set_token(host, token(2));
+        assert_eq!(roster.record_admission(&token(2), NodeId([3; 32])), None);
+        assert_eq!(roster.exhausted_token().map(|token| token.id), Some(TokenId([2; 8])));
     }
 }

@@ -24,26 +24,26 @@ pub struct Rotations(Arc<Mutex<TrustedCas>>);
 
 impl Rotations {
     /// Runs at one node. Returns after a violation.
-    pub async fn work(&self, boot: &Boot, node: &Node, budget: &Budget, roster: &Roster) {
+    pub async fn run(&self, boot: &Boot, node: &Node, budget: &Budget, roster: &Roster) {
         let mut rng = StdRng::seed_from_u64(boot.seed ^ 0xca);
         loop {
             if let Some(violation) = self.check(&node.context().cluster) {
                 return boot.recorder.violation(&violation);
             }
             tokio::time::sleep(INTERVAL).await;
-            let is_active = boot.recorder.world_us() < boot.calm_us && roster.has_first();
+            let is_active = boot.recorder.world_us() < boot.calm_us && roster.has_initial_token();
             if is_active && rng.random_bool(STEP_PROBABILITY) && budget.take() {
                 let step = step(node).await;
                 boot.recorder.event(format_args!("CA rotation: {step:?}"));
-                step.into_iter().for_each(|situation| roster.reached(situation));
+                step.into_iter().for_each(|situation| roster.cover(situation));
             }
         }
     }
 
     fn check(&self, cluster: &Cluster) -> Option<String> {
         let trust = cluster.trust.read().unwrap_or_else(PoisonError::into_inner);
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        cluster.ledger.read(|state| seen.check(state, cluster.me, &trust))
+        let mut checker = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        cluster.ledger.read(|state| checker.check(state, cluster.me, &trust))
     }
 }
 

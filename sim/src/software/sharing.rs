@@ -12,23 +12,23 @@ use crate::invariants::takeovers::Takeover;
 
 /// The name of the volume, and its place in the machines.
 const VOLUME: &str = "shared";
-const PLACE: &str = "/srv";
+const MOUNT_PATH: &str = "/srv";
 /// CPU guarantee of a machine that uses it: several of them fit on a host.
 const CPU_MILLIS: u32 = 500;
 
 /// The mount by which a machine uses the shared volume, if it does. `draw` is a number that follows from its name.
 pub fn mount(draw: u64) -> Option<String> {
     match draw % 16 {
-        3 | 7 | 11 => Some(format!("{VOLUME}:{PLACE}")),
-        15 => Some(format!("{VOLUME}:{PLACE}:ro")),
+        3 | 7 | 11 => Some(format!("{VOLUME}:{MOUNT_PATH}")),
+        15 => Some(format!("{VOLUME}:{MOUNT_PATH}:ro")),
         _ => None,
     }
 }
 
 /// The spec of a machine, changed if it uses the shared volume: several of these must fit on a host, so they are small,
 /// and publish no ports.
-pub fn fitted(mut spec: MachineSpec) -> MachineSpec {
-    if spec.options.mounts().any(|mount| mount.path == PLACE) {
+pub fn adjust_spec(mut spec: MachineSpec) -> MachineSpec {
+    if spec.options.mounts().any(|mount| mount.path == MOUNT_PATH) {
         (spec.publish, spec.resources.cpu_millis) = (Vec::new(), CPU_MILLIS);
     }
     spec
@@ -37,27 +37,28 @@ pub fn fitted(mut spec: MachineSpec) -> MachineSpec {
 /// Whether no live node can run a machine because of its volumes, or of those that come with it: the nodes that have
 /// them are gone, or full.
 pub fn lacks_volumes(state: &State, record: &MachineRecord, alive: &BTreeSet<NodeId>) -> bool {
-    let company = state.placed_with(record);
-    let needed = company.spec().resources.cpu_millis;
-    let has = |node: &&NodeId| company.lacks(**node, |home| !alive.contains(&home)).is_none();
+    let group = state.scheduling_group(record);
+    let needed = group.spec().resources.cpu_millis;
+    let has_volumes = |node: &&NodeId| group.missing_volume(**node, |primary| !alive.contains(&primary)).is_none();
     let fits = |node: &NodeId| {
-        record.placement.is_some_and(|placement| placement.node == *node) || state.free(*node).cpu_millis >= needed
+        record.placement.is_some_and(|placement| placement.node == *node)
+            || state.free_capacity(*node).cpu_millis >= needed
     };
-    !record.spec.options.volumes.is_empty() && !alive.iter().filter(has).any(fits)
+    !record.spec.options.volumes.is_empty() && !alive.iter().filter(has_volumes).any(fits)
 }
 
 /// The epochs that moves have ended, of all machines. A SWITCH names only one of those that it moves.
-pub fn left(state: &State) -> Vec<DiskEvent> {
+pub fn move_events(state: &State) -> Vec<DiskEvent> {
     let moves = state.machines.values().flat_map(|record| {
         let moves = record.spec.options.history.moves.iter();
-        moves.map(|made| DiskEvent::Left(record.id, made.epoch.saturating_sub(1)))
+        moves.map(|past_move| DiskEvent::MovedAway(record.id, past_move.epoch.saturating_sub(1)))
     });
     moves.collect()
 }
 
 /// The machines that a takeover has taken from their owner, by the one that it names. Those that are to run have the
 /// same new owner since the same time. Stopped ones have none.
-pub fn taken(state: &State, machine: MachineId) -> Vec<Takeover> {
+pub fn takeovers(state: &State, machine: MachineId) -> Vec<Takeover> {
     let Some(named) = state.machines.get(&machine) else { return Vec::new() };
     let since = |record: &MachineRecord| record.placement.map(|placement| (placement.node, placement.since_ms));
     let taken = state.group(named).into_iter().filter_map(|other| {
@@ -77,11 +78,11 @@ mod tests {
     use crate::invariants::fixtures::{machine, state};
 
     #[test]
-    fn a_switch_ends_epochs_of_machines_that_it_does_not_name() {
+    fn move_events_include_machines_not_named_by_switch() {
         let mut moved = machine(1, 2);
         let (from, to) = ("n1".to_owned(), "n2".to_owned());
-        let made = fabric::model::PastMove { from, to, epoch: 3, at_ms: 0, outage_ms: None, sync_ms: 0 };
-        moved.spec.options.history.note_move(made);
-        assert_eq!(left(&state([moved, machine(2, 2)])), [DiskEvent::Left(MachineId([1; 16]), 2)]);
+        let past_move = fabric::model::PastMove { from, to, epoch: 3, at_ms: 0, outage_ms: None, sync_ms: 0 };
+        moved.spec.options.history.record_move(past_move);
+        assert_eq!(move_events(&state([moved, machine(2, 2)])), [DiskEvent::MovedAway(MachineId([1; 16]), 2)]);
     }
 }

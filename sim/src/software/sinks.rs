@@ -10,27 +10,27 @@ use raft_store::state::State;
 use smartnode_api::backend::{Backend, SinkBackend, Write};
 use smartnode_api::types::{PutSink, Topic};
 use smartnode_daemon::Node;
-use smartnode_outward::forms::Message;
-use smartnode_outward::target::{Commands, Target};
-use smartnode_outward::{Delivery, Post};
+use smartnode_outward::formats::Message;
+use smartnode_outward::target::{CommandHandler, Target};
+use smartnode_outward::{Delivery, SinkTransport};
 use tokio::time::sleep;
 
 use crate::actor::Boot;
-use crate::invariants::told::{self, Heard};
-use crate::software::history::is_whole;
+use crate::invariants::sink_delivery::{self, SinkMessages};
+use crate::software::history::is_full_replica;
 
 /// Time that the sink takes for an answer.
-const ANSWER: Duration = Duration::from_millis(30);
+const RESPONSE_LATENCY: Duration = Duration::from_millis(30);
 /// It loses the confirmation of one attempt in so many.
-const LOSES: u64 = 7;
+const LOSE_ACK_EVERY: u64 = 7;
 /// Pause between two attempts to make the sink.
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
-struct Got {
-    heard: Heard,
+struct SinkState {
+    received: SinkMessages,
     attempts: u64,
-    repeats: u64,
+    duplicates: u64,
     violations: Vec<String>,
     /// The revision of the sink, if no usage was billed before it.
     before_usage: Option<u64>,
@@ -38,19 +38,19 @@ struct Got {
 
 /// The sink. Clones share it.
 #[derive(Clone, Default)]
-pub struct Listener(Arc<Mutex<Got>>);
+pub struct FakeSink(Arc<Mutex<SinkState>>);
 
-impl Listener {
-    fn got(&self) -> MutexGuard<'_, Got> {
+impl FakeSink {
+    fn inner(&self) -> MutexGuard<'_, SinkState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes the sink through this node, unless it is there or the calm begins.
-    pub async fn work(&self, boot: &Boot, node: &Node) {
+    pub async fn run(&self, boot: &Boot, node: &Node) {
         let (backend, ledger) = (node.backend(), &node.context().cluster.ledger);
         let write = Write { caller: backend.root(), idempotency: None, if_revision: None, dry_run: false };
         loop {
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
             if boot.recorder.world_us() >= boot.calm_us
                 || ledger.read(|state| state.policies_of(PolicyKind::Sink).next().is_some())
             {
@@ -58,50 +58,52 @@ impl Listener {
             }
             let (address, topics) = ("https://sink.example".to_owned(), vec![Topic::Audit, Topic::Usage]);
             let sink = PutSink { address, format: None, topics, kinds: Vec::new(), commands: false };
-            if is_whole(ledger)
+            if is_full_replica(ledger)
                 && ledger.status().leader == Some(ledger.node())
                 && let Ok(sink) = backend.put_sink(&write, None, &"all".parse().expect("a name"), sink).await
                 && ledger.read(|state| state.settings.index >= sink.revision && state.metering.lines.is_empty())
             {
-                self.got().before_usage = Some(sink.revision);
+                self.inner().before_usage = Some(sink.revision);
             }
         }
     }
 
     /// Describes all violations.
     pub fn verdict(&self, state: &State) -> Vec<String> {
-        let got = self.got();
+        let inner = self.inner();
         let sink = state.policies_of(PolicyKind::Sink).next();
-        let lacks = sink.and_then(|sink| told::check(state, sink, &got.heard, got.before_usage == Some(sink.revision)));
-        got.violations.iter().cloned().chain(lacks).collect()
+        let missing = sink.and_then(|sink| {
+            sink_delivery::check(state, sink, &inner.received, inner.before_usage == Some(sink.revision))
+        });
+        inner.violations.iter().cloned().chain(missing).collect()
     }
 
     /// How often a message came again, and how many records of usage came.
     pub fn counts(&self) -> [(String, u64); 2] {
-        let got = self.got();
-        let records = got.heard.values().filter(|message| message.topic == "usage").count();
-        [("told-again".to_owned(), got.repeats), ("usage-told".to_owned(), records as u64)]
+        let inner = self.inner();
+        let records = inner.received.values().filter(|message| message.topic == "usage").count();
+        [("told-again".to_owned(), inner.duplicates), ("usage-told".to_owned(), records as u64)]
     }
 }
 
 #[async_trait]
-impl Post for Listener {
+impl SinkTransport for FakeSink {
     async fn send(&self, _: &Target, messages: &[Message]) -> Delivery {
         let is_lost = {
-            let got = &mut *self.got();
+            let inner = &mut *self.inner();
             for message in messages {
-                got.repeats += u64::from(got.heard.contains_key(&message.id));
-                got.violations.extend(told::hear(&mut got.heard, message));
+                inner.duplicates += u64::from(inner.received.contains_key(&message.id));
+                inner.violations.extend(sink_delivery::record(&mut inner.received, message));
             }
-            got.attempts += 1;
-            got.attempts.is_multiple_of(LOSES)
+            inner.attempts += 1;
+            inner.attempts.is_multiple_of(LOSE_ACK_EVERY)
         };
-        sleep(ANSWER).await;
+        sleep(RESPONSE_LATENCY).await;
         let done = if is_lost { messages.len() / 2 } else { messages.len() };
         Delivery { done, error: is_lost.then(|| "its answer is lost".to_owned()), ..Delivery::default() }
     }
 
-    async fn take_commands(&self, _: &Target, _: Arc<dyn Commands>) -> String {
+    async fn consume_commands(&self, _: &Target, _: Arc<dyn CommandHandler>) -> String {
         "there is no broker".to_owned()
     }
 }

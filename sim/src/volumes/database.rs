@@ -6,7 +6,7 @@ use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Name, VolumeRecord};
 use raft_store::state::State;
 
-use super::{AllVolumes, Damage, GIVEN_BITS, StoredVolume, Vaults};
+use super::{AllVolumes, COUNTER_BITS, Damage, StoredVolume, VolumeStore};
 use crate::invariants::good_copies::GoodCopies;
 use crate::invariants::write_order;
 
@@ -42,14 +42,14 @@ impl Observer {
 }
 
 fn sequence_of(stored: &StoredVolume) -> u64 {
-    stored.content % (1 << GIVEN_BITS)
+    stored.content % (1 << COUNTER_BITS)
 }
 
 fn summary(volume: &VolumeRecord) -> String {
-    let primary = volume.home.map(|home| {
-        let (node, epoch, begins, from) = (home.node.short(), home.epoch, home.begins, home.from);
-        let status = if home.settled { "settled".to_owned() } else { format!("begins {begins:?} from {from:?}") };
-        format!("on {node} in epoch {epoch}, {status}{}", if home.lost { ", lost" } else { "" })
+    let primary = volume.primary.map(|placement| {
+        let (node, epoch, begins, from) = (placement.node.short(), placement.epoch, placement.origin, placement.from);
+        let status = if placement.settled { "settled".to_owned() } else { format!("begins {begins:?} from {from:?}") };
+        format!("on {node} in epoch {epoch}, {status}{}", if placement.lost { ", lost" } else { "" })
     });
     let copies: Vec<_> = volume.copies.iter().map(|copy| (copy.node, copy.epoch)).collect();
     let damage = if volume.damage().is_some() { ", damaged" } else { "" };
@@ -87,10 +87,10 @@ impl AllVolumes {
     }
 }
 
-impl Vaults {
+impl VolumeStore {
     /// Checks I12 for the database's volumes in the newest state of the ledger.
     pub fn observe(&self, state: &State, volumes: &[&VolumeRecord]) -> Option<String> {
-        let (mut all, mut violation) = (self.hold(), None);
+        let (mut all, mut violation) = (self.lock(), None);
         for &volume in volumes {
             let good = all.good_nodes(state, volume);
             let entry = all.observer.volumes.entry(volume.id);
@@ -106,18 +106,18 @@ impl Vaults {
 
     /// Checks I11 on the node that runs the database, and writes the next sequence number there.
     pub fn write(&self, node: NodeId) -> Option<String> {
-        let all = &mut *self.hold();
-        let found = all.observer.volumes.keys().map(|volume| all.stored(node, *volume).map_or(0, sequence_of));
-        let found: Vec<u64> = found.collect();
-        if found.first() != Some(&all.observer.sequence) {
-            all.observer.log(format!("the database resumes on {} from writes {found:?}", node.short()));
-            all.reach("database-rolled-back");
+        let all = &mut *self.lock();
+        let sequences = all.observer.volumes.keys().map(|volume| all.stored(node, *volume).map_or(0, sequence_of));
+        let sequences: Vec<u64> = sequences.collect();
+        if sequences.first() != Some(&all.observer.sequence) {
+            all.observer.log(format!("the database resumes on {} from writes {sequences:?}", node.short()));
+            all.cover("database-rolled-back");
         }
-        let violation = all.report(write_order::check(&found));
+        let violation = all.report(write_order::check(&sequences));
         all.observer.sequence += 1;
         for volume in all.observer.volumes.keys() {
             if let Some(stored) = all.disks.get_mut(&node).and_then(|disk| disk.get_mut(volume)) {
-                stored.content = stored.made() << GIVEN_BITS | all.observer.sequence;
+                stored.content = stored.content_id() << COUNTER_BITS | all.observer.sequence;
             }
         }
         violation
@@ -125,7 +125,7 @@ impl Vaults {
 
     /// The nodes whose disks exist and have good copies of all the database's volumes.
     pub fn intact_nodes(&self, state: &State) -> BTreeSet<NodeId> {
-        let all = self.hold();
+        let all = self.lock();
         let each = all.observer.volumes.values().map(|(volume, _)| all.good_nodes(state, volume));
         &each.reduce(|common, nodes| &common & &nodes).unwrap_or_default() - &all.lost
     }
@@ -136,20 +136,20 @@ impl Vaults {
         if self.intact_nodes(state).iter().all(|other| *other == node) {
             return;
         }
-        let is_primary = volume.home.is_some_and(|home| home.node == node);
+        let is_primary = volume.primary.is_some_and(|primary| primary.node == node);
         let damage = match (truncates, is_primary) {
-            (true, _) => Damage::CutOff,
+            (true, _) => Damage::Truncated,
             (false, true) => Damage::Detected,
-            (false, false) => Damage::Changed,
+            (false, false) => Damage::Corrupted,
         };
-        let mut all = self.hold();
+        let mut all = self.lock();
         all.damage(node, volume.id, Some(damage));
-        all.reach(if is_primary { "primaries-damaged" } else { "copies-damaged" });
+        all.cover(if is_primary { "primaries-damaged" } else { "copies-damaged" });
         all.observer.log(format!("damage {damage:?} to {} on {}", volume.name, node.short()));
     }
 
     /// The recent changes of the database's volumes and their content on each disk, as indented lines.
     pub fn explain(&self) -> String {
-        self.hold().explain()
+        self.lock().explain()
     }
 }

@@ -9,10 +9,10 @@ use super::{Damage, FakeVolumes};
 
 impl FakeVolumes {
     pub(super) fn known_damage(&self, volume: VolumeId) -> Option<volumes::Damage> {
-        let (reason, is_mountable) = match self.vaults.hold().disks.get(&self.me)?.get(&volume)?.damage? {
-            Damage::CutOff => ("the image is truncated", false),
+        let (reason, is_mountable) = match self.store.lock().disks.get(&self.me)?.get(&volume)?.damage? {
+            Damage::Truncated => ("the image is truncated", false),
             Damage::Detected => ("checksum mismatch", true),
-            Damage::Changed => return None,
+            Damage::Corrupted => return None,
         };
         Some(volumes::Damage { reason: reason.to_owned(), is_mountable })
     }
@@ -22,17 +22,17 @@ impl FakeVolumes {
     }
 
     pub(super) fn verify_copy(&self, volume: VolumeId) -> Result<(), VolumeError> {
-        if self.lying(volume).damage == Some(Damage::Changed) {
-            let mut all = self.vaults.hold();
+        if self.stored(volume).damage == Some(Damage::Corrupted) {
+            let mut all = self.store.lock();
             all.damage(self.me, volume, Some(Damage::Detected));
-            all.reach("copies-rejected");
+            all.cover("copies-rejected");
         }
         self.check_intact(volume)
     }
 
     /// Mounts are tracked only for the database, since other machines do not write after they start.
     pub(super) fn check_unmounted(&self, volume: VolumeId) -> Result<(), VolumeError> {
-        let Some(tenant) = self.vaults.hold().observer.tenant_of(volume).cloned() else { return Ok(()) };
+        let Some(tenant) = self.store.lock().observer.tenant_of(volume).cloned() else { return Ok(()) };
         let is_mounted = Arc::strong_count(&self.attached) > 1 || self.machines.has_machine_up(&tenant);
         if is_mounted { Err(VolumeError::InUse) } else { Ok(()) }
     }

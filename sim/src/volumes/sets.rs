@@ -5,44 +5,44 @@ use fabric::ids::VolumeId;
 use fabric::rpc::Refusal;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::stream::{decode, finish, flush, read_frame, read_record, write_record};
-use smartnode_storage::transfer::AskRoom;
+use smartnode_storage::transfer::SpaceCheck;
 use smartnode_storage::volumes::{
-    CommitV1, DecideV1, HaveV1, PendingCommit, PrepareV1, Round, SetRound, Stamp, TakenV1, VolumeError, commit_set,
-    member_failed,
+    CommitAckV1, CommitV1, CopyHelloV1, DecideV1, PendingCommit, PrepareV1, SetSync, Stamp, SyncResult, VolumeError,
+    commit_set, member_failed,
 };
 use tokio::time::sleep;
 
-use super::{FakeVolumes, GIVEN_BITS, REST_MAX, ROUND, ROUND_BYTES, StoredVolume};
+use super::{COUNTER_BITS, FakeVolumes, SYNC_BYTES, SYNC_DURATION, SYNC_WAIT_MAX, StoredVolume};
 use crate::invariants::last_copies;
 
 async fn acknowledge(primary: &mut Pipe, stamp: Stamp) -> Result<(), VolumeError> {
-    write_record(&mut primary.writer, &TakenV1 { stamp }).await?;
+    write_record(&mut primary.writer, &CommitAckV1 { stamp }).await?;
     Ok(flush(&mut primary.writer).await?)
 }
 
 impl FakeVolumes {
     /// Reads all members at one instant.
-    fn checkpoint(&self, set: &SetRound<'_>) -> Result<Vec<CommitV1>, VolumeError> {
+    fn checkpoint(&self, set: &SetSync<'_>) -> Result<Vec<CommitV1>, VolumeError> {
         let mut commits = Vec::new();
         for member in &set.members {
             self.check_intact(member.volume)?;
             if member.copies.iter().any(|copy| copy.0.ends_with(&[0; 16])) {
-                self.vaults.hold().local_checkpoints.insert(member.stamp.nonce);
+                self.store.lock().local_checkpoints.insert(member.stamp.nonce);
             }
-            let stored = self.lying(member.volume);
+            let stored = self.stored(member.volume);
             if stored.epoch != member.stamp.epoch {
-                return Err(VolumeError::NotHere { epoch: member.stamp.epoch, here: stored.epoch });
+                return Err(VolumeError::WrongEpoch { epoch: member.stamp.epoch, local: stored.epoch });
             }
-            self.vaults.hold().contents.relied(member.volume, stored.made());
+            self.store.lock().contents.pin(member.volume, stored.content_id());
             commits.push(CommitV1 { stamp: member.stamp, size_bytes: stored.content });
         }
-        if (set.is_current)() { Ok(commits) } else { Err(VolumeError::Outrun) }
+        if (set.is_current)() { Ok(commits) } else { Err(VolumeError::Preempted) }
     }
 
-    pub(super) async fn send_set(&self, set: &SetRound<'_>) -> Result<Vec<Round>, VolumeError> {
-        sleep(ROUND).await;
+    pub(super) async fn send_set(&self, set: &SetSync<'_>) -> Result<Vec<SyncResult>, VolumeError> {
+        sleep(SYNC_DURATION).await;
         let commits = self.checkpoint(set)?;
-        let mut rounds = vec![Round::default(); commits.len()];
+        let mut results = vec![SyncResult::default(); commits.len()];
         // Take all streams now: one that joins later must not receive this older checkpoint.
         let mut streams = Vec::new();
         for node in set.nodes() {
@@ -64,46 +64,46 @@ impl FakeVolumes {
             };
             for (index, pipe) in pipes {
                 if let Err(reason) = &result {
-                    rounds[index].left.insert(node, reason.clone());
+                    results[index].failed.insert(node, reason.clone());
                 } else {
-                    rounds[index].copies.push(node);
+                    results[index].copies.push(node);
                     self.stamp_if_idle(set.members[index].volume, commits[index]);
                     self.copies.lock().await.insert((set.members[index].volume, node), pipe);
                 }
             }
         }
-        Ok(rounds)
+        Ok(results)
     }
 
     pub(super) async fn receive_member(
         &self,
         volume: VolumeId,
         mut primary: Pipe,
-        room: AskRoom<'_>,
+        free_space: SpaceCheck<'_>,
     ) -> Result<(), VolumeError> {
-        let turn = self.receivers.lock().await.entry(volume).or_default().open();
-        write_record(&mut primary.writer, &HaveV1 { stamp: self.lying(volume).stamp }).await?;
+        let generation = self.receivers.lock().await.entry(volume).or_default().open();
+        write_record(&mut primary.writer, &CopyHelloV1 { stamp: self.stored(volume).stamp }).await?;
         flush(&mut primary.writer).await?;
-        while let Some(frame) = read_frame(&mut primary.reader, REST_MAX).await? {
+        while let Some(frame) = read_frame(&mut primary.reader, SYNC_WAIT_MAX).await? {
             let prepare = decode::<PrepareV1>(&frame).ok();
             let commit = prepare.map_or_else(|| decode::<CommitV1>(&frame), |prepare| Ok(prepare.commit))?;
-            sleep(ROUND).await;
-            let is_outdated = !self.is_local(commit) && self.lying(volume).epoch > commit.stamp.epoch;
-            if is_outdated || self.receivers.lock().await[&volume].turn != turn {
-                return Err(VolumeError::Outrun);
+            sleep(SYNC_DURATION).await;
+            let is_outdated = !self.is_local(commit) && self.stored(volume).epoch > commit.stamp.epoch;
+            if is_outdated || self.receivers.lock().await[&volume].generation != generation {
+                return Err(VolumeError::Preempted);
             }
-            if room(ROUND_BYTES).is_some_and(|room| room < ROUND_BYTES) {
-                self.vaults.hold().reach("copies-without-room");
-                write_record(&mut primary.writer, &Refusal::from(&VolumeError::NoRoom)).await?;
+            if free_space(SYNC_BYTES).is_some_and(|free_space| free_space < SYNC_BYTES) {
+                self.store.lock().cover("copies-without-room");
+                write_record(&mut primary.writer, &Refusal::from(&VolumeError::NoSpace)).await?;
                 finish(&mut primary.writer).await?;
-                return Err(VolumeError::NoRoom);
+                return Err(VolumeError::NoSpace);
             }
             if prepare.is_some() {
                 self.receivers.lock().await.entry(volume).or_default().prepared = Some(commit);
                 acknowledge(&mut primary, commit.stamp).await?;
-                self.decide(&read_record(&mut primary.reader, REST_MAX).await?).await;
-                if self.lying(volume).stamp != Some(commit.stamp) {
-                    return Err(VolumeError::Outrun);
+                self.decide(&read_record(&mut primary.reader, SYNC_WAIT_MAX).await?).await;
+                if self.stored(volume).stamp != Some(commit.stamp) {
+                    return Err(VolumeError::Preempted);
                 }
             } else {
                 self.apply(volume, commit);
@@ -119,7 +119,7 @@ impl FakeVolumes {
         for member in &decision.members {
             let prepared = &mut receivers.entry(member.volume).or_default().prepared;
             let Some(commit) = prepared.take_if(|commit| commit.stamp == member.stamp) else { return };
-            if self.lying(member.volume).epoch > commit.stamp.epoch {
+            if self.stored(member.volume).epoch > commit.stamp.epoch {
                 return;
             }
             commits.push((member.volume, commit));
@@ -129,26 +129,26 @@ impl FakeVolumes {
 
     /// An unmounted primary equals its copy after a round, so its machine may start on either node.
     fn stamp_if_idle(&self, volume: VolumeId, commit: CommitV1) {
-        let (stored, is_tracked) = (self.lying(volume), self.vaults.hold().observer.covers(volume));
+        let (stored, is_tracked) = (self.stored(volume), self.store.lock().observer.covers(volume));
         let is_unchanged = (stored.epoch, stored.content) == (commit.stamp.epoch, commit.size_bytes);
         if is_tracked && is_unchanged && !self.is_local(commit) && self.check_unmounted(volume).is_ok() {
-            self.lay(volume, StoredVolume { stamp: Some(commit.stamp), ..stored });
+            self.save(volume, StoredVolume { stamp: Some(commit.stamp), ..stored });
         }
     }
 
     fn is_local(&self, commit: CommitV1) -> bool {
-        self.vaults.hold().local_checkpoints.contains(&commit.stamp.nonce)
+        self.store.lock().local_checkpoints.contains(&commit.stamp.nonce)
     }
 
     fn apply(&self, volume: VolumeId, commit: CommitV1) {
-        let mine = self.lying(volume);
-        if mine.epoch > 0 && mine.stamp.is_none() && mine.epoch < commit.stamp.epoch && !self.is_local(commit) {
-            let others = self.vaults.hold().elsewhere(volume, self.me);
-            let lost = last_copies::written_over(volume, (mine.content, GIVEN_BITS), others);
-            lost.into_iter().for_each(|found| self.recorder.violation(&found));
+        let local = self.stored(volume);
+        if local.epoch > 0 && local.stamp.is_none() && local.epoch < commit.stamp.epoch && !self.is_local(commit) {
+            let others = self.store.lock().other_contents(volume, self.me);
+            let lost = last_copies::check_overwrite(volume, (local.content, COUNTER_BITS), others);
+            lost.into_iter().for_each(|violation| self.recorder.violation(&violation));
         }
         let (epoch, stamp) = (commit.stamp.epoch, Some(commit.stamp));
-        self.lay(volume, StoredVolume { epoch, stamp, content: commit.size_bytes, damage: None });
+        self.save(volume, StoredVolume { epoch, stamp, content: commit.size_bytes, damage: None });
     }
 }
 
@@ -156,13 +156,13 @@ impl FakeVolumes {
 #[derive(Debug, Default)]
 pub(super) struct Receiver {
     /// The number of the latest stream, which supersedes all earlier ones.
-    turn: u64,
+    generation: u64,
     prepared: Option<CommitV1>,
 }
 
 impl Receiver {
     fn open(&mut self) -> u64 {
-        *self = Receiver { turn: self.turn + 1, prepared: None };
-        self.turn
+        *self = Receiver { generation: self.generation + 1, prepared: None };
+        self.generation
     }
 }

@@ -3,15 +3,15 @@
 use crate::runs::start;
 
 /// Runs each seed twice, the two beside each other, and returns the results.
-fn twice(arguments: &str, seeds: std::ops::Range<u64>) -> Vec<String> {
-    let one = |seed| {
+fn run_twice(arguments: &str, seeds: std::ops::Range<u64>) -> Vec<String> {
+    let run_seed = |seed| {
         let arguments = format!("--seed {seed} {arguments}");
         let (first, second) = (start(&arguments), start(&arguments));
         let (first, second) = (first.success(), second.success());
         assert_eq!(first, second, "{arguments} differs from itself");
         first
     };
-    let mut results: Vec<String> = seeds.map(one).collect();
+    let mut results: Vec<String> = seeds.map(run_seed).collect();
     let all = results.len();
     results.dedup_by_key(|line| line.split("trace=").nth(1).map(|rest| rest[..64].to_owned()));
     assert_eq!(results.len(), all, "two seeds gave one trace");
@@ -20,22 +20,22 @@ fn twice(arguments: &str, seeds: std::ops::Range<u64>) -> Vec<String> {
 
 #[test]
 fn pings_replay_under_the_usual_faults() {
-    twice("--software ping --seconds 30 --nodes 3 --faults usual", 1..5);
+    run_twice("--software ping --seconds 30 --nodes 3 --faults usual", 1..5);
 }
 
 #[test]
 fn the_transport_replays_under_every_fault() {
-    twice("--software calls --seconds 40 --nodes 3", 1..3);
+    run_twice("--software calls --seconds 40 --nodes 3", 1..3);
 }
 
 #[test]
 fn the_ledger_replays_under_every_fault() {
-    twice("--software ledger --seconds 25 --nodes 3", 1..2);
+    run_twice("--software ledger --seconds 25 --nodes 3", 1..2);
 }
 
 #[test]
 fn whole_nodes_replay_under_every_fault() {
-    twice("--software node --seconds 40 --nodes 3", 1..4);
+    run_twice("--software node --seconds 40 --nodes 3", 1..4);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::runs::{command, start};
 
 #[test]
-fn software_that_reaches_past_the_seams_is_stopped_and_named() {
+fn calls_that_bypass_the_seams_abort_and_name_the_caller() {
     let leaks = [
         ("wall-clock", "a clock of the host"),
         ("thread", "a thread"),
@@ -20,31 +20,31 @@ fn software_that_reaches_past_the_seams_is_stopped_and_named() {
     ];
     for (leak, reached_for) in leaks {
         let output = start(&format!("--seed 1 --seconds 20 --software leak-{leak}")).output();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(!output.status.success(), "{leak}");
-        assert!(said.contains(&format!("simulated software reached for {reached_for}")), "{leak}: {said}");
-        assert!(said.contains("leaks"), "{leak}: the caller is not named: {said}");
+        assert!(stderr.contains(&format!("simulated software reached for {reached_for}")), "{leak}: {stderr}");
+        assert!(stderr.contains("leaks"), "{leak}: the caller is not named: {stderr}");
     }
 }
 
 #[test]
-fn the_most_talkative_logs_pass_the_guards() {
-    let (code, _, said) = start("--seed 1 --seconds 20 --software ledger --log debug").told();
-    assert_eq!(code, Some(0), "{}", said.lines().last().unwrap_or_default());
-    assert!(said.contains("openraft"), "the ledger's own logs are missing");
+fn debug_logging_passes_the_guards() {
+    let (code, _, stderr) = start("--seed 1 --seconds 20 --software ledger --log debug").finish();
+    assert_eq!(code, Some(0), "{}", stderr.lines().last().unwrap_or_default());
+    assert!(stderr.contains("openraft"), "the ledger's own logs are missing");
 }
 
 #[test]
-fn a_trace_that_finds_no_room_ends_the_run_and_keeps_its_seed() {
-    let (code, _, said) = start("--seed 31 --seconds 40 --software ping --trace /dev/full").told();
-    assert_eq!(code, Some(2), "{said}");
-    assert!(said.contains("the trace of seed 31 could not be written: No space left"), "{said}");
-    assert!(said.contains("smartnode-sim run --seed 31 --seconds 40 --nodes 3"), "{said}");
+fn trace_write_failure_ends_run_and_reports_seed() {
+    let (code, _, stderr) = start("--seed 31 --seconds 40 --software ping --trace /dev/full").finish();
+    assert_eq!(code, Some(2), "{stderr}");
+    assert!(stderr.contains("the trace of seed 31 could not be written: No space left"), "{stderr}");
+    assert!(stderr.contains("smartnode-sim run --seed 31 --seconds 40 --nodes 3"), "{stderr}");
 }
 
 #[test]
-fn orders_that_make_no_sense_are_refused_with_the_value() {
-    let refusals = [
+fn invalid_subcommand_arguments_are_rejected() {
+    let cases = [
         ("swarm --seeds 0", "--seeds is 0, allowed are 1 to"),
         ("swarm --seeds 1 --jobs 0", "--jobs is 0, allowed are 1 to 256"),
         ("swarm --seeds 2 --from 18446744073709551615", "the last seed does not fit"),
@@ -58,16 +58,16 @@ fn orders_that_make_no_sense_are_refused_with_the_value() {
         ("shrink 1 --runs 0", "--runs is 0"),
         ("shrink 1 --software ping --seconds 20", "seed 1 does not fail"),
     ];
-    for (arguments, reason) in refusals {
-        let (code, _, said) = command(arguments).told();
-        assert_eq!(code, Some(2), "{arguments}: {said}");
-        assert!(said.contains(reason), "{arguments}: {said}");
+    for (arguments, reason) in cases {
+        let (code, _, stderr) = command(arguments).finish();
+        assert_eq!(code, Some(2), "{arguments}: {stderr}");
+        assert!(stderr.contains(reason), "{arguments}: {stderr}");
     }
 }
 
 #[test]
-fn what_is_out_of_bounds_is_refused_with_the_value() {
-    let refusals = [
+fn invalid_run_arguments_are_rejected() {
+    let cases = [
         ("--seed 1 --nodes 0", "the number of nodes is 0, allowed are 1 to 10000"),
         ("--software ledger --seed 1 --nodes 18446744073709551615", "the number of nodes is 18446744073709551615"),
         ("--seed 1 --seconds 5", "the length of the run is 5s"),
@@ -75,10 +75,10 @@ fn what_is_out_of_bounds_is_refused_with_the_value() {
         ("--seed 1 --faults gremlins", "\"gremlins\" is no fault; known are all, usual, none, loss"),
         ("--seed x", "invalid value 'x'"),
     ];
-    for (arguments, reason) in refusals {
+    for (arguments, reason) in cases {
         let output = start(arguments).output();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(2), "{arguments}: {said}");
-        assert!(said.contains(reason), "{arguments}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(2), "{arguments}: {stderr}");
+        assert!(stderr.contains(reason), "{arguments}: {stderr}");
     }
 }

@@ -11,17 +11,17 @@ fn patches() -> Vec<PathBuf> {
 }
 
 #[test]
-fn every_mutant_applies_and_says_what_it_breaks() {
+fn every_mutant_applies_and_names_its_invariant() {
     let patches = patches();
     assert!(patches.len() >= 16, "{} mutants", patches.len());
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     for patch in patches {
         #[expect(clippy::disallowed_methods, reason = "a file of the sources")]
         let text = std::fs::read_to_string(&patch).unwrap();
-        let said =
+        let has_header =
             |head: &str| text.lines().any(|line| line.strip_prefix(head).is_some_and(|rest| !rest.trim().is_empty()));
-        assert!(said("Bug: ") && said("Breaks: I"), "{} does not say what it is", patch.display());
-        let done = Command::new("git").args(["apply", "--check"]).arg(&patch).current_dir(root).output().unwrap();
-        assert!(done.status.success(), "{}: {}", patch.display(), String::from_utf8_lossy(&done.stderr));
+        assert!(has_header("Bug: ") && has_header("Breaks: I"), "{} does not say what it is", patch.display());
+        let output = Command::new("git").args(["apply", "--check"]).arg(&patch).current_dir(root).output().unwrap();
+        assert!(output.status.success(), "{}: {}", patch.display(), String::from_utf8_lossy(&output.stderr));
     }
 }

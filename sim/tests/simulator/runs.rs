@@ -32,7 +32,7 @@ impl Run {
     }
 
     /// Waits for its end and returns its exit code, standard output and standard error.
-    pub fn told(self) -> (Option<i32>, String, String) {
+    pub fn finish(self) -> (Option<i32>, String, String) {
         let output = self.output();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (output.status.code(), text(&output.stdout), text(&output.stderr))

@@ -22,8 +22,8 @@ fn check(first: usize) {
     if std::env::var_os(fabric::limits::TEST_ALL).is_none() {
         scripts.truncate(1);
     }
-    for some in scripts.chunks(2) {
-        let runs: Vec<_> = some.iter().map(|path| command(&format!("scenario {} --check", path.display()))).collect();
+    for batch in scripts.chunks(2) {
+        let runs: Vec<_> = batch.iter().map(|path| command(&format!("scenario {} --check", path.display()))).collect();
         runs.into_iter().for_each(|run| drop(run.success()));
     }
 }
@@ -52,7 +52,7 @@ fn write(path: &Path, script: &[u8]) {
 }
 
 #[test]
-fn a_scenario_that_cannot_be_read_is_refused_with_line_and_column() {
+fn invalid_scenario_reports_line_and_column() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("bad.scenario");
     for (script, reason) in [
@@ -60,14 +60,14 @@ fn a_scenario_that_cannot_be_read_is_refused_with_line_and_column() {
         (b"nodes 3\nat 10s \xff\n", "bad.scenario: line 2, column 8: this is no UTF-8"),
     ] {
         write(&path, script);
-        let (code, _, said) = command(&format!("scenario {}", path.display())).told();
-        assert_eq!(code, Some(2), "{said}");
-        assert!(said.contains(reason), "{said}");
+        let (code, _, stderr) = command(&format!("scenario {}", path.display())).finish();
+        assert_eq!(code, Some(2), "{stderr}");
+        assert!(stderr.contains(reason), "{stderr}");
     }
 }
 
 #[test]
-fn what_has_no_end_or_would_be_overwritten_is_no_scenario() {
+fn oversized_or_misnamed_scenario_file_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let endless = directory.path().join("endless.scenario");
     std::os::unix::fs::symlink("/dev/zero", &endless).unwrap();
@@ -75,14 +75,14 @@ fn what_has_no_end_or_would_be_overwritten_is_no_scenario() {
         (endless.as_path(), "endless.scenario has more than 1048576 bytes"),
         ("/dev/zero".as_ref(), "/dev/zero is no script by its name"),
     ] {
-        let (code, _, said) = command(&format!("scenario {}", file.display())).told();
-        assert_eq!(code, Some(2), "{said}");
-        assert!(said.contains(reason), "{said}");
+        let (code, _, stderr) = command(&format!("scenario {}", file.display())).finish();
+        assert_eq!(code, Some(2), "{stderr}");
+        assert!(stderr.contains(reason), "{stderr}");
     }
 }
 
 #[test]
-fn a_run_of_another_seed_is_not_recorded() {
+fn run_with_overridden_seed_is_not_recorded() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("short.scenario");
     write(&path, b"nodes 1\nseconds 20\nat 19s expect leader\n");
@@ -92,25 +92,25 @@ fn a_run_of_another_seed_is_not_recorded() {
 }
 
 #[test]
-fn a_deed_that_one_host_cannot_bear_is_done_to_the_others_and_fails() {
+fn action_failing_on_one_host_still_applies_to_others() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("down.scenario");
     write(&path, b"nodes 3\nseconds 25\nat 8s kill h1 for 1s\nat 8500ms pause h1,h2 for 100ms\n");
-    let (code, out, said) = command(&format!("scenario {}", path.display())).told();
-    assert_eq!(code, Some(1), "{said}");
+    let (code, out, stderr) = command(&format!("scenario {}", path.display())).finish();
+    assert_eq!(code, Some(1), "{stderr}");
     assert!(out.contains("pause h1,h2 for 100ms: that has no effect now"), "{out}");
-    assert!(said.contains(" pauses=1"), "{said}");
+    assert!(stderr.contains(" pauses=1"), "{stderr}");
 }
 
 #[test]
-fn an_expectation_that_does_not_hold_fails_and_is_recorded() {
+fn failed_expectation_is_recorded() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("wrong.scenario");
     let script = "nodes 3\nseconds 25\nat 8s wall leader 1s\nat 9s expect voters 2\nat 9s expect leader\n\
                   at 9s expect leader other\nat 24999ms expect no writes h1\n";
     write(&path, script.as_bytes());
-    let (code, out, said) = command(&format!("scenario {}", path.display())).told();
-    assert_eq!(code, Some(1), "{said}");
+    let (code, out, stderr) = command(&format!("scenario {}", path.display())).finish();
+    assert_eq!(code, Some(1), "{stderr}");
     let recorded = "       h1 leads, others alive to it: 2, voters: 3, takeovers so far: 0\n\
                     ok     at 8s wall leader 1s\n\
                     FAILED at 9s expect voters 2\n\
@@ -123,6 +123,6 @@ fn an_expectation_that_does_not_hold_fails_and_is_recorded() {
         assert!(out.contains(reason), "{out}");
     }
     #[expect(clippy::disallowed_methods, reason = "a file of the test")]
-    let kept = std::fs::read(path.with_extension("out")).unwrap();
-    assert_eq!(kept, recorded.as_bytes());
+    let saved = std::fs::read(path.with_extension("out")).unwrap();
+    assert_eq!(saved, recorded.as_bytes());
 }

@@ -27,7 +27,7 @@ fn whole_nodes_survive_a_swarm() {
 /// Regression seeds. A change of the product or the simulator changes the run of a seed, but not its shape (five nodes,
 /// a minute), which has found most bugs.
 #[test]
-fn seeds_that_failed_stay_clean() {
+fn regression_seeds_pass() {
     for line in include_str!("../seeds.txt").lines().filter(|line| !line.starts_with('#')) {
         let [seed, nodes, seconds, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
             panic!("{line:?}: expected a seed, nodes, seconds and what it has found");
@@ -37,22 +37,22 @@ fn seeds_that_failed_stay_clean() {
 }
 
 #[test]
-fn failures_are_listed_with_what_replays_them() {
+fn failures_are_listed_with_replay_commands() {
     let arguments = "swarm --software fragile --seconds 30 --faults daemon --from 3 --seeds 4 --jobs 2";
-    let (code, out, said) = command(arguments).told();
-    assert_eq!(code, Some(1), "{said}");
+    let (code, out, stderr) = command(arguments).finish();
+    assert_eq!(code, Some(1), "{stderr}");
     assert!(out.contains("seeds 3 to 6: 0 clean, 4 failed"), "{out}");
-    let (program, replay) = out.lines().find_map(|line| line.trim().split_once("smartnode-sim ")).unwrap();
-    assert!(program.starts_with("replay: /"), "it can be pasted: {program}");
+    let (prefix, replay) = out.lines().find_map(|line| line.trim().split_once("smartnode-sim ")).unwrap();
+    assert!(prefix.starts_with("replay: /"), "it can be pasted: {prefix}");
     assert_eq!(replay, "replay 3 --seconds 30 --nodes 3 --faults daemon --software fragile");
-    let (code, story, _) = command(replay).told();
+    let (code, timeline, _) = command(replay).finish();
     assert_eq!(code, Some(1));
-    assert!(story.contains("VIOLATION"), "{story}");
+    assert!(timeline.contains("VIOLATION"), "{timeline}");
 }
 
 #[test]
-fn a_run_that_dies_is_a_failure_and_says_of_what() {
-    let (code, out, _) = command("swarm --software leak-file --seconds 20 --seeds 1 --output json").told();
+fn crashed_run_fails_with_its_cause() {
+    let (code, out, _) = command("swarm --software leak-file --seconds 20 --seeds 1 --output json").finish();
     assert_eq!(code, Some(1), "{out}");
     let summary: serde_json::Value = serde_json::from_str(&out).unwrap();
     let violation = summary["failures"][0]["violations"][0].as_str().unwrap();
@@ -61,8 +61,8 @@ fn a_run_that_dies_is_a_failure_and_says_of_what() {
 }
 
 #[test]
-fn a_run_that_does_not_end_is_a_failure() {
-    let (code, out, _) = command("swarm --seconds 3600 --seeds 1 --wall 1").told();
+fn timed_out_run_fails() {
+    let (code, out, _) = command("swarm --seconds 3600 --seeds 1 --wall 1").finish();
     assert_eq!(code, Some(1), "{out}");
     assert!(out.contains("not done: 1 s of real time were not enough"), "{out}");
 }

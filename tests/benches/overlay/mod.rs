@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result};
 use netvirt::netns::Netns;
 use serde_json::Value;
-use smartnode_tests::report::{Aim, Row, Statistic};
+use smartnode_tests::report::{Goal, Row, Statistic};
 
-use crate::Voice;
+use crate::ProgressLog;
 use crate::peers::{Process, run};
 
 pub use ours::bare_stream;
@@ -43,7 +43,7 @@ fn ip(arguments: &str) -> Result<String> {
 }
 
 /// A command on a host.
-pub fn on(host: &str, program: &str) -> Command {
+pub fn command_on(host: &str, program: &str) -> Command {
     let mut command = Command::new("nsenter");
     command.arg(format!("--net=/run/netns/{host}")).args(program.split_whitespace());
     command
@@ -54,7 +54,7 @@ impl Underlay {
         let underlay = Underlay { names: ["a", "b"].map(|end| format!("snbo-{}-{end}", std::process::id())) };
         let [a, b] = &underlay.names;
         for name in &underlay.names {
-            Netns::make(name)?;
+            Netns::open_or_create(name)?;
         }
         ip(&format!("-n {a} link add eth0 type veth peer name eth0 netns {b}"))?;
         for (name, address) in underlay.names.iter().zip(ADDRESSES) {
@@ -75,20 +75,20 @@ impl Drop for Underlay {
 }
 
 /// The processes that carry a connection's packets.
-pub enum Workers {
+pub enum DataPlane {
     /// The kernel alone.
     Kernel,
     /// Daemons.
     Processes(Vec<Process>),
     /// This process.
-    Own {
+    InProcess {
         /// Keeps the nodes running.
         _nodes: Box<ours::Nodes>,
     },
 }
 
 /// A connection between two namespaces.
-pub struct Way {
+pub struct Tunnel {
     /// Its name in the table.
     pub name: &'static str,
     /// Namespace of the client.
@@ -98,25 +98,26 @@ pub struct Way {
     /// The address at which the client reaches the server.
     pub target: String,
     /// The processes that carry its packets.
-    pub workers: Workers,
+    pub data_plane: DataPlane,
 }
 
-impl Way {
+impl Tunnel {
     /// CPU time that its daemons have used, in seconds.
     fn cpu_seconds(&self) -> Result<f64> {
-        match &self.workers {
-            Workers::Kernel => Ok(0.0),
-            Workers::Own { .. } => {
+        match &self.data_plane {
+            DataPlane::Kernel => Ok(0.0),
+            DataPlane::InProcess { .. } => {
                 let used = nix::sys::resource::getrusage(nix::sys::resource::UsageWho::RUSAGE_SELF)?;
                 let seconds = |time: nix::sys::time::TimeVal| time.tv_sec() as f64 + time.tv_usec() as f64 / 1e6;
                 Ok(seconds(used.user_time()) + seconds(used.system_time()))
             }
-            Workers::Processes(daemons) => daemons.iter().map(|daemon| cpu_of(daemon.id())).sum(),
+            DataPlane::Processes(daemons) => daemons.iter().map(|daemon| cpu_of(daemon.id())).sum(),
         }
     }
 
     fn listen(&self) -> Result<std::process::Child> {
-        let mut server = on(&self.server, "iperf3 --server --one-off --forceflush").stdout(Stdio::piped()).spawn()?;
+        let mut server =
+            command_on(&self.server, "iperf3 --server --one-off --forceflush").stdout(Stdio::piped()).spawn()?;
         let mut lines = BufReader::new(server.stdout.take().context("a pipe")?).lines();
         lines
             .find(|line| line.as_ref().is_ok_and(|line| line.contains("Server listening")))
@@ -127,30 +128,30 @@ impl Way {
 
     fn iperf(&self, arguments: &str) -> Result<Value> {
         let mut server = self.listen()?;
-        let told = run(&mut on(&self.client, &format!("iperf3 --client {} --json {arguments}", self.target)));
-        if told.is_err() {
+        let output = run(&mut command_on(&self.client, &format!("iperf3 --client {} --json {arguments}", self.target)));
+        if output.is_err() {
             let _ = server.kill();
         }
         server.wait()?;
-        Ok(serde_json::from_str(&told?)?)
+        Ok(serde_json::from_str(&output?)?)
     }
 
     /// Gbit/s of one TCP stream, and CPU seconds of the daemons for each Gbit.
     fn tcp(&self) -> Result<(f64, f64)> {
         let before = self.cpu_seconds()?;
-        let told = self.iperf(&format!("--time {TCP_SECONDS}"))?;
+        let output = self.iperf(&format!("--time {TCP_SECONDS}"))?;
         let used = self.cpu_seconds()? - before;
-        let received = &told["end"]["sum_received"];
+        let received = &output["end"]["sum_received"];
         let gbits = received["bytes"].as_f64().context("iperf3 tells no bytes")? * 8.0 / 1e9;
         Ok((received["bits_per_second"].as_f64().context("iperf3 tells no rate")? / 1e9, used / gbits))
     }
 
     /// Gbit/s of one TCP stream while small packets flood another connection.
-    fn tcp_beside(&self, flooded: &Way) -> Result<f64> {
+    fn tcp_during_flood(&self, flooded: &Tunnel) -> Result<f64> {
         let mut server = flooded.listen()?;
         let target = &flooded.target;
         let flood = format!("iperf3 --client {target} --udp --bitrate 0 --length {SMALL_BYTES} --time {FLOOD_SECONDS}");
-        let mut client = on(&flooded.client, &flood).stdout(Stdio::null()).spawn()?;
+        let mut client = command_on(&flooded.client, &flood).stdout(Stdio::null()).spawn()?;
         let rate = self.tcp().map(|(rate, _)| rate);
         client.wait()?;
         server.wait()?;
@@ -158,17 +159,18 @@ impl Way {
     }
 
     /// Thousands of small packets that arrive in a second.
-    fn small(&self) -> Result<f64> {
-        let told = self.iperf(&format!("--udp --bitrate 0 --length {SMALL_BYTES} --time {UDP_SECONDS}"))?;
-        let sum = &told["end"]["sum"];
+    fn small_packet_rate(&self) -> Result<f64> {
+        let output = self.iperf(&format!("--udp --bitrate 0 --length {SMALL_BYTES} --time {UDP_SECONDS}"))?;
+        let sum = &output["end"]["sum"];
         let number = |name: &str| sum[name].as_f64().with_context(|| format!("iperf3 tells no {name}"));
         Ok((number("packets")? - number("lost_packets")?) / number("seconds")? / 1e3)
     }
 
     /// Median round-trip time of an echo, in microseconds.
     fn echo(&self) -> Result<f64> {
-        let told = run(&mut on(&self.client, &format!("ping -n -i 0.002 -c {ECHOES} -W 1 {}", self.target)))?;
-        let times = told.split("time=").skip(1).filter_map(|rest| rest.split_whitespace().next()?.parse::<f64>().ok());
+        let output = run(&mut command_on(&self.client, &format!("ping -n -i 0.002 -c {ECHOES} -W 1 {}", self.target)))?;
+        let times =
+            output.split("time=").skip(1).filter_map(|rest| rest.split_whitespace().next()?.parse::<f64>().ok());
         let mut times: Vec<f64> = times.collect();
         times.sort_by(f64::total_cmp);
         times.get(times.len() / 2).map(|ms| ms * 1e3).context("ping tells no times")
@@ -192,10 +194,10 @@ struct Samples {
     small: Vec<f64>,
 }
 
-fn measure(way: &Way, samples: &mut Samples, voice: &Voice) -> Result<()> {
-    let (tcp, cpu) = way.tcp()?;
-    let (echo, small) = (way.echo()?, way.small()?);
-    voice.say(&format!("{}: {tcp:.2} Gbit/s, {cpu:.2} CPU-s/Gbit, {echo:.0} us, {small:.0} kpps", way.name));
+fn measure(tunnel: &Tunnel, samples: &mut Samples, log: &ProgressLog) -> Result<()> {
+    let (tcp, cpu) = tunnel.tcp()?;
+    let (echo, small) = (tunnel.echo()?, tunnel.small_packet_rate()?);
+    log.info(&format!("{}: {tcp:.2} Gbit/s, {cpu:.2} CPU-s/Gbit, {echo:.0} us, {small:.0} kpps", tunnel.name));
     samples.tcp.push(tcp);
     samples.cpu.push(cpu);
     samples.echo.push(echo);
@@ -204,42 +206,43 @@ fn measure(way: &Way, samples: &mut Samples, voice: &Voice) -> Result<()> {
 }
 
 /// All connections, or the errors when they were set up.
-fn ways(underlay: &Underlay) -> Vec<(&'static str, Result<Way>)> {
-    let mut ways = vec![("smartnode", ours::ways(underlay).map(|(way, _)| way))];
-    ways.extend(peers::ways(underlay));
-    ways
+fn tunnels(underlay: &Underlay) -> Vec<(&'static str, Result<Tunnel>)> {
+    let mut tunnels = vec![("smartnode", ours::tunnels(underlay).map(|(tunnel, _)| tunnel))];
+    tunnels.extend(peers::tunnels(underlay));
+    tunnels
 }
 
 /// The samples of every connection, or the error.
-type Measured = Vec<(&'static str, Result<Samples>)>;
+type AllSamples = Vec<(&'static str, Result<Samples>)>;
 /// One of the figures of a connection.
-type Figure = fn(&Samples) -> &Vec<f64>;
+type Metric = fn(&Samples) -> &Vec<f64>;
 
 /// Measures all connections in turns. smartnode's comes first.
-fn measured(underlay: &Underlay, voice: &Voice) -> Measured {
-    let standing = ways(underlay).into_iter().map(|(name, way)| (name, way.map(|way| (way, Samples::default()))));
-    let mut all: Vec<_> = standing.collect();
+fn measure_all(underlay: &Underlay, log: &ProgressLog) -> AllSamples {
+    let ready =
+        tunnels(underlay).into_iter().map(|(name, tunnel)| (name, tunnel.map(|tunnel| (tunnel, Samples::default()))));
+    let mut all: Vec<_> = ready.collect();
     for _ in 0..ROUNDS {
-        for (_, way) in &mut all {
-            let Ok((standing, samples)) = way else { continue };
-            if let Err(error) = measure(standing, samples, voice) {
-                *way = Err(error);
+        for (_, tunnel) in &mut all {
+            let Ok((ready, samples)) = tunnel else { continue };
+            if let Err(error) = measure(ready, samples, log) {
+                *tunnel = Err(error);
             }
         }
     }
-    all.into_iter().map(|(name, way)| (name, way.map(|(_, samples)| samples))).collect()
+    all.into_iter().map(|(name, tunnel)| (name, tunnel.map(|(_, samples)| samples))).collect()
 }
 
 /// Rows that compare each figure of smartnode with those of the others.
-fn beside(own: &Samples, others: &Measured) -> Vec<Row> {
-    let figures: [(&str, &str, &str, Figure); 4] = [
+fn metric_rows(own: &Samples, others: &AllSamples) -> Vec<Row> {
+    let figures: [(&str, &str, &str, Metric); 4] = [
         ("overlay-tcp", "one TCP stream between machines of two hosts", "Gbit/s", |it| &it.tcp),
         ("overlay-cpu", "the same: CPU seconds of both daemons for a Gbit", "s", |it| &it.cpu),
         ("overlay-echo", "an echo between them, p50", "us", |it| &it.echo),
         ("overlay-small", "packets of 64 bytes a second between them", "k/s", |it| &it.small),
     ];
-    let row = |(id, what, unit, figure): (&str, &str, &str, Figure)| {
-        let mut row = Row::new(id, what, unit, &[]);
+    let row = |(id, title, unit, figure): (&str, &str, &str, Metric)| {
+        let mut row = Row::new(id, title, unit, &[]);
         row.ours = figure(own).clone();
         for (name, samples) in others {
             let samples = samples.as_ref().map(|samples| figure(samples).clone());
@@ -252,41 +255,43 @@ fn beside(own: &Samples, others: &Measured) -> Vec<Row> {
 
 /// Rows for the aims: ratios to the best program that encrypts, and the time that an echo takes beyond that of the bare
 /// link.
-fn compared(own: &Samples, others: &Measured) -> Vec<Row> {
-    let samples = |wanted: &[&str]| -> Vec<&Samples> {
-        others.iter().filter(|(name, _)| wanted.contains(name)).filter_map(|(_, it)| it.as_ref().ok()).collect()
+fn ratio_rows(own: &Samples, others: &AllSamples) -> Vec<Row> {
+    let samples = |names: &[&str]| -> Vec<&Samples> {
+        others.iter().filter(|(name, _)| names.contains(name)).filter_map(|(_, it)| it.as_ref().ok()).collect()
     };
     let by_round =
-        |ours: &[f64], theirs: &[&Samples], figure: Figure, best: fn(f64, f64) -> f64, with: fn(f64, f64) -> f64| {
+        |ours: &[f64], theirs: &[&Samples], figure: Metric, best: fn(f64, f64) -> f64, combine: fn(f64, f64) -> f64| {
             let best = |round| theirs.iter().filter_map(|it| figure(it).get(round).copied()).reduce(best);
-            ours.iter().enumerate().filter_map(|(round, ours)| Some(with(*ours, best(round)?))).collect::<Vec<f64>>()
+            ours.iter().enumerate().filter_map(|(round, ours)| Some(combine(*ours, best(round)?))).collect::<Vec<f64>>()
         };
     let (encrypted, raw, copier) = (samples(&peers::ENCRYPTED), samples(&[peers::RAW]), samples(&[peers::COPIER]));
-    let (median, ratio, beyond) = (Statistic::Median, |a, b| a / b, |a, b| a - b);
-    let row =
-        |id: &str, what: &str, unit: &str, aim: Aim, ours: Vec<f64>| Row { ours, ..Row::new(id, what, unit, &[aim]) };
+    let (median, ratio, difference) = (Statistic::Median, |a, b| a / b, |a, b| a - b);
+    let row = |id: &str, title: &str, unit: &str, aim: Goal, ours: Vec<f64>| Row {
+        ours,
+        ..Row::new(id, title, unit, &[aim])
+    };
     let faster = by_round(&own.tcp, &encrypted, |it| &it.tcp, f64::max, ratio);
     let cheaper = by_round(&own.cpu, &encrypted, |it| &it.cpu, f64::min, ratio);
     let small = by_round(&own.small, &samples(&[peers::NEBULA]), |it| &it.small, f64::max, ratio);
-    let added = |of: &Samples| by_round(&of.echo, &raw, |it| &it.echo, f64::min, beyond);
+    let added = |of: &Samples| by_round(&of.echo, &raw, |it| &it.echo, f64::min, difference);
     let echo = "the echo, beyond the bare link's";
     let mut rows = vec![
         row(
             "overlay-tcp-ratio",
             "the TCP stream, in those of the best that encrypts",
             "x",
-            Aim::at_least(median, 2.0),
+            Goal::at_least(median, 2.0),
             faster,
         ),
         row(
             "overlay-cpu-ratio",
             "its CPU time, in that of the cheapest that encrypts",
             "x",
-            Aim::at_most(median, 0.5),
+            Goal::at_most(median, 0.5),
             cheaper,
         ),
-        row("overlay-small-ratio", "the small packets, in those of nebula", "x", Aim::at_least(median, 1.0), small),
-        row("overlay-added", echo, "us", Aim::at_most(median, 60.0), added(own)),
+        row("overlay-small-ratio", "the small packets, in those of nebula", "x", Goal::at_least(median, 1.0), small),
+        row("overlay-added", echo, "us", Goal::at_most(median, 60.0), added(own)),
     ];
     copier.iter().for_each(|copier| rows[3].peer(peers::COPIER, Ok(added(copier))));
     rows
@@ -295,36 +300,37 @@ fn compared(own: &Samples, others: &Measured) -> Vec<Row> {
 /// The rate of a TCP stream while another tenant's machines send small packets between the same hosts as fast as they
 /// can. It is divided by the rate during a flood that bypasses the nodes and uses the processors as much. One half is
 /// an equal share of what is left.
-fn beside_a_flood(underlay: &Underlay, voice: &Voice) -> Result<Vec<f64>> {
-    let (way, other) = ours::ways(underlay)?;
+fn flood_ratios(underlay: &Underlay, log: &ProgressLog) -> Result<Vec<f64>> {
+    let (tunnel, other) = ours::tunnels(underlay)?;
     let [client, server] = underlay.names.clone();
-    let past = Way { name: "past the nodes", client, server, target: ADDRESSES[1].into(), workers: Workers::Kernel };
-    let mut kept = Vec::new();
+    let bypass =
+        Tunnel { name: "past the nodes", client, server, target: ADDRESSES[1].into(), data_plane: DataPlane::Kernel };
+    let mut ratios = Vec::new();
     for _ in 0..ROUNDS {
-        let [through, past] = [&other, &past].map(|flood| way.tcp_beside(flood));
-        let (through, past) = (through?, past?);
-        voice.say(&format!("beside a flood: {through:.2} Gbit/s, beside one past the nodes {past:.2}"));
-        kept.push(through / past);
+        let [through, bypass] = [&other, &bypass].map(|flood| tunnel.tcp_during_flood(flood));
+        let (through, bypass) = (through?, bypass?);
+        log.info(&format!("beside a flood: {through:.2} Gbit/s, beside one past the nodes {bypass:.2}"));
+        ratios.push(through / bypass);
     }
-    Ok(kept)
+    Ok(ratios)
 }
 
 /// Measures a stream, its cost, echoes, small packets, and the memory of an idle tunnel.
-pub fn rows(voice: &Voice) -> Result<Vec<Row>> {
+pub fn rows(log: &ProgressLog) -> Result<Vec<Row>> {
     // Measured first, while no other measurement has left free memory in this process.
-    let idle_end = ours::idle_end()?;
+    let idle_kib = ours::idle_memory_kib()?;
     let underlay = Underlay::new()?;
-    let mut all = measured(&underlay, voice);
+    let mut all = measure_all(&underlay, log);
     let own = all.remove(0).1.context("smartnode")?;
-    let mut rows = beside(&own, &all);
-    rows.extend(compared(&own, &all));
+    let mut rows = metric_rows(&own, &all);
+    rows.extend(ratio_rows(&own, &all));
     let idle = "memory of one end of a tunnel that carries nothing";
-    let mut idle = Row::new("overlay-idle", idle, "KiB", &[Aim::at_most(Statistic::Median, 64.0)]);
-    idle.ours = vec![idle_end];
+    let mut idle = Row::new("overlay-idle", idle, "KiB", &[Goal::at_most(Statistic::Median, 64.0)]);
+    idle.ours = vec![idle_kib];
     rows.push(idle);
-    let kept = "the TCP stream beside another tenant's flood, in one beside a flood past the nodes";
-    let mut kept = Row::new("overlay-flooded", kept, "x", &[Aim::at_least(Statistic::Median, 0.4)]);
-    kept.ours = beside_a_flood(&underlay, voice)?;
-    rows.push(kept);
+    let flooded = "the TCP stream beside another tenant's flood, in one beside a flood past the nodes";
+    let mut flooded = Row::new("overlay-flooded", flooded, "x", &[Goal::at_least(Statistic::Median, 0.4)]);
+    flooded.ours = flood_ratios(&underlay, log)?;
+    rows.push(flooded);
     Ok(rows)
 }

@@ -22,12 +22,12 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Runtime;
 
-use super::{ADDRESSES, Underlay, Way, Workers};
+use super::{ADDRESSES, DataPlane, Tunnel, Underlay};
 
 /// Port of the nodes.
 const PORT: u16 = 7420;
 /// Time-out for a connection.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// MTU inside the overlay, where that of the link is 1500: the difference is used by IPv6, UDP, QUIC and our own
 /// header.
 const MTU: u16 = 1_350;
@@ -35,13 +35,13 @@ const MTU: u16 = 1_350;
 /// A kind of stream that is read to its end and discarded.
 const SINK: Kind = 999;
 /// Bytes that are written and read at once.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Two nodes with a machine each. They are removed when this is dropped.
 pub struct Nodes {
     namespaces: Vec<String>,
     /// Each has threads of its own, like separate processes.
-    kept: Vec<(Node, Runtime)>,
+    running: Vec<(Node, Runtime)>,
 }
 
 struct Node {
@@ -53,7 +53,7 @@ struct Node {
 
 impl Drop for Nodes {
     fn drop(&mut self) {
-        for (node, runtime) in self.kept.drain(..) {
+        for (node, runtime) in self.running.drain(..) {
             drop(node);
             runtime.shutdown_background();
         }
@@ -71,8 +71,8 @@ fn runtime() -> Result<Runtime> {
 
 async fn sink(request: StreamRequest) {
     let Ok(mut stream) = request.accept().await else { return };
-    let mut piece = vec![0; PIECE_BYTES];
-    while let Ok(1..) = stream.reader.read(&mut piece).await {}
+    let mut chunk = vec![0; CHUNK_BYTES];
+    while let Ok(1..) = stream.reader.read(&mut chunk).await {}
     let _ = stream.writer.finish().await;
 }
 
@@ -108,44 +108,44 @@ impl Nodes {
     /// Creates both nodes, which know each other's addresses.
     fn new(underlay: &Underlay) -> Result<Self> {
         let ca = CaKey::generate(&KernelEntropy, KernelClock.wall());
-        let mut nodes = Nodes { namespaces: Vec::new(), kept: Vec::new() };
+        let mut nodes = Nodes { namespaces: Vec::new(), running: Vec::new() };
         for (host, address) in underlay.names.iter().zip(ADDRESSES) {
             let runtime = runtime()?;
             let inside = runtime.enter();
-            let node = node(&ca, &Netns::make(host)?, format!("{address}:{PORT}").parse()?)?;
+            let node = node(&ca, &Netns::open_or_create(host)?, format!("{address}:{PORT}").parse()?)?;
             drop(inside);
-            nodes.kept.push((node, runtime));
+            nodes.running.push((node, runtime));
         }
-        let [(a, _), (b, _)] = &nodes.kept[..] else { unreachable!("two hosts") };
-        a.transport.learn(b.transport.id(), format!("{}:{PORT}", ADDRESSES[1]).parse()?);
-        b.transport.learn(a.transport.id(), format!("{}:{PORT}", ADDRESSES[0]).parse()?);
+        let [(a, _), (b, _)] = &nodes.running[..] else { unreachable!("two hosts") };
+        a.transport.set_peer_address(b.transport.id(), format!("{}:{PORT}", ADDRESSES[1]).parse()?);
+        b.transport.set_peer_address(a.transport.id(), format!("{}:{PORT}", ADDRESSES[0]).parse()?);
         Ok(nodes)
     }
 
     /// Creates a tenant's network with a machine on each node, and returns the connection between them. All tenants use
     /// the same addresses.
-    fn network(&mut self, underlay: &Underlay, tenant: &str, number: u32) -> Result<Way> {
+    fn network(&mut self, underlay: &Underlay, tenant: &str, number: u32) -> Result<Tunnel> {
         let vni = Vni::new(number).context("no number of a network")?;
-        let network = Network::new(vni, Tenant::named(tenant), vec!["10.41.0.0/24".parse()?], MTU);
-        let [(a, _), (b, _)] = &self.kept[..] else { unreachable!("two hosts") };
+        let network = Network::new(vni, Tenant::from_name(tenant), vec!["10.41.0.0/24".parse()?], MTU);
+        let [(a, _), (b, _)] = &self.running[..] else { unreachable!("two hosts") };
         let all = [endpoint(1, a, vni), endpoint(2, b, vni)];
         let mut machines = Vec::new();
-        for (((node, runtime), own), host) in self.kept.iter().zip(&all).zip(&underlay.names) {
+        for (((node, runtime), own), host) in self.running.iter().zip(&all).zip(&underlay.names) {
             let [switch_name, machine] = ["n", "m"].map(|kind| format!("{host}-{kind}{number}"));
             self.namespaces.extend([switch_name.clone(), machine.clone()]);
             let port = Port { machine: own.machine, mac: own.mac, addresses: own.addresses.clone() };
             runtime.block_on(async {
                 let switch = Arc::new(Switch::open(&switch_name, &network, std::slice::from_ref(&port)).await?);
-                switch.attach(&port, &Netns::make(&machine)?, "eth0", true).await?;
+                switch.attach(&port, &Netns::open_or_create(&machine)?, "eth0", true).await?;
                 node.plane.set(&network, switch.clone(), 1, all.to_vec())?;
                 let (plane, tap) = (node.plane.clone(), switch.tap());
-                tokio::spawn(async move { drop(plane.carry(vni, &tap).await) });
+                tokio::spawn(async move { drop(plane.forward_from_tap(vni, &tap).await) });
                 anyhow::Ok(())
             })?;
             machines.push(machine);
         }
         let [client, server] = [0, 1].map(|at| machines[at].clone());
-        Ok(Way { name: "smartnode", client, server, target: "10.41.0.12".to_owned(), workers: Workers::Kernel })
+        Ok(Tunnel { name: "smartnode", client, server, target: "10.41.0.12".to_owned(), data_plane: DataPlane::Kernel })
     }
 }
 
@@ -153,24 +153,24 @@ impl Nodes {
 pub fn bare_stream(mebibytes: usize) -> Result<f64> {
     let underlay = Underlay::new()?;
     let nodes = Nodes::new(&underlay)?;
-    let [(from, runtime), (to, _)] = &nodes.kept[..] else { unreachable!("two hosts") };
+    let [(from, runtime), (to, _)] = &nodes.running[..] else { unreachable!("two hosts") };
     runtime.block_on(async {
-        let mut stream = from.transport.open(to.transport.id(), Class::Bulk, SINK, Vec::new(), CONNECT).await?;
-        let (piece, begun) = (vec![7; PIECE_BYTES], Instant::now());
+        let mut stream = from.transport.open(to.transport.id(), Class::Bulk, SINK, Vec::new(), CONNECT_TIMEOUT).await?;
+        let (chunk, start) = (vec![7; CHUNK_BYTES], Instant::now());
         for _ in 0..mebibytes {
-            stream.writer.write_all(&piece).await?;
+            stream.writer.write_all(&chunk).await?;
         }
         stream.writer.finish().await?;
-        Ok(mebibytes as f64 / begun.elapsed().as_secs_f64())
+        Ok(mebibytes as f64 / start.elapsed().as_secs_f64())
     })
 }
 
 /// The connection between a tenant's machines on two nodes, and that of another tenant, which exists as long as the
 /// first one.
-pub fn ways(underlay: &Underlay) -> Result<(Way, Way)> {
+pub fn tunnels(underlay: &Underlay) -> Result<(Tunnel, Tunnel)> {
     let mut nodes = Nodes::new(underlay)?;
-    let (way, other) = (nodes.network(underlay, "default", 41)?, nodes.network(underlay, "other", 42)?);
-    Ok((Way { workers: Workers::Own { _nodes: Box::new(nodes) }, ..way }, other))
+    let (tunnel, other) = (nodes.network(underlay, "default", 41)?, nodes.network(underlay, "other", 42)?);
+    Ok((Tunnel { data_plane: DataPlane::InProcess { _nodes: Box::new(nodes) }, ..tunnel }, other))
 }
 
 /// Number of nodes that are all connected with each other, to measure the cost of an idle connection.
@@ -184,18 +184,18 @@ fn resident() -> Result<f64> {
 }
 
 /// KiB that one end of an idle connection for frames uses.
-pub fn idle_end() -> Result<f64> {
+pub fn idle_memory_kib() -> Result<f64> {
     runtime()?.block_on(async {
         let (ca, host) = (CaKey::generate(&KernelEntropy, KernelClock.wall()), Netns::of_process(std::process::id())?);
         let nodes = (0..IDLE_NODES).map(|_| node(&ca, &host, ([127, 0, 0, 1], 0).into()));
         let nodes = nodes.collect::<Result<Vec<Node>>>()?;
         for (one, other) in nodes.iter().flat_map(|one| nodes.iter().map(move |other| (one, other))) {
-            one.transport.learn(other.transport.id(), other.transport.local_addr()?);
+            one.transport.set_peer_address(other.transport.id(), other.transport.local_addr()?);
         }
         let (before, mut ends) = (resident()?, 0);
         for (at, one) in nodes.iter().enumerate() {
             for other in &nodes[at + 1..] {
-                one.transport.data(other.transport.id(), CONNECT).await?;
+                one.transport.data_path(other.transport.id(), CONNECT_TIMEOUT).await?;
                 ends += 2;
             }
         }

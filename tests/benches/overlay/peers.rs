@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 
-use super::{ADDRESSES, Underlay, Way, Workers, ip, on};
+use super::{ADDRESSES, DataPlane, Tunnel, Underlay, command_on, ip};
 use crate::nodes::until;
 use crate::peers::{Process, run, run_with};
 
@@ -21,56 +21,56 @@ pub const ENCRYPTED: [&str; 4] = [NEBULA, "wireguard-go 0.0.20220316", "boringtu
 pub const COPIER: &str = "socat, which copies and encrypts nothing";
 
 /// All connections, or the errors when they were set up.
-pub fn ways(underlay: &Underlay) -> Vec<(&'static str, Result<Way>)> {
+pub fn tunnels(underlay: &Underlay) -> Vec<(&'static str, Result<Tunnel>)> {
     let [nebula, wireguard, boringtun, tinc] = ENCRYPTED;
     let go = WireGuard { program: "wireguard-go --foreground", subnet: 45, port: 51820 };
     let boring = WireGuard { program: "boringtun-cli --foreground --disable-drop-privileges", subnet: 48, port: 51821 };
     vec![
         (nebula, self::nebula(underlay, nebula)),
-        (wireguard, go.way(underlay, wireguard)),
-        (boringtun, boring.way(underlay, boringtun)),
+        (wireguard, go.tunnel(underlay, wireguard)),
+        (boringtun, boring.tunnel(underlay, boringtun)),
         (tinc, self::tinc(underlay, tinc)),
         ("VXLAN in the kernel, not encrypted", vxlan(underlay)),
         (COPIER, copier(underlay)),
-        (RAW, Ok(way(underlay, RAW, ADDRESSES[1], Workers::Kernel))),
+        (RAW, Ok(tunnel(underlay, RAW, ADDRESSES[1], DataPlane::Kernel))),
     ]
 }
 
-fn way(underlay: &Underlay, name: &'static str, target: &str, workers: Workers) -> Way {
+fn tunnel(underlay: &Underlay, name: &'static str, target: &str, workers: DataPlane) -> Tunnel {
     let [client, server] = underlay.names.clone();
-    Way { name, client, server, target: target.to_owned(), workers }
+    Tunnel { name, client, server, target: target.to_owned(), data_plane: workers }
 }
 
-fn reached(way: Way) -> Result<Way> {
-    until(&format!("{} reaches the other host", way.name), || {
-        run(&mut on(&way.client, &format!("ping -n -c 1 -W 1 {}", way.target))).ok()
+fn wait_reachable(tunnel: Tunnel) -> Result<Tunnel> {
+    until(&format!("{} reaches the other host", tunnel.name), || {
+        run(&mut command_on(&tunnel.client, &format!("ping -n -c 1 -W 1 {}", tunnel.target))).ok()
     });
-    Ok(way)
+    Ok(tunnel)
 }
 
-fn quietly(command: &mut Command) -> Result<Process> {
+fn spawn_quiet(command: &mut Command) -> Result<Process> {
     Process::start(command.stdout(Stdio::null()).stderr(Stdio::null()))
 }
 
-fn vxlan(underlay: &Underlay) -> Result<Way> {
+fn vxlan(underlay: &Underlay) -> Result<Tunnel> {
     for (n, host) in underlay.names.iter().enumerate() {
         let (own, other) = (ADDRESSES[n], ADDRESSES[1 - n]);
         ip(&format!("-n {host} link add vx0 type vxlan id 44 local {own} remote {other} dstport 4789 dev eth0"))?;
         ip(&format!("-n {host} addr add 10.44.0.{}/24 dev vx0", n + 1))?;
         ip(&format!("-n {host} link set vx0 up"))?;
     }
-    reached(way(underlay, "VXLAN in the kernel, not encrypted", "10.44.0.2", Workers::Kernel))
+    wait_reachable(tunnel(underlay, "VXLAN in the kernel, not encrypted", "10.44.0.2", DataPlane::Kernel))
 }
 
-fn copier(underlay: &Underlay) -> Result<Way> {
+fn copier(underlay: &Underlay) -> Result<Tunnel> {
     let mut daemons = Vec::new();
     for (n, host) in underlay.names.iter().enumerate() {
         let (own, other) = (ADDRESSES[n], ADDRESSES[1 - n]);
         let ends = format!("UDP-DATAGRAM:{other}:4343,bind={own}:4343 TUN:10.43.0.{}/24,tun-type=tap,iff-up", n + 1);
-        daemons.push(quietly(&mut on(host, &format!("socat -b 65536 {ends},iff-no-pi,tun-name=copy0")))?);
+        daemons.push(spawn_quiet(&mut command_on(host, &format!("socat -b 65536 {ends},iff-no-pi,tun-name=copy0")))?);
         until("socat has its interface", || ip(&format!("-n {host} link set copy0 mtu 1400 up")).ok());
     }
-    reached(way(underlay, COPIER, "10.43.0.2", Workers::Processes(daemons)))
+    wait_reachable(tunnel(underlay, COPIER, "10.43.0.2", DataPlane::Processes(daemons)))
 }
 
 /// An implementation of WireGuard that is configured by `wg`.
@@ -82,7 +82,7 @@ struct WireGuard {
 }
 
 impl WireGuard {
-    fn way(&self, underlay: &Underlay, name: &'static str) -> Result<Way> {
+    fn tunnel(&self, underlay: &Underlay, name: &'static str) -> Result<Tunnel> {
         let Self { program, subnet, port } = self;
         let mut keys = Vec::new();
         for _ in &underlay.names {
@@ -94,21 +94,21 @@ impl WireGuard {
         for (n, host) in underlay.names.iter().enumerate() {
             // The control socket is named after the interface, in a directory that all hosts here share.
             let interface = format!("wg{}{subnet}{n}", std::process::id() % 100_000);
-            daemons.push(quietly(&mut on(host, &format!("{program} {interface}")))?);
+            daemons.push(spawn_quiet(&mut command_on(host, &format!("{program} {interface}")))?);
             let socket = format!("/var/run/wireguard/{interface}.sock");
             until(&format!("{name} is ready"), || Path::new(&socket).exists().then_some(()));
             let (peer, other) = (&keys[1 - n].1, ADDRESSES[1 - n]);
             let peer = format!("peer {peer} endpoint {other}:{port} allowed-ips 10.{subnet}.0.0/24");
             let set = format!("wg set {interface} private-key /dev/stdin listen-port {port} {peer}");
-            run_with(&mut on(host, &set), &keys[n].0)?;
+            run_with(&mut command_on(host, &set), &keys[n].0)?;
             ip(&format!("-n {host} addr add 10.{subnet}.0.{}/24 dev {interface}", n + 1))?;
             ip(&format!("-n {host} link set {interface} mtu 1420 up"))?;
         }
-        reached(way(underlay, name, &format!("10.{subnet}.0.2"), Workers::Processes(daemons)))
+        wait_reachable(tunnel(underlay, name, &format!("10.{subnet}.0.2"), DataPlane::Processes(daemons)))
     }
 }
 
-fn nebula(underlay: &Underlay, name: &'static str) -> Result<Way> {
+fn nebula(underlay: &Underlay, name: &'static str) -> Result<Tunnel> {
     let directory = tempfile::tempdir()?.keep();
     let at = |file: &str| directory.join(file).display().to_string();
     let cert = |arguments: &str| {
@@ -137,36 +137,40 @@ firewall:
             ADDRESSES[1 - n]
         );
         fs::write(directory.join(format!("h{n}.yml")), config)?;
-        daemons.push(quietly(&mut on(host, &format!("nebula -config {}", at(&format!("h{n}.yml")))))?);
+        daemons.push(spawn_quiet(&mut command_on(host, &format!("nebula -config {}", at(&format!("h{n}.yml")))))?);
     }
-    let reached = reached(way(underlay, name, "10.46.0.2", Workers::Processes(daemons)));
+    let result = wait_reachable(tunnel(underlay, name, "10.46.0.2", DataPlane::Processes(daemons)));
     fs::remove_dir_all(&directory)?;
-    reached
+    result
 }
 
-fn tinc(underlay: &Underlay, name: &'static str) -> Result<Way> {
+fn tinc(underlay: &Underlay, name: &'static str) -> Result<Tunnel> {
     let directory = tempfile::tempdir()?.keep();
-    let home = |n: usize| directory.join(format!("h{n}"));
+    let config_dir = |n: usize| directory.join(format!("h{n}"));
     for (n, address) in ADDRESSES.iter().enumerate() {
-        fs::create_dir_all(home(n).join("hosts"))?;
-        fs::write(home(n).join("tinc.conf"), format!("Name = h{n}\nConnectTo = h{}\nInterface = tinc0\n", 1 - n))?;
+        fs::create_dir_all(config_dir(n).join("hosts"))?;
+        fs::write(
+            config_dir(n).join("tinc.conf"),
+            format!("Name = h{n}\nConnectTo = h{}\nInterface = tinc0\n", 1 - n),
+        )?;
         let own = format!("Address = {address}\nSubnet = 10.47.0.{}/32\n", n + 1);
-        fs::write(home(n).join(format!("hosts/h{n}")), own)?;
-        run(Command::new("tincd").arg("-c").arg(home(n)).args(["-K", "2048"])).context("tinc is not installed")?;
+        fs::write(config_dir(n).join(format!("hosts/h{n}")), own)?;
+        run(Command::new("tincd").arg("-c").arg(config_dir(n)).args(["-K", "2048"]))
+            .context("tinc is not installed")?;
     }
     for n in 0..2 {
         let file = format!("hosts/h{n}");
-        fs::copy(home(n).join(&file), home(1 - n).join(&file))?;
+        fs::copy(config_dir(n).join(&file), config_dir(1 - n).join(&file))?;
     }
     let mut daemons = Vec::new();
     for (n, host) in underlay.names.iter().enumerate() {
-        let (config, pidfile) = (home(n).display().to_string(), home(n).join("pid").display().to_string());
-        daemons.push(quietly(&mut on(host, &format!("tincd -c {config} --pidfile={pidfile} -D")))?);
+        let (config, pidfile) = (config_dir(n).display().to_string(), config_dir(n).join("pid").display().to_string());
+        daemons.push(spawn_quiet(&mut command_on(host, &format!("tincd -c {config} --pidfile={pidfile} -D")))?);
         until("tinc has its interface", || ip(&format!("-n {host} link show tinc0")).ok());
         ip(&format!("-n {host} addr add 10.47.0.{}/24 dev tinc0", n + 1))?;
         ip(&format!("-n {host} link set tinc0 mtu 1400 up"))?;
     }
-    let reached = reached(way(underlay, name, "10.47.0.2", Workers::Processes(daemons)));
+    let result = wait_reachable(tunnel(underlay, name, "10.47.0.2", DataPlane::Processes(daemons)));
     fs::remove_dir_all(&directory)?;
-    reached
+    result
 }

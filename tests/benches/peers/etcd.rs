@@ -23,7 +23,7 @@ pub struct Etcd {
 
 impl Etcd {
     /// Starts members, and waits until all of them answer.
-    pub fn of(count: usize, tag: &str) -> Result<Self> {
+    pub fn new(count: usize, tag: &str) -> Result<Self> {
         run(Command::new("etcd").arg("--version")).context("etcd is not installed")?;
         let directory = tempfile::Builder::new().prefix("snetcd").tempdir()?;
         let mut lab = Lab::new(tag, directory.path(), Path::new("etcd"), Isolation::Namespaces)?;
@@ -35,7 +35,7 @@ impl Etcd {
             etcd.start(at)?;
         }
         for at in 0..count {
-            etcd.until_serves(at);
+            etcd.wait_healthy(at);
         }
         Ok(etcd)
     }
@@ -46,7 +46,7 @@ impl Etcd {
         let all = all.collect::<Vec<_>>().join(",");
         let host = self.lab.host(at);
         let (peer, client) = (format!("http://{}:2380", host.address), format!("http://{}:2379", host.address));
-        let mut command = self.lab.on(at, Path::new("etcd"));
+        let mut command = self.lab.command_on(at, Path::new("etcd"));
         command.args(["--name", &host.name, "--initial-cluster", &all, "--initial-cluster-state", "new"]);
         command.arg("--data-dir").arg(&host.data_dir);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
@@ -62,11 +62,11 @@ impl Etcd {
     }
 
     /// Waits until a member answers, which requires a leader.
-    pub fn until_serves(&self, at: usize) {
+    pub fn wait_healthy(&self, at: usize) {
         let url = format!("http://{}:2379/health", self.lab.host(at).address);
         until("etcd serves", || {
-            let said = run(self.lab.on(at, Path::new("curl")).args(["-sS", "--max-time", "1", &url])).ok()?;
-            said.contains("true").then_some(())
+            let health = run(self.lab.command_on(at, Path::new("curl")).args(["-sS", "--max-time", "1", &url])).ok()?;
+            health.contains("true").then_some(())
         });
     }
 

@@ -11,7 +11,7 @@ use smartnode_lab::{Isolation, Lab};
 use tempfile::TempDir;
 
 use super::{Process, run, run_with};
-use crate::nodes::{LOOK, ms_since, until};
+use crate::nodes::{POLL_INTERVAL, ms_since, until};
 
 /// Its name in the table.
 pub const NAME: &str = "LXD 5.0.2";
@@ -19,7 +19,7 @@ pub const NAME: &str = "LXD 5.0.2";
 const PIVOT: &str = "lxc.pivot";
 
 /// Time-out for the end of a daemon, after which it is killed.
-const END: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The init of its containers, which ends when it is asked to.
 const INIT: &str = "#!/bin/sh\ntrap 'exit 0' PWR TERM\nwhile :; do sleep 1 & wait $!; done\n";
@@ -70,27 +70,27 @@ impl Lxd {
     }
 
     fn on(&self, at: usize, program: &str) -> Command {
-        let mut command = self.lab.on(at, Path::new(program));
+        let mut command = self.lab.command_on(at, Path::new(program));
         let directory = &self.lab.host(at).data_dir;
         command.env("LXD_DIR", directory).env("LXD_CONF", directory.join("client"));
         command
     }
 
-    fn lxc(&self, words: &[&str]) -> Result<String> {
-        run(self.on(0, "lxc").args(words))
+    fn lxc(&self, args: &[&str]) -> Result<String> {
+        run(self.on(0, "lxc").args(args))
     }
 
     /// Makes a daemon a member. Returns the milliseconds until it is online.
     pub fn join(&mut self, at: usize) -> Result<f64> {
         let (name, address) = (self.lab.host(at).name.clone(), self.lab.host(at).address);
-        let said = self.lxc(&["cluster", "add", &name])?;
-        let token = said.lines().last().context("a token")?;
+        let output = self.lxc(&["cluster", "add", &name])?;
+        let token = output.lines().last().context("a token")?;
         let preseed = format!(
             "cluster:\n  enabled: true\n  server_address: {address}:8443\n  cluster_token: {token}\n  member_config: []\n"
         );
-        let begun = Instant::now();
+        let start = Instant::now();
         run_with(self.on(at, "lxd").args(["init", "--preseed"]), &preseed)?;
-        let took = ms_since(begun);
+        let took = ms_since(start);
         let online =
             |list: &str| list.lines().any(|line| line.starts_with(&format!("{name},")) && line.contains(",ONLINE,"));
         // The time of this query does not count.
@@ -98,7 +98,7 @@ impl Lxd {
             return Ok(took);
         }
         until("the member is online", || self.lxc(&["cluster", "list", "-f", "csv"]).ok().filter(|list| online(list)));
-        Ok(ms_since(begun))
+        Ok(ms_since(start))
     }
 
     /// Creates and starts a busybox container on the first member.
@@ -143,8 +143,8 @@ impl Lxd {
 }
 
 /// Used by the clean-up, whose waits must continue after the user has interrupted the others.
-fn until_next_look() {
-    std::thread::sleep(LOOK);
+fn poll_pause() {
+    std::thread::sleep(POLL_INTERVAL);
 }
 
 impl Drop for Lxd {
@@ -155,9 +155,9 @@ impl Drop for Lxd {
         for daemon in &self.daemons {
             let _ = kill(Pid::from_raw(daemon.id() as i32), Signal::SIGTERM);
         }
-        let deadline = Instant::now() + END;
-        while self.daemons.iter_mut().any(|daemon| !daemon.has_ended()) && Instant::now() < deadline {
-            until_next_look();
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while self.daemons.iter_mut().any(|daemon| !daemon.has_exited()) && Instant::now() < deadline {
+            poll_pause();
         }
         self.daemons.clear();
         for pivot in pivots().iter().filter(|path| !self.pivots.contains(path)) {

@@ -22,12 +22,12 @@ pub fn run(command: &mut Command) -> Result<String> {
 
 /// Like [`run`], with input on stdin.
 pub fn run_with(command: &mut Command, input: &str) -> Result<String> {
-    let words = format!("{command:?}");
+    let command_line = format!("{command:?}");
     command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("cannot run {words}"))?;
+    let mut child = command.spawn().with_context(|| format!("cannot run {command_line}"))?;
     child.stdin.take().context("a pipe")?.write_all(input.as_bytes())?;
     let output = child.wait_with_output()?;
-    ensure!(output.status.success(), "{words}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    ensure!(output.status.success(), "{command_line}: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -47,7 +47,7 @@ impl Process {
     }
 
     /// Whether it has ended.
-    pub fn has_ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         !matches!(self.0.try_wait(), Ok(None))
     }
 }

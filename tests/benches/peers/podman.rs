@@ -74,9 +74,9 @@ impl Podman {
         let mut command = self.command();
         command.args(["run", "-d", "--network", "host", "--ulimit", &limit, "--ulimit", "nproc=1024:1024"]);
         command.args(["bench", "/bin/sleep", "1000"]);
-        let begun = Instant::now();
+        let start = Instant::now();
         let id = run(&mut command)?;
-        let took = ms_since(begun);
+        let took = ms_since(start);
         run(self.command().args(["rm", "--force", "--time", "0", id.trim()]))?;
         Ok(took)
     }
@@ -88,10 +88,10 @@ impl Drop for Podman {
         let _ = run(self.command().args(["rmi", "--all", "--force"]));
         let mounts = std::fs::read_to_string(format!("/proc/{}/mounts", self.mounts.id())).unwrap_or_default();
         let own = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let mine = format!("{}/", self.directory.path().display());
+        let prefix = format!("{}/", self.directory.path().display());
         // The store has mounts of its own, in both namespaces.
         for mount in mounts.lines().chain(own.lines()).filter_map(|line| line.split(' ').nth(1)) {
-            if mount.starts_with(&mine) {
+            if mount.starts_with(&prefix) {
                 let _ = nix::mount::umount2(mount, nix::mount::MntFlags::MNT_DETACH);
             }
         }
@@ -125,9 +125,9 @@ pub fn runc(runs: usize) -> Result<Vec<f64>> {
             .stdin(std::process::Stdio::null())
             .stdout(std::process::Stdio::null())
             .stderr(std::process::Stdio::null());
-        let begun = Instant::now();
+        let start = Instant::now();
         let status = command.status()?;
-        samples.push(ms_since(begun));
+        samples.push(ms_since(start));
         run(runc().args(["delete", "--force", &name]))?;
         anyhow::ensure!(status.success(), "runc run: {status}");
     }

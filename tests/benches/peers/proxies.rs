@@ -27,7 +27,7 @@ fn nginx(name: &str, directory: &Path, http: &str) -> String {
     )
 }
 
-fn written(cluster: &Cluster, name: &str, text: &str) -> Result<PathBuf> {
+fn write_config(cluster: &Cluster, name: &str, text: &str) -> Result<PathBuf> {
     let path = cluster.path(name);
     std::fs::write(&path, text)?;
     Ok(path)
@@ -36,7 +36,7 @@ fn written(cluster: &Cluster, name: &str, text: &str) -> Result<PathBuf> {
 /// The configuration of the server, which answers every request with a few words.
 pub fn origin(cluster: &Cluster) -> Result<PathBuf> {
     let http = format!("server {{ listen {ORIGIN}; location / {{ return 200 \"hello\\n\"; }} }}");
-    written(cluster, "origin.conf", &nginx("origin", &cluster.path(""), &http))
+    write_config(cluster, "origin.conf", &nginx("origin", &cluster.path(""), &http))
 }
 
 /// Runs nginx on the first host.
@@ -51,7 +51,7 @@ pub fn nginx_proxy(cluster: &Cluster, port: u16) -> Result<Process> {
          server {{ listen {port}; location / {{ proxy_pass http://origin; proxy_http_version 1.1; \
          proxy_set_header Connection \"\"; proxy_set_header X-Forwarded-For $remote_addr; }} }}"
     );
-    start_nginx(cluster, &written(cluster, "nginx.conf", &nginx("nginx", &cluster.path(""), &http))?)
+    start_nginx(cluster, &write_config(cluster, "nginx.conf", &nginx("nginx", &cluster.path(""), &http))?)
 }
 
 /// haproxy as a proxy before the server on the same host.
@@ -61,5 +61,9 @@ pub fn haproxy(cluster: &Cluster, port: u16) -> Result<Process> {
          timeout server 60s\nfrontend door\n  bind 0.0.0.0:{port}\n  default_backend origin\nbackend origin\n  \
          server one 127.0.0.1:{ORIGIN}\n"
     );
-    Process::start(cluster.command_on(0, "haproxy").args(["-db", "-f"]).arg(written(cluster, "haproxy.cfg", &text)?))
+    Process::start(cluster.command_on(0, "haproxy").args(["-db", "-f"]).arg(write_config(
+        cluster,
+        "haproxy.cfg",
+        &text,
+    )?))
 }

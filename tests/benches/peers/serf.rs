@@ -35,10 +35,10 @@ impl Serf {
     }
 
     /// Agents that all know each other.
-    pub fn of(count: usize, tag: &str) -> Result<Self> {
+    pub fn new(count: usize, tag: &str) -> Result<Self> {
         let mut serf = Serf::hosts(count, tag)?;
         for at in 0..count {
-            serf.agent(at)?;
+            serf.start_agent(at)?;
             serf.until_count(0, at + 1)?;
         }
         for at in 0..count {
@@ -48,10 +48,10 @@ impl Serf {
     }
 
     /// Starts an agent that joins the first one.
-    pub fn agent(&mut self, at: usize) -> Result<()> {
+    pub fn start_agent(&mut self, at: usize) -> Result<()> {
         let host = self.lab.host(at);
         let log = File::options().create(true).append(true).open(self.directory.path().join(format!("{at}.serf")))?;
-        let mut command = self.lab.on(at, Path::new("serf"));
+        let mut command = self.lab.command_on(at, Path::new("serf"));
         command.args(["agent", "-profile", "lan", "-node", &host.name, "-bind", &format!("{}:7946", host.address)]);
         command.args(["-rpc-addr", "127.0.0.1:7373"]);
         if at > 0 {
@@ -73,7 +73,7 @@ impl Serf {
     }
 
     fn members(&self, at: usize) -> Result<Vec<Value>> {
-        let text = run(self.lab.on(at, Path::new("serf")).args(["members", "-format", "json"]))?;
+        let text = run(self.lab.command_on(at, Path::new("serf")).args(["members", "-format", "json"]))?;
         let json: Value = serde_json::from_str(&text)?;
         json["members"].as_array().cloned().context("no members")
     }
@@ -88,8 +88,8 @@ impl Serf {
     }
 
     /// Waits until an agent reports this status of another one.
-    pub fn until_says(&self, at: usize, of: usize, status: &str) -> Result<()> {
-        let name = self.lab.host(of).name.clone();
+    pub fn until_reports(&self, at: usize, target: usize, status: &str) -> Result<()> {
+        let name = self.lab.host(target).name.clone();
         until(&format!("serf {at} says that {name} is {status}"), || {
             let members = self.members(at).ok()?;
             members.iter().any(|member| member["name"] == *name && member["status"] == status).then_some(())
@@ -98,12 +98,12 @@ impl Serf {
     }
 
     /// Deaths that any agent has reported, by their logs.
-    pub fn deaths_seen(&self) -> Result<usize> {
-        let mut seen = 0;
+    pub fn reported_deaths(&self) -> Result<usize> {
+        let mut count = 0;
         for at in 0..self.agents.len() {
             let log = std::fs::read_to_string(self.directory.path().join(format!("{at}.serf")))?;
-            seen += log.lines().filter(|line| line.contains("EventMemberFailed")).count();
+            count += log.lines().filter(|line| line.contains("EventMemberFailed")).count();
         }
-        Ok(seen)
+        Ok(count)
     }
 }

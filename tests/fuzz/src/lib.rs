@@ -7,12 +7,12 @@ use bytes::Bytes;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Mac, Schedule, Vni};
 use netvirt::directory::{Endpoint, Network, Tenant};
-use netvirt::forward::{self, Sent};
-use netvirt::superframe::{self, Assembler, PieceHeader};
+use netvirt::forward::{self, FrameOrigin};
+use netvirt::superframe::{self, Assembler, ChunkHeader};
 use smartnode_compose::Variables;
-use smartnode_compose::parcel::{Content, Parcel};
+use smartnode_compose::parcel::{Content, FileBundle};
 use smartnode_storage::images::config::ImageConfig;
-use smartnode_storage::{Document, Members, disk_format};
+use smartnode_storage::{Document, TarReader, disk_format};
 
 /// Returns whether the input is valid.
 pub type Target = fn(&[u8]) -> bool;
@@ -34,9 +34,9 @@ pub const TARGETS: &[(&str, Target)] = &[
 fn compose(input: &[u8]) -> bool {
     let mut parts = input.split(|byte| *byte == 0x0c);
     let text = String::from_utf8_lossy(parts.next().unwrap_or_default());
-    let mut parcel = Parcel::default();
+    let mut parcel = FileBundle::default();
     for (path, bytes) in ["/p/a", "/p/b", "/p/c"].into_iter().zip(parts) {
-        parcel.files.insert(path.to_owned(), Content { bytes: bytes.to_vec(), is_program: false });
+        parcel.files.insert(path.to_owned(), Content { bytes: bytes.to_vec(), is_executable: false });
     }
     let variables = Variables::from([("A".to_owned(), "1".to_owned()), ("LONG".to_owned(), "x".repeat(10_000))]);
     parcel.load(&text, ("shop", "/p"), &variables).is_ok_and(|project| {
@@ -52,12 +52,12 @@ fn dotenv(input: &[u8]) -> bool {
 fn cron(input: &[u8]) -> bool {
     let Ok(schedule) = String::from_utf8_lossy(input).parse::<Schedule>() else { return false };
     let (hour, minute) = schedule.times().next().expect("a valid schedule has a time of day");
-    assert!(hour < 24 && minute < 60 && schedule.is_at(hour, minute));
+    assert!(hour < 24 && minute < 60 && schedule.matches_time(hour, minute));
     true
 }
 
 fn prices(input: &[u8]) -> bool {
-    fabric::prices::list(String::from_utf8_lossy(input).lines()).is_ok()
+    fabric::prices::parse_list(String::from_utf8_lossy(input).lines()).is_ok()
 }
 
 fn json(input: &[u8]) -> bool {
@@ -80,7 +80,7 @@ fn tar(input: &[u8]) -> bool {
         let sum: u32 = header.iter().copied().map(u32::from).sum();
         header[148..156].copy_from_slice(format!("{sum:07o}\0").as_bytes());
     }
-    let mut members = Members::new(&archive[..]);
+    let mut members = TarReader::new(&archive[..]);
     std::iter::from_fn(|| members.advance().transpose()).all(|member| member.is_ok())
 }
 
@@ -99,7 +99,7 @@ fn disk(input: &[u8]) -> bool {
 /// A network with machine 1 on node 1 and machine 2 on node 2.
 fn network() -> Network {
     let subnets = ["10.0.0.0/24", "fd00::/64"].map(|subnet| subnet.parse().expect("valid subnet"));
-    let mut network = Network::new(Vni::new(7).expect("valid VNI"), Tenant::named("a"), subnets.to_vec(), 1_400);
+    let mut network = Network::new(Vni::new(7).expect("valid VNI"), Tenant::from_name("a"), subnets.to_vec(), 1_400);
     let endpoint = |n: u8| Endpoint {
         machine: MachineId([n; 16]),
         mac: Mac([2, 0, 0, 0, 0, n]),
@@ -114,22 +114,22 @@ fn network() -> Network {
 
 /// An overlay datagram with one frame, which is routed, split, and reassembled without the piece that the header names.
 fn frame(input: &[u8]) -> bool {
-    let Some((header, packet)) = PieceHeader::parse(&Bytes::copy_from_slice(input)) else { return false };
+    let Some((header, packet)) = ChunkHeader::parse(&Bytes::copy_from_slice(input)) else { return false };
     let Some((_, ethernet)) = netvirt::vnet::Vnet::parse(&packet) else { return false };
     let (network, sender) = (network(), NodeId([1; 32]));
-    let sent = Sent { by: sender, epoch: header.epoch, forwarded: header.forwarded };
-    let _ = forward::ingress(&network, sender, ethernet);
-    let _ = forward::egress(&network, NodeId([2; 32]), sent, ethernet, ethernet.len());
+    let sent = FrameOrigin { peer: sender, epoch: header.epoch, forwarded: header.forwarded };
+    let _ = forward::decide_outbound(&network, sender, ethernet);
+    let _ = forward::decide_inbound(&network, NodeId([2; 32]), sent, ethernet, ethernet.len());
     superframe::segments(&packet);
     let (mut assembler, mut arrived) = (Assembler::default(), Vec::new());
     assembler.push(Duration::ZERO, header, packet.clone(), &mut arrived);
-    let ranges = superframe::cut(&packet, 128, false).unwrap_or_default();
-    let pieces = u8::try_from(ranges.len()).expect("at most 255 pieces");
-    for (index, range) in (0..pieces).zip(ranges).filter(|(index, _)| *index != header.index) {
-        assembler.push(Duration::ZERO, PieceHeader { index, pieces, ..header }, packet.slice(range), &mut arrived);
+    let ranges = superframe::split(&packet, 128, false).unwrap_or_default();
+    let chunks = u8::try_from(ranges.len()).expect("at most 255 pieces");
+    for (index, range) in (0..chunks).zip(ranges).filter(|(index, _)| *index != header.index) {
+        assembler.push(Duration::ZERO, ChunkHeader { index, chunks, ..header }, packet.slice(range), &mut arrived);
     }
-    assembler.end(&mut arrived);
-    pieces > 0 && netvirt::frame::Frame::parse(ethernet).is_ok()
+    assembler.finish(&mut arrived);
+    chunks > 0 && netvirt::frame::Frame::parse(ethernet).is_ok()
 }
 
 #[cfg(test)]

@@ -27,10 +27,10 @@ fn in_namespaces(seed: u64, length: Duration) -> Run {
 
 /// Has the story that has started this program make new guests, and keep their logs.
 fn on_new_guests(seed: u64, length: Duration) -> Run {
-    let story = |line: &str| Command::new("bash").args(["-ec", line]).status().is_ok_and(|status| status.success());
-    assert!(story("form_packaged"), "the guests form no cluster");
+    let shell = |line: &str| Command::new("bash").args(["-ec", line]).status().is_ok_and(|status| status.success());
+    assert!(shell("form_packaged"), "the guests form no cluster");
     let run = chaos::run(&Guests, seed, length);
-    story(&format!("keep_logs chaos-{seed}; discard"));
+    shell(&format!("keep_logs chaos-{seed}; discard"));
     run
 }
 
@@ -40,20 +40,21 @@ fn main() -> anyhow::Result<ExitCode> {
         std::env::args().skip(1 + usize::from(on_guests)).map(|word| word.parse()).collect();
     let Ok(&[from, seeds, seconds]) = numbers.as_deref() else { anyhow::bail!("usage: chaos FROM SEEDS SECONDS") };
     anyhow::ensure!(nix::unistd::geteuid().is_root(), "the hosts are network namespaces: run this as root");
-    smartnode_tests::poll::end_on_interrupt()?;
+    smartnode_tests::poll::handle_signals()?;
     let (report, mut runs) =
         (root().join(if on_guests { "target/chaos/guests.html" } else { "target/chaos/report.html" }), Vec::new());
     fs::create_dir_all(root().join("target/chaos"))?;
-    for seed in (from..from + seeds).take_while(|_| !smartnode_tests::poll::ended()) {
+    for seed in (from..from + seeds).take_while(|_| !smartnode_tests::poll::is_interrupted()) {
         let run = if on_guests { on_new_guests } else { in_namespaces }(seed, Duration::from_secs(seconds));
-        let faults = run.spans.iter().filter(|span| span.lane.starts_with("faults")).map(|span| span.words.as_str());
+        let faults = run.spans.iter().filter(|span| span.lane.starts_with("faults")).map(|span| span.label.as_str());
         println!("seed {seed}: {}", faults.collect::<Vec<_>>().join(", "));
-        for (what, found) in &run.checks {
-            let (result, words) = found.as_ref().map_or_else(|words| ("FAILED", words), |words| ("holds ", words));
-            println!("  {result} {what}: {words}");
+        for (title, outcome) in &run.checks {
+            let (result, details) =
+                outcome.as_ref().map_or_else(|details| ("FAILED", details), |details| ("holds ", details));
+            println!("  {result} {title}: {details}");
         }
         runs.push(run);
-        fs::write(&report, page::of(&runs))?;
+        fs::write(&report, page::render(&runs))?;
     }
     println!(
         "{} of {} seeds are clean: {}",

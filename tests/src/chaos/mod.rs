@@ -24,47 +24,47 @@ use crate::poll;
 
 /// Runs one seed on a cluster that is formed. The calling thread is in the network of its hosts.
 pub fn run(hosts: &dyn Hosts, seed: u64, length: Duration) -> Run {
-    let faults = schedule::of(seed, length, hosts.kinds(), hosts.slowness());
+    let faults = schedule::generate(seed, length, hosts.fault_kinds(), hosts.slowness());
     let clients = Clients::new(hosts);
     let checks = std::thread::scope(|scope| {
-        scope.spawn(|| clients.witness());
-        let story = catch_unwind(AssertUnwindSafe(|| {
-            workload::create(hosts, clients.witness_address());
+        scope.spawn(|| clients.monitor());
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            workload::create(hosts, clients.monitor_address());
             let events = hosts.cli(0, &["events", "-o", "name"]).ok().stdout;
-            clients.begin(scope, seed);
+            clients.start(scope, seed);
             std::thread::scope(|scope| {
                 for host in 0..hosts::HOSTS {
                     // One after the other: a host may take long to boot.
-                    let (own, clients) = (faults.iter().filter(move |fault| fault.host == host), &clients);
-                    scope.spawn(move || own.for_each(|fault| strike(hosts, clients, fault)));
+                    let (host_faults, clients) = (faults.iter().filter(move |fault| fault.host == host), &clients);
+                    scope.spawn(move || host_faults.for_each(|fault| run_fault(hosts, clients, fault)));
                 }
             });
-            clients.rest();
+            clients.stop();
             verdict::checks(hosts, &clients, events.lines().last().unwrap_or_default())
         }));
-        clients.end();
-        story.unwrap_or_else(|panic| {
-            let words = panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "see the output".to_owned());
-            vec![("the run came to its end", Err(words))]
+        clients.shut_down();
+        result.unwrap_or_else(|panic| {
+            let message = panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "see the output".to_owned());
+            vec![("the run came to its end", Err(message))]
         })
     });
     Run { seed, spans: clients.spans(), checks }
 }
 
-fn strike(hosts: &dyn Hosts, clients: &Clients<'_>, fault: &Fault) {
+fn run_fault(hosts: &dyn Hosts, clients: &Clients<'_>, fault: &Fault) {
     let wait = |until: Duration| {
         poll::within("its time has come", until + deadline(), || (clients.now() >= until).then_some(()))
     };
     wait(fault.from);
     let from = clients.now();
-    hosts::strike(hosts, fault.kind, fault.host, fault.until - fault.from);
+    hosts::inject(hosts, fault.kind, fault.host, fault.until - fault.from);
     wait(from + (fault.until - fault.from));
-    hosts::mend(hosts, fault.kind, fault.host);
-    clients.note(Span {
+    hosts::heal(hosts, fault.kind, fault.host);
+    clients.record(Span {
         lane: format!("faults of n{}", fault.host + 1),
         from,
         until: clients.now(),
-        words: fault.kind.words().into(),
+        label: fault.kind.label().into(),
         is_bad: true,
     });
 }

@@ -10,25 +10,25 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::sys::signal::Signal;
 
-use super::hosts::{HOSTS, Hosts, Kind};
+use super::hosts::{FaultKind, HOSTS, Hosts};
 use crate::routers::shell;
-use crate::{Cluster, Reply, poll, smartnode};
+use crate::{Cluster, CommandOutput, poll, smartnode};
 
-const KINDS: &[Kind] = &[
-    Kind::Cut,
-    Kind::Deaf,
-    Kind::HalfCut,
-    Kind::Flapping,
-    Kind::Loss,
-    Kind::Delay,
-    Kind::Kill,
-    Kind::Pause,
-    Kind::PowerCut,
-    Kind::PowerCut,
-    Kind::FullDisk,
-    Kind::SlowDisk,
-    Kind::Clock,
-    Kind::Upgrade,
+const KINDS: &[FaultKind] = &[
+    FaultKind::Cut,
+    FaultKind::InboundCut,
+    FaultKind::HalfCut,
+    FaultKind::Flapping,
+    FaultKind::Loss,
+    FaultKind::Delay,
+    FaultKind::Kill,
+    FaultKind::Pause,
+    FaultKind::PowerCut,
+    FaultKind::PowerCut,
+    FaultKind::FullDisk,
+    FaultKind::SlowDisk,
+    FaultKind::Clock,
+    FaultKind::Upgrade,
 ];
 
 /// Three of them.
@@ -39,7 +39,7 @@ impl Namespaces {
     pub fn form() -> Self {
         let hosts = Namespaces(Mutex::new(Cluster::hosts(HOSTS, "chaos")));
         for at in 0..HOSTS {
-            let (_, data) = hosts.places(at);
+            let (_, data) = hosts.nic_and_disk(at);
             shell(&format!("truncate -s 4G {data}.disk; mkfs.ext4 -q {data}.disk; mount -o loop {data}.disk {data}"));
             shell(&format!("rmdir {data}/lost+found; chmod 700 {data}"));
         }
@@ -64,14 +64,14 @@ impl Namespaces {
 
 impl Drop for Namespaces {
     fn drop(&mut self) {
-        let disks: Vec<String> = (0..HOSTS).map(|at| self.places(at).1).collect();
+        let disks: Vec<String> = (0..HOSTS).map(|at| self.nic_and_disk(at).1).collect();
         self.cluster().lab.tear_down();
         disks.iter().for_each(|disk| _ = nix::mount::umount2(disk.as_str(), nix::mount::MntFlags::MNT_DETACH));
     }
 }
 
 impl Hosts for Namespaces {
-    fn kinds(&self) -> &'static [Kind] {
+    fn fault_kinds(&self) -> &'static [FaultKind] {
         KINDS
     }
 
@@ -83,65 +83,65 @@ impl Hosts for Namespaces {
         self.cluster().lab.host(at).address
     }
 
-    fn outside(&self) -> IpAddr {
+    fn client_address(&self) -> IpAddr {
         [10, 77, 0, 254].into()
     }
 
-    fn places(&self, at: usize) -> (&'static str, String) {
+    fn nic_and_disk(&self, at: usize) -> (&'static str, String) {
         ("eth0", self.cluster().lab.host(at).data_dir.display().to_string())
     }
 
-    fn cli(&self, at: usize, arguments: &[&str]) -> Reply {
+    fn cli(&self, at: usize, arguments: &[&str]) -> CommandOutput {
         let mut command = self.cluster().lab.client(at, arguments);
-        Reply::of(&command.stdin(Stdio::null()).output().expect("the CLI runs"))
+        CommandOutput::from_output(&command.stdin(Stdio::null()).output().expect("the CLI runs"))
     }
 
     fn get(&self, at: usize, path: &str) -> Option<(u16, serde_json::Value)> {
         let socket = self.cluster().lab.host(at).admin_socket();
-        let answer = crate::http::try_ask(&socket, "GET", path, &[], "").ok()?;
-        Some((answer.status, serde_json::from_str(&answer.body).ok()?))
+        let response = crate::http::try_request(&socket, "GET", path, &[], "").ok()?;
+        Some((response.status, serde_json::from_str(&response.body).ok()?))
     }
 
-    fn shell(&self, at: usize, script: &str) -> Reply {
+    fn shell(&self, at: usize, script: &str) -> CommandOutput {
         let mut command = self.cluster().command_on(at, "sh");
-        Reply::of(&command.args(["-c", script]).output().expect("a shell runs"))
+        CommandOutput::from_output(&command.args(["-c", script]).output().expect("a shell runs"))
     }
 
-    fn strike(&self, kind: Kind, at: usize) {
+    fn inject(&self, kind: FaultKind, at: usize) {
         let mut cluster = self.cluster();
         match kind {
-            Kind::Pause => cluster.lab.signal_daemon(at, Signal::SIGSTOP),
-            Kind::PowerCut => cluster.kill_host(at),
-            Kind::Upgrade => cluster.lab.signal_daemon(at, Signal::SIGTERM),
+            FaultKind::Pause => cluster.lab.signal_daemon(at, Signal::SIGSTOP),
+            FaultKind::PowerCut => cluster.kill_host(at),
+            FaultKind::Upgrade => cluster.lab.signal_daemon(at, Signal::SIGTERM),
             // All hosts have one clock, so a daemon is started with its own.
-            Kind::Clock => {
+            FaultKind::Clock => {
                 let variables =
                     cluster.clock_ahead(3_600).map(|(name, value)| format!("{}={}", name.display(), value.display()));
-                let program = cluster.path(&format!("ahead-{at}"));
+                let wrapper = cluster.path(&format!("ahead-{at}"));
                 fs::write(
-                    &program,
+                    &wrapper,
                     format!("#!/bin/sh\n{} exec {} \"$@\"\n", variables.join(" "), smartnode().display()),
                 )
                 .expect("a file");
-                fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("a program");
+                fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).expect("a program");
                 cluster.kill_daemon(at);
-                cluster.lab.host_mut(at).program = program;
+                cluster.lab.host_mut(at).binary = wrapper;
                 cluster.start(at);
-                cluster.lab.host_mut(at).program = smartnode();
+                cluster.lab.host_mut(at).binary = smartnode();
             }
             _ => cluster.kill_daemon(at),
         }
     }
 
-    fn mend(&self, kind: Kind, at: usize) {
+    fn heal(&self, kind: FaultKind, at: usize) {
         match kind {
-            Kind::Pause => return self.cluster().lab.signal_daemon(at, Signal::SIGCONT),
-            Kind::Upgrade => {
-                let has_ended = || {
+            FaultKind::Pause => return self.cluster().lab.signal_daemon(at, Signal::SIGCONT),
+            FaultKind::Upgrade => {
+                let has_exited = || {
                     let mut cluster = self.cluster();
-                    (cluster.lab.daemon_pid(at).is_none() || cluster.lab.daemon_ended(at).is_some()).then_some(())
+                    (cluster.lab.daemon_pid(at).is_none() || cluster.lab.daemon_exit_status(at).is_some()).then_some(())
                 };
-                poll::until("a daemon ends by SIGTERM", has_ended);
+                poll::until("a daemon ends by SIGTERM", has_exited);
             }
             _ => {}
         }

@@ -17,7 +17,7 @@ pub struct Span {
     /// Its end.
     pub until: Duration,
     /// What was then.
-    pub words: String,
+    pub label: String,
     /// It is a fault or an outage.
     pub is_bad: bool,
 }
@@ -36,7 +36,7 @@ pub struct Run {
 impl Run {
     /// Whether all checks have passed.
     pub fn is_clean(&self) -> bool {
-        self.checks.iter().all(|(_, found)| found.is_ok())
+        self.checks.iter().all(|(_, outcome)| outcome.is_ok())
     }
 }
 
@@ -47,12 +47,12 @@ td, th { padding: 3px 12px 3px 0; text-align: left; vertical-align: top } .lanes
 text-indent: 3px; font-size: 12px; background: #cfe3f7; border-left: 1px solid #56718c } .lanes .bad { background: #f7c9c4; border-color: #b3261e }
 .lanes .tick { background: none; overflow: visible }";
 
-fn text(words: &str) -> String {
-    words.replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;")
+fn escape(label: &str) -> String {
+    label.replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;")
 }
 
 /// The page.
-pub fn of(runs: &[Run]) -> String {
+pub fn render(runs: &[Run]) -> String {
     let clean = runs.iter().filter(|run| run.is_clean()).count();
     let mut page = format!(
         "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>Chaos</title><style>{STYLE}</style>\n"
@@ -60,9 +60,9 @@ pub fn of(runs: &[Run]) -> String {
     let _ = writeln!(page, "<h1>Chaos: {clean} of {} seeds are clean</h1>", runs.len());
     for run in runs {
         let _ = writeln!(page, "<h2>Seed {}</h2>\n{}<table>", run.seed, timeline(&run.spans));
-        for (what, found) in &run.checks {
-            let (result, words) = found.as_ref().map_or_else(|words| ("failed", words), |words| ("holds", words));
-            let _ = writeln!(page, "<tr><td class=\"{result}\">{result}<td>{what}<td>{}", text(words));
+        for (title, outcome) in &run.checks {
+            let (result, label) = outcome.as_ref().map_or_else(|label| ("failed", label), |label| ("holds", label));
+            let _ = writeln!(page, "<tr><td class=\"{result}\">{result}<td>{title}<td>{}", escape(label));
         }
         page += "</table>\n";
     }
@@ -71,27 +71,27 @@ pub fn of(runs: &[Run]) -> String {
 
 fn timeline(spans: &[Span]) -> String {
     let end = spans.iter().map(|span| span.until.as_secs() + 1).max().unwrap_or(1);
-    let share = |time: Duration| 100.0 * time.as_secs_f64() / end as f64;
+    let percent = |time: Duration| 100.0 * time.as_secs_f64() / end as f64;
     let mut table = "<table class=\"lanes\"><tr><th>seconds<td>".to_owned();
     for second in (0..end).step_by(10 * end.div_ceil(200) as usize) {
         let _ = write!(
             table,
             "<span class=\"tick\" style=\"left: {:.2}%\">{second}</span>",
-            share(Duration::from_secs(second))
+            percent(Duration::from_secs(second))
         );
     }
     let order = |lane: &str| {
         ["faults", "leader", "machine", "changes"].iter().position(|first| lane.starts_with(first)).unwrap_or(9)
     };
     for (_, lane) in spans.iter().map(|span| (order(&span.lane), &span.lane)).collect::<BTreeSet<_>>() {
-        let _ = write!(table, "\n<tr><th>{}<td>", text(lane));
+        let _ = write!(table, "\n<tr><th>{}<td>", escape(lane));
         for span in spans.iter().filter(|span| span.lane == *lane) {
-            let (class, words, length) =
-                (if span.is_bad { "bad" } else { "" }, text(&span.words), span.until - span.from);
-            let place = format!("left: {:.2}%; width: {:.2}%", share(span.from), share(length));
+            let (class, label, length) =
+                (if span.is_bad { "bad" } else { "" }, escape(&span.label), span.until - span.from);
+            let style = format!("left: {:.2}%; width: {:.2}%", percent(span.from), percent(length));
             let _ = write!(
                 table,
-                "<span class=\"{class}\" style=\"{place}\" title=\"{words}, {length:.1?}\">{words}</span>"
+                "<span class=\"{class}\" style=\"{style}\" title=\"{label}, {length:.1?}\">{label}</span>"
             );
         }
     }

@@ -7,11 +7,11 @@ pub const HOSTS: usize = 3;
 
 /// What happens to a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum FaultKind {
     /// It is cut off from the others.
     Cut,
     /// It hears nothing of the others, which hear it.
-    Deaf,
+    InboundCut,
     /// It is cut off from one other host.
     HalfCut,
     /// It is cut off and connected by turns.
@@ -38,24 +38,24 @@ pub enum Kind {
     Upgrade,
 }
 
-impl Kind {
+impl FaultKind {
     /// For people.
-    pub fn words(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
-            Kind::Cut => "cut off",
-            Kind::Deaf => "one-way cut",
-            Kind::HalfCut => "cut from one",
-            Kind::Flapping => "flapping",
-            Kind::Loss => "loss",
-            Kind::Delay => "delay",
-            Kind::Kill => "kill -9",
-            Kind::Pause => "pause",
-            Kind::PowerCut => "power cut",
-            Kind::Panic => "kernel panic",
-            Kind::FullDisk => "full disk",
-            Kind::SlowDisk => "slow disk",
-            Kind::Clock => "clock jump",
-            Kind::Upgrade => "upgrade",
+            FaultKind::Cut => "cut off",
+            FaultKind::InboundCut => "one-way cut",
+            FaultKind::HalfCut => "cut from one",
+            FaultKind::Flapping => "flapping",
+            FaultKind::Loss => "loss",
+            FaultKind::Delay => "delay",
+            FaultKind::Kill => "kill -9",
+            FaultKind::Pause => "pause",
+            FaultKind::PowerCut => "power cut",
+            FaultKind::Panic => "kernel panic",
+            FaultKind::FullDisk => "full disk",
+            FaultKind::SlowDisk => "slow disk",
+            FaultKind::Clock => "clock jump",
+            FaultKind::Upgrade => "upgrade",
         }
     }
 }
@@ -63,16 +63,16 @@ impl Kind {
 /// A fault with its time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
-    pub kind: Kind,
+    pub kind: FaultKind,
     pub host: usize,
     pub from: Duration,
     pub until: Duration,
 }
 
 /// Numbers from a seed (SplitMix64).
-pub struct Dice(pub u64);
+pub struct SplitMix(pub u64);
 
-impl Dice {
+impl SplitMix {
     /// The next one below `bound`.
     pub fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -84,18 +84,18 @@ impl Dice {
 
 /// A host has one fault at a time, and two hosts may have one at once. Some faults last longer than a lease. All times are
 /// multiplied by `slowness`.
-pub fn of(seed: u64, length: Duration, kinds: &[Kind], slowness: u32) -> Vec<Fault> {
-    let (mut dice, mut faults, mut from) = (Dice(seed), Vec::<Fault>::new(), Duration::ZERO);
-    let span = |dice: &mut Dice, least: usize, most: usize| {
-        Duration::from_millis((least + dice.below(most - least)) as u64) * slowness
+pub fn generate(seed: u64, length: Duration, kinds: &[FaultKind], slowness: u32) -> Vec<Fault> {
+    let (mut rng, mut faults, mut from) = (SplitMix(seed), Vec::<Fault>::new(), Duration::ZERO);
+    let span = |rng: &mut SplitMix, min: usize, max: usize| {
+        Duration::from_millis((min + rng.below(max - min)) as u64) * slowness
     };
     while from < length {
-        from += span(&mut dice, 3_000, 9_000);
-        let struck: Vec<usize> =
+        from += span(&mut rng, 3_000, 9_000);
+        let faulty: Vec<usize> =
             faults.iter().filter(|it| it.until + Duration::from_secs(2) * slowness > from).map(|it| it.host).collect();
-        let (kind, host) = (kinds[dice.below(kinds.len())], dice.below(HOSTS));
-        if struck.len() < 2 && !struck.contains(&host) {
-            faults.push(Fault { kind, host, from, until: from + span(&mut dice, 2_000, 16_000) });
+        let (kind, host) = (kinds[rng.below(kinds.len())], rng.below(HOSTS));
+        if faulty.len() < 2 && !faulty.contains(&host) {
+            faults.push(Fault { kind, host, from, until: from + span(&mut rng, 2_000, 16_000) });
         }
     }
     faults
@@ -106,11 +106,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_one_schedule_in_which_a_host_has_one_fault_at_a_time() {
-        let of = |seed| of(seed, Duration::from_secs(600), &[Kind::Cut, Kind::Kill], 1);
-        assert!(of(1) == of(1) && of(1) != of(2) && of(1).len() > 30);
+    fn schedule_is_deterministic_and_faults_per_host_never_overlap() {
+        let schedule = |seed| generate(seed, Duration::from_secs(600), &[FaultKind::Cut, FaultKind::Kill], 1);
+        assert!(schedule(1) == schedule(1) && schedule(1) != schedule(2) && schedule(1).len() > 30);
         for host in 0..HOSTS {
-            let own: Vec<Fault> = of(1).into_iter().filter(|fault| fault.host == host).collect();
+            let own: Vec<Fault> = schedule(1).into_iter().filter(|fault| fault.host == host).collect();
             assert!(own.windows(2).all(|pair| pair[0].until < pair[1].from));
         }
     }

@@ -18,7 +18,7 @@ pub const EXCLUSIVE: [&str; 3] = ["single", "copied", "alone"];
 /// It tells the witness its name and a number of its run, 20 times a second, and who has sent it a datagram. It appends what it
 /// gets at port 80 to its journal, and answers when that is on the disk; `all` gets the whole journal. A machine that is not
 /// exclusive sends its name to all addresses that the others may have.
-const PROGRAM: &str = r#"($name, $ip, $port) = @ARGV; $run = int(rand(1e9)); $SIG{PIPE} = "IGNORE";
+const SCRIPT: &str = r#"($name, $ip, $port) = @ARGV; $run = int(rand(1e9)); $SIG{PIPE} = "IGNORE";
 sub place { pack("SnC4x8", 2, $_[1], split(/\./, $_[0])) }
 socket(U, 2, 2, 0); setsockopt(U, 1, 6, 1); bind(U, place("0.0.0.0", 9));
 if (!fork) { while (1) { send(U, "runs $name $run", 0, place($ip, $port)); select(undef, undef, undef, 0.05) } }
@@ -31,22 +31,22 @@ while (1) { accept(C, S) or next; setsockopt(C, 1, 20, pack("qq", 2, 0)); $line 
     elsif ($line =~ /^\d+\n$/) { print C $line if $name eq "web" || syswrite(J, $line) == length $line } close C }"#;
 
 /// Creates them.
-pub fn create(hosts: &dyn Hosts, witness: SocketAddr) {
-    let (ip, port) = (witness.ip().to_string(), witness.port().to_string());
-    let say = |line: &str| hosts.cli(0, &words(line)).ok();
+pub fn create(hosts: &dyn Hosts, monitor: SocketAddr) {
+    let (ip, port) = (monitor.ip().to_string(), monitor.port().to_string());
+    let run = |line: &str| hosts.cli(0, &words(line)).ok();
     let start = |name: &str, line: &str| {
         let line = format!(
             "{line} --image perl --network lan --cpu 0.05 --stop-timeout 1s --wait --timeout 5m -- /usr/bin/perl -e"
         );
-        hosts.cli(0, &[&words(&line)[..], &[PROGRAM, name, &ip, &port]].concat()).ok();
+        hosts.cli(0, &[&words(&line)[..], &[SCRIPT, name, &ip, &port]].concat()).ok();
     };
-    say(&format!("tenant create other --reach {ip}/32"));
+    run(&format!("tenant create other --reach {ip}/32"));
     for tenant in ["default", "other"] {
-        say(&format!("--tenant {tenant} image from-host perl /usr/bin/perl"));
-        say(&format!("--tenant {tenant} network create lan --subnet 10.9.0.0/24"));
+        run(&format!("--tenant {tenant} image from-host perl /usr/bin/perl"));
+        run(&format!("--tenant {tenant} network create lan --subnet 10.9.0.0/24"));
     }
     for ((name, port), copies) in JOURNALS.into_iter().zip(0..) {
-        say(&format!("volume create {name} --size 32MiB --copies {copies} --every 1s"));
+        run(&format!("volume create {name} --size 32MiB --copies {copies} --every 1s"));
         start(name, &format!("machine create {name} -v {name}:/data -p {port}:80"));
     }
     start("alone", "machine create alone --exclusive");

@@ -17,26 +17,26 @@ struct Follower {
 }
 
 impl Follower {
-    fn on(cluster: &Cluster, at: usize, since: Option<&str>) -> Self {
+    fn start(cluster: &Cluster, at: usize, since: Option<&str>) -> Self {
         let mut arguments = vec!["events", "--follow", "-o", "json", "--timeout", "1s"];
         arguments.extend(since.into_iter().flat_map(|cursor| ["--since", cursor]));
         let mut command = cluster.client(at, &arguments);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("a follower");
         let lines = BufReader::new(child.stdout.take().expect("its output")).lines();
-        let (tell, events) = mpsc::channel();
+        let (sender, events) = mpsc::channel();
         std::thread::spawn(move || {
             for line in lines.map_while(Result::ok) {
-                let _ = tell.send(serde_json::from_str(&line).expect("an event"));
+                let _ = sender.send(serde_json::from_str(&line).expect("an event"));
             }
         });
         Follower { child, events }
     }
 
     /// Adds new events to `seen`, until the one about the tenant `last` has arrived.
-    fn read_to(&self, last: &str, seen: &mut Vec<Value>) {
+    fn read_until(&self, last: &str, received: &mut Vec<Value>) {
         poll::until(&format!("the event of {last}"), || {
-            seen.extend(self.events.try_iter());
-            seen.iter().any(|event| event["subject"] == last).then_some(())
+            received.extend(self.events.try_iter());
+            received.iter().any(|event| event["subject"] == last).then_some(())
         });
     }
 }
@@ -55,50 +55,50 @@ fn position(event: &Value) -> Option<(String, String)> {
     Some((cursor, event["subject"].as_str()?.to_owned()))
 }
 
-fn last_cursor(seen: &[Value]) -> String {
-    seen.last().and_then(|event| event["cursor"].as_str()).expect("a cursor").to_owned()
+fn last_cursor(received: &[Value]) -> String {
+    received.last().and_then(|event| event["cursor"].as_str()).expect("a cursor").to_owned()
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn events_go_on_at_another_node_where_the_first_one_ended() {
-    let mut cluster = Cluster::of(3, "event");
+fn event_stream_resumes_on_another_node() {
+    let mut cluster = Cluster::new(3, "event");
     let create = |cluster: &Cluster, at: usize, name: &str| {
         let done = || matches!(cluster.cli(at, &["tenant", "create", name]).code, 0 | 5).then_some(());
         poll::until(&format!("tenant {name}"), done);
     };
-    let mut seen = Vec::new();
-    let first = Follower::on(&cluster, 0, None);
+    let mut received = Vec::new();
+    let first = Follower::start(&cluster, 0, None);
     for number in 0..5 {
         create(&cluster, number % 3, &format!("a{number}"));
     }
-    first.read_to("a4", &mut seen);
+    first.read_until("a4", &mut received);
     cluster.kill_daemon(0);
     // No client is connected during these events.
     for number in 0..5 {
         create(&cluster, 1, &format!("b{number}"));
     }
     drop(first);
-    let second = Follower::on(&cluster, 1, Some(&last_cursor(&seen)));
+    let second = Follower::start(&cluster, 1, Some(&last_cursor(&received)));
     create(&cluster, 2, "c0");
-    second.read_to("c0", &mut seen);
+    second.read_until("c0", &mut received);
     // The same cursor works on the first node, too, once it is back.
     cluster.start(0);
     cluster.wait_ready(0);
-    let third = Follower::on(&cluster, 0, Some(&last_cursor(&seen)));
+    let third = Follower::start(&cluster, 0, Some(&last_cursor(&received)));
     create(&cluster, 1, "d0");
-    third.read_to("d0", &mut seen);
+    third.read_until("d0", &mut received);
 
-    let told: Vec<_> = seen.iter().filter_map(position).collect();
-    let distinct: BTreeSet<_> = told.iter().map(|(cursor, _)| cursor).collect();
-    assert_eq!(distinct.len(), told.len(), "one was told twice: {told:?}");
-    let whole = cluster.cli(2, &["events", "-o", "json"]).ok().stdout;
-    let whole: Vec<Value> = whole.lines().map(|line| serde_json::from_str(line).expect("an event")).collect();
-    let mut whole: Vec<_> = whole.iter().filter_map(position).collect();
-    let end = whole.iter().position(|(_, subject)| subject == "d0").expect("the last one");
-    whole.truncate(end + 1);
-    let told: Vec<_> = told.into_iter().take_while(|(_, subject)| subject != "d0").collect();
-    assert_eq!(told, whole[..whole.len() - 1], "the third node tells the same history");
+    let streamed: Vec<_> = received.iter().filter_map(position).collect();
+    let distinct: BTreeSet<_> = streamed.iter().map(|(cursor, _)| cursor).collect();
+    assert_eq!(distinct.len(), streamed.len(), "one was told twice: {streamed:?}");
+    let history = cluster.cli(2, &["events", "-o", "json"]).ok().stdout;
+    let history: Vec<Value> = history.lines().map(|line| serde_json::from_str(line).expect("an event")).collect();
+    let mut history: Vec<_> = history.iter().filter_map(position).collect();
+    let end = history.iter().position(|(_, subject)| subject == "d0").expect("the last one");
+    history.truncate(end + 1);
+    let streamed: Vec<_> = streamed.into_iter().take_while(|(_, subject)| subject != "d0").collect();
+    assert_eq!(streamed, history[..history.len() - 1], "the third node tells the same history");
 
     // Events of one tenant alone. Then a cursor that is invalid, and one of an epoch that never existed.
     let one = cluster.cli(1, &["events", "--tenant", "b3", "-o", "json"]).ok().stdout;
@@ -113,7 +113,7 @@ fn events_go_on_at_another_node_where_the_first_one_ended() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn another_host_asks_by_tls_and_with_a_token() {
+fn remote_admin_access_needs_tls_and_a_token() {
     let mut cluster = Cluster::hosts(2, "tls");
     let address = format!("{}:7421", cluster.lab.host(0).address);
     cluster.lab.start_daemon(0, &["init", "--admin-listen", &address]).expect("a daemon");
@@ -121,13 +121,14 @@ fn another_host_asks_by_tls_and_with_a_token() {
     let data = cluster.lab.host(0).data_dir.clone();
     let (ca, token) = (data.join("ca.pem"), data.join("admin.token"));
     let (ca, token, url) = (ca.to_str().unwrap(), token.to_str().unwrap(), format!("https://{address}"));
-    let ask = |flags: &[&str]| cluster.cli(1, &[&["node", "list", "-o", "name", "--admin", &url][..], flags].concat());
+    let list_nodes =
+        |flags: &[&str]| cluster.cli(1, &[&["node", "list", "-o", "name", "--admin", &url][..], flags].concat());
 
-    assert_eq!(ask(&["--ca", ca, "--token-file", token]).ok().stdout, "n1\n");
-    let no_token = ask(&["--ca", ca]);
+    assert_eq!(list_nodes(&["--ca", ca, "--token-file", token]).ok().stdout, "n1\n");
+    let no_token = list_nodes(&["--ca", ca]);
     assert_eq!(no_token.code, 4, "{no_token:?}");
     assert!(no_token.stderr.contains("token"), "{no_token:?}");
-    let no_ca = ask(&["--token-file", token]);
+    let no_ca = list_nodes(&["--token-file", token]);
     assert_eq!(no_ca.code, 2, "{no_ca:?}");
     let plain_client =
         cluster.cli(1, &["node", "list", "--admin", &format!("http://{address}"), "--token-file", token]);
@@ -136,9 +137,10 @@ fn another_host_asks_by_tls_and_with_a_token() {
     // With the CA of another cluster, the client rejects the node before it sends the token.
     cluster.lab.start_daemon(1, &["init"]).expect("a daemon");
     cluster.wait_ready(1);
-    let ask = |flags: &[&str]| cluster.cli(1, &[&["node", "list", "-o", "name", "--admin", &url][..], flags].concat());
+    let list_nodes =
+        |flags: &[&str]| cluster.cli(1, &[&["node", "list", "-o", "name", "--admin", &url][..], flags].concat());
     let foreign = cluster.lab.host(1).data_dir.join("ca.pem");
-    let refused = ask(&["--ca", foreign.to_str().unwrap(), "--token-file", token]);
+    let refused = list_nodes(&["--ca", foreign.to_str().unwrap(), "--token-file", token]);
     assert!(refused.code == 4 && refused.stderr.contains("another cluster"), "{refused:?}");
 
     // Connections without a handshake do not block others, and are closed.
@@ -149,28 +151,28 @@ fn another_host_asks_by_tls_and_with_a_token() {
     );
     let mut idle = cluster.command_on(1, "/bin/bash");
     let mut idle = idle.args(["-c", &script]).stdout(Stdio::piped()).spawn().expect("bash");
-    let mut words = BufReader::new(idle.stdout.take().expect("its output")).lines();
-    assert_eq!(words.next().expect("a line").expect("text"), "open");
-    ask(&["--ca", ca, "--token-file", token]).ok();
+    let mut lines = BufReader::new(idle.stdout.take().expect("its output")).lines();
+    assert_eq!(lines.next().expect("a line").expect("text"), "open");
+    list_nodes(&["--ca", ca, "--token-file", token]).ok();
     let open = cluster.run_on(0, "ss", &["-Htn", "state", "established", "sport = :7421"]).ok().stdout;
     assert!(open.lines().count() >= 100, "the request was served only after idle connections timed out: {open}");
-    assert_eq!(words.next().expect("a line").expect("text"), "ended 1", "a handshake is bounded in time");
+    assert_eq!(lines.next().expect("a line").expect("text"), "ended 1", "a handshake is bounded in time");
     let _ = idle.wait();
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_service_s_unit_is_told_in_the_shape_asked_for() {
+fn service_install_supports_json_output() {
     let cluster = Cluster::hosts(1, "unit");
     let directory = cluster.path("units");
     std::fs::create_dir(&directory).expect("a directory");
     let unit = directory.join("smartnode.service");
-    let run = |words: &[&str]| {
+    let run = |args: &[&str]| {
         let flags = ["--unit-dir", directory.to_str().unwrap(), "-o", "json"];
-        cluster.cli(0, &[&["service"], words, &flags].concat()).ok().json()
+        cluster.cli(0, &[&["service"], args, &flags].concat()).ok().json()
     };
-    let rehearsed = run(&["install", "--dry-run"]);
-    assert!(rehearsed["done"] == false && rehearsed["text"].as_str().unwrap().contains("ExecStart="), "{rehearsed}");
+    let dry_run = run(&["install", "--dry-run"]);
+    assert!(dry_run["done"] == false && dry_run["text"].as_str().unwrap().contains("ExecStart="), "{dry_run}");
     let installed = run(&["install"]);
     assert!(installed["done"] == true && installed["unit"] == unit.to_str().unwrap() && unit.exists(), "{installed}");
     assert_eq!(run(&["uninstall"])["done"], true);

@@ -13,7 +13,7 @@ use fabric::testing::scaled;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use smartnode_lab::outside::REQUEST;
+use smartnode_lab::external_client::REQUEST;
 use smartnode_tests::machines::owner;
 use smartnode_tests::{Cluster, http, poll, runtimes, smartnode};
 
@@ -21,9 +21,9 @@ use smartnode_tests::{Cluster, http, poll, runtimes, smartnode};
 const READ_TIMEOUT: Duration = Duration::from_secs(16);
 
 /// A process that is killed with its children when the test ends.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = kill(Pid::from_raw(self.0.id() as i32), Signal::SIGTERM);
         let _ = self.0.wait();
@@ -43,7 +43,7 @@ fn rewrite(app: &Path, from: &str, to: &str) {
 }
 
 #[test]
-fn an_app_is_developed_without_a_fabric() {
+fn app_dev_works_without_a_cluster() {
     let folder = tempfile::tempdir().unwrap();
     let (app, socket) = (folder.path().join("shop"), folder.path().join("app.sock"));
     let path = app.to_str().unwrap();
@@ -55,20 +55,20 @@ fn an_app_is_developed_without_a_fabric() {
     let listen = format!("unix:{}", socket.display());
     let mut command = Command::new(smartnode());
     command.args(["app", "dev", path, "--listen", &listen]).stdin(Stdio::null()).stderr(Stdio::null());
-    let running = Running(command.spawn().unwrap());
-    let says = |words: &str| http::get(&socket, "/?name=Ada").as_deref() == Some(words);
-    poll::until("it answers", || says("Hello, Ada!\n").then_some(()));
+    let running = ChildGuard(command.spawn().unwrap());
+    let responds = |text: &str| http::get(&socket, "/?name=Ada").as_deref() == Some(text);
+    poll::until("it answers", || responds("Hello, Ada!\n").then_some(()));
     assert_eq!(http::get(&socket, "/").as_deref(), Some("Hello, everybody!\n"), "it has the variables of its folder");
     rewrite(&app, "Hello", "Goodbye");
-    poll::until("its change answers", || says("Goodbye, Ada!\n").then_some(()));
+    poll::until("its change answers", || responds("Goodbye, Ada!\n").then_some(()));
     rewrite(&app, "export default {", "export default {{");
-    poll::stays("the version that runs goes on", Duration::from_millis(500), || says("Goodbye, Ada!\n"));
+    poll::stays("the version that runs goes on", Duration::from_millis(500), || responds("Goodbye, Ada!\n"));
     drop(running);
-    assert!(!says("Goodbye, Ada!\n"), "its process has ended");
+    assert!(!responds("Goodbye, Ada!\n"), "its process has ended");
 }
 
-fn ask(door: SocketAddr, request: &[u8]) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&door, scaled(Duration::from_secs(1)))?;
+fn send(address: SocketAddr, request: &[u8]) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(1)))?;
     stream.set_read_timeout(Some(scaled(READ_TIMEOUT)))?;
     stream.write_all(request)?;
     let mut text = String::new();
@@ -77,9 +77,9 @@ fn ask(door: SocketAddr, request: &[u8]) -> io::Result<String> {
 }
 
 /// The answer of an app at a port of a node: head and body.
-fn asked_at(cluster: &Cluster, at: usize, port: u16, request: &[u8]) -> Option<(String, String)> {
-    let door = SocketAddr::new(cluster.lab.host(at).address, port);
-    let text = cluster.in_network(None, || ask(door, request)).ok()?;
+fn request_at(cluster: &Cluster, at: usize, port: u16, request: &[u8]) -> Option<(String, String)> {
+    let address = SocketAddr::new(cluster.lab.host(at).address, port);
+    let text = cluster.in_network(None, || send(address, request)).ok()?;
     text.split_once("\r\n\r\n").map(|(head, body)| (head.to_lowercase(), body.to_owned()))
 }
 
@@ -93,91 +93,94 @@ fn post(path: &str, body: &str) -> String {
 }
 
 /// The answer of the app at port 8080 of the first node.
-fn answer(cluster: &Cluster) -> Option<String> {
-    asked_at(cluster, 0, 8080, REQUEST).map(|(_, body)| body)
+fn app_body(cluster: &Cluster) -> Option<String> {
+    request_at(cluster, 0, 8080, REQUEST).map(|(_, body)| body)
 }
 
 /// The answer of the front door for a host name.
-fn answer_of(cluster: &Cluster, host: &str) -> Option<String> {
-    let (head, body) = asked_at(cluster, 0, 80, get(host, "/").as_bytes())?;
+fn ingress_body(cluster: &Cluster, host: &str) -> Option<String> {
+    let (head, body) = request_at(cluster, 0, 80, get(host, "/").as_bytes())?;
     head.starts_with("http/1.1 200").then_some(body)
 }
 
-const QUIET: &str = "/v1/tenants/default/services/quiet";
+const IDLE_APP_PATH: &str = "/v1/tenants/default/services/quiet";
 
 /// Deploys apps that are only reachable through front doors, and stop all instances as soon as they get no requests.
-fn deploy_quiet(cluster: &Cluster, path: &str) {
+fn deploy_idle_apps(cluster: &Cluster, path: &str) {
     cluster.cli(0, &["app", "deploy", path, "--name", "quiet", "--domain", "quiet.example.org"]).ok();
-    let soon = r#"{"spec": {"scaling": {"shrink_after_ms": 1}, "update": {"drain_ms": 1}}}"#;
-    let changed = http::ask(&cluster.lab.host(0).admin_socket(), "PATCH", QUIET, &[], soon);
+    let patch = r#"{"spec": {"scaling": {"shrink_after_ms": 1}, "update": {"drain_ms": 1}}}"#;
+    let changed = http::request(&cluster.lab.host(0).admin_socket(), "PATCH", IDLE_APP_PATH, &[], patch);
     assert_eq!(changed.status, 200, "{changed:?}");
     // Far more apps than a node can run at a time.
-    runtimes::deploy_like(cluster, "quiet", (1..=100).map(|number| format!("quiet{number}")));
+    runtimes::deploy_clones(cluster, "quiet", (1..=100).map(|number| format!("quiet{number}")));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn an_app_is_deployed_and_returns_to_its_former_version() {
-    let cluster = Cluster::with_door(1, "apps");
+fn app_deploys_and_rolls_back() {
+    let cluster = Cluster::with_ingress(1, "apps");
     let folder = tempfile::tempdir().unwrap();
     let app = folder.path().join("shop");
     let path = app.to_str().unwrap();
     cluster.cli(0, &["app", "init", path]).ok();
     let deploy = ["app", "deploy", path, "--port", "8080", "-e", "GREETED=all", "-o", "json"];
-    let made = cluster.cli(0, &deploy).ok().json();
-    assert!(made["version"] == 1 && made["url"].as_str().is_some_and(|url| url.ends_with(":8080")), "{made}");
-    let says = |words: &str| (answer(&cluster).as_deref() == Some(words)).then_some(());
-    poll::until("it answers", || says("Hello, all!\n"));
-    deploy_quiet(&cluster, path);
+    let deployed = cluster.cli(0, &deploy).ok().json();
+    assert!(
+        deployed["version"] == 1 && deployed["url"].as_str().is_some_and(|url| url.ends_with(":8080")),
+        "{deployed}"
+    );
+    let responds = |text: &str| (app_body(&cluster).as_deref() == Some(text)).then_some(());
+    poll::until("it answers", || responds("Hello, all!\n"));
+    deploy_idle_apps(&cluster, path);
 
     rewrite(&app, "Hello", "Goodbye");
     assert_eq!(cluster.cli(0, &deploy).ok().json()["version"], 2);
-    poll::until("its new version answers", || says("Goodbye, all!\n"));
+    poll::until("its new version answers", || responds("Goodbye, all!\n"));
     rewrite(&app, "export default {", "export default {{");
     cluster.cli(0, &deploy).expect(1, &["main.js:", "SyntaxError"]);
-    assert!(says("Goodbye, all!\n").is_some(), "the version that runs goes on");
+    assert!(responds("Goodbye, all!\n").is_some(), "the version that runs goes on");
 
     cluster.cli(0, &["app", "rollback", "shop"]).ok();
-    poll::until("the former version answers", || says("Hello, all!\n"));
+    poll::until("the former version answers", || responds("Hello, all!\n"));
 
     rewrite(&app, "export default {{", "export default {");
     let preview = cluster.cli(0, &["app", "deploy", path, "--preview", "-o", "json"]).ok().json();
     assert!(preview["version"] == 3 && preview["url"].as_str().is_some_and(|url| url.ends_with(":8081")), "{preview}");
-    let previewed = || asked_at(&cluster, 0, 8081, REQUEST).filter(|(_, body)| body == "Goodbye, all!\n");
+    let previewed = || request_at(&cluster, 0, 8081, REQUEST).filter(|(_, body)| body == "Goodbye, all!\n");
     poll::until("the preview answers at its own address", previewed);
-    assert!(says("Hello, all!\n").is_some(), "nobody else sees it");
+    assert!(responds("Hello, all!\n").is_some(), "nobody else sees it");
     cluster.cli(0, &["app", "traffic", "shop", "1=50", "3=50"]).expect(5, &["no domain leads to shop"]);
     cluster.cli(0, &["service", "update", "shop", "--domain", "shop.example.org=8080", "--wait"]).ok();
     cluster.cli(0, &["app", "traffic", "shop", "1=50", "3=50"]).ok();
     poll::until("both versions answer at the domain", || {
-        let answers: BTreeSet<String> = (0..20).filter_map(|_| answer_of(&cluster, "shop.example.org")).collect();
-        answers.iter().map(String::as_str).eq(["Goodbye, all!\n", "Hello, all!\n"]).then_some(())
+        let bodies: BTreeSet<String> = (0..20).filter_map(|_| ingress_body(&cluster, "shop.example.org")).collect();
+        bodies.iter().map(String::as_str).eq(["Goodbye, all!\n", "Hello, all!\n"]).then_some(())
     });
     cluster.cli(0, &["app", "traffic", "shop", "3=100"]).ok();
-    poll::until("it takes the place of the app", || says("Goodbye, all!\n"));
+    poll::until("it takes the place of the app", || responds("Goodbye, all!\n"));
 
     // Without a network, both the command and the app's error say what helps.
-    fs::write(app.join("main.js"), ASKING).unwrap();
-    let asking = cluster.cli(0, &["app", "deploy", path, "--name", "asking", "--port", "8085"]).ok();
-    assert!(asking.stderr.contains("--network default"), "{asking:?}");
-    let refused = || asked_at(&cluster, 0, 8085, REQUEST).filter(|(_, body)| body.contains("--network default"));
+    fs::write(app.join("main.js"), FETCHING_APP).unwrap();
+    let output = cluster.cli(0, &["app", "deploy", path, "--name", "asking", "--port", "8085"]).ok();
+    assert!(output.stderr.contains("--network default"), "{output:?}");
+    let refused = || request_at(&cluster, 0, 8085, REQUEST).filter(|(_, body)| body.contains("--network default"));
     poll::until("fetch says what it lacks", refused);
 
     cluster.cli(0, &["app", "delete", "shop", "--yes"]).ok();
     assert!(!cluster.cli(0, &["app", "list", "-o", "name"]).ok().stdout.contains("shop"));
-    let instances = || Some(cluster.get(0, QUIET)?["machines"].as_array()?.len());
+    let instances = || Some(cluster.get(0, IDLE_APP_PATH)?["machines"].as_array()?.len());
     poll::until("an app that nobody asks for has no instance", || (instances()? == 0).then_some(()));
     for host in ["quiet.example.org", "quiet100.example.org"] {
-        assert_eq!(answer_of(&cluster, host).as_deref(), Some("Hello, world!\n"), "a request waits for one");
+        assert_eq!(ingress_body(&cluster, host).as_deref(), Some("Hello, world!\n"), "a request waits for one");
     }
 }
 
 /// An app that answers with the reason why its `fetch` has failed.
-const ASKING: &str = "export default {
+const FETCHING_APP: &str = "export default {
   fetch: async () => new Response(await fetch('http://example.invalid/').then(() => 'well', (error) => error.message)),
 };";
 /// An app that answers with the time, which may be cached for a minute.
-const ORIGIN: &str = "export default {
+const ORIGIN_APP: &str = "export default {
   fetch: () => new Response(`made at ${Date.now()}`, { headers: { 'cache-control': 'max-age=60' } }),
 };";
 /// Name, example, and flags of `app deploy`.
@@ -195,7 +198,7 @@ const REPORTER: &str = "/v1/tenants/default/services/reporter-cron-1-1";
 fn deploy_examples(cluster: &Cluster, folder: &Path) {
     let origin = folder.join("origin");
     fs::create_dir(&origin).unwrap();
-    fs::write(origin.join("main.js"), ORIGIN).unwrap();
+    fs::write(origin.join("main.js"), ORIGIN_APP).unwrap();
     let flags = ["--domain", "origin.example.org", "--network", "default", "--instances", "2"];
     cluster.cli(0, &[&["app", "deploy", origin.to_str().unwrap()][..], &flags].concat()).ok();
     std::thread::scope(|scope| {
@@ -211,16 +214,17 @@ fn deploy_examples(cluster: &Cluster, folder: &Path) {
 }
 
 /// Posts a message in the chat, and returns its number.
-fn said(cluster: &Cluster, at: usize) -> u64 {
-    let words = post("/messages", r#"{"name":"Ada","words":"Hi!"}"#);
-    let say = || asked_at(cluster, at, 8081, words.as_bytes()).filter(|(head, _)| head.starts_with("http/1.1 201"));
-    let ((_, answer), _) = poll::until("something is said", say);
-    serde_json::from_str::<Value>(&answer).unwrap()["id"].as_u64().unwrap()
+fn post_message(cluster: &Cluster, at: usize) -> u64 {
+    let text = post("/messages", r#"{"name":"Ada","words":"Hi!"}"#);
+    let try_post =
+        || request_at(cluster, at, 8081, text.as_bytes()).filter(|(head, _)| head.starts_with("http/1.1 201"));
+    let ((_, body), _) = poll::until("something is said", try_post);
+    serde_json::from_str::<Value>(&body).unwrap()["id"].as_u64().unwrap()
 }
 
 /// Checks that the proxy caches the answers of its origin, and that the reporter finds the origin alive.
-fn looked_at(cluster: &Cluster, at: usize) {
-    let proxied = || Some(asked_at(cluster, at, 8082, REQUEST)?.1).filter(|body| body.starts_with("made at"));
+fn check_proxy_and_reporter(cluster: &Cluster, at: usize) {
+    let proxied = || Some(request_at(cluster, at, 8082, REQUEST)?.1).filter(|body| body.starts_with("made at"));
     poll::until("the proxy answers twice the same", || (proxied()? == proxied()?).then_some(()));
     let last = || {
         let job = cluster.get(at, REPORTER)?;
@@ -232,49 +236,49 @@ fn looked_at(cluster: &Cluster, at: usize) {
         let run = last()?;
         (run["number"].as_u64() > before && run["ended_ms"].is_u64() && run["failure"].is_null()).then_some(())
     });
-    let reported = || asked_at(cluster, at, 8083, REQUEST).filter(|(_, body)| body.contains("8080/: status 200"));
+    let reported = || request_at(cluster, at, 8083, REQUEST).filter(|(_, body)| body.contains("8080/: status 200"));
     poll::until("it reports", reported);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn examples_outlive_their_node_and_updates_and_moves_lose_no_request() {
-    let mut cluster = Cluster::with_door(3, "kv");
+fn example_apps_survive_updates_moves_and_node_loss() {
+    let mut cluster = Cluster::with_ingress(3, "kv");
     let folder = tempfile::tempdir().unwrap();
     deploy_examples(&cluster, folder.path());
     let shorten = || {
-        let (head, short) = asked_at(&cluster, 0, 8080, post("/", "https://example.org").as_bytes())?;
+        let (head, short) = request_at(&cluster, 0, 8080, post("/", "https://example.org").as_bytes())?;
         head.starts_with("http/1.1 201").then(|| short.trim().rsplit('/').next().unwrap_or_default().to_owned())
     };
     let (name, _) = poll::until("an address is shortened", shorten);
-    let leads = |cluster: &Cluster, at| {
-        let (head, _) = asked_at(cluster, at, 8080, get("links", &format!("/{name}")).as_bytes())?;
+    let redirects = |cluster: &Cluster, at| {
+        let (head, _) = request_at(cluster, at, 8080, get("links", &format!("/{name}")).as_bytes())?;
         head.contains("location: https://example.org/").then_some(())
     };
-    poll::until("it leads there through another node", || leads(&cluster, 1));
-    let first = said(&cluster, 0);
-    looked_at(&cluster, 0);
+    poll::until("it leads there through another node", || redirects(&cluster, 1));
+    let first = post_message(&cluster, 0);
+    check_proxy_and_reporter(&cluster, 0);
 
-    let door = SocketAddr::new(cluster.lab.host(0).address, 80);
-    let asks = || match ask(door, get("origin.example.org", "/").as_bytes())? {
-        answer if answer.starts_with("HTTP/1.1 200") => Ok(()),
-        answer => Err(io::Error::other(answer)),
+    let address = SocketAddr::new(cluster.lab.host(0).address, 80);
+    let probe = || match send(address, get("origin.example.org", "/").as_bytes())? {
+        response if response.starts_with("HTTP/1.1 200") => Ok(()),
+        response => Err(io::Error::other(response)),
     };
     let origin = folder.path().join("origin");
     rewrite(&origin, "made at", "made at about");
-    cluster.unnoticed(&["app", "deploy", origin.to_str().unwrap()], asks).ok();
+    cluster.cli_without_downtime(&["app", "deploy", origin.to_str().unwrap()], probe).ok();
     let app = cluster.get(0, "/v1/tenants/default/services/origin").unwrap();
     let instance = app["machines"].as_array().unwrap().iter().find(|machine| machine["leaving"] != true).unwrap();
-    cluster.unnoticed(&["machine", "move", instance["name"].as_str().unwrap(), "--wait"], asks).ok();
+    cluster.cli_without_downtime(&["machine", "move", instance["name"].as_str().unwrap(), "--wait"], probe).ok();
 
     cluster.cli(0, &["volume", "copies", "chat-db", "1", "--every", "1s"]).ok();
-    cluster.saved(0, "chat-db");
-    let gone = owner(&cluster.inspect(0, "chat-1").unwrap()).unwrap();
-    cluster.kill_host(gone);
-    let at = cluster.other_than(&[gone]);
-    poll::until("it leads there without the node of the chat", || leads(&cluster, at));
-    assert!(said(&cluster, at) > first, "it has kept what was said");
-    looked_at(&cluster, at);
+    cluster.wait_synced(0, "chat-db");
+    let victim = owner(&cluster.inspect(0, "chat-1").unwrap()).unwrap();
+    cluster.kill_host(victim);
+    let at = cluster.other_than(&[victim]);
+    poll::until("it leads there without the node of the chat", || redirects(&cluster, at));
+    assert!(post_message(&cluster, at) > first, "it has kept what was said");
+    check_proxy_and_reporter(&cluster, at);
     assert_eq!(cluster.cli(at, &["app", "kv", "get", "links", &name]).ok().stdout, "https://example.org");
     cluster.cli(at, &["app", "kv", "delete", "links", &name]).ok();
     assert_eq!(cluster.cli(at, &["app", "kv", "list", "links", "-o", "name"]).ok().stdout, "");

@@ -6,11 +6,11 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 
 use serde_json::json;
+use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::machines::IDLE;
-use smartnode_tests::reaching::becomes;
 use smartnode_tests::tenants::words;
-use smartnode_tests::web::Web;
-use smartnode_tests::{Cluster, Reply, poll, smartnode};
+use smartnode_tests::web::WebServer;
+use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
 use super::recovery::{KEY, RECIPIENT};
 
@@ -19,7 +19,7 @@ const WORKER: usize = 3;
 const SECRET: &str = "key=/proc/sys/kernel/ostype";
 
 fn join_token(cluster: &Cluster, role: &str) -> String {
-    cluster.say(&format!("token create --role {role} -o json")).json()["token"].as_str().unwrap().to_owned()
+    cluster.run_ok(&format!("token create --role {role} -o json")).json()["token"].as_str().unwrap().to_owned()
 }
 
 fn ca_file(cluster: &Cluster, at: usize) -> String {
@@ -33,7 +33,7 @@ fn wait_pending(cluster: &Cluster, at: usize, nodes: &[&str]) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn the_ca_is_replaced_twice_with_a_witness_a_worker_and_crashes() {
+fn ca_rotates_twice_with_witness_worker_and_crashes() {
     let mut cluster = Cluster::hosts(4, "carot");
     cluster.init();
     let tokens = ["voter", "witness", "worker"].map(|role| join_token(&cluster, role));
@@ -41,9 +41,9 @@ fn the_ca_is_replaced_twice_with_a_witness_a_worker_and_crashes() {
     cluster.join(WITNESS, &tokens[1]);
     cluster.wait_alive(0, 3);
     cluster.wait_tolerance(0);
-    cluster.pack(0);
-    let web = Web::start(&cluster, None, |_| (200, String::new()));
-    cluster.say(&format!("sink create pager {}", web.url("/")));
+    cluster.pack_image(0);
+    let web = WebServer::start(&cluster, None, |_| (200, String::new()));
+    cluster.run_ok(&format!("sink create pager {}", web.url("/")));
     cluster.create(0, "before", &["--node", "n2", "--secret", SECRET], IDLE);
     let mut command = cluster.client(0, &words("machine exec -i before -- /bin/cat"));
     let mut session = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -56,19 +56,19 @@ fn the_ca_is_replaced_twice_with_a_witness_a_worker_and_crashes() {
     echo();
 
     let first = ca_file(&cluster, 0);
-    cluster.say("ca rotate");
+    cluster.run_ok("ca rotate");
     wait_pending(&cluster, 0, &[]);
-    cluster.say("ca retire --dry-run").expect(0, &["Join tokens are revoked"]);
+    cluster.run_ok("ca retire --dry-run").expect(0, &["Join tokens are revoked"]);
     cluster.join(WORKER, &tokens[2]);
     cluster.wait_alive(0, 4);
     wait_pending(&cluster, 0, &[]);
     // A node with both certificates may miss the retirement.
     cluster.kill_daemon(WORKER);
-    cluster.say("ca retire --yes");
+    cluster.run_ok("ca retire --yes");
     wait_pending(&cluster, 0, &["n4"]);
     cluster.start(WORKER);
     wait_pending(&cluster, 0, &[]);
-    let second = cluster.say("ca status --pem").stdout;
+    let second = cluster.run_ok("ca status --pem").stdout;
     assert!(!second.contains(&first) && (0..4).all(|at| ca_file(&cluster, at) == second));
     echo();
     drop(echo);
@@ -76,14 +76,14 @@ fn the_ca_is_replaced_twice_with_a_witness_a_worker_and_crashes() {
 
     // The worker misses the whole second rotation, and both voters crash during it.
     cluster.kill_daemon(WORKER);
-    cluster.say("ca rotate");
+    cluster.run_ok("ca rotate");
     [0, 1].into_iter().for_each(|at| cluster.kill_daemon(at));
     cluster.start(0);
     cluster.join(1, &tokens[0]);
     cluster.wait_ready(0);
     wait_pending(&cluster, 0, &["n4"]);
     cluster.cli(0, &words("ca retire --yes")).expect(5, &["not installed on 1 node: n4", "--force"]);
-    cluster.say("ca retire --yes --force");
+    cluster.run_ok("ca retire --yes --force");
     wait_pending(&cluster, 0, &["n4"]);
     let token = join_token(&cluster, "worker");
     let peer = format!("{}:7420", cluster.lab.host(0).address);
@@ -94,16 +94,16 @@ fn the_ca_is_replaced_twice_with_a_witness_a_worker_and_crashes() {
 
     cluster.create(0, "after", &["--node", "n4", "--secret", "key"], IDLE);
     assert_eq!(cluster.exec(0, "after", &["/bin/cat", "/run/secrets/key"]).ok().stdout, "Linux\n");
-    cluster.say("sink test pager");
-    cluster.say("node remove n4 --force --yes");
-    cluster.wait_ended(WORKER);
+    cluster.run_ok("sink test pager");
+    cluster.run_ok("node remove n4 --force --yes");
+    cluster.wait_exit(WORKER);
 }
 
 /// Runs the CLI on the second host with a saved context.
-fn remote(cluster: &Cluster, context: &str, line: &str) -> Reply {
+fn remote(cluster: &Cluster, context: &str, line: &str) -> CommandOutput {
     let mut command = cluster.command_on(1, &smartnode().display().to_string());
     command.env("XDG_CONFIG_HOME", cluster.path("home")).env("SMARTNODE_CONTEXT", context).args(words(line));
-    Reply::of(&command.stdin(Stdio::null()).output().unwrap())
+    CommandOutput::from_output(&command.stdin(Stdio::null()).output().unwrap())
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn contexts_vpn_clients_and_backups_follow_a_rotation() {
     cluster.lab.start_daemon(0, &["init", "--admin-listen", &admin]).unwrap();
     cluster.wait_ready(0);
     let log_in = |name: &str| {
-        let status = cluster.say("ca status -o name").stdout;
+        let status = cluster.run_ok("ca status -o name").stdout;
         let token = cluster.lab.host(0).data_dir.join("admin.token");
         let flags = format!("--name {name} --fingerprint {} --token-file {}", status.trim(), token.display());
         remote(&cluster, name, &format!("context login https://{admin} {flags}")).ok();
@@ -122,24 +122,24 @@ fn contexts_vpn_clients_and_backups_follow_a_rotation() {
     log_in("active");
     log_in("idle");
     cluster.pack_tools("default");
-    cluster.say("network create lan --subnet 10.9.0.0/24");
+    cluster.run_ok("network create lan --subnet 10.9.0.0/24");
     cluster.serve("files", "machine create --network lan:10.9.0.7");
     cluster.serve("web", "service create --api --network lan");
-    let tunnel = cluster.connect(1, &cluster.say("vpn create old --network lan --address 10.9.0.50").stdout);
+    let tunnel = cluster.connect_vpn(1, &cluster.run_ok("vpn create old --network lan --address 10.9.0.50").stdout);
     cluster.cli(0, &words("ca retire --yes")).expect(5, &["ca rotate"]);
 
     assert!(remote(&cluster, "active", "ca rotate --wait").ok().stdout.contains("1/1 up to date"));
     log_in("late");
-    becomes("files 10.9.0.50", || cluster.fetch_on(1, "10.9.0.7"));
+    wait_eq("files 10.9.0.50", || cluster.fetch_on(1, "10.9.0.7"));
     let [backup, key] = ["backup", "key"].map(|name| cluster.path(name).display().to_string());
-    cluster.say(&format!("backup {backup} --recipient {RECIPIENT}"));
-    cluster.say("ca retire --yes --wait").expect(0, &["default/web", "default/old"]);
+    cluster.run_ok(&format!("backup {backup} --recipient {RECIPIENT}"));
+    cluster.run_ok("ca retire --yes --wait").expect(0, &["default/web", "default/old"]);
     remote(&cluster, "active", "node list").ok();
     remote(&cluster, "late", "node list").ok();
     remote(&cluster, "idle", "node list").expect(4, &["CA was rotated"]);
     drop(tunnel);
-    let tunnel = cluster.connect(1, &cluster.say("vpn create new --network lan --address 10.9.0.51").stdout);
-    becomes("files 10.9.0.51", || cluster.fetch_on(1, "10.9.0.7"));
+    let tunnel = cluster.connect_vpn(1, &cluster.run_ok("vpn create new --network lan --address 10.9.0.51").stdout);
+    wait_eq("files 10.9.0.51", || cluster.fetch_on(1, "10.9.0.7"));
     drop(tunnel);
 
     // The backup was made during the rotation, which the restored cluster resumes.

@@ -8,11 +8,11 @@ use fabric::testing::{deadline, scaled};
 use smartnode_tests::{Cluster, poll};
 
 /// The address of clients outside of the cluster.
-const OUTSIDE: &str = "10.77.0.254";
+const CLIENT_IP: &str = "10.77.0.254";
 const HOST: &str = "shop.example.org";
 
 /// Tells each client its address, by TCP and UDP at port 80 of the address in the arguments. Plain Perl, as all programs here.
-const NAMER: &str = r#"
+const ADDRESS_SERVER: &str = r#"
     $at = pack("S n C4 x8", 2, 80, @ARGV);
     socket(T, 2, 1, 0) && setsockopt(T, 1, 2, 1) && bind(T, $at) && listen(T, 99) or die $!;
     socket(U, 2, 2, 0) && bind(U, $at) or die $!;
@@ -22,7 +22,7 @@ const NAMER: &str = r#"
 "#;
 
 /// Reads the beginning of each request, refuses the rest, and closes the connection.
-const REFUSER: &str = r#"
+const REJECTING_SERVER: &str = r#"
     socket(S, 2, 1, 0) && setsockopt(S, 1, 2, 1) && bind(S, pack("S n x12", 2, 80)) && listen(S, 99) or die $!;
     while (accept(C, S)) {
         sysread(C, $_, 99);
@@ -32,73 +32,91 @@ const REFUSER: &str = r#"
 "#;
 
 /// Reads nothing at all, as Redis when it has too many clients.
-const BUSY: &str = r#"
+const BUSY_SERVER: &str = r#"
     socket(S, 2, 1, 0) && setsockopt(S, 1, 2, 1) && bind(S, pack("S n x12", 2, 80)) && listen(S, 99) or die $!;
     while (accept(C, S)) { syswrite(C, "-ERR max number of clients reached\r\n"); close(C) }
 "#;
 
 /// Creates a machine on the second node.
-fn make(cluster: &Cluster, name: &str, flags: &[&str], program: &str, arguments: &[&str]) {
+fn create_server(cluster: &Cluster, name: &str, flags: &[&str], script: &str, arguments: &[&str]) {
     let head = ["machine", "create", name, "--image", "perl", "--node", "n2", "--network", "lan"];
-    let rest = ["--wait", "--", "/usr/bin/perl", "-e", program];
+    let rest = ["--wait", "--", "/usr/bin/perl", "-e", script];
     cluster.cli(0, &[&head[..], flags, &rest, arguments].concat()).ok();
 }
 
 /// Sends a text to a port of a host, and returns all that comes back.
-fn ask(cluster: &Cluster, host: usize, port: u16, text: &[u8]) -> io::Result<String> {
-    let door = SocketAddr::new(cluster.lab.host(host).address, port);
+fn send_tcp(cluster: &Cluster, host: usize, port: u16, text: &[u8]) -> io::Result<String> {
+    let address = SocketAddr::new(cluster.lab.host(host).address, port);
     // The socket stays in the network outside.
-    let mut stream = cluster.in_network(None, || TcpStream::connect_timeout(&door, scaled(Duration::from_secs(1))))?;
+    let mut stream =
+        cluster.in_network(None, || TcpStream::connect_timeout(&address, scaled(Duration::from_secs(1))))?;
     stream.set_read_timeout(Some(deadline()))?;
     stream.write_all(text)?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 /// The same by a datagram.
 #[expect(clippy::disallowed_methods, reason = "a client")]
-fn ask_by_datagram(cluster: &Cluster, host: usize, port: u16) -> io::Result<String> {
+fn send_udp(cluster: &Cluster, host: usize, port: u16) -> io::Result<String> {
     let client = cluster.in_network(None, || UdpSocket::bind("0.0.0.0:0"))?;
     client.connect((cluster.lab.host(host).address, port))?;
     client.set_read_timeout(Some(Duration::from_secs(1)))?;
     client.send(b"?")?;
-    let mut answer = [0; 99];
-    let length = client.recv(&mut answer)?;
-    Ok(String::from_utf8_lossy(&answer[..length]).into_owned())
+    let mut response = [0; 99];
+    let length = client.recv(&mut response)?;
+    Ok(String::from_utf8_lossy(&response[..length]).into_owned())
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn programs_see_their_clients_and_clients_hear_last_words() {
-    let cluster = Cluster::with_door(2, "client");
+fn servers_see_client_addresses_and_early_responses_arrive() {
+    let cluster = Cluster::with_ingress(2, "client");
     cluster.cli(0, &["image", "from-host", "perl", "/usr/bin/perl"]).ok();
     cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
 
     // One program listens at all addresses, the other one at 127.0.0.1 alone.
-    make(&cluster, "open", &["--publish", "8080:80", "--publish", "8080:80/udp"], NAMER, &["0", "0", "0", "0"]);
-    make(&cluster, "near", &["--publish", "8081:80", "--publish", "8081:80/udp"], NAMER, &["127", "0", "0", "1"]);
+    create_server(
+        &cluster,
+        "open",
+        &["--publish", "8080:80", "--publish", "8080:80/udp"],
+        ADDRESS_SERVER,
+        &["0", "0", "0", "0"],
+    );
+    create_server(
+        &cluster,
+        "near",
+        &["--publish", "8081:80", "--publish", "8081:80/udp"],
+        ADDRESS_SERVER,
+        &["127", "0", "0", "1"],
+    );
     for (host, port) in [(0, 8080), (1, 8080), (0, 8081), (1, 8081)] {
         let what = format!("port {port} of n{} leads to a program that sees its client", host + 1);
-        let by_tcp = || (ask(&cluster, host, port, b"").ok()? == OUTSIDE).then_some(());
+        let by_tcp = || (send_tcp(&cluster, host, port, b"").ok()? == CLIENT_IP).then_some(());
         poll::until(&format!("{what}, by TCP"), by_tcp);
-        let by_udp = || (ask_by_datagram(&cluster, host, port).ok()? == OUTSIDE).then_some(());
+        let by_udp = || (send_udp(&cluster, host, port).ok()? == CLIENT_IP).then_some(());
         poll::until(&format!("{what}, by UDP"), by_udp);
     }
 
-    make(&cluster, "strict", &["--publish", "8082:80", "--domain", HOST], REFUSER, &[]);
-    make(&cluster, "busy", &["--publish", "8083:80"], BUSY, &[]);
+    create_server(&cluster, "strict", &["--publish", "8082:80", "--domain", HOST], REJECTING_SERVER, &[]);
+    create_server(&cluster, "busy", &["--publish", "8083:80"], BUSY_SERVER, &[]);
     let length = 2 << 20;
     let head = format!("POST / HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
     let upload = [head.as_bytes(), &vec![7u8; length]].concat();
     let (big, busy) = ((&upload[..], "big\n"), (&b"PING\r\n"[..], "-ERR max number of clients reached\r\n"));
     // By the port on either node, and by the front door.
-    for (host, port, (sent, told)) in [(0, 8082, big), (1, 8082, big), (0, 80, big), (0, 8083, busy), (1, 8083, busy)] {
-        let asked = || ask(&cluster, host, port, sent);
-        let is_there = || asked().ok().filter(|answer| answer.ends_with(told));
-        poll::until(&format!("port {port} of n{} leads to its machine", host + 1), is_there);
-        let answers: Vec<io::Result<String>> = (0..20).map(|_| asked()).collect();
-        let heard = answers.iter().filter(|answer| answer.as_ref().is_ok_and(|answer| answer.ends_with(told))).count();
-        assert_eq!(heard, 20, "port {port} of n{}: {answers:?}", host + 1);
+    for (host, port, (sent, expected)) in
+        [(0, 8082, big), (1, 8082, big), (0, 80, big), (0, 8083, busy), (1, 8083, busy)]
+    {
+        let send = || send_tcp(&cluster, host, port, sent);
+        let responds = || send().ok().filter(|response| response.ends_with(expected));
+        poll::until(&format!("port {port} of n{} leads to its machine", host + 1), responds);
+        let responses: Vec<io::Result<String>> = (0..20).map(|_| send()).collect();
+        let received = responses
+            .iter()
+            .filter(|response| response.as_ref().is_ok_and(|response| response.ends_with(expected)))
+            .count();
+        assert_eq!(received, 20, "port {port} of n{}: {responses:?}", host + 1);
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use serde_json::Value;
 use smartnode_tests::machines::{IDLE, IMAGE};
-use smartnode_tests::{Cluster, http, outside, poll, smartnode};
+use smartnode_tests::{Cluster, external_files, http, poll, smartnode};
 
 const SKEW_S: i64 = 7_200;
 const MACHINE: &str = "/v1/tenants/default/machines/m";
@@ -19,7 +19,7 @@ fn install(cluster: &mut Cluster, at: usize, binary: &Path, library: &Path) {
     let text = format!("#!/bin/sh\nLD_PRELOAD={library:?} STORY_CLOCK_AHEAD_S={link:?} exec {binary:?} \"$@\"\n");
     fs::write(&script, text).unwrap();
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
-    cluster.lab.host_mut(at).program = script;
+    cluster.lab.host_mut(at).binary = script;
 }
 
 fn shift_clock(cluster: &Cluster, at: usize, seconds: i64) {
@@ -27,13 +27,13 @@ fn shift_clock(cluster: &Cluster, at: usize, seconds: i64) {
     fs::rename(cluster.path("skew"), cluster.path(&format!("skew-{at}"))).unwrap();
 }
 
-fn is_present(time_ms: &Value) -> bool {
+fn is_near_now(time_ms: &Value) -> bool {
     time_ms.as_u64().unwrap().abs_diff(UNIX_EPOCH.elapsed().unwrap().as_millis() as u64) < 1_800_000
 }
 
 fn write(cluster: &Cluster, at: usize, (method, path): (&str, &str), key: &str, body: &str) -> Value {
     let (socket, key) = (cluster.lab.host(at).admin_socket(), format!("Idempotency-Key: {key}"));
-    let attempt = || Some(http::ask(&socket, method, path, &[&key], body)).filter(|response| response.status < 500);
+    let attempt = || Some(http::request(&socket, method, path, &[&key], body)).filter(|response| response.status < 500);
     let (response, _) = poll::until("the write has a result", attempt);
     assert!(response.status < 300, "{method} {path}: {}", response.body);
     response.json()
@@ -47,14 +47,14 @@ fn entry_time(cluster: &Cluster, name: &str) -> Value {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_wrong_leader_clock_raises_an_alert_and_does_not_move_cluster_time() {
+fn wrong_leader_clock_alerts_without_moving_cluster_time() {
     let mut cluster = Cluster::hosts(3, "skew");
     let [(_, library), _] = cluster.clock_ahead(0);
     (0..3).for_each(|at| install(&mut cluster, at, &smartnode(), library.as_ref()));
     cluster.form();
     let leader = cluster.leader(0);
     shift_clock(&cluster, leader, SKEW_S);
-    assert!(is_present(&entry_time(&cluster, "during")));
+    assert!(is_near_now(&entry_time(&cluster, "during")));
     let status = || cluster.cli(cluster.other_than(&[leader]), &["status"]).stdout;
     poll::until("an alert names the clock", || status().contains("ahead of the cluster's").then_some(()));
 
@@ -62,45 +62,45 @@ fn a_wrong_leader_clock_raises_an_alert_and_does_not_move_cluster_time() {
     (0..3).for_each(|at| cluster.kill_daemon(at));
     (0..3).for_each(|at| cluster.start(at));
     (0..3).for_each(|at| cluster.wait_ready(at));
-    assert!(is_present(&entry_time(&cluster, "after")));
+    assert!(is_near_now(&entry_time(&cluster, "after")));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_cluster_that_release_0_4_left_ahead_recovers() {
+fn cluster_time_left_ahead_by_release_0_4_recovers() {
     let mut cluster = Cluster::hosts(1, "ahead");
     let ([(_, library), _], released) = (cluster.clock_ahead(0), cluster.path("released"));
-    outside::unpack_release("0673b402", &released);
+    external_files::unpack_release("0673b402", &released);
     install(&mut cluster, 0, &released, library.as_ref());
     cluster.form();
-    cluster.pack(0);
+    cluster.pack_image(0);
     shift_clock(&cluster, 0, SKEW_S);
     entry_time(&cluster, "during");
     shift_clock(&cluster, 0, 0);
     cluster.cli(0, &["service", "create", "job", "--image", IMAGE, "--schedule", "0 3 * * *", "--", "/bin/sh"]).ok();
     let is_scheduled_from_now = |cluster: &Cluster| {
-        cluster.get(0, "/v1/tenants/default/services/job").map(|job| is_present(&job["rollout"]["since_ms"]))
+        cluster.get(0, "/v1/tenants/default/services/job").map(|job| is_near_now(&job["rollout"]["since_ms"]))
     };
     assert_eq!(is_scheduled_from_now(&cluster), Some(false));
 
     cluster.kill_daemon(0);
-    cluster.lab.host_mut(0).program = smartnode();
+    cluster.lab.host_mut(0).binary = smartnode();
     cluster.start(0);
     cluster.wait_ready(0);
     poll::until("the schedule is corrected", || is_scheduled_from_now(&cluster)?.then_some(()));
-    assert!(is_present(&entry_time(&cluster, "after")));
+    assert!(is_near_now(&entry_time(&cluster, "after")));
     let stream = http::get(&cluster.lab.host(0).admin_socket(), "/v1/events?follow=false").unwrap();
     let events = stream.lines().filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data:")?).ok());
     let events: Vec<Value> = events.filter(|event| event["actor"].is_string()).collect();
     assert!(events.iter().any(|event| event["kind"] == "time-corrected"), "{stream}");
-    assert!(events.iter().all(|event| is_present(&event["at_ms"])), "{stream}");
+    assert!(events.iter().all(|event| is_near_now(&event["at_ms"])), "{stream}");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_repeated_write_returns_its_first_result_on_every_node() {
-    let cluster = Cluster::of(3, "repeat");
-    cluster.pack(0);
+    let cluster = Cluster::new(3, "repeat");
+    cluster.pack_image(0);
     cluster.create(0, "m", &[], IDLE);
     cluster.cli(0, &["volume", "create", "v"]).ok();
     for (request, body, field) in [
@@ -129,7 +129,7 @@ fn a_repeated_write_returns_its_first_result_on_every_node() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn staleness_covers_the_writes_that_a_follower_lacks() {
-    let mut cluster = Cluster::of(3, "stale");
+    let mut cluster = Cluster::new(3, "stale");
     let leader = cluster.leader(0);
     let follower = cluster.other_than(&[leader]);
     cluster.isolate(follower);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use fabric::testing::scaled;
 use serde_json::{Value, json};
 use smartnode_tests::machines::{IDLE, IMAGE};
-use smartnode_tests::{Cluster, Reply, outside, poll};
+use smartnode_tests::{Cluster, CommandOutput, external_files, poll};
 
 /// Replaces the program of any public file. At each of these ports it answers with the name of its machine and the
 /// port.
@@ -33,7 +33,7 @@ const SERVER: &str = r#"
 "#;
 
 /// Files beside the public compose files that are not available here.
-const BESIDE: [&str; 5] = [
+const STUB_FILES: [&str; 5] = [
     "flask/server.py",
     "logstash/nginx.log",
     "logstash/pipeline/logstash-nginx.config",
@@ -42,13 +42,13 @@ const BESIDE: [&str; 5] = [
 ];
 
 /// Public files that need features which nodes do not have.
-const REFUSED: [(&str, &str); 2] = [
+const UNSUPPORTED: [(&str, &str); 2] = [
     ("portainer", "compose.yaml:9:9: services.portainer.volumes: the socket of Docker"),
     ("traefik-golang", "compose.yaml:10:9: services.frontend.volumes: the socket of Docker"),
 ];
 
 /// A project of two services, one of which prints a greeting and a secret.
-fn file(greeting: &str) -> String {
+fn compose_file(greeting: &str) -> String {
     let service = |script: &str| json!({ "image": IMAGE, "command": ["/bin/sh", "-c", format!("{script}{IDLE}")] });
     let mut web = service("cat /etc/greeting /run/secrets/word; ");
     web["depends_on"] = json!(["db"]);
@@ -61,38 +61,38 @@ fn file(greeting: &str) -> String {
     json!({ "name": "shop", "services": services, "configs": configs, "secrets": secrets }).to_string()
 }
 
-fn an_application_follows_its_file(cluster: &Cluster) {
+fn check_updates(cluster: &Cluster) {
     let path = cluster.path("compose.yaml");
     let path = path.to_str().expect("a text");
     let up = |greeting: &str| {
-        fs::write(path, file(greeting)).expect("a compose file");
+        fs::write(path, compose_file(greeting)).expect("a compose file");
         cluster.cli(0, &["up", "--file", path, "--wait"]).ok().stderr
     };
-    let says = |greeting: &str| {
-        let has_said = || {
-            let said = cluster.cli(0, &["logs", "--file", path, "web"]).ok().stdout;
-            said.contains(&format!("| {greeting}\n")).then_some(())
+    let wait_log = |greeting: &str| {
+        let is_logged = || {
+            let logs = cluster.cli(0, &["logs", "--file", path, "web"]).ok().stdout;
+            logs.contains(&format!("| {greeting}\n")).then_some(())
         };
-        poll::until(greeting, has_said);
+        poll::until(greeting, is_logged);
     };
-    let keep = |word: &str| fs::write(cluster.path("word"), format!("{word}\n")).expect("a secret");
-    keep("hunter2");
+    let set_secret = |word: &str| fs::write(cluster.path("word"), format!("{word}\n")).expect("a secret");
+    set_secret("hunter2");
     up("one");
-    says("one");
-    says("hunter2");
-    let shown = cluster.cli(0, &["service", "inspect", "shop-web"]).ok().stdout;
-    assert!(shown.contains("shop-word@1") && !shown.contains("hunter2"), "{shown}");
+    wait_log("one");
+    wait_log("hunter2");
+    let details = cluster.cli(0, &["service", "inspect", "shop-web"]).ok().stdout;
+    assert!(details.contains("shop-word@1") && !details.contains("hunter2"), "{details}");
     let rotated = cluster.cli(0, &["secret", "rotate", "-o", "json"]).ok().json();
     assert_eq!((&rotated["key"], &rotated["values"]), (&1.into(), &1.into()));
     let again = up("one");
     assert_eq!(again.matches("is as planned").count(), 2, "{again}");
     let changed = up("two");
     assert!(changed.contains("shop-db is as planned") && changed.contains("shop-web is changed"), "{changed}");
-    says("two");
-    keep("hunter3");
+    wait_log("two");
+    set_secret("hunter3");
     let changed = up("two");
     assert!(changed.contains("shop-db is as planned") && changed.contains("shop-web is changed"), "{changed}");
-    says("hunter3");
+    wait_log("hunter3");
     cluster.cli(0, &["secret", "delete", "shop-word", "--yes"]).expect(5, &["used by service shop-web"]);
 
     fs::write(path, cluster.cli(0, &["export", "--project-name", "shop"]).ok().stdout).expect("a compose file");
@@ -106,20 +106,20 @@ fn an_application_follows_its_file(cluster: &Cluster) {
 
 /// An error of the cluster names the line of the file, and running machines stay as they are. Then the port is released
 /// to others.
-fn an_application_outlives_mistakes(cluster: &Cluster) {
+fn check_errors(cluster: &Cluster) {
     let folder = cluster.path("street");
     fs::create_dir(&folder).expect("a folder");
     let up = |services: &str, flags: &[&str]| {
         let services = services.replace("IDLE", &format!("image: {IMAGE}, command: [/bin/sh, -c, '{IDLE}']"));
         fs::write(folder.join("compose.yaml"), format!("services:\n{services}\n")).expect("a compose file");
-        typed(cluster, 0, &folder, &[&["up"][..], flags].concat())
+        cli_in(cluster, 0, &folder, &[&["up"][..], flags].concat())
     };
     let web = "  web: {IDLE, ports: ['8080:80'], deploy: {update_config: {monitor: 1s}}}";
     up(web, &["--wait"]).ok();
     cluster.create(0, "alone", &["--publish", "9090:80"], IDLE);
     let service = || cluster.get(0, "/v1/tenants/default/services/street-web").expect("it is there");
     let before = service();
-    for (services, code, told) in [
+    for (services, code, message) in [
         ("  web: {image: 'none:1', pull_policy: never}", 3, "compose.yaml:2:9: services.web.image: there is no image"),
         (
             "  web: {IDLE}\n  db: {IDLE, ports: ['9090:1']}",
@@ -133,47 +133,48 @@ fn an_application_outlives_mistakes(cluster: &Cluster) {
             "services.shop.ports: port 8080 is published by machine street-web-1",
         ),
     ] {
-        up(services, &[]).expect(code, &["compose.yaml:", told, "hint: "]);
+        up(services, &[]).expect(code, &["compose.yaml:", message, "hint: "]);
         let after = service();
         assert_eq!((&after["template"], &after["spec"]), (&before["template"], &before["spec"]), "{services}");
     }
 
     up("  web: {IDLE, deploy: {update_config: {monitor: 1s}}}\n  door: {IDLE, ports: ['8080:80']}", &[]).ok();
     up("  shop: {IDLE, ports: ['8080:80']}", &["--remove-orphans"]).ok();
-    let far = up("  shop: {IDLE, deploy: {resources: {reservations: {memory: 900g}}}}", &["--timeout", "2s"]);
-    far.expect(6, &["compose.yaml:2:3: services.shop: street-shop has "]);
+    let too_large = up("  shop: {IDLE, deploy: {resources: {reservations: {memory: 900g}}}}", &["--timeout", "2s"]);
+    too_large.expect(6, &["compose.yaml:2:3: services.shop: street-shop has "]);
     let first = cluster.inspect(0, "street-shop-1").expect("it runs until another one does");
     assert_eq!(first["desired"], "running", "{first}");
-    typed(cluster, 0, &folder, &["down"]).ok();
+    cli_in(cluster, 0, &folder, &["down"]).ok();
     cluster.cli(0, &["machine", "delete", "alone", "--yes", "--wait"]).ok();
 }
 
 /// Runs a command in a directory, which is also the user's home.
-fn typed(cluster: &Cluster, at: usize, folder: &Path, words: &[&str]) -> Reply {
-    let mut command = cluster.client(at, words);
+fn cli_in(cluster: &Cluster, at: usize, folder: &Path, args: &[&str]) -> CommandOutput {
+    let mut command = cluster.client(at, args);
     command.current_dir(folder).env("HOME", folder).stdin(Stdio::null());
-    Reply::of(&command.output().expect("the CLI runs"))
+    CommandOutput::from_output(&command.output().expect("the CLI runs"))
 }
 
 /// Unchanged public files from a directory beside the project, each copied into a directory of its own, and their
 /// content.
 fn public_files(cluster: &Cluster) -> Vec<(PathBuf, Value)> {
-    let folders = fs::read_dir(outside::beside("compose")).expect("a folder").flatten().map(|entry| entry.path());
+    let folders =
+        fs::read_dir(external_files::shared_dir("compose")).expect("a folder").flatten().map(|entry| entry.path());
     let mut files: Vec<PathBuf> =
         folders.map(|folder| folder.join("compose.yaml")).filter(|file| file.exists()).collect();
     files.sort();
     assert!(files.len() >= 10, "only {files:?}");
-    let copied = |file: PathBuf| {
+    let prepare = |file: PathBuf| {
         let folder = cluster.path("public").join(file.parent().and_then(Path::file_name).expect("a folder"));
-        for beside in BESIDE.map(|name| folder.join(name)) {
-            fs::create_dir_all(beside.parent().expect("a folder")).expect("a folder");
-            fs::write(beside, "x\n").expect("a file");
+        for stub in STUB_FILES.map(|name| folder.join(name)) {
+            fs::create_dir_all(stub.parent().expect("a folder")).expect("a folder");
+            fs::write(stub, "x\n").expect("a file");
         }
         fs::write(folder.join("compose.yaml"), fs::read(file).expect("a public file")).expect("a compose file");
-        let says = typed(cluster, 0, &folder, &["config", "-o", "json"]).ok().json();
-        (folder, says)
+        let config = cli_in(cluster, 0, &folder, &["config", "-o", "json"]).ok().json();
+        (folder, config)
     };
-    files.into_iter().map(copied).collect()
+    files.into_iter().map(prepare).collect()
 }
 
 fn services(file: &Value) -> impl Iterator<Item = (&String, &Value)> {
@@ -188,8 +189,8 @@ fn ports(service: &Value) -> impl Iterator<Item = (u16, u64)> {
 
 /// Imports one small image under all names that the files use, including those of images that they would build.
 fn import_stand_ins(cluster: &Cluster, files: &[(PathBuf, Value)]) {
-    let place = |name: &str| cluster.path(name).display().to_string();
-    let (base, layout, archive) = (place("base.tar"), place("layout"), place("all.tar"));
+    let path = |name: &str| cluster.path(name).display().to_string();
+    let (base, layout, archive) = (path("base.tar"), path("layout"), path("all.tar"));
     let all = || files.iter().flat_map(|(_, file)| services(file).map(move |(key, service)| (file, key, service)));
     let ports: BTreeSet<String> =
         all().flat_map(|(.., service)| ports(service)).map(|(_, port)| port.to_string()).collect();
@@ -200,7 +201,7 @@ fn import_stand_ins(cluster: &Cluster, files: &[(PathBuf, Value)]) {
     // nevertheless.
     cluster.cli(0, &["image", "from-host", "perl", "/usr/bin/perl"]).ok();
     cluster.cli(0, &["image", "export", "perl", &base]).ok();
-    let copy = |words: &[&str]| cluster.run_on(0, "skopeo", &[&["--insecure-policy", "copy"][..], words].concat()).ok();
+    let copy = |args: &[&str]| cluster.run_on(0, "skopeo", &[&["--insecure-policy", "copy"][..], args].concat()).ok();
     let (from, image) = (format!("oci-archive:{base}"), format!("{layout}:1"));
     let to = format!("oci:{image}");
     copy(&[from.as_str(), to.as_str()]);
@@ -224,32 +225,32 @@ fn import_stand_ins(cluster: &Cluster, files: &[(PathBuf, Value)]) {
 }
 
 /// Waits until a published port leads to a machine of its service, on the given node. The machine tells its host name.
-fn wait_answers(cluster: &Cluster, at: usize, (key, service): (&str, &Value), (published, port): (u16, u64)) {
+fn wait_reachable(cluster: &Cluster, at: usize, (key, service): (&str, &Value), (published, port): (u16, u64)) {
     let host = service["hostname"].as_str().map_or_else(|| format!("-{key}-1"), str::to_owned);
-    let door = SocketAddr::new(cluster.lab.host(at).address, published);
-    let ask = || -> io::Result<String> {
-        let mut answer = String::new();
-        let mut stream = TcpStream::connect_timeout(&door, scaled(Duration::from_secs(2)))?;
+    let address = SocketAddr::new(cluster.lab.host(at).address, published);
+    let fetch = || -> io::Result<String> {
+        let mut response = String::new();
+        let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(2)))?;
         stream.set_read_timeout(Some(scaled(Duration::from_secs(6))))?;
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+        stream.read_to_string(&mut response)?;
+        Ok(response)
     };
-    let answers = || ask().is_ok_and(|answer| answer.ends_with(&format!("{host} {port}\n"))).then_some(());
-    cluster.in_network(None, || poll::until(&format!("{key} answers at {door}"), answers));
+    let responds = || fetch().is_ok_and(|response| response.ends_with(&format!("{host} {port}\n"))).then_some(());
+    cluster.in_network(None, || poll::until(&format!("{key} answers at {address}"), responds));
 }
 
-fn a_public_file_comes_up_and_goes(cluster: &Cluster, folder: &Path, file: &Value) {
-    let up = |at: usize| typed(cluster, at, folder, &["up"]);
-    if let Some((_, told)) = REFUSED.iter().find(|(name, _)| folder.ends_with(name)) {
-        return up(0).expect(2, &[*told, "nothing was changed"]);
+fn check_up_and_down(cluster: &Cluster, folder: &Path, file: &Value) {
+    let up = |at: usize| cli_in(cluster, at, folder, &["up"]);
+    if let Some((_, message)) = UNSUPPORTED.iter().find(|(name, _)| folder.ends_with(name)) {
+        return up(0).expect(2, &[*message, "nothing was changed"]);
     }
     up(0).ok();
     for (key, service) in services(file) {
-        ports(service).for_each(|port| wait_answers(cluster, 1, (key, service), port));
+        ports(service).for_each(|port| wait_reachable(cluster, 1, (key, service), port));
     }
     let again = up(2).ok().stderr;
     assert_eq!(again.matches("is as planned").count(), services(file).count(), "{again}");
-    typed(cluster, 0, folder, &["down", "--volumes", "--yes"]).ok();
+    cli_in(cluster, 0, folder, &["down", "--volumes", "--yes"]).ok();
     for kind in ["service", "machine", "network", "volume"] {
         assert_eq!(cluster.cli(0, &[kind, "list", "-o", "name"]).ok().stdout, "", "{}", folder.display());
     }
@@ -257,20 +258,20 @@ fn a_public_file_comes_up_and_goes(cluster: &Cluster, folder: &Path, file: &Valu
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn applications_live_by_their_files() {
-    let cluster = &Cluster::of(3, "apps");
-    cluster.pack(0);
-    an_application_follows_its_file(cluster);
-    an_application_outlives_mistakes(cluster);
+fn project_follows_its_compose_file() {
+    let cluster = &Cluster::new(3, "apps");
+    cluster.pack_image(0);
+    check_updates(cluster);
+    check_errors(cluster);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn public_files_come_up_and_go() {
-    let cluster = &Cluster::of(3, "public");
+fn public_files_deploy_and_tear_down() {
+    let cluster = &Cluster::new(3, "public");
     let files = public_files(cluster);
     import_stand_ins(cluster, &files);
     for (folder, file) in &files {
-        a_public_file_comes_up_and_goes(cluster, folder, file);
+        check_up_and_down(cluster, folder, file);
     }
 }

@@ -17,13 +17,13 @@ pub(crate) fn open_console(cluster: &Cluster) -> Browser {
     assert!(ui.env("BROWSER", "true").env("XDG_RUNTIME_DIR", cluster.path("")).output().unwrap().status.success());
     let mut files = fs::read_dir(cluster.path("")).unwrap().map(|entry| entry.unwrap().path());
     let opened = files.find(|path| path.extension().is_some_and(|it| it == "html")).expect("a page for the browser");
-    let browser = Browser::on(cluster, 0);
+    let browser = Browser::start(cluster, 0);
     browser.open(&format!("file://{}", opened.display()));
-    browser.sees("Log out");
+    browser.wait_text("Log out");
     browser
 }
 
-fn a_dropped_folder_is_deployed(cluster: &Cluster, browser: &Browser) {
+fn check_folder_drop(cluster: &Cluster, browser: &Browser) {
     let folder = cluster.path("Shop");
     fs::create_dir_all(&folder).unwrap();
     let file = format!(
@@ -36,86 +36,86 @@ fn a_dropped_folder_is_deployed(cluster: &Cluster, browser: &Browser) {
     fs::write(folder.join(".env"), "\u{feff}# a comment\r\nexport TURN='first turn'\r\n").unwrap();
     fs::write(folder.join("word"), format!("{HOSTILE}\n")).unwrap();
     browser.drop_file(&folder);
-    browser.sees("Create service shop-web");
+    browser.wait_text("Create service shop-web");
     assert_eq!(cluster.cli(0, &["service", "list", "-o", "name"]).ok().stdout, "", "a preview changes nothing");
-    browser.press("Make ");
-    browser.sees("Done.");
-    browser.press("Watch it");
-    browser.sees("1 of 1 service ready");
-    browser.go("services/shop-web/log");
-    browser.sees("first turn");
-    browser.sees("<img src=x onerror=alert(1)>\u{fffd}[2J\u{fffd}end");
+    browser.click("Make ");
+    browser.wait_text("Done.");
+    browser.click("Watch it");
+    browser.wait_text("1 of 1 service ready");
+    browser.navigate("services/shop-web/log");
+    browser.wait_text("first turn");
+    browser.wait_text("<img src=x onerror=alert(1)>\u{fffd}[2J\u{fffd}end");
     browser.fill("Search the log", "IMG");
-    browser.misses("first turn");
+    browser.wait_no_text("first turn");
 }
 
-fn a_terminal_leads_into_the_machine(browser: &Browser) {
-    browser.key("k", 75, 2);
+fn check_terminal(browser: &Browser) {
+    browser.press_key("k", 75, 2);
     browser.until("document.activeElement.role == 'combobox'");
-    browser.types("web-1");
-    browser.sees("shop-web-1\nmachine");
-    browser.key("Enter", 13, 0);
-    browser.press("Terminal");
+    browser.type_text("web-1");
+    browser.wait_text("shop-web-1\nmachine");
+    browser.press_key("Enter", 13, 0);
+    browser.click("Terminal");
     browser.until(&format!("{TERMINAL}.querySelector('.xterm-rows').innerText.includes('#')"));
-    browser.types("echo $((6 * 7)) $TERM; exit 3");
-    browser.key("Enter", 13, 0);
+    browser.type_text("echo $((6 * 7)) $TERM; exit 3");
+    browser.press_key("Enter", 13, 0);
     browser.until(&format!("/42.xterm-256color[^]*ended.with.code.3/.test({TERMINAL}.body.innerText)"));
-    browser.go("machines/shop-web-1");
+    browser.navigate("machines/shop-web-1");
     browser.until("/Memory\\s+[0-9.]+ [KM]iB\\s+guaranteed\\s+Disk/.test(document.body.innerText)");
 }
 
-fn a_form_outlives_its_session_and_another_persons_change(cluster: &Cluster, browser: &Browser) {
+fn check_form_survives_logout_and_conflict(cluster: &Cluster, browser: &Browser) {
     let token = |role| {
         cluster.cli(0, &["token", "create", "--api", "--tenant", "default", "--role", role, "-o", "json"]).ok().json()
     };
     let log_in = |token: &serde_json::Value| {
         browser.fill("Token", token["token"].as_str().unwrap());
-        browser.press("Log in");
-        browser.sees("Log out");
+        browser.click("Log in");
+        browser.wait_text("Log out");
     };
     let (viewer, deployer) = (token("viewer"), token("deployer"));
-    browser.press("Log out");
+    browser.click("Log out");
     log_in(&viewer);
-    browser.go("do/service-change/shop-web");
-    browser.sees("it needs the role deployer, and yours is viewer");
-    browser.go("machines");
-    browser.sees("shop-web-1");
+    browser.navigate("do/service-change/shop-web");
+    browser.wait_text("it needs the role deployer, and yours is viewer");
+    browser.navigate("machines");
+    browser.wait_text("shop-web-1");
     assert!(!browser.text().contains("n1") && !browser.text().contains("Nodes"), "{}", browser.text());
-    let stored = browser.ask("JSON.stringify([localStorage, sessionStorage, document.cookie])");
+    let stored = browser.eval("JSON.stringify([localStorage, sessionStorage, document.cookie])");
     assert!(!stored.to_string().contains("snapi") && !stored.to_string().contains("smartnode-"), "{stored}");
     cluster.cli(0, &["token", "revoke", viewer["id"].as_str().unwrap(), "--yes"]).ok();
-    browser.sees("was revoked");
+    browser.wait_text("was revoked");
 
     log_in(&deployer);
-    browser.go("do/service-change/shop-web");
+    browser.navigate("do/service-change/shop-web");
     browser.fill("Variables", "TURN=second turn");
-    browser.sees("smartnode service update shop-web --env 'TURN=second turn'");
+    browser.wait_text("smartnode service update shop-web --env 'TURN=second turn'");
     browser.call("Network.clearBrowserCookies", serde_json::json!({}));
-    browser.sees("What you have typed is kept");
+    browser.wait_text("What you have typed is kept");
     log_in(&deployer);
     cluster.cli(0, &["service", "scale", "shop-web=2"]).ok();
-    browser.sees("Somebody else has changed it");
+    browser.wait_text("Somebody else has changed it");
     cluster.cli(0, &["service", "scale", "shop-web=2", "--wait"]).ok();
-    browser.press("Go on from there");
-    browser.sees("Replace 2 machines");
+    browser.click("Go on from there");
+    browser.wait_text("Replace 2 machines");
     // The service may have changed since the page has last read it: then nothing is done, and one presses again.
     browser.until("(document.querySelector('.preview button.main:not([aria-disabled])')?.click(), /Watch it/.test(document.body.innerText))");
-    browser.go("services/shop-web/log");
-    browser.sees("second turn");
+    browser.navigate("services/shop-web/log");
+    browser.wait_text("second turn");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_project_is_deployed_watched_and_changed_in_a_browser() {
-    let cluster = Cluster::of(1, "page");
-    cluster.pack(0);
+    let cluster = Cluster::new(1, "page");
+    cluster.pack_image(0);
     let browser = open_console(&cluster);
-    browser.sees("your attention");
-    assert_eq!(browser.ask("location.hash"), "#/", "the code is gone from the address");
-    a_dropped_folder_is_deployed(&cluster, &browser);
-    a_terminal_leads_into_the_machine(&browser);
-    a_form_outlives_its_session_and_another_persons_change(&cluster, &browser);
+    browser.wait_text("your attention");
+    assert_eq!(browser.eval("location.hash"), "#/", "the code is gone from the address");
+    check_folder_drop(&cluster, &browser);
+    check_terminal(&browser);
+    check_form_survives_logout_and_conflict(&cluster, &browser);
     browser.call("Emulation.setScriptExecutionDisabled", serde_json::json!({ "value": true }));
     browser.call("Page.reload", serde_json::json!({}));
-    browser.sees("This page needs JavaScript");
+    browser.wait_text("This page needs JavaScript");
 }

@@ -19,7 +19,7 @@ fn volume(cluster: &Cluster, name: &str) -> Option<Value> {
 }
 
 /// Position of the node with the only copy of a volume; `None` while the copy is incomplete.
-fn holder(cluster: &Cluster, name: &str) -> Option<usize> {
+fn copy_node(cluster: &Cluster, name: &str) -> Option<usize> {
     let volume = volume(cluster, name)?;
     let copies = volume["copies"].as_array()?.iter().filter(|copy| copy["complete"] == true).collect::<Vec<_>>();
     let [copy] = copies[..] else { return None };
@@ -27,15 +27,15 @@ fn holder(cluster: &Cluster, name: &str) -> Option<usize> {
 }
 
 /// Waits until the copies of both volumes are complete on one node, which is not one of `others`.
-fn together(cluster: &Cluster, others: &[usize]) -> usize {
-    let look = || {
-        let (a, b) = (holder(cluster, "a")?, holder(cluster, "b")?);
+fn wait_colocated(cluster: &Cluster, others: &[usize]) -> usize {
+    let check = || {
+        let (a, b) = (copy_node(cluster, "a")?, copy_node(cluster, "b")?);
         (a == b && !others.contains(&a)).then_some(a)
     };
-    let told = || {
+    let message = || {
         format!("the copies come together on none of {others:?}: {:?}", [volume(cluster, "a"), volume(cluster, "b")])
     };
-    poll::until_or(look, told).0
+    poll::until_or(check, message).0
 }
 
 fn image(cluster: &Cluster, at: usize, name: &str) -> PathBuf {
@@ -44,7 +44,7 @@ fn image(cluster: &Cluster, at: usize, name: &str) -> PathBuf {
 }
 
 /// Truncates a copy, as a disk does that loses the end of a file.
-fn cut_off(path: &PathBuf) -> u64 {
+fn truncate(path: &PathBuf) -> u64 {
     let file = fs::OpenOptions::new().write(true).open(path).unwrap();
     let meta = file.metadata().unwrap();
     file.set_len(20 << 20).unwrap();
@@ -61,33 +61,33 @@ fn fill(disk: &std::path::Path) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn copies_lie_together_leave_full_disks_and_are_made_anew_when_cut_off() {
+fn copies_colocate_leave_full_disks_and_rebuild_when_truncated() {
     let mut cluster = Cluster::hosts(4, "copies");
     let _disks: Vec<_> =
         cluster.lab.hosts().iter().skip(1).map(|host| SmallDisk::mount(&host.data_dir, DISK_MIB)).collect();
     cluster.form();
-    cluster.pack(0);
+    cluster.pack_image(0);
     // At first each volume is used by a machine of its own, later one machine uses both.
     for name in ["a", "b"] {
         cluster.cli(0, &["volume", "create", name, "--size", "64MiB", "--copies", "1", "--every", "1s"]).ok();
         let script = format!("echo {name} > /{name}/word; {IDLE}");
         cluster.create(0, &format!("first-{name}"), &["--node", "n1", "--volume", &format!("{name}:/{name}")], &script);
-        cluster.saved(0, name);
+        cluster.wait_synced(0, name);
     }
     for name in ["a", "b"] {
         cluster.cli(0, &["machine", "delete", &format!("first-{name}"), "--yes", "--wait"]).ok();
     }
     cluster.create(0, "db", &["--volume", "a:/a", "--volume", "b:/b"], IDLE);
-    let first = together(&cluster, &[]);
+    let first = wait_colocated(&cluster, &[]);
 
     let path = image(&cluster, first, "a");
-    let length = cut_off(&path);
-    let is_whole = || (fs::metadata(&path).ok()?.len() == length).then_some(());
-    poll::until("a copy that was cut off is made anew", is_whole);
-    cluster.saved(0, "a");
+    let length = truncate(&path);
+    let is_rebuilt = || (fs::metadata(&path).ok()?.len() == length).then_some(());
+    poll::until("a copy that was cut off is made anew", is_rebuilt);
+    cluster.wait_synced(0, "a");
 
     fill(&cluster.lab.host(first).data_dir);
-    let second = together(&cluster, &[first]);
+    let second = wait_colocated(&cluster, &[first]);
 
     // The volume grows while it is in use, or at the next start.
     cluster.cli(0, &["volume", "grow", "a", "96MiB"]).ok();
@@ -97,8 +97,8 @@ fn copies_lie_together_leave_full_disks_and_are_made_anew_when_cut_off() {
     // Writes more than fitted before.
     let write = "/bin/dd if=/dev/zero of=/a/more bs=1M count=70 && : > /a/more";
     cluster.exec(0, "db", &["/bin/sh", "-c", write]).ok();
-    cluster.saved(0, "a");
-    cluster.saved(0, "b");
+    cluster.wait_synced(0, "a");
+    cluster.wait_synced(0, "b");
 
     cluster.kill_host(0);
     let (found, _) = cluster.wait_elsewhere(second, "db", 0);

@@ -15,11 +15,11 @@ use smartnode_tests::{Cluster, http, poll};
 const DISK_MIB: u32 = 8;
 
 /// Creates a tenant through a node. Returns whether that was acknowledged.
-fn make(cluster: &Cluster, at: usize, name: &str) -> bool {
+fn create_tenant(cluster: &Cluster, at: usize, name: &str) -> bool {
     let body = format!(r#"{{"name":"{name}"}}"#);
     let key = format!("Idempotency-Key: {name}");
     let socket = cluster.lab.host(at).admin_socket();
-    (200..300).contains(&http::ask(&socket, "POST", "/v1/tenants", &[&key], &body).status)
+    (200..300).contains(&http::request(&socket, "POST", "/v1/tenants", &[&key], &body).status)
 }
 
 fn tenants(cluster: &Cluster, at: usize) -> BTreeSet<String> {
@@ -28,91 +28,91 @@ fn tenants(cluster: &Cluster, at: usize) -> BTreeSet<String> {
 }
 
 /// Waits until a node has all these tenants.
-fn expect_tenants(cluster: &Cluster, at: usize, made: &BTreeSet<String>) {
+fn expect_tenants(cluster: &Cluster, at: usize, created: &BTreeSet<String>) {
     poll::until_or(
-        || made.is_subset(&tenants(cluster, at)).then_some(()),
-        || format!("n{} has every acknowledged write; it has {:?} of {made:?}", at + 1, tenants(cluster, at)),
+        || created.is_subset(&tenants(cluster, at)).then_some(()),
+        || format!("n{} has every acknowledged write; it has {:?} of {created:?}", at + 1, tenants(cluster, at)),
     );
 }
 
 /// Fills the disk of a voter, writes through the others, and brings the voter back.
-fn fill_and_return(cluster: &mut Cluster, disk: &SmallDisk, victim: usize, made: &mut BTreeSet<String>) {
+fn fill_and_recover(cluster: &mut Cluster, disk: &SmallDisk, victim: usize, created: &mut BTreeSet<String>) {
     let other = cluster.other_than(&[victim]);
     disk.fill();
     // Writes continue until the voter has noticed the full disk, and after that.
-    let write = |made: &mut BTreeSet<String>| {
-        let name = format!("t{}", made.len());
-        let written = || make(cluster, other, &name).then_some(());
+    let write = |created: &mut BTreeSet<String>| {
+        let name = format!("t{}", created.len());
+        let written = || create_tenant(cluster, other, &name).then_some(());
         poll::until(&format!("n{} writes {name}", other + 1), written);
-        made.insert(name);
+        created.insert(name);
     };
     for _ in 0..8 {
-        write(made);
+        write(created);
     }
     // The journal has allocated its space already. When it is idle, or full, the database takes over its entries, which
     // needs space.
-    let words = || format!("n{} gives up", victim + 1);
+    let message = || format!("n{} gives up", victim + 1);
     poll::until_every(
         Duration::from_secs(2),
         deadline(),
         || {
-            let over = cluster.cli_stale(victim, &["status"]).code == 7;
-            write(made);
-            over.then_some(())
+            let exited = cluster.cli_stale(victim, &["status"]).code == 7;
+            write(created);
+            exited.then_some(())
         },
-        words,
+        message,
     );
     for _ in 0..8 {
-        write(made);
+        write(created);
     }
-    assert_eq!(cluster.wait_ended(victim), 1);
+    assert_eq!(cluster.wait_exit(victim), 1);
     let log = cluster.log(victim);
-    for words in ["No space left on device", "make room in", "smartnode start"] {
-        assert!(log.contains(words), "no {words:?} in {log}");
+    for message in ["No space left on device", "make room in", "smartnode start"] {
+        assert!(log.contains(message), "no {message:?} in {log}");
     }
     // The other nodes no longer count on the voter, and report that.
-    let counted = || (cluster.cli(other, &["status", "-o", "json"]).ok().json()["tolerance"] == 0).then_some(());
-    poll::until("the others know that they may lose nobody", counted);
+    let is_degraded = || (cluster.cli(other, &["status", "-o", "json"]).ok().json()["tolerance"] == 0).then_some(());
+    poll::until("the others know that they may lose nobody", is_degraded);
 
     // With the disk still full, the start fails at once with the same error. With free space, the voter is back with
     // all data.
     cluster.daemon_fails(victim, &["start"]).expect(1, &["No space left on device", "make room in"]);
-    disk.make_room();
+    disk.free_space();
     cluster.start(victim);
     cluster.wait_ready(victim);
     cluster.wait_tolerance(victim);
     for at in 0..3 {
-        expect_tenants(cluster, at, made);
+        expect_tenants(cluster, at, created);
     }
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_voter_whose_disk_is_full_stops_says_so_and_returns() {
+fn voter_with_full_disk_exits_with_error_and_recovers() {
     let mut cluster = Cluster::hosts(3, "full");
     let disks: Vec<_> = cluster.lab.hosts().iter().map(|host| SmallDisk::mount(&host.data_dir, DISK_MIB)).collect();
     cluster.form();
-    let mut made = BTreeSet::new();
+    let mut created = BTreeSet::new();
     let leader = cluster.leader(0);
     let follower = cluster.other_than(&[leader]);
-    fill_and_return(&mut cluster, &disks[follower], follower, &mut made);
+    fill_and_recover(&mut cluster, &disks[follower], follower, &mut created);
     let leader = cluster.leader(0);
-    fill_and_return(&mut cluster, &disks[leader], leader, &mut made);
+    fill_and_recover(&mut cluster, &disks[leader], leader, &mut created);
 }
 
 /// Positions of `text`.
-fn places(bytes: &[u8], text: &str) -> Vec<usize> {
+fn offsets_of(bytes: &[u8], text: &str) -> Vec<usize> {
     bytes.windows(text.len()).enumerate().filter(|(_, w)| *w == text.as_bytes()).map(|(at, _)| at).collect()
 }
 
-fn holds(file: &Path, text: &str) -> bool {
-    !places(&std::fs::read(file).unwrap(), text).is_empty()
+fn file_contains(file: &Path, text: &str) -> bool {
+    !offsets_of(&std::fs::read(file).unwrap(), text).is_empty()
 }
 
 /// Flips a bit in every occurrence of `text` in a file.
 fn corrupt(file: &Path, text: &str) {
     let mut bytes = std::fs::read(file).unwrap();
-    let found = places(&bytes, text);
+    let found = offsets_of(&bytes, text);
     assert!(!found.is_empty(), "{text:?} is not in {}", file.display());
     for at in found {
         bytes[at] ^= 1;
@@ -122,9 +122,9 @@ fn corrupt(file: &Path, text: &str) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_damaged_log_record_is_named_refused_and_replaced_by_a_new_join() {
-    let mut cluster = Cluster::of(3, "damage");
-    let mut made = BTreeSet::new();
+fn corrupt_log_record_is_reported_and_fixed_by_rejoining() {
+    let mut cluster = Cluster::new(3, "damage");
+    let mut created = BTreeSet::new();
     // A database that was closed is read record by record. One whose daemon was killed is checked as a whole.
     for (round, closed) in [true, false].into_iter().enumerate() {
         let name = format!("the-record-that-rots-{round}");
@@ -137,12 +137,12 @@ fn a_damaged_log_record_is_named_refused_and_replaced_by_a_new_join() {
         // it, it could be taken for an unfinished write, and undone. Each write waits until the database has taken it
         // over from the journal.
         for name in std::iter::once(name.clone()).chain((0..4).map(|at| format!("later-{round}-{at}"))) {
-            assert!(make(&cluster, 0, &name), "{name}");
-            let words = format!("{name} is in the database");
-            poll::until(&words, || holds(&database, &name).then_some(()));
-            made.insert(name);
+            assert!(create_tenant(&cluster, 0, &name), "{name}");
+            let message = format!("{name} is in the database");
+            poll::until(&message, || file_contains(&database, &name).then_some(()));
+            created.insert(name);
         }
-        expect_tenants(&cluster, victim, &made);
+        expect_tenants(&cluster, victim, &created);
         let before = cluster.cli(victim, &["status", "-o", "json"]).ok().json()["node_id"].clone();
         if closed {
             cluster.stop(victim)
@@ -158,8 +158,8 @@ fn a_damaged_log_record_is_named_refused_and_replaced_by_a_new_join() {
             }
         }
         let meanwhile = format!("meanwhile-{round}");
-        assert!(make(&cluster, other, &meanwhile));
-        made.insert(meanwhile);
+        assert!(create_tenant(&cluster, other, &meanwhile));
+        created.insert(meanwhile);
 
         // The steps in the error message solve the problem.
         let node = format!("n{}", victim + 1);
@@ -172,7 +172,7 @@ fn a_damaged_log_record_is_named_refused_and_replaced_by_a_new_join() {
         cluster.wait_ready(victim);
         cluster.wait_members(3);
         cluster.wait_tolerance(other);
-        expect_tenants(&cluster, victim, &made);
+        expect_tenants(&cluster, victim, &created);
         let after = cluster.cli(victim, &["status", "-o", "json"]).ok().json()["node_id"].clone();
         assert_ne!(before, after, "a node of its own");
     }
@@ -180,16 +180,16 @@ fn a_damaged_log_record_is_named_refused_and_replaced_by_a_new_join() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_volume_whose_file_system_has_errors_is_checked_without_being_asked() {
-    let cluster = Cluster::of(1, "ailing");
-    cluster.pack(0);
-    cluster.say("volume create data --size 32MiB");
-    let made = cluster.create(0, "db", &["-v", "data:/data", "--stop-timeout", "1s"], IDLE);
+fn volume_with_file_system_errors_is_checked_automatically() {
+    let cluster = Cluster::new(1, "ailing");
+    cluster.pack_image(0);
+    cluster.run_ok("volume create data --size 32MiB");
+    let created = cluster.create(0, "db", &["-v", "data:/data", "--stop-timeout", "1s"], IDLE);
     let mounts = cluster.exec(0, "db", &["/bin/cat", "/proc/mounts"]).ok().stdout;
     let device = mounts.lines().find_map(|line| line.strip_prefix("/dev/")?.split_once(" /data ")).unwrap().0;
     std::fs::write(format!("/sys/fs/ext4/{device}/trigger_fs_error"), "a write has failed").unwrap();
-    let is_anew = |machine: &serde_json::Value| is_running(machine) && pid(machine) != pid(&made);
-    cluster.wait_machine(0, "db", "is started anew", is_anew);
-    assert!(cluster.say("events").stdout.contains("volume-checked"));
+    let is_restarted = |machine: &serde_json::Value| is_running(machine) && pid(machine) != pid(&created);
+    cluster.wait_machine(0, "db", "is started anew", is_restarted);
+    assert!(cluster.run_ok("events").stdout.contains("volume-checked"));
     cluster.exec(0, "db", &["/bin/sh", "-c", "echo again > /data/file"]).ok();
 }

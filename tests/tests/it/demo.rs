@@ -17,43 +17,45 @@ fn timeout() -> String {
 
 /// Everything on the host that belongs to a demo: its namespaces, directory and processes have its process id in their
 /// names.
-fn traces(pid: u32) -> BTreeSet<String> {
+fn leftovers(pid: u32) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    let mut note = |directory: &str, prefix: &str| {
+    let mut scan = |directory: &str, prefix: &str| {
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         found.extend(names.filter(|name| name.starts_with(prefix)).map(|name| format!("{directory}/{name}")));
     };
-    note("/run/netns", &format!("sndemo{pid}"));
+    scan("/run/netns", &format!("sndemo{pid}"));
     let temporary = std::env::temp_dir();
-    note(&temporary.to_string_lossy(), &format!("smartnode-demo-{pid}"));
+    scan(&temporary.to_string_lossy(), &format!("smartnode-demo-{pid}"));
     let mark = temporary.join(format!("smartnode-demo-{pid}/"));
     for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let words = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
-        let words = String::from_utf8_lossy(&words).replace('\0', " ");
-        if words.contains(&*mark.to_string_lossy()) {
-            found.insert(format!("process {}: {words}", process.file_name().display()));
+        let cmdline = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
+        let cmdline = String::from_utf8_lossy(&cmdline).replace('\0', " ");
+        if cmdline.contains(&*mark.to_string_lossy()) {
+            found.insert(format!("process {}: {cmdline}", process.file_name().display()));
         }
     }
     found
 }
 
 /// Control groups of the nodes that have machines of the demo with this process id, on either version.
-fn groups(pid: u32) -> Vec<PathBuf> {
-    let below = |directory: &Path| -> Vec<_> {
+fn cgroups(pid: u32) -> Vec<PathBuf> {
+    let children = |directory: &Path| -> Vec<_> {
         std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
     };
-    let nodes = below(&std::env::temp_dir().join(format!("smartnode-demo-{pid}")));
-    let machines: Vec<_> = nodes.iter().flat_map(|node| below(&node.join("machines"))).collect();
-    let all = below(Path::new("/sys/fs/cgroup")).into_iter().flat_map(|one| below(&one).into_iter().chain([one]));
-    let is_demo_s = |group: &PathBuf| machines.iter().any(|machine| machine.file_name() == group.file_name());
-    let of_nodes = all.filter(|group| group.to_string_lossy().contains("/smartnode-"));
-    of_nodes.filter(|node| below(node).iter().flat_map(|tenant| below(tenant)).any(|it| is_demo_s(&it))).collect()
+    let nodes = children(&std::env::temp_dir().join(format!("smartnode-demo-{pid}")));
+    let machines: Vec<_> = nodes.iter().flat_map(|node| children(&node.join("machines"))).collect();
+    let all = children(Path::new("/sys/fs/cgroup")).into_iter().flat_map(|one| children(&one).into_iter().chain([one]));
+    let is_demo_machine = |group: &PathBuf| machines.iter().any(|machine| machine.file_name() == group.file_name());
+    let node_groups = all.filter(|group| group.to_string_lossy().contains("/smartnode-"));
+    node_groups
+        .filter(|node| children(node).iter().flat_map(|tenant| children(tenant)).any(|it| is_demo_machine(&it)))
+        .collect()
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn the_demo_shows_everything_and_leaves_nothing() {
+fn demo_reports_all_steps_and_cleans_up() {
     let mut demo = Command::new(smartnode());
     demo.args(["demo", "--timeout", &timeout(), "-o", "json"])
         .stdin(Stdio::null())
@@ -61,49 +63,49 @@ fn the_demo_shows_everything_and_leaves_nothing() {
         .stderr(Stdio::piped());
     let demo = demo.spawn().unwrap();
     let pid = demo.id();
-    let (waiting, mut seen) = (std::thread::spawn(|| demo.wait_with_output().unwrap()), BTreeSet::new());
+    let (waiter, mut created) = (std::thread::spawn(|| demo.wait_with_output().unwrap()), BTreeSet::new());
     poll::within("the demo ends", 4 * deadline(), || {
-        seen.extend(groups(pid));
-        waiting.is_finished().then_some(())
+        created.extend(cgroups(pid));
+        waiter.is_finished().then_some(())
     });
-    let output = waiting.join().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
+    let output = waiter.join().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     for key in ["join_ms", "machine_start_ms", "detect_ms", "failover_ms", "move_outage_ms"] {
-        assert!(report[key].is_u64(), "{key} is missing in {report}\n{said}");
+        assert!(report[key].is_u64(), "{key} is missing in {report}\n{stderr}");
     }
-    assert_eq!(said.contains("unoptimized build"), cfg!(debug_assertions), "{said}");
-    assert_eq!(traces(pid), BTreeSet::new());
-    assert!(!seen.is_empty() && !seen.iter().any(|group| group.exists()), "{seen:?}");
+    assert_eq!(stderr.contains("unoptimized build"), cfg!(debug_assertions), "{stderr}");
+    assert_eq!(leftovers(pid), BTreeSet::new());
+    assert!(!created.is_empty() && !created.iter().any(|group| group.exists()), "{created:?}");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn customers_of_the_shop_notice_no_update() {
+fn app_demo_loses_no_requests_during_updates() {
     let mut demo = Command::new(smartnode());
     let demo = demo.args(["demo", "--app", "--timeout", &timeout(), "-o", "json"]).stdin(Stdio::null());
     let output = demo.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!((&report["update_failed"], &report["rollback_failed"]), (&0.into(), &0.into()), "{report}\n{said}");
+    assert_eq!((&report["update_failed"], &report["rollback_failed"]), (&0.into(), &0.into()), "{report}\n{stderr}");
     for key in ["update_requests", "rollback_requests", "death_requests", "orders"] {
-        assert!(report[key].as_u64() > Some(0), "{key} in {report}\n{said}");
+        assert!(report[key].as_u64() > Some(0), "{key} in {report}\n{stderr}");
     }
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn an_interrupted_demo_leaves_nothing() {
+fn interrupted_demo_cleans_up() {
     let mut demo = Command::new(smartnode());
     let mut demo = demo.arg("demo").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let pid = demo.id();
-    let daemons = || traces(pid).iter().filter(|trace| trace.starts_with("process")).count();
+    let daemons = || leftovers(pid).iter().filter(|trace| trace.starts_with("process")).count();
     poll::until("two nodes run", || (daemons() >= 2).then_some(()));
     kill(Pid::from_raw(pid as i32), Signal::SIGINT).unwrap();
     let ended = || demo.try_wait().unwrap();
     let (status, _) = poll::until("it ends", ended);
     assert_eq!(status.code(), Some(1));
-    assert_eq!(traces(pid), BTreeSet::new());
+    assert_eq!(leftovers(pid), BTreeSet::new());
 }

@@ -6,9 +6,9 @@ use std::fs;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
-use smartnode_tests::http::{self, Answer};
+use smartnode_tests::http::{self, Response};
 use smartnode_tests::machines::{IDLE, IMAGE};
-use smartnode_tests::{Cluster, Reply, poll, smartnode};
+use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
 const SHOP: &str = "/v1/tenants/default/projects/shop";
 
@@ -35,28 +35,28 @@ fn open_gate(cluster: &Cluster, at: usize, machine: &str) {
     poll::until(&format!("{machine} takes a program"), touch);
 }
 
-fn ask(cluster: &Cluster, at: usize, (method, path): (&str, &str), headers: &[&str], body: &Value) -> Answer {
+fn request(cluster: &Cluster, at: usize, (method, path): (&str, &str), headers: &[&str], body: &Value) -> Response {
     let headers = [&["Content-Type: application/json"], headers].concat();
-    http::ask(&cluster.lab.host(at).admin_socket(), method, path, &headers, &body.to_string())
+    http::request(&cluster.lab.host(at).admin_socket(), method, path, &headers, &body.to_string())
 }
 
-fn begin(cluster: &Cluster, at: usize, body: &Value) -> String {
-    let begun = ask(cluster, at, ("PUT", SHOP), &[], body);
-    assert_eq!(begun.status, 202, "{}", begun.body);
-    format!("/v1/operations/{}", begun.json()["id"].as_str().expect("an id"))
+fn start_deployment(cluster: &Cluster, at: usize, body: &Value) -> String {
+    let accepted = request(cluster, at, ("PUT", SHOP), &[], body);
+    assert_eq!(accepted.status, 202, "{}", accepted.body);
+    format!("/v1/operations/{}", accepted.json()["id"].as_str().expect("an id"))
 }
 
-fn wait_until(cluster: &Cluster, at: usize, operation: &str, what: &str, is: impl Fn(&Value) -> bool) -> Value {
-    let told = || format!("{what}: {:?}", cluster.get(at, operation));
-    poll::until_or(|| cluster.get(at, operation).filter(&is), told).0
+fn wait_until(cluster: &Cluster, at: usize, operation: &str, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    let message = || format!("{what}: {:?}", cluster.get(at, operation));
+    poll::until_or(|| cluster.get(at, operation).filter(&condition), message).0
 }
 
-fn ended(cluster: &Cluster, at: usize, operation: &str) -> Value {
-    wait_until(cluster, at, operation, "the operation ends", |seen| seen["state"] != "running")
+fn wait_finished(cluster: &Cluster, at: usize, operation: &str) -> Value {
+    wait_until(cluster, at, operation, "the operation ends", |view| view["state"] != "running")
 }
 
 /// How many events of a kind the cluster has had.
-fn events(cluster: &Cluster, at: usize, kind: &str) -> usize {
+fn count_events(cluster: &Cluster, at: usize, kind: &str) -> usize {
     let all = cluster.cli(at, &["events", "-o", "json"]).ok().stdout;
     all.lines().filter(|line| serde_json::from_str::<Value>(line).is_ok_and(|event| event["kind"] == kind)).count()
 }
@@ -78,16 +78,17 @@ impl Laptop<'_> {
             curl.args(["-H", "Content-Type: application/json", "-d", &format!("@{}", file.display())]);
         }
         curl.args(["-X", method, &format!("https://voter.role.smartnode{path}")]);
-        let said = Reply::of(&curl.output().expect("curl runs")).ok().stdout;
-        serde_json::from_str(&said).unwrap_or(Value::String(said))
+        let output = CommandOutput::from_output(&curl.output().expect("curl runs")).ok().stdout;
+        serde_json::from_str(&output).unwrap_or(Value::String(output))
     }
 
     /// Makes a request that begins an operation, and returns its end.
-    fn change(&self, method: &str, path: &str, body: &Value) -> Value {
-        let begun = self.curl(method, path, body);
-        let path = format!("/v1/operations/{}?wait=done", begun["id"].as_str().unwrap_or_else(|| panic!("{begun}")));
-        let look = || Some(self.curl("GET", &path, &Value::Null)).filter(|seen| seen["code"] != "timeout");
-        poll::until("the operation ends", look).0
+    fn run_operation(&self, method: &str, path: &str, body: &Value) -> Value {
+        let accepted = self.curl(method, path, body);
+        let path =
+            format!("/v1/operations/{}?wait=done", accepted["id"].as_str().unwrap_or_else(|| panic!("{accepted}")));
+        let check = || Some(self.curl("GET", &path, &Value::Null)).filter(|view| view["code"] != "timeout");
+        poll::until("the operation ends", check).0
     }
 
     fn page(&self) -> String {
@@ -95,7 +96,7 @@ impl Laptop<'_> {
         self.cluster.run_on(1, "curl", &["-sS", "--noproxy", "*", &url]).ok().stdout
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, args: &[&str]) -> Command {
         let (node, home) = (self.cluster.lab.host(0), self.cluster.path("home"));
         let mut command = self.cluster.command_on(1, &smartnode().display().to_string());
         command.current_dir(&home).env("HOME", &home).env_remove("XDG_STATE_HOME").env_remove("XDG_CONFIG_HOME");
@@ -104,16 +105,16 @@ impl Laptop<'_> {
             format!("[far]\nadmin = {admin:?}\nca = {ca:?}\ntoken_file = {:?}\n", node.data_dir.join("admin.token"));
         fs::create_dir_all(home.join(".config/smartnode")).expect("a folder");
         fs::write(home.join(".config/smartnode/contexts.toml"), context).expect("a file");
-        command.env("SMARTNODE_CONTEXT", "far").args(words).stdin(Stdio::null());
+        command.env("SMARTNODE_CONTEXT", "far").args(args).stdin(Stdio::null());
         command
     }
 
-    fn typed(&self, words: &[&str]) -> Reply {
-        Reply::of(&self.command(words).output().expect("the CLI runs"))
+    fn cli(&self, args: &[&str]) -> CommandOutput {
+        CommandOutput::from_output(&self.command(args).output().expect("the CLI runs"))
     }
 }
 
-fn a_project_by_curl(laptop: &Laptop<'_>) {
+fn deploy_project_with_curl(laptop: &Laptop<'_>) {
     let version = |word: &str| {
         let file = format!(
             "services:\n  web:\n    image: {IMAGE}\n    command: [/bin/sh, -c, 'cat /etc/word /site/page; echo $$TURN; {IDLE}']\n    \
@@ -122,22 +123,23 @@ fn a_project_by_curl(laptop: &Laptop<'_>) {
         let files = json!({ "word": { "content": format!("{word}\n") }, "site/page": { "content": "a page\n" } });
         json!({ "source": { "compose": file, "files": files, "variables": { "TURN": "turn" } }, "options": { "wait": true } })
     };
-    let says = |word: &str| {
-        let has = |said: &str| [word, "a page", "turn"].iter().all(|word| said.contains(word));
-        let look = || laptop.curl("GET", &format!("{SHOP}/logs"), &Value::Null).as_str().filter(|it| has(it)).map(drop);
-        poll::until(word, look);
+    let wait_log = |word: &str| {
+        let has = |output: &str| [word, "a page", "turn"].iter().all(|word| output.contains(word));
+        let check =
+            || laptop.curl("GET", &format!("{SHOP}/logs"), &Value::Null).as_str().filter(|it| has(it)).map(drop);
+        poll::until(word, check);
     };
     let plan = laptop.curl("PUT", &format!("{SHOP}?dry_run=true"), &version("first"));
-    let made = json!({ "kind": "service", "name": "shop-web", "action": "create" });
-    assert!(plan["changes"].as_array().is_some_and(|changes| changes.contains(&made)), "{plan}");
+    let created = json!({ "kind": "service", "name": "shop-web", "action": "create" });
+    assert!(plan["changes"].as_array().is_some_and(|changes| changes.contains(&created)), "{plan}");
     assert_eq!(laptop.curl("GET", SHOP, &Value::Null)["code"], "not-found", "a plan changes nothing");
     for word in ["first", "second"] {
-        let end = laptop.change("PUT", SHOP, &version(word));
-        assert_eq!(end["state"], "done", "{end}");
-        says(word);
+        let result = laptop.run_operation("PUT", SHOP, &version(word));
+        assert_eq!(result["state"], "done", "{result}");
+        wait_log(word);
     }
-    assert_eq!(laptop.change("POST", &format!("{SHOP}/rollback"), &json!({}))["state"], "done");
-    says("first");
+    assert_eq!(laptop.run_operation("POST", &format!("{SHOP}/rollback"), &json!({}))["state"], "done");
+    wait_log("first");
     let listed = laptop.curl("GET", "/v1/tenants/default/projects", &Value::Null);
     assert_eq!(listed["items"][0]["services"][0]["name"], "shop-web", "{listed}");
 
@@ -145,40 +147,40 @@ fn a_project_by_curl(laptop: &Laptop<'_>) {
     large["source"]["compose"] = format!("x-large: {}", "x".repeat(10_000_000)).into();
     let refused = laptop.curl("PUT", SHOP, &large);
     assert!(refused["detail"].as_str().is_some_and(|detail| detail.contains("2 MiB")), "{refused}");
-    assert_eq!(laptop.change("POST", &format!("{SHOP}/down"), &json!({ "volumes": true }))["state"], "done");
-    assert_eq!(laptop.typed(&["machine", "list", "-o", "name"]).ok().stdout, "");
+    assert_eq!(laptop.run_operation("POST", &format!("{SHOP}/down"), &json!({ "volumes": true }))["state"], "done");
+    assert_eq!(laptop.cli(&["machine", "list", "-o", "name"]).ok().stdout, "");
 }
 
-fn an_app_by_curl(laptop: &Laptop<'_>) {
+fn deploy_app_with_curl(laptop: &Laptop<'_>) {
     const HELLO: &str = "/v1/tenants/default/apps/hello";
     let app = |main: &str| json!({ "code": { "main": "main.js", "modules": { "main.js": main } } });
-    let saying =
+    let app_with =
         |word: &str| app(&format!("export default {{ fetch: (_, env) => new Response(`{word} ${{env.KEY}}`) }};"));
-    let done = |method: &str, path: &str, body: &Value| {
-        let end = laptop.change(method, &format!("{HELLO}{path}"), body);
-        assert_eq!(end["state"], "done", "{end}");
+    let succeed = |method: &str, path: &str, body: &Value| {
+        let result = laptop.run_operation(method, &format!("{HELLO}{path}"), body);
+        assert_eq!(result["state"], "done", "{result}");
     };
-    let answers = |text: &str| _ = poll::until(text, || (laptop.page() == text).then_some(()));
-    done("PUT", "", &saying("one"));
-    answers("one undefined");
+    let wait_page = |text: &str| _ = poll::until(text, || (laptop.page() == text).then_some(()));
+    succeed("PUT", "", &app_with("one"));
+    wait_page("one undefined");
     let images = laptop.curl("GET", "/v1/tenants/default/images", &Value::Null);
     let image = images["items"].as_array().into_iter().flatten().find(|image| image["name"] != IMAGE);
     assert!(image.and_then(|image| image["size_bytes"].as_u64()).is_some_and(|bytes| bytes < 10_000), "{images}");
 
-    let failed = laptop.change("PUT", HELLO, &app("throw new Error('not today');"));
+    let failed = laptop.run_operation("PUT", HELLO, &app("throw new Error('not today');"));
     assert!(failed["state"] == "failed" && failed["error"].to_string().contains("not today"), "{failed}");
-    answers("one undefined");
-    done("PUT", "", &saying("two"));
-    done("PUT", "/secrets/KEY", &json!({ "value": "hidden" }));
-    answers("two hidden");
-    done("POST", "/rollback", &json!({ "to": 1 }));
-    answers("one hidden");
-    done("DELETE", "", &Value::Null);
+    wait_page("one undefined");
+    succeed("PUT", "", &app_with("two"));
+    succeed("PUT", "/secrets/KEY", &json!({ "value": "hidden" }));
+    wait_page("two hidden");
+    succeed("POST", "/rollback", &json!({ "to": 1 }));
+    wait_page("one hidden");
+    succeed("DELETE", "", &Value::Null);
     assert_eq!(laptop.curl("GET", "/v1/tenants/default/apps", &Value::Null)["items"], json!([]));
 }
 
 /// Its folder travels once, and the project comes up though the client is killed.
-fn a_project_by_a_client_that_dies(laptop: &Laptop<'_>) {
+fn deploy_with_killed_client(laptop: &Laptop<'_>) {
     let (cluster, home) = (laptop.cluster, laptop.cluster.path("home"));
     fs::create_dir_all(home.join("shop/site")).expect("a folder");
     let noise: Vec<u8> = (0..200_000u32).flat_map(|n| fabric::ids::Digest::of(&n.to_le_bytes()).0).collect();
@@ -196,70 +198,70 @@ fn a_project_by_a_client_that_dies(laptop: &Laptop<'_>) {
     assert_eq!(cluster.exec(0, "shop-web-1", &["/bin/ls", "/site"]).ok().stdout, "film\n");
     assert!(cluster.lab.host(0).data_dir.join("uploads").is_dir(), "chunks lie in the data directory");
 
-    laptop.typed(&["scale", "shop-web=2"]).ok();
-    let again = laptop.typed(&[&up[..], &["--sync=all"]].concat());
+    laptop.cli(&["scale", "shop-web=2"]).ok();
+    let again = laptop.cli(&[&up[..], &["--sync=all"]].concat());
     again.expect(0, &["0 B sent", "service shop-web was changed by hand (replicas)"]);
-    assert_eq!(laptop.typed(&["projects", "-o", "name"]).ok().stdout, "shop\n");
+    assert_eq!(laptop.cli(&["projects", "-o", "name"]).ok().stdout, "shop\n");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_host_that_is_no_node_deploys_by_curl_and_by_the_command_line() {
+fn remote_host_deploys_with_curl_and_cli() {
     let mut cluster = Cluster::hosts(2, "curl");
     let address = format!("{}:7421", cluster.lab.host(0).address);
     cluster.lab.start_daemon(0, &["init", "--admin-listen", &address]).expect("a daemon");
     cluster.wait_ready(0);
-    cluster.pack(0);
-    let made = cluster.cli(0, &["token", "create", "--api", "--role", "operator", "-o", "json"]).ok().json();
-    let laptop = Laptop { cluster: &cluster, token: made["token"].as_str().expect("a token").to_owned() };
-    a_project_by_curl(&laptop);
-    an_app_by_curl(&laptop);
-    a_project_by_a_client_that_dies(&laptop);
+    cluster.pack_image(0);
+    let created = cluster.cli(0, &["token", "create", "--api", "--role", "operator", "-o", "json"]).ok().json();
+    let laptop = Laptop { cluster: &cluster, token: created["token"].as_str().expect("a token").to_owned() };
+    deploy_project_with_curl(&laptop);
+    deploy_app_with_curl(&laptop);
+    deploy_with_killed_client(&laptop);
 }
 
 /// The node that was asked dies as soon as its operation has said `step`.
-fn its_node_dies(cluster: &mut Cluster, step: &str) {
-    let before = ["create-service", "create-network"].map(|kind| events(cluster, 0, kind));
-    let operation = begin(cluster, 2, &shop(gated(), gated()));
+fn kill_executor_at(cluster: &mut Cluster, step: &str) {
+    let before = ["create-service", "create-network"].map(|kind| count_events(cluster, 0, kind));
+    let operation = start_deployment(cluster, 2, &shop(gated(), gated()));
     let is_late = step.contains("shop-web");
     if is_late {
         open_gate(cluster, 0, "shop-db-1");
     }
-    wait_until(cluster, 2, &operation, step, |seen| seen.to_string().contains(step));
+    wait_until(cluster, 2, &operation, step, |view| view.to_string().contains(step));
     cluster.kill_daemon(2);
-    let is_taken = |seen: &Value| seen["notes"].to_string().contains("shop-db is made");
-    wait_until(cluster, 0, &operation, "another node goes on with it", is_taken);
+    let is_resumed = |view: &Value| view["notes"].to_string().contains("shop-db is made");
+    wait_until(cluster, 0, &operation, "another node goes on with it", is_resumed);
     cluster.start(2);
     ["shop-db-1", "shop-web-1"].iter().for_each(|machine| open_gate(cluster, 0, machine));
-    let end = ended(cluster, 2, &operation);
-    assert_eq!(end["state"], "done", "{step}: {end}");
-    let after = ["create-service", "create-network"].map(|kind| events(cluster, 0, kind));
-    assert_eq!((after, events(cluster, 0, "update-service")), ([before[0] + 2, before[1] + 1], 0), "{step}");
+    let result = wait_finished(cluster, 2, &operation);
+    assert_eq!(result["state"], "done", "{step}: {result}");
+    let after = ["create-service", "create-network"].map(|kind| count_events(cluster, 0, kind));
+    assert_eq!((after, count_events(cluster, 0, "update-service")), ([before[0] + 2, before[1] + 1], 0), "{step}");
     cluster.cli(0, &["down", "--project-name", "shop"]).ok();
 }
 
-fn two_clients_change_it(cluster: &Cluster) {
+fn check_concurrent_deployments(cluster: &Cluster) {
     let plain = shop(service(""), service(""));
-    let plan = ask(cluster, 1, ("PUT", &format!("{SHOP}?dry_run=true")), &[], &plain).json();
-    let first = begin(cluster, 0, &shop(gated(), service("")));
-    let old = ask(cluster, 1, ("PUT", SHOP), &[&format!("If-Match: \"{}\"", plan["revision"])], &plain);
+    let plan = request(cluster, 1, ("PUT", &format!("{SHOP}?dry_run=true")), &[], &plain).json();
+    let first = start_deployment(cluster, 0, &shop(gated(), service("")));
+    let old = request(cluster, 1, ("PUT", SHOP), &[&format!("If-Match: \"{}\"", plan["revision"])], &plain);
     assert!(old.status == 412 && old.body.contains("has changed since that plan"), "{}", old.body);
-    let second = begin(cluster, 1, &plain);
-    let end = ended(cluster, 0, &first);
-    assert!(end["state"] == "cancelled" && end.to_string().contains("has taken its place"), "{end}");
-    assert_eq!(ended(cluster, 2, &second)["state"], "done");
+    let second = start_deployment(cluster, 1, &plain);
+    let result = wait_finished(cluster, 0, &first);
+    assert!(result["state"] == "cancelled" && result.to_string().contains("has taken its place"), "{result}");
+    assert_eq!(wait_finished(cluster, 2, &second)["state"], "done");
     let db = cluster.get(1, "/v1/tenants/default/services/shop-db").expect("a service");
     assert!(!db["spec"].to_string().contains("/go"), "{db}");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn an_operation_outlives_its_node_and_yields_to_a_later_one() {
-    let mut cluster = Cluster::of(3, "orders");
-    cluster.pack(0);
+fn deployment_survives_node_failure_and_yields_to_newer_one() {
+    let mut cluster = Cluster::new(3, "orders");
+    cluster.pack_image(0);
     for step in ["running", "network shop-default is made", "shop-db is made", "shop-web is made"] {
-        its_node_dies(&mut cluster, step);
+        kill_executor_at(&mut cluster, step);
         cluster.wait_tolerance(0);
     }
-    two_clients_change_it(&cluster);
+    check_concurrent_deployments(&cluster);
 }

@@ -3,21 +3,21 @@
 use serde_json::Value;
 use smartnode_tests::hosts::SmallDisk;
 use smartnode_tests::machines::IDLE;
-use smartnode_tests::{Cluster, Reply, poll};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
-fn run(cluster: &Cluster, line: &str) -> Reply {
+fn run(cluster: &Cluster, line: &str) -> CommandOutput {
     cluster.cli(0, &line.split(' ').collect::<Vec<_>>())
 }
 
 fn volume(cluster: &Cluster, name: &str) -> Value {
-    cluster.say(&format!("volume inspect {name} -o json")).json()
+    cluster.run_ok(&format!("volume inspect {name} -o json")).json()
 }
 
 /// Creates a volume with one copy, and a machine of the same name that writes `first` to it.
 fn create(cluster: &Cluster, name: &str, node: &str) {
-    cluster.say(&format!("volume create {name} --size 16MiB --copies 1 --every 1s"));
+    cluster.run_ok(&format!("volume create {name} --size 16MiB --copies 1 --every 1s"));
     cluster.create(0, name, &["--node", node, "-v", &format!("{name}:/data")], IDLE);
-    cluster.say(&format!("machine update {name} --node none"));
+    cluster.run_ok(&format!("machine update {name} --node none"));
     write(cluster, name, "first");
 }
 
@@ -36,24 +36,24 @@ fn retained(cluster: &Cluster, name: &str, node: &str) -> Option<String> {
     Some(entry["id"].as_str()?.to_owned())
 }
 
-fn undelete(cluster: &Cluster, name: &str, node: &str) -> Reply {
+fn undelete(cluster: &Cluster, name: &str, node: &str) -> CommandOutput {
     let (id, _) = poll::until(&format!("{node} retains {name}"), || retained(cluster, name, node));
-    cluster.say(&format!("volume kept restore {id} --yes"))
+    cluster.run_ok(&format!("volume kept restore {id} --yes"))
 }
 
 fn undelete_restores_protection(cluster: &Cluster) {
     let [key, target] = ["key", "repository"].map(|name| cluster.path(name).display().to_string());
     cluster.run_on(0, "mkdir", &[&target]).ok();
-    cluster.say(&format!("volume backups key {key}"));
-    cluster.say(&format!("volume backup db --to {target} --key {key} --every 1h"));
+    cluster.run_ok(&format!("volume backups key {key}"));
+    cluster.run_ok(&format!("volume backup db --to {target} --key {key} --every 1h"));
     poll::until("the first backup is complete", || volume(cluster, "db")["backups"]["last_ms"].as_u64());
-    cluster.say("machine delete db --yes --wait");
-    cluster.say("volume delete db --yes");
+    cluster.run_ok("machine delete db --yes --wait");
+    cluster.run_ok("volume delete db --yes");
     let reply = undelete(cluster, "db", "n2");
     let restored = volume(cluster, "db");
     assert!(restored["copies_wanted"] == 1 && restored["backups"]["to"] == target, "{restored}");
     reply.expect(0, &["copies: 1, backup schedule: resumed, snapshots: 1"]);
-    cluster.copied(0, "db", 0);
+    cluster.wait_copy(0, "db", 0);
     run(cluster, "snapshot restore before --yes").expect(0, &["discards all later writes to db"]);
 }
 
@@ -74,20 +74,20 @@ fn snapshots_and_protection_survive_moves_deletion_and_a_full_disk() {
     let mut cluster = Cluster::hosts(2, "undelete");
     let _disk = SmallDisk::mount(&cluster.lab.host(1).data_dir, 256);
     cluster.form();
-    cluster.pack(0);
+    cluster.pack_image(0);
     create(&cluster, "db", "n1");
-    cluster.say("snapshot create db before");
+    cluster.run_ok("snapshot create db before");
     write(&cluster, "db", "second");
-    cluster.say("machine move db --to n2 --wait");
-    cluster.say("machine stop db --wait");
-    cluster.say("snapshot restore before --dry-run");
+    cluster.run_ok("machine move db --to n2 --wait");
+    cluster.run_ok("machine stop db --wait");
+    cluster.run_ok("snapshot restore before --dry-run");
     assert_eq!(volume(&cluster, "before")["node"], "n1");
-    cluster.say("snapshot restore before --yes");
-    cluster.say("machine start db --wait");
+    cluster.run_ok("snapshot restore before --yes");
+    cluster.run_ok("machine start db --wait");
     assert_eq!(read(&cluster, "db"), "first");
 
     undelete_restores_protection(&cluster);
-    cluster.copied(0, "db", 0);
+    cluster.wait_copy(0, "db", 0);
 
     // Leaves 4 MiB, so that the ledger keeps working.
     let data = cluster.lab.host(1).data_dir.display();
@@ -97,7 +97,7 @@ fn snapshots_and_protection_survive_moves_deletion_and_a_full_disk() {
         let reply = run(&cluster, "snapshot delete before --dry-run");
         reply.stderr.contains("cannot be restored after deletion: the disk of n2 is nearly full").then_some(())
     });
-    cluster.say("volume delete db --yes");
+    cluster.run_ok("volume delete db --yes");
     undelete(&cluster, "db", "n1");
     copies_cover_new_volumes(&cluster);
 }
@@ -105,31 +105,31 @@ fn snapshots_and_protection_survive_moves_deletion_and_a_full_disk() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn commands_during_an_outage_keep_the_last_copy() {
-    let mut cluster = Cluster::of(3, "outage");
-    cluster.pack(0);
+    let mut cluster = Cluster::new(3, "outage");
+    cluster.pack_image(0);
     for name in ["db", "old", "live"] {
         create(&cluster, name, "n3");
     }
-    cluster.say("snapshot create db before");
+    cluster.run_ok("snapshot create db before");
     write(&cluster, "db", "second");
-    cluster.say("machine stop db --wait");
-    cluster.say("machine delete old --yes --wait");
-    cluster.saved(0, "db");
-    cluster.copied(0, "live", 0);
-    let (_, holder) = cluster.copied(0, "old", 0);
+    cluster.run_ok("machine stop db --wait");
+    cluster.run_ok("machine delete old --yes --wait");
+    cluster.wait_synced(0, "db");
+    cluster.wait_copy(0, "live", 0);
+    let (_, holder) = cluster.wait_copy(0, "old", 0);
 
     cluster.kill_host(2);
-    cluster.say("volume delete old --yes");
+    cluster.run_ok("volume delete old --yes");
     run(&cluster, "snapshot restore before --yes").expect(5, &["n3 is unreachable", "copies are unchanged"]);
     undelete(&cluster, "old", &holder);
-    cluster.say("machine start db");
+    cluster.run_ok("machine start db");
     cluster.wait_elsewhere(0, "db", 2);
     assert_eq!(read(&cluster, "db"), "second");
 
     // With a copy elsewhere, no sync to the returning node triggers the retention.
     cluster.wait_elsewhere(0, "live", 2);
     poll::until("the failover is complete", || (volume(&cluster, "live")["ready"] == true).then_some(()));
-    cluster.copied(0, "live", 0);
+    cluster.wait_copy(0, "live", 0);
     cluster.start(2);
     cluster.wait_ready(2);
     cluster.wait_alive(0, 3);
@@ -156,11 +156,11 @@ fn a_cluster_restore_warns_about_credentials_and_missing_usage() {
     cluster.init();
     let [key, target] = ["key", "repository"].map(|name| cluster.path(name).display().to_string());
     cluster.run_on(0, "mkdir", &[&target]).ok();
-    cluster.say(&format!("volume backups key {key}"));
+    cluster.run_ok(&format!("volume backups key {key}"));
     for line in ["token create", "token create --api --role auditor", "member add ben --role viewer"] {
-        cluster.say(line);
+        cluster.run_ok(line);
     }
-    cluster.say(&format!("backup --to {target} --key {key}"));
+    cluster.run_ok(&format!("backup --to {target} --key {key}"));
     cluster.kill_host(0);
 
     let host = cluster.lab.host(1);

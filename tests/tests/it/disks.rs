@@ -5,9 +5,9 @@ use smartnode_tests::machines::{IDLE, IMAGE, owner};
 use smartnode_tests::{Cluster, poll};
 
 /// Creates a machine on a host, and writes a word to its disk.
-fn make(cluster: &Cluster, at: usize, name: &str, flags: &[&str]) {
-    let made = cluster.create(0, name, flags, IDLE);
-    if owner(&made) != Some(at) {
+fn create_on(cluster: &Cluster, at: usize, name: &str, flags: &[&str]) {
+    let created = cluster.create(0, name, flags, IDLE);
+    if owner(&created) != Some(at) {
         cluster.cli(0, &["machine", "move", name, "--to", &format!("n{}", at + 1), "--wait"]).ok();
     }
     cluster.exec(0, name, &["/bin/sh", "-c", "echo kept > /word"]).ok();
@@ -19,71 +19,71 @@ fn has_word(cluster: &Cluster, name: &str) -> bool {
 }
 
 /// Id of a machine's disk that was set aside.
-fn kept(cluster: &Cluster, machine: &str) -> Option<String> {
+fn quarantined(cluster: &Cluster, machine: &str) -> Option<String> {
     let disks = cluster.get(1, "/v1/disks")?;
     let disk = disks["items"].as_array()?.iter().find(|disk| disk["machine"] == machine)?;
     Some(disk["id"].as_str()?.to_owned())
 }
 
-fn waits(machine: &Value) -> bool {
+fn waits_for_disk(machine: &Value) -> bool {
     machine["waiting"].as_str().is_some_and(|why| why.starts_with("waits for n3, which has its disk"))
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn nobody_loses_the_disk_of_a_machine_unknowingly() {
-    let mut cluster = Cluster::of(3, "disks");
-    cluster.pack(0);
+fn machine_disks_are_never_lost_silently() {
+    let mut cluster = Cluster::new(3, "disks");
+    cluster.pack_image(0);
     // A program that does not start leaves no disk that is worth keeping, however often it is tried.
     cluster.cli(0, &["machine", "create", "lame", "--image", IMAGE, "--network", "none", "--", "/no/such"]).ok();
     let tried = |machine: &Value| machine["waiting"].as_str().is_some_and(|why| why.contains("attempt 4"));
     cluster.wait_machine(0, "lame", "has been tried three times", tried);
-    assert_eq!(kept(&cluster, "lame"), None);
+    assert_eq!(quarantined(&cluster, "lame"), None);
     cluster.cli(0, &["machine", "delete", "lame", "--yes", "--wait"]).ok();
 
-    let home = 2;
-    make(&cluster, home, "db", &[]);
-    make(&cluster, home, "patient", &["--on-loss", "wait"]);
-    make(&cluster, home, "hasty", &["--on-loss", "wait"]);
-    make(&cluster, home, "gone", &["--publish", "8088:80"]);
-    cluster.kill_host(home);
+    let victim = 2;
+    create_on(&cluster, victim, "db", &[]);
+    create_on(&cluster, victim, "patient", &["--on-loss", "wait"]);
+    create_on(&cluster, victim, "hasty", &["--on-loss", "wait"]);
+    create_on(&cluster, victim, "gone", &["--publish", "8088:80"]);
+    cluster.kill_host(victim);
 
     // This machine starts on another node, and users are informed about its disk.
-    cluster.wait_elsewhere(0, "db", home);
+    cluster.wait_elsewhere(0, "db", victim);
     let machine = cluster.inspect(1, "db").unwrap();
     assert_eq!(machine["left_disk"]["node"], "n3", "{machine}");
     let events = cluster.cli(1, &["events"]).ok().stdout;
     assert!(events.contains("machine-without-disk"), "{events}");
     assert!(events.contains("without its disk, which is on n3"), "{events}");
     // Others wait until a user abandons their disks.
-    cluster.wait_machine(0, "patient", "says what it waits for", waits);
-    cluster.wait_machine(0, "hasty", "says what it waits for", waits);
+    cluster.wait_machine(0, "patient", "says what it waits for", waits_for_disk);
+    cluster.wait_machine(0, "hasty", "says what it waits for", waits_for_disk);
     cluster.cli(0, &["disk", "abandon", "hasty", "--yes"]).ok();
-    cluster.wait_elsewhere(0, "hasty", home);
+    cluster.wait_elsewhere(0, "hasty", victim);
     // A deleted machine releases its name and port before its node is back.
     cluster.cli(0, &["machine", "delete", "gone", "--yes", "--wait"]).ok();
     cluster.create(0, "gone", &["--publish", "8088:80"], IDLE);
 
-    cluster.start(home);
-    cluster.wait_ready(home);
-    cluster.wait_on(0, "patient", home);
+    cluster.start(victim);
+    cluster.wait_ready(victim);
+    cluster.wait_on(0, "patient", victim);
     assert!(has_word(&cluster, "patient"), "it has its disk");
     assert!(!has_word(&cluster, "db"), "it has another one");
-    let (old, _) = poll::until("the old disk is listed", || kept(&cluster, "db"));
+    let (old, _) = poll::until("the old disk is listed", || quarantined(&cluster, "db"));
     cluster.cli(0, &["disk", "restore", &old, "--wait"]).ok();
     poll::until("it has its old disk", || has_word(&cluster, "db").then_some(()));
-    assert_eq!(cluster.expect_running_once(0, "db"), home);
+    assert_eq!(cluster.expect_running_once(0, "db"), victim);
     assert!(cluster.inspect(0, "db").unwrap()["left_disk"].is_null());
     // The disk from the time in between is now set aside, until it is deleted.
-    let between = kept(&cluster, "db").expect("it is listed");
-    assert_ne!(between, old);
-    cluster.cli(0, &["disk", "delete", &between, "--yes"]).ok();
-    assert_eq!(kept(&cluster, "db"), None);
+    let interim = quarantined(&cluster, "db").expect("it is listed");
+    assert_ne!(interim, old);
+    cluster.cli(0, &["disk", "delete", &interim, "--yes"]).ok();
+    assert_eq!(quarantined(&cluster, "db"), None);
 
     // The disk of a deleted machine can be given to a machine that was created since.
-    let (old, _) = poll::until("its disk is listed", || kept(&cluster, "gone"));
-    let next = format!("smartnode disk restore {old} --to gone");
-    cluster.cli(0, &["disk", "restore", &old]).expect(3, &["is deleted", &next]);
+    let (old, _) = poll::until("its disk is listed", || quarantined(&cluster, "gone"));
+    let hint = format!("smartnode disk restore {old} --to gone");
+    cluster.cli(0, &["disk", "restore", &old]).expect(3, &["is deleted", &hint]);
     cluster.cli(0, &["disk", "restore", &old, "--to", "gone", "--wait"]).ok();
     poll::until("it has the disk of the former one", || has_word(&cluster, "gone").then_some(()));
 }

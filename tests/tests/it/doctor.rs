@@ -3,40 +3,40 @@
 
 use serde_json::Value;
 use smartnode_tests::machines::IDLE;
-use smartnode_tests::{Cluster, Reply, poll};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
-fn doctor(cluster: &Cluster) -> Reply {
+fn doctor(cluster: &Cluster) -> CommandOutput {
     let data = cluster.lab.host(0).data_dir.display().to_string();
     cluster.cli(0, &["doctor", "--data-dir", &data, "-o", "json"])
 }
 
 /// The finding of one check: its result, and its whole text.
-fn found(findings: &Value, check: &str) -> Option<(String, String)> {
+fn check_result(findings: &Value, check: &str) -> Option<(String, String)> {
     let finding = findings["items"].as_array()?.iter().find(|finding| finding["check"] == check)?;
     Some((finding["result"].as_str()?.to_owned(), finding.to_string()))
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_lost_quorum_is_found_and_a_bundle_tells_no_secret() {
-    let mut cluster = Cluster::of(3, "doctor");
+fn doctor_finds_lost_quorum_and_bundle_omits_secrets() {
+    let mut cluster = Cluster::new(3, "doctor");
     let healthy = doctor(&cluster).ok().json();
     for check in ["daemon", "quorum", "nodes", "versions", "ports"] {
-        assert!(found(&healthy, check).is_some_and(|(result, _)| result == "ok"), "{check}: {healthy}");
+        assert!(check_result(&healthy, check).is_some_and(|(result, _)| result == "ok"), "{check}: {healthy}");
     }
 
-    cluster.pack(0);
+    cluster.pack_image(0);
     cluster.create(0, "web", &["--env", "API_KEY=correct-horse-battery"], IDLE);
     let (data, token) = (cluster.lab.host(0).data_dir.clone(), cluster.token(1));
     std::fs::write(data.join("smartnode.log"), format!("INFO joins with {token}\n")).unwrap();
     let (file, data_dir) = (cluster.path("bundle.tar.gz").display().to_string(), data.display().to_string());
-    let told = cluster.cli(0, &["debug", "bundle", &file, "--data-dir", &data_dir, "-o", "json"]).ok().json();
+    let bundle = cluster.cli(0, &["debug", "bundle", &file, "--data-dir", &data_dir, "-o", "json"]).ok().json();
     let machines = "tenants/default/machines.json";
-    assert!(told["files"].as_array().unwrap().iter().any(|file| file["path"] == machines), "{told}");
+    assert!(bundle["files"].as_array().unwrap().iter().any(|file| file["path"] == machines), "{bundle}");
     let text = cluster.run_on(0, "tar", &["-xzOf", &file]).ok().stdout;
     assert!(text.contains("API_KEY") && text.contains("INFO joins with ...\n"));
-    let own = std::fs::read_to_string(data.join("admin.token")).unwrap();
-    for secret in [token.as_str(), "correct-horse-battery", own.trim()] {
+    let admin_token = std::fs::read_to_string(data.join("admin.token")).unwrap();
+    for secret in [token.as_str(), "correct-horse-battery", admin_token.trim()] {
         assert!(!text.contains(secret), "{secret} is in the bundle");
     }
 
@@ -44,8 +44,8 @@ fn a_lost_quorum_is_found_and_a_bundle_tells_no_secret() {
     cluster.kill_host(1);
     cluster.kill_host(2);
     poll::until("doctor names those who have to come back", || {
-        let (result, words) = found(&doctor(&cluster).json(), "quorum")?;
-        (result == "problem" && words.contains("n2") && words.contains("n3")).then_some(())
+        let (result, details) = check_result(&doctor(&cluster).json(), "quorum")?;
+        (result == "problem" && details.contains("n2") && details.contains("n3")).then_some(())
     });
     assert_eq!(doctor(&cluster).code, 1);
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use serde_json::Value;
 use smartnode_tests::machines::{IDLE, IMAGE, is_running, owner};
 use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, Reply, poll};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
-fn run(cluster: &Cluster, line: &str) -> Reply {
+fn run(cluster: &Cluster, line: &str) -> CommandOutput {
     cluster.cli(0, &words(line))
 }
 
@@ -40,8 +40,8 @@ fn wait_alert(cluster: &Cluster, text: &str) {
 
 /// Three nodes, with the machine `db` and its volume `data` on n2, and a copy on n3.
 pub fn with_database(tag: &str) -> Cluster {
-    let cluster = Cluster::of(3, tag);
-    cluster.pack(0);
+    let cluster = Cluster::new(3, tag);
+    cluster.pack_image(0);
     run(&cluster, "volume create data --size 32MiB --copies 1 --every 1s").ok();
     run(&cluster, "node drain n1 --wait").ok();
     cluster.create(0, "db", &words("--volume data:/data --node n2 --cpu 0.01"), IDLE);
@@ -73,7 +73,7 @@ fn an_update_without_a_node_is_refused(cluster: &Cluster) {
     assert!(is_running(&cluster.inspect(0, "app-1").unwrap()));
     // With a copy on an eligible node, the replacement starts there with the latest data.
     run(cluster, "volume copies nc 1 --every 1h").ok();
-    cluster.copied(0, "nc", 0);
+    cluster.wait_copy(0, "nc", 0);
     cluster.exec(0, "app-1", &["/bin/sh", "-c", "echo latest > /nc/file"]).ok();
     run(cluster, "service update app -e A=b --wait").ok();
     cluster.wait_on(0, "app-1", 0);
@@ -107,7 +107,7 @@ fn copies_logs_and_services_use_only_eligible_nodes() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn each_pool_is_balanced() {
-    let cluster = Cluster::of(4, "pools");
+    let cluster = Cluster::new(4, "pools");
     run(&cluster, "tenant create acme").ok();
     for line in ["dedicate n3 --tenant acme", "dedicate n4 --tenant acme", "cordon n2", "cordon n4"] {
         run(&cluster, &format!("node {line}")).ok();
@@ -141,7 +141,7 @@ fn a_daemon_restart_does_not_move_a_copy() {
     });
     cluster.start(2);
     cluster.wait_ready(2);
-    assert_eq!(cluster.saved(0, "data"), "n3");
+    assert_eq!(cluster.wait_synced(0, "data"), "n3");
 }
 
 #[test]

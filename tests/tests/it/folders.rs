@@ -9,10 +9,10 @@ use std::process::Stdio;
 
 use serde_json::json;
 use smartnode_tests::machines::{IDLE, owner};
-use smartnode_tests::{Cluster, Reply, poll};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
 /// An image that declares the volume `/data`.
-const KEEPER: &str = "keeper";
+const DATA_IMAGE: &str = "keeper";
 
 /// A project in a directory of its user.
 struct Shop<'a> {
@@ -23,10 +23,10 @@ struct Shop<'a> {
 }
 
 impl Shop<'_> {
-    fn typed(&self, words: &[&str]) -> Reply {
-        let mut command = self.cluster.client(0, words);
+    fn cli(&self, args: &[&str]) -> CommandOutput {
+        let mut command = self.cluster.client(0, args);
         command.current_dir(&self.folder).env("HOME", &self.folder).env_remove("XDG_STATE_HOME").stdin(Stdio::null());
-        Reply::of(&command.output().expect("the CLI runs"))
+        CommandOutput::from_output(&command.output().expect("the CLI runs"))
     }
 
     fn write(&self, name: &str, text: &str) {
@@ -37,7 +37,7 @@ impl Shop<'_> {
     fn up(&self, word: &str, replicas: u32, flags: &[&str]) -> String {
         let service = |script: &str, volumes: &[&str]| {
             let script = format!("{script}{IDLE}");
-            json!({ "image": KEEPER, "command": ["/bin/sh", "-c", script], "volumes": volumes })
+            json!({ "image": DATA_IMAGE, "command": ["/bin/sh", "-c", script], "volumes": volumes })
         };
         let mut db = service("echo $$WORD >> /data/words; ", &[]);
         db["environment"] = json!({ "WORD": word });
@@ -48,36 +48,36 @@ impl Shop<'_> {
         let services = json!({ "db": db, "web": web, "reader": service("", &["./site:/srv:ro"]) });
         // JSON is valid YAML.
         self.write("compose.yaml", &json!({ "name": "shop", "services": services }).to_string());
-        self.typed(&[&["up", "--wait"][..], flags].concat()).ok().stderr
+        self.cli(&[&["up", "--wait"][..], flags].concat()).ok().stderr
     }
 
     /// Waits until a machine has this text in a file.
-    fn has(&self, machine: &str, path: &str, text: &str) {
-        let look = || (self.cluster.exec(0, machine, &["/bin/cat", path]).stdout == text).then_some(());
-        poll::until(&format!("{path} of {machine} is {text:?}"), look);
+    fn wait_file(&self, machine: &str, path: &str, text: &str) {
+        let check = || (self.cluster.exec(0, machine, &["/bin/cat", path]).stdout == text).then_some(());
+        poll::until(&format!("{path} of {machine} is {text:?}"), check);
     }
 }
 
 /// Imports the image. It also has `app/modules/lib` below the directory of the cluster.
-fn import_keeper(cluster: &Cluster) -> String {
-    let place = |name: &str| cluster.path(name).display().to_string();
-    let app = place("image/app");
+fn import_image(cluster: &Cluster) -> String {
+    let path = |name: &str| cluster.path(name).display().to_string();
+    let app = path("image/app");
     fs::create_dir_all(format!("{app}/modules")).expect("a folder");
     fs::write(format!("{app}/modules/lib"), "of the image\n").expect("a file");
     let programs = ["/bin/sh", "/bin/sleep", "/bin/cat", "/bin/ls", "/bin/rm", &app];
     cluster.cli(0, &[&["image", "from-host", "plain"][..], &programs].concat()).ok();
-    let (base, image, archive) = (place("base.tar"), format!("{}:1", place("layout")), place("keeper.tar"));
+    let (base, image, archive) = (path("base.tar"), format!("{}:1", path("layout")), path("keeper.tar"));
     cluster.cli(0, &["image", "export", "plain", &base]).ok();
     let copy = |from: &str, to: &str| cluster.run_on(0, "skopeo", &["--insecure-policy", "copy", from, to]).ok();
     copy(&format!("oci-archive:{base}"), &format!("oci:{image}"));
     cluster.run_on(0, "umoci", &["config", "--image", &image, "--config.volume=/data"]).ok();
-    copy(&format!("oci:{image}"), &format!("docker-archive:{archive}:{KEEPER}:1"));
-    cluster.cli(0, &["image", "import", &archive, "--name", KEEPER]).ok();
+    copy(&format!("oci:{image}"), &format!("docker-archive:{archive}:{DATA_IMAGE}:1"));
+    cluster.cli(0, &["image", "import", &archive, "--name", DATA_IMAGE]).ok();
     app
 }
 
-fn a_project_keeps_its_files(cluster: &Cluster) {
-    let shop = Shop { cluster, folder: cluster.path("shop"), app: import_keeper(cluster) };
+fn check_project_files(cluster: &Cluster) {
+    let shop = Shop { cluster, folder: cluster.path("shop"), app: import_image(cluster) };
     let site = shop.folder.join("site");
     for folder in [&site, &shop.folder.join("app")] {
         fs::create_dir_all(folder).expect("a folder");
@@ -89,42 +89,42 @@ fn a_project_keeps_its_files(cluster: &Cluster) {
     fs::set_permissions(&site, Permissions::from_mode(0o750)).expect("a mode");
     chown(&site, Some(1000), Some(1000)).expect("an owner");
 
-    let told = shop.up("one", 1, &[]);
-    assert!(told.contains("are left out: live.sock"), "{told}");
-    shop.has("shop-db-1", "/data/words", "one\n");
+    let stderr = shop.up("one", 1, &[]);
+    assert!(stderr.contains("are left out: live.sock"), "{stderr}");
+    shop.wait_file("shop-db-1", "/data/words", "one\n");
     let listed = cluster.exec(0, "shop-web-1", &["/bin/ls", "-ldn", "/site"]).ok().stdout;
     assert!(listed.starts_with("drwxr-x---") && listed.contains(" 1000 1000 "), "as the folder is: {listed}");
-    shop.has("shop-web-1", &format!("{}/main", shop.app), "of the folder\n");
-    shop.has("shop-web-1", &format!("{}/modules/lib", shop.app), "of the image\n");
+    shop.wait_file("shop-web-1", &format!("{}/main", shop.app), "of the folder\n");
+    shop.wait_file("shop-web-1", &format!("{}/modules/lib", shop.app), "of the image\n");
     cluster.exec(0, "shop-web-1", &["/bin/sh", "-c", "echo new > /site/upload"]).ok();
-    shop.has("shop-reader-1", "/srv/upload", "new\n");
+    shop.wait_file("shop-reader-1", "/srv/upload", "new\n");
 
     // A changed value replaces the first machine of the database, and a second one gets a volume of its own.
     shop.up("two", 2, &[]);
-    shop.has("shop-db-1", "/data/words", "one\ntwo\n");
-    shop.has("shop-db-2", "/data/words", "two\n");
+    shop.wait_file("shop-db-1", "/data/words", "one\ntwo\n");
+    shop.wait_file("shop-db-2", "/data/words", "two\n");
 
     shop.write("site/index", "2\n");
     fs::remove_file(site.join("old")).expect("a file");
     assert!(shop.up("two", 2, &[]).contains("up --sync copies the changes"));
     assert!(shop.up("two", 2, &[]).contains("(index) changed"), "every up names the files");
     shop.up("two", 2, &["--sync=delete"]);
-    shop.has("shop-reader-1", "/srv/index", "2\n");
+    shop.wait_file("shop-reader-1", "/srv/index", "2\n");
     let left = cluster.exec(0, "shop-reader-1", &["/bin/ls", "/srv"]).ok().stdout;
     assert_eq!(left, "index\nupload\n", "what the application has written stays");
 
-    shop.typed(&["down", "--volumes", "--yes"]).ok();
+    shop.cli(&["down", "--volumes", "--yes"]).ok();
     assert_eq!(cluster.cli(0, &["volume", "list", "-o", "name"]).ok().stdout, "");
 }
 
-fn machines_share_a_folder_of_a_host(cluster: &Cluster) {
+fn check_host_path(cluster: &Cluster) {
     let media = cluster.path("media");
     fs::create_dir(&media).expect("a folder");
     fs::write(media.join("film"), "film\n").expect("a file");
     let path = media.to_str().expect("a text");
-    let make =
+    let create =
         |name: &str, path: &str| cluster.cli(0, &["volume", "create", name, "--host-path", path, "--node", "n2"]);
-    make("media", path).ok();
+    create("media", path).ok();
     for name in ["one", "two"] {
         assert_eq!(
             owner(&cluster.create(0, name, &["--volume", "media:/media"], IDLE)),
@@ -138,9 +138,9 @@ fn machines_share_a_folder_of_a_host(cluster: &Cluster) {
 
     let data = cluster.lab.host(1).data_dir.display().to_string();
     for bad in ["/", "/etc", "/proc/1", &data] {
-        make("bad", bad).expect(1, &["would let machines take over the host"]);
+        create("bad", bad).expect(1, &["would let machines take over the host"]);
     }
-    make("bad", &format!("{path}/none")).expect(3, &["cannot open"]);
+    create("bad", &format!("{path}/none")).expect(3, &["cannot open"]);
     cluster.cli(0, &["snapshot", "create", "media", "then"]).expect(1, &["no size, copies, snapshots or backups"]);
     cluster.cli(0, &["machine", "delete", "one", "two", "--yes", "--wait"]).ok();
     cluster.cli(0, &["volume", "delete", "media", "--yes"]).ok();
@@ -149,9 +149,9 @@ fn machines_share_a_folder_of_a_host(cluster: &Cluster) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn files_are_where_their_users_expect_them() {
-    let cluster = &Cluster::of(2, "folders");
-    cluster.pack(0);
-    a_project_keeps_its_files(cluster);
-    machines_share_a_folder_of_a_host(cluster);
+fn project_folders_and_host_paths_keep_their_files() {
+    let cluster = &Cluster::new(2, "folders");
+    cluster.pack_image(0);
+    check_project_files(cluster);
+    check_host_path(cluster);
 }

@@ -22,77 +22,77 @@ fn writes_in(cluster: &Cluster, name: &str) -> usize {
     writes(cluster, name)
 }
 
-fn backups_hold_one_instant(cluster: &Cluster, other_node: usize) {
+fn check_group_backups(cluster: &Cluster, other_node: usize) {
     let [store, key] = ["store", "key"].map(|name| cluster.path(name).display().to_string());
     fs::create_dir(&store).unwrap();
-    cluster.say(&format!("volume backups key {key}"));
+    cluster.run_ok(&format!("volume backups key {key}"));
     let (backup, from) =
         (format!("volume backup data --to {store} --key {key}"), format!("--from {store} --key {key}"));
     let restore = |flags: &str| cluster.cli(0, &words(&format!("volume restore {flags} {from}")));
-    cluster.say(&backup);
-    cluster.say("tenant create acme");
+    cluster.run_ok(&backup);
+    cluster.run_ok("tenant create acme");
     restore("data --tenant acme").expect_failure("belong to tenant default");
     assert!(restore("data --tenant acme --volume data").ok().stderr.contains("of tenant default into tenant acme"));
     restore("copy --group").expect_failure("no complete group backup");
 
     cluster.cli(other_node, &words(&format!("{backup} --group"))).ok();
-    cluster.say(&format!("{backup} --group --every 1d --keep 2"));
+    cluster.run_ok(&format!("{backup} --group --every 1d --keep 2"));
     let volume = |name: &str| cluster.get(0, &format!("/v1/tenants/default/volumes/{name}"));
     poll::until("the scheduled backup is done", || volume("data")?["backups"]["last_ms"].as_u64());
     restore("newer --volume data --group").ok();
-    cluster.say("volume create taken-wal");
+    cluster.run_ok("volume create taken-wal");
     restore("taken --volume data --group").expect_failure("taken-wal");
     assert_eq!(cluster.cli(0, &words("volume inspect taken")).code, 3);
 
     // As after a crash between the members of the newer backup.
     let records = fs::read_dir(format!("{store}/{}/backups", volume("wal").unwrap()["id"].as_str().unwrap())).unwrap();
     fs::remove_file(records.map(|entry| entry.unwrap().path()).max().unwrap()).unwrap();
-    cluster.say(&format!("volume backups prune --keep 1 {from}"));
+    cluster.run_ok(&format!("volume backups prune --keep 1 {from}"));
     assert!(restore("older --volume data --group").ok().stderr.contains("incomplete group backup"));
     assert!(writes_in(cluster, "older") <= writes_in(cluster, "newer"));
 }
 
-fn the_console_snapshots_and_restores_the_group(cluster: &Cluster) {
+fn check_console_snapshot(cluster: &Cluster) {
     let browser = cluster.console(0);
     let volume =
         |name: &str| cluster.get(0, &format!("/v1/tenants/default/volumes/{name}")).filter(|it| it["ready"] == true);
-    browser.go("do/snapshot-create/data");
+    browser.navigate("do/snapshot-create/data");
     browser.fill("Name", "web");
-    browser.ask("document.querySelector('#field-group').click()");
-    browser.sees("--group");
-    browser.press("Take the snapshot");
+    browser.eval("document.querySelector('#field-group').click()");
+    browser.wait_text("--group");
+    browser.click("Take the snapshot");
     let (before, _) = poll::until("the snapshots are ready", || volume("web").and(volume("wal")));
-    browser.go("do/snapshot-restore-group/data/web");
-    browser.sees("writes to data, wal");
+    browser.navigate("do/snapshot-restore-group/data/web");
+    browser.wait_text("writes to data, wal");
     browser.fill("Type", "data");
-    browser.press("Restore");
+    browser.click("Restore");
     poll::until("the other volume is restored", || volume("wal").filter(|wal| wal["epoch"] != before["epoch"]));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_group_is_restored_to_one_instant() {
-    let cluster = Cluster::of(2, "groupsnap");
-    cluster.pack(0);
-    cluster.say("volume create data --size 32MiB");
-    cluster.say("volume create wal --size 32MiB");
+    let cluster = Cluster::new(2, "groupsnap");
+    cluster.pack_image(0);
+    cluster.run_ok("volume create data --size 32MiB");
+    cluster.run_ok("volume create wal --size 32MiB");
     let node = owner(&cluster.create(0, "db", &words("-v data:/data -v wal:/wal --stop-timeout 1s"), WRITER)).unwrap();
     poll::until("db writes", || cluster.exec(0, "db", &["/bin/cat", "/data/n"]).stdout.find('\n'));
-    backups_hold_one_instant(&cluster, 1 - node);
+    check_group_backups(&cluster, 1 - node);
 
-    cluster.say("snapshot create data before --group");
+    cluster.run_ok("snapshot create data before --group");
     let expected = writes_in(&cluster, "before");
-    cluster.say("machine delete before --yes --wait");
+    cluster.run_ok("machine delete before --yes --wait");
     cluster.cli(0, &words("snapshot restore before --group --yes")).expect_failure("machine db uses");
-    cluster.say("machine stop db --wait");
-    cluster.say("machine move db --wait");
+    cluster.run_ok("machine stop db --wait");
+    cluster.run_ok("machine move db --wait");
     cluster.cli(0, &words("snapshot restore before --yes")).expect_failure("part of a group snapshot");
-    assert_eq!(cluster.say("snapshot restore before-wal --group --yes").stdout, "data\nwal\n");
-    the_console_snapshots_and_restores_the_group(&cluster);
-    cluster.say("machine start db --wait");
+    assert_eq!(cluster.run_ok("snapshot restore before-wal --group --yes").stdout, "data\nwal\n");
+    check_console_snapshot(&cluster);
+    cluster.run_ok("machine start db --wait");
     assert_eq!(writes(&cluster, "db"), expected);
-    cluster.say("snapshot delete before --group --yes");
-    assert_eq!(cluster.say("snapshot list -o name").stdout, "web\nweb-wal\n");
-    cluster.say("machine delete db --yes --wait");
-    assert!(cluster.say("snapshot create data unused --group").stderr.contains("unused, unused-wal"));
+    cluster.run_ok("snapshot delete before --group --yes");
+    assert_eq!(cluster.run_ok("snapshot list -o name").stdout, "web\nweb-wal\n");
+    cluster.run_ok("machine delete db --yes --wait");
+    assert!(cluster.run_ok("snapshot create data unused --group").stderr.contains("unused, unused-wal"));
 }

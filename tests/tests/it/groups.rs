@@ -19,7 +19,7 @@ fn counter(name: &str) -> String {
 }
 
 /// How far each writer has counted, as another machine reads it. Asserts that no number is missing or repeated.
-fn counted(cluster: &Cluster, at: usize) -> [u64; 2] {
+fn counts(cluster: &Cluster, at: usize) -> [u64; 2] {
     WRITERS.map(|name| {
         let text = cluster.exec(at, "db", &["/bin/cat", &format!("/up/{name}")]).ok().stdout;
         let numbers: Vec<u64> = text.lines().map(|line| line.parse().expect("a number a line")).collect();
@@ -28,31 +28,31 @@ fn counted(cluster: &Cluster, at: usize) -> [u64; 2] {
     })
 }
 
-fn expect_past(cluster: &Cluster, at: usize, least: [u64; 2]) {
-    let now = counted(cluster, at);
-    assert!(now.iter().zip(least).all(|(now, least)| *now >= least), "{now:?}, and had {least:?}");
+fn expect_past(cluster: &Cluster, at: usize, min: [u64; 2]) {
+    let now = counts(cluster, at);
+    assert!(now.iter().zip(min).all(|(now, min)| *now >= min), "{now:?}, and had {min:?}");
 }
 
 /// Waits until one node has the copies of both volumes, and returns its name.
-fn holder(cluster: &Cluster, at: usize) -> String {
+fn wait_copy_node(cluster: &Cluster, at: usize) -> String {
     let copies = |volume: &str| -> Option<Vec<String>> {
         let volume: Value = cluster.get(at, &format!("/v1/tenants/default/volumes/{volume}"))?;
         let complete = volume["copies"].as_array()?.iter().filter(|copy| copy["complete"] == true);
         Some(complete.filter_map(|copy| Some(copy["node"].as_str()?.to_owned())).collect())
     };
-    let look = || {
+    let check = || {
         let (one, other) = (copies("uploads")?, copies("data")?);
         // While a copy moves to another node, there are two.
         (one.len() == 1 && one == other).then(|| one[0].clone())
     };
-    poll::until("the copies of both volumes are on one node", look).0
+    poll::until("the copies of both volumes are on one node", check).0
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_web_server_with_its_workers_and_database_stays_together() {
-    let mut cluster = Cluster::of(3, "groups");
-    cluster.pack(0);
+fn machines_sharing_a_volume_move_and_fail_over_together() {
+    let mut cluster = Cluster::new(3, "groups");
+    cluster.pack_image(0);
     for volume in ["uploads", "data"] {
         cluster.cli(0, &["volume", "create", volume, "--size", "64MiB", "--copies", "1", "--every", "1s"]).ok();
     }
@@ -62,8 +62,8 @@ fn a_web_server_with_its_workers_and_database_stays_together() {
     cluster.exec(0, "db", &["/bin/sh", "-c", "echo kept > /data/word"]).ok();
     cluster.create(0, "cron", &["-v", "uploads:/up"], IDLE);
     cluster.cli(0, &["machine", "stop", "cron", "--wait"]).ok();
-    let on = |cluster: &Cluster, at, name: &str| owner(&cluster.inspect(at, name).unwrap());
-    assert!(["worker", "db", "cron"].iter().all(|name| on(&cluster, 0, name) == Some(first)));
+    let node_of = |cluster: &Cluster, at, name: &str| owner(&cluster.inspect(at, name).unwrap());
+    assert!(["worker", "db", "cron"].iter().all(|name| node_of(&cluster, 0, name) == Some(first)));
     let volume: Value = cluster.get(0, "/v1/tenants/default/volumes/uploads").unwrap();
     assert_eq!(volume["machines"].as_array().map(Vec::len), Some(4), "{volume}");
 
@@ -75,23 +75,23 @@ fn a_web_server_with_its_workers_and_database_stays_together() {
     cluster.cli(0, &apart).expect(5, &["would share volumes", "apart is pinned to", "have to be on one node"]);
 
     // Any of them takes all others along, even one that is stopped.
-    let before = counted(&cluster, 0);
+    let before = counts(&cluster, 0);
     let moved = cluster.cli(0, &["machine", "move", "worker", "--to", &to, "--wait", "-o", "json"]).ok().json();
     assert_eq!(moved["moves"].as_array().map(Vec::len), Some(4), "{moved}");
     RUNNING.iter().for_each(|name| drop(cluster.wait_on(0, name, next)));
-    assert_eq!(on(&cluster, 0, "cron"), Some(next));
+    assert_eq!(node_of(&cluster, 0, "cron"), Some(next));
     expect_past(&cluster, 0, before);
 
     // After the death of their node they come up together, with all that was copied before.
-    let asked = cluster.other_than(&[next]);
-    let (least, holder) = (counted(&cluster, asked), holder(&cluster, asked));
-    ["data", "uploads"].iter().for_each(|volume| drop(cluster.saved(asked, volume)));
+    let observer = cluster.other_than(&[next]);
+    let (min, holder) = (counts(&cluster, observer), wait_copy_node(&cluster, observer));
+    ["data", "uploads"].iter().for_each(|volume| drop(cluster.wait_synced(observer, volume)));
     cluster.kill_host(next);
-    let places = RUNNING.map(|name| format!("n{}", cluster.wait_elsewhere(asked, name, next).0 + 1));
-    assert!(places.iter().all(|place| *place == holder), "they go where the copies are: {places:?}, not {holder}");
-    expect_past(&cluster, asked, least);
-    assert_eq!(cluster.exec(asked, "db", &["/bin/cat", "/data/word"]).ok().stdout, "kept\n");
-    cluster.cli(asked, &["machine", "start", "cron", "--wait"]).ok();
-    assert!(cluster.exec(asked, "cron", &["/bin/ls", "/up"]).ok().stdout.ends_with("web\nworker\n"));
-    assert_eq!(on(&cluster, asked, "cron"), on(&cluster, asked, "web"));
+    let nodes = RUNNING.map(|name| format!("n{}", cluster.wait_elsewhere(observer, name, next).0 + 1));
+    assert!(nodes.iter().all(|node| *node == holder), "they go where the copies are: {nodes:?}, not {holder}");
+    expect_past(&cluster, observer, min);
+    assert_eq!(cluster.exec(observer, "db", &["/bin/cat", "/data/word"]).ok().stdout, "kept\n");
+    cluster.cli(observer, &["machine", "start", "cron", "--wait"]).ok();
+    assert!(cluster.exec(observer, "cron", &["/bin/ls", "/up"]).ok().stdout.ends_with("web\nworker\n"));
+    assert_eq!(node_of(&cluster, observer, "cron"), node_of(&cluster, observer, "web"));
 }

@@ -3,20 +3,21 @@
 use std::process::Command;
 
 use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, Reply, poll};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
 fn shell(cluster: &Cluster, line: &str) {
-    Reply::of(&Command::new("sh").args(["-ec", line]).current_dir(cluster.path("")).output().unwrap()).ok();
+    CommandOutput::from_output(&Command::new("sh").args(["-ec", line]).current_dir(cluster.path("")).output().unwrap())
+        .ok();
 }
 
-fn import(cluster: &Cluster, file: &str) -> Reply {
+fn import(cluster: &Cluster, file: &str) -> CommandOutput {
     cluster.cli(0, &words(&format!("image import {} --name {file}", cluster.path(file).display())))
 }
 
 #[test]
 #[ignore = "needs root, namespaces and QEMU"]
 fn truncated_images_are_refused() {
-    let cluster = Cluster::of(1, "vmcut");
+    let cluster = Cluster::new(1, "vmcut");
     // The last cluster is partial.
     shell(&cluster, "seq 400000 | head -c 2093056 > raw");
     for format in [
@@ -40,7 +41,7 @@ fn truncated_images_are_refused() {
 #[test]
 #[ignore = "needs root, namespaces and QEMU"]
 fn xz_is_imported_and_unusable_files_are_identified() {
-    let cluster = Cluster::of(1, "vmfiles");
+    let cluster = Cluster::new(1, "vmfiles");
     shell(
         &cluster,
         "seq 99999 > raw; qemu-img convert -O qcow2 raw plain; xz -1 -T2 --block-size=300k < plain > packed",
@@ -51,18 +52,18 @@ fn xz_is_imported_and_unusable_files_are_identified() {
     }
     let [plain, packed] = ["plain", "packed"].map(|name| {
         import(&cluster, name).ok();
-        cluster.say(&format!("image inspect {name} -o json")).json()["digest"].as_str().unwrap().to_owned()
+        cluster.run_ok(&format!("image inspect {name} -o json")).json()["digest"].as_str().unwrap().to_owned()
     });
     assert_eq!(plain, packed);
 }
 
 /// A cluster with a virtual machine that mounts a host folder.
 fn with_folder(name: &str) -> Cluster {
-    let cluster = Cluster::of(1, name);
+    let cluster = Cluster::new(1, name);
     shell(&cluster, "mkdir -m 777 media; qemu-img create -q -f qcow2 one 1M; qemu-img create -q -f qcow2 two 2M");
     import(&cluster, "one").ok();
-    cluster.say(&format!("volume create media --host-path {} --node n1", cluster.path("media").display()));
-    cluster.say("machine create nas --kind vm --image one --memory 128MiB --disk 64MiB -v media:/media");
+    cluster.run_ok(&format!("volume create media --host-path {} --node n1", cluster.path("media").display()));
+    cluster.run_ok("machine create nas --kind vm --image one --memory 128MiB --disk 64MiB -v media:/media");
     poll::until("the monitor has run", || {
         let log = cluster.cli(0, &words("machine logs nas")).stdout;
         (log.contains("volume media is a folder") || cluster.path("media/disk.raw").exists()).then_some(())

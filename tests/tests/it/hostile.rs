@@ -2,23 +2,24 @@
 
 use std::io::Write;
 
-use smartnode_tests::http::{self, Answer};
+use smartnode_tests::http::{self, Response};
 use smartnode_tests::{Cluster, poll, smartnode};
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn the_admin_port_refuses_what_is_huge_slow_or_unknown() {
-    let cluster = Cluster::of(1, "http");
+fn admin_port_rejects_huge_slow_and_unknown_requests() {
+    let cluster = Cluster::new(1, "http");
     let socket = cluster.lab.host(0).admin_socket();
     let collection = "/v1/tenants/default/machines";
 
-    let unknown = http::ask(&socket, "POST", collection, &[], r#"{"name":"a","spec":{"image":"i","colour":"red"}}"#);
+    let unknown =
+        http::request(&socket, "POST", collection, &[], r#"{"name":"a","spec":{"image":"i","colour":"red"}}"#);
     assert_eq!(unknown.status, 422, "{unknown:?}");
     assert!(unknown.body.contains("colour"), "{unknown:?}");
     for broken in ["", "{", "[]", "null", "\u{0}", r#"{"name":7}"#] {
-        let answer = http::ask(&socket, "POST", collection, &[], broken);
-        assert!((400..500).contains(&answer.status), "{broken:?}: {answer:?}");
-        assert!(answer.head.to_lowercase().contains("application/problem+json"), "{broken:?}: {answer:?}");
+        let response = http::request(&socket, "POST", collection, &[], broken);
+        assert!((400..500).contains(&response.status), "{broken:?}: {response:?}");
+        assert!(response.head.to_lowercase().contains("application/problem+json"), "{broken:?}: {response:?}");
     }
 
     let head = |length: usize| {
@@ -28,47 +29,47 @@ fn the_admin_port_refuses_what_is_huge_slow_or_unknown() {
         )
     };
     let mut stream = http::open(&socket, &head(1 << 40));
-    let huge = Answer::read(&mut stream);
+    let huge = Response::read(&mut stream);
     assert_eq!(huge.status, 413, "{huge:?}");
     // A complete head and one byte of the body, but no more: the port closes the connection.
     let mut slow = http::open(&socket, &head(100));
     slow.write_all(b"{").expect("the port reads");
     // Half a head, which also ends in a time-out. Until then other clients are served.
     let half = http::open(&socket, "POST /v1/ten");
-    assert_eq!(http::ask(&socket, "GET", "/v1/status", &[], "").status, 200);
-    let answer = Answer::read(&mut slow);
-    assert_eq!(answer.status, 408, "{answer:?}");
+    assert_eq!(http::request(&socket, "GET", "/v1/status", &[], "").status, 200);
+    let response = Response::read(&mut slow);
+    assert_eq!(response.status, 408, "{response:?}");
     drop(half);
-    assert_eq!(http::ask(&socket, "GET", "/v1/nothing", &[], "").status, 404);
-    assert_eq!(http::ask(&socket, "TRACE", "/v1/status", &[], "").status, 405);
+    assert_eq!(http::request(&socket, "GET", "/v1/nothing", &[], "").status, 404);
+    assert_eq!(http::request(&socket, "TRACE", "/v1/status", &[], "").status, 405);
     cluster.cli(0, &["status"]).ok();
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_local_user_without_rights_is_told_so() {
-    let cluster = Cluster::of(1, "user");
+fn unprivileged_local_user_is_denied() {
+    let cluster = Cluster::new(1, "user");
     let host = cluster.lab.host(0);
     let socket = format!("unix:{}", host.admin_socket().display());
-    let program = smartnode();
-    let program = program.to_str().unwrap();
-    let ask = |arguments: &[&str]| {
-        let words = ["--reuid=65534", "--regid=65534", "--clear-groups", program, "--admin", &socket];
-        cluster.run_on(0, "setpriv", &[&words[..], arguments].concat())
+    let binary = smartnode();
+    let binary = binary.to_str().unwrap();
+    let run_as_nobody = |arguments: &[&str]| {
+        let args = ["--reuid=65534", "--regid=65534", "--clear-groups", binary, "--admin", &socket];
+        cluster.run_on(0, "setpriv", &[&args[..], arguments].concat())
     };
     for arguments in [&["status"][..], &["token", "create"], &["machine", "list"], &["stop"]] {
-        let reply = ask(arguments);
+        let reply = run_as_nobody(arguments);
         // Denied by the port, or by the kernel when the program or the socket is opened.
         assert!(matches!(reply.code, 4 | 126 | 127) || reply.stderr.contains("denied"), "{reply:?}");
     }
     // The TCP port does not identify users by name.
     for path in ["/v1/status", "/v1/tokens", "/v1/tenants/default/machines"] {
-        let words = ["-s", "-o", "/dev/null", "-w", "%{http_code}", &format!("http://127.0.0.1:7421{path}")];
-        assert_eq!(cluster.run_on(0, "curl", &words).stdout, "401", "{path}");
+        let args = ["-s", "-o", "/dev/null", "-w", "%{http_code}", &format!("http://127.0.0.1:7421{path}")];
+        assert_eq!(cluster.run_on(0, "curl", &args).stdout, "401", "{path}");
     }
-    let words =
+    let args =
         ["-s", "-o", "/dev/null", "-w", "%{http_code}", "-H", "Host: evil.example", "http://127.0.0.1:7421/v1/status"];
-    let foreign = cluster.run_on(0, "curl", &words).stdout;
+    let foreign = cluster.run_on(0, "curl", &args).stdout;
     assert!(matches!(foreign.as_str(), "400" | "403" | "421"), "{foreign}");
     for name in ["node.key", "admin.token", "node.crt"] {
         let mode = cluster.run_on(0, "stat", &["-c", "%a %n", host.data_dir.join(name).to_str().unwrap()]).ok().stdout;
@@ -80,7 +81,7 @@ fn a_local_user_without_rights_is_told_so() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn garbage_at_the_fabric_port_changes_nothing() {
-    let cluster = Cluster::of(2, "noise");
+    let cluster = Cluster::new(2, "noise");
     // Sent from the switch's namespace, which has no node.
     let script = format!(
         "for i in $(seq 1 2000); do head -c $((i % 1400 + 1)) /dev/urandom > /dev/udp/{}/7420; done",

@@ -6,16 +6,16 @@ use smartnode_tests::{Cluster, poll};
 
 /// Copies the disk of a stopped node to another host, which then also has its name.
 fn clone_disk(cluster: &mut Cluster, from: usize, to: usize) {
-    let of = |at: usize| cluster.lab.host(at).data_dir.to_string_lossy().into_owned();
-    cluster.run_on(to, "cp", &["-aT", &of(from), &of(to)]).ok();
+    let data_dir = |at: usize| cluster.lab.host(at).data_dir.to_string_lossy().into_owned();
+    cluster.run_on(to, "cp", &["-aT", &data_dir(from), &data_dir(to)]).ok();
     let name = cluster.lab.host(from).name.clone();
     cluster.lab.host_mut(to).name = name;
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_copy_of_a_node_says_where_the_node_runs_and_stops() {
-    let mut cluster = Cluster::of(3, "clone");
+fn cloned_node_reports_the_original_and_exits() {
+    let mut cluster = Cluster::new(3, "clone");
     cluster.lab.add_host().expect("a host");
     cluster.set_load(3, 0);
     cluster.stop(1);
@@ -29,42 +29,45 @@ fn a_copy_of_a_node_says_where_the_node_runs_and_stops() {
     }
     cluster.wait_members(3);
     // The copy asks the peers that its disk had recorded before it was copied.
-    let told = [0, 2].map(|other| cluster.log(other).matches("a copy of a node was started").count());
-    assert!(told.contains(&1) && told.iter().all(|times| *times <= 1), "told once by whom it asked: {told:?}");
+    let warnings = [0, 2].map(|other| cluster.log(other).matches("a copy of a node was started").count());
+    assert!(
+        warnings.contains(&1) && warnings.iter().all(|times| *times <= 1),
+        "told once by whom it asked: {warnings:?}"
+    );
 
     // If both start while neither runs, exactly one continues.
     cluster.stop(1);
     clone_disk(&mut cluster, 1, 3);
     cluster.start(1);
     cluster.start(3);
-    let ((gone, code), _) = poll::until("one of the two gives way", || {
-        [1, 3].into_iter().find_map(|at| Some((at, cluster.lab.daemon_ended(at)?.code())))
+    let ((loser, code), _) = poll::until("one of the two gives way", || {
+        [1, 3].into_iter().find_map(|at| Some((at, cluster.lab.daemon_exit_status(at)?.code())))
     });
-    assert_eq!(code, Some(4), "{}", cluster.log(gone));
-    let stays = if gone == 1 { 3 } else { 1 };
-    cluster.wait_ready(stays);
-    for at in [0, 2, stays] {
+    assert_eq!(code, Some(4), "{}", cluster.log(loser));
+    let winner = if loser == 1 { 3 } else { 1 };
+    cluster.wait_ready(winner);
+    for at in [0, 2, winner] {
         cluster.wait_alive(at, 3);
     }
 
     // With the same address, each hides the other one from the peers until it sends again.
-    cluster.stop(stays);
-    clone_disk(&mut cluster, stays, gone);
-    let [own, shared] = [gone, stays].map(|at| cluster.lab.host(at).address);
-    readdress(&cluster, gone, &own.to_string(), &shared.to_string());
-    cluster.lab.host_mut(gone).address = shared;
-    cluster.start(stays);
-    cluster.wait_ready(stays);
-    for at in [gone, stays] {
+    cluster.stop(winner);
+    clone_disk(&mut cluster, winner, loser);
+    let [own, shared] = [loser, winner].map(|at| cluster.lab.host(at).address);
+    readdress(&cluster, loser, &own.to_string(), &shared.to_string());
+    cluster.lab.host_mut(loser).address = shared;
+    cluster.start(winner);
+    cluster.wait_ready(winner);
+    for at in [loser, winner] {
         // Makes the hosts send again within seconds, instead of half a minute.
         let quick =
             "cd /proc/sys/net/ipv4/neigh/eth0 && echo 6000 > base_reachable_time_ms && echo 1 > delay_first_probe_time";
         cluster.run_on(at, "sh", &["-c", quick]).ok();
     }
-    cluster.start(gone);
-    let (ended, _) = poll::within("the copy gives way", 2 * deadline(), || cluster.lab.daemon_ended(gone));
-    assert_eq!(ended.code(), Some(4), "{}", cluster.log(gone));
-    for at in [0, 2, stays] {
+    cluster.start(loser);
+    let (status, _) = poll::within("the copy gives way", 2 * deadline(), || cluster.lab.daemon_exit_status(loser));
+    assert_eq!(status.code(), Some(4), "{}", cluster.log(loser));
+    for at in [0, 2, winner] {
         cluster.wait_alive(at, 3);
     }
 }
@@ -90,7 +93,7 @@ fn expect_reached(cluster: &Cluster, address: &str) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_host_that_is_given_another_address_is_reached_there() {
+fn node_is_reachable_after_address_change() {
     let mut cluster = Cluster::hosts(3, "dhcp");
     cluster.init();
     let (token, peer) = (cluster.token(2), format!("{}:7420", cluster.lab.host(0).address));
@@ -100,7 +103,7 @@ fn a_host_that_is_given_another_address_is_reached_there() {
     cluster.join(2, &token);
     cluster.wait_members(3);
     cluster.wait_tolerance(0);
-    cluster.pack(0);
+    cluster.pack_image(0);
     cluster.create(0, "m", &["--node", "n2"], IDLE);
 
     readdress(&cluster, 1, "10.77.0.2", "10.77.0.102");

@@ -12,19 +12,22 @@ use smartnode_tests::{Cluster, http, poll};
 const MACHINES: &str = "/v1/tenants/default/machines";
 
 /// Sends an invalid request, and checks the answer: its status, the offending words, and a hint.
-fn refused(socket: &Path, request: &str, body: &str, status: u16, words: &str) {
+fn expect_error(socket: &Path, request: &str, body: &str, status: u16, expected: &str) {
     let (method, path) = request.split_once(' ').unwrap();
-    let answer = http::ask(socket, method, path, &[], body);
-    let what = format!("{request} {:.120}: {:.600}", body, answer.body);
-    assert_eq!(answer.status, status, "{what}");
-    assert!(answer.head.to_lowercase().contains("application/problem+json"), "{what}");
-    let problem = answer.json();
-    assert!(problem["code"].is_string() && problem["hint"].is_string(), "{what}");
-    assert!(problem["detail"].as_str().unwrap().contains(words) || problem["value"] == words, "no {words:?} in {what}");
+    let response = http::request(socket, method, path, &[], body);
+    let context = format!("{request} {:.120}: {:.600}", body, response.body);
+    assert_eq!(response.status, status, "{context}");
+    assert!(response.head.to_lowercase().contains("application/problem+json"), "{context}");
+    let problem = response.json();
+    assert!(problem["code"].is_string() && problem["hint"].is_string(), "{context}");
+    assert!(
+        problem["detail"].as_str().unwrap().contains(expected) || problem["value"] == expected,
+        "no {expected:?} in {context}"
+    );
 }
 
 /// Invalid specs, each with the words that its error must contain.
-fn specs() -> Vec<(Value, &'static str)> {
+fn invalid_specs() -> Vec<(Value, &'static str)> {
     let many = |count: usize| (0..count).map(|at| (format!("k{at}"), json!("v"))).collect::<serde_json::Map<_, _>>();
     vec![
         (json!({"cpu_millis": 0}), "0"),
@@ -52,34 +55,34 @@ fn specs() -> Vec<(Value, &'static str)> {
     ]
 }
 
-fn refuses_machines(socket: &Path) {
+fn check_machine_errors(socket: &Path) {
     let create = format!("POST {MACHINES}");
     let named = |name: &str, spec: Value| json!({"name": name, "spec": spec}).to_string();
-    for (mut spec, words) in specs() {
+    for (mut spec, expected) in invalid_specs() {
         spec["image"] = json!(IMAGE);
-        refused(socket, &create, &named("two", spec), 422, words);
+        expect_error(socket, &create, &named("two", spec), 422, expected);
     }
     let plain = json!({"image": IMAGE});
     for name in ["Two!", "", "-a", "localhost", "1234", &"x".repeat(64)] {
-        refused(socket, &create, &named(name, plain.clone()), 422, name);
+        expect_error(socket, &create, &named(name, plain.clone()), 422, name);
     }
-    refused(socket, &create, &"[".repeat(10_000), 422, "sequence");
-    refused(socket, &create, &"[".repeat(20_000), 413, "too many JSON values");
-    refused(socket, &create, r#"{"name":"a","name":"b"}"#, 422, "name");
-    refused(socket, &create, &named("one", plain.clone()), 409, "one");
-    refused(socket, &create, &named("two", json!({"image": "none"})), 404, "none");
-    refused(socket, &create, &named("two", json!({"image": IMAGE, "node": "n9"})), 404, "n9");
-    refused(socket, "POST /v1/tenants/nobody/machines", &named("two", plain), 404, "nobody");
-    refused(socket, &format!("POST {MACHINES}/nothing/start"), "{}", 404, "nothing");
-    refused(socket, &format!("POST {MACHINES}/one/move"), r#"{"to":"n9"}"#, 404, "n9");
-    refused(socket, &format!("PATCH {MACHINES}/one"), r#"{"labels":{"bad key":"v"}}"#, 422, "bad key");
-    refused(socket, &format!("GET {MACHINES}?limit=many"), "", 422, "many");
-    refused(socket, &format!("GET {MACHINES}?state=happy"), "", 422, "happy");
-    refused(socket, &format!("GET {MACHINES}?colour=red"), "", 422, "colour");
+    expect_error(socket, &create, &"[".repeat(10_000), 422, "sequence");
+    expect_error(socket, &create, &"[".repeat(20_000), 413, "too many JSON values");
+    expect_error(socket, &create, r#"{"name":"a","name":"b"}"#, 422, "name");
+    expect_error(socket, &create, &named("one", plain.clone()), 409, "one");
+    expect_error(socket, &create, &named("two", json!({"image": "none"})), 404, "none");
+    expect_error(socket, &create, &named("two", json!({"image": IMAGE, "node": "n9"})), 404, "n9");
+    expect_error(socket, "POST /v1/tenants/nobody/machines", &named("two", plain), 404, "nobody");
+    expect_error(socket, &format!("POST {MACHINES}/nothing/start"), "{}", 404, "nothing");
+    expect_error(socket, &format!("POST {MACHINES}/one/move"), r#"{"to":"n9"}"#, 404, "n9");
+    expect_error(socket, &format!("PATCH {MACHINES}/one"), r#"{"labels":{"bad key":"v"}}"#, 422, "bad key");
+    expect_error(socket, &format!("GET {MACHINES}?limit=many"), "", 422, "many");
+    expect_error(socket, &format!("GET {MACHINES}?state=happy"), "", 422, "happy");
+    expect_error(socket, &format!("GET {MACHINES}?colour=red"), "", 422, "colour");
 }
 
-fn refuses_the_rest(socket: &Path) {
-    for (request, body, status, words) in [
+fn check_other_errors(socket: &Path) {
+    for (request, body, status, expected) in [
         ("POST /v1/tokens", r#"{"uses":0}"#, 422, "1 to 5000"),
         ("POST /v1/tokens", r#"{"uses":1000000}"#, 422, "1000000"),
         ("POST /v1/tokens", r#"{"ttl_ms":0}"#, 422, "30 days"),
@@ -108,15 +111,15 @@ fn refuses_the_rest(socket: &Path) {
         ("GET /v1/nodes?limit=1&limit=2", "", 422, "more than once"),
         ("POST /v1/self/stop", r#"{"absence_ms":1000000000000}"#, 422, "1000000000000"),
     ] {
-        refused(socket, request, body, status, words);
+        expect_error(socket, request, body, status, expected);
     }
 }
 
 /// The CLI accepts the habits of users of other tools, and hints at lower case for names with capitals.
-fn takes_what_hands_type(cluster: &Cluster) {
+fn check_cli_aliases(cluster: &Cluster) {
     cluster.create(0, "two", &["--memory", "64m"], IDLE);
-    let ended = cluster.cli(0, &["exec", "-it", "one", "/bin/sh", "-c", "exit 3"]);
-    assert_eq!(ended.code, 3, "{ended:?}");
+    let output = cluster.cli(0, &["exec", "-it", "one", "/bin/sh", "-c", "exit 3"]);
+    assert_eq!(output.code, 3, "{output:?}");
     // A script has no terminal, so the shell ends with its input.
     cluster.cli(0, &["exec", "-it", "one", "/bin/sh"]).expect(0, &["not a terminal"]);
     cluster.cli(0, &["node", "inspect", "N1"]).expect(3, &["lower case: n1"]);
@@ -131,38 +134,38 @@ fn takes_what_hands_type(cluster: &Cluster) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn what_cannot_be_is_refused_by_name_and_with_a_next_step() {
-    let cluster = Cluster::of(1, "input");
-    cluster.pack(0);
+fn invalid_requests_name_the_value_and_give_a_hint() {
+    let cluster = Cluster::new(1, "input");
+    cluster.pack_image(0);
     cluster.create(0, "one", &[], IDLE);
     let socket = cluster.lab.host(0).admin_socket();
-    refuses_machines(&socket);
-    refuses_the_rest(&socket);
+    check_machine_errors(&socket);
+    check_other_errors(&socket);
     // The node's own keys, named by their own directory and by its parent.
     let data = &cluster.lab.host(0).data_dir;
     for path in [data.as_path(), data.parent().unwrap(), &data.join("admin.token")] {
         let path = path.to_str().unwrap();
         let body = json!({"name": "x", "from_host": [path]}).to_string();
-        refused(&socket, "POST /v1/tenants/default/images", &body, 403, path);
+        expect_error(&socket, "POST /v1/tenants/default/images", &body, 403, path);
     }
     let dry = cluster.cli(0, &["image", "from-host", "dry", "/bin/ls", "--dry-run"]).ok();
     assert!(dry.stderr.contains("would hold"), "{dry:?}");
     assert_eq!(cluster.cli(0, &["image", "list", "-o", "name"]).ok().stdout, format!("{IMAGE}\n"));
     let key = format!("Idempotency-Key: {}", "k".repeat(256));
-    let long = http::ask(&socket, "POST", "/v1/tenants", &[&key], r#"{"name":"k"}"#);
+    let long = http::request(&socket, "POST", "/v1/tenants", &[&key], r#"{"name":"k"}"#);
     assert_eq!(long.status, 422, "{long:?}");
     assert_eq!(cluster.cli(0, &["tenant", "list", "-o", "name"]).ok().stdout, "default\n", "none of it was done");
     // A token whose answer was lost cannot be shown again.
-    let make = || http::ask(&socket, "POST", "/v1/tokens", &["Idempotency-Key: once"], "{}");
-    assert_eq!(make().status, 201);
-    let again = make();
+    let create_token = || http::request(&socket, "POST", "/v1/tokens", &["Idempotency-Key: once"], "{}");
+    assert_eq!(create_token().status, 201);
+    let again = create_token();
     assert!(
         again.status == 409 && again.json()["hint"].as_str().is_some_and(|hint| hint.contains("revoke")),
         "{again:?}"
     );
     assert_eq!(cluster.cli(0, &["token", "list", "-o", "name"]).ok().stdout.lines().count(), 1);
     assert_eq!(cluster.expect_running_once(0, "one"), 0);
-    takes_what_hands_type(&cluster);
+    check_cli_aliases(&cluster);
     assert!(!cluster.log(0).contains("panicked"));
 }
 
@@ -173,8 +176,8 @@ const API_HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn idle_connections_take_the_port_from_nobody_for_long() {
-    let cluster = Cluster::of(1, "idle");
+fn idle_connections_block_the_admin_port_only_briefly() {
+    let cluster = Cluster::new(1, "idle");
     let connect = || TcpStream::connect_timeout(&([127, 0, 0, 1], 7421).into(), Duration::from_secs(2)).ok();
     let held: Vec<_> = cluster.in_network(Some(0), || (0..IDLE_CONNECTIONS).map_while(|_| connect()).collect());
     assert!(held.len() > 1_000, "only {} connections", held.len());
@@ -183,8 +186,8 @@ fn idle_connections_take_the_port_from_nobody_for_long() {
         cluster.cli(0, &["status"]).ok();
     }
     // Idle connections are closed, so that the port serves other clients again while these clients are still there.
-    let words = ["-s", "-m", "5", "-o", "/dev/null", "-w", "%{http_code}", "http://127.0.0.1:7421/healthz"];
-    let served = || (cluster.run_on(0, "curl", &words).stdout == "200").then_some(());
+    let args = ["-s", "-m", "5", "-o", "/dev/null", "-w", "%{http_code}", "http://127.0.0.1:7421/healthz"];
+    let served = || (cluster.run_on(0, "curl", &args).stdout == "200").then_some(());
     let ((), took) = poll::within("the port serves strangers again", scaled(3 * API_HEAD_TIMEOUT), served);
     eprintln!("served after {took:?} beside {} idle connections", held.len());
 }

@@ -22,7 +22,7 @@ fn project(compose: &str, env_file: &str) -> String {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn expanding_requests_are_refused_with_bounded_memory() {
-    let cluster = Cluster::of(1, "inmem");
+    let cluster = Cluster::new(1, "inmem");
     let (socket, pid) = (cluster.lab.host(0).admin_socket(), cluster.lab.daemon_pid(0).unwrap());
     let with_env = "services: {a: {image: a, env_file: env}}";
     let aliases = format!("x-a: &a {}\nx-b: [{}]", "x".repeat(10_000), "*a,".repeat(3_000));
@@ -40,7 +40,7 @@ fn expanding_requests_are_refused_with_bounded_memory() {
     ] {
         fs::write(format!("/proc/{pid}/clear_refs"), "5").unwrap();
         let before = peak_mib(pid);
-        let response = http::ask(&socket, if path == PROJECT { "PUT" } else { "POST" }, path, &[], &body);
+        let response = http::request(&socket, if path == PROJECT { "PUT" } else { "POST" }, path, &[], &body);
         let growth = peak_mib(pid).saturating_sub(before);
         eprintln!("{case}: grew by {growth} MiB, status {}: {:.300}", response.status, response.body);
         if response.status != 413 || !response.body.contains(expected) || growth > GROWTH_MIB_MAX {

@@ -7,24 +7,24 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use smartnode_tests::tenants::{Tenant, words};
-use smartnode_tests::{Cluster, Reply, http, poll};
+use smartnode_tests::{Cluster, CommandOutput, http, poll};
 
 const IDLE: &str = "exec sleep 3600";
 /// Responds with the head of the request.
 const ECHO: &str = r#"exec perl -e 'socket(S,2,1,0); bind(S, pack("S n x12",2,80)); listen(S,9);
     while (accept(C,S)) { $h = ""; while (<C>) { last if /^\r/; $h .= $_ } print C "HTTP/1.0 200 OK\r\n\r\n$h"; close C }'"#;
 
-fn root(cluster: &Cluster, line: &str) -> Reply {
+fn as_root(cluster: &Cluster, line: &str) -> CommandOutput {
     cluster.cli(0, &words(line))
 }
 
 fn create_token(cluster: &Cluster, flags: &str) -> String {
-    let created = root(cluster, &format!("token create --api -o json {flags}")).ok().json();
+    let created = as_root(cluster, &format!("token create --api -o json {flags}")).ok().json();
     created["token"].as_str().unwrap().to_owned()
 }
 
-fn request(cluster: &Cluster, token: &str, method: &str, path: &str, body: &str) -> http::Answer {
-    http::ask(&cluster.lab.host(0).admin_socket(), method, path, &[&format!("Authorization: Bearer {token}")], body)
+fn request(cluster: &Cluster, token: &str, method: &str, path: &str, body: &str) -> http::Response {
+    http::request(&cluster.lab.host(0).admin_socket(), method, path, &[&format!("Authorization: Bearer {token}")], body)
 }
 
 /// Deploys a project or an app and returns its finished operation.
@@ -55,10 +55,10 @@ fn run_all(checks: &[&dyn Fn()]) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn protections_take_effect_or_are_refused() {
-    let cluster = &Cluster::with_door(1, "protect");
+    let cluster = &Cluster::with_ingress(1, "protect");
     let acme = &Tenant::create(cluster, "acme", "--reach all --ports 8080-8089");
     let wiki = &Tenant::create(cluster, "wiki", "--parent acme");
-    root(cluster, "--tenant acme domain add example.test").ok();
+    as_root(cluster, "--tenant acme domain add example.test").ok();
     wiki.start("site", "--domain wiki.example.test=80 --wait", ECHO).ok();
     wait_for_status(cluster, "wiki.example.test", 200);
     let flags = "--api --update-monitor 100ms --update-drain 100ms --stop-timeout 1s --wait";
@@ -83,8 +83,8 @@ fn protections_take_effect_or_are_refused() {
 fn logins_follow_the_domain(cluster: &Cluster, acme: &Tenant<'_>, wiki: &Tenant<'_>) {
     let host = "wiki.example.test";
     let [require, remove] = ["members", "none"].map(|login| format!("door update {host} --login {login}"));
-    root(cluster, &require).expect(5, &["is served by tenant wiki", "--tenant wiki"]);
-    root(cluster, "door update new.example.test --login members").expect(5, &["belongs to tenant acme"]);
+    as_root(cluster, &require).expect(5, &["is served by tenant wiki", "--tenant wiki"]);
+    as_root(cluster, "door update new.example.test --login members").expect(5, &["belongs to tenant acme"]);
     let rival = create_token(cluster, "--tenant default --role member");
     let path = format!("/v1/tenants/default/domains/{host}/login");
     let refused = request(cluster, &rival, "PUT", &path, r#"{"login":"members"}"#);
@@ -174,7 +174,7 @@ fn tenants_cannot_pull_from_nodes(cluster: &Cluster, acme: &Tenant<'_>) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_new_tenant_sees_nothing_of_a_deleted_one() {
-    let mut cluster = Cluster::of(3, "reuse");
+    let mut cluster = Cluster::new(3, "reuse");
     let old = Tenant::create(&cluster, "acme", "");
     let operation = deploy(&cluster, &old, "projects/secret", &project(false));
     let operation = format!("/v1/operations/{}", operation["id"].as_str().unwrap());
@@ -185,23 +185,23 @@ fn a_new_tenant_sees_nothing_of_a_deleted_one() {
     let survivor = Tenant::create(&cluster, "survivor", "").token;
     for tenant in ["acme", "survivor"] {
         let flags = "--image base --network none --node n3 -v data:/data --wait";
-        root(&cluster, &format!("--tenant {tenant} volume create data --size 16MiB --copies 0")).ok();
-        root(&cluster, &format!("--tenant {tenant} machine create db {flags} -- /bin/sleep 3600")).ok();
-        root(&cluster, &format!("--tenant {tenant} exec db -- /bin/sh -c echo>/secret;echo>/data/secret")).ok();
+        as_root(&cluster, &format!("--tenant {tenant} volume create data --size 16MiB --copies 0")).ok();
+        as_root(&cluster, &format!("--tenant {tenant} machine create db {flags} -- /bin/sleep 3600")).ok();
+        as_root(&cluster, &format!("--tenant {tenant} exec db -- /bin/sh -c echo>/secret;echo>/data/secret")).ok();
     }
     // The node quarantines the data only after the name has been reused.
     cluster.kill_host(2);
     for resource in ["machine delete db", "volume delete data"] {
         for tenant in ["acme", "survivor"] {
-            root(&cluster, &format!("--tenant {tenant} {resource} --yes --wait")).ok();
+            as_root(&cluster, &format!("--tenant {tenant} {resource} --yes --wait")).ok();
         }
     }
     for resource in
         ["service delete secret-db", "network delete secret-default", "image delete base", "tenant delete acme"]
     {
-        root(&cluster, &format!("--tenant acme {resource} --yes")).ok();
+        as_root(&cluster, &format!("--tenant acme {resource} --yes")).ok();
     }
-    root(&cluster, "tenant create acme").ok();
+    as_root(&cluster, "tenant create acme").ok();
     let new = create_token(&cluster, "--tenant acme --role admin");
     // Quarantine times are rounded down to seconds.
     poll::stays("no disk is listed yet", Duration::from_secs(1), || count(&cluster, &new, "disks") == 0);
@@ -216,9 +216,9 @@ fn a_new_tenant_sees_nothing_of_a_deleted_one() {
     let statuses = [&new, &operator].map(|token| request(&cluster, token, "GET", &operation, "").status);
     let token_file = cluster.path("acme.token");
     std::fs::write(&token_file, &new).unwrap();
-    let events = root(&cluster, &format!("--token-file {} --tenant acme events", token_file.display())).ok().stdout;
+    let events = as_root(&cluster, &format!("--token-file {} --tenant acme events", token_file.display())).ok().stdout;
     let header = format!("Authorization: Bearer {new}");
-    let whoami = |at| http::ask(&cluster.lab.host(at).admin_socket(), "GET", "/v1/whoami", &[&header], "");
+    let whoami = |at| http::request(&cluster.lab.host(at).admin_socket(), "GET", "/v1/whoami", &[&header], "");
     let accepts_tokens = || (0..3).all(|at| whoami(at).status == 200);
     poll::until("all nodes have the token", || accepts_tokens().then_some(()));
     cluster.isolate(1);

@@ -4,12 +4,12 @@
 use fabric::ids::Digest;
 use fabric::wire::HEADER_BYTES;
 use serde_json::Value;
-use smartnode_tests::{Cluster, Reply, poll};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn three_nodes_join_and_tolerate_one() {
-    let cluster = Cluster::of(3, "join");
+    let cluster = Cluster::new(3, "join");
     for at in 0..3 {
         let status = cluster.cli(at, &["status", "-o", "json"]).ok().json();
         assert_eq!(status["tolerance"], 1, "{status}");
@@ -50,8 +50,8 @@ fn five_nodes_join_at_once() {
     poll::until("three voters and two standbys", ready);
 }
 
-fn expect(reply: &Reply, code: i32, words: &[&str]) {
-    reply.expect(code, words);
+fn expect(reply: &CommandOutput, code: i32, fragments: &[&str]) {
+    reply.expect(code, fragments);
 }
 
 /// Asserts that a refused join leaves no membership behind.
@@ -62,7 +62,7 @@ fn expect_no_member(cluster: &mut Cluster, at: usize) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn wrong_tokens_admit_nobody() {
+fn invalid_join_tokens_are_rejected() {
     let mut cluster = Cluster::hosts(4, "token");
     cluster.init();
     let peer = format!("{}:7420", cluster.lab.host(0).address);
@@ -103,16 +103,16 @@ fn wrong_tokens_admit_nobody() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_join_that_cannot_work_says_why() {
+fn failed_join_reports_the_cause() {
     let mut cluster = Cluster::hosts(3, "badjn");
     cluster.init();
     let token = cluster.token(2);
 
     // No node listens there.
-    let nobody = format!("{}:7420", cluster.lab.host(2).address);
-    let silent = cluster.daemon_fails(1, &["join", &nobody, "--token", &token, "--timeout", "1s"]);
-    assert!(matches!(silent.code, 6 | 7), "{silent:?}");
-    assert!(silent.stderr.contains(&nobody) && silent.stderr.contains("hint"), "{silent:?}");
+    let unused = format!("{}:7420", cluster.lab.host(2).address);
+    let timed_out = cluster.daemon_fails(1, &["join", &unused, "--token", &token, "--timeout", "1s"]);
+    assert!(matches!(timed_out.code, 6 | 7), "{timed_out:?}");
+    assert!(timed_out.stderr.contains(&unused) && timed_out.stderr.contains("hint"), "{timed_out:?}");
     expect_no_member(&mut cluster, 1);
     let peer = format!("{}:7420", cluster.lab.host(0).address);
     expect(
@@ -136,7 +136,7 @@ fn a_join_that_cannot_work_says_why() {
     // A second daemon with the same directory, then one with the same port and a directory of its own.
     let data = cluster.lab.host(0).data_dir.clone();
     let second = cluster.client(0, &["start", "--data-dir"]).arg(&data).output().unwrap();
-    let second = Reply {
+    let second = CommandOutput {
         code: second.status.code().unwrap(),
         stdout: String::new(),
         stderr: String::from_utf8_lossy(&second.stderr).into(),
@@ -150,7 +150,7 @@ fn a_join_that_cannot_work_says_why() {
         .arg(&elsewhere)
         .output()
         .unwrap();
-    let third = Reply {
+    let third = CommandOutput {
         code: third.status.code().unwrap(),
         stdout: String::new(),
         stderr: String::from_utf8_lossy(&third.stderr).into(),
@@ -162,7 +162,7 @@ fn a_join_that_cannot_work_says_why() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_joiner_does_not_wait_for_peers_that_are_gone() {
+fn join_skips_unreachable_peers() {
     let mut cluster = Cluster::hosts(4, "gone");
     cluster.init();
     let token = cluster.token(1);
@@ -177,7 +177,7 @@ fn a_joiner_does_not_wait_for_peers_that_are_gone() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_joiner_waits_for_a_peer_that_starts_later() {
+fn join_waits_for_a_peer_that_starts_later() {
     let mut cluster = Cluster::hosts(2, "early");
     cluster.init();
     let token = cluster.token(1);
@@ -199,13 +199,13 @@ fn a_directory_of_another_cluster_or_version_is_refused() {
     cluster.wait_ready(1);
     let (token, peer) = (cluster.token(1), format!("{}:7420", cluster.lab.host(0).address));
     cluster.cli(1, &["stop"]).ok();
-    cluster.wait_ended(1);
+    cluster.wait_exit(1);
     expect(&cluster.daemon_fails(1, &["join", &peer, "--token", &token]), 5, &["another cluster", "--data-dir"]);
     // It is still the same node.
     cluster.start(1);
     cluster.wait_ready(1);
     cluster.cli(1, &["stop"]).ok();
-    cluster.wait_ended(1);
+    cluster.wait_exit(1);
 
     // Byte 4 of a frame is the protocol version of the program that wrote it.
     let file = cluster.lab.host(1).data_dir.join("cluster");
@@ -226,7 +226,7 @@ fn a_directory_of_another_cluster_or_version_is_refused() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn init_and_join_may_be_repeated() {
-    let mut cluster = Cluster::of(2, "again");
+    let mut cluster = Cluster::new(2, "again");
     let before: Vec<Value> = (0..2).map(|at| cluster.cli(at, &["status", "-o", "json"]).ok().json()).collect();
     let token = cluster.token(1);
     for at in 0..2 {

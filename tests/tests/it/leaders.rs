@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fabric::testing::deadline;
 use serde_json::Value;
-use smartnode_tests::machines::{COUNT, IDLE, owner};
+use smartnode_tests::machines::{COUNTER, IDLE, owner};
 use smartnode_tests::{Cluster, http, poll};
 
 /// Number of writes that a client gets acknowledged.
@@ -18,8 +18,8 @@ fn label(at: u64) -> String {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn the_leader_dies_and_writes_go_on() {
-    let mut cluster = Cluster::of(3, "lead");
+fn writes_continue_after_leader_death() {
+    let mut cluster = Cluster::new(3, "lead");
     let leader = cluster.leader(0);
     let other = cluster.other_than(&[leader]);
     cluster.kill_daemon(leader);
@@ -30,28 +30,28 @@ fn the_leader_dies_and_writes_go_on() {
     cluster.start(leader);
     cluster.wait_ready(leader);
     cluster.wait_members(3);
-    let there = || cluster.cli(leader, &["tenant", "inspect", "later"]).code == 0;
-    poll::until("the old leader has it", || there().then_some(()));
+    let exists = || cluster.cli(leader, &["tenant", "inspect", "later"]).code == 0;
+    poll::until("the old leader has it", || exists().then_some(()));
     cluster.cli(leader, &["status", "--wait-tolerance", "1"]).ok();
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_majority_dies_and_returns_and_all_restart_together() {
-    let mut cluster = Cluster::of(3, "major");
-    cluster.pack(0);
-    let made = cluster.create(0, "m", &[], IDLE);
-    let home = owner(&made).unwrap();
-    let others: Vec<usize> = (0..3).filter(|at| *at != home).collect();
+fn cluster_survives_majority_loss_and_full_restart() {
+    let mut cluster = Cluster::new(3, "major");
+    cluster.pack_image(0);
+    let created = cluster.create(0, "m", &[], IDLE);
+    let node = owner(&created).unwrap();
+    let others: Vec<usize> = (0..3).filter(|at| *at != node).collect();
     cluster.use_stale_reads();
     others.iter().for_each(|at| cluster.kill_daemon(*at));
     // Reads still work. Writes are refused with the reason.
-    assert_eq!(cluster.inspect(home, "m").unwrap()["id"], made["id"]);
-    let refused = cluster.cli(home, &["tenant", "create", "lost"]);
+    assert_eq!(cluster.inspect(node, "m").unwrap()["id"], created["id"]);
+    let refused = cluster.cli(node, &["tenant", "create", "lost"]);
     assert!(matches!(refused.code, 6 | 7), "{refused:?}");
     others.iter().for_each(|at| cluster.start(*at));
     others.iter().for_each(|at| cluster.wait_ready(*at));
-    let written = || cluster.cli(home, &["tenant", "create", "found"]).code;
+    let written = || cluster.cli(node, &["tenant", "create", "found"]).code;
     poll::until("writes are back", || matches!(written(), 0 | 5).then_some(()));
 
     (0..3).for_each(|at| cluster.kill_daemon(at));
@@ -61,11 +61,11 @@ fn a_majority_dies_and_returns_and_all_restart_together() {
     cluster.cli(0, &["status", "--wait-tolerance", "1"]).ok();
     // Every linearizable read returns an acknowledged write. A plain read may be older.
     let socket = cluster.lab.host(1).admin_socket();
-    let found = http::ask(&socket, "GET", "/v1/tenants/found?consistency=linearizable", &[], "");
+    let found = http::request(&socket, "GET", "/v1/tenants/found?consistency=linearizable", &[], "");
     assert_eq!(found.status, 200, "{found:?}");
-    assert_eq!(cluster.expect_running_once(2, "m"), home);
+    assert_eq!(cluster.expect_running_once(2, "m"), node);
     let after = cluster.inspect(0, "m").unwrap();
-    assert_eq!(after["status"]["pid"], made["status"]["pid"], "the machine lived through it");
+    assert_eq!(after["status"]["pid"], created["status"]["pid"], "the machine lived through it");
 }
 
 /// Writes labels through one node, one after another, until all are acknowledged. Returns the last one.
@@ -75,7 +75,7 @@ fn write_labels(socket: std::path::PathBuf, progress: mpsc::Sender<u64>) -> u64 
     while at <= WRITES {
         // A write without an answer is repeated with its key, since it may have been applied.
         let key = format!("Idempotency-Key: write-{at}");
-        if http::ask(&socket, "PATCH", path, &[&key], &label(at)).status == 200 {
+        if http::request(&socket, "PATCH", path, &[&key], &label(at)).status == 200 {
             let _ = progress.send(at);
             at += 1;
         }
@@ -86,8 +86,8 @@ fn write_labels(socket: std::path::PathBuf, progress: mpsc::Sender<u64>) -> u64 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn no_acknowledged_write_is_lost_with_its_leader() {
-    let mut cluster = Cluster::of(3, "write");
-    cluster.pack(0);
+    let mut cluster = Cluster::new(3, "write");
+    cluster.pack_image(0);
     cluster.create(0, "m", &[], IDLE);
     let leader = cluster.leader(0);
     let other = cluster.other_than(&[leader]);
@@ -102,19 +102,20 @@ fn no_acknowledged_write_is_lost_with_its_leader() {
         // The other ledgers have all writes acknowledged so far, so a read there must not be older.
         let acknowledged = written.try_iter().last().unwrap_or(WRITES / 2);
         let read = || {
-            let machine = http::ask(&socket, "GET", "/v1/tenants/default/machines/m?consistency=linearizable", &[], "");
+            let machine =
+                http::request(&socket, "GET", "/v1/tenants/default/machines/m?consistency=linearizable", &[], "");
             (machine.status == 200).then(|| machine.json())
         };
         let (machine, _) = poll::until("a linearizable read", read);
-        let seen: u64 = machine["spec"]["labels"]["n"].as_str().unwrap().parse().unwrap();
-        assert!(seen >= acknowledged, "label {acknowledged} was acknowledged, {seen} is read");
+        let observed: u64 = machine["spec"]["labels"]["n"].as_str().unwrap().parse().unwrap();
+        assert!(observed >= acknowledged, "label {acknowledged} was acknowledged, {observed} is read");
         assert_eq!(writer.join().unwrap(), WRITES);
     });
     cluster.start(leader);
     cluster.wait_ready(leader);
-    let seen = |at: usize| Some(cluster.inspect(at, "m")?["spec"]["labels"]["n"].as_str()?.parse() == Ok(WRITES));
+    let observed = |at: usize| Some(cluster.inspect(at, "m")?["spec"]["labels"]["n"].as_str()?.parse() == Ok(WRITES));
     for at in 0..3 {
-        poll::until("the last label is there", || seen(at).filter(|is| *is));
+        poll::until("the last label is there", || observed(at).filter(|is| *is));
     }
     // Each write was applied once. Revisions are log positions, so there are at least as many as writes.
     let after = cluster.inspect(other, "m").unwrap()["revision"].as_u64().unwrap();
@@ -122,15 +123,15 @@ fn no_acknowledged_write_is_lost_with_its_leader() {
 }
 
 /// Creates tenants one after another. Each is repeated until it is acknowledged, which is safe because of its key.
-fn make_tenants(socket: &std::path::Path, progress: &mpsc::Sender<u64>) {
+fn create_tenants(socket: &std::path::Path, progress: &mpsc::Sender<u64>) {
     for at in 1..=WRITES {
         let key = format!("Idempotency-Key: tenant-{at}");
         let body = format!(r#"{{"name":"t{at}"}}"#);
         let written = || {
             // There is no socket while the daemon is dead.
-            let asked = http::try_ask(socket, "POST", "/v1/tenants", &[&key], &body).ok()?;
-            assert!(asked.status < 300 || asked.status >= 429, "{asked:?}");
-            (asked.status < 300).then_some(())
+            let response = http::try_request(socket, "POST", "/v1/tenants", &[&key], &body).ok()?;
+            assert!(response.status < 300 || response.status >= 429, "{response:?}");
+            (response.status < 300).then_some(())
         };
         poll::until(&format!("tenant {at} is made"), written);
         let _ = progress.send(at);
@@ -145,11 +146,11 @@ fn tenants(cluster: &Cluster, at: usize) -> BTreeSet<u64> {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn no_acknowledged_write_is_lost_when_all_are_killed_at_once() {
-    let mut cluster = Cluster::of(3, "allat");
+    let mut cluster = Cluster::new(3, "allat");
     let socket = cluster.lab.host(1).admin_socket();
     let (progress, written) = mpsc::channel();
     std::thread::scope(|scope| {
-        let writer = scope.spawn(|| make_tenants(&socket, &progress));
+        let writer = scope.spawn(|| create_tenants(&socket, &progress));
         for round in 1..=2 {
             written.iter().find(|at| *at >= round * WRITES / 3).expect("the writer goes on");
             (0..3).for_each(|at| cluster.kill_daemon(at));
@@ -158,8 +159,8 @@ fn no_acknowledged_write_is_lost_when_all_are_killed_at_once() {
             (0..3).for_each(|at| cluster.wait_ready(at));
             for at in 0..3 {
                 let missing = || {
-                    let there = tenants(&cluster, at);
-                    (1..=acknowledged).find(|number| !there.contains(number))
+                    let present = tenants(&cluster, at);
+                    (1..=acknowledged).find(|number| !present.contains(number))
                 };
                 poll::until_or(|| missing().is_none().then_some(()), || format!("n{}: {:?}", at + 1, missing()));
             }
@@ -190,25 +191,25 @@ const TRIES: usize = 5;
 /// Kills a daemon as soon as a move has reached each of its phases, and restarts it. Both other nodes have copies of
 /// the machine's volume, so that the killed node may have one.
 fn kill_during_moves(victim: Victim, tag: &str) {
-    let mut cluster = Cluster::of(3, tag);
-    cluster.pack(0);
+    let mut cluster = Cluster::new(3, tag);
+    cluster.pack_image(0);
     cluster.cli(0, &["volume", "create", "data", "--size", "64MiB", "--copies", "2", "--every", "1s"]).ok();
-    let made = cluster.create(0, "m", &["--restart", "always", "--volume", "data:/data"], COUNT);
+    let created = cluster.create(0, "m", &["--restart", "always", "--volume", "data:/data"], COUNTER);
     cluster.exec(0, "m", &["/bin/dd", "if=/dev/urandom", "of=/blob", "bs=1048576", "count=32"]).ok();
-    let mut from = owner(&made).unwrap();
+    let mut from = owner(&created).unwrap();
     for phase in PHASES {
-        let met = (0..TRIES).any(|_| {
-            let (seen, on) = kill_once(&mut cluster, victim, phase, from);
+        let hit = (0..TRIES).any(|_| {
+            let (killed_in, on) = kill_once(&mut cluster, victim, phase, from);
             from = on;
-            seen == phase
+            killed_in == phase
         });
-        assert!(met, "{TRIES} moves were past {phase} when somebody looked");
+        assert!(hit, "{TRIES} moves were past {phase} when somebody looked");
     }
 }
 
 /// One such move away from `from`. Returns the phase in which the node was killed, and the machine's node after it.
 fn kill_once(cluster: &mut Cluster, victim: Victim, phase: &str, from: usize) -> (String, usize) {
-    let last = *cluster.counted(from, "m").last().expect("it has counted");
+    let last = *cluster.counter_values(from, "m").last().expect("it has counted");
     let word = format!("{last} {phase}\n");
     cluster.exec(from, "m", &["/bin/sh", "-c", &format!("echo '{last} {phase}' >> /data/words")]).ok();
     let leader = cluster.leader(from);
@@ -218,56 +219,56 @@ fn kill_once(cluster: &mut Cluster, victim: Victim, phase: &str, from: usize) ->
         Victim::Destination => to,
         Victim::Leader => leader,
     };
-    let witness = cluster.other_than(&[target]);
-    let seen = kill_at(cluster, phase, witness, target, to);
+    let observer = cluster.other_than(&[target]);
+    let killed_in = kill_at(cluster, phase, observer, target, to);
     cluster.start(target);
     cluster.wait_ready(target);
     cluster.wait_members(3);
     let settled = |machine: &Value| machine["placement"]["moving_to"].is_null();
-    cluster.wait_machine(witness, "m", "is settled", settled);
-    let on = cluster.expect_running_once(witness, "m");
-    eprintln!("killed in phase {seen}: it ended on n{}, from n{} towards n{}", on + 1, from + 1, to + 1);
+    cluster.wait_machine(observer, "m", "is settled", settled);
+    let on = cluster.expect_running_once(observer, "m");
+    eprintln!("killed in phase {killed_in}: it ended on n{}, from n{} towards n{}", on + 1, from + 1, to + 1);
     assert!(on == from || on == to, "n{} is neither end", on + 1);
-    cluster.expect_count_past(witness, "m", last + 10);
-    let words = cluster.exec(witness, "m", &["/bin/cat", "/data/words"]).ok().stdout;
+    cluster.expect_count_past(observer, "m", last + 10);
+    let words = cluster.exec(observer, "m", &["/bin/cat", "/data/words"]).ok().stdout;
     assert!(words.ends_with(&word), "its volume has {words:?}, and not {word:?}");
-    (seen, on)
+    (killed_in, on)
 }
 
 /// Starts a move at `witness`, and kills `target` once the move has reached or passed `phase`. Returns the last phase
 /// seen.
-fn kill_at(cluster: &mut Cluster, phase: &str, witness: usize, target: usize, to: usize) -> String {
+fn kill_at(cluster: &mut Cluster, phase: &str, observer: usize, target: usize, to: usize) -> String {
     let name = format!("n{}", to + 1);
-    let begun = cluster.cli(witness, &["machine", "move", "m", "--to", &name, "-o", "json"]).ok().json();
-    let path = format!("/v1/operations/{}", begun["id"].as_str().expect("an operation has an id"));
-    let socket = cluster.lab.host(witness).admin_socket();
-    let at = |name: &str| PHASES.iter().position(|phase| *phase == name);
+    let started = cluster.cli(observer, &["machine", "move", "m", "--to", &name, "-o", "json"]).ok().json();
+    let path = format!("/v1/operations/{}", started["id"].as_str().expect("an operation has an id"));
+    let socket = cluster.lab.host(observer).admin_socket();
+    let index_of = |name: &str| PHASES.iter().position(|phase| *phase == name);
     let reached = || {
         let operation: Value = serde_json::from_str(&http::get(&socket, &path)?).ok()?;
-        let now = operation["phase"].as_str()?.to_owned();
-        let over = operation["state"] != "running";
-        (over || at(&now) >= at(phase)).then_some(now)
+        let current = operation["phase"].as_str()?.to_owned();
+        let finished = operation["state"] != "running";
+        (finished || index_of(&current) >= index_of(phase)).then_some(current)
     };
-    let words = || format!("the move reaches {phase}");
-    let (seen, _) = poll::until_every(Duration::from_millis(1), deadline(), reached, words);
+    let message = || format!("the move reaches {phase}");
+    let (last_phase, _) = poll::until_every(Duration::from_millis(1), deadline(), reached, message);
     cluster.kill_daemon(target);
-    seen
+    last_phase
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn moves_survive_their_source_s_daemon_in_every_phase() {
+fn moves_survive_source_death_in_every_phase() {
     kill_during_moves(Victim::Source, "mvsrc");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn moves_survive_their_destination_s_daemon_in_every_phase() {
+fn moves_survive_destination_death_in_every_phase() {
     kill_during_moves(Victim::Destination, "mvdst");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn moves_survive_the_leader_s_daemon_in_every_phase() {
+fn moves_survive_leader_death_in_every_phase() {
     kill_during_moves(Victim::Leader, "mvlead");
 }

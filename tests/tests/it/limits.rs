@@ -25,7 +25,7 @@ fn tokens_of_sub_tenants_count_together(cluster: &Cluster) {
     cluster.cli(0, &words("tenant create sub --parent tokens")).ok();
     let body = json!({ "tenant": "sub", "role": "viewer" }).to_string();
     for _ in 1..1_000 {
-        let response = http::ask(&cluster.lab.host(0).admin_socket(), "POST", "/v1/api-tokens", &[], &body);
+        let response = http::request(&cluster.lab.host(0).admin_socket(), "POST", "/v1/api-tokens", &[], &body);
         assert_eq!(response.status, 201, "{response:?}");
     }
     tenant.cli("token create --api --role viewer").expect_failure("1001 of 1000");
@@ -80,7 +80,7 @@ fn service_tokens_have_the_tenants_rate(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn limits_hold_for_services_projects_and_tokens() {
-    let cluster = &Cluster::of(1, "limit");
+    let cluster = &Cluster::new(1, "limit");
     std::thread::scope(|scope| {
         scope.spawn(|| tokens_of_sub_tenants_count_together(cluster));
         scope.spawn(|| volumes_of_services_and_projects_count(cluster));

@@ -3,60 +3,62 @@
 use std::collections::BTreeSet;
 
 use fabric::testing::scaled;
-use smartnode_tests::guests::{BOOT, tiny};
-use smartnode_tests::machines::{BEAT, COUNT, IDLE, IMAGE, is_running, owner, pid};
+use smartnode_tests::guests::{BOOT_TIMEOUT, tiny_disk};
+use smartnode_tests::machines::{COUNTER, HEARTBEAT, IDLE, IMAGE, is_running, owner, pid};
 use smartnode_tests::shared::SharedCluster;
 use smartnode_tests::{Cluster, http, poll};
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_machine_lives_and_dies() {
+fn container_lifecycle_works_from_every_node() {
     let cluster = SharedCluster::attach();
-    cluster.pack(0);
+    cluster.pack_image(0);
     let script = "echo hello from $NAME; echo trouble >&2; while :; do sleep 1; done";
-    let made = cluster.create(1, "web", &["--label", "tier=front", "--env", "NAME=web"], script);
-    lives_and_dies(&cluster, &made, IMAGE, ("hello from web", "/kept"));
+    let created = cluster.create(1, "web", &["--label", "tier=front", "--env", "NAME=web"], script);
+    check_lifecycle(&cluster, &created, IMAGE, ("hello from web", "/kept"));
 }
 
 #[test]
 #[ignore = "needs root, namespaces and QEMU"]
-fn a_virtual_machine_lives_and_dies() {
-    let cluster = Cluster::of(3, "vmlife");
+fn a_virtual_machine_lifecycle_works_from_every_node() {
+    let cluster = Cluster::new(3, "vmlife");
     let flags = "--kind vm --memory 192MiB --disk 128MiB --label tier=front --wait --timeout 4m -o json";
-    let made = cluster.say(&format!("machine create web --image {} {flags}", tiny().display())).json();
-    lives_and_dies(&cluster, &made, "tiny", ("the guest is up", "/disk/kept"));
+    let created = cluster.run_ok(&format!("machine create web --image {} {flags}", tiny_disk().display())).json();
+    check_lifecycle(&cluster, &created, "tiny", ("the guest is up", "/disk/kept"));
 }
 
 /// The machine `web` has logged a greeting, and keeps a file at this path.
-fn lives_and_dies(cluster: &Cluster, made: &serde_json::Value, image: &str, (greeting, kept): (&str, &str)) {
-    assert_eq!(made["status"]["state"], "running", "{made}");
-    poll::within("it has greeted", scaled(BOOT), || cluster.cli(0, &["machine", "logs", "web"]).stdout.find(greeting));
+fn check_lifecycle(cluster: &Cluster, created: &serde_json::Value, image: &str, (greeting, file): (&str, &str)) {
+    assert_eq!(created["status"]["state"], "running", "{created}");
+    poll::within("it has greeted", scaled(BOOT_TIMEOUT), || {
+        cluster.cli(0, &["machine", "logs", "web"]).stdout.find(greeting)
+    });
     cluster.in_guest(0, "web", "true");
     // All nodes show it alike, by name and by label.
     for at in 0..3 {
-        let (seen, _) = cluster.wait_machine(at, "web", "runs", is_running);
-        assert_eq!(seen["id"], made["id"]);
-        let words = ["machine", "list", "--label", "tier=front", "--state", "running", "-o", "name"];
-        assert_eq!(cluster.cli(at, &words).ok().stdout, "web\n");
+        let (view, _) = cluster.wait_machine(at, "web", "runs", is_running);
+        assert_eq!(view["id"], created["id"]);
+        let args = ["machine", "list", "--label", "tier=front", "--state", "running", "-o", "name"];
+        assert_eq!(cluster.cli(at, &args).ok().stdout, "web\n");
         assert_eq!(cluster.cli(at, &["machine", "list", "--label", "tier=back", "-o", "name"]).ok().stdout, "");
-        let done = cluster.exec(at, "web", &["/bin/sh", "-c", "echo out; echo err >&2; exit 7"]);
-        assert_eq!((done.code, done.stdout.as_str(), done.stderr.as_str()), (7, "out\n", "err\n"));
+        let output = cluster.exec(at, "web", &["/bin/sh", "-c", "echo out; echo err >&2; exit 7"]);
+        assert_eq!((output.code, output.stdout.as_str(), output.stderr.as_str()), (7, "out\n", "err\n"));
         let logs = cluster.cli(at, &["machine", "logs", "web"]).ok();
         assert!(logs.stdout.contains(greeting), "{logs:?}");
     }
 
-    let home = owner(made).unwrap();
-    let before = pid(made).unwrap();
+    let node = owner(created).unwrap();
+    let before = pid(created).unwrap();
     cluster.cli(2, &["machine", "restart", "web", "--wait"]).ok();
-    let (again, _) = cluster.wait_on(0, "web", home);
+    let (again, _) = cluster.wait_on(0, "web", node);
     assert_ne!(pid(&again), Some(before));
-    cluster.in_guest(0, "web", &format!("echo kept > {kept}"));
+    cluster.in_guest(0, "web", &format!("echo kept > {file}"));
     cluster.cli(0, &["machine", "stop", "web", "--wait"]).ok();
-    assert_eq!(cluster.copies(made["id"].as_str().unwrap()), Vec::<usize>::new());
+    assert_eq!(cluster.supervisor_hosts(created["id"].as_str().unwrap()), Vec::<usize>::new());
     let stopped = cluster.exec(1, "web", &["/bin/true"]);
     assert_ne!(stopped.code, 0, "{stopped:?}");
     cluster.cli(1, &["machine", "start", "web", "--wait"]).ok();
-    assert_eq!(cluster.in_guest(2, "web", &format!("/bin/cat {kept}")), "kept\n");
+    assert_eq!(cluster.in_guest(2, "web", &format!("/bin/cat {file}")), "kept\n");
 
     let used = cluster.cli(0, &["image", "delete", image, "--yes"]);
     assert_eq!(used.code, 5, "{used:?}");
@@ -65,21 +67,21 @@ fn lives_and_dies(cluster: &Cluster, made: &serde_json::Value, image: &str, (gre
     let is_gone = |at| cluster.cli(at, &["machine", "inspect", "web"]).code == 3;
     assert!(is_gone(1));
     poll::until("another node has heard of it", || is_gone(2).then_some(()));
-    poll::until("nothing of it is left", || cluster.copies(made["id"].as_str()?).is_empty().then_some(()));
+    poll::until("nothing of it is left", || cluster.supervisor_hosts(created["id"].as_str()?).is_empty().then_some(()));
     cluster.cli(0, &["image", "delete", image, "--yes"]).ok();
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn refusals_name_the_value_and_the_next_step() {
-    let cluster = Cluster::of(1, "refus");
-    cluster.pack(0);
+fn errors_name_the_value_and_give_a_hint() {
+    let cluster = Cluster::new(1, "refus");
+    cluster.pack_image(0);
     cluster.create(0, "one", &[], IDLE);
     let create = |flags: &[&str]| cluster.cli(0, &[&["machine", "create"][..], flags].concat());
-    let refused = |flags: &[&str], code: i32, words: &[&str]| {
+    let refused = |flags: &[&str], code: i32, expected: &[&str]| {
         let reply = create(flags);
         assert_eq!(reply.code, code, "{flags:?}: {reply:?}");
-        for word in words {
+        for word in expected {
             assert!(reply.stderr.contains(word), "{flags:?}: no {word:?} in {reply:?}");
         }
     };
@@ -101,56 +103,56 @@ fn refusals_name_the_value_and_the_next_step() {
 
     // More than any node has. The error, or the reason for waiting, contains both numbers.
     let huge = create(&["huge", "--image", IMAGE, "--memory", "900GiB"]);
-    let words = if huge.code == 0 {
+    let expected = if huge.code == 0 {
         let waits = |machine: &serde_json::Value| machine["waiting"].is_string();
         let (machine, _) = cluster.wait_machine(0, "huge", "says what it waits for", waits);
         machine["waiting"].as_str().unwrap().to_owned()
     } else {
         huge.stderr
     };
-    assert!(words.contains("900.0 GiB") || words.contains("900 GiB"), "{words}");
-    assert!(words.contains("n1"), "{words}");
+    assert!(expected.contains("900.0 GiB") || expected.contains("900 GiB"), "{expected}");
+    assert!(expected.contains("n1"), "{expected}");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn labels_change_only_at_the_revision_that_was_seen() {
+fn label_update_honours_revision_and_idempotency_key() {
     let cluster = SharedCluster::attach();
-    cluster.pack(0);
+    cluster.pack_image(0);
     cluster.create(0, "one", &["--node", "n1"], IDLE);
     // From then on only its users change it.
     cluster.wait_on(0, "one", 0);
     let socket = cluster.lab.host(0).admin_socket();
     let path = &format!("/v1/tenants/{}/machines/one", cluster.tenant());
-    let seen = http::ask(&socket, "GET", path, &[], "");
-    assert_eq!(seen.status, 200, "{seen:?}");
-    let revision = seen.json()["revision"].as_u64().unwrap();
+    let view = http::request(&socket, "GET", path, &[], "");
+    assert_eq!(view.status, 200, "{view:?}");
+    let revision = view.json()["revision"].as_u64().unwrap();
     let matching = format!("If-Match: \"{revision}\"");
     let body = r#"{"labels":{"a":"1"}}"#;
-    let first = http::ask(&socket, "PATCH", path, &[&matching], body);
+    let first = http::request(&socket, "PATCH", path, &[&matching], body);
     assert_eq!(first.status, 200, "{first:?}");
-    let second = http::ask(&socket, "PATCH", path, &[&matching], r#"{"labels":{"a":"2"}}"#);
+    let second = http::request(&socket, "PATCH", path, &[&matching], r#"{"labels":{"a":"2"}}"#);
     assert_eq!(second.status, 412, "{second:?}");
     // A repeated request, recognised by its key, is answered but not executed again.
     let key = "Idempotency-Key: one-and-the-same";
-    let once = http::ask(&socket, "PATCH", path, &[key], r#"{"labels":{"a":"3"}}"#);
-    let again = http::ask(&socket, "PATCH", path, &[key], r#"{"labels":{"a":"3"}}"#);
+    let once = http::request(&socket, "PATCH", path, &[key], r#"{"labels":{"a":"3"}}"#);
+    let again = http::request(&socket, "PATCH", path, &[key], r#"{"labels":{"a":"3"}}"#);
     assert_eq!((once.status, again.status), (200, 200), "{again:?}");
     assert_eq!(once.json()["revision"], again.json()["revision"]);
 }
 
 /// Starts a move with an impossible limit for the outage at one node, and cancels it through another one.
-fn call_off(cluster: &Cluster, name: &str, to: &str, (asked, other): (usize, usize)) {
-    let before = cluster.inspect(asked, name).unwrap();
+fn cancel_move(cluster: &Cluster, name: &str, to: &str, (origin, other): (usize, usize)) {
+    let before = cluster.inspect(origin, name).unwrap();
     let limited = ["machine", "move", name, "--to", to, "--max-outage", "51ms", "-o", "json"];
-    let begun = cluster.cli(asked, &limited).ok().json();
-    let path = format!("/v1/operations/{}", begun["id"].as_str().expect("an operation has an id"));
+    let started = cluster.cli(origin, &limited).ok().json();
+    let path = format!("/v1/operations/{}", started["id"].as_str().expect("an operation has an id"));
     poll::until("any node tells that the move syncs", || (cluster.get(other, &path)?["phase"] == "sync").then_some(()));
     cluster.cli(other, &["machine", "move", name, "--cancel"]).ok();
     let ended = || cluster.get(other, &path).filter(|operation| operation["state"] != "running");
     let (ended, _) = poll::until("the move ends", ended);
     assert_eq!(ended["state"], "cancelled", "{ended}");
-    let after = cluster.inspect(asked, name).unwrap();
+    let after = cluster.inspect(origin, name).unwrap();
     assert_eq!((pid(&after), owner(&after)), (pid(&before), owner(&before)), "it has run on where it was");
     cluster.cli(other, &["machine", "move", name, "--cancel"]).expect(3, &["is not being moved"]);
     cluster.cli(other, &["machine", "move", name, "--max-outage", "1ms"]).expect(5, &["would be down for about"]);
@@ -158,17 +160,17 @@ fn call_off(cluster: &Cluster, name: &str, to: &str, (asked, other): (usize, usi
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_moved_machine_goes_on_and_its_disk_crosses_the_link() {
-    let cluster = Cluster::of(3, "move");
-    cluster.pack(0);
-    let made = cluster.create(0, "count", &[], COUNT);
-    let (id, from) = (made["id"].as_str().unwrap().to_owned(), owner(&made).unwrap());
+fn move_transfers_the_disk_and_resumes_the_machine() {
+    let cluster = Cluster::new(3, "move");
+    cluster.pack_image(0);
+    let created = cluster.create(0, "count", &[], COUNTER);
+    let (id, from) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let to = cluster.other_than(&[from]);
     cluster.exec(0, "count", &["/bin/dd", "if=/dev/urandom", "of=/blob", "bs=1048576", "count=8"]).ok();
-    let last = *cluster.counted(0, "count").last().expect("it has counted");
+    let last = *cluster.counter_values(0, "count").last().expect("it has counted");
     let sent = |at: usize| {
-        let words = ["-s", "-j", "link", "show", "eth0"];
-        cluster.run_on(at, "ip", &words).ok().json()[0]["stats64"]["tx"]["bytes"].as_u64().unwrap()
+        let args = ["-s", "-j", "link", "show", "eth0"];
+        cluster.run_on(at, "ip", &args).ok().json()[0]["stats64"]["tx"]["bytes"].as_u64().unwrap()
     };
     // The request goes to a node that is neither source nor destination.
     let third = cluster.other_than(&[from, to]);
@@ -177,7 +179,7 @@ fn a_moved_machine_goes_on_and_its_disk_crosses_the_link() {
     let planned = &planned.json()["moves"][0];
     assert!(planned["transfer_bytes"].as_u64() >= Some(8 << 20) && planned["to"] == *name, "{planned}");
     assert!(planned["predicted_outage_ms"].is_u64() && planned["checks"].is_array(), "{planned}");
-    call_off(&cluster, "count", &name, (third, to));
+    cancel_move(&cluster, "count", &name, (third, to));
     let before = sent(from);
     cluster.cli(third, &["machine", "move", "count", "--to", &name, "--wait"]).ok();
     let bytes = sent(from) - before;
@@ -194,7 +196,7 @@ fn a_moved_machine_goes_on_and_its_disk_crosses_the_link() {
         (!cluster.lab.host(from).data_dir.join("machines").join(&id).exists()).then_some(())
     });
     // Moves it back.
-    let last = *cluster.counted(0, "count").last().expect("it has counted");
+    let last = *cluster.counter_values(0, "count").last().expect("it has counted");
     cluster.cli(0, &["machine", "move", "count", "--to", &format!("n{}", from + 1), "--wait"]).ok();
     cluster.expect_count_past(0, "count", last + 10);
 }
@@ -204,13 +206,13 @@ fn move_once(cluster: &Cluster, at: usize, key: &str, to: &str) -> (String, Stri
     let socket = cluster.lab.host(at).admin_socket();
     let path = "/v1/tenants/default/machines/count/move";
     let body = format!(r#"{{"to":"{to}"}}"#);
-    let begun = http::ask(&socket, "POST", path, &[&format!("Idempotency-Key: {key}")], &body);
-    assert_eq!(begun.status, 202, "{begun:?}");
-    let id = begun.json()["id"].as_str().expect("an operation has an id").to_owned();
+    let started = http::request(&socket, "POST", path, &[&format!("Idempotency-Key: {key}")], &body);
+    assert_eq!(started.status, 202, "{started:?}");
+    let id = started.json()["id"].as_str().expect("an operation has an id").to_owned();
     let state = || {
-        let seen: serde_json::Value =
+        let view: serde_json::Value =
             serde_json::from_str(&http::get(&socket, &format!("/v1/operations/{id}"))?).ok()?;
-        let state = seen["state"].as_str()?.to_owned();
+        let state = view["state"].as_str()?.to_owned();
         (state != "running").then_some(state)
     };
     let (state, _) = poll::until("the operation ends", state);
@@ -219,73 +221,73 @@ fn move_once(cluster: &Cluster, at: usize, key: &str, to: &str) -> (String, Stri
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_move_that_is_asked_for_again_anywhere_moves_the_machine_once() {
-    let mut cluster = Cluster::of(3, "mvkey");
-    cluster.pack(0);
-    let made = cluster.create(0, "count", &[], COUNT);
-    let from = owner(&made).unwrap();
+fn repeated_move_request_moves_the_machine_once() {
+    let mut cluster = Cluster::new(3, "mvkey");
+    cluster.pack_image(0);
+    let created = cluster.create(0, "count", &[], COUNTER);
+    let from = owner(&created).unwrap();
     let to = cluster.other_than(&[from]);
     let third = cluster.other_than(&[from, to]);
-    let (there, back) = (format!("n{}", to + 1), format!("n{}", from + 1));
+    let (target, source) = (format!("n{}", to + 1), format!("n{}", from + 1));
     let epoch = |cluster: &Cluster| cluster.inspect(to, "count").unwrap()["placement"]["epoch"].as_u64().unwrap();
     let before = epoch(&cluster);
     let done = "done".to_owned();
-    let (first, state) = move_once(&cluster, third, "k", &there);
+    let (first, state) = move_once(&cluster, third, "k", &target);
     assert_eq!(state, done);
     // The same request at the old owner and at the new one.
     for at in [from, to] {
-        assert_eq!(move_once(&cluster, at, "k", &there).1, done);
+        assert_eq!(move_once(&cluster, at, "k", &target).1, done);
     }
-    assert_eq!(move_once(&cluster, third, "k", &there).0, first, "who was asked remembers");
+    assert_eq!(move_once(&cluster, third, "k", &target).0, first, "who was asked remembers");
     cluster.kill_daemon(third);
     cluster.start(third);
     cluster.wait_ready(third);
-    let (second, state) = move_once(&cluster, third, "k", &there);
+    let (second, state) = move_once(&cluster, third, "k", &target);
     assert_eq!(state, done);
     assert_ne!(second, first, "the operation of before the restart is gone");
     assert_eq!(epoch(&cluster), before + 1);
     assert_eq!(cluster.expect_running_once(third, "count"), to);
     // A request with another key is another move. It does not repeat the first one.
-    let another = ["machine", "move", "count", "--to", &there, "--idempotency-key", "l"];
+    let another = ["machine", "move", "count", "--to", &target, "--idempotency-key", "l"];
     cluster.cli(third, &another).expect(5, &["already"]);
-    cluster.cli(from, &["machine", "move", "count", "--to", &back, "--wait", "--idempotency-key", "m"]).ok();
-    cluster.cli(to, &["machine", "move", "count", "--to", &there, "--wait", "--idempotency-key", "k"]).ok();
+    cluster.cli(from, &["machine", "move", "count", "--to", &source, "--wait", "--idempotency-key", "m"]).ok();
+    cluster.cli(to, &["machine", "move", "count", "--to", &target, "--wait", "--idempotency-key", "k"]).ok();
     assert_eq!((epoch(&cluster), cluster.expect_running_once(to, "count")), (before + 2, from));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_move_whose_asked_daemon_dies_is_followed_elsewhere() {
-    let mut cluster = Cluster::of(3, "mvfol");
-    cluster.pack(0);
-    let made = cluster.create(0, "count", &[], COUNT);
-    let from = owner(&made).unwrap();
+fn move_can_be_followed_after_its_coordinator_dies() {
+    let mut cluster = Cluster::new(3, "mvfol");
+    cluster.pack_image(0);
+    let created = cluster.create(0, "count", &[], COUNTER);
+    let from = owner(&created).unwrap();
     let to = cluster.other_than(&[from]);
     let third = cluster.other_than(&[from, to]);
     cluster.exec(0, "count", &["/bin/dd", "if=/dev/urandom", "of=/blob", "bs=1048576", "count=64"]).ok();
-    let there = format!("n{}", to + 1);
-    let before = made["placement"]["epoch"].as_u64().unwrap();
-    cluster.cli(third, &["machine", "move", "count", "--to", &there, "--idempotency-key", "k"]).ok();
+    let target = format!("n{}", to + 1);
+    let before = created["placement"]["epoch"].as_u64().unwrap();
+    cluster.cli(third, &["machine", "move", "count", "--to", &target, "--idempotency-key", "k"]).ok();
     let moving =
         |machine: &serde_json::Value| machine["placement"]["moving_to"].is_string() || owner(machine) == Some(to);
     cluster.wait_machine(from, "count", "is being moved", moving);
     cluster.kill_daemon(third);
     for at in [from, to] {
-        assert_eq!(move_once(&cluster, at, "k", &there).1, "done");
+        assert_eq!(move_once(&cluster, at, "k", &target).1, "done");
     }
     let placement = &cluster.inspect(from, "count").unwrap()["placement"];
-    assert_eq!((placement["epoch"].as_u64(), placement["node"].as_str()), (Some(before + 1), Some(&*there)));
+    assert_eq!((placement["epoch"].as_u64(), placement["node"].as_str()), (Some(before + 1), Some(&*target)));
     cluster.start(third);
     cluster.wait_ready(third);
-    assert_eq!(move_once(&cluster, third, "k", &there).1, "done");
+    assert_eq!(move_once(&cluster, third, "k", &target).1, "done");
     assert_eq!(cluster.expect_running_once(third, "count"), to);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_drained_node_is_empty_until_it_is_uncordoned() {
-    let cluster = Cluster::of(3, "drain");
-    cluster.pack(0);
+    let cluster = Cluster::new(3, "drain");
+    cluster.pack_image(0);
     let (drained, name) = (0, "n1".to_owned());
     let others = |verb: &str| {
         for other in ["n2", "n3"] {
@@ -297,7 +299,7 @@ fn a_drained_node_is_empty_until_it_is_uncordoned() {
     let offered = cluster.get(0, "/v1/nodes/n1").unwrap()["capacity"]["cpu_millis"].as_u64().unwrap();
     let cpu = format!("{}m", offered / 4);
     for name in ["a", "b", "c"] {
-        cluster.create(0, name, &["--exclusive", "--cpu", &cpu], BEAT);
+        cluster.create(0, name, &["--exclusive", "--cpu", &cpu], HEARTBEAT);
     }
     others("undrain");
     let moves = |operation: &serde_json::Value| operation["moves"].as_array().map_or(0, Vec::len);
@@ -311,12 +313,12 @@ fn a_drained_node_is_empty_until_it_is_uncordoned() {
     assert_eq!(left, "");
     let there =
         cluster.cli(0, &["machine", "create", "d", "--image", IMAGE, "--node", &name, "--", "/bin/sh", "-c", IDLE]);
-    let says = || format!("{}{:?}", there.stderr, cluster.inspect(0, "d"));
+    let output = || format!("{}{:?}", there.stderr, cluster.inspect(0, "d"));
     if there.code == 0 {
         let waits = |machine: &serde_json::Value| machine["waiting"].is_string();
         cluster.wait_machine(0, "d", "waits for the cordon to end", waits);
     }
-    assert!(says().contains("cordon") || says().contains("drain"), "{}", says());
+    assert!(output().contains("cordon") || output().contains("drain"), "{}", output());
     cluster.cli(2, &["node", "uncordon", &name]).ok();
     if there.code == 0 {
         cluster.wait_on(0, "d", drained);

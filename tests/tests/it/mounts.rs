@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 use smartnode_tests::machines::{IDLE, IMAGE};
-use smartnode_tests::{Cluster, Reply, http, outside, poll, smartnode};
+use smartnode_tests::{Cluster, CommandOutput, external_files, http, poll, smartnode};
 
 fn start(cluster: &mut Cluster) {
     cluster.form();
@@ -31,11 +31,11 @@ fn write(cluster: &Cluster, path: &str, content: impl ToString) {
 }
 
 /// Runs the CLI in a project's directory without local state, like a fresh CI runner.
-fn run(cluster: &Cluster, project: &str, arguments: &[&str]) -> Reply {
+fn run(cluster: &Cluster, project: &str, arguments: &[&str]) -> CommandOutput {
     let (mut command, state) = (cluster.client(0, arguments), cluster.path("state"));
     let _ = fs::remove_dir_all(&state);
     command.current_dir(cluster.path(project)).env("XDG_STATE_HOME", state).stdin(Stdio::null());
-    Reply::of(&command.output().unwrap())
+    CommandOutput::from_output(&command.output().unwrap())
 }
 
 /// Runs a script in the machine of a service, and returns its output.
@@ -98,7 +98,7 @@ fn nested_folders_share_data_and_links_stay_inside_the_volume() {
 fn deploy_inline(cluster: &Cluster, source: &Value, options: &Value) -> String {
     let (socket, body) = (cluster.lab.host(0).admin_socket(), json!({ "source": source, "options": options }));
     let path = "/v1/tenants/default/projects/site";
-    let accepted = http::ask(&socket, "PUT", path, &["Content-Type: application/json"], &body.to_string());
+    let accepted = http::request(&socket, "PUT", path, &["Content-Type: application/json"], &body.to_string());
     assert_eq!(accepted.status, 202, "{}", accepted.body);
     let path = format!("/v1/operations/{}", accepted.json()["id"].as_str().unwrap());
     let (operation, _) =
@@ -109,7 +109,7 @@ fn deploy_inline(cluster: &Cluster, source: &Value, options: &Value) -> String {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn every_client_names_changed_files_and_only_a_sync_copies_them() {
+fn changed_files_are_reported_and_copied_only_by_sync() {
     let cluster = &single_node("sync");
     let compose = json!({ "services": { "web": service(&["./html:/www"]) } });
     write(cluster, "site/compose.yaml", &compose);
@@ -138,13 +138,13 @@ fn every_client_names_changed_files_and_only_a_sync_copies_them() {
     assert!(!deploy_inline(cluster, &source, &json!({})).contains("--sync"));
 
     let browser = cluster.console(0);
-    browser.go("projects");
+    browser.navigate("projects");
     browser.drop_file(&cluster.path("site"));
-    browser.sees("2 files (index, old) changed but not copied");
-    browser.ask("document.getElementById('field-sync').click()");
-    browser.sees("Update volume site-html");
-    browser.press("Make ");
-    browser.sees("Done.");
+    browser.wait_text("2 files (index, old) changed but not copied");
+    browser.eval("document.getElementById('field-sync').click()");
+    browser.wait_text("Update volume site-html");
+    browser.click("Make ");
+    browser.wait_text("Done.");
     assert_eq!(content(), "written\n21");
 }
 
@@ -182,8 +182,8 @@ fn a_project_neither_uses_nor_deletes_the_volume_of_another() {
 fn projects_of_release_0_4_can_merge_and_separate_their_volumes() {
     let mut cluster = Cluster::hosts(1, "split");
     let old = cluster.path("smartnode-0.4");
-    outside::unpack_release("0673b402", &old);
-    cluster.lab.host_mut(0).program = old;
+    external_files::unpack_release("0673b402", &old);
+    cluster.lab.host_mut(0).binary = old;
     start(&mut cluster);
     write_nested_project(&cluster);
     write_volume_project(&cluster, "shop", "db_data", &json!({}));
@@ -194,7 +194,7 @@ fn projects_of_release_0_4_can_merge_and_separate_their_volumes() {
     shell(&cluster, "site-b", "echo upload > /uploads/f");
     shell(&cluster, "shop-a", "echo row > /data/f");
     cluster.stop(0);
-    cluster.lab.host_mut(0).program = smartnode();
+    cluster.lab.host_mut(0).binary = smartnode();
     cluster.start(0);
     cluster.wait_ready(0);
     let cluster = &cluster;

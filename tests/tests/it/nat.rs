@@ -3,73 +3,73 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use smartnode_tests::reaching::becomes;
+use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::routers::Nat;
 use smartnode_tests::{Cluster, poll};
 
 /// Waits until `status` says something of each node behind NAT.
-fn wait_told(cluster: &Cluster, field: &str, expected: &Value) {
-    let told = || {
+fn wait_nat_status(cluster: &Cluster, field: &str, expected: &Value) {
+    let actual = || {
         let status = cluster.get(0, "/v1/status").unwrap_or_default();
         status["behind_nat"].as_array().into_iter().flatten().map(|node| node[field].clone()).collect::<Value>()
     };
-    poll::until_or(|| (told() == *expected).then_some(()), || format!("{field} is {}, not {expected}", told()));
+    poll::until_or(|| (actual() == *expected).then_some(()), || format!("{field} is {}, not {expected}", actual()));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_host_at_home_and_one_behind_two_routers_work_like_any_other() {
+fn hosts_behind_single_and_double_nat_work_through_relay() {
     let mut cluster = Cluster::hosts(3, "nat");
-    let home = cluster.hide(1, &[Nat::PortRestricted], Duration::from_millis(30));
-    let office = cluster.hide(2, &[Nat::Symmetric, Nat::PortRestricted], Duration::ZERO);
-    office.narrow(&cluster.lab.switch(), 2, 1_280);
+    let home = cluster.put_behind_nat(1, &[Nat::PortRestricted], Duration::from_millis(30));
+    let office = cluster.put_behind_nat(2, &[Nat::Symmetric, Nat::PortRestricted], Duration::ZERO);
+    office.set_mtu(&cluster.lab.switch(), 2, 1_280);
     cluster.form_with_workers();
-    wait_told(&cluster, "anchors", &json!([["n1"], ["n1"]]));
+    wait_nat_status(&cluster, "anchors", &json!([["n1"], ["n1"]]));
     cluster.pack_tools("default");
-    cluster.say("network create lan --subnet 10.9.0.0/24");
+    cluster.run_ok("network create lan --subnet 10.9.0.0/24");
     cluster.serve("one", "machine create --network lan --node n2 --publish 8080:80");
     cluster.serve("two", "machine create --network lan --node n3");
-    becomes("one 10.9.0.3", || cluster.fetch("two", "one"));
-    wait_told(&cluster, "relayed", &json!([{ "n3": "n1" }, { "n2": "n1" }]));
-    assert!(cluster.say("status").stdout.contains("n2 from 10.77.0.102:7420, anchored at n1; to n3 through n1"));
+    wait_eq("one 10.9.0.3", || cluster.fetch("two", "one"));
+    wait_nat_status(&cluster, "relayed", &json!([{ "n3": "n1" }, { "n2": "n1" }]));
+    assert!(cluster.run_ok("status").stdout.contains("n2 from 10.77.0.102:7420, anchored at n1; to n3 through n1"));
 
     // Published ports answer on the rented server, and in the office.
-    becomes("one 10.77.0.1", || cluster.fetch_on(0, "10.77.0.1:8080"));
-    becomes("one 192.168.1.2", || cluster.fetch_on(2, "192.168.1.2:8080"));
+    wait_eq("one 10.77.0.1", || cluster.fetch_on(0, "10.77.0.1:8080"));
+    wait_eq("one 192.168.1.2", || cluster.fetch_on(2, "192.168.1.2:8080"));
 
     // A disk travels through the relay.
     cluster.serve("three", "machine create --network lan");
     for (node, script) in [("n2", "echo kept > /note"), ("n3", "read word < /note; [ $word = kept ]")] {
         if cluster.inspect(0, "three").is_some_and(|machine| machine["placement"]["node"] != node) {
-            cluster.say(&format!("machine move three --to {node} --wait"));
+            cluster.run_ok(&format!("machine move three --to {node} --wait"));
         }
         cluster.exec(0, "three", &["/bin/sh", "-c", script]).ok();
     }
 
     home.readdress(150);
-    becomes("10.77.0.150:7420", || {
+    wait_eq("10.77.0.150:7420", || {
         cluster.get(0, "/v1/nodes/n2").unwrap_or_default()["gossip"]["public_address"]
             .as_str()
             .unwrap_or_default()
             .into()
     });
-    becomes("one 10.9.0.3", || cluster.fetch("two", "one"));
+    wait_eq("one 10.9.0.3", || cluster.fetch("two", "one"));
     cluster.wait_alive(0, 3);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn hosts_behind_routers_that_keep_their_ports_find_a_direct_way() {
+fn hosts_behind_port_preserving_nat_connect_directly() {
     let mut cluster = Cluster::hosts(4, "punch");
     let kinds = [(1, Nat::PortRestricted), (2, Nat::PortRestricted), (3, Nat::FullCone)];
-    let _routers = kinds.map(|(at, kind)| cluster.hide(at, &[kind], Duration::ZERO));
+    let _routers = kinds.map(|(at, kind)| cluster.put_behind_nat(at, &[kind], Duration::ZERO));
     cluster.form_with_workers();
     cluster.pack_tools("default");
-    cluster.say("network create lan --subnet 10.9.0.0/24");
+    cluster.run_ok("network create lan --subnet 10.9.0.0/24");
     for (name, node) in [("one", "n2"), ("two", "n3"), ("three", "n4")] {
         cluster.serve(name, &format!("machine create --network lan --node {node}"));
     }
-    becomes("direct direct", || {
+    wait_eq("direct direct", || {
         ["two", "three"].iter().for_each(|other| drop(cluster.fetch("one", other)));
         let network = cluster.get(0, "/v1/tenants/default/networks/lan").unwrap_or_default();
         let paths = network["nodes"][0]["paths"].as_array().cloned().unwrap_or_default();

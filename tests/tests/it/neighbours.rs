@@ -7,7 +7,7 @@ use std::time::Duration;
 use fabric::testing::scaled;
 use serde_json::Value;
 use smartnode_tests::hosts::SmallDisk;
-use smartnode_tests::http::{self, Answer};
+use smartnode_tests::http::{self, Response};
 use smartnode_tests::machines::{IDLE, owner};
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, poll};
@@ -16,28 +16,28 @@ use smartnode_tests::{Cluster, poll};
 const WEIGHT_RECOVERY: Duration = Duration::from_secs(30);
 
 fn wait_reason(tenant: &Tenant<'_>, machine: &str, reason: &str) {
-    let has = || tenant.status(machine)["reason"].as_str().is_some_and(|told| told.contains(reason)).then_some(());
-    poll::until_or(has, || format!("{machine} does not say {reason:?}: {}", tenant.status(machine)));
+    let check = || tenant.status(machine)["reason"].as_str().is_some_and(|text| text.contains(reason)).then_some(());
+    poll::until_or(check, || format!("{machine} does not say {reason:?}: {}", tenant.status(machine)));
 }
 
-fn wait_told(tenant: &Tenant<'_>, kind: &str) {
+fn wait_event(tenant: &Tenant<'_>, kind: &str) {
     poll::until(kind, || tenant.cli("events").ok().stdout.contains(kind).then_some(()));
 }
 
 /// Starts the machine `db` with a script that prints a line when it has taken what it needs. Returns its process id.
-fn settle(tenant: &Tenant<'_>, flags: &str, script: &str) -> Value {
+fn start_db(tenant: &Tenant<'_>, flags: &str, script: &str) -> Value {
     tenant.start("db", &format!("{flags} --wait"), script).ok();
     poll::until("db has what it needs", || tenant.cli("machine logs db").ok().stdout.contains('\n').then_some(()));
     tenant.status("db")["pid"].take()
 }
 
-fn writes(mebibytes: u32) -> String {
+fn write_script(mebibytes: u32) -> String {
     format!("dd if=/dev/zero of=/data bs=1M count={mebibytes} 2>/dev/null; echo written; {IDLE}")
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn who_fills_a_disk_is_stopped_and_not_who_has_the_largest() {
+fn full_disk_stops_the_offender_not_the_largest_machine() {
     let cluster = Cluster::hosts(1, "fill");
     SmallDisk::mount(&cluster.lab.host(0).data_dir, 400);
     // The cluster must be dropped before the disk, which has the list of control groups to remove.
@@ -45,30 +45,30 @@ fn who_fills_a_disk_is_stopped_and_not_who_has_the_largest() {
     cluster.init();
     let a = Tenant::create(&cluster, "a", "--limit machine-disk=8MiB --limit node-disk=40MiB");
     let b = Tenant::create(&cluster, "b", "--limit node-disk=300MiB");
-    let db = settle(&b, "", &writes(180));
+    let db = start_db(&b, "", &write_script(180));
 
-    a.start("large", "", &writes(12)).ok();
+    a.start("large", "", &write_script(12)).ok();
     wait_reason(&a, "large", "may have 8 MiB (machine_disk_bytes)");
-    wait_told(&a, "machine-over-limit");
+    wait_event(&a, "machine-over-limit");
     cluster.cli(0, &words("tenant update a --limit machine-disk=64MiB")).ok();
     poll::until("it runs again", || (a.status("large")["state"] == "running").then_some(()));
 
     let mut number = 0;
     poll::until("one of its small machines is stopped", || {
         number += 1;
-        a.start(&format!("m{number}"), "--wait --timeout 2s", &writes(8));
+        a.start(&format!("m{number}"), "--wait --timeout 2s", &write_script(8));
         a.cli("events").ok().stdout.contains("machine-disk-full").then_some(())
     });
     assert_eq!(b.status("db")["pid"], db);
     assert!(!b.cli("events").ok().stdout.contains("is stopped"));
 }
 
-fn holds(mebibytes: u32) -> String {
+fn allocate_script(mebibytes: u32) -> String {
     format!("exec perl -e '$| = 1; vec($x, ({mebibytes} << 20) - 1, 8) = 1; print \"held\\n\"; sleep 999'")
 }
 
 /// The number in a file of the group above all machines of a node, or of one below it. `files` are those of both versions.
-fn of_group(cluster: &Cluster, at: usize, controller: &str, files: [&str; 2]) -> Option<u64> {
+fn cgroup_value(cluster: &Cluster, at: usize, controller: &str, files: [&str; 2]) -> Option<u64> {
     let group = format!("smartnode-{}", &cluster.get(at, "/v1/status")?["node_id"].as_str()?[..10]);
     let read =
         |(root, file)| fs::read_to_string(format!("/sys/fs/cgroup/{root}/{group}/{file}")).ok()?.trim().parse().ok();
@@ -90,74 +90,74 @@ fn small_node(name: &str) -> Cluster {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn who_borrows_memory_meets_its_own_cap_before_that_of_all() {
+fn memory_borrower_hits_its_own_cap_first() {
     let cluster = small_node("loan");
     let (a, b) = (Tenant::create(&cluster, "a", ""), Tenant::create(&cluster, "b", ""));
-    settle(&b, "--memory 320MiB", &holds(300));
+    start_db(&b, "--memory 320MiB", &allocate_script(300));
     a.start("small", "--memory 8MiB --wait", IDLE).ok();
-    let cap = || of_group(&cluster, 0, "memory", ["tenant-a/memory.limit_in_bytes", "tenant-a/memory.max"]);
+    let cap = || cgroup_value(&cluster, 0, "memory", ["tenant-a/memory.limit_in_bytes", "tenant-a/memory.max"]);
     poll::until("what b uses is not lent", || (cap() == Some(320 << 20)).then_some(()));
-    a.start("large", "--memory 8MiB --restart never", &holds(325)).ok();
-    wait_told(&a, "out of memory: killed at the most that its node can lend");
+    a.start("large", "--memory 8MiB --restart never", &allocate_script(325)).ok();
+    wait_event(&a, "out of memory: killed at the most that its node can lend");
     b.cli("machine delete db --yes --wait").ok();
-    settle(&a, "--memory 500MiB", &holds(480));
+    start_db(&a, "--memory 500MiB", &allocate_script(480));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn who_borrows_cpu_time_does_not_get_the_weight_of_others_guarantees() {
-    let cluster = Cluster::of(1, "weigh");
-    let weighs = |weights: [u64; 2]| {
-        of_group(&cluster, 0, "cpu", ["cpu.shares", "cpu.weight"]).filter(|weight| weights.contains(weight))
+fn cpu_borrower_does_not_inherit_other_tenants_weight() {
+    let cluster = Cluster::new(1, "weigh");
+    let has_weight = |weights: [u64; 2]| {
+        cgroup_value(&cluster, 0, "cpu", ["cpu.shares", "cpu.weight"]).filter(|weight| weights.contains(weight))
     };
     let (a, b) = (Tenant::create(&cluster, "a", ""), Tenant::create(&cluster, "b", ""));
     let cores = "x ".repeat(std::thread::available_parallelism().map_or(1, usize::from));
     let spin = format!("until [ -e /go ]; do sleep 0.1; done; for n in {cores}; do while :; do :; done & done; wait");
-    cluster.pack(0);
+    cluster.pack_image(0);
     cluster.create(0, "busy", &[], &spin);
     b.start("db", "--cpu 0.4 --wait", IDLE).ok();
     a.start("hog", "--cpu 0.01 --wait", "while :; do :; done").ok();
-    poll::until("all weigh a tenth of a service", || weighs([102, 10]));
+    poll::until("all weigh a tenth of a service", || has_weight([102, 10]));
     // No core is idle, and no tenant gets more than its guarantee.
     cluster.exec(0, "busy", &["/bin/sh", "-c", ": > /go"]).ok();
     a.cli("machine delete hog --yes --wait").ok();
-    poll::within("all weigh as much as a service again", scaled(WEIGHT_RECOVERY), || weighs([1_024, 100]));
+    poll::within("all weigh as much as a service again", scaled(WEIGHT_RECOVERY), || has_weight([1_024, 100]));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn who_takes_all_memory_loses_it() {
+fn memory_hog_is_oom_killed_not_its_neighbour() {
     let cluster = small_node("pool");
     let (a, b) = (Tenant::create(&cluster, "a", ""), Tenant::create(&cluster, "b", ""));
-    let db = settle(&b, "--memory 320MiB", &holds(300));
+    let db = start_db(&b, "--memory 320MiB", &allocate_script(300));
     let score = || fs::read_to_string(format!("/proc/{db}/oom_score_adj")).ok()?.trim().parse::<u32>().ok();
     poll::until("its guarantee protects it", || score().filter(|score| *score < 300));
     for number in 0..10 {
-        a.start(&format!("m{number}"), "--memory 8MiB --cpu 0.01 --restart never", &holds(80)).ok();
+        a.start(&format!("m{number}"), "--memory 8MiB --cpu 0.01 --restart never", &allocate_script(80)).ok();
     }
-    wait_told(&a, "out of memory");
+    wait_event(&a, "out of memory");
     (0..10).for_each(|number| _ = a.cli(&format!("machine delete m{number} --yes --wait")).ok());
     assert_eq!(b.status("db")["pid"], db);
 }
 
 /// Sets the processes that a host allows its daemon: machines may have three quarters of them. Waits until the node has noticed.
-fn allow_processes(cluster: &Cluster, at: usize, count: u64) {
+fn set_process_limit(cluster: &Cluster, at: usize, count: u64) {
     let daemon = cluster.lab.daemon_pid(at).expect("a daemon").to_string();
     cluster.run_on(at, "prlimit", &["--pid", &daemon, &format!("--nproc={count}:")]).ok();
-    let cap = || of_group(cluster, at, "pids", ["pids.max"; 2]);
+    let cap = || cgroup_value(cluster, at, "pids", ["pids.max"; 2]);
     poll::until("the cap follows", || cap().filter(|cap| *cap == count / 4 * 3));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn who_takes_all_processes_leaves_others_theirs_and_is_stopped() {
-    let cluster = Cluster::of(1, "forks");
+fn process_hog_is_stopped_without_affecting_others() {
+    let cluster = Cluster::new(1, "forks");
     let (a, b) = (Tenant::create(&cluster, "a", ""), Tenant::create(&cluster, "b", ""));
-    let serves =
+    let server =
         "exec perl -e '$| = 1; print qq(up\\n); while (1) { $child = fork; defined $child or print qq(refused\\n);
         exit if defined $child && !$child; wait; select(undef, undef, undef, 0.01) }'";
-    let db = settle(&b, "", serves);
-    allow_processes(&cluster, 0, 200);
+    let db = start_db(&b, "", server);
+    set_process_limit(&cluster, 0, 200);
     let forks = "exec perl -e 'for (1 .. 400) { $child = fork; sleep 999 if defined $child && !$child } sleep 999'";
     for name in ["first", "second"] {
         a.start(name, "--stop-timeout 1s", forks).ok();
@@ -169,19 +169,19 @@ fn who_takes_all_processes_leaves_others_theirs_and_is_stopped() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_drain_outlasts_a_moment_in_which_nothing_can_start_at_its_destination() {
-    let cluster = Cluster::of(2, "again");
-    cluster.pack(0);
+fn drain_retries_after_failed_start_at_destination() {
+    let cluster = Cluster::new(2, "again");
+    cluster.pack_image(0);
     cluster.create(0, "first", &["--node", "n1"], "exec sleep 999");
     if owner(&cluster.create(0, "web", &[], IDLE)) != Some(1) {
-        cluster.say("machine move web --to n2 --wait");
+        cluster.run_ok("machine move web --to n2 --wait");
     }
-    allow_processes(&cluster, 0, 3);
+    set_process_limit(&cluster, 0, 3);
     let drained = std::thread::scope(|scope| {
-        let drain = scope.spawn(|| cluster.say("node drain n2 --wait -o json"));
+        let drain = scope.spawn(|| cluster.run_ok("node drain n2 --wait -o json"));
         let has_failed = || cluster.get(0, "/v1/operations")?.to_string().contains("did not start").then_some(());
         poll::until("the first try fails", has_failed);
-        allow_processes(&cluster, 0, 200);
+        set_process_limit(&cluster, 0, 200);
         drain.join().expect("the drain succeeds").json()
     });
     let moves = drained["moves"].as_array().expect("its moves");
@@ -189,9 +189,9 @@ fn a_drain_outlasts_a_moment_in_which_nothing_can_start_at_its_destination() {
     cluster.wait_on(0, "web", 0);
 }
 
-fn ask(cluster: &Cluster, tenant: &Tenant<'_>, method: &str, path: &str) -> Answer {
+fn request(cluster: &Cluster, tenant: &Tenant<'_>, method: &str, path: &str) -> Response {
     let authorization = format!("Authorization: Bearer {}", tenant.token);
-    http::ask(
+    http::request(
         &cluster.lab.host(0).admin_socket(),
         method,
         path,
@@ -200,7 +200,7 @@ fn ask(cluster: &Cluster, tenant: &Tenant<'_>, method: &str, path: &str) -> Answ
     )
 }
 
-fn streams_are_shared(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>) {
+fn check_stream_limit(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>) {
     let socket = cluster.lab.host(0).admin_socket();
     let follow = |token: &str| {
         let head = format!("GET /v1/events HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n");
@@ -211,20 +211,20 @@ fn streams_are_shared(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>) {
     let held: Vec<_> = std::iter::from_fn(|| follow(&a.token)).collect();
     assert_eq!(held.len(), 128);
     a.cli(&format!("tenant create below --parent {}", a.name)).ok();
-    let below = cluster.cli(0, &words("token create --api --tenant below --role viewer -o json")).ok().json();
-    assert!(follow(below["token"].as_str().expect("a token")).is_none(), "tenants below have the same share");
+    let child = cluster.cli(0, &words("token create --api --tenant below --role viewer -o json")).ok().json();
+    assert!(follow(child["token"].as_str().expect("a token")).is_none(), "tenants below have the same share");
     b.cli("machine logs zebra").ok();
     cluster.cli(0, &words("node drain n2 --wait")).ok();
     cluster.cli(0, &words("node uncordon n2")).ok();
 }
 
 /// Every operation of the API, with the names of the tenant's own things and with those of the other one.
-fn names_stay_inside(cluster: &Cluster, a: &Tenant<'_>) {
+fn check_no_name_leaks(cluster: &Cluster, a: &Tenant<'_>) {
     a.start("huge", "--memory 900GiB", IDLE).ok();
-    wait_told(a, "machine-waiting");
-    let mut said =
+    wait_event(a, "machine-waiting");
+    let mut output =
         ["machine inspect huge", "machine list", "events", "tenant list"].map(|line| a.cli(line).ok().stdout).concat();
-    assert!(said.contains("no node has room for it"), "{said}");
+    assert!(output.contains("no node has room for it"), "{output}");
     let document = cluster.get(0, "/v1/openapi.json").expect("a description");
     for (path, methods) in
         document["paths"].as_object().expect("paths").iter().filter(|(path, _)| *path != "/v1/events")
@@ -244,34 +244,36 @@ fn names_stay_inside(cluster: &Cluster, a: &Tenant<'_>) {
             };
             if path.contains("{tenant}") {
                 let [foreign, missing] =
-                    ["okapi", "nobody"].map(|tenant| ask(cluster, a, &method, &filled(tenant, "zebra")));
+                    ["okapi", "nobody"].map(|tenant| request(cluster, a, &method, &filled(tenant, "zebra")));
                 assert!(
                     foreign.status >= 400 && foreign.body.replace("okapi", "nobody") == missing.body,
                     "{method} {path}: {foreign:?}"
                 );
             }
             if method == "GET" && !path.contains("/forward") {
-                said += &ask(cluster, a, &method, &filled(a.name, "own")).body;
+                output += &request(cluster, a, &method, &filled(a.name, "own")).body;
             }
         }
     }
-    let rare = ["okapi", "zebra", "n1\"", "n2\"", " n1", " n2", "10.77.", "freest", "root@"];
-    let told =
-        rare.iter().find_map(|word| said.find(word)).map(|at| &said[at.saturating_sub(200)..said.len().min(at + 50)]);
-    assert_eq!(told, None);
+    let secrets = ["okapi", "zebra", "n1\"", "n2\"", " n1", " n2", "10.77.", "freest", "root@"];
+    let leak = secrets
+        .iter()
+        .find_map(|word| output.find(word))
+        .map(|at| &output[at.saturating_sub(200)..output.len().min(at + 50)]);
+    assert_eq!(leak, None);
 }
 
-fn a_token_of_a_service_stays_at_home(a: &Tenant<'_>, b: &Tenant<'_>) {
+fn check_service_token_scope(a: &Tenant<'_>, b: &Tenant<'_>) {
     for tenant in [a, b] {
         tenant.script("service create api --image base --api --wait", IDLE).ok();
     }
     let token = a.script("exec api-1", "cat /run/secrets/smartnode-token").ok().stdout;
     let curl = format!("curl -so /dev/null -w '%{{http_code}}' -H 'Authorization: Bearer {}'", token.trim());
-    let ask = format!("{curl} ${{SMARTNODE_SERVICE%/v1/*}}/v1/tenants/a/services/api");
-    assert_eq!([a, b].map(|tenant| tenant.script("exec api-1", &ask).ok().stdout), ["200", "401"]);
+    let script = format!("{curl} ${{SMARTNODE_SERVICE%/v1/*}}/v1/tenants/a/services/api");
+    assert_eq!([a, b].map(|tenant| tenant.script("exec api-1", &script).ok().stdout), ["200", "401"]);
 }
 
-fn the_audit_has_it_all(cluster: &Cluster, a: &Tenant<'_>) {
+fn check_audit_log(cluster: &Cluster, a: &Tenant<'_>) {
     a.script("exec own", "true").ok();
     let (audit, file) =
         (cluster.cli(0, &["audit", "export"]).ok().stdout, cluster.path("audit.jsonl").display().to_string());
@@ -280,31 +282,31 @@ fn the_audit_has_it_all(cluster: &Cluster, a: &Tenant<'_>) {
         entry["verb"] == "exec-in" && entry["about"] == "own" && entry["who"].to_string().contains("token a/")
     };
     assert!(entries.iter().any(is_exec), "{audit}");
-    let verified = |text: &str| {
+    let verify = |text: &str| {
         fs::write(&file, text).expect("a file");
         cluster.cli(0, &["audit", "verify", &file])
     };
     assert!(
-        verified(&format!("\u{feff}{}", audit.replace('\n', "\r\n")))
+        verify(&format!("\u{feff}{}", audit.replace('\n', "\r\n")))
             .ok()
             .stdout
             .contains("from the founding of the cluster on")
     );
-    verified(&audit.replace("exec-in", "copy-files")).expect(1, &["was changed"]);
+    verify(&audit.replace("exec-in", "copy-files")).expect(1, &["was changed"]);
     assert_eq!(a.cli("audit export").code, 4);
-    let kept = cluster.lab.host(0).data_dir.join("audit/newer.jsonl");
-    poll::until("the node keeps it", || fs::read_to_string(&kept).ok().filter(|kept| kept.starts_with(&audit)));
+    let saved = cluster.lab.host(0).data_dir.join("audit/newer.jsonl");
+    poll::until("the node keeps it", || fs::read_to_string(&saved).ok().filter(|saved| saved.starts_with(&audit)));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_tenant_has_its_share_of_the_admin_port_and_hears_of_nobody_else() {
-    let cluster = &Cluster::of(2, "share");
+fn admin_port_is_shared_fairly_and_hides_other_tenants() {
+    let cluster = &Cluster::new(2, "share");
     let (a, b) = (Tenant::create(cluster, "a", ""), Tenant::create(cluster, "okapi", ""));
     a.start("own", "--network default --wait", IDLE).ok();
     b.start("zebra", "--network default --wait", IDLE).ok();
-    streams_are_shared(cluster, &a, &b);
-    names_stay_inside(cluster, &a);
-    a_token_of_a_service_stays_at_home(&a, &b);
-    the_audit_has_it_all(cluster, &a);
+    check_stream_limit(cluster, &a, &b);
+    check_no_name_leaks(cluster, &a);
+    check_service_token_scope(&a, &b);
+    check_audit_log(cluster, &a);
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fabric::testing::scaled;
 use serde_json::Value;
-use smartnode_lab::outside::REQUEST;
+use smartnode_lab::external_client::REQUEST;
 use smartnode_tests::machines::{HTTP_SERVER, IDLE, is_running, owner};
 use smartnode_tests::shared::SharedCluster;
 use smartnode_tests::{Cluster, poll};
@@ -20,17 +20,17 @@ fn pack(cluster: &Cluster) {
 }
 
 /// Creates a machine on a node, in these networks.
-fn make(cluster: &Cluster, name: &str, on: usize, networks: &[&str]) -> Value {
-    make_with(cluster, name, on, networks, &[])
+fn create_on(cluster: &Cluster, name: &str, on: usize, networks: &[&str]) -> Value {
+    create_with(cluster, name, on, networks, &[])
 }
 
-fn make_with(cluster: &Cluster, name: &str, on: usize, networks: &[&str], flags: &[&str]) -> Value {
+fn create_with(cluster: &Cluster, name: &str, on: usize, networks: &[&str], flags: &[&str]) -> Value {
     let node = format!("n{}", on + 1);
-    let mut words = vec!["machine", "create", name, "--image", TOOLS, "--node", &node];
-    networks.iter().for_each(|network| words.extend(["--network", network]));
-    words.extend(flags);
-    words.extend(["--wait", "-o", "json", "--", "/bin/sh", "-c", IDLE]);
-    cluster.cli(0, &words).ok().json()
+    let mut args = vec!["machine", "create", name, "--image", TOOLS, "--node", &node];
+    networks.iter().for_each(|network| args.extend(["--network", network]));
+    args.extend(flags);
+    args.extend(["--wait", "-o", "json", "--", "/bin/sh", "-c", IDLE]);
+    cluster.cli(0, &args).ok().json()
 }
 
 /// An address of a machine. The interface and the kind of address are given by their positions.
@@ -39,22 +39,22 @@ fn address(machine: &Value, interface: usize, kind: usize) -> String {
 }
 
 /// Whether a machine gets an answer from an address.
-fn hears(cluster: &Cluster, from: &str, to: &str) -> bool {
+fn can_ping(cluster: &Cluster, from: &str, to: &str) -> bool {
     cluster.exec(0, from, &["/usr/bin/ping", "-c", "1", "-W", "1", to]).code == 0
 }
 
-fn wait_hears(cluster: &Cluster, from: &str, to: &str, what: &str) {
-    poll::until(what, || hears(cluster, from, to).then_some(()));
+fn wait_ping(cluster: &Cluster, from: &str, to: &str, what: &str) {
+    poll::until(what, || can_ping(cluster, from, to).then_some(()));
 }
 
-fn wait_silence(cluster: &Cluster, from: &str, to: &str, what: &str) {
-    poll::until(what, || (!hears(cluster, from, to)).then_some(()));
+fn wait_no_ping(cluster: &Cluster, from: &str, to: &str, what: &str) {
+    poll::until(what, || (!can_ping(cluster, from, to)).then_some(()));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn machines_of_a_network_reach_each_other_wherever_they_are() {
-    let mut cluster = Cluster::of(3, "nets");
+fn machines_in_a_network_connect_across_nodes() {
+    let mut cluster = Cluster::new(3, "nets");
     pack(&cluster);
     cluster.cli(1, &["network", "create", "lan", "--subnet", "10.9.0.0/24", "--subnet", "fd09::/64"]).ok();
     // Each network without a given subnet gets one of its own, even if two are created at once.
@@ -64,27 +64,28 @@ fn machines_of_a_network_reach_each_other_wherever_they_are() {
         (create(2, "other"), spare.join().expect("it is made"))
     });
     assert_ne!(other, spare);
-    let one = make(&cluster, "one", 0, &["lan"]);
-    let two = make(&cluster, "two", 1, &["lan:10.9.0.77"]);
-    let three = make(&cluster, "three", 1, &["other"]);
+    let one = create_on(&cluster, "one", 0, &["lan"]);
+    let two = create_on(&cluster, "two", 1, &["lan:10.9.0.77"]);
+    let three = create_on(&cluster, "three", 1, &["other"]);
     assert_eq!((address(&one, 0, 0), address(&two, 0, 0)), ("10.9.0.2".to_owned(), "10.9.0.77".to_owned()));
     for kind in 0..2 {
-        wait_hears(&cluster, "one", &address(&two, 0, kind), "another node's machine answers");
-        wait_hears(&cluster, "two", &address(&one, 0, kind), "and hears it");
+        wait_ping(&cluster, "one", &address(&two, 0, kind), "another node's machine answers");
+        wait_ping(&cluster, "two", &address(&one, 0, kind), "and hears it");
     }
-    assert!(!hears(&cluster, "one", &address(&three, 0, 0)), "another network is out of reach");
-    assert!(!hears(&cluster, "one", "10.77.0.1"), "and so is the host");
+    assert!(!can_ping(&cluster, "one", &address(&three, 0, 0)), "another network is out of reach");
+    assert!(!can_ping(&cluster, "one", "10.77.0.1"), "and so is the host");
 
     // A program that has ended is restarted, and its machine keeps its addresses.
     cluster.exec(0, "two", &["/bin/sh", "-c", "kill -9 -1"]);
-    cluster.wait_machine(0, "two", "runs again", |seen| seen["status"]["restarts"] == 1 && is_running(seen));
-    wait_hears(&cluster, "one", &address(&two, 0, 0), "a machine that began again answers");
+    cluster
+        .wait_machine(0, "two", "runs again", |observed| observed["status"]["restarts"] == 1 && is_running(observed));
+    wait_ping(&cluster, "one", &address(&two, 0, 0), "a machine that began again answers");
 
     // A daemon is down for a while.
     cluster.kill_daemon(1);
     cluster.start(1);
     cluster.wait_ready(1);
-    wait_hears(&cluster, "one", &address(&two, 0, 0), "it answers when its daemon is back");
+    wait_ping(&cluster, "one", &address(&two, 0, 0), "it answers when its daemon is back");
 
     let used = cluster.cli(0, &["network", "delete", "lan", "--yes"]);
     used.expect(5, &["lan", "2 machines"]);
@@ -100,27 +101,27 @@ fn machines_of_a_network_reach_each_other_wherever_they_are() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_network_that_somebody_takes_away_is_mended() {
-    let mut cluster = Cluster::of(2, "nett");
+fn deleted_network_namespace_is_recreated() {
+    let mut cluster = Cluster::new(2, "nett");
     pack(&cluster);
     // This MTU is too small for IPv6, which the kernel then disables there.
     cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24", "--mtu", "600"]).ok();
-    make(&cluster, "one", 0, &["lan"]);
-    let two = make(&cluster, "two", 1, &["lan"]);
+    create_on(&cluster, "one", 0, &["lan"]);
+    let two = create_on(&cluster, "two", 1, &["lan"]);
     let address = address(&two, 0, 0);
-    wait_hears(&cluster, "one", &address, "it answers");
+    wait_ping(&cluster, "one", &address, "it answers");
     let node = cluster.cli(0, &["node", "inspect", "n2", "-o", "json"]).ok().json();
     let names = cluster.run_on(1, "ip", &["netns", "list"]).ok().stdout;
-    let is_its = |name: &&str| {
-        let of = name.strip_prefix("smartnode-").and_then(|rest| rest.split('-').next());
-        of.is_some_and(|of| node["id"].as_str().unwrap().starts_with(of))
+    let is_own = |name: &&str| {
+        let prefix = name.strip_prefix("smartnode-").and_then(|rest| rest.split('-').next());
+        prefix.is_some_and(|prefix| node["id"].as_str().unwrap().starts_with(prefix))
     };
-    let taken = names.split_whitespace().find(is_its).expect("the network has a namespace");
-    cluster.run_on(1, "ip", &["netns", "delete", taken]).ok();
+    let namespace = names.split_whitespace().find(is_own).expect("the network has a namespace");
+    cluster.run_on(1, "ip", &["netns", "delete", namespace]).ok();
     cluster.kill_daemon(1);
     cluster.start(1);
     cluster.wait_ready(1);
-    wait_hears(&cluster, "one", &address, "its machines are plugged in again");
+    wait_ping(&cluster, "one", &address, "its machines are plugged in again");
 }
 
 #[test]
@@ -129,86 +130,86 @@ fn an_address_moves_with_its_machine() {
     let cluster = SharedCluster::attach();
     pack(&cluster);
     cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
-    make(&cluster, "one", 0, &["lan"]);
-    let words = ["machine", "create", "two", "--image", TOOLS, "--network", "lan", "--wait", "-o", "json"];
-    let two = cluster.cli(0, &[&words[..], &["--", "/bin/sh", "-c", IDLE]].concat()).ok().json();
-    let home = owner(&two).expect("it runs");
-    wait_hears(&cluster, "one", &address(&two, 0, 0), "it answers where it is");
-    let to = format!("n{}", (home + 1) % 3 + 1);
+    create_on(&cluster, "one", 0, &["lan"]);
+    let args = ["machine", "create", "two", "--image", TOOLS, "--network", "lan", "--wait", "-o", "json"];
+    let two = cluster.cli(0, &[&args[..], &["--", "/bin/sh", "-c", IDLE]].concat()).ok().json();
+    let source = owner(&two).expect("it runs");
+    wait_ping(&cluster, "one", &address(&two, 0, 0), "it answers where it is");
+    let to = format!("n{}", (source + 1) % 3 + 1);
     cluster.cli(0, &["machine", "move", "two", "--to", &to, "--wait"]).ok();
-    wait_hears(&cluster, "one", &address(&two, 0, 0), "it answers where it has gone");
+    wait_ping(&cluster, "one", &address(&two, 0, 0), "it answers where it has gone");
     let moved = cluster.inspect(0, "two").expect("it is there");
     assert_eq!(moved["interfaces"], two["interfaces"]);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn rules_say_who_may_speak_to_whom() {
+fn firewall_rules_filter_traffic_between_machines() {
     let cluster = SharedCluster::attach();
     pack(&cluster);
     cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
-    let one = make(&cluster, "one", 0, &["lan"]);
-    let two = make(&cluster, "two", 1, &["lan"]);
-    wait_hears(&cluster, "one", &address(&two, 0, 0), "everything passes without rules");
+    let one = create_on(&cluster, "one", 0, &["lan"]);
+    let two = create_on(&cluster, "two", 1, &["lan"]);
+    wait_ping(&cluster, "one", &address(&two, 0, 0), "everything passes without rules");
     cluster.cli(0, &["network", "firewall", "lan", "deny in icmp"]).ok();
-    wait_silence(&cluster, "one", &address(&two, 0, 0), "the network's rule holds");
+    wait_no_ping(&cluster, "one", &address(&two, 0, 0), "the network's rule holds");
     cluster.cli(0, &["machine", "firewall", "two", "allow in icmp from 10.9.0.2/32"]).ok();
-    wait_hears(&cluster, "one", &address(&two, 0, 0), "the machine's own rule comes first");
-    assert!(!hears(&cluster, "two", &address(&one, 0, 0)), "the other way nothing has changed");
-    let told = cluster.cli(0, &["network", "inspect", "lan", "-o", "json"]).ok().json();
-    assert_eq!(told["firewall"], serde_json::json!(["deny in icmp from any"]));
-    assert!(told["nodes"][0]["drops"]["denied"].as_u64() > Some(0), "{told}");
-    let path = &told["nodes"][0]["paths"][0];
-    assert!(path["way"] == "direct" && path["to"] == "n2" && path["mtu"].as_u64() > Some(1_000), "{told}");
+    wait_ping(&cluster, "one", &address(&two, 0, 0), "the machine's own rule comes first");
+    assert!(!can_ping(&cluster, "two", &address(&one, 0, 0)), "the other way nothing has changed");
+    let network = cluster.cli(0, &["network", "inspect", "lan", "-o", "json"]).ok().json();
+    assert_eq!(network["firewall"], serde_json::json!(["deny in icmp from any"]));
+    assert!(network["nodes"][0]["drops"]["denied"].as_u64() > Some(0), "{network}");
+    let path = &network["nodes"][0]["paths"][0];
+    assert!(path["way"] == "direct" && path["to"] == "n2" && path["mtu"].as_u64() > Some(1_000), "{network}");
     cluster.cli(1, &["network", "trace", "one", "two"]).ok();
     cluster.cli(1, &["network", "trace", "two", "one"]).expect(1, &["firewall of one", "deny in icmp from any"]);
     cluster.cli(1, &["network", "trace", "two", "one", "--tcp", "80"]).ok();
     cluster.cli(1, &["network", "trace", "two", "10.9.0.99"]).expect(1, &["nobody has 10.9.0.99"]);
     let wrong = cluster.cli(0, &["network", "firewall", "lan", "permit all"]);
     wrong.expect(1, &["permit all"]);
-    for (name, what, rule) in
+    for (name, kind, rule) in
         [("lan", "network", "deny in icmp from any\n"), ("two", "machine", "allow in icmp from 10.9.0.2/32\n")]
     {
-        assert_eq!(cluster.cli(0, &[what, "firewall", name]).ok().stdout, rule, "rules are shown, and stay");
-        cluster.cli(0, &[what, "firewall", name, "--clear"]).ok();
-        assert_eq!(cluster.cli(0, &[what, "firewall", name]).ok().stdout, "");
+        assert_eq!(cluster.cli(0, &[kind, "firewall", name]).ok().stdout, rule, "rules are shown, and stay");
+        cluster.cli(0, &[kind, "firewall", name, "--clear"]).ok();
+        assert_eq!(cluster.cli(0, &[kind, "firewall", name]).ok().stdout, "");
     }
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn machines_and_services_have_names_wherever_they_run() {
+fn machine_and_service_names_resolve_across_nodes() {
     let cluster = SharedCluster::attach();
     pack(&cluster);
     for (name, subnet) in [("lan", "10.9.0.0/24"), ("back", "10.8.0.0/24")] {
         cluster.cli(0, &["network", "create", name, "--subnet", subnet]).ok();
     }
-    make(&cluster, "one", 0, &["lan", "back"]);
-    make_with(&cluster, "two", 1, &["lan"], &["--label", "service=web"]);
-    make(&cluster, "three", 2, &["back"]);
+    create_on(&cluster, "one", 0, &["lan", "back"]);
+    create_with(&cluster, "two", 1, &["lan"], &["--label", "service=web"]);
+    create_on(&cluster, "three", 2, &["back"]);
     let qualified = format!("two.{}.internal", cluster.tenant());
     for name in ["two", qualified.as_str(), "three", "one"] {
-        wait_hears(&cluster, "one", name, &format!("{name} is known to who shares a network with it"));
+        wait_ping(&cluster, "one", name, &format!("{name} is known to who shares a network with it"));
     }
-    assert!(!hears(&cluster, "two", "three"), "and to nobody else");
+    assert!(!can_ping(&cluster, "two", "three"), "and to nobody else");
 
-    wait_hears(&cluster, "one", "web", "a service is its machines");
+    wait_ping(&cluster, "one", "web", "a service is its machines");
     cluster.cli(2, &["network", "trace", "one", "web"]).ok();
     cluster.cli(2, &["network", "trace", "one", qualified.as_str()]).ok();
     cluster.cli(0, &["machine", "stop", "two", "--wait"]).ok();
-    wait_silence(&cluster, "one", "web", "which run");
+    wait_no_ping(&cluster, "one", "web", "which run");
 }
 
 /// The body that a machine gets by HTTP, if any.
-fn fetches(cluster: &Cluster, from: &str, url: &str) -> Option<String> {
-    let got = cluster.exec(0, from, &["/usr/bin/curl", "--silent", "--fail", "--max-time", "2", url]);
-    (got.code == 0).then_some(got.stdout)
+fn fetch(cluster: &Cluster, from: &str, url: &str) -> Option<String> {
+    let output = cluster.exec(0, from, &["/usr/bin/curl", "--silent", "--fail", "--max-time", "2", url]);
+    (output.code == 0).then_some(output.stdout)
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn machines_reach_the_outside_under_their_host_s_address_and_no_host() {
-    let cluster = Cluster::of(2, "neto");
+fn egress_is_masqueraded_and_cannot_reach_nodes() {
+    let cluster = Cluster::new(2, "neto");
     cluster
         .cli(0, &["image", "from-host", TOOLS, "/bin/sh", "/bin/sleep", "/bin/cat", "/usr/bin/ping", "/usr/bin/curl"])
         .ok();
@@ -216,43 +217,43 @@ fn machines_reach_the_outside_under_their_host_s_address_and_no_host() {
     cluster.cli(0, &["tenant", "create", "acme"]).ok();
     cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
     cluster.cli(0, &["--tenant", "acme", "network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
-    make(&cluster, "one", 1, &["lan"]);
-    let outside = cluster.in_network(None, || TcpListener::bind("10.77.0.254:8000")).unwrap();
-    let answer = || {
-        let (mut stream, from) = outside.accept().unwrap();
+    create_on(&cluster, "one", 1, &["lan"]);
+    let listener = cluster.in_network(None, || TcpListener::bind("10.77.0.254:8000")).unwrap();
+    let reply = || {
+        let (mut stream, from) = listener.accept().unwrap();
         let _ = stream.read(&mut [0; 1024]);
-        let answer = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{}", from.ip());
-        stream.write_all(answer.as_bytes()).unwrap();
+        let reply = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{}", from.ip());
+        stream.write_all(reply.as_bytes()).unwrap();
     };
-    let seen = std::thread::scope(|scope| {
-        scope.spawn(answer);
-        fetches(&cluster, "one", "http://10.77.0.254:8000/").expect("the outside answers")
+    let observed = std::thread::scope(|scope| {
+        scope.spawn(reply);
+        fetch(&cluster, "one", "http://10.77.0.254:8000/").expect("the outside answers")
     });
-    assert_eq!(seen, cluster.lab.host(1).address.to_string());
-    wait_hears(&cluster, "one", "10.77.0.254", "so it does to a ping");
+    assert_eq!(observed, cluster.lab.host(1).address.to_string());
+    wait_ping(&cluster, "one", "10.77.0.254", "so it does to a ping");
     for host in 0..2 {
         let address = cluster.lab.host(host).address.to_string();
-        wait_silence(&cluster, "one", &address, "no node is to be reached");
+        wait_no_ping(&cluster, "one", &address, "no node is to be reached");
     }
     cluster.run_on(0, "ip", &["address", "add", "10.77.0.101/24", "dev", "eth0"]).ok();
-    wait_silence(&cluster, "one", "10.77.0.101", "at none of its addresses");
+    wait_no_ping(&cluster, "one", "10.77.0.101", "at none of its addresses");
     cluster.cli(0, &["machine", "firewall", "one", "deny out any to 10.77.0.0/24"]).ok();
-    wait_silence(&cluster, "one", "10.77.0.254", "rules hold for the outside, too");
+    wait_no_ping(&cluster, "one", "10.77.0.254", "rules hold for the outside, too");
 }
 
 /// Sends a request to a published port from outside. Returns the name of the machine that answered.
 fn served_by(cluster: &Cluster, host: usize) -> Option<String> {
-    let door = SocketAddr::new(cluster.lab.host(host).address, 8080);
-    let ask = || -> std::io::Result<String> {
-        let mut stream = TcpStream::connect_timeout(&door, scaled(Duration::from_secs(1)))?;
+    let target = SocketAddr::new(cluster.lab.host(host).address, 8080);
+    let request = || -> std::io::Result<String> {
+        let mut stream = TcpStream::connect_timeout(&target, scaled(Duration::from_secs(1)))?;
         stream.set_read_timeout(Some(scaled(Duration::from_secs(6))))?;
         stream.write_all(REQUEST)?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
         Ok(text)
     };
-    let answer = cluster.in_network(None, ask).ok()?;
-    answer.split_whitespace().last().map(str::to_owned)
+    let response = cluster.in_network(None, request).ok()?;
+    response.split_whitespace().last().map(str::to_owned)
 }
 
 /// A program that sends datagrams back from the port and address in its arguments. Plain Perl, without any module.
@@ -261,7 +262,7 @@ const ECHO: &str = "socket(S, 2, 2, 0) && bind(S, pack('S n C4 x8', 2, @ARGV)) o
 
 /// A client outside, connected to a host's published UDP port.
 #[expect(clippy::disallowed_methods, reason = "a client")]
-fn client_of(cluster: &Cluster, host: usize, port: u16) -> UdpSocket {
+fn udp_client(cluster: &Cluster, host: usize, port: u16) -> UdpSocket {
     let client = cluster.in_network(None, || UdpSocket::bind("0.0.0.0:0")).expect("a port");
     client.connect((cluster.lab.host(host).address, port)).expect("an address");
     client.set_read_timeout(Some(Duration::from_secs(1))).expect("a time");
@@ -271,19 +272,19 @@ fn client_of(cluster: &Cluster, host: usize, port: u16) -> UdpSocket {
 /// Waits until each client gets its whole datagram back.
 fn wait_echo(clients: &[UdpSocket], what: &str) {
     for client in clients {
-        let (text, mut answer) = (vec![7; 60_000], vec![0; 65_535]);
+        let (text, mut reply) = (vec![7; 60_000], vec![0; 65_535]);
         poll::until(what, || {
             client.send(&text).ok()?;
-            let length = client.recv(&mut answer).ok()?;
-            (answer[..length] == text).then_some(())
+            let length = client.recv(&mut reply).ok()?;
+            (reply[..length] == text).then_some(())
         });
     }
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_published_port_answers_on_every_node_for_all_machines_of_its_service() {
-    let mut cluster = Cluster::of(3, "netp");
+fn published_port_balances_from_every_node() {
+    let mut cluster = Cluster::new(3, "netp");
     cluster.cli(0, &["image", "from-host", "perl", "/usr/bin/perl"]).ok();
     cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
     let head =
@@ -291,7 +292,7 @@ fn a_published_port_answers_on_every_node_for_all_machines_of_its_service() {
     let rest = ["--wait", "--", "/usr/bin/perl", "-e", ECHO, "53", "10", "9", "0", "5"];
     cluster.cli(0, &[&head[..], &rest].concat()).ok();
     assert!(cluster.cli(1, &["machine", "list"]).ok().stdout.contains("5300:53/udp"));
-    let clients: Vec<UdpSocket> = (0..3).map(|host| client_of(&cluster, host, 5300)).collect();
+    let clients: Vec<UdpSocket> = (0..3).map(|host| udp_client(&cluster, host, 5300)).collect();
     wait_echo(&clients, "every node leads to it by UDP");
     cluster.cli(0, &["machine", "move", "echo", "--wait"]).ok();
     wait_echo(&clients, "also after it has moved");
@@ -315,21 +316,21 @@ fn a_published_port_answers_on_every_node_for_all_machines_of_its_service() {
 }
 
 /// The path from node n1 to n2 in the network.
-fn way(cluster: &Cluster) -> Value {
-    let told = cluster.cli(2, &["network", "inspect", "lan", "-o", "json"]).ok().json();
-    told["nodes"].as_array().and_then(|nodes| Some(nodes.first()?["paths"][0].clone())).unwrap_or_default()
+fn first_path(cluster: &Cluster) -> Value {
+    let network = cluster.cli(2, &["network", "inspect", "lan", "-o", "json"]).ok().json();
+    network["nodes"].as_array().and_then(|nodes| Some(nodes.first()?["paths"][0].clone())).unwrap_or_default()
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn nodes_that_do_not_reach_each_other_are_joined_by_a_third() {
-    let cluster = Cluster::of(3, "netr");
+fn partitioned_nodes_relay_through_a_third() {
+    let cluster = Cluster::new(3, "netr");
     pack(&cluster);
     cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
-    make(&cluster, "one", 0, &["lan"]);
-    let two = make(&cluster, "two", 1, &["lan"]);
+    create_on(&cluster, "one", 0, &["lan"]);
+    let two = create_on(&cluster, "two", 1, &["lan"]);
     let address = address(&two, 0, 0);
-    wait_hears(&cluster, "one", &address, "it answers");
+    wait_ping(&cluster, "one", &address, "it answers");
     let other = cluster.lab.host(1).address.to_string();
     let cut = format!(
         "add table inet cut; add chain inet cut input {{ type filter hook input priority 0; }}; add rule inet cut input ip saddr {other} drop"
@@ -337,11 +338,11 @@ fn nodes_that_do_not_reach_each_other_are_joined_by_a_third() {
     cluster.use_stale_reads();
     cluster.run_on(0, "nft", &[&cut]).ok();
     poll::until("the third node passes packets on", || {
-        (hears(&cluster, "one", &address) && way(&cluster)["via"] == "n3").then_some(())
+        (can_ping(&cluster, "one", &address) && first_path(&cluster)["via"] == "n3").then_some(())
     });
     cluster.cli(2, &["network", "trace", "one", "two"]).ok();
     cluster.run_on(0, "nft", &["delete table inet cut"]).ok();
     poll::until("they reach each other again", || {
-        (hears(&cluster, "one", &address) && way(&cluster)["way"] == "direct").then_some(())
+        (can_ping(&cluster, "one", &address) && first_path(&cluster)["way"] == "direct").then_some(())
     });
 }

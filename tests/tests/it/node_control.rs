@@ -3,7 +3,7 @@
 use serde_json::Value;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::{Tenant, words};
-use smartnode_tests::{Cluster, Reply, http, poll};
+use smartnode_tests::{Cluster, CommandOutput, http, poll};
 
 /// The voter n1 and the worker n2.
 fn with_worker(tag: &str) -> Cluster {
@@ -16,7 +16,7 @@ fn with_worker(tag: &str) -> Cluster {
     cluster
 }
 
-fn run(cluster: &Cluster, line: &str) -> Reply {
+fn run(cluster: &Cluster, line: &str) -> CommandOutput {
     cluster.cli(0, &words(line))
 }
 
@@ -64,7 +64,7 @@ fn denied_requests_are_audited_outside_the_ledger() {
     let acme = Tenant::create(&cluster, "acme", "");
     let socket = cluster.lab.host(0).admin_socket();
     let bearer = format!("Authorization: Bearer {}", acme.token);
-    let send = |method, path: &str, body| http::ask(&socket, method, path, &[&bearer], body).status;
+    let send = |method, path: &str, body| http::request(&socket, method, path, &[&bearer], body).status;
     assert_eq!(send("GET", "/v1/tenants/default/machines", ""), 404);
     assert_eq!(send("GET", "/v1/tenants/acme/machines/absent", ""), 404);
     assert_eq!(send("POST", "/v1/nodes/n1/cordon", "{}"), 403);
@@ -72,9 +72,9 @@ fn denied_requests_are_audited_outside_the_ledger() {
     let head = format!(
         "POST /v1/tenants/acme/machines HTTP/1.1\r\nHost: localhost\r\n{bearer}\r\nContent-Length: 99999999\r\n\r\n"
     );
-    assert_eq!(http::Answer::read(&mut http::open(&socket, &head)).status, 413);
+    assert_eq!(http::Response::read(&mut http::open(&socket, &head)).status, 413);
     for n in 0..80 {
-        http::ask(&socket, "GET", &format!("/v1/nodes/{n}"), &["Authorization: Bearer wrong"], "");
+        http::request(&socket, "GET", &format!("/v1/nodes/{n}"), &["Authorization: Bearer wrong"], "");
     }
     assert_eq!(send("GET", &format!("/v1/{}", acme.token), ""), 422);
 
@@ -94,28 +94,28 @@ fn denied_requests_are_audited_outside_the_ledger() {
 fn the_console_lists_denials_and_edits_nodes(cluster: &Cluster) {
     let browser = crate::console::open_console(cluster);
     let save = || {
-        browser.press("Save");
-        browser.sees("has accepted it");
+        browser.click("Save");
+        browser.wait_text("has accepted it");
     };
-    browser.go("events/denied");
-    browser.sees("POST /v1/tenants/acme/machines (dry run)");
-    browser.go("do/node-update/n1");
+    browser.navigate("events/denied");
+    browser.wait_text("POST /v1/tenants/acme/machines (dry run)");
+    browser.navigate("do/node-update/n1");
     browser.fill("Labels", "disk=ssd");
     save();
-    browser.go("do/node-dedicate/n1");
+    browser.navigate("do/node-dedicate/n1");
     browser.fill("Tenant", "acme");
     save();
-    browser.go("do/tenant-placement/acme");
+    browser.navigate("do/tenant-placement/acme");
     browser.until("!document.querySelector('#field-required').click()");
-    browser.sees("--require-dedicated=true");
+    browser.wait_text("--require-dedicated=true");
     save();
-    browser.go("do/node-dedicate/n1");
+    browser.navigate("do/node-dedicate/n1");
     browser.fill("Tenant", "default");
-    browser.sees("its machines cannot be scheduled");
-    browser.go("do/node-relocate");
-    browser.sees("No machine has to move");
-    browser.go("nodes/n1");
-    browser.sees("disk=ssd");
+    browser.wait_text("its machines cannot be scheduled");
+    browser.navigate("do/node-relocate");
+    browser.wait_text("No machine has to move");
+    browser.navigate("nodes/n1");
+    browser.wait_text("disk=ssd");
 }
 
 fn node_of(cluster: &Cluster, tenant: &str, machine: &str) -> Value {

@@ -9,7 +9,7 @@ use smartnode_tests::project::{packages, root};
 
 const PAGE: &str = "docs/numbers.md";
 /// If this variable is set, the test rewrites the tables of the page.
-const WRITE: &str = "SMARTNODE_WRITE_NUMBERS";
+const UPDATE_VAR: &str = "SMARTNODE_WRITE_NUMBERS";
 /// Start of the generated part of the page.
 const BEGIN: &str = "<!-- All that follows is written by that command. -->\n";
 /// Start of each table.
@@ -29,14 +29,14 @@ struct NumberedType {
 }
 
 /// All kinds of messages and all types of records, in order.
-fn given() -> (Vec<NumberedType>, Vec<NumberedType>) {
+fn scan_sources() -> (Vec<NumberedType>, Vec<NumberedType>) {
     let (mut kinds, mut types) = (Vec::new(), Vec::new());
     for (package, files) in packages() {
         // Messages between simulated hosts and tests reach no node.
         if package == "sim" || package == "tests" {
             continue;
         }
-        let given = |name: &str, number: &str, version: &str| NumberedType {
+        let numbered = |name: &str, number: &str, version: &str| NumberedType {
             number: number.parse().expect("a number without separators"),
             version: version.parse().expect("a number without separators"),
             name: name.to_owned(),
@@ -44,14 +44,14 @@ fn given() -> (Vec<NumberedType>, Vec<NumberedType>) {
         };
         for module in modules(&files, "lib.rs") {
             kinds.extend(module.code.windows(6).filter_map(|tokens| match tokens {
-                ["const", name, ":", "Kind", "=", number] if *number != "Kind" => Some(given(name, number, "1")),
+                ["const", name, ":", "Kind", "=", number] if *number != "Kind" => Some(numbered(name, number, "1")),
                 _ => None,
             }));
             for statement in module.code.split(|token| *token == ";") {
                 let declared = statement.windows(2).position(|tokens| matches!(tokens, ["records", "!"]));
                 let declared = &statement[declared.unwrap_or(statement.len())..];
                 types.extend(declared.windows(7).filter_map(|tokens| match tokens {
-                    [name, "=", "(", number, ",", version, ")"] => Some(given(name, number, version)),
+                    [name, "=", "(", number, ",", version, ")"] => Some(numbered(name, number, version)),
                     _ => None,
                 }));
             }
@@ -72,33 +72,33 @@ fn listed(page: &str, title: &str) -> (u16, BTreeSet<u16>) {
 }
 
 #[test]
-fn no_number_is_given_twice() {
+fn wire_numbers_are_unique_and_documented() {
     let page = fs::read_to_string(root().join(PAGE)).unwrap();
-    let (words, _) = page.split_once(BEGIN).expect("the page has the mark of its tables");
-    let mut made = format!("{words}{BEGIN}");
-    let mut faults = Vec::new();
-    let (kinds, types) = given();
-    for (title, given, shared) in [("Kinds of messages", kinds, &[][..]), ("Types of records", types, &SHARED[..])] {
+    let (intro, _) = page.split_once(BEGIN).expect("the page has the mark of its tables");
+    let mut generated = format!("{intro}{BEGIN}");
+    let mut errors = Vec::new();
+    let (kinds, types) = scan_sources();
+    for (title, assigned, shared) in [("Kinds of messages", kinds, &[][..]), ("Types of records", types, &SHARED[..])] {
         let (free, numbers) = listed(&page, title);
-        for same in given.chunk_by(|one, other| (one.number, one.version) == (other.number, other.version)) {
-            let NumberedType { number, name, package, .. } = &same[0];
-            if same.len() > 1 + usize::from(shared.contains(number)) {
-                let names: Vec<&str> = same.iter().map(|given| given.name.as_str()).collect();
-                faults.push(format!("{} have the number {number}: the next free one is {free}", names.join(" and ")));
+        for duplicates in assigned.chunk_by(|one, other| (one.number, one.version) == (other.number, other.version)) {
+            let NumberedType { number, name, package, .. } = &duplicates[0];
+            if duplicates.len() > 1 + usize::from(shared.contains(number)) {
+                let names: Vec<&str> = duplicates.iter().map(|assigned| assigned.name.as_str()).collect();
+                errors.push(format!("{} have the number {number}: the next free one is {free}", names.join(" and ")));
             }
             if *number < free && !numbers.contains(number) {
-                faults.push(format!("{name} of {package} has the number {number}: the next free one is {free}"));
+                errors.push(format!("{name} of {package} has the number {number}: the next free one is {free}"));
             }
         }
-        let next = given.last().map_or(free, |last| free.max(last.number + 1));
-        made += &format!("\n## {title}\n\n{NEXT}{next}.\n\n| number | name | package |\n|---|---|---|\n");
-        for NumberedType { number, name, package, .. } in &given {
-            made += &format!("| {number} | `{name}` | `{package}` |\n");
+        let next = assigned.last().map_or(free, |last| free.max(last.number + 1));
+        generated += &format!("\n## {title}\n\n{NEXT}{next}.\n\n| number | name | package |\n|---|---|---|\n");
+        for NumberedType { number, name, package, .. } in &assigned {
+            generated += &format!("| {number} | `{name}` | `{package}` |\n");
         }
     }
-    assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
-    if std::env::var_os(WRITE).is_some() {
-        return fs::write(root().join(PAGE), made).unwrap();
+    assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
+    if std::env::var_os(UPDATE_VAR).is_some() {
+        return fs::write(root().join(PAGE), generated).unwrap();
     }
-    assert!(made == page, "{PAGE} differs from the sources: the command in it writes its tables anew");
+    assert!(generated == page, "{PAGE} differs from the sources: the command in it writes its tables anew");
 }

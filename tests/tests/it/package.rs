@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Runs in namespaces of its own. All writes stay in memory, and disappear with the namespaces.
-const STORY: &str = r#"
+const INSTALL_SCRIPT: &str = r#"
 set -eu
 mount -t tmpfs tmpfs "$1"
 mkdir "$1/upper" "$1/work" "$1/root"
@@ -39,13 +39,13 @@ exec chroot "$1/root" /bin/sh -euxc '
 
 fn run(command: &mut Command) -> String {
     let output = command.output().expect("a program that runs");
-    let said = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{command:?}: {said}");
-    said
+    let log = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{command:?}: {log}");
+    log
 }
 
 /// Builds the same package as a later version.
-const LATER: &str = r#"
+const REPACK_SCRIPT: &str = r#"
 set -eu
 cd "$1"
 dpkg-deb --raw-extract smartnode.deb later
@@ -55,19 +55,19 @@ dpkg-deb --root-owner-group -Znone --build later later.deb
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn the_package_is_installed_upgraded_and_removed_and_leaves_the_data() {
+fn package_install_upgrade_and_removal_keep_the_data() {
     let folder = tempfile::Builder::new().prefix("smartnode-test-").tempdir().unwrap();
-    let place = |name: &str| folder.path().join(name);
-    let program = place("smartnode");
+    let path = |name: &str| folder.path().join(name);
+    let binary = path("smartnode");
     // Most of its size is symbols.
-    run(Command::new("strip").arg("--strip-all").arg("-o").arg(&program).arg(smartnode_tests::smartnode()));
+    run(Command::new("strip").arg("--strip-all").arg("-o").arg(&binary).arg(smartnode_tests::smartnode()));
     let project = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    run(Command::new(project.join("scripts/package")).args([&program, folder.path()]));
-    run(Command::new("sh").args(["-c", LATER, "sh"]).arg(folder.path()));
-    std::fs::create_dir(place("host")).unwrap();
+    run(Command::new(project.join("scripts/package")).args([&binary, folder.path()]));
+    run(Command::new("sh").args(["-c", REPACK_SCRIPT, "sh"]).arg(folder.path()));
+    std::fs::create_dir(path("host")).unwrap();
     let namespaces = ["--mount", "--net", "--pid", "--uts", "--ipc", "--fork", "--kill-child"];
-    let mut story = Command::new("unshare");
-    story.args(namespaces).args(["sh", "-c", STORY, "sh"]);
-    let said = run(story.args(["host", "smartnode.deb", "later.deb"].map(place)));
-    assert!(said.contains("n1 is ready") && said.contains("a purge leaves /var/lib/smartnode"), "{said}");
+    let mut command = Command::new("unshare");
+    command.args(namespaces).args(["sh", "-c", INSTALL_SCRIPT, "sh"]);
+    let log = run(command.args(["host", "smartnode.deb", "later.deb"].map(path)));
+    assert!(log.contains("n1 is ready") && log.contains("a purge leaves /var/lib/smartnode"), "{log}");
 }

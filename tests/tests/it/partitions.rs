@@ -8,7 +8,7 @@ use smartnode_tests::{Cluster, http, poll};
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_full_partition_heals() {
-    let cluster = Cluster::of(3, "part");
+    let cluster = Cluster::new(3, "part");
     let leader = cluster.leader(0);
     let other = cluster.other_than(&[leader]);
     cluster.use_stale_reads();
@@ -20,7 +20,7 @@ fn a_full_partition_heals() {
     let write = cluster.cli(leader, &["tenant", "create", "minority"]);
     assert!(matches!(write.code, 6 | 7), "{write:?}");
     let socket = cluster.lab.host(leader).admin_socket();
-    let read = http::ask(&socket, "GET", "/v1/tenants?consistency=linearizable", &[], "");
+    let read = http::request(&socket, "GET", "/v1/tenants?consistency=linearizable", &[], "");
     assert!(matches!(read.status, 503 | 504), "{read:?}");
     cluster.heal();
     cluster.wait_members(3);
@@ -28,8 +28,8 @@ fn a_full_partition_heals() {
         let names = || cluster.cli(at, &["tenant", "list", "-o", "name"]).stdout;
         // The result of the minority's write was unknown to its client. It may exist or not, but all nodes must agree.
         poll::until("all agree", || {
-            let (here, there) = (names(), cluster.cli(other, &["tenant", "list", "-o", "name"]).stdout);
-            (here == there && here.contains("majority")).then_some(())
+            let (local, remote) = (names(), cluster.cli(other, &["tenant", "list", "-o", "name"]).stdout);
+            (local == remote && local.contains("majority")).then_some(())
         });
     }
     cluster.cli(0, &["status", "--wait-tolerance", "1"]).ok();
@@ -37,19 +37,19 @@ fn a_full_partition_heals() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_one_way_partition_does_not_stop_the_others() {
-    let cluster = Cluster::of(3, "oneway");
+fn asymmetric_partition_does_not_stop_writes() {
+    let cluster = Cluster::new(3, "oneway");
     let leader = cluster.leader(0);
     let second = cluster.other_than(&[leader]);
     let third = cluster.other_than(&[leader, second]);
     cluster.use_stale_reads();
-    let mut made = 1;
+    let mut count = 1;
     let mut write = |at: usize| {
-        let name = format!("t{made}");
-        made += 1;
+        let name = format!("t{count}");
+        count += 1;
         let done = || matches!(cluster.cli(at, &["tenant", "create", &name, "--timeout", "10s"]).code, 0 | 5);
         let ((), took) = poll::until(&format!("n{} writes", at + 1), || done().then_some(()));
-        (made, took)
+        (count, took)
     };
     // First one follower no longer receives the leader's packets. It must not depose the leader again and again, and
     // writes through the third node. Then the leader no longer receives that follower's packets.
@@ -77,45 +77,45 @@ fn a_one_way_partition_does_not_stop_the_others() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_removed_node_is_cut_off_also_in_a_partition() {
-    let mut cluster = Cluster::of(4, "remov");
-    cluster.pack(0);
+fn removed_node_is_locked_out_despite_partition() {
+    let mut cluster = Cluster::new(4, "remov");
+    cluster.pack_image(0);
     let leader = cluster.leader(0);
-    let gone = cluster.other_than(&[leader]);
-    let friend = cluster.other_than(&[leader, gone]);
-    let third = cluster.other_than(&[leader, gone, friend]);
+    let removed = cluster.other_than(&[leader]);
+    let peer = cluster.other_than(&[leader, removed]);
+    let third = cluster.other_than(&[leader, removed, peer]);
     // The removed node hears of it only from the other nodes, not from the leader.
-    cluster.lab.cut(leader, gone).expect("nft");
-    cluster.lab.cut(gone, leader).expect("nft");
-    let name = format!("n{}", gone + 1);
+    cluster.lab.cut(leader, removed).expect("nft");
+    cluster.lab.cut(removed, leader).expect("nft");
+    let name = format!("n{}", removed + 1);
     cluster.cli(third, &["node", "remove", &name, "--force", "--yes"]).ok();
-    let out = |at: usize| {
+    let is_dropped = |at: usize| {
         let list = cluster.cli(at, &["node", "list", "-o", "name"]);
         list.code == 0 && !list.stdout.lines().any(|line| line == name)
     };
-    poll::until("all others have dropped it", || [leader, friend, third].iter().all(|at| out(*at)).then_some(()));
+    poll::until("all others have dropped it", || [leader, peer, third].iter().all(|at| is_dropped(*at)).then_some(()));
     let denied = || {
-        let write = cluster.cli_stale(gone, &["tenant", "create", "intruder", "--timeout", "5s"]);
+        let write = cluster.cli_stale(removed, &["tenant", "create", "intruder", "--timeout", "5s"]);
         (write.code != 0).then_some(write)
     };
     let (refusal, _) = poll::until("it can write nothing", denied);
     eprintln!("{refusal:?}");
     cluster.heal();
-    for at in [leader, friend, third] {
+    for at in [leader, peer, third] {
         cluster.wait_alive(at, 3);
         assert_eq!(cluster.cli(at, &["tenant", "inspect", "intruder"]).code, 3);
     }
     // A new daemon of the removed node is rejected, too.
-    cluster.kill_daemon(gone);
-    cluster.start(gone);
+    cluster.kill_daemon(removed);
+    cluster.start(removed);
     poll::stays("it stays out", Duration::from_secs(3), || cluster.alive(leader).is_none_or(|alive| alive <= 3));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_node_that_leaves_takes_nothing_along() {
-    let mut cluster = Cluster::of(4, "leave");
-    cluster.pack(0);
+fn leaving_node_loses_no_machines() {
+    let mut cluster = Cluster::new(4, "leave");
+    cluster.pack_image(0);
     cluster.create(0, "m", &["--node", "n4"], IDLE);
     cluster.create(0, "free", &[], IDLE);
     // Its machine is pinned to it, so leaving is refused with the reason, and nothing is lost.
@@ -125,7 +125,7 @@ fn a_node_that_leaves_takes_nothing_along() {
         cluster.cli(0, &["machine", "delete", "m", "--yes", "--wait"]).ok();
         cluster.cli(3, &["leave", "--purge", "--yes"]).ok();
     }
-    cluster.wait_ended(3);
+    cluster.wait_exit(3);
     for at in 0..3 {
         cluster.wait_alive(at, 3);
         let names = cluster.cli(at, &["node", "list", "-o", "name"]).ok().stdout;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::sync::LazyLock;
 
-use smartnode_tests::Reply;
+use smartnode_tests::CommandOutput;
 use smartnode_tests::project::{root, sources};
 
 #[expect(clippy::disallowed_methods, reason = "reads the project's configuration")]
@@ -59,7 +59,7 @@ fn quick_includes_every_test_that_needs_no_root() {
 fn dependency_features(selection: &[&str]) -> BTreeSet<String> {
     let mut tree = Command::new(env!("CARGO"));
     tree.args(["tree", "--frozen", "--prefix", "none", "--format", "{p} {f}"]).args(selection).current_dir(root());
-    let listing = Reply::of(&tree.output().unwrap()).ok().stdout;
+    let listing = CommandOutput::from_output(&tree.output().unwrap()).ok().stdout;
     let third_party = listing.lines().filter(|line| !line.is_empty() && !line.contains(" (/"));
     third_party.map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::{Tenant, words};
-use smartnode_tests::{Cluster, Reply, poll, smartnode};
+use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
 const PROXY: &str = "HTTPS_PROXY=http://ann:secret@127.0.0.1:3128";
 const LOGIN: &str = "context login --name lab --token-file acme.token";
@@ -63,8 +63,8 @@ fn command(cluster: &Cluster, variables: &str, line: &str) -> Command {
     command
 }
 
-fn run(cluster: &Cluster, variables: &str, line: &str) -> Reply {
-    Reply::of(&command(cluster, variables, line).output().unwrap())
+fn run(cluster: &Cluster, variables: &str, line: &str) -> CommandOutput {
+    CommandOutput::from_output(&command(cluster, variables, line).output().unwrap())
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_pinned_context_uses_the_forward_proxy_and_fails_over() {
     cluster.wait_members(3);
     cluster.wait_tolerance(0);
     Tenant::create(&cluster, "acme", "");
-    let token = cluster.say("token create --api --tenant acme --role viewer -o json").json();
+    let token = cluster.run_ok("token create --api --tenant acme --role viewer -o json").json();
     let fingerprint = token["login"].as_str().unwrap().split_once("--fingerprint").unwrap().1;
     let login = format!("{LOGIN} --fingerprint {fingerprint}");
     let _proxy = tinyproxy(&cluster);

@@ -18,50 +18,50 @@ fn position(name: &Value) -> Option<usize> {
 }
 
 /// The three voters, and the standby.
-fn copies(cluster: &Cluster) -> (Vec<usize>, usize) {
-    let look = || {
+fn raft_members(cluster: &Cluster) -> (Vec<usize>, usize) {
+    let check = || {
         let status = cluster.get(0, "/v1/status")?;
         let voters: Vec<_> = status["voters"].as_array()?.iter().filter_map(|voter| position(&voter["name"])).collect();
         let standby = position(status["standbys"].get(0)?)?;
         (voters.len() == 3).then_some((voters, standby))
     };
-    poll::until("there are three voters and a standby", look).0
+    poll::until("there are three voters and a standby", check).0
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_survivor_goes_on_without_the_majority_that_is_lost() {
-    let mut cluster = Cluster::of(4, "recover");
-    cluster.pack(0);
-    let (voters, standby) = copies(&cluster);
-    let (lost, left) = ([voters[0], voters[1]], [voters[2], standby]);
+fn survivor_recovers_from_permanent_quorum_loss() {
+    let mut cluster = Cluster::new(4, "recover");
+    cluster.pack_image(0);
+    let (voters, standby) = raft_members(&cluster);
+    let (lost, alive) = ([voters[0], voters[1]], [voters[2], standby]);
     let names = lost.map(|at| format!("n{}", at + 1));
     // Created first, so that this host has the image whatever happens to the others.
-    let kept = cluster.create(left[0], "kept", &["--node", &format!("n{}", left[0] + 1)], IDLE);
-    let away = cluster.create(left[0], "away", &[], IDLE);
-    if owner(&away) != Some(lost[0]) {
-        cluster.cli(left[0], &["machine", "move", "away", "--to", &names[0], "--wait"]).ok();
+    let pinned = cluster.create(alive[0], "kept", &["--node", &format!("n{}", alive[0] + 1)], IDLE);
+    let displaced = cluster.create(alive[0], "away", &[], IDLE);
+    if owner(&displaced) != Some(lost[0]) {
+        cluster.cli(alive[0], &["machine", "move", "away", "--to", &names[0], "--wait"]).ok();
     }
     cluster.cli(lost[0], &["tenant", "create", "before"]).ok();
-    let words = ["recover", "--quorum-lost", "--dead", &names[0], "--dead", &names[1], "--yes"];
-    cluster.cli(left[0], &words).expect(5, &["answers: it is not gone"]);
-    for at in left {
+    let args = ["recover", "--quorum-lost", "--dead", &names[0], "--dead", &names[1], "--yes"];
+    cluster.cli(alive[0], &args).expect(5, &["answers: it is not gone"]);
+    for at in alive {
         let what = format!("n{} has what was acknowledged", at + 1);
         poll::until(&what, || cluster.get(at, "/v1/tenants/before"));
     }
 
     lost.iter().for_each(|at| cluster.kill_host(*at));
-    let recovers = |at: &usize| cluster.cli_stale(*at, &words).code == 0;
-    let (survivor, _) = poll::until("the survivor whose copy is best goes on", || left.into_iter().find(recovers));
-    let other = if survivor == left[0] { left[1] } else { left[0] };
+    let recovers = |at: &usize| cluster.cli_stale(*at, &args).code == 0;
+    let (survivor, _) = poll::until("the survivor whose copy is best goes on", || alive.into_iter().find(recovers));
+    let other = if survivor == alive[0] { alive[1] } else { alive[0] };
     cluster.cli(survivor, &["tenant", "create", "after"]).ok();
     poll::until("the other survivor follows", || {
         let status = cluster.get(other, "/v1/status")?;
         (status["epoch"] == 2).then(|| cluster.get(other, "/v1/tenants/after")).flatten()
     });
     assert!(cluster.get(other, "/v1/tenants/before").is_some());
-    let (machine, _) = cluster.wait_on(survivor, "kept", left[0]);
-    assert_eq!(pid(&machine), pid(&kept), "it ran on");
+    let (machine, _) = cluster.wait_on(survivor, "kept", alive[0]);
+    assert_eq!(pid(&machine), pid(&pinned), "it ran on");
     cluster.wait_elsewhere(survivor, "away", lost[0]);
 
     for at in lost {
@@ -69,36 +69,36 @@ fn a_survivor_goes_on_without_the_majority_that_is_lost() {
     }
     let status = cluster.get(survivor, "/v1/status").unwrap();
     let voters = status["voters"].as_array().unwrap();
-    assert!(voters.iter().all(|voter| left.map(Some).contains(&position(&voter["name"]))), "{status}");
+    assert!(voters.iter().all(|voter| alive.map(Some).contains(&position(&voter["name"]))), "{status}");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_backup_brings_a_cluster_back_that_has_no_node_left() {
+fn backup_restores_a_cluster_with_no_nodes_left() {
     let mut cluster = Cluster::hosts(2, "backup");
     cluster.init();
-    cluster.pack(0);
+    cluster.pack_image(0);
     cluster.create(0, "m", &[], IDLE);
-    let [file, cut, key, other_key] =
+    let [file, truncated, key, other_key] =
         ["backup", "cut", "key", "other-key"].map(|name| cluster.path(name).display().to_string());
     fs::write(&key, KEY).unwrap();
     fs::write(&other_key, OTHER_KEY).unwrap();
     cluster.cli(0, &["backup", &file, "--images", "--recipient", RECIPIENT]).ok();
     let whole = fs::read(&file).unwrap();
-    fs::write(&cut, &whole[..whole.len() - 1]).unwrap();
-    let shown = cluster.cli(1, &["restore", &file, "--check", "--identity", &key, "-o", "json"]).ok().json();
-    assert_eq!(shown["machines"][0], "default/m");
-    assert_eq!(shown["images_without_files"][0], Value::Null);
+    fs::write(&truncated, &whole[..whole.len() - 1]).unwrap();
+    let contents = cluster.cli(1, &["restore", &file, "--check", "--identity", &key, "-o", "json"]).ok().json();
+    assert_eq!(contents["machines"][0], "default/m");
+    assert_eq!(contents["images_without_files"][0], Value::Null);
 
     let host = cluster.lab.host(1);
     let (data, listen) = (host.data_dir.display().to_string(), format!("{}:7420", host.address));
     let restore = |cluster: &Cluster, file: &str, key: &str| {
-        let place = ["--data-dir", &data, "--name", "n2", "--listen", &listen];
-        cluster.cli(1, &[&["restore", file, "--identity", key][..], &place].concat())
+        let flags = ["--data-dir", &data, "--name", "n2", "--listen", &listen];
+        cluster.cli(1, &[&["restore", file, "--identity", key][..], &flags].concat())
     };
     restore(&cluster, &file, &key).expect(5, &["which was n1", "--even-if-alive"]);
     cluster.kill_host(0);
-    restore(&cluster, &cut, &key).expect(1, &["cut short or damaged"]);
+    restore(&cluster, &truncated, &key).expect(1, &["cut short or damaged"]);
     restore(&cluster, &file, &other_key).expect(4, &["not what opens"]);
     restore(&cluster, &file, &key).ok();
     restore(&cluster, &file, &key).expect(5, &["is the data directory of n2"]);

@@ -10,7 +10,7 @@ use std::fs;
 use smartnode_tests::project::{self, root};
 
 /// Maps commands of the ledger to their kinds of events.
-const HAPPENINGS: &str = "node/backend/src/happenings.rs";
+const EVENTS_FILE: &str = "node/backend/src/happenings.rs";
 
 type Names = BTreeSet<String>;
 /// Code by the path of its file.
@@ -21,8 +21,8 @@ fn sources() -> Sources {
     let mut found = Sources::new();
     for (path, text) in project::sources() {
         let path = path.to_string_lossy().into_owned();
-        let is_of_tests = ["/tests/", "tests.rs", "/fake/", "/fake.rs"].iter().any(|part| path.contains(part));
-        if is_of_tests || path.starts_with("tests/") || path.starts_with("sim/") {
+        let is_test = ["/tests/", "tests.rs", "/fake/", "/fake.rs"].iter().any(|part| path.contains(part));
+        if is_test || path.starts_with("tests/") || path.starts_with("sim/") {
             continue;
         }
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
@@ -34,17 +34,17 @@ fn sources() -> Sources {
 
 /// Names between these two texts.
 fn names(code: &str, before: &str, after: &str) -> Names {
-    let is_of_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '_';
-    let behind = code.match_indices(before).map(|(at, _)| &code[at + before.len()..]);
-    let split = behind.map(|rest| rest.split_at(rest.find(|c: char| !is_of_name(c)).unwrap_or(rest.len())));
+    let is_name_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '_';
+    let tails = code.match_indices(before).map(|(at, _)| &code[at + before.len()..]);
+    let split = tails.map(|rest| rest.split_at(rest.find(|c: char| !is_name_char(c)).unwrap_or(rest.len())));
     split.filter(|(name, rest)| !name.is_empty() && rest.starts_with(after)).map(|(name, _)| name.to_owned()).collect()
 }
 
 /// The same for all files whose path starts with `place`.
-fn names_in(sources: &Sources, (place, before, after): (&str, &str, &str)) -> Names {
-    let files = sources.iter().filter(|(path, _)| path.starts_with(place));
+fn names_in(sources: &Sources, (prefix, before, after): (&str, &str, &str)) -> Names {
+    let files = sources.iter().filter(|(path, _)| path.starts_with(prefix));
     let found: Names = files.flat_map(|(_, code)| names(code, before, after)).collect();
-    assert!(!found.is_empty(), "{place} has no names between {before} and {after}: how are they written now?");
+    assert!(!found.is_empty(), "{prefix} has no names between {before} and {after}: how are they written now?");
     found
 }
 
@@ -63,53 +63,54 @@ fn rows(section: &str) -> Vec<(Vec<String>, Vec<String>)> {
         .collect()
 }
 
-fn named(section: &str) -> Names {
+fn documented(section: &str) -> Names {
     rows(section).into_iter().flat_map(|(names, _)| names).collect()
 }
 
-fn compare(there: &Names, named: &Names) {
-    let missing = there.difference(named).map(|name| format!("docs/reference.md does not name `{name}`"));
-    let gone = named.difference(there).map(|name| format!("docs/reference.md names `{name}`, which is not there"));
-    let faults: Vec<String> = missing.chain(gone).collect();
-    assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
+fn compare(actual: &Names, listed: &Names) {
+    let missing = actual.difference(listed).map(|name| format!("docs/reference.md does not name `{name}`"));
+    let obsolete =
+        listed.difference(actual).map(|name| format!("docs/reference.md names `{name}`, which is not there"));
+    let errors: Vec<String> = missing.chain(obsolete).collect();
+    assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
 }
 
 #[test]
-fn the_page_has_every_kind_of_event() {
+fn reference_lists_every_event_kind() {
     let sources = sources();
-    let places = [
+    let patterns = [
         ("fabric/src/membership/mod.rs", "(\"", "\", \""),
         ("node", "Happening { kind: \"", "\""),
         ("node", "tell(\"", "\""),
-        (HAPPENINGS, "(\"", "\", format!("),
+        (EVENTS_FILE, "(\"", "\", format!("),
         // Events of services start with their kind.
         ("raft-store/src/state/services/tending.rs", "\"", " "),
     ];
-    let mut kinds: Names = places.into_iter().flat_map(|place| names_in(&sources, place)).collect();
+    let mut kinds: Names = patterns.into_iter().flat_map(|prefix| names_in(&sources, prefix)).collect();
     // Other texts there start with a plain word. One kind of event does, too.
     kinds.retain(|kind| kind.contains('-') || kind == "unwell");
     // The kind of any other command is its verb.
     let verbs = names_in(&sources, ("raft-store/src/command", "=> \"", "\""));
-    let renamed = ["\" =>", "\" |"].map(|after| names_in(&sources, (HAPPENINGS, " \"", after)));
+    let renamed = ["\" =>", "\" |"].map(|after| names_in(&sources, (EVENTS_FILE, " \"", after)));
     kinds.extend(verbs.into_iter().filter(|verb| verb.contains('-') && renamed.iter().all(|all| !all.contains(verb))));
-    compare(&kinds, &named("Events"));
+    compare(&kinds, &documented("Events"));
 }
 
 #[test]
-fn the_page_has_every_metric() {
+fn reference_lists_every_metric() {
     let sources = sources();
     let backend = "node/backend/src";
-    let places = [
+    let patterns = [
         (backend, "gauge(\"", "\""),
         (backend, "gauge(&format!(\"", "{"),
         (backend, "registry.register(\"", "\""),
         ("node/door", "registry.register(\"", "\""),
     ];
-    let of_node = places.into_iter().flat_map(|place| names_in(&sources, place));
-    let of_port = names_in(&sources, ("node/api", "registry.register(\"", "\""));
-    let metrics: Names = of_node
+    let node_metrics = patterns.into_iter().flat_map(|prefix| names_in(&sources, prefix));
+    let api_metrics = names_in(&sources, ("node/api", "registry.register(\"", "\""));
+    let metrics: Names = node_metrics
         .map(|name| format!("smartnode_{name}"))
-        .chain(of_port.into_iter().map(|name| format!("smartnode_http_{name}")))
+        .chain(api_metrics.into_iter().map(|name| format!("smartnode_http_{name}")))
         .collect();
     // Counters are exported with the suffix `_total`. Composed names start as in the sources.
     let in_sources = |name: String| {
@@ -117,7 +118,7 @@ fn the_page_has_every_metric() {
         let beginning = metrics.iter().find(|metric| metric.ends_with('_') && name.starts_with(metric.as_str()));
         beginning.cloned().unwrap_or_else(|| name.to_owned())
     };
-    compare(&metrics, &named("Metrics").into_iter().map(in_sources).collect());
+    compare(&metrics, &documented("Metrics").into_iter().map(in_sources).collect());
 }
 
 /// Patterns of the first `match` in a function, each with its value.
@@ -132,17 +133,17 @@ fn arms(code: &str, function: &str) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn the_page_has_every_error_code_with_its_answers() {
+fn reference_lists_every_error_code_with_status_and_exit_code() {
     let sources = sources();
     let (constants, failure) = (&sources["fabric/src/codes.rs"], &sources["node/api/src/failure.rs"]);
     let classes = arms(failure, "fn of_code(");
-    let places = [
+    let patterns = [
         ("fabric/src/codes.rs", "&str = \"", "\""),
         ("node/api/src/types", "const SNAPSHOT_IN_TRANSIT: &str = \"", "\""),
         ("", "Refusal::new(\"", "\""),
         ("", "Failure::new(\"", "\""),
     ];
-    let mut codes: Names = places.into_iter().flat_map(|place| names_in(&sources, place)).collect();
+    let mut codes: Names = patterns.into_iter().flat_map(|prefix| names_in(&sources, prefix)).collect();
     codes.extend(classes.keys().flat_map(|pattern| names(pattern, "\"", "\"")));
     // Codes that are constants in the file that uses them.
     for code in sources.values() {
@@ -151,16 +152,16 @@ fn the_page_has_every_error_code_with_its_answers() {
             codes.extend(names(code, &format!("const {constant}: &str = \""), "\""));
         }
     }
-    compare(&codes, &named("Error codes"));
+    compare(&codes, &documented("Error codes"));
 
     let (statuses, exits) = (arms(failure, "fn status("), arms(failure, "fn exit("));
     for (names, cells) in rows("Error codes") {
         for code in names {
-            let is_its = |pattern: &str| match pattern.strip_prefix("codes::") {
+            let matches = |pattern: &str| match pattern.strip_prefix("codes::") {
                 Some(constant) => constants.contains(&format!("const {constant}: &str = \"{code}\"")),
                 None => pattern.trim_matches('"') == code,
             };
-            let class = classes.iter().find(|(pattern, _)| is_its(pattern)).map_or(&classes["_"], |(_, class)| class);
+            let class = classes.iter().find(|(pattern, _)| matches(pattern)).map_or(&classes["_"], |(_, class)| class);
             assert_eq!(
                 [&cells[1], &cells[2]],
                 [&statuses[class], &exits[class]],

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use smartnode_lab::processes;
 use smartnode_tests::machines::IDLE;
-use smartnode_tests::{Cluster, Reply, poll};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
 fn names(cluster: &Cluster) -> Vec<String> {
     cluster.cli(0, &["node", "list", "-o", "name"]).ok().stdout.lines().map(str::to_owned).collect()
@@ -28,15 +28,15 @@ fn expect_no_member(cluster: &mut Cluster, at: usize) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_crash_between_admission_and_certificate_burns_nothing() {
+fn crash_after_admission_does_not_waste_the_token() {
     let mut cluster = Cluster::hosts(3, "crash");
     cluster.init();
     let token = cluster.token(1);
     // Handshakes succeed, but answers are dropped: packets with a short header carry data encrypted after the
     // handshake.
-    let deaf = "add table ip story; add chain ip story door { type filter hook input priority 0; }; \
+    let drop_responses = "add table ip story; add chain ip story door { type filter hook input priority 0; }; \
          add rule ip story door udp sport 7420 @th,64,1 0 drop";
-    cluster.run_on(1, "nft", &[deaf]).ok();
+    cluster.run_on(1, "nft", &[drop_responses]).ok();
     cluster.join(1, &token);
     poll::until("the ledger has admitted n2", || names(&cluster).contains(&"n2".to_owned()).then_some(()));
     cluster.kill_daemon(1);
@@ -55,18 +55,18 @@ fn a_crash_between_admission_and_certificate_burns_nothing() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_clock_that_is_hours_off_is_told_and_burns_nothing() {
+fn clock_skew_is_reported_without_consuming_the_token() {
     let mut cluster = Cluster::hosts(2, "clock");
     cluster.init();
     let token = cluster.token(1);
     // A year ahead, the peer's certificate could also have expired, so the error says that.
     let year = 365 * 24;
-    for (hours, code, words) in
+    for (hours, code, expected) in
         [(5, 1, "5 h ahead"), (-5, 1, "5 h behind"), (year, 4, "clock is ahead"), (-year, 1, "behind")]
     {
         let environment = cluster.clock_ahead(hours * 3600);
         let refused = cluster.join_fails(1, &token, environment);
-        refused.expect(code, &["this node's clock is", words, "timedatectl"]);
+        refused.expect(code, &["this node's clock is", expected, "timedatectl"]);
         expect_no_member(&mut cluster, 1);
         assert_eq!((names(&cluster).len(), uses_left(&cluster)), (1, vec![1]));
     }
@@ -77,15 +77,15 @@ fn a_clock_that_is_hours_off_is_told_and_burns_nothing() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_join_at_a_taken_port_or_to_a_wrong_peer_leaves_nothing_behind() {
+fn join_with_busy_port_or_wrong_peer_leaves_no_state() {
     let mut cluster = Cluster::hosts(3, "taken");
     cluster.init();
     let token = cluster.token(1);
     let peer = format!("{}:7420", cluster.lab.host(0).address);
     let join = ["join", peer.as_str(), "--token", &token];
-    let (mine, theirs) = (cluster.lab.host(1).address, cluster.lab.host(2).address);
+    let (local, remote) = (cluster.lab.host(1).address, cluster.lab.host(2).address);
 
-    let taken = cluster.in_network(Some(1), || UdpSocket::bind((mine, 7420))).unwrap();
+    let taken = cluster.in_network(Some(1), || UdpSocket::bind((local, 7420))).unwrap();
     cluster.daemon_fails(1, &join).expect(5, &["7420", "in use", "--listen"]);
     drop(taken);
     expect_no_member(&mut cluster, 1);
@@ -96,7 +96,7 @@ fn a_join_at_a_taken_port_or_to_a_wrong_peer_leaves_nothing_behind() {
     assert_eq!((names(&cluster).len(), uses_left(&cluster)), (1, vec![1]), "nobody was asked");
 
     // Another program answers there, with the received packet or with noise.
-    let echo = cluster.in_network(Some(2), || UdpSocket::bind((theirs, 7420))).unwrap();
+    let echo = cluster.in_network(Some(2), || UdpSocket::bind((remote, 7420))).unwrap();
     echo.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
     let done = std::sync::atomic::AtomicBool::new(false);
     let wrong = std::thread::scope(|scope| {
@@ -104,16 +104,16 @@ fn a_join_at_a_taken_port_or_to_a_wrong_peer_leaves_nothing_behind() {
             let mut buffer = [0; 2048];
             while !done.load(std::sync::atomic::Ordering::Relaxed) {
                 let Ok((length, from)) = echo.recv_from(&mut buffer) else { continue };
-                for answer in [&buffer[..length], b"no such service"] {
-                    let _ = echo.send_to(answer, from);
+                for reply in [&buffer[..length], b"no such service"] {
+                    let _ = echo.send_to(reply, from);
                 }
             }
         });
-        let wrong = cluster.daemon_fails(1, &["join", &theirs.to_string(), "--token", &token, "--timeout", "1s"]);
+        let wrong = cluster.daemon_fails(1, &["join", &remote.to_string(), "--token", &token, "--timeout", "1s"]);
         done.store(true, std::sync::atomic::Ordering::Relaxed);
         wrong
     });
-    wrong.expect(7, &[&theirs.to_string(), "cannot reach", "is the peer up"]);
+    wrong.expect(7, &[&remote.to_string(), "cannot reach", "is the peer up"]);
     expect_no_member(&mut cluster, 1);
 
     cluster.join(1, &token);
@@ -122,22 +122,22 @@ fn a_join_at_a_taken_port_or_to_a_wrong_peer_leaves_nothing_behind() {
 }
 
 /// Joins a former member again, under its old name.
-fn join_anew(cluster: &mut Cluster, at: usize, left: &Value) {
+fn rejoin(cluster: &mut Cluster, at: usize, previous: &Value) {
     let token = cluster.token(1);
     cluster.join(at, &token);
     cluster.wait_ready(at);
     cluster.wait_members(3);
     cluster.wait_tolerance(at);
     let status = cluster.cli(at, &["status", "-o", "json"]).ok().json();
-    assert_eq!(status["node"], left["node"]);
-    assert_ne!(status["node_id"], left["node_id"], "a membership of its own");
+    assert_eq!(status["node"], previous["node"]);
+    assert_ne!(status["node_id"], previous["node_id"], "a membership of its own");
     assert_eq!(names(cluster).len(), 3);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn hosts_that_all_have_new_addresses_meet_by_one_of_them() {
-    let mut cluster = Cluster::of(3, "moved");
+fn cluster_reconnects_after_all_addresses_change() {
+    let mut cluster = Cluster::new(3, "moved");
     (0..3).for_each(|at| cluster.stop(at));
     let new = |cluster: &Cluster, at: usize| format!("{}:7520", cluster.lab.host(at).address);
     let first = new(&cluster, 0);
@@ -154,47 +154,47 @@ fn hosts_that_all_have_new_addresses_meet_by_one_of_them() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_host_that_left_or_was_removed_joins_anew() {
-    let mut cluster = Cluster::of(3, "anew");
-    let of = |cluster: &Cluster, at: usize| cluster.cli(at, &["status", "-o", "json"]).ok().json();
+fn host_can_rejoin_after_leaving_or_removal() {
+    let mut cluster = Cluster::new(3, "anew");
+    let status = |cluster: &Cluster, at: usize| cluster.cli(at, &["status", "-o", "json"]).ok().json();
     let data = |cluster: &Cluster, at: usize| cluster.lab.host(at).data_dir.clone();
 
-    let left = of(&cluster, 2);
+    let previous = status(&cluster, 2);
     let foreign = data(&cluster, 2).join("notes.txt");
     std::fs::write(&foreign, "not the node's").unwrap();
     cluster.cli(2, &["leave", "--purge", "--yes"]).ok();
-    assert_eq!(cluster.wait_ended(2), 0);
+    assert_eq!(cluster.wait_exit(2), 0);
     assert!(cluster.log(2).contains("notes.txt"), "{}", cluster.log(2));
     assert_eq!(std::fs::read_dir(data(&cluster, 2)).unwrap().count(), 1, "all that was the node's was to go");
     std::fs::remove_file(foreign).unwrap();
     assert_eq!(names(&cluster), ["n1", "n2"]);
-    join_anew(&mut cluster, 2, &left);
+    rejoin(&mut cluster, 2, &previous);
 
     // Removed while it runs: the node learns of it, stops its machines, exits, and records that. Every later start is
     // refused at once.
-    let removed = of(&cluster, 1);
-    cluster.pack(0);
+    let removed = status(&cluster, 1);
+    cluster.pack_image(0);
     cluster.create(0, "m", &["--node", "n2"], IDLE);
     assert!(!processes::supervisors_of(&data(&cluster, 1)).is_empty());
     cluster.cli(0, &["node", "remove", "n2", "--force", "--yes"]).ok();
-    assert_eq!(cluster.wait_ended(1), 4);
+    assert_eq!(cluster.wait_exit(1), 4);
     assert_eq!(processes::supervisors_of(&data(&cluster, 1)), Vec::<i32>::new());
     assert!(cluster.log(1).contains("was removed from the cluster"), "{}", cluster.log(1));
     let token = cluster.token(1);
     let peer = format!("{}:7420", cluster.lab.host(0).address);
     for again in [&["start"][..], &["join", &peer, "--token", &token]] {
-        let refused: Reply = cluster.daemon_fails(1, again);
+        let refused: CommandOutput = cluster.daemon_fails(1, again);
         refused.expect(4, &["was removed from the cluster, or has left", "move", "aside", "rm -rf", "smartnode join"]);
     }
     std::fs::rename(data(&cluster, 1), cluster.path("aside")).unwrap();
     std::fs::create_dir(data(&cluster, 1)).unwrap();
-    join_anew(&mut cluster, 1, &removed);
+    rejoin(&mut cluster, 1, &removed);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn nodes_that_go_one_right_after_the_other_do_not_take_the_ledger_along() {
-    let mut cluster = Cluster::of(5, "going");
+fn back_to_back_departures_keep_the_quorum() {
+    let mut cluster = Cluster::new(5, "going");
     cluster.use_stale_reads();
     // Each of them may be a voter. Even without a pause, the second one must not leave before the first one is
     // replaced.
@@ -206,6 +206,6 @@ fn nodes_that_go_one_right_after_the_other_do_not_take_the_ledger_along() {
     cluster.cli(4, &["tenant", "create", "after"]).ok();
     assert_eq!(cluster.cli(4, &["node", "list", "-o", "name"]).ok().stdout, "n5\n");
     for at in 0..4 {
-        cluster.wait_ended(at);
+        cluster.wait_exit(at);
     }
 }

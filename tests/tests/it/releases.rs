@@ -9,24 +9,24 @@ use std::thread;
 use std::time::SystemTime;
 
 use serde_json::Value;
-use smartnode_tests::machines::{BEAT, COUNT, IDLE, owner, pid};
-use smartnode_tests::{Cluster, http, outside, poll};
+use smartnode_tests::machines::{COUNTER, HEARTBEAT, IDLE, owner, pid};
+use smartnode_tests::{Cluster, external_files, http, poll};
 
 /// Commits of the releases.
-const FIRST: &str = "850829c";
-const SECOND: &str = "f84ac8b";
+const RELEASE_0_1: &str = "850829c";
+const RELEASE_0_3: &str = "f84ac8b";
 const RELEASE_0_4: &str = "0673b402";
 
 fn data(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("data").join(release).join(name)
 }
 
-fn answers(release: &str) -> Value {
+fn recorded_responses(release: &str) -> Value {
     serde_json::from_slice(&std::fs::read(data(release, "answers.json")).unwrap()).unwrap()
 }
 
 /// Asserts that `new` has all content of `old`, except for observed values.
-fn expect_kept(old: &Value, new: &Value, at: &str) {
+fn expect_preserved(old: &Value, new: &Value, path: &str) {
     // Jobs have run since, in new machines.
     const OBSERVED: [&str; 18] = [
         "staleness_ms",
@@ -51,23 +51,26 @@ fn expect_kept(old: &Value, new: &Value, at: &str) {
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => {
             for (key, value) in old.iter().filter(|(key, _)| !OBSERVED.contains(&key.as_str())) {
-                let now = new.get(key).unwrap_or_else(|| panic!("{at}.{key} is gone"));
-                expect_kept(value, now, &format!("{at}.{key}"));
+                let now = new.get(key).unwrap_or_else(|| panic!("{path}.{key} is gone"));
+                expect_preserved(value, now, &format!("{path}.{key}"));
             }
         }
         // A job may have run since.
         (Value::Array(old), Value::Array(new)) if old.iter().all(|item| item["name"].is_string()) => {
             for item in old {
                 let same = new.iter().find(|now| now["name"] == item["name"] && now["tenant"] == item["tenant"]);
-                let same = same.unwrap_or_else(|| panic!("{at} has lost {}", item["name"]));
-                expect_kept(item, same, &format!("{at}.{}", item["name"]));
+                let same = same.unwrap_or_else(|| panic!("{path} has lost {}", item["name"]));
+                expect_preserved(item, same, &format!("{path}.{}", item["name"]));
             }
         }
         (Value::Array(old), Value::Array(new)) => {
-            assert_eq!(old.len(), new.len(), "{at}");
-            old.iter().zip(new).enumerate().for_each(|(n, (old, new))| expect_kept(old, new, &format!("{at}[{n}]")));
+            assert_eq!(old.len(), new.len(), "{path}");
+            old.iter()
+                .zip(new)
+                .enumerate()
+                .for_each(|(n, (old, new))| expect_preserved(old, new, &format!("{path}[{n}]")));
         }
-        _ => assert_eq!(old, new, "{at}"),
+        _ => assert_eq!(old, new, "{path}"),
     }
 }
 
@@ -77,26 +80,26 @@ const CLUB: &str = r#"{"name": "club", "volumes": {"papers": {}}, "services": {"
     "volumes": ["papers:/papers"]}}}"#;
 
 /// More than the lifetime of a certificate, in seconds.
-const LONG_OFF: i64 = 60 * 24 * 3600;
+const DOWNTIME_S: i64 = 60 * 24 * 3600;
 
 /// The program with a clock that is ahead by so many seconds.
-fn later(cluster: &Cluster, seconds: i64) -> PathBuf {
+fn shifted_binary(cluster: &Cluster, seconds: i64) -> PathBuf {
     let environment =
         cluster.clock_ahead(seconds).map(|(name, value)| format!("export {}={value:?}\n", name.display()));
-    let program = cluster.path("smartnode-later");
+    let binary = cluster.path("smartnode-later");
     let script = format!("#!/bin/sh\n{}exec {:?} \"$@\"\n", environment.concat(), smartnode_tests::smartnode());
-    std::fs::write(&program, script).unwrap();
-    std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    program
+    std::fs::write(&binary, script).unwrap();
+    std::fs::set_permissions(&binary, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    binary
 }
 
 /// Three nodes on the disks of a release, long after its certificates expired.
-fn reopened(release: &str, tag: &str) -> Cluster {
+fn reopen(release: &str, tag: &str) -> Cluster {
     let mut cluster = Cluster::hosts(3, tag);
     // The nodes see the same date in every run, so that tokens and CAs in the data never expire.
-    let reopened_at = answers(release)["status"]["started_ms"].as_i64().unwrap() / 1000 + LONG_OFF;
+    let reopened_at = recorded_responses(release)["status"]["started_ms"].as_i64().unwrap() / 1000 + DOWNTIME_S;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() as i64;
-    let program = later(&cluster, reopened_at - now);
+    let binary = shifted_binary(&cluster, reopened_at - now);
     let root = cluster.path("");
     let unpacked = Command::new("tar")
         .args([
@@ -114,7 +117,7 @@ fn reopened(release: &str, tag: &str) -> Cluster {
         let host = cluster.lab.host_mut(at);
         host.name = format!("goldn{at}");
         host.data_dir = root.join(&host.name);
-        host.program = program.clone();
+        host.binary = binary.clone();
         cluster.start(at);
     }
     cluster.wait_ready(0);
@@ -126,26 +129,26 @@ fn reopened(release: &str, tag: &str) -> Cluster {
 }
 
 /// Asserts that this version returns the release's answers, too.
-fn expect_answers(cluster: &Cluster, release: &str) {
-    for (query, old) in answers(release).as_object().unwrap() {
+fn expect_responses(cluster: &Cluster, release: &str) {
+    for (query, old) in recorded_responses(release).as_object().unwrap() {
         // The observed state of nodes and the cluster differs now, and tokens expire.
         if ["status", "node list", "token list"].contains(&query.as_str()) {
             continue;
         }
-        let mut words: Vec<&str> = query.split(' ').collect();
-        words.extend(["-o", "json"]);
-        expect_kept(old, &cluster.cli(0, &words).ok().json(), query);
+        let mut args: Vec<&str> = query.split(' ').collect();
+        args.extend(["-o", "json"]);
+        expect_preserved(old, &cluster.cli(0, &args).ok().json(), query);
     }
 }
 
 /// Asserts that a machine, which writes a line at each start, has written it before and now.
 fn expect_written(cluster: &Cluster, machine: &str, file: &str, line: &str) {
-    let kept = || {
+    let content = || {
         let reply = cluster.exec(1, machine, &["/bin/cat", file]);
         (reply.code == 0).then_some(reply.stdout)
     };
-    let (kept, _) = poll::until("the machine runs on its disk", kept);
-    assert!(kept.lines().count() >= 2 && kept.lines().all(|kept| kept == line), "{kept}");
+    let (content, _) = poll::until("the machine runs on its disk", content);
+    assert!(content.lines().count() >= 2 && content.lines().all(|content| content == line), "{content}");
 }
 
 /// Waits until all nodes support the new features, which may then be used.
@@ -156,27 +159,27 @@ fn wait_level(cluster: &Cluster, at: usize) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn the_data_of_the_first_release_opens_whole_though_its_certificates_have_ended() {
-    let cluster = reopened(FIRST, "gold");
-    expect_answers(&cluster, FIRST);
+fn data_of_the_first_release_opens_despite_expired_certificates() {
+    let cluster = reopen(RELEASE_0_1, "gold");
+    expect_responses(&cluster, RELEASE_0_1);
     expect_written(&cluster, "keeper", "/precious", "kept-for-ever");
     wait_level(&cluster, 0);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn volumes_stores_and_services_of_the_second_release_open_whole() {
-    let cluster = reopened(SECOND, "silver");
-    expect_answers(&cluster, SECOND);
+fn volumes_stores_and_services_of_the_second_release_stay_intact() {
+    let cluster = reopen(RELEASE_0_3, "silver");
+    expect_responses(&cluster, RELEASE_0_3);
     expect_workloads(&cluster);
     wait_level(&cluster, 0);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn the_data_of_release_0_4_opens_whole() {
-    let cluster = reopened(RELEASE_0_4, "bronze");
-    expect_answers(&cluster, RELEASE_0_4);
+fn data_of_release_0_4_opens_intact() {
+    let cluster = reopen(RELEASE_0_4, "bronze");
+    expect_responses(&cluster, RELEASE_0_4);
     expect_workloads(&cluster);
     poll::until("the app responds", || {
         (cluster.fetch_on(0, "http://127.0.0.1:8282/7").trim() == "kept 7 1.234,5").then_some(())
@@ -186,7 +189,7 @@ fn the_data_of_release_0_4_opens_whole() {
     let header = format!("Authorization: Bearer {}", token.trim());
     let list_machines = |tenant: &str| {
         let path = format!("/v1/tenants/{tenant}/machines");
-        http::ask(&cluster.lab.host(0).admin_socket(), "GET", &path, &[&header], "")
+        http::request(&cluster.lab.host(0).admin_socket(), "GET", &path, &[&header], "")
     };
     assert_eq!(list_machines("acme").json()["items"][0]["name"], "idle");
     assert!(matches!(list_machines("default").status, 403 | 404), "the token is limited to its tenant");
@@ -210,10 +213,10 @@ fn level(cluster: &Cluster, at: usize) -> Option<u64> {
 }
 
 /// The program of a release.
-fn released(cluster: &Cluster, release: &str) -> PathBuf {
-    let program = cluster.path(&format!("smartnode-{release}"));
-    outside::unpack_release(release, &program);
-    program
+fn release_binary(cluster: &Cluster, release: &str) -> PathBuf {
+    let binary = cluster.path(&format!("smartnode-{release}"));
+    external_files::unpack_release(release, &binary);
+    binary
 }
 
 /// Creates a tenant through any of the sockets, and retries until the write is acknowledged.
@@ -221,7 +224,7 @@ fn create_tenant(sockets: &[PathBuf], name: &str) {
     let key = format!("Idempotency-Key: upgrade-{name}");
     let body = format!(r#"{{"name":"{name}"}}"#);
     let done = |socket: &PathBuf| {
-        http::try_ask(socket, "POST", "/v1/tenants", &[&key], &body).is_ok_and(|answer| answer.status == 201)
+        http::try_request(socket, "POST", "/v1/tenants", &[&key], &body).is_ok_and(|response| response.status == 201)
     };
     poll::until("a write is acknowledged", || sockets.iter().any(done).then_some(()));
 }
@@ -250,15 +253,15 @@ impl Drop for EndOnDrop<'_> {
 /// Forms a cluster of three nodes that run a released binary.
 fn released_cluster(release: &str, tag: &str) -> Cluster {
     let mut cluster = Cluster::hosts(3, tag);
-    let old = released(&cluster, release);
-    (0..3).for_each(|at| cluster.lab.host_mut(at).program = old.clone());
+    let old = release_binary(&cluster, release);
+    (0..3).for_each(|at| cluster.lab.host_mut(at).binary = old.clone());
     cluster.form();
     cluster
 }
 
-fn restart_with(cluster: &mut Cluster, at: usize, program: &Path) {
+fn restart_with(cluster: &mut Cluster, at: usize, binary: &Path) {
     cluster.stop(at);
-    cluster.lab.host_mut(at).program = program.to_owned();
+    cluster.lab.host_mut(at).binary = binary.to_owned();
     cluster.start(at);
     cluster.wait_ready(at);
 }
@@ -307,42 +310,43 @@ fn expect_tenants(cluster: &Cluster, at: usize, names: &[String]) {
 
 /// Upgrades a cluster of a release with feature level `then`, while a client writes. The release does not know
 /// `new_option`.
-fn upgrade(mut cluster: Cluster, then: u64, new_option: Option<&str>) {
-    let (old, new) = (cluster.lab.host(0).program.clone(), smartnode_tests::smartnode());
-    cluster.pack(0);
-    let beat = cluster.create(0, "beat", &["--node", "n1"], BEAT);
-    cluster.create(0, "count", &["--node", "n2", "--exclusive"], COUNT);
+fn upgrade(mut cluster: Cluster, old_level: u64, new_option: Option<&str>) {
+    let (old, new) = (cluster.lab.host(0).binary.clone(), smartnode_tests::smartnode());
+    cluster.pack_image(0);
+    let beat = cluster.create(0, "beat", &["--node", "n1"], HEARTBEAT);
+    cluster.create(0, "count", &["--node", "n2", "--exclusive"], COUNTER);
     // One member is down until the end.
     cluster.kill_daemon(2);
     let sockets = [0, 1].map(|at| cluster.lab.host(at).admin_socket());
     let (written, end) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let made = thread::scope(|scope| {
+    let created = thread::scope(|scope| {
         let writer = scope.spawn(|| write_tenants(sockets, &written, &end));
         let writing = EndOnDrop(&end);
         // The old program can be restored as long as a member may need it.
-        for (at, program) in [(0, &new), (0, &old), (0, &new), (1, &new)] {
-            restart_with(&mut cluster, at, program);
+        for (at, binary) in [(0, &new), (0, &old), (0, &new), (1, &new)] {
+            restart_with(&mut cluster, at, binary);
             let before = written.load(Ordering::Relaxed);
             poll::until("writes resume", || (written.load(Ordering::Relaxed) >= before + 2).then_some(()));
-            assert_eq!(poll::until("the node reports its level", || level(&cluster, at)).0, then);
+            assert_eq!(poll::until("the node reports its level", || level(&cluster, at)).0, old_level);
         }
         drop(writing);
         writer.join().unwrap()
     });
-    let later: Vec<&str> = ["machine", "create", "later", "--image", "base"].into_iter().chain(new_option).collect();
+    let create_args: Vec<&str> =
+        ["machine", "create", "later", "--image", "base"].into_iter().chain(new_option).collect();
     if new_option.is_some() {
-        cluster.cli(0, &later).expect(5, &["earlier version", "smartnode node list"]);
+        cluster.cli(0, &create_args).expect(5, &["earlier version", "smartnode node list"]);
     }
-    cluster.lab.host_mut(2).program = new;
+    cluster.lab.host_mut(2).binary = new;
     cluster.start(2);
     cluster.wait_ready(2);
     cluster.wait_members(3);
     wait_level(&cluster, 2);
-    cluster.cli(2, &later).ok();
+    cluster.cli(2, &create_args).ok();
 
     let tenants = cluster.cli(2, &["tenant", "list", "-o", "name"]).ok().stdout;
-    let lost: Vec<_> = made.iter().filter(|name| !tenants.lines().any(|line| line == *name)).collect();
-    assert!(made.len() > 5 && lost.is_empty(), "{} tenants were made, and lost are {lost:?}", made.len());
+    let lost: Vec<_> = created.iter().filter(|name| !tenants.lines().any(|line| line == *name)).collect();
+    assert!(created.len() > 5 && lost.is_empty(), "{} tenants were made, and lost are {lost:?}", created.len());
     // Their supervisors are still those of the release.
     let now = cluster.inspect(1, "beat").unwrap();
     assert_eq!((pid(&now), owner(&now)), (pid(&beat), Some(0)), "{now}");
@@ -353,13 +357,13 @@ fn upgrade(mut cluster: Cluster, then: u64, new_option: Option<&str>) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_fabric_of_the_first_release_is_upgraded_node_by_node() {
-    upgrade(released_cluster(FIRST, "from1"), 1, Some("--workdir=/srv"));
+    upgrade(released_cluster(RELEASE_0_1, "from1"), 1, Some("--workdir=/srv"));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_fabric_of_the_second_release_is_upgraded_node_by_node() {
-    upgrade(released_cluster(SECOND, "from3"), 3, None);
+    upgrade(released_cluster(RELEASE_0_3, "from3"), 3, None);
 }
 
 #[test]
@@ -367,7 +371,7 @@ fn a_fabric_of_the_second_release_is_upgraded_node_by_node() {
 fn a_cluster_of_release_0_4_is_upgraded_node_by_node() {
     let mut cluster = released_cluster(RELEASE_0_4, "from4");
     let (new_node, old_node) = (0, 1);
-    let old = cluster.lab.host(old_node).program.clone();
+    let old = cluster.lab.host(old_node).binary.clone();
     restart_with(&mut cluster, new_node, &smartnode_tests::smartnode());
     expect_replication(&mut cluster, old_node, new_node);
     expect_replication(&mut cluster, new_node, old_node);
@@ -382,7 +386,9 @@ fn a_cluster_of_release_0_4_is_upgraded_node_by_node() {
 fn append_and_copy(cluster: &Cluster, at: usize, line: &str) {
     let script = format!("echo {line} >> /data/lines && echo {line} >> /wal/lines");
     cluster.exec(at, "db", &["/bin/sh", "-c", &script]).ok();
-    poll::until("one node has both copies", || (cluster.saved(at, "data") == cluster.saved(at, "wal")).then_some(()));
+    poll::until("one node has both copies", || {
+        (cluster.wait_synced(at, "data") == cluster.wait_synced(at, "wal")).then_some(())
+    });
 }
 
 /// Kills the host of `db`, and asserts that both volumes have these lines on the next one, which is returned.
@@ -400,7 +406,7 @@ fn expect_failover(cluster: &mut Cluster, primary: usize, lines: &[&str]) -> usi
 #[ignore = "needs root and namespaces"]
 fn volume_copies_of_release_0_4_fail_over_during_and_after_an_upgrade() {
     let (mut cluster, new) = (released_cluster(RELEASE_0_4, "copies4"), smartnode_tests::smartnode());
-    cluster.pack(0);
+    cluster.pack_image(0);
     for name in ["data", "wal"] {
         cluster.cli(0, &["volume", "create", name, "--size", "16MiB", "--copies", "1", "--every", "1s"]).ok();
     }
@@ -413,7 +419,7 @@ fn volume_copies_of_release_0_4_fail_over_during_and_after_an_upgrade() {
     }
     let second = expect_failover(&mut cluster, first, &["old"]);
 
-    cluster.lab.host_mut(first).program = new;
+    cluster.lab.host_mut(first).binary = new;
     cluster.start(first);
     cluster.wait_ready(first);
     wait_level(&cluster, second);

@@ -11,7 +11,7 @@ use fabric::testing::scaled;
 use serde_json::{Value, json};
 use smartnode_tests::machines::pid;
 use smartnode_tests::registry::Registry;
-use smartnode_tests::{Cluster, Reply};
+use smartnode_tests::{Cluster, CommandOutput};
 
 const HOST: &str = "shop.example.org";
 /// Read time-out of clients. A front door answers earlier, even if the request has to wait.
@@ -32,20 +32,20 @@ const SERVER: &str = r#"
 "#;
 
 /// The service `web`, which answers with this version at port 8080 of every node. `more` has further keys.
-fn web(version: &str, more: &Value) -> Value {
+fn web(version: &str, extra: &Value) -> Value {
     // In compose files, two dollar signs stand for one.
     let script = SERVER.replace('$', "$$");
     let command = ["/usr/bin/perl", "-e", &script];
     let mut service =
         json!({ "image": "perl", "command": command, "environment": { "V": version }, "ports": ["8080:80"] });
-    for (key, value) in more.as_object().into_iter().flatten() {
+    for (key, value) in extra.as_object().into_iter().flatten() {
         service[key] = value.clone();
     }
     service
 }
 
 /// Writes the file of a project with this service, and returns its path.
-fn file(cluster: &Cluster, project: &str, service: Value) -> String {
+fn write_compose(cluster: &Cluster, project: &str, service: Value) -> String {
     let path = cluster.path(&format!("{project}.yaml"));
     // JSON is valid YAML.
     let text = json!({ "name": project, "services": { "web": service }, "volumes": { "data": {} } });
@@ -53,14 +53,14 @@ fn file(cluster: &Cluster, project: &str, service: Value) -> String {
     path.display().to_string()
 }
 
-fn up(cluster: &Cluster, service: Value, flags: &[&str]) -> Reply {
-    let path = file(cluster, "shop", service);
+fn up(cluster: &Cluster, service: Value, flags: &[&str]) -> CommandOutput {
+    let path = write_compose(cluster, "shop", service);
     cluster.cli(0, &[&["up", "--file", &path][..], flags].concat())
 }
 
 /// The version that answers.
-fn ask(door: SocketAddr) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&door, scaled(Duration::from_secs(2)))?;
+fn fetch_version(address: SocketAddr) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(2)))?;
     stream.set_read_timeout(Some(scaled(READ_TIMEOUT)))?;
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\n\r\n").as_bytes())?;
     let mut text = String::new();
@@ -73,14 +73,20 @@ fn ask(door: SocketAddr) -> io::Result<String> {
 
 /// Asks all nodes in turn, forty times in all: each answer is of this version.
 fn expect_only(cluster: &Cluster, version: &str) {
-    let doors: Vec<SocketAddr> = cluster.lab.hosts().iter().map(|host| SocketAddr::new(host.address, 8080)).collect();
-    let answers: Vec<String> = cluster.in_network(None, || {
-        doors.iter().cycle().take(40).map(|door| ask(*door).unwrap_or_else(|error| error.to_string())).collect()
+    let addresses: Vec<SocketAddr> =
+        cluster.lab.hosts().iter().map(|host| SocketAddr::new(host.address, 8080)).collect();
+    let responses: Vec<String> = cluster.in_network(None, || {
+        addresses
+            .iter()
+            .cycle()
+            .take(40)
+            .map(|address| fetch_version(*address).unwrap_or_else(|error| error.to_string()))
+            .collect()
     });
-    assert!(answers.iter().all(|answer| answer == version), "not only {version:?}: {answers:?}");
+    assert!(responses.iter().all(|response| response == version), "not only {version:?}: {responses:?}");
 }
 
-fn more_machines_replace_none(cluster: &Cluster) {
+fn scaling_replaces_no_machine(cluster: &Cluster) {
     up(cluster, web("1", &json!({})), &["--wait"]).ok();
     let first = pid(&cluster.inspect(0, "shop-web-1").expect("it is there"));
     let scaled = up(cluster, web("1", &json!({ "scale": 2 })), &["--wait"]).ok();
@@ -91,7 +97,7 @@ fn more_machines_replace_none(cluster: &Cluster) {
 }
 
 /// The program for the check is not in the image.
-fn a_check_that_never_passes_ends_no_service(cluster: &Cluster) {
+fn failing_health_check_keeps_service_up(cluster: &Cluster) {
     let check = json!({ "healthcheck": { "test": ["CMD", "/no/such/tool"], "interval": "1s", "retries": 2 } });
     let updated = up(cluster, web("2", &check), &[]).ok();
     assert!(updated.stderr.contains("health check"), "{updated:?}");
@@ -101,16 +107,16 @@ fn a_check_that_never_passes_ends_no_service(cluster: &Cluster) {
     expect_only(cluster, "3");
 }
 
-fn a_program_that_fails_is_told_with_its_last_words(cluster: &Cluster) {
+fn crash_is_reported_with_last_output(cluster: &Cluster) {
     let fails = json!({ "command": ["/usr/bin/perl", "-e", "print STDERR qq(no such table\\n); exit 3"] });
     up(cluster, web("5", &fails), &[]).expect(1, &["shop-web does not get new machines", "no such table"]);
     expect_only(cluster, "4");
 }
 
 /// An image whose name stands for another version by now: `up` takes what has been pulled.
-fn what_has_been_pulled_runs(cluster: &Cluster) {
-    let place = |name: &str| cluster.path(name).display().to_string();
-    let (archive, image) = (place("perl.tar"), format!("{}:1", place("layout")));
+fn up_uses_the_pulled_image(cluster: &Cluster) {
+    let path = |name: &str| cluster.path(name).display().to_string();
+    let (archive, image) = (path("perl.tar"), format!("{}:1", path("layout")));
     cluster.cli(0, &["image", "export", "perl", &archive]).ok();
     let (from, to) = (format!("oci-archive:{archive}"), format!("oci:{image}"));
     cluster.run_on(0, "skopeo", &["--insecure-policy", "copy", &from, &to]).ok();
@@ -133,26 +139,26 @@ fn what_has_been_pulled_runs(cluster: &Cluster) {
 }
 
 /// The service writes to a volume, so its old machine has to end before the new one starts.
-fn a_domain_is_known_while_its_only_machine_is_replaced(cluster: &Cluster) {
+fn ingress_waits_for_the_replacement(cluster: &Cluster) {
     let keys = json!({ "ports": [], "volumes": ["data:/data"], "x-domains": [HOST] });
-    let path = file(cluster, "mail", web("1", &keys));
+    let path = write_compose(cluster, "mail", web("1", &keys));
     cluster.cli(0, &["up", "--file", &path, "--wait"]).ok();
-    let door = SocketAddr::new(cluster.lab.host(0).address, 80);
-    file(cluster, "mail", web("2", &keys));
-    cluster.unnoticed(&["up", "--file", &path, "--wait"], || ask(door).map(drop)).ok();
-    assert_eq!(cluster.in_network(None, || ask(door)).expect("an answer"), "2");
+    let address = SocketAddr::new(cluster.lab.host(0).address, 80);
+    write_compose(cluster, "mail", web("2", &keys));
+    cluster.cli_without_downtime(&["up", "--file", &path, "--wait"], || fetch_version(address).map(drop)).ok();
+    assert_eq!(cluster.in_network(None, || fetch_version(address)).expect("an answer"), "2");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn an_update_ends_is_told_and_is_not_noticed() {
-    let cluster = &Cluster::with_door(2, "rollout");
+fn rollouts_report_their_outcome_and_lose_no_requests() {
+    let cluster = &Cluster::with_ingress(2, "rollout");
     cluster.cli(0, &["image", "from-host", "perl", "/usr/bin/perl"]).ok();
-    more_machines_replace_none(cluster);
-    a_check_that_never_passes_ends_no_service(cluster);
+    scaling_replaces_no_machine(cluster);
+    failing_health_check_keeps_service_up(cluster);
     up(cluster, web("4", &json!({})), &["--wait"]).ok();
     expect_only(cluster, "4");
-    a_program_that_fails_is_told_with_its_last_words(cluster);
-    what_has_been_pulled_runs(cluster);
-    a_domain_is_known_while_its_only_machine_is_replaced(cluster);
+    crash_is_reported_with_last_output(cluster);
+    up_uses_the_pulled_image(cluster);
+    ingress_waits_for_the_replacement(cluster);
 }

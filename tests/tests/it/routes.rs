@@ -1,18 +1,18 @@
 //! The ways into a network that its owner asks for: routes, floating addresses, a host's LAN.
 
 use smartnode_tests::Cluster;
-use smartnode_tests::reaching::becomes;
+use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::tenants::words;
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn networks_exchange_packets_while_both_agree() {
-    let cluster = Cluster::of(2, "route");
-    cluster.say("tenant create acme");
+fn routes_need_consent_from_both_networks() {
+    let cluster = Cluster::new(2, "route");
+    cluster.run_ok("tenant create acme");
     ["default", "acme"].iter().for_each(|tenant| cluster.pack_tools(tenant));
-    cluster.say("network create front --subnet 10.1.0.0/24 --subnet fd01::/64");
-    cluster.say("network create back --subnet 10.2.0.0/24 --subnet fd02::/64");
-    cluster.say("--tenant acme network create lan --subnet 10.3.0.0/24");
+    cluster.run_ok("network create front --subnet 10.1.0.0/24 --subnet fd01::/64");
+    cluster.run_ok("network create back --subnet 10.2.0.0/24 --subnet fd02::/64");
+    cluster.run_ok("--tenant acme network create lan --subnet 10.3.0.0/24");
     cluster.serve("shop", "machine create --network front --node n1");
     cluster.serve("db", "machine create --network back:10.2.0.7,fd02::7 --node n2");
     cluster.serve("near", "machine create --network back:10.2.0.8 --node n1");
@@ -20,67 +20,70 @@ fn networks_exchange_packets_while_both_agree() {
     cluster.serve("theirs", "--tenant acme machine create --network lan --node n2 --label role=shop");
     assert_eq!(cluster.fetch("shop", "10.2.0.7"), "");
 
-    cluster.say("network routes front back acme/lan");
+    cluster.run_ok("network routes front back acme/lan");
     for name in ["db", "near", "cache"] {
-        becomes(&format!("{name} 10.1.0.2"), || cluster.fetch("shop", name));
+        wait_eq(&format!("{name} 10.1.0.2"), || cluster.fetch("shop", name));
     }
-    becomes("shop 10.2.0.7", || cluster.fetch("db", "10.1.0.2"));
+    wait_eq("shop 10.2.0.7", || cluster.fetch("db", "10.1.0.2"));
     cluster.exec(0, "shop", &words("/usr/bin/ping -c 1 -w 20 fd02::7")).ok();
     cluster.exec(0, "shop", &words("/usr/bin/iperf3 --client 10.2.0.7 --bytes 20M")).ok();
     cluster.cli(0, &["machine", "firewall", "db", "deny in any from 10.1.0.0/24"]).ok();
-    becomes("", || cluster.fetch("shop", "10.2.0.7"));
+    wait_eq("", || cluster.fetch("shop", "10.2.0.7"));
 
-    assert!(cluster.say("network routes front").stdout.contains("waits until"));
+    assert!(cluster.run_ok("network routes front").stdout.contains("waits until"));
     assert_eq!(cluster.fetch("shop", "10.3.0.2"), "", "the other tenant has not agreed");
-    cluster.say("--tenant acme network routes lan default/front");
-    becomes("theirs 10.1.0.2", || cluster.fetch("shop", "10.3.0.2"));
+    cluster.run_ok("--tenant acme network routes lan default/front");
+    wait_eq("theirs 10.1.0.2", || cluster.fetch("shop", "10.3.0.2"));
     assert_eq!(
         [cluster.fetch("near", "10.3.0.2"), cluster.fetch("shop", "theirs")],
         ["", ""],
         "no third network, no names"
     );
-    cluster.say("--tenant acme network routes lan --clear");
-    becomes("", || cluster.fetch("shop", "10.3.0.2"));
+    cluster.run_ok("--tenant acme network routes lan --clear");
+    wait_eq("", || cluster.fetch("shop", "10.3.0.2"));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_floating_address_goes_to_the_next_machine_when_a_host_dies() {
-    let mut cluster = Cluster::of(3, "float");
+fn floating_address_fails_over_when_a_host_dies() {
+    let mut cluster = Cluster::new(3, "float");
     cluster.pack_tools("default");
-    cluster.say("network create lan --subnet 10.9.0.0/24");
+    cluster.run_ok("network create lan --subnet 10.9.0.0/24");
     for (name, node) in [("client", "n1"), ("second", "n2"), ("first", "n3")] {
         cluster.serve(name, &format!("machine create --network lan --node {node}"));
     }
-    assert_eq!(cluster.say("network float db first second --network lan --address 10.9.0.100").stdout, "10.9.0.100\n");
-    cluster.say("network float mail first --network lan");
-    ["db", "mail"].iter().for_each(|name| becomes("first 10.9.0.2", || cluster.fetch("client", name)));
+    assert_eq!(
+        cluster.run_ok("network float db first second --network lan --address 10.9.0.100").stdout,
+        "10.9.0.100\n"
+    );
+    cluster.run_ok("network float mail first --network lan");
+    ["db", "mail"].iter().for_each(|name| wait_eq("first 10.9.0.2", || cluster.fetch("client", name)));
     cluster
         .cli(0, &words("machine create thief --image tools --network lan:10.9.0.100 -- /bin/sh"))
         .expect_failure("db's");
     cluster.kill_host(2);
-    becomes("second 10.9.0.2", || cluster.fetch("client", "10.9.0.100"));
-    cluster.say("network unfloat db");
-    becomes("", || cluster.fetch("client", "10.9.0.100"));
+    wait_eq("second 10.9.0.2", || cluster.fetch("client", "10.9.0.100"));
+    cluster.run_ok("network unfloat db");
+    wait_eq("", || cluster.fetch("client", "10.9.0.100"));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_machine_on_the_lan_has_an_address_there_and_takes_it_along() {
+fn lan_address_moves_with_its_machine() {
     let mut cluster = Cluster::hosts(3, "lan");
     cluster.init();
     let token = cluster.token(1);
     cluster.join(1, &token);
     cluster.wait_members(2);
     cluster.pack_tools("default");
-    cluster.say("network create home --attach eth0 --subnet 10.77.0.0/24");
+    cluster.run_ok("network create home --attach eth0 --subnet 10.77.0.0/24");
     cluster.cli(0, &words("machine create any --image tools --network home -- /bin/sh")).expect_failure("home:ADDRESS");
     cluster.cli(0, &["network", "firewall", "home", "deny in any"]).expect_failure("on a LAN");
-    let made = cluster.serve("assistant", "machine create --network home:10.77.0.50");
+    let created = cluster.serve("assistant", "machine create --network home:10.77.0.50");
     // The third host is no node: a phone, or a printer.
-    becomes("assistant 10.77.0.3", || cluster.fetch_on(2, "10.77.0.50"));
+    wait_eq("assistant 10.77.0.3", || cluster.fetch_on(2, "10.77.0.50"));
     cluster.exec(0, "assistant", &words("/usr/bin/ping -c 1 -w 20 10.77.0.3")).ok();
-    let other = if made["placement"]["node"] == "n1" { "n2" } else { "n1" };
-    cluster.say(&format!("machine move assistant --to {other} --wait"));
-    becomes("assistant 10.77.0.3", || cluster.fetch_on(2, "10.77.0.50"));
+    let other = if created["placement"]["node"] == "n1" { "n2" } else { "n1" };
+    cluster.run_ok(&format!("machine move assistant --to {other} --wait"));
+    wait_eq("assistant 10.77.0.3", || cluster.fetch_on(2, "10.77.0.50"));
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use fabric::testing::scaled;
 use serde_json::Value;
-use smartnode_lab::outside::REQUEST;
-use smartnode_tests::{Cluster, Reply, poll, smartnode};
+use smartnode_lab::external_client::REQUEST;
+use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
 fn service(cluster: &Cluster, name: &str) -> Option<Value> {
     cluster.get(0, &format!("/v1/tenants/default/services/{name}"))
@@ -22,8 +22,8 @@ fn nodes(service: &Value) -> Vec<&str> {
 }
 
 /// Sends one request to a published port.
-fn ask(door: SocketAddr) -> io::Result<()> {
-    let mut stream = TcpStream::connect_timeout(&door, scaled(Duration::from_secs(2)))?;
+fn probe(address: SocketAddr) -> io::Result<()> {
+    let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(2)))?;
     stream.set_read_timeout(Some(scaled(Duration::from_secs(6))))?;
     stream.write_all(REQUEST)?;
     let mut text = String::new();
@@ -32,30 +32,30 @@ fn ask(door: SocketAddr) -> io::Result<()> {
 }
 
 /// Updates the service while a client repeats requests: each must be answered.
-fn update(cluster: &Cluster, flags: &[&str]) -> Reply {
-    let words = [&["service", "update", "web", "--wait"][..], flags].concat();
-    let door = SocketAddr::new(cluster.lab.host(0).address, 8080);
-    cluster.unnoticed(&words, || ask(door))
+fn update(cluster: &Cluster, flags: &[&str]) -> CommandOutput {
+    let args = [&["service", "update", "web", "--wait"][..], flags].concat();
+    let address = SocketAddr::new(cluster.lab.host(0).address, 8080);
+    cluster.cli_without_downtime(&args, || probe(address))
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_service_stays_as_wanted_through_updates_and_the_end_of_a_node() {
-    let mut cluster = Cluster::of(3, "serve");
-    let program = smartnode().display().to_string();
-    cluster.cli(0, &["image", "from-host", "counter", &program, "/bin/sh"]).ok();
+fn service_keeps_replicas_through_updates_and_node_loss() {
+    let mut cluster = Cluster::new(3, "serve");
+    let binary = smartnode().display().to_string();
+    cluster.cli(0, &["image", "from-host", "counter", &binary, "/bin/sh"]).ok();
     let image = ["--image", "counter", "--network", "none"];
     let job = ["--schedule", "* * * * *", "--", "/bin/sh", "-c", "echo ran"];
     cluster.cli(1, &[&["service", "create", "tick"][..], &image, &job].concat()).ok();
 
     let head = ["service", "create", "web", "--replicas", "3", "--publish", "8080:80"];
     let policy = ["--update-monitor", "1s", "--update-drain", "2s", "--wait", "-o", "json"];
-    let rest = ["--", &program, "counter-server", "--port", "80", "--file", "/dev/shm/count"];
-    let made = cluster.cli(0, &[&head[..], &image, &policy, &rest].concat()).ok().json();
-    assert_eq!(nodes(&made), ["n1", "n2", "n3"], "{made}");
-    let same = |kind, name| cluster.cli(0, &[kind, "create", name, "--image", "counter"]);
-    same("machine", "web").expect(5, &["has a service web", "another name"]);
-    same("service", "web-1").expect(5, &["has a machine web-1", "smartnode machine delete web-1"]);
+    let rest = ["--", &binary, "counter-server", "--port", "80", "--file", "/dev/shm/count"];
+    let created = cluster.cli(0, &[&head[..], &image, &policy, &rest].concat()).ok().json();
+    assert_eq!(nodes(&created), ["n1", "n2", "n3"], "{created}");
+    let create = |kind, name| cluster.cli(0, &[kind, "create", name, "--image", "counter"]);
+    create("machine", "web").expect(5, &["has a service web", "another name"]);
+    create("service", "web-1").expect(5, &["has a machine web-1", "smartnode machine delete web-1"]);
 
     update(&cluster, &["-e", "VERSION=2"]).ok();
     let second = service(&cluster, "web").expect("it is there");
@@ -64,13 +64,16 @@ fn a_service_stays_as_wanted_through_updates_and_the_end_of_a_node() {
 
     let bad = update(&cluster, &["--", "/bin/sh", "-c", "echo no luck; exit 3"]);
     bad.expect(5, &["was rolled back"]);
-    let back = service(&cluster, "web").expect("it is there");
-    assert_eq!((&back["template"], &back["spec"]["machine"]["command"][1]), (&2.into(), &"counter-server".into()));
+    let rolled_back = service(&cluster, "web").expect("it is there");
+    assert_eq!(
+        (&rolled_back["template"], &rolled_back["spec"]["machine"]["command"][1]),
+        (&2.into(), &"counter-server".into())
+    );
 
-    let ask = format!("{program} --admin ${{SMARTNODE_SERVICE%/v1/*}} --token-file /run/secrets/smartnode-token");
+    let cli = format!("{binary} --admin ${{SMARTNODE_SERVICE%/v1/*}} --token-file /run/secrets/smartnode-token");
     // The service counts each read of its metric as a request.
     let scale = "service scale own=2..3 --metric requests=1";
-    let script = format!("{ask} {scale}; exec {program} counter-server --port 80 --file /dev/shm/count");
+    let script = format!("{cli} {scale}; exec {binary} counter-server --port 80 --file /dev/shm/count");
     cluster.cli(0, &["service", "create", "own", "--api", "--image", "counter", "--", "/bin/sh", "-c", &script]).ok();
     let has_grown = |ready: u64| service(&cluster, "own").filter(|own| own["ready"].as_u64() >= Some(ready));
     poll::until("a service has scaled itself", || has_grown(2));

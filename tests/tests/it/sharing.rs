@@ -13,27 +13,27 @@ fn reason(machine: &serde_json::Value) -> &str {
     machine["status"]["reason"].as_str().unwrap_or_default()
 }
 
-fn waits(machine: &serde_json::Value) -> &str {
+fn waiting_reason(machine: &serde_json::Value) -> &str {
     machine["waiting"].as_str().unwrap_or_default()
 }
 
 /// Creates a machine without waiting for it.
-fn make(cluster: &Cluster, name: &str, flags: &[&str], script: &str) {
-    let words = [&["machine", "create", name, "--image", IMAGE][..], flags, &["--", "/bin/sh", "-c", script]].concat();
-    cluster.cli(0, &words).ok();
+fn create(cluster: &Cluster, name: &str, flags: &[&str], script: &str) {
+    let args = [&["machine", "create", name, "--image", IMAGE][..], flags, &["--", "/bin/sh", "-c", script]].concat();
+    cluster.cli(0, &args).ok();
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_machine_that_fills_the_disk_is_stopped_and_its_voter_goes_on() {
+fn machine_filling_the_disk_is_stopped_and_voter_survives() {
     let cluster = Cluster::hosts(3, "hog");
     SmallDisk::mount(&cluster.lab.host(1).data_dir, DISK_MIB);
     // The cluster must be dropped before the disk, which has the list of control groups to remove.
     let mut cluster = cluster;
     cluster.form();
-    cluster.pack(0);
+    cluster.pack_image(0);
     let quiet = cluster.create(0, "quiet", &["--node", "n2"], IDLE);
-    make(&cluster, "hog", &["--node", "n2"], &format!("cat /dev/zero > /all; {IDLE}"));
+    create(&cluster, "hog", &["--node", "n2"], &format!("cat /dev/zero > /all; {IDLE}"));
     let stopped =
         |machine: &serde_json::Value| machine["status"]["state"] == "stopped" && reason(machine).contains("disk full");
     cluster.wait_machine(0, "hog", "is stopped, and says why", stopped);
@@ -45,8 +45,8 @@ fn a_machine_that_fills_the_disk_is_stopped_and_its_voter_goes_on() {
         let body = format!(r#"{{"name":"t{number}"}}"#);
         let key = format!("Idempotency-Key: t{number}");
         let written = || {
-            let answer = http::ask(&socket, "POST", "/v1/tenants", &[&key], &body);
-            (200..300).contains(&answer.status).then_some(())
+            let response = http::request(&socket, "POST", "/v1/tenants", &[&key], &body);
+            (200..300).contains(&response.status).then_some(())
         };
         poll::until(&format!("n2 writes t{number}"), written);
     }
@@ -56,8 +56,8 @@ fn a_machine_that_fills_the_disk_is_stopped_and_its_voter_goes_on() {
     assert!(events.contains("machine-disk-full") && events.contains("disk-full"), "{events}");
 
     // No machine is placed there until there is space again.
-    make(&cluster, "late", &["--node", "n2"], IDLE);
-    cluster.wait_machine(0, "late", "waits for room", |machine| waits(machine).contains("nearly full"));
+    create(&cluster, "late", &["--node", "n2"], IDLE);
+    cluster.wait_machine(0, "late", "waits for room", |machine| waiting_reason(machine).contains("nearly full"));
     cluster.cli(0, &["machine", "delete", "hog", "--yes", "--wait"]).ok();
     cluster.wait_on(0, "late", 1);
     assert_eq!(pid(&cluster.inspect(0, "quiet").unwrap()), pid(&quiet));
@@ -68,9 +68,9 @@ fn a_machine_that_fills_the_disk_is_stopped_and_its_voter_goes_on() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_published_port_is_one_machine_s() {
-    let cluster = Cluster::of(1, "ports");
-    cluster.pack(0);
+fn published_port_belongs_to_one_machine() {
+    let cluster = Cluster::new(1, "ports");
+    cluster.pack_image(0);
     cluster.create(0, "first", &["--publish", "8080:80"], IDLE);
     let second = ["machine", "create", "second", "--image", IMAGE, "--publish", "127.0.0.1:8080:80"];
     let second = [&second[..], &["--", "/bin/sh", "-c", IDLE]].concat();
@@ -82,9 +82,9 @@ fn a_published_port_is_one_machine_s() {
     // A program of the host uses this port: the machine runs, and reports that it is not reachable.
     let foreign = cluster.in_network(Some(0), || TcpListener::bind("[::]:9090")).unwrap();
     cluster.create(0, "third", &["--publish", "9090:80"], IDLE);
-    let told =
+    let reports_conflict =
         |machine: &serde_json::Value| machine["status"]["state"] == "running" && reason(machine).contains("port 9090");
-    cluster.wait_machine(0, "third", "says which port it lacks", told);
+    cluster.wait_machine(0, "third", "says which port it lacks", reports_conflict);
     assert!(cluster.cli(0, &["events"]).ok().stdout.contains("port-taken"));
     drop(foreign);
     cluster.wait_machine(0, "third", "has its port", |machine| reason(machine).is_empty());

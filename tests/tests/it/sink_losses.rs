@@ -10,7 +10,7 @@ use nix::pty::openpty;
 use serde_json::Value;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::words;
-use smartnode_tests::web::Web;
+use smartnode_tests::web::WebServer;
 use smartnode_tests::{Cluster, poll};
 
 /// Runs all cases on one cluster, even if some of them fail.
@@ -28,7 +28,7 @@ pub fn wait_for_sink(cluster: &Cluster, name: &str, condition: impl Fn(&Value) -
 fn rejected_lines_are_counted(cluster: &Cluster) {
     let partial = r#"{"partialSuccess": {"rejectedLogRecords": "1", "errorMessage": "too old"}}"#;
     for (name, status, reason) in [("partial", 200, "too old"), ("invalid", 400, "400 Bad Request")] {
-        let server = Web::start(cluster, Some(0), move |_| (status, partial.to_owned()));
+        let server = WebServer::start(cluster, Some(0), move |_| (status, partial.to_owned()));
         cluster.cli(0, &["sink", "create", name, &server.url("/v1/logs"), "--topic", "logs"]).ok();
         wait_for_sink(cluster, name, |sink| sink["dropped"]["count"] == 1);
         assert!(cluster.cli(0, &["sink", "list"]).ok().stdout.contains(reason));
@@ -39,8 +39,9 @@ fn rejected_lines_are_counted(cluster: &Cluster) {
 fn a_log_sink_is_listed_as_failing_until_it_recovers(cluster: &Cluster) {
     let is_up = Arc::new(AtomicBool::new(false));
     let shared = is_up.clone();
-    let server =
-        Web::start(cluster, Some(0), move |_| (if shared.load(Ordering::Relaxed) { 200 } else { 503 }, String::new()));
+    let server = WebServer::start(cluster, Some(0), move |_| {
+        (if shared.load(Ordering::Relaxed) { 200 } else { 503 }, String::new())
+    });
     cluster.cli(0, &["sink", "create", "down", &server.url("/v1/logs"), "--topic", "logs"]).ok();
     wait_for_sink(cluster, "down", |sink| sink["trouble"].to_string().contains("503"));
     is_up.store(true, Ordering::Relaxed);
@@ -80,8 +81,8 @@ fn focus_requires_prices(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn losses_are_reported_and_output_is_escaped() {
-    let cluster = Cluster::of(1, "drops");
-    cluster.pack(0);
+    let cluster = Cluster::new(1, "drops");
+    cluster.pack_image(0);
     cluster.create(0, "noisy", &[], &format!(r"printf 'a\033[2K\rforged \033[31mred\n'; {IDLE}"));
     run_all(
         &cluster,

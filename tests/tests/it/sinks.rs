@@ -10,29 +10,29 @@ use fabric::testing::deadline;
 use ring::hmac;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::{Tenant, words};
-use smartnode_tests::web::{Asked, Web};
+use smartnode_tests::web::{WebRequest, WebServer};
 use smartnode_tests::{Cluster, http, poll};
 
-fn listening(cluster: &Cluster) -> Web {
-    Web::start(cluster, None, |_| (200, String::new()))
+fn webhook_server(cluster: &Cluster) -> WebServer {
+    WebServer::start(cluster, None, |_| (200, String::new()))
 }
 
 /// The alarms of a kind with these words, each once however often it has come.
-fn alarms(web: &Web, kind: &str, words: &str) -> BTreeMap<String, Asked> {
-    let fits = |it: &Asked| it.json()["type"] == format!("smartnode.alarm.{kind}") && it.body.contains(words);
-    web.taken().into_iter().filter(fits).map(|it| (it.headers["webhook-id"].clone(), it)).collect()
+fn alarms(web: &WebServer, kind: &str, text: &str) -> BTreeMap<String, WebRequest> {
+    let matches = |it: &WebRequest| it.json()["type"] == format!("smartnode.alarm.{kind}") && it.body.contains(text);
+    web.accepted().into_iter().filter(matches).map(|it| (it.headers["webhook-id"].clone(), it)).collect()
 }
 
-fn told(web: &Web, kind: &str, words: &str) -> Asked {
-    let found = || alarms(web, kind, words).into_values().next();
-    poll::until_or(found, || format!("{kind} {words} is told, and not only {:#?}", web.taken())).0
+fn wait_alarm(web: &WebServer, kind: &str, text: &str) -> WebRequest {
+    let found = || alarms(web, kind, text).into_values().next();
+    poll::until_or(found, || format!("{kind} {text} is told, and not only {:#?}", web.accepted())).0
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn the_death_of_the_leader_is_told_once_and_the_last_node_tells_that_it_is_alone() {
-    let mut cluster = Cluster::of(3, "alarm");
-    let web = listening(&cluster);
+fn leader_death_and_quorum_loss_are_each_alerted() {
+    let mut cluster = Cluster::new(3, "alarm");
+    let web = webhook_server(&cluster);
     let secret = cluster.cli(1, &["sink", "create", "pager", &web.url("/hook?key=hidden")]).ok().stdout;
     cluster.cli(2, &["sink", "test", "pager"]).expect(0, &["has got the test"]);
     let list = cluster.cli(0, &["sink", "list", "-o", "json"]).ok().stdout;
@@ -41,7 +41,7 @@ fn the_death_of_the_leader_is_told_once_and_the_last_node_tells_that_it_is_alone
     let leader = cluster.leader(0);
     let (other, dead) = (cluster.other_than(&[leader]), format!("node n{}: it is down", leader + 1));
     cluster.kill_host(leader);
-    let alarm = told(&web, "unwell", &dead);
+    let alarm = wait_alarm(&web, "unwell", &dead);
     let key =
         hmac::Key::new(hmac::HMAC_SHA256, &STANDARD.decode(secret.trim().strip_prefix("whsec_").unwrap()).unwrap());
     let signed = format!("{}.{}.{}", alarm.headers["webhook-id"], alarm.headers["webhook-timestamp"], alarm.body);
@@ -54,22 +54,22 @@ fn the_death_of_the_leader_is_told_once_and_the_last_node_tells_that_it_is_alone
 
     cluster.kill_host(cluster.other_than(&[leader, other]));
     let alone = format!("node n{} has heard no leader", other + 1);
-    told(&web, "unwell", &alone);
+    wait_alarm(&web, "unwell", &alone);
     cluster.start(leader);
-    told(&web, "well-again", &alone);
-    told(&web, "well-again", &dead);
+    wait_alarm(&web, "well-again", &alone);
+    wait_alarm(&web, "well-again", &dead);
     assert_eq!(alarms(&web, "unwell", &dead).len(), 1);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn all_events_arrive_though_the_leader_dies_while_it_sends_them() {
+fn all_events_arrive_despite_leader_death() {
     // More than the audit keeps for those who have no sink.
     let count = if std::env::var_os("SMARTNODE_TEST_ALL").is_some() { 10_400 } else { 800 };
-    let (mut cluster, room) = (Cluster::of(3, "sent"), Arc::new(AtomicUsize::new(0)));
-    let takes = room.clone();
-    let web = Web::start(&cluster, None, move |_| {
-        match takes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)) {
+    let (mut cluster, capacity) = (Cluster::new(3, "sent"), Arc::new(AtomicUsize::new(0)));
+    let remaining = capacity.clone();
+    let web = WebServer::start(&cluster, None, move |_| {
+        match remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)) {
             Ok(_) => (200, String::new()),
             Err(_) => (503, "<html>away</html>".repeat(10_000)),
         }
@@ -78,22 +78,24 @@ fn all_events_arrive_though_the_leader_dies_while_it_sends_them() {
     let socket = cluster.lab.host(cluster.leader(0)).admin_socket();
     let mute = |number: usize| {
         let (key, body) = (format!("Idempotency-Key: {number}"), format!(r#"{{"what": "e{number}", "for_ms": 1}}"#));
-        let ask =
-            || http::try_ask(&socket, "POST", "/v1/alarms/mute", &[&key], &body).ok().filter(|it| it.status == 204);
-        poll::until("the ledger takes a write", ask);
+        let send =
+            || http::try_request(&socket, "POST", "/v1/alarms/mute", &[&key], &body).ok().filter(|it| it.status == 204);
+        poll::until("the ledger takes a write", send);
     };
     std::thread::scope(|scope| {
         (0..8).for_each(|first| drop(scope.spawn(move || (first..count).step_by(8).for_each(mute))))
     });
     cluster.cli(0, &["sink", "test", "all"]).expect(1, &["503"]);
 
-    room.store(count / 2, Ordering::Relaxed);
+    capacity.store(count / 2, Ordering::Relaxed);
     poll::within("half of them have arrived", 2 * deadline(), || (web.count() == count / 2).then_some(()));
     cluster.kill_host(cluster.leader(0));
-    room.store(usize::MAX, Ordering::Relaxed);
+    capacity.store(usize::MAX, Ordering::Relaxed);
     let subjects = || {
         let mut by_id = BTreeMap::new();
-        for event in web.taken().iter().map(Asked::json).filter(|event| event["type"] == "smartnode.event.mute-alarm") {
+        for event in
+            web.accepted().iter().map(WebRequest::json).filter(|event| event["type"] == "smartnode.event.mute-alarm")
+        {
             assert!(by_id.insert(event["id"].to_string(), event.clone()).is_none_or(|first| first == event), "{event}");
         }
         (by_id.len(), by_id.values().map(|event| event["subject"].to_string()).collect::<BTreeSet<_>>().len())
@@ -104,12 +106,12 @@ fn all_events_arrive_though_the_leader_dies_while_it_sends_them() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_tenant_s_sink_reaches_no_host_and_hears_only_of_its_tenant() {
-    let cluster = Cluster::of(1, "hooks");
+fn tenant_sink_cannot_reach_hosts_or_see_other_tenants() {
+    let cluster = Cluster::new(1, "hooks");
     let (acme, other) = (Tenant::create(&cluster, "acme", ""), Tenant::create(&cluster, "other", ""));
-    let (web, here) = (listening(&cluster), Web::start(&cluster, Some(0), |_| (200, String::new())));
+    let (web, local) = (webhook_server(&cluster), WebServer::start(&cluster, Some(0), |_| (200, String::new())));
     for closed in [
-        here.url("/"),
+        local.url("/"),
         web.url("/"),
         "http://10.77.0.1:7421".into(),
         "http://localhost".into(),
@@ -120,7 +122,7 @@ fn a_tenant_s_sink_reaches_no_host_and_hears_only_of_its_tenant() {
     cluster.cli(0, &words("tenant update acme --reach 10.77.0.0/24")).ok();
     acme.cli("sink create out http://10.77.0.1:7421").expect(4, &["not open"]);
     // The host's own resolver reads this name as 127.0.0.1.
-    acme.cli(&format!("sink create out syslog://2130706433:{}", here.address.port())).ok();
+    acme.cli(&format!("sink create out syslog://2130706433:{}", local.address.port())).ok();
     acme.cli("sink test out").expect(1, &["no address that is open"]);
     acme.cli(&format!("sink create out {} --topic alarms,events", web.url("/"))).ok();
     assert_eq!(other.cli("sink list -o name").ok().stdout, "");
@@ -130,11 +132,11 @@ fn a_tenant_s_sink_reaches_no_host_and_hears_only_of_its_tenant() {
     for name in ["quiet", "loud"] {
         acme.start(name, "--restart always", "exit 3").ok();
     }
-    told(&web, "unwell", "machine loud");
+    wait_alarm(&web, "unwell", "machine loud");
     let alarm_list = acme.cli("alarm list").ok().stdout;
     assert!(alarm_list.contains("planned") && alarms(&web, "unwell", "machine quiet").is_empty(), "{alarm_list}");
     acme.cli("alarm unmute machine/quiet").ok();
-    told(&web, "unwell", "machine quiet");
-    let all: String = web.taken().iter().map(|it| it.json()["data"].to_string()).collect();
-    assert!(!all.contains("foreign") && !all.contains("n1") && here.count() == 0, "{all}");
+    wait_alarm(&web, "unwell", "machine quiet");
+    let all: String = web.accepted().iter().map(|it| it.json()["data"].to_string()).collect();
+    assert!(!all.contains("foreign") && !all.contains("n1") && local.count() == 0, "{all}");
 }

@@ -7,19 +7,19 @@ use std::process::{Child, Stdio};
 use smartnode_tests::machines::{IDLE, owner};
 use smartnode_tests::routers::shell;
 use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, Reply, poll, smartnode};
+use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
 /// A host with OpenSSH and nothing of smartnode. It has its own processes, `/run`, `/var/lib` and `/usr/local/bin`.
-struct Server {
+struct SshHost {
     process: Child,
-    programs: PathBuf,
+    bin_dir: PathBuf,
 }
 
-impl Server {
+impl SshHost {
     fn start(cluster: &Cluster, at: usize) -> Self {
-        let (host, programs) = (cluster.lab.host(at), cluster.path(&format!("bin{at}")));
-        std::fs::create_dir(&programs).expect("a directory");
-        let (key, data, bin) = (cluster.path("key").display().to_string(), host.data_dir.display(), programs.display());
+        let (host, bin_dir) = (cluster.lab.host(at), cluster.path(&format!("bin{at}")));
+        std::fs::create_dir(&bin_dir).expect("a directory");
+        let (key, data, bin) = (cluster.path("key").display().to_string(), host.data_dir.display(), bin_dir.display());
         let script = format!(
             "mount -t tmpfs none /run; mount -t tmpfs none /var/lib; mkdir /run/sshd /var/lib/smartnode
             mount --bind {data} /var/lib/smartnode; mount --bind {bin} /usr/local/bin; hostname {}
@@ -28,7 +28,7 @@ impl Server {
         );
         let mut command = cluster.command_on(at, "unshare");
         command.args(words("--mount --uts --pid --fork --mount-proc --kill-child sh -ec")).arg(script);
-        let server = Server { process: command.stdin(Stdio::null()).spawn().expect("unshare runs"), programs };
+        let server = SshHost { process: command.stdin(Stdio::null()).spawn().expect("unshare runs"), bin_dir };
         let address = (host.address, 22);
         poll::until("sshd listens", || cluster.in_network(None, || std::net::TcpStream::connect(address).ok()));
         server
@@ -38,28 +38,28 @@ impl Server {
     fn set_apt(&self, code: u8) {
         let script =
             format!("#!/bin/sh\necho \"$*\" >> /usr/local/bin/calls\necho 'E: the mirror says {code}'\nexit {code}\n");
-        std::fs::write(self.programs.join("apt-get"), script).expect("a file");
-        shell(&format!("chmod +x {}/apt-get", self.programs.display()));
+        std::fs::write(self.bin_dir.join("apt-get"), script).expect("a file");
+        shell(&format!("chmod +x {}/apt-get", self.bin_dir.display()));
     }
 
-    fn program_bytes(&self) -> u64 {
-        self.programs.join("smartnode").metadata().expect("it is installed").len()
+    fn binary_size(&self) -> u64 {
+        self.bin_dir.join("smartnode").metadata().expect("it is installed").len()
     }
 }
 
-impl Drop for Server {
+impl Drop for SshHost {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-fn by_ssh(cluster: &Cluster, line: &str, rest: &str) -> Reply {
-    let (key, known) = (cluster.path("key"), cluster.path("known"));
+fn cli_ssh(cluster: &Cluster, line: &str, rest: &str) -> CommandOutput {
+    let (key, known_hosts) = (cluster.path("key"), cluster.path("known"));
     let options = format!(
         "IdentityFile={} UserKnownHostsFile={} StrictHostKeyChecking=accept-new BatchMode=yes",
         key.display(),
-        known.display()
+        known_hosts.display()
     );
     let options: String = options.split(' ').map(|option| format!(" --ssh-option {option}")).collect();
     cluster.cli(0, &words(&format!("{line}{options} {rest}")))
@@ -67,62 +67,62 @@ fn by_ssh(cluster: &Cluster, line: &str, rest: &str) -> Reply {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn hosts_are_added_and_upgraded_in_turn_until_one_fails() {
+fn ssh_adds_hosts_and_upgrade_stops_at_first_failure() {
     let mut cluster = Cluster::hosts(4, "ssh");
     let (old, new, key) = (cluster.path("old"), cluster.path("new"), cluster.path("key"));
-    let (old, new, key, own) = (old.display(), new.display(), key.display(), smartnode());
+    let (old, new, key, binary) = (old.display(), new.display(), key.display(), smartnode());
     shell(&format!(
         "ssh-keygen -q -t ed25519 -N '' -f {key}; strip -o {old} {}; cp {old} {new}; echo >> {new}",
-        own.display()
+        binary.display()
     ));
-    let servers = [1, 2, 3].map(|at| Server::start(&cluster, at));
+    let servers = [1, 2, 3].map(|at| SshHost::start(&cluster, at));
     cluster.init();
-    by_ssh(&cluster, "node add root@10.77.0.1", "").expect_failure("ssh does not reach");
-    by_ssh(&cluster, "node add root@10.77.0.2", &format!("--program {key}.pub")).expect_failure("does not run here");
+    cli_ssh(&cluster, "node add root@10.77.0.1", "").expect_failure("ssh does not reach");
+    cli_ssh(&cluster, "node add root@10.77.0.2", &format!("--program {key}.pub")).expect_failure("does not run here");
     for (n, role) in [(2, "voter"), (3, "voter"), (4, "worker")] {
-        let added = by_ssh(
+        let added = cli_ssh(
             &cluster,
             &format!("node add root@10.77.0.{n} --role {role}"),
             &format!("--program {old} -- --zone z{n}"),
         );
         assert_eq!(added.ok().stdout, format!("n{n}\n"));
     }
-    by_ssh(&cluster, "node add root@10.77.0.2", "").expect_failure("a node already");
+    cli_ssh(&cluster, "node add root@10.77.0.2", "").expect_failure("a node already");
     cluster.wait_alive(0, 4);
     cluster.wait_tolerance(0);
     let kernel = shell("uname -r");
     poll::until("all nodes tell their kernel", || {
-        (cluster.say("node list").stdout.matches(kernel.trim()).count() == 4).then_some(())
+        (cluster.run_ok("node list").stdout.matches(kernel.trim()).count() == 4).then_some(())
     });
-    cluster.pack(0);
+    cluster.pack_image(0);
     if owner(&cluster.create(0, "web", &[], IDLE)) != Some(1) {
-        cluster.say("machine move web --to n2 --wait");
+        cluster.run_ok("machine move web --to n2 --wait");
     }
     cluster.exec(0, "web", &["/bin/sh", "-c", "echo kept > /note"]).ok();
 
     let upgrade = |nodes: &str| {
-        by_ssh(&cluster, &format!("node upgrade {nodes} --packages --patience 90s"), &format!("--program {new}"))
+        cli_ssh(&cluster, &format!("node upgrade {nodes} --packages --patience 90s"), &format!("--program {new}"))
     };
     upgrade("n2=root@10.77.0.3").expect_failure("is not the host of n2");
-    let before = servers[0].program_bytes();
+    let before = servers[0].binary_size();
     [0, 100, 0].into_iter().zip(&servers).for_each(|(code, server)| server.set_apt(code));
     let stopped = upgrade("n2 n3 n4");
     stopped.expect_failure("the mirror says 100");
     stopped.expect_failure("stopped at n3");
     assert_eq!(cluster.get(0, "/v1/nodes/n3").expect("a node")["cordoned"], false, "the update precedes the drain");
-    assert_eq!([servers[0].program_bytes(), servers[2].program_bytes()], [before + 1, before]);
-    assert!(!servers[2].programs.join("calls").exists());
+    assert_eq!([servers[0].binary_size(), servers[2].binary_size()], [before + 1, before]);
+    assert!(!servers[2].bin_dir.join("calls").exists());
     assert_eq!(cluster.inspect(0, "web").map(|web| owner(&web)), Some(Some(1)), "it is back");
 
     servers[1].set_apt(0);
     stopped.expect_failure("smartnode node uncordon n3");
-    cluster.say("node uncordon n3");
+    cluster.run_ok("node uncordon n3");
     upgrade("n3 n4").ok();
     for (at, server) in (1..).zip(&servers) {
-        assert_eq!(server.program_bytes(), before + 1);
+        assert_eq!(server.binary_size(), before + 1);
         let log = std::fs::read_to_string(cluster.lab.host(at).data_dir.join("smartnode.log")).expect("its log");
         assert_eq!(log.matches("daemon: ready").count(), 2, "{log}");
     }
-    assert!(!cluster.say("node list").stdout.contains("draining"));
+    assert!(!cluster.run_ok("node list").stdout.contains("draining"));
     assert_eq!(cluster.exec(0, "web", &["/bin/cat", "/note"]).ok().stdout, "kept\n");
 }

@@ -11,7 +11,7 @@ use ring::digest::{SHA256, digest};
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::{Value, json};
 use smartnode_tests::tenants::words;
-use smartnode_tests::web::{Asked, Web};
+use smartnode_tests::web::{WebRequest, WebServer};
 use smartnode_tests::{Cluster, http, poll};
 
 pub const DOMAIN: &str = "wiki.test";
@@ -42,7 +42,7 @@ fn parameter<'a>(text: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// The mock is stateless: an authorization code is the nonce, and a device code is the PKCE challenge.
-fn respond(scenario: &Value, request: &Asked) -> (u16, Value) {
+fn respond(scenario: &Value, request: &WebRequest) -> (u16, Value) {
     let issuer = format!("http://{}", request.headers["host"]);
     let (field, quirk) = (|name| parameter(&request.body, name), scenario["quirk"].as_str().unwrap_or_default());
     let error = |code: &str| (400, json!({ "error": code, "error_description": format!("because of\n{quirk}") }));
@@ -111,9 +111,9 @@ struct Fixture {
 
 impl Fixture {
     fn start() -> Self {
-        let (cluster, scenario) = (Cluster::with_door(1, "idp"), Arc::new(Mutex::new(Value::Null)));
+        let (cluster, scenario) = (Cluster::with_ingress(1, "idp"), Arc::new(Mutex::new(Value::Null)));
         let shared = scenario.clone();
-        let provider = Web::start(&cluster, Some(0), move |request| {
+        let provider = WebServer::start(&cluster, Some(0), move |request| {
             let (status, body) = respond(&shared.lock().unwrap(), request);
             (status, body.to_string())
         });
@@ -126,9 +126,9 @@ impl Fixture {
         fixture
     }
 
-    fn send(&self, method: &str, path: &str, body: &Value) -> http::Answer {
+    fn send(&self, method: &str, path: &str, body: &Value) -> http::Response {
         let socket = self.cluster.lab.host(0).admin_socket();
-        http::ask(&socket, method, path, &["Content-Type: application/json"], &body.to_string())
+        http::request(&socket, method, path, &["Content-Type: application/json"], &body.to_string())
     }
 
     fn set(&self, scenario: Value) {
@@ -154,7 +154,7 @@ impl Fixture {
             return self.expect(result["detail"].as_str().unwrap(), expected);
         };
         let (socket, header) = (self.cluster.lab.host(0).admin_socket(), format!("Authorization: Bearer {token}"));
-        self.expect(&http::ask(&socket, "GET", "/v1/whoami", &[&header], "").json()["role"].to_string(), expected);
+        self.expect(&http::request(&socket, "GET", "/v1/whoami", &[&header], "").json()["role"].to_string(), expected);
     }
 
     fn check_protocol(&self) {
@@ -236,8 +236,8 @@ impl Fixture {
         self.expect(&curl(&self.cluster, &["-L", "-b", "/dev/null", &stale]), "/auth?");
         self.expect(&curl(&self.cluster, &["-L", &stale]), "Allow cookies");
 
-        let pass = parameter(&response, "__Host-smartnode-pass").unwrap_or_default();
-        for value in [pass, pass.trim_start_matches("v2.")] {
+        let session = parameter(&response, "__Host-smartnode-pass").unwrap_or_default();
+        for value in [session, session.trim_start_matches("v2.")] {
             let (cookie, url) = (format!("smartnode-pass={value}"), format!("https://{DOMAIN}/"));
             self.expect(&curl(&self.cluster, &["-b", &cookie, &url]), "location: /.smartnode/login");
         }

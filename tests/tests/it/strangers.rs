@@ -20,7 +20,7 @@ use smartnode_tests::{Cluster, poll};
 const HALF_OPEN: usize = 2_000;
 const AT_ONCE: usize = 1_000;
 /// Most memory that strangers may cost, for a debug build with its logs, and with a margin.
-const MEMORY_KIB: u64 = 64 * 1024;
+const GROWTH_KIB_MAX: u64 = 64 * 1024;
 
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
@@ -36,9 +36,9 @@ fn memory_kib(cluster: &Cluster, at: usize) -> u64 {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn handshakes_that_never_end_take_nothing_from_the_others() {
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
+fn half_open_handshakes_do_not_starve_the_node() {
+    let (_, max) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, max, max).unwrap();
     let mut cluster = Cluster::hosts(3, "half");
     cluster.init();
     let text = cluster.token(1);
@@ -48,7 +48,7 @@ fn handshakes_that_never_end_take_nothing_from_the_others() {
     cluster.lab.cut(0, 2).unwrap();
     let before = memory_kib(&cluster, 0);
     let keys = cluster.path("stranger");
-    let knock = || {
+    let flood = || {
         let seams = real::seams(&keys).unwrap();
         let key = NodeKey::load_or_generate(&*seams.disk, &*seams.entropy).unwrap();
         let joiner = Joiner {
@@ -60,15 +60,15 @@ fn handshakes_that_never_end_take_nothing_from_the_others() {
         };
         runtime().block_on(async {
             for _ in 0..HALF_OPEN / AT_ONCE {
-                let asked = (0..AT_ONCE).map(|_| join::ask(&seams, peer, &token, &key, joiner.clone()));
-                for answer in futures_util::future::join_all(asked).await {
-                    assert!(matches!(answer, Err(JoinError::Unreachable { .. })), "{answer:?}");
+                let requests = (0..AT_ONCE).map(|_| join::request_join(&seams, peer, &token, &key, joiner.clone()));
+                for result in futures_util::future::join_all(requests).await {
+                    assert!(matches!(result, Err(JoinError::Unreachable { .. })), "{result:?}");
                 }
             }
         });
     };
     std::thread::scope(|scope| {
-        let strangers = scope.spawn(|| cluster.in_network(Some(2), knock));
+        let strangers = scope.spawn(|| cluster.in_network(Some(2), flood));
         poll::until("the strangers give up", || {
             // The node serves its users meanwhile.
             cluster.cli(0, &["status"]).ok();
@@ -77,7 +77,7 @@ fn handshakes_that_never_end_take_nothing_from_the_others() {
         strangers.join().unwrap();
     });
     let grown = memory_kib(&cluster, 0).saturating_sub(before);
-    assert!(grown < MEMORY_KIB, "{grown} KiB went to strangers");
+    assert!(grown < GROWTH_KIB_MAX, "{grown} KiB went to strangers");
     // An honest host can join, with a token use that no stranger has consumed.
     cluster.join(1, &text);
     cluster.wait_ready(1);
@@ -90,7 +90,7 @@ const KINDS: [u16; 19] =
     [0, 1, 20, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109, 300, 301, 302, 350, 999, u16::MAX];
 
 /// Bodies that no correct program would send.
-fn nonsense() -> Vec<Vec<u8>> {
+fn invalid_bodies() -> Vec<Vec<u8>> {
     let frame = |change: fn(&mut Vec<u8>)| {
         let mut frame = vec![0; wire::HEADER_BYTES + 64];
         frame[..4].copy_from_slice(&wire::MAGIC);
@@ -113,35 +113,35 @@ fn nonsense() -> Vec<Vec<u8>> {
 
 /// Sends every invalid body as every request, datagram and message. Returns the number of refusals, and the other
 /// answers.
-async fn babble(transport: &Transport, to: NodeId) -> (usize, Vec<String>) {
-    let (mut refused, mut odd) = (0, Vec::new());
-    for body in nonsense() {
+async fn send_garbage(transport: &Transport, to: NodeId) -> (usize, Vec<String>) {
+    let (mut refused, mut others) = (0, Vec::new());
+    for body in invalid_bodies() {
         for kind in KINDS {
             match transport.call(to, kind, body.clone(), Duration::from_secs(5)).await {
                 Err(CallError::Refused(refusal)) if !refusal.message.is_empty() => refused += 1,
-                other => odd.push(format!("{kind} with {} bytes: {other:?}", body.len())),
+                other => others.push(format!("{kind} with {} bytes: {other:?}", body.len())),
             }
             let _ = transport.send_uni(to, kind, &body, Duration::from_secs(5)).await;
         }
         transport.send_datagram(to, body.into());
     }
-    (refused, odd)
+    (refused, others)
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_member_that_talks_nonsense_is_answered_and_harms_nobody() {
-    let mut cluster = Cluster::of(3, "babble");
+fn garbage_from_a_member_is_rejected_harmlessly() {
+    let mut cluster = Cluster::new(3, "babble");
     let leader = cluster.leader(0);
-    let liar = cluster.other_than(&[leader]);
-    let third = cluster.other_than(&[leader, liar]);
-    cluster.stop(liar);
+    let faulty = cluster.other_than(&[leader]);
+    let third = cluster.other_than(&[leader, faulty]);
+    cluster.stop(faulty);
     let id = cluster.cli(leader, &["status", "-o", "json"]).ok().json()["node_id"].as_str().unwrap().to_owned();
     let to: NodeId = id.parse().unwrap();
-    let data = cluster.lab.host(liar).data_dir.clone();
-    let (from, address) = (cluster.lab.host(liar).address, cluster.lab.host(leader).address);
+    let data = cluster.lab.host(faulty).data_dir.clone();
+    let (from, address) = (cluster.lab.host(faulty).address, cluster.lab.host(leader).address);
     // The certificate of the stopped member is valid everywhere, but its messages are not.
-    let (refused, odd) = cluster.in_network(Some(liar), || {
+    let (refused, others) = cluster.in_network(Some(faulty), || {
         let seams = real::seams(&data).unwrap();
         let key = NodeKey::load(&*seams.disk).unwrap().unwrap();
         let credentials = Credentials::load(&*seams.disk, key).unwrap().unwrap();
@@ -149,24 +149,24 @@ fn a_member_that_talks_nonsense_is_answered_and_harms_nobody() {
         runtime().block_on(async {
             let config = TransportConfig { listen: (from, 7420).into() };
             let transport = Transport::start(&config, &seams, &credentials, trust, Handlers::default()).unwrap();
-            transport.learn(to, (address, 7420).into());
-            let told = babble(&transport, to).await;
+            transport.set_peer_address(to, (address, 7420).into());
+            let results = send_garbage(&transport, to).await;
             transport.close().await;
-            told
+            results
         })
     });
-    eprintln!("{refused} refusals; otherwise: {odd:?}");
+    eprintln!("{refused} refusals; otherwise: {others:?}");
     // Some requests need no body, and are answered whatever it is (the tombstones, a status). None may time out or end
     // the connection.
-    let cut = odd.iter().filter(|said| !said.contains("Ok(")).collect::<Vec<_>>();
-    assert!(cut.is_empty(), "{cut:?}");
-    assert!(refused > KINDS.len() * nonsense().len() / 2, "{refused} refusals");
+    let failures = others.iter().filter(|result| !result.contains("Ok(")).collect::<Vec<_>>();
+    assert!(failures.is_empty(), "{failures:?}");
+    assert!(refused > KINDS.len() * invalid_bodies().len() / 2, "{refused} refusals");
     assert_eq!(cluster.leader(third), leader, "the leader is the same");
     cluster.cli(third, &["tenant", "create", "calm"]).ok();
     for at in [leader, third] {
         assert!(!cluster.log(at).contains("panicked"), "{}", cluster.log(at));
     }
-    cluster.start(liar);
-    cluster.wait_ready(liar);
-    cluster.wait_tolerance(liar);
+    cluster.start(faulty);
+    cluster.wait_ready(faulty);
+    cluster.wait_tolerance(faulty);
 }

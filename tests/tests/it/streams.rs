@@ -14,11 +14,11 @@ use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::{Cluster, http, poll};
 
 /// Streams that one node serves for another at once (`fabric::limits::STREAMS_OPEN_MAX`). One tenant gets half of them.
-const PLACES: usize = 192;
+const STREAM_SLOTS: usize = 192;
 
 /// Requests a stream of a tenant's machine `quiet`. Returns the connection and the status of the answer.
-fn open(socket: &Path, tenant: &str, verb: &str, what: &str) -> (UnixStream, String) {
-    let line = format!("{verb} /v1/tenants/{tenant}/machines/quiet/{what} HTTP/1.1");
+fn open(socket: &Path, tenant: &str, verb: &str, endpoint: &str) -> (UnixStream, String) {
+    let line = format!("{verb} /v1/tenants/{tenant}/machines/quiet/{endpoint} HTTP/1.1");
     let upgrade = "Connection: upgrade\r\nUpgrade: smartnode-stream";
     let mut stream = http::open(socket, &format!("{line}\r\nHost: localhost\r\n{upgrade}\r\n\r\n"));
     stream.set_read_timeout(Some(deadline())).expect("a time-out");
@@ -33,9 +33,9 @@ fn follow(socket: &Path, tenant: &str) -> (UnixStream, String) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn followers_that_went_leave_nothing_behind_and_those_that_stay_starve_nobody() {
-    let cluster = Cluster::of(3, "follow");
-    cluster.pack(0);
+fn log_followers_release_slots_and_cannot_starve_others() {
+    let cluster = Cluster::new(3, "follow");
+    cluster.pack_image(0);
     cluster.create(0, "quiet", &["--node", "n2"], IDLE);
     cluster.cli(0, &["tenant", "create", "calm"]).ok();
     cluster.cli(0, &["--tenant", "calm", "image", "from-host", IMAGE, "/bin/sh", "/bin/sleep"]).ok();
@@ -45,7 +45,7 @@ fn followers_that_went_leave_nothing_behind_and_those_that_stay_starve_nobody() 
     let socket = cluster.lab.host(0).admin_socket();
     for round in 0..3 {
         poll::until(&format!("followers are served in round {round}"), || {
-            let followers: Vec<_> = (0..PLACES * 3 / 8).map(|_| follow(&socket, "default")).collect();
+            let followers: Vec<_> = (0..STREAM_SLOTS * 3 / 8).map(|_| follow(&socket, "default")).collect();
             followers.iter().all(|(_, status)| status == "200").then_some(())
         });
     }
@@ -57,7 +57,7 @@ fn followers_that_went_leave_nothing_behind_and_those_that_stay_starve_nobody() 
             held.push(stream);
             return None;
         }
-        (status == "429" && held.len() == PLACES / 2).then_some(())
+        (status == "429" && held.len() == STREAM_SLOTS / 2).then_some(())
     });
     cluster.exec(0, "quiet", &["/bin/true"]).expect(7, &["the tenant has its full share", "hint"]);
     assert_eq!(open(&socket, "default", "POST", "forward?port=80").1, "429");
@@ -75,12 +75,12 @@ fn followers_that_went_leave_nothing_behind_and_those_that_stay_starve_nobody() 
 }
 
 /// Whether a process with exactly this command line runs on this host.
-fn lives(words: &str) -> bool {
-    let wanted = words.replace(' ', "\0") + "\0";
+fn process_exists(command_line: &str) -> bool {
+    let wanted = command_line.replace(' ', "\0") + "\0";
     let processes = fs::read_dir("/proc").expect("processes").flatten();
     processes
         .map(|entry| entry.path().join("cmdline"))
-        .any(|path| fs::read_to_string(path).is_ok_and(|is| is == wanted))
+        .any(|path| fs::read_to_string(path).is_ok_and(|actual| actual == wanted))
 }
 
 /// Bytes that a process has read so far.
@@ -91,18 +91,18 @@ fn bytes_read(pid: u32) -> u64 {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_client_that_dies_takes_its_program_along_though_that_takes_no_input() {
-    let cluster = Cluster::of(2, "deaf");
-    cluster.pack(0);
+fn killed_client_ends_exec_despite_blocked_stdin() {
+    let cluster = Cluster::new(2, "deaf");
+    cluster.pack_image(0);
     cluster.create(0, "busy", &["--node", "n2"], IDLE);
     // Through another node, and through the machine's own.
     for at in 0..2 {
         let seconds = format!("77{at}77");
-        let words = ["machine", "exec", "busy", "--", "/bin/sleep", &seconds];
+        let args = ["machine", "exec", "busy", "--", "/bin/sleep", &seconds];
         let zeroes = fs::File::open("/dev/zero").expect("zeroes");
-        let mut client = cluster.client(at, &words).stdin(zeroes).spawn().expect("the CLI");
-        let program = format!("/bin/sleep {seconds}");
-        poll::until("the program runs", || lives(&program).then_some(()));
+        let mut client = cluster.client(at, &args).stdin(zeroes).spawn().expect("the CLI");
+        let command_line = format!("/bin/sleep {seconds}");
+        poll::until("the program runs", || process_exists(&command_line).then_some(()));
         let mut before = 0;
         poll::until_every(
             Duration::from_millis(500),
@@ -115,6 +115,6 @@ fn a_client_that_dies_takes_its_program_along_though_that_takes_no_input() {
         );
         client.kill().expect("SIGKILL");
         client.wait().expect("it is dead");
-        poll::until("the program has ended as well", || (!lives(&program)).then_some(()));
+        poll::until("the program has ended as well", || (!process_exists(&command_line)).then_some(()));
     }
 }

@@ -12,7 +12,7 @@ fn json(path: &str) -> Value {
     serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
 }
 
-fn complain(lost: Vec<String>) {
+fn assert_none_lost(lost: Vec<String>) {
     assert!(lost.is_empty(), "offered by a release, and gone:\n{}", lost.join("\n"));
 }
 
@@ -22,23 +22,23 @@ fn releases() -> [Value; 3] {
 }
 
 #[test]
-fn every_command_and_flag_is_there() {
-    let program = smartnode_tests::smartnode();
+fn released_commands_and_flags_still_exist() {
+    let binary = smartnode_tests::smartnode();
     let mut lost = Vec::new();
     let releases = releases();
     let mut pages = BTreeMap::new();
     for (command, flags) in releases.iter().flat_map(|release| release["cli"].as_object().unwrap()) {
-        let run = || Command::new(&program).args(command.split_whitespace()).arg("--help").output().unwrap();
+        let run = || Command::new(&binary).args(command.split_whitespace()).arg("--help").output().unwrap();
         let help = pages.entry(command).or_insert_with(run);
         let text = String::from_utf8_lossy(&help.stdout).into_owned();
         if !help.status.success() {
             lost.push(format!("smartnode {command}"));
         }
-        let known: Vec<&str> = text.split(|c: char| c != '-' && !c.is_ascii_lowercase()).collect();
-        let missing = flags.as_array().unwrap().iter().filter(|flag| !known.contains(&flag.as_str().unwrap()));
+        let listed: Vec<&str> = text.split(|c: char| c != '-' && !c.is_ascii_lowercase()).collect();
+        let missing = flags.as_array().unwrap().iter().filter(|flag| !listed.contains(&flag.as_str().unwrap()));
         lost.extend(missing.map(|flag| format!("smartnode {command} {flag}")));
     }
-    complain(lost);
+    assert_none_lost(lost);
 }
 
 /// Paths of the fields in a schema, and whether each is required.
@@ -85,7 +85,7 @@ fn schemas(content: &Value) -> impl Iterator<Item = &Value> {
 }
 
 #[test]
-fn every_route_takes_and_gives_what_it_did() {
+fn released_routes_and_fields_stay_compatible() {
     let document = json("../node/openapi.v1.json");
     let mut lost = Vec::new();
     let releases = releases();
@@ -101,22 +101,23 @@ fn every_route_takes_and_gives_what_it_did() {
             .map(|parameter| (parameter["name"].as_str().unwrap().to_owned(), parameter["required"] == true))
             .collect();
         let body = Fields::of(&document, schemas(&new["requestBody"]));
-        let answers = new["responses"].as_object().unwrap().iter().filter(|(code, _)| code.starts_with('2'));
-        let answer = Fields::of(&document, answers.flat_map(|(_, answer)| schemas(answer)));
-        for (what, old, new) in [("parameter", &old["params"], &parameters), ("body", &old["body"], &body)] {
+        let responses = new["responses"].as_object().unwrap().iter().filter(|(code, _)| code.starts_with('2'));
+        let response = Fields::of(&document, responses.flat_map(|(_, response)| schemas(response)));
+        for (part, old, new) in [("parameter", &old["params"], &parameters), ("body", &old["body"], &body)] {
             let old = old.as_object().unwrap();
             lost.extend(
-                old.keys().filter(|name| !new.contains_key(*name)).map(|name| format!("{route}: {what} {name}")),
+                old.keys().filter(|name| !new.contains_key(*name)).map(|name| format!("{route}: {part} {name}")),
             );
             let optional = |name: &String| old.get(name).is_none_or(|required| *required == false);
             // New fields may have required fields of their own.
             let within =
                 |name: &String| name.rsplit_once('.').is_none_or(|(at, _)| at.is_empty() || old.contains_key(at));
             let needed = new.iter().filter(|(name, required)| **required && optional(name) && within(name));
-            lost.extend(needed.map(|(name, _)| format!("{route}: {what} {name} is required now")));
+            lost.extend(needed.map(|(name, _)| format!("{route}: {part} {name} is required now")));
         }
-        let gone = old["answer"].as_array().unwrap().iter().filter(|name| !answer.contains_key(name.as_str().unwrap()));
-        lost.extend(gone.map(|name| format!("{route}: answer {name}")));
+        let missing =
+            old["answer"].as_array().unwrap().iter().filter(|name| !response.contains_key(name.as_str().unwrap()));
+        lost.extend(missing.map(|name| format!("{route}: answer {name}")));
     }
-    complain(lost);
+    assert_none_lost(lost);
 }

@@ -4,27 +4,27 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use smartnode_tests::imports::{circles, closing, imports};
+use smartnode_tests::imports::{back_edges, cycles, imports};
 use smartnode_tests::project::{packages, root, sources};
 
 const FILE_LINES_MAX: usize = 800;
 const FUNCTION_LINES_MAX: usize = 70;
 /// Most files in a circle of imports: to understand one of them, a reader has to read all.
-const CIRCLE_FILES_MAX: usize = 3;
+const CYCLE_FILES_MAX: usize = 3;
 /// Packages, and further packages that only their tests may depend on.
 const DEV_DEPENDENCIES: [(&str, &str); 3] = [("platform", "fabric"), ("node", "api"), ("node", "member")];
 
-fn complain(faults: Vec<String>) {
-    assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
+fn assert_no_errors(errors: Vec<String>) {
+    assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
 }
 
 #[test]
-fn files_have_a_size_that_a_reader_can_hold() {
+fn files_stay_within_the_line_limit() {
     let long = sources().into_iter().filter_map(|(path, text)| {
         let lines = text.lines().count();
         (lines > FILE_LINES_MAX).then(|| format!("{}: {lines} lines, at most {FILE_LINES_MAX}", path.display()))
     });
-    complain(long.collect());
+    assert_no_errors(long.collect());
 }
 
 /// Line number, declaration and length of each function. In rustfmt's layout the closing brace is below the `fn`.
@@ -65,27 +65,27 @@ fn functions(text: &str) -> Vec<(usize, String, usize)> {
 }
 
 #[test]
-fn functions_fit_a_screen() {
-    let mut faults = Vec::new();
+fn functions_stay_within_the_line_limit() {
+    let mut errors = Vec::new();
     for (path, text) in sources() {
         for (line, name, length) in functions(&text) {
             // One `match` over all commands: only so the compiler names a command that nothing executes.
             let is_table = path.ends_with("raft-store/src/state/mod.rs") && name.starts_with("fn execute(");
             if length > FUNCTION_LINES_MAX && !is_table {
-                faults.push(format!("{}:{line}: {length} lines, at most {FUNCTION_LINES_MAX}: {name}", path.display()));
+                errors.push(format!("{}:{line}: {length} lines, at most {FUNCTION_LINES_MAX}: {name}", path.display()));
             }
         }
     }
-    complain(faults);
+    assert_no_errors(errors);
 }
 
 #[test]
-fn nothing_is_left_unfinished() {
+fn sources_have_no_todo_or_debug_markers() {
     let words = [concat!("todo", "!("), concat!("unimplemented", "!("), concat!("dbg", "!("), concat!("FIX", "ME")];
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for (path, text) in sources() {
         for (at, line) in text.lines().enumerate() {
-            faults.extend(
+            errors.extend(
                 words
                     .iter()
                     .filter(|word| line.contains(**word))
@@ -93,7 +93,7 @@ fn nothing_is_left_unfinished() {
             );
         }
     }
-    complain(faults);
+    assert_no_errors(errors);
 }
 
 /// Only polling loops may sleep (functions named `until`, `eventually` or `poll...`), and tests with virtual time: on a
@@ -101,7 +101,7 @@ fn nothing_is_left_unfinished() {
 #[test]
 fn tests_wait_for_conditions_not_for_time() {
     let word = concat!("sleep", "(");
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for (path, text) in sources() {
         let is_test = path.starts_with("tests")
             || path.components().any(|part| part.as_os_str() == "tests")
@@ -116,25 +116,25 @@ fn tests_wait_for_conditions_not_for_time() {
             }
             let polls = ["until", "eventually", "poll"].iter().any(|name| function.starts_with(name));
             if line.contains(word) && !polls && !line.trim_start().starts_with("//") {
-                faults.push(format!("{}:{}: {}", path.display(), at + 1, line.trim()));
+                errors.push(format!("{}:{}: {}", path.display(), at + 1, line.trim()));
             }
         }
     }
-    complain(faults);
+    assert_no_errors(errors);
 }
 
 #[test]
-fn ignored_tests_say_what_they_need() {
-    let mut faults = Vec::new();
+fn ignored_tests_state_their_requirement() {
+    let mut errors = Vec::new();
     for (path, text) in sources() {
         for (at, line) in text.lines().enumerate() {
             let code = line.trim_start();
             if code.starts_with("#[ignore") && !code.starts_with("#[ignore = \"needs ") {
-                faults.push(format!("{}:{}: {code}", path.display(), at + 1));
+                errors.push(format!("{}:{}: {code}", path.display(), at + 1));
             }
         }
     }
-    complain(faults);
+    assert_no_errors(errors);
 }
 
 /// The packages that each package may use, as in ARCHITECTURE.md.
@@ -183,8 +183,8 @@ fn packages_depend_in_one_direction() {
     let members = workspace.lines().find_map(|line| line.strip_prefix("members = [")).unwrap();
     let members: BTreeSet<&str> = members.split('"').skip(1).step_by(2).collect();
     assert_eq!(members, allowed.map(|(folder, _)| folder).into(), "every package has its line here");
-    let mut faults = Vec::new();
-    for (folder, may) in allowed {
+    let mut errors = Vec::new();
+    for (folder, permitted) in allowed {
         let manifest = fs::read_to_string(root().join(folder).join("Cargo.toml")).unwrap();
         let mut is_dev = false;
         for line in manifest.lines() {
@@ -193,38 +193,38 @@ fn packages_depend_in_one_direction() {
             let used = used.strip_prefix("smartnode-").unwrap_or(used);
             let is_ours = allowed.iter().any(|(folder, _)| folder.rsplit('/').next() == Some(used));
             let is_for_tests = is_dev && DEV_DEPENDENCIES.contains(&(folder, used));
-            if is_ours && !is_for_tests && !may.split(' ').any(|may| may == used) {
-                faults.push(format!("{folder} depends on {used}"));
+            if is_ours && !is_for_tests && !permitted.split(' ').any(|permitted| permitted == used) {
+                errors.push(format!("{folder} depends on {used}"));
             }
         }
     }
-    complain(faults);
+    assert_no_errors(errors);
 }
 
 #[test]
 fn files_import_in_one_direction() {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for (package, files) in packages() {
         for imports in ["lib.rs", "main.rs"].map(|root| imports(&files, root)) {
-            for circle in circles(&imports).iter().filter(|circle| circle.len() > CIRCLE_FILES_MAX) {
-                faults.push(format!(
-                    "{package}/src: {} files import from each other in a circle, at most {CIRCLE_FILES_MAX} may: {}",
-                    circle.len(),
-                    Vec::from_iter(circle.iter().copied()).join(", ")
+            for cycle in cycles(&imports).iter().filter(|cycle| cycle.len() > CYCLE_FILES_MAX) {
+                errors.push(format!(
+                    "{package}/src: {} files import from each other in a circle, at most {CYCLE_FILES_MAX} may: {}",
+                    cycle.len(),
+                    Vec::from_iter(cycle.iter().copied()).join(", ")
                 ));
-                for ((file, from), names) in closing(&imports).iter().filter(|((file, _), _)| circle.contains(file)) {
-                    faults.push(format!("    {file} closes it: it imports {names:?} from {from}"));
+                for ((file, from), names) in back_edges(&imports).iter().filter(|((file, _), _)| cycle.contains(file)) {
+                    errors.push(format!("    {file} closes it: it imports {names:?} from {from}"));
                 }
             }
         }
     }
-    complain(faults);
+    assert_no_errors(errors);
 }
 
 /// Only their own packages use the types of these libraries.
 #[test]
 fn libraries_stay_inside_their_packages() {
-    let homes = [
+    let owners = [
         ("openraft", &["raft-store", "sim"][..]),
         ("foca", &["fabric"]),
         ("chitchat", &["fabric"]),
@@ -235,51 +235,51 @@ fn libraries_stay_inside_their_packages() {
         ("granit_parser", &["compose"]),
         ("seccompiler", &["node/runtime"]),
     ];
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for (path, text) in sources() {
-        for (library, packages) in homes {
-            let at_home = packages.iter().any(|package| path.starts_with(package));
+        for (library, packages) in owners {
+            let is_allowed = packages.iter().any(|package| path.starts_with(package));
             let used = text.lines().any(|line| {
                 !line.trim_start().starts_with("//")
                     && (line.contains(&format!("{library}::")) || line.contains(&format!("use {library}")))
             });
-            if used && !at_home && !path.starts_with("tests/tests/it/tidy.rs") {
-                faults.push(format!("{} uses {library}", path.display()));
+            if used && !is_allowed && !path.starts_with("tests/tests/it/tidy.rs") {
+                errors.push(format!("{} uses {library}", path.display()));
             }
         }
     }
-    complain(faults);
+    assert_no_errors(errors);
 }
 
 /// The map in ARCHITECTURE.md names every module directory, and no obsolete one.
 #[test]
-fn the_map_is_true() {
+fn architecture_map_matches_the_modules() {
     let page = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
-    let mut faults = Vec::new();
-    let mut there = BTreeSet::new();
+    let mut errors = Vec::new();
+    let mut existing = BTreeSet::new();
     for (path, _) in sources() {
         let Some((package, module)) = path.to_str().unwrap().split_once("/src/") else { continue };
         let module = module.split('/').next().unwrap_or_default();
-        there.insert(format!("{package}/src/{}", module.trim_end_matches(".rs")));
+        existing.insert(format!("{package}/src/{}", module.trim_end_matches(".rs")));
     }
-    for module in &there {
+    for module in &existing {
         if !["lib", "main", "tests"].iter().any(|plain| module.ends_with(&format!("/{plain}")))
             && !page.contains(&format!("`{module}`"))
         {
-            faults.push(format!("ARCHITECTURE.md does not name `{module}`"));
+            errors.push(format!("ARCHITECTURE.md does not name `{module}`"));
         }
     }
     for word in page.split('`').skip(1).step_by(2).filter(|word| word.contains("/src/")) {
-        if !there.contains(word) && !root().join(word).exists() {
-            faults.push(format!("ARCHITECTURE.md names `{word}`, which is not there"));
+        if !existing.contains(word) && !root().join(word).exists() {
+            errors.push(format!("ARCHITECTURE.md names `{word}`, which is not there"));
         }
     }
-    complain(faults);
+    assert_no_errors(errors);
 }
 
 /// "What is absent" in ARCHITECTURE.md, as far as the sources can show it.
 #[test]
-fn what_is_said_to_be_absent_is_absent() {
+fn architecture_exclusions_hold() {
     let page = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
     let absences = [
         ("`netvirt` never reads Raft", "netvirt", "raft_store"),
@@ -287,29 +287,30 @@ fn what_is_said_to_be_absent_is_absent() {
         ("`raft-store` starts no process", "raft-store", "Command::new"),
         ("`raft-store` opens no socket", "raft-store", "UdpSocket"),
     ];
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for (claim, package, word) in absences {
         if !page.contains(claim) {
-            faults.push(format!("ARCHITECTURE.md no longer says: {claim}"));
+            errors.push(format!("ARCHITECTURE.md no longer says: {claim}"));
         }
         let used = sources().into_iter().filter(|(path, text)| path.starts_with(package) && text.contains(word));
-        faults.extend(used.map(|(path, _)| format!("{} contains {word}, yet: {claim}", path.display())));
+        errors.extend(used.map(|(path, _)| format!("{} contains {word}, yet: {claim}", path.display())));
     }
-    complain(faults);
+    assert_no_errors(errors);
 }
 
 /// If this variable is set, the test rewrites the section of docs/figures.md from the committed results.
-const WRITE: &str = "SMARTNODE_WRITE_FIGURES";
+const UPDATE_VAR: &str = "SMARTNODE_WRITE_FIGURES";
 
 /// The figures are exactly those of the committed results.
 #[test]
-fn the_figures_are_those_that_were_measured() {
+fn figures_page_matches_committed_results() {
     let page = fs::read_to_string(root().join("docs/figures.md")).unwrap();
     let results = fs::read_to_string(root().join("tests/benches/results.json")).unwrap();
     let results = serde_json::from_str(&results).unwrap();
-    let made = smartnode_tests::report::replaced(&page, &results).expect("the page has the marks of its section");
-    if std::env::var_os(WRITE).is_some() {
-        return fs::write(root().join("docs/figures.md"), made).unwrap();
+    let generated =
+        smartnode_tests::report::replace_section(&page, &results).expect("the page has the marks of its section");
+    if std::env::var_os(UPDATE_VAR).is_some() {
+        return fs::write(root().join("docs/figures.md"), generated).unwrap();
     }
-    assert!(made == page, "the figures are not those of results.json: make bench RECORD=1 writes both");
+    assert!(generated == page, "the figures are not those of results.json: make bench RECORD=1 writes both");
 }

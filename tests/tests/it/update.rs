@@ -10,12 +10,11 @@ use smartnode_tests::machines::{is_running, owner, pid};
 use smartnode_tests::{Cluster, poll};
 
 /// A script that records each run on its disk.
-const NOTES: &str = "echo run $COLOUR >> /runs; while :; do sleep 1; done";
+const RECORD_RUNS: &str = "echo run $COLOUR >> /runs; while :; do sleep 1; done";
 
 /// The value of a machine's control file, by its name in version 2, the hierarchy in version 1, and its name there.
-fn control(id: &str, [name, hierarchy, first_name]: [&str; 3]) -> Option<String> {
-    let roots =
-        [(PathBuf::from("/sys/fs/cgroup"), name), (PathBuf::from("/sys/fs/cgroup").join(hierarchy), first_name)];
+fn cgroup_value(id: &str, [name, hierarchy, v1_name]: [&str; 3]) -> Option<String> {
+    let roots = [(PathBuf::from("/sys/fs/cgroup"), name), (PathBuf::from("/sys/fs/cgroup").join(hierarchy), v1_name)];
     let files = roots.into_iter().flat_map(|(root, name)| {
         let groups = fs::read_dir(root).into_iter().flatten().flatten();
         groups.map(|prefix| prefix.path().join(id).join(name)).collect::<Vec<_>>()
@@ -29,30 +28,31 @@ fn runs(cluster: &Cluster) -> String {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_machine_changes_while_it_runs_or_by_one_restart() {
-    let cluster = Cluster::of(2, "update");
-    cluster.pack(0);
-    let made = cluster.create(0, "web", &["--burst-memory", "256m", "--burst-cpu", "0.5", "-e", "COLOUR=blue"], NOTES);
-    let (id, home) = (made["id"].as_str().unwrap().to_owned(), owner(&made).unwrap());
+fn machine_updates_apply_live_or_with_one_restart() {
+    let cluster = Cluster::new(2, "update");
+    cluster.pack_image(0);
+    let created =
+        cluster.create(0, "web", &["--burst-memory", "256m", "--burst-cpu", "0.5", "-e", "COLOUR=blue"], RECORD_RUNS);
+    let (id, node) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let update = |at: usize, flags: &[&str]| cluster.cli(at, &[&["machine", "update", "web"][..], flags].concat());
 
     // Memory and CPU limits: they apply to the running process, through whichever node they were changed.
-    update(1 - home, &["--memory", "128m", "--burst-memory", "512m", "--burst-cpu", "1.5"]).ok();
-    let given = (512 << 20).to_string();
+    update(1 - node, &["--memory", "128m", "--burst-memory", "512m", "--burst-cpu", "1.5"]).ok();
+    let limit = (512 << 20).to_string();
     poll::until("it has its memory", || {
-        control(&id, ["memory.max", "memory", "memory.limit_in_bytes"]).filter(|bytes| *bytes == given)
+        cgroup_value(&id, ["memory.max", "memory", "memory.limit_in_bytes"]).filter(|bytes| *bytes == limit)
     });
     poll::until("it has its cores", || {
-        control(&id, ["cpu.max", "cpu", "cpu.cfs_quota_us"]).filter(|quota| quota.starts_with("150000"))
+        cgroup_value(&id, ["cpu.max", "cpu", "cpu.cfs_quota_us"]).filter(|quota| quota.starts_with("150000"))
     });
-    let changed = cluster.inspect(home, "web").unwrap();
-    assert_eq!((pid(&changed), &changed["spec"]["memory_bytes"]), (pid(&made), &Value::from(128 << 20)));
+    let changed = cluster.inspect(node, "web").unwrap();
+    assert_eq!((pid(&changed), &changed["spec"]["memory_bytes"]), (pid(&created), &Value::from(128 << 20)));
     let top = cluster.cli(1, &["machine", "top", "--once"]).ok();
     assert!(top.stdout.contains("web") && top.stdout.contains("128 MiB"), "{top:?}");
 
     // The environment needs a restart. The dry run says so, and the restart happens once, on the same disk.
-    let rehearsed = update(0, &["-e", "COLOUR=red", "--dry-run"]).ok();
-    assert!(rehearsed.stderr.contains("env by a restart"), "{rehearsed:?}");
+    let dry_run = update(0, &["-e", "COLOUR=red", "--dry-run"]).ok();
+    assert!(dry_run.stderr.contains("env by a restart"), "{dry_run:?}");
     assert_eq!(runs(&cluster), "run blue\n");
     update(0, &["-e", "COLOUR=red", "--wait"]).ok();
     poll::until("it has restarted", || (runs(&cluster) == "run blue\nrun red\n").then_some(()));
@@ -65,10 +65,10 @@ fn a_machine_changes_while_it_runs_or_by_one_restart() {
     for mut client in both {
         assert!(client.wait().unwrap().success());
     }
-    let (seen, _) = cluster.wait_machine(0, "web", "has both", |machine| {
+    let (updated, _) = cluster.wait_machine(0, "web", "has both", |machine| {
         is_running(machine) && machine["spec"]["env"]["ONE"] == "1" && machine["spec"]["env"]["TWO"] == "2"
     });
-    assert_eq!(seen["spec"]["env"]["COLOUR"], "red");
+    assert_eq!(updated["spec"]["env"]["COLOUR"], "red");
 
     // More than its node has: the error says how much is free there, and how to move the machine.
     update(0, &["--memory", "900g", "--burst-memory", "none"]).expect(5, &["free", "smartnode machine move web"]);

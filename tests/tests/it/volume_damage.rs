@@ -44,11 +44,11 @@ fn shell(cluster: &Cluster, at: usize, machine: &str, script: &str) -> String {
 /// Starts unpinned machines on n3, with their copies on n2. Each has the volume NAME at /data, and those in `with_wal`
 /// have NAME-wal at /wal.
 fn cluster_with(tag: &str, machines: &[&str], with_wal: &[&str]) -> Cluster {
-    let cluster = Cluster::of(3, tag);
-    cluster.pack(0);
+    let cluster = Cluster::new(3, tag);
+    cluster.pack_image(0);
     cluster.wait_tolerance(0);
-    cluster.say("node drain n1 --yes --wait");
-    cluster.say("node cordon n2");
+    cluster.run_ok("node drain n1 --yes --wait");
+    cluster.run_ok("node cordon n2");
     for name in machines {
         let mut flags = Vec::new();
         let wal = with_wal.contains(name).then(|| (format!("{name}-wal"), "/wal"));
@@ -65,7 +65,7 @@ fn cluster_with(tag: &str, machines: &[&str], with_wal: &[&str]) -> Cluster {
     cluster.cli(0, &["node", "uncordon", "n2"]).ok();
     for name in with_wal.iter().map(|name| format!("{name}-wal")).chain(machines.iter().map(ToString::to_string)) {
         cluster.cli(0, &["volume", "copies", &name, "1"]).ok();
-        assert_eq!(cluster.copied(0, &name, 0).1, "n2");
+        assert_eq!(cluster.wait_copy(0, &name, 0).1, "n2");
     }
     for name in machines {
         poll::until("the copy has the file", || find(&image(&cluster, 1, name), GOOD));
@@ -99,12 +99,12 @@ fn damaged_primaries_raise_alerts_and_resume_from_their_copies() {
     truncate(&truncated);
     cluster.start(2);
     cluster.wait_ready(2);
-    let (synced_ms, _) = cluster.copied(0, "running", 0);
+    let (synced_ms, _) = cluster.wait_copy(0, "running", 0);
     let copies = machines.map(|name| (name, image(&cluster, 1, name)));
     // Only the paced scrub finds the damage of a volume in use, so its alert may come much later.
     poll::until("the running volume is synced or reported", || {
-        let seen = volume(&cluster, 0, "running");
-        (seen["damage"].is_object() || seen["copies"][0]["as_of_ms"].as_u64()? > synced_ms).then_some(())
+        let view = volume(&cluster, 0, "running");
+        (view["damage"].is_object() || view["copies"][0]["as_of_ms"].as_u64()? > synced_ms).then_some(())
     });
     let alerts_at_rest = || Some(damage_alerts(&cluster)?.iter().filter(|name| *name != "running").count());
     poll::until("the damage at rest is reported", || {
@@ -143,8 +143,8 @@ fn volumes_with_a_damaged_copy_return_to_their_former_primary() {
     flip(&flipped);
     [truncated, deleted].iter().for_each(truncate);
     poll::until("all copies are rejected", || {
-        let seen = cluster.get(0, "/v1/tenants/default/volumes/flipped")?;
-        assert!(seen["node"] != "n2" || seen["ready"] == false, "the failover used a corrupt copy");
+        let view = cluster.get(0, "/v1/tenants/default/volumes/flipped")?;
+        assert!(view["node"] != "n2" || view["ready"] == false, "the failover used a corrupt copy");
         (damage_alerts(&cluster)?.len() == machines.len()).then_some(())
     });
     cluster.cli(0, &["machine", "delete", "deleted", "--yes", "--wait"]).ok();
@@ -155,7 +155,7 @@ fn volumes_with_a_damaged_copy_return_to_their_former_primary() {
     machines[..2].iter().for_each(|name| expect_good_data(&cluster, name, 2));
     let (retained, _) = poll::until("the former primary retains the deleted volume", || {
         let list = cluster.get(0, "/v1/kept-volumes")?;
-        list["items"].as_array()?.iter().find(|kept| kept["volume"] == "deleted" && kept["node"] == "n3").cloned()
+        list["items"].as_array()?.iter().find(|entry| entry["volume"] == "deleted" && entry["node"] == "n3").cloned()
     });
     cluster.cli(0, &["volume", "kept", "restore", retained["id"].as_str().unwrap(), "--yes", "--wait"]).ok();
     assert!(find(&image(&cluster, 2, "deleted"), GOOD).is_some());
@@ -165,21 +165,21 @@ fn volumes_with_a_damaged_copy_return_to_their_former_primary() {
 #[ignore = "needs root and namespaces"]
 fn a_move_repairs_a_corrupt_copy_and_split_volumes_are_gathered() {
     let cluster = cluster_with("move-damage", &["db"], &["db"]);
-    let (synced_ms, _) = cluster.copied(0, "db", 0);
-    cluster.copied(0, "db", synced_ms + 2_000);
+    let (synced_ms, _) = cluster.wait_copy(0, "db", 0);
+    cluster.wait_copy(0, "db", synced_ms + 2_000);
     // A failing disk keeps the modification time. A new one would trigger a full comparison.
     let copy = image(&cluster, 1, "db");
     let modified = fs::metadata(&copy).unwrap().modified().unwrap();
     flip(&copy);
     File::options().write(true).open(&copy).unwrap().set_modified(modified).unwrap();
-    cluster.say("machine move db --to n2 --wait");
+    cluster.run_ok("machine move db --to n2 --wait");
     expect_good_data(&cluster, "db", 1);
 
-    cluster.say("volume copies db 0");
+    cluster.run_ok("volume copies db 0");
     poll::until("the copy is dropped", || volume(&cluster, 0, "db")["copies"].as_array()?.is_empty().then_some(()));
-    cluster.say("machine delete db --yes --wait");
-    cluster.say("volume move db-wal --to n3");
-    cluster.say("node cordon n2");
+    cluster.run_ok("machine delete db --yes --wait");
+    cluster.run_ok("volume move db-wal --to n3");
+    cluster.run_ok("node cordon n2");
     cluster.create(0, "db", &["--volume=db:/data", "--volume=db-wal:/wal"], IDLE);
     expect_good_data(&cluster, "db", 2);
 }
@@ -188,19 +188,19 @@ fn a_move_repairs_a_corrupt_copy_and_split_volumes_are_gathered() {
 #[ignore = "needs root and namespaces"]
 fn the_console_names_the_cost_of_a_repair_and_performs_it() {
     let cluster = cluster_with("console-repair", &["db"], &["db"]);
-    cluster.say("machine stop db --wait");
+    cluster.run_ok("machine stop db --wait");
     truncate(&image(&cluster, 2, "db"));
     let browser = crate::console::open_console(&cluster);
-    browser.go("volumes/db");
-    browser.sees("This volume is damaged");
-    browser.press("Resume from copy");
-    browser.sees("rolls back all later writes to db, db-wal");
+    browser.navigate("volumes/db");
+    browser.wait_text("This volume is damaged");
+    browser.click("Resume from copy");
+    browser.wait_text("rolls back all later writes to db, db-wal");
     browser.fill("Type db to confirm", "db");
-    browser.press("Resume db from a copy");
+    browser.click("Resume db from a copy");
     poll::until("the copy is the primary", || (volume(&cluster, 0, "db")["node"] == "n2").then_some(()));
-    cluster.say("machine start db");
+    cluster.run_ok("machine start db");
     expect_good_data(&cluster, "db", 1);
-    cluster.say("machine delete db --yes --wait");
-    browser.go("do/volume-delete/db");
-    browser.sees("can be restored");
+    cluster.run_ok("machine delete db --yes --wait");
+    browser.navigate("do/volume-delete/db");
+    browser.wait_text("can be restored");
 }

@@ -17,10 +17,10 @@ fn shell(cluster: &Cluster, at: usize, script: &str) -> String {
 /// Lets the machine write, kills its host, and checks the volumes on the next one. Returns that host.
 fn fail_over(cluster: &mut Cluster, primary: usize) -> usize {
     let at = cluster.other_than(&[primary]);
-    cluster.copied(at, "second", 0);
+    cluster.wait_copy(at, "second", 0);
     shell(cluster, at, ": > /first/log; : > /second/log; : > /go");
     shell(cluster, at, "[ -s /second/log ]");
-    cluster.saved(at, "first");
+    cluster.wait_synced(at, "first");
     cluster.kill_host(primary);
     let (next, _) = cluster.wait_elsewhere(at, "db", primary);
     let found = shell(cluster, at, "[ -s /found ] && cat /found");
@@ -32,17 +32,17 @@ fn fail_over(cluster: &mut Cluster, primary: usize) -> usize {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn write_order_across_volumes_survives_failovers() {
-    let mut cluster = Cluster::of(3, "sets");
-    cluster.pack(0);
+    let mut cluster = Cluster::new(3, "sets");
+    cluster.pack_image(0);
     cluster.cli(0, &["volume", "create", "first", "--size", "32MiB", "--copies", "2", "--every", "1s"]).ok();
     cluster.cli(0, &["volume", "create", "second", "--size", "32MiB", "--copies", "1", "--every", "1s"]).ok();
     let primary = owner(&cluster.create(0, "db", &["--volume", "first:/first"], APPEND)).unwrap();
-    cluster.copied(0, "first", 0);
+    cluster.wait_copy(0, "first", 0);
 
     // The second volume joins later, with fewer copies and a longer interval.
     cluster.cli(0, &["machine", "update", "db", "--set", r#"volumes=["first:/first","second:/second"]"#]).ok();
     shell(&cluster, 0, "[ -d /second ]");
-    cluster.copied(0, "second", 0);
+    cluster.wait_copy(0, "second", 0);
     cluster.cli(0, &["volume", "copies", "second", "1", "--every", "1h"]).ok();
     let next = fail_over(&mut cluster, primary);
 

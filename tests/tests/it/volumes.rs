@@ -8,16 +8,16 @@ use smartnode_tests::machines::{IDLE, owner};
 use smartnode_tests::{Cluster, http, poll};
 
 /// A script that counts on the volume like a database: each number is on the disk before the next one is written.
-const WRITE: &str = "n=0; [ -f /data/count ] && while read line; do n=$line; done < /data/count; \
+const WRITER: &str = "n=0; [ -f /data/count ] && while read line; do n=$line; done < /data/count; \
      while :; do n=$((n+1)); echo $n | dd of=/data/count oflag=append conv=notrunc,fsync 2>/dev/null; sleep 0.05; done";
 
 /// Number of lines on the volume. Asserts that no number is missing or repeated.
-fn counted(cluster: &Cluster, at: usize) -> u64 {
-    seen_by(cluster, at, "db")
+fn db_lines(cluster: &Cluster, at: usize) -> u64 {
+    line_count(cluster, at, "db")
 }
 
 /// The same for the volume of any machine.
-fn seen_by(cluster: &Cluster, at: usize, machine: &str) -> u64 {
+fn line_count(cluster: &Cluster, at: usize, machine: &str) -> u64 {
     let text = cluster.exec(at, machine, &["/bin/cat", "/data/count"]).ok().stdout;
     let numbers: Vec<u64> = text.lines().map(|line| line.parse().expect("a number a line")).collect();
     assert!(numbers.iter().copied().eq(1..=numbers.len() as u64), "{text}");
@@ -25,89 +25,89 @@ fn seen_by(cluster: &Cluster, at: usize, machine: &str) -> u64 {
 }
 
 /// Creates a snapshot of the volume, reads it, and restores it.
-fn look_back(cluster: &Cluster) {
+fn check_snapshot(cluster: &Cluster) {
     // The volume may change as soon as the command has ended.
     cluster.cli(0, &["snapshot", "create", "data", "then"]).ok();
-    let after = counted(cluster, 0);
+    let after = db_lines(cluster, 0);
     cluster.create(0, "reader", &["--volume", "then:/data:ro"], IDLE);
-    assert!(seen_by(cluster, 0, "reader") <= after, "it has what was written after its command had ended");
+    assert!(line_count(cluster, 0, "reader") <= after, "it has what was written after its command had ended");
     cluster.cli(0, &["machine", "delete", "reader", "--yes", "--wait"]).ok();
 
     // A machine that is started during the restore waits for it, instead of failing.
     cluster.cli(0, &["machine", "stop", "db", "--wait"]).ok();
     let (path, body) = ("/v1/tenants/default/volumes/data/restore", r#"{"snapshot":"then"}"#);
-    let restored = http::ask(&cluster.lab.host(0).admin_socket(), "POST", path, &[], body);
+    let restored = http::request(&cluster.lab.host(0).admin_socket(), "POST", path, &[], body);
     assert_eq!(restored.status, 200, "{restored:?}");
     cluster.cli(0, &["machine", "start", "db", "--wait"]).ok();
-    assert!(counted(cluster, 0) > 0);
+    assert!(db_lines(cluster, 0) > 0);
     let events = cluster.cli(0, &["events"]).ok().stdout;
     assert!(!events.contains("machine-failed"), "{events}");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_machine_finds_its_volume_wherever_it_goes() {
-    let mut cluster = Cluster::of(3, "volumes");
-    cluster.pack(0);
+fn volume_follows_its_machine_through_moves_and_failures() {
+    let mut cluster = Cluster::new(3, "volumes");
+    cluster.pack_image(0);
     cluster.cli(0, &["volume", "create", "data", "--size", "64MiB", "--copies", "1", "--every", "1s"]).ok();
-    let first = owner(&cluster.create(0, "db", &["--volume", "data:/data"], WRITE)).unwrap();
-    let (_, holder) = cluster.copied(0, "data", 0);
+    let first = owner(&cluster.create(0, "db", &["--volume", "data:/data"], WRITER)).unwrap();
+    let (_, holder) = cluster.wait_copy(0, "data", 0);
     let holder = holder[1..].parse::<usize>().unwrap() - 1;
 
-    look_back(&cluster);
+    check_snapshot(&cluster);
 
     // Moves the machine to the node without a copy. Another one that reads the volume goes along.
     let next = cluster.other_than(&[first, holder]);
-    let (to, before) = (format!("n{}", next + 1), counted(&cluster, 0));
+    let (to, before) = (format!("n{}", next + 1), db_lines(&cluster, 0));
     cluster.create(0, "reader", &["--volume", "data:/data:ro"], IDLE);
     let planned = cluster.cli(0, &["machine", "move", "db", "--to", &to, "--dry-run", "-o", "json"]).ok().json();
     assert!(planned["moves"][0]["transfer_bytes"].as_u64() > Some(1 << 17), "with its volume: {planned}");
     cluster.cli(0, &["machine", "move", "db", "--to", &to, "--wait"]).ok();
     cluster.wait_on(0, "db", next);
-    assert!(counted(&cluster, 0) >= before, "it moved with all of its volume");
+    assert!(db_lines(&cluster, 0) >= before, "it moved with all of its volume");
     cluster.wait_on(0, "reader", next);
-    assert!(seen_by(&cluster, 0, "reader") >= before);
+    assert!(line_count(&cluster, 0, "reader") >= before);
     cluster.cli(0, &["machine", "delete", "reader", "--yes", "--wait"]).ok();
 
     // After the death of a node, all writes before the last copy are there. A machine's own disk can have copies, too.
-    let asked = cluster.other_than(&[next]);
+    let observer = cluster.other_than(&[next]);
     if owner(&cluster.create(0, "own", &["--copies", "1", "--every", "1s"], IDLE)) != Some(next) {
         cluster.cli(0, &["machine", "move", "own", "--to", &to, "--wait"]).ok();
     }
-    cluster.exec(asked, "own", &["/bin/sh", "-c", "echo kept > /word"]).ok();
-    let least = counted(&cluster, asked);
-    cluster.saved(asked, "own-disk");
-    let holder = cluster.saved(asked, "data");
+    cluster.exec(observer, "own", &["/bin/sh", "-c", "echo kept > /word"]).ok();
+    let written = db_lines(&cluster, observer);
+    cluster.wait_synced(observer, "own-disk");
+    let holder = cluster.wait_synced(observer, "data");
     cluster.kill_host(next);
-    let (found, _) = cluster.wait_elsewhere(asked, "db", next);
-    assert_eq!(format!("n{}", found + 1), holder, "it goes where the copy is");
-    assert!(counted(&cluster, asked) >= least);
-    cluster.wait_elsewhere(asked, "own", next);
-    assert_eq!(cluster.exec(asked, "own", &["/bin/cat", "/word"]).ok().stdout, "kept\n");
+    let (new_primary, _) = cluster.wait_elsewhere(observer, "db", next);
+    assert_eq!(format!("n{}", new_primary + 1), holder, "it goes where the copy is");
+    assert!(db_lines(&cluster, observer) >= written);
+    cluster.wait_elsewhere(observer, "own", next);
+    assert_eq!(cluster.exec(observer, "own", &["/bin/cat", "/word"]).ok().stdout, "kept\n");
 
     // The same if a live node has lost the volume. The machine takes its own disk along.
-    cluster.exec(asked, "db", &["/bin/sh", "-c", "echo kept > /word"]).ok();
-    let least = counted(&cluster, asked);
-    cluster.saved(asked, "data");
-    let volume: Value = cluster.get(asked, "/v1/tenants/default/volumes/data").unwrap();
-    let volumes = cluster.lab.host(found).data_dir.join("volumes");
+    cluster.exec(observer, "db", &["/bin/sh", "-c", "echo kept > /word"]).ok();
+    let written = db_lines(&cluster, observer);
+    cluster.wait_synced(observer, "data");
+    let volume: Value = cluster.get(observer, "/v1/tenants/default/volumes/data").unwrap();
+    let volumes = cluster.lab.host(new_primary).data_dir.join("volumes");
     fs::remove_dir_all(volumes.join(volume["id"].as_str().unwrap())).unwrap();
-    cluster.cli(asked, &["machine", "restart", "db"]).ok();
-    cluster.wait_elsewhere(asked, "db", found);
-    assert!(counted(&cluster, asked) >= least);
-    assert_eq!(cluster.exec(asked, "db", &["/bin/cat", "/word"]).ok().stdout, "kept\n");
+    cluster.cli(observer, &["machine", "restart", "db"]).ok();
+    cluster.wait_elsewhere(observer, "db", new_primary);
+    assert!(db_lines(&cluster, observer) >= written);
+    assert_eq!(cluster.exec(observer, "db", &["/bin/cat", "/word"]).ok().stdout, "kept\n");
     poll::until("the ages of all copies are told", || {
-        let events = cluster.cli(asked, &["events"]).ok().stdout;
+        let events = cluster.cli(observer, &["events"]).ok().stdout;
         (events.matches("volume-from-copy").count() >= 3).then_some(())
     });
 
     // The death of a node does not empty a volume that its machine got later, either.
     let both = r#"volumes=["data:/data","more:/more"]"#;
     poll::until("its move is settled, and it gets another volume", || {
-        (cluster.cli(asked, &["machine", "update", "db", "--set", both]).code == 0).then_some(())
+        (cluster.cli(observer, &["machine", "update", "db", "--set", both]).code == 0).then_some(())
     });
     poll::until("the further volume is there for good", || {
-        let volume: Value = cluster.get(asked, "/v1/tenants/default/volumes/more")?;
+        let volume: Value = cluster.get(observer, "/v1/tenants/default/volumes/more")?;
         (volume["ready"] == true && volume["node"].is_string()).then_some(())
     });
 }

@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::process::Stdio;
 use std::time::Duration;
 
-use smartnode_tests::reaching::becomes;
+use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::routers::Nat;
 use smartnode_tests::tenants::words;
 use smartnode_tests::vpn::setting;
@@ -15,67 +15,68 @@ use smartnode_tests::{Cluster, poll};
 const LAPTOP: usize = 3;
 
 /// The address that a name server has for a name.
-fn look_up(cluster: &Cluster, server: &str, name: &str) -> String {
+fn resolve(cluster: &Cluster, server: &str, name: &str) -> String {
     let labels = name.split('.').flat_map(|label| [&[label.len() as u8], label.as_bytes()].concat());
-    let question: Vec<u8> =
+    let query: Vec<u8> =
         [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0].into_iter().chain(labels).chain([0, 0, 1, 0, 1]).collect();
     let socket = cluster.in_network(Some(LAPTOP), || UdpSocket::bind("0.0.0.0:0").expect("a socket"));
     socket.set_read_timeout(Some(Duration::from_secs(1))).expect("a time-out");
-    let ask = || {
-        let mut answer = [0; 512];
-        socket.send_to(&question, (server, 53)).ok()?;
-        let length = socket.recv(&mut answer).ok().filter(|length| *length > question.len())?;
-        Some(std::net::Ipv4Addr::from(*answer[..length].last_chunk::<4>()?).to_string())
+    let attempt = || {
+        let mut response = [0; 512];
+        socket.send_to(&query, (server, 53)).ok()?;
+        let length = socket.recv(&mut response).ok().filter(|length| *length > query.len())?;
+        Some(std::net::Ipv4Addr::from(*response[..length].last_chunk::<4>()?).to_string())
     };
-    poll::until(&format!("{name} has an address"), ask).0
+    poll::until(&format!("{name} has an address"), attempt).0
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_laptop_is_in_its_network_alone_and_outlives_its_gateway() {
+fn vpn_client_is_confined_and_survives_gateway_loss() {
     let mut cluster = Cluster::hosts(4, "vpn");
-    let _router = cluster.hide(LAPTOP, &[Nat::Symmetric], Duration::from_millis(30));
+    let _router = cluster.put_behind_nat(LAPTOP, &[Nat::Symmetric], Duration::from_millis(30));
     cluster.init();
     let token = cluster.token(2);
     [1, 2].into_iter().for_each(|at| cluster.join(at, &token));
     cluster.wait_members(3);
     cluster.wait_tolerance(0);
     cluster.pack_tools("default");
-    cluster.say("network create lan --subnet 10.9.0.0/24 --subnet fd09::/64");
-    cluster.say("network create other --subnet 10.8.0.0/24");
+    cluster.run_ok("network create lan --subnet 10.9.0.0/24 --subnet fd09::/64");
+    cluster.run_ok("network create other --subnet 10.8.0.0/24");
     cluster.serve("files", "machine create --network lan:10.9.0.7,fd09::7 --node n1");
     cluster.serve("hidden", "machine create --network other:10.8.0.7 --node n1");
     cluster.serve("web", "service create --network lan");
-    let made = cluster.say("vpn create anna-laptop --network lan --label who=anna --gateway n3 --gateway n2 --qr");
-    assert!(made.stderr.contains('█'), "{made:?}");
-    let (text, own) = (&made.stdout, "10.9.0.190");
+    let created =
+        cluster.run_ok("vpn create anna-laptop --network lan --label who=anna --gateway n3 --gateway n2 --qr");
+    assert!(created.stderr.contains('█'), "{created:?}");
+    let (text, client_ip) = (&created.stdout, "10.9.0.190");
     assert_eq!(
         (setting(text, "Address")[0], setting(text, "DNS")),
         ("10.9.0.190/32", vec!["10.9.0.1", "default.internal"])
     );
-    let tunnel = cluster.connect(LAPTOP, text);
+    let tunnel = cluster.connect_vpn(LAPTOP, text);
 
     let files = || cluster.fetch_on(LAPTOP, "10.9.0.7");
-    becomes(&format!("files {own}"), files);
-    let web = look_up(&cluster, "10.9.0.1", "web.default.internal");
-    becomes(&format!("web {own}"), || cluster.fetch_on(LAPTOP, &web));
+    wait_eq(&format!("files {client_ip}"), files);
+    let web = resolve(&cluster, "10.9.0.1", "web.default.internal");
+    wait_eq(&format!("web {client_ip}"), || cluster.fetch_on(LAPTOP, &web));
     cluster.run_on(LAPTOP, "ping", &words("-c 1 -w 20 fd09::7")).ok();
     cluster.exec(0, "files", &words("/usr/bin/ping -4 -c 1 -w 20 anna-laptop")).ok();
 
     // A changed configuration leads neither to another network nor to a host, and takes no other address.
     let (name, key) = (&tunnel.name, setting(text, "PublicKey")[0]);
-    let greedy = format!(
+    let widen = format!(
         "wg set {name} peer {key} allowed-ips 0.0.0.0/0; ip route add 10.8.0.0/24 dev {name}; \
          ip route add 10.77.0.254 dev {name}; ip address add 10.9.0.99 dev {name}"
     );
-    cluster.run_on(LAPTOP, "sh", &["-ec", &greedy]).ok();
+    cluster.run_on(LAPTOP, "sh", &["-ec", &widen]).ok();
     for target in ["10.8.0.7", "10.77.0.254", "-I 10.9.0.99 10.9.0.7"] {
         assert_eq!(cluster.run_on(LAPTOP, "ping", &words(&format!("-c 1 -W 1 {target}"))).code, 1, "{target}");
     }
     cluster.cli(0, &["machine", "firewall", "files", "deny in tcp 80 from tag who=anna"]).ok();
-    becomes("", files);
-    cluster.say("machine firewall files --clear");
-    becomes(&format!("files {own}"), files);
+    wait_eq("", files);
+    cluster.run_ok("machine firewall files --clear");
+    wait_eq(&format!("files {client_ip}"), files);
 
     // The gateway dies under a download. Nobody touches the laptop.
     let mut download = cluster.command_on(LAPTOP, "timeout");
@@ -89,41 +90,41 @@ fn a_laptop_is_in_its_network_alone_and_outlives_its_gateway() {
     let files = || cluster.fetch_on(LAPTOP, "10.9.0.7");
     let rest: Vec<String> = lines.collect();
     assert!(download.wait().expect("it ends").success(), "{rest:#?}");
-    assert_eq!(cluster.say("vpn list -o json").json()["items"][0]["gateways"][0]["node"], "n2");
+    assert_eq!(cluster.run_ok("vpn list -o json").json()["items"][0]["gateways"][0]["node"], "n2");
 
     // Its configuration names the dead gateway first, and works all the same.
     drop(tunnel);
-    let _tunnel = cluster.connect(LAPTOP, text);
-    becomes(&format!("files {own}"), files);
-    cluster.say("vpn delete anna-laptop");
-    becomes("", files);
+    let _tunnel = cluster.connect_vpn(LAPTOP, text);
+    wait_eq(&format!("files {client_ip}"), files);
+    cluster.run_ok("vpn delete anna-laptop");
+    wait_eq("", files);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn members_make_and_revoke_their_own_clients_which_end_with_them() {
-    let cluster = Cluster::of(1, "vpnm");
-    cluster.say("tenant create acme");
-    cluster.say("--tenant acme network create lan");
-    let people = [("anna", "member"), ("ben", "member"), ("vera", "viewer")].map(|(name, role)| {
-        cluster.say(&format!("--tenant acme member add {name} --role {role}"));
-        let token = cluster.say(&format!("--tenant acme token create --api --member {name}")).stdout;
+fn members_manage_own_vpn_clients_until_removed() {
+    let cluster = Cluster::new(1, "vpnm");
+    cluster.run_ok("tenant create acme");
+    cluster.run_ok("--tenant acme network create lan");
+    let tokens = [("anna", "member"), ("ben", "member"), ("vera", "viewer")].map(|(name, role)| {
+        cluster.run_ok(&format!("--tenant acme member add {name} --role {role}"));
+        let token = cluster.run_ok(&format!("--tenant acme token create --api --member {name}")).stdout;
         let mut file = tempfile::NamedTempFile::new().expect("a file");
         std::io::Write::write_all(&mut file, token.as_bytes()).expect("it is written");
         file
     });
-    let by = |who: usize, line: &str| {
-        cluster.cli(0, &words(&format!("--tenant acme --token-file {} {line}", people[who].path().display())))
+    let run_as = |member: usize, line: &str| {
+        cluster.cli(0, &words(&format!("--tenant acme --token-file {} {line}", tokens[member].path().display())))
     };
-    by(0, "vpn create phone --network lan").ok();
-    by(0, "vpn create laptop --network lan").ok();
-    by(1, "vpn create tablet --network lan").ok();
-    by(1, "vpn create phone --network lan").expect_failure("already");
-    by(2, "vpn create mine --network lan").expect_failure("viewer");
-    by(1, "vpn delete phone").expect_failure("made by member acme/anna");
-    by(0, "vpn delete phone").ok();
-    by(0, "network delete lan --yes").expect_failure("2 VPN clients");
-    by(0, "network create home --attach eth0 --subnet 10.77.0.0/24").expect_failure("");
-    cluster.say("--tenant acme member remove anna --yes");
-    assert_eq!(by(2, "vpn list -o name").ok().stdout, "tablet\n");
+    run_as(0, "vpn create phone --network lan").ok();
+    run_as(0, "vpn create laptop --network lan").ok();
+    run_as(1, "vpn create tablet --network lan").ok();
+    run_as(1, "vpn create phone --network lan").expect_failure("already");
+    run_as(2, "vpn create mine --network lan").expect_failure("viewer");
+    run_as(1, "vpn delete phone").expect_failure("made by member acme/anna");
+    run_as(0, "vpn delete phone").ok();
+    run_as(0, "network delete lan --yes").expect_failure("2 VPN clients");
+    run_as(0, "network create home --attach eth0 --subnet 10.77.0.0/24").expect_failure("");
+    cluster.run_ok("--tenant acme member remove anna --yes");
+    assert_eq!(run_as(2, "vpn list -o name").ok().stdout, "tablet\n");
 }

@@ -9,7 +9,7 @@ use smartnode_tests::machines::{IDLE, IMAGE, owner};
 const CRASHES: &str = "echo no such setting: colour; exit 3";
 
 /// Runs `delete a && run -p ...` with the same port and volume, so many times in a row.
-fn replaced(cluster: &Cluster, times: usize) {
+fn replace_repeatedly(cluster: &Cluster, times: usize) {
     let create = |name: &str| {
         let head = ["machine", "create", name, "--image", IMAGE, "--network", "none", "--publish", "8099:80"];
         cluster.cli(0, &[&head[..], &["--volume", "data:/data", "--", "/bin/sh", "-c", IDLE]].concat()).ok();
@@ -25,12 +25,12 @@ fn replaced(cluster: &Cluster, times: usize) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn what_a_command_says_is_so_when_it_ends() {
-    let mut cluster = Cluster::of(4, "waits");
-    cluster.pack(0);
+fn commands_return_only_once_their_result_holds() {
+    let mut cluster = Cluster::new(4, "waits");
+    cluster.pack_image(0);
     // A read barrier would hide a command that returns too early.
     cluster.use_stale_reads();
-    replaced(&cluster, 20);
+    replace_repeatedly(&cluster, 20);
 
     // Another program uses the port, on a host that is neither that of the machine nor the one that gets the request.
     let taken = cluster.in_network(Some(2), || TcpListener::bind("0.0.0.0:8096").expect("a free port"));
@@ -58,5 +58,5 @@ fn what_a_command_says_is_so_when_it_ends() {
     cluster.cli(leaving, &["stop", "--absence", "3m"]).ok();
     let tolerance = ["status", "--wait-tolerance", "1", "--timeout", "1s"];
     cluster.cli(0, &tolerance).expect(6, &["losing", "bring"]);
-    cluster.wait_ended(leaving);
+    cluster.wait_exit(leaving);
 }

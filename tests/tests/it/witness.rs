@@ -10,34 +10,34 @@ const PRIVATE_KEY: &[u8] = &[0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x2
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn two_hosts_with_a_witness_go_on_without_either_and_it_knows_no_secret() {
+fn witness_keeps_quorum_without_storing_secrets() {
     let mut cluster = Cluster::hosts(3, "witn");
     cluster.init();
     let token = cluster.token(1);
     cluster.join(1, &token);
     cluster.wait_members(2);
-    assert!(cluster.say("status").stdout.contains("add a third node, or a witness"));
-    let made = cluster.say("token create --role witness -o json").json();
-    cluster.join(2, made["token"].as_str().expect("a token"));
+    assert!(cluster.run_ok("status").stdout.contains("add a third node, or a witness"));
+    let created = cluster.run_ok("token create --role witness -o json").json();
+    cluster.join(2, created["token"].as_str().expect("a token"));
     cluster.wait_tolerance(0);
-    cluster.say("status --check --wait");
-    assert_eq!(cluster.say("node inspect n3 -o json").json()["role"], "witness");
-    cluster.say("node uncordon n3");
-    cluster.pack(0);
+    cluster.run_ok("status --check --wait");
+    assert_eq!(cluster.run_ok("node inspect n3 -o json").json()["role"], "witness");
+    cluster.run_ok("node uncordon n3");
+    cluster.pack_image(0);
     let machine = cluster.create(0, "db", &["--exclusive", "--env", "PASSWORD=correct-horse"], IDLE);
     cluster.cli(0, &words("machine move db --to n3")).expect_failure("n3 is a witness");
 
     let mut lost = owner(&machine).expect("it runs");
-    for turn in 0..2 {
+    for attempt in 0..2 {
         cluster.kill_host(lost);
-        let left = 1 - lost;
-        cluster.wait_on(left, "db", left);
-        cluster.cli(left, &["tenant", "create", &format!("t{turn}")]).ok();
+        let survivor = 1 - lost;
+        cluster.wait_on(survivor, "db", survivor);
+        cluster.cli(survivor, &["tenant", "create", &format!("t{attempt}")]).ok();
         cluster.start(lost);
         cluster.wait_ready(lost);
-        cluster.wait_tolerance(left);
-        cluster.wait_alive(left, 3);
-        lost = left;
+        cluster.wait_tolerance(survivor);
+        cluster.wait_alive(survivor, 3);
+        lost = survivor;
     }
 
     let has = |at: usize, bytes: &[u8]| {
@@ -51,6 +51,6 @@ fn two_hosts_with_a_witness_go_on_without_either_and_it_knows_no_secret() {
         assert!(has(0, secret) && !has(2, secret), "{secret:?}");
     }
     cluster.cli_stale(2, &words("token create")).expect_failure("");
-    cluster.say("node remove n3 --yes");
-    cluster.say("tenant create alone");
+    cluster.run_ok("node remove n3 --yes");
+    cluster.run_ok("tenant create alone");
 }

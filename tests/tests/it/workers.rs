@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use smartnode_tests::machines::{BEAT, COUNT, IDLE, owner, pid};
+use smartnode_tests::machines::{COUNTER, HEARTBEAT, IDLE, owner, pid};
 use smartnode_tests::{Cluster, http, poll};
 
 /// A cluster of voters and a worker, which is the last node, with an image.
@@ -14,28 +14,28 @@ fn with_worker(voters: usize, tag: &str) -> Cluster {
         let token = cluster.token(1);
         cluster.join(at, &token);
     }
-    let made = cluster.cli(0, &["token", "create", "--role", "worker", "-o", "json"]).ok().json();
-    cluster.join(voters, made["token"].as_str().expect("a token"));
+    let created = cluster.cli(0, &["token", "create", "--role", "worker", "-o", "json"]).ok().json();
+    cluster.join(voters, created["token"].as_str().expect("a token"));
     cluster.wait_ready(voters);
     cluster.wait_alive(0, voters + 1);
     if voters >= 3 {
         cluster.wait_tolerance(0);
     }
-    cluster.pack(0);
+    cluster.pack_image(0);
     cluster
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_worker_runs_machines_reaches_no_further_and_leaves() {
+fn worker_runs_machines_has_no_admin_rights_and_can_leave() {
     let mut cluster = with_worker(1, "worker");
     cluster.create(0, "m", &["--node", "n2", "--secret", "key=/proc/sys/kernel/ostype"], IDLE);
-    let free = cluster.create(0, "free", &["--restart", "always"], COUNT);
+    let free = cluster.create(0, "free", &["--restart", "always"], COUNTER);
     assert_eq!(cluster.exec(0, "m", &["/bin/cat", "/run/secrets/key"]).ok().stdout, "Linux\n");
 
     // It shows the part of the cluster that it knows. For denied commands it names the nodes that may run them.
-    let told = || (!cluster.cli(1, &["status"]).ok().stdout.contains("machines  0")).then_some(());
-    poll::until("it is told of its machine", told);
+    let has_machine = || (!cluster.cli(1, &["status"]).ok().stdout.contains("machines  0")).then_some(());
+    poll::until("it is told of its machine", has_machine);
     let list = cluster.cli(1, &["node", "list", "-o", "json"]).ok();
     assert_eq!(list.json()["partial"], true);
     assert!(list.stderr.contains("run the command on a voter"), "{list:?}");
@@ -53,13 +53,13 @@ fn a_worker_runs_machines_reaches_no_further_and_leaves() {
     if owner(&free) == Some(0) {
         cluster.cli(0, &["machine", "move", "free", "--to", "n2", "--wait"]).ok();
     }
-    let counted = *cluster.counted(0, "free").last().expect("it has counted");
+    let count = *cluster.counter_values(0, "free").last().expect("it has counted");
     cluster.cli(1, &["leave", "--yes"]).ok();
-    cluster.wait_ended(1);
+    cluster.wait_exit(1);
     cluster.wait_alive(0, 1);
     assert_eq!(cluster.expect_running_once(0, "free"), 0);
-    let on = || cluster.counted(0, "free").last().filter(|now| **now > counted).map(drop);
-    poll::until("the counter goes on from where it was", on);
+    let has_advanced = || cluster.counter_values(0, "free").last().filter(|now| **now > count).map(drop);
+    poll::until("the counter goes on from where it was", has_advanced);
     let names = cluster.cli(0, &["node", "list", "-o", "name"]).ok().stdout;
     assert_eq!(names.lines().collect::<Vec<_>>(), ["n1"]);
 }
@@ -75,12 +75,13 @@ fn cut_feed(cluster: &mut Cluster, worker: usize, machine: &str) -> usize {
             cluster.lab.cut(worker, at).expect("nft");
         }
         let label = format!(r#"{{"labels":{{"round":"{round}"}}}}"#);
-        let written = http::ask(&cluster.lab.host(leader).admin_socket(), "PATCH", &path, &[], &label);
+        let written = http::request(&cluster.lab.host(leader).admin_socket(), "PATCH", &path, &[], &label);
         assert_eq!(written.status, 200, "{written:?}");
         let revision = written.json()["revision"].as_u64();
-        let told = || cluster.cli_stale(worker, &["status", "-o", "json"]).ok().json()["applied"].as_u64() >= revision;
+        let is_applied =
+            || cluster.cli_stale(worker, &["status", "-o", "json"]).ok().json()["applied"].as_u64() >= revision;
         // The feed delivers within a tenth of a second, and so many checks take longer.
-        if !(0..30).any(|_| told()) {
+        if !(0..30).any(|_| is_applied()) {
             return leader;
         }
         // The feed came from the leader, so another node must become leader.
@@ -100,48 +101,48 @@ fn cut_feed(cluster: &mut Cluster, worker: usize, machine: &str) -> usize {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_machine_that_leaves_a_worker_whose_feed_lags_runs_once() {
+fn machine_moved_off_a_lagging_worker_runs_once() {
     const WORKER: usize = 3;
     let mut cluster = with_worker(3, "wlag");
-    cluster.create(0, "m", &["--restart", "always"], COUNT);
+    cluster.create(0, "m", &["--restart", "always"], COUNTER);
     if cluster.expect_running_once(0, "m") != WORKER {
         cluster.cli(0, &["machine", "move", "m", "--to", "n4", "--wait"]).ok();
     }
     let machine = cluster.wait_on(0, "m", WORKER).0;
     let id = machine["id"].as_str().expect("an id").to_owned();
     let to = cut_feed(&mut cluster, WORKER, "m");
-    let last = *cluster.counted(to, "m").last().expect("it has counted");
+    let last = *cluster.counter_values(to, "m").last().expect("it has counted");
     cluster.cli(to, &["machine", "move", "m", "--to", &format!("n{}", to + 1), "--wait"]).ok();
     // Longer than the worker's feed waits for a voter that does not answer, and than the interval of its reconciler.
-    poll::stays("it runs at its destination alone", Duration::from_secs(12), || cluster.copies(&id) == [to]);
+    poll::stays("it runs at its destination alone", Duration::from_secs(12), || cluster.supervisor_hosts(&id) == [to]);
     cluster.expect_count_past(to, "m", last + 10);
     cluster.heal();
     assert_eq!(cluster.expect_running_once(0, "m"), to);
     // The worker's copy no longer belongs to a machine of its own. It is set aside, since the worker may not know the
     // owner.
-    let aside = || cluster.quarantined(WORKER, &id).then_some(());
-    poll::until("the worker puts its old disk aside", aside);
+    let is_quarantined = || cluster.has_quarantined(WORKER, &id).then_some(());
+    poll::until("the worker puts its old disk aside", is_quarantined);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn an_exclusive_machine_on_a_worker_beats_while_others_write() {
+fn exclusive_machine_on_worker_is_not_frozen_by_write_load() {
     let cluster = with_worker(1, "wbeat");
     cluster.create(0, "other", &["--node", "n1"], IDLE);
-    let made = cluster.create(0, "m", &["--exclusive", "--node", "n2"], BEAT);
-    let id = made["id"].as_str().expect("an id");
+    let created = cluster.create(0, "m", &["--exclusive", "--node", "n2"], HEARTBEAT);
+    let id = created["id"].as_str().expect("an id");
     let socket = cluster.lab.host(0).admin_socket();
     let mut written = 0;
-    let before = cluster.beats(1, id).len();
+    let before = cluster.heartbeats(1, id).len();
     let mut write = || {
         written += 1;
         let label = format!(r#"{{"labels":{{"n":"{written}"}}}}"#);
-        http::ask(&socket, "PATCH", "/v1/tenants/default/machines/other", &[], &label).status == 200
+        http::request(&socket, "PATCH", "/v1/tenants/default/machines/other", &[], &label).status == 200
     };
     poll::stays("a client writes", Duration::from_secs(15), &mut write);
     // Ensures a minimum number of writes on a slow host.
     assert!((0..200).all(|_| write()), "a write failed");
-    let beats = cluster.beats(1, id);
+    let beats = cluster.heartbeats(1, id);
     let pause = beats[before.saturating_sub(1)..].windows(2).map(|pair| pair[1] - pair[0]).max();
     eprintln!("{written} labels, {} beats, longest pause {pause:?} hundredths", beats.len() - before);
     assert!(beats.len() - before > 100 && pause < Some(150), "it was frozen: {pause:?}");
@@ -149,24 +150,24 @@ fn an_exclusive_machine_on_a_worker_beats_while_others_write() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_worker_whose_daemon_is_killed_during_a_move_settles_it() {
+fn move_settles_after_worker_daemon_is_killed() {
     let mut cluster = with_worker(1, "wkill");
-    cluster.create(0, "m", &["--restart", "always"], COUNT);
+    cluster.create(0, "m", &["--restart", "always"], COUNTER);
     if owner(&cluster.inspect(0, "m").unwrap()) != Some(1) {
         cluster.cli(0, &["machine", "move", "m", "--to", "n2", "--wait"]).ok();
     }
     cluster.wait_on(0, "m", 1);
     cluster.exec(0, "m", &["/bin/dd", "if=/dev/urandom", "of=/blob", "bs=1048576", "count=32"]).ok();
-    let mut last = *cluster.counted(0, "m").last().expect("it has counted");
+    let mut last = *cluster.counter_values(0, "m").last().expect("it has counted");
     let (socket, path) = (cluster.lab.host(0).admin_socket(), "/v1/tenants/default/machines/m/move");
-    let stale = http::ask(&socket, "POST", path, &["If-Match: \"1\""], r#"{"to":"n1"}"#);
+    let stale = http::request(&socket, "POST", path, &["If-Match: \"1\""], r#"{"to":"n1"}"#);
     assert_eq!(stale.status, 412, "{stale:?}");
     // First as the source, then as the destination.
     for (round, to) in [0, 1].into_iter().enumerate() {
         let (key, body) = (format!("Idempotency-Key: move-{round}"), format!(r#"{{"to":"n{}"}}"#, to + 1));
-        let begin = || http::ask(&socket, "POST", path, &[&key], &body);
-        let begun = begin();
-        assert_eq!(begun.status, 202, "{begun:?}");
+        let start_move = || http::request(&socket, "POST", path, &[&key], &body);
+        let started = start_move();
+        assert_eq!(started.status, 202, "{started:?}");
         let moving = |machine: &Value| machine["placement"]["moving_to"].is_string() || owner(machine) == Some(to);
         cluster.wait_machine(0, "m", "is being moved", moving);
         cluster.kill_daemon(1);
@@ -177,27 +178,27 @@ fn a_worker_whose_daemon_is_killed_during_a_move_settles_it() {
         let on = cluster.expect_running_once(0, "m");
         eprintln!("towards n{}: it ended on n{}", to + 1, on + 1);
         cluster.expect_count_past(0, "m", last + 10);
-        assert_eq!(begin().json()["id"], begun.json()["id"], "a repeated request begins no second move");
+        assert_eq!(start_move().json()["id"], started.json()["id"], "a repeated request begins no second move");
         if on != to {
             cluster.cli(0, &["machine", "move", "m", "--to", &format!("n{}", to + 1), "--wait"]).ok();
         }
         assert_eq!(cluster.expect_running_once(0, "m"), to);
-        last = *cluster.counted(0, "m").last().expect("it has counted");
+        last = *cluster.counter_values(0, "m").last().expect("it has counted");
     }
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_worker_s_daemon_that_is_back_changes_nothing_and_ends_its_absence() {
+fn worker_restart_keeps_machines_and_ends_its_absence() {
     let mut cluster = with_worker(1, "wback");
-    let made = cluster.create(0, "m", &["--exclusive", "--node", "n2"], BEAT);
+    let created = cluster.create(0, "m", &["--exclusive", "--node", "n2"], HEARTBEAT);
     cluster.kill_daemon(1);
     cluster.start(1);
     cluster.wait_ready(1);
     cluster.wait_alive(0, 2);
     let after = cluster.wait_on(0, "m", 1).0;
-    assert_eq!(pid(&after), pid(&made), "the machine lived through it");
-    assert_eq!(after["placement"]["epoch"], made["placement"]["epoch"]);
+    assert_eq!(pid(&after), pid(&created), "the machine lived through it");
+    assert_eq!(after["placement"]["epoch"], created["placement"]["epoch"]);
     cluster.stop(1);
     let absent = |cluster: &Cluster| {
         !cluster.cli(0, &["node", "inspect", "n2", "-o", "json"]).ok().json()["absent_until_ms"].is_null()
@@ -205,9 +206,9 @@ fn a_worker_s_daemon_that_is_back_changes_nothing_and_ends_its_absence() {
     assert!(absent(&cluster), "it has announced its absence");
     cluster.start(1);
     cluster.wait_ready(1);
-    poll::within("the absence ends before it expires", fabric::limits::ABSENCE * 3 / 4, || {
+    poll::within("the absence ends before it expires", fabric::limits::ABSENCE_DEFAULT * 3 / 4, || {
         (!absent(&cluster)).then_some(())
     });
     let after = cluster.wait_on(0, "m", 1).0;
-    assert_eq!(pid(&after), pid(&made), "the machine lived through it");
+    assert_eq!(pid(&after), pid(&created), "the machine lived through it");
 }

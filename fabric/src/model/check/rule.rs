@@ -31,11 +31,11 @@ pub fn invalid(field: &'static str, value: impl ToString, rule: impl Into<String
 ///
 /// # Errors
 /// Names the present number.
-pub fn at_most(field: &'static str, have: usize, max: usize, what: &str) -> Result<(), Invalid> {
-    if have <= max {
+pub fn at_most(field: &'static str, count: usize, max: usize, unit: &str) -> Result<(), Invalid> {
+    if count <= max {
         Ok(())
     } else {
-        Err(invalid(field, format!("{have} {what}"), format!("at most {max} are allowed")))
+        Err(invalid(field, format!("{count} {unit}"), format!("at most {max} are allowed")))
     }
 }
 
@@ -43,7 +43,7 @@ pub fn at_most(field: &'static str, have: usize, max: usize, what: &str) -> Resu
 ///
 /// # Errors
 /// When they are too many or too long, or one has a zero byte.
-pub fn texts(field: &'static str, items: &[String], max: usize, bytes_max: usize) -> Result<(), Invalid> {
+pub fn arguments(field: &'static str, items: &[String], max: usize, bytes_max: usize) -> Result<(), Invalid> {
     at_most(field, items.len(), max, "items")?;
     at_most(field, items.iter().map(String::len).sum(), bytes_max, "bytes")?;
     match items.iter().find(|text| text.contains('\0')) {
@@ -56,16 +56,21 @@ pub fn texts(field: &'static str, items: &[String], max: usize, bytes_max: usize
 ///
 /// # Errors
 /// Names the first entry that is too long or not good.
-pub fn list(field: &'static str, items: &[String], form: &str, is_good: impl Fn(&str) -> bool) -> Result<(), Invalid> {
+pub fn list(
+    field: &'static str,
+    items: &[String],
+    expected: &str,
+    is_valid: impl Fn(&str) -> bool,
+) -> Result<(), Invalid> {
     at_most(field, items.len(), LIST_MAX, "entries")?;
-    match items.iter().find(|item| item.len() > ENTRY_BYTES_MAX || !is_good(item)) {
-        Some(item) => Err(invalid(field, format!("{item:?}"), form)),
+    match items.iter().find(|item| item.len() > ENTRY_BYTES_MAX || !is_valid(item)) {
+        Some(item) => Err(invalid(field, format!("{item:?}"), expected)),
         None => Ok(()),
     }
 }
 
 /// Whether names in files, paths and selectors may have this character.
-pub fn plain(byte: u8) -> bool {
+pub fn is_name_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-_./".contains(&byte)
 }
 
@@ -76,7 +81,7 @@ pub fn plain(byte: u8) -> bool {
 pub fn labels(labels: &Labels) -> Result<(), Invalid> {
     at_most("labels", labels.len(), LABELS_MAX, "labels")?;
     for (key, value) in labels {
-        if key.is_empty() || key.len() > LABEL_KEY_BYTES_MAX || !key.bytes().all(plain) {
+        if key.is_empty() || key.len() > LABEL_KEY_BYTES_MAX || !key.bytes().all(is_name_byte) {
             return Err(invalid("labels", format!("{key:?}"), "a key has 1 to 63 of A-Z, a-z, 0-9, -, _, . and /"));
         }
         if value.len() > LABEL_VALUE_BYTES_MAX || value.chars().any(char::is_control) {

@@ -24,11 +24,11 @@ impl Domain {
     /// Parses a domain in any accepted spelling; none when the text is malformed. `Display` gives its one canonical
     /// form.
     pub fn parse(text: &str) -> Option<Self> {
-        let (place, port) = match text.rsplit_once('=') {
-            Some((place, port)) => (place, Some(port.parse::<u16>().ok().filter(|port| *port > 0)?)),
+        let (host_path, port) = match text.rsplit_once('=') {
+            Some((host_path, port)) => (host_path, Some(port.parse::<u16>().ok().filter(|port| *port > 0)?)),
             None => (text, None),
         };
-        let (host, path) = place.split_once('/').unwrap_or((place, ""));
+        let (host, path) = host_path.split_once('/').unwrap_or((host_path, ""));
         let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
         let path = match path.strip_suffix('/').unwrap_or(path) {
             "" => String::new(),
@@ -38,7 +38,7 @@ impl Domain {
     }
 
     /// Host and path together.
-    pub fn place(&self) -> String {
+    pub fn host_path(&self) -> String {
         format!("{}{}", self.host, self.path)
     }
 }
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_domain_has_one_form_however_it_is_typed() {
+    fn domains_are_normalized() {
         for (typed, form) in [
             ("shop.example.org", "shop.example.org"),
             ("Shop.Example.ORG./", "shop.example.org"),
@@ -89,11 +89,11 @@ mod tests {
             assert_eq!(Domain::parse(typed).map(|domain| domain.to_string()).as_deref(), Some(form), "{typed}");
         }
         let domain = Domain::parse("a.example/b=9").unwrap();
-        assert_eq!((domain.place().as_str(), domain.port), ("a.example/b", Some(9)));
+        assert_eq!((domain.host_path().as_str(), domain.port), ("a.example/b", Some(9)));
     }
 
     #[test]
-    fn what_no_browser_asks_for_is_refused() {
+    fn malformed_domains_are_rejected() {
         let long = "x".repeat(64);
         for bad in [
             "",

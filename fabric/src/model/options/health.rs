@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::limits::{COMMAND_ARGS_MAX, COMMAND_BYTES_MAX};
 use crate::model::check::Invalid;
-use crate::model::check::rule::{invalid, texts};
+use crate::model::check::rule::{arguments, invalid};
 
 /// Longest time that a field of a health check may have.
 const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -44,7 +44,7 @@ fn is_zero(number: &u64) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Probe {
     /// Runs a program in the machine: healthy when it ends with 0.
-    Program(Vec<String>),
+    Exec(Vec<String>),
     /// Connects to a TCP port of the machine.
     Tcp(u16),
     /// Requests a path by HTTP: healthy when the status of the answer is 200 to 399.
@@ -53,9 +53,9 @@ pub enum Probe {
 
 impl HealthCheck {
     /// Default time between two checks, and default time-out of a check.
-    const USUAL: Duration = Duration::from_secs(30);
+    const DEFAULT_DURATION: Duration = Duration::from_secs(30);
     /// Default number of failures in a row that make a machine unhealthy.
-    const RETRIES: u64 = 3;
+    const DEFAULT_RETRIES: u64 = 3;
 
     /// Whether no field has a value.
     pub fn is_default(&self) -> bool {
@@ -69,12 +69,12 @@ impl HealthCheck {
     pub fn probe(&self) -> Result<Option<Probe>, &'static str> {
         const FORMS: &str =
             "[\"CMD\", PROGRAM, ARG...], [\"CMD-SHELL\", LINE], [\"TCP\", PORT], [\"HTTP\", PORT, PATH] or [\"NONE\"]";
-        let words: Vec<&str> = self.test.iter().map(String::as_str).collect();
+        let args: Vec<&str> = self.test.iter().map(String::as_str).collect();
         let port = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0).ok_or(FORMS);
-        Ok(Some(match words[..] {
+        Ok(Some(match args[..] {
             [] | ["NONE"] => return Ok(None),
-            ["CMD", program, ..] if !program.is_empty() => Probe::Program(self.test[1..].to_vec()),
-            ["CMD-SHELL", line] => Probe::Program(["/bin/sh", "-c", line].map(str::to_owned).to_vec()),
+            ["CMD", program, ..] if !program.is_empty() => Probe::Exec(self.test[1..].to_vec()),
+            ["CMD-SHELL", line] => Probe::Exec(["/bin/sh", "-c", line].map(str::to_owned).to_vec()),
             ["TCP", number] => Probe::Tcp(port(number)?),
             ["HTTP", number] => Probe::Http(port(number)?, "/".to_owned()),
             ["HTTP", number, path] if path.starts_with('/') && !path.contains(|c: char| c.is_control() || c == ' ') => {
@@ -86,20 +86,21 @@ impl HealthCheck {
 
     /// This check, with missing values from the image, or else the defaults. All fields are empty when there is nothing
     /// to check.
-    pub fn over(&self, image: &HealthCheck) -> HealthCheck {
+    pub fn with_defaults(&self, image: &HealthCheck) -> HealthCheck {
         let test = if self.test.is_empty() { &image.test } else { &self.test };
         if matches!(test.first().map(String::as_str), None | Some("NONE")) {
             return HealthCheck::default();
         }
-        let usual_ms = Self::USUAL.as_millis() as u64;
-        let first = |own: u64, image: u64, usual: u64| [own, image, usual].into_iter().find(|n| *n > 0).unwrap_or(0);
+        let default_ms = Self::DEFAULT_DURATION.as_millis() as u64;
+        let first_set =
+            |own: u64, image: u64, default: u64| [own, image, default].into_iter().find(|n| *n > 0).unwrap_or(0);
         HealthCheck {
             test: test.clone(),
             // An image must not keep the host busy with an interval of less than a second.
-            interval_ms: first(self.interval_ms, image.interval_ms, usual_ms).max(1_000),
-            timeout_ms: first(self.timeout_ms, image.timeout_ms, usual_ms),
-            start_period_ms: first(self.start_period_ms, image.start_period_ms, 0),
-            retries: first(self.retries, image.retries, Self::RETRIES),
+            interval_ms: first_set(self.interval_ms, image.interval_ms, default_ms).max(1_000),
+            timeout_ms: first_set(self.timeout_ms, image.timeout_ms, default_ms),
+            start_period_ms: first_set(self.start_period_ms, image.start_period_ms, 0),
+            retries: first_set(self.retries, image.retries, Self::DEFAULT_RETRIES),
             report_only: self.report_only,
         }
     }
@@ -109,7 +110,7 @@ impl HealthCheck {
     /// # Errors
     /// Names the first one that breaks a rule.
     pub(in crate::model) fn check(&self) -> Result<(), Invalid> {
-        texts("health.test", &self.test, COMMAND_ARGS_MAX, COMMAND_BYTES_MAX)?;
+        arguments("health.test", &self.test, COMMAND_ARGS_MAX, COMMAND_BYTES_MAX)?;
         self.probe().map_err(|forms| invalid("health.test", format!("{:?}", self.test), forms))?;
         let interval = Duration::from_millis(self.interval_ms);
         if self.interval_ms > 0 && !(INTERVAL_MIN..=TIME_MAX).contains(&interval) {
@@ -197,13 +198,13 @@ pub struct StatusDetails {
 mod tests {
     use super::*;
 
-    fn check(words: &[&str]) -> HealthCheck {
-        HealthCheck { test: words.iter().map(|word| (*word).to_owned()).collect(), ..HealthCheck::default() }
+    fn check(args: &[&str]) -> HealthCheck {
+        HealthCheck { test: args.iter().map(|word| (*word).to_owned()).collect(), ..HealthCheck::default() }
     }
 
     #[test]
-    fn a_test_has_the_forms_of_images_and_two_more() {
-        let program = |words: &[&str]| Ok(Some(Probe::Program(words.iter().map(|word| (*word).to_owned()).collect())));
+    fn parses_docker_tcp_and_http_checks() {
+        let program = |args: &[&str]| Ok(Some(Probe::Exec(args.iter().map(|word| (*word).to_owned()).collect())));
         assert_eq!(check(&["CMD", "/check", "-v"]).probe(), program(&["/check", "-v"]));
         assert_eq!(check(&["CMD-SHELL", "a || b"]).probe(), program(&["/bin/sh", "-c", "a || b"]));
         assert_eq!(check(&["TCP", "80"]).probe(), Ok(Some(Probe::Tcp(80))));
@@ -215,19 +216,22 @@ mod tests {
     }
 
     #[test]
-    fn the_image_speaks_where_the_machine_is_silent() {
+    fn unset_fields_are_inherited_from_the_image() {
         let image = HealthCheck { interval_ms: 5_000, retries: 9, ..check(&["CMD", "/image"]) };
         let own = HealthCheck { retries: 2, ..HealthCheck::default() };
-        let both = own.over(&image);
+        let both = own.with_defaults(&image);
         assert_eq!(
             (both.test[1].as_str(), both.interval_ms, both.timeout_ms, both.retries),
             ("/image", 5_000, 30_000, 2)
         );
-        assert!(check(&["NONE"]).over(&image).is_default() && own.over(&HealthCheck::default()).is_default());
+        assert!(
+            check(&["NONE"]).with_defaults(&image).is_default()
+                && own.with_defaults(&HealthCheck::default()).is_default()
+        );
     }
 
     #[test]
-    fn past_runs_survive_their_file_and_damage_loses_them_alone() {
+    fn past_runs_round_trip_and_ignore_corrupt_data() {
         let runs = [PastRun { exit_code: 3, last_lines: vec!["no luck".into()], ..PastRun::default() }];
         assert_eq!(PastRun::read(&PastRun::write(&runs)), runs);
         assert_eq!(PastRun::read(b"[{"), []);

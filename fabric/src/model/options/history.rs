@@ -9,7 +9,7 @@ const FAILED_ON_MAX: usize = 32;
 
 /// A disk that a machine has left behind on a dead node.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct LeftDisk {
+pub struct AbandonedDisk {
     /// Name of that node, or its short id when it had already left the cluster.
     pub node: String,
     /// The machine's epoch there.
@@ -45,7 +45,7 @@ pub struct PastMove {
 pub struct MachineHistory {
     /// The last disk that the machine left behind.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub left_disk: Option<LeftDisk>,
+    pub left_disk: Option<AbandonedDisk>,
     /// Its last moves, the latest one last.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<PastMove>,
@@ -56,25 +56,25 @@ pub struct MachineHistory {
 
 impl MachineHistory {
     /// Whether the machine continues without the disk that it had in this epoch.
-    pub fn leaves(&self, epoch: u64) -> bool {
-        self.left_disk.as_ref().is_some_and(|left| left.epoch == epoch)
+    pub fn abandoned_disk_in(&self, epoch: u64) -> bool {
+        self.left_disk.as_ref().is_some_and(|disk| disk.epoch == epoch)
     }
 
     /// Notes a move and drops the oldest one if there are too many.
-    pub fn note_move(&mut self, made: PastMove) {
-        self.moves.push(made);
-        let over = self.moves.len().saturating_sub(MOVES_MAX);
-        self.moves.drain(..over);
+    pub fn record_move(&mut self, past_move: PastMove) {
+        self.moves.push(past_move);
+        let excess = self.moves.len().saturating_sub(MOVES_MAX);
+        self.moves.drain(..excess);
     }
 
     /// How recently the machine has failed to start on a node: 0 for never, and a greater number the more recent it
     /// was. Placement prefers nodes with a smaller number.
-    pub fn failed_lately(&self, node: NodeId) -> usize {
+    pub fn failure_recency(&self, node: NodeId) -> usize {
         self.failed_on.iter().position(|failed| *failed == node).map_or(0, |at| at + 1)
     }
 
     /// Notes that the machine has failed to start on a node, and forgets the earliest such node if there are too many.
-    pub fn note_failure(&mut self, node: NodeId) {
+    pub fn record_failure(&mut self, node: NodeId) {
         self.failed_on.retain(|failed| *failed != node);
         if self.failed_on.len() == FAILED_ON_MAX {
             self.failed_on.remove(0);
@@ -93,20 +93,20 @@ mod tests {
         let mut history = MachineHistory::default();
         for epoch in 1..=MOVES_MAX as u64 + 2 {
             let (from, to) = ("n1".into(), "n2".into());
-            history.note_move(PastMove { from, to, epoch, at_ms: 0, outage_ms: None, sync_ms: 0 });
+            history.record_move(PastMove { from, to, epoch, at_ms: 0, outage_ms: None, sync_ms: 0 });
         }
-        assert_eq!(history.moves.iter().map(|made| made.epoch).collect::<Vec<_>>(), [3, 4, 5, 6, 7]);
+        assert_eq!(history.moves.iter().map(|past_move| past_move.epoch).collect::<Vec<_>>(), [3, 4, 5, 6, 7]);
     }
 
     #[test]
-    fn it_stands_among_the_options_as_every_version_reads_it() {
+    fn history_is_flattened_into_the_options_json() {
         let text = r#"{"colour":"red","failed_on":["NODE"],"left_disk":{"epoch":3,"node":"n2","since_ms":1800000000000},
             "moves":[{"at_ms":1,"epoch":3,"from":"n1","outage_ms":9,"sync_ms":2,"to":"n2"}],"workdir":"/srv"}"#;
         let text = text.replace("NODE", &NodeId([7; 32]).to_string());
         let options: MachineOptions = serde_json::from_str(&text).unwrap();
         let history = &options.history;
-        assert!(history.leaves(3) && !history.leaves(4));
-        assert_eq!((history.moves[0].outage_ms, history.failed_lately(NodeId([7; 32]))), (Some(9), 1));
+        assert!(history.abandoned_disk_in(3) && !history.abandoned_disk_in(4));
+        assert_eq!((history.moves[0].outage_ms, history.failure_recency(NodeId([7; 32]))), (Some(9), 1));
         assert_eq!(options.unknown.keys().collect::<Vec<_>>(), ["colour"]);
         assert_eq!(serde_json::to_value(&options).unwrap(), serde_json::from_str::<serde_json::Value>(&text).unwrap());
     }

@@ -33,7 +33,7 @@ pub struct ImageConfig {
 impl ImageConfig {
     /// Program and arguments of a machine. The machine's command replaces the image's command and keeps its entry
     /// point; the machine's own entry point replaces both.
-    pub fn command_of(&self, spec: &MachineSpec) -> Vec<String> {
+    pub fn resolve_command(&self, spec: &MachineSpec) -> Vec<String> {
         let (entrypoint, command) = match &spec.options.entrypoint {
             Some(own) => (own, &spec.command),
             None if spec.command.is_empty() => (&self.entrypoint, &self.command),
@@ -45,22 +45,22 @@ impl ImageConfig {
     }
 
     /// The machine's options, with the image's values where the machine sets none.
-    pub fn options_of(&self, spec: &MachineSpec) -> MachineOptions {
-        let first = |own: &String, image: &String| if own.is_empty() { image.clone() } else { own.clone() };
+    pub fn resolve_options(&self, spec: &MachineSpec) -> MachineOptions {
+        let first_set = |own: &String, image: &String| if own.is_empty() { image.clone() } else { own.clone() };
         let own = &spec.options;
-        let program = self.command_of(spec).into_iter().next().unwrap_or_default();
-        let mut health = own.health.over(&self.health);
+        let program = self.resolve_command(spec).into_iter().next().unwrap_or_default();
+        let mut health = own.health.with_defaults(&self.health);
         if let ([form, line], false) = (&health.test[..], self.shell.is_empty())
             && form == "CMD-SHELL"
         {
             health.test = [&["CMD".to_owned()], &self.shell[..], std::slice::from_ref(line)].concat();
         }
         MachineOptions {
-            user: first(&own.user, &self.user),
-            workdir: first(&own.workdir, &self.workdir),
-            stop_signal: first(&own.stop_signal, &self.stop_signal),
+            user: first_set(&own.user, &self.user),
+            workdir: first_set(&own.workdir, &self.workdir),
+            stop_signal: first_set(&own.stop_signal, &self.stop_signal),
             health,
-            init: if own.init == Init::Auto { Init::of(&program) } else { own.init },
+            init: if own.init == Init::Auto { Init::for_command(&program) } else { own.init },
             ..own.clone()
         }
     }
@@ -70,42 +70,42 @@ impl ImageConfig {
 mod tests {
     use super::*;
 
-    fn words(words: &[&str]) -> Vec<String> {
+    fn strings(words: &[&str]) -> Vec<String> {
         words.iter().map(|word| (*word).to_owned()).collect()
     }
 
     #[test]
-    fn a_command_keeps_the_entry_point_and_an_entry_point_replaces_both() {
+    fn command_and_entrypoint_override_as_in_docker() {
         let image =
-            ImageConfig { entrypoint: words(&["/run", "-v"]), command: words(&["serve"]), ..Default::default() };
-        let of = |entrypoint: Option<&[&str]>, command: &[&str]| {
+            ImageConfig { entrypoint: strings(&["/run", "-v"]), command: strings(&["serve"]), ..Default::default() };
+        let resolve = |entrypoint: Option<&[&str]>, command: &[&str]| {
             let mut spec = MachineSpec::new("web".parse().unwrap());
-            (spec.options.entrypoint, spec.command) = (entrypoint.map(words), words(command));
-            image.command_of(&spec)
+            (spec.options.entrypoint, spec.command) = (entrypoint.map(strings), strings(command));
+            image.resolve_command(&spec)
         };
-        assert_eq!(of(None, &[]), words(&["/run", "-v", "serve"]));
-        assert_eq!(of(None, &["check"]), words(&["/run", "-v", "check"]));
-        assert_eq!(of(Some(&["/bin/sh"]), &[]), words(&["/bin/sh"]));
-        assert_eq!(of(Some(&[]), &["ls", "/"]), words(&["ls", "/"]));
-        let emptied = ImageConfig { entrypoint: words(&[""]), ..image.clone() };
-        assert_eq!(emptied.command_of(&MachineSpec::new("web".parse().unwrap())), words(&["serve"]));
+        assert_eq!(resolve(None, &[]), strings(&["/run", "-v", "serve"]));
+        assert_eq!(resolve(None, &["check"]), strings(&["/run", "-v", "check"]));
+        assert_eq!(resolve(Some(&["/bin/sh"]), &[]), strings(&["/bin/sh"]));
+        assert_eq!(resolve(Some(&[]), &["ls", "/"]), strings(&["ls", "/"]));
+        let emptied = ImageConfig { entrypoint: strings(&[""]), ..image.clone() };
+        assert_eq!(emptied.resolve_command(&MachineSpec::new("web".parse().unwrap())), strings(&["serve"]));
     }
 
     #[test]
-    fn the_line_of_a_health_check_runs_in_the_images_shell() {
-        let image = ImageConfig { shell: words(&["/bin/bash", "-ec"]), ..Default::default() };
+    fn shell_health_check_uses_the_image_shell() {
+        let image = ImageConfig { shell: strings(&["/bin/bash", "-ec"]), ..Default::default() };
         let mut spec = MachineSpec::new("web".parse().unwrap());
-        spec.options.health.test = words(&["CMD-SHELL", "true"]);
-        assert_eq!(image.options_of(&spec).health.test, words(&["CMD", "/bin/bash", "-ec", "true"]));
+        spec.options.health.test = strings(&["CMD-SHELL", "true"]);
+        assert_eq!(image.resolve_options(&spec).health.test, strings(&["CMD", "/bin/bash", "-ec", "true"]));
     }
 
     #[test]
-    fn the_images_words_hold_where_the_machine_has_none() {
+    fn unset_options_are_inherited_from_the_image() {
         let image = ImageConfig { user: "nginx".into(), workdir: "/srv".into(), ..Default::default() };
         let mut spec = MachineSpec::new("web".parse().unwrap());
         spec.options.user = "1000:1000".into();
-        spec.command = words(&["/lib/systemd/systemd"]);
-        let options = image.options_of(&spec);
+        spec.command = strings(&["/lib/systemd/systemd"]);
+        let options = image.resolve_options(&spec);
         assert_eq!((options.user.as_str(), options.workdir.as_str()), ("1000:1000", "/srv"));
         assert_eq!(options.init, Init::Systemd);
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::GivenFile;
+use super::InlineFile;
 use crate::model::Name;
 use crate::model::check::Invalid;
 
@@ -14,25 +14,25 @@ pub const SECRET_BYTES_MAX: usize = 64 * 1024;
 
 /// A secret of the machine's tenant: `db` for its present version, `db@3` for its third one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SecretUse {
+pub struct SecretRef {
     /// Its name.
     pub name: Name,
     /// Version of the value; none until the ledger has noted which version is meant.
     pub version: Option<u64>,
 }
 
-impl SecretUse {
+impl SecretRef {
     /// Parses a reference to a secret; none when the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (name, version) = match text.split_once('@') {
             Some((name, version)) => (name, Some(version.parse().ok()?)),
             None => (text, None),
         };
-        Some(SecretUse { name: name.parse().ok()?, version })
+        Some(SecretRef { name: name.parse().ok()?, version })
     }
 }
 
-impl fmt::Display for SecretUse {
+impl fmt::Display for SecretRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.version {
             Some(version) => write!(f, "{}@{version}", self.name),
@@ -42,7 +42,7 @@ impl fmt::Display for SecretUse {
 }
 
 /// Path of a secret's file when the spec names none, in the form of a [`GivenFile`].
-pub fn secret_place(name: &str) -> String {
+pub fn default_secret_mount(name: &str) -> String {
     format!("/run/secrets/{name}:ro")
 }
 
@@ -56,15 +56,15 @@ pub fn check_secrets(secrets: &BTreeMap<String, String>) -> Result<(), Invalid> 
         return invalid(format!("{} secrets", secrets.len()), format!("at most {SECRETS_MAX} are allowed"));
     }
     let mut paths = BTreeSet::new();
-    for (place, secret) in secrets {
-        let Some(file) = GivenFile::parse(place).filter(|file| !file.hex) else {
-            return invalid(format!("{place:?}"), "PATH[:OPTIONS], with options such as mode=400, uid=1000".to_owned());
+    for (mount, secret) in secrets {
+        let Some(file) = InlineFile::parse(mount).filter(|file| !file.hex) else {
+            return invalid(format!("{mount:?}"), "PATH[:OPTIONS], with options such as mode=400, uid=1000".to_owned());
         };
-        if SecretUse::parse(secret).is_none() {
+        if SecretRef::parse(secret).is_none() {
             return invalid(format!("{secret:?}"), "the name of a secret, or NAME@VERSION".to_owned());
         }
         if !paths.insert(file.path) {
-            return invalid(format!("{place:?}"), "a path of its own for each".to_owned());
+            return invalid(format!("{mount:?}"), "a path of its own for each".to_owned());
         }
     }
     Ok(())
@@ -75,22 +75,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_named_with_its_value_or_without() {
+    fn secret_reference_has_an_optional_version() {
         for text in ["db", "db@3"] {
-            assert_eq!(SecretUse::parse(text).unwrap().to_string(), text);
+            assert_eq!(SecretRef::parse(text).unwrap().to_string(), text);
         }
         for bad in ["", "@3", "db@", "db@new", "DB", "db@3@4"] {
-            assert_eq!(SecretUse::parse(bad), None, "{bad}");
+            assert_eq!(SecretRef::parse(bad), None, "{bad}");
         }
     }
 
     #[test]
-    fn each_secret_has_a_file_of_its_own() {
+    fn secret_paths_must_be_valid_and_unique() {
         let check = |secrets: &[(&str, &str)]| {
-            let named = secrets.iter().map(|(place, secret)| ((*place).to_owned(), (*secret).to_owned()));
+            let named = secrets.iter().map(|(mount, secret)| ((*mount).to_owned(), (*secret).to_owned()));
             check_secrets(&named.collect()).map_err(|invalid| invalid.value)
         };
-        assert_eq!(check(&[(&secret_place("db"), "db"), ("/etc/key:mode=400,uid=5", "db@1")]), Ok(()));
+        assert_eq!(check(&[(&default_secret_mount("db"), "db"), ("/etc/key:mode=400,uid=5", "db@1")]), Ok(()));
         assert_eq!(check(&[("etc/key", "db")]), Err("\"etc/key\"".into()));
         assert_eq!(check(&[("/key:hex", "db")]), Err("\"/key:hex\"".into()));
         assert_eq!(check(&[("/key", "a value")]), Err("\"a value\"".into()));

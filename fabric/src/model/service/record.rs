@@ -6,7 +6,7 @@ use rkyv::with::Skip;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{ServiceOptions, ServiceSpec, UpdateOrder};
-use crate::extension::{Extensible, Whole};
+use crate::extension::{Extensible, WithExtension};
 use crate::ids::{Digest, MachineId, NodeId};
 use crate::model::{MachineSpec, Name};
 use crate::records;
@@ -22,7 +22,7 @@ pub struct TemplateV1 {
     /// Its number, which stays the same when a service returns to it.
     pub number: u64,
     /// The spec of each machine.
-    #[rkyv(with = Whole)]
+    #[rkyv(with = WithExtension)]
     pub machine: MachineSpec,
     /// Digest of its image.
     pub image: Digest,
@@ -45,7 +45,7 @@ pub struct ServiceMemberV1 {
     pub run: u64,
     /// Since when it is being replaced, Unix milliseconds. Ports and names lead to other machines, and it finishes its
     /// requests.
-    pub leaving_ms: Option<u64>,
+    pub drain_start_ms: Option<u64>,
 }
 /// Current version of a machine of a service.
 pub type ServiceMember = ServiceMemberV1;
@@ -89,7 +89,7 @@ pub struct JobRunV1 {
     /// When it was due, Unix milliseconds.
     pub due_ms: u64,
     /// When it began, Unix milliseconds.
-    pub begun_ms: u64,
+    pub started_ms: u64,
     /// How often it was tried.
     pub tries: u32,
     /// No retry before this time, Unix milliseconds.
@@ -112,16 +112,16 @@ pub struct ServiceRecordV1 {
     /// Unique among the tenant's services.
     pub name: Name,
     /// The spec that the tenant asked for.
-    #[rkyv(with = Whole)]
+    #[rkyv(with = WithExtension)]
     pub spec: ServiceSpec,
     /// Digest of the image, resolved when the spec was set.
     pub image: Digest,
     /// Number of the present template, which consists of `spec.machine` and `image`.
     pub template: u64,
     /// The largest template number so far.
-    pub templates: u64,
+    pub highest_template: u64,
     /// The last template whose machines were all ready.
-    pub proven: Option<u64>,
+    pub last_good: Option<u64>,
     /// Earlier templates, the latest one last.
     pub history: Vec<Template>,
     /// Progress of the present update.
@@ -129,7 +129,7 @@ pub struct ServiceRecordV1 {
     /// Its machines, including those that are being replaced.
     pub members: BTreeMap<MachineId, ServiceMember>,
     /// Number of machines that the load asks for, when the service scales.
-    pub scaled: u32,
+    pub scaled_replicas: u32,
     /// When that number last changed, Unix milliseconds.
     pub scaled_ms: u64,
     /// Runs of a job, the latest one last.
@@ -137,7 +137,7 @@ pub struct ServiceRecordV1 {
     /// Grows with every step of the caretakers, so that each step is decided from the result of the one before.
     pub steps: u64,
     /// Why one of its machines cannot be made.
-    pub waiting: Option<String>,
+    pub wait_reason: Option<String>,
     /// Steps that failed in a row, for back-off.
     pub failures: u32,
     /// No new machine before this time, Unix milliseconds.
@@ -173,19 +173,19 @@ impl ServiceRecordV1 {
         ServiceRecordV1 {
             tenant,
             name,
-            scaled: spec.replicas,
+            scaled_replicas: spec.replicas,
             spec,
             image,
             template: 1,
-            templates: 1,
-            proven: None,
+            highest_template: 1,
+            last_good: None,
             history: Vec::new(),
             rollout: Rollout { state, since_ms: created_ms, reason: None },
             members: BTreeMap::new(),
             scaled_ms: created_ms,
             runs: Vec::new(),
             steps: 0,
-            waiting: None,
+            wait_reason: None,
             failures: 0,
             not_before_ms: 0,
             created_ms,
@@ -196,14 +196,14 @@ impl ServiceRecordV1 {
 
     /// Number of machines that the service is to have, unless every node has one.
     pub fn replicas(&self) -> u32 {
-        match self.spec.follows() {
-            Some(scaling) => self.scaled.clamp(scaling.min, scaling.max.max(scaling.min)),
+        match self.spec.effective_scaling() {
+            Some(scaling) => self.scaled_replicas.clamp(scaling.min, scaling.max.max(scaling.min)),
             None => self.spec.replicas,
         }
     }
 
     /// The spec and the image's digest of a template.
-    pub fn made_of(&self, template: u64) -> Option<(&MachineSpec, Digest)> {
+    pub fn find_template(&self, template: u64) -> Option<(&MachineSpec, Digest)> {
         if template == self.template {
             return Some((&self.spec.machine, self.image));
         }
@@ -221,55 +221,57 @@ impl ServiceRecordV1 {
     ///
     /// During an update there may be some more, so that new machines become ready before old ones go; or no more, when
     /// the old ones have to be gone first. For `has_groups` see [`ServiceSpec::order_in`].
-    pub fn is_full(&self, has_groups: bool, gone: &BTreeSet<MachineId>, node: Option<NodeId>) -> bool {
+    pub fn is_full(&self, has_groups: bool, deleting: &BTreeSet<MachineId>, node: Option<NodeId>) -> bool {
         let stop_first = self.spec.order_in(has_groups) == UpdateOrder::StopFirst;
-        let there =
-            |(id, member): &(&MachineId, &ServiceMember)| member.node == node && (stop_first || !gone.contains(*id));
-        let there = self.members.iter().filter(there).count();
-        let wanted = if self.spec.every_node { 1 } else { self.replicas() as usize };
-        let more = match (stop_first, self.spec.every_node) {
+        let existing = |(id, member): &(&MachineId, &ServiceMember)| {
+            member.node == node && (stop_first || !deleting.contains(*id))
+        };
+        let existing = self.members.iter().filter(existing).count();
+        let desired = if self.spec.every_node { 1 } else { self.replicas() as usize };
+        let surge = match (stop_first, self.spec.every_node) {
             (true, _) => 0,
             (false, true) => 1,
             (false, false) => self.spec.update.parallelism as usize,
         };
-        there >= wanted + more
+        existing >= desired + surge
     }
 
     /// Leaving machines that finish their requests without holding up the next ones: as many as are replaced at the same
     /// time. [`is_full`](Self::is_full) takes them with those in `gone`, which are being deleted.
-    pub fn set_aside(&self, gone: &BTreeSet<MachineId>) -> Vec<MachineId> {
-        let leaving = self.members.iter().filter(|(id, member)| member.leaving_ms.is_some() && !gone.contains(*id));
-        leaving.map(|(id, _)| *id).take(self.spec.update.parallelism as usize).collect()
+    pub fn surplus_draining(&self, deleting: &BTreeSet<MachineId>) -> Vec<MachineId> {
+        let draining =
+            self.members.iter().filter(|(id, member)| member.drain_start_ms.is_some() && !deleting.contains(*id));
+        draining.map(|(id, _)| *id).take(self.spec.update.parallelism as usize).collect()
     }
 
     /// Makes this the present template. The service can return to its earlier templates.
-    pub fn adopt(&mut self, machine: MachineSpec, image: Digest, now_ms: u64) {
-        let known = self.history.iter().position(|earlier| earlier.machine == machine && earlier.image == image);
-        let number = match known {
+    pub fn set_template(&mut self, machine: MachineSpec, image: Digest, now_ms: u64) {
+        let existing = self.history.iter().position(|earlier| earlier.machine == machine && earlier.image == image);
+        let number = match existing {
             Some(at) => self.history.remove(at).number,
-            None => self.templates + 1,
+            None => self.highest_template + 1,
         };
-        self.templates = self.templates.max(number);
-        let before = Template {
+        self.highest_template = self.highest_template.max(number);
+        let previous = Template {
             number: std::mem::replace(&mut self.template, number),
             machine: std::mem::replace(&mut self.spec.machine, machine),
             image: std::mem::replace(&mut self.image, image),
             until_ms: now_ms,
         };
-        self.history.push(before);
+        self.history.push(previous);
         if self.history.len() > HISTORY_MAX {
             // The last good template is kept, since a rollback needs it.
-            let oldest = self.history.iter().position(|earlier| Some(earlier.number) != self.proven);
+            let oldest = self.history.iter().position(|earlier| Some(earlier.number) != self.last_good);
             self.history.remove(oldest.unwrap_or(0));
         }
     }
 
     /// Returns to an earlier template. False when that is no longer kept.
-    pub fn return_to(&mut self, template: u64, now_ms: u64) -> bool {
+    pub fn roll_back_to(&mut self, template: u64, now_ms: u64) -> bool {
         let Some(earlier) = self.history.iter().find(|earlier| earlier.number == template).cloned() else {
             return false;
         };
-        self.adopt(earlier.machine, earlier.image, now_ms);
+        self.set_template(earlier.machine, earlier.image, now_ms);
         true
     }
 
@@ -310,28 +312,28 @@ mod tests {
     fn record() -> ServiceRecord {
         let spec = ServiceSpec { replicas: 3, ..ServiceSpec::new(machine("v1")) };
         let key = ("acme".parse().unwrap(), "web".parse().unwrap());
-        ServiceRecord { proven: Some(1), revision: 1, ..ServiceRecord::new(key, spec, Digest([1; 32]), 0) }
+        ServiceRecord { last_good: Some(1), revision: 1, ..ServiceRecord::new(key, spec, Digest([1; 32]), 0) }
     }
 
     fn member(node: Option<NodeId>) -> ServiceMember {
-        ServiceMember { number: 1, template: 1, node, run: 0, leaving_ms: None }
+        ServiceMember { number: 1, template: 1, node, run: 0, drain_start_ms: None }
     }
 
     #[test]
-    fn a_template_has_its_number_back_when_a_service_returns_to_it() {
+    fn rollback_restores_the_template_number() {
         let mut service = record();
-        service.adopt(machine("v2"), Digest([1; 32]), 5);
+        service.set_template(machine("v2"), Digest([1; 32]), 5);
         assert_eq!((service.template, service.history.len()), (2, 1));
-        assert!(service.return_to(1, 6) && !service.return_to(7, 6));
-        assert_eq!((service.template, service.templates, &service.spec.machine), (1, 2, &machine("v1")));
-        service.adopt(machine("v1"), Digest([2; 32]), 7);
+        assert!(service.roll_back_to(1, 6) && !service.roll_back_to(7, 6));
+        assert_eq!((service.template, service.highest_template, &service.spec.machine), (1, 2, &machine("v1")));
+        service.set_template(machine("v1"), Digest([2; 32]), 7);
         assert_eq!(service.template, 3, "another content under the same name");
-        assert_eq!(service.made_of(1), Some((&machine("v1"), Digest([1; 32]))));
+        assert_eq!(service.find_template(1), Some((&machine("v1"), Digest([1; 32]))));
         assert_eq!(decode::<ServiceRecord>(&encode(&service)), Ok(service));
     }
 
     #[test]
-    fn the_addresses_of_a_service_survive_in_its_record() {
+    fn service_addresses_round_trip() {
         let mut service = record();
         let addresses = vec!["10.0.200.1".parse().unwrap(), "fd00::8000:0:0:1".parse().unwrap()];
         service.options.addresses.insert(Vni::new(7).unwrap(), addresses);
@@ -342,13 +344,13 @@ mod tests {
     }
 
     #[test]
-    fn the_way_back_is_not_forgotten() {
+    fn last_good_template_is_never_evicted() {
         let mut service = record();
         for version in 2..20 {
-            service.adopt(machine(&format!("v{version}")), Digest([1; 32]), version);
+            service.set_template(machine(&format!("v{version}")), Digest([1; 32]), version);
         }
         assert_eq!((service.history.len(), service.history[0].number), (HISTORY_MAX, 1));
-        assert!(service.return_to(1, 20));
+        assert!(service.roll_back_to(1, 20));
     }
 
     #[test]
@@ -372,25 +374,25 @@ mod tests {
     }
 
     #[test]
-    fn as_many_machines_finish_their_requests_aside_as_are_replaced_at_once() {
+    fn surplus_draining_is_limited_by_parallelism() {
         let mut service = record();
         let ids = [1, 2, 3, 4].map(|n| MachineId([n; 16]));
         service.members = ids.iter().map(|id| (*id, member(None))).collect();
-        let mut gone = BTreeSet::new();
-        assert_eq!(service.set_aside(&gone), []);
+        let mut deleting = BTreeSet::new();
+        assert_eq!(service.surplus_draining(&deleting), []);
         for id in &ids[..2] {
-            service.members.get_mut(id).unwrap().leaving_ms = Some(1);
+            service.members.get_mut(id).unwrap().drain_start_ms = Some(1);
         }
-        assert_eq!(service.set_aside(&gone), [ids[0]]);
-        assert!(service.is_full(true, &gone, None) && !service.is_full(true, &[ids[0]].into(), None));
-        gone.insert(ids[0]);
-        assert_eq!(service.set_aside(&gone), [ids[1]]);
+        assert_eq!(service.surplus_draining(&deleting), [ids[0]]);
+        assert!(service.is_full(true, &deleting, None) && !service.is_full(true, &[ids[0]].into(), None));
+        deleting.insert(ids[0]);
+        assert_eq!(service.surplus_draining(&deleting), [ids[1]]);
         service.spec.update.parallelism = 3;
-        assert_eq!(service.set_aside(&BTreeSet::new()), ids[..2]);
+        assert_eq!(service.surplus_draining(&BTreeSet::new()), ids[..2]);
     }
 
     #[test]
-    fn a_run_that_goes_on_is_remembered() {
+    fn active_run_is_not_evicted() {
         let mut service = record();
         service.add_run(JobRun::default());
         for _ in 0..30 {

@@ -35,29 +35,29 @@ pub enum ScheduleError {
 
 /// The numbers that a field allows, as bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Numbers {
+struct CronField {
     bits: u64,
     /// Written as `*`, with or without a step: such a field restricts nothing by itself.
     any: bool,
 }
 
-impl Numbers {
-    fn has(self, number: i8) -> bool {
+impl CronField {
+    fn contains(self, number: i8) -> bool {
         u32::try_from(number).is_ok_and(|number| number < u64::BITS && self.bits >> number & 1 == 1)
     }
 
     fn parse(what: &'static str, text: &str, range: RangeInclusive<u8>, names: &[&str]) -> Result<Self, ScheduleError> {
         let (first, last) = (*range.start(), *range.end());
-        let refused = || ScheduleError::Field { what, text: text.chars().take(40).collect(), range: (first, last) };
+        let invalid = || ScheduleError::Field { what, text: text.chars().take(40).collect(), range: (first, last) };
         let number = |text: &str| {
             let named = names.iter().position(|name| text.eq_ignore_ascii_case(name)).map(|at| at as u8 + first);
-            named.or_else(|| text.parse().ok()).filter(|number| range.contains(number)).ok_or_else(refused)
+            named.or_else(|| text.parse().ok()).filter(|number| range.contains(number)).ok_or_else(invalid)
         };
         let mut bits = 0_u64;
         for part in text.split(',') {
             let (span, step) = match part.split_once('/') {
                 Some((span, step)) => {
-                    (span, Some(step.parse::<u8>().ok().filter(|step| *step > 0).ok_or_else(refused)?))
+                    (span, Some(step.parse::<u8>().ok().filter(|step| *step > 0).ok_or_else(invalid)?))
                 }
                 None => (part, None),
             };
@@ -69,51 +69,51 @@ impl Numbers {
                 None => (number(span)?, number(span)?),
             };
             if from > to {
-                return Err(refused());
+                return Err(invalid());
             }
             (from..=to).step_by(step.unwrap_or(1).into()).for_each(|number| bits |= 1_u64 << number);
         }
-        Ok(Numbers { bits, any: text.starts_with('*') })
+        Ok(CronField { bits, any: text.starts_with('*') })
     }
 
-    fn all(self) -> impl Iterator<Item = i8> {
-        (0..64_i8).filter(move |number| self.has(*number))
+    fn values(self) -> impl Iterator<Item = i8> {
+        (0..64_i8).filter(move |number| self.contains(*number))
     }
 }
 
 /// A parsed schedule: minutes, hours and days at which something is to happen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Schedule {
-    minutes: Numbers,
-    hours: Numbers,
-    days: Numbers,
-    months: Numbers,
-    weekdays: Numbers,
+    minutes: CronField,
+    hours: CronField,
+    days: CronField,
+    months: CronField,
+    weekdays: CronField,
 }
 
 impl Schedule {
     /// Whether the schedule includes a day: `month` from 1, `weekday` from 0 for Sunday. When both the day of the month
     /// and the weekday are restricted, one match is enough, as in cron.
-    pub fn is_on(&self, month: i8, day: i8, weekday: i8) -> bool {
-        let (by_day, by_weekday) = (self.days.has(day), self.weekdays.has(weekday));
+    pub fn matches_day(&self, month: i8, day: i8, weekday: i8) -> bool {
+        let (by_day, by_weekday) = (self.days.contains(day), self.weekdays.contains(weekday));
         let is_day = if self.days.any || self.weekdays.any { by_day && by_weekday } else { by_day || by_weekday };
-        self.months.has(month) && is_day
+        self.months.contains(month) && is_day
     }
 
     /// Its times on a day that it includes, in order: hour and minute.
     pub fn times(&self) -> impl Iterator<Item = (i8, i8)> + '_ {
-        self.hours.all().flat_map(move |hour| self.minutes.all().map(move |minute| (hour, minute)))
+        self.hours.values().flat_map(move |hour| self.minutes.values().map(move |minute| (hour, minute)))
     }
 
     /// Whether the schedule restricts the hour. If it does not, it follows elapsed time: when clocks are set back, the
     /// hour that occurs twice has its times twice.
-    pub fn names_hours(&self) -> bool {
+    pub fn restricts_hours(&self) -> bool {
         !self.hours.any
     }
 
     /// Whether the schedule includes this time of the day.
-    pub fn is_at(&self, hour: i8, minute: i8) -> bool {
-        self.hours.has(hour) && self.minutes.has(minute)
+    pub fn matches_time(&self, hour: i8, minute: i8) -> bool {
+        self.hours.contains(hour) && self.minutes.contains(minute)
     }
 }
 
@@ -121,35 +121,35 @@ impl FromStr for Schedule {
     type Err = ScheduleError;
 
     fn from_str(text: &str) -> Result<Self, ScheduleError> {
-        let written = match text.trim() {
+        let expression = match text.trim() {
             "@hourly" => "0 * * * *",
             "@daily" | "@midnight" => "0 0 * * *",
             "@weekly" => "0 0 * * 0",
             "@monthly" => "0 0 1 * *",
             "@yearly" | "@annually" => "0 0 1 1 *",
-            written => written,
+            expression => expression,
         };
-        let fields: Vec<&str> = written.split_whitespace().collect();
+        let fields: Vec<&str> = expression.split_whitespace().collect();
         let [minutes, hours, days, months, weekdays] = fields[..] else {
             return Err(ScheduleError::Fields(text.chars().take(80).collect()));
         };
         let mut schedule = Schedule {
-            minutes: Numbers::parse("minute", minutes, 0..=59, &[])?,
-            hours: Numbers::parse("hour", hours, 0..=23, &[])?,
-            days: Numbers::parse("day of the month", days, 1..=31, &[])?,
-            months: Numbers::parse("month", months, 1..=12, &MONTHS)?,
+            minutes: CronField::parse("minute", minutes, 0..=59, &[])?,
+            hours: CronField::parse("hour", hours, 0..=23, &[])?,
+            days: CronField::parse("day of the month", days, 1..=31, &[])?,
+            months: CronField::parse("month", months, 1..=12, &MONTHS)?,
             // Both 0 and 7 mean Sunday.
-            weekdays: Numbers::parse("weekday", weekdays, 0..=7, &WEEKDAYS)?,
+            weekdays: CronField::parse("weekday", weekdays, 0..=7, &WEEKDAYS)?,
         };
         schedule.weekdays.bits |= schedule.weekdays.bits >> 7;
-        let longest = |month: i8| match month {
+        let days_in_month = |month: i8| match month {
             2 => 29,
             4 | 6 | 9 | 11 => 30,
             _ => 31,
         };
-        let first_day = schedule.days.all().next().unwrap_or(1);
-        let comes = schedule.months.all().any(|month| first_day <= longest(month));
-        if comes || !schedule.weekdays.any { Ok(schedule) } else { Err(ScheduleError::Never(text.to_owned())) }
+        let first_day = schedule.days.values().next().unwrap_or(1);
+        let occurs = schedule.months.values().any(|month| first_day <= days_in_month(month));
+        if occurs || !schedule.weekdays.any { Ok(schedule) } else { Err(ScheduleError::Never(text.to_owned())) }
     }
 }
 
@@ -164,28 +164,28 @@ mod tests {
     }
 
     #[test]
-    fn times_are_those_of_cron() {
+    fn times_follow_cron_semantics() {
         assert_eq!(schedule("0 3 * * *").times().collect::<Vec<_>>(), [(3, 0)]);
         assert_eq!(schedule("*/20 8-10/2 * * *").times().count(), 6);
         assert_eq!(schedule("5/30 0 * * *").times().collect::<Vec<_>>(), [(0, 5), (0, 35)]);
         assert_eq!(schedule("@hourly").times().count(), 24);
-        assert!(!schedule("@hourly").names_hours() && schedule("@daily").names_hours());
+        assert!(!schedule("@hourly").restricts_hours() && schedule("@daily").restricts_hours());
     }
 
     #[test]
-    fn days_are_those_of_cron() {
+    fn days_follow_cron_semantics() {
         let workdays = schedule("0 0 * * mon-fri");
-        assert!(workdays.is_on(1, 31, 1) && !workdays.is_on(1, 31, 0) && !workdays.is_on(1, 31, 6));
+        assert!(workdays.matches_day(1, 31, 1) && !workdays.matches_day(1, 31, 0) && !workdays.matches_day(1, 31, 6));
         let either = schedule("0 0 13 * 5");
-        assert!(either.is_on(2, 13, 1) && either.is_on(2, 14, 5) && !either.is_on(2, 14, 6));
+        assert!(either.matches_day(2, 13, 1) && either.matches_day(2, 14, 5) && !either.matches_day(2, 14, 6));
         let sunday = schedule("0 0 * * 7");
-        assert!(sunday.is_on(3, 1, 0) && !sunday.is_on(3, 1, 6));
+        assert!(sunday.matches_day(3, 1, 0) && !sunday.matches_day(3, 1, 6));
         let summer = schedule("0 0 1 JUN-aug *");
-        assert!(summer.is_on(6, 1, 3) && !summer.is_on(9, 1, 3) && !summer.is_on(6, 2, 3));
+        assert!(summer.matches_day(6, 1, 3) && !summer.matches_day(9, 1, 3) && !summer.matches_day(6, 2, 3));
     }
 
     #[test]
-    fn what_cannot_be_read_is_named() {
+    fn parse_errors_name_the_field() {
         for text in ["", "0 3 * *", "0 3 * * * *", "@reboot"] {
             assert!(matches!(text.parse::<Schedule>(), Err(ScheduleError::Fields(_))), "{text:?}");
         }
@@ -208,7 +208,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "[0-9*/,a-z@ -]{0,40}") {
+        fn arbitrary_text_never_panics(text in "[0-9*/,a-z@ -]{0,40}") {
             if let Ok(schedule) = text.parse::<Schedule>() {
                 prop_assert!(schedule.times().next().is_some());
             }

@@ -1,35 +1,35 @@
 //! Datagrams of overlay networks.
 
-use super::super::data::{DataError, DataService, DataTaker};
+use super::super::data::{DataError, DataService, DatagramHandler};
 use super::*;
 
 /// Calls that a receiver of datagrams gets.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Came {
+pub(super) enum HandlerCall {
     Datagram(NodeId, Bytes),
-    Rest,
+    Idle,
 }
 
-pub(super) struct Service(pub(super) mpsc::UnboundedSender<Came>);
+pub(super) struct Service(pub(super) mpsc::UnboundedSender<HandlerCall>);
 
 /// Content of a datagram that makes the receiver ask for three more calls.
-const IMPATIENT: &[u8] = b"impatient";
+const REQUEST_WAKEUPS: &[u8] = b"impatient";
 
-struct Taker(NodeId, mpsc::UnboundedSender<Came>, u32);
+struct RecordingHandler(NodeId, mpsc::UnboundedSender<HandlerCall>, u32);
 
 impl DataService for Service {
-    fn taker(&self, peer: NodeId) -> Box<dyn DataTaker> {
-        Box::new(Taker(peer, self.0.clone(), 0))
+    fn new_handler(&self, peer: NodeId) -> Box<dyn DatagramHandler> {
+        Box::new(RecordingHandler(peer, self.0.clone(), 0))
     }
 }
 
-impl DataTaker for Taker {
-    fn take(&mut self, datagram: Bytes) {
-        self.2 = if datagram == IMPATIENT { 3 } else { self.2 };
-        let _ = self.1.send(Came::Datagram(self.0, datagram));
+impl DatagramHandler for RecordingHandler {
+    fn handle(&mut self, datagram: Bytes) {
+        self.2 = if datagram == REQUEST_WAKEUPS { 3 } else { self.2 };
+        let _ = self.1.send(HandlerCall::Datagram(self.0, datagram));
     }
-    fn rest(&mut self) -> Option<Duration> {
-        let _ = self.1.send(Came::Rest);
+    fn on_idle(&mut self) -> Option<Duration> {
+        let _ = self.1.send(HandlerCall::Idle);
         self.2 = self.2.checked_sub(1)?;
         Some(Duration::from_millis(1))
     }
@@ -40,8 +40,8 @@ impl Node {
     async fn frame(&mut self) -> (NodeId, Bytes) {
         loop {
             match timeout(deadline(), self.frames.recv()).await.expect("nothing has come").unwrap() {
-                Came::Datagram(from, datagram) => return (from, datagram),
-                Came::Rest => {}
+                HandlerCall::Datagram(from, datagram) => return (from, datagram),
+                HandlerCall::Idle => {}
             }
         }
     }
@@ -52,10 +52,10 @@ fn numbered(number: u32) -> Bytes {
 }
 
 #[tokio::test]
-async fn datagrams_come_in_order_on_a_connection_of_their_own() {
+async fn datagrams_arrive_in_order_on_a_dedicated_connection() {
     let cluster = Cluster::new();
     let (a, mut b) = cluster.pair();
-    let path = a.transport.data(b.id(), deadline()).await.unwrap();
+    let path = a.transport.data_path(b.id(), deadline()).await.unwrap();
     assert_eq!((path.peer(), path.is_live()), (b.id(), true));
     for number in 0..100 {
         path.send(numbered(number)).await.unwrap();
@@ -70,35 +70,35 @@ async fn datagrams_come_in_order_on_a_connection_of_their_own() {
 }
 
 #[tokio::test]
-async fn both_ends_send_on_one_connection_and_what_had_come_is_told() {
+async fn data_connection_is_bidirectional_and_signals_idle() {
     let cluster = Cluster::new();
     let (mut a, mut b) = cluster.pair();
-    a.transport.data(b.id(), deadline()).await.unwrap().send(numbered(1)).await.unwrap();
+    a.transport.data_path(b.id(), deadline()).await.unwrap().send(numbered(1)).await.unwrap();
     assert_eq!(b.frame().await, (a.id(), numbered(1)));
-    assert_eq!(timeout(deadline(), b.frames.recv()).await.unwrap(), Some(Came::Rest));
-    b.transport.data_now(a.id()).expect("the one that was accepted").send(numbered(2)).await.unwrap();
+    assert_eq!(timeout(deadline(), b.frames.recv()).await.unwrap(), Some(HandlerCall::Idle));
+    b.transport.existing_data_path(a.id()).expect("the one that was accepted").send(numbered(2)).await.unwrap();
     assert_eq!(a.frame().await, (b.id(), numbered(2)));
     assert_eq!(a.transport.peers().len(), 1);
 }
 
 #[tokio::test]
-async fn what_keeps_a_connection_alive_is_nobodys_and_what_is_too_large_is_told() {
+async fn keepalives_are_hidden_and_oversized_datagrams_fail() {
     let cluster = Cluster::new();
     let (a, mut b) = cluster.pair();
-    let path = a.transport.data(b.id(), deadline()).await.unwrap();
-    a.transport.shared.pool().ready(b.id(), Class::Data).unwrap().poke();
+    let path = a.transport.data_path(b.id(), deadline()).await.unwrap();
+    a.transport.shared.pool().ready(b.id(), Class::Data).unwrap().send_keepalive();
     assert_eq!(path.send(Bytes::from(vec![1; 65_000])).await, Err(DataError::TooBig));
     path.send(numbered(1)).await.unwrap();
     assert_eq!(b.frame().await, (a.id(), numbered(1)), "and not the poke");
-    a.transport.cut(b.id());
-    assert!(matches!(path.send(numbered(2)).await, Err(DataError::Ended(_))) && !path.is_live());
+    a.transport.block_peer(b.id());
+    assert!(matches!(path.send(numbered(2)).await, Err(DataError::Closed(_))) && !path.is_live());
 }
 
 #[tokio::test]
-async fn more_than_there_is_room_for_waits_and_nothing_is_dropped_before_it_is_sent() {
+async fn full_send_buffer_blocks_instead_of_dropping() {
     let cluster = Cluster::new();
     let (a, mut b) = cluster.pair();
-    let path = a.transport.data(b.id(), deadline()).await.unwrap();
+    let path = a.transport.data_path(b.id(), deadline()).await.unwrap();
     // Four times the size of quinn's buffer: without waiting, quinn would drop three quarters.
     for number in 0..1_000 {
         path.send([&numbered(number)[..], &[0; 1_000]].concat().into()).await.unwrap();
@@ -110,39 +110,39 @@ async fn more_than_there_is_room_for_waits_and_nothing_is_dropped_before_it_is_s
 }
 
 #[tokio::test]
-async fn a_taker_that_waits_for_time_is_asked_again_though_nothing_comes() {
+async fn idle_handler_is_woken_after_its_requested_delay() {
     let cluster = Cluster::new();
     let (a, mut b) = cluster.pair();
-    a.transport.data(b.id(), deadline()).await.unwrap().send(Bytes::from_static(IMPATIENT)).await.unwrap();
-    assert_eq!(b.frame().await.1, IMPATIENT);
+    a.transport.data_path(b.id(), deadline()).await.unwrap().send(Bytes::from_static(REQUEST_WAKEUPS)).await.unwrap();
+    assert_eq!(b.frame().await.1, REQUEST_WAKEUPS);
     for _ in 0..4 {
-        assert_eq!(timeout(deadline(), b.frames.recv()).await.unwrap(), Some(Came::Rest));
+        assert_eq!(timeout(deadline(), b.frames.recv()).await.unwrap(), Some(HandlerCall::Idle));
     }
 }
 
 #[tokio::test]
-async fn a_peer_out_of_reach_is_reached_through_another_one_until_it_answers_itself() {
+async fn unreachable_peer_is_relayed_until_direct_path_works() {
     let cluster = Cluster::new();
     let ((a, mut b), c) = (cluster.pair(), cluster.node());
     for (one, other) in [(&a, &c), (&b, &c), (&c, &a), (&c, &b)] {
-        one.knows(other);
+        one.add_peer(other);
         one.transport.call(other.id(), ECHO, vec![1], deadline()).await.unwrap();
     }
     // A socket that receives everything and answers nothing.
-    let deaf = HostUdp.bind(loopback()).unwrap();
-    a.transport.learn(b.id(), deaf.local_addr().unwrap());
-    let path = a.transport.data(b.id(), 5 * SECOND).await.unwrap();
+    let blackhole = HostUdp.bind(loopback()).unwrap();
+    a.transport.set_peer_address(b.id(), blackhole.local_addr().unwrap());
+    let path = a.transport.data_path(b.id(), 5 * SECOND).await.unwrap();
     assert_eq!((path.peer(), path.state().relay), (b.id(), Some(c.id())));
     path.send(numbered(1)).await.unwrap();
     assert_eq!(b.frame().await, (a.id(), numbered(1)), "the sender is who it was, whoever brings it");
-    let back = b.transport.data_now(a.id()).expect("the way back is the same");
+    let back = b.transport.existing_data_path(a.id()).expect("the way back is the same");
     assert_eq!(back.state().relay, Some(c.id()));
 
-    a.knows(&b);
-    let directly = async {
-        while a.transport.data(b.id(), SECOND).await.unwrap().state().relay.is_some() {
+    a.add_peer(&b);
+    let until_direct = async {
+        while a.transport.data_path(b.id(), SECOND).await.unwrap().state().relay.is_some() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(DIRECT_AGAIN + deadline(), directly).await.expect("it is reached directly again");
+    timeout(DIRECT_RETRY_INTERVAL + deadline(), until_direct).await.expect("it is reached directly again");
 }

@@ -13,11 +13,11 @@ use super::*;
 
 #[derive(Debug, Default)]
 struct Net {
-    cards: Mutex<BTreeMap<SocketAddr, Arc<Card>>>,
+    sockets: Mutex<BTreeMap<SocketAddr, Arc<MemorySocket>>>,
     /// Nothing is delivered.
-    cut: AtomicBool,
+    partitioned: AtomicBool,
     /// Nothing is delivered to these addresses: the senders of forged packets.
-    deaf: Mutex<BTreeSet<std::net::IpAddr>>,
+    blackholed: Mutex<BTreeSet<std::net::IpAddr>>,
     packets: AtomicUsize,
 }
 
@@ -28,7 +28,7 @@ struct Inbox {
 }
 
 #[derive(Debug)]
-struct Card {
+struct MemorySocket {
     address: SocketAddr,
     net: Arc<Net>,
     inbox: Mutex<Inbox>,
@@ -43,15 +43,17 @@ impl UdpPoller for Writable {
     }
 }
 
-impl AsyncUdpSocket for Card {
+impl AsyncUdpSocket for MemorySocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Box::pin(Writable)
     }
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         self.net.packets.fetch_add(1, Ordering::Relaxed);
-        let to = self.net.cards.lock().unwrap().get(&transmit.destination).cloned();
-        let deaf = self.net.deaf.lock().unwrap().contains(&transmit.destination.ip());
-        let Some(to) = to.filter(|_| !deaf && !self.net.cut.load(Ordering::Relaxed)) else { return Ok(()) };
+        let to = self.net.sockets.lock().unwrap().get(&transmit.destination).cloned();
+        let blackholed = self.net.blackholed.lock().unwrap().contains(&transmit.destination.ip());
+        let Some(to) = to.filter(|_| !blackholed && !self.net.partitioned.load(Ordering::Relaxed)) else {
+            return Ok(());
+        };
         let mut inbox = to.inbox.lock().unwrap();
         inbox.packets.push_back((self.address, transmit.contents.to_vec()));
         if let Some(waker) = inbox.waker.take() {
@@ -87,12 +89,12 @@ struct MemoryUdp(Arc<Net>);
 
 impl Udp for MemoryUdp {
     fn bind(&self, listen: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        let mut cards = self.0.cards.lock().unwrap();
-        let port = if listen.port() == 0 { 1_000 + cards.len() as u16 } else { listen.port() };
+        let mut sockets = self.0.sockets.lock().unwrap();
+        let port = if listen.port() == 0 { 1_000 + sockets.len() as u16 } else { listen.port() };
         let address = SocketAddr::new(listen.ip(), port);
-        let card = Arc::new(Card { address, net: self.0.clone(), inbox: Mutex::default() });
-        cards.insert(address, card.clone());
-        Ok(card)
+        let socket = Arc::new(MemorySocket { address, net: self.0.clone(), inbox: Mutex::default() });
+        sockets.insert(address, socket.clone());
+        Ok(socket)
     }
 }
 
@@ -104,13 +106,13 @@ fn pair_of(cluster: &Cluster, net: &Arc<Net>) -> (Node, Node) {
     let udp: Arc<dyn Udp> = Arc::new(MemoryUdp(net.clone()));
     let node = || cluster.start_on(NodeKey::generate(&KernelEntropy), loopback(), Duration::ZERO, udp.clone());
     let (a, b) = (node(), node());
-    a.knows(&b);
-    b.knows(&a);
+    a.add_peer(&b);
+    b.add_peer(&a);
     (a, b)
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unused_connection_ends_and_the_next_call_makes_another() {
+async fn idle_connection_closes_and_reopens_on_demand() {
     let net = Arc::new(Net::default());
     let (a, b) = pair_on(&net);
     a.echo(&b, b"x").await.unwrap();
@@ -124,36 +126,36 @@ async fn an_unused_connection_ends_and_the_next_call_makes_another() {
 
 /// The result of a join, and the time until then, when the peer takes `length` to answer and is perhaps cut off
 /// meanwhile.
-async fn asked_of_a_peer_that_takes(length: Duration, cut: bool) -> (Result<JoinAnswer, JoinError>, Duration) {
+async fn join_slow_peer(delay: Duration, partitioned: bool) -> (Result<JoinResponse, JoinError>, Duration) {
     let (cluster, net) = (Cluster::new(), Arc::<Net>::default());
     let udp: Arc<dyn Udp> = Arc::new(MemoryUdp(net.clone()));
-    let (admit, cable) = (cluster.join_handler(), net.clone());
+    let (admit, network) = (cluster.join_handler(), net.clone());
     let join: JoinHandler = Arc::new(move |request, from| {
-        let (admit, cable) = (admit.clone(), cable.clone());
+        let (admit, network) = (admit.clone(), network.clone());
         Box::pin(async move {
-            cable.cut.store(cut, Ordering::Relaxed);
-            tokio::time::sleep(length).await;
+            network.partitioned.store(partitioned, Ordering::Relaxed);
+            tokio::time::sleep(delay).await;
             admit(request, from).await
         })
     });
-    let own = (NodeKey::generate(&KernelEntropy), Duration::ZERO);
-    let node = cluster.start_admitting(own, loopback(), udp, join);
-    let (key, begun) = (NodeKey::generate(&KernelEntropy), Instant::now());
-    let answer = join::ask(&node.seams, node.addr(), &cluster.token(), &key, joiner()).await;
-    (answer, begun.elapsed())
+    let identity = (NodeKey::generate(&KernelEntropy), Duration::ZERO);
+    let node = cluster.start_with_join_handler(identity, loopback(), udp, join);
+    let (key, started) = (NodeKey::generate(&KernelEntropy), Instant::now());
+    let response = join::request_join(&node.seams, node.addr(), &cluster.token(), &key, joiner()).await;
+    (response, started.elapsed())
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_joiner_leaves_a_peer_that_falls_silent_and_waits_for_one_that_takes_its_time() {
-    let (answer, took) = asked_of_a_peer_that_takes(2 * IDLE_TIMEOUT, false).await;
-    assert!(answer.is_ok() && took >= 2 * IDLE_TIMEOUT, "{took:?}");
-    let (answer, took) = asked_of_a_peer_that_takes(SECOND, true).await;
-    assert!(matches!(answer, Err(JoinError::NoAnswer { .. })), "{:?}", answer.err());
-    assert!(took >= SILENCE && took < 2 * SILENCE, "{took:?}");
+async fn join_waits_for_slow_peer_but_not_dead_one() {
+    let (response, took) = join_slow_peer(2 * IDLE_TIMEOUT, false).await;
+    assert!(response.is_ok() && took >= 2 * IDLE_TIMEOUT, "{took:?}");
+    let (response, took) = join_slow_peer(SECOND, true).await;
+    assert!(matches!(response, Err(JoinError::NoResponse { .. })), "{:?}", response.err());
+    assert!(took >= ACK_TIMEOUT && took < 2 * ACK_TIMEOUT, "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_lives_as_long_as_a_stream_or_a_long_call_uses_it() {
+async fn open_stream_or_call_keeps_the_connection_alive() {
     let (a, b) = pair_on(&Arc::default());
     let mut stream = a.transport.open(b.id(), Class::Bulk, PIPE, vec![], SECOND).await.unwrap();
     tokio::time::sleep(6 * IDLE_TIMEOUT).await;
@@ -170,18 +172,18 @@ async fn a_connection_lives_as_long_as_a_stream_or_a_long_call_uses_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_control_connection_is_left_and_a_stream_outlives_the_silence() {
+async fn short_partition_closes_control_but_keeps_streams() {
     let net = Arc::new(Net::default());
     let (a, b) = pair_on(&net);
     let mut stream = a.transport.open(b.id(), Class::Bulk, PIPE, vec![], SECOND).await.unwrap();
     a.echo(&b, b"x").await.unwrap();
-    net.cut.store(true, Ordering::Relaxed);
-    let begun = Instant::now();
+    net.partitioned.store(true, Ordering::Relaxed);
+    let started = Instant::now();
     let long = a.transport.call(b.id(), SLOW, vec![], 60 * SECOND).await.unwrap_err();
-    let took = begun.elapsed();
+    let took = started.elapsed();
     assert!(matches!(long, CallError::Broken { .. }), "{long:?}");
-    assert!(took >= SILENCE && took < 2 * SILENCE, "{took:?}");
-    net.cut.store(false, Ordering::Relaxed);
+    assert!(took >= ACK_TIMEOUT && took < 2 * ACK_TIMEOUT, "{took:?}");
+    net.partitioned.store(false, Ordering::Relaxed);
     assert_eq!(a.echo(&b, b"x").await.unwrap(), b"x", "over a new one");
     stream.write_all(b"still there").await.unwrap();
     let mut back = [0; 11];
@@ -190,23 +192,23 @@ async fn a_silent_control_connection_is_left_and_a_stream_outlives_the_silence()
 }
 
 #[tokio::test(start_paused = true)]
-async fn gossip_alone_notices_that_a_connection_is_silent() {
+async fn datagram_traffic_detects_a_dead_connection() {
     let net = Arc::new(Net::default());
     let (a, b) = pair_on(&net);
     a.echo(&b, b"x").await.unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     while a.links_to(&b) > 0 {
         // At first the packets are answered, so the connection lives.
-        net.cut.store(begun.elapsed() >= 2 * IDLE_TIMEOUT, Ordering::Relaxed);
+        net.partitioned.store(started.elapsed() >= 2 * IDLE_TIMEOUT, Ordering::Relaxed);
         a.transport.send_datagram(b.id(), Bytes::from_static(b"ping"));
         tokio::time::sleep(SECOND / 3).await;
     }
-    let silent = begun.elapsed() - 2 * IDLE_TIMEOUT;
-    assert!(silent >= SILENCE && silent < 2 * SILENCE, "{silent:?}");
+    let silent = started.elapsed() - 2 * IDLE_TIMEOUT;
+    assert!(silent >= ACK_TIMEOUT && silent < 2 * ACK_TIMEOUT, "{silent:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_comes_back_ends_the_connections_of_its_former_life_of_every_class() {
+async fn restarted_peer_resets_stale_connections_of_all_classes() {
     let (cluster, net) = (Cluster::new(), Arc::new(Net::default()));
     let (a, b) = pair_of(&cluster, &net);
     a.echo(&b, b"x").await.unwrap();
@@ -216,40 +218,40 @@ async fn who_comes_back_ends_the_connections_of_its_former_life_of_every_class()
     assert_eq!(a.links_to(&b), 3);
     // From here on `b` receives nothing, because its restarted self has its address.
     let udp: Arc<dyn Udp> = Arc::new(MemoryUdp(net.clone()));
-    let again = cluster.start_on(b.key.clone(), b.addr(), Duration::ZERO, udp);
-    again.knows(&a);
-    again.echo(&a, b"x").await.unwrap();
+    let restarted = cluster.start_on(b.key.clone(), b.addr(), Duration::ZERO, udp);
+    restarted.add_peer(&a);
+    restarted.echo(&a, b"x").await.unwrap();
     tokio::time::sleep(Duration::from_millis(5)).await;
-    assert_eq!(a.links_to(&again), 1, "only the new one is left");
+    assert_eq!(a.links_to(&restarted), 1, "only the new one is left");
     for class in [Class::Bulk, Class::Session] {
-        drop(a.transport.open(again.id(), class, PIPE, vec![], SECOND).await.unwrap());
+        drop(a.transport.open(restarted.id(), class, PIPE, vec![], SECOND).await.unwrap());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_partition_is_unknown_first_and_unreachable_then_and_heals() {
+async fn partition_times_out_then_is_unreachable_then_heals() {
     let net = Arc::new(Net::default());
     let (a, b) = pair_on(&net);
     a.echo(&b, b"x").await.unwrap();
-    net.cut.store(true, Ordering::Relaxed);
+    net.partitioned.store(true, Ordering::Relaxed);
     // The request may have arrived, so its outcome is unknown.
     assert!(matches!(a.echo(&b, b"x").await, Err(CallError::Timeout { .. })));
     tokio::time::sleep(2 * IDLE_TIMEOUT).await;
     let started = Instant::now();
     assert!(cause(a.echo(&b, b"x").await.unwrap_err()).contains("no"));
     assert!(started.elapsed() <= 5 * SECOND);
-    net.cut.store(false, Ordering::Relaxed);
+    net.partitioned.store(false, Ordering::Relaxed);
     tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
     assert_eq!(a.echo(&b, b"x").await.unwrap(), b"x");
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_two_connections_the_unused_one_ends() {
+async fn duplicate_connection_closes_when_idle() {
     for _ in 0..4 {
         let (a, b) = pair_on(&Arc::default());
-        let (there, back) = tokio::join!(a.echo(&b, b"x"), b.echo(&a, b"x"));
-        there.unwrap();
-        back.unwrap();
+        let (a_to_b, b_to_a) = tokio::join!(a.echo(&b, b"x"), b.echo(&a, b"x"));
+        a_to_b.unwrap();
+        b_to_a.unwrap();
         for _ in 0..20 {
             a.echo(&b, b"x").await.unwrap();
             b.echo(&a, b"x").await.unwrap();
@@ -262,7 +264,7 @@ async fn of_two_connections_the_unused_one_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn datagrams_to_a_silent_peer_are_bounded_and_forgotten() {
+async fn datagram_queue_drops_oldest_while_connecting() {
     let net = Arc::new(Net::default());
     let (a, b) = pair_on(&net);
     let mut datagrams = b.transport.datagrams().unwrap();
@@ -283,18 +285,18 @@ async fn half_open_handshakes_do_not_block_service() {
     // address.
     for n in 0..8u8 {
         let address = SocketAddr::from(([127, 0, 1, n], 0));
-        net.deaf.lock().unwrap().insert(address.ip());
+        net.blackholed.lock().unwrap().insert(address.ip());
         let endpoint = endpoint::bind(&seams, address, &a.key, None).unwrap();
         for _ in 0..HANDSHAKES_PER_ADDRESS_MAX + 16 {
             let verifier = Arc::new(tls::JoinVerifier::new(Digest::default()));
-            let config = endpoint::dialling(&seams, tls::joiner(seams.clock.clone(), verifier));
+            let config = endpoint::client_config(&seams, tls::joiner(seams.clock.clone(), verifier));
             half_open.push(endpoint.connect_with(config, b.addr(), "join.smartnode").unwrap());
         }
     }
     tokio::time::sleep(SECOND / 10).await;
-    assert!(b.transport.shared.doors.are_busy(), "the flood has arrived");
+    assert!(b.transport.shared.handshakes.is_busy(), "the flood has arrived");
     assert_eq!(a.echo(&b, b"x").await.unwrap(), b"x");
     drop(half_open);
     tokio::time::sleep(4 * HANDSHAKE_TIMEOUT).await;
-    assert!(!b.transport.shared.doors.are_busy(), "half-open handshakes end");
+    assert!(!b.transport.shared.handshakes.is_busy(), "half-open handshakes end");
 }

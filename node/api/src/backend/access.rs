@@ -28,7 +28,7 @@ pub struct NewApiToken {
 
 /// A new token: the only time its secret is seen.
 #[derive(Clone, PartialEq, Eq)]
-pub struct MadeApiToken {
+pub struct IssuedApiToken {
     /// Its public half.
     pub view: ApiToken,
     /// The whole token.
@@ -53,7 +53,7 @@ pub trait AccessBackend: Send + Sync {
     /// One token.
     async fn api_token(&self, read: &Read, id: TokenId) -> Result<One<ApiToken>>;
     /// Makes a token.
-    async fn create_api_token(&self, write: &Write, new: NewApiToken) -> Result<MadeApiToken>;
+    async fn create_api_token(&self, write: &Write, new: NewApiToken) -> Result<IssuedApiToken>;
     /// Revokes a token.
     async fn revoke_api_token(&self, write: &Write, id: TokenId) -> Result<()>;
 }

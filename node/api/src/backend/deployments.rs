@@ -11,11 +11,11 @@ use crate::types::{App, AppChange, DeploymentPlan, Project, ProjectChange};
 
 /// The answer to a change of a project or an app.
 #[derive(Debug, Clone)]
-pub enum Deploying {
+pub enum DeployOutcome {
     /// It was a dry run.
     Planned(DeploymentPlan),
     /// The cluster carries it out.
-    Begun(Box<OperationView>),
+    Started(Box<OperationView>),
 }
 
 /// Projects, apps, and the chunks in which clients send their files. `patience` is for each wait of an operation.
@@ -29,10 +29,10 @@ pub trait DeploymentBackend: Send + Sync {
     async fn change_project(
         &self,
         write: &Write,
-        named: (&Name, &str),
+        key: (&Name, &str),
         change: ProjectChange,
-        patience: Duration,
-    ) -> Result<Deploying>;
+        timeout: Duration,
+    ) -> Result<DeployOutcome>;
     /// A tenant's apps by name.
     async fn list_apps(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<App>>;
     /// One app.
@@ -41,10 +41,10 @@ pub trait DeploymentBackend: Send + Sync {
     async fn change_app(
         &self,
         write: &Write,
-        named: (&Name, &Name),
+        key: (&Name, &Name),
         change: AppChange,
-        patience: Duration,
-    ) -> Result<Deploying>;
+        timeout: Duration,
+    ) -> Result<DeployOutcome>;
     /// Those of these chunks that the tenant has not sent to this node.
     async fn missing_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> Result<Vec<Digest>>;
     /// Keeps a chunk, on this node and on another one.

@@ -9,7 +9,7 @@ use crate::types::History;
 
 /// Whose machines a history is about.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HistoryOf {
+pub enum HistoryScope {
     /// All.
     Cluster,
     /// Those of one node.
@@ -26,5 +26,5 @@ pub enum HistoryOf {
 #[async_trait]
 pub trait HistoryBackend: Send + Sync {
     /// From a moment until now, as far as nodes remember it.
-    async fn history(&self, read: &Read, of: &HistoryOf, from_ms: u64) -> Result<History>;
+    async fn history(&self, read: &Read, scope: &HistoryScope, from_ms: u64) -> Result<History>;
 }

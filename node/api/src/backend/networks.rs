@@ -8,7 +8,7 @@ use fabric::model::firewall::{FirewallRule, Protocol};
 use fabric::model::{Mac, Name, NetworkRecord, Subnet};
 
 use super::{MachineView, One, Page, Query, Read, Result, Write};
-use crate::types::{CreateVpnClient, Floating, NetworkReach, PutFloating, VpnClient};
+use crate::types::{CreateVpnClient, FloatingAddress, NetworkReach, PutFloating, VpnClient};
 
 /// A network to be made.
 #[derive(Debug, Clone)]
@@ -63,7 +63,7 @@ pub struct NetworkNodeView {
     /// Its paths to the other nodes.
     pub paths: Vec<PathView>,
     /// Why its machines cannot reach the outside, or possibly cannot.
-    pub trouble: Option<String>,
+    pub problem: Option<String>,
 }
 
 /// The path from one node to another.
@@ -85,7 +85,7 @@ pub struct PathView {
 
 /// A packet to be traced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sent {
+pub struct TraceProbe {
     /// TCP, UDP or ICMP.
     pub protocol: Protocol,
     /// The target's port; ICMP has none.
@@ -98,7 +98,7 @@ pub struct HopView {
     /// The place: a machine, a firewall, a network, or a node and the next one.
     pub at: String,
     /// Its effect on the packet, for people.
-    pub what: String,
+    pub detail: String,
     /// The packet goes on from there.
     pub passes: bool,
 }
@@ -122,11 +122,11 @@ pub trait NetworkBackend: Send + Sync {
     /// One network.
     async fn network(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<NetworkView>>;
     /// Traces a packet that a machine would send; `to` is the name of another machine, or an address.
-    async fn trace(&self, read: &Read, tenant: &Name, name: &Name, to: &str, sent: Sent) -> Result<TraceView>;
+    async fn trace(&self, read: &Read, tenant: &Name, name: &Name, to: &str, probe: TraceProbe) -> Result<TraceView>;
     /// Deletes a network that no machine is in.
     async fn delete_network(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
     /// Replaces the rules of a network.
-    async fn guard_network(
+    async fn set_network_firewall(
         &self,
         write: &Write,
         tenant: &Name,
@@ -134,7 +134,7 @@ pub trait NetworkBackend: Send + Sync {
         rules: Vec<FirewallRule>,
     ) -> Result<NetworkView>;
     /// Replaces the rules of a machine.
-    async fn guard_machine(
+    async fn set_machine_firewall(
         &self,
         write: &Write,
         tenant: &Name,
@@ -145,7 +145,7 @@ pub trait NetworkBackend: Send + Sync {
 
 /// VPN clients, floating addresses and routes, as the admin port uses them.
 #[async_trait]
-pub trait ReachBackend: Send + Sync {
+pub trait ConnectivityBackend: Send + Sync {
     /// Makes a VPN client.
     async fn create_vpn_client(&self, write: &Write, tenant: &Name, client: CreateVpnClient) -> Result<VpnClient>;
     /// A tenant's VPN clients by name.
@@ -153,7 +153,13 @@ pub trait ReachBackend: Send + Sync {
     /// Deletes a VPN client.
     async fn delete_vpn_client(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
     /// Makes or changes a floating address.
-    async fn put_floating(&self, write: &Write, tenant: &Name, name: &Name, floating: PutFloating) -> Result<Floating>;
+    async fn put_floating(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        name: &Name,
+        floating: PutFloating,
+    ) -> Result<FloatingAddress>;
     /// Deletes a floating address.
     async fn delete_floating(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
     /// Replaces the routes of a network: other networks by tenant and name.

@@ -5,7 +5,7 @@ use fabric::model::Name;
 
 use super::{Page, Query, Read, Result, Write};
 use crate::types::{
-    Alarms, FoundLines, LogRetention, Moment, MuteAlarms, Prices, PutSink, SetBudget, Sink, UsageReport,
+    Alarms, LogMatches, LogRetention, MuteAlarms, Prices, PutSink, SetBudget, Sink, TimeArg, UsageReport,
 };
 
 /// Sinks and alarms. Without a tenant they are the cluster's.
@@ -44,9 +44,9 @@ pub struct LogSearch {
     /// Of this machine, or of the machines of this service.
     pub name: Option<Name>,
     /// From then on.
-    pub since: Option<Moment>,
+    pub since: Option<TimeArg>,
     /// Before then.
-    pub until: Option<Moment>,
+    pub until: Option<TimeArg>,
     /// So many of the newest.
     pub limit: u32,
 }
@@ -55,7 +55,7 @@ pub struct LogSearch {
 #[async_trait]
 pub trait LogBackend: Send + Sync {
     /// Searches them on all nodes that keep any.
-    async fn search_logs(&self, read: &Read, tenant: &Name, search: LogSearch) -> Result<FoundLines>;
+    async fn search_logs(&self, read: &Read, tenant: &Name, search: LogSearch) -> Result<LogMatches>;
     /// How much is kept.
     async fn log_retention(&self, read: &Read, tenant: &Name) -> Result<LogRetention>;
     /// Changes that.

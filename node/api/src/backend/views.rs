@@ -10,7 +10,7 @@ use fabric::rpc::Refusal;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::failure::Failure;
-use crate::types::{Balancing, MachineMove, Troubles, VolumeMove};
+use crate::types::{AlertSummary, Balancing, MachineMove, VolumeMove};
 
 /// The outcome of everything here.
 pub type Result<T> = std::result::Result<T, Failure>;
@@ -59,11 +59,11 @@ impl Caller {
 
 /// Names that no answer to a tenant may have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Hidden {
+pub struct HiddenNames {
     /// Names, ids and addresses of nodes.
     pub nodes: Vec<String>,
     /// Tenants above.
-    pub above: Vec<Name>,
+    pub ancestors: Vec<Name>,
 }
 
 /// Options of a read.
@@ -105,15 +105,15 @@ pub struct Query {
 
 impl Query {
     /// Whether an item with this key comes after the previous page.
-    pub fn is_ahead(&self, key: &str) -> bool {
+    pub fn is_after_cursor(&self, key: &str) -> bool {
         self.after.as_deref().is_none_or(|after| key > after)
     }
 
     /// Whether these labels match the filter.
-    pub fn takes(&self, labels: &Labels) -> bool {
+    pub fn matches_labels(&self, labels: &Labels) -> bool {
         self.labels.iter().all(|(key, value)| {
-            let have = labels.get(key);
-            have.is_some() && value.as_ref().is_none_or(|value| have == Some(value))
+            let actual = labels.get(key);
+            actual.is_some() && value.as_ref().is_none_or(|value| actual == Some(value))
         })
     }
 }
@@ -238,7 +238,7 @@ pub struct StatusView {
     /// Voters that may be lost before writes stop, counting only live ones.
     pub tolerance: u32,
     /// The same as a sentence for people, with advice.
-    pub tolerance_words: String,
+    pub tolerance_message: String,
     /// The voters.
     pub voters: Vec<VoterView>,
     /// The standbys.
@@ -250,7 +250,7 @@ pub struct StatusView {
     /// Machines in the ledger, and those without an owner.
     pub machines: [u32; 2],
     /// All troubles that are known now.
-    pub troubles: Troubles,
+    pub alerts: AlertSummary,
     /// Why no machine can run on this node, with advice.
     pub no_machines: Option<String>,
     /// Whether the cluster balances its nodes itself.
@@ -287,7 +287,7 @@ pub struct NewToken {
 
 /// A new token: the only time its secret is seen.
 #[derive(Debug, Clone)]
-pub struct MadeToken {
+pub struct IssuedJoinToken {
     /// Its public half.
     pub view: TokenView,
     /// The whole token.
@@ -441,7 +441,7 @@ pub struct CopyQuery {
 }
 
 /// A two-way byte stream.
-pub trait Bytes: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Bytes for T {}
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 /// A boxed two-way byte stream.
-pub type Duplex = Box<dyn Bytes>;
+pub type Duplex = Box<dyn ByteStream>;

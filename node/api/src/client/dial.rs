@@ -18,7 +18,7 @@ use crate::limits::CLIENT_CONNECT_TIMEOUT;
 /// Opens an HTTP connection. No request has been sent when this fails.
 pub(super) async fn http(address: &Address, tls: Option<&Tls>) -> Result<SendRequest<Body>, Failure> {
     let stream: Duplex = match (address, tls) {
-        (Address::Tls(_), Some(tls)) => Box::new(encrypted(address, tls).await?),
+        (Address::Tls(_), Some(tls)) => Box::new(connect_tls(address, tls).await?),
         (Address::Tls(_), None) => return Err(Failure::unreachable(format!("no CA is configured for {address}"))),
         _ => transport(address).await?,
     };
@@ -26,7 +26,7 @@ pub(super) async fn http(address: &Address, tls: Option<&Tls>) -> Result<SendReq
 }
 
 /// Opens a TLS connection. Fails with `denied` if the server is not trusted.
-pub(super) async fn encrypted(address: &Address, tls: &Tls) -> Result<TlsStream<Duplex>, Failure> {
+pub(super) async fn connect_tls(address: &Address, tls: &Tls) -> Result<TlsStream<Duplex>, Failure> {
     let stream = transport(address).await?;
     with_timeout(tls.connect(address.host(), stream)).await.map_err(|error| {
         let reason = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -58,7 +58,7 @@ async fn transport(address: &Address) -> Result<Duplex, Failure> {
     let Some(proxy) = Proxy::from_environment(address)? else {
         return with_timeout(direct(address)).await.map_err(|error| connect_failure(address, &error));
     };
-    let tls = matches!(proxy.address, Address::Tls(_)).then(Tls::of_this_host).transpose()?;
+    let tls = matches!(proxy.address, Address::Tls(_)).then(Tls::with_system_roots).transpose()?;
     let tunnel = async {
         let mut stream = direct(&proxy.address).await?;
         if let Some(tls) = tls {

@@ -10,7 +10,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
-use super::{Address, Client, LOST};
+use super::{Address, CONNECTION_LOST, Client};
 
 #[derive(Clone, Copy)]
 enum Reply {
@@ -72,7 +72,7 @@ async fn a_write_skips_addresses_that_fail_their_probe() {
         client.send_only(Method::POST, "/v1/tenants", &()).await.unwrap();
         assert_eq!(*broken.requests.lock().unwrap(), ["GET /lab/readyz"]);
         assert_eq!(*healthy.requests.lock().unwrap(), ["GET /lab/readyz", "POST /lab/v1/tenants with token"]);
-        assert_eq!(*client.another().address(), healthy.address);
+        assert_eq!(*client.duplicate().address(), healthy.address);
     }
 }
 
@@ -85,7 +85,7 @@ async fn a_write_with_an_unknown_outcome_never_reaches_another_address() {
                 true => client.upgrade("/v1/exec", &()).await.map(drop),
                 false => client.send_only(Method::POST, "/v1/tenants", &()).await,
             };
-            assert_eq!(result.unwrap_err().refusal.code, LOST);
+            assert_eq!(result.unwrap_err().refusal.code, CONNECTION_LOST);
             assert!(healthy.requests.lock().unwrap().is_empty());
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use fabric::identity::Trust;
 use fabric::ids::Digest;
 use fabric::seams::real::KernelClock;
-use fabric::transport::admin_first_client_tls;
+use fabric::transport::admin_pinned_client_tls;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::TlsConnector;
@@ -30,11 +30,11 @@ pub(super) enum Tls {
 }
 
 impl Tls {
-    pub(super) fn of_cluster(cas: Trust, on_change: OnCaChange) -> Self {
+    pub(super) fn with_cluster_cas(cas: Trust, on_change: OnCaChange) -> Self {
         Tls::Cluster(Arc::new(ClusterCas::new(cas, on_change)))
     }
 
-    pub(super) fn of_this_host() -> Result<Self, Failure> {
+    pub(super) fn with_system_roots() -> Result<Self, Failure> {
         let mut roots = RootCertStore::empty();
         let found = rustls_native_certs::load_native_certs();
         let (count, _) = roots.add_parsable_certificates(found.certs);
@@ -82,8 +82,8 @@ pub async fn ca_with_fingerprint(address: &Address, fingerprint: Digest) -> Resu
     let Address::Tls(_) = address else {
         return Err(Failure::invalid("address", address, "an address that begins with https://"));
     };
-    let first = Tls::Fingerprint(admin_first_client_tls(Arc::new(KernelClock), fingerprint));
-    let stream = dial::encrypted(address, &first).await.map_err(|failure| match failure.class {
+    let tls = Tls::Fingerprint(admin_pinned_client_tls(Arc::new(KernelClock), fingerprint));
+    let stream = dial::connect_tls(address, &tls).await.map_err(|failure| match failure.class {
         Class::Denied => Failure::denied(format!("no voter of the cluster with this fingerprint answers at {address}"))
             .hint(
                 "copy the command that `smartnode token create --api` printed; for a reverse proxy, omit --fingerprint",
@@ -91,8 +91,8 @@ pub async fn ca_with_fingerprint(address: &Address, fingerprint: Digest) -> Resu
         _ => failure,
     })?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let shown = chain.iter().find(|ca| Digest::of(ca) == fingerprint);
-    let trust = shown.and_then(|ca| Trust::new([ca.to_vec()]).ok());
+    let presented = chain.iter().find(|ca| Digest::of(ca) == fingerprint);
+    let trust = presented.and_then(|ca| Trust::new([ca.to_vec()]).ok());
     let trust = trust.map(|pinned| pinned.updated_by(chain).unwrap_or(pinned));
     // The handshake has checked both already.
     trust.ok_or_else(|| Failure::internal("the node showed no CA"))

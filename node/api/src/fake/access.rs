@@ -4,7 +4,7 @@ use super::*;
 use crate::types::{ApiToken, TenantMember};
 
 /// The token of every caller whose token is called after its role, such as `viewer-token`.
-pub const OF_ROLE: TokenId = TokenId([9; 8]);
+pub const ROLE_TOKEN_ID: TokenId = TokenId([9; 8]);
 
 #[derive(Default)]
 pub struct Access {
@@ -13,7 +13,7 @@ pub struct Access {
     /// The tokens that are called after roles are revoked, and their streams end.
     pub revoked: bool,
     /// When the tenants were made.
-    pub made_ms: u64,
+    pub created_ms: u64,
 }
 
 pub fn caller_of(token: &str, _: Option<IpAddr>) -> Result<Caller> {
@@ -24,8 +24,8 @@ pub fn caller_of(token: &str, _: Option<IpAddr>) -> Result<Caller> {
         _ => {
             let role = token.strip_suffix("-token").and_then(|role| role.parse::<AccessRole>().ok());
             let role = role.ok_or_else(|| Failure::new("unauthenticated", "nobody holds this token"))?;
-            let rights = if role.is_of_cluster() { Rights::Operator } else { Rights::Tenant(name("acme")) };
-            return Ok(Caller { role, token: Some(OF_ROLE), ..Caller::new(format!("token {role}"), rights) });
+            let rights = if role.is_cluster_wide() { Rights::Operator } else { Rights::Tenant(name("acme")) };
+            return Ok(Caller { role, token: Some(ROLE_TOKEN_ID), ..Caller::new(format!("token {role}"), rights) });
         }
     };
     Ok(Caller::new(format!("token {token}"), rights))
@@ -59,7 +59,7 @@ impl AccessBackend for Fake {
         found.map(one).ok_or_else(|| Failure::not_found("token", id))
     }
 
-    async fn create_api_token(&self, write: &Write, new: NewApiToken) -> Result<MadeApiToken> {
+    async fn create_api_token(&self, write: &Write, new: NewApiToken) -> Result<IssuedApiToken> {
         let view = ApiToken {
             id: TokenId([7; 8]).to_string(),
             tenant: new.tenant.map(|tenant| tenant.to_string()),
@@ -74,7 +74,7 @@ impl AccessBackend for Fake {
         };
         self.change(|state| drop(state.access.tokens.insert(view.id.clone(), view.clone())));
         let (token, fingerprint) = ("snapi1-secret".to_owned(), "ab".repeat(32));
-        Ok(MadeApiToken { view, token, fingerprint, host: "10.0.0.1".into() })
+        Ok(IssuedApiToken { view, token, fingerprint, host: "10.0.0.1".into() })
     }
 
     async fn revoke_api_token(&self, _: &Write, id: TokenId) -> Result<()> {

@@ -11,19 +11,23 @@ use crate::backend::*;
 use crate::failure::Failure;
 use crate::types::{App, AppChange, DeploymentPlan, Project, ProjectChange};
 
-fn none<T>() -> Result<Page<T>> {
+fn empty_page<T>() -> Result<Page<T>> {
     Ok(Page { items: Vec::new(), more: false, staleness_ms: 0, unreachable: Vec::new(), partial: false })
 }
 
-fn done(write: &Write, name: &str) -> Result<Deploying> {
+fn done(write: &Write, name: &str) -> Result<DeployOutcome> {
     let done = OperationView { state: OperationState::Done, ..Fake::operation_view("up", name) };
-    Ok(if write.dry_run { Deploying::Planned(DeploymentPlan::default()) } else { Deploying::Begun(Box::new(done)) })
+    Ok(if write.dry_run {
+        DeployOutcome::Planned(DeploymentPlan::default())
+    } else {
+        DeployOutcome::Started(Box::new(done))
+    })
 }
 
 #[async_trait]
 impl DeploymentBackend for Fake {
     async fn list_projects(&self, _: &Read, _: &Name, _: &Query) -> Result<Page<Project>> {
-        none()
+        empty_page()
     }
 
     async fn project(&self, _: &Read, _: &Name, name: &str) -> Result<One<Project>> {
@@ -33,23 +37,23 @@ impl DeploymentBackend for Fake {
     async fn change_project(
         &self,
         write: &Write,
-        named: (&Name, &str),
+        key: (&Name, &str),
         _: ProjectChange,
         _: Duration,
-    ) -> Result<Deploying> {
-        done(write, named.1)
+    ) -> Result<DeployOutcome> {
+        done(write, key.1)
     }
 
     async fn list_apps(&self, _: &Read, _: &Name, _: &Query) -> Result<Page<App>> {
-        none()
+        empty_page()
     }
 
     async fn app(&self, _: &Read, _: &Name, name: &Name) -> Result<One<App>> {
         Err(Failure::not_found("app", name))
     }
 
-    async fn change_app(&self, write: &Write, named: (&Name, &Name), _: AppChange, _: Duration) -> Result<Deploying> {
-        done(write, named.1.as_str())
+    async fn change_app(&self, write: &Write, key: (&Name, &Name), _: AppChange, _: Duration) -> Result<DeployOutcome> {
+        done(write, key.1.as_str())
     }
 
     async fn missing_chunks(&self, _: &Name, chunks: Vec<Digest>) -> Result<Vec<Digest>> {

@@ -5,7 +5,7 @@ use crate::types::History;
 
 #[async_trait]
 impl HistoryBackend for Fake {
-    async fn history(&self, _: &Read, _: &HistoryOf, from_ms: u64) -> Result<History> {
+    async fn history(&self, _: &Read, _: &HistoryScope, from_ms: u64) -> Result<History> {
         let row = || vec![Some(500), None, Some(1_500)];
         Ok(History {
             from_ms,

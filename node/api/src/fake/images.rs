@@ -6,7 +6,7 @@ use super::*;
 use crate::types::{Image, ImageConfig, InspectedImage, PullImage, RegistryLogin};
 
 /// The digest that the fake's registries now have under every name.
-pub const NEWEST: &str = "sha256:2";
+pub const LATEST_DIGEST: &str = "sha256:2";
 /// The only password that its registries take.
 pub const PASSWORD: &str = "secret";
 
@@ -22,9 +22,9 @@ fn view(record: ImageRecord) -> ImageView {
 
 impl Fake {
     fn find_image(&self, tenant: &Name, image: &Name) -> Result<ImageRecord> {
-        let known = self.state.lock().unwrap().images.get(image).cloned();
-        let there = known.or_else(|| (image.as_str() == "http").then(|| record(tenant, image.clone(), "")));
-        there.ok_or_else(|| Failure::not_found("image", image))
+        let stored = self.state.lock().unwrap().images.get(image).cloned();
+        let found = stored.or_else(|| (image.as_str() == "http").then(|| record(tenant, image.clone(), "")));
+        found.ok_or_else(|| Failure::not_found("image", image))
     }
 }
 
@@ -44,10 +44,10 @@ impl ImageBackend for Fake {
         if reference == Some("http") {
             images.insert(name("http"), record(tenant, name("http"), ""));
         }
-        let wanted = |(name, image): &(Name, ImageRecord)| {
+        let matches = |(name, image): &(Name, ImageRecord)| {
             reference.is_none_or(|text| name.as_str() == text || image.source.reference.ends_with(text))
         };
-        Ok(page(images.into_iter().filter(wanted).map(|(image, record)| (image.to_string(), view(record))), query))
+        Ok(page(images.into_iter().filter(matches).map(|(image, record)| (image.to_string(), view(record))), query))
     }
     async fn image(&self, _: &Read, tenant: &Name, image: &Name) -> Result<One<InspectedImage>> {
         let image = Image::from(view(self.find_image(tenant, image)?));
@@ -55,11 +55,11 @@ impl ImageBackend for Fake {
     }
     async fn pull_image(&self, write: &Write, tenant: &Name, image: &Name, pull: PullImage) -> Result<OperationView> {
         let reference = pull.reference.unwrap_or_default();
-        let ended = match pull.login.password.as_deref() {
+        let outcome = match pull.login.password.as_deref() {
             None | Some(PASSWORD) => (OperationState::Done, None),
             Some(_) => (OperationState::Failed, Some(Refusal::new("denied", format!("a wrong login for {reference}")))),
         };
-        let view = OperationView { state: ended.0, error: ended.1, ..Self::operation_view("pull", &reference) };
+        let view = OperationView { state: outcome.0, error: outcome.1, ..Self::operation_view("pull", &reference) };
         self.change(|state| {
             state.writes.push(write.clone());
             state.operation = Some(view.clone());
@@ -71,8 +71,8 @@ impl ImageBackend for Fake {
     }
     async fn check_image(&self, _: &Read, tenant: &Name, image: &Name, _: RegistryLogin) -> Result<Image> {
         let record = self.find_image(tenant, image)?;
-        let moved = record.source.named != NEWEST;
-        Ok(Image { update_available: Some(moved), ..Image::from(view(record)) })
+        let is_outdated = record.source.named != LATEST_DIGEST;
+        Ok(Image { update_available: Some(is_outdated), ..Image::from(view(record)) })
     }
     async fn prefetch_image(&self, _: &Write, _: &Name, image: &Name, _: Vec<String>) -> Result<OperationView> {
         Ok(Self::operation_view("prefetch", image.as_str()))
@@ -100,8 +100,8 @@ impl ImageBackend for Fake {
         image: &Name,
     ) -> Result<BoxStream<'static, std::io::Result<Bytes>>> {
         self.find_image(tenant, image)?;
-        let whole = image.as_str() == "http";
-        let end = if whole { Ok(Bytes::from("end")) } else { Err(std::io::Error::other("the disk is gone")) };
+        let is_complete = image.as_str() == "http";
+        let end = if is_complete { Ok(Bytes::from("end")) } else { Err(std::io::Error::other("the disk is gone")) };
         Ok(stream::iter([Ok(Bytes::from("an archive's ")), end]).boxed())
     }
     async fn delete_image(&self, _: &Write, _: &Name, image: &Name) -> Result<()> {

@@ -1,10 +1,10 @@
 //! VPN clients, floating addresses and routes of the node in memory, which keeps none of them.
 
 use super::*;
-use crate::types::{CreateVpnClient, Floating, NetworkReach, PutFloating, VpnClient};
+use crate::types::{CreateVpnClient, FloatingAddress, NetworkReach, PutFloating, VpnClient};
 
 #[async_trait]
-impl ReachBackend for Fake {
+impl ConnectivityBackend for Fake {
     async fn create_vpn_client(&self, _: &Write, _: &Name, client: CreateVpnClient) -> Result<VpnClient> {
         Ok(VpnClient { name: client.name, ..VpnClient::default() })
     }
@@ -17,8 +17,8 @@ impl ReachBackend for Fake {
     async fn delete_vpn_client(&self, _: &Write, _: &Name, _: &Name) -> Result<()> {
         Ok(())
     }
-    async fn put_floating(&self, _: &Write, _: &Name, name: &Name, _: PutFloating) -> Result<Floating> {
-        Ok(Floating { name: name.to_string(), ..Floating::default() })
+    async fn put_floating(&self, _: &Write, _: &Name, name: &Name, _: PutFloating) -> Result<FloatingAddress> {
+        Ok(FloatingAddress { name: name.to_string(), ..FloatingAddress::default() })
     }
     async fn delete_floating(&self, _: &Write, _: &Name, _: &Name) -> Result<()> {
         Ok(())

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::types::{
-    Alarms, BeginLogin, BegunLogin, DoorLogin, FinishLogin, FoundLines, LogRetention, LoggedIn, MuteAlarms, Prices,
-    PutSink, SetBudget, Sink, Sso, UsageReport,
+    Alarms, BeginLogin, FinishLogin, IngressLogin, LogMatches, LogRetention, LoginResult, MuteAlarms, PendingLogin,
+    Prices, PutSink, SetBudget, Sink, Sso, UsageReport,
 };
 
 fn sink(tenant: Option<&Name>, name: &str) -> Sink {
@@ -47,8 +47,8 @@ impl UsageBackend for Fake {
 
 #[async_trait]
 impl LogBackend for Fake {
-    async fn search_logs(&self, _: &Read, _: &Name, _: LogSearch) -> Result<FoundLines> {
-        Ok(FoundLines::default())
+    async fn search_logs(&self, _: &Read, _: &Name, _: LogSearch) -> Result<LogMatches> {
+        Ok(LogMatches::default())
     }
     async fn log_retention(&self, _: &Read, _: &Name) -> Result<LogRetention> {
         Ok(LogRetention { size_bytes: 0, for_ms: 0 })
@@ -69,13 +69,13 @@ impl LoginBackend for Fake {
     async fn set_sso(&self, _: &Write, _: Option<Sso>) -> Result<()> {
         Ok(())
     }
-    async fn begin_login(&self, _: BeginLogin) -> Result<BegunLogin> {
-        Ok(BegunLogin::default())
+    async fn begin_login(&self, _: BeginLogin) -> Result<PendingLogin> {
+        Ok(PendingLogin::default())
     }
-    async fn finish_login(&self, _: FinishLogin) -> Result<LoggedIn> {
-        Ok(LoggedIn::default())
+    async fn finish_login(&self, _: FinishLogin) -> Result<LoginResult> {
+        Ok(LoginResult::default())
     }
-    async fn set_door_login(&self, _: &Write, _: &Name, _: &str, _: DoorLogin) -> Result<()> {
+    async fn set_ingress_login(&self, _: &Write, _: &Name, _: &str, _: IngressLogin) -> Result<()> {
         Ok(())
     }
 }

@@ -15,14 +15,14 @@ impl SecretBackend for Fake {
     }
     async fn set_secret(&self, write: &Write, _: &Name, secret: &Name, value: Vec<u8>) -> Result<Secret> {
         let mut state = self.state.lock().unwrap();
-        let before = state.secrets.get(secret).cloned();
-        if let Some((view, _)) = before.as_ref().filter(|(_, known)| *known == value) {
+        let previous = state.secrets.get(secret).cloned();
+        if let Some((view, _)) = previous.as_ref().filter(|(_, stored)| *stored == value) {
             return Ok(view.clone());
         }
         state.revision += 1;
         let view = Secret {
             name: secret.to_string(),
-            version: before.map_or(1, |(view, _)| view.version + 1),
+            version: previous.map_or(1, |(view, _)| view.version + 1),
             earlier: vec![],
             used_by: vec![],
             created_ms: 1,
@@ -35,8 +35,8 @@ impl SecretBackend for Fake {
         Ok(view)
     }
     async fn delete_secret(&self, _: &Write, _: &Name, secret: &Name) -> Result<()> {
-        let gone = self.state.lock().unwrap().secrets.remove(secret);
-        gone.map(drop).ok_or_else(|| Failure::not_found("secret", secret))
+        let removed = self.state.lock().unwrap().secrets.remove(secret);
+        removed.map(drop).ok_or_else(|| Failure::not_found("secret", secret))
     }
     async fn rotate_secrets(&self, _: &Write) -> Result<RotatedSecrets> {
         Ok(RotatedSecrets { key: 1, values: self.state.lock().unwrap().secrets.len() as u64 })

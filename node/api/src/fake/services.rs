@@ -10,7 +10,7 @@ fn view(record: ServiceRecord) -> ServiceView {
 }
 
 impl Fake {
-    fn one_service(&self, service: &Name) -> Result<ServiceView> {
+    fn find_service(&self, service: &Name) -> Result<ServiceView> {
         let found = self.state.lock().unwrap().services.get(service).cloned();
         found.map(view).ok_or_else(|| Failure::not_found("service", service))
     }
@@ -45,7 +45,7 @@ impl ServiceBackend for Fake {
     }
 
     async fn service(&self, _: &Read, _: &Name, service: &Name) -> Result<One<ServiceView>> {
-        Ok(one(self.one_service(service)?))
+        Ok(one(self.find_service(service)?))
     }
 
     async fn change_service(
@@ -55,12 +55,12 @@ impl ServiceBackend for Fake {
         service: &Name,
         change: ServiceChange,
     ) -> Result<ServiceView> {
-        let mut record = self.one_service(service)?.record;
-        if write.if_revision.is_some_and(|wanted| wanted != record.revision) {
+        let mut record = self.find_service(service)?.record;
+        if write.if_revision.is_some_and(|expected| expected != record.revision) {
             return Err(Refusal::new(codes::REVISION, format!("service {service} is at {}", record.revision)).into());
         }
         match change {
-            ServiceChange::Spec(order) => record.spec = order.spec,
+            ServiceChange::Spec(update) => record.spec = update.spec,
             ServiceChange::Resume => record.rollout.state = RolloutState::Running,
             ServiceChange::RollBack(_) => {
                 return Err(Refusal::new(codes::NOT_FOUND, "it has not been updated yet").into());
@@ -79,7 +79,7 @@ impl ServiceBackend for Fake {
     }
 
     async fn delete_service(&self, _: &Write, _: &Name, service: &Name) -> Result<()> {
-        self.one_service(service)?;
+        self.find_service(service)?;
         self.change(|state| drop(state.services.remove(service)));
         Ok(())
     }

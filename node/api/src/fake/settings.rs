@@ -1,12 +1,12 @@
 //! Settings of the node in memory, which keeps none.
 
 use super::*;
-use crate::types::Used;
+use crate::types::QuotaUsage;
 
 #[async_trait]
 impl SettingBackend for Fake {
-    fn used(&self, _: &Name) -> Used {
-        Used { machines: 2, memory_bytes: 3 << 30, ..Used::default() }
+    fn quota_usage(&self, _: &Name) -> QuotaUsage {
+        QuotaUsage { machines: 2, memory_bytes: 3 << 30, ..QuotaUsage::default() }
     }
     async fn limit_tenant(&self, _: &Write, tenant: &Name, limits: Vec<Limit>) -> Result<TenantRecord> {
         let mut quota = Quota { machines: Some(9), ..Quota::default() };

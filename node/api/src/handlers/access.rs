@@ -6,16 +6,16 @@ use axum::http::StatusCode;
 use fabric::ids::TokenId;
 use fabric::model::Name;
 
-use super::{Names, Remote, Shared};
-use crate::backend::{MadeApiToken, Query, Read, Result, Rights, Write};
-use crate::extract::{At, Input, Params};
+use super::{RemoteAddress, ResourcePath, Shared};
+use crate::backend::{IssuedApiToken, Query, Read, Result, Rights, Write};
+use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::{Class, Failure};
 use crate::respond::Tagged;
 use crate::rights::{self, roles};
 use crate::types::{
-    ApiToken, CreateApiToken, List, NewApiTokenAnswer, PutMember, TenantMember, Verdict, WhoAmI, parse_name,
+    AccessDecision, ApiToken, CreateApiToken, List, NewApiTokenResponse, PutMember, TenantMember, WhoAmI, parse_name,
 };
 
 /// A tenant's members by name.
@@ -25,7 +25,7 @@ pub async fn list_members(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
-    At(tenant): At<String>,
+    PathParams(tenant): PathParams<String>,
 ) -> Result<Json<List<TenantMember>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
     let page = shared.backend.list_members(&read, &tenant, &query).await?;
@@ -40,10 +40,10 @@ pub async fn list_members(
 pub async fn put_member(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(member): Input<PutMember>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(member): JsonBody<PutMember>,
 ) -> Result<Tagged<TenantMember>> {
-    let (tenant, name) = shared.names(&write.caller, "member", &path)?;
+    let (tenant, name) = shared.resource(&write.caller, "member", &path)?;
     let member = shared.backend.put_member(&write, &tenant, &name, member.role.into()).await?;
     Ok(Tagged::ok(member.revision, member))
 }
@@ -52,8 +52,12 @@ pub async fn put_member(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/members/{name}", tag = "access",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Removed"))))]
-pub async fn remove_member(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
-    let (tenant, name) = shared.names(&write.caller, "member", &path)?;
+pub async fn remove_member(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<StatusCode> {
+    let (tenant, name) = shared.resource(&write.caller, "member", &path)?;
     shared.backend.remove_member(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -70,8 +74,8 @@ pub async fn list_tokens(
 ) -> Result<Json<List<ApiToken>>> {
     let tenant = params.get::<Name>("tenant", "the name of a tenant")?;
     match &tenant {
-        Some(tenant) => rights::tenant(&*shared.backend, &read.caller, tenant)?,
-        None => rights::some_tenant(&read.caller)?,
+        Some(tenant) => rights::check_tenant(&*shared.backend, &read.caller, tenant)?,
+        None => rights::check_any_tenant(&read.caller)?,
     }
     let page = shared.backend.list_api_tokens(&read, &query, tenant.as_ref()).await?;
     Ok(Json(List::of(page, |token| token.id.clone())))
@@ -81,37 +85,41 @@ pub async fn list_tokens(
 /// is refused.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/api-tokens", tag = "access", request_body = CreateApiToken,
     params(WriteParams),
-    responses((status = 201, body = NewApiTokenAnswer))))]
+    responses((status = 201, body = NewApiTokenResponse))))]
 pub async fn create_token(
     State(shared): State<Shared>,
     write: Write,
-    Input(token): Input<CreateApiToken>,
-) -> Result<(StatusCode, Json<NewApiTokenAnswer>)> {
+    JsonBody(token): JsonBody<CreateApiToken>,
+) -> Result<(StatusCode, Json<NewApiTokenResponse>)> {
     let new = token.check()?;
     match &new.tenant {
-        Some(tenant) => rights::tenant(&*shared.backend, &write.caller, tenant)?,
-        None => rights::operator(&write.caller).map_err(|failure| failure.hint("name a tenant: --tenant"))?,
+        Some(tenant) => rights::check_tenant(&*shared.backend, &write.caller, tenant)?,
+        None => rights::require_operator(&write.caller).map_err(|failure| failure.hint("name a tenant: --tenant"))?,
     }
-    let made = shared.backend.create_api_token(&write, new).await?;
+    let created = shared.backend.create_api_token(&write, new).await?;
     let status = if write.dry_run { StatusCode::OK } else { StatusCode::CREATED };
-    Ok((status, Json(answer(made, shared.remote.as_ref()))))
+    Ok((status, Json(token_response(created, shared.remote.as_ref()))))
 }
 
-fn answer(made: MadeApiToken, remote: Option<&Remote>) -> NewApiTokenAnswer {
-    let MadeApiToken { view, token, fingerprint, host } = made;
-    let login = remote.map(|Remote { name, port }| {
+fn token_response(created: IssuedApiToken, remote: Option<&RemoteAddress>) -> NewApiTokenResponse {
+    let IssuedApiToken { view, token, fingerprint, host } = created;
+    let login = remote.map(|RemoteAddress { name, port }| {
         let host = name.as_ref().unwrap_or(&host);
         format!("smartnode context login https://{host}:{port} --fingerprint {fingerprint}")
     });
-    NewApiTokenAnswer { token, id: view.id, expires_ms: view.expires_ms, fingerprint, login }
+    NewApiTokenResponse { token, id: view.id, expires_ms: view.expires_ms, fingerprint, login }
 }
 
 /// Revoke a token of the admin API. Streams that were opened with it end, too.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/api-tokens/{id}", tag = "access", params(WriteParams, ("id" = String,
     Path)),
     responses((status = 204, description = "Revoked"))))]
-pub async fn revoke_token(State(shared): State<Shared>, write: Write, At(id): At<String>) -> Result<StatusCode> {
-    rights::some_tenant(&write.caller)?;
+pub async fn revoke_token(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(id): PathParams<String>,
+) -> Result<StatusCode> {
+    rights::check_any_tenant(&write.caller)?;
     let id: TokenId = id.parse().map_err(|_| Failure::invalid("token", &id, "16 hexadecimal digits"))?;
     let read = Read { caller: write.caller.clone(), linearizable: false };
     // A token that the caller may not see looks as if it did not exist.
@@ -140,26 +148,26 @@ pub async fn who_am_i(State(shared): State<Shared>, read: Read) -> Result<Json<W
     params(("verb" = String, Query, description = "Such as `see`, `update` or `exec`"),
         ("resource" = String, Query, description = "A kind of resource, such as `machine`; with a name, `machine/web`"),
         ("tenant" = Option<String>, Query, description = "The tenant of the resource")),
-    responses((status = 200, body = Verdict))))]
-pub async fn can_i(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<Verdict>> {
+    responses((status = 200, body = AccessDecision))))]
+pub async fn can_i(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<AccessDecision>> {
     let verb = params.get::<String>("verb", "a verb")?.unwrap_or_default();
     let resource = params.get::<String>("resource", "a kind of resource")?.unwrap_or_default();
     let (kind, name) = resource.split_once('/').map_or((&*resource, None), |(kind, name)| (kind, Some(name)));
-    let (verb, kind) = roles::meant(&verb, kind);
+    let (verb, kind) = roles::normalize(&verb, kind);
     let name = name.map(|name| parse_name(kind, name)).transpose()?;
     let tenant = params.get::<Name>("tenant", "the name of a tenant")?;
-    let judged = roles::can(&read.caller, verb, kind).and_then(|()| match (&tenant, &name) {
+    let decision = roles::can(&read.caller, verb, kind).and_then(|()| match (&tenant, &name) {
         (Some(tenant), name) => {
-            rights::tenant(&*shared.backend, &read.caller, tenant)?;
+            rights::check_tenant(&*shared.backend, &read.caller, tenant)?;
             let item = name.as_ref().map(|name| (kind, name));
-            item.map_or(Ok(()), |item| rights::item(&*shared.backend, &read.caller, tenant, item))
+            item.map_or(Ok(()), |item| rights::check_resource(&*shared.backend, &read.caller, tenant, item))
         }
         (None, _) => Ok(()),
     });
-    match judged {
-        Ok(()) => Ok(Json(Verdict { allowed: true, reason: None })),
+    match decision {
+        Ok(()) => Ok(Json(AccessDecision { allowed: true, reason: None })),
         Err(failure) if matches!(failure.class, Class::Denied | Class::NotFound) => {
-            Ok(Json(Verdict { allowed: false, reason: Some(failure.refusal.message) }))
+            Ok(Json(AccessDecision { allowed: false, reason: Some(failure.refusal.message) }))
         }
         Err(failure) => Err(failure),
     }
@@ -171,37 +179,37 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::fake::{OPERATOR, Served, TENANT};
+    use crate::fake::{OPERATOR, TENANT, TestServer};
 
     #[tokio::test]
-    async fn members_come_and_go_and_tokens_are_shown_once() {
-        let served = Served::new().await;
-        let (mut admin, mut member) = (served.tcp(Some("admin-token")), served.tcp(Some(TENANT)));
+    async fn admin_manages_members_and_token_secret_is_shown_once() {
+        let server = TestServer::new().await;
+        let (mut admin, mut member) = (server.tcp(Some("admin-token")), server.tcp(Some(TENANT)));
         let (anna, role) = ("/v1/tenants/acme/members/anna", json!({ "role": "deployer" }));
         let added: TenantMember = admin.send(Method::PUT, anna, &role).await.unwrap();
         assert_eq!((added.name.as_str(), added.role), ("anna", crate::types::AccessRole::Deployer));
         assert_eq!(member.send_only(Method::PUT, anna, &role).await.unwrap_err().class, Class::Denied);
         let body = json!({ "tenant": "acme", "member": "anna" });
-        let made: NewApiTokenAnswer = admin.send(Method::POST, "/v1/api-tokens", &body).await.unwrap();
-        assert!(made.token.starts_with("snapi1-") && made.login.is_none(), "this port serves its own host alone");
-        let shown = admin.get_text("/v1/api-tokens").await.unwrap();
-        assert!(shown.contains(&made.id) && !shown.contains(&made.token), "{shown}");
+        let created: NewApiTokenResponse = admin.send(Method::POST, "/v1/api-tokens", &body).await.unwrap();
+        assert!(created.token.starts_with("snapi1-") && created.login.is_none(), "this port serves its own host alone");
+        let listing = admin.get_text("/v1/api-tokens").await.unwrap();
+        assert!(listing.contains(&created.id) && !listing.contains(&created.token), "{listing}");
         for foreign in [json!({ "tenant": "other", "role": "viewer" }), json!({ "role": "operator" })] {
-            let refused = admin.send_only(Method::POST, "/v1/api-tokens", &foreign).await.unwrap_err();
-            assert!(matches!(refused.class, Class::NotFound | Class::Denied), "{foreign}: {refused}");
+            let error = admin.send_only(Method::POST, "/v1/api-tokens", &foreign).await.unwrap_err();
+            assert!(matches!(error.class, Class::NotFound | Class::Denied), "{foreign}: {error}");
         }
-        admin.send_only(Method::DELETE, &format!("/v1/api-tokens/{}", made.id), &json!({})).await.unwrap();
+        admin.send_only(Method::DELETE, &format!("/v1/api-tokens/{}", created.id), &json!({})).await.unwrap();
         admin.send_only(Method::DELETE, anna, &json!({})).await.unwrap();
     }
 
     #[tokio::test]
-    async fn callers_learn_who_they_are_and_what_they_may_do() {
-        let served = Served::new().await;
-        let whoami = async |token| served.tcp(Some(token)).get::<WhoAmI>("/v1/whoami").await.unwrap();
+    async fn whoami_reports_identity_and_permissions() {
+        let server = TestServer::new().await;
+        let whoami = async |token| server.tcp(Some(token)).get::<WhoAmI>("/v1/whoami").await.unwrap();
         assert_eq!(whoami(TENANT).await.tenant.as_deref(), Some("acme"));
         assert_eq!(whoami(OPERATOR).await.role, Some(crate::types::AccessRole::Operator));
         assert_eq!(whoami("node-token").await.role, None);
-        for (token, verb, resource, may) in [
+        for (token, verb, resource, allowed) in [
             ("viewer-token", "list", "machines", true),
             ("viewer-token", "exec", "machine", false),
             ("deployer-token", "scale", "service/web", true),
@@ -212,12 +220,12 @@ mod tests {
             (OPERATOR, "drain", "node/n1", true),
         ] {
             let path = format!("/v1/whoami/can?verb={verb}&resource={resource}");
-            let verdict: Verdict = served.tcp(Some(token)).get(&path).await.unwrap();
-            assert_eq!((verdict.allowed, verdict.reason.is_none()), (may, may), "{token} {verb} {resource}");
+            let verdict: AccessDecision = server.tcp(Some(token)).get(&path).await.unwrap();
+            assert_eq!((verdict.allowed, verdict.reason.is_none()), (allowed, allowed), "{token} {verb} {resource}");
         }
         let foreign = "/v1/whoami/can?verb=see&resource=machine&tenant=other";
-        assert!(!served.tcp(Some(TENANT)).get::<Verdict>(foreign).await.unwrap().allowed);
-        let unknown = served.root().get::<Value>("/v1/whoami/can?verb=fly&resource=machine").await.unwrap_err();
+        assert!(!server.tcp(Some(TENANT)).get::<AccessDecision>(foreign).await.unwrap().allowed);
+        let unknown = server.root().get::<Value>("/v1/whoami/can?verb=fly&resource=machine").await.unwrap_err();
         assert!(unknown.class == Class::Invalid && unknown.refusal.message.contains("restart"), "{unknown}");
     }
 }

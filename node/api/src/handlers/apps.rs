@@ -4,11 +4,11 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
 
-use super::{Names, Shared};
-use crate::backend::{Deploying, Query, Read, Result, Write};
-use crate::extract::{At, Bulk, Input, Params};
+use super::{ResourcePath, Shared};
+use crate::backend::{DeployOutcome, Query, Read, Result, Write};
+use crate::extract::{BulkBody, JsonBody, Params, PathParams};
 #[cfg(test)]
-use crate::extract::{ListParams, PatienceParams, ReadParams, WriteParams};
+use crate::extract::{DeployTimeoutParams, ListParams, ReadParams, WriteParams};
 use crate::types::*;
 
 /// A tenant's apps by name.
@@ -18,7 +18,7 @@ pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
-    At(tenant): At<String>,
+    PathParams(tenant): PathParams<String>,
 ) -> Result<Json<List<App>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
     let page = shared.backend.list_apps(&read, &tenant, &query).await?;
@@ -28,116 +28,126 @@ pub async fn list(
 /// One app, with its versions, previews and schedules.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Answer<App>))))]
-pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Names>) -> Result<Json<Answer<App>>> {
-    let (tenant, name) = shared.names(&read.caller, "app", &path)?;
-    Ok(Json(Answer::of(shared.backend.app(&read, &tenant, &name).await?)))
+    responses((status = 200, body = ItemResponse<App>))))]
+pub async fn inspect(
+    State(shared): State<Shared>,
+    read: Read,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Json<ItemResponse<App>>> {
+    let (tenant, name) = shared.resource(&read.caller, "app", &path)?;
+    Ok(Json(ItemResponse::of(shared.backend.app(&read, &tenant, &name).await?)))
 }
 
-async fn change(shared: Shared, write: Write, params: Params, path: Names, change: AppChange) -> Result<Deploying> {
-    let (tenant, name) = shared.names(&write.caller, "app", &path)?;
-    shared.backend.change_app(&write, (&tenant, &name), change, params.long_patience()?).await
+async fn change(
+    shared: Shared,
+    write: Write,
+    params: Params,
+    path: ResourcePath,
+    change: AppChange,
+) -> Result<DeployOutcome> {
+    let (tenant, name) = shared.resource(&write.caller, "app", &path)?;
+    shared.backend.change_app(&write, (&tenant, &name), change, params.deploy_timeout()?).await
 }
 
 /// Deploy a new version of an app.
 ///
 /// If it does not start, the operation fails with its last output, and the version from before goes on.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps", request_body = PutApp,
-    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
+    params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn put(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(path): At<Names>,
-    Bulk(asked): Bulk<PutApp>,
-) -> Result<Deploying> {
-    change(shared, write, params, path, AppChange::Deploy(Box::new(asked))).await
+    PathParams(path): PathParams<ResourcePath>,
+    BulkBody(request): BulkBody<PutApp>,
+) -> Result<DeployOutcome> {
+    change(shared, write, params, path, AppChange::Deploy(Box::new(request))).await
 }
 
 /// Return to an earlier version of an app. Its variables and secrets stay.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/apps/{name}/rollback", tag = "apps",
     request_body = RollBackApp,
-    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
+    params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn roll_back(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(path): At<Names>,
-    Input(asked): Input<RollBackApp>,
-) -> Result<Deploying> {
-    change(shared, write, params, path, AppChange::RollBack(asked)).await
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<RollBackApp>,
+) -> Result<DeployOutcome> {
+    change(shared, write, params, path, AppChange::RollBack(request)).await
 }
 
 /// Divide the requests at the domains of an app among its versions.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/traffic", tag = "apps",
     request_body = AppTraffic,
-    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
+    params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn traffic(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(path): At<Names>,
-    Input(asked): Input<AppTraffic>,
-) -> Result<Deploying> {
-    change(shared, write, params, path, AppChange::Traffic(asked)).await
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<AppTraffic>,
+) -> Result<DeployOutcome> {
+    change(shared, write, params, path, AppChange::Traffic(request)).await
 }
 
 /// Replace the schedules of an app.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/schedules", tag = "apps",
     request_body = AppSchedules,
-    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
+    params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn schedules(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(path): At<Names>,
-    Input(asked): Input<AppSchedules>,
-) -> Result<Deploying> {
-    change(shared, write, params, path, AppChange::Schedules(asked)).await
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<AppSchedules>,
+) -> Result<DeployOutcome> {
+    change(shared, write, params, path, AppChange::Schedules(request)).await
 }
 
 /// Give a secret of an app a value. Its instances are replaced.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps",
     request_body = SetSecret,
-    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
+    params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
     responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn set_secret(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At((tenant, name, key)): At<(String, String, String)>,
-    Input(asked): Input<SetSecret>,
-) -> Result<Deploying> {
-    change(shared, write, params, (tenant, name), AppChange::Secret(key, Some(asked))).await
+    PathParams((tenant, name, key)): PathParams<(String, String, String)>,
+    JsonBody(request): JsonBody<SetSecret>,
+) -> Result<DeployOutcome> {
+    change(shared, write, params, (tenant, name), AppChange::Secret(key, Some(request))).await
 }
 
 /// Delete a secret of an app. Its instances are replaced.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}/secrets/{key}", tag = "apps",
-    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
+    params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path), ("key" = String, Path)),
     responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn delete_secret(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At((tenant, name, key)): At<(String, String, String)>,
-) -> Result<Deploying> {
+    PathParams((tenant, name, key)): PathParams<(String, String, String)>,
+) -> Result<DeployOutcome> {
     change(shared, write, params, (tenant, name), AppChange::Secret(key, None)).await
 }
 
 /// Delete an app with all its versions. Its key-value store and its database stay.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/apps/{name}", tag = "apps",
-    params(WriteParams, PatienceParams, ("tenant" = String, Path), ("name" = String, Path)),
+    params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, body = Operation), (status = 200, description = "A dry run", body = DeploymentPlan))))]
 pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(path): At<Names>,
-) -> Result<Deploying> {
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<DeployOutcome> {
     change(shared, write, params, path, AppChange::Delete).await
 }
 
@@ -149,6 +159,11 @@ pub async fn delete(
         ("until" = Option<String>, Query, description = "No lines from this moment on"),
         ("follow" = Option<bool>, Query, description = "Go on with new lines of these machines")),
     responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson"))))]
-pub async fn logs(State(shared): State<Shared>, read: Read, params: Params, At(path): At<Names>) -> Result<Response> {
+pub async fn logs(
+    State(shared): State<Shared>,
+    read: Read,
+    params: Params,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Response> {
     super::streams::logs_by_label(&shared, &read, &params, &path, "app").await
 }

@@ -10,16 +10,16 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 
-use super::{Shared, StreamPlace};
+use super::{Shared, StreamSlot};
 use crate::backend::{Read, Result, Write};
-use crate::extract::Input;
+use crate::extract::JsonBody;
 #[cfg(test)]
 use crate::extract::WriteParams;
 use crate::failure::Failure;
 use crate::rights;
 #[cfg(test)]
 use crate::types::Problem;
-use crate::types::{BackUpCluster, MakeBackup, RecoverLedger, Recovery, VolumeBackups};
+use crate::types::{BackUpCluster, CreateBackup, RecoverLedger, Recovery, VolumeBackups};
 
 /// Go on with this node's copy of the ledger, when a majority of its voters is gone for good. Machines keep running.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/self/recover", tag = "cluster", request_body = RecoverLedger,
@@ -29,26 +29,30 @@ use crate::types::{BackUpCluster, MakeBackup, RecoverLedger, Recovery, VolumeBac
 pub async fn recover(
     State(shared): State<Shared>,
     write: Write,
-    Input(asked): Input<RecoverLedger>,
+    JsonBody(request): JsonBody<RecoverLedger>,
 ) -> Result<Json<Recovery>> {
-    rights::operator(&write.caller)?;
-    if asked.dead.is_empty() {
+    rights::require_operator(&write.caller)?;
+    if request.dead.is_empty() {
         return Err(Failure::invalid("dead", "nobody", "at least one node is gone when a majority is lost"));
     }
-    Ok(Json(shared.backend.recover(&write, &asked.dead).await?))
+    Ok(Json(shared.backend.recover(&write, &request.dead).await?))
 }
 
 /// Everything that the cluster cannot be made again without, the private key of its CA included: framed records, which
 /// `docs/recovery.md` describes. The last one says that it was all.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/backup", tag = "cluster", request_body = MakeBackup,
+#[cfg_attr(test, utoipa::path(post, path = "/v1/backup", tag = "cluster", request_body = CreateBackup,
     responses((status = 200, description = "`application/octet-stream`"), (status = 403, body = Problem),
         (status = 409, description = "This node has no whole copy of the ledger", body = Problem))))]
-pub async fn backup(State(shared): State<Shared>, read: Read, Input(asked): Input<MakeBackup>) -> Result<Response> {
-    rights::operator(&read.caller)?;
-    let StreamPlace { permit, ended } = shared.place(&read.caller)?;
-    let frames = shared.backend.backup(asked.images).await?;
-    let body = Body::from_stream(frames.take_until(ended).map(move |frame| {
-        let _held = &permit;
+pub async fn backup(
+    State(shared): State<Shared>,
+    read: Read,
+    JsonBody(request): JsonBody<CreateBackup>,
+) -> Result<Response> {
+    rights::require_operator(&read.caller)?;
+    let StreamSlot { permit, revoked } = shared.stream_slot(&read.caller)?;
+    let frames = shared.backend.backup(request.images).await?;
+    let body = Body::from_stream(frames.take_until(revoked).map(move |frame| {
+        let _permit = &permit;
         Ok::<_, Infallible>(frame)
     }));
     Ok(([(CONTENT_TYPE, "application/octet-stream")], body).into_response())
@@ -62,11 +66,11 @@ pub async fn backup(State(shared): State<Shared>, read: Read, Input(asked): Inpu
 pub async fn schedule(
     State(shared): State<Shared>,
     write: Write,
-    Input(asked): Input<BackUpCluster>,
+    JsonBody(request): JsonBody<BackUpCluster>,
 ) -> Result<Response> {
-    rights::operator(&write.caller)?;
-    Ok(match shared.backend.schedule_backups(&write, asked).await? {
-        Some(planned) => Json(planned).into_response(),
+    rights::require_operator(&write.caller)?;
+    Ok(match shared.backend.schedule_backups(&write, request).await? {
+        Some(schedule) => Json(schedule).into_response(),
         None => StatusCode::NO_CONTENT.into_response(),
     })
 }
@@ -76,9 +80,9 @@ pub async fn schedule(
     operation_id = "scheduled",
     responses((status = 200, body = VolumeBackups), (status = 403, body = Problem),
         (status = 404, description = "There is no schedule", body = Problem))))]
-pub async fn scheduled(State(shared): State<Shared>, read: Read) -> Result<Json<VolumeBackups>> {
-    rights::operator(&read.caller)?;
-    let planned = shared.backend.scheduled_backups().await?;
-    let none = || Failure::new("not-found", "the cluster has no schedule of backups");
-    planned.map(Json).ok_or_else(|| none().hint("smartnode backup --to s3://BUCKET/PREFIX --every 1d"))
+pub async fn get_schedule(State(shared): State<Shared>, read: Read) -> Result<Json<VolumeBackups>> {
+    rights::require_operator(&read.caller)?;
+    let schedule = shared.backend.scheduled_backups().await?;
+    let not_found = || Failure::new("not-found", "the cluster has no schedule of backups");
+    schedule.map(Json).ok_or_else(|| not_found().hint("smartnode backup --to s3://BUCKET/PREFIX --every 1d"))
 }

@@ -5,26 +5,26 @@ use axum::extract::State;
 
 use super::Shared;
 use crate::backend::{Read, Result, Write};
-use crate::extract::Input;
+use crate::extract::JsonBody;
 #[cfg(test)]
 use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::rights;
-use crate::types::{Answer, CaStatus, RetireCa};
+use crate::types::{CaStatus, ItemResponse, RetireCa};
 
 /// Show the cluster CA and the progress of its rotation.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/ca", tag = "cluster", params(ReadParams),
-    responses((status = 200, body = Answer<CaStatus>))))]
-pub async fn ca_status(State(shared): State<Shared>, read: Read) -> Result<Json<Answer<CaStatus>>> {
-    rights::cluster_read(&read.caller)?;
-    Ok(Json(Answer::of(shared.backend.ca_status(&read).await?)))
+    responses((status = 200, body = ItemResponse<CaStatus>))))]
+pub async fn ca_status(State(shared): State<Shared>, read: Read) -> Result<Json<ItemResponse<CaStatus>>> {
+    rights::check_cluster_read(&read.caller)?;
+    Ok(Json(ItemResponse::of(shared.backend.ca_status(&read).await?)))
 }
 
 /// Add a new CA, unless a rotation is in progress. Nodes install it in the background. Operators only.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/ca/rotate", tag = "cluster", params(WriteParams),
     responses((status = 200, body = CaStatus))))]
 pub async fn rotate_ca(State(shared): State<Shared>, write: Write) -> Result<Json<CaStatus>> {
-    rights::operator(&write.caller)?;
+    rights::require_operator(&write.caller)?;
     Ok(Json(shared.backend.rotate_ca(&write).await?))
 }
 
@@ -34,9 +34,9 @@ pub async fn rotate_ca(State(shared): State<Shared>, write: Write) -> Result<Jso
 pub async fn retire_ca(
     State(shared): State<Shared>,
     write: Write,
-    Input(request): Input<RetireCa>,
+    JsonBody(request): JsonBody<RetireCa>,
 ) -> Result<Json<CaStatus>> {
-    rights::operator(&write.caller)?;
+    rights::require_operator(&write.caller)?;
     let parse = |text: &str| text.parse().map_err(|_| Failure::invalid("fingerprint", text, "64 hexadecimal digits"));
     let expected = request.fingerprint.as_deref().map(parse).transpose()?;
     Ok(Json(shared.backend.retire_ca(&write, expected, request.force).await?))

@@ -6,11 +6,11 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::ids::Digest;
 
-use super::{Names, Shared};
+use super::{ResourcePath, Shared};
 use crate::backend::{ImportImage, Result, Write};
 #[cfg(test)]
 use crate::extract::WriteParams;
-use crate::extract::{At, Bulk, too_large};
+use crate::extract::{BulkBody, PathParams, too_large};
 use crate::failure::Failure;
 use crate::limits::UPLOAD_CHUNK_BYTES_MAX;
 use crate::respond::Tagged;
@@ -22,11 +22,11 @@ use crate::types::{Chunks, Image, parse_chunks};
 pub async fn missing(
     State(shared): State<Shared>,
     write: Write,
-    At(tenant): At<String>,
-    Bulk(asked): Bulk<Chunks>,
+    PathParams(tenant): PathParams<String>,
+    BulkBody(request): BulkBody<Chunks>,
 ) -> Result<Json<Chunks>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    let missing = shared.backend.missing_chunks(&tenant, parse_chunks(&asked.chunks)?).await?;
+    let missing = shared.backend.missing_chunks(&tenant, parse_chunks(&request.chunks)?).await?;
     Ok(Json(Chunks { chunks: missing.iter().map(ToString::to_string).collect() }))
 }
 
@@ -35,7 +35,12 @@ pub async fn missing(
     request_body(content = String, content_type = "application/octet-stream"),
     params(WriteParams, ("tenant" = String, Path), ("digest" = String, Path)),
     responses((status = 204, description = "It is kept for a day after its last use"))))]
-pub async fn put(State(shared): State<Shared>, write: Write, At(path): At<Names>, body: Body) -> Result<StatusCode> {
+pub async fn put(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+    body: Body,
+) -> Result<StatusCode> {
     let tenant = shared.tenant(&write.caller, &path.0)?;
     let content = axum::body::to_bytes(body, UPLOAD_CHUNK_BYTES_MAX).await;
     let content = content.map_err(|_| too_large(UPLOAD_CHUNK_BYTES_MAX))?;
@@ -56,13 +61,13 @@ pub async fn put(State(shared): State<Shared>, write: Write, At(path): At<Names>
 pub async fn import(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Bulk(asked): Bulk<Chunks>,
+    PathParams(path): PathParams<ResourcePath>,
+    BulkBody(request): BulkBody<Chunks>,
 ) -> Result<Tagged<Image>> {
-    let (tenant, name) = shared.names(&write.caller, "image", &path)?;
-    let archive = shared.backend.joined_chunks(&tenant, parse_chunks(&asked.chunks)?);
+    let (tenant, name) = shared.resource(&write.caller, "image", &path)?;
+    let archive = shared.backend.joined_chunks(&tenant, parse_chunks(&request.chunks)?);
     let import = ImportImage { name: Some(name), ..ImportImage::default() };
-    let place = shared.place(&write.caller)?;
-    let record = place.during(shared.backend.import_image(&write, &tenant, import, archive)).await?;
+    let slot = shared.stream_slot(&write.caller)?;
+    let record = slot.run(shared.backend.import_image(&write, &tenant, import, archive)).await?;
     Ok(Tagged::created(write.dry_run, record.revision, record.into()))
 }

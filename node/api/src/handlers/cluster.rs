@@ -9,7 +9,7 @@ use fabric::limits::{ABSENCE_MAX, OPERATIONS_MAX};
 
 use super::Shared;
 use crate::backend::{Caller, OperationView, Query, Read, Result, Rights, Write};
-use crate::extract::{At, Input, Params};
+use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
@@ -38,7 +38,7 @@ pub async fn readyz(State(shared): State<Shared>) -> Result<&'static str> {
 #[cfg_attr(test, utoipa::path(get, path = "/metrics", tag = "health", responses(
     (status = 200, description = "OpenMetrics", body = str, content_type = "application/openmetrics-text"))))]
 pub async fn metrics_text(State(shared): State<Shared>, read: Read) -> Result<impl IntoResponse> {
-    rights::cluster_read(&read.caller)?;
+    rights::check_cluster_read(&read.caller)?;
     let text = shared.metrics.text(&shared.backend.metrics().await?);
     Ok(([(CONTENT_TYPE, metrics::OPENMETRICS)], text))
 }
@@ -46,7 +46,7 @@ pub async fn metrics_text(State(shared): State<Shared>, read: Read) -> Result<im
 /// Which program this is.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/version", tag = "cluster", responses((status = 200, body = Version))))]
 pub async fn version(_: Params) -> Json<Version> {
-    Json(Version::of_this_program())
+    Json(Version::current())
 }
 
 /// The node that is asked, and the cluster as it sees it.
@@ -59,18 +59,18 @@ pub async fn version(_: Params) -> Json<Version> {
 pub async fn status(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<Status>> {
     let backend = &*shared.backend;
     let tolerance = params.get::<u32>("wait_tolerance", "a small number")?;
-    let is_well = params.flag("wait_well", false)?;
-    let mut waiter = Waiter::new(backend, params.patience()?);
+    let wait_healthy = params.flag("wait_well", false)?;
+    let mut waiter = Waiter::new(backend, params.wait_timeout()?);
     loop {
         let status = Status::from(backend.status(&read).await?);
-        let tolerates = tolerance.is_none_or(|wanted| status.writable && status.tolerance >= wanted);
-        let first = status.unwell.first().filter(|_| is_well);
-        let reason = match first {
-            _ if !tolerates => format!("tolerance is {}: {}", status.tolerance, status.summary),
-            Some(Trouble { kind, name, reason, .. }) => format!("{} {name}: {reason}", kind.word()),
+        let has_tolerance = tolerance.is_none_or(|wanted| status.writable && status.tolerance >= wanted);
+        let first_alert = status.alerts.first().filter(|_| wait_healthy);
+        let reason = match first_alert {
+            _ if !has_tolerance => format!("tolerance is {}: {}", status.tolerance, status.summary),
+            Some(Alert { kind, name, reason, .. }) => format!("{} {name}: {reason}", kind.as_str()),
             None => return Ok(Json(status)),
         };
-        waiter.again(&reason).await?;
+        waiter.wait(&reason).await?;
     }
 }
 
@@ -81,9 +81,9 @@ pub async fn status(State(shared): State<Shared>, read: Read, params: Params) ->
 pub async fn stop(
     State(shared): State<Shared>,
     write: Write,
-    Input(stop): Input<StopNode>,
+    JsonBody(stop): JsonBody<StopNode>,
 ) -> Result<axum::http::StatusCode> {
-    rights::this_node(&write.caller)?;
+    rights::check_daemon_access(&write.caller)?;
     if stop.absence_ms > ABSENCE_MAX.as_millis() as u64 {
         return Err(Failure::invalid("absence_ms", stop.absence_ms, "at most one hour"));
     }
@@ -97,8 +97,12 @@ pub async fn stop(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/self/leave", tag = "cluster", request_body = LeaveCluster,
     params(WriteParams),
     responses((status = 202, body = Operation))))]
-pub async fn leave(State(shared): State<Shared>, write: Write, Input(leave): Input<LeaveCluster>) -> Result<Accepted> {
-    rights::this_node(&write.caller)?;
+pub async fn leave(
+    State(shared): State<Shared>,
+    write: Write,
+    JsonBody(leave): JsonBody<LeaveCluster>,
+) -> Result<Accepted> {
+    rights::check_daemon_access(&write.caller)?;
     Ok(Accepted(shared.backend.leave(&write, leave).await?.into()))
 }
 
@@ -106,7 +110,7 @@ pub async fn leave(State(shared): State<Shared>, write: Write, Input(leave): Inp
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tokens", tag = "tokens", params(ListParams, ReadParams),
     responses((status = 200, body = List<Token>))))]
 pub async fn list_tokens(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Token>>> {
-    rights::operator(&read.caller)?;
+    rights::require_operator(&read.caller)?;
     let page = shared.backend.list_tokens(&read, &query).await?;
     Ok(Json(List::of(page, |token| token.id.to_string())))
 }
@@ -114,16 +118,16 @@ pub async fn list_tokens(State(shared): State<Shared>, read: Read, query: Query)
 /// Make a join token. Its secret is in this answer only: a repeated `Idempotency-Key` makes no other token and is refused.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = CreateToken,
     params(WriteParams),
-    responses((status = 201, body = NewTokenAnswer))))]
+    responses((status = 201, body = NewTokenResponse))))]
 pub async fn create_token(
     State(shared): State<Shared>,
     write: Write,
-    Input(token): Input<CreateToken>,
-) -> Result<(axum::http::StatusCode, Json<NewTokenAnswer>)> {
-    rights::operator(&write.caller)?;
-    let made = shared.backend.create_token(&write, token.check()?).await?;
+    JsonBody(token): JsonBody<CreateToken>,
+) -> Result<(axum::http::StatusCode, Json<NewTokenResponse>)> {
+    rights::require_operator(&write.caller)?;
+    let created = shared.backend.create_token(&write, token.check()?).await?;
     let status = if write.dry_run { axum::http::StatusCode::OK } else { axum::http::StatusCode::CREATED };
-    Ok((status, Json(made.into())))
+    Ok((status, Json(created.into())))
 }
 
 /// Revoke a join token.
@@ -133,9 +137,9 @@ pub async fn create_token(
 pub async fn revoke_token(
     State(shared): State<Shared>,
     write: Write,
-    At(id): At<String>,
+    PathParams(id): PathParams<String>,
 ) -> Result<axum::http::StatusCode> {
-    rights::operator(&write.caller)?;
+    rights::require_operator(&write.caller)?;
     let id: TokenId = id.parse().map_err(|_| Failure::invalid("token", &id, "16 hexadecimal digits"))?;
     shared.backend.revoke_token(&write, id).await?;
     Ok(axum::http::StatusCode::NO_CONTENT)
@@ -145,14 +149,14 @@ fn operation_id(text: &str) -> Result<OperationId> {
     text.parse().map_err(|_| Failure::invalid("operation", text, "32 hexadecimal digits"))
 }
 
-fn may_see(shared: &Shared, caller: &Caller, view: &OperationView) -> Result<()> {
-    let is_own = |tenant| rights::tenant(&*shared.backend, caller, tenant).is_ok();
+fn check_visible(shared: &Shared, caller: &Caller, view: &OperationView) -> Result<()> {
+    let is_own = |tenant| rights::check_tenant(&*shared.backend, caller, tenant).is_ok();
     // Image pulls are the only operations that a token for single services can start.
     let is_in_scope = caller.services.is_empty() || view.kind == "pull";
     match &caller.rights {
         Rights::Tenant(_) if is_in_scope && view.tenant.as_ref().is_some_and(is_own) => Ok(()),
         Rights::Tenant(_) => Err(Failure::not_found("operation", view.id)),
-        _ => rights::cluster_read(caller),
+        _ => rights::check_cluster_read(caller),
     }
 }
 
@@ -163,7 +167,7 @@ pub async fn list_operations(State(shared): State<Shared>, read: Read, query: Qu
     // Ask for all operations that the node remembers: the page is cut from those that the caller may see.
     let all = Query { limit: OPERATIONS_MAX, ..query.clone() };
     let mut page = shared.backend.list_operations(&all).await?;
-    page.items.retain(|view| may_see(&shared, &read.caller, view).is_ok());
+    page.items.retain(|view| check_visible(&shared, &read.caller, view).is_ok());
     page.more = page.items.len() > query.limit;
     page.items.truncate(query.limit);
     Ok(Json(List::of(page, |view| view.id.to_string())))
@@ -177,7 +181,7 @@ pub async fn operation(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
-    At(id): At<String>,
+    PathParams(id): PathParams<String>,
 ) -> Result<Json<Operation>> {
     let id = operation_id(&id)?;
     let backend = &*shared.backend;
@@ -186,13 +190,13 @@ pub async fn operation(
         Some("done") => true,
         Some(other) => return Err(Failure::invalid("wait", other, "done")),
     };
-    let mut waiter = Waiter::new(backend, params.patience()?);
+    let mut waiter = Waiter::new(backend, params.wait_timeout()?);
     loop {
         let view = backend.operation(id).await?;
-        may_see(&shared, &read.caller, &view)?;
-        match waiting::operation(&view).filter(|_| wait) {
+        check_visible(&shared, &read.caller, &view)?;
+        match waiting::operation_pending(&view).filter(|_| wait) {
             None => return Ok(Json(view.into())),
-            Some(reason) => waiter.again(&reason).await?,
+            Some(reason) => waiter.wait(&reason).await?,
         }
     }
 }
@@ -201,13 +205,17 @@ pub async fn operation(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/operations/{id}", tag = "operations", params(WriteParams,
     ("id" = String, Path)),
     responses((status = 202, body = Operation))))]
-pub async fn cancel_operation(State(shared): State<Shared>, write: Write, At(id): At<String>) -> Result<Accepted> {
+pub async fn cancel_operation(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(id): PathParams<String>,
+) -> Result<Accepted> {
     let id = operation_id(&id)?;
     let view = shared.backend.operation(id).await?;
-    may_see(&shared, &write.caller, &view)?;
+    check_visible(&shared, &write.caller, &view)?;
     match &view.tenant {
-        Some(tenant) => rights::tenant(&*shared.backend, &write.caller, tenant)?,
-        None => rights::cluster_read(&write.caller)?,
+        Some(tenant) => rights::check_tenant(&*shared.backend, &write.caller, tenant)?,
+        None => rights::check_cluster_read(&write.caller)?,
     }
     Ok(Accepted(shared.backend.cancel_operation(&write, id).await?.into()))
 }

@@ -6,13 +6,13 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::Name;
 
-use super::{Names, Shared};
+use super::{ResourcePath, Shared};
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, Params};
+use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::respond::{Accepted, Tagged};
-pub(super) use crate::rights::some_tenant as check;
+pub(super) use crate::rights::check_any_tenant as check;
 #[cfg(test)]
 use crate::types::Operation;
 use crate::types::{Disk, List, Machine, RestoreDisk, parse_name};
@@ -35,8 +35,8 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params
 pub async fn restore(
     State(shared): State<Shared>,
     write: Write,
-    At(id): At<String>,
-    Input(request): Input<RestoreDisk>,
+    PathParams(id): PathParams<String>,
+    JsonBody(request): JsonBody<RestoreDisk>,
 ) -> Result<Accepted> {
     check(&write.caller)?;
     let to = request.to.map(|to| parse_name("to", &to)).transpose()?;
@@ -47,7 +47,11 @@ pub async fn restore(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/disks/{id}", tag = "disks", params(WriteParams, ("id" = String,
     Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(State(shared): State<Shared>, write: Write, At(id): At<String>) -> Result<StatusCode> {
+pub async fn delete(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(id): PathParams<String>,
+) -> Result<StatusCode> {
     check(&write.caller)?;
     shared.backend.delete_disk(&write, &id).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -57,8 +61,12 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(id): At<Strin
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/abandon-disk", tag = "disks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Machine))))]
-pub async fn abandon(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Machine>> {
-    let (tenant, name) = shared.names(&write.caller, "machine", &path)?;
+pub async fn abandon(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<Machine>> {
+    let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
     let view = shared.backend.abandon_disk(&write, &tenant, &name).await?;
     Ok(Tagged::ok(view.record.revision, view.into()))
 }
@@ -70,26 +78,26 @@ mod tests {
 
     use super::*;
     use crate::failure::Class;
-    use crate::fake::{Served, TENANT};
+    use crate::fake::{TENANT, TestServer};
 
     #[tokio::test]
     async fn a_disk_is_listed_restored_and_deleted() {
-        let served = Served::new().await;
-        let mut root = served.root();
+        let server = TestServer::new().await;
+        let mut root = server.root();
         let list: List<Disk> = root.get("/v1/disks?tenant=acme").await.unwrap();
         assert_eq!((list.items.len(), list.items[0].machine.as_str()), (1, "web"));
         let path = format!("/v1/disks/{}", list.items[0].id);
         let restore = format!("{path}/restore");
-        let begun: Operation = root.send(Method::POST, &restore, &json!({ "to": "web" })).await.unwrap();
-        assert_eq!(begun.kind, "restore");
-        let refused = root.send::<_, Operation>(Method::POST, &restore, &json!({ "to": "Web!" })).await.unwrap_err();
-        assert_eq!(refused.class, Class::Invalid);
+        let operation: Operation = root.send(Method::POST, &restore, &json!({ "to": "web" })).await.unwrap();
+        assert_eq!(operation.kind, "restore");
+        let error = root.send::<_, Operation>(Method::POST, &restore, &json!({ "to": "Web!" })).await.unwrap_err();
+        assert_eq!(error.class, Class::Invalid);
         root.send_only(Method::DELETE, &path, &json!({})).await.unwrap();
         let missing = root.send_only(Method::DELETE, "/v1/disks/none", &json!({})).await.unwrap_err();
         assert_eq!(missing.class, Class::NotFound);
         // The backend finds the disk's tenant; root on a worker has no tenant's rights.
-        served.tcp(Some(TENANT)).get::<List<Disk>>("/v1/disks").await.unwrap();
-        let worker = served.tcp(Some("node-token")).get::<List<Disk>>("/v1/disks").await.unwrap_err();
+        server.tcp(Some(TENANT)).get::<List<Disk>>("/v1/disks").await.unwrap();
+        let worker = server.tcp(Some("node-token")).get::<List<Disk>>("/v1/disks").await.unwrap_err();
         assert_eq!(worker.class, Class::Denied);
     }
 }

@@ -20,9 +20,9 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
-use super::{Names, RIGHTS_ENDED, Shared, StreamPlace};
+use super::{ACCESS_REVOKED, ResourcePath, Shared, StreamSlot};
 use crate::backend::{Archive, ImportImage, Query, Read, Result, Write};
-use crate::extract::{At, Input, Params};
+use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
@@ -31,17 +31,17 @@ use crate::rights;
 #[cfg(test)]
 use crate::types::Operation;
 use crate::types::{
-    Answer, CheckImage, CreateImage, Image, InspectedImage, List, PrefetchImage, PullImage, parse_name,
+    CheckImage, CreateImage, Image, InspectedImage, ItemResponse, List, PrefetchImage, PullImage, parse_name,
 };
 
 /// Bytes of one archive.
 const ARCHIVE_BYTES_MAX: u64 = 256 << 30;
 /// A client that sends nothing of its archive for this long counts as gone.
-const IDLE: Duration = Duration::from_secs(60);
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a refusal, the rest of the archive is read for this long: a client reads the reason only once it has sent all.
-const REFUSED: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pieces of an archive that wait to be read.
-const PIECES_AHEAD: usize = 16;
+const BUFFERED_CHUNKS: usize = 16;
 
 /// A tenant's images by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images", tag = "images",
@@ -54,7 +54,7 @@ pub async fn list(
     read: Read,
     query: Query,
     params: Params,
-    At(tenant): At<String>,
+    PathParams(tenant): PathParams<String>,
 ) -> Result<Json<List<Image>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
     let reference = params.get::<String>("reference", "a name of an image")?;
@@ -69,10 +69,10 @@ pub async fn list(
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
-    At(tenant): At<String>,
-    Input(image): Input<CreateImage>,
+    PathParams(tenant): PathParams<String>,
+    JsonBody(image): JsonBody<CreateImage>,
 ) -> Result<Tagged<Image>> {
-    rights::operator(&write.caller)?;
+    rights::require_operator(&write.caller)?;
     let tenant = parse_name("tenant", &tenant)?;
     let (name, paths) = image.check()?;
     match shared.backend.image_from_host(&write, &tenant, name, paths).await {
@@ -80,7 +80,7 @@ pub async fn create(
         Err(failure) => {
             let read = Read { caller: write.caller, linearizable: false };
             Err(match shared.backend.status(&read).await {
-                Ok(status) => of_host(failure, &status.name),
+                Ok(status) => with_node_name(failure, &status.name),
                 Err(_) => failure,
             })
         }
@@ -88,36 +88,40 @@ pub async fn create(
 }
 
 /// Names the node in place of "this host": the client may run on another host than the one whose files are packed.
-fn of_host(mut failure: Failure, node: &Name) -> Failure {
-    let named = |words: &str| {
+fn with_node_name(mut failure: Failure, node: &Name) -> Failure {
+    let rewrite = |text: &str| {
         let host = format!("the host of node {node}");
-        words.replace("this node's host", &host).replace("this host", &host)
+        text.replace("this node's host", &host).replace("this host", &host)
     };
     let refusal = &mut failure.refusal;
-    (refusal.message, refusal.hint) = (named(&refusal.message), refusal.hint.as_deref().map(named));
+    (refusal.message, refusal.hint) = (rewrite(&refusal.message), refusal.hint.as_deref().map(rewrite));
     failure
 }
 
 /// One image: what it says about its program, what it was made of, and which nodes have it.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images/{name}", tag = "images",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Answer<InspectedImage>))))]
+    responses((status = 200, body = ItemResponse<InspectedImage>))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
-    At(path): At<Names>,
-) -> Result<Tagged<Answer<InspectedImage>>> {
-    let (tenant, name) = shared.names(&read.caller, "image", &path)?;
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<ItemResponse<InspectedImage>>> {
+    let (tenant, name) = shared.resource(&read.caller, "image", &path)?;
     let one = shared.backend.image(&read, &tenant, &name).await?;
-    Ok(Tagged::ok(one.item.image.revision, Answer::of(one)))
+    Ok(Tagged::ok(one.item.image.revision, ItemResponse::of(one)))
 }
 
 /// Delete an image that no machine uses.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/images/{name}", tag = "images",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
-    let (tenant, name) = shared.names(&write.caller, "image", &path)?;
+pub async fn delete(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<StatusCode> {
+    let (tenant, name) = shared.resource(&write.caller, "image", &path)?;
     shared.backend.delete_image(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -133,10 +137,10 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Nam
 pub async fn pull(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(pull): Input<PullImage>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(pull): JsonBody<PullImage>,
 ) -> Result<Accepted> {
-    let (tenant, name) = shared.names(&write.caller, "image", &path)?;
+    let (tenant, name) = shared.resource(&write.caller, "image", &path)?;
     Ok(Accepted(shared.backend.pull_image(&write, &tenant, &name, pull).await?.into()))
 }
 
@@ -148,10 +152,10 @@ pub async fn pull(
 pub async fn check(
     State(shared): State<Shared>,
     read: Read,
-    At(path): At<Names>,
-    Input(check): Input<CheckImage>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(check): JsonBody<CheckImage>,
 ) -> Result<Json<Image>> {
-    let (tenant, name) = shared.names(&read.caller, "image", &path)?;
+    let (tenant, name) = shared.resource(&read.caller, "image", &path)?;
     Ok(Json(shared.backend.check_image(&read, &tenant, &name, check.login).await?))
 }
 
@@ -163,36 +167,40 @@ pub async fn check(
 pub async fn prefetch(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(asked): Input<PrefetchImage>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<PrefetchImage>,
 ) -> Result<Accepted> {
-    let (tenant, name) = shared.names(&write.caller, "image", &path)?;
-    rights::choose_node(&write.caller, !asked.nodes.is_empty())?;
-    Ok(Accepted(shared.backend.prefetch_image(&write, &tenant, &name, asked.nodes).await?.into()))
+    let (tenant, name) = shared.resource(&write.caller, "image", &path)?;
+    rights::check_node_choice(&write.caller, !request.nodes.is_empty())?;
+    Ok(Accepted(shared.backend.prefetch_image(&write, &tenant, &name, request.nodes).await?.into()))
 }
 
 /// Get an image as an archive that Docker, podman and skopeo load: an OCI layout as a tar file.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images/{name}/archive", tag = "images",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, description = "`application/x-tar`; one that breaks off is not whole"))))]
-pub async fn export(State(shared): State<Shared>, read: Read, At(path): At<Names>) -> Result<Response> {
-    let (tenant, name) = shared.names(&read.caller, "image", &path)?;
-    let place = shared.place(&read.caller)?;
+pub async fn export(
+    State(shared): State<Shared>,
+    read: Read,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Response> {
+    let (tenant, name) = shared.resource(&read.caller, "image", &path)?;
+    let slot = shared.stream_slot(&read.caller)?;
     let archive = shared.backend.export_image(&read, &tenant, &name).await?;
-    Ok(([(CONTENT_TYPE, "application/x-tar")], Body::from_stream(while_allowed(archive, place))).into_response())
+    Ok(([(CONTENT_TYPE, "application/x-tar")], Body::from_stream(while_authorized(archive, slot))).into_response())
 }
 
 /// An archive as long as its reader has the rights for it. It then ends with an error, so that it does not look whole.
-fn while_allowed(
+fn while_authorized(
     archive: BoxStream<'static, io::Result<Bytes>>,
-    StreamPlace { permit, ended }: StreamPlace,
+    StreamSlot { permit, revoked }: StreamSlot,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send {
-    stream::unfold((archive, Some(ended), permit), |(mut archive, ended, permit)| async move {
-        let mut ended = ended?;
+    stream::unfold((archive, Some(revoked), permit), |(mut archive, revoked, permit)| async move {
+        let mut revoked = revoked?;
         tokio::select! {
             biased;
-            () = &mut ended => Some((Err(io::Error::other(RIGHTS_ENDED)), (archive, None, permit))),
-            piece = archive.next() => Some((piece?, (archive, Some(ended), permit))),
+            () = &mut revoked => Some((Err(io::Error::other(ACCESS_REVOKED)), (archive, None, permit))),
+            chunk = archive.next() => Some((chunk?, (archive, Some(revoked), permit))),
         }
     })
 }
@@ -210,7 +218,7 @@ pub async fn import(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(tenant): At<String>,
+    PathParams(tenant): PathParams<String>,
     body: Body,
 ) -> Result<Tagged<Image>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
@@ -220,50 +228,53 @@ pub async fn import(
         image: params.get("image", "a name in the archive")?,
         platform: params.get("platform", "a platform")?,
     };
-    let place = shared.place(&write.caller)?;
-    let take = |archive| place.during(shared.backend.import_image(&write, &tenant, import, archive));
-    let record = pass_on(body, ARCHIVE_BYTES_MAX, take).await?;
+    let slot = shared.stream_slot(&write.caller)?;
+    let consume = |archive| slot.run(shared.backend.import_image(&write, &tenant, import, archive));
+    let record = stream_body(body, ARCHIVE_BYTES_MAX, consume).await?;
     Ok(Tagged::created(write.dry_run, record.revision, record.into()))
 }
 
 /// Streams a request's body, of at most `bytes_max` bytes, to `take`.
-pub(super) async fn pass_on<T, F: Future<Output = Result<T>>>(
+pub(super) async fn stream_body<T, F: Future<Output = Result<T>>>(
     body: Body,
     bytes_max: u64,
-    take: impl FnOnce(Archive) -> F,
+    consume: impl FnOnce(Archive) -> F,
 ) -> Result<T> {
     let mut body = body.into_data_stream();
-    let (to, from) = mpsc::channel(PIECES_AHEAD);
-    let pieces = stream::unfold(from, |mut from| async move { from.recv().await.map(|piece| (piece, from)) });
-    let mut taking = pin!(take(Box::new(StreamReader::new(Box::pin(pieces)))));
-    let taken = tokio::select! {
+    let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
+    let chunks =
+        stream::unfold(receiver, |mut receiver| async move { receiver.recv().await.map(|chunk| (chunk, receiver)) });
+    let mut consumer = pin!(consume(Box::new(StreamReader::new(Box::pin(chunks)))));
+    let result = tokio::select! {
         biased;
-        taken = &mut taking => taken,
-        () = pass(&mut body, bytes_max, to) => taking.await,
+        result = &mut consumer => result,
+        () = forward_chunks(&mut body, bytes_max, sender) => consumer.await,
     };
-    if taken.is_err() {
-        let _ = timeout(REFUSED, async { while let Some(Ok(_)) = body.next().await {} }).await;
+    if result.is_err() {
+        let _ = timeout(DRAIN_TIMEOUT, async { while let Some(Ok(_)) = body.next().await {} }).await;
     }
-    taken
+    result
 }
 
 /// Sends the pieces of a request's body to `to`, up to the end or the first error.
-async fn pass(body: &mut BodyDataStream, bytes_max: u64, to: mpsc::Sender<io::Result<Bytes>>) {
-    let mut taken = 0;
+async fn forward_chunks(body: &mut BodyDataStream, bytes_max: u64, sender: mpsc::Sender<io::Result<Bytes>>) {
+    let mut total_bytes = 0;
     loop {
-        let piece = match timeout(IDLE, body.next()).await {
+        let chunk = match timeout(UPLOAD_IDLE_TIMEOUT, body.next()).await {
             Ok(None) => return,
-            Ok(Some(Ok(piece))) => Ok(piece),
+            Ok(Some(Ok(chunk))) => Ok(chunk),
             Ok(Some(Err(error))) => Err(io::Error::other(error)),
-            Err(_) => Err(io::Error::other(format!("the client sent nothing for {}", human::duration(IDLE)))),
+            Err(_) => {
+                Err(io::Error::other(format!("the client sent nothing for {}", human::duration(UPLOAD_IDLE_TIMEOUT))))
+            }
         };
-        taken += piece.as_ref().map_or(0, |piece| piece.len() as u64);
-        let piece = match taken > bytes_max {
+        total_bytes += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
+        let chunk = match total_bytes > bytes_max {
             true => Err(io::Error::other(format!("at most {} are taken", human::bytes(bytes_max)))),
-            false => piece,
+            false => chunk,
         };
-        let broke = piece.is_err();
-        if to.send(piece).await.is_err() || broke {
+        let failed = chunk.is_err();
+        if sender.send(chunk).await.is_err() || failed {
             return;
         }
     }
@@ -274,10 +285,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_host_lacks_is_told_with_the_name_of_its_node() {
+    fn missing_host_path_error_names_the_node() {
         let failure = Failure::new("not-found", "\"/srv/app\" does not exist on this host");
-        let told = of_host(failure.hint("name absolute paths of this node's host"), &"n2".parse().unwrap());
-        assert_eq!(told.refusal.message, "\"/srv/app\" does not exist on the host of node n2");
-        assert_eq!(told.refusal.hint.as_deref(), Some("name absolute paths of the host of node n2"));
+        let rewritten = with_node_name(failure.hint("name absolute paths of this node's host"), &"n2".parse().unwrap());
+        assert_eq!(rewritten.refusal.message, "\"/srv/app\" does not exist on the host of node n2");
+        assert_eq!(rewritten.refusal.hint.as_deref(), Some("name absolute paths of the host of node n2"));
     }
 }

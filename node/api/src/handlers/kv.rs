@@ -6,27 +6,27 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use smartnode_kv::ask::{AnswerV1, AskV1, ExpiryV1};
 use smartnode_kv::limits::LIST_MAX;
+use smartnode_kv::request::{ExpiryV1, KvRequestV1, KvResponseV1};
 
-use super::{Names, Shared};
+use super::{ResourcePath, Shared};
 use crate::backend::{Caller, Read, Result, Write};
-use crate::extract::{At, Params};
+use crate::extract::{Params, PathParams};
 use crate::failure::Failure;
 use crate::types::{List, StoredKey};
 
-async fn ask(shared: &Shared, caller: &Caller, path: Names, ask: AskV1) -> Result<AnswerV1> {
-    let (tenant, name) = shared.names(caller, "store", &path)?;
-    shared.backend.ask_store(&tenant, &name, ask).await
+async fn store_request(shared: &Shared, caller: &Caller, path: ResourcePath, ask: KvRequestV1) -> Result<KvResponseV1> {
+    let (tenant, name) = shared.resource(caller, "store", &path)?;
+    shared.backend.kv_request(&tenant, &name, ask).await
 }
 
 /// The same for writes. A dry run only checks the request.
-async fn change(shared: &Shared, write: &Write, path: Names, change: AskV1) -> Result<StatusCode> {
+async fn change(shared: &Shared, write: &Write, path: ResourcePath, change: KvRequestV1) -> Result<StatusCode> {
     if write.dry_run {
-        shared.names(&write.caller, "store", &path)?;
+        shared.resource(&write.caller, "store", &path)?;
         change.check(0)?;
     } else {
-        ask(shared, &write.caller, path, change).await?;
+        store_request(shared, &write.caller, path, change).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -46,14 +46,14 @@ pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
 ) -> Result<Json<List<StoredKey>>> {
-    let question = AskV1::List {
+    let request = KvRequestV1::List {
         prefix: params.get("prefix", "a text")?.unwrap_or_default(),
         after: params.get("cursor", "a cursor")?,
         limit: params.get("limit", "1 to 1000")?.unwrap_or(LIST_MAX),
     };
-    let AnswerV1::Page(page) = ask(&shared, &read.caller, path, question).await? else {
+    let KvResponseV1::Page(page) = store_request(&shared, &read.caller, path, request).await? else {
         return Err(Failure::internal("another answer than a list"));
     };
     let items = page.keys.into_iter().map(Into::into).collect();
@@ -64,12 +64,19 @@ pub async fn list(
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
     params(("tenant" = String, Path), ("name" = String, Path), ("key" = String, Query, description = "The key")),
     responses((status = 200, description = "`application/octet-stream`"))))]
-pub async fn get(State(shared): State<Shared>, read: Read, params: Params, At(path): At<Names>) -> Result<Response> {
-    let (key, list) = (key(&params)?, format!("smartnode app kv list {}", path.1));
-    match ask(&shared, &read.caller, path, AskV1::Get { key: key.clone() }).await? {
-        AnswerV1::Value(Some(value)) => Ok(([(CONTENT_TYPE, "application/octet-stream")], value.bytes).into_response()),
+pub async fn get(
+    State(shared): State<Shared>,
+    read: Read,
+    params: Params,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Response> {
+    let (key, list_hint) = (key(&params)?, format!("smartnode app kv list {}", path.1));
+    match store_request(&shared, &read.caller, path, KvRequestV1::Get { key: key.clone() }).await? {
+        KvResponseV1::Value(Some(value)) => {
+            Ok(([(CONTENT_TYPE, "application/octet-stream")], value.bytes).into_response())
+        }
         // The usual hint suggests lower case, but keys may have capitals.
-        _ => Err(Failure::not_found("key", key).hint(list)),
+        _ => Err(Failure::not_found("key", key).hint(list_hint)),
     }
 }
 
@@ -85,12 +92,12 @@ pub async fn put(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
     body: Bytes,
 ) -> Result<StatusCode> {
     let expiry = params.get("ttl", "seconds")?.map(ExpiryV1::After);
     let metadata = params.get("metadata", "JSON")?;
-    change(&shared, &write, path, AskV1::Put { key: key(&params)?, value: body.into(), metadata, expiry }).await
+    change(&shared, &write, path, KvRequestV1::Put { key: key(&params)?, value: body.into(), metadata, expiry }).await
 }
 
 /// Delete a key, if it is there.
@@ -102,9 +109,9 @@ pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
 ) -> Result<StatusCode> {
-    change(&shared, &write, path, AskV1::Delete { key: key(&params)? }).await
+    change(&shared, &write, path, KvRequestV1::Delete { key: key(&params)? }).await
 }
 
 #[cfg(test)]
@@ -112,13 +119,13 @@ mod tests {
     use axum::http::Method;
 
     use crate::failure::Class;
-    use crate::fake::{Served, TENANT};
+    use crate::fake::{TENANT, TestServer};
     use crate::types::{List, StoredKey};
 
     #[tokio::test]
-    async fn values_are_bytes_and_larger_than_other_bodies() {
-        let served = Served::new().await;
-        let mut tenant = served.tcp(Some(TENANT));
+    async fn values_are_raw_bytes_with_a_larger_body_limit() {
+        let server = TestServer::new().await;
+        let mut tenant = server.tcp(Some(TENANT));
         let path = "/v1/tenants/acme/kv/shop/value?key=a%2Fb";
         tenant.send_bytes(Method::PUT, &format!("{path}&ttl=60"), vec![255; 1 << 20]).await.unwrap();
         assert_eq!(tenant.get_bytes(path).await.unwrap_err().class, Class::NotFound, "the fake node keeps nothing");

@@ -6,18 +6,20 @@ use axum::http::header::ORIGIN;
 use axum::http::{HeaderMap, StatusCode};
 use fabric::model::Domain;
 
-use super::{Names, Shared};
+use super::{ResourcePath, Shared};
 use crate::backend::{Read, Result, Write};
-use crate::extract::{At, Input};
+use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::rights;
-use crate::types::{BeginLogin, BegunLogin, FinishLogin, LOOPBACK_REDIRECT, LoggedIn, LoginWays, SetDoorLogin, Sso};
+use crate::types::{
+    BeginLogin, FinishLogin, LOOPBACK_REDIRECT, LoginMethods, LoginResult, PendingLogin, SetIngressLogin, Sso,
+};
 
 /// Allows redirects only to the CLI's loopback listener and to this port, whose gate has checked `Origin`. Tenants see the codes that
 /// come back to their own domains, and must not get API tokens for them.
-fn check_return(headers: &HeaderMap, redirect_uri: Option<&String>) -> Result<()> {
+fn check_redirect_uri(headers: &HeaderMap, redirect_uri: Option<&String>) -> Result<()> {
     let Some(uri) = redirect_uri.filter(|uri| *uri != LOOPBACK_REDIRECT) else { return Ok(()) };
     let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
     match origin.and_then(|origin| uri.strip_prefix(origin)) {
@@ -32,35 +34,35 @@ fn check_return(headers: &HeaderMap, redirect_uri: Option<&String>) -> Result<()
 
 /// The ways to log in.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/login", tag = "logins",
-    operation_id = "ways", responses((status = 200, body = LoginWays))))]
-pub async fn ways(State(shared): State<Shared>) -> Json<LoginWays> {
-    Json(LoginWays { sso: shared.backend.has_sso() })
+    operation_id = "ways", responses((status = 200, body = LoginMethods))))]
+pub async fn methods(State(shared): State<Shared>) -> Json<LoginMethods> {
+    Json(LoginMethods { sso: shared.backend.has_sso() })
 }
 
 /// Begin a login at the provider.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/login/begin", tag = "logins", request_body = BeginLogin,
-    responses((status = 200, body = BegunLogin), (status = 404, description = "There is no provider",
+    responses((status = 200, body = PendingLogin), (status = 404, description = "There is no provider",
     body = crate::types::Problem))))]
 pub async fn begin(
     State(shared): State<Shared>,
     headers: HeaderMap,
-    Input(asked): Input<BeginLogin>,
-) -> Result<Json<BegunLogin>> {
-    check_return(&headers, asked.redirect_uri.as_ref())?;
-    Ok(Json(shared.backend.begin_login(asked).await?))
+    JsonBody(request): JsonBody<BeginLogin>,
+) -> Result<Json<PendingLogin>> {
+    check_redirect_uri(&headers, request.redirect_uri.as_ref())?;
+    Ok(Json(shared.backend.begin_login(request).await?))
 }
 
 /// Finish a login, at any voter.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/login/finish", tag = "logins", request_body = FinishLogin,
-    responses((status = 200, body = LoggedIn), (status = 404, description = "There is no provider",
+    responses((status = 200, body = LoginResult), (status = 404, description = "There is no provider",
     body = crate::types::Problem))))]
 pub async fn finish(
     State(shared): State<Shared>,
     headers: HeaderMap,
-    Input(asked): Input<FinishLogin>,
-) -> Result<Json<LoggedIn>> {
-    check_return(&headers, asked.redirect_uri.as_ref())?;
-    Ok(Json(shared.backend.finish_login(asked).await?))
+    JsonBody(request): JsonBody<FinishLogin>,
+) -> Result<Json<LoginResult>> {
+    check_redirect_uri(&headers, request.redirect_uri.as_ref())?;
+    Ok(Json(shared.backend.finish_login(request).await?))
 }
 
 /// The provider of logins.
@@ -68,15 +70,15 @@ pub async fn finish(
     responses((status = 200, body = Sso), (status = 404, description = "There is none",
     body = crate::types::Problem))))]
 pub async fn sso(State(shared): State<Shared>, read: Read) -> Result<Json<Sso>> {
-    rights::operator(&read.caller)?;
+    rights::require_operator(&read.caller)?;
     Ok(Json(shared.backend.sso(&read).await?))
 }
 
 /// Set the provider of logins, after asking it for its configuration. Operators only.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/sso", tag = "logins", request_body = Sso, params(WriteParams),
     responses((status = 204, description = "Set"))))]
-pub async fn set_sso(State(shared): State<Shared>, write: Write, Input(sso): Input<Sso>) -> Result<StatusCode> {
-    rights::operator(&write.caller)?;
+pub async fn set_sso(State(shared): State<Shared>, write: Write, JsonBody(sso): JsonBody<Sso>) -> Result<StatusCode> {
+    rights::require_operator(&write.caller)?;
     shared.backend.set_sso(&write, Some(sso)).await.map(|()| StatusCode::NO_CONTENT)
 }
 
@@ -85,27 +87,27 @@ pub async fn set_sso(State(shared): State<Shared>, write: Write, Input(sso): Inp
     responses((status = 204, description = "Deleted"), (status = 404, description = "There is none",
     body = crate::types::Problem))))]
 pub async fn delete_sso(State(shared): State<Shared>, write: Write) -> Result<StatusCode> {
-    rights::operator(&write.caller)?;
+    rights::require_operator(&write.caller)?;
     shared.backend.set_sso(&write, None).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 /// Say who gets through the front doors to a domain, also before anything has it.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/domains/{domain}/login", tag = "domains",
     operation_id = "set_door",
-    request_body = SetDoorLogin,
+    request_body = SetIngressLogin,
     params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200,
-    body = SetDoorLogin))))]
-pub async fn set_door(
+    body = SetIngressLogin))))]
+pub async fn set_ingress_login(
     State(shared): State<Shared>,
     write: Write,
-    At((tenant, domain)): At<Names>,
-    Input(asked): Input<SetDoorLogin>,
-) -> Result<Json<SetDoorLogin>> {
+    PathParams((tenant, domain)): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<SetIngressLogin>,
+) -> Result<Json<SetIngressLogin>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    let whole = Domain::parse(&domain).filter(|domain| domain.path.is_empty() && domain.port.is_none());
-    let whole = whole.ok_or_else(|| Failure::invalid("domain", &domain, "the name of one host, without a path"))?;
-    shared.backend.set_door_login(&write, &tenant, &whole.host, asked.login).await?;
-    Ok(Json(asked))
+    let parsed = Domain::parse(&domain).filter(|domain| domain.path.is_empty() && domain.port.is_none());
+    let parsed = parsed.ok_or_else(|| Failure::invalid("domain", &domain, "the name of one host, without a path"))?;
+    shared.backend.set_ingress_login(&write, &tenant, &parsed.host, request.login).await?;
+    Ok(Json(request))
 }
 
 #[cfg(test)]
@@ -113,18 +115,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_code_counts_only_if_it_came_back_to_this_port() {
+    fn redirect_uri_must_be_this_origin_or_cli_loopback() {
         let headers = HeaderMap::from_iter([(ORIGIN, "https://cluster.example".parse().unwrap())]);
-        let may = |headers: &HeaderMap, uri: &str| check_return(headers, Some(&uri.to_owned())).is_ok();
-        assert!(may(&headers, "https://cluster.example/") && !may(&HeaderMap::new(), "https://cluster.example/"));
-        assert!(may(&HeaderMap::new(), LOOPBACK_REDIRECT));
+        let allows = |headers: &HeaderMap, uri: &str| check_redirect_uri(headers, Some(&uri.to_owned())).is_ok();
+        assert!(allows(&headers, "https://cluster.example/") && !allows(&HeaderMap::new(), "https://cluster.example/"));
+        assert!(allows(&HeaderMap::new(), LOOPBACK_REDIRECT));
         for other in [
             "http://127.0.0.1:8080/callback",
             "https://shop.example/",
             "https://cluster.example.eve.example/",
             "https://cluster.example/.smartnode/callback",
         ] {
-            assert!(!may(&headers, other), "{other}");
+            assert!(!allows(&headers, other), "{other}");
         }
     }
 }

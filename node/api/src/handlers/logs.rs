@@ -5,14 +5,14 @@ use axum::extract::State;
 
 use super::Shared;
 use crate::backend::{LogSearch, Read, Result, Write};
-use crate::extract::{At, Input, Params};
+use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::types::{FoundLines, LogRetention};
+use crate::types::{LogMatches, LogRetention};
 
 /// Lines of an answer unless the request says so, and at most.
-const LINES: [u32; 2] = [1_000, 10_000];
+const LINE_LIMITS: [u32; 2] = [1_000, 10_000];
 /// Longest text to search for.
 const TEXT_BYTES_MAX: usize = 1_024;
 
@@ -27,23 +27,23 @@ const TEXT_BYTES_MAX: usize = 1_024;
         ("until" = Option<String>, Query, description = "No lines from this moment on, written like `since`"),
         ("lines" = Option<u32>, Query, minimum = 1, maximum = 10_000,
     description = "So many of the newest; 1,000 without it")),
-    responses((status = 200, body = FoundLines))))]
+    responses((status = 200, body = LogMatches))))]
 pub async fn search(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
-    At(tenant): At<String>,
-) -> Result<Json<FoundLines>> {
-    const MOMENT: &str = "a duration such as 3d, or a time such as 2026-01-31T12:00:00Z";
-    let (tenant, rule) = (shared.tenant(&read.caller, &tenant)?, format!("1 to {}", LINES[1]));
+    PathParams(tenant): PathParams<String>,
+) -> Result<Json<LogMatches>> {
+    const TIME_RULE: &str = "a duration such as 3d, or a time such as 2026-01-31T12:00:00Z";
+    let (tenant, rule) = (shared.tenant(&read.caller, &tenant)?, format!("1 to {}", LINE_LIMITS[1]));
     let search = LogSearch {
         text: params.get("search", "a text")?.unwrap_or_default(),
         name: params.get("name", "a name")?,
-        since: params.get("since", MOMENT)?,
-        until: params.get("until", MOMENT)?,
-        limit: params.get("lines", &rule)?.unwrap_or(LINES[0]),
+        since: params.get("since", TIME_RULE)?,
+        until: params.get("until", TIME_RULE)?,
+        limit: params.get("lines", &rule)?.unwrap_or(LINE_LIMITS[0]),
     };
-    if !(1..=LINES[1]).contains(&search.limit) {
+    if !(1..=LINE_LIMITS[1]).contains(&search.limit) {
         return Err(Failure::invalid("lines", search.limit, rule));
     }
     if search.text.len() > TEXT_BYTES_MAX {
@@ -55,7 +55,11 @@ pub async fn search(
 /// How much of a tenant's logs is kept.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/log-retention", tag = "logs",
     params(ReadParams, ("tenant" = String, Path)), responses((status = 200, body = LogRetention))))]
-pub async fn retention(State(shared): State<Shared>, read: Read, At(tenant): At<String>) -> Result<Json<LogRetention>> {
+pub async fn retention(
+    State(shared): State<Shared>,
+    read: Read,
+    PathParams(tenant): PathParams<String>,
+) -> Result<Json<LogRetention>> {
     Ok(Json(shared.backend.log_retention(&read, &shared.tenant(&read.caller, &tenant)?).await?))
 }
 
@@ -66,8 +70,8 @@ pub async fn retention(State(shared): State<Shared>, read: Read, At(tenant): At<
 pub async fn set_retention(
     State(shared): State<Shared>,
     write: Write,
-    At(tenant): At<String>,
-    Input(retention): Input<LogRetention>,
+    PathParams(tenant): PathParams<String>,
+    JsonBody(retention): JsonBody<LogRetention>,
 ) -> Result<Json<LogRetention>> {
     shared.backend.set_log_retention(&write, &shared.tenant(&write.caller, &tenant)?, retention).await?;
     Ok(Json(retention))

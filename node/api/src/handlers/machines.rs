@@ -6,9 +6,9 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use fabric::model;
 
-use super::{Names, Shared, node_of, update};
+use super::{ResourcePath, Shared, resolve_node, update};
 use crate::backend::{MachineView, Query, Read, Result, Write};
-use crate::extract::{At, Input, Params};
+use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
@@ -28,10 +28,10 @@ pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
-    At(tenant): At<String>,
+    PathParams(tenant): PathParams<String>,
 ) -> Result<Json<List<Machine>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
-    rights::choose_node(&read.caller, query.node.is_some())?;
+    rights::check_node_choice(&read.caller, query.node.is_some())?;
     let page = shared.backend.list_machines(&read, &tenant, &query).await?;
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
 }
@@ -44,17 +44,17 @@ pub async fn list(
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
-    At(tenant): At<String>,
-    Input(machine): Input<CreateMachine>,
+    PathParams(tenant): PathParams<String>,
+    JsonBody(machine): JsonBody<CreateMachine>,
 ) -> Result<Tagged<Machine>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    let pinned = node_of(&*shared.backend, &write.caller, machine.spec.node.as_ref()).await?;
+    let pinned = resolve_node(&*shared.backend, &write.caller, machine.spec.node.as_ref()).await?;
     let machine = machine.into_domain(pinned)?;
     check_host_name(&machine.name)?;
     if machine.spec.options.api {
         return Err(Failure::invalid("api", true, "for machines of a service alone"));
     }
-    rights::machine(&write.caller, &Default::default(), &machine.spec.options)?;
+    rights::check_privileges(&write.caller, &Default::default(), &machine.spec.options)?;
     let view = shared.backend.create_machine(&write, &tenant, machine).await?;
     Ok(Tagged::created(write.dry_run, view.record.revision, view.into()))
 }
@@ -62,42 +62,42 @@ pub async fn create(
 /// One machine; with `wait`, once it is so (204 when it is gone as wanted).
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
     params(ReadParams, WaitParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Answer<Machine>), (status = 204, description = "Gone, as wanted"),
+    responses((status = 200, body = ItemResponse<Machine>), (status = 204, description = "Gone, as wanted"),
         (status = 409, description = "It will not get there", body = Problem),
         (status = 504, description = "Not yet", body = Problem))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
 ) -> Result<Response> {
-    let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
+    let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
     let backend = &*shared.backend;
-    let answer = |one: crate::backend::One<MachineView>| {
-        Tagged::ok(one.item.record.revision, Answer::<Machine>::of(one)).into_response()
+    let respond = |one: crate::backend::One<MachineView>| {
+        Tagged::ok(one.item.record.revision, ItemResponse::<Machine>::of(one)).into_response()
     };
-    let Some(wanted) = params.get::<AwaitedState>("wait", "ready, running, stopped or gone")? else {
-        return Ok(answer(backend.machine(&read, &tenant, &name).await?));
+    let Some(awaited) = params.get::<AwaitedState>("wait", "ready, running, stopped or gone")? else {
+        return Ok(respond(backend.machine(&read, &tenant, &name).await?));
     };
-    let mut waiter = Waiter::new(backend, params.patience()?);
+    let mut waiter = Waiter::new(backend, params.wait_timeout()?);
     loop {
-        let asked = backend.machine(&read, &tenant, &name).await;
-        if wanted == AwaitedState::Gone && waiting::is_gone(&asked) {
+        let result = backend.machine(&read, &tenant, &name).await;
+        if awaited == AwaitedState::Gone && waiting::is_gone(&result) {
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
-        let mut one = asked?;
-        match waiting::machine(wanted, &one)? {
+        let mut one = result?;
+        match waiting::machine_pending(awaited, &one)? {
             None => {
                 // The machine may run before every node has tried to open its published ports.
-                if matches!(wanted, AwaitedState::Running | AwaitedState::Ready)
+                if matches!(awaited, AwaitedState::Running | AwaitedState::Ready)
                     && let Some(why) = backend.closed_ports(&one.item.record).await
                     && let Some(status) = &mut one.item.status
                 {
                     status.reason = Some(why);
                 }
-                return Ok(answer(one));
+                return Ok(respond(one));
             }
-            Some(reason) => waiter.again(&reason).await?,
+            Some(reason) => waiter.wait(&reason).await?,
         }
     }
 }
@@ -112,16 +112,16 @@ pub async fn inspect(
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(asked): Input<UpdateMachine>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<UpdateMachine>,
 ) -> Result<Tagged<UpdatedMachine>> {
-    let (tenant, name) = shared.names(&write.caller, "machine", &path)?;
-    let once = |read, write| update::machine(&*shared.backend, (read, write), (&tenant, &name), &asked);
-    update::merged(&write, once).await
+    let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
+    let attempt = |read, write| update::machine(&*shared.backend, (read, write), (&tenant, &name), &request);
+    update::retry_on_conflict(&write, attempt).await
 }
 
-async fn desire(shared: Shared, write: Write, path: Names, desired: model::Desired) -> Result<MachineView> {
-    let (tenant, name) = shared.names(&write.caller, "machine", &path)?;
+async fn set_desired(shared: Shared, write: Write, path: ResourcePath, desired: model::Desired) -> Result<MachineView> {
+    let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
     shared.backend.set_desired(&write, &tenant, &name, desired).await
 }
 
@@ -129,8 +129,12 @@ async fn desire(shared: Shared, write: Write, path: Names, desired: model::Desir
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 202, description = "Its node destroys it", body = Machine))))]
-pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Machine>> {
-    let view = desire(shared, write, path, model::Desired::Deleted).await?;
+pub async fn delete(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<Machine>> {
+    let view = set_desired(shared, write, path, model::Desired::Deleted).await?;
     Ok(Tagged { status: StatusCode::ACCEPTED, revision: view.record.revision, body: view.into() })
 }
 
@@ -138,24 +142,36 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Nam
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/start", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Machine))))]
-pub async fn start(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Machine>> {
-    Ok(tagged(desire(shared, write, path, model::Desired::Running).await?))
+pub async fn start(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<Machine>> {
+    Ok(tagged(set_desired(shared, write, path, model::Desired::Running).await?))
 }
 
 /// Stop a machine; its disk stays.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/stop", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Machine))))]
-pub async fn stop(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Machine>> {
-    Ok(tagged(desire(shared, write, path, model::Desired::Stopped).await?))
+pub async fn stop(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<Machine>> {
+    Ok(tagged(set_desired(shared, write, path, model::Desired::Stopped).await?))
 }
 
 /// Stop and start a machine once.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/restart", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Machine))))]
-pub async fn restart(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Machine>> {
-    let (tenant, name) = shared.names(&write.caller, "machine", &path)?;
+pub async fn restart(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<Machine>> {
+    let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
     Ok(tagged(shared.backend.restart(&write, &tenant, &name).await?))
 }
 
@@ -173,11 +189,11 @@ pub async fn restart(State(shared): State<Shared>, write: Write, At(path): At<Na
 pub async fn move_machine(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(request): Input<MoveMachine>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<MoveMachine>,
 ) -> Result<Accepted> {
-    let (tenant, name) = shared.names(&write.caller, "machine", &path)?;
-    rights::choose_node(&write.caller, request.to.is_some())?;
+    let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
+    rights::check_node_choice(&write.caller, request.to.is_some())?;
     let view = shared.backend.move_machine(&write, &tenant, &name, &request).await?;
     Ok(Accepted(view.into()))
 }
@@ -189,7 +205,11 @@ pub async fn move_machine(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Machine))))]
-pub async fn cancel_move(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Machine>> {
-    let (tenant, name) = shared.names(&write.caller, "machine", &path)?;
+pub async fn cancel_move(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<Machine>> {
+    let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
     Ok(tagged(shared.backend.cancel_move(&write, &tenant, &name).await?))
 }

@@ -7,10 +7,9 @@ pub mod ca;
 pub mod chunks;
 pub mod cluster;
 pub mod disks;
-pub mod doors;
 pub mod history;
 pub mod images;
-pub mod kept;
+pub mod ingress;
 pub mod kv;
 pub mod logins;
 pub mod logs;
@@ -19,17 +18,18 @@ pub mod networks;
 pub mod nodes;
 pub mod projects;
 pub mod reach;
+pub mod retained;
 pub mod secrets;
 pub mod service;
 pub mod sessions;
 pub mod sinks;
 pub mod streams;
+pub mod tenant_policy;
 pub mod tenants;
 pub mod terminals;
 mod update;
 pub mod usage;
 pub mod volumes;
-pub mod walls;
 
 use std::sync::Arc;
 
@@ -44,48 +44,48 @@ use super::extract::Params;
 use super::failure::Failure;
 use super::metrics::HttpMetrics;
 use super::rights;
-use crate::limits::{API_PAGES_MAX, API_STREAMS_MAX, API_STREAMS_OF_TOKENS_MAX, API_TOKEN_LOOK};
+use crate::limits::{API_SESSION_STREAMS_MAX, API_STREAMS_MAX, API_TOKEN_CHECK_INTERVAL, API_TOKEN_STREAMS_MAX};
 use crate::sessions::Sessions;
 use crate::types::parse_name;
 
 /// A tenant and the name of something below it, as they stand in a path.
-type Names = (String, String);
+type ResourcePath = (String, String);
 
 #[cfg(test)]
 #[derive(Debug, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-struct Whose {
+struct TenantScope {
     /// The tenant. Without it the caller's own, and for operators the whole cluster.
     tenant: Option<String>,
 }
 
 /// Why long work was not done to its end.
-const RIGHTS_ENDED: &str = "the token of this request is over, or has another role by now";
+const ACCESS_REVOKED: &str = "the token of this request is over, or has another role by now";
 
 /// A place for a long-lived stream.
-struct StreamPlace {
+struct StreamSlot {
     /// Frees the place when it is dropped.
     permit: (Option<OwnedSemaphorePermit>, Option<Share<String>>),
     /// Completes when the caller loses the rights with which it has opened the stream.
-    ended: BoxFuture<()>,
+    revoked: BoxFuture<()>,
 }
 
-impl StreamPlace {
+impl StreamSlot {
     /// Does long work for the caller, unless its rights end before.
-    async fn during<T>(self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let StreamPlace { permit: _held, ended } = self;
+    async fn run<T>(self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let StreamSlot { permit: _permit, revoked } = self;
         tokio::select! {
             biased;
-            () = ended => Err(Failure::new("unauthenticated", RIGHTS_ENDED).hint("ask its creator for another one")),
-            done = work => done,
+            () = revoked => Err(Failure::new("unauthenticated", ACCESS_REVOKED).hint("ask its creator for another one")),
+            result = work => result,
         }
     }
 }
 
 /// How clients on other hosts reach a port.
 #[derive(Debug, Clone)]
-pub struct Remote {
+pub struct RemoteAddress {
     /// A name that it has been given; none where only the node's address is known.
     pub name: Option<String>,
     /// The number of the TCP port.
@@ -100,26 +100,27 @@ pub struct Shared {
     /// Counters of the port.
     pub metrics: Arc<HttpMetrics>,
     /// None for a port that serves its own host alone.
-    pub remote: Option<Remote>,
+    pub remote: Option<RemoteAddress>,
     /// The URL of the TCP port, if there is one.
     pub address: Option<String>,
     /// Sessions of browsers.
     pub sessions: Arc<Sessions>,
     /// Their event streams.
-    pages: Arc<Shares<String>>,
+    session_streams: Arc<Shares<String>>,
     streams: Arc<Semaphore>,
     /// Those streams that were opened with tokens of the ledger, by tenant. They get a part of the places, so that root
     /// always has the rest.
-    of_tokens: Arc<Shares<String>>,
+    token_streams: Arc<Shares<String>>,
 }
 
 impl Shared {
     /// For one port.
     pub fn new(backend: Arc<dyn Backend>, metrics: Arc<HttpMetrics>) -> Self {
         let streams = Arc::new(Semaphore::new(API_STREAMS_MAX));
-        let of_tokens = Shares::new(API_STREAMS_OF_TOKENS_MAX, API_STREAMS_OF_TOKENS_MAX);
-        let (sessions, pages) = (Arc::default(), Shares::new(API_PAGES_MAX, API_PAGES_MAX));
-        Shared { backend, metrics, remote: None, address: None, sessions, pages, streams, of_tokens }
+        let token_streams = Shares::new(API_TOKEN_STREAMS_MAX, API_TOKEN_STREAMS_MAX);
+        let (sessions, session_streams) =
+            (Arc::default(), Shares::new(API_SESSION_STREAMS_MAX, API_SESSION_STREAMS_MAX));
+        Shared { backend, metrics, remote: None, address: None, sessions, session_streams, streams, token_streams }
     }
 
     /// The tenant of a path, after a check of the caller's rights there.
@@ -128,7 +129,7 @@ impl Shared {
     /// `invalid` for what is no name; `denied`.
     pub fn tenant(&self, caller: &Caller, tenant: &str) -> Result<Name> {
         let tenant = parse_name("tenant", tenant)?;
-        rights::tenant(&*self.backend, caller, &tenant)?;
+        rights::check_tenant(&*self.backend, caller, &tenant)?;
         Ok(tenant)
     }
 
@@ -137,7 +138,7 @@ impl Shared {
         match (params.get::<String>("tenant", "a name")?, &caller.rights) {
             (Some(tenant), _) => self.tenant(caller, &tenant).map(Some),
             (None, Rights::Tenant(own)) => Ok(Some(own.clone())),
-            (None, _) => rights::operator(caller).map(|()| None),
+            (None, _) => rights::require_operator(caller).map(|()| None),
         }
     }
 
@@ -145,10 +146,10 @@ impl Shared {
     ///
     /// # Errors
     /// As of [`Shared::tenant`].
-    pub fn names(&self, caller: &Caller, kind: &str, path: &Names) -> Result<(Name, Name)> {
+    pub fn resource(&self, caller: &Caller, kind: &str, path: &ResourcePath) -> Result<(Name, Name)> {
         let (tenant, name) = (parse_name("tenant", &path.0)?, parse_name(kind, &path.1)?);
-        rights::tenant(&*self.backend, caller, &tenant)?;
-        rights::item(&*self.backend, caller, &tenant, (kind, &name))?;
+        rights::check_tenant(&*self.backend, caller, &tenant)?;
+        rights::check_resource(&*self.backend, caller, &tenant, (kind, &name))?;
         Ok((tenant, name))
     }
 
@@ -156,59 +157,60 @@ impl Shared {
     ///
     /// # Errors
     /// `busy`.
-    pub fn stream(&self) -> Result<OwnedSemaphorePermit> {
+    pub fn stream_permit(&self) -> Result<OwnedSemaphorePermit> {
         self.streams.clone().try_acquire_owned().map_err(|_| {
             Failure::new("busy", format!("this node serves {API_STREAMS_MAX} streams already")).hint("try another node")
         })
     }
 
     /// The same for a stream that ends with the rights of its caller.
-    fn place(&self, caller: &Caller) -> Result<StreamPlace> {
+    fn stream_slot(&self, caller: &Caller) -> Result<StreamSlot> {
         let full = || {
             Failure::new("busy", "too many streams are open with the tokens of this tenant").hint("close some of them")
         };
-        let share = caller.token.map(|_| self.of_tokens.take(&self.whose(caller)).ok_or_else(full)).transpose()?;
-        Ok(StreamPlace { permit: (Some(self.stream()?), share), ended: self.rights_end(caller) })
+        let share =
+            caller.token.map(|_| self.token_streams.take(&self.slot_key(caller)).ok_or_else(full)).transpose()?;
+        Ok(StreamSlot { permit: (Some(self.stream_permit()?), share), revoked: self.on_revoked(caller) })
     }
 
     /// The same for a stream of events.
-    fn place_for_events(&self, caller: &Caller) -> Result<StreamPlace> {
+    fn event_stream_slot(&self, caller: &Caller) -> Result<StreamSlot> {
         if caller.session.is_none() {
-            return self.place(caller);
+            return self.stream_slot(caller);
         }
         let full =
             || Failure::new("busy", "too many pages are open at this node").hint("close some, or ask another node");
-        let share = self.pages.take(&self.whose(caller)).ok_or_else(full)?;
-        Ok(StreamPlace { permit: (None, Some(share)), ended: self.rights_end(caller) })
+        let share = self.session_streams.take(&self.slot_key(caller)).ok_or_else(full)?;
+        Ok(StreamSlot { permit: (None, Some(share)), revoked: self.on_revoked(caller) })
     }
 
     /// Under which name the places of a caller are counted.
-    fn whose(&self, caller: &Caller) -> String {
+    fn slot_key(&self, caller: &Caller) -> String {
         match (&caller.rights, caller.token) {
-            (Rights::Tenant(tenant), _) => self.backend.party(tenant).name.to_string(),
+            (Rights::Tenant(tenant), _) => self.backend.limit_scope(tenant).name.to_string(),
             (_, Some(token)) => format!("token {token}"),
             (_, None) => caller.subject.clone(),
         }
     }
 
     /// Completes when a session ends, or a token of the ledger is revoked, ends or gets another role. Other credentials last.
-    fn rights_end(&self, caller: &Caller) -> BoxFuture<()> {
+    fn on_revoked(&self, caller: &Caller) -> BoxFuture<()> {
         if caller.token.is_none() && caller.session.is_none() {
             return Box::pin(std::future::pending());
         }
         let (backend, sessions, caller) = (self.backend.clone(), self.sessions.clone(), caller.clone());
         Box::pin(async move {
             while caller.session.is_none_or(|id| sessions.is_open(id)) && backend.is_valid(&caller).await {
-                tokio::time::sleep(API_TOKEN_LOOK).await;
+                tokio::time::sleep(API_TOKEN_CHECK_INTERVAL).await;
             }
         })
     }
 }
 
 /// Id of the node that a spec names.
-async fn node_of(backend: &dyn Backend, caller: &Caller, node: Option<&String>) -> Result<Option<NodeId>> {
+async fn resolve_node(backend: &dyn Backend, caller: &Caller, node: Option<&String>) -> Result<Option<NodeId>> {
     let Some(node) = node else { return Ok(None) };
-    rights::choose_node(caller, true)?;
+    rights::check_node_choice(caller, true)?;
     let read = Read { caller: caller.clone(), linearizable: false };
     Ok(Some(backend.node(&read, node).await?.item.record.id))
 }

@@ -5,14 +5,14 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::firewall::Protocol;
 
-use super::{Names, Shared};
-use crate::backend::{Query, Read, Result, Sent, Write};
-use crate::extract::{At, Input, Params};
+use super::{ResourcePath, Shared};
+use crate::backend::{Query, Read, Result, TraceProbe, Write};
+use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::respond::Tagged;
-use crate::types::{Answer, CreateNetwork, Firewall, List, Machine, Network, Trace, parse_rules};
+use crate::types::{CreateNetwork, Firewall, ItemResponse, List, Machine, Network, Trace, parse_rules};
 
 /// A tenant's networks by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks", tag = "networks",
@@ -21,7 +21,7 @@ pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
-    At(tenant): At<String>,
+    PathParams(tenant): PathParams<String>,
 ) -> Result<Json<List<Network>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
     let page = shared.backend.list_networks(&read, &tenant, &query).await?;
@@ -36,8 +36,8 @@ pub async fn list(
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
-    At(tenant): At<String>,
-    Input(network): Input<CreateNetwork>,
+    PathParams(tenant): PathParams<String>,
+    JsonBody(network): JsonBody<CreateNetwork>,
 ) -> Result<Tagged<Network>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
     let view = shared.backend.create_network(&write, &tenant, network.into_domain()?).await?;
@@ -47,11 +47,15 @@ pub async fn create(
 /// One network, with the machines in it.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Answer<Network>))))]
-pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Names>) -> Result<Tagged<Answer<Network>>> {
-    let (tenant, name) = shared.names(&read.caller, "network", &path)?;
+    responses((status = 200, body = ItemResponse<Network>))))]
+pub async fn inspect(
+    State(shared): State<Shared>,
+    read: Read,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<ItemResponse<Network>>> {
+    let (tenant, name) = shared.resource(&read.caller, "network", &path)?;
     let one = shared.backend.network(&read, &tenant, &name).await?;
-    Ok(Tagged::ok(one.item.record.revision, Answer::of(one)))
+    Ok(Tagged::ok(one.item.record.revision, ItemResponse::of(one)))
 }
 
 /// Where a packet of a machine would go.
@@ -65,9 +69,9 @@ pub async fn trace(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
 ) -> Result<Json<Trace>> {
-    let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
+    let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
     let to: String = params.get("to", "a machine or an address")?.unwrap_or_default();
     let rule = "tcp, udp or icmp";
     let protocol = match params.get::<String>("protocol", rule)?.as_deref() {
@@ -80,15 +84,19 @@ pub async fn trace(
     if port.is_some() == (protocol == Protocol::Icmp) {
         return Err(Failure::invalid("port", port.unwrap_or_default(), "the port of tcp or udp"));
     }
-    Ok(Json(shared.backend.trace(&read, &tenant, &name, &to, Sent { protocol, port }).await?.into()))
+    Ok(Json(shared.backend.trace(&read, &tenant, &name, &to, TraceProbe { protocol, port }).await?.into()))
 }
 
 /// Delete a network that no machine is in.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
-    let (tenant, name) = shared.names(&write.caller, "network", &path)?;
+pub async fn delete(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<StatusCode> {
+    let (tenant, name) = shared.resource(&write.caller, "network", &path)?;
     shared.backend.delete_network(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -99,14 +107,14 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Nam
     request_body = Firewall,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Network))))]
-pub async fn guard(
+pub async fn set_firewall(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(firewall): Input<Firewall>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(firewall): JsonBody<Firewall>,
 ) -> Result<Tagged<Network>> {
-    let (tenant, name) = shared.names(&write.caller, "network", &path)?;
-    let view = shared.backend.guard_network(&write, &tenant, &name, parse_rules(firewall.rules)?).await?;
+    let (tenant, name) = shared.resource(&write.caller, "network", &path)?;
+    let view = shared.backend.set_network_firewall(&write, &tenant, &name, parse_rules(firewall.rules)?).await?;
     Ok(Tagged::ok(view.record.revision, view.into()))
 }
 
@@ -116,13 +124,13 @@ pub async fn guard(
     request_body = Firewall,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Machine))))]
-pub async fn guard_machine(
+pub async fn set_machine_firewall(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(firewall): Input<Firewall>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(firewall): JsonBody<Firewall>,
 ) -> Result<Tagged<Machine>> {
-    let (tenant, name) = shared.names(&write.caller, "machine", &path)?;
-    let view = shared.backend.guard_machine(&write, &tenant, &name, parse_rules(firewall.rules)?).await?;
+    let (tenant, name) = shared.resource(&write.caller, "machine", &path)?;
+    let view = shared.backend.set_machine_firewall(&write, &tenant, &name, parse_rules(firewall.rules)?).await?;
     Ok(Tagged::ok(view.record.revision, view.into()))
 }

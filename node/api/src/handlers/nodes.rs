@@ -7,7 +7,7 @@ use fabric::limits::BALANCE_AFTER_MS;
 
 use super::Shared;
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, Params};
+use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
@@ -15,13 +15,13 @@ use crate::respond::{Accepted, Tagged};
 use crate::rights;
 #[cfg(test)]
 use crate::types::Operation;
-use crate::types::{Answer, BalanceNodes, List, Node, UpdateNode};
+use crate::types::{BalanceNodes, ItemResponse, List, Node, UpdateNode};
 
 /// Admitted nodes by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes", tag = "nodes", params(ListParams, ReadParams),
     responses((status = 200, body = List<Node>))))]
 pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Result<Json<List<Node>>> {
-    rights::cluster_read(&read.caller)?;
+    rights::check_cluster_read(&read.caller)?;
     let page = shared.backend.list_nodes(&read, &query).await?;
     Ok(Json(List::of(page, |view| view.record.name.to_string())))
 }
@@ -29,25 +29,29 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query) -> Res
 /// One node, by name or id.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/nodes/{node}", tag = "nodes", params(ReadParams, ("node" = String,
     Path)),
-    responses((status = 200, body = Answer<Node>))))]
-pub async fn inspect(State(shared): State<Shared>, read: Read, At(node): At<String>) -> Result<Tagged<Answer<Node>>> {
-    rights::cluster_read(&read.caller)?;
+    responses((status = 200, body = ItemResponse<Node>))))]
+pub async fn inspect(
+    State(shared): State<Shared>,
+    read: Read,
+    PathParams(node): PathParams<String>,
+) -> Result<Tagged<ItemResponse<Node>>> {
+    rights::check_cluster_read(&read.caller)?;
     let one = shared.backend.node(&read, &node).await?;
-    Ok(Tagged::ok(one.item.record.revision, Answer::of(one)))
+    Ok(Tagged::ok(one.item.record.revision, ItemResponse::of(one)))
 }
 
 /// Set a node's zone or labels. The node cannot override them afterwards.
 #[cfg_attr(test, utoipa::path(patch, path = "/v1/nodes/{node}", tag = "nodes", request_body = UpdateNode,
-    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = Answer<Node>))))]
+    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = ItemResponse<Node>))))]
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
-    At(node): At<String>,
-    Input(update): Input<UpdateNode>,
-) -> Result<Tagged<Answer<Node>>> {
-    rights::operator(&write.caller)?;
+    PathParams(node): PathParams<String>,
+    JsonBody(update): JsonBody<UpdateNode>,
+) -> Result<Tagged<ItemResponse<Node>>> {
+    rights::require_operator(&write.caller)?;
     let one = shared.backend.update_node(&write, &node, update).await?;
-    Ok(Tagged::ok(one.item.record.revision, Answer::of(one)))
+    Ok(Tagged::ok(one.item.record.revision, ItemResponse::of(one)))
 }
 
 /// Move the machines and volumes that a dedication has left outside their tenant's pool. No node is cordoned.
@@ -55,34 +59,38 @@ pub async fn update(
     params(WriteParams, ("node" = Option<String>, Query, description = "Move them only from this node")),
     responses((status = 202, body = Operation))))]
 pub async fn relocate(State(shared): State<Shared>, write: Write, params: Params) -> Result<Accepted> {
-    rights::operator(&write.caller)?;
+    rights::require_operator(&write.caller)?;
     let node: Option<String> = params.get("node", "a name or id")?;
     Ok(Accepted(shared.backend.relocate(&write, node.as_deref()).await?.into()))
 }
 
-async fn set_cordon(shared: Shared, write: Write, node: String, cordoned: bool) -> Result<Tagged<Answer<Node>>> {
-    rights::about_node(&*shared.backend, &write.caller, &node).await?;
+async fn set_cordon(shared: Shared, write: Write, node: String, cordoned: bool) -> Result<Tagged<ItemResponse<Node>>> {
+    rights::check_node_write(&*shared.backend, &write.caller, &node).await?;
     let one = shared.backend.cordon(&write, &node, cordoned).await?;
-    Ok(Tagged::ok(one.item.record.revision, Answer::of(one)))
+    Ok(Tagged::ok(one.item.record.revision, ItemResponse::of(one)))
 }
 
 /// Place no new machines there.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/cordon", tag = "nodes", params(WriteParams,
     ("node" = String, Path)),
-    responses((status = 200, body = Answer<Node>))))]
-pub async fn cordon(State(shared): State<Shared>, write: Write, At(node): At<String>) -> Result<Tagged<Answer<Node>>> {
+    responses((status = 200, body = ItemResponse<Node>))))]
+pub async fn cordon(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(node): PathParams<String>,
+) -> Result<Tagged<ItemResponse<Node>>> {
     set_cordon(shared, write, node, true).await
 }
 
 /// Place machines there again; ends draining, too.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/uncordon", tag = "nodes", params(WriteParams,
     ("node" = String, Path)),
-    responses((status = 200, body = Answer<Node>))))]
+    responses((status = 200, body = ItemResponse<Node>))))]
 pub async fn uncordon(
     State(shared): State<Shared>,
     write: Write,
-    At(node): At<String>,
-) -> Result<Tagged<Answer<Node>>> {
+    PathParams(node): PathParams<String>,
+) -> Result<Tagged<ItemResponse<Node>>> {
     set_cordon(shared, write, node, false).await
 }
 
@@ -92,8 +100,12 @@ pub async fn uncordon(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/nodes/{node}/drain", tag = "nodes", params(WriteParams,
     ("node" = String, Path)),
     responses((status = 202, body = Operation))))]
-pub async fn drain(State(shared): State<Shared>, write: Write, At(node): At<String>) -> Result<Accepted> {
-    rights::about_node(&*shared.backend, &write.caller, &node).await?;
+pub async fn drain(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(node): PathParams<String>,
+) -> Result<Accepted> {
+    rights::check_node_write(&*shared.backend, &write.caller, &node).await?;
     Ok(Accepted(shared.backend.drain(&write, &node).await?.into()))
 }
 
@@ -104,7 +116,7 @@ pub async fn drain(State(shared): State<Shared>, write: Write, At(node): At<Stri
 #[cfg_attr(test, utoipa::path(post, path = "/v1/balance", tag = "nodes", params(WriteParams), responses((status = 202,
     body = Operation))))]
 pub async fn balance(State(shared): State<Shared>, write: Write) -> Result<Accepted> {
-    rights::operator(&write.caller)?;
+    rights::require_operator(&write.caller)?;
     Ok(Accepted(shared.backend.balance(&write).await?.into()))
 }
 
@@ -115,18 +127,18 @@ pub async fn balance(State(shared): State<Shared>, write: Write) -> Result<Accep
     operation_id = "balance_after", request_body = BalanceNodes,
     params(WriteParams),
     responses((status = 200, body = BalanceNodes))))]
-pub async fn balance_after(
+pub async fn set_auto_balance(
     State(shared): State<Shared>,
     write: Write,
-    Input(wanted): Input<BalanceNodes>,
+    JsonBody(request): JsonBody<BalanceNodes>,
 ) -> Result<Json<BalanceNodes>> {
-    rights::operator(&write.caller)?;
+    rights::require_operator(&write.caller)?;
     // The ledger would answer a repeated idempotency key with the earlier outcome, whatever the value: check it here.
-    if let Some(after_ms) = wanted.after_ms.filter(|after_ms| !BALANCE_AFTER_MS.contains(after_ms)) {
+    if let Some(after_ms) = request.after_ms.filter(|after_ms| !BALANCE_AFTER_MS.contains(after_ms)) {
         return Err(Failure::invalid("after_ms", after_ms, "1 second to 1 day"));
     }
-    shared.backend.balance_after(&write, wanted.after_ms).await?;
-    Ok(Json(wanted))
+    shared.backend.balance_after(&write, request.after_ms).await?;
+    Ok(Json(request))
 }
 
 /// Remove a node: its certificate is void everywhere.
@@ -140,9 +152,9 @@ pub async fn remove(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(node): At<String>,
+    PathParams(node): PathParams<String>,
 ) -> Result<StatusCode> {
-    rights::operator(&write.caller)?;
+    rights::require_operator(&write.caller)?;
     shared.backend.remove_node(&write, &node, params.flag("force", false)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }

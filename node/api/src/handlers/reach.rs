@@ -4,13 +4,15 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 
-use super::{Names, Shared};
+use super::{ResourcePath, Shared};
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input};
+use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::rights;
-use crate::types::{CreateVpnClient, Floating, List, NetworkReach, PutFloating, SetRoutes, VpnClient, parse_name};
+use crate::types::{
+    CreateVpnClient, FloatingAddress, List, NetworkReach, PutFloating, SetRoutes, VpnClient, parse_name,
+};
 
 /// A tenant's VPN clients by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
@@ -19,7 +21,7 @@ pub async fn list_clients(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
-    At(tenant): At<String>,
+    PathParams(tenant): PathParams<String>,
 ) -> Result<Json<List<VpnClient>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
     let page = shared.backend.list_vpn_clients(&read, &tenant, &query).await?;
@@ -33,11 +35,11 @@ pub async fn list_clients(
 pub async fn create_client(
     State(shared): State<Shared>,
     write: Write,
-    At(tenant): At<String>,
-    Input(client): Input<CreateVpnClient>,
+    PathParams(tenant): PathParams<String>,
+    JsonBody(client): JsonBody<CreateVpnClient>,
 ) -> Result<Json<VpnClient>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    rights::choose_node(&write.caller, !client.gateways.is_empty())?;
+    rights::check_node_choice(&write.caller, !client.gateways.is_empty())?;
     Ok(Json(shared.backend.create_vpn_client(&write, &tenant, client).await?))
 }
 
@@ -45,8 +47,12 @@ pub async fn create_client(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/vpn-clients/{name}", tag = "networks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204,
     description = "Deleted"))))]
-pub async fn delete_client(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
-    let (tenant, name) = shared.names(&write.caller, "vpn", &path)?;
+pub async fn delete_client(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<StatusCode> {
+    let (tenant, name) = shared.resource(&write.caller, "vpn", &path)?;
     shared.backend.delete_vpn_client(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -55,14 +61,14 @@ pub async fn delete_client(State(shared): State<Shared>, write: Write, At(path):
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks",
     request_body = PutFloating,
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
-    body = Floating))))]
+    body = FloatingAddress))))]
 pub async fn put_floating(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(floating): Input<PutFloating>,
-) -> Result<Json<Floating>> {
-    let (tenant, name) = shared.names(&write.caller, "floating", &path)?;
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(floating): JsonBody<PutFloating>,
+) -> Result<Json<FloatingAddress>> {
+    let (tenant, name) = shared.resource(&write.caller, "floating", &path)?;
     Ok(Json(shared.backend.put_floating(&write, &tenant, &name, floating).await?))
 }
 
@@ -70,8 +76,12 @@ pub async fn put_floating(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204,
     description = "Deleted"))))]
-pub async fn delete_floating(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
-    let (tenant, name) = shared.names(&write.caller, "floating", &path)?;
+pub async fn delete_floating(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<StatusCode> {
+    let (tenant, name) = shared.resource(&write.caller, "floating", &path)?;
     shared.backend.delete_floating(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -84,14 +94,14 @@ pub async fn delete_floating(State(shared): State<Shared>, write: Write, At(path
 pub async fn set_routes(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(routes): Input<SetRoutes>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(routes): JsonBody<SetRoutes>,
 ) -> Result<Json<NetworkReach>> {
-    let (tenant, name) = shared.names(&write.caller, "network", &path)?;
-    let read = |text: &String| {
+    let (tenant, name) = shared.resource(&write.caller, "network", &path)?;
+    let parse = |text: &String| {
         let (owner, network) = text.split_once('/').unwrap_or((tenant.as_str(), text));
         Ok((parse_name("to", owner)?, parse_name("to", network)?))
     };
-    let to = routes.to.iter().map(read).collect::<Result<_>>()?;
+    let to = routes.to.iter().map(parse).collect::<Result<_>>()?;
     Ok(Json(shared.backend.set_routes(&write, &tenant, &name, to).await?))
 }

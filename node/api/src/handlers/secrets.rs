@@ -4,14 +4,14 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 
-use super::{Names, Shared};
+use super::{ResourcePath, Shared};
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input};
+use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::respond::Tagged;
 use crate::rights;
-use crate::types::{Answer, List, RotatedSecrets, Secret, SetSecret};
+use crate::types::{ItemResponse, List, RotatedSecrets, Secret, SetSecret};
 
 /// A tenant's secrets by name, without their values.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets", tag = "secrets",
@@ -20,7 +20,7 @@ pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
-    At(tenant): At<String>,
+    PathParams(tenant): PathParams<String>,
 ) -> Result<Json<List<Secret>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
     let page = shared.backend.list_secrets(&read, &tenant, &query).await?;
@@ -30,11 +30,15 @@ pub async fn list(
 /// One secret, without its value.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Answer<Secret>))))]
-pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Names>) -> Result<Tagged<Answer<Secret>>> {
-    let (tenant, name) = shared.names(&read.caller, "secret", &path)?;
+    responses((status = 200, body = ItemResponse<Secret>))))]
+pub async fn inspect(
+    State(shared): State<Shared>,
+    read: Read,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<ItemResponse<Secret>>> {
+    let (tenant, name) = shared.resource(&read.caller, "secret", &path)?;
     let one = shared.backend.secret(&read, &tenant, &name).await?;
-    Ok(Tagged::ok(one.item.revision, Answer::of(one)))
+    Ok(Tagged::ok(one.item.revision, ItemResponse::of(one)))
 }
 
 /// Give a secret a value, and make it if there is none.
@@ -47,11 +51,11 @@ pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Name
 pub async fn set(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(given): Input<SetSecret>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<SetSecret>,
 ) -> Result<Tagged<Secret>> {
-    let (tenant, name) = shared.names(&write.caller, "secret", &path)?;
-    let secret = shared.backend.set_secret(&write, &tenant, &name, given.bytes()?).await?;
+    let (tenant, name) = shared.resource(&write.caller, "secret", &path)?;
+    let secret = shared.backend.set_secret(&write, &tenant, &name, request.bytes()?).await?;
     Ok(Tagged::ok(secret.revision, secret))
 }
 
@@ -59,8 +63,12 @@ pub async fn set(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
-    let (tenant, name) = shared.names(&write.caller, "secret", &path)?;
+pub async fn delete(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<StatusCode> {
+    let (tenant, name) = shared.resource(&write.caller, "secret", &path)?;
     shared.backend.delete_secret(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -69,7 +77,7 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Nam
 #[cfg_attr(test, utoipa::path(post, path = "/v1/secrets/rotate", tag = "secrets", params(WriteParams),
     responses((status = 200, body = RotatedSecrets))))]
 pub async fn rotate(State(shared): State<Shared>, write: Write) -> Result<Json<RotatedSecrets>> {
-    rights::operator(&write.caller)?;
+    rights::require_operator(&write.caller)?;
     Ok(Json(shared.backend.rotate_secrets(&write).await?))
 }
 
@@ -80,26 +88,26 @@ mod tests {
 
     use super::*;
     use crate::failure::Class;
-    use crate::fake::{Served, TENANT};
+    use crate::fake::{TENANT, TestServer};
 
     #[tokio::test]
-    async fn a_secret_is_set_and_never_told() {
-        let served = Served::new().await;
-        let mut tenant = served.tcp(Some(TENANT));
-        let (all, one) = ("/v1/tenants/acme/secrets", "/v1/tenants/acme/secrets/db");
-        let set: Secret = tenant.send(Method::PUT, one, &json!({ "value": "hunter2" })).await.unwrap();
-        let again: Secret =
-            tenant.send(Method::PUT, one, &json!({ "value": "68756e74657232", "hex": true })).await.unwrap();
-        assert_eq!((set.version, again), (1, set.clone()), "it has that value");
-        let answer = tenant.get_text(one).await.unwrap();
-        assert!(answer.contains("\"db\"") && !answer.contains("hunter2"), "{answer}");
-        assert_eq!(tenant.get::<List<Secret>>(all).await.unwrap().items, [set]);
+    async fn secret_value_is_never_returned() {
+        let server = TestServer::new().await;
+        let mut tenant = server.tcp(Some(TENANT));
+        let (list_path, item_path) = ("/v1/tenants/acme/secrets", "/v1/tenants/acme/secrets/db");
+        let first: Secret = tenant.send(Method::PUT, item_path, &json!({ "value": "hunter2" })).await.unwrap();
+        let second: Secret =
+            tenant.send(Method::PUT, item_path, &json!({ "value": "68756e74657232", "hex": true })).await.unwrap();
+        assert_eq!((first.version, second), (1, first.clone()), "it has that value");
+        let response = tenant.get_text(item_path).await.unwrap();
+        assert!(response.contains("\"db\"") && !response.contains("hunter2"), "{response}");
+        assert_eq!(tenant.get::<List<Secret>>(list_path).await.unwrap().items, [first]);
         let rotate = "/v1/secrets/rotate";
         let denied = tenant.send::<_, Value>(Method::POST, rotate, &json!({})).await.unwrap_err();
         assert_eq!(denied.class, Class::Denied);
-        served.root().send::<_, RotatedSecrets>(Method::POST, rotate, &json!({})).await.unwrap();
-        tenant.send_only(Method::DELETE, one, &json!({})).await.unwrap();
-        assert_eq!(tenant.get::<Value>(one).await.unwrap_err().class, Class::NotFound);
+        server.root().send::<_, RotatedSecrets>(Method::POST, rotate, &json!({})).await.unwrap();
+        tenant.send_only(Method::DELETE, item_path, &json!({})).await.unwrap();
+        assert_eq!(tenant.get::<Value>(item_path).await.unwrap_err().class, Class::NotFound);
         let foreign = tenant.get::<Value>("/v1/tenants/other/secrets").await.unwrap_err();
         assert_eq!(foreign.class, Class::NotFound);
     }

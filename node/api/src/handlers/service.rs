@@ -4,11 +4,11 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use fabric::model::{self, Name, ServiceChange, ServiceOrder};
+use fabric::model::{self, Name, ServiceChange, ServiceSpecUpdate};
 
-use super::{Names, Shared, node_of, update};
+use super::{ResourcePath, Shared, resolve_node, update};
 use crate::backend::{Backend, Query, Read, Result, Write};
-use crate::extract::{At, Input, Params, not_understood};
+use crate::extract::{JsonBody, Params, PathParams, invalid_json};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
@@ -24,7 +24,7 @@ pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
-    At(tenant): At<String>,
+    PathParams(tenant): PathParams<String>,
 ) -> Result<Json<List<Service>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
     let page = shared.backend.list_services(&read, &tenant, &query).await?;
@@ -41,14 +41,14 @@ pub async fn list(
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
-    At(tenant): At<String>,
-    Input(service): Input<CreateService>,
+    PathParams(tenant): PathParams<String>,
+    JsonBody(service): JsonBody<CreateService>,
 ) -> Result<Tagged<Service>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    let pinned = node_of(&*shared.backend, &write.caller, service.spec.machine.node.as_ref()).await?;
+    let pinned = resolve_node(&*shared.backend, &write.caller, service.spec.machine.node.as_ref()).await?;
     let (name, spec) = service.into_domain(pinned)?;
     check_host_name(&name)?;
-    rights::machine(&write.caller, &Default::default(), &spec.machine.options)?;
+    rights::check_privileges(&write.caller, &Default::default(), &spec.machine.options)?;
     let view = shared.backend.create_service(&write, &tenant, &name, spec).await?;
     Ok(Tagged::created(write.dry_run, view.record.revision, view.into()))
 }
@@ -56,30 +56,30 @@ pub async fn create(
 /// One service; with `wait=ready`, once all its machines are as asked for, or its job has run.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
     params(ReadParams, WaitParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Answer<Service>),
+    responses((status = 200, body = ItemResponse<Service>),
         (status = 409, description = "It will not get there", body = Problem),
         (status = 504, description = "Not yet", body = Problem))))]
 pub async fn inspect(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
 ) -> Result<Response> {
-    let (tenant, name) = shared.names(&read.caller, "service", &path)?;
+    let (tenant, name) = shared.resource(&read.caller, "service", &path)?;
     let backend = &*shared.backend;
     let wait: Option<String> = params.get("wait", "ready")?;
     if let Some(other) = wait.as_ref().filter(|wait| *wait != "ready") {
         return Err(Failure::invalid("wait", other, "ready"));
     }
-    let mut waiter = Waiter::new(backend, params.patience()?);
+    let mut waiter = Waiter::new(backend, params.wait_timeout()?);
     loop {
         let one = backend.service(&read, &tenant, &name).await?;
         let revision = one.item.record.revision;
-        let answer = Answer::<Service>::of(one);
-        let open = if wait.is_some() { is_open(&answer.item)? } else { None };
-        match open {
-            None => return Ok(Tagged::ok(revision, answer).into_response()),
-            Some(reason) => waiter.again(&reason).await?,
+        let response = ItemResponse::<Service>::of(one);
+        let pending = if wait.is_some() { pending_reason(&response.item)? } else { None };
+        match pending {
+            None => return Ok(Tagged::ok(revision, response).into_response()),
+            Some(reason) => waiter.wait(&reason).await?,
         }
     }
 }
@@ -88,15 +88,15 @@ pub async fn inspect(
 ///
 /// # Errors
 /// `conflict` when it will not get there by itself.
-pub fn is_open(service: &Service) -> Result<Option<String>> {
+pub fn pending_reason(service: &Service) -> Result<Option<String>> {
     let Service { name, rollout, ready, wanted, waiting, .. } = service;
-    let look = format!("smartnode service inspect {name}");
-    let fails = |words: String| Err(Failure::new("conflict", words).hint(look.clone()));
+    let hint = format!("smartnode service inspect {name}");
+    let conflict = |message: String| Err(Failure::new("conflict", message).hint(hint.clone()));
     if service.spec.job.is_some() {
         return match service.runs.last() {
             Some(run) if run.ended_ms.is_none() => Ok(Some(format!("run {} of {name} goes on", run.number))),
             Some(JobRun { number, failure: Some(failure), .. }) => {
-                fails(format!("run {number} of {name} has failed: {failure}"))
+                conflict(format!("run {number} of {name} has failed: {failure}"))
             }
             None if service.spec.job.as_ref().is_some_and(|job| job.schedule.is_none()) => {
                 Ok(Some(format!("{name} is about to begin")))
@@ -108,18 +108,18 @@ pub fn is_open(service: &Service) -> Result<Option<String>> {
     // During an update there are more machines than wanted, and only the new ones count.
     let is_updated = |machine: &&ServiceMachine| machine.ready && machine.template == service.template;
     let updated = service.machines.iter().filter(is_updated).count();
-    let far = match updated < *ready as usize {
+    let progress = match updated < *ready as usize {
         true => format!("{updated} of {wanted} machines of {name} are updated"),
         false => format!("{ready} of {wanted} machines of {name} are ready"),
     };
-    let unwell = service.machines.iter().find_map(|machine| machine.reason.as_ref().filter(|_| !machine.ready));
-    let why = waiting.as_ref().or(unwell).map_or_else(String::new, |why| format!(" ({why})"));
+    let unready_reason = service.machines.iter().find_map(|machine| machine.reason.as_ref().filter(|_| !machine.ready));
+    let why = waiting.as_ref().or(unready_reason).map_or_else(String::new, |why| format!(" ({why})"));
     match rollout.state {
-        RolloutState::Paused => fails(format!("the update of {name} is paused: {reason}")),
-        RolloutState::RolledBack => fails(format!("the update of {name} was rolled back: {reason}")),
+        RolloutState::Paused => conflict(format!("the update of {name} is paused: {reason}")),
+        RolloutState::RolledBack => conflict(format!("the update of {name} was rolled back: {reason}")),
         RolloutState::RollingBack => Ok(Some(format!("{name} returns to what was well before: {reason}"))),
         RolloutState::Done if ready >= wanted => Ok(None),
-        RolloutState::Done | RolloutState::Running => Ok(Some(format!("{far}{why}"))),
+        RolloutState::Done | RolloutState::Running => Ok(Some(format!("{progress}{why}"))),
     }
 }
 
@@ -133,16 +133,16 @@ pub fn is_open(service: &Service) -> Result<Option<String>> {
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(asked): Input<UpdateService>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<UpdateService>,
 ) -> Result<Tagged<UpdatedService>> {
-    let (tenant, name) = shared.names(&write.caller, "service", &path)?;
-    let once = |read, write| merge_once(&*shared.backend, (read, write), (&tenant, &name), &asked);
-    update::merged(&write, once).await
+    let (tenant, name) = shared.resource(&write.caller, "service", &path)?;
+    let attempt = |read, write| try_update(&*shared.backend, (read, write), (&tenant, &name), &request);
+    update::retry_on_conflict(&write, attempt).await
 }
 
 /// Merges the request into the present spec, and writes the result.
-async fn merge_once(
+async fn try_update(
     backend: &dyn Backend,
     (read, write): (Read, Write),
     (tenant, name): (&Name, &Name),
@@ -150,21 +150,21 @@ async fn merge_once(
 ) -> Result<Tagged<UpdatedService>> {
     let before = backend.service(&read, tenant, name).await?.item;
     let record = before.record.clone();
-    let had = Service::from(before).spec;
-    let wanted = update.applied_to(&had).map_err(|error| not_understood(&error))?;
-    let mut changes = ServiceChanges::between(&had, &wanted);
-    rights::service_fields(&write.caller, changes.at_once.iter().chain(&changes.by_replacement))?;
-    let pinned = match wanted.machine.node == had.machine.node {
+    let current = Service::from(before).spec;
+    let desired = update.applied_to(&current).map_err(|error| invalid_json(&error))?;
+    let mut changes = ServiceChanges::between(&current, &desired);
+    rights::check_service_fields(&write.caller, changes.at_once.iter().chain(&changes.by_replacement))?;
+    let pinned = match desired.machine.node == current.machine.node {
         true => record.spec.machine.pinned,
-        false => node_of(backend, &write.caller, wanted.machine.node.as_ref()).await?,
+        false => resolve_node(backend, &write.caller, desired.machine.node.as_ref()).await?,
     };
-    let mut spec: model::ServiceSpec = wanted.into_domain(&record.name, pinned)?;
+    let mut spec: model::ServiceSpec = desired.into_domain(&record.name, pinned)?;
     // Keep the fields of the old spec that the API does not show.
     spec.options.unknown.clone_from(&record.spec.options.unknown);
     spec.machine.options.unknown.clone_from(&record.spec.machine.options.unknown);
-    rights::machine(&write.caller, &record.spec.machine.options, &spec.machine.options)?;
+    rights::check_privileges(&write.caller, &record.spec.machine.options, &spec.machine.options)?;
     let write = Write { if_revision: write.if_revision.or(Some(record.revision)), ..write };
-    let change = ServiceChange::Spec(Box::new(ServiceOrder { spec, pull: update.pull }));
+    let change = ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: update.pull }));
     let after = backend.change_service(&write, tenant, name, change).await?;
     if after.record.image != record.image && !changes.by_replacement.iter().any(|field| field == "image") {
         changes.by_replacement.push("image".to_owned());
@@ -172,8 +172,8 @@ async fn merge_once(
     Ok(Tagged::ok(after.record.revision, UpdatedService { service: after.into(), changes }))
 }
 
-async fn change(shared: Shared, write: Write, path: Names, change: ServiceChange) -> Result<Tagged<Service>> {
-    let (tenant, name) = shared.names(&write.caller, "service", &path)?;
+async fn change(shared: Shared, write: Write, path: ResourcePath, change: ServiceChange) -> Result<Tagged<Service>> {
+    let (tenant, name) = shared.resource(&write.caller, "service", &path)?;
     let view = shared.backend.change_service(&write, &tenant, &name, change).await?;
     Ok(Tagged::ok(view.record.revision, view.into()))
 }
@@ -185,31 +185,34 @@ async fn change(shared: Shared, write: Write, path: Names, change: ServiceChange
 pub async fn roll_back(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(back): Input<RollBackService>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<RollBackService>,
 ) -> Result<Tagged<Service>> {
-    let (tenant, name) = shared.names(&write.caller, "service", &path)?;
-    let once = |read, write| return_once(&*shared.backend, (read, write), (&tenant, &name), back.to);
-    update::merged(&write, once).await
+    let (tenant, name) = shared.resource(&write.caller, "service", &path)?;
+    let attempt = |read, write| try_roll_back(&*shared.backend, (read, write), (&tenant, &name), request.to);
+    update::retry_on_conflict(&write, attempt).await
 }
 
 /// Returns to an earlier template, if the caller may make the changes by which that differs from the present one: an operator
 /// may have taken a device away since.
-async fn return_once(
+async fn try_roll_back(
     backend: &dyn Backend,
     (read, write): (Read, Write),
     (tenant, name): (&Name, &Name),
     to: Option<u64>,
 ) -> Result<Tagged<Service>> {
     let before = backend.service(&read, tenant, name).await?.item;
-    let (record, shown) = (before.record.clone(), Service::from(before));
-    let mut earlier = record.history.iter().zip(shown.history);
+    let (record, current) = (before.record.clone(), Service::from(before));
+    let mut earlier = record.history.iter().zip(current.history);
     if let Some((template, ServiceTemplate { machine, .. })) =
         earlier.rfind(|(template, _)| to.is_none_or(|to| to == template.number))
     {
-        let back = ServiceSpec { machine, ..shown.spec.clone() };
-        rights::service_fields(&write.caller, ServiceChanges::between(&shown.spec, &back).by_replacement.iter())?;
-        rights::machine(&write.caller, &record.spec.machine.options, &template.machine.options)?;
+        let target = ServiceSpec { machine, ..current.spec.clone() };
+        rights::check_service_fields(
+            &write.caller,
+            ServiceChanges::between(&current.spec, &target).by_replacement.iter(),
+        )?;
+        rights::check_privileges(&write.caller, &record.spec.machine.options, &template.machine.options)?;
     }
     let write = Write { if_revision: write.if_revision.or(Some(record.revision)), ..write };
     let after = backend.change_service(&write, tenant, name, ServiceChange::RollBack(to)).await?;
@@ -220,7 +223,11 @@ async fn return_once(
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/resume", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Service))))]
-pub async fn resume(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Service>> {
+pub async fn resume(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<Service>> {
     change(shared, write, path, ServiceChange::Resume).await
 }
 
@@ -230,7 +237,11 @@ pub async fn resume(State(shared): State<Shared>, write: Write, At(path): At<Nam
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/rotate-token", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Service))))]
-pub async fn rotate_token(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Service>> {
+pub async fn rotate_token(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<Service>> {
     change(shared, write, path, ServiceChange::RotateToken).await
 }
 
@@ -238,7 +249,11 @@ pub async fn rotate_token(State(shared): State<Shared>, write: Write, At(path): 
 #[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/run", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Service))))]
-pub async fn run(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<Tagged<Service>> {
+pub async fn run(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<Service>> {
     change(shared, write, path, ServiceChange::Run).await
 }
 
@@ -246,8 +261,12 @@ pub async fn run(State(shared): State<Shared>, write: Write, At(path): At<Names>
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Deleted; its machines follow"))))]
-pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
-    let (tenant, name) = shared.names(&write.caller, "service", &path)?;
+pub async fn delete(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<StatusCode> {
+    let (tenant, name) = shared.resource(&write.caller, "service", &path)?;
     shared.backend.delete_service(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -259,43 +278,43 @@ mod tests {
 
     use super::*;
     use crate::failure::Class;
-    use crate::fake::{OPERATOR, Served, TENANT};
+    use crate::fake::{OPERATOR, TENANT, TestServer};
 
     const SERVICES: &str = "/v1/tenants/acme/services";
 
     #[tokio::test]
-    async fn a_service_is_made_changed_and_deleted() {
-        let served = Served::new().await;
-        let mut root = served.root();
+    async fn service_is_created_updated_and_deleted() {
+        let server = TestServer::new().await;
+        let mut root = server.root();
         let body = json!({"name": "web", "spec": {"machine": {"image": "http"}, "replicas": 3}});
-        let made: Service = root.send(Method::POST, SERVICES, &body).await.unwrap();
-        assert_eq!((made.wanted, made.ready, made.spec.update.parallelism), (3, 0, 1));
+        let created: Service = root.send(Method::POST, SERVICES, &body).await.unwrap();
+        assert_eq!((created.wanted, created.ready, created.spec.update.parallelism), (3, 0, 1));
         let path = format!("{SERVICES}/web");
         let change = json!({"spec": {"replicas": 5, "machine": {"env": {"A": "1"}}}});
         let changed: UpdatedService = root.send(Method::PATCH, &path, &change).await.unwrap();
         assert_eq!((changed.service.wanted, changed.changes.by_replacement), (5, vec!["env".to_owned()]));
-        for part in [json!({"from": 0, "to": 90}), Value::Null] {
-            let change = json!({"spec": {"share": part}});
+        for share in [json!({"from": 0, "to": 90}), Value::Null] {
+            let change = json!({"spec": {"share": share}});
             let changed: UpdatedService = root.send(Method::PATCH, &path, &change).await.unwrap();
-            assert_eq!(json!(changed.service.spec.share), part);
+            assert_eq!(json!(changed.service.spec.share), share);
         }
-        let rehearsed: UpdatedService =
+        let dry_run: UpdatedService =
             root.send(Method::PATCH, &format!("{path}?dry_run=true"), &json!({"spec": {"replicas": 1}})).await.unwrap();
-        assert_eq!(rehearsed.changes.at_once, ["replicas"]);
-        let found: Answer<Service> = root.get(&path).await.unwrap();
+        assert_eq!(dry_run.changes.at_once, ["replicas"]);
+        let found: ItemResponse<Service> = root.get(&path).await.unwrap();
         assert_eq!((found.item.spec.replicas, found.item.spec.machine.env.len()), (5, 1));
-        let early = root.get::<Value>(&format!("{path}?wait=ready&timeout_ms=1")).await.unwrap_err();
-        assert!(early.refusal.message.contains("0 of 5 machines of web are ready"), "{early}");
+        let timed_out = root.get::<Value>(&format!("{path}?wait=ready&timeout_ms=1")).await.unwrap_err();
+        assert!(timed_out.refusal.message.contains("0 of 5 machines of web are ready"), "{timed_out}");
         root.send_only(Method::DELETE, &path, &json!({})).await.unwrap();
         assert_eq!(root.get::<Value>(&path).await.unwrap_err().class, Class::NotFound);
     }
 
     #[tokio::test]
-    async fn a_rollback_gives_nobody_back_what_an_operator_has_taken_away() {
-        let served = Served::new().await;
+    async fn rollback_cannot_restore_privileges_removed_by_an_operator() {
+        let server = TestServer::new().await;
         let body = json!({"name": "web", "spec": {"machine": {"image": "http"}}});
-        served.root().send::<_, Service>(Method::POST, SERVICES, &body).await.unwrap();
-        served.fake.change(|state| {
+        server.root().send::<_, Service>(Method::POST, SERVICES, &body).await.unwrap();
+        server.fake.change(|state| {
             let service = state.services.get_mut(&crate::fake::name("web")).unwrap();
             for (number, cap_add) in [(1, vec![]), (2, vec!["SYS_ADMIN".to_owned()])] {
                 let mut machine = service.spec.machine.clone();
@@ -311,59 +330,59 @@ mod tests {
             (TENANT, json!({"to": 1}), Class::NotFound),
             (OPERATOR, json!({}), Class::NotFound),
         ] {
-            let refused = served.tcp(Some(token)).send_only(Method::POST, &path, &to).await.unwrap_err();
-            assert_eq!(refused.class, class, "{token} {to}: {refused}");
+            let error = server.tcp(Some(token)).send_only(Method::POST, &path, &to).await.unwrap_err();
+            assert_eq!(error.class, class, "{token} {to}: {error}");
         }
     }
 
     #[tokio::test]
-    async fn what_is_not_allowed_is_named() {
-        let served = Served::new().await;
+    async fn validation_error_names_the_field() {
+        let server = TestServer::new().await;
         let machine = json!({"image": "http"});
-        let by = |name: &str, target: i32| {
+        let scaling_by = |name: &str, target: i32| {
             let metric = json!({"name": name, "target": target});
             json!({"min": 1, "max": 2, "cpu_percent": 60, "metric": metric})
         };
         for (spec, field) in [
             (json!({"machine": machine, "replicas": 5_000}), "replicas"),
             (json!({"machine": machine, "scaling": {"min": 3, "max": 2, "cpu_percent": 60}}), "scaling"),
-            (json!({"machine": machine, "scaling": by("queue length", 100)}), "metric.name"),
-            (json!({"machine": machine, "scaling": by("queue_length", -1)}), "metric.target"),
+            (json!({"machine": machine, "scaling": scaling_by("queue length", 100)}), "metric.name"),
+            (json!({"machine": machine, "scaling": scaling_by("queue_length", -1)}), "metric.target"),
             (json!({"machine": machine, "job": {"schedule": "0 25 * * *"}}), "schedule"),
             (json!({"machine": machine, "colour": "red"}), "colour"),
         ] {
             let body = json!({"name": "web", "spec": spec});
-            let failure = served.root().send::<_, Service>(Method::POST, SERVICES, &body).await.unwrap_err();
+            let failure = server.root().send::<_, Service>(Method::POST, SERVICES, &body).await.unwrap_err();
             assert_eq!((failure.class.status(), failure.refusal.field.as_deref()), (422, Some(field)), "{failure}");
         }
     }
 
     #[tokio::test]
-    async fn whoever_waits_is_told_what_became_of_it() {
-        let served = Served::new().await;
+    async fn pending_reason_reports_rollout_and_job_state() {
+        let server = TestServer::new().await;
         let body = json!({"name": "web", "spec": {"machine": {"image": "http"}, "replicas": 0}});
-        let mut service: Service = served.root().send(Method::POST, SERVICES, &body).await.unwrap();
-        assert!(is_open(&service).unwrap().is_some(), "nobody has looked at it yet");
+        let mut service: Service = server.root().send(Method::POST, SERVICES, &body).await.unwrap();
+        assert!(pending_reason(&service).unwrap().is_some(), "nobody has looked at it yet");
         let machine = json!({"name": "web-1", "state": "running", "ready": true, "template": service.template + 1});
         (service.machines, service.ready, service.wanted) = (vec![serde_json::from_value(machine).unwrap()], 4, 3);
-        assert_eq!(is_open(&service).unwrap().unwrap(), "0 of 3 machines of web are updated");
+        assert_eq!(pending_reason(&service).unwrap().unwrap(), "0 of 3 machines of web are updated");
         (service.machines, service.ready, service.wanted) = (vec![], 0, 0);
         service.rollout.state = RolloutState::Done;
-        assert_eq!(is_open(&service).unwrap(), None);
+        assert_eq!(pending_reason(&service).unwrap(), None);
         (service.rollout.state, service.rollout.reason) = (RolloutState::RolledBack, Some("web-4: no luck".into()));
-        let failure = is_open(&service).unwrap_err();
+        let failure = pending_reason(&service).unwrap_err();
         assert!(failure.class == Class::Conflict && failure.refusal.message.ends_with("rolled back: web-4: no luck"));
         service.spec.job = Some(Job::default());
-        assert!(is_open(&service).unwrap().unwrap().contains("about to begin"));
+        assert!(pending_reason(&service).unwrap().unwrap().contains("about to begin"));
         service.runs = vec![JobRun {
             number: 1,
             due_ms: 1,
-            begun_ms: 1,
+            started_ms: 1,
             tries: 1,
             ended_ms: Some(2),
             failure: None,
             last_lines: vec![],
         }];
-        assert_eq!(is_open(&service).unwrap(), None);
+        assert_eq!(pending_reason(&service).unwrap(), None);
     }
 }

@@ -14,7 +14,7 @@ use crate::sessions::Credential;
 use crate::types::{NewSession, SessionCode};
 
 /// The refusal of a worker: its root could change the page, and so act as whoever logs in there.
-pub fn not_on_workers() -> Failure {
+pub fn no_console_on_worker() -> Failure {
     Failure::denied("this node is a worker, and serves no console")
         .hint("open it on a node with role voter: smartnode ui")
 }
@@ -22,12 +22,12 @@ pub fn not_on_workers() -> Failure {
 /// Under which name the sessions of a caller are counted.
 fn holder(shared: &Shared, caller: &Caller) -> Result<String> {
     if shared.backend.root().rights != Rights::Operator {
-        return Err(not_on_workers());
+        return Err(no_console_on_worker());
     }
     match caller.session {
         // Otherwise it would never end.
         Some(_) => Err(Failure::denied("a session cannot begin another one").hint("show a token")),
-        None => Ok(shared.whose(caller)),
+        None => Ok(shared.slot_key(caller)),
     }
 }
 
@@ -35,13 +35,13 @@ fn holder(shared: &Shared, caller: &Caller) -> Result<String> {
 #[cfg_attr(test, utoipa::path(post, path = "/v1/session/codes", tag = "sessions",
     operation_id = "make_code", responses((status = 200,
     body = SessionCode))))]
-pub async fn make_code(
+pub async fn create_code(
     State(shared): State<Shared>,
     read: Read,
     Extension(credential): Extension<Credential>,
 ) -> Result<Json<SessionCode>> {
     let address = shared.address.clone().filter(|_| read.caller.from.is_none());
-    let code = shared.sessions.make_code(credential, holder(&shared, &read.caller)?);
+    let code = shared.sessions.create_code(credential, holder(&shared, &read.caller)?);
     Ok(Json(SessionCode { code, ttl_ms: SESSION_CODE_TTL.as_millis() as u64, address }))
 }
 

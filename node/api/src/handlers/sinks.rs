@@ -6,15 +6,15 @@ use axum::http::StatusCode;
 
 use super::Shared;
 #[cfg(test)]
-use super::Whose;
+use super::TenantScope;
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, Params};
+use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::types::{Alarms, List, MuteAlarms, PutSink, Sink, parse_name};
 
 /// Sinks, without their secrets. Operators get those of all tenants, too.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/sinks", tag = "sinks", params(ListParams, ReadParams, Whose),
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sinks", tag = "sinks", params(ListParams, ReadParams, TenantScope),
     responses((status = 200, body = List<Sink>))))]
 pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params: Params) -> Result<Json<List<Sink>>> {
     let tenant = shared.scope(&read.caller, &params)?;
@@ -24,13 +24,13 @@ pub async fn list(State(shared): State<Shared>, read: Read, query: Query, params
 
 /// Make a sink, which gets what happens from now on. One that is replaced goes on where it was, with a new secret.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/sinks/{name}", tag = "sinks", request_body = PutSink,
-    params(WriteParams, Whose, ("name" = String, Path)), responses((status = 200, body = Sink))))]
+    params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 200, body = Sink))))]
 pub async fn put(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(name): At<String>,
-    Input(sink): Input<PutSink>,
+    PathParams(name): PathParams<String>,
+    JsonBody(sink): JsonBody<PutSink>,
 ) -> Result<Json<Sink>> {
     let (tenant, name) = (shared.scope(&write.caller, &params)?, parse_name("sink", &name)?);
     Ok(Json(shared.backend.put_sink(&write, tenant.as_ref(), &name, sink).await?))
@@ -38,12 +38,12 @@ pub async fn put(
 
 /// Send a sink a test. It has arrived when `sent_to` has reached the `revision` of this answer.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/sinks/{name}/test", tag = "sinks",
-    params(WriteParams, Whose, ("name" = String, Path)), responses((status = 200, body = Sink))))]
+    params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 200, body = Sink))))]
 pub async fn test(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(name): At<String>,
+    PathParams(name): PathParams<String>,
 ) -> Result<Json<Sink>> {
     let (tenant, name) = (shared.scope(&write.caller, &params)?, parse_name("sink", &name)?);
     Ok(Json(shared.backend.test_sink(&write, tenant.as_ref(), &name).await?))
@@ -51,12 +51,12 @@ pub async fn test(
 
 /// Delete a sink.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/sinks/{name}", tag = "sinks",
-    params(WriteParams, Whose, ("name" = String, Path)), responses((status = 204, description = "Deleted"))))]
+    params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 204, description = "Deleted"))))]
 pub async fn delete(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(name): At<String>,
+    PathParams(name): PathParams<String>,
 ) -> Result<StatusCode> {
     let (tenant, name) = (shared.scope(&write.caller, &params)?, parse_name("sink", &name)?);
     shared.backend.delete_sink(&write, tenant.as_ref(), &name).await?;
@@ -64,7 +64,7 @@ pub async fn delete(
 }
 
 /// What is not well now, and what is muted.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/alarms", tag = "sinks", params(ReadParams, Whose),
+#[cfg_attr(test, utoipa::path(get, path = "/v1/alarms", tag = "sinks", params(ReadParams, TenantScope),
     responses((status = 200, body = Alarms))))]
 pub async fn alarms(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<Alarms>> {
     let tenant = shared.scope(&read.caller, &params)?;
@@ -73,12 +73,12 @@ pub async fn alarms(State(shared): State<Shared>, read: Read, params: Params) ->
 
 /// Keep alarms from beginning for a while, or end that.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/alarms/mute", tag = "sinks", request_body = MuteAlarms,
-    params(WriteParams, Whose), responses((status = 204, description = "Done"))))]
+    params(WriteParams, TenantScope), responses((status = 204, description = "Done"))))]
 pub async fn mute(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    Input(mute): Input<MuteAlarms>,
+    JsonBody(mute): JsonBody<MuteAlarms>,
 ) -> Result<StatusCode> {
     let tenant = shared.scope(&write.caller, &params)?;
     shared.backend.mute(&write, tenant.as_ref(), mute).await?;

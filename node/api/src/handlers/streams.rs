@@ -21,7 +21,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use netvirt::proxy::{self, Patience};
+use netvirt::proxy::{self, ProxyTimeouts};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
@@ -29,19 +29,19 @@ use tokio_util::io::InspectWriter;
 #[cfg(test)]
 use utoipa::IntoParams;
 
-use super::{Names, Shared, StreamPlace};
+use super::{ResourcePath, Shared, StreamSlot};
 use crate::backend::{Backend, Caller, Duplex, EventView, LogQuery, Read, Result, Rights};
 #[cfg(test)]
 use crate::extract::ReadParams;
-use crate::extract::{At, Input, Params};
+use crate::extract::{JsonBody, Params, PathParams};
 use crate::failure::Failure;
-use crate::limits::LOGS_TOGETHER_MAX;
-use crate::limits::{FORWARD_DRAIN, FORWARD_LOOK};
+use crate::limits::MERGED_LOGS_MAX;
+use crate::limits::{FORWARD_DRAIN_TIMEOUT, FORWARD_POLL_INTERVAL};
 use crate::redact::{self, Redaction};
 use crate::rights;
 #[cfg(test)]
 use crate::types::Problem;
-use crate::types::{CopyFiles, Event, Exec, LogLine, Moment};
+use crate::types::{CopyFiles, Event, Exec, LogLine, TimeArg};
 
 /// The protocol that `exec` and the like switch to.
 pub const UPGRADE_PROTOCOL: &str = "smartnode-stream";
@@ -73,12 +73,12 @@ pub async fn events(
     params: Params,
     headers: HeaderMap,
 ) -> Result<Sse<impl Stream<Item = std::result::Result<SseEvent, Infallible>>>> {
-    let StreamPlace { permit, ended } = shared.place_for_events(&read.caller)?;
-    let last = headers.get("last-event-id").map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-    let since = last.or(params.get::<String>("since", "a cursor")?).filter(|cursor| !cursor.is_empty());
-    let only = params.get::<Name>("tenant", "the name of a tenant")?;
-    if let Some(tenant) = &only {
-        rights::tenant(&*shared.backend, &read.caller, tenant)?;
+    let StreamSlot { permit, revoked } = shared.event_stream_slot(&read.caller)?;
+    let last_id = headers.get("last-event-id").map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    let since = last_id.or(params.get::<String>("since", "a cursor")?).filter(|cursor| !cursor.is_empty());
+    let tenant_filter = params.get::<Name>("tenant", "the name of a tenant")?;
+    if let Some(tenant) = &tenant_filter {
+        rights::check_tenant(&*shared.backend, &read.caller, tenant)?;
     }
     let recent = params.get::<u32>("recent", "a number of events")?.map_or(usize::MAX, |recent| recent as usize);
     let events = shared.backend.events(since, recent, params.flag("follow", true)?).await?;
@@ -88,50 +88,50 @@ pub async fn events(
         tenant.as_ref().is_some_and(|tenant| tenant == root || backend.is_below(tenant, root))
     };
     let visible = move |tenant: &Option<Name>, caller: &Caller| match (tenant, &caller.rights) {
-        _ if only.as_ref().is_some_and(|root| !within(&*backend, tenant, root)) => false,
+        _ if tenant_filter.as_ref().is_some_and(|root| !within(&*backend, tenant, root)) => false,
         (_, Rights::Operator) => true,
         (None, Rights::Node(_)) => true,
-        (Some(tenant), _) => rights::tenant(&*backend, caller, tenant).is_ok(),
+        (Some(tenant), _) => rights::check_tenant(&*backend, caller, tenant).is_ok(),
         (None, Rights::Tenant(_)) => false,
     };
-    let knows = shared.backend.clone();
+    let stream_backend = shared.backend.clone();
     let stream = events.filter_map(move |event| {
-        let _held = &permit;
+        let _permit = &permit;
         std::future::ready(match event {
             Ok(view) if !visible(&view.tenant, &caller) => None,
-            Ok(view) => shown(&*knows, &caller, view).and_then(|event| {
+            Ok(view) => redact_event(&*stream_backend, &caller, view).and_then(|event| {
                 let sse = SseEvent::default().id(&event.cursor).event(&event.kind).json_data(&event);
                 sse.ok().map(Ok)
             }),
             Err(failure) => {
-                let problem = redact::problem(Redaction::of(&*knows, &caller).as_ref(), &failure);
+                let problem = redact::problem(Redaction::of(&*stream_backend, &caller).as_ref(), &failure);
                 SseEvent::default().event("problem").json_data(problem).ok().map(Ok)
             }
         })
     });
-    Ok(Sse::new(stream.take_until(ended)).keep_alive(KeepAlive::default()))
+    Ok(Sse::new(stream.take_until(revoked)).keep_alive(KeepAlive::default()))
 }
 
 /// An event as a caller may read it; none if it is about an earlier tenant with the same name.
-fn shown(backend: &dyn Backend, caller: &Caller, view: EventView) -> Option<Event> {
+fn redact_event(backend: &dyn Backend, caller: &Caller, view: EventView) -> Option<Event> {
     let redaction = Redaction::of(backend, caller);
     if !matches!(caller.rights, Rights::Tenant(_)) {
-        let mut event = with_name(backend, view.into());
+        let mut event = with_node_name(backend, view.into());
         if let Some(redaction) = redaction {
             event.message = redaction.text(&event.message);
         }
         return Some(event);
     }
-    let made_ms = view.tenant.as_ref().map_or(0, |tenant| backend.made_ms(tenant));
-    let is_own = |tenant: &Name| rights::tenant(backend, caller, tenant).is_ok();
-    redaction.filter(|_| view.stamp_ms >= made_ms).map(|redaction| redaction.event(view.into(), is_own))
+    let created_ms = view.tenant.as_ref().map_or(0, |tenant| backend.tenant_created_ms(tenant));
+    let is_own = |tenant: &Name| rights::check_tenant(backend, caller, tenant).is_ok();
+    redaction.filter(|_| view.stamp_ms >= created_ms).map(|redaction| redaction.event(view.into(), is_own))
 }
 
 /// Adds the node's name to an event about a node, and puts it into the message: the node that observed the event knows
 /// only ids. `subject` stays the id, as clients expect it.
-fn with_name(backend: &dyn Backend, mut event: Event) -> Event {
-    let named = event.subject.parse::<NodeId>().ok().and_then(|id| Some((id, backend.node_name(id)?)));
-    if let Some((id, name)) = named {
+fn with_node_name(backend: &dyn Backend, mut event: Event) -> Event {
+    let node = event.subject.parse::<NodeId>().ok().and_then(|id| Some((id, backend.node_name(id)?)));
+    if let Some((id, name)) = node {
         event.message = event.message.replace(&event.subject, name.as_str()).replace(&id.short(), name.as_str());
         event.node = Some(name.to_string());
     }
@@ -148,11 +148,16 @@ fn with_name(backend: &dyn Backend, mut event: Event) -> Event {
         ("follow" = Option<bool>, Query,
             description = "Go on with new lines, also after restarts and moves, until the machine is to be down")),
     responses((status = 200, description = "One a line", body = LogLine, content_type = "application/x-ndjson"))))]
-pub async fn logs(State(shared): State<Shared>, read: Read, params: Params, At(path): At<Names>) -> Result<Response> {
-    let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
-    let place = shared.place(&read.caller)?;
+pub async fn logs(
+    State(shared): State<Shared>,
+    read: Read,
+    params: Params,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Response> {
+    let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
+    let slot = shared.stream_slot(&read.caller)?;
     let lines = shared.backend.logs(&read, &tenant, &name, log_query(&params)?).await?;
-    Ok(log_answer(&shared, &read, lines.map(|line| line.map(LogLine::from)).boxed(), place))
+    Ok(log_response(&shared, &read, lines.map(|line| line.map(LogLine::from)).boxed(), slot))
 }
 
 /// The logs of the present machines of a service, mixed as their lines come.
@@ -167,9 +172,9 @@ pub async fn service_logs(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
 ) -> Result<Response> {
-    let (tenant, name) = shared.names(&read.caller, "service", &path)?;
+    let (tenant, name) = shared.resource(&read.caller, "service", &path)?;
     shared.backend.service(&read, &tenant, &name).await?;
     logs_by_label(&shared, &read, &params, &path, fabric::model::SERVICE_LABEL).await
 }
@@ -179,57 +184,57 @@ pub(super) async fn logs_by_label(
     shared: &Shared,
     read: &Read,
     params: &Params,
-    path: &Names,
+    path: &ResourcePath,
     key: &str,
 ) -> Result<Response> {
-    let (tenant, place) = (shared.tenant(&read.caller, &path.0)?, shared.place(&read.caller)?);
+    let (tenant, slot) = (shared.tenant(&read.caller, &path.0)?, shared.stream_slot(&read.caller)?);
     let labels = vec![(key.to_owned(), Some(path.1.clone()))];
-    let query = crate::backend::Query { labels, limit: LOGS_TOGETHER_MAX, ..Default::default() };
+    let query = crate::backend::Query { labels, limit: MERGED_LOGS_MAX, ..Default::default() };
     let machines = shared.backend.list_machines(read, &tenant, &query).await?;
     if machines.more {
-        let words = format!("the {key} has more than {LOGS_TOGETHER_MAX} machines");
-        return Err(Failure::new("limit", words).hint("ask for the logs of its machines one by one"));
+        let message = format!("the {key} has more than {MERGED_LOGS_MAX} machines");
+        return Err(Failure::new("limit", message).hint("ask for the logs of its machines one by one"));
     }
     let mut logs = Vec::new();
     for name in machines.items.into_iter().filter(|view| view.status.is_some()).map(|view| view.record.name) {
         // Other machines can carry the label of a service.
-        if rights::item(&*shared.backend, &read.caller, &tenant, ("machine", &name)).is_err() {
+        if rights::check_resource(&*shared.backend, &read.caller, &tenant, ("machine", &name)).is_err() {
             continue;
         }
         let lines = shared.backend.logs(read, &tenant, &name, log_query(params)?).await?;
-        let named = move |line| LogLine { machine: Some(name.to_string()), ..LogLine::from(line) };
-        logs.push(lines.map(move |line| line.map(&named)));
+        let with_machine = move |line| LogLine { machine: Some(name.to_string()), ..LogLine::from(line) };
+        logs.push(lines.map(move |line| line.map(&with_machine)));
     }
-    Ok(log_answer(shared, read, stream::select_all(logs).boxed(), place))
+    Ok(log_response(shared, read, stream::select_all(logs).boxed(), slot))
 }
 
 fn log_query(params: &Params) -> Result<LogQuery> {
     let now_ms = u64::try_from(KernelClock.wall().as_millis()).unwrap_or(u64::MAX);
-    let moment = |key| -> Result<Option<u64>> {
-        let moment = params.get::<Moment>(key, "a duration such as 10m, or a time such as 2026-01-31T12:00:00Z")?;
-        Ok(moment.map(|moment| moment.at_ms(now_ms)))
+    let time = |key| -> Result<Option<u64>> {
+        let time = params.get::<TimeArg>(key, "a duration such as 10m, or a time such as 2026-01-31T12:00:00Z")?;
+        Ok(time.map(|time| time.at_ms(now_ms)))
     };
     Ok(LogQuery {
         tail: params.get("tail", "a number of lines")?,
         follow: params.flag("follow", false)?,
-        since_ms: moment("since")?,
-        until_ms: moment("until")?,
+        since_ms: time("since")?,
+        until_ms: time("until")?,
     })
 }
 
-fn log_answer(
+fn log_response(
     shared: &Shared,
     read: &Read,
     lines: BoxStream<'static, Result<LogLine>>,
-    place: StreamPlace,
+    slot: StreamSlot,
 ) -> Response {
-    let body = Body::from_stream(json_lines(lines, place, Redaction::of(&*shared.backend, &read.caller)));
+    let body = Body::from_stream(json_lines(lines, slot, Redaction::of(&*shared.backend, &read.caller)));
     ([(CONTENT_TYPE, "application/x-ndjson")], body).into_response()
 }
 
 fn json_lines(
     lines: BoxStream<'static, Result<LogLine>>,
-    StreamPlace { permit, ended }: StreamPlace,
+    StreamSlot { permit, revoked }: StreamSlot,
     redaction: Option<Redaction>,
 ) -> impl Stream<Item = std::result::Result<Vec<u8>, Infallible>> + Send {
     // The flag ends the stream after a failure.
@@ -247,15 +252,15 @@ fn json_lines(
         text.push(b'\n');
         Some((Ok(text), (lines, redaction, failed)))
     });
-    lines.take_until(ended).inspect(move |_| {
-        let _held = &permit;
+    lines.take_until(revoked).inspect(move |_| {
+        let _permit = &permit;
     })
 }
 
-fn upgrade_of(request: &mut Request) -> Result<OnUpgrade> {
-    let asked = request.headers().get(UPGRADE).is_some_and(|value| value == UPGRADE_PROTOCOL);
+fn take_upgrade(request: &mut Request) -> Result<OnUpgrade> {
+    let is_requested = request.headers().get(UPGRADE).is_some_and(|value| value == UPGRADE_PROTOCOL);
     match request.extensions_mut().remove::<OnUpgrade>() {
-        Some(upgrade) if asked => Ok(upgrade),
+        Some(upgrade) if is_requested => Ok(upgrade),
         _ => Err(Failure::invalid("Upgrade", "absent", format!("this needs an HTTP upgrade to {UPGRADE_PROTOCOL}"))
             .hint("use the smartnode command; a reverse proxy must forward the Upgrade and Connection headers")),
     }
@@ -265,7 +270,7 @@ fn upgrade_of(request: &mut Request) -> Result<OnUpgrade> {
 /// shown.
 pub(super) fn serve_upgraded<F>(
     upgrade: OnUpgrade,
-    StreamPlace { permit, ended }: StreamPlace,
+    StreamSlot { permit, revoked }: StreamSlot,
     serve: impl FnOnce(Upgraded) -> F + Send + 'static,
 ) where
     F: Future<Output = ()> + Send,
@@ -276,7 +281,7 @@ pub(super) fn serve_upgraded<F>(
         if let Ok(upgraded) = upgrade.await {
             tokio::select! {
                 biased;
-                () = ended => {}
+                () = revoked => {}
                 () = serve(upgraded) => {}
             }
         }
@@ -284,11 +289,15 @@ pub(super) fn serve_upgraded<F>(
 }
 
 /// Answers 101, and serves the connection.
-fn switch<F>(upgrade: OnUpgrade, place: StreamPlace, serve: impl FnOnce(Upgraded) -> F + Send + 'static) -> Response
+fn switch_protocols<F>(
+    upgrade: OnUpgrade,
+    slot: StreamSlot,
+    serve: impl FnOnce(Upgraded) -> F + Send + 'static,
+) -> Response
 where
     F: Future<Output = ()> + Send,
 {
-    serve_upgraded(upgrade, place, serve);
+    serve_upgraded(upgrade, slot, serve);
     let mut response = StatusCode::SWITCHING_PROTOCOLS.into_response();
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("upgrade"));
     response.headers_mut().insert(UPGRADE, HeaderValue::from_static(UPGRADE_PROTOCOL));
@@ -297,7 +306,7 @@ where
 
 /// Copies both ways until either side ends. A client that has gone must not leave its program running, and clients
 /// never half-close such a stream.
-async fn pass_until_either_ends(upgraded: Upgraded, machine: Duplex) {
+async fn relay_session(upgraded: Upgraded, machine: Duplex) {
     let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(upgraded));
     let (mut from_machine, mut to_machine) = tokio::io::split(machine);
     tokio::select! {
@@ -311,52 +320,52 @@ async fn pass_until_either_ends(upgraded: Upgraded, machine: Duplex) {
 /// Joins a client's connection with a machine's port until both have ended, or the client has gone. In two cases only
 /// the time-outs of `proxy::join` notice that: when the connection uses TLS, and while TCP holds back a dead client's
 /// FIN behind data that the machine does not read.
-async fn carry_forward(upgraded: Upgraded, machine: Duplex) {
+async fn relay_forward(upgraded: Upgraded, machine: Duplex) {
     let upgraded = match upgraded.downcast::<TokioIo<UnixStream>>() {
-        Ok(parts) => return join_while_there(parts.io.into_inner(), parts.read_buf, machine).await,
+        Ok(parts) => return relay_until_hangup(parts.io.into_inner(), parts.read_buf, machine).await,
         Err(upgraded) => upgraded,
     };
     match upgraded.downcast::<TokioIo<TcpStream>>() {
-        Ok(parts) => join_while_there(parts.io.into_inner(), parts.read_buf, machine).await,
+        Ok(parts) => relay_until_hangup(parts.io.into_inner(), parts.read_buf, machine).await,
         // An error is no fault: either end of a TCP connection may break it at any time.
-        Err(upgraded) => drop(proxy::join(TokioIo::new(upgraded), machine, Patience::DEFAULT).await),
+        Err(upgraded) => drop(proxy::join(TokioIo::new(upgraded), machine, ProxyTimeouts::DEFAULT).await),
     }
 }
 
-async fn join_while_there<S>(client: S, read_ahead: Bytes, machine: Duplex)
+async fn relay_until_hangup<S>(client: S, read_ahead: Bytes, machine: Duplex)
 where
     S: AsyncRead + AsyncWrite + AsFd + Unpin,
 {
-    let Ok(watched) = client.as_fd().try_clone_to_owned() else { return };
-    let (from, to) = tokio::io::split(client);
-    let client = tokio::io::join(Cursor::new(read_ahead).chain(from), to);
-    let (of_machine, to_machine) = tokio::io::split(machine);
-    let taken = AtomicBool::new(false);
-    let to_machine = InspectWriter::new(to_machine, |_| taken.store(true, Ordering::Relaxed));
-    let machine = tokio::io::join(of_machine, to_machine);
+    let Ok(client_fd) = client.as_fd().try_clone_to_owned() else { return };
+    let (reader, writer) = tokio::io::split(client);
+    let client = tokio::io::join(Cursor::new(read_ahead).chain(reader), writer);
+    let (from_machine, to_machine) = tokio::io::split(machine);
+    let progressed = AtomicBool::new(false);
+    let to_machine = InspectWriter::new(to_machine, |_| progressed.store(true, Ordering::Relaxed));
+    let machine = tokio::io::join(from_machine, to_machine);
     tokio::select! {
         biased;
-        _ = proxy::join(client, machine, Patience::DEFAULT) => {}
-        () = gone(watched, &taken) => {}
+        _ = proxy::join(client, machine, ProxyTimeouts::DEFAULT) => {}
+        () = wait_for_hangup(client_fd, &progressed) => {}
     }
 }
 
 /// Waits until a client has gone for good, and then as long as the machine still reads data that the client had sent:
 /// that sets `taken`. The socket is polled because a machine that reads nothing would hide the loss: then nobody reads
 /// from the client, either. A half-closed connection does not count as gone.
-async fn gone(client: OwnedFd, taken: &AtomicBool) {
-    let mut look = tokio::time::interval(FORWARD_LOOK);
+async fn wait_for_hangup(client: OwnedFd, progressed: &AtomicBool) {
+    let mut ticker = tokio::time::interval(FORWARD_POLL_INTERVAL);
     loop {
-        look.tick().await;
+        ticker.tick().await;
         // poll(2) reports hang-ups and errors without being asked.
-        let mut asked = [PollFd::new(client.as_fd(), PollFlags::empty())];
-        if poll(&mut asked, PollTimeout::ZERO).is_ok_and(|told| told > 0) {
+        let mut fds = [PollFd::new(client.as_fd(), PollFlags::empty())];
+        if poll(&mut fds, PollTimeout::ZERO).is_ok_and(|ready| ready > 0) {
             break;
         }
     }
-    taken.store(true, Ordering::Relaxed);
-    while taken.swap(false, Ordering::Relaxed) {
-        tokio::time::sleep(FORWARD_DRAIN).await;
+    progressed.store(true, Ordering::Relaxed);
+    while progressed.swap(false, Ordering::Relaxed) {
+        tokio::time::sleep(FORWARD_DRAIN_TIMEOUT).await;
     }
 }
 
@@ -371,15 +380,15 @@ async fn gone(client: OwnedFd, taken: &AtomicBool) {
 pub async fn exec(
     State(shared): State<Shared>,
     read: Read,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
 ) -> Result<Response> {
-    let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
-    let upgrade = upgrade_of(&mut request)?;
-    let Input(exec) = <Input<Exec> as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
-    let place = shared.place(&read.caller)?;
+    let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
+    let upgrade = take_upgrade(&mut request)?;
+    let JsonBody(exec) = <JsonBody<Exec> as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
+    let slot = shared.stream_slot(&read.caller)?;
     let machine = shared.backend.exec(&read, &tenant, &name, exec.check()?).await?;
-    Ok(switch(upgrade, place, |upgraded| pass_until_either_ends(upgraded, machine)))
+    Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
 /// Attach to the machine's own program: its output from now on, and its input, if that is open. Upgrades to
@@ -390,14 +399,14 @@ pub async fn exec(
 pub async fn console(
     State(shared): State<Shared>,
     read: Read,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
 ) -> Result<Response> {
-    let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
-    let upgrade = upgrade_of(&mut request)?;
-    let place = shared.place(&read.caller)?;
+    let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
+    let upgrade = take_upgrade(&mut request)?;
+    let slot = shared.stream_slot(&read.caller)?;
     let machine = shared.backend.console(&read, &tenant, &name).await?;
-    Ok(switch(upgrade, place, |upgraded| pass_until_either_ends(upgraded, machine)))
+    Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
 /// Copy files out of a machine or into it, whatever programs it has, also while it is down. Upgrades to `smartnode-stream` with the
@@ -409,15 +418,15 @@ pub async fn console(
 pub async fn copy(
     State(shared): State<Shared>,
     read: Read,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
 ) -> Result<Response> {
-    let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
-    let upgrade = upgrade_of(&mut request)?;
-    let Input(files) = <Input<CopyFiles> as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
-    let place = shared.place(&read.caller)?;
+    let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
+    let upgrade = take_upgrade(&mut request)?;
+    let JsonBody(files) = <JsonBody<CopyFiles> as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
+    let slot = shared.stream_slot(&read.caller)?;
     let machine = shared.backend.copy(&read, &tenant, &name, files.check()?).await?;
-    Ok(switch(upgrade, place, |upgraded| pass_until_either_ends(upgraded, machine)))
+    Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
 /// Connect to a TCP port of a machine. Upgrades to `smartnode-stream`, which carries the bytes of the connection.
@@ -429,16 +438,16 @@ pub async fn forward(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
 ) -> Result<Response> {
-    let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
-    let upgrade = upgrade_of(&mut request)?;
+    let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
+    let upgrade = take_upgrade(&mut request)?;
     let port = params.get::<u16>("port", "1 to 65535")?.filter(|port| *port > 0);
     let port = port.ok_or_else(|| Failure::invalid("port", "absent", "1 to 65535"))?;
-    let place = shared.place(&read.caller)?;
+    let slot = shared.stream_slot(&read.caller)?;
     let machine = shared.backend.connect(&read, &tenant, &name, port).await?;
-    Ok(switch(upgrade, place, |upgraded| carry_forward(upgraded, machine)))
+    Ok(switch_protocols(upgrade, slot, |upgraded| relay_forward(upgraded, machine)))
 }
 
 #[cfg(test)]
@@ -447,7 +456,7 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     #[test]
-    fn an_event_about_a_node_has_its_name_beside_its_id() {
+    fn node_event_includes_name_and_id() {
         let event = |subject: &str| Event {
             cursor: "1-1".into(),
             at_ms: 1,
@@ -460,62 +469,65 @@ mod tests {
         };
         let fake = crate::fake::Fake::default();
         let id = NodeId([0x11; 32]).to_string();
-        let told = with_name(&fake, event(&id));
-        assert_eq!((told.subject, told.node.as_deref(), told.message.as_str()), (id, Some("n1"), "node n1 is up"));
+        let named = with_node_name(&fake, event(&id));
+        assert_eq!((named.subject, named.node.as_deref(), named.message.as_str()), (id, Some("n1"), "node n1 is up"));
         for other in ["web", &NodeId([0x22; 32]).to_string()] {
-            assert_eq!(with_name(&fake, event(other)).node, None, "{other}");
+            assert_eq!(with_node_name(&fake, event(other)).node, None, "{other}");
         }
     }
 
     /// A forwarded connection: the client's end, the machine's end (which takes 64 bytes), and the carrying task.
     fn forwarded() -> (UnixStream, tokio::io::DuplexStream, tokio::task::JoinHandle<()>) {
-        let (client, door) = UnixStream::pair().unwrap();
+        let (client, server) = UnixStream::pair().unwrap();
         let (near, machine) = tokio::io::duplex(64);
-        (client, machine, tokio::spawn(join_while_there(door, Bytes::from_static(b"ahead,"), Box::new(near))))
+        (client, machine, tokio::spawn(relay_until_hangup(server, Bytes::from_static(b"ahead,"), Box::new(near))))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_died_is_noticed_though_the_machine_takes_nothing() {
-        let (mut client, machine, carried) = forwarded();
-        let stuck = tokio::time::timeout(FORWARD_DRAIN, client.write_all(&[0; 4 << 20])).await;
-        assert!(stuck.is_err() && !carried.is_finished(), "a client that is there may wait");
+    async fn dead_client_is_detected_when_the_machine_does_not_read() {
+        let (mut client, machine, task) = forwarded();
+        let stuck = tokio::time::timeout(FORWARD_DRAIN_TIMEOUT, client.write_all(&[0; 4 << 20])).await;
+        assert!(stuck.is_err() && !task.is_finished(), "a client that is there may wait");
         drop(client);
-        tokio::time::timeout(FORWARD_LOOK * 2 + FORWARD_DRAIN, carried).await.expect("it is noticed").unwrap();
+        tokio::time::timeout(FORWARD_POLL_INTERVAL * 2 + FORWARD_DRAIN_TIMEOUT, task)
+            .await
+            .expect("it is noticed")
+            .unwrap();
         drop(machine);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_machine_that_takes_little_at_a_time_gets_all_that_a_client_sent_before_it_went() {
-        let (mut client, mut machine, carried) = forwarded();
+    async fn slow_machine_receives_all_data_after_client_disconnects() {
+        let (mut client, mut machine, task) = forwarded();
         client.write_all(&[b'x'; 1000]).await.unwrap();
         // Both have closed: the connection looks like one whose client has gone.
         machine.shutdown().await.unwrap();
         drop(client);
-        let (mut all, mut part) = (0, [0; 64]);
+        let (mut total, mut buffer) = (0, [0; 64]);
         loop {
-            tokio::time::sleep(FORWARD_DRAIN / 2).await;
-            match machine.read(&mut part).await.unwrap() {
+            tokio::time::sleep(FORWARD_DRAIN_TIMEOUT / 2).await;
+            match machine.read(&mut buffer).await.unwrap() {
                 0 => break,
-                count => all += count,
+                count => total += count,
             }
         }
-        assert_eq!(all, 1006);
-        carried.await.unwrap();
+        assert_eq!(total, 1006);
+        task.await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_client_sent_before_it_went_arrives_and_a_half_close_ends_nothing() {
-        let (mut client, mut machine, carried) = forwarded();
+    async fn half_close_keeps_the_relay_open_and_data_arrives() {
+        let (mut client, mut machine, task) = forwarded();
         client.write_all(&[b'x'; 1000]).await.unwrap();
         client.shutdown().await.unwrap();
-        tokio::time::sleep(FORWARD_LOOK * 2 + FORWARD_DRAIN).await;
-        assert!(!carried.is_finished(), "a client that has ended its half waits for the answer");
+        tokio::time::sleep(FORWARD_POLL_INTERVAL * 2 + FORWARD_DRAIN_TIMEOUT).await;
+        assert!(!task.is_finished(), "a client that has ended its half waits for the answer");
         drop(client);
-        tokio::time::sleep(FORWARD_LOOK).await;
-        let mut all = vec![];
-        machine.read_to_end(&mut all).await.unwrap();
-        assert_eq!((&all[..7], all.len()), (&b"ahead,x"[..], 1006));
+        tokio::time::sleep(FORWARD_POLL_INTERVAL).await;
+        let mut received = vec![];
+        machine.read_to_end(&mut received).await.unwrap();
+        assert_eq!((&received[..7], received.len()), (&b"ahead,x"[..], 1006));
         drop(machine);
-        tokio::time::timeout(FORWARD_LOOK, carried).await.expect("both have ended").unwrap();
+        tokio::time::timeout(FORWARD_POLL_INTERVAL, task).await.expect("both have ended").unwrap();
     }
 }

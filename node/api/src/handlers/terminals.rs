@@ -15,11 +15,11 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
 use super::streams::{UPGRADE_PROTOCOL, serve_upgraded};
-use super::{Names, Shared, StreamPlace};
+use super::{ResourcePath, Shared, StreamSlot};
 use crate::backend::{Duplex, Read, Result};
 #[cfg(test)]
 use crate::extract::ReadParams;
-use crate::extract::{At, Params};
+use crate::extract::{Params, PathParams};
 use crate::failure::Failure;
 use crate::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
 use crate::redact::{self, Redaction};
@@ -28,13 +28,13 @@ use crate::types::{Exec, Window};
 /// Bytes of a message: one frame with its head.
 const MESSAGE_BYTES_MAX: usize = FRAME_PAYLOAD_BYTES_MAX + 5;
 /// Bytes that are read from a browser at once.
-const BUFFER_BYTES: usize = 4 << 10;
+const READ_BUFFER_BYTES: usize = 4 << 10;
 
 /// The upgrade that a request asks for, and the `Sec-WebSocket-Accept` for its key (RFC 6455, section 4.2.2).
 fn handshake(request: &mut Request) -> Result<(OnUpgrade, String)> {
     let (upgrade, headers) = (request.extensions_mut().remove::<OnUpgrade>(), request.headers());
-    let is_asked = headers.get(UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
-    let Some((upgrade, key)) = upgrade.zip(headers.get(SEC_WEBSOCKET_KEY)).filter(|_| is_asked) else {
+    let is_websocket = headers.get(UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
+    let Some((upgrade, key)) = upgrade.zip(headers.get(SEC_WEBSOCKET_KEY)).filter(|_| is_websocket) else {
         return Err(Failure::invalid("Upgrade", "absent", "this needs an HTTP upgrade to websocket")
             .hint("a proxy in between has to pass upgrades on"));
     };
@@ -43,8 +43,8 @@ fn handshake(request: &mut Request) -> Result<(OnUpgrade, String)> {
 }
 
 /// Carries frames both ways until either side ends.
-async fn carry(upgraded: Upgraded, mut machine: Duplex) {
-    let config = WebSocketConfig::default().read_buffer_size(BUFFER_BYTES);
+async fn relay(upgraded: Upgraded, mut machine: Duplex) {
+    let config = WebSocketConfig::default().read_buffer_size(READ_BUFFER_BYTES);
     let config = config.max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(Some(MESSAGE_BYTES_MAX));
     let socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await;
     let ((mut to_client, mut from_client), (mut from_machine, mut to_machine)) =
@@ -73,24 +73,24 @@ async fn carry(upgraded: Upgraded, mut machine: Duplex) {
 }
 
 /// Answers 101. A browser tells its page nothing of a refused handshake, so the machine's refusal is sent as a frame.
-fn switch(
+fn switch_protocols(
     (shared, read): (&Shared, &Read),
     (upgrade, accept): (OnUpgrade, String),
-    place: StreamPlace,
+    slot: StreamSlot,
     machine: Result<Duplex>,
 ) -> Response {
     let machine = machine.map_err(|failure| {
         let problem = redact::problem(Redaction::of(&*shared.backend, &read.caller).as_ref(), &failure);
         ExecFrame::Failed(problem["detail"].as_str().unwrap_or_default().to_owned())
     });
-    serve_upgraded(upgrade, place, |upgraded| async {
+    serve_upgraded(upgrade, slot, |upgraded| async {
         match machine {
-            Ok(machine) => carry(upgraded, machine).await,
-            Err(refusal) => {
-                let (mut near, far) = tokio::io::duplex(MESSAGE_BYTES_MAX);
-                let _ = refusal.write(&mut near).await;
-                drop(near);
-                carry(upgraded, Box::new(far)).await;
+            Ok(machine) => relay(upgraded, machine).await,
+            Err(error_frame) => {
+                let (mut writer, reader) = tokio::io::duplex(MESSAGE_BYTES_MAX);
+                let _ = error_frame.write(&mut writer).await;
+                drop(writer);
+                relay(upgraded, Box::new(reader)).await;
             }
         }
     });
@@ -110,11 +110,11 @@ pub async fn exec_by_websocket(
     State(shared): State<Shared>,
     read: Read,
     params: Params,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
 ) -> Result<Response> {
-    let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
-    let size = |key, usual| params.get::<u16>(key, "0 to 65535").map(|size| size.unwrap_or(usual));
+    let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
+    let size = |key, default| params.get::<u16>(key, "0 to 65535").map(|size| size.unwrap_or(default));
     let exec = Exec {
         argv: vec![params.get("program", "a program")?.unwrap_or_else(|| "/bin/sh".to_owned())],
         stdin: true,
@@ -122,9 +122,9 @@ pub async fn exec_by_websocket(
         terminal: Some(Window { rows: size("rows", 24)?, columns: size("columns", 80)? }),
         ..Exec::default()
     };
-    let (asked, exec, place) = (handshake(&mut request)?, exec.check()?, shared.place(&read.caller)?);
+    let (upgrade, exec, slot) = (handshake(&mut request)?, exec.check()?, shared.stream_slot(&read.caller)?);
     let machine = shared.backend.exec(&read, &tenant, &name, exec).await;
-    Ok(switch((&shared, &read), asked, place, machine))
+    Ok(switch_protocols((&shared, &read), upgrade, slot, machine))
 }
 
 /// Attach to the machine's own program, over a websocket like that of `GET .../exec`.
@@ -134,11 +134,11 @@ pub async fn exec_by_websocket(
 pub async fn console_by_websocket(
     State(shared): State<Shared>,
     read: Read,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
 ) -> Result<Response> {
-    let (tenant, name) = shared.names(&read.caller, "machine", &path)?;
-    let (asked, place) = (handshake(&mut request)?, shared.place(&read.caller)?);
+    let (tenant, name) = shared.resource(&read.caller, "machine", &path)?;
+    let (upgrade, slot) = (handshake(&mut request)?, shared.stream_slot(&read.caller)?);
     let machine = shared.backend.console(&read, &tenant, &name).await;
-    Ok(switch((&shared, &read), asked, place, machine))
+    Ok(switch_protocols((&shared, &read), upgrade, slot, machine))
 }

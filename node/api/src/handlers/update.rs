@@ -8,7 +8,7 @@ use fabric::ids::{IdempotencyKey, NodeId};
 use fabric::model::{self, Name, check};
 
 use crate::backend::{Backend, MachineView, Read, Result, Write};
-use crate::extract::not_understood;
+use crate::extract::invalid_json;
 use crate::respond::Tagged;
 use crate::rights;
 use crate::types::{
@@ -16,11 +16,11 @@ use crate::types::{
 };
 
 /// How often a change is merged anew.
-const TRIES: u8 = 8;
+const RETRIES_MAX: u8 = 8;
 
 /// Calls `once`, which reads, merges and writes, until no other change comes in between. Its parameters are the options
 /// of the read and of the write.
-pub async fn merged<T, F>(write: &Write, once: impl Fn(Read, Write) -> F) -> Result<T>
+pub async fn retry_on_conflict<T, F>(write: &Write, attempt: impl Fn(Read, Write) -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
@@ -34,11 +34,13 @@ where
             key[0] ^= tries;
             IdempotencyKey(key)
         });
-        match once(read, Write { idempotency, ..write.clone() }).await {
-            Err(failure) if failure.refusal.code == codes::REVISION && write.if_revision.is_none() && tries < TRIES => {
+        match attempt(read, Write { idempotency, ..write.clone() }).await {
+            Err(failure)
+                if failure.refusal.code == codes::REVISION && write.if_revision.is_none() && tries < RETRIES_MAX =>
+            {
                 tries += 1;
             }
-            done => return done,
+            result => return result,
         }
     }
 }
@@ -52,26 +54,26 @@ pub async fn machine(
 ) -> Result<Tagged<UpdatedMachine>> {
     let before = backend.machine(&read, tenant, name).await?.item;
     // A cheaper command, which nodes of all versions know.
-    if let Some(labels) = update.labels.as_ref().filter(|_| update.is_of_labels()) {
+    if let Some(labels) = update.labels.as_ref().filter(|_| update.is_labels_only()) {
         check::labels(labels)?;
         let at_once = Vec::from_iter((*labels != before.record.spec.labels).then(|| "labels".to_owned()));
         let after = backend.update_labels(&write, tenant, name, labels.clone()).await?;
         let changes = Changes { at_once, ..Changes::default() };
         return Ok(Tagged::ok(after.record.revision, UpdatedMachine { machine: after.into(), changes }));
     }
-    let had = Machine::from(before.clone()).spec;
-    let wanted = update.applied_to(&had).map_err(|error| not_understood(&error))?;
-    if wanted.kind != had.kind {
+    let current = Machine::from(before.clone()).spec;
+    let desired = update.applied_to(&current).map_err(|error| invalid_json(&error))?;
+    if desired.kind != current.kind {
         return Err(crate::failure::Failure::invalid(
             "kind",
             "another one",
             "a machine keeps its kind: create a new one",
         ));
     }
-    let mut changes = Changes::between(&had, &wanted);
-    let pinned = pinned(backend, &read, &before, (&had, &wanted)).await?;
-    let spec = domain(&before, wanted, pinned)?;
-    rights::machine(&write.caller, &before.record.spec.options, &spec.options)?;
+    let mut changes = Changes::between(&current, &desired);
+    let pinned = pinned_node(backend, &read, &before, (&current, &desired)).await?;
+    let spec = to_model_spec(&before, desired, pinned)?;
+    rights::check_privileges(&write.caller, &before.record.spec.options, &spec.options)?;
     let (restart, pull, keep_disk) = (!changes.by_restart.is_empty(), update.pull, update.keep_disk);
     let change = MachineChange { spec, restart, pull, keep_disk };
     let write = Write { if_revision: write.if_revision.or(Some(before.record.revision)), ..write };
@@ -88,26 +90,26 @@ pub async fn machine(
 }
 
 /// The node that the new spec names.
-async fn pinned(
+async fn pinned_node(
     backend: &dyn Backend,
     read: &Read,
     before: &MachineView,
-    (had, wanted): (&MachineSpec, &MachineSpec),
+    (current, desired): (&MachineSpec, &MachineSpec),
 ) -> Result<Option<NodeId>> {
-    match &wanted.node {
+    match &desired.node {
         None => Ok(None),
-        same if *same == had.node => Ok(before.record.spec.pinned),
+        same if *same == current.node => Ok(before.record.spec.pinned),
         Some(node) => {
-            rights::choose_node(&read.caller, true)?;
+            rights::check_node_choice(&read.caller, true)?;
             Ok(Some(backend.node(read, node).await?.item.record.id))
         }
     }
 }
 
 /// The new spec, with the fields of the old one that the API does not show.
-fn domain(before: &MachineView, wanted: MachineSpec, pinned: Option<NodeId>) -> Result<model::MachineSpec> {
-    let whole = CreateMachine { name: before.record.name.to_string(), spec: wanted, desired: Desired::Running };
-    let mut spec = whole.into_domain(pinned)?.spec;
+fn to_model_spec(before: &MachineView, desired: MachineSpec, pinned: Option<NodeId>) -> Result<model::MachineSpec> {
+    let request = CreateMachine { name: before.record.name.to_string(), spec: desired, desired: Desired::Running };
+    let mut spec = request.into_domain(pinned)?.spec;
     let old = &before.record.spec.options;
     spec.options.history.left_disk.clone_from(&old.history.left_disk);
     spec.options.unknown.clone_from(&old.unknown);

@@ -7,9 +7,9 @@ use fabric::model::parse_month;
 
 use super::Shared;
 #[cfg(test)]
-use super::Whose;
+use super::TenantScope;
 use crate::backend::{Read, Result, Write};
-use crate::extract::{At, Input, Params};
+use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
@@ -18,13 +18,13 @@ use crate::types::{Prices, SetBudget, UsageReport};
 
 fn month(params: &Params) -> Result<Option<u32>> {
     const RULE: &str = "a month, such as 2026-12";
-    let read = |text: String| parse_month(&text).ok_or_else(|| Failure::invalid("month", text, RULE));
-    params.get("month", RULE)?.map(read).transpose()
+    let parse = |text: String| parse_month(&text).ok_or_else(|| Failure::invalid("month", text, RULE));
+    params.get("month", RULE)?.map(parse).transpose()
 }
 
 /// What tenants have used in a month, and what it costs.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/usage", tag = "usage",
-    params(ReadParams, Whose, ("month" = Option<String>, Query,
+    params(ReadParams, TenantScope, ("month" = Option<String>, Query,
     description = "Such as `2026-12`; the present one without it")),
     responses((status = 200, body = UsageReport))))]
 pub async fn report(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<UsageReport>> {
@@ -41,9 +41,9 @@ pub async fn set_prices(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    Input(prices): Input<Prices>,
+    JsonBody(prices): JsonBody<Prices>,
 ) -> Result<Json<Prices>> {
-    rights::operator(&write.caller)?;
+    rights::require_operator(&write.caller)?;
     shared.backend.set_prices(&write, month(&params)?, &prices).await?;
     Ok(Json(prices))
 }
@@ -54,8 +54,8 @@ pub async fn set_prices(
 pub async fn set_budget(
     State(shared): State<Shared>,
     write: Write,
-    At(tenant): At<String>,
-    Input(budget): Input<SetBudget>,
+    PathParams(tenant): PathParams<String>,
+    JsonBody(budget): JsonBody<SetBudget>,
 ) -> Result<Json<SetBudget>> {
     shared.backend.set_budget(&write, &shared.tenant(&write.caller, &tenant)?, Some(budget.clone())).await?;
     Ok(Json(budget))
@@ -64,7 +64,11 @@ pub async fn set_budget(
 /// Delete a tenant's budget.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/budget", tag = "usage",
     params(WriteParams, ("tenant" = String, Path)), responses((status = 204, description = "Deleted"))))]
-pub async fn delete_budget(State(shared): State<Shared>, write: Write, At(tenant): At<String>) -> Result<StatusCode> {
+pub async fn delete_budget(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(tenant): PathParams<String>,
+) -> Result<StatusCode> {
     shared.backend.set_budget(&write, &shared.tenant(&write.caller, &tenant)?, None).await?;
     Ok(StatusCode::NO_CONTENT)
 }

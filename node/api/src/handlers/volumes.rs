@@ -9,9 +9,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::check_volume;
 
-use super::{Names, Shared, images};
+use super::{ResourcePath, Shared, images};
 use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{At, Input, Params};
+use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
@@ -20,7 +20,7 @@ use crate::rights;
 #[cfg(test)]
 use crate::types::Operation;
 use crate::types::{
-    Answer, BackUpVolume, CreateVolume, List, RepairVolume, RestoreVolume, ScheduleBackups, UpdateVolume, Volume,
+    BackUpVolume, CreateVolume, ItemResponse, List, RepairVolume, RestoreVolume, ScheduleBackups, UpdateVolume, Volume,
     VolumeChange, parse_name,
 };
 
@@ -34,7 +34,7 @@ pub async fn list(
     State(shared): State<Shared>,
     read: Read,
     query: Query,
-    At(tenant): At<String>,
+    PathParams(tenant): PathParams<String>,
 ) -> Result<Json<List<Volume>>> {
     let tenant = shared.tenant(&read.caller, &tenant)?;
     let page = shared.backend.list_volumes(&read, &tenant, &query).await?;
@@ -48,12 +48,12 @@ pub async fn list(
 pub async fn create(
     State(shared): State<Shared>,
     write: Write,
-    At(tenant): At<String>,
-    Input(volume): Input<CreateVolume>,
+    PathParams(tenant): PathParams<String>,
+    JsonBody(volume): JsonBody<CreateVolume>,
 ) -> Result<Tagged<Volume>> {
     let tenant = shared.tenant(&write.caller, &tenant)?;
-    if volume.is_outside() {
-        rights::operator(&write.caller)?;
+    if volume.is_external() {
+        rights::require_operator(&write.caller)?;
     }
     let (name, change) = volume.into_domain()?;
     let volume = shared.backend.change_volume(&write, &tenant, &name, change).await?;
@@ -63,11 +63,15 @@ pub async fn create(
 /// One volume, with its copies.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
     params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = Answer<Volume>))))]
-pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Names>) -> Result<Tagged<Answer<Volume>>> {
-    let (tenant, name) = shared.names(&read.caller, "volume", &path)?;
+    responses((status = 200, body = ItemResponse<Volume>))))]
+pub async fn inspect(
+    State(shared): State<Shared>,
+    read: Read,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Tagged<ItemResponse<Volume>>> {
+    let (tenant, name) = shared.resource(&read.caller, "volume", &path)?;
     let one = shared.backend.volume(&read, &tenant, &name).await?;
-    Ok(Tagged::ok(one.item.revision, Answer::of(one)))
+    Ok(Tagged::ok(one.item.revision, ItemResponse::of(one)))
 }
 
 /// Let a volume grow, or have other copies.
@@ -78,10 +82,10 @@ pub async fn inspect(State(shared): State<Shared>, read: Read, At(path): At<Name
 pub async fn update(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(update): Input<UpdateVolume>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(update): JsonBody<UpdateVolume>,
 ) -> Result<Tagged<Volume>> {
-    let (tenant, name) = shared.names(&write.caller, "volume", &path)?;
+    let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
     let volume = shared.backend.change_volume(&write, &tenant, &name, VolumeChange::Update(update)).await?;
     Ok(Tagged::ok(volume.revision, volume))
 }
@@ -94,12 +98,12 @@ pub async fn update(
 pub async fn restore(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(request): Input<RestoreVolume>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<RestoreVolume>,
 ) -> Result<Tagged<Volume>> {
-    let (tenant, name) = shared.names(&write.caller, "volume", &path)?;
-    let from = VolumeChange::Restore { from: parse_name("snapshot", &request.snapshot)?, group: request.group };
-    let volume = shared.backend.change_volume(&write, &tenant, &name, from).await?;
+    let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
+    let change = VolumeChange::Restore { from: parse_name("snapshot", &request.snapshot)?, group: request.group };
+    let volume = shared.backend.change_volume(&write, &tenant, &name, change).await?;
     Ok(Tagged::ok(volume.revision, volume))
 }
 
@@ -112,10 +116,10 @@ pub async fn restore(
 pub async fn repair(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(request): Input<RepairVolume>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<RepairVolume>,
 ) -> Result<Tagged<Volume>> {
-    let (tenant, name) = shared.names(&write.caller, "volume", &path)?;
+    let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
     let volume = shared.backend.change_volume(&write, &tenant, &name, VolumeChange::Repair(request)).await?;
     Ok(Tagged::ok(volume.revision, volume))
 }
@@ -124,8 +128,12 @@ pub async fn repair(
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
     responses((status = 204, description = "Deleted"))))]
-pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Names>) -> Result<StatusCode> {
-    let (tenant, name) = shared.names(&write.caller, "volume", &path)?;
+pub async fn delete(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<StatusCode> {
+    let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
     shared.backend.change_volume(&write, &tenant, &name, VolumeChange::Delete).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -138,12 +146,12 @@ pub async fn delete(State(shared): State<Shared>, write: Write, At(path): At<Nam
 pub async fn back_up(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(asked): Input<BackUpVolume>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<BackUpVolume>,
 ) -> Result<Accepted> {
-    rights::operator(&write.caller)?;
-    let (tenant, name) = shared.names(&write.caller, "volume", &path)?;
-    Ok(Accepted(shared.backend.back_up_volume(&write, &tenant, &name, asked).await?.into()))
+    rights::require_operator(&write.caller)?;
+    let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
+    Ok(Accepted(shared.backend.back_up_volume(&write, &tenant, &name, request).await?.into()))
 }
 
 /// Have a volume backed up again and again, or no more. Operators only.
@@ -154,12 +162,12 @@ pub async fn back_up(
 pub async fn schedule(
     State(shared): State<Shared>,
     write: Write,
-    At(path): At<Names>,
-    Input(asked): Input<ScheduleBackups>,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<ScheduleBackups>,
 ) -> Result<Tagged<Volume>> {
-    rights::operator(&write.caller)?;
-    let (tenant, name) = shared.names(&write.caller, "volume", &path)?;
-    let volume = shared.backend.change_volume(&write, &tenant, &name, VolumeChange::Schedule(asked)).await?;
+    rights::require_operator(&write.caller)?;
+    let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
+    let volume = shared.backend.change_volume(&write, &tenant, &name, VolumeChange::Schedule(request)).await?;
     Ok(Tagged::ok(volume.revision, volume))
 }
 
@@ -175,18 +183,18 @@ pub async fn import(
     State(shared): State<Shared>,
     write: Write,
     params: Params,
-    At(path): At<Names>,
+    PathParams(path): PathParams<ResourcePath>,
     body: Body,
 ) -> Result<Tagged<Volume>> {
-    rights::operator(&write.caller)?;
-    let (tenant, name) = shared.names(&write.caller, "volume", &path)?;
+    rights::require_operator(&write.caller)?;
+    let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
     const RULE: &str = "a number of bytes";
     let size_bytes = params.get("size_bytes", RULE)?.ok_or_else(|| Failure::invalid("size_bytes", "absent", RULE))?;
     let copies = params.get("copies", "a number")?.unwrap_or_default();
     let new = CreateVolume { size_bytes, copies, ..CreateVolume::named(name.as_str()) };
     check_volume(new.size_bytes, new.copies, new.every_ms)?;
-    let place = shared.place(&write.caller)?;
-    let take = |content| place.during(shared.backend.import_volume(&write, &tenant, &name, new, content));
-    let volume = images::pass_on(body, CONTENT_BYTES_MAX, take).await?;
+    let slot = shared.stream_slot(&write.caller)?;
+    let consume = |content| slot.run(shared.backend.import_volume(&write, &tenant, &name, new, content));
+    let volume = images::stream_body(body, CONTENT_BYTES_MAX, consume).await?;
     Ok(Tagged::created(write.dry_run, volume.revision, volume))
 }

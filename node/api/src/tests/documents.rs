@@ -1,7 +1,7 @@
 //! The OpenAPI document is checked in: a change of the API shows in its diff.
 #![expect(clippy::disallowed_methods, reason = "compares with a file of the source tree")]
 
-use crate::fake::Served;
+use crate::fake::TestServer;
 use crate::router::openapi_json;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../openapi.v1.json");
@@ -9,14 +9,14 @@ const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../openapi.v1.json");
 const REGENERATE: &str = "SMARTNODE_WRITE_OPENAPI";
 
 #[test]
-fn the_checked_in_document_is_the_one_that_is_served() {
-    let made = serde_json::to_string_pretty(crate::description::openapi()).unwrap() + "\n";
+fn checked_in_document_matches_the_generated_one() {
+    let generated = serde_json::to_string_pretty(crate::description::openapi()).unwrap() + "\n";
     if std::env::var_os(REGENERATE).is_some() {
-        std::fs::write(FILE, &made).unwrap();
+        std::fs::write(FILE, &generated).unwrap();
     }
-    let kept = std::fs::read_to_string(FILE).unwrap_or_default();
+    let checked_in = std::fs::read_to_string(FILE).unwrap_or_default();
     assert!(
-        kept == made,
+        checked_in == generated,
         "openapi.v1.json is not what the code says: run this test with {REGENERATE}=1, and look at the diff"
     );
 }
@@ -39,9 +39,9 @@ fn the_document_is_openapi_3_1_and_describes_every_path_once() {
 }
 
 #[tokio::test]
-async fn it_is_served_and_so_are_the_metrics() {
-    let served = Served::new().await;
-    let mut root = served.root();
+async fn openapi_document_and_metrics_are_served() {
+    let server = TestServer::new().await;
+    let mut root = server.root();
     assert_eq!(root.get_text("/v1/openapi.json").await.unwrap(), std::fs::read_to_string(FILE).unwrap());
     let metrics = root.get_text("/metrics").await.unwrap();
     assert!(metrics.contains("smartnode_terms 1") && metrics.contains("smartnode_http_answers_total{status=\"200\"}"));

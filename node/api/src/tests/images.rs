@@ -9,79 +9,79 @@ use serde_json::{Value, json};
 use crate::client::Client;
 use crate::failure::{Class, Failure};
 use crate::fake::images::PASSWORD;
-use crate::fake::{Served, TENANT};
-use crate::types::{Answer, Image, InspectedImage, List, Operation};
+use crate::fake::{TENANT, TestServer};
+use crate::types::{Image, InspectedImage, ItemResponse, List, Operation};
 
 const IMAGES: &str = "/v1/tenants/acme/images";
 const ARCHIVES: &str = "/v1/tenants/acme/archives";
 
 /// A streamed archive: `first`, and then so many pieces of 64 KiB.
-fn archive(first: &'static str, pieces: usize) -> Body {
-    let rest = (0..pieces).map(|_| Ok::<_, std::io::Error>(vec![b'x'; 64 << 10]));
+fn archive(first: &'static str, chunks: usize) -> Body {
+    let rest = (0..chunks).map(|_| Ok::<_, std::io::Error>(vec![b'x'; 64 << 10]));
     Body::from_stream(stream::iter([Ok(first.as_bytes().to_vec())].into_iter().chain(rest)))
 }
 
 /// The archive of an image. It may break off before anything has come.
-async fn exported(client: &mut Client, image: &str) -> Result<Vec<u8>, Failure> {
-    let mut answer = client.lines(&format!("{IMAGES}/{image}/archive"), None).await?;
-    let mut whole = Vec::new();
-    while let Some(piece) = answer.bytes().await? {
-        whole.extend_from_slice(&piece);
+async fn export(client: &mut Client, image: &str) -> Result<Vec<u8>, Failure> {
+    let mut response = client.lines(&format!("{IMAGES}/{image}/archive"), None).await?;
+    let mut content = Vec::new();
+    while let Some(chunk) = response.bytes().await? {
+        content.extend_from_slice(&chunk);
     }
-    Ok(whole)
+    Ok(content)
 }
 
 #[tokio::test]
-async fn an_archive_is_larger_than_any_other_body() {
-    let served = Served::new().await;
-    let made: Image = served.root().upload(&format!("{ARCHIVES}?name=app"), archive("good", 100)).await.unwrap();
-    assert_eq!((made.name.as_str(), made.size_bytes), ("app", 4 + (100 << 16)));
+async fn archive_may_exceed_the_body_limit() {
+    let server = TestServer::new().await;
+    let image: Image = server.root().upload(&format!("{ARCHIVES}?name=app"), archive("good", 100)).await.unwrap();
+    assert_eq!((image.name.as_str(), image.size_bytes), ("app", 4 + (100 << 16)));
     // The client gets the reason for a refusal.
-    let refused = served.root().upload::<Image>(ARCHIVES, archive("bad", 100)).await.unwrap_err();
-    assert_eq!((refused.class, refused.refusal.code.as_str()), (Class::Invalid, codes::INVALID), "{refused}");
+    let error = server.root().upload::<Image>(ARCHIVES, archive("bad", 100)).await.unwrap_err();
+    assert_eq!((error.class, error.refusal.code.as_str()), (Class::Invalid, codes::INVALID), "{error}");
     for wrong in ["?name=A+b", "?colour=red"] {
-        let failure = served.root().upload::<Image>(&format!("{ARCHIVES}{wrong}"), archive("", 0)).await.unwrap_err();
+        let failure = server.root().upload::<Image>(&format!("{ARCHIVES}{wrong}"), archive("", 0)).await.unwrap_err();
         assert_eq!(failure.class, Class::Invalid, "{wrong}");
     }
-    let foreign = served.tcp(Some(TENANT)).upload::<Image>("/v1/tenants/other/archives", archive("", 0)).await;
+    let foreign = server.tcp(Some(TENANT)).upload::<Image>("/v1/tenants/other/archives", archive("", 0)).await;
     assert_eq!(foreign.unwrap_err().class, Class::NotFound);
 }
 
 #[tokio::test]
-async fn an_archive_that_breaks_off_does_not_look_whole() {
-    let served = Served::new().await;
-    assert_eq!(exported(&mut served.root(), "http").await.unwrap(), b"an archive's end");
-    let pulled = json!({"reference": "broken"});
-    served.root().send_only(Method::POST, &format!("{IMAGES}/broken/pull"), &pulled).await.unwrap();
-    assert!(exported(&mut served.root(), "broken").await.is_err());
+async fn interrupted_export_is_an_error() {
+    let server = TestServer::new().await;
+    assert_eq!(export(&mut server.root(), "http").await.unwrap(), b"an archive's end");
+    let request = json!({"reference": "broken"});
+    server.root().send_only(Method::POST, &format!("{IMAGES}/broken/pull"), &request).await.unwrap();
+    assert!(export(&mut server.root(), "broken").await.is_err());
 }
 
 #[tokio::test]
-async fn archives_break_off_when_their_token_is_over() {
-    let served = Served::new().await;
-    let mut member = served.tcp(Some("member-token"));
-    assert_eq!(exported(&mut member, "http").await.unwrap(), b"an archive's end");
+async fn archive_transfers_fail_after_token_revocation() {
+    let server = TestServer::new().await;
+    let mut member = server.tcp(Some("member-token"));
+    assert_eq!(export(&mut member, "http").await.unwrap(), b"an archive's end");
     member.upload::<Image>(ARCHIVES, archive("good", 1)).await.unwrap();
-    served.fake.change(|state| state.access.revoked = true);
-    assert!(exported(&mut member, "http").await.is_err());
-    let refused = member.upload::<Image>(ARCHIVES, archive("good", 1)).await.unwrap_err();
-    assert_eq!(refused.class, Class::Unauthenticated, "{refused}");
+    server.fake.change(|state| state.access.revoked = true);
+    assert!(export(&mut member, "http").await.is_err());
+    let error = member.upload::<Image>(ARCHIVES, archive("good", 1)).await.unwrap_err();
+    assert_eq!(error.class, Class::Unauthenticated, "{error}");
 }
 
 #[tokio::test]
 async fn an_image_is_pulled_with_a_login_and_found_by_its_reference() {
-    let served = Served::new().await;
-    let mut root = served.root();
-    let ask = |password: &str| json!({"reference": "nginx:1.27", "login": {"user": "me", "password": password}});
+    let server = TestServer::new().await;
+    let mut root = server.root();
+    let request = |password: &str| json!({"reference": "nginx:1.27", "login": {"user": "me", "password": password}});
     let path = format!("{IMAGES}/nginx/pull");
-    let failed: Operation = root.send(Method::POST, &path, &ask("wrong")).await.unwrap();
+    let failed: Operation = root.send(Method::POST, &path, &request("wrong")).await.unwrap();
     assert!(failed.error.is_some());
-    root.send_only(Method::POST, &path, &ask(PASSWORD)).await.unwrap();
+    root.send_only(Method::POST, &path, &request(PASSWORD)).await.unwrap();
     let found: List<Image> = root.get(&format!("{IMAGES}?reference=nginx:1.27")).await.unwrap();
     assert_eq!(found.items[0].reference.as_deref(), Some("nginx:1.27"));
     let none: List<Image> = root.get(&format!("{IMAGES}?reference=nginx:1.28")).await.unwrap();
     assert!(none.items.is_empty());
-    let inspected: Answer<InspectedImage> = root.get(&format!("{IMAGES}/nginx")).await.unwrap();
+    let inspected: ItemResponse<InspectedImage> = root.get(&format!("{IMAGES}/nginx")).await.unwrap();
     assert_eq!((inspected.item.entries, inspected.item.image.nodes.len()), (7, 1));
     let checked: Image = root.send(Method::POST, &format!("{IMAGES}/nginx/check"), &json!({})).await.unwrap();
     assert_eq!(checked.update_available, Some(true));

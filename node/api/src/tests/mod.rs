@@ -3,7 +3,7 @@
 mod documents;
 mod hostile;
 mod images;
-mod inside;
+mod machine_options;
 mod reads;
 mod sessions;
 mod streams;

@@ -8,65 +8,71 @@ use tokio::net::TcpStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role};
 
-use crate::fake::Served;
+use crate::fake::TestServer;
 use crate::types::SessionCode;
 
-async fn ask(served: &Served, request: &str, headers: &str) -> String {
-    served.raw(&format!("{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\r\n")).await
+async fn send(server: &TestServer, request: &str, headers: &str) -> String {
+    server.raw(&format!("{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\r\n")).await
 }
 
 /// The header with the cookie of a new session, and its key.
-async fn log_in(served: &Served, secret: &str) -> Result<(String, String), String> {
-    let answer = ask(served, "POST /v1/session", &format!("Authorization: Bearer {secret}\r\n")).await;
-    let between = |begin: &str, end: char| Some(answer.split_once(begin)?.1.split(end).next()?.to_owned());
-    let halves = between("set-cookie: ", ';').zip(between("\"key\":\"", '"')).ok_or_else(|| answer.clone())?;
-    assert!(answer.contains("; HttpOnly; SameSite=Strict") && !answer.contains(secret), "{answer}");
+async fn log_in(server: &TestServer, secret: &str) -> Result<(String, String), String> {
+    let response = send(server, "POST /v1/session", &format!("Authorization: Bearer {secret}\r\n")).await;
+    let between = |begin: &str, end: char| Some(response.split_once(begin)?.1.split(end).next()?.to_owned());
+    let halves = between("set-cookie: ", ';').zip(between("\"key\":\"", '"')).ok_or_else(|| response.clone())?;
+    assert!(response.contains("; HttpOnly; SameSite=Strict") && !response.contains(secret), "{response}");
     Ok((format!("Cookie: {}\r\n", halves.0), halves.1))
 }
 
-fn both((cookie, key): &(String, String)) -> String {
+fn session_headers((cookie, key): &(String, String)) -> String {
     format!("{cookie}Smartnode-Session: {key}\r\n")
 }
 
 #[tokio::test]
-async fn a_code_begins_one_session_and_each_half_of_it_is_useless_alone() {
-    let served = Served::new().await;
-    let made: SessionCode = served.root().send(Method::POST, "/v1/session/codes", &json!({})).await.unwrap();
-    assert_eq!(made.address, Some(format!("http://{}", served.port.tcp().unwrap())));
-    assert!(served.tcp(Some(&made.code)).get_text("/v1/whoami").await.is_err(), "a code is no token");
-    let session = log_in(&served, &made.code).await.unwrap();
-    assert!(log_in(&served, &made.code).await.unwrap_err().contains("this code was used"));
-    assert!(ask(&served, "GET /v1/whoami", &both(&session)).await.contains("\"role\":\"operator\""));
+async fn code_is_single_use_and_session_needs_cookie_and_key() {
+    let server = TestServer::new().await;
+    let created: SessionCode = server.root().send(Method::POST, "/v1/session/codes", &json!({})).await.unwrap();
+    assert_eq!(created.address, Some(format!("http://{}", server.port.tcp().unwrap())));
+    assert!(server.tcp(Some(&created.code)).get_text("/v1/whoami").await.is_err(), "a code is no token");
+    let session = log_in(&server, &created.code).await.unwrap();
+    assert!(log_in(&server, &created.code).await.unwrap_err().contains("this code was used"));
+    assert!(send(&server, "GET /v1/whoami", &session_headers(&session)).await.contains("\"role\":\"operator\""));
 
-    let other = log_in(&served, "viewer-token").await.unwrap();
-    let halves =
-        [session.0.clone(), both(&(String::new(), session.1.clone())), both(&(session.0.clone(), other.1.clone()))];
+    let other = log_in(&server, "viewer-token").await.unwrap();
+    let halves = [
+        session.0.clone(),
+        session_headers(&(String::new(), session.1.clone())),
+        session_headers(&(session.0.clone(), other.1.clone())),
+    ];
     for half in halves {
-        assert!(ask(&served, "GET /v1/whoami", &half).await.starts_with("HTTP/1.1 401"), "{half}");
+        assert!(send(&server, "GET /v1/whoami", &half).await.starts_with("HTTP/1.1 401"), "{half}");
     }
-    assert!(ask(&served, "GET /v1/status", &both(&other)).await.starts_with("HTTP/1.1 403"), "it has its token's role");
+    assert!(
+        send(&server, "GET /v1/status", &session_headers(&other)).await.starts_with("HTTP/1.1 403"),
+        "it has its token's role"
+    );
     for renewal in ["POST /v1/session", "POST /v1/session/codes"] {
-        assert!(ask(&served, renewal, &both(&session)).await.contains("cannot begin another one"));
+        assert!(send(&server, renewal, &session_headers(&session)).await.contains("cannot begin another one"));
     }
-    assert!(ask(&served, "DELETE /v1/session", &both(&session)).await.starts_with("HTTP/1.1 204"));
-    assert!(ask(&served, "GET /v1/whoami", &both(&session)).await.contains("this session is over"));
+    assert!(send(&server, "DELETE /v1/session", &session_headers(&session)).await.starts_with("HTTP/1.1 204"));
+    assert!(send(&server, "GET /v1/whoami", &session_headers(&session)).await.contains("this session is over"));
 }
 
 #[tokio::test]
-async fn a_worker_serves_no_page_and_begins_no_session() {
-    let served = Served::new().await;
-    assert!(ask(&served, "GET /page", "").await.ends_with("a page"));
-    served.fake.change(|state| state.is_worker = true);
-    assert!(ask(&served, "GET /page", "").await.contains("serves no console"));
-    assert!(log_in(&served, "admin-token").await.unwrap_err().contains("serves no console"));
+async fn worker_serves_no_console_and_no_sessions() {
+    let server = TestServer::new().await;
+    assert!(send(&server, "GET /page", "").await.ends_with("a page"));
+    server.fake.change(|state| state.is_worker = true);
+    assert!(send(&server, "GET /page", "").await.contains("serves no console"));
+    assert!(log_in(&server, "admin-token").await.unwrap_err().contains("serves no console"));
 }
 
 async fn terminal(
-    served: &Served,
+    server: &TestServer,
     machine: &str,
     (cookie, key): &(String, String),
 ) -> Result<WebSocketStream<TcpStream>, String> {
-    let mut stream = TcpStream::connect(served.port.tcp().unwrap()).await.unwrap();
+    let mut stream = TcpStream::connect(server.port.tcp().unwrap()).await.unwrap();
     let request = format!(
         "GET /v1/tenants/acme/machines/{machine}/exec?rows=9 HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n\
          Upgrade: websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\
@@ -84,18 +90,18 @@ async fn terminal(
 }
 
 #[tokio::test]
-async fn a_terminal_needs_the_right_to_exec_and_ends_with_its_session() {
-    let served = Served::new().await;
-    served.fake.add("web");
+async fn terminal_requires_exec_permission_and_closes_on_logout() {
+    let server = TestServer::new().await;
+    server.fake.add("web");
     let [deployer, member] =
-        [log_in(&served, "deployer-token").await.unwrap(), log_in(&served, "member-token").await.unwrap()];
-    assert!(terminal(&served, "web", &deployer).await.unwrap_err().starts_with("HTTP/1.1 403"));
-    let refusal = terminal(&served, "none", &member).await.unwrap().next().await.unwrap().unwrap().into_data();
+        [log_in(&server, "deployer-token").await.unwrap(), log_in(&server, "member-token").await.unwrap()];
+    assert!(terminal(&server, "web", &deployer).await.unwrap_err().starts_with("HTTP/1.1 403"));
+    let refusal = terminal(&server, "none", &member).await.unwrap().next().await.unwrap().unwrap().into_data();
     assert!(refusal[0] == 4 && String::from_utf8_lossy(&refusal).contains("no machine"), "{refusal:?}");
 
-    let mut shell = terminal(&served, "web", &member).await.unwrap();
+    let mut shell = terminal(&server, "web", &member).await.unwrap();
     shell.send(Message::binary(&b"\0\0\0\0\x02hi"[..])).await.unwrap();
     assert_eq!(shell.next().await.unwrap().unwrap().into_data(), &b"\x01\0\0\0\x02HI"[..]);
-    ask(&served, "DELETE /v1/session", &both(&member)).await;
+    send(&server, "DELETE /v1/session", &session_headers(&member)).await;
     assert!(!matches!(shell.next().await, Some(Ok(_))), "the connection is closed");
 }

@@ -5,19 +5,19 @@ use fabric::codes;
 use serde_json::{Value, json};
 
 use crate::failure::{Class, Failure};
-use crate::fake::{OPERATOR, Served, name};
-use crate::types::{Machine, Network, NewTokenAnswer};
+use crate::fake::{OPERATOR, TestServer, name};
+use crate::types::{Machine, Network, NewTokenResponse};
 
 const MACHINES: &str = "/v1/tenants/acme/machines";
 
-async fn post(served: &Served, path: &str, headers: &str, body: &str) -> (u16, String, Value) {
+async fn post(server: &TestServer, path: &str, headers: &str, body: &str) -> (u16, String, Value) {
     let length = body.len();
     let request = format!(
         "POST {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {OPERATOR}\r\nConnection: close\r\n\
          Content-Length: {length}\r\n{headers}\r\n{body}"
     );
-    let answer = served.raw(&request).await;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let response = server.raw(&request).await;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     (status, head.to_lowercase(), serde_json::from_str(body).unwrap_or(Value::Null))
 }
@@ -27,31 +27,31 @@ fn create(machine: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_machine_is_made_with_defaults_and_a_place_in_the_answer() {
-    let served = Served::new().await;
-    let (status, head, machine) = post(&served, MACHINES, "", &create("web").to_string()).await;
+async fn created_machine_has_defaults_and_a_placement() {
+    let server = TestServer::new().await;
+    let (status, head, machine) = post(&server, MACHINES, "", &create("web").to_string()).await;
     assert_eq!(status, 201);
     assert!(head.contains("etag: \"1\""), "{head}");
     assert_eq!(machine["spec"]["cpu_millis"], 100);
     assert_eq!(machine["placement"]["node"], "n1");
     assert_eq!(machine["status"]["state"], "unknown");
     let pinned = json!({"name": "tied", "spec": {"image": "http", "node": "n1"}});
-    let made: Machine = served.root().send(Method::POST, MACHINES, &pinned).await.unwrap();
-    assert_eq!(made.spec.node.as_deref(), Some("n1"));
+    let created: Machine = server.root().send(Method::POST, MACHINES, &pinned).await.unwrap();
+    assert_eq!(created.spec.node.as_deref(), Some("n1"));
 }
 
 #[tokio::test]
-async fn a_network_is_made_told_and_guarded() {
-    let (served, path) = (Served::new().await, "/v1/tenants/acme/networks");
+async fn network_is_created_read_and_given_firewall_rules() {
+    let (server, path) = (TestServer::new().await, "/v1/tenants/acme/networks");
     let body = json!({"name": "lan", "subnets": ["10.0.0.0/24", "fd00::/64"], "firewall": ["deny in icmp"]});
-    let made: Network = served.root().send(Method::POST, path, &body).await.unwrap();
-    assert_eq!((made.vni, made.mtu, made.firewall), (7, None, vec!["deny in icmp from any".to_owned()]));
-    let told: Network = served.root().get(&format!("{path}/lan")).await.unwrap();
-    assert_eq!((told.subnets, told.members[0].machine.as_str()), (made.subnets, "web"));
+    let created: Network = server.root().send(Method::POST, path, &body).await.unwrap();
+    assert_eq!((created.vni, created.mtu, created.firewall), (7, None, vec!["deny in icmp from any".to_owned()]));
+    let fetched: Network = server.root().get(&format!("{path}/lan")).await.unwrap();
+    assert_eq!((fetched.subnets, fetched.members[0].machine.as_str()), (created.subnets, "web"));
     let rules = json!({"rules": ["allow in tcp 80 from any", "deny in any"]});
-    let guarded: Network = served.root().send(Method::PUT, &format!("{path}/lan/firewall"), &rules).await.unwrap();
-    assert_eq!(guarded.firewall.len(), 2);
-    served.root().send_only(Method::POST, path, &json!({"name": "any"})).await.expect("a free subnet is chosen");
+    let updated: Network = server.root().send(Method::PUT, &format!("{path}/lan/firewall"), &rules).await.unwrap();
+    assert_eq!(updated.firewall.len(), 2);
+    server.root().send_only(Method::POST, path, &json!({"name": "any"})).await.expect("a free subnet is chosen");
     let cases = [
         (json!({"name": "lan", "subnets": ["10.0.0.1/24"]}), "subnets"),
         (json!({"name": "lan", "subnets": ["10.0.0.0/24", "10.1.0.0/24"]}), "subnets"),
@@ -60,18 +60,18 @@ async fn a_network_is_made_told_and_guarded() {
         (json!({"name": "lan", "subnets": ["10.0.0.0/24"], "firewall": ["permit all"]}), "firewall"),
     ];
     for (body, field) in cases {
-        let (_, _, problem) = post(&served, path, "", &body.to_string()).await;
+        let (_, _, problem) = post(&server, path, "", &body.to_string()).await;
         assert_eq!((&problem["code"], &problem["field"]), (&json!(codes::INVALID), &json!(field)), "{body}");
     }
-    let placed =
+    let attached =
         json!({"name": "web", "spec": {"image": "http", "networks": [{"network": "lan", "addresses": ["10.0.0.7"]}]}});
-    let made: Machine = served.root().send(Method::POST, MACHINES, &placed).await.unwrap();
-    assert_eq!(made.spec.networks[0].addresses, ["10.0.0.7"]);
+    let created: Machine = server.root().send(Method::POST, MACHINES, &attached).await.unwrap();
+    assert_eq!(created.spec.networks[0].addresses, ["10.0.0.7"]);
 }
 
 #[tokio::test]
-async fn a_body_that_is_not_understood_names_the_field() {
-    let served = Served::new().await;
+async fn invalid_body_error_names_the_field() {
+    let server = TestServer::new().await;
     let long = "x".repeat(64);
     let cases = [
         (json!({"name": "web", "spec": {"image": "i", "colour": "red"}}), "colour", "unknown-field"),
@@ -87,73 +87,73 @@ async fn a_body_that_is_not_understood_names_the_field() {
         (json!({"name": "web", "desired": "deleted", "spec": {"image": "i"}}), "desired", codes::INVALID),
     ];
     for (body, field, code) in cases {
-        let (status, _, problem) = post(&served, MACHINES, "", &body.to_string()).await;
+        let (status, _, problem) = post(&server, MACHINES, "", &body.to_string()).await;
         assert_eq!(problem["field"], field, "{body} gave {problem}");
         assert_eq!((problem["code"].as_str(), status), (Some(code), if code == codes::NOT_FOUND { 404 } else { 422 }));
         assert!(problem["detail"].as_str().unwrap().len() < 400);
     }
     for broken in ["{", "[]", "\u{0}", "{\"name\": 1}"] {
-        let (status, _, problem) = post(&served, MACHINES, "", broken).await;
+        let (status, _, problem) = post(&server, MACHINES, "", broken).await;
         assert_eq!((status, problem["code"].as_str()), (422, Some(codes::INVALID)), "{broken}");
     }
-    assert!(served.fake.state.lock().unwrap().machines.is_empty());
+    assert!(server.fake.state.lock().unwrap().machines.is_empty());
 }
 
 #[tokio::test]
-async fn a_write_with_a_known_key_is_not_done_twice() {
-    let served = Served::new().await;
+async fn repeated_idempotency_key_does_not_repeat_the_write() {
+    let server = TestServer::new().await;
     let key = "Idempotency-Key: abc\r\n";
-    let (first, _, made) = post(&served, MACHINES, key, &create("web").to_string()).await;
-    let (again, _, same) = post(&served, MACHINES, key, &create("web").to_string()).await;
-    assert_eq!((first, again, &made["id"]), (201, 201, &same["id"]));
-    let (other, _, problem) = post(&served, MACHINES, "Idempotency-Key: abd\r\n", &create("web").to_string()).await;
+    let (first, _, created) = post(&server, MACHINES, key, &create("web").to_string()).await;
+    let (second, _, same) = post(&server, MACHINES, key, &create("web").to_string()).await;
+    assert_eq!((first, second, &created["id"]), (201, 201, &same["id"]));
+    let (other, _, problem) = post(&server, MACHINES, "Idempotency-Key: abd\r\n", &create("web").to_string()).await;
     assert_eq!((other, problem["code"].as_str()), (409, Some(codes::EXISTS)));
     // The same key at another path is another key.
-    post(&served, &format!("{MACHINES}/web/stop"), key, "").await;
-    let keys: Vec<_> = served.fake.state.lock().unwrap().writes.iter().map(|write| write.idempotency).collect();
+    post(&server, &format!("{MACHINES}/web/stop"), key, "").await;
+    let keys: Vec<_> = server.fake.state.lock().unwrap().writes.iter().map(|write| write.idempotency).collect();
     assert!(keys[0].is_some() && keys[0] == keys[1] && keys[0] != keys[2] && keys[0] != keys[3]);
     let long = format!("Idempotency-Key: {}\r\n", "x".repeat(300));
-    assert_eq!(post(&served, MACHINES, &long, &create("x").to_string()).await.0, 422);
+    assert_eq!(post(&server, MACHINES, &long, &create("x").to_string()).await.0, 422);
     // Every write of the client has one.
-    let _: Machine = served.root().send(Method::POST, &format!("{MACHINES}/web/start"), &json!({})).await.unwrap();
-    assert!(served.fake.state.lock().unwrap().writes.last().unwrap().idempotency.is_some());
+    let _: Machine = server.root().send(Method::POST, &format!("{MACHINES}/web/start"), &json!({})).await.unwrap();
+    assert!(server.fake.state.lock().unwrap().writes.last().unwrap().idempotency.is_some());
 }
 
 #[tokio::test]
 async fn a_write_against_an_old_revision_is_refused() {
-    let served = Served::new().await;
-    served.fake.add("web");
+    let server = TestServer::new().await;
+    server.fake.add("web");
     let path = format!("{MACHINES}/web/stop");
-    assert_eq!(post(&served, &path, "If-Match: \"1\"\r\n", "").await.0, 200);
-    let (status, _, problem) = post(&served, &path, "If-Match: \"1\"\r\n", "").await;
+    assert_eq!(post(&server, &path, "If-Match: \"1\"\r\n", "").await.0, 200);
+    let (status, _, problem) = post(&server, &path, "If-Match: \"1\"\r\n", "").await;
     assert_eq!((status, problem["code"].as_str()), (412, Some(codes::REVISION)));
-    assert_eq!(post(&served, &path, "If-Match: *\r\n", "").await.0, 200);
-    assert_eq!(post(&served, &path, "If-Match: W/\"x\"\r\n", "").await.0, 422);
+    assert_eq!(post(&server, &path, "If-Match: *\r\n", "").await.0, 200);
+    assert_eq!(post(&server, &path, "If-Match: W/\"x\"\r\n", "").await.0, 422);
 }
 
 #[tokio::test]
 async fn a_dry_run_changes_nothing() {
-    let served = Served::new().await;
-    let (status, _, machine) = post(&served, &format!("{MACHINES}?dry_run=true"), "", &create("web").to_string()).await;
+    let server = TestServer::new().await;
+    let (status, _, machine) = post(&server, &format!("{MACHINES}?dry_run=true"), "", &create("web").to_string()).await;
     assert_eq!((status, machine["name"].as_str()), (200, Some("web")));
-    assert!(served.fake.state.lock().unwrap().machines.is_empty());
-    served.fake.add("web");
-    let mut root = served.root();
+    assert!(server.fake.state.lock().unwrap().machines.is_empty());
+    server.fake.add("web");
+    let mut root = server.root();
     root.send_only(Method::DELETE, &format!("{MACHINES}/web?dry_run=true"), &json!({})).await.unwrap();
-    assert!(served.fake.state.lock().unwrap().machines.contains_key(&name("web")));
+    assert!(server.fake.state.lock().unwrap().machines.contains_key(&name("web")));
     root.send_only(Method::POST, "/v1/self/stop?dry_run=true", &json!({})).await.unwrap();
-    assert!(!served.fake.state.lock().unwrap().stopped);
+    assert!(!server.fake.state.lock().unwrap().stopped);
     root.send_only(Method::POST, "/v1/self/stop", &json!({})).await.unwrap();
-    assert!(served.fake.state.lock().unwrap().stopped);
+    assert!(server.fake.state.lock().unwrap().stopped);
 }
 
 #[tokio::test]
-async fn a_token_comes_with_the_command_that_uses_it() {
-    let served = Served::new().await;
-    let mut root = served.root();
+async fn join_token_response_includes_the_join_command() {
+    let server = TestServer::new().await;
+    let mut root = server.root();
     let body = json!({"role": "worker", "uses": 3});
-    let made: NewTokenAnswer = root.send(Method::POST, "/v1/tokens", &body).await.unwrap();
-    assert_eq!(made.join, "smartnode join 10.0.0.1:7420 10.0.0.2:7420 --token sn1-secret");
+    let created: NewTokenResponse = root.send(Method::POST, "/v1/tokens", &body).await.unwrap();
+    assert_eq!(created.join, "smartnode join 10.0.0.1:7420 10.0.0.2:7420 --token sn1-secret");
     for bad in [json!({"uses": 0}), json!({"ttl_ms": 1}), json!({"ttl_ms": 1u64 << 50}), json!({"role": "king"})] {
         let failure = root.send_only(Method::POST, "/v1/tokens", &bad).await.unwrap_err();
         assert_eq!(failure.class, Class::Invalid, "{bad}");
@@ -163,20 +163,20 @@ async fn a_token_comes_with_the_command_that_uses_it() {
 }
 
 #[tokio::test]
-async fn what_is_in_use_stays_unless_forced() {
-    let served = Served::new().await;
-    let mut root = served.root();
+async fn node_in_use_is_removed_only_with_force() {
+    let server = TestServer::new().await;
+    let mut root = server.root();
     let failure = root.send_only(Method::DELETE, "/v1/nodes/n1", &json!({})).await.unwrap_err();
-    assert_eq!((failure.class, failure.class.exit()), (Class::Conflict, 5));
+    assert_eq!((failure.class, failure.class.exit_code()), (Class::Conflict, 5));
     assert_eq!(failure.refusal.hint.as_deref(), Some("smartnode node drain n1"));
     root.send_only(Method::DELETE, "/v1/nodes/n1?force=true", &json!({})).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_time_out_is_told_apart_from_a_refusal() {
-    let served = Served::new().await;
-    served.fake.fail(Failure::timeout("the ledger", fabric::limits::WRITE_TIMEOUT));
-    let failure = served.root().send_only(Method::POST, MACHINES, &create("web")).await.unwrap_err();
-    assert_eq!((failure.class, failure.class.exit()), (Class::Timeout, 6));
+async fn timeout_is_distinguished_from_rejection() {
+    let server = TestServer::new().await;
+    server.fake.fail(Failure::timeout("the ledger", fabric::limits::WRITE_TIMEOUT));
+    let failure = server.root().send_only(Method::POST, MACHINES, &create("web")).await.unwrap_err();
+    assert_eq!((failure.class, failure.class.exit_code()), (Class::Timeout, 6));
     assert!(failure.refusal.hint.unwrap().contains("may still have been done"));
 }

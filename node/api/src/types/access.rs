@@ -112,12 +112,12 @@ fn ninety_days_ms() -> u64 {
 }
 
 /// Reads a subnet, or a single address.
-fn subnet(text: &str) -> Result<Subnet, Failure> {
-    let read = match text.parse::<IpAddr>() {
+fn parse_subnet(text: &str) -> Result<Subnet, Failure> {
+    let parsed = match text.parse::<IpAddr>() {
         Ok(address) => Subnet::new(address, if address.is_ipv4() { 32 } else { 128 }),
         Err(_) => text.parse(),
     };
-    read.map_err(|error: SubnetError| Failure::invalid("from", text, error.to_string()))
+    parsed.map_err(|error: SubnetError| Failure::invalid("from", text, error.to_string()))
 }
 
 impl CreateApiToken {
@@ -126,8 +126,8 @@ impl CreateApiToken {
     /// # Errors
     /// `invalid`, with the field.
     pub fn check(self) -> Result<NewApiToken, Failure> {
-        let most = API_TOKEN_TTL_MAX.as_millis() as u64;
-        if !(1_000..=most).contains(&self.ttl_ms) {
+        let max_ms = API_TOKEN_TTL_MAX.as_millis() as u64;
+        if !(1_000..=max_ms).contains(&self.ttl_ms) {
             return Err(Failure::invalid("ttl_ms", self.ttl_ms, "1 second to 366 days"));
         }
         for (field, items) in [("services", self.services.len()), ("from", self.from.len())] {
@@ -146,7 +146,7 @@ impl CreateApiToken {
             role: self.role.map(Into::into),
             name: name("name", self.name)?,
             services: self.services.iter().map(|text| parse_name("services", text)).collect::<Result<_, _>>()?,
-            from: self.from.iter().map(|text| subnet(text)).collect::<Result<_, _>>()?,
+            from: self.from.iter().map(|text| parse_subnet(text)).collect::<Result<_, _>>()?,
             ttl_ms: self.ttl_ms,
         })
     }
@@ -187,7 +187,7 @@ pub struct ApiToken {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = NewApiTokenAnswer))]
-pub struct NewApiTokenAnswer {
+pub struct NewApiTokenResponse {
     /// The token.
     pub token: String,
     /// Its id.
@@ -201,7 +201,7 @@ pub struct NewApiTokenAnswer {
     pub login: Option<String>,
 }
 
-impl fmt::Debug for NewApiTokenAnswer {
+impl fmt::Debug for NewApiTokenResponse {
     /// The secret must never be printed to a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "NewApiTokenAnswer({})", self.id)
@@ -229,7 +229,7 @@ pub struct WhoAmI {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = Verdict))]
-pub struct Verdict {
+pub struct AccessDecision {
     /// It may.
     pub allowed: bool,
     /// Why not.
@@ -243,13 +243,14 @@ mod tests {
 
     use super::*;
 
-    fn checked(body: Value) -> Result<NewApiToken, Failure> {
+    fn validate(body: Value) -> Result<NewApiToken, Failure> {
         serde_json::from_value::<CreateApiToken>(body).unwrap().check()
     }
 
     #[test]
-    fn a_token_is_asked_for_by_tenant_and_role() {
-        let new = checked(json!({ "tenant": "acme", "role": "viewer", "from": ["203.0.113.7", "fd00::/64"] })).unwrap();
+    fn token_request_is_validated() {
+        let new =
+            validate(json!({ "tenant": "acme", "role": "viewer", "from": ["203.0.113.7", "fd00::/64"] })).unwrap();
         assert_eq!((new.role, new.ttl_ms), (Some(model::AccessRole::Viewer), 90 * 86_400_000));
         assert_eq!(new.from.iter().map(ToString::to_string).collect::<Vec<_>>(), ["203.0.113.7/32", "fd00::/64"]);
         for (body, field) in [
@@ -260,7 +261,7 @@ mod tests {
             (json!({ "tenant": "acme", "role": "viewer", "from": ["10.0.0.1/8"] }), "from"),
             (json!({ "tenant": "acme", "role": "viewer", "services": vec!["web"; 17] }), "services"),
         ] {
-            let failure = checked(body.clone()).unwrap_err();
+            let failure = validate(body.clone()).unwrap_err();
             assert_eq!(failure.refusal.field.as_deref(), Some(field), "{body}");
         }
         assert!(serde_json::from_value::<CreateApiToken>(json!({ "role": "king" })).is_err());

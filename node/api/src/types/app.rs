@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{Attachment, SetSecret};
 
 /// Prefix of the environment variables of an app's machines that hold the app's own variables.
-pub const APP_VARIABLE: &str = "APP_VAR_";
+pub const APP_VARIABLE_PREFIX: &str = "APP_VAR_";
 
 /// The code of an app.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +126,7 @@ pub struct RollBackApp {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, schema(as = AppPart))]
-pub struct AppPart {
+pub struct AppTrafficShare {
     /// The version.
     pub version: u32,
     /// Its percentage.
@@ -139,7 +139,7 @@ pub struct AppPart {
 #[serde(deny_unknown_fields)]
 pub struct AppTraffic {
     /// The versions that run, with 100 percent together. All others end.
-    pub parts: Vec<AppPart>,
+    pub parts: Vec<AppTrafficShare>,
 }
 
 /// All schedules of an app.

@@ -21,7 +21,7 @@ pub struct Version {
 
 impl Version {
     /// Of this program.
-    pub fn of_this_program() -> Self {
+    pub fn current() -> Self {
         Version { version: env!("CARGO_PKG_VERSION").into(), api: "v1".into(), protocol: fabric::wire::PROTOCOL }
     }
 }
@@ -59,7 +59,7 @@ pub struct MachineCounts {
     /// Not well: they crash, do not start, or their node is down. `troubles` names some of them.
     #[serde(default)]
     #[serde(rename = "unwell")]
-    pub unwell: u32,
+    pub unhealthy: u32,
 }
 
 /// What a trouble is about.
@@ -67,7 +67,7 @@ pub struct MachineCounts {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(test, schema(as = TroubleKind))]
-pub enum TroubleKind {
+pub enum AlertKind {
     /// A machine.
     Machine,
     /// A node.
@@ -87,29 +87,29 @@ pub enum TroubleKind {
     Other,
 }
 
-impl TroubleKind {
+impl AlertKind {
     /// All that there are, the most urgent first.
-    pub const ALL: [TroubleKind; 7] = [
-        TroubleKind::Cluster,
-        TroubleKind::Node,
-        TroubleKind::Machine,
-        TroubleKind::Service,
-        TroubleKind::Volume,
-        TroubleKind::Certificate,
-        TroubleKind::Tenant,
+    pub const ALL: [AlertKind; 7] = [
+        AlertKind::Cluster,
+        AlertKind::Node,
+        AlertKind::Machine,
+        AlertKind::Service,
+        AlertKind::Volume,
+        AlertKind::Certificate,
+        AlertKind::Tenant,
     ];
 
     /// As it is written in JSON, in events and in metrics.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
-            TroubleKind::Cluster => "cluster",
-            TroubleKind::Node => "node",
-            TroubleKind::Machine => "machine",
-            TroubleKind::Service => "service",
-            TroubleKind::Volume => "volume",
-            TroubleKind::Certificate => "certificate",
-            TroubleKind::Tenant => "tenant",
-            TroubleKind::Other => "other",
+            AlertKind::Cluster => "cluster",
+            AlertKind::Node => "node",
+            AlertKind::Machine => "machine",
+            AlertKind::Service => "service",
+            AlertKind::Volume => "volume",
+            AlertKind::Certificate => "certificate",
+            AlertKind::Tenant => "tenant",
+            AlertKind::Other => "other",
         }
     }
 }
@@ -118,9 +118,9 @@ impl TroubleKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = Trouble))]
-pub struct Trouble {
+pub struct Alert {
     /// What it is about.
-    pub kind: TroubleKind,
+    pub kind: AlertKind,
     /// Its name; what belongs to a tenant has that before it, as in `default/db`.
     pub name: String,
     /// What is wrong, in one sentence.
@@ -138,11 +138,11 @@ pub struct Trouble {
 
 /// The troubles of the whole cluster, or of one tenant.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Troubles {
+pub struct AlertSummary {
     /// How many machines are not well, those of services among them.
     pub machines: u32,
     /// The troubles, the most urgent first, up to a bound.
-    pub some: Vec<Trouble>,
+    pub items: Vec<Alert>,
     /// How many there are in all.
     pub count: u32,
     /// Nodes that are alive, but did not report the state of their machines and volumes in time.
@@ -217,15 +217,15 @@ pub struct Status {
     /// Those of `unwell` that are about machines and nodes, for clients that know no others.
     #[serde(default)]
     #[serde(rename = "troubles")]
-    pub troubles: Vec<Trouble>,
+    pub legacy_alerts: Vec<Alert>,
     /// What is not as it should be, the most urgent first: at most 100.
     #[serde(default)]
     #[serde(rename = "unwell")]
-    pub unwell: Vec<Trouble>,
+    pub alerts: Vec<Alert>,
     /// How much is not as it should be in all.
     #[serde(default)]
     #[serde(rename = "unwell_count")]
-    pub unwell_count: u32,
+    pub alert_count: u32,
     /// Why no machine can run on this node, with what to do about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_machines: Option<String>,
@@ -244,16 +244,16 @@ pub struct Status {
 
 impl Status {
     /// All troubles. Nodes of earlier versions report them only in `troubles`.
-    pub fn not_well(&self) -> &[Trouble] {
-        if self.unwell.is_empty() { &self.troubles } else { &self.unwell }
+    pub fn all_alerts(&self) -> &[Alert] {
+        if self.alerts.is_empty() { &self.legacy_alerts } else { &self.alerts }
     }
 }
 
 /// The first sentence of the status: the ledger's, on the effect of losing voters, unless there is no leader although a
 /// majority is alive.
-fn summary(words: String, writable: bool, voters: &[Voter]) -> String {
+fn summary(tolerance: String, writable: bool, voters: &[Voter]) -> String {
     let alive = voters.iter().filter(|voter| voter.alive).count();
-    if writable || alive < voters.len() / 2 + 1 { words } else { "no leader: writes wait for an election".into() }
+    if writable || alive < voters.len() / 2 + 1 { tolerance } else { "no leader: writes wait for an election".into() }
 }
 
 impl From<StatusView> for Status {
@@ -263,7 +263,7 @@ impl From<StatusView> for Status {
             view.voters.iter().map(|voter| Voter { name: voter.name.to_string(), alive: voter.alive }).collect();
         Status {
             // A spare may not know the leader yet; that is no reason for alarm.
-            summary: summary(view.tolerance_words, writable || view.raft == fabric::model::RaftRole::Spare, &voters),
+            summary: summary(view.tolerance_message, writable || view.raft == fabric::model::RaftRole::Spare, &voters),
             tolerance: view.tolerance,
             writable,
             cluster: view.cluster.to_string(),
@@ -284,26 +284,26 @@ impl From<StatusView> for Status {
             machines: MachineCounts {
                 total: view.machines[0],
                 waiting: view.machines[1],
-                unwell: view.troubles.machines,
+                unhealthy: view.alerts.machines,
             },
-            troubles: for_earlier_clients(&view.troubles.some),
-            unwell: view.troubles.some,
-            unwell_count: view.troubles.count,
+            legacy_alerts: legacy_alerts(&view.alerts.items),
+            alerts: view.alerts.items,
+            alert_count: view.alerts.count,
             no_machines: view.no_machines,
             balancing: view.balancing,
             feature_level: view.feature_level,
             started_ms: view.started_ms,
             staleness_ms: view.staleness_ms,
-            unreachable: view.troubles.unreachable.iter().map(ToString::to_string).collect(),
+            unreachable: view.alerts.unreachable.iter().map(ToString::to_string).collect(),
         }
     }
 }
 
 /// The troubles of a few machines and a few nodes: clients of version 0.3 cannot read other kinds.
-fn for_earlier_clients(all: &[Trouble]) -> Vec<Trouble> {
-    const OF_EACH_KIND: usize = 5;
-    let of = |kind| all.iter().filter(move |trouble| trouble.kind == kind).take(OF_EACH_KIND);
-    of(TroubleKind::Machine).chain(of(TroubleKind::Node)).cloned().collect()
+fn legacy_alerts(all: &[Alert]) -> Vec<Alert> {
+    const PER_KIND_MAX: usize = 5;
+    let of_kind = |kind| all.iter().filter(move |alert| alert.kind == kind).take(PER_KIND_MAX);
+    of_kind(AlertKind::Machine).chain(of_kind(AlertKind::Node)).cloned().collect()
 }
 
 /// Where long work is.
@@ -438,7 +438,7 @@ pub struct StopNode {
 }
 
 fn absence_ms() -> u64 {
-    fabric::limits::ABSENCE.as_millis() as u64
+    fabric::limits::ABSENCE_DEFAULT.as_millis() as u64
 }
 
 impl Default for StopNode {
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_is_passed_on_as_it_is() {
+    fn operation_round_trips_through_its_view() {
         let operation = Operation {
             notes: vec![],
             version: None,
@@ -493,10 +493,10 @@ mod tests {
     }
 
     #[test]
-    fn the_first_sentence_of_status_says_what_a_loss_would_do() {
-        let words = || "any one of n1, n2 and n3 may fail".to_owned();
-        assert_eq!(summary(words(), true, &voters(&[true; 3])), words());
-        assert_eq!(summary(words(), false, &voters(&[true; 3])), "no leader: writes wait for an election");
+    fn summary_reports_fault_tolerance_or_missing_leader() {
+        let tolerance = || "any one of n1, n2 and n3 may fail".to_owned();
+        assert_eq!(summary(tolerance(), true, &voters(&[true; 3])), tolerance());
+        assert_eq!(summary(tolerance(), false, &voters(&[true; 3])), "no leader: writes wait for an election");
         let stopped = || "writes have stopped".to_owned();
         assert_eq!(summary(stopped(), false, &voters(&[true, false, false])), stopped());
     }

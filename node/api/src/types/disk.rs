@@ -50,8 +50,8 @@ pub struct LeftDisk {
     pub since_ms: u64,
 }
 
-impl From<model::LeftDisk> for LeftDisk {
-    fn from(left: model::LeftDisk) -> Self {
+impl From<model::AbandonedDisk> for LeftDisk {
+    fn from(left: model::AbandonedDisk) -> Self {
         LeftDisk { node: left.node, since_ms: left.since_ms }
     }
 }

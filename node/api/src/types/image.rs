@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_is_sent_and_never_shown() {
+    fn login_is_serialized_but_hidden_from_debug() {
         let login = RegistryLogin {
             user: Some("me".into()),
             password: Some("hidden".into()),

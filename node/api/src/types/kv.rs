@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use smartnode_kv::ask::KeyV1;
+use smartnode_kv::request::KeyV1;
 
 /// A key of a key-value store.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -49,7 +49,7 @@ pub struct Sso {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = LoginWays))]
-pub struct LoginWays {
+pub struct LoginMethods {
     /// There is a provider. Tokens work in any case.
     pub sso: bool,
 }
@@ -68,7 +68,7 @@ pub struct BeginLogin {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = BegunLogin))]
-pub struct BegunLogin {
+pub struct PendingLogin {
     /// Where the person logs in.
     pub url: String,
     /// Keep it, and show it to finish.
@@ -109,7 +109,7 @@ pub struct FinishLogin {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = LoggedIn))]
-pub struct LoggedIn {
+pub struct LoginResult {
     /// An API token for 12 hours; absent while the person has not finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
@@ -123,7 +123,7 @@ pub struct LoggedIn {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(test, schema(as = DoorLogin))]
-pub enum DoorLogin {
+pub enum IngressLogin {
     /// Everybody.
     None,
     /// People with a role in the tenant.
@@ -135,7 +135,7 @@ pub enum DoorLogin {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, schema(as = SetDoorLogin))]
-pub struct SetDoorLogin {
+pub struct SetIngressLogin {
     /// Who gets through.
-    pub login: DoorLogin,
+    pub login: IngressLogin,
 }

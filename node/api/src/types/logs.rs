@@ -17,7 +17,7 @@ pub struct LogRetention {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = FoundLine))]
-pub struct FoundLine {
+pub struct LogMatch {
     /// When it was printed.
     pub at_ms: u64,
     /// The name that its machine had.
@@ -32,9 +32,9 @@ pub struct FoundLine {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = FoundLines))]
-pub struct FoundLines {
+pub struct LogMatches {
     /// Oldest first.
-    pub lines: Vec<FoundLine>,
+    pub lines: Vec<LogMatch>,
     /// There may be further ones before this time: ask again with it as `until`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub more_before_ms: Option<u64>,

@@ -1,6 +1,6 @@
 //! Machines.
 
-mod inside;
+mod process;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,11 +9,11 @@ use fabric::human;
 use fabric::model::{self, PortKind, check};
 use serde::{Deserialize, Serialize};
 
-use super::{Attachment, Interface, LeftDisk, OnLoss, PastMove, parse_name, parse_rules, written};
+use super::{Attachment, Interface, LeftDisk, OnLoss, PastMove, format_rules, parse_name, parse_rules};
 use crate::backend::views::{MachineView, NewMachine};
 use crate::failure::Failure;
 
-pub use inside::*;
+pub use process::*;
 
 /// When a machine that ended is started again.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -295,8 +295,8 @@ pub struct MachineSpec {
 }
 
 /// A domain in the ledger's form. Text that is no domain is kept: the ledger's checks refuse it.
-fn in_one_form(typed: String) -> String {
-    model::Domain::parse(&typed).map_or(typed, |domain| domain.to_string())
+fn normalize_domain(input: String) -> String {
+    model::Domain::parse(&input).map_or(input, |domain| domain.to_string())
 }
 
 fn cpu_millis() -> u32 {
@@ -386,7 +386,7 @@ impl CreateMachine {
         };
         let (tcp, udp, proxy) = (ports(Protocol::Tcp)?, ports(Protocol::Udp)?, ports(Protocol::Proxy)?);
         let mut options = spec.take_options();
-        options.domains = options.domains.into_iter().map(in_one_form).collect();
+        options.domains = options.domains.into_iter().map(normalize_domain).collect();
         (options.publish_udp, options.publish_proxy) = (udp, proxy);
         let spec = model::MachineSpec {
             image: parse_name("image", &spec.image)?,
@@ -423,16 +423,16 @@ impl CreateMachine {
 }
 
 /// Refuses a cap below its guarantee, and names both. The ledger's own check does not name them.
-fn check_caps(of: &model::Resources) -> Result<(), Failure> {
-    let check = |field, cap: Option<u64>, guarantee: u64, shown: fn(u64) -> String| match cap {
+fn check_caps(resources: &model::Resources) -> Result<(), Failure> {
+    let check = |field, cap: Option<u64>, guarantee: u64, display: fn(u64) -> String| match cap {
         Some(cap) if cap < guarantee => {
-            let rule = format!("at least the guarantee of {}", shown(guarantee));
-            Err(Failure::invalid(field, shown(cap), rule).hint("raise the cap, or lower the guarantee"))
+            let rule = format!("at least the guarantee of {}", display(guarantee));
+            Err(Failure::invalid(field, display(cap), rule).hint("raise the cap, or lower the guarantee"))
         }
         _ => Ok(()),
     };
-    check("burst_cpu_millis", of.burst_cpu_millis.map(Into::into), of.cpu_millis.into(), human::cpu)?;
-    check("burst_memory_bytes", of.burst_memory_bytes, of.memory_bytes, human::bytes)
+    check("burst_cpu_millis", resources.burst_cpu_millis.map(Into::into), resources.cpu_millis.into(), human::cpu)?;
+    check("burst_memory_bytes", resources.burst_memory_bytes, resources.memory_bytes, human::bytes)
 }
 
 /// Which node owns a machine.
@@ -619,7 +619,7 @@ pub(super) fn spec_of(spec: model::MachineSpec, pinned: Option<String>) -> Machi
         restart: spec.restart.into(),
         node: spec.pinned.map(|id| pinned.unwrap_or_else(|| id.to_string())),
         networks: spec.networks.into_iter().map(Into::into).collect(),
-        firewall: written(&spec.firewall),
+        firewall: format_rules(&spec.firewall),
         ..MachineSpec::with_options(spec.image.to_string(), spec.options)
     }
 }
@@ -678,9 +678,9 @@ impl From<MachineView> for Machine {
         let left = record.spec.options.history.left_disk.clone().filter(|left| left.epoch < record.epoch);
         let left_disk = left.map(Into::into);
         let moves = record.spec.options.history.moves.iter().cloned().map(Into::into).collect();
-        let named = record.interfaces.iter().zip(&record.spec.networks);
-        let interfaces = named.map(|(interface, place)| Interface {
-            network: place.network.to_string(),
+        let attached = record.interfaces.iter().zip(&record.spec.networks);
+        let interfaces = attached.map(|(interface, attachment)| Interface {
+            network: attachment.network.to_string(),
             mac: interface.mac(record.id).to_string(),
             addresses: interface.addresses.iter().map(ToString::to_string).collect(),
         });
@@ -697,7 +697,7 @@ impl From<MachineView> for Machine {
             left_disk,
             moves,
             status: status_of(view.status, placed),
-            waiting: record.waiting,
+            waiting: record.wait_reason,
             created_ms: record.created_ms,
             revision: record.revision,
         }

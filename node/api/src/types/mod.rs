@@ -9,32 +9,32 @@ mod ca;
 mod cluster;
 mod denial;
 mod disk;
-mod door;
 mod history;
 mod image;
-mod kept;
+mod ingress;
 mod kv;
 mod login;
 mod logs;
 mod machine;
-mod moving;
+mod migration;
 mod network;
 mod node;
 mod problem;
 mod project;
 mod reach;
 mod recovery;
+mod retained;
 mod secret;
 mod service;
 mod session;
 mod sink;
 mod stream;
 mod tenant;
+mod tenant_policy;
 mod token;
 mod update;
 mod usage;
 mod volume;
-mod walls;
 
 pub use access::*;
 pub use app::*;
@@ -42,32 +42,32 @@ pub use ca::*;
 pub use cluster::*;
 pub use denial::*;
 pub use disk::*;
-pub use door::*;
 pub use history::*;
 pub use image::*;
-pub use kept::*;
+pub use ingress::*;
 pub use kv::*;
 pub use login::*;
 pub use logs::*;
 pub use machine::*;
-pub use moving::*;
+pub use migration::*;
 pub use network::*;
 pub use node::*;
 pub use problem::*;
 pub use project::*;
 pub use reach::*;
 pub use recovery::*;
+pub use retained::*;
 pub use secret::*;
 pub use service::*;
 pub use session::*;
 pub use sink::*;
 pub use stream::*;
 pub use tenant::*;
+pub use tenant_policy::*;
 pub use token::*;
 pub use update::*;
 pub use usage::*;
 pub use volume::*;
-pub use walls::*;
 
 use serde::{Deserialize, Serialize};
 
@@ -109,7 +109,7 @@ impl<T> List<T> {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = Answer))]
-pub struct Answer<T> {
+pub struct ItemResponse<T> {
     /// It.
     #[serde(flatten)]
     pub item: T,
@@ -119,10 +119,10 @@ pub struct Answer<T> {
     pub unreachable: Vec<String>,
 }
 
-impl<T> Answer<T> {
+impl<T> ItemResponse<T> {
     /// The wire form.
     pub fn of<V: Into<T>>(one: One<V>) -> Self {
-        Answer {
+        ItemResponse {
             item: one.item.into(),
             staleness_ms: one.staleness_ms,
             unreachable: one.unreachable.iter().map(ToString::to_string).collect(),

@@ -25,18 +25,18 @@ pub struct Attachment {
 
 impl TryFrom<Attachment> for model::Attachment {
     type Error = Failure;
-    fn try_from(place: Attachment) -> Result<Self, Failure> {
+    fn try_from(attachment: Attachment) -> Result<Self, Failure> {
         let address =
             |text: String| text.parse().map_err(|_| Failure::invalid("networks.addresses", &text, "an IP address"));
-        let addresses = place.addresses.into_iter().map(address).collect::<Result<Vec<IpAddr>, _>>()?;
-        Ok(model::Attachment { network: parse_name("networks.network", &place.network)?, addresses })
+        let addresses = attachment.addresses.into_iter().map(address).collect::<Result<Vec<IpAddr>, _>>()?;
+        Ok(model::Attachment { network: parse_name("networks.network", &attachment.network)?, addresses })
     }
 }
 
 impl From<model::Attachment> for Attachment {
-    fn from(place: model::Attachment) -> Self {
-        let addresses = place.addresses.iter().map(ToString::to_string).collect();
-        Attachment { network: place.network.to_string(), addresses }
+    fn from(attachment: model::Attachment) -> Self {
+        let addresses = attachment.addresses.iter().map(ToString::to_string).collect();
+        Attachment { network: attachment.network.to_string(), addresses }
     }
 }
 
@@ -91,7 +91,7 @@ pub fn parse_rules(rules: Vec<String>) -> Result<Vec<firewall::FirewallRule>, Fa
 }
 
 /// Rules in their text form.
-pub fn written(rules: &[firewall::FirewallRule]) -> Vec<String> {
+pub fn format_rules(rules: &[firewall::FirewallRule]) -> Vec<String> {
     rules.iter().map(ToString::to_string).collect()
 }
 
@@ -120,7 +120,7 @@ pub struct CreateNetwork {
 }
 
 /// The firewall of a network whose machines reach each other alone: `internal` in a compose file.
-pub fn closed_firewall(subnets: &[String]) -> Vec<String> {
+pub fn internal_firewall(subnets: &[String]) -> Vec<String> {
     let inside = subnets.iter().map(|subnet| format!("allow out any to {subnet}"));
     inside.chain(["deny out any to any".to_owned()]).collect()
 }
@@ -179,7 +179,7 @@ pub struct NetworkNode {
     /// Why machines there do not reach the outside, or may not, and what to do about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trouble")]
-    pub trouble: Option<String>,
+    pub egress_problem: Option<String>,
 }
 
 /// The way from one node to another.
@@ -190,7 +190,7 @@ pub struct NetworkPath {
     pub to: String,
     /// `direct`, `relayed`, or `unused` where nothing was sent for a while.
     #[serde(rename = "way")]
-    pub way: String,
+    pub kind: String,
     /// Name of the node that relays.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
@@ -207,14 +207,14 @@ pub struct NetworkPath {
 
 impl From<PathView> for NetworkPath {
     fn from(view: PathView) -> Self {
-        let way = match (&view.via, view.rtt) {
+        let kind = match (&view.via, view.rtt) {
             (_, None) => "unused",
             (None, _) => "direct",
             (Some(_), _) => "relayed",
         };
         NetworkPath {
             to: view.to,
-            way: way.into(),
+            kind: kind.into(),
             via: view.via,
             rtt_us: view.rtt.map(|rtt| rtt.as_micros() as u64),
             mtu: view.mtu,
@@ -227,7 +227,7 @@ impl From<PathView> for NetworkPath {
 impl From<NetworkNodeView> for NetworkNode {
     fn from(view: NetworkNodeView) -> Self {
         let paths = view.paths.into_iter().map(Into::into).collect();
-        NetworkNode { node: view.node, drops: view.drops.into_iter().collect(), paths, trouble: view.trouble }
+        NetworkNode { node: view.node, drops: view.drops.into_iter().collect(), paths, egress_problem: view.problem }
     }
 }
 
@@ -255,7 +255,7 @@ pub struct Trace {
 
 impl From<TraceView> for Trace {
     fn from(view: TraceView) -> Self {
-        let hop = |HopView { at, what, passes }| Hop { at, what, passes };
+        let hop = |HopView { at, detail: what, passes }| Hop { at, what, passes };
         Trace { reaches: view.reaches, hops: view.hops.into_iter().map(hop).collect() }
     }
 }
@@ -310,7 +310,7 @@ impl From<NetworkView> for Network {
             vni: record.vni.get(),
             subnets: record.subnets.iter().map(ToString::to_string).collect(),
             mtu: record.mtu,
-            firewall: written(&record.firewall),
+            firewall: format_rules(&record.firewall),
             members: members.into_iter().map(Into::into).collect(),
             nodes: nodes.into_iter().map(Into::into).collect(),
             reach,

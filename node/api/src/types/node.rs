@@ -146,7 +146,7 @@ pub struct Node {
     /// Why it gets no new machines and counts as suspect though it can be heard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trouble")]
-    pub trouble: Option<String>,
+    pub problem: Option<String>,
     /// No new machines.
     pub cordoned: bool,
     /// Machines are being moved away.
@@ -258,9 +258,9 @@ impl From<NodeView> for Node {
     fn from(view: NodeView) -> Self {
         let record = view.record;
         // A node gossips port 0 while no other node can open a connection to it.
-        let unreached = view.state.as_ref().filter(|state| state.address.port() == 0);
-        let trouble =
-            unreached.map(|_| format!("no other node can open a connection to it at {} (UDP)", record.address));
+        let unreachable = view.state.as_ref().filter(|state| state.address.port() == 0);
+        let problem =
+            unreachable.map(|_| format!("no other node can open a connection to it at {} (UDP)", record.address));
         Node {
             id: record.id.to_string(),
             name: record.name.to_string(),
@@ -270,7 +270,7 @@ impl From<NodeView> for Node {
             address: record.address,
             liveness: view.liveness.into(),
             liveness_since_ms: view.liveness_since_ms,
-            trouble,
+            problem,
             cordoned: record.cordoned,
             draining: record.draining,
             absent_until_ms: record.absent_until_ms,
@@ -291,7 +291,7 @@ impl From<NodeView> for Node {
                 kernel: view.host.kernel,
                 reboot_due: view.host.is_reboot_due,
                 hypervisor: view.host.hypervisor.map(|it| it.to_string()),
-                public_address: view.host.hidden.map(|hidden| hidden.address.to_string()),
+                public_address: view.host.nat.map(|hidden| hidden.address.to_string()),
             }),
             admitted_ms: record.admitted_ms,
             revision: record.revision,

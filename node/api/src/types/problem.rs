@@ -65,7 +65,7 @@ impl From<&Failure> for Problem {
 impl From<Problem> for Failure {
     fn from(problem: Problem) -> Self {
         Failure {
-            class: Class::of_status(problem.status),
+            class: Class::from_status(problem.status),
             refusal: Box::new(Refusal {
                 code: problem.code,
                 message: problem.detail,

@@ -68,7 +68,7 @@ pub struct ProjectSource {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(test, schema(as = PullWhen))]
-pub enum PullWhen {
+pub enum ImagePullPolicy {
     /// Every time.
     Always,
     /// If the cluster does not have it.
@@ -86,7 +86,7 @@ pub struct UpOptions {
     pub services: Vec<String>,
     /// When images are pulled; absent leaves it to the file.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub pull: Option<PullWhen>,
+    pub pull: Option<ImagePullPolicy>,
     /// Delete the services of the project that the file does not have.
     pub remove_orphans: bool,
     /// Services that the file has only with other profiles: they are no orphans.
@@ -138,7 +138,7 @@ pub struct RollBackProject {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 #[cfg_attr(test, schema(as = EndProject))]
-pub struct EndProject {
+pub struct DownProject {
     /// Delete its volumes, too.
     pub volumes: bool,
     /// Its files, which name its networks, volumes and secrets; absent stands for its last version.
@@ -154,7 +154,7 @@ pub enum ProjectChange {
     /// Makes it as an earlier version says.
     RollBack(RollBackProject),
     /// Ends it.
-    Down(EndProject),
+    Down(DownProject),
 }
 
 /// What an operation would do with one thing.

@@ -84,7 +84,7 @@ pub struct PutFloating {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = Floating))]
-pub struct Floating {
+pub struct FloatingAddress {
     /// Its name, by which machines find it.
     pub name: String,
     /// The address in each subnet.
@@ -125,7 +125,7 @@ pub struct NetworkReach {
     pub routes: Vec<NetworkRoute>,
     /// Its floating addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub floating: Vec<Floating>,
+    pub floating: Vec<FloatingAddress>,
     /// Names of its VPN clients.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub vpn_clients: Vec<String>,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::BackupPlace;
+use super::BackupTarget;
 
 /// The ledger is to go on with this node's copy, since a majority of its voters is gone for good.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ pub struct Recovery {
 pub struct BackUpCluster {
     /// Where to; absent ends it. The ledger keeps this encrypted. A directory is one that all voters have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub place: Option<BackupPlace>,
+    pub place: Option<BackupTarget>,
     /// Time between two backups, milliseconds.
     #[serde(default = "super::volume::day_ms")]
     pub every_ms: u64,
@@ -67,7 +67,7 @@ pub struct BackUpCluster {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, schema(as = MakeBackup))]
-pub struct MakeBackup {
+pub struct CreateBackup {
     /// With the content of all images.
     #[serde(default)]
     pub images: bool,

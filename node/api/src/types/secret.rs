@@ -1,6 +1,6 @@
 //! Secrets: values that machines read as files, and that no answer of the API contains.
 
-use fabric::model::{GivenFile, SECRET_BYTES_MAX};
+use fabric::model::{InlineFile, SECRET_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
@@ -40,11 +40,11 @@ pub struct SetSecret {
 
 impl SetSecret {
     /// The request for these bytes: as text, or in hexadecimal digits if they are no text.
-    pub fn of(bytes: Vec<u8>) -> Self {
+    pub fn from_bytes(bytes: Vec<u8>) -> Self {
         match String::from_utf8(bytes) {
             Ok(value) => SetSecret { value, hex: false },
-            Err(other) => {
-                let value = other.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
+            Err(error) => {
+                let value = error.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
                 SetSecret { value, hex: true }
             }
         }
@@ -55,13 +55,13 @@ impl SetSecret {
     /// # Errors
     /// `invalid`, which does not repeat the value.
     pub fn bytes(&self) -> Result<Vec<u8>, Failure> {
-        let form = GivenFile { path: String::new(), read_only: true, mode: 0, uid: 0, gid: 0, hex: self.hex };
-        let refused = |value: String, rule: &str| Failure::invalid("value", value, rule);
-        let bytes = form.content(&self.value);
-        let bytes = bytes.ok_or_else(|| refused("...".to_owned(), "with hex: two hexadecimal digits for each byte"))?;
+        let file = InlineFile { path: String::new(), read_only: true, mode: 0, uid: 0, gid: 0, hex: self.hex };
+        let invalid = |value: String, rule: &str| Failure::invalid("value", value, rule);
+        let bytes = file.content(&self.value);
+        let bytes = bytes.ok_or_else(|| invalid("...".to_owned(), "with hex: two hexadecimal digits for each byte"))?;
         match bytes.len() {
             1..=SECRET_BYTES_MAX => Ok(bytes),
-            length => Err(refused(format!("{length} bytes"), "1 byte to 64 KiB")),
+            length => Err(invalid(format!("{length} bytes"), "1 byte to 64 KiB")),
         }
     }
 }
@@ -81,15 +81,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_bytes_are_a_value() {
+    fn secret_value_may_be_binary() {
         for bytes in [b"two words\n".to_vec(), vec![0, 255, 7]] {
-            let sent = SetSecret::of(bytes.clone());
+            let sent = SetSecret::from_bytes(bytes.clone());
             assert_eq!((sent.hex, sent.bytes().unwrap()), (bytes[0] == 0, bytes));
         }
-        let long = SetSecret::of(vec![b'x'; SECRET_BYTES_MAX + 1]).bytes().unwrap_err();
+        let long = SetSecret::from_bytes(vec![b'x'; SECRET_BYTES_MAX + 1]).bytes().unwrap_err();
         assert!(long.refusal.message.contains("64 KiB"), "{long}");
         let odd = SetSecret { value: "hunter2".into(), hex: true }.bytes().unwrap_err();
         assert!(!format!("{odd:?}").contains("hunter2"), "it is no word for an error");
-        assert!(SetSecret::of(vec![]).bytes().is_err());
+        assert!(SetSecret::from_bytes(vec![]).bytes().is_err());
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Number, Value};
 
 use super::machine::spec_of;
-use super::update::{changed, merge};
+use super::update::{changed_fields, merge};
 use super::{CreateMachine, Desired, Health, MachineSpec, MachineState, Restart, ServiceAddresses, parse_name};
 use crate::extract::read_value;
 use crate::failure::Failure;
@@ -173,14 +173,14 @@ impl ServiceSpec {
         if self.job.is_some() {
             machine.restart = Restart::Never;
         }
-        let whole = CreateMachine { name: name.to_string(), spec: machine, desired: Desired::Running };
+        let request = CreateMachine { name: name.to_string(), spec: machine, desired: Desired::Running };
         if let Some(text) = self.job.as_ref().and_then(|job| job.schedule.as_ref()) {
-            let refused = |error: ScheduleError| Failure::invalid("schedule", text, error.to_string());
-            text.parse::<Schedule>().map_err(refused)?;
+            let invalid = |error: ScheduleError| Failure::invalid("schedule", text, error.to_string());
+            text.parse::<Schedule>().map_err(invalid)?;
         }
         let metric = self.scaling.as_ref().and_then(|scaling| scaling.metric.clone());
         let spec = model::ServiceSpec {
-            machine: whole.into_domain(pinned)?.spec,
+            machine: request.into_domain(pinned)?.spec,
             replicas: self.replicas,
             every_node: self.every_node,
             update: self.update.into(),
@@ -257,9 +257,9 @@ impl UpdateService {
     /// # Errors
     /// As for a spec that is read: for unknown fields and wrong types.
     pub fn applied_to(&self, spec: &ServiceSpec) -> serde_json::Result<ServiceSpec> {
-        let mut whole = serde_json::to_value(spec)?;
-        merge(&mut whole, &Value::Object(self.spec.clone().into_iter().collect()));
-        read_value(whole)
+        let mut merged = serde_json::to_value(spec)?;
+        merge(&mut merged, &Value::Object(self.spec.clone().into_iter().collect()));
+        read_value(merged)
     }
 }
 
@@ -290,8 +290,8 @@ impl ServiceChanges {
             _ => Map::new(),
         };
         ServiceChanges {
-            at_once: changed(&old, &new),
-            by_replacement: changed(&object(old_machine), &object(new_machine)),
+            at_once: changed_fields(&old, &new),
+            by_replacement: changed_fields(&object(old_machine), &object(new_machine)),
         }
     }
 }
@@ -367,10 +367,10 @@ impl ServiceMachine {
     pub fn fails_update(&self, rollout: &Rollout, template: u64) -> bool {
         use MachineState::{Exited, Failed, Restarting, Running};
         // When an update is undone, the present template is again the one from before it.
-        let is_undone = matches!(rollout.state, RolloutState::RollingBack | RolloutState::RolledBack);
+        let is_rollback = matches!(rollout.state, RolloutState::RollingBack | RolloutState::RolledBack);
         let has_failed =
             matches!(self.state, Exited | Failed | Restarting) || (self.state == Running && self.reason.is_some());
-        !self.ready && has_failed && (self.template != template) == is_undone
+        !self.ready && has_failed && (self.template != template) == is_rollback
     }
 }
 
@@ -414,7 +414,7 @@ pub struct JobRun {
     pub due_ms: u64,
     /// When it began.
     #[serde(rename = "begun_ms")]
-    pub begun_ms: u64,
+    pub started_ms: u64,
     /// How often it was tried.
     pub tries: u32,
     /// When it ended; absent while it goes on.
@@ -518,7 +518,7 @@ impl From<ServiceView> for Service {
             }
         };
         let pinned = name_of(record.spec.machine.pinned);
-        let is_well = |machine: &&ServiceMachine| machine.ready && !machine.leaving;
+        let is_serving = |machine: &&ServiceMachine| machine.ready && !machine.leaving;
         Service {
             tenant: record.tenant.to_string(),
             name: record.name.to_string(),
@@ -528,13 +528,13 @@ impl From<ServiceView> for Service {
             template: record.template,
             rollout: record.rollout.into(),
             wanted,
-            ready: machines.iter().filter(is_well).count() as u32,
+            ready: machines.iter().filter(is_serving).count() as u32,
             machines,
             addresses: addresses.into_iter().map(Into::into).collect(),
             metric,
             history: record.history.into_iter().map(template).collect(),
             runs: record.runs.into_iter().map(Into::into).collect(),
-            waiting: record.waiting,
+            waiting: record.wait_reason,
             created_ms: record.created_ms,
             revision: record.revision,
         }
@@ -543,8 +543,8 @@ impl From<ServiceView> for Service {
 
 impl From<model::JobRun> for JobRun {
     fn from(run: model::JobRun) -> Self {
-        let model::JobRun { number, due_ms, begun_ms, tries, not_before_ms: _, ended_ms, failure, last_lines } = run;
-        JobRun { number, due_ms, begun_ms, tries, ended_ms, failure, last_lines }
+        let model::JobRun { number, due_ms, started_ms, tries, not_before_ms: _, ended_ms, failure, last_lines } = run;
+        JobRun { number, due_ms, started_ms, tries, ended_ms, failure, last_lines }
     }
 }
 
@@ -616,39 +616,39 @@ mod tests {
         serde_json::from_value(body).unwrap()
     }
 
-    fn domain(spec: ServiceSpec) -> Result<model::ServiceSpec, Failure> {
+    fn to_model(spec: ServiceSpec) -> Result<model::ServiceSpec, Failure> {
         spec.into_domain(&"web".parse().unwrap(), None)
     }
 
     #[test]
-    fn what_is_absent_has_its_default_and_everything_comes_back() {
-        let small = spec(json!({"machine": {"image": "http"}}));
-        assert_eq!(small, ServiceSpec::new(MachineSpec::with_image("http")));
-        let whole = spec(json!({
+    fn spec_has_defaults_and_round_trips() {
+        let minimal = spec(json!({"machine": {"image": "http"}}));
+        assert_eq!(minimal, ServiceSpec::new(MachineSpec::with_image("http")));
+        let full = spec(json!({
             "machine": {"image": "http", "labels": {"a": "b"}}, "replicas": 3,
             "update": {"parallelism": 2, "order": "stop-first", "on_failure": "pause", "drain_ms": 5, "ignore_health": true},
             "scaling": {"min": 2, "max": 10, "cpu_percent": 60, "metric": {"name": "queue_length", "target": 0.5, "port": 90}},
             "share": {"from": 0, "to": 90}, "compose_sum": 7,
         }));
-        let scaling = whole.scaling.as_ref().unwrap();
-        assert_eq!((whole.update.monitor_ms, scaling.grow_after_ms), (5_000, 30_000));
+        let scaling = full.scaling.as_ref().unwrap();
+        assert_eq!((full.update.monitor_ms, scaling.grow_after_ms), (5_000, 30_000));
         assert_eq!(scaling.metric.as_ref().unwrap().path, "/metrics");
-        assert_eq!(ServiceSpec::of(domain(whole.clone()).unwrap(), None), whole);
+        assert_eq!(ServiceSpec::of(to_model(full.clone()).unwrap(), None), full);
     }
 
     #[test]
-    fn a_job_s_machine_is_not_started_again_and_its_schedule_is_read() {
+    fn job_never_restarts_and_its_schedule_is_validated() {
         let job = |schedule: &str| {
-            domain(spec(json!({"machine": {"image": "http"}, "job": {"schedule": schedule, "retries": 2}})))
+            to_model(spec(json!({"machine": {"image": "http"}, "job": {"schedule": schedule, "retries": 2}})))
         };
         assert_eq!(job("0 3 * * *").unwrap().machine.restart, model::Restart::Never);
-        let refused = job("at night").unwrap_err();
-        assert_eq!(refused.refusal.field.as_deref(), Some("schedule"));
-        assert!(refused.refusal.message.contains("0 3 * * *"), "{refused}");
+        let error = job("at night").unwrap_err();
+        assert_eq!(error.refusal.field.as_deref(), Some("schedule"));
+        assert!(error.refusal.message.contains("0 3 * * *"), "{error}");
     }
 
     #[test]
-    fn a_change_says_for_what_machines_are_replaced() {
+    fn update_reports_fields_that_replace_machines() {
         let old = spec(json!({"machine": {"image": "http", "env": {"A": "1"}}, "replicas": 2}));
         let change = json!({"spec": {"replicas": 5, "machine": {"env": {"A": null}, "image": "next"}}});
         let change: UpdateService = serde_json::from_value(change).unwrap();

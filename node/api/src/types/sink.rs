@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster::Trouble;
+use super::cluster::Alert;
 
 /// Something that a sink can get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ pub struct Sink {
     /// Why the last attempt has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trouble")]
-    pub trouble: Option<String>,
+    pub error: Option<String>,
     /// Messages dropped since the sink was created or replaced; absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dropped: Option<SinkDrops>,
@@ -111,7 +111,7 @@ pub struct SinkDrops {
 pub struct Alarm {
     /// The problem.
     #[serde(flatten)]
-    pub trouble: Trouble,
+    pub alert: Alert,
     /// It is not told before this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub muted_until_ms: Option<u64>,

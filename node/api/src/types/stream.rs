@@ -77,32 +77,32 @@ impl From<views::LogLine> for LogLine {
 
 /// A moment, as people give it: `10m` (so long ago), `2026-01-31T12:00:00Z`, or seconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moment {
+pub enum TimeArg {
     /// So many milliseconds before now.
     Ago(u64),
     /// Unix milliseconds.
     At(u64),
 }
 
-impl Moment {
+impl TimeArg {
     /// Unix milliseconds.
     pub fn at_ms(self, now_ms: u64) -> u64 {
         match self {
-            Moment::Ago(ms) => now_ms.saturating_sub(ms),
-            Moment::At(ms) => ms,
+            TimeArg::Ago(ms) => now_ms.saturating_sub(ms),
+            TimeArg::At(ms) => ms,
         }
     }
 }
 
-impl FromStr for Moment {
+impl FromStr for TimeArg {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        if let Some(ms) = seconds(text) {
-            return Ok(Moment::At(ms));
+        if let Some(ms) = parse_thousandths(text) {
+            return Ok(TimeArg::At(ms));
         }
         if text.contains('-') {
-            return date(text).map(Moment::At).ok_or(());
+            return parse_date(text).map(TimeArg::At).ok_or(());
         }
         let (mut ago, mut rest) = (0u64, text);
         while !rest.is_empty() {
@@ -118,16 +118,16 @@ impl FromStr for Moment {
                 _ => return Err(()),
             };
             // In thousandths.
-            let number = seconds(number).ok_or(())?;
+            let number = parse_thousandths(number).ok_or(())?;
             ago = number.checked_mul(unit_ms).and_then(|ms| ago.checked_add(ms / 1_000)).ok_or(())?;
             rest = &unit[length..];
         }
-        if text.is_empty() { Err(()) } else { Ok(Moment::Ago(ago)) }
+        if text.is_empty() { Err(()) } else { Ok(TimeArg::Ago(ago)) }
     }
 }
 
 /// A number with at most nine decimals, in thousandths.
-fn seconds(text: &str) -> Option<u64> {
+fn parse_thousandths(text: &str) -> Option<u64> {
     let (whole, decimals) = text.split_once('.').unwrap_or((text, "0"));
     let all_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     if !all_digits(whole) || !all_digits(decimals) || decimals.len() > 9 {
@@ -138,7 +138,7 @@ fn seconds(text: &str) -> Option<u64> {
 }
 
 /// `2026-01-31`, with a time `T12:00:00.5` if there is one, and `Z`, `+02:00` or nothing (UTC) behind it.
-fn date(text: &str) -> Option<u64> {
+fn parse_date(text: &str) -> Option<u64> {
     let (day, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "00:00:00"));
     let zone = time.find(['Z', 'z', '+', '-']).unwrap_or(time.len());
     let (time, zone) = time.split_at(zone);
@@ -154,9 +154,9 @@ fn date(text: &str) -> Option<u64> {
     let (year, month, day) = (i64::from(day.next()??), i64::from(day.next()??), i64::from(day.next()??));
     let mut time = time.splitn(3, ':');
     let (hour, minute) = (time.next()?.parse::<u32>().ok()?, time.next()?.parse::<u32>().ok()?);
-    let second_ms = seconds(time.next().unwrap_or("0"))?;
-    let is_there = (1970..10_000).contains(&year) && (1..=12).contains(&month) && (1..=31).contains(&day);
-    if !is_there || hour > 23 || minute > 59 || second_ms >= 61_000 {
+    let second_ms = parse_thousandths(time.next().unwrap_or("0"))?;
+    let is_valid_date = (1970..10_000).contains(&year) && (1..=12).contains(&month) && (1..=31).contains(&day);
+    if !is_valid_date || hour > 23 || minute > 59 || second_ms >= 61_000 {
         return None;
     }
     // Days since 1970, with years that begin in March so that a leap day is their last one.
@@ -231,7 +231,7 @@ impl Exec {
             return Err(Failure::invalid("user", &self.user, "USER or USER:GROUP, each a name or a number"));
         }
         if !self.workdir.is_empty() {
-            in_machine("workdir", &self.workdir)?;
+            check_machine_path("workdir", &self.workdir)?;
         }
         let Exec { argv, stdin, env, user, workdir, terminal } = self;
         let terminal = terminal.map(|window| (window.rows, window.columns));
@@ -240,7 +240,7 @@ impl Exec {
 }
 
 /// Checks a path in a machine.
-fn in_machine(field: &str, path: &str) -> Result<(), Failure> {
+fn check_machine_path(field: &str, path: &str) -> Result<(), Failure> {
     if !path.starts_with('/') || path.len() > PATH_BYTES_MAX || path.contains('\0') {
         return Err(Failure::invalid(field, path, format!("an absolute path of at most {PATH_BYTES_MAX} bytes")));
     }
@@ -275,7 +275,7 @@ impl CopyFiles {
     /// # Errors
     /// `invalid`, with the field.
     pub fn check(self) -> Result<CopyQuery, Failure> {
-        in_machine("path", &self.path)?;
+        check_machine_path("path", &self.path)?;
         let CopyFiles { path, into, follow, unpack, owners } = self;
         Ok(CopyQuery { path, into, follow, unpack, owners })
     }
@@ -286,44 +286,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_read_as_people_give_them() {
-        for (text, moment) in [
-            ("10m", Moment::Ago(600_000)),
-            ("1h30m", Moment::Ago(5_400_000)),
-            ("1.5s", Moment::Ago(1_500)),
-            ("0", Moment::At(0)),
-            ("1700000000.25", Moment::At(1_700_000_000_250)),
-            ("1970-01-02", Moment::At(86_400_000)),
-            ("2024-02-29T12:00:00Z", Moment::At(1_709_208_000_000)),
-            ("2024-03-01T00:30:00.5+01:00", Moment::At(1_709_249_400_500)),
-            ("2026-12-31 23:59", Moment::At(1_798_761_540_000)),
+    fn relative_and_absolute_times_are_parsed() {
+        for (text, expected) in [
+            ("10m", TimeArg::Ago(600_000)),
+            ("1h30m", TimeArg::Ago(5_400_000)),
+            ("1.5s", TimeArg::Ago(1_500)),
+            ("0", TimeArg::At(0)),
+            ("1700000000.25", TimeArg::At(1_700_000_000_250)),
+            ("1970-01-02", TimeArg::At(86_400_000)),
+            ("2024-02-29T12:00:00Z", TimeArg::At(1_709_208_000_000)),
+            ("2024-03-01T00:30:00.5+01:00", TimeArg::At(1_709_249_400_500)),
+            ("2026-12-31 23:59", TimeArg::At(1_798_761_540_000)),
         ] {
-            assert_eq!(text.parse(), Ok(moment), "{text}");
+            assert_eq!(text.parse(), Ok(expected), "{text}");
         }
         for bad in ["", "m", "5y", "-1", "2024-13-01", "2024-01-01T25:00:00Z", "1969-12-31", "2024-01", "1h5"] {
-            assert_eq!(bad.parse::<Moment>(), Err(()), "{bad}");
+            assert_eq!(bad.parse::<TimeArg>(), Err(()), "{bad}");
         }
-        assert_eq!(Moment::Ago(5).at_ms(3), 0);
+        assert_eq!(TimeArg::Ago(5).at_ms(3), 0);
     }
 
     #[test]
-    fn a_plain_program_is_written_as_earlier_nodes_read_it() {
+    fn exec_is_validated_and_serializes_for_older_nodes() {
         let plain = Exec { argv: vec!["ls".into()], stdin: true, ..Exec::default() };
         assert_eq!(serde_json::to_string(&plain).unwrap(), r#"{"argv":["ls"],"stdin":true}"#);
-        let bad = |change: fn(&mut Exec)| {
+        let invalid_field = |change: fn(&mut Exec)| {
             let mut exec = plain.clone();
             change(&mut exec);
             exec.check().unwrap_err().refusal.field
         };
-        assert_eq!(bad(|exec| exec.workdir = "tmp".into()).as_deref(), Some("workdir"));
-        assert_eq!(bad(|exec| exec.user = "a:".into()).as_deref(), Some("user"));
-        assert_eq!(bad(|exec| drop(exec.env.insert("A=B".into(), String::new()))).as_deref(), Some("env"));
+        assert_eq!(invalid_field(|exec| exec.workdir = "tmp".into()).as_deref(), Some("workdir"));
+        assert_eq!(invalid_field(|exec| exec.user = "a:".into()).as_deref(), Some("user"));
+        assert_eq!(invalid_field(|exec| drop(exec.env.insert("A=B".into(), String::new()))).as_deref(), Some("env"));
     }
 
     proptest::proptest! {
         #[test]
-        fn no_moment_panics(text in "[0-9a-zTZ:.+ -]{0,30}", any in ".{0,20}") {
-            let _ = (text.parse::<Moment>(), any.parse::<Moment>());
+        fn arbitrary_time_text_does_not_panic(text in "[0-9a-zTZ:.+ -]{0,30}", any in ".{0,20}") {
+            let _ = (text.parse::<TimeArg>(), any.parse::<TimeArg>());
         }
     }
 }

@@ -6,9 +6,9 @@ use fabric::model::{self, Limit};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::Walls;
+use super::TenantPolicy;
 use crate::extract::read_value;
-use crate::failure::{Failure, in_lower_case};
+use crate::failure::{Failure, lowercase_hint};
 
 /// Parses a name that stands in `field`.
 ///
@@ -18,7 +18,7 @@ pub fn parse_name(field: &str, text: &str) -> Result<model::Name, Failure> {
     text.parse().map_err(|error: model::NameError| {
         fabric::rpc::Refusal::new("invalid", format!("{field}: {error}"))
             .field(field, text)
-            .hint(in_lower_case(text).unwrap_or_else(|| "choose another name".into()))
+            .hint(lowercase_hint(text).unwrap_or_else(|| "choose another name".into()))
             .into()
     })
 }
@@ -31,12 +31,12 @@ pub fn parse_name(field: &str, text: &str) -> Result<model::Name, Failure> {
 pub fn check_host_name(name: &model::Name) -> Result<(), Failure> {
     let name = name.as_str();
     let (digits, radix) = name.strip_prefix("0x").map_or((name, 10), |digits| (digits, 16));
-    let taken_for = match name {
+    let resolves_to = match name {
         "localhost" => "the machine that asks for it",
         _ if digits.chars().all(|digit| digit.is_digit(radix)) => "an IP address",
         _ => return Ok(()),
     };
-    let rule = format!("programs take {name:?} for {taken_for}, so that no machine can be found by it");
+    let rule = format!("programs take {name:?} for {resolves_to}, so that no machine can be found by it");
     Err(Failure::invalid("name", name, rule).hint("choose another name, such as web1"))
 }
 
@@ -74,13 +74,13 @@ impl Quota {
 
 impl From<Quota> for model::Quota {
     fn from(Quota { cpu_millis, memory_bytes, machines, volume_bytes }: Quota) -> Self {
-        model::Quota { cpu_millis, memory_bytes, machines, later: model::LaterQuota { volume_bytes } }
+        model::Quota { cpu_millis, memory_bytes, machines, later: model::QuotaExtension { volume_bytes } }
     }
 }
 
 impl From<model::Quota> for Quota {
-    fn from(model::Quota { cpu_millis, memory_bytes, machines, later }: model::Quota) -> Self {
-        Quota { cpu_millis, memory_bytes, machines, volume_bytes: later.volume_bytes }
+    fn from(model::Quota { cpu_millis, memory_bytes, machines, later: extension }: model::Quota) -> Self {
+        Quota { cpu_millis, memory_bytes, machines, volume_bytes: extension.volume_bytes }
     }
 }
 
@@ -88,7 +88,7 @@ impl From<model::Quota> for Quota {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = Used))]
-pub struct Used {
+pub struct QuotaUsage {
     /// Thousandths of a core that its machines are guaranteed.
     pub cpu_millis: u64,
     /// Bytes of memory that its machines are guaranteed.
@@ -178,11 +178,11 @@ pub struct Tenant {
     pub quota: Quota,
     /// What it uses of them.
     #[serde(default)]
-    pub used: Used,
+    pub used: QuotaUsage,
     /// What keeps it apart from other tenants.
     #[serde(default)]
     #[serde(rename = "walls")]
-    pub walls: Walls,
+    pub policy: TenantPolicy,
     /// When it was made.
     pub created_ms: u64,
     /// Its revision, as in the ETag.
@@ -195,8 +195,8 @@ impl From<model::TenantRecord> for Tenant {
             name: record.name.to_string(),
             parent: record.parent.map(|parent| parent.to_string()),
             quota: record.quota.into(),
-            used: Used::default(),
-            walls: Walls::default(),
+            used: QuotaUsage::default(),
+            policy: TenantPolicy::default(),
             created_ms: record.created_ms,
             revision: record.revision,
         }
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_limits_that_are_named_change() {
+    fn update_changes_only_the_listed_limits() {
         let limits = |quota: Value| serde_json::from_value::<UpdateTenant>(json!({ "quota": quota })).unwrap().limits();
         let changed = limits(json!({ "machines": 3, "memory_bytes": null })).unwrap();
         assert_eq!(changed, [Limit::MemoryBytes(None), Limit::Machines(Some(3))]);
@@ -220,8 +220,8 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_gets_no_name_that_means_something_else() {
-        for (name, good) in [
+    fn numeric_and_localhost_machine_names_are_rejected() {
+        for (name, is_valid) in [
             ("web", true),
             ("0day", true),
             ("1-2", true),
@@ -230,14 +230,14 @@ mod tests {
             ("1234", false),
             ("0x7f000001", false),
         ] {
-            let checked = check_host_name(&name.parse().unwrap());
-            assert_eq!(checked.is_ok(), good, "{name}");
-            assert!(checked.err().is_none_or(|failure| failure.refusal.message.contains(name)), "{name}");
+            let result = check_host_name(&name.parse().unwrap());
+            assert_eq!(result.is_ok(), is_valid, "{name}");
+            assert!(result.err().is_none_or(|failure| failure.refusal.message.contains(name)), "{name}");
         }
     }
 
     #[test]
-    fn capitals_alone_are_named() {
+    fn lowercase_hint_appears_only_if_case_is_the_problem() {
         assert_eq!(parse_name("node", "N1").unwrap_err().refusal.hint.as_deref(), Some("names are in lower case: n1"));
         assert_eq!(parse_name("node", "N_1").unwrap_err().refusal.hint.as_deref(), Some("choose another name"));
     }

@@ -4,7 +4,7 @@ use fabric::limits::{TOKEN_TTL_MAX, TOKEN_USES_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::Role;
-use crate::backend::views::{MadeToken, NewToken, TokenView};
+use crate::backend::views::{IssuedJoinToken, NewToken, TokenView};
 use crate::failure::Failure;
 
 /// A token to be made.
@@ -79,7 +79,7 @@ impl From<TokenView> for Token {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = NewTokenAnswer))]
-pub struct NewTokenAnswer {
+pub struct NewTokenResponse {
     /// The token.
     pub token: String,
     /// The command that joins a node with it.
@@ -94,12 +94,12 @@ pub struct NewTokenAnswer {
     pub uses_left: u32,
 }
 
-impl From<MadeToken> for NewTokenAnswer {
-    fn from(made: MadeToken) -> Self {
-        let join = format!("smartnode join {} --token {}", made.peers.join(" "), made.token);
-        let view = Token::from(made.view);
-        NewTokenAnswer {
-            token: made.token,
+impl From<IssuedJoinToken> for NewTokenResponse {
+    fn from(created: IssuedJoinToken) -> Self {
+        let join = format!("smartnode join {} --token {}", created.peers.join(" "), created.token);
+        let view = Token::from(created.view);
+        NewTokenResponse {
+            token: created.token,
             join,
             id: view.id,
             role: view.role,

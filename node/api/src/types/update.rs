@@ -10,7 +10,7 @@ use super::{Machine, MachineSpec};
 use crate::extract::read_value;
 
 /// Fields of a spec that hold at once, also while the machine runs. Any other one needs a restart.
-const AT_ONCE: [&str; 12] = [
+const LIVE_FIELDS: [&str; 12] = [
     "burst_cpu_millis",
     "burst_memory_bytes",
     "cpu_millis",
@@ -47,7 +47,7 @@ pub struct UpdateMachine {
 
 impl UpdateMachine {
     /// Whether it asks for nothing but other labels.
-    pub fn is_of_labels(&self) -> bool {
+    pub fn is_labels_only(&self) -> bool {
         self.spec.is_empty() && !self.pull
     }
 
@@ -56,12 +56,12 @@ impl UpdateMachine {
     /// # Errors
     /// As for a spec that is read: for unknown fields and wrong types.
     pub fn applied_to(&self, spec: &MachineSpec) -> serde_json::Result<MachineSpec> {
-        let mut whole = serde_json::to_value(spec)?;
+        let mut merged = serde_json::to_value(spec)?;
         if let Some(labels) = &self.labels {
-            whole["labels"] = serde_json::to_value(labels)?;
+            merged["labels"] = serde_json::to_value(labels)?;
         }
-        merge(&mut whole, &Value::Object(self.spec.clone().into_iter().collect()));
-        read_value(whole)
+        merge(&mut merged, &Value::Object(self.spec.clone().into_iter().collect()));
+        read_value(merged)
     }
 }
 
@@ -83,15 +83,15 @@ pub(super) fn merge(target: &mut Value, patch: &Value) {
 /// The JSON merge patch (RFC 7386) that turns `old` into `new`: null removes a field.
 pub fn difference(old: &Value, new: &Value) -> Value {
     let (Value::Object(old), Value::Object(new)) = (old, new) else { return new.clone() };
-    let gone = old.keys().filter(|field| !new.contains_key(*field)).map(|field| (field.clone(), Value::Null));
+    let removed = old.keys().filter(|field| !new.contains_key(*field)).map(|field| (field.clone(), Value::Null));
     let changed = new.iter().filter(|(field, value)| old.get(*field) != Some(*value));
     let changed =
         changed.map(|(field, value)| (field.clone(), difference(old.get(field).unwrap_or(&Value::Null), value)));
-    Value::Object(gone.chain(changed).collect())
+    Value::Object(removed.chain(changed).collect())
 }
 
 /// Names of the fields that differ.
-pub(super) fn changed(old: &Map<String, Value>, new: &Map<String, Value>) -> Vec<String> {
+pub(super) fn changed_fields(old: &Map<String, Value>, new: &Map<String, Value>) -> Vec<String> {
     let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
     names.into_iter().filter(|name| old.get(*name) != new.get(*name)).cloned().collect()
 }
@@ -115,7 +115,7 @@ impl Changes {
             Ok(Value::Object(fields)) => fields,
             _ => Map::new(),
         };
-        let changed = changed(&fields(old), &fields(new)).into_iter();
+        let changed = changed_fields(&fields(old), &fields(new)).into_iter();
         // A guest sees its caps, or else its guarantees.
         let cpus = |spec: &MachineSpec| spec.burst_cpu_millis.unwrap_or(spec.cpu_millis).div_ceil(1000).max(1);
         let memory = |spec: &MachineSpec| spec.burst_memory_bytes.unwrap_or(spec.memory_bytes) >> 20;
@@ -123,8 +123,8 @@ impl Changes {
             (name.ends_with("cpu_millis") && cpus(old) != cpus(new))
                 || (name.ends_with("memory_bytes") && memory(old) != memory(new))
         };
-        let (at_once, by_restart) =
-            changed.partition(|name| AT_ONCE.contains(&name.as_str()) && (new.kind.is_default() || !is_hardware(name)));
+        let (at_once, by_restart) = changed
+            .partition(|name| LIVE_FIELDS.contains(&name.as_str()) && (new.kind.is_default() || !is_hardware(name)));
         Changes { at_once, by_restart, new_disk: false }
     }
 }
@@ -174,9 +174,9 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_merged_and_null_takes_a_value_away() {
-        let asked = json!({"spec": {"env": {"A": null, "C": "3"}, "command": ["/bin/ls"], "burst_cpu_millis": null}});
-        let new = update(asked).applied_to(&spec()).unwrap();
+    fn fields_are_merged_and_null_removes_a_value() {
+        let patch = json!({"spec": {"env": {"A": null, "C": "3"}, "command": ["/bin/ls"], "burst_cpu_millis": null}});
+        let new = update(patch).applied_to(&spec()).unwrap();
         let env: Vec<_> = new.env.iter().map(|(key, value)| format!("{key}={value}")).collect();
         assert_eq!(
             (env, new.command, new.burst_cpu_millis),
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_merges_into_what_it_was_made_for() {
+    fn merging_a_difference_yields_the_new_value() {
         let old = serde_json::json!({"env": {"A": "1", "B": "2"}, "domains": ["a.example"], "image": "x"});
         let new = serde_json::json!({"env": {"B": "3"}, "user": "5", "image": "x"});
         let (patch, mut merged) = (difference(&old, &new), old);
@@ -199,26 +199,26 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_a_restart_is_told_apart() {
+    fn changes_are_split_into_live_and_restart_fields() {
         let changes = |body| {
             let update = update(body);
             let Changes { at_once, by_restart, .. } = Changes::between(&spec(), &update.applied_to(&spec()).unwrap());
             (at_once.join(" "), by_restart.join(" "))
         };
-        let asked =
+        let patch =
             json!({"spec": {"memory_bytes": 1 << 30, "workdir": "/srv", "env": {"A": "2"}, "restart": "never"}});
-        assert_eq!(changes(asked), ("memory_bytes restart".into(), "env workdir".into()));
+        assert_eq!(changes(patch), ("memory_bytes restart".into(), "env workdir".into()));
         assert_eq!(changes(json!({"labels": {"a": "b"}})), ("labels".into(), String::new()));
         assert_eq!(changes(json!({"spec": {"env": {"A": "1"}}})), (String::new(), String::new()), "it is so already");
     }
 
     #[test]
-    fn fields_that_hold_at_once_are_those_of_a_spec() {
+    fn live_fields_exist_in_the_spec() {
         let spec = MachineSpec { burst_memory_bytes: Some(1), node: Some("n1".into()), ..spec() };
         let (firewall, domains) = (vec!["deny in any".into()], vec!["a.example".into()]);
         let all = serde_json::to_value(MachineSpec { firewall, domains, ..spec }).unwrap();
         // A field at its default is not serialised.
-        let missing: Vec<_> = AT_ONCE.iter().filter(|name| all.get(name).is_none()).collect();
+        let missing: Vec<_> = LIVE_FIELDS.iter().filter(|name| all.get(name).is_none()).collect();
         assert_eq!(missing, [&"on_loss"]);
     }
 }

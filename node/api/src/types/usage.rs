@@ -87,7 +87,7 @@ pub struct UsageReport {
 }
 
 /// Millionths as a decimal number, with two digits behind the point or as many as it needs.
-pub fn money(micros: u64) -> String {
+pub fn format_money(micros: u64) -> String {
     let fraction = format!("{:06}", micros % 1_000_000);
     format!("{}.{:0<2}", micros / 1_000_000, fraction.trim_end_matches('0'))
 }

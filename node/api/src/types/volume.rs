@@ -3,17 +3,17 @@
 use std::fmt;
 
 use fabric::ids::NodeId;
-use fabric::model::{self, BackupPlan, Name, Outside, VOLUME_BYTES, VOLUME_EVERY_MS};
+use fabric::model::{self, BackupPlan, ExternalSource, Name, VOLUME_BYTES_DEFAULT, VOLUME_SYNC_INTERVAL_MS};
 use serde::{Deserialize, Serialize};
 
 use super::parse_name;
 use crate::failure::Failure;
 
 fn size_bytes() -> u64 {
-    VOLUME_BYTES
+    VOLUME_BYTES_DEFAULT
 }
 fn every_ms() -> u64 {
-    VOLUME_EVERY_MS
+    VOLUME_SYNC_INTERVAL_MS
 }
 pub(super) fn day_ms() -> u64 {
     86_400_000
@@ -115,7 +115,7 @@ pub struct VolumeDamage {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, schema(as = BackupPlace))]
-pub struct BackupPlace {
+pub struct BackupTarget {
     /// A directory of the volume's node, or `s3://BUCKET/PREFIX`.
     pub to: String,
     /// Address of the bucket's server, unless it is Amazon's.
@@ -139,7 +139,7 @@ pub struct BackupPlace {
     pub write_key: String,
 }
 
-impl fmt::Debug for BackupPlace {
+impl fmt::Debug for BackupTarget {
     /// Secrets never reach a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BackupPlace").field("to", &self.to).finish_non_exhaustive()
@@ -155,7 +155,7 @@ pub struct BackUpVolume {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub group: bool,
     /// Where to.
-    pub place: BackupPlace,
+    pub place: BackupTarget,
     /// Keep the last so many backups of the volume there, and remove others; absent keeps all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<u32>,
@@ -178,7 +178,7 @@ pub struct ScheduleBackups {
     pub group: bool,
     /// Where to; absent ends it. The ledger keeps this encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub place: Option<BackupPlace>,
+    pub place: Option<BackupTarget>,
     /// Time between two backups, milliseconds.
     #[serde(default = "day_ms")]
     pub every_ms: u64,
@@ -214,7 +214,7 @@ pub struct VolumeBackups {
 
 impl From<BackupPlan> for VolumeBackups {
     fn from(plan: BackupPlan) -> Self {
-        let BackupPlan { to, every_ms, keep, last_ms, problem, .. } = plan;
+        let BackupPlan { target: to, interval_ms: every_ms, keep, last_ms, problem, .. } = plan;
         VolumeBackups { to, every_ms, keep, last_ms, problem }
     }
 }
@@ -227,7 +227,7 @@ pub enum VolumeChange {
         /// Sizes and times, with their limits checked.
         new: CreateVolume,
         /// The volume that it is made of.
-        of: Option<Name>,
+        source: Option<Name>,
     },
     /// Change it.
     Update(UpdateVolume),
@@ -265,19 +265,19 @@ impl CreateVolume {
     }
 
     /// Whether its content is outside of what nodes keep.
-    pub fn is_outside(&self) -> bool {
+    pub fn is_external(&self) -> bool {
         self.host_path.is_some() || self.nfs.is_some()
     }
 
     /// Checks the place of a volume that no node keeps.
-    fn check_outside(&self) -> Result<(), Failure> {
+    fn check_external(&self) -> Result<(), Failure> {
         let refuse = |field, value: &dyn ToString, rule: &str| Err(Failure::invalid(field, value.to_string(), rule));
-        let outside = match (&self.host_path, &self.nfs, &self.node) {
+        let external = match (&self.host_path, &self.nfs, &self.node) {
             (None, None, None) => return Ok(()),
             (None, None, Some(node)) => return refuse("node", node, "only together with host_path"),
             (Some(_), None, None) => return refuse("node", &"", "the name of the node that has the directory"),
-            (Some(path), None, Some(_)) => Outside::HostPath { node: NodeId::default(), path: path.clone() },
-            (None, Some(export), None) => Outside::Nfs(export.clone()),
+            (Some(path), None, Some(_)) => ExternalSource::HostPath { node: NodeId::default(), path: path.clone() },
+            (None, Some(export), None) => ExternalSource::Nfs(export.clone()),
             (_, Some(export), _) => return refuse("nfs", export, "only without host_path and node"),
         };
         if self.copies > 0 {
@@ -286,7 +286,7 @@ impl CreateVolume {
         if let Some(of) = &self.of {
             return refuse("of", of, "only for volumes that nodes keep");
         }
-        Ok(model::check_outside(&outside)?)
+        Ok(model::check_external_source(&external)?)
     }
 
     /// Its name and the change, with all limits checked.
@@ -296,15 +296,15 @@ impl CreateVolume {
     pub fn into_domain(self) -> Result<(Name, VolumeChange), Failure> {
         let new = CreateVolume { size_bytes: model::volume_size(self.size_bytes), ..self };
         model::check_volume(new.size_bytes, new.copies, new.every_ms)?;
-        new.check_outside()?;
-        let of = new.of.as_deref().map(|of| parse_name("of", of)).transpose()?;
+        new.check_external()?;
+        let source = new.of.as_deref().map(|source| parse_name("of", source)).transpose()?;
         if new.group && !new.snapshot {
             return Err(Failure::invalid("group", "true", "only together with snapshot"));
         }
-        if new.snapshot && of.is_none() {
+        if new.snapshot && source.is_none() {
             return Err(Failure::invalid("of", "", "the volume that a snapshot is of"));
         }
-        Ok((parse_name("name", &new.name)?, VolumeChange::Create { new, of }))
+        Ok((parse_name("name", &new.name)?, VolumeChange::Create { new, source }))
     }
 }
 
@@ -418,26 +418,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_is_asked_for_by_its_name_alone() {
-        let asked: CreateVolume = serde_json::from_str(r#"{"name":"data"}"#).unwrap();
-        assert_eq!(asked, CreateVolume::named("data"));
+    fn volume_request_needs_only_a_name() {
+        let request: CreateVolume = serde_json::from_str(r#"{"name":"data"}"#).unwrap();
+        assert_eq!(request, CreateVolume::named("data"));
         assert!(
-            matches!(asked.into_domain(), Ok((name, VolumeChange::Create { of: None, .. })) if name.as_str() == "data")
+            matches!(request.into_domain(), Ok((name, VolumeChange::Create { source: None, .. })) if name.as_str() == "data")
         );
         let scheduled: ScheduleBackups = serde_json::from_str("{}").unwrap();
         assert_eq!(
             scheduled,
             ScheduleBackups { place: None, every_ms: 86_400_000, keep: 7, before: vec![], after: vec![], group: false }
         );
-        let lost = CreateVolume { snapshot: true, ..CreateVolume::named("before") };
-        assert_eq!(lost.into_domain().unwrap_err().refusal.field.as_deref(), Some("of"));
+        let without_source = CreateVolume { snapshot: true, ..CreateVolume::named("before") };
+        assert_eq!(without_source.into_domain().unwrap_err().refusal.field.as_deref(), Some("of"));
     }
 
     #[test]
-    fn a_volume_is_in_one_place() {
-        let of = |text: &str| serde_json::from_str::<CreateVolume>(text).unwrap().into_domain();
-        assert!(of(r#"{"name":"media","host_path":"/srv/media","node":"nas"}"#).is_ok());
-        assert!(of(r#"{"name":"media","nfs":"nas:/media"}"#).is_ok());
+    fn conflicting_external_volume_fields_are_rejected() {
+        let parse = |text: &str| serde_json::from_str::<CreateVolume>(text).unwrap().into_domain();
+        assert!(parse(r#"{"name":"media","host_path":"/srv/media","node":"nas"}"#).is_ok());
+        assert!(parse(r#"{"name":"media","nfs":"nas:/media"}"#).is_ok());
         for (text, field) in [
             (r#"{"name":"media","host_path":"/srv/media"}"#, "node"),
             (r#"{"name":"media","node":"nas"}"#, "node"),
@@ -447,7 +447,7 @@ mod tests {
             (r#"{"name":"media","nfs":"nas:/media","host_path":"/srv","node":"nas"}"#, "nfs"),
             (r#"{"name":"media","nfs":"nas"}"#, "nfs"),
         ] {
-            assert_eq!(of(text).unwrap_err().refusal.field.as_deref(), Some(field), "{text}");
+            assert_eq!(parse(text).unwrap_err().refusal.field.as_deref(), Some(field), "{text}");
         }
     }
 }

@@ -4,31 +4,31 @@ use fabric::model::{Health, MachineState, MachineStatus, Restart, is_host_interr
 
 /// Readiness of the present run of a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Readiness {
     /// It stays up, or passes its health check.
     Ready,
     /// Not known yet.
-    Open,
+    Pending,
     /// It is not ready, with the reason in the user's words. As a rule the machine is started again, and may be ready
     /// later.
-    Fails(String),
+    Failing(String),
 }
 
 /// Judges the present run of a machine.
-pub fn judge(status: &MachineStatus) -> Verdict {
-    let tells = status.details.ready == Some(false);
+pub fn evaluate(status: &MachineStatus) -> Readiness {
+    let reports_unready = status.details.ready == Some(false);
     let code = status.exit_code.map_or_else(String::new, |code| format!("its program ended with {code}"));
     let why = || status.reason.clone().unwrap_or(code);
     match status.state {
         // A node of an earlier version does not report readiness, only that the machine runs.
-        MachineState::Running if !tells => Verdict::Ready,
-        MachineState::Running if status.details.health == Some(Health::Unhealthy) => Verdict::Fails(why()),
-        MachineState::Restarting if was_interrupted(status) => Verdict::Open,
+        MachineState::Running if !reports_unready => Readiness::Ready,
+        MachineState::Running if status.details.health == Some(Health::Unhealthy) => Readiness::Failing(why()),
+        MachineState::Restarting if was_interrupted(status) => Readiness::Pending,
         // The supervisor is alive and has seen the program end, so the program failed and not the host.
-        MachineState::Running | MachineState::Restarting if tells && status.exit_code.is_some() => {
-            Verdict::Fails(why())
+        MachineState::Running | MachineState::Restarting if reports_unready && status.exit_code.is_some() => {
+            Readiness::Failing(why())
         }
-        _ => Verdict::Open,
+        _ => Readiness::Pending,
     }
 }
 
@@ -56,28 +56,28 @@ mod tests {
     #[test]
     fn a_machine_is_ready_once_it_has_stayed_up() {
         use MachineState::{Preparing, Restarting, Running};
-        let fails = Verdict::Fails("its program ended with 3".to_owned());
-        for (state, ready, code, verdict) in [
-            (Preparing, Some(false), None, Verdict::Open),
-            (Running, Some(false), None, Verdict::Open),
-            (Running, Some(true), None, Verdict::Ready),
-            (Running, None, None, Verdict::Ready),
-            (Restarting, Some(false), Some(3), fails.clone()),
-            (Running, Some(false), Some(3), fails),
+        let failing = Readiness::Failing("its program ended with 3".to_owned());
+        for (state, ready, code, expected) in [
+            (Preparing, Some(false), None, Readiness::Pending),
+            (Running, Some(false), None, Readiness::Pending),
+            (Running, Some(true), None, Readiness::Ready),
+            (Running, None, None, Readiness::Ready),
+            (Restarting, Some(false), Some(3), failing.clone()),
+            (Running, Some(false), Some(3), failing),
             // It crashed long ago, and is well since.
-            (Running, Some(true), Some(3), Verdict::Ready),
+            (Running, Some(true), Some(3), Readiness::Ready),
             // Its supervisor was killed.
-            (Restarting, None, Some(137), Verdict::Open),
+            (Restarting, None, Some(137), Readiness::Pending),
         ] {
-            assert_eq!(judge(&status(state, ready, code)), verdict, "{state:?} {ready:?} {code:?}");
+            assert_eq!(evaluate(&status(state, ready, code)), expected, "{state:?} {ready:?} {code:?}");
         }
     }
 
     #[test]
-    fn an_unhealthy_one_is_not_waited_for() {
-        let mut sick = status(MachineState::Running, Some(false), None);
-        (sick.details.health, sick.reason) = (Some(Health::Unhealthy), Some("no answer".into()));
-        assert_eq!(judge(&sick), Verdict::Fails("no answer".into()));
+    fn unhealthy_machine_fails_the_wait() {
+        let mut unhealthy = status(MachineState::Running, Some(false), None);
+        (unhealthy.details.health, unhealthy.reason) = (Some(Health::Unhealthy), Some("no answer".into()));
+        assert_eq!(evaluate(&unhealthy), Readiness::Failing("no answer".into()));
     }
 
     #[test]
@@ -94,7 +94,7 @@ mod tests {
 
             down.state = MachineState::Restarting;
             down.reason = Some(format!("{reason}; attempt 1 now"));
-            assert_eq!(judge(&down) != Verdict::Open, is_crash, "{reason}");
+            assert_eq!(evaluate(&down) != Readiness::Pending, is_crash, "{reason}");
         }
     }
 }

@@ -51,9 +51,10 @@ fn largest(count: usize, size: &dyn Fn(usize) -> usize) -> usize {
 
 impl CallerLog {
     fn add(&mut self, mut entry: DeniedRequest) {
-        if let Some(index) = self.entries.iter().position(|known| is_repeat(known, &entry)) {
-            let known = self.entries.remove(index);
-            entry = DeniedRequest { count: known.count.saturating_add(entry.count), last_ms: entry.last_ms, ..known };
+        if let Some(index) = self.entries.iter().position(|existing| is_repeat(existing, &entry)) {
+            let existing = self.entries.remove(index);
+            entry =
+                DeniedRequest { count: existing.count.saturating_add(entry.count), last_ms: entry.last_ms, ..existing };
         }
         self.entries.push(entry);
         if self.entries.len() > CALLER_ENTRIES_MAX {
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_keeps_other_callers_other_statuses_and_its_total() {
+    fn flood_preserves_other_callers_statuses_and_totals() {
         let mut log = DenialLog::default();
         log.add(denied("a", "anna", 0));
         log.add(DeniedRequest { status: 403, ..denied("a", "flood", 0) });

@@ -16,9 +16,9 @@ use futures_util::stream::{self, StreamExt};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api::backend::{Backend, DenialBackend, DenialQuery, Liveness, Page, Result};
 use smartnode_api::types::DeniedRequest;
-use smartnode_member::asks;
 use smartnode_member::cluster::pause;
 use smartnode_member::liveness::liveness;
+use smartnode_member::rpc;
 use smartnode_member::starting::{Starting, started};
 use smartnode_storage::stream::blocking;
 
@@ -103,8 +103,8 @@ pub fn register(router: &mut Router, starting: &Starting<NodeBackend>) {
 }
 
 async fn serve(starting: Starting<NodeBackend>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {
-    asks::operator(peer)?;
-    Ok(wire::encode(&started(&starting)?.local_denials(&asks::read(&body)?)))
+    rpc::require_voter(peer)?;
+    Ok(wire::encode(&started(&starting)?.local_denials(&rpc::read(&body)?)))
 }
 
 impl NodeBackend {
@@ -139,7 +139,7 @@ impl NodeBackend {
         if level < DENIALS_LEVEL || liveness(&self.cluster, node).0 == Liveness::Down {
             return None;
         }
-        asks::read(&self.cluster.call(node, DENIALS, wire::encode(request), QUERY_TIMEOUT).await.ok()?).ok()
+        rpc::read(&self.cluster.call(node, DENIALS, wire::encode(request), QUERY_TIMEOUT).await.ok()?).ok()
     }
 }
 

@@ -6,11 +6,11 @@ use async_trait::async_trait;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use smartnode_api::backend::{Backend, Result};
-use smartnode_api::direct::{Direct, Method};
+use smartnode_api::direct::{DirectClient, Method};
 use smartnode_api::failure::Failure;
 use smartnode_api::limits::{API_BODY_BYTES_MAX, API_JSON_ALLOWANCE_BYTES, API_REQUEST_TIMEOUT};
 use smartnode_api::types::Problem;
-use smartnode_outward::target::Commands;
+use smartnode_outward::target::CommandHandler;
 
 use crate::NodeBackend;
 
@@ -24,36 +24,36 @@ struct Request {
 }
 
 impl NodeBackend {
-    async fn carry_out_command(&self, id: Option<&str>, request: std::result::Result<Vec<u8>, u64>) -> Result<Value> {
+    async fn execute_command(&self, id: Option<&str>, request: std::result::Result<Vec<u8>, u64>) -> Result<Value> {
         let request = request.map_err(|bytes| {
             Failure::invalid("command", bytes, format!("{bytes} bytes exceed the limit of {API_BODY_BYTES_MAX} bytes"))
         })?;
         fabric::json::check_memory(&request, API_JSON_ALLOWANCE_BYTES)
             .map_err(|error| Failure::new("too-large", format!("command: {error}")))?;
-        let read = serde_json::from_slice(&request).ok();
-        let Request { token, method, path, body } =
-            read.ok_or_else(|| Failure::invalid("command", "...", "JSON with token, method, path, and perhaps body"))?;
+        let parsed = serde_json::from_slice(&request).ok();
+        let Request { token, method, path, body } = parsed
+            .ok_or_else(|| Failure::invalid("command", "...", "JSON with token, method, path, and perhaps body"))?;
         let method: Method =
             method.to_uppercase().parse().map_err(|_| Failure::invalid("method", &method, "a method of HTTP"))?;
-        let direct = Direct::new(Arc::new(self.clone()), self.authenticate(&token, None).await?);
+        let direct = DirectClient::new(Arc::new(self.clone()), self.authenticate(&token, None).await?);
         let body = body.map(|body| body.to_string()).unwrap_or_default();
-        let answer = tokio::time::timeout(API_REQUEST_TIMEOUT, direct.ask(method, &path, body.into(), id)).await;
-        let answer = answer.map_err(|_| Failure::timeout("this command", API_REQUEST_TIMEOUT))??;
-        Ok(serde_json::from_slice(&answer).unwrap_or_else(|_| json!(String::from_utf8_lossy(&answer))))
+        let response = tokio::time::timeout(API_REQUEST_TIMEOUT, direct.request(method, &path, body.into(), id)).await;
+        let response = response.map_err(|_| Failure::timeout("this command", API_REQUEST_TIMEOUT))??;
+        Ok(serde_json::from_slice(&response).unwrap_or_else(|_| json!(String::from_utf8_lossy(&response))))
     }
 }
 
 #[async_trait]
-impl Commands for NodeBackend {
+impl CommandHandler for NodeBackend {
     fn request_bytes_max(&self) -> usize {
         API_BODY_BYTES_MAX
     }
 
-    async fn answer(&self, id: Option<&str>, request: std::result::Result<Vec<u8>, u64>) -> Vec<u8> {
-        let answer = match self.carry_out_command(id, request).await {
+    async fn handle(&self, id: Option<&str>, request: std::result::Result<Vec<u8>, u64>) -> Vec<u8> {
+        let response = match self.execute_command(id, request).await {
             Ok(body) => json!({ "ok": true, "body": body }),
             Err(failure) => json!({ "ok": false, "problem": Problem::from(&failure) }),
         };
-        answer.to_string().into_bytes()
+        response.to_string().into_bytes()
     }
 }

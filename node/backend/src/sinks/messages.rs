@@ -6,10 +6,10 @@ use raft_store::state::{AuditEntry, PolicyRecord, State};
 use serde_json::{Value, json};
 use smartnode_api::redact::Redaction;
 use smartnode_api::types::Event;
-use smartnode_outward::forms::{Message, Tone};
+use smartnode_outward::formats::{Message, Severity};
 use smartnode_storage::logs::LogChunkV1;
 
-use crate::happenings::told;
+use crate::events::from_audit;
 
 /// Entries of the audit that are read at once, and entries with records of usage.
 const READ_MAX: [usize; 2] = [512, 4];
@@ -30,38 +30,38 @@ fn has_kind(sink: &Sink, kind: &str) -> bool {
     sink.kinds.is_empty() || sink.kinds.iter().any(fits)
 }
 
-fn of_event(id: String, topic: &'static str, event: Event) -> Message {
-    let tone = if event.kind == "unwell" { Tone::Bad } else { Tone::Plain };
+fn from_event(id: String, topic: &'static str, event: Event) -> Message {
+    let severity = if event.kind == "unwell" { Severity::Error } else { Severity::Info };
     let data = json!({ "message": event.message, "actor": event.actor });
     let Event { at_ms, kind, tenant, subject, message: text, .. } = event;
-    Message { id, at_ms, topic, kind, tenant, subject, text, tone, data }
+    Message { id, at_ms, topic, kind, tenant, subject, text, severity, data }
 }
 
-fn of_audit(id: String, entry: &AuditEntry) -> Message {
+fn from_audit_entry(id: String, entry: &AuditEntry) -> Message {
     Message {
         id: id + "-audit",
         at_ms: entry.at_ms,
         topic: "audit",
         kind: entry.verb.clone(),
         tenant: entry.tenant.as_ref().map(ToString::to_string),
-        subject: entry.about.clone(),
-        text: format!("{}: {} {}: {}", entry.subject, entry.verb, entry.about, entry.result),
-        tone: Tone::Plain,
-        data: serde_json::from_str(&smartnode_backup::audit::line(entry)).unwrap_or_default(),
+        subject: entry.target.clone(),
+        text: format!("{}: {} {}: {}", entry.subject, entry.verb, entry.target, entry.result),
+        severity: Severity::Info,
+        data: serde_json::from_str(&smartnode_backup::audit::to_line(entry)).unwrap_or_default(),
     }
 }
 
-fn of_usage(record: &UsageRecord) -> Message {
+fn from_usage(record: &UsageRecord) -> Message {
     let counted = Meter::ALL.into_iter().zip(record.amounts).filter(|(_, amount)| *amount > 0);
     Message {
         id: record.id(),
         at_ms: record.hour.saturating_mul(HOUR_MS),
         topic: "usage",
-        kind: record.kind.word().to_owned(),
+        kind: record.kind.as_str().to_owned(),
         tenant: Some(record.tenant.to_string()),
         subject: record.name.clone(),
         data: Value::Object(
-            counted.map(|(meter, amount)| (meter.word().to_owned(), json!(meter.quantity(amount)))).collect(),
+            counted.map(|(meter, amount)| (meter.as_str().to_owned(), json!(meter.quantity(amount)))).collect(),
         ),
         ..Message::default()
     }
@@ -70,11 +70,15 @@ fn of_usage(record: &UsageRecord) -> Message {
 /// A message of the cluster about itself.
 pub fn notice(id: String, at_ms: u64, kind: &str, subject: &str, text: String) -> Message {
     let (cursor, kind, subject) = (String::new(), kind.to_owned(), subject.to_owned());
-    of_event(id, "alarm", Event { cursor, at_ms, kind, tenant: None, subject, node: None, actor: None, message: text })
+    from_event(
+        id,
+        "alarm",
+        Event { cursor, at_ms, kind, tenant: None, subject, node: None, actor: None, message: text },
+    )
 }
 
 /// The lines of a chunk.
-pub fn of_log<'a>(tenant: &'a Name, chunk: &'a LogChunkV1) -> impl Iterator<Item = Message> + 'a {
+pub fn from_log<'a>(tenant: &'a Name, chunk: &'a LogChunkV1) -> impl Iterator<Item = Message> + 'a {
     chunk.lines.iter().map(move |line| Message {
         id: format!("{}-{:x}-{:x}", chunk.machine, line.at_ms, line.ordinal),
         at_ms: line.at_ms,
@@ -95,50 +99,54 @@ pub fn unsent(
     redaction: Option<&Redaction>,
 ) -> Unsent {
     let Some(sink) = record.sink() else { return Unsent::default() };
-    let (gets, id) = (|topic| sink.topics.contains(&topic), |index: u64| format!("{epoch:x}-{index:x}"));
+    let (subscribes, id) = (|topic| sink.topics.contains(&topic), |index: u64| format!("{epoch:x}-{index:x}"));
     let is_own = |tenant: &Name| record.key.tenant.as_ref().is_none_or(|root| state.is_within(tenant, root));
     let entries: Vec<&AuditEntry> =
         state.audit_since(cursor.max(state.audit_oldest())).into_iter().flatten().take(READ_MAX[0]).collect();
-    let closed: Vec<_> =
-        state.metering.waiting.iter().filter(|it| gets(Topic::Usage) && it.index > cursor).take(READ_MAX[1]).collect();
+    let closed: Vec<_> = state
+        .metering
+        .undelivered
+        .iter()
+        .filter(|it| subscribes(Topic::Usage) && it.index > cursor)
+        .take(READ_MAX[1])
+        .collect();
     let ends =
         [entries.get(READ_MAX[0] - 1).map(|last| last.index), closed.get(READ_MAX[1] - 1).map(|last| last.index)];
     let read_to = ends.into_iter().flatten().min().unwrap_or(state.settings.index).max(cursor);
     let mut messages = Vec::new();
-    if cursor < state.audit_oldest() && [Topic::Alarms, Topic::Events, Topic::Audit].into_iter().any(gets) {
-        let (words, oldest) =
+    if cursor < state.audit_oldest() && [Topic::Alarms, Topic::Events, Topic::Audit].into_iter().any(subscribes) {
+        let (text, oldest) =
             ("this sink was away for too long, and has missed messages".to_owned(), state.audit_oldest());
-        messages.push((cursor + 1, notice(id(oldest) + "-gap", state.now_ms(), "gap", &record.key.name, words)));
+        messages.push((cursor + 1, notice(id(oldest) + "-gap", state.now_ms(), "gap", &record.key.name, text)));
     }
     for entry in entries.iter().filter(|entry| entry.index <= read_to) {
         // An earlier tenant of that name was somebody else's.
-        let was_there = |tenant: &Name| state.tenants.get(tenant).is_some_and(|it| it.created_ms <= entry.at_ms);
-        if record.key.tenant.is_some()
-            && !entry.tenant.as_ref().is_some_and(|tenant| is_own(tenant) && was_there(tenant))
+        let existed = |tenant: &Name| state.tenants.get(tenant).is_some_and(|it| it.created_ms <= entry.at_ms);
+        if record.key.tenant.is_some() && !entry.tenant.as_ref().is_some_and(|tenant| is_own(tenant) && existed(tenant))
         {
             continue;
         }
         let at_ms = state.time_of(entry.at_ms);
-        if gets(Topic::Audit) && has_kind(sink, &entry.verb) {
-            messages.push((entry.index, Message { at_ms, ..of_audit(id(entry.index), entry) }));
+        if subscribes(Topic::Audit) && has_kind(sink, &entry.verb) {
+            messages.push((entry.index, Message { at_ms, ..from_audit_entry(id(entry.index), entry) }));
         }
-        let Some(event) = told(entry, |node| state.name_of(node)).map(Event::from) else { continue };
+        let Some(event) = from_audit(entry, |node| state.name_of(node)).map(Event::from) else { continue };
         let topic = match entry.verb.as_str() {
-            "test-sink" if (&entry.tenant, &entry.about) == (&record.key.tenant, &record.key.name) => "event",
-            "begin-trouble" | "end-trouble" if gets(Topic::Alarms) => "alarm",
-            _ if gets(Topic::Events) && has_kind(sink, &event.kind) => "event",
+            "test-sink" if (&entry.tenant, &entry.target) == (&record.key.tenant, &record.key.name) => "event",
+            "begin-trouble" | "end-trouble" if subscribes(Topic::Alarms) => "alarm",
+            _ if subscribes(Topic::Events) && has_kind(sink, &event.kind) => "event",
             _ => continue,
         };
         let event = match redaction {
             Some(redaction) => redaction.event(event, is_own),
             None => event,
         };
-        messages.push((entry.index, of_event(id(entry.index), topic, Event { at_ms, ..event })));
+        messages.push((entry.index, from_event(id(entry.index), topic, Event { at_ms, ..event })));
     }
     let is_billed =
         |it: &&UsageRecord| record.key.tenant.is_none() || state.line_of(it).tenant.parse().is_ok_and(|of| is_own(&of));
     for closed in closed.iter().filter(|closed| closed.index <= read_to) {
-        messages.extend(closed.records.iter().filter(is_billed).map(|it| (closed.index, of_usage(it))));
+        messages.extend(closed.records.iter().filter(is_billed).map(|it| (closed.index, from_usage(it))));
     }
     messages.sort_by_key(|(index, _)| *index);
     Unsent { messages, read_to, entries: entries.len() + closed.len() }

@@ -1,6 +1,6 @@
 //! Saves the progress of sink tasks in the ledger: cursors, errors and dropped messages.
 
-use raft_store::command::{Command, PolicyAsk, PolicyKey, SinkEvent, SinkReport, Standing};
+use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyStatus, SinkEvent, SinkReport};
 use raft_store::state::{PolicyRecord, SINK_HEALTH_LEVEL};
 use smartnode_member::cluster::Cluster;
 use smartnode_outward::Delivery;
@@ -22,7 +22,7 @@ pub struct Progress {
     /// The sink's revision when the task started.
     pub revision: u64,
     /// The ledger index up to which all messages are done.
-    pub mark: u64,
+    pub cursor: u64,
     /// Dropped messages that the ledger has not counted yet.
     pub dropped: u64,
     pub test_error: Option<String>,
@@ -33,8 +33,8 @@ pub struct Progress {
 
 impl Progress {
     pub fn of(record: &PolicyRecord) -> Self {
-        let ledger_error = record.trouble.clone().map(|(reason, _)| reason);
-        Progress { revision: record.revision, mark: record.mark, ledger_error, ..Progress::default() }
+        let ledger_error = record.problem.clone().map(|(reason, _)| reason);
+        Progress { revision: record.revision, cursor: record.watermark, ledger_error, ..Progress::default() }
     }
 
     pub fn record(&mut self, source: Source, delivery: &Delivery) {
@@ -49,10 +49,15 @@ impl Progress {
     }
 
     /// The cursor and error of a ledger task, if they differ from the saved ones.
-    fn standing(&self, record: &PolicyRecord) -> Option<Standing> {
-        let (saved, trouble) = (Progress::of(record), self.ledger_error.clone());
-        let has_changed = (self.mark, &trouble) != (saved.mark, &saved.ledger_error);
-        has_changed.then(|| Standing { key: record.key.clone(), revision: self.revision, mark: self.mark, trouble })
+    fn changed_status(&self, record: &PolicyRecord) -> Option<PolicyStatus> {
+        let (saved, error) = (Progress::of(record), self.ledger_error.clone());
+        let has_changed = (self.cursor, &error) != (saved.cursor, &saved.ledger_error);
+        has_changed.then(|| PolicyStatus {
+            key: record.key.clone(),
+            revision: self.revision,
+            watermark: self.cursor,
+            problem: error,
+        })
     }
 }
 
@@ -63,9 +68,9 @@ pub fn log_drop(key: &PolicyKey, count: u64, reason: &str) {
 
 /// Saves all changes. Drops are saved before the cursor that passes them. After a failure, the next call retries.
 pub async fn save(cluster: &Cluster, source: Source, tasks: &[(&PolicyKey, &watch::Sender<Progress>)]) {
-    let submit = |ask| cluster.submit(Command::Policy(Box::new(ask)));
+    let submit = |command| cluster.submit(Command::Policy(Box::new(command)));
     for batch in tasks.chunks(BATCH_MAX) {
-        let (mut reports, mut standings, mut drops) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut reports, mut statuses, mut drops) = (Vec::new(), Vec::new(), Vec::new());
         let level = cluster.ledger.read(|state| {
             for &(key, task) in batch {
                 let progress = task.borrow().clone();
@@ -73,7 +78,7 @@ pub async fn save(cluster: &Cluster, source: Source, tasks: &[(&PolicyKey, &watc
                 let Some(record) = state.policies.get(key).filter(|it| it.revision == revision) else { continue };
                 let mut report = |event| reports.push(SinkReport { key: key.clone(), revision, event });
                 if source == Source::Ledger {
-                    standings.extend(progress.standing(record));
+                    statuses.extend(progress.changed_status(record));
                 } else if state.changes_log_error(record, cluster.me, progress.log_error.as_deref()) {
                     report(SinkEvent::LogError(progress.log_error));
                 }
@@ -87,14 +92,14 @@ pub async fn save(cluster: &Cluster, source: Source, tasks: &[(&PolicyKey, &watc
             }
             state.settings.feature_level
         });
-        if level >= SINK_HEALTH_LEVEL && !reports.is_empty() && submit(PolicyAsk::Report(reports)).await.is_err() {
+        if level >= SINK_HEALTH_LEVEL && !reports.is_empty() && submit(PolicyCommand::Report(reports)).await.is_err() {
             return;
         }
         for (key, task, count, reason) in drops {
             log_drop(key, count, &reason);
             task.send_modify(|progress| progress.dropped -= count);
         }
-        if !standings.is_empty() && submit(PolicyAsk::Note(standings)).await.is_err() {
+        if !statuses.is_empty() && submit(PolicyCommand::UpdateStatus(statuses)).await.is_err() {
             return;
         }
     }

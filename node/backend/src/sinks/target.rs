@@ -10,35 +10,35 @@ use smartnode_api::backend::Result;
 use smartnode_machines::secrets::policies;
 use smartnode_outward::Delivery;
 use smartnode_outward::address::Address;
-use smartnode_outward::forms::Message;
-use smartnode_outward::target::{Fence, Target};
+use smartnode_outward::formats::Message;
+use smartnode_outward::target::{HostFilter, Target};
 
 use crate::NodeBackend;
 
 /// Identifies a sink in texts.
-pub fn about(key: &PolicyKey) -> String {
+pub fn label(key: &PolicyKey) -> String {
     raft_store::state::encryption::sink_label(key)
 }
 
 impl NodeBackend {
     /// Encrypts the secret and the address of a sink.
-    pub(super) fn close_sink(&self, key: &PolicyKey, secret: &[u8; 32], address: &str) -> Result<Vec<u8>> {
+    pub(super) fn seal_sink(&self, key: &PolicyKey, secret: &[u8; 32], address: &str) -> Result<Vec<u8>> {
         let (plain, entropy) = ([secret, address.as_bytes()].concat(), &*self.context.seams.entropy);
-        Ok(self.cluster.ledger.read(|state| policies::close(state, &about(key), plain, entropy))?)
+        Ok(self.cluster.ledger.read(|state| policies::encrypt(state, &label(key), plain, entropy))?)
     }
 
     /// What the sinks of a tenant reach: no node, even in a range that is open to it.
-    pub(super) fn fence(&self, tenant: &Name) -> Fence {
-        let (reach, nodes) = (self.reach_of_tenant(tenant), self.addresses_of_nodes());
+    pub(super) fn sink_host_filter(&self, tenant: &Name) -> HostFilter {
+        let (reach, nodes) = (self.tenant_egress(tenant), self.addresses_of_nodes());
         Arc::new(move |host| {
             reach.allows(host) && !host.parse::<IpAddr>().is_ok_and(|it| nodes.contains(&it.to_canonical()))
         })
     }
 
     /// A sink as it may be asked now. One that a tenant has made reaches what that tenant reaches.
-    pub(super) fn target(&self, record: &PolicyRecord) -> std::result::Result<Target, String> {
+    pub(super) fn sink_target(&self, record: &PolicyRecord) -> std::result::Result<Target, String> {
         let sink = record.sink().ok_or("it is no sink")?;
-        let plain = self.cluster.ledger.read(|state| policies::open(state, &about(&record.key), &sink.sealed));
+        let plain = self.cluster.ledger.read(|state| policies::decrypt(state, &label(&record.key), &sink.sealed));
         let plain = plain.ok().flatten().ok_or("its address cannot be decrypted: make it again")?;
         let (secret, address) = plain.split_at_checked(32).ok_or("its record is damaged: make it again")?;
 
@@ -47,15 +47,19 @@ impl NodeBackend {
             secret: secret.to_vec(),
             cluster: self.cluster.id.to_string(),
             now_ms: self.cluster.now_ms(),
-            fence: record.by.as_ref().and(record.key.tenant.as_ref()).map(|tenant| self.fence(tenant)),
+            host_filter: record
+                .set_by
+                .as_ref()
+                .and(record.key.tenant.as_ref())
+                .map(|tenant| self.sink_host_filter(tenant)),
         })
     }
 
     /// One attempt: how many messages the sink has confirmed, and why not more.
-    pub(super) async fn post(&self, record: &PolicyRecord, messages: &[Message]) -> Delivery {
-        match self.target(record) {
-            Ok(target) => self.post.send(&target, messages).await,
-            Err(why) => Delivery { error: Some(why), ..Delivery::default() },
+    pub(super) async fn send_to_sink(&self, record: &PolicyRecord, messages: &[Message]) -> Delivery {
+        match self.sink_target(record) {
+            Ok(target) => self.sink_transport.send(&target, messages).await,
+            Err(reason) => Delivery { error: Some(reason), ..Delivery::default() },
         }
     }
 }

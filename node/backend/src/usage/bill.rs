@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use fabric::ids::NodeId;
 use fabric::model::{Amounts, Meter, Name, add_amounts, month_text};
-use raft_store::command::{Policy, PolicyKind, Standing};
+use raft_store::command::{Policy, PolicyKind, PolicyStatus};
 use raft_store::state::{BillKey, State};
-use smartnode_api::types::{Budget, Prices, UsageLine, UsageReport, money};
+use smartnode_api::types::{Budget, Prices, UsageLine, UsageReport, format_money};
 use smartnode_machines::usage::UsageBatchV1;
 
 /// Percentages of a budget at which an alarm begins.
-const MARKS: [u64; 2] = [100, 80];
+const THRESHOLDS: [u64; 2] = [100, 80];
 
 /// The currency and the prices that hold in a month.
 pub fn prices(state: &State, month: u32) -> Option<(&String, &Amounts)> {
@@ -34,7 +34,7 @@ impl<'a> Bill<'a> {
     pub fn new(state: &'a State, month: u32, tenant: Option<&Name>, unsent: &[(NodeId, UsageBatchV1)]) -> Self {
         let is_wanted = |key: &BillKey| {
             key.month == month
-                && tenant.is_none_or(|root| key.tenant.parse().is_ok_and(|of| state.is_within(&of, root)))
+                && tenant.is_none_or(|root| key.tenant.parse().is_ok_and(|owner| state.is_within(&owner, root)))
         };
         let mut lines: BTreeMap<_, _> = state
             .metering
@@ -54,7 +54,7 @@ impl<'a> Bill<'a> {
     }
 
     /// Things that have lines.
-    pub fn things(&self) -> usize {
+    pub fn resource_count(&self) -> usize {
         self.lines.len()
     }
 
@@ -63,8 +63,8 @@ impl<'a> Bill<'a> {
         let mut spent = BTreeMap::<Name, u64>::new();
         for (key, amounts) in &self.lines {
             let costs = Meter::ALL.map(|meter| meter.cost_micros(amounts[meter as usize], self.prices[meter as usize]));
-            let above = |tenant: &Name| self.state.tenants.get(tenant)?.parent.clone();
-            for tenant in std::iter::successors(key.tenant.parse().ok(), above) {
+            let parent = |tenant: &Name| self.state.tenants.get(tenant)?.parent.clone();
+            for tenant in std::iter::successors(key.tenant.parse().ok(), parent) {
                 let sum = spent.entry(tenant).or_default();
                 *sum = costs.into_iter().fold(*sum, u64::saturating_add);
             }
@@ -72,34 +72,42 @@ impl<'a> Bill<'a> {
         spent
     }
 
-    fn budgets(&self) -> impl Iterator<Item = (Standing, Budget)> + '_ {
+    fn budgets(&self) -> impl Iterator<Item = (PolicyStatus, Budget)> + '_ {
         let spent = self.spent();
         self.state.policies_of(PolicyKind::Budget).filter_map(move |record| {
             let (Policy::Budget { micros, stops }, Some(tenant)) = (&record.policy, &record.key.tenant) else {
                 return None;
             };
             let cost_micros = spent.get(tenant).copied().unwrap_or(0);
-            let standing =
-                Standing { key: record.key.clone(), revision: record.revision, mark: record.mark, trouble: None };
-            Some((standing, Budget { tenant: tenant.to_string(), budget_micros: *micros, cost_micros, stop: *stops }))
+            let status = PolicyStatus {
+                key: record.key.clone(),
+                revision: record.revision,
+                watermark: record.watermark,
+                problem: None,
+            };
+            Some((status, Budget { tenant: tenant.to_string(), budget_micros: *micros, cost_micros, stop: *stops }))
         })
     }
 
     /// The budgets that have passed another mark than the ledger says. Without all answers none is found to be less used, unless
     /// its month is over.
-    pub fn news(&self, is_whole: bool) -> Vec<Standing> {
+    pub fn threshold_changes(&self, is_complete: bool) -> Vec<PolicyStatus> {
         let currency = prices(self.state, self.month).map_or("", |(currency, _)| currency);
-        let news = self.budgets().filter_map(|(noted, Budget { budget_micros, cost_micros, stop, .. })| {
+        let news = self.budgets().filter_map(|(saved, Budget { budget_micros, cost_micros, stop, .. })| {
             let has_passed =
                 |mark: &u64| u128::from(cost_micros) * 100 >= u128::from(budget_micros) * u128::from(*mark);
-            let mark = MARKS.into_iter().find(has_passed).unwrap_or(0);
-            let since_ms = self.state.policies.get(&noted.key)?.trouble.as_ref().map_or(0, |(_, since_ms)| *since_ms);
-            let may_fall = is_whole || fabric::model::month_of(since_ms) != self.month;
+            let mark = THRESHOLDS.into_iter().find(has_passed).unwrap_or(0);
+            let since_ms = self.state.policies.get(&saved.key)?.problem.as_ref().map_or(0, |(_, since_ms)| *since_ms);
+            let may_fall = is_complete || fabric::model::month_of(since_ms) != self.month;
             let stopped =
                 if stop && mark >= 100 { ": machines are stopped until it is raised or the month ends" } else { "" };
-            let trouble = (mark > 0)
-                .then(|| format!("{mark} % of {} {currency} a month are spent{stopped}", money(budget_micros)));
-            (mark > noted.mark || (mark < noted.mark && may_fall)).then_some(Standing { mark, trouble, ..noted })
+            let message = (mark > 0)
+                .then(|| format!("{mark} % of {} {currency} a month are spent{stopped}", format_money(budget_micros)));
+            (mark > saved.watermark || (mark < saved.watermark && may_fall)).then_some(PolicyStatus {
+                watermark: mark,
+                problem: message,
+                ..saved
+            })
         });
         news.collect()
     }
@@ -110,9 +118,9 @@ impl<'a> Bill<'a> {
             let counted = Meter::ALL.into_iter().filter(|meter| amounts[*meter as usize] > 0);
             counted.map(|meter| UsageLine {
                 tenant: key.tenant.clone(),
-                kind: key.kind.word().to_owned(),
+                kind: key.kind.as_str().to_owned(),
                 name: key.name.clone(),
-                meter: meter.word().to_owned(),
+                meter: meter.as_str().to_owned(),
                 quantity: meter.quantity(amounts[meter as usize]),
                 unit: meter.unit().to_owned(),
                 price_micros: self.prices[meter as usize],
@@ -120,20 +128,20 @@ impl<'a> Bill<'a> {
             })
         });
         let lines: Vec<UsageLine> = lines.collect();
-        let is_wanted = |noted: &Standing| {
-            tenant.is_none_or(|root| noted.key.tenant.as_ref().is_some_and(|of| self.state.is_within(of, root)))
+        let is_wanted = |saved: &PolicyStatus| {
+            tenant.is_none_or(|root| saved.key.tenant.as_ref().is_some_and(|owner| self.state.is_within(owner, root)))
         };
         let priced = Meter::ALL.into_iter().zip(self.prices).filter(|(_, price)| *price > 0);
-        let price_micros = priced.map(|(meter, price)| (meter.word().to_owned(), price)).collect();
+        let price_micros = priced.map(|(meter, price)| (meter.as_str().to_owned(), price)).collect();
         UsageReport {
             month: month_text(self.month),
             prices: prices(self.state, self.month)
                 .map(|(currency, _)| Prices { currency: currency.clone(), price_micros }),
             cost_micros: lines.iter().map(|line| line.cost_micros).fold(0, u64::saturating_add),
             lines,
-            budgets: self.budgets().filter(|(noted, _)| is_wanted(noted)).map(|(_, budget)| budget).collect(),
+            budgets: self.budgets().filter(|(saved, _)| is_wanted(saved)).map(|(_, budget)| budget).collect(),
             partial: false,
-            missing_hours: self.state.settings.later.usage_gaps.get(&self.month).copied(),
+            missing_hours: self.state.settings.extension.usage_gaps.get(&self.month).copied(),
         }
     }
 }

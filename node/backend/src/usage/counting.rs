@@ -5,22 +5,22 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::ids::MachineId;
-use fabric::model::{Amounts, Billed, MachineRecord, MachineState, Meter, RaftRole, SERVICE_LABEL, UsageRecord};
-use raft_store::command::{Command, PolicyAsk};
+use fabric::model::{Amounts, BilledKind, MachineRecord, MachineState, Meter, RaftRole, SERVICE_LABEL, UsageRecord};
+use raft_store::command::{Command, PolicyCommand};
 use raft_store::state::State;
-use smartnode_machines::usage::{Billable, FILE, Running, Sample, UsageBatchV1, UsageMeter, held};
-use smartnode_runtime::{AWAITING, Meters, Observed};
+use smartnode_machines::usage::{Billable, FILE, RunningMachine, Sample, UsageBatchV1, UsageMeter, mib_ms};
+use smartnode_runtime::{INCOMING_EPOCH, Meters, Observed};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::NodeBackend;
 
 /// Open records are written to the disk so often. A host that loses power loses the usage since.
-const SAVE: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// The feature level from which the ledger takes usage.
-const TAKEN_AT: u32 = 4;
+const USAGE_LEVEL: u32 = 4;
 /// A longer time between two samples does not count for volumes: another node has led meanwhile.
-const LEADING_MS_MAX: u64 = 15_000;
+const SAMPLE_GAP_MS_MAX: u64 = 15_000;
 
 /// What the last sample has read of the machines that are up.
 pub type Readings = watch::Receiver<BTreeMap<MachineId, Meters>>;
@@ -29,17 +29,17 @@ fn source(machine: MachineId, epoch: u64) -> String {
     format!("{machine}-{epoch}")
 }
 
-fn running(record: &MachineRecord, observed: &Observed, meters: Meters) -> Option<Running> {
+fn running(record: &MachineRecord, observed: &Observed, meters: Meters) -> Option<RunningMachine> {
     // While a guest moves here, the node where it still runs counts it.
-    if record.spec.options.is_vm() && observed.epoch == AWAITING {
+    if record.spec.options.is_vm() && observed.epoch == INCOMING_EPOCH {
         return None;
     }
     let (kind, name) =
         match record.spec.labels.get(SERVICE_LABEL).filter(|name| name.parse::<fabric::model::Name>().is_ok()) {
-            Some(service) => (Billed::Service, service.clone()),
-            None => (Billed::Machine, record.name.to_string()),
+            Some(service) => (BilledKind::Service, service.clone()),
+            None => (BilledKind::Machine, record.name.to_string()),
         };
-    Some(Running {
+    Some(RunningMachine {
         id: record.id,
         billable: Billable { source: source(record.id, observed.epoch), tenant: record.tenant.clone(), kind, name },
         reserved: (record.spec.resources.cpu_millis, record.spec.resources.memory_bytes),
@@ -49,18 +49,22 @@ fn running(record: &MachineRecord, observed: &Observed, meters: Meters) -> Optio
     })
 }
 
-fn only(counted: &[(Meter, u64)]) -> Amounts {
-    Meter::ALL.map(|meter| counted.iter().find(|(of, _)| *of == meter).map_or(0, |(_, amount)| *amount))
+fn amounts_of(counted: &[(Meter, u64)]) -> Amounts {
+    Meter::ALL.map(|meter| counted.iter().find(|(key, _)| *key == meter).map_or(0, |(_, amount)| *amount))
 }
 
 /// The sizes of all volumes, held for a time. `by` tells apart the nodes that count them.
-fn volumes(state: &State, by: &str, ms: u64) -> Vec<(Billable, Amounts)> {
-    let kept = state.volumes.values().filter(|volume| !volume.deleted && volume.home.is_some());
-    let counted = kept.map(|volume| {
-        let (source, tenant, name) = (format!("{}-{by}", volume.id), volume.tenant.clone(), volume.name.to_string());
-        let one = held(volume.size_bytes, ms);
-        let amounts = only(&[(Meter::Disk, one), (Meter::Copies, one.saturating_mul(volume.copies.len() as u64))]);
-        (Billable { source, tenant, kind: Billed::Volume, name }, amounts)
+fn volumes(state: &State, node_tag: &str, ms: u64) -> Vec<(Billable, Amounts)> {
+    let stored = state.volumes.values().filter(|volume| !volume.deleted && volume.primary.is_some());
+    let counted = stored.map(|volume| {
+        let (source, tenant, name) =
+            (format!("{}-{node_tag}", volume.id), volume.tenant.clone(), volume.name.to_string());
+        let per_copy = mib_ms(volume.size_bytes, ms);
+        let amounts = amounts_of(&[
+            (Meter::Disk, per_copy),
+            (Meter::Copies, per_copy.saturating_mul(volume.copies.len() as u64)),
+        ]);
+        (Billable { source, tenant, kind: BilledKind::Volume, name }, amounts)
     });
     counted.collect()
 }
@@ -74,8 +78,9 @@ impl NodeBackend {
     fn count_usage(&self, listed: &[Observed], meters: &BTreeMap<MachineId, Meters>, elapsed_ms: Option<u64>) -> bool {
         let cluster = &self.cluster;
         // Tenants get these records, and do not learn which nodes there are.
-        let by = blake3::hash(&cluster.me.0).to_hex()[..10].to_owned();
-        let leads = elapsed_ms.filter(|ms| *ms < LEADING_MS_MAX && cluster.ledger.status().part == RaftRole::Leader);
+        let node_tag = blake3::hash(&cluster.me.0).to_hex()[..10].to_owned();
+        let leader_ms =
+            elapsed_ms.filter(|ms| *ms < SAMPLE_GAP_MS_MAX && cluster.ledger.status().role == RaftRole::Leader);
         let mut sample = Sample {
             now_ms: cluster.ledger.now_ms(),
             stamp_ms: cluster.ledger.stamp_ms(),
@@ -83,20 +88,21 @@ impl NodeBackend {
             elapsed_ms,
             ..Sample::default()
         };
-        let mut here: BTreeSet<String> = listed.iter().map(|it| source(it.id, it.epoch)).collect();
+        let mut local: BTreeSet<String> = listed.iter().map(|it| source(it.id, it.epoch)).collect();
         cluster.ledger.read(|state| {
             let up = listed.iter().filter_map(|it| running(state.machines.get(&it.id)?, it, *meters.get(&it.id)?));
             sample.running = up.collect();
-            sample.others = leads.map(|ms| volumes(state, &by, ms)).unwrap_or_default();
-            here.extend(state.machines_on(cluster.me).filter_map(|it| Some(source(it.id, it.placement?.epoch))));
+            sample.others = leader_ms.map(|ms| volumes(state, &node_tag, ms)).unwrap_or_default();
+            local.extend(state.machines_on(cluster.me).filter_map(|it| Some(source(it.id, it.placement?.epoch))));
         });
-        for ((tenant, host), count) in self.traffic.door.measures.take_requests() {
-            let source = format!("{}-{by}", &blake3::hash(format!("{tenant}/{host}").as_bytes()).to_hex()[..32]);
-            let billable = Billable { source, tenant, kind: Billed::Domain, name: host };
-            sample.others.push((billable, only(&[(Meter::Requests, count)])));
+        for ((tenant, host), count) in self.traffic.ingress.metrics.take_requests() {
+            let source = format!("{}-{node_tag}", &blake3::hash(format!("{tenant}/{host}").as_bytes()).to_hex()[..32]);
+            let billable = Billable { source, tenant, kind: BilledKind::Domain, name: host };
+            sample.others.push((billable, amounts_of(&[(Meter::Requests, count)])));
         }
-        let has_left =
-            |it: &UsageRecord| matches!(it.kind, Billed::Machine | Billed::Service) && !here.contains(&it.source);
+        let has_left = |it: &UsageRecord| {
+            matches!(it.kind, BilledKind::Machine | BilledKind::Service) && !local.contains(&it.source)
+        };
         self.meter().count(sample, has_left)
     }
 
@@ -112,9 +118,9 @@ impl NodeBackend {
 
     /// Sends closed records, which must be on the disk.
     async fn send_usage(&self) {
-        while self.cluster.ledger.read(|state| state.settings.feature_level >= TAKEN_AT) {
+        while self.cluster.ledger.read(|state| state.settings.feature_level >= USAGE_LEVEL) {
             let Some(UsageBatchV1(batch, records)) = self.meter().closed.front().cloned() else { return };
-            match self.cluster.submit(Command::Policy(Box::new(PolicyAsk::Usage { batch, records }))).await {
+            match self.cluster.submit(Command::Policy(Box::new(PolicyCommand::Usage { batch, records }))).await {
                 Err(refusal) if refusal.code != fabric::codes::INVALID => return,
                 _ => drop(self.meter().closed.pop_front()),
             }
@@ -132,25 +138,25 @@ pub async fn run(backend: NodeBackend, mut readings: Readings) {
     }
     let (mut last, mut saved, mut is_unsaved) = (None::<Instant>, Instant::now(), false);
     loop {
-        let goes_on = tokio::select! {
+        let is_running = tokio::select! {
             biased;
             () = backend.cluster.shutdown.cancelled() => false,
             changed = readings.changed() => changed.is_ok(),
         };
-        if goes_on && let Ok(listed) = backend.hosting.runtime.list().await {
+        if is_running && let Ok(listed) = backend.hosting.runtime.list().await {
             let elapsed_ms = last.replace(Instant::now()).map(|last| last.elapsed().as_millis() as u64);
             is_unsaved |= backend.count_usage(&listed, &readings.borrow_and_update(), elapsed_ms);
         }
-        let is_due = (!goes_on || saved.elapsed() >= SAVE) && !backend.meter().is_idle();
+        let is_due = (!is_running || saved.elapsed() >= SAVE_INTERVAL) && !backend.meter().is_idle();
         if (is_unsaved || is_due) && backend.save_usage() {
             (saved, is_unsaved) = (Instant::now(), false);
         }
-        if !goes_on {
+        if !is_running {
             return;
         }
         if !is_unsaved {
             // What is not answered until the next sample is sent again then.
-            let _ = tokio::time::timeout(SAVE / 8, backend.send_usage()).await;
+            let _ = tokio::time::timeout(SAVE_INTERVAL / 8, backend.send_usage()).await;
         }
     }
 }

@@ -11,16 +11,16 @@ use fabric::model::{Amounts, Meter, Name, RaftRole, month_of, month_text};
 use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{records, wire};
 use futures_util::future::join_all;
-use raft_store::command::{Command, Policy, PolicyAsk, PolicyKey, PolicyKind};
+use raft_store::command::{Command, Policy, PolicyCommand, PolicyKey, PolicyKind};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api::backend::{Liveness, Read, Result, UsageBackend, Write};
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{Prices, SetBudget, UsageReport};
 use smartnode_machines::usage::UsageBatchV1;
-use smartnode_member::asks;
 use smartnode_member::cluster::pause;
 use smartnode_member::liveness::liveness;
+use smartnode_member::rpc;
 use smartnode_member::starting::{Starting, started};
 
 use self::bill::Bill;
@@ -29,13 +29,13 @@ use super::NodeBackend;
 /// Asks a node for the usage that the ledger may lack.
 const UNSENT: Kind = 381;
 /// How long a report waits for nodes.
-const DEADLINE: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Records in an answer to [`UNSENT`], so that it fits into a frame.
 const UNSENT_MAX: usize = 4_000;
 /// Things in one report.
-const THINGS_MAX: usize = 30_000;
+const RESOURCES_MAX: usize = 30_000;
 /// Pause between two looks at the budgets.
-const JUDGE: Duration = Duration::from_secs(10);
+const BUDGET_INTERVAL: Duration = Duration::from_secs(10);
 /// Highest price and highest budget: a billion, in millionths.
 const MICROS_MAX: u64 = 1_000_000_000_000_000;
 
@@ -52,52 +52,54 @@ pub fn register(router: &mut Router, starting: &Starting<NodeBackend>) {
 }
 
 async fn serve(starting: Starting<NodeBackend>, peer: Peer) -> std::result::Result<Vec<u8>, Refusal> {
-    asks::operator(peer)?;
-    Ok(wire::encode(&started(&starting)?.own_unsent()))
+    rpc::require_voter(peer)?;
+    Ok(wire::encode(&started(&starting)?.local_unsent()))
 }
 
 impl NodeBackend {
-    fn own_unsent(&self) -> UnsentUsageV1 {
-        let (mut batches, mut room, mut is_whole) = (self.meter().unsent().collect::<Vec<_>>(), UNSENT_MAX, true);
+    fn local_unsent(&self) -> UnsentUsageV1 {
+        let (mut batches, mut remaining, mut is_complete) =
+            (self.meter().unsent().collect::<Vec<_>>(), UNSENT_MAX, true);
         for UsageBatchV1(_, records) in &mut batches {
-            is_whole &= records.len() <= room;
-            records.truncate(room);
-            room -= records.len();
+            is_complete &= records.len() <= remaining;
+            records.truncate(remaining);
+            remaining -= records.len();
         }
-        UnsentUsageV1(batches, is_whole)
+        UnsentUsageV1(batches, is_complete)
     }
 
     /// What all nodes have not sent, and whether all have answered in full.
     async fn unsent_usage(&self) -> (Vec<(NodeId, UsageBatchV1)>, bool) {
         let nodes: Vec<NodeId> = self.cluster.ledger.read(|state| state.nodes.keys().copied().collect());
-        let ask = async |node: NodeId| match node {
-            _ if node == self.cluster.me => Some(self.own_unsent()),
+        let query = async |node: NodeId| match node {
+            _ if node == self.cluster.me => Some(self.local_unsent()),
             _ if liveness(&self.cluster, node).0 == Liveness::Down => None,
-            _ => asks::read(&self.cluster.call(node, UNSENT, Vec::new(), DEADLINE).await.ok()?).ok(),
+            _ => rpc::read(&self.cluster.call(node, UNSENT, Vec::new(), RPC_TIMEOUT).await.ok()?).ok(),
         };
-        let answers = join_all(nodes.iter().copied().map(ask)).await;
-        let is_whole = answers.iter().all(|answer| answer.as_ref().is_some_and(|answer| answer.1));
+        let responses = join_all(nodes.iter().copied().map(query)).await;
+        let is_complete = responses.iter().all(|response| response.as_ref().is_some_and(|response| response.1));
         let batches = nodes
             .into_iter()
-            .zip(answers)
-            .flat_map(|(node, answer)| answer.into_iter().flat_map(|it| it.0).map(move |it| (node, it)));
-        (batches.collect(), is_whole)
+            .zip(responses)
+            .flat_map(|(node, response)| response.into_iter().flat_map(|it| it.0).map(move |it| (node, it)));
+        (batches.collect(), is_complete)
     }
 }
 
 /// Notes which budgets run out while this node leads. Returns when the node stops.
-pub async fn judge_budgets(backend: NodeBackend) {
+pub async fn watch_budgets(backend: NodeBackend) {
     let cluster = &backend.cluster;
-    while pause(cluster, JUDGE).await {
+    while pause(cluster, BUDGET_INTERVAL).await {
         let has_any = cluster.ledger.read(|state| state.policies_of(PolicyKind::Budget).next().is_some());
-        if !has_any || cluster.ledger.status().part != RaftRole::Leader {
+        if !has_any || cluster.ledger.status().role != RaftRole::Leader {
             continue;
         }
-        let (unsent, is_whole) = backend.unsent_usage().await;
+        let (unsent, is_complete) = backend.unsent_usage().await;
         let state = cluster.ledger.read(State::clone);
-        let news = Bill::new(&state, month_of(cluster.ledger.now_ms()), None, &unsent).news(is_whole);
-        for some in news.chunks(128) {
-            let _ = cluster.submit(Command::Policy(Box::new(PolicyAsk::Note(some.to_vec())))).await;
+        let changes =
+            Bill::new(&state, month_of(cluster.ledger.now_ms()), None, &unsent).threshold_changes(is_complete);
+        for batch in changes.chunks(128) {
+            let _ = cluster.submit(Command::Policy(Box::new(PolicyCommand::UpdateStatus(batch.to_vec())))).await;
         }
     }
 }
@@ -105,17 +107,16 @@ pub async fn judge_budgets(backend: NodeBackend) {
 #[async_trait]
 impl UsageBackend for NodeBackend {
     async fn usage(&self, read: &Read, tenant: Option<&Name>, month: Option<u32>) -> Result<UsageReport> {
-        let (unsent, is_whole) = self.unsent_usage().await;
-        self.fresh(read).await?;
+        let (unsent, is_complete) = self.unsent_usage().await;
+        self.prepare_read(read).await?;
         tenant.map_or(Ok(()), |tenant| self.check_tenant(tenant))?;
         let state = self.cluster.ledger.read(State::clone);
         let bill = Bill::new(&state, month.unwrap_or_else(|| month_of(self.cluster.ledger.now_ms())), tenant, &unsent);
-        if bill.things() > THINGS_MAX {
-            return Err(
-                Failure::new("limit", format!("a report has at most {THINGS_MAX} things")).hint("ask for each tenant")
-            );
+        if bill.resource_count() > RESOURCES_MAX {
+            return Err(Failure::new("limit", format!("a report has at most {RESOURCES_MAX} things"))
+                .hint("ask for each tenant"));
         }
-        Ok(UsageReport { partial: !is_whole, ..bill.report(tenant) })
+        Ok(UsageReport { partial: !is_complete, ..bill.report(tenant) })
     }
 
     async fn set_prices(
@@ -128,19 +129,20 @@ impl UsageBackend for NodeBackend {
             return Err(Failure::invalid("currency", currency, "three capital letters, such as EUR"));
         }
         let mut micros = Amounts::default();
-        for (word, price) in price_micros {
-            let known = || format!("one of {}", Meter::ALL.map(Meter::word).join(", "));
+        for (name, price) in price_micros {
+            let expected = || format!("one of {}", Meter::ALL.map(Meter::as_str).join(", "));
             let meter = Meter::ALL
                 .into_iter()
-                .find(|meter| meter.word() == word)
-                .ok_or_else(|| Failure::invalid("meter", word, known()))?;
+                .find(|meter| meter.as_str() == name)
+                .ok_or_else(|| Failure::invalid("meter", name, expected()))?;
             micros[meter as usize] = Some(*price)
                 .filter(|it| *it <= MICROS_MAX)
                 .ok_or_else(|| Failure::invalid("price", price, "a billion at most"))?;
         }
         let month = from.unwrap_or_else(|| month_of(self.cluster.ledger.now_ms()));
         let changes_currency = self.cluster.ledger.read(|state| {
-            let is_other = |it: &Policy| matches!(it, Policy::Prices { currency: known, .. } if known != currency);
+            let is_other =
+                |it: &Policy| matches!(it, Policy::Prices { currency: expected, .. } if expected != currency);
             let has_budgets = state.policies_of(PolicyKind::Budget).next().is_some();
             has_budgets && state.policies_of(PolicyKind::Prices).last().is_some_and(|list| is_other(&list.policy))
         });
@@ -161,7 +163,7 @@ impl UsageBackend for NodeBackend {
                     "more than nothing, and a billion at most",
                 ));
             }
-            self.fresh(&Read { caller: write.caller.clone(), linearizable: true }).await?;
+            self.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
             if self.cluster.ledger.read(|state| state.policies_of(PolicyKind::Prices).next().is_none()) {
                 return Err(Failure::new("conflict", "a budget needs prices")
                     .hint("an operator sets them: smartnode price set"));

@@ -71,7 +71,7 @@ pub enum AppCommand {
         /// Name of the app.
         name: String,
         /// A version, and the percentage of the requests that it gets; versions that are not named end
-        #[arg(required = true, value_name = "VERSION=PERCENT", value_parser = part)]
+        #[arg(required = true, value_name = "VERSION=PERCENT", value_parser = traffic_share)]
         parts: Vec<(u32, u8)>,
     },
     /// Manage the secrets of an app, which it finds in its argument env
@@ -122,7 +122,7 @@ pub struct DevArgs {
     pub source: SourceArgs,
     /// Where to listen: a port, an address with a port, or unix:PATH
     #[arg(long, value_name = "ADDRESS", value_parser = listen, default_value = "8787")]
-    pub listen: Listening,
+    pub listen: ListenAddress,
     /// Run the app with another engine that is installed, without limits of requests, env.DB and scheduled
     #[arg(long, value_name = "ENGINE")]
     pub engine: Option<Engine>,
@@ -204,7 +204,7 @@ fn schedule(text: &str) -> Result<String, String> {
 }
 
 /// Parses `4=10`: a version and its percentage of the requests.
-fn part(text: &str) -> Result<(u32, u8), String> {
+fn traffic_share(text: &str) -> Result<(u32, u8), String> {
     let parts = text
         .split_once('=')
         .and_then(|(version, percent)| Some((version.parse().ok()?, percent.trim_end_matches('%').parse().ok()?)));
@@ -278,7 +278,7 @@ impl LimitArgs {
         Limits {
             cpu: self.cpu_time,
             memory_bytes: usize::try_from(self.memory).unwrap_or(usize::MAX),
-            run: self.run_time,
+            wall_time: self.run_time,
             body_bytes: usize::try_from(self.body).unwrap_or(usize::MAX),
             subrequests: self.subrequests,
         }
@@ -298,20 +298,20 @@ impl LimitArgs {
 
 /// The address of an app.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listening {
+pub struct ListenAddress {
     /// The address as it was typed.
     pub text: String,
     /// The parsed address.
     pub listen: Listen,
 }
 
-fn listen(text: &str) -> Result<Listening, String> {
+fn listen(text: &str) -> Result<ListenAddress, String> {
     let listen = match (text.strip_prefix("unix:"), text.parse::<u16>()) {
         (Some(path), _) if !path.is_empty() => Listen::Unix(path.into()),
         (_, Ok(port)) => Listen::Tcp(SocketAddr::from(([127, 0, 0, 1], port))),
         _ => Listen::Tcp(text.parse().map_err(|_| "expected PORT, ADDRESS:PORT or unix:PATH".to_owned())?),
     };
-    Ok(Listening { text: text.to_owned(), listen })
+    Ok(ListenAddress { text: text.to_owned(), listen })
 }
 
 /// The process of an app. Its variables are in its environment, with a prefix.
@@ -325,7 +325,7 @@ pub struct AppServerArgs {
     pub packed: Option<PathBuf>,
     /// Where to listen
     #[arg(long, value_name = "ADDRESS", value_parser = listen, default_value = "8787")]
-    pub listen: Listening,
+    pub listen: ListenAddress,
     /// Call the app's function scheduled with this schedule, and end
     #[arg(long, value_name = "CRON")]
     pub once: Option<String>,
@@ -369,25 +369,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_app_listens_where_it_is_told() {
-        let meant = |text: &str| listen(text).map(|listening| listening.listen);
-        assert_eq!(meant("8787"), Ok(Listen::Tcp(([127, 0, 0, 1], 8787).into())));
-        assert_eq!(meant("[::]:80"), Ok(Listen::Tcp("[::]:80".parse().unwrap())));
-        assert_eq!(meant("unix:/run/a.sock"), Ok(Listen::Unix("/run/a.sock".into())));
+    fn parses_listen_addresses() {
+        let parse = |text: &str| listen(text).map(|address| address.listen);
+        assert_eq!(parse("8787"), Ok(Listen::Tcp(([127, 0, 0, 1], 8787).into())));
+        assert_eq!(parse("[::]:80"), Ok(Listen::Tcp("[::]:80".parse().unwrap())));
+        assert_eq!(parse("unix:/run/a.sock"), Ok(Listen::Unix("/run/a.sock".into())));
         for wrong in ["", "unix:", "70000", "localhost"] {
-            assert!(meant(wrong).is_err(), "{wrong}");
+            assert!(parse(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn the_process_of_an_app_reads_its_own_arguments() {
+    fn server_args_parses_only_valid_app_server_lines() {
         let read = |line: &str| server_args(line.split(' ').map(OsString::from));
         assert_eq!(read("x app-server --packed a.json").and_then(|args| args.packed), Some("a.json".into()));
         assert!(["x", "x app list", "x app-server --help", "x app-server"].iter().all(|line| read(line).is_none()));
     }
 
     #[test]
-    fn the_help_of_a_command_says_what_it_does() {
+    fn help_describes_the_command_not_its_arguments() {
         let mut app = AppCommand::augment_subcommands(clap::Command::new("app"));
         app.build();
         let about = |name: &str| app.find_subcommand(name).and_then(|command| command.get_about()).unwrap().to_string();
@@ -401,25 +401,25 @@ mod tests {
     }
 
     #[test]
-    fn a_version_gets_a_part_of_the_requests() {
-        assert_eq!((part("4=10"), part("12=90%")), (Ok((4, 10)), Ok((12, 90))));
-        assert!(part("4").is_err() && part("4=x").is_err() && part("v4=10").is_err());
+    fn parses_traffic_shares() {
+        assert_eq!((traffic_share("4=10"), traffic_share("12=90%")), (Ok((4, 10)), Ok((12, 90))));
+        assert!(traffic_share("4").is_err() && traffic_share("4=x").is_err() && traffic_share("v4=10").is_err());
     }
 
     #[test]
-    fn instances_are_a_number_or_follow_the_load() {
+    fn parses_instance_count_or_range() {
         assert_eq!((instances("3"), instances("0..10")), (Ok((3, 3)), Ok((0, 10))));
         assert!(["0", "3..2", "..", "many"].iter().all(|wrong| instances(wrong).is_err()));
     }
 
     #[test]
-    fn a_schedule_is_read_before_anything_is_deployed() {
+    fn invalid_schedule_is_rejected_at_parse_time() {
         assert_eq!(schedule("0 3 * * *").as_deref(), Ok("0 3 * * *"));
         assert!(schedule("at night").unwrap_err().contains("MINUTE HOUR DAY"));
     }
 
     #[test]
-    fn a_domain_leads_to_the_port_of_the_app() {
+    fn domain_is_routed_to_the_app_port() {
         assert_eq!(domain("Shop.example.org/a/").as_deref(), Ok("shop.example.org/a=8080"));
         assert!(domain("shop.example.org=80").is_err() && domain("https://shop.example.org").is_err());
     }

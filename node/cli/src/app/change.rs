@@ -7,37 +7,37 @@ use smartnode_api::types::Operation;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::view::path;
-use crate::order::{self, Unfinished};
+use crate::deployment::{self, OperationError};
 use crate::session::Session;
 
 /// Fields whose refusal means that the command line is wrong.
-const TYPED: [&str; 6] = ["engine", "instances", "key", "name", "parts", "schedules"];
+const USAGE_FIELDS: [&str; 6] = ["engine", "instances", "key", "name", "parts", "schedules"];
 
 /// Sends a request about an app, at `rest` below its path, and waits for its operation; none after a dry run.
 pub async fn change(
     session: &mut Session,
     name: &str,
-    (method, rest): (Method, &str),
+    (method, suffix): (Method, &str),
     body: &impl Serialize,
 ) -> Result<Option<Operation>> {
-    let path = format!("{}{rest}", path(session, name));
-    let done = match session.global.dry_run {
-        true => order::plan(session, method, &path, body).await.map(|_| None).map_err(Unfinished::Failed),
-        false => {
-            order::carry_out(session, (method, &path), body, &format!("smartnode app inspect {name}")).await.map(Some)
-        }
+    let path = format!("{}{suffix}", path(session, name));
+    let result = match session.global.dry_run {
+        true => deployment::plan(session, method, &path, body).await.map(|_| None).map_err(OperationError::Failed),
+        false => deployment::execute(session, (method, &path), body, &format!("smartnode app inspect {name}"))
+            .await
+            .map(Some),
     };
-    match done {
-        Err(Unfinished::Failed(failure))
+    match result {
+        Err(OperationError::Failed(failure))
             if failure.refusal.code == codes::INVALID
-                && TYPED.contains(&failure.refusal.field.as_deref().unwrap_or_default()) =>
+                && USAGE_FIELDS.contains(&failure.refusal.field.as_deref().unwrap_or_default()) =>
         {
             Err(CliError { exit: Exit::Usage, ..failure.into() })
         }
         Ok(None) => {
-            session.say("dry run: the request is valid; nothing was changed");
+            session.info("dry run: the request is valid; nothing was changed");
             Ok(None)
         }
-        done => Ok(done?),
+        result => Ok(result?),
     }
 }

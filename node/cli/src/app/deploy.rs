@@ -14,7 +14,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::args::DeployArgs;
 use super::change::change;
-use super::process::{failed, settings};
+use super::process::{app_error, settings};
 use super::view::inspect;
 use crate::output;
 use crate::session::Session;
@@ -31,13 +31,13 @@ fn name_of(folder: &Path) -> Option<String> {
 
 /// The code of the app after a trial start, since an app that fails here would fail in the cluster, too. The trial's output
 /// is discarded.
-async fn tried(args: &DeployArgs) -> Result<AppCode> {
-    let program = Program::load(&args.source.folder).map_err(failed)?;
-    let code = serde_json::from_str(&program.packed()).map_err(failed)?;
+async fn load_and_check(args: &DeployArgs) -> Result<AppCode> {
+    let program = Program::load(&args.source.folder).map_err(app_error)?;
+    let code = serde_json::from_str(&program.pack()).map_err(app_error)?;
     if args.engine.is_some() {
         // The app may use features that only its own engine has, so it is not started.
         let files = export::files(&program, &BTreeMap::new(), None);
-        return files.map(|_| code).map_err(|words| CliError::new(Exit::Failed, words));
+        return files.map(|_| code).map_err(|message| CliError::new(Exit::Failed, message));
     }
     let mut quiet = settings(args.limits.limits(), &args.source.environment);
     quiet.log = Arc::new(|_, _| {});
@@ -49,7 +49,7 @@ async fn tried(args: &DeployArgs) -> Result<AppCode> {
 #[expect(clippy::disallowed_methods, reason = "reads a file of the user, which no seam covers")]
 async fn engine(session: &Session, args: &DeployArgs) -> Result<Option<AppEngine>> {
     let Some(engine) = args.engine else { return Ok(None) };
-    let (name, program) = (engine.name().to_owned(), std::fs::File::open(engine.program(&args.source.folder)?)?);
+    let (name, program) = (engine.name().to_owned(), std::fs::File::open(engine.find_binary(&args.source.folder)?)?);
     let chunks = if session.global.dry_run { vec![] } else { upload(session, &name, program).await? };
     Ok(Some(AppEngine { name, chunks }))
 }
@@ -61,7 +61,7 @@ pub async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
     if let Err(error) = name.parse::<Name>() {
         return Err(CliError::new(Exit::Usage, format!("invalid name of an app: {error}")).hint("name it: --name NAME"));
     }
-    let (code, engine, limits) = (tried(&args).await?, engine(session, &args).await?, &args.limits);
+    let (code, engine, limits) = (load_and_check(&args).await?, engine(session, &args).await?, &args.limits);
     let settings = AppSettings {
         env: args.source.environment.iter().cloned().collect(),
         port: args.port,
@@ -79,16 +79,16 @@ pub async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
         schedules: args.schedules,
         engine,
     };
-    let asked = PutApp { code, settings, preview: args.preview };
-    let Some(done) = change(session, &name, (Method::PUT, ""), &asked).await? else { return Ok(()) };
+    let request = PutApp { code, settings, preview: args.preview };
+    let Some(operation) = change(session, &name, (Method::PUT, ""), &request).await? else { return Ok(()) };
     let app = inspect(session, &name).await?;
-    if !asked.preview {
-        return output::one(session.global.output, &app, &name, || format!("{}\n", app.url));
+    if !request.preview {
+        return output::object(session.global.output, &app, &name, || format!("{}\n", app.url));
     }
-    let preview = app.previews.iter().find(|preview| Some(preview.version.into()) == done.version);
+    let preview = app.previews.iter().find(|preview| Some(preview.version.into()) == operation.version);
     let preview = preview
         .ok_or_else(|| CliError::new(Exit::Conflict, format!("the preview of {name} has been ended meanwhile")))?;
-    output::one(session.global.output, preview, &name, || format!("{}\n", preview.url))
+    output::object(session.global.output, preview, &name, || format!("{}\n", preview.url))
 }
 
 #[cfg(test)]
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_app_is_called_as_its_folder() {
+    fn app_is_named_after_its_folder() {
         assert_eq!(name_of(Path::new("/srv/My Shop_2")).as_deref(), Some("my-shop-2"));
         assert_eq!(name_of(Path::new("/")), None);
     }

@@ -9,22 +9,22 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use smartnode_platform::export::{self, Site};
+use smartnode_platform::export::{self, LocalRun};
 use smartnode_platform::program::Program;
-use smartnode_platform::server::{Listen, Sources};
+use smartnode_platform::server::{Listen, SourceWatcher};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::args::{AppServerArgs, DevArgs, Engine};
-use super::process::{failed, spawn, variables_here};
+use super::process::{app_error, load_variables, spawn};
 use super::store::LocalStore;
 
 /// Folder with the exported app, in the folder for temporary files.
-const FOLDER: &str = "smartnode-engine";
+const EXPORT_DIR: &str = "smartnode-engine";
 
 /// Whether a file is an ELF program, and not a script that starts one.
-fn is_program(path: &Path) -> bool {
-    let mut begin = [0; 4];
-    File::open(path).is_ok_and(|mut file| file.read_exact(&mut begin).is_ok()) && begin == *b"\x7fELF"
+fn is_elf(path: &Path) -> bool {
+    let mut magic = [0; 4];
+    File::open(path).is_ok_and(|mut file| file.read_exact(&mut magic).is_ok()) && magic == *b"\x7fELF"
 }
 
 impl Engine {
@@ -39,7 +39,7 @@ impl Engine {
 
     /// The paths below `node_modules` where npm puts the program. `.bin` may hold a script of another package instead,
     /// unless packages may run scripts at installation.
-    fn places(self) -> [&'static str; 3] {
+    fn npm_paths(self) -> [&'static str; 3] {
         match self {
             Engine::Workerd => [
                 ".bin/workerd",
@@ -55,45 +55,45 @@ impl Engine {
     ///
     /// # Errors
     /// `not found`.
-    pub fn program(self, app: &Path) -> Result<PathBuf> {
+    pub fn find_binary(self, app: &Path) -> Result<PathBuf> {
         let (app, name) = (std::path::absolute(app)?, self.name());
         let path = std::env::var_os("PATH").unwrap_or_default();
         let packages = app.ancestors().map(|folder| folder.join("node_modules"));
-        let own = packages.flat_map(|packages| self.places().map(|place| packages.join(place)));
-        let shared = std::env::split_paths(&path).map(|folder| folder.join(name));
-        let mut places = own.chain(shared).filter_map(|place| place.canonicalize().ok());
-        places.find(|path| is_program(path)).ok_or_else(|| {
-            let words = format!("{name} is not installed for this app, nor in the PATH");
-            CliError::new(Exit::NotFound, words).hint(format!("npm install --save-dev {name}"))
+        let local = packages.flat_map(|packages| self.npm_paths().map(|candidate| packages.join(candidate)));
+        let global = std::env::split_paths(&path).map(|folder| folder.join(name));
+        let mut candidates = local.chain(global).filter_map(|candidate| candidate.canonicalize().ok());
+        candidates.find(|path| is_elf(path)).ok_or_else(|| {
+            let message = format!("{name} is not installed for this app, nor in the PATH");
+            CliError::new(Exit::NotFound, message).hint(format!("npm install --save-dev {name}"))
         })
     }
 
     /// The arguments that tell the app's process to use this engine.
-    pub fn flags(self, program: &Path) -> Vec<String> {
-        let program = program.to_string_lossy().into_owned();
-        vec!["--engine".to_owned(), self.name().to_owned(), "--engine-program".to_owned(), program]
+    pub fn flags(self, binary: &Path) -> Vec<String> {
+        let binary = binary.to_string_lossy().into_owned();
+        vec!["--engine".to_owned(), self.name().to_owned(), "--engine-program".to_owned(), binary]
     }
 
-    fn port(self, listen: &Listen) -> Result<SocketAddr> {
+    fn tcp_address(self, listen: &Listen) -> Result<SocketAddr> {
         match listen {
             Listen::Tcp(address) => Ok(*address),
             Listen::Unix(_) => {
-                let words = format!("{} needs a port to listen at: expected PORT or ADDRESS:PORT", self.name());
-                Err(CliError::new(Exit::Usage, words))
+                let message = format!("{} needs a port to listen at: expected PORT or ADDRESS:PORT", self.name());
+                Err(CliError::new(Exit::Usage, message))
             }
         }
     }
 
     fn arguments(self, listen: SocketAddr, store: &Path) -> Vec<String> {
-        let words = |words: &[&str]| -> Vec<String> { words.iter().map(|word| (*word).to_owned()).collect() };
+        let strings = |strings: &[&str]| -> Vec<String> { strings.iter().map(|arg| (*arg).to_owned()).collect() };
         let store = store.display();
         match self {
-            Engine::Workerd => words(&["serve", "worker.capnp"]),
-            Engine::Bun => words(&["serve.js"]),
+            Engine::Workerd => strings(&["serve", "worker.capnp"]),
+            Engine::Bun => strings(&["serve.js"]),
             Engine::Deno => {
                 let (host, port) = (listen.ip().to_string(), listen.port().to_string());
                 let [read, write] = ["read", "write"].map(|right| format!("--allow-{right}={store}"));
-                words(&["serve", "--allow-net", &read, &write, "--host", &host, "--port", &port, "serve.js"])
+                strings(&["serve", "--allow-net", &read, &write, "--host", &host, "--port", &port, "serve.js"])
             }
         }
     }
@@ -105,16 +105,16 @@ impl Engine {
 /// The reason.
 pub fn run(engine: Engine, args: AppServerArgs) -> Result<()> {
     let program = match (&args.packed, &args.folder) {
-        (Some(file), _) => Program::unpack(file).map_err(failed)?,
-        (None, folder) => Program::load(folder.as_deref().unwrap_or(Path::new("."))).map_err(failed)?,
+        (Some(file), _) => Program::unpack(file).map_err(app_error)?,
+        (None, folder) => Program::load(folder.as_deref().unwrap_or(Path::new("."))).map_err(app_error)?,
     };
-    let listen = engine.port(&args.listen.listen)?;
+    let listen = engine.tcp_address(&args.listen.listen)?;
     let (store, path) = (args.kv.unwrap_or_default(), args.engine_program.unwrap_or_default());
-    let site = Site { listen, store: &store, loopback: args.loopback };
-    let files = export::files(&program, &variables_here(args.secrets.as_deref())?, Some(&site));
-    let folder = std::env::temp_dir().join(FOLDER);
+    let local_run = LocalRun { listen, store: &store, loopback: args.loopback };
+    let files = export::files(&program, &load_variables(args.secrets.as_deref())?, Some(&local_run));
+    let folder = std::env::temp_dir().join(EXPORT_DIR);
     let _ = fs::remove_dir_all(&folder);
-    for (name, text) in files.map_err(|words| CliError::new(Exit::Failed, words))? {
+    for (name, text) in files.map_err(|message| CliError::new(Exit::Failed, message))? {
         let file = folder.join(name);
         fs::create_dir_all(file.parent().unwrap_or(&folder))?;
         fs::write(file, text)?;
@@ -130,9 +130,9 @@ pub fn run(engine: Engine, args: AppServerArgs) -> Result<()> {
 /// # Errors
 /// When the engine is not installed, or cannot listen on the address.
 pub async fn dev(engine: Engine, args: &DevArgs, store: &LocalStore) -> Result<()> {
-    engine.port(&args.listen.listen)?;
-    let flags = engine.flags(&engine.program(&args.source.folder)?);
-    let mut sources = Sources::of(&args.source.folder);
+    engine.tcp_address(&args.listen.listen)?;
+    let flags = engine.flags(&engine.find_binary(&args.source.folder)?);
+    let mut sources = SourceWatcher::new(&args.source.folder);
     loop {
         let mut child = spawn(args, store, &flags)?;
         sources.changed().await;
@@ -145,25 +145,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_engine_of_a_project_comes_first() {
+    fn project_local_engine_takes_precedence() {
         let folder = tempfile::tempdir().unwrap();
         let (app, bin) = (folder.path().join("src"), folder.path().join("node_modules/.bin"));
         fs::create_dir_all(&app).unwrap();
         fs::create_dir_all(&bin).unwrap();
         fs::write(bin.join("workerd"), b"#!/usr/bin/env node").unwrap();
-        assert_ne!(Engine::Workerd.program(&app).ok(), Some(bin.join("workerd")));
+        assert_ne!(Engine::Workerd.find_binary(&app).ok(), Some(bin.join("workerd")));
         let package = folder.path().join("node_modules/@cloudflare/workerd-linux-64/bin");
         fs::create_dir_all(&package).unwrap();
         fs::write(package.join("workerd"), b"\x7fELF...").unwrap();
-        assert_eq!(Engine::Workerd.program(&app).unwrap(), package.join("workerd").canonicalize().unwrap());
+        assert_eq!(Engine::Workerd.find_binary(&app).unwrap(), package.join("workerd").canonicalize().unwrap());
         fs::write(bin.join("workerd"), b"\x7fELF...").unwrap();
-        assert_eq!(Engine::Workerd.program(&app).unwrap(), bin.join("workerd").canonicalize().unwrap());
+        assert_eq!(Engine::Workerd.find_binary(&app).unwrap(), bin.join("workerd").canonicalize().unwrap());
     }
 
     #[test]
-    fn each_is_told_where_to_listen() {
+    fn deno_arguments_include_the_listen_address() {
         let listen = "127.0.0.1:8787".parse().unwrap();
-        let told = Engine::Deno.arguments(listen, Path::new("/run/kv.sock")).join(" ");
-        assert!(told.contains("--allow-write=/run/kv.sock --host 127.0.0.1 --port 8787"), "{told}");
+        let args = Engine::Deno.arguments(listen, Path::new("/run/kv.sock")).join(" ");
+        assert!(args.contains("--allow-write=/run/kv.sock --host 127.0.0.1 --port 8787"), "{args}");
     }
 }

@@ -15,7 +15,7 @@ use smartnode_kv::limits::{LIST_MAX, VALUE_BYTES_MAX};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
-use super::view::existing;
+use super::view::get_app;
 use crate::backup::SourceArgs;
 use crate::lists::list_all;
 use crate::output::{self, Row};
@@ -112,7 +112,7 @@ fn path(session: &Session, app: &str) -> String {
     session.tenant_path(&format!("kv/{}", segment(app)))
 }
 
-fn path_of(session: &Session, app: &str, key: &str) -> String {
+fn key_path(session: &Session, app: &str, key: &str) -> String {
     format!("{}/value?key={}", path(session, app), segment(key))
 }
 
@@ -125,9 +125,9 @@ pub async fn run(session: &mut Session, command: KvCommand) -> Result<()> {
             output::list(session.global.output, &list_all::<StoredKey>(session, &path, &query).await?)
         }
         KvCommand::Get { app, key } => {
-            let path = path_of(session, &app, &key);
+            let path = key_path(session, &app, &key);
             let value = session.client.get_bytes(&path).await?;
-            output::is_taken(io::stdout().lock(), &value).map(drop)
+            output::try_write(io::stdout().lock(), &value).map(drop)
         }
         KvCommand::Put(args) => put(session, args).await,
         KvCommand::Restore(args) => restore::run(session, args).await,
@@ -137,7 +137,7 @@ pub async fn run(session: &mut Session, command: KvCommand) -> Result<()> {
 
 async fn put(session: &mut Session, args: PutArgs) -> Result<()> {
     // The app must exist: a value under a mistyped name would never be read.
-    existing(session, &args.app).await?;
+    get_app(session, &args.app).await?;
     let value = match args.value {
         Some(value) => value.into_bytes(),
         None => {
@@ -147,14 +147,14 @@ async fn put(session: &mut Session, args: PutArgs) -> Result<()> {
         }
     };
     if value.len() > VALUE_BYTES_MAX {
-        let words = format!("the value has more than {}", human::bytes(VALUE_BYTES_MAX as u64));
-        return Err(CliError::new(Exit::Usage, words));
+        let message = format!("the value has more than {}", human::bytes(VALUE_BYTES_MAX as u64));
+        return Err(CliError::new(Exit::Usage, message));
     }
     let ttl = args.ttl.map(|ttl| format!("&ttl={}", ttl.as_secs())).unwrap_or_default();
     let metadata = args.metadata.map(|json| format!("&metadata={}", segment(&json))).unwrap_or_default();
-    let path = session.with_dry_run(&format!("{}{ttl}{metadata}", path_of(session, &args.app, &args.key)));
+    let path = session.with_dry_run(&format!("{}{ttl}{metadata}", key_path(session, &args.app, &args.key)));
     session.client.send_bytes(Method::PUT, &path, value).await?;
-    session.say_done(&format!("{} has the key {}", args.app, args.key))
+    session.report_done(&format!("{} has the key {}", args.app, args.key))
 }
 
 async fn delete(session: &mut Session, app: &str, mut keys: Vec<String>, prefix: Option<String>) -> Result<()> {
@@ -165,8 +165,8 @@ async fn delete(session: &mut Session, app: &str, mut keys: Vec<String>, prefix:
         session.confirm(&format!("Delete {} of {app}", human::count(keys.len(), "key")))?;
     }
     for key in &keys {
-        let path = path_of(session, app, key);
+        let path = key_path(session, app, key);
         session.write_only(Method::DELETE, &path, &json!({})).await?;
     }
-    session.say_done(&format!("{} of {app} deleted", human::count(keys.len(), "key")))
+    session.report_done(&format!("{} of {app} deleted", human::count(keys.len(), "key")))
 }

@@ -10,9 +10,9 @@ use fabric::human;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use smartnode_platform::database::Database;
+use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::engine::Settings;
 use smartnode_platform::limits::Limits;
-use smartnode_platform::outside::reach::Reach;
 use smartnode_platform::program::Program;
 use smartnode_platform::server::{Options, Source, run_once, serve as serve_app};
 use smartnode_platform::testing::{self, Counts};
@@ -21,15 +21,15 @@ use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::{AppServerArgs, DevArgs, SourceArgs};
-use super::due::{due, planned};
+use super::cron::{due, latest_event};
 use super::engine;
-use super::process::{failed, log, settings, spawn, variables_here, variables_of};
+use super::process::{app_error, dev_variables, load_variables, log, settings, spawn};
 use super::store::LocalStore;
 use crate::flags::Global;
 use crate::output;
 
 /// Pause before a killed app is restarted.
-const PAUSE: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// CPU time of a test: more than that of a request.
 const TEST_CPU: Duration = Duration::from_secs(30);
 
@@ -37,13 +37,13 @@ const TEST_CPU: Duration = Duration::from_secs(30);
 pub fn init(folder: &Path, example: &str) -> Result<()> {
     let files = template::files(example);
     if let Some((name, _)) = files.iter().find(|(name, _)| folder.join(name).exists()) {
-        let words = format!("{} exists already; nothing was written", folder.join(name).display());
-        return Err(CliError::new(Exit::Conflict, words).hint("choose another folder"));
+        let message = format!("{} exists already; nothing was written", folder.join(name).display());
+        return Err(CliError::new(Exit::Conflict, message).hint("choose another folder"));
     }
-    let cannot = |error| CliError::unusable(folder, &error);
-    std::fs::create_dir_all(folder).map_err(cannot)?;
+    let write_error = |error| CliError::unusable(folder, &error);
+    std::fs::create_dir_all(folder).map_err(write_error)?;
     for (name, text) in files {
-        std::fs::write(folder.join(name), text).map_err(cannot)?;
+        std::fs::write(folder.join(name), text).map_err(write_error)?;
     }
     let folder = folder.display();
     output::print(&format!(
@@ -55,22 +55,23 @@ pub fn init(folder: &Path, example: &str) -> Result<()> {
 pub async fn test(source: SourceArgs) -> Result<()> {
     let modules = testing::modules(&source.folder);
     if modules.is_empty() {
-        let words = format!("{} has no tests: expected modules called *.test.js or *.test.ts", source.folder.display());
-        return Err(CliError::new(Exit::NotFound, words));
+        let message =
+            format!("{} has no tests: expected modules called *.test.js or *.test.ts", source.folder.display());
+        return Err(CliError::new(Exit::NotFound, message));
     }
-    let variables = variables_of(&source)?;
-    let limits = Limits { cpu: TEST_CPU, run: 2 * TEST_CPU, ..Limits::default() };
-    let mut all = Counts::default();
+    let variables = dev_variables(&source)?;
+    let limits = Limits { cpu: TEST_CPU, wall_time: 2 * TEST_CPU, ..Limits::default() };
+    let mut total = Counts::default();
     for module in modules {
         output::print(&format!("{module}\n"))?;
         let store = LocalStore::empty()?;
-        let database = Some(Database::at(store.database().to_owned())?);
+        let database = Some(Database::open(store.database().to_owned())?);
         let settings = Settings { store: Some(store.socket()), database, ..settings(limits, &variables) };
-        let counts = testing::run(&source.folder, &module, settings).await.map_err(failed)?;
-        all = Counts { passed: all.passed + counts.passed, failed: all.failed + counts.failed };
+        let counts = testing::run(&source.folder, &module, settings).await.map_err(app_error)?;
+        total = Counts { passed: total.passed + counts.passed, failed: total.failed + counts.failed };
     }
-    let passed = format!("{} passed", human::count(all.passed as usize, "test"));
-    match all.failed {
+    let passed = format!("{} passed", human::count(total.passed as usize, "test"));
+    match total.failed {
         0 => output::print(&format!("{passed}\n")),
         failed => Err(CliError::new(Exit::Failed, format!("{passed}, {failed} failed"))),
     }
@@ -78,9 +79,9 @@ pub async fn test(source: SourceArgs) -> Result<()> {
 
 /// `app export`.
 pub fn export(source: &SourceArgs, to: &Path) -> Result<()> {
-    let program = Program::load(&source.folder).map_err(failed)?;
+    let program = Program::load(&source.folder).map_err(app_error)?;
     let variables = source.environment.iter().cloned().collect();
-    let files = export::files(&program, &variables, None).map_err(|words| CliError::new(Exit::Failed, words))?;
+    let files = export::files(&program, &variables, None).map_err(|message| CliError::new(Exit::Failed, message))?;
     if to.exists() {
         return Err(CliError::new(Exit::Conflict, format!("{} exists already; nothing was written", to.display())));
     }
@@ -97,13 +98,13 @@ pub fn export(source: &SourceArgs, to: &Path) -> Result<()> {
 /// `app dev`: runs the app in its own process, since the app may kill it.
 pub async fn dev(global: &Global, args: DevArgs) -> Result<()> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let store = LocalStore::of(&args.source.folder)?;
+    let store = LocalStore::for_app(&args.source.folder)?;
     if let Some(engine) = args.engine {
         return tokio::select! {
             biased;
             _ = terminate.recv() => Ok(()),
             _ = interrupt.recv() => Ok(()),
-            ended = engine::dev(engine, &args, &store) => ended,
+            result = engine::dev(engine, &args, &store) => result,
         };
     }
     loop {
@@ -123,16 +124,16 @@ pub async fn dev(global: &Global, args: DevArgs) -> Result<()> {
         };
         let Some(number) = status.signal() else {
             // The process has printed the reason.
-            let words = format!("the app's process has ended with code {}", status.code().unwrap_or_default());
-            return if status.success() { Ok(()) } else { Err(CliError::new(Exit::Failed, words)) };
+            let message = format!("the app's process has ended with code {}", status.code().unwrap_or_default());
+            return if status.success() { Ok(()) } else { Err(CliError::new(Exit::Failed, message)) };
         };
         if !global.quiet {
-            let words = format!(
+            let message = format!(
                 "the app's process was ended by signal {number}, perhaps for want of memory; starting it again"
             );
-            let _ = writeln!(anstream::stderr(), "{words}");
+            let _ = writeln!(anstream::stderr(), "{message}");
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RESTART_DELAY).await;
     }
 }
 
@@ -143,10 +144,10 @@ pub async fn serve(args: AppServerArgs) -> Result<()> {
     }
     let settings = Settings {
         limits: args.limits.limits(),
-        reach: Reach { loopback: args.loopback },
-        variables: variables_here(args.secrets.as_deref())?,
+        reach: EgressPolicy { loopback: args.loopback },
+        variables: load_variables(args.secrets.as_deref())?,
         store: args.kv,
-        database: args.db.map(Database::at).transpose()?,
+        database: args.db.map(Database::open).transpose()?,
         log: log(),
     };
     let source = match (args.packed, args.folder) {
@@ -154,10 +155,10 @@ pub async fn serve(args: AppServerArgs) -> Result<()> {
         (None, folder) => Source::Folder(folder.unwrap_or_else(|| PathBuf::from("."))),
     };
     match args.once {
-        Some(cron) => run_once(&source, settings, planned(cron)).await.map_err(failed)?,
+        Some(cron) => run_once(&source, settings, latest_event(cron)).await.map_err(app_error)?,
         None => serve_app(Options { source, listen: args.listen.listen, settings }, due(args.schedules))
             .await
-            .map_err(failed)?,
+            .map_err(app_error)?,
     }
     Ok(())
 }
@@ -171,13 +172,13 @@ mod tests {
         for (example, _) in template::EXAMPLES {
             let folder = tempfile::tempdir().unwrap();
             init(folder.path(), example).unwrap();
-            let tested = test(SourceArgs { folder: folder.path().to_owned(), environment: vec![] }).await;
-            assert!(tested.is_ok(), "{example}: {tested:?}");
+            let result = test(SourceArgs { folder: folder.path().to_owned(), environment: vec![] }).await;
+            assert!(result.is_ok(), "{example}: {result:?}");
         }
     }
 
     #[test]
-    fn a_new_app_is_written_once() {
+    fn init_and_export_do_not_overwrite_files() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path().join("shop");
         init(&folder, "hello").unwrap();

@@ -4,8 +4,8 @@
 
 mod args;
 mod change;
+mod cron;
 mod deploy;
-mod due;
 mod engine;
 mod kv;
 mod local;
@@ -16,7 +16,7 @@ mod view;
 use axum::http::Method;
 use serde_json::json;
 use smartnode_api::client::segment;
-use smartnode_api::types::{AppPart, AppTraffic, RollBackApp, SetSecret};
+use smartnode_api::types::{AppTraffic, AppTrafficShare, RollBackApp, SetSecret};
 use smartnode_settings::error::Result;
 
 use self::args::SecretsCommand;
@@ -26,10 +26,10 @@ pub use self::local::serve;
 use super::flags::Global;
 use super::output;
 use super::session::Session;
-use super::stdin::first_line_of_stdin;
+use super::stdin::read_stdin_line;
 
 /// Runs the commands that [`local_name`] lists.
-pub async fn here(global: &Global, command: AppCommand) -> Result<()> {
+pub async fn run_local(global: &Global, command: AppCommand) -> Result<()> {
     match command {
         AppCommand::Init { folder, example } => local::init(&folder, &example),
         AppCommand::Dev(args) => local::dev(global, *args).await,
@@ -61,7 +61,7 @@ pub async fn run(session: &mut Session, command: AppCommand) -> Result<()> {
         }
         AppCommand::Logs(args) => view::logs(session, args).await,
         AppCommand::Rollback { name, to } => roll_back(session, &name, to).await,
-        AppCommand::Traffic { name, parts } => split(session, &name, &parts).await,
+        AppCommand::Traffic { name, parts } => split_traffic(session, &name, &parts).await,
         AppCommand::Secrets(command) => secrets(session, command).await,
         AppCommand::Kv(command) => kv::run(session, command).await,
         AppCommand::Delete(args) => delete(session, &args.name).await,
@@ -70,43 +70,45 @@ pub async fn run(session: &mut Session, command: AppCommand) -> Result<()> {
 }
 
 async fn roll_back(session: &mut Session, name: &str, to: Option<u32>) -> Result<()> {
-    let done = change(session, name, (Method::POST, "/rollback"), &RollBackApp { to }).await?;
-    let version = done.and_then(|done| done.version).map_or("an earlier version".into(), |it| format!("version {it}"));
-    session.say_done(&format!("{name} runs {version}"))
+    let operation = change(session, name, (Method::POST, "/rollback"), &RollBackApp { to }).await?;
+    let version = operation
+        .and_then(|operation| operation.version)
+        .map_or("an earlier version".into(), |it| format!("version {it}"));
+    session.report_done(&format!("{name} runs {version}"))
 }
 
-async fn split(session: &mut Session, name: &str, wanted: &[(u32, u8)]) -> Result<()> {
-    let parts = wanted.iter().map(|&(version, percent)| AppPart { version, percent }).collect();
+async fn split_traffic(session: &mut Session, name: &str, shares: &[(u32, u8)]) -> Result<()> {
+    let parts = shares.iter().map(|&(version, percent)| AppTrafficShare { version, percent }).collect();
     change(session, name, (Method::PUT, "/traffic"), &AppTraffic { parts }).await?;
-    let parts: Vec<String> = wanted.iter().map(|(version, percent)| format!("version {version} {percent}%")).collect();
-    session.say_done(&format!("of the requests to {name} get {}", parts.join(", ")))
+    let parts: Vec<String> = shares.iter().map(|(version, percent)| format!("version {version} {percent}%")).collect();
+    session.report_done(&format!("of the requests to {name} get {}", parts.join(", ")))
 }
 
 async fn secrets(session: &mut Session, command: SecretsCommand) -> Result<()> {
     let path = |key: &str| format!("/secrets/{}", segment(key));
     match command {
         SecretsCommand::Set { app, key } => {
-            view::existing(session, &app).await?;
-            let value = SetSecret { value: first_line_of_stdin()?, hex: false };
+            view::get_app(session, &app).await?;
+            let value = SetSecret { value: read_stdin_line()?, hex: false };
             change(session, &app, (Method::PUT, &path(&key)), &value).await?;
-            session.say_done(&format!("{app} has the secret {key}"))
+            session.report_done(&format!("{app} has the secret {key}"))
         }
         SecretsCommand::List { app } => {
-            let names = view::existing(session, &app).await?.secrets;
-            output::one(session.global.output, &names, &names.join("\n"), || output::lines(&names))
+            let names = view::get_app(session, &app).await?.secrets;
+            output::object(session.global.output, &names, &names.join("\n"), || output::lines(&names))
         }
         SecretsCommand::Delete { app, key } => {
             change(session, &app, (Method::DELETE, &path(&key)), &json!({})).await?;
-            session.say_done(&format!("{app} has no secret {key} any more"))
+            session.report_done(&format!("{app} has no secret {key} any more"))
         }
     }
 }
 
 async fn delete(session: &mut Session, name: &str) -> Result<()> {
-    view::existing(session, name).await?;
+    view::get_app(session, name).await?;
     session.confirm(&format!("Delete the app {name} of tenant {} and all its versions", session.global.tenant()))?;
     match change(session, name, (Method::DELETE, ""), &json!({})).await? {
-        Some(_) => session.say_done(&format!("app {name} is deleted")),
+        Some(_) => session.report_done(&format!("app {name} is deleted")),
         None => Ok(()),
     }
 }

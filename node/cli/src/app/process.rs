@@ -6,11 +6,11 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-use smartnode_api::types::APP_VARIABLE;
+use smartnode_api::types::APP_VARIABLE_PREFIX;
 use smartnode_compose::dotenv;
+use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::engine::{Log, Settings};
 use smartnode_platform::limits::Limits;
-use smartnode_platform::outside::reach::Reach;
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::process::{Child, Command};
@@ -19,36 +19,37 @@ use super::args::{DevArgs, SourceArgs};
 use super::store::LocalStore;
 
 /// Files with variables in the folder of an app in development. The first one that is there counts, as with wrangler.
-const FILES: [&str; 2] = [".dev.vars", ".env"];
+const ENV_FILES: [&str; 2] = [".dev.vars", ".env"];
 /// Most bytes of such a file.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const ENV_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The variables of an app in development: those of a file in its folder, and over them those of the command line.
 ///
 /// # Errors
 /// The first line of the file that defines no variable.
-pub fn variables_of(source: &SourceArgs) -> Result<Vec<(String, String)>> {
+pub fn dev_variables(source: &SourceArgs) -> Result<Vec<(String, String)>> {
     let app = source.folder.as_path();
     let folder = if app.is_file() { app.parent().unwrap_or(app) } else { app };
-    let file = FILES.iter().map(|name| folder.join(name)).find(|path| path.is_file());
+    let file = ENV_FILES.iter().map(|name| folder.join(name)).find(|path| path.is_file());
     let Some(file) = file else { return Ok(source.environment.clone()) };
     let name = file.display().to_string();
-    let refused = |why: String| CliError::new(Exit::Usage, why);
-    let text = text::read(&file, FILE_BYTES_MAX).map_err(|error| refused(format!("cannot read {name}: {error}")))?;
-    let mut variables = dotenv::parse(&name, &text, &|_| None).map_err(|problem| refused(problem.to_string()))?;
+    let usage_error = |message: String| CliError::new(Exit::Usage, message);
+    let text =
+        text::read(&file, ENV_FILE_BYTES_MAX).map_err(|error| usage_error(format!("cannot read {name}: {error}")))?;
+    let mut variables = dotenv::parse(&name, &text, &|_| None).map_err(|problem| usage_error(problem.to_string()))?;
     variables.extend(source.environment.iter().cloned());
     Ok(variables.into_iter().collect())
 }
 
 /// An error of the app's sources or of its server.
-pub fn failed(error: impl std::error::Error) -> CliError {
+pub fn app_error(error: impl std::error::Error) -> CliError {
     CliError::of(Exit::Failed, &error)
 }
 
 /// Prints the app's output: its data to stdout, all else to stderr.
 pub fn log() -> Log {
-    Arc::new(|is_error, words| {
-        let line = format!("{words}\n");
+    Arc::new(|is_error, message| {
+        let line = format!("{message}\n");
         // If both streams are closed, there is no place to report the error.
         let _ = match is_error {
             true => std::io::stderr().lock().write_all(line.as_bytes()),
@@ -60,36 +61,37 @@ pub fn log() -> Log {
 /// Settings for an app on the developer's host.
 pub fn settings(limits: Limits, variables: &[(String, String)]) -> Settings {
     let variables: BTreeMap<String, String> = variables.iter().cloned().collect();
-    Settings { limits, reach: Reach { loopback: true }, variables, store: None, database: None, log: log() }
+    Settings { limits, reach: EgressPolicy { loopback: true }, variables, store: None, database: None, log: log() }
 }
 
 /// Starts the process of an app on this host, with additional arguments.
-pub fn spawn(args: &DevArgs, store: &LocalStore, more: &[String]) -> Result<Child> {
-    let program = std::env::current_exe()?;
-    let variables = variables_of(&args.source)?;
-    let variables = variables.into_iter().map(|(key, value)| (format!("{APP_VARIABLE}{key}"), value));
-    let mut command = Command::new(program);
+pub fn spawn(args: &DevArgs, store: &LocalStore, extra_args: &[String]) -> Result<Child> {
+    let binary = std::env::current_exe()?;
+    let variables = dev_variables(&args.source)?;
+    let variables = variables.into_iter().map(|(key, value)| (format!("{APP_VARIABLE_PREFIX}{key}"), value));
+    let mut command = Command::new(binary);
     command.args(["app-server", "--loopback", "--listen", &args.listen.text, "--folder"]).arg(&args.source.folder);
     command.arg("--kv").arg(store.socket()).arg("--db").arg(store.database());
     // Machines have no other time zone, and an app should show the same times here.
-    command.args(more).env("TMPDIR", store.place()).env("TZ", "UTC");
+    command.args(extra_args).env("TMPDIR", store.temp_dir()).env("TZ", "UTC");
     Ok(command.args(args.limits.flags()).envs(variables).kill_on_drop(true).spawn()?)
 }
 
 /// The app's variables in the environment of its process.
 fn variables(environment: impl Iterator<Item = (String, String)>) -> BTreeMap<String, String> {
-    let named = |(key, value): (String, String)| Some((key.strip_prefix(APP_VARIABLE)?.to_owned(), value));
-    environment.filter_map(named).collect()
+    let strip_prefix =
+        |(key, value): (String, String)| Some((key.strip_prefix(APP_VARIABLE_PREFIX)?.to_owned(), value));
+    environment.filter_map(strip_prefix).collect()
 }
 
 /// The app's variables in the environment of this process, and the secrets of a folder.
 ///
 /// # Errors
 /// When a secret cannot be read.
-pub fn variables_here(folder: Option<&Path>) -> Result<BTreeMap<String, String>> {
-    let here =
+pub fn load_variables(folder: Option<&Path>) -> Result<BTreeMap<String, String>> {
+    let environment =
         std::env::vars_os().filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
-    let mut variables = variables(here);
+    let mut variables = variables(environment);
     variables.extend(folder.map(secrets).transpose()?.unwrap_or_default());
     Ok(variables)
 }
@@ -117,23 +119,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_of_development_are_in_a_file() {
+    fn dev_variables_are_read_from_a_file() {
         let folder = tempfile::tempdir().unwrap();
         let source = SourceArgs { folder: folder.path().to_owned(), environment: vec![("B".into(), "typed".into())] };
         let found =
-            || variables_of(&source).map(|found| found.iter().map(|(k, v)| format!("{k}={v}")).collect::<Vec<_>>());
+            || dev_variables(&source).map(|found| found.iter().map(|(k, v)| format!("{k}={v}")).collect::<Vec<_>>());
         assert_eq!(found().unwrap(), ["B=typed"]);
         std::fs::write(folder.path().join(".env"), "A=1 # one\nB=2").unwrap();
         assert_eq!(found().unwrap(), ["A=1", "B=typed"]);
         std::fs::write(folder.path().join(".dev.vars"), "C=\"two words\"").unwrap();
         assert_eq!(found().unwrap(), ["B=typed", "C=two words"]);
         std::fs::write(folder.path().join(".dev.vars"), "no name").unwrap();
-        let refused = found().unwrap_err().to_string();
-        assert!(refused.contains(".dev.vars") && refused.contains("NAME=value"), "{refused}");
+        let error = found().unwrap_err().to_string();
+        assert!(error.contains(".dev.vars") && error.contains("NAME=value"), "{error}");
     }
 
     #[test]
-    fn an_app_sees_its_own_variables_alone() {
+    fn app_sees_only_its_own_variables() {
         let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
         let found = variables([("PATH", "/bin"), ("APP_VAR_A", "1")].into_iter().map(owned));
         assert_eq!(found, [owned(("A", "1"))].into());

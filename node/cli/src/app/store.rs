@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fabric::model::KV_SOCKET;
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use fabric::seams::real::{Directory, KernelClock, KernelEntropy};
-use smartnode_kv::http::{Answering, serve};
+use smartnode_kv::http::{KvHandler, serve};
 use tokio::net::UnixListener;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Folder for the data of an app in development, inside the app's own folder.
-const FOLDER: &str = ".smartnode";
+const DATA_DIR: &str = ".smartnode";
 /// The database file. SQLite creates it at its first use.
 const DATABASE: &str = "app.sqlite";
 /// Name of the store in the replica.
@@ -25,9 +25,9 @@ const NAME: &str = "app";
 /// A store that is served until this value is dropped.
 pub struct LocalStore {
     /// The directory of the socket. It is not in the app's folder, since the path of a socket must be short.
-    place: PathBuf,
+    temp_dir: PathBuf,
     database: PathBuf,
-    _serving: AbortOnDropHandle<()>,
+    _server: AbortOnDropHandle<()>,
 }
 
 impl LocalStore {
@@ -37,46 +37,46 @@ impl LocalStore {
     }
 
     /// The store of an app, given by the app's folder or main module.
-    pub fn of(app: &Path) -> io::Result<Self> {
+    pub fn for_app(app: &Path) -> io::Result<Self> {
         let folder = if app.is_file() { app.parent().unwrap_or(app) } else { app };
         if !folder.is_dir() {
             // The caller reports the missing folder when it runs the app.
             return LocalStore::empty();
         }
-        let kept = folder.join(FOLDER);
-        DirBuilder::new().recursive(true).create(&kept)?;
+        let data_dir = folder.join(DATA_DIR);
+        DirBuilder::new().recursive(true).create(&data_dir)?;
         // The data are not part of the sources.
-        fs::write(kept.join(".gitignore"), "*\n")?;
-        LocalStore::open(Some(&kept))
+        fs::write(data_dir.join(".gitignore"), "*\n")?;
+        LocalStore::open(Some(&data_dir))
     }
 
-    fn open(kept: Option<&Path>) -> io::Result<Self> {
-        let number = u64::from_le_bytes(draw(&KernelEntropy));
-        let place = std::env::temp_dir().join(format!("smartnode-{number:x}"));
-        DirBuilder::new().mode(0o700).create(&place)?;
-        let kept = kept.unwrap_or(&place);
-        let (disk, database) = (Directory::open(kept)?, kept.join(DATABASE));
-        let listener = UnixListener::bind(place.join(KV_SOCKET))?;
-        let replica = smartnode_kv::alone(Arc::new(disk), Arc::new(KernelClock));
-        let asked = replica.clone();
-        let answering: Answering = Arc::new(move |question| {
-            let asked = asked.clone();
-            Box::pin(async move { asked.answer(NAME, question).await })
+    fn open(data_dir: Option<&Path>) -> io::Result<Self> {
+        let number = u64::from_le_bytes(random_bytes(&KernelEntropy));
+        let temp_dir = std::env::temp_dir().join(format!("smartnode-{number:x}"));
+        DirBuilder::new().mode(0o700).create(&temp_dir)?;
+        let data_dir = data_dir.unwrap_or(&temp_dir);
+        let (disk, database) = (Directory::open(data_dir)?, data_dir.join(DATABASE));
+        let listener = UnixListener::bind(temp_dir.join(KV_SOCKET))?;
+        let replica = smartnode_kv::standalone(Arc::new(disk), Arc::new(KernelClock));
+        let shared = replica.clone();
+        let handler: KvHandler = Arc::new(move |request| {
+            let shared = shared.clone();
+            Box::pin(async move { shared.handle(NAME, request).await })
         });
-        let serving = tokio::spawn(async move {
-            tokio::join!(replica.run(), serve(listener, answering));
+        let server = tokio::spawn(async move {
+            tokio::join!(replica.run(), serve(listener, handler));
         });
-        Ok(LocalStore { place, database, _serving: AbortOnDropHandle::new(serving) })
+        Ok(LocalStore { temp_dir, database, _server: AbortOnDropHandle::new(server) })
     }
 
     /// The socket of the store.
     pub fn socket(&self) -> PathBuf {
-        self.place.join(KV_SOCKET)
+        self.temp_dir.join(KV_SOCKET)
     }
 
     /// A temporary directory, which is deleted when this value is dropped.
-    pub fn place(&self) -> &Path {
-        &self.place
+    pub fn temp_dir(&self) -> &Path {
+        &self.temp_dir
     }
 
     /// The path of the database file.
@@ -87,13 +87,13 @@ impl LocalStore {
 
 impl Drop for LocalStore {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.place);
+        let _ = fs::remove_dir_all(&self.temp_dir);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use smartnode_platform::engine::{Ask, Content, Engine, Settings};
+    use smartnode_platform::engine::{AppRequest, Engine, ResponseBody, Settings};
     use smartnode_platform::limits::Limits;
     use smartnode_platform::program::Program;
 
@@ -147,7 +147,7 @@ mod tests {
         ),
     ];
 
-    async fn answers(settings: Settings) -> Vec<String> {
+    async fn responses(settings: Settings) -> Vec<String> {
         let all: String = PROGRAMS.iter().map(|(body, _)| format!("async (env) => {{\n{body}\n}},\n")).collect();
         let source = format!(
             "const programs = [{all}];\nexport default {{ async fetch(request, env) {{
@@ -159,9 +159,10 @@ mod tests {
         let engine = Engine::start(Arc::new(program), settings).await.unwrap();
         let mut answers = Vec::new();
         for at in 0..PROGRAMS.len() {
-            let ask = Ask { method: "GET".to_owned(), url: format!("http://app/{at}"), ..Ask::default() };
-            let answer = engine.fetch(ask).await.unwrap();
-            let Content::Whole(bytes) = answer.content else { panic!("no whole answer") };
+            let request =
+                AppRequest { method: "GET".to_owned(), url: format!("http://app/{at}"), ..AppRequest::default() };
+            let response = engine.fetch(request).await.unwrap();
+            let ResponseBody::Full(bytes) = response.content else { panic!("no whole answer") };
             answers.push(String::from_utf8(bytes).unwrap());
         }
         engine.close().await;
@@ -169,19 +170,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_app_keeps_what_it_puts_into_its_store() {
+    async fn local_store_serves_and_persists_keys() {
         let app = tempfile::tempdir().unwrap();
-        let store = LocalStore::of(app.path()).unwrap();
+        let store = LocalStore::for_app(app.path()).unwrap();
         let settings = Settings { store: Some(store.socket()), ..settings(Limits::default(), &[]) };
-        for (found, (body, expected)) in answers(settings).await.iter().zip(PROGRAMS) {
+        for (found, (body, expected)) in responses(settings).await.iter().zip(PROGRAMS) {
             assert_eq!(found, expected, "{body}");
         }
 
-        let place = store.place.clone();
+        let temp_dir = store.temp_dir.clone();
         drop(store);
-        assert!(!place.exists());
+        assert!(!temp_dir.exists());
         // The next `app dev` uses the same store.
-        let disk = Directory::open(&app.path().join(FOLDER)).unwrap();
+        let disk = Directory::open(&app.path().join(DATA_DIR)).unwrap();
         assert!(fabric::seams::Disk::exists(&disk, smartnode_kv::FILE).unwrap());
     }
 }

@@ -2,17 +2,17 @@
 
 use fabric::human;
 use smartnode_api::client::{Address, segment};
-use smartnode_api::types::{Answer, App, Machine, Status};
+use smartnode_api::types::{App, ItemResponse, Machine, Status};
 use smartnode_deploy::app::LABEL;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::args::AppLogsArgs;
+use crate::deployment::explain_old_node;
 use crate::flags::ListArgs;
 use crate::lists::{list_all, list_query};
-use crate::order::explained;
+use crate::merged_logs::{LogSelection, print_logs};
 use crate::output::{self, Row};
 use crate::session::Session;
-use crate::together::{LogSelection, print_logs};
 
 impl Row for App {
     const COLUMNS: &'static [&'static str] = &["name", "url", "version", "ready", "created"];
@@ -35,7 +35,7 @@ fn host(address: &str) -> &str {
 }
 
 /// The host of the node that answers this client. From another host, the name that led to it is the one that works.
-async fn address(session: &mut Session) -> Result<String> {
+async fn node_host(session: &mut Session) -> Result<String> {
     if let address @ Address::Tls(_) = session.client.address() {
         return Ok(address.host().to_owned());
     }
@@ -47,7 +47,7 @@ async fn address(session: &mut Session) -> Result<String> {
 }
 
 /// Fills in the addresses that only a client knows.
-fn at(mut app: App, host: &str) -> App {
+fn with_urls(mut app: App, host: &str) -> App {
     let url = |port: Option<u16>| port.map(|port| format!("http://{host}:{port}")).unwrap_or_default();
     if app.url.is_empty() {
         app.url = url(app.port);
@@ -65,28 +65,28 @@ pub fn path(session: &Session, name: &str) -> String {
 ///
 /// # Errors
 /// `not found`, and errors of the API.
-pub async fn existing(session: &mut Session, name: &str) -> Result<App> {
-    Ok(session.client.get::<Answer<App>>(&path(session, name)).await.map_err(explained)?.item)
+pub async fn get_app(session: &mut Session, name: &str) -> Result<App> {
+    Ok(session.client.get::<ItemResponse<App>>(&path(session, name)).await.map_err(explain_old_node)?.item)
 }
 
 /// An app with its addresses.
 pub async fn inspect(session: &mut Session, name: &str) -> Result<App> {
-    let app = existing(session, name).await?;
-    Ok(at(app, &address(session).await?))
+    let app = get_app(session, name).await?;
+    Ok(with_urls(app, &node_host(session).await?))
 }
 
 /// `app list`.
 pub async fn list(session: &mut Session, args: &ListArgs) -> Result<()> {
     let path = session.tenant_path("apps");
     let mut apps = list_all::<App>(session, &path, &list_query(args)).await?;
-    let host = address(session).await?;
-    apps.items = apps.items.into_iter().map(|app| at(app, &host)).collect();
+    let host = node_host(session).await?;
+    apps.items = apps.items.into_iter().map(|app| with_urls(app, &host)).collect();
     output::list(session.global.output, &apps)
 }
 
 /// `app logs`: the merged output of all machines of an app, of its schedules and of its previews.
 pub async fn logs(session: &mut Session, AppLogsArgs { name, follow, tail }: AppLogsArgs) -> Result<()> {
-    existing(session, &name).await?;
+    get_app(session, &name).await?;
     let query = list_query(&ListArgs { labels: vec![format!("{LABEL}={name}")] });
     let machines = async |session: &mut Session| -> Result<Vec<String>> {
         let path = session.tenant_path("machines");
@@ -105,9 +105,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_has_the_host_of_a_node_unless_the_app_has_a_domain() {
+    fn url_uses_the_node_host_unless_app_has_a_domain() {
         assert_eq!((host("10.0.0.1:7420"), host("[fd00::1]:7420")), ("10.0.0.1", "[fd00::1]"));
-        let url = |url: &str| at(App { url: url.into(), port: Some(8081), ..App::default() }, "10.0.0.1").url;
+        let url = |url: &str| with_urls(App { url: url.into(), port: Some(8081), ..App::default() }, "10.0.0.1").url;
         assert_eq!(
             (url(""), url("http://shop.example")),
             ("http://10.0.0.1:8081".into(), "http://shop.example".into())

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use axum::http::Method;
-use fabric::programs;
+use fabric::binaries;
 use smartnode_api::client::segment;
 use smartnode_api::types::{Chunks, Image};
 use smartnode_compose::plan::{BUILDERS, Build};
@@ -21,16 +21,16 @@ use crate::upload::upload;
 
 /// The first builder that is installed on this host, with its name.
 fn builder() -> Result<(&'static str, PathBuf)> {
-    let found = BUILDERS.iter().map(|name| (*name, programs::find(name))).find(|(_, path)| path.is_absolute());
+    let found = BUILDERS.iter().map(|name| (*name, binaries::find(name))).find(|(_, path)| path.is_absolute());
     found.ok_or_else(|| {
-        let words = format!("the file builds images, and this host has no program for that: {}", BUILDERS.join(", "));
-        CliError::new(Exit::Failed, words).hint("install one of them, or name finished images: image: NAME")
+        let message = format!("the file builds images, and this host has no program for that: {}", BUILDERS.join(", "));
+        CliError::new(Exit::Failed, message).hint("install one of them, or name finished images: image: NAME")
     })
 }
 
 /// The error if the folder or file of a build is missing on this host. For remote contexts the builder reports errors
 /// itself.
-fn missing(build: &Build) -> Option<String> {
+fn missing_input(build: &Build) -> Option<String> {
     let folder = Path::new(&build.context);
     let file = folder.join(&build.dockerfile);
     if !folder.is_absolute() {
@@ -46,12 +46,12 @@ fn missing(build: &Build) -> Option<String> {
 
 /// Builds an image, and imports it into the cluster.
 pub async fn build(session: &mut Session, build: &Build) -> Result<()> {
-    if let Some(words) = missing(build) {
-        return Err(CliError::new(Exit::Usage, words).hint("copy what belongs to the file, too, or use image: NAME"));
+    if let Some(message) = missing_input(build) {
+        return Err(CliError::new(Exit::Usage, message).hint("copy what belongs to the file, too, or use image: NAME"));
     }
-    let (name, program) = builder()?;
-    let unusable = |error: io::Error| CliError::new(Exit::Failed, format!("cannot run {name}: {error}"));
-    session.say(&format!("building {} with {name}", build.image));
+    let (name, binary) = builder()?;
+    let run_error = |error: io::Error| CliError::new(Exit::Failed, format!("cannot run {name}: {error}"));
+    session.info(&format!("building {} with {name}", build.image));
     let inline = inline(build)?;
     let dockerfile = match &inline {
         Some(file) => Some(file.path.clone()),
@@ -61,61 +61,61 @@ pub async fn build(session: &mut Session, build: &Build) -> Result<()> {
     };
     let dockerfile = dockerfile.as_deref().and_then(Path::to_str);
     // The builder's output goes to stderr, since it is not part of this command's data.
-    let built = Command::new(&program)
+    let status = Command::new(&binary)
         .args(build.command(dockerfile))
         .stdin(Stdio::null())
         .stdout(std::io::stderr())
         .kill_on_drop(true)
         .status()
         .await
-        .map_err(unusable)?;
-    if !built.success() {
+        .map_err(run_error)?;
+    if !status.success() {
         return Err(CliError::new(Exit::Failed, format!("{name} could not build the image of {}", build.service)));
     }
     let save = match name {
         "buildah" => vec!["push", "--quiet", build.image.as_str(), "docker-archive:/dev/stdout"],
         _ => vec!["save", build.image.as_str()],
     };
-    let mut saving = Command::new(&program)
+    let mut child = Command::new(&binary)
         .args(save)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .map_err(unusable)?;
-    let archive = saving.stdout.take().ok_or_else(|| unusable(io::ErrorKind::BrokenPipe.into()))?;
+        .map_err(run_error)?;
+    let archive = child.stdout.take().ok_or_else(|| run_error(io::ErrorKind::BrokenPipe.into()))?;
     let archive = std::fs::File::from(archive.into_owned_fd()?);
     let chunks = upload(session, &format!("image {}", build.image), archive).await?;
-    if !saving.wait().await.map_err(unusable)?.success() {
+    if !child.wait().await.map_err(run_error)?.success() {
         return Err(CliError::new(Exit::Failed, format!("{name} could not save the image of {}", build.service)));
     }
     let (path, mut client) =
-        (session.tenant_path(&format!("images/{}/import", segment(&build.image))), session.client.another());
+        (session.tenant_path(&format!("images/{}/import", segment(&build.image))), session.client.duplicate());
     client.timeout = smartnode_api::limits::API_PACK_TIMEOUT;
     let image: Image = client.send(Method::POST, &path, &Chunks { chunks }).await?;
-    session.say(&format!("image {} is built", image.name));
+    session.info(&format!("image {} is built", image.name));
     Ok(())
 }
 
 /// A build file with the text from the compose file. It is deleted when dropped.
-struct Inline {
+struct InlineDockerfile {
     path: PathBuf,
 }
 
-impl Drop for Inline {
+impl Drop for InlineDockerfile {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-fn inline(build: &Build) -> Result<Option<Inline>> {
+fn inline(build: &Build) -> Result<Option<InlineDockerfile>> {
     if build.dockerfile_inline.is_empty() {
         return Ok(None);
     }
     let path = std::env::temp_dir().join(format!("{}-{}.dockerfile", build.image, std::process::id()));
     // `create_new` fails if the path exists, so neither another user's file nor a symbolic link is used.
     let mut file = std::fs::OpenOptions::new().write(true).create_new(true).open(&path)?;
-    let inline = Inline { path };
+    let inline = InlineDockerfile { path };
     io::Write::write_all(&mut file, build.dockerfile_inline.as_bytes())?;
     Ok(Some(inline))
 }

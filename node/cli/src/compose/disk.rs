@@ -6,18 +6,18 @@ use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 
 use smartnode_compose::Files;
-use smartnode_compose::files::Found;
+use smartnode_compose::files::FileKind;
 
 /// The file system of this host.
-pub struct Disk;
+pub struct LocalFiles;
 
-impl Files for Disk {
-    fn find(&self, path: &str) -> Option<Found> {
+impl Files for LocalFiles {
+    fn find(&self, path: &str) -> Option<FileKind> {
         let kind = std::fs::metadata(path).ok()?.file_type();
         Some(match (kind.is_file(), kind.is_dir()) {
-            (true, _) => Found::File,
-            (_, true) => Found::Folder,
-            _ => Found::Special,
+            (true, _) => FileKind::File,
+            (_, true) => FileKind::Folder,
+            _ => FileKind::Special,
         })
     }
 
@@ -27,7 +27,7 @@ impl Files for Disk {
         Ok(bytes)
     }
 
-    fn is_program(&self, path: &str) -> bool {
+    fn is_executable(&self, path: &str) -> bool {
         std::fs::metadata(path).is_ok_and(|meta| meta.permissions().mode() & 0o111 != 0)
     }
 }

@@ -2,12 +2,12 @@
 
 use axum::http::Method;
 use clap::Args;
-use smartnode_api::types::EndProject;
+use smartnode_api::types::DownProject;
 use smartnode_settings::error::Result;
 
 use super::project::{ProjectArgs, path, source};
-use super::up::tell_plan;
-use crate::order;
+use super::up::print_changes;
+use crate::deployment;
 use crate::session::Session;
 
 /// `down`.
@@ -25,21 +25,21 @@ pub struct DownArgs {
 
 /// `down`.
 pub async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
-    let (name, project) = args.project.known()?;
-    let asked = EndProject { volumes: args.volumes, source: project.and_then(|project| source(&project).ok()) };
+    let (name, project) = args.project.resolve()?;
+    let request = DownProject { volumes: args.volumes, source: project.and_then(|project| source(&project).ok()) };
     let path = format!("{}/down", path(session, &name));
     if session.global.dry_run {
-        tell_plan(session, &order::plan(session, Method::POST, &path, &asked).await?);
+        print_changes(session, &deployment::plan(session, Method::POST, &path, &request).await?);
     } else {
         if args.volumes && !session.global.yes {
-            let changes = order::plan(session, Method::POST, &path, &asked).await?.changes.into_iter();
+            let changes = deployment::plan(session, Method::POST, &path, &request).await?.changes.into_iter();
             let volumes: Vec<String> =
                 changes.filter(|change| change.kind == "volume").map(|change| change.name).collect();
             if !volumes.is_empty() {
                 session.confirm(&format!("Delete the volumes {} and all that is in them", volumes.join(", ")))?;
             }
         }
-        order::carry_out(session, (Method::POST, &path), &asked, "smartnode projects").await?;
+        deployment::execute(session, (Method::POST, &path), &request, "smartnode projects").await?;
     }
-    session.say_done(&format!("project {name} is down"))
+    session.report_done(&format!("project {name} is down"))
 }

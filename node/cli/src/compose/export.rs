@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
-use smartnode_api::types::{Image, Network, closed_firewall};
-use smartnode_compose::export::{self as file, Running};
+use smartnode_api::types::{Image, Network, internal_firewall};
+use smartnode_compose::export::{self as file, RunningService};
 use smartnode_compose::plan;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::project::of_project;
-use crate::image::familiar;
+use super::project::project_query;
+use crate::image::short_reference;
 use crate::lists::list_all;
 use crate::output;
 use crate::session::Session;
@@ -26,7 +26,7 @@ pub struct ExportArgs {
 
 /// The fields of a service or a machine that an export needs.
 #[derive(Debug, Deserialize)]
-struct There {
+struct Resource {
     name: String,
     spec: Value,
     /// The machines of a service.
@@ -42,64 +42,68 @@ struct Named {
 /// `export`: writes all services, and the machines that belong to no service.
 pub async fn export(session: &mut Session, args: ExportArgs) -> Result<()> {
     let query = match &args.project_name {
-        Some(name) => of_project(name),
+        Some(name) => project_query(name),
         None => format!("limit={}", smartnode_api::limits::API_LIST_MAX),
     };
     let path = session.tenant_path("services");
-    let services = list_all::<There>(session, &path, &query).await?.items;
+    let services = list_all::<Resource>(session, &path, &query).await?.items;
     let path = session.tenant_path("machines");
-    let machines = list_all::<There>(session, &path, &query).await?.items;
+    let machines = list_all::<Resource>(session, &path, &query).await?.items;
     let path = session.tenant_path("images");
     let all = format!("limit={}", smartnode_api::limits::API_LIST_MAX);
     let images = list_all::<Image>(session, &path, &all).await?.items;
     let path = session.tenant_path("networks");
     let networks = list_all::<Network>(session, &path, &all).await?.items;
-    let served: BTreeSet<&String> =
+    let in_service: BTreeSet<&String> =
         services.iter().flat_map(|service| &service.machines).map(|machine| &machine.name).collect();
-    let alone = machines.iter().filter(|machine| !served.contains(&machine.name));
+    let standalone = machines.iter().filter(|machine| !in_service.contains(&machine.name));
     let mut running = vec![];
-    for there in services.iter().chain(alone) {
-        let mut one = of(there).map_err(|error| CliError::of(Exit::Failed, &error))?;
-        let image = images.iter().find(|image| image.name == one.machine.image);
+    for resource in services.iter().chain(standalone) {
+        let mut workload = to_workload(resource).map_err(|error| CliError::of(Exit::Failed, &error))?;
+        let image = images.iter().find(|image| image.name == workload.machine.image);
         if let Some(reference) = image.and_then(|image| image.reference.as_ref()) {
-            one.machine.image = familiar(reference);
+            workload.machine.image = short_reference(reference);
         }
-        running.push(one);
+        running.push(workload);
     }
     let name = args.project_name.as_deref().unwrap_or(session.global.tenant());
-    let used = |there: &&Network| {
-        running.iter().flat_map(|one| &one.machine.networks).any(|place| place.network == there.name)
+    let used = |resource: &&Network| {
+        running
+            .iter()
+            .flat_map(|workload| &workload.machine.networks)
+            .any(|attachment| attachment.network == resource.name)
     };
-    let networks: Vec<plan::Network> = networks.iter().filter(used).map(|there| network(session, there)).collect();
+    let networks: Vec<plan::Network> =
+        networks.iter().filter(used).map(|resource| network(session, resource)).collect();
     output::inspect(session.global.output, &file::export(name, &running, &networks), name)
 }
 
 /// Converts a network. Compose files have no firewall rules, so others than those of a closed network are told.
-fn network(session: &Session, there: &Network) -> plan::Network {
-    let internal = there.firewall == closed_firewall(&there.subnets);
-    if !internal && !there.firewall.is_empty() {
-        session.say(&format!("the firewall rules of network {} are not in the file", there.name));
+fn network(session: &Session, live: &Network) -> plan::Network {
+    let internal = live.firewall == internal_firewall(&live.subnets);
+    if !internal && !live.firewall.is_empty() {
+        session.info(&format!("the firewall rules of network {} are not in the file", live.name));
     }
     plan::Network {
-        name: there.name.clone(),
+        name: live.name.clone(),
         external: false,
-        subnets: there.subnets.clone(),
-        ipv6: there.subnets.iter().any(|subnet| subnet.contains(':')),
-        mtu: there.mtu,
+        subnets: live.subnets.clone(),
+        ipv6: live.subnets.iter().any(|subnet| subnet.contains(':')),
+        mtu: live.mtu,
         internal,
     }
 }
 
 /// Converts a service or a machine. The spec of a service contains that of its machines.
-fn of(there: &There) -> serde_json::Result<Running> {
-    let service = there.spec.get("machine");
-    let machine: smartnode_compose::plan::Machine = serde_json::from_value(service.unwrap_or(&there.spec).clone())?;
+fn to_workload(resource: &Resource) -> serde_json::Result<RunningService> {
+    let service = resource.spec.get("machine");
+    let machine: smartnode_compose::plan::Machine = serde_json::from_value(service.unwrap_or(&resource.spec).clone())?;
     let project = machine.labels.get("project").map(|project| format!("{project}-"));
-    let name = project.and_then(|project| there.name.strip_prefix(&project)).unwrap_or(&there.name);
-    Ok(Running {
+    let name = project.and_then(|project| resource.name.strip_prefix(&project)).unwrap_or(&resource.name);
+    Ok(RunningService {
         name: name.to_owned(),
-        replicas: there.spec["replicas"].as_u64().and_then(|count| u32::try_from(count).ok()).unwrap_or(1),
-        every_node: there.spec["every_node"] == true,
+        replicas: resource.spec["replicas"].as_u64().and_then(|count| u32::try_from(count).ok()).unwrap_or(1),
+        every_node: resource.spec["every_node"] == true,
         machine,
     })
 }
@@ -111,20 +115,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rules_of_a_closed_network_are_written_as_the_api_shows_them() {
-        let rules = closed_firewall(&["10.9.0.0/24".to_owned(), "fd09::/64".to_owned()]);
-        let shown = |rule: &String| rule.parse::<fabric::model::firewall::FirewallRule>().unwrap().to_string();
-        assert_eq!(rules.iter().map(shown).collect::<Vec<_>>(), rules);
+    fn internal_network_rules_are_in_canonical_form() {
+        let rules = internal_firewall(&["10.9.0.0/24".to_owned(), "fd09::/64".to_owned()]);
+        let canonical = |rule: &String| rule.parse::<fabric::model::firewall::FirewallRule>().unwrap().to_string();
+        assert_eq!(rules.iter().map(canonical).collect::<Vec<_>>(), rules);
     }
 
     #[test]
-    fn services_and_machines_are_told_alike() {
+    fn services_and_standalone_machines_are_both_exported() {
         let machine =
             json!({ "image": "http", "labels": { "project": "shop" }, "cpu_millis": 100, "exclusive": false });
         let service = json!({ "name": "shop-web", "spec": { "machine": machine, "replicas": 3 }, "machines": [] });
-        let one = of(&serde_json::from_value(service).unwrap()).unwrap();
+        let one = to_workload(&serde_json::from_value(service).unwrap()).unwrap();
         assert_eq!((one.name.as_str(), one.replicas, one.machine.cpu_millis), ("web", 3, Some(100)));
-        let alone = of(&serde_json::from_value(json!({ "name": "m", "spec": machine })).unwrap()).unwrap();
+        let alone = to_workload(&serde_json::from_value(json!({ "name": "m", "spec": machine })).unwrap()).unwrap();
         assert_eq!((alone.name.as_str(), alone.replicas), ("m", 1));
     }
 }

@@ -15,9 +15,9 @@ use smartnode_deploy::project::manifest::{Manifest, fingerprint};
 use smartnode_settings::config::text;
 
 /// Files take whole blocks of a volume.
-const BLOCK: u64 = 4096;
+const BLOCK_BYTES: u64 = 4096;
 /// Modes that a directory gets when nobody asks for one.
-const USUAL_MODES: [u32; 4] = [0o755, 0o775, 0o750, 0o700];
+const DEFAULT_MODES: [u32; 4] = [0o755, 0o775, 0o750, 0o700];
 
 /// Size, time of the last change in seconds and nanoseconds, mode, owner and group of a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ impl FileState {
 
 /// The fingerprint of a file, which stays valid until its inode changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hashed {
+pub struct CachedHash {
     inode: u64,
     changed_at: (i64, i64),
     fingerprint: String,
@@ -49,43 +49,45 @@ fn hash(path: &Path, meta: &Metadata) -> io::Result<String> {
 
 /// What is in a folder.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Survey {
+pub struct FolderScan {
     /// Files and links, by their paths in the folder.
     pub files: BTreeMap<String, FileState>,
     /// Fingerprints of the same files.
-    pub hashes: BTreeMap<String, Hashed>,
+    pub hashes: BTreeMap<String, CachedHash>,
     /// Bytes that they need in a volume.
     pub bytes: u64,
     /// Sockets and devices, which are not copied.
     pub special: Vec<String>,
     /// The folder itself.
-    pub own: FileState,
+    pub root: FileState,
 }
 
-impl Survey {
+impl FolderScan {
     /// Looks through a folder, except for other file systems that are mounted in it.
     ///
     /// # Errors
     /// When a part of it cannot be read.
-    pub fn of(folder: &str, cache: &BTreeMap<String, Hashed>) -> io::Result<Self> {
+    pub fn new(folder: &str, cache: &BTreeMap<String, CachedHash>) -> io::Result<Self> {
         let root = fs::metadata(folder)?;
-        let (mut survey, mut open) = (Survey { own: FileState::of(&root), ..Survey::default() }, vec![PathBuf::new()]);
-        while let Some(within) = open.pop() {
-            let directory = Path::new(folder).join(&within);
-            let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", directory.display()));
-            for entry in fs::read_dir(&directory).map_err(named)? {
+        let (mut scan, mut pending) =
+            (FolderScan { root: FileState::of(&root), ..FolderScan::default() }, vec![PathBuf::new()]);
+        while let Some(relative) = pending.pop() {
+            let directory = Path::new(folder).join(&relative);
+            let with_path =
+                |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", directory.display()));
+            for entry in fs::read_dir(&directory).map_err(with_path)? {
                 let entry = entry?;
                 // It may have been deleted since the directory was read.
                 let Ok(meta) = entry.metadata() else { continue };
-                let (path, kind) = (within.join(entry.file_name()), meta.file_type());
-                survey.bytes += meta.len().div_ceil(BLOCK) * BLOCK;
+                let (path, kind) = (relative.join(entry.file_name()), meta.file_type());
+                scan.bytes += meta.len().div_ceil(BLOCK_BYTES) * BLOCK_BYTES;
                 if kind.is_dir() {
-                    open.extend((meta.dev() == root.dev()).then_some(path));
+                    pending.extend((meta.dev() == root.dev()).then_some(path));
                 } else if kind.is_socket() || kind.is_char_device() || kind.is_block_device() {
-                    survey.special.push(path.to_string_lossy().into_owned());
+                    scan.special.push(path.to_string_lossy().into_owned());
                 } else {
                     let name = path.to_string_lossy().into_owned();
-                    survey.files.insert(name.clone(), FileState::of(&meta));
+                    scan.files.insert(name.clone(), FileState::of(&meta));
                     let changed_at = (meta.ctime(), meta.ctime_nsec());
                     let cached = cache.get(&name).filter(|it| (it.inode, it.changed_at) == (meta.ino(), changed_at));
                     let fingerprint = match cached {
@@ -93,11 +95,11 @@ impl Survey {
                         // An unreadable file counts as changed, and fails only a command that copies it.
                         None => hash(&entry.path(), &meta).unwrap_or_else(|_| "unreadable".to_owned()),
                     };
-                    survey.hashes.insert(name, Hashed { inode: meta.ino(), changed_at, fingerprint });
+                    scan.hashes.insert(name, CachedHash { inode: meta.ino(), changed_at, fingerprint });
                 }
             }
         }
-        Ok(survey)
+        Ok(scan)
     }
 
     /// The manifest of the folder.
@@ -108,31 +110,31 @@ impl Survey {
     /// Whether the owner and the mode of an empty folder say something. Programs usually expect the owner that their
     /// image gives to its directory, and not the user who has just made a folder. `me` is that user, and `users` are
     /// those of the services.
-    pub fn has_meaning(&self, me: u32, users: &[&str]) -> bool {
-        let FileState(_, _, _, mode, uid, gid) = self.own;
+    pub fn has_custom_permissions(&self, current_uid: u32, users: &[&str]) -> bool {
+        let FileState(_, _, _, mode, uid, gid) = self.root;
         if (uid, gid, mode) == (0, 0, 0o755) {
             return false;
         }
-        let is_of_service = users.iter().any(|user| user.split(':').next() == Some(uid.to_string().as_str()));
-        uid != me || is_of_service || !USUAL_MODES.contains(&mode)
+        let is_service_user = users.iter().any(|user| user.split(':').next() == Some(uid.to_string().as_str()));
+        uid != current_uid || is_service_user || !DEFAULT_MODES.contains(&mode)
     }
 }
 
 /// What a volume was last given of a folder.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Note {
+pub struct SyncState {
     /// The folder.
     pub folder: String,
     /// Its files at that time.
     pub files: BTreeMap<String, FileState>,
     /// Cached fingerprints.
     #[serde(default)]
-    pub hashes: BTreeMap<String, Hashed>,
+    pub hashes: BTreeMap<String, CachedHash>,
 }
 
-impl Note {
+impl SyncState {
     /// The manifest of the last copy, judged by sizes and times. Files that have changed since get an empty fingerprint.
-    pub fn manifest(&self, now: &Survey) -> Manifest {
+    pub fn manifest(&self, now: &FolderScan) -> Manifest {
         let entry = |(path, state): (&String, &FileState)| {
             let unchanged = now.hashes.get(path).filter(|_| now.files.get(path) == Some(state));
             (path.clone(), unchanged.map(|hashed| hashed.fingerprint.clone()).unwrap_or_default())
@@ -141,14 +143,14 @@ impl Note {
     }
 
     /// Whether the mode or owner of a file has changed since the last copy.
-    pub fn has_other_permissions(&self, now: &Survey, path: &str) -> bool {
+    pub fn permissions_changed(&self, now: &FolderScan, path: &str) -> bool {
         let permissions = |&FileState(_, _, _, mode, uid, gid): &FileState| (mode, uid, gid);
         self.files.get(path).zip(now.files.get(path)).is_some_and(|(old, new)| permissions(old) != permissions(new))
     }
 
     /// Reads the note about a volume.
     pub fn read(volume: &str) -> Option<Self> {
-        serde_json::from_slice(&fs::read(place(volume)?).ok()?).ok()
+        serde_json::from_slice(&fs::read(state_path(volume)?).ok()?).ok()
     }
 
     /// Writes the note about a volume.
@@ -156,7 +158,7 @@ impl Note {
     /// # Errors
     /// When the user has no directory for it.
     pub fn write(&self, volume: &str) -> io::Result<()> {
-        let path = place(volume).ok_or(io::ErrorKind::NotFound)?;
+        let path = state_path(volume).ok_or(io::ErrorKind::NotFound)?;
         fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
         // A reader finds either the old note or the new one.
         let new = path.with_extension("new");
@@ -167,7 +169,7 @@ impl Note {
 
 /// Whether nothing is at a path in a folder. A survey also leaves out files on other file
 /// systems, and a directory may have taken the place of a file.
-pub fn is_gone(folder: &str, path: &str) -> bool {
+pub fn is_deleted(folder: &str, path: &str) -> bool {
     fs::symlink_metadata(Path::new(folder).join(path)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
@@ -179,9 +181,9 @@ pub fn is_copied_with(inner: &str, outer: &str) -> bool {
 }
 
 /// The file with the note about a volume.
-fn place(volume: &str) -> Option<PathBuf> {
-    let named = std::env::var_os("XDG_STATE_HOME").filter(|value| !value.is_empty()).map(PathBuf::from);
-    let state = named.or_else(|| Some(text::home()?.join(".local/state")))?;
+fn state_path(volume: &str) -> Option<PathBuf> {
+    let from_env = std::env::var_os("XDG_STATE_HOME").filter(|value| !value.is_empty()).map(PathBuf::from);
+    let state = from_env.or_else(|| Some(text::home()?.join(".local/state")))?;
     Some(state.join(format!("smartnode/folders/{volume}.json")))
 }
 
@@ -194,32 +196,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_of_a_folder_are_noticed() {
+    fn folder_changes_are_detected() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         fs::create_dir(at("conf")).unwrap();
         fs::write(at("conf/a"), "1").unwrap();
         fs::write(at("b"), "1").unwrap();
         let _socket = UnixListener::bind(at("conf/live.sock")).unwrap();
-        let survey = || Survey::of(folder.path().to_str().unwrap(), &BTreeMap::new()).unwrap();
-        let before = survey();
+        let scan = || FolderScan::new(folder.path().to_str().unwrap(), &BTreeMap::new()).unwrap();
+        let before = scan();
         assert_eq!(before.special, ["conf/live.sock"]);
-        assert_eq!(before.bytes % BLOCK, 0);
-        let note = Note { files: before.files.clone(), ..Note::default() };
-        assert_eq!(note.manifest(&survey()), before.manifest());
+        assert_eq!(before.bytes % BLOCK_BYTES, 0);
+        let state = SyncState { files: before.files.clone(), ..SyncState::default() };
+        assert_eq!(state.manifest(&scan()), before.manifest());
 
         fs::write(at("conf/a"), "12").unwrap();
         fs::write(at("conf/c"), "").unwrap();
         fs::remove_file(at("b")).unwrap();
-        for copied in [before.manifest(), note.manifest(&survey())] {
-            let changes = Changes::between([Some(&copied)], &survey().manifest());
+        for copied in [before.manifest(), state.manifest(&scan())] {
+            let changes = Changes::between([Some(&copied)], &scan().manifest());
             assert_eq!(changes.changed.keys().collect::<Vec<_>>(), ["conf/a", "conf/c"]);
             assert_eq!(changes.removed, ["b"]);
         }
     }
 
     #[test]
-    fn only_what_is_gone_counts_as_deleted() {
+    fn only_nonexistent_paths_count_as_deleted() {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("beyond"), "").unwrap();
         fs::create_dir(folder.path().join("was-a-file")).unwrap();
@@ -229,17 +231,23 @@ mod tests {
             is_copied_with(&format!("{root}/was-a-file/new"), root) && !is_copied_with(&format!("{root}/link/a"), root)
         );
         let mut removed = vec!["beyond", "deleted", "link", "was-a-file"];
-        removed.retain(|path| is_gone(folder.path().to_str().unwrap(), path));
+        removed.retain(|path| is_deleted(folder.path().to_str().unwrap(), path));
         assert_eq!(removed, ["deleted"]);
     }
 
     #[test]
-    fn the_owner_of_an_empty_folder_counts_if_somebody_chose_it() {
-        let of = |uid: u32, mode: u32, users: &[&str]| {
-            Survey { own: FileState(0, 0, 0, mode, uid, uid), ..Survey::default() }.has_meaning(1000, users)
+    fn empty_folder_permissions_count_only_if_customized() {
+        let is_custom = |uid: u32, mode: u32, users: &[&str]| {
+            FolderScan { root: FileState(0, 0, 0, mode, uid, uid), ..FolderScan::default() }
+                .has_custom_permissions(1000, users)
         };
-        assert!(!of(0, 0o755, &["0"]), "as every volume begins");
-        assert!(!of(1000, 0o755, &["", "grafana"]), "the user has just made it");
-        assert!(of(1000, 0o755, &["1000:1000"]) && of(1000, 0o777, &[]) && of(472, 0o755, &[]) && of(0, 0o700, &[]));
+        assert!(!is_custom(0, 0o755, &["0"]), "as every volume begins");
+        assert!(!is_custom(1000, 0o755, &["", "grafana"]), "the user has just made it");
+        assert!(
+            is_custom(1000, 0o755, &["1000:1000"])
+                && is_custom(1000, 0o777, &[])
+                && is_custom(472, 0o755, &[])
+                && is_custom(0, 0o700, &[])
+        );
     }
 }

@@ -9,8 +9,8 @@ use smartnode_compose::plan::{Build, Plan, Pull};
 use smartnode_settings::error::{Exit, Result};
 
 use super::build;
-use super::project::located;
-use crate::image::{PullPolicy, ensured, find, for_image};
+use super::project::with_location;
+use crate::image::{PullPolicy, ensure_image, find, for_image};
 use crate::session::Session;
 
 /// The names in the cluster of the images that services can build, by service. `pull` replaces what the files say about
@@ -19,7 +19,7 @@ pub async fn images(
     session: &mut Session,
     project: &Project,
     plan: &Plan,
-    (pull, anew): (Option<PullPolicy>, bool),
+    (pull, rebuild): (Option<PullPolicy>, bool),
 ) -> Result<BTreeMap<String, String>> {
     let mut images = BTreeMap::new();
     for service in &plan.services {
@@ -29,8 +29,8 @@ pub async fn images(
             Pull::Always => PullPolicy::Always,
             Pull::Never => PullPolicy::Never,
         });
-        let found = built(session, planned, policy, anew).await;
-        let image = found.map_err(|error| located(project, &["services", &service.key, "build"], "", error))?;
+        let found = find_or_build(session, planned, policy, rebuild).await;
+        let image = found.map_err(|error| with_location(project, &["services", &service.key, "build"], "", error))?;
         images.insert(service.key.clone(), image.name);
     }
     Ok(images)
@@ -43,31 +43,31 @@ pub fn logins(session: &Session, plan: &Plan) -> BTreeMap<String, RegistryLogin>
     names.into_iter().filter_map(|name| Some((name.clone(), for_image(session, name)?))).collect()
 }
 
-async fn known(session: &mut Session, name: &str) -> Result<Image> {
+async fn get_image(session: &mut Session, name: &str) -> Result<Image> {
     let found = find(session, name).await?;
     found.ok_or_else(|| Failure::not_found("image", name).into())
 }
 
-async fn pulled(session: &mut Session, text: &str, policy: PullPolicy) -> Result<Image> {
+async fn pull_image(session: &mut Session, reference: &str, policy: PullPolicy) -> Result<Image> {
     // Only a dry run returns no name.
-    let name = ensured(session, text, policy).await?.unwrap_or_else(|| text.to_owned());
-    known(session, &name).await
+    let name = ensure_image(session, reference, policy).await?.unwrap_or_else(|| reference.to_owned());
+    get_image(session, &name).await
 }
 
 /// The image of a service that can be built. If the file names an image, too, it is pulled where that is possible, and
 /// the newer one counts where the cluster has both.
-async fn built(session: &mut Session, planned: &Build, policy: PullPolicy, anew: bool) -> Result<Image> {
-    if !anew {
+async fn find_or_build(session: &mut Session, planned: &Build, policy: PullPolicy, rebuild: bool) -> Result<Image> {
+    if !rebuild {
         let own = find(session, &planned.image).await?.filter(|image| image.name == planned.image);
         let named = match &planned.pulled {
-            Some(text) if own.is_some() && policy != PullPolicy::Always => find(session, text).await?,
-            Some(text) => match pulled(session, text, policy).await {
+            Some(reference) if own.is_some() && policy != PullPolicy::Always => find(session, reference).await?,
+            Some(reference) => match pull_image(session, reference, policy).await {
                 Ok(image) if policy == PullPolicy::Always => return Ok(image),
                 Ok(image) => Some(image),
                 Err(error) if error.exit == Exit::Interrupted => return Err(error),
                 Err(error) => {
                     if policy != PullPolicy::Never {
-                        session.say(&format!("{text} is not pulled: {error}"));
+                        session.info(&format!("{reference} is not pulled: {error}"));
                     }
                     None
                 }
@@ -79,5 +79,5 @@ async fn built(session: &mut Session, planned: &Build, policy: PullPolicy, anew:
         }
     }
     build::build(session, planned).await?;
-    known(session, &planned.image).await
+    get_image(session, &planned.image).await
 }

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use fabric::human;
-use smartnode_api::types::{Answer, OperationState, Project};
+use smartnode_api::types::{ItemResponse, OperationState, Project};
 use smartnode_settings::error::Result;
 
 use super::project::path;
@@ -48,7 +48,7 @@ impl Row for Project {
 /// `projects`.
 pub async fn projects(session: &mut Session, args: ProjectsArgs) -> Result<()> {
     if let Some(name) = args.name {
-        let Answer { item, .. } = session.client.get::<Answer<Project>>(&path(session, &name)).await?;
+        let ItemResponse { item, .. } = session.client.get::<ItemResponse<Project>>(&path(session, &name)).await?;
         return output::inspect(session.global.output, &item, &name);
     }
     let path = session.tenant_path("projects");

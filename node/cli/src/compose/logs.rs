@@ -7,12 +7,12 @@ use smartnode_api::failure::Class;
 use smartnode_api::types::Machine;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::project::{ProjectArgs, is_of, of_project};
+use super::project::{ProjectArgs, belongs_to, project_query};
 use crate::lists::list_all;
+use crate::merged_logs::{LogSelection, print_logs};
 use crate::search::search;
 use crate::session::Session;
-use crate::streams::{self, LogsArgs as OfMachine, moment};
-use crate::together::{LogSelection, print_logs};
+use crate::streams::{self, LogsArgs as OfMachine, time_arg};
 
 /// `logs`.
 #[derive(Debug, Args)]
@@ -30,10 +30,10 @@ pub struct LogsArgs {
     #[arg(short = 'n', long, value_name = "LINES")]
     tail: Option<u64>,
     /// Only what was printed in so long, or since a time: 10m, or 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, value_name = "TIME", value_parser = time_arg)]
     since: Option<String>,
     /// Only what had been printed until then
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, value_name = "TIME", value_parser = time_arg)]
     until: Option<String>,
     /// Print the time before each line
     #[arg(short, long)]
@@ -61,11 +61,11 @@ pub async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
     }
     let project =
         ProjectArgs { files: args.files.clone(), project_name: args.project_name.clone(), ..ProjectArgs::default() };
-    let mut missing = None;
+    let mut not_found = None;
     if let [name] = &args.names[..] {
         let path = session.tenant_path(&format!("machines/{}", segment(name)));
         match session.client.get::<Value>(&path).await {
-            Err(failure) if failure.class == Class::NotFound => missing = Some(CliError::from(failure)),
+            Err(failure) if failure.class == Class::NotFound => not_found = Some(CliError::from(failure)),
             found => {
                 found?;
                 let LogsArgs { follow, tail, since, until, timestamps, .. } = args;
@@ -75,26 +75,26 @@ pub async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
         }
     }
     // Without a project, the name can only mean a machine, so the error says that there is no such machine.
-    let (name, _) = project.known().map_err(|error| missing.take().unwrap_or(error))?;
-    of_services(session, &name, args, missing).await
+    let (name, _) = project.resolve().map_err(|error| not_found.take().unwrap_or(error))?;
+    service_logs(session, &name, args, not_found).await
 }
 
-async fn of_services(
+async fn service_logs(
     session: &mut Session,
     project: &str,
     args: LogsArgs,
-    mut missing: Option<CliError>,
+    mut not_found: Option<CliError>,
 ) -> Result<()> {
     let LogsArgs { names, follow, tail, since, until, timestamps, .. } = args;
     let machines = async |session: &mut Session| -> Result<Vec<String>> {
         let path = session.tenant_path("machines");
-        let machines = list_all::<Machine>(session, &path, &of_project(project)).await?.items;
-        let is_asked = |machine: &Machine| names.is_empty() || names.iter().any(|name| is_of(machine, name));
-        let asked: Vec<String> = machines.into_iter().filter(is_asked).map(|machine| machine.name).collect();
+        let machines = list_all::<Machine>(session, &path, &project_query(project)).await?.items;
+        let is_selected = |machine: &Machine| names.is_empty() || names.iter().any(|name| belongs_to(machine, name));
+        let selected: Vec<String> = machines.into_iter().filter(is_selected).map(|machine| machine.name).collect();
         // The name matches no service either, so the error about the machine is returned.
-        match missing.take().filter(|_| asked.is_empty()) {
-            Some(missing) => Err(missing),
-            None => Ok(asked),
+        match not_found.take().filter(|_| selected.is_empty()) {
+            Some(not_found) => Err(not_found),
+            None => Ok(selected),
         }
     };
     print_logs(session, &LogSelection { follow, timestamps, tail, since, until }, machines).await

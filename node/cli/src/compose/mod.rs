@@ -7,7 +7,7 @@ mod build;
 mod disk;
 mod down;
 mod export;
-mod fill;
+mod folder_sync;
 mod folders;
 mod images;
 mod list;
@@ -21,12 +21,12 @@ use smartnode_compose::Level;
 use smartnode_compose::plan::{names, plan};
 use smartnode_settings::error::Result;
 
-use self::disk::Disk;
+use self::disk::LocalFiles;
 pub use self::down::{DownArgs, down};
 pub use self::export::{ExportArgs, export};
 pub use self::list::{ProjectsArgs, projects};
 pub use self::logs::{LogsArgs, logs};
-use self::project::{ProjectArgs, is_of, of_project, tell};
+use self::project::{ProjectArgs, belongs_to, print_diagnostics, project_query};
 pub use self::up::{UpArgs, up};
 use super::flags::{Global, Output};
 use super::lists::list_all;
@@ -63,25 +63,25 @@ pub fn config(global: &Global, args: &ConfigArgs) -> Result<()> {
         None
     };
     if let Some(names) = names {
-        return output::one(global.output, &names, &names.join("\n"), || output::lines(&names));
+        return output::object(global.output, &names, &names.join("\n"), || output::lines(&names));
     }
-    let planned = plan(&Disk, &project);
-    let remarks = match &planned {
+    let planned = plan(&LocalFiles, &project);
+    let diagnostics = match &planned {
         Ok(plan) => &plan.remarks,
         Err(_) => &project.remarks,
     };
-    tell(global.quiet, remarks, Level::Warning);
+    print_diagnostics(global.quiet, diagnostics, Level::Warning);
     output::inspect(global.output, &project.printed(), &project.name)
 }
 
 /// The name in the cluster of a service of the project in this directory; none without such a project or service.
-pub fn name_of(service: &str) -> Result<Option<String>> {
+pub fn service_name(service: &str) -> Result<Option<String>> {
     let project = ProjectArgs::default();
-    if !project.wishes()?.mean_a_project(&Disk) {
+    if !project.load_options()?.identifies_project(&LocalFiles) {
         return Ok(None);
     }
     let project = project.load(&[])?;
-    Ok(Some(names::of_service(&project, service)).filter(|name| names::of_services(&project).contains(name)))
+    Ok(Some(names::service_name(&project, service)).filter(|name| names::service_names(&project).contains(name)))
 }
 
 /// `ps`.
@@ -99,19 +99,19 @@ pub struct PsArgs {
 
 /// `ps`: lists the machines of a project or, outside of a project, all machines, like `docker ps`.
 pub async fn ps(session: &mut Session, args: PsArgs) -> Result<()> {
-    if args.all || args.services.is_empty() && !args.project.wishes()?.mean_a_project(&Disk) {
+    if args.all || args.services.is_empty() && !args.project.load_options()?.identifies_project(&LocalFiles) {
         return machine::list(session, MachineListArgs::default()).await;
     }
-    let (name, _) = args.project.known()?;
+    let (name, _) = args.project.resolve()?;
     let path = session.tenant_path("machines");
-    let mut machines = list_all::<Machine>(session, &path, &of_project(&name)).await?;
+    let mut machines = list_all::<Machine>(session, &path, &project_query(&name)).await?;
     machines
         .items
-        .retain(|machine| args.services.is_empty() || args.services.iter().any(|service| is_of(machine, service)));
+        .retain(|machine| args.services.is_empty() || args.services.iter().any(|service| belongs_to(machine, service)));
     if machines.items.is_empty() && session.global.output == Output::Table {
         let services = args.services.join(" ");
         let of = if services.is_empty() { String::new() } else { format!(" of {services}") };
-        session.say(format!("project {name} has no machines{of}; to start them: smartnode up {services}").trim_end());
+        session.info(format!("project {name} has no machines{of}; to start them: smartnode up {services}").trim_end());
     }
     output::list(session.global.output, &machines)
 }

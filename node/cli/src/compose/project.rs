@@ -5,12 +5,12 @@ use smartnode_api::client::segment;
 use smartnode_api::failure::Failure;
 use smartnode_api::limits::API_LIST_MAX;
 use smartnode_api::types::{Machine, ProjectSource};
-use smartnode_compose::parcel::Parcel;
-use smartnode_compose::{Level, Problem, Project, Remark, Wishes};
+use smartnode_compose::parcel::FileBundle;
+use smartnode_compose::{ComposeError, Diagnostic, Level, LoadOptions, Project};
 use smartnode_deploy::project::{PROJECT_LABEL, source_of};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::disk::Disk;
+use super::disk::LocalFiles;
 use crate::output;
 use crate::session::Session;
 
@@ -35,41 +35,42 @@ pub struct ProjectArgs {
 }
 
 /// Converts a problem in the files to an error.
-pub fn wrong(problem: Problem) -> CliError {
+pub fn usage_error(problem: ComposeError) -> CliError {
     let error = CliError::new(Exit::Usage, problem.to_string());
     CliError { hint: problem.hint, ..error }
 }
 
 /// Adds the place in the files to an error.
-pub fn located(project: &Project, keys: &[&str], item: &str, error: CliError) -> CliError {
+pub fn with_location(project: &Project, keys: &[&str], item: &str, error: CliError) -> CliError {
     CliError { cause: project.problem(keys, item, error.cause).to_string(), ..error }
 }
 
 impl ProjectArgs {
     /// The arguments for the package that reads the files, with the directory and the variables of this process.
-    pub fn wishes(&self) -> Result<Wishes> {
-        let here = std::env::current_dir()?;
+    pub fn load_options(&self) -> Result<LoadOptions> {
+        let cwd = std::env::current_dir()?;
         let text = |name: std::ffi::OsString| name.into_string().ok();
-        Ok(Wishes {
+        Ok(LoadOptions {
             files: self.files.clone(),
             env_files: self.env_files.clone(),
             profiles: self.profiles.clone(),
             name: self.project_name.clone(),
             folder: self.project_directory.clone(),
             services: vec![],
-            here: here.to_string_lossy().into_owned(),
+            cwd: cwd.to_string_lossy().into_owned(),
             environment: std::env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?))).collect(),
         })
     }
 
     /// Loads the project with these services, regardless of their profiles, and with all services that have no profile.
     pub fn load(&self, services: &[String]) -> Result<Project> {
-        let wishes = Wishes { services: services.to_vec(), ..self.wishes()? };
-        smartnode_compose::load(&Disk, smartnode_compose::find(&Disk, wishes).map_err(wrong)?).map_err(wrong)
+        let options = LoadOptions { services: services.to_vec(), ..self.load_options()? };
+        smartnode_compose::load(&LocalFiles, smartnode_compose::find(&LocalFiles, options).map_err(usage_error)?)
+            .map_err(usage_error)
     }
 
     /// The project's name and its files. The files are optional if the name was given.
-    pub fn known(&self) -> Result<(String, Option<Project>)> {
+    pub fn resolve(&self) -> Result<(String, Option<Project>)> {
         let project = self.load(&[]);
         match &self.project_name {
             Some(name) if self.files.is_empty() => Ok((name.clone(), project.ok())),
@@ -79,34 +80,34 @@ impl ProjectArgs {
 }
 
 /// The remarks to show, most severe last. `quiet` hides all except those that prevent a start.
-fn told(quiet: bool, remarks: &[Remark], least: Level) -> Vec<&Remark> {
-    let least = if quiet { Level::Refused } else { least };
-    let mut told: Vec<&Remark> = remarks.iter().filter(|remark| remark.level >= least).collect();
-    told.sort_by_key(|remark| remark.level);
+fn visible(quiet: bool, diagnostics: &[Diagnostic], min_level: Level) -> Vec<&Diagnostic> {
+    let min_level = if quiet { Level::Refused } else { min_level };
+    let mut told: Vec<&Diagnostic> = diagnostics.iter().filter(|diagnostic| diagnostic.level >= min_level).collect();
+    told.sort_by_key(|diagnostic| diagnostic.level);
     told
 }
 
 /// Prints remarks about the files.
-pub fn tell(quiet: bool, remarks: &[Remark], least: Level) {
-    for remark in told(quiet, remarks, least) {
-        let level = match remark.level {
+pub fn print_diagnostics(quiet: bool, diagnostics: &[Diagnostic], min_level: Level) {
+    for diagnostic in visible(quiet, diagnostics, min_level) {
+        let level = match diagnostic.level {
             Level::Info => "note",
             Level::Warning => "warning",
             Level::Refused => "not possible",
         };
         // If stderr is closed, there is no place to report the error.
-        output::diagnostic(&format!("{level}: {remark}"));
+        output::diagnostic(&format!("{level}: {diagnostic}"));
     }
 }
 
 /// Whether a machine belongs to the service with this name in its file.
-pub fn is_of(machine: &Machine, service: &str) -> bool {
+pub fn belongs_to(machine: &Machine, service: &str) -> bool {
     let aliases = machine.spec.labels.get(smartnode_settings::ALIASES_LABEL);
     aliases.is_some_and(|aliases| aliases.split(',').any(|alias| alias.eq_ignore_ascii_case(service)))
 }
 
 /// The query for lists that selects the objects of a project.
-pub fn of_project(name: &str) -> String {
+pub fn project_query(name: &str) -> String {
     format!("limit={API_LIST_MAX}&label={}", segment(&format!("{PROJECT_LABEL}={name}")))
 }
 
@@ -117,15 +118,20 @@ pub fn path(session: &Session, name: &str) -> String {
 
 /// A project as a node takes it: resolved, with the files that it needs.
 pub fn source(project: &Project) -> Result<ProjectSource> {
-    Ok(source_of(project, Parcel::of(&Disk, project).map_err(wrong)?))
+    Ok(source_of(project, FileBundle::collect(&LocalFiles, project).map_err(usage_error)?))
 }
 
 /// Adds the place in the files to a failure whose field points into them.
-pub fn placed(project: &Project, failure: Failure) -> CliError {
+pub fn locate_failure(project: &Project, failure: Failure) -> CliError {
     let (field, item) = (failure.refusal.field.clone().unwrap_or_default(), failure.refusal.value.clone());
     let Some(pointer) = field.strip_prefix('/') else { return failure.into() };
     let keys: Vec<String> = pointer.split('/').map(|key| key.replace("~1", "/").replace("~0", "~")).collect();
-    located(project, &keys.iter().map(String::as_str).collect::<Vec<_>>(), &item.unwrap_or_default(), failure.into())
+    with_location(
+        project,
+        &keys.iter().map(String::as_str).collect::<Vec<_>>(),
+        &item.unwrap_or_default(),
+        failure.into(),
+    )
 }
 
 #[cfg(test)]
@@ -133,14 +139,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quiet_command_still_names_what_is_not_possible() {
-        let remark = |level, what: &str| Remark { level, place: None, path: String::new(), what: what.to_owned() };
-        let all = [remark(Level::Refused, "no"), remark(Level::Info, "note"), remark(Level::Warning, "hm")];
-        let words = |quiet, least| told(quiet, &all, least).into_iter().map(|it| it.what.as_str()).collect::<Vec<_>>();
+    fn quiet_still_shows_blocking_diagnostics() {
+        let diagnostic =
+            |level, what: &str| Diagnostic { level, location: None, path: String::new(), message: what.to_owned() };
+        let all = [diagnostic(Level::Refused, "no"), diagnostic(Level::Info, "note"), diagnostic(Level::Warning, "hm")];
+        let messages = |quiet, min_level| {
+            visible(quiet, &all, min_level).into_iter().map(|it| it.message.as_str()).collect::<Vec<_>>()
+        };
         assert_eq!(
-            (words(false, Level::Info), words(false, Level::Warning)),
+            (messages(false, Level::Info), messages(false, Level::Warning)),
             (vec!["note", "hm", "no"], vec!["hm", "no"])
         );
-        assert_eq!(words(true, Level::Info), ["no"]);
+        assert_eq!(messages(true, Level::Info), ["no"]);
     }
 }

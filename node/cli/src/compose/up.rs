@@ -6,18 +6,18 @@ use fabric::codes;
 use fabric::human::count;
 use serde::Serialize;
 use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{DeploymentPlan, PlannedAction, PullWhen, PutProject, RollBackProject, UpOptions};
+use smartnode_api::types::{DeploymentPlan, ImagePullPolicy, PlannedAction, PutProject, RollBackProject, UpOptions};
 use smartnode_compose::plan::{self, Plan};
 use smartnode_compose::{Files, Level, Project};
 use smartnode_deploy::project::nest_folders;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::disk::Disk;
-use super::fill::{Sent, SyncMode, check_nested};
+use super::disk::LocalFiles;
+use super::folder_sync::{FolderUploads, SyncMode, check_nested};
 use super::images::{images, logins};
-use super::project::{ProjectArgs, path, placed, source, tell, wrong};
+use super::project::{ProjectArgs, locate_failure, path, print_diagnostics, source, usage_error};
+use crate::deployment::{self, OperationError};
 use crate::image::PullPolicy;
-use crate::order::{self, Unfinished};
 use crate::output;
 use crate::session::Session;
 
@@ -55,9 +55,9 @@ impl UpArgs {
         UpOptions {
             services: self.services.clone(),
             pull: self.pull.map(|pull| match pull {
-                PullPolicy::Always => PullWhen::Always,
-                PullPolicy::Missing => PullWhen::Missing,
-                PullPolicy::Never => PullWhen::Never,
+                PullPolicy::Always => ImagePullPolicy::Always,
+                PullPolicy::Missing => ImagePullPolicy::Missing,
+                PullPolicy::Never => ImagePullPolicy::Never,
             }),
             remove_orphans: self.remove_orphans,
             sync: self.sync.is_some(),
@@ -73,89 +73,90 @@ pub async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
         return roll_back(session, &args, to).await;
     }
     let project = args.project.load(&args.services)?;
-    let plan = plan::plan_of(&Disk, &project, &args.services).map_err(wrong)?;
-    tell(session.global.quiet, &plan.remarks, Level::Info);
-    if let refused @ 1.. = plan.refused().count() {
+    let plan = plan::plan_services(&LocalFiles, &project, &args.services).map_err(usage_error)?;
+    print_diagnostics(session.global.quiet, &plan.remarks, Level::Info);
+    if let refused @ 1.. = plan.errors().count() {
         if session.global.dry_run {
             print_plan(session, &plan, None)?;
         }
-        let words = format!("{} of the file cannot be done; nothing was changed", count(refused, "thing"));
-        return Err(CliError::new(Exit::Usage, words).hint("change what is told as `not possible` above"));
+        let message = format!("{} of the file cannot be done; nothing was changed", count(refused, "thing"));
+        return Err(CliError::new(Exit::Usage, message).hint("change what is told as `not possible` above"));
     }
     let options = UpOptions { left_out: project.left_out.keys().cloned().collect(), ..args.options(session) };
-    let mut asked = PutProject { source: source(&project)?, options, ..PutProject::default() };
+    let mut request = PutProject { source: source(&project)?, options, ..PutProject::default() };
     let path = path(session, &project.name);
     if session.global.dry_run {
-        return rehearse(session, (&project, &plan), &path, &asked, args.sync).await;
+        return dry_run(session, (&project, &plan), &path, &request, args.sync).await;
     }
-    asked.images = images(session, &project, &plan, (args.pull, args.build)).await?;
-    let mut sent = Sent::default();
+    request.images = images(session, &project, &plan, (args.pull, args.build)).await?;
+    let mut uploads = FolderUploads::default();
     if plan.volumes.iter().any(|volume| volume.folder.is_some() || volume.filled_from.is_some()) {
-        let planned =
-            order::plan(session, Method::PUT, &path, &asked).await.map_err(|failure| placed(&project, failure))?;
+        let planned = deployment::plan(session, Method::PUT, &path, &request)
+            .await
+            .map_err(|failure| locate_failure(&project, failure))?;
         check_nested(&plan, &planned.folders)?;
-        sent = Sent::of(session, &planned.folders, &project.folder, args.sync).await?;
-        asked.source.folders.append(&mut sent.folders);
+        uploads = FolderUploads::upload(session, &planned.folders, &project.folder, args.sync).await?;
+        request.source.folders.append(&mut uploads.folders);
     }
-    asked.logins = logins(session, &plan);
-    let accept = |asked: &mut PutProject| asked.options.accept_loss = true;
-    carry_out(session, (Method::PUT, &path), (asked, accept), &project.name, Some(&project)).await?;
-    sent.note(session).await;
+    request.logins = logins(session, &plan);
+    let accept = |request: &mut PutProject| request.options.accept_loss = true;
+    execute(session, (Method::PUT, &path), (request, accept), &project.name, Some(&project)).await?;
+    uploads.save_states(session).await;
     let names: Vec<String> = plan.services.iter().map(|service| service.name.clone()).collect();
-    output::one(session.global.output, &names, &names.join("\n"), || output::lines(&names))
+    output::object(session.global.output, &names, &names.join("\n"), || output::lines(&names))
 }
 
 /// Has the cluster carry a request out. If that would lose data, asks the user, and repeats it after `accept`.
-async fn carry_out<B: Serialize>(
+async fn execute<B: Serialize>(
     session: &mut Session,
     (method, path): (Method, &str),
     (mut body, accept): (B, fn(&mut B)),
     name: &str,
     project: Option<&Project>,
 ) -> Result<()> {
-    let look = format!("smartnode projects {name}");
-    let mut ended = order::carry_out(session, (method.clone(), path), &body, &look).await;
-    if let Err(Unfinished::Failed(Failure { refusal, .. })) = &ended
+    let status_command = format!("smartnode projects {name}");
+    let mut result = deployment::execute(session, (method.clone(), path), &body, &status_command).await;
+    if let Err(OperationError::Failed(Failure { refusal, .. })) = &result
         && refusal.code == codes::LOSS
     {
-        session.say(&refusal.message);
+        session.info(&refusal.message);
         session.confirm(&format!(
             "Replace the machines, and lose what is in {}",
             refusal.value.as_deref().unwrap_or("them")
         ))?;
         accept(&mut body);
-        ended = order::carry_out(session, (method, path), &body, &look).await;
+        result = deployment::execute(session, (method, path), &body, &status_command).await;
     }
-    match (ended, project) {
-        (Err(Unfinished::Failed(failure)), Some(project)) => Err(placed(project, failure)),
-        (ended, _) => Ok(ended.map(drop)?),
+    match (result, project) {
+        (Err(OperationError::Failed(failure)), Some(project)) => Err(locate_failure(project, failure)),
+        (result, _) => Ok(result.map(drop)?),
     }
 }
 
 /// Says what the cluster would change. Without a node that can check the project, the plan of the files is all.
-async fn rehearse(
+async fn dry_run(
     session: &Session,
     (project, plan): (&Project, &Plan),
     path: &str,
-    asked: &PutProject,
+    request: &PutProject,
     sync: Option<SyncMode>,
 ) -> Result<()> {
-    let checked = order::plan(session, Method::PUT, path, asked).await;
+    let checked = deployment::plan(session, Method::PUT, path, request).await;
     print_plan(session, plan, checked.as_ref().ok())?;
     match checked {
         Ok(planned) => {
-            tell_plan(session, &planned);
+            print_changes(session, &planned);
             check_nested(plan, &planned.folders)?;
-            Sent::of(session, &planned.folders, &project.folder, sync).await?;
+            FolderUploads::upload(session, &planned.folders, &project.folder, sync).await?;
         }
         // A dry run builds nothing.
         Err(failure) if failure.class == Class::NotFound && !plan.builds.is_empty() => {
-            session.say("dry run: images would be built first, and the rest is not checked");
+            session.info("dry run: images would be built first, and the rest is not checked");
         }
         Err(failure) if failure.refusal.field.is_none() && failure.class != Class::TooLarge => {
-            session.say(&format!("dry run: no node has checked this: {failure}"));
+            session.info(&format!("dry run: no node has checked this: {failure}"));
         }
-        Err(failure) => return Err(placed(project, failure)),
+        Err(failure) => return Err(locate_failure(project, failure)),
     }
     Ok(())
 }
@@ -172,7 +173,7 @@ fn print_plan(session: &Session, plan: &Plan, checked: Option<&DeploymentPlan>) 
             if plan.volumes.iter().all(|volume| volume.name != folder.volume) {
                 let same = local.iter().find(|volume| volume.folder.as_ref() == Some(&folder.path));
                 plan.volumes.push(plan::Volume {
-                    filled_from: Disk.find(&folder.path).map(|_| folder.path.clone()),
+                    filled_from: LocalFiles.find(&folder.path).map(|_| folder.path.clone()),
                     wanted: same.map(|volume| volume.wanted).unwrap_or_default(),
                     ..plan::Volume::named(folder.volume.clone())
                 });
@@ -185,13 +186,13 @@ fn print_plan(session: &Session, plan: &Plan, checked: Option<&DeploymentPlan>) 
             }
         }
     }
-    output::one(session.global.output, &plan, &plan.project, || shown(&plan))
+    output::object(session.global.output, &plan, &plan.project, || plan_table(&plan))
 }
 
 /// Says the changes of a plan, and its notes.
-pub fn tell_plan(session: &Session, plan: &DeploymentPlan) {
+pub fn print_changes(session: &Session, plan: &DeploymentPlan) {
     for change in &plan.changes {
-        let done = match change.action {
+        let action = match change.action {
             PlannedAction::Keep => continue,
             PlannedAction::Create => "made",
             PlannedAction::Update => "changed",
@@ -199,29 +200,29 @@ pub fn tell_plan(session: &Session, plan: &DeploymentPlan) {
             PlannedAction::Pull => "pulled",
         };
         let fields = if change.fields.is_empty() { String::new() } else { format!(": {}", change.fields.join(", ")) };
-        session.say(&format!("{} {} would be {done}{fields}", change.kind, change.name));
+        session.info(&format!("{} {} would be {action}{fields}", change.kind, change.name));
     }
-    plan.notes.iter().for_each(|note| session.say(note));
-    plan.losses.iter().for_each(|loss| session.say(&format!("what is in {loss} would be lost")));
+    plan.notes.iter().for_each(|note| session.info(note));
+    plan.losses.iter().for_each(|loss| session.info(&format!("what is in {loss} would be lost")));
 }
 
 async fn roll_back(session: &mut Session, args: &UpArgs, to: Option<u64>) -> Result<()> {
-    let (name, _) = args.project.known()?;
-    let (path, asked) =
+    let (name, _) = args.project.resolve()?;
+    let (path, request) =
         (format!("{}/rollback", path(session, &name)), RollBackProject { to, options: args.options(session) });
     if session.global.dry_run {
-        tell_plan(session, &order::plan(session, Method::POST, &path, &asked).await?);
+        print_changes(session, &deployment::plan(session, Method::POST, &path, &request).await?);
     } else {
-        let accept = |asked: &mut RollBackProject| asked.options.accept_loss = true;
-        carry_out(session, (Method::POST, &path), (asked, accept), &name, None).await?;
+        let accept = |request: &mut RollBackProject| request.options.accept_loss = true;
+        execute(session, (Method::POST, &path), (request, accept), &name, None).await?;
     }
-    session.say_done(&format!("project {name} has returned"))
+    session.report_done(&format!("project {name} has returned"))
 }
 
 /// Formats the plan for people.
-fn shown(plan: &Plan) -> String {
+fn plan_table(plan: &Plan) -> String {
     let mut rows: Vec<Vec<String>> = vec![];
-    let mut row = |kind: &str, name: &str, what: String| rows.push(vec![kind.to_owned(), name.to_owned(), what]);
+    let mut row = |kind: &str, name: &str, detail: String| rows.push(vec![kind.to_owned(), name.to_owned(), detail]);
     for network in &plan.networks {
         row(
             "network",

@@ -99,7 +99,7 @@ impl Endpoints {
         let client = Client::new(addresses[0].clone(), token).with_fallbacks(addresses[1..].to_vec());
         match (&addresses[0], &self.ca) {
             (Address::Tls(_), Some(ca)) => Ok(client.trusting(ca.clone())),
-            (Address::Tls(_), None) => client.trusting_this_host(),
+            (Address::Tls(_), None) => client.trusting_system_cas(),
             _ => Ok(client),
         }
     }

@@ -10,16 +10,16 @@ use std::path::{Path, PathBuf};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit};
 
-use super::{CAS_OF_THIS_HOST, FILE_BYTES_MAX};
-use crate::files::{Unfinished, cannot};
+use super::{FILE_BYTES_MAX, SYSTEM_CAS};
+use crate::files::{AtomicFile, file_error};
 
 /// The directory of all saved contexts.
-const SAVED: &str = "contexts";
+const CONTEXTS_DIR: &str = "contexts";
 /// The file with the name of the context in use.
-const CURRENT: &str = "context";
+const CURRENT_FILE: &str = "context";
 const CONTEXT_FILE: &str = "context.toml";
-const CA: &str = "ca.pem";
-const TOKEN: &str = "token";
+const CA_FILE: &str = "ca.pem";
+const TOKEN_FILE: &str = "token";
 
 /// What a login has found out.
 #[derive(Debug)]
@@ -37,13 +37,13 @@ pub struct Login {
 }
 
 /// Whether a text can be the name of a directory of its own.
-pub fn is_name(text: &str) -> bool {
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    (1..=64).contains(&text.len()) && !text.starts_with('.') && text.chars().all(fits)
+pub fn is_valid_name(text: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    (1..=64).contains(&text.len()) && !text.starts_with('.') && text.chars().all(is_allowed)
 }
 
-fn place(directory: &Path, name: &str) -> PathBuf {
-    directory.join(SAVED).join(name)
+fn context_dir(directory: &Path, name: &str) -> PathBuf {
+    directory.join(CONTEXTS_DIR).join(name)
 }
 
 /// Path and text of a saved context; none if there is no such one.
@@ -51,39 +51,39 @@ fn place(directory: &Path, name: &str) -> PathBuf {
 /// # Errors
 /// When it cannot be read.
 pub fn read(directory: &Path, name: &str) -> Result<Option<(PathBuf, String)>, CliError> {
-    let path = place(directory, name).join(CONTEXT_FILE);
-    if !is_name(name) {
+    let path = context_dir(directory, name).join(CONTEXT_FILE);
+    if !is_valid_name(name) {
         return Ok(None);
     }
     match text::read(&path, FILE_BYTES_MAX) {
         Ok(text) => Ok(Some((path, text))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(cannot("read", &path, &error)),
+        Err(error) => Err(file_error("read", &path, &error)),
     }
 }
 
 /// Names of all saved contexts.
 pub fn names(directory: &Path) -> Vec<String> {
-    let entries = fs::read_dir(directory.join(SAVED)).into_iter().flatten().flatten();
+    let entries = fs::read_dir(directory.join(CONTEXTS_DIR)).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|name| is_name(name)).collect()
+    names.filter(|name| is_valid_name(name)).collect()
 }
 
 /// The name of the context in use.
 pub fn current(directory: &Path) -> Option<String> {
-    let text = text::read(&directory.join(CURRENT), FILE_BYTES_MAX).ok()?;
-    Some(text.trim().to_owned()).filter(|name| is_name(name))
+    let text = text::read(&directory.join(CURRENT_FILE), FILE_BYTES_MAX).ok()?;
+    Some(text.trim().to_owned()).filter(|name| is_valid_name(name))
 }
 
 fn write(path: &Path, content: &str) -> Result<(), CliError> {
-    let (unfinished, mut file) = Unfinished::create(path, 0o600)?;
-    file.write_all(content.as_bytes()).map_err(|error| cannot("write", path, &error))?;
-    unfinished.keep(&file)
+    let (unfinished, mut file) = AtomicFile::create(path, 0o600)?;
+    file.write_all(content.as_bytes()).map_err(|error| file_error("write", path, &error))?;
+    unfinished.commit(&file)
 }
 
-fn make(directory: &Path) -> Result<(), CliError> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(directory);
-    made.map_err(|error| cannot("create", directory, &error))
+fn create_dir(directory: &Path) -> Result<(), CliError> {
+    let result = DirBuilder::new().recursive(true).mode(0o700).create(directory);
+    result.map_err(|error| file_error("create", directory, &error))
 }
 
 /// Saves a context, in place of an earlier one with that name.
@@ -91,14 +91,14 @@ fn make(directory: &Path) -> Result<(), CliError> {
 /// # Errors
 /// When a file cannot be written.
 pub fn save(directory: &Path, name: &str, login: &Login) -> Result<(), CliError> {
-    let place = place(directory, name);
-    make(&place)?;
-    write(&place.join(TOKEN), &format!("{}\n", login.token))?;
+    let dir = context_dir(directory, name);
+    create_dir(&dir)?;
+    write(&dir.join(TOKEN_FILE), &format!("{}\n", login.token))?;
     if let Some(ca) = &login.ca {
-        write(&place.join(CA), ca)?;
+        write(&dir.join(CA_FILE), ca)?;
     }
-    let ca = if login.ca.is_some() { CA } else { CAS_OF_THIS_HOST };
-    let fields = [("admin", Some(&*login.admin)), ("ca", Some(ca)), ("token_file", Some(TOKEN))];
+    let ca = if login.ca.is_some() { CA_FILE } else { SYSTEM_CAS };
+    let fields = [("admin", Some(&*login.admin)), ("ca", Some(ca)), ("token_file", Some(TOKEN_FILE))];
     let mut text = String::new();
     for (key, value) in fields.into_iter().chain([("tenant", login.tenant.as_deref())]) {
         // JSON escapes a string as TOML does.
@@ -108,13 +108,13 @@ pub fn save(directory: &Path, name: &str, login: &Login) -> Result<(), CliError>
         text += &format!("fallbacks = {}\n", serde_json::json!(login.fallbacks));
     }
     // The others are of use only with this file, so it is written last.
-    write(&place.join(CONTEXT_FILE), &text)
+    write(&dir.join(CONTEXT_FILE), &text)
 }
 
 /// Replaces a CA file after a rotation, if it belongs to a saved context. After a failure, the next command tries again.
 pub fn update_ca(path: &Path, pem: &str) {
-    let is_saved = path.ancestors().nth(2).is_some_and(|directory| directory.ends_with(SAVED));
-    if is_saved && path.ends_with(CA) && path.with_file_name(CONTEXT_FILE).exists() {
+    let is_saved = path.ancestors().nth(2).is_some_and(|directory| directory.ends_with(CONTEXTS_DIR));
+    if is_saved && path.ends_with(CA_FILE) && path.with_file_name(CONTEXT_FILE).exists() {
         let _ = write(path, pem);
     }
 }
@@ -123,15 +123,15 @@ pub fn update_ca(path: &Path, pem: &str) {
 ///
 /// # Errors
 /// When the file cannot be written.
-pub fn choose(directory: &Path, name: Option<&str>) -> Result<(), CliError> {
-    let path = directory.join(CURRENT);
+pub fn set_current(directory: &Path, name: Option<&str>) -> Result<(), CliError> {
+    let path = directory.join(CURRENT_FILE);
     match name {
         Some(name) => {
-            make(directory)?;
+            create_dir(directory)?;
             write(&path, &format!("{name}\n"))
         }
         None => match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(cannot("remove", &path, &error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(file_error("remove", &path, &error)),
             _ => Ok(()),
         },
     }
@@ -146,9 +146,9 @@ pub fn remove(directory: &Path, name: &str) -> Result<(), CliError> {
         return Err(CliError::new(Exit::NotFound, format!("no login has saved a context {name:?}"))
             .hint("smartnode context list"));
     }
-    let place = place(directory, name);
-    fs::remove_dir_all(&place).map_err(|error| cannot("remove", &place, &error))?;
-    if current(directory).as_deref() == Some(name) { choose(directory, None) } else { Ok(()) }
+    let dir = context_dir(directory, name);
+    fs::remove_dir_all(&dir).map_err(|error| file_error("remove", &dir, &error))?;
+    if current(directory).as_deref() == Some(name) { set_current(directory, None) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_is_kept_for_its_user_alone_until_it_is_removed() {
+    fn saved_login_is_private_and_removable() {
         let home = tempfile::tempdir().unwrap();
         let login = |ca: Option<&str>| Login {
             admin: "https://n1:7421".into(),
@@ -169,11 +169,11 @@ mod tests {
         };
         save(home.path(), "lab", &login(Some("PEM"))).unwrap();
         save(home.path(), "other", &login(None)).unwrap();
-        choose(home.path(), Some("lab")).unwrap();
+        set_current(home.path(), Some("lab")).unwrap();
         assert_eq!((current(home.path()).as_deref(), names(home.path()).len()), (Some("lab"), 2));
         let (path, text) = read(home.path(), "lab").unwrap().unwrap();
         assert!(text.contains("ca = \"ca.pem\"") && text.contains("tenant = \"acme\""), "{text}");
-        let token = path.with_file_name(TOKEN);
+        let token = path.with_file_name(TOKEN_FILE);
         assert_eq!(fs::metadata(&token).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::metadata(token.parent().unwrap()).unwrap().permissions().mode() & 0o777, 0o700);
         assert!(read(home.path(), "other").unwrap().unwrap().1.contains("ca = \"system\""));
@@ -183,9 +183,9 @@ mod tests {
     }
 
     #[test]
-    fn no_name_leads_out_of_the_directory() {
+    fn names_cannot_escape_the_directory() {
         for name in ["", ".", "..", "../lab", "a/b", ".hidden", "a b"] {
-            assert!(!is_name(name), "{name}");
+            assert!(!is_valid_name(name), "{name}");
             assert_eq!(read(Path::new("/nonexistent"), name).unwrap(), None);
         }
     }

@@ -12,14 +12,14 @@ const UNOPTIMIZED: &str = "These timings come from an unoptimized build. For the
 
 /// `demo`.
 pub async fn run(global: &Global, app: bool) -> Result<(), CliError> {
-    let options = Options { patience: global.timeout, quiet: global.quiet };
+    let options = Options { timeout: global.timeout, quiet: global.quiet };
     if app {
         let report = demo::run_shop(options).await?;
-        output::one(global.output, &report, "demo", || output::table(&["step", "measured"], &report.rows()))?;
+        output::object(global.output, &report, "demo", || output::table(&["step", "measured"], &report.rows()))?;
     } else {
         let report = demo::run(options).await?;
-        output::one(global.output, &report, "demo", || {
-            let left_out: String = report.left_out.iter().map(|words| format!("\n{words}\n")).collect();
+        output::object(global.output, &report, "demo", || {
+            let left_out: String = report.left_out.iter().map(|reason| format!("\n{reason}\n")).collect();
             output::table(&["step", "time"], &report.rows()) + &left_out
         })?;
     }

@@ -29,29 +29,29 @@ const DIGITS: usize = 20;
 pub fn serve(port: u16, file: &Path) -> io::Result<()> {
     let counter = Arc::new(Mutex::new(open(file)?));
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?;
-    let (ended, end) = mpsc::channel();
+    let (exit_tx, exit_rx) = mpsc::channel();
     for _ in 0..CLIENTS_MAX {
-        let (listener, counter, ended) = (listener.try_clone()?, counter.clone(), ended.clone());
-        std::thread::Builder::new().spawn(move || ended.send(serve_in_turn(&listener, &counter)))?;
+        let (listener, counter, exit_tx) = (listener.try_clone()?, counter.clone(), exit_tx.clone());
+        std::thread::Builder::new().spawn(move || exit_tx.send(accept_loop(&listener, &counter)))?;
     }
-    end.recv().map_err(io::Error::other)?
+    exit_rx.recv().map_err(io::Error::other)?
 }
 
-fn serve_in_turn(listener: &TcpListener, counter: &Mutex<(File, u64)>) -> io::Result<()> {
+fn accept_loop(listener: &TcpListener, counter: &Mutex<(File, u64)>) -> io::Result<()> {
     let host = nix::unistd::gethostname()?.to_string_lossy().into_owned();
     for stream in listener.incoming() {
         // A client that disconnects is no reason to end, but a failing disk is.
         let Ok(mut stream) = stream else { continue };
-        let Ok(is_metrics) = request(&mut stream) else { continue };
-        let count = next(counter)?;
+        let Ok(is_metrics) = read_request(&mut stream) else { continue };
+        let count = increment(counter)?;
         let text = if is_metrics { format!("requests {count}\n") } else { format!("{count} {host}\n") };
-        let _ = answer(&mut stream, &text);
+        let _ = respond(&mut stream, &text);
     }
     Ok(())
 }
 
 /// The next number, once it is on disk.
-fn next(counter: &Mutex<(File, u64)>) -> io::Result<u64> {
+fn increment(counter: &Mutex<(File, u64)>) -> io::Result<u64> {
     let (file, count) = &mut *counter.lock().unwrap_or_else(PoisonError::into_inner);
     *count += 1;
     file.write_all_at(format!("{count:0DIGITS$}").as_bytes(), 0)?;
@@ -74,7 +74,7 @@ fn open(path: &Path) -> io::Result<(File, u64)> {
 }
 
 /// Reads the head of a request. Returns true if the request is for the metrics.
-fn request(stream: &mut TcpStream) -> io::Result<bool> {
+fn read_request(stream: &mut TcpStream) -> io::Result<bool> {
     stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
     let (mut head, mut buffer) = (Vec::new(), [0; 512]);
@@ -91,7 +91,7 @@ fn request(stream: &mut TcpStream) -> io::Result<bool> {
     Ok(head.starts_with(b"GET /metrics "))
 }
 
-fn answer(stream: &mut TcpStream, body: &str) -> io::Result<()> {
+fn respond(stream: &mut TcpStream, body: &str) -> io::Result<()> {
     let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: ";
     stream.write_all(format!("{head}{}\r\n\r\n{body}", body.len()).as_bytes())
 }

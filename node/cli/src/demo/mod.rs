@@ -4,12 +4,12 @@
 //! admin API, like any client. Everything is removed at the end, also after a failure, Ctrl-C or SIGTERM.
 #![expect(clippy::disallowed_methods, reason = "makes and removes its own temporary directory")]
 
+mod cluster;
 pub mod command;
 pub mod counter;
-mod fabric;
+mod failover;
 mod report;
 mod shop;
-mod story;
 
 use std::fs::DirBuilder;
 use std::io::{self, Write};
@@ -22,42 +22,42 @@ use smartnode_runtime::preflight::preflight;
 use smartnode_settings::error::{CliError, Exit};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::fabric::{Fabric, NODES, Voice, lab_failed};
+use self::cluster::{DemoCluster, NODES, ProgressPrinter, lab_failed};
 pub use self::report::Report;
 pub use self::shop::ShopReport;
 
 /// Most attempts to remove the directory: the kernel may keep the files of a dead machine for a moment.
-const REMOVALS_MAX: u32 = 100;
+const REMOVE_ATTEMPTS_MAX: u32 = 100;
 /// Pause between two attempts.
-const REMOVAL_PAUSE: Duration = Duration::from_millis(20);
+const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Options of the demo.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
     /// Time-out of each wait.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Whether to print no progress.
     pub quiet: bool,
 }
 
 /// A temporary directory, removed when dropped.
 #[derive(Debug)]
-struct Directory(PathBuf);
+struct TempDir(PathBuf);
 
-impl Directory {
-    fn make() -> io::Result<Self> {
+impl TempDir {
+    fn create() -> io::Result<Self> {
         let path = std::env::temp_dir().join(format!("smartnode-demo-{}", std::process::id()));
         // This fails if the path exists, since other users can create files in a shared directory.
         DirBuilder::new().mode(0o700).create(&path)?;
-        Ok(Directory(path))
+        Ok(TempDir(path))
     }
 }
 
-impl Drop for Directory {
+impl Drop for TempDir {
     fn drop(&mut self) {
-        for _ in 0..REMOVALS_MAX {
+        for _ in 0..REMOVE_ATTEMPTS_MAX {
             match std::fs::remove_dir_all(&self.0) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => std::thread::sleep(REMOVAL_PAUSE),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => std::thread::sleep(REMOVE_RETRY_DELAY),
                 _ => return,
             }
         }
@@ -70,7 +70,7 @@ impl Drop for Directory {
 /// # Errors
 /// The error of a step, or the interruption. Everything has been removed by then.
 pub async fn run(options: Options) -> Result<Report, CliError> {
-    with_nodes(options, story::tell).await
+    with_nodes(options, failover::run).await
 }
 
 /// Runs the demo with a shop, and measures what its customers notice.
@@ -78,43 +78,43 @@ pub async fn run(options: Options) -> Result<Report, CliError> {
 /// # Errors
 /// As for [`run`].
 pub async fn run_shop(options: Options) -> Result<ShopReport, CliError> {
-    with_nodes(options, shop::tell).await
+    with_nodes(options, shop::run).await
 }
 
 async fn with_nodes<T>(
     options: Options,
-    tell: impl AsyncFnOnce(&mut Fabric, &Path, Vec<String>) -> Result<T, CliError>,
+    scenario: impl AsyncFnOnce(&mut DemoCluster, &Path, Vec<String>) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     // Signals are handled before anything is created, so that everything is removed after them.
     let (mut interrupt, mut terminate, mut hangup) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
-    let voice = Voice { quiet: options.quiet, begun: Instant::now() };
-    let directory = Directory::make()?;
-    let (isolation, left_out) = what_runs_here();
-    voice.say(&match isolation {
+    let progress = ProgressPrinter { quiet: options.quiet, started: Instant::now() };
+    let directory = TempDir::create()?;
+    let (isolation, skipped) = detect_host_support();
+    progress.print(&match isolation {
         Isolation::Namespaces => format!("{NODES} nodes on this host, each in a network namespace of its own"),
         Isolation::Loopback => format!("{NODES} nodes on this host, each on a loopback address of its own"),
     });
-    for words in &left_out {
-        voice.say(words);
+    for reason in &skipped {
+        progress.print(reason);
     }
-    let program = std::env::current_exe()?;
-    let lab = Lab::new("demo", directory.path(), &program, isolation).map_err(|error| lab_failed(&error))?;
-    let mut fabric = Fabric::new(lab, options.patience, voice);
-    let done = tokio::select! {
+    let binary = std::env::current_exe()?;
+    let lab = Lab::new("demo", directory.path(), &binary, isolation).map_err(|error| lab_failed(&error))?;
+    let mut cluster = DemoCluster::new(lab, options.timeout, progress);
+    let result = tokio::select! {
         biased;
         _ = interrupt.recv() => Err(interrupted()),
         _ = terminate.recv() => Err(interrupted()),
         _ = hangup.recv() => Err(interrupted()),
-        done = tell(&mut fabric, program.as_path(), left_out) => done,
+        result = scenario(&mut cluster, binary.as_path(), skipped) => result,
     };
-    fabric.voice.say("removing everything");
-    drop(fabric);
+    cluster.progress.print("removing everything");
+    drop(cluster);
     drop(directory);
-    done
+    result
 }
 
-impl Directory {
+impl TempDir {
     fn path(&self) -> &Path {
         &self.0
     }
@@ -125,14 +125,14 @@ fn interrupted() -> CliError {
 }
 
 /// How nodes are isolated on this host, and which parts of the demo cannot run here.
-fn what_runs_here() -> (Isolation, Vec<String>) {
+fn detect_host_support() -> (Isolation, Vec<String>) {
     let isolation = Isolation::detect();
-    let mut left_out = Vec::new();
+    let mut skipped = Vec::new();
     if isolation == Isolation::Loopback {
-        left_out
+        skipped
             .push("left out: machines, their failover and their moves: they need root and network namespaces".into());
     } else if let Some(missing) = preflight().missing() {
-        left_out.push(format!("left out: machines, their failover and their moves: this host lacks {missing}"));
+        skipped.push(format!("left out: machines, their failover and their moves: this host lacks {missing}"));
     }
-    (isolation, left_out)
+    (isolation, skipped)
 }

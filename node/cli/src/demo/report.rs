@@ -44,7 +44,7 @@ impl Report {
     pub fn rows(&self) -> Vec<Vec<String>> {
         let mut rows = Vec::new();
         let mut row = |what: &str, millis: Option<u64>| {
-            let time = millis.map_or_else(|| "not on this host".into(), time);
+            let time = millis.map_or_else(|| "not on this host".into(), format_ms);
             rows.push(vec![what.to_owned(), time]);
         };
         row("create a cluster (init to ready)", Some(self.init_ms));
@@ -63,6 +63,6 @@ impl Report {
 }
 
 /// Formats a duration. Below ten seconds it has millisecond precision.
-pub fn time(millis: u64) -> String {
+pub fn format_ms(millis: u64) -> String {
     if millis < 10_000 { format!("{millis} ms") } else { human::duration(Duration::from_millis(millis)) }
 }

@@ -11,27 +11,27 @@ use ::fabric::model::{KV_SOCKET, NODE_SOCKETS};
 use axum::http::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
-use smartnode_api::types::{Answer, CreateImage, CreateTenant, Image, RolloutState, Service, Tenant};
-use smartnode_lab::customers::{Customers, Tally};
+use smartnode_api::types::{CreateImage, CreateTenant, Image, ItemResponse, RolloutState, Service, Tenant};
+use smartnode_lab::customers::{Customers, RequestStats};
 use smartnode_platform::program::Program;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::fabric::{Fabric, NODES};
-use super::report::{Report, time};
-use super::story::{TENANT, assemble, millis};
+use super::cluster::{DemoCluster, NODES};
+use super::failover::{TENANT, bootstrap, elapsed_ms};
+use super::report::{Report, format_ms};
 
 /// The shop's source.
 const SOURCE: &str = include_str!("shop.js");
 /// Name of its service and of its image.
 const NAME: &str = "shop";
 /// Path of the service in the API.
-const SERVICE: &str = "/v1/tenants/demo/services/shop";
+const SERVICE_PATH: &str = "/v1/tenants/demo/services/shop";
 /// Port of the shop, inside the machine and published.
 const PORT: u16 = 8080;
 /// Number of machines after scaling.
 const MACHINES: usize = 3;
 /// The indexes of all nodes.
-static ALL: [usize; NODES] = [0, 1, 2];
+static ALL_NODES: [usize; NODES] = [0, 1, 2];
 
 /// The measured results. Customers send requests to every node all the time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -69,17 +69,17 @@ pub struct ShopReport {
 impl ShopReport {
     /// Rows of the table that is printed at the end.
     pub fn rows(&self) -> Vec<Vec<String>> {
-        let failed = |failed: u64, asked: u64| format!("{failed} of {asked}");
+        let failed = |failed: u64, requests: u64| format!("{failed} of {requests}");
         let rows = [
-            ("deploy the shop (packing to ready)", time(self.deploy_ms)),
-            ("scale it from one machine to three", time(self.scale_ms)),
-            ("update all three to another release", time(self.update_ms)),
+            ("deploy the shop (packing to ready)", format_ms(self.deploy_ms)),
+            ("scale it from one machine to three", format_ms(self.scale_ms)),
+            ("update all three to another release", format_ms(self.update_ms)),
             ("requests that failed meanwhile", failed(self.update_failed, self.update_requests)),
-            ("take back an update that does not start", time(self.rollback_ms)),
+            ("take back an update that does not start", format_ms(self.rollback_ms)),
             ("requests that failed meanwhile", failed(self.rollback_failed, self.rollback_requests)),
-            ("replace what a dead node had (kill to ready)", time(self.restore_ms)),
+            ("replace what a dead node had (kill to ready)", format_ms(self.restore_ms)),
             ("requests to the other nodes that failed meanwhile", failed(self.death_failed, self.death_requests)),
-            ("longest time without an answer there", time(self.death_silence_ms)),
+            ("longest time without an answer there", format_ms(self.death_silence_ms)),
             ("orders taken, and there at the end", self.orders.to_string()),
         ];
         rows.into_iter().map(|(what, measured)| vec![what.to_owned(), measured]).collect()
@@ -90,44 +90,44 @@ impl ShopReport {
 ///
 /// # Errors
 /// The error of a step.
-pub async fn tell(fabric: &mut Fabric, program: &Path, left_out: Vec<String>) -> Result<ShopReport> {
-    if let Some(why) = left_out.first() {
+pub async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<String>) -> Result<ShopReport> {
+    if let Some(why) = skipped.first() {
         return Err(CliError::new(Exit::Failed, format!("the shop runs in machines, and there are none here: {why}"))
             .hint("smartnode demo shows what can be shown without them"));
     }
-    assemble(fabric, &mut Report::default()).await?;
+    bootstrap(cluster, &mut Report::default()).await?;
     let tenant = CreateTenant { name: TENANT.into(), ..Default::default() };
-    let _: Tenant = fabric.client(0).send(Method::POST, "/v1/tenants", &tenant).await?;
+    let _: Tenant = cluster.client(0).send(Method::POST, "/v1/tenants", &tenant).await?;
     let mut report = ShopReport { nodes: NODES, ..ShopReport::default() };
-    deploy(fabric, program, &mut report).await?;
-    let nodes = fabric.lab.hosts().iter().map(|host| SocketAddr::new(host.address, PORT)).collect();
-    let customers = Customers::start(fabric.lab.switch(), nodes)?;
-    told(fabric, &customers, "release 1").await?;
-    fabric.voice.say("customers ask for it at every node, all the time, and order");
-    report.scale_ms = change(fabric, &json!({ "replicas": MACHINES })).await?;
-    fabric.voice.say(&format!("it has {MACHINES} machines ({} ms)", report.scale_ms));
-    update(fabric, &customers, &mut report).await?;
-    take_back(fabric, program, &customers, &mut report).await?;
-    lose_a_node(fabric, &customers, &mut report).await?;
-    count_orders(fabric, &customers, &mut report).await?;
+    deploy(cluster, binary, &mut report).await?;
+    let nodes = cluster.lab.hosts().iter().map(|host| SocketAddr::new(host.address, PORT)).collect();
+    let customers = Customers::start(cluster.lab.switch(), nodes)?;
+    wait_for_response(cluster, &customers, "release 1").await?;
+    cluster.progress.print("customers ask for it at every node, all the time, and order");
+    report.scale_ms = patch_service(cluster, &json!({ "replicas": MACHINES })).await?;
+    cluster.progress.print(&format!("it has {MACHINES} machines ({} ms)", report.scale_ms));
+    update(cluster, &customers, &mut report).await?;
+    roll_back(cluster, binary, &customers, &mut report).await?;
+    kill_node(cluster, &customers, &mut report).await?;
+    verify_orders(cluster, &customers, &mut report).await?;
     Ok(report)
 }
 
 /// Packs the shop and this program, which runs it, into an image, and starts one machine.
-async fn deploy(fabric: &Fabric, program: &Path, report: &mut ShopReport) -> Result<()> {
+async fn deploy(cluster: &DemoCluster, binary: &Path, report: &mut ShopReport) -> Result<()> {
     let modules = [("main.js".to_owned(), SOURCE.to_owned())].into();
-    let packed = Program { main: "main.js".to_owned(), modules, map: None }.packed();
-    let file = fabric.lab.host(0).data_dir.with_file_name("shop.json");
+    let packed = Program { main: "main.js".to_owned(), modules, map: None }.pack();
+    let file = cluster.lab.host(0).data_dir.with_file_name("shop.json");
     std::fs::write(&file, packed)?;
-    let begun = Instant::now();
-    let (program, file) = (program.display().to_string(), file.display().to_string());
-    let image = CreateImage { name: NAME.into(), from_host: vec![program.clone(), file.clone()] };
-    let mut client = fabric.client(0);
-    client.timeout = fabric.patience;
+    let started = Instant::now();
+    let (binary, file) = (binary.display().to_string(), file.display().to_string());
+    let image = CreateImage { name: NAME.into(), from_host: vec![binary.clone(), file.clone()] };
+    let mut client = cluster.client(0);
+    client.timeout = cluster.timeout;
     let _: Image = client.send(Method::POST, &format!("/v1/tenants/{TENANT}/images"), &image).await?;
     let machine = json!({
         "image": NAME,
-        "command": command(&program, &file),
+        "command": command(&binary, &file),
         "env": { "APP_VAR_RELEASE": "1" },
         "kv": NAME,
         "publish": [{ "host_port": PORT, "machine_port": PORT }],
@@ -135,92 +135,96 @@ async fn deploy(fabric: &Fabric, program: &Path, report: &mut ShopReport) -> Res
     });
     let update = json!({ "monitor_ms": 1_000, "drain_ms": 2_000 });
     let body = json!({ "name": NAME, "spec": { "machine": machine, "replicas": 1, "update": update } });
-    let _: Service = fabric.client(1).send(Method::POST, &format!("/v1/tenants/{TENANT}/services"), &body).await?;
-    let _: Value = fabric.wait_at(1, &format!("{SERVICE}?wait=ready")).await?;
-    report.deploy_ms = millis(begun);
-    fabric.voice.say(&format!("a shop is deployed ({} ms)", report.deploy_ms));
+    let _: Service = cluster.client(1).send(Method::POST, &format!("/v1/tenants/{TENANT}/services"), &body).await?;
+    let _: Value = cluster.long_poll(1, &format!("{SERVICE_PATH}?wait=ready")).await?;
+    report.deploy_ms = elapsed_ms(started);
+    cluster.progress.print(&format!("a shop is deployed ({} ms)", report.deploy_ms));
     Ok(())
 }
 
-fn command(program: &str, file: &str) -> Value {
+fn command(binary: &str, file: &str) -> Value {
     let (listen, kv) = (format!("0.0.0.0:{PORT}"), format!("{NODE_SOCKETS}/{KV_SOCKET}"));
-    json!([program, "app-server", "--packed", file, "--listen", listen, "--kv", kv])
+    json!([binary, "app-server", "--packed", file, "--listen", listen, "--kv", kv])
 }
 
 /// Waits until the customers at all nodes have got this answer.
-async fn told(fabric: &Fabric, customers: &Customers, words: &str) -> Result<()> {
-    fabric.until(&format!("{words} at every node"), async || customers.are_told(&ALL, words).then_some(())).await
+async fn wait_for_response(cluster: &DemoCluster, customers: &Customers, expected: &str) -> Result<()> {
+    cluster
+        .wait_for(&format!("{expected} at every node"), async || {
+            customers.all_responded(&ALL_NODES, expected).then_some(())
+        })
+        .await
 }
 
 /// Changes the service, waits until all machines are ready, and returns the duration in milliseconds.
-async fn change(fabric: &Fabric, spec: &Value) -> Result<u64> {
-    let begun = Instant::now();
-    let _: Value = fabric.client(0).send(Method::PATCH, SERVICE, &json!({ "spec": spec })).await?;
-    let _: Value = fabric.wait_at(0, &format!("{SERVICE}?wait=ready")).await?;
-    Ok(millis(begun))
+async fn patch_service(cluster: &DemoCluster, spec: &Value) -> Result<u64> {
+    let started = Instant::now();
+    let _: Value = cluster.client(0).send(Method::PATCH, SERVICE_PATH, &json!({ "spec": spec })).await?;
+    let _: Value = cluster.long_poll(0, &format!("{SERVICE_PATH}?wait=ready")).await?;
+    Ok(elapsed_ms(started))
 }
 
 /// Updates the shop while customers use it.
-async fn update(fabric: &Fabric, customers: &Customers, report: &mut ShopReport) -> Result<()> {
-    let begun = Instant::now();
-    report.update_ms = change(fabric, &json!({ "machine": { "env": { "APP_VAR_RELEASE": "2" } } })).await?;
-    told(fabric, customers, "release 2").await?;
-    let Tally { asked, failed, .. } = customers.tally(begun, &ALL);
-    (report.update_requests, report.update_failed) = (asked, failed);
-    fabric.voice.say(&format!(
-        "another release has replaced it, machine by machine ({} ms): {failed} of {asked} requests have failed",
+async fn update(cluster: &DemoCluster, customers: &Customers, report: &mut ShopReport) -> Result<()> {
+    let started = Instant::now();
+    report.update_ms = patch_service(cluster, &json!({ "machine": { "env": { "APP_VAR_RELEASE": "2" } } })).await?;
+    wait_for_response(cluster, customers, "release 2").await?;
+    let RequestStats { total: requests, failed, .. } = customers.stats(started, &ALL_NODES);
+    (report.update_requests, report.update_failed) = (requests, failed);
+    cluster.progress.print(&format!(
+        "another release has replaced it, machine by machine ({} ms): {failed} of {requests} requests have failed",
         report.update_ms
     ));
     Ok(())
 }
 
 /// Updates the shop to a release that does not start. The service must roll back by itself.
-async fn take_back(fabric: &Fabric, program: &Path, customers: &Customers, report: &mut ShopReport) -> Result<()> {
-    let begun = Instant::now();
-    let missing = command(&program.display().to_string(), "/none.json");
-    let changed = change(fabric, &json!({ "machine": { "command": missing } })).await;
-    report.rollback_ms = millis(begun);
+async fn roll_back(cluster: &DemoCluster, binary: &Path, customers: &Customers, report: &mut ShopReport) -> Result<()> {
+    let started = Instant::now();
+    let missing = command(&binary.display().to_string(), "/none.json");
+    let changed = patch_service(cluster, &json!({ "machine": { "command": missing } })).await;
+    report.rollback_ms = elapsed_ms(started);
     let Err(error) = changed else {
         return Err(CliError::new(Exit::Failed, "a release that does not start was taken for a good one"));
     };
-    let service: Answer<Service> = fabric.client(0).get(SERVICE).await?;
+    let service: ItemResponse<Service> = cluster.client(0).get(SERVICE_PATH).await?;
     if service.item.rollout.state != RolloutState::RolledBack {
         return Err(error);
     }
     let ended = Instant::now();
-    let answered = async || ALL.iter().all(|node| customers.tally(ended, &[*node]).asked > 0).then_some(());
-    fabric.until("the requests in flight", answered).await?;
-    let Tally { asked, failed, .. } = customers.tally(begun, &ALL);
-    (report.rollback_requests, report.rollback_failed) = (asked, failed);
-    fabric.voice.say(&format!(
-        "a release that does not start was taken back ({} ms): {failed} of {asked} requests have failed",
+    let answered = async || ALL_NODES.iter().all(|node| customers.stats(ended, &[*node]).total > 0).then_some(());
+    cluster.wait_for("the requests in flight", answered).await?;
+    let RequestStats { total: requests, failed, .. } = customers.stats(started, &ALL_NODES);
+    (report.rollback_requests, report.rollback_failed) = (requests, failed);
+    cluster.progress.print(&format!(
+        "a release that does not start was taken back ({} ms): {failed} of {requests} requests have failed",
         report.rollback_ms
     ));
     Ok(())
 }
 
 /// Kills a node, and waits until the other nodes run all machines.
-async fn lose_a_node(fabric: &mut Fabric, customers: &Customers, report: &mut ShopReport) -> Result<()> {
-    let (victim, others) = (NODES - 1, &ALL[..NODES - 1]);
-    let name = fabric.name(victim);
-    fabric.voice.say(&format!("killing all of {name}"));
+async fn kill_node(cluster: &mut DemoCluster, customers: &Customers, report: &mut ShopReport) -> Result<()> {
+    let (victim, survivors) = (NODES - 1, &ALL_NODES[..NODES - 1]);
+    let name = cluster.name(victim);
+    cluster.progress.print(&format!("killing all of {name}"));
     customers.expect_outage();
     let killed = Instant::now();
-    fabric.lab.kill_host(victim);
-    let mut client = fabric.client(0);
+    cluster.lab.kill_host(victim);
+    let mut client = cluster.client(0);
     let restored = async || {
-        let service: Answer<Service> = client.get(SERVICE).await.ok()?;
+        let service: ItemResponse<Service> = client.get(SERVICE_PATH).await.ok()?;
         let elsewhere = |node: &Option<String>| node.as_ref().is_some_and(|node| *node != name);
         let ready = service.item.machines.iter().filter(|machine| machine.ready && elsewhere(&machine.node));
         (ready.count() >= MACHINES).then_some(())
     };
-    fabric.until("three machines on the other nodes", restored).await?;
-    report.restore_ms = millis(killed);
-    let Tally { asked, failed, silence } = customers.tally(killed, others);
-    (report.death_requests, report.death_failed) = (asked, failed);
+    cluster.wait_for("three machines on the other nodes", restored).await?;
+    report.restore_ms = elapsed_ms(killed);
+    let RequestStats { total: requests, failed, longest_gap: silence } = customers.stats(killed, survivors);
+    (report.death_requests, report.death_failed) = (requests, failed);
     report.death_silence_ms = silence.as_millis() as u64;
-    fabric.voice.say(&format!(
-        "the others have {MACHINES} machines again ({} ms): {failed} of {asked} requests to them have failed, and none \
+    cluster.progress.print(&format!(
+        "the others have {MACHINES} machines again ({} ms): {failed} of {requests} requests to them have failed, and none \
          was without an answer for longer than {} ms",
         report.restore_ms, report.death_silence_ms
     ));
@@ -228,16 +232,16 @@ async fn lose_a_node(fabric: &mut Fabric, customers: &Customers, report: &mut Sh
 }
 
 /// Checks that every confirmed order exists, including those that the dead node has confirmed.
-async fn count_orders(fabric: &Fabric, customers: &Customers, report: &mut ShopReport) -> Result<()> {
-    let taken = customers.orders();
-    let are_there = async || {
-        let answer = customers.read(0, "/orders").ok()?;
-        let there: BTreeSet<&str> = answer.lines().collect();
-        taken.iter().all(|order| there.contains(order.as_str())).then_some(())
+async fn verify_orders(cluster: &DemoCluster, customers: &Customers, report: &mut ShopReport) -> Result<()> {
+    let confirmed = customers.orders();
+    let all_stored = async || {
+        let response = customers.get(0, "/orders").ok()?;
+        let stored: BTreeSet<&str> = response.lines().collect();
+        confirmed.iter().all(|order| stored.contains(order.as_str())).then_some(())
     };
-    fabric.until("every order that was taken", are_there).await?;
-    report.orders = taken.len();
-    fabric.voice.say(&format!("all {} orders that customers were promised are there", report.orders));
+    cluster.wait_for("every order that was taken", all_stored).await?;
+    report.orders = confirmed.len();
+    cluster.progress.print(&format!("all {} orders that customers were promised are there", report.orders));
     Ok(())
 }
 
@@ -246,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_figure_has_its_row() {
+    fn report_rows_contain_the_measurements() {
         let report = ShopReport { update_requests: 900, orders: 70, ..ShopReport::default() };
         let rows = report.rows();
         assert!(rows.iter().any(|row| row[1] == "0 of 900") && rows.last().is_some_and(|row| row[1] == "70"));

@@ -4,41 +4,43 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::human;
-use smartnode_api::types::{Event, Liveness, Network, Node, RaftRole, Status, Trouble, TroubleKind};
+use smartnode_api::types::{Alert, AlertKind, Event, Liveness, Network, Node, RaftRole, Status};
 
 use super::Finding;
 
 /// Age of the oldest events that are considered.
-const LATELY: Duration = Duration::from_secs(3600);
+const EVENT_AGE_MAX: Duration = Duration::from_secs(3600);
 /// The command that starts a host's daemon.
-const START: &str = "smartnode start --detach";
+const START_COMMAND: &str = "smartnode start --detach";
 
 /// The state of this host's daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Daemon {
+pub enum DaemonState {
     /// The daemon answers.
-    Answers(Box<Status>),
+    Running(Box<Status>),
     /// The daemon runs but does not answer, for this reason.
-    Silent(String),
+    Unresponsive(String),
     /// The daemon does not run, although the host belongs to a cluster.
     Stopped,
     /// This program may not query the daemon, for this reason.
     Denied(String),
     /// The host belongs to no cluster.
-    Absent,
+    NotMember,
 }
 
 /// Findings about the daemon itself. `version` is that of this program, and `now_ms` the time of this host.
-pub fn daemon(daemon: &Daemon, version: &str, now_ms: u64) -> Vec<Finding> {
+pub fn daemon(daemon: &DaemonState, version: &str, now_ms: u64) -> Vec<Finding> {
     let status = match daemon {
-        Daemon::Answers(status) => status,
-        Daemon::Silent(why) => {
-            let words = format!("the daemon runs and does not answer: {why}");
-            return vec![Finding::problem("daemon", words, "systemctl restart smartnode")];
+        DaemonState::Running(status) => status,
+        DaemonState::Unresponsive(why) => {
+            let message = format!("the daemon runs and does not answer: {why}");
+            return vec![Finding::problem("daemon", message, "systemctl restart smartnode")];
         }
-        Daemon::Stopped => return vec![Finding::problem("daemon", "the daemon of this host does not run", START)],
-        Daemon::Denied(why) => return vec![Finding::warning("daemon", why, "sudo smartnode doctor")],
-        Daemon::Absent => {
+        DaemonState::Stopped => {
+            return vec![Finding::problem("daemon", "the daemon of this host does not run", START_COMMAND)];
+        }
+        DaemonState::Denied(why) => return vec![Finding::warning("daemon", why, "sudo smartnode doctor")],
+        DaemonState::NotMember => {
             let next = "smartnode init --detach, or on a member: smartnode token create";
             return vec![Finding::warning("daemon", "this host belongs to no cluster", next)];
         }
@@ -47,40 +49,40 @@ pub fn daemon(daemon: &Daemon, version: &str, now_ms: u64) -> Vec<Finding> {
     let mut findings = vec![match status.version == version {
         true => Finding::ok("daemon", format!("{} answers, version {version}, up {up}", status.node)),
         false => {
-            let words = format!("{} still runs version {}; installed is {version}", status.node, status.version);
-            Finding::warning("daemon", words, format!("smartnode stop && {START}"))
+            let message = format!("{} still runs version {}; installed is {version}", status.node, status.version);
+            Finding::warning("daemon", message, format!("smartnode stop && {START_COMMAND}"))
         }
     }];
     if let Some(why) = &status.no_machines {
         // The daemon has checked this only at its start, so a restart may help.
-        let words = format!("no machine can run on {}: {why}", status.node);
-        findings.push(Finding::problem("machines", words, format!("smartnode stop && {START}")));
+        let message = format!("no machine can run on {}: {why}", status.node);
+        findings.push(Finding::problem("machines", message, format!("smartnode stop && {START_COMMAND}")));
     }
     // `quorum` reports problems of the cluster.
-    let troubles = status.not_well().iter().filter(|trouble| trouble.kind != TroubleKind::Cluster);
-    findings.extend(troubles.map(trouble));
+    let alerts = status.all_alerts().iter().filter(|it| it.kind != AlertKind::Cluster);
+    findings.extend(alerts.map(alert));
     if !status.unreachable.is_empty() {
-        let words = format!("{} did not say whether all is well there", status.unreachable.join(", "));
-        findings.push(Finding::warning("nodes", words, "smartnode status"));
+        let message = format!("{} did not say whether all is well there", status.unreachable.join(", "));
+        findings.push(Finding::warning("nodes", message, "smartnode status"));
     }
     findings
 }
 
-fn trouble(trouble: &Trouble) -> Finding {
-    let Trouble { kind, name, reason, next, .. } = trouble;
+fn alert(trouble: &Alert) -> Finding {
+    let Alert { kind, name, reason, next, .. } = trouble;
     let check = match kind {
-        TroubleKind::Machine => "machines",
-        TroubleKind::Node => "nodes",
-        TroubleKind::Service => "services",
-        TroubleKind::Volume => "volumes",
-        TroubleKind::Tenant => "tenants",
-        TroubleKind::Certificate => "domains",
-        TroubleKind::Cluster | TroubleKind::Other => "cluster",
+        AlertKind::Machine => "machines",
+        AlertKind::Node => "nodes",
+        AlertKind::Service => "services",
+        AlertKind::Volume => "volumes",
+        AlertKind::Tenant => "tenants",
+        AlertKind::Certificate => "domains",
+        AlertKind::Cluster | AlertKind::Other => "cluster",
     };
     // Nodes of earlier versions do not send a next step.
     let next = match (kind, name.split_once('/')) {
         _ if !next.is_empty() => next.clone(),
-        (TroubleKind::Machine, Some((tenant, name))) => format!("smartnode --tenant {tenant} machine inspect {name}"),
+        (AlertKind::Machine, Some((tenant, name))) => format!("smartnode --tenant {tenant} machine inspect {name}"),
         _ => format!("smartnode node inspect {name}"),
     };
     Finding::warning(check, format!("{name}: {reason}"), next)
@@ -92,7 +94,7 @@ pub fn quorum(status: &Status) -> Finding {
     let next = match dead.as_slice() {
         [] if status.voters.len() < 3 => "smartnode token create".to_owned(),
         [] => "smartnode status --wait-tolerance 1".to_owned(),
-        names => format!("on {}: {START}", names.join(" and ")),
+        names => format!("on {}: {START_COMMAND}", names.join(" and ")),
     };
     let is_lost = !status.voters.is_empty() && status.voters.len() - dead.len() <= status.voters.len() / 2;
     // A node that takes no part in Raft may not know the leader.
@@ -107,24 +109,24 @@ pub fn quorum(status: &Status) -> Finding {
 
 /// Nodes that are down without an announced absence, and nodes that others cannot reach. Those that the daemon itself
 /// reports (`told`) are left out.
-pub fn nodes(nodes: &[Node], told: &[Trouble], now_ms: u64) -> Vec<Finding> {
-    let is_told = |node: &Node| told.iter().any(|it| it.kind == TroubleKind::Node && it.name == node.name);
-    let is_away = |node: &&Node| {
+pub fn nodes(nodes: &[Node], alerts: &[Alert], now_ms: u64) -> Vec<Finding> {
+    let has_alert = |node: &Node| alerts.iter().any(|it| it.kind == AlertKind::Node && it.name == node.name);
+    let is_missing = |node: &&Node| {
         let is_announced = node.absent_until_ms.is_some_and(|until| until > now_ms);
-        matches!(node.liveness, Liveness::Down | Liveness::Unknown) && !is_announced && !is_told(node)
+        matches!(node.liveness, Liveness::Down | Liveness::Unknown) && !is_announced && !has_alert(node)
     };
     let finding = |node: &Node| {
         let (name, since) = (&node.name, Duration::from_millis(now_ms.saturating_sub(node.liveness_since_ms)));
-        let words = format!("{name} at {} has not answered for {}", node.address, human::duration(since));
-        let next = format!("on {name}: {START}; if it is gone for good: smartnode node remove {name}");
-        Finding::warning("nodes", words, next)
+        let message = format!("{name} at {} has not answered for {}", node.address, human::duration(since));
+        let next = format!("on {name}: {START_COMMAND}; if it is gone for good: smartnode node remove {name}");
+        Finding::warning("nodes", message, next)
     };
-    let unreached = nodes.iter().filter(|node| !is_told(node)).filter_map(|node| {
-        let words = format!("{}: {}", node.name, node.trouble.as_ref()?);
-        Some(Finding::warning("nodes", words, format!("on {}: smartnode doctor", node.name)))
+    let unreachable = nodes.iter().filter(|node| !has_alert(node)).filter_map(|node| {
+        let message = format!("{}: {}", node.name, node.problem.as_ref()?);
+        Some(Finding::warning("nodes", message, format!("on {}: smartnode doctor", node.name)))
     });
-    let mut findings: Vec<Finding> = nodes.iter().filter(is_away).map(finding).chain(unreached).collect();
-    if findings.is_empty() && !nodes.is_empty() && !nodes.iter().any(is_told) {
+    let mut findings: Vec<Finding> = nodes.iter().filter(is_missing).map(finding).chain(unreachable).collect();
+    if findings.is_empty() && !nodes.is_empty() && !nodes.iter().any(has_alert) {
         findings.push(Finding::ok("nodes", format!("{} known, none missing", human::count(nodes.len(), "node"))));
     }
     findings
@@ -144,9 +146,9 @@ pub fn versions(nodes: &[Node]) -> Option<Finding> {
         [] => None,
         [all] => Some(Finding::ok("versions", all)),
         _ => {
-            let words = format!("nodes run different versions: {}", versions.join("; "));
-            let next = format!("install the newer one on the others, and there: smartnode stop && {START}");
-            Some(Finding::warning("versions", words, next))
+            let message = format!("nodes run different versions: {}", versions.join("; "));
+            let next = format!("install the newer one on the others, and there: smartnode stop && {START_COMMAND}");
+            Some(Finding::warning("versions", message, next))
         }
     }
 }
@@ -154,14 +156,14 @@ pub fn versions(nodes: &[Node]) -> Option<Finding> {
 /// Duplicate identities: two nodes with one address, or a node that also runs from a copy of its data directory.
 pub fn identities(nodes: &[Node], events: &[Event], now_ms: u64) -> Vec<Finding> {
     let mut findings = vec![];
-    let mut at: BTreeMap<&str, &Node> = BTreeMap::new();
+    let mut by_address: BTreeMap<&str, &Node> = BTreeMap::new();
     for node in nodes {
-        let Some(other) = at.insert(&node.address, node) else { continue };
+        let Some(other) = by_address.insert(&node.address, node) else { continue };
         let old = if node.liveness == Liveness::Alive { other } else { node };
-        let words = format!("{} and {} have one address, {}", other.name, node.name, node.address);
-        findings.push(Finding::warning("identity", words, format!("smartnode node remove {}", old.name)));
+        let message = format!("{} and {} have one address, {}", other.name, node.name, node.address);
+        findings.push(Finding::warning("identity", message, format!("smartnode node remove {}", old.name)));
     }
-    let since = now_ms.saturating_sub(LATELY.as_millis() as u64);
+    let since = now_ms.saturating_sub(EVENT_AGE_MAX.as_millis() as u64);
     for event in events.iter().filter(|event| event.kind == "node-cloned" && event.at_ms >= since) {
         let next = "on the host of the copy: delete its data directory, and join anew";
         findings.push(Finding::warning("identity", &event.message, next));
@@ -177,17 +179,17 @@ pub fn networks(networks: &[Network]) -> Vec<Finding> {
         for node in &network.nodes {
             let relayed = node.paths.iter().filter_map(|path| {
                 let via = path.via.as_ref()?;
-                let words = format!(
+                let message = format!(
                     "{} reaches {} only through {via}: is UDP port 7420 open between them?",
                     node.node, path.to
                 );
-                Some(Finding::warning("networks", words, &inspect))
+                Some(Finding::warning("networks", message, &inspect))
             });
-            let trouble = node.trouble.iter().map(|why| {
-                let words = format!("machines on {} may not reach the outside: {why}", node.node);
-                Finding::warning("networks", words, &inspect)
+            let egress = node.egress_problem.iter().map(|why| {
+                let message = format!("machines on {} may not reach the outside: {why}", node.node);
+                Finding::warning("networks", message, &inspect)
             });
-            findings.extend(relayed.chain(trouble));
+            findings.extend(relayed.chain(egress));
         }
     }
     // Two nodes may share several networks, which then report the same problem.
@@ -230,91 +232,107 @@ mod tests {
         .unwrap()
     }
 
-    fn is(finding: &Finding, result: Level, words: &str) {
+    fn assert_finding(finding: &Finding, result: Level, expected: &str) {
         let text = format!("{} {}", finding.message, finding.next.as_deref().unwrap_or_default());
-        assert!(finding.result == result && text.contains(words), "{words:?} in {finding:?}");
+        assert!(finding.result == result && text.contains(expected), "{expected:?} in {finding:?}");
     }
 
     #[test]
-    fn a_daemon_is_told_in_whatever_state_it_is() {
-        let told = |it: &Daemon| daemon(it, "0.3.0", NOW);
-        let answers = |changes| Daemon::Answers(Box::new(status(&[true; 3], changes)));
-        is(&told(&answers(json!({})))[0], Level::Ok, "n1 answers");
-        is(&told(&answers(json!({ "version": "0.2.0" })))[0], Level::Warning, "smartnode stop && smartnode start");
-        is(&told(&answers(json!({ "no_machines": "no overlayfs" })))[1], Level::Problem, "no overlayfs");
+    fn every_daemon_state_has_a_finding() {
+        let findings = |it: &DaemonState| daemon(it, "0.3.0", NOW);
+        let running = |changes| DaemonState::Running(Box::new(status(&[true; 3], changes)));
+        assert_finding(&findings(&running(json!({})))[0], Level::Ok, "n1 answers");
+        assert_finding(
+            &findings(&running(json!({ "version": "0.2.0" })))[0],
+            Level::Warning,
+            "smartnode stop && smartnode start",
+        );
+        assert_finding(
+            &findings(&running(json!({ "no_machines": "no overlayfs" })))[1],
+            Level::Problem,
+            "no overlayfs",
+        );
         let late = json!({ "kind": "volume", "name": "acme/db", "reason": "its backup is late", "next": "do so" });
-        let found = told(&answers(json!({ "unwell": [late], "unreachable": ["n4"] })));
-        is(&found[1], Level::Warning, "acme/db: its backup is late do so");
-        is(&found[2], Level::Warning, "n4 did not say");
-        let before = json!({ "troubles": [{ "kind": "machine", "name": "acme/db", "reason": "it crashes" }] });
-        is(&told(&answers(before))[1], Level::Warning, "smartnode --tenant acme machine inspect db");
-        is(&told(&Daemon::Stopped)[0], Level::Problem, "smartnode start --detach");
-        is(&told(&Daemon::Silent("no answer within 5s".into()))[0], Level::Problem, "within 5s");
-        is(&told(&Daemon::Denied("no access".into()))[0], Level::Warning, "sudo");
-        is(&told(&Daemon::Absent)[0], Level::Warning, "smartnode init");
+        let found = findings(&running(json!({ "unwell": [late], "unreachable": ["n4"] })));
+        assert_finding(&found[1], Level::Warning, "acme/db: its backup is late do so");
+        assert_finding(&found[2], Level::Warning, "n4 did not say");
+        let legacy = json!({ "troubles": [{ "kind": "machine", "name": "acme/db", "reason": "it crashes" }] });
+        assert_finding(&findings(&running(legacy))[1], Level::Warning, "smartnode --tenant acme machine inspect db");
+        assert_finding(&findings(&DaemonState::Stopped)[0], Level::Problem, "smartnode start --detach");
+        assert_finding(
+            &findings(&DaemonState::Unresponsive("no answer within 5s".into()))[0],
+            Level::Problem,
+            "within 5s",
+        );
+        assert_finding(&findings(&DaemonState::Denied("no access".into()))[0], Level::Warning, "sudo");
+        assert_finding(&findings(&DaemonState::NotMember)[0], Level::Warning, "smartnode init");
     }
 
     #[test]
-    fn a_quorum_that_is_lost_names_who_has_to_come_back() {
-        is(&quorum(&status(&[true; 3], json!({}))), Level::Ok, "in one sentence");
+    fn lost_quorum_names_the_voters_to_restart() {
+        assert_finding(&quorum(&status(&[true; 3], json!({}))), Level::Ok, "in one sentence");
         let lost = status(&[true, false, false], json!({ "writable": false, "tolerance": 0 }));
-        is(&quorum(&lost), Level::Problem, "on n2 and n3: smartnode start --detach");
+        assert_finding(&quorum(&lost), Level::Problem, "on n2 and n3: smartnode start --detach");
         let stale = status(&[true, false, false], json!({ "tolerance": 0 }));
-        is(&quorum(&stale), Level::Problem, "n2 and n3");
-        is(&quorum(&status(&[true, true, false], json!({ "tolerance": 0 }))), Level::Warning, "on n3");
-        is(&quorum(&status(&[true], json!({ "tolerance": 0 }))), Level::Warning, "smartnode token create");
-        is(&quorum(&status(&[true; 3], json!({ "writable": false }))), Level::Problem, "");
-        is(&quorum(&status(&[true; 3], json!({ "writable": false, "raft": "spare" }))), Level::Ok, "");
+        assert_finding(&quorum(&stale), Level::Problem, "n2 and n3");
+        assert_finding(&quorum(&status(&[true, true, false], json!({ "tolerance": 0 }))), Level::Warning, "on n3");
+        assert_finding(&quorum(&status(&[true], json!({ "tolerance": 0 }))), Level::Warning, "smartnode token create");
+        assert_finding(&quorum(&status(&[true; 3], json!({ "writable": false }))), Level::Problem, "");
+        assert_finding(&quorum(&status(&[true; 3], json!({ "writable": false, "raft": "spare" }))), Level::Ok, "");
     }
 
     #[test]
-    fn nodes_that_are_missing_are_named_unless_they_said_so() {
+    fn down_nodes_are_reported_unless_absence_was_announced() {
         let mut all = [node(1, "alive", "0.3.0"), node(2, "down", "0.3.0"), node(3, "down", "0.3.0")];
         all[2].absent_until_ms = Some(NOW + 1);
         let found = nodes(&all, &[], NOW);
         assert_eq!(found.len(), 1);
-        is(&found[0], Level::Warning, "n2 at 10.0.0.2:7420 has not answered for 2m 0s");
+        assert_finding(&found[0], Level::Warning, "n2 at 10.0.0.2:7420 has not answered for 2m 0s");
         let down = json!({ "kind": "node", "name": "n2", "reason": "it has not answered for 2m 0s" });
         assert!(nodes(&all, &[serde_json::from_value(down).unwrap()], NOW).is_empty(), "the daemon tells of it");
-        is(&nodes(&all[..1], &[], NOW)[0], Level::Ok, "1 node");
-        all[0].trouble = Some("no other node can open a connection to it".into());
-        is(&nodes(&all[..1], &[], NOW)[0], Level::Warning, "connection to it on n1: smartnode doctor");
+        assert_finding(&nodes(&all[..1], &[], NOW)[0], Level::Ok, "1 node");
+        all[0].problem = Some("no other node can open a connection to it".into());
+        assert_finding(&nodes(&all[..1], &[], NOW)[0], Level::Warning, "connection to it on n1: smartnode doctor");
         assert!(nodes(&[], &[], NOW).is_empty());
     }
 
     #[test]
-    fn versions_that_differ_are_told_with_their_nodes() {
+    fn mixed_versions_are_listed_with_their_nodes() {
         let all = [node(1, "alive", "0.3.0"), node(2, "alive", "0.2.0"), node(3, "down", "0.1.0")];
-        is(&versions(&all).unwrap(), Level::Warning, "0.2.0 on n2; 0.3.0 on n1");
-        is(&versions(&all[..1]).unwrap(), Level::Ok, "0.3.0");
+        assert_finding(&versions(&all).unwrap(), Level::Warning, "0.2.0 on n2; 0.3.0 on n1");
+        assert_finding(&versions(&all[..1]).unwrap(), Level::Ok, "0.3.0");
         assert_eq!(versions(&[]), None);
     }
 
     #[test]
-    fn an_identity_is_there_once() {
+    fn duplicate_identities_are_reported() {
         let mut all = [node(1, "alive", "0.3.0"), node(2, "alive", "0.3.0"), node(3, "down", "0.3.0")];
         let cloned =
             json!({ "cursor": "", "at_ms": NOW, "kind": "node-cloned", "subject": "02", "message": "a copy stops" });
         let cloned: Event = serde_json::from_value(cloned).unwrap();
-        is(&identities(&all, std::slice::from_ref(&cloned), NOW + 1_000)[0], Level::Warning, "a copy stops");
+        assert_finding(
+            &identities(&all, std::slice::from_ref(&cloned), NOW + 1_000)[0],
+            Level::Warning,
+            "a copy stops",
+        );
         assert!(identities(&all, &[cloned], 2 * NOW).is_empty(), "long ago");
         all[2].address = all[0].address.clone();
-        is(&identities(&all, &[], NOW)[0], Level::Warning, "smartnode node remove n3");
+        assert_finding(&identities(&all, &[], NOW)[0], Level::Warning, "smartnode node remove n3");
     }
 
     #[test]
-    fn what_networks_tell_is_told_once() {
+    fn network_findings_are_deduplicated() {
         let network = |name: &str| -> Network {
             let path =
                 |via: Value| json!({ "to": "n2", "way": "relayed", "via": via, "mtu": 1400, "packets": 1, "lost": 0 });
             let node = json!({ "node": "n1", "drops": {}, "paths": [path(json!("n3")), path(Value::Null)], "trouble": "a firewall" });
-            let words = json!({ "tenant": "default", "name": name, "vni": 1, "subnets": [], "firewall": [], "members": [],
+            let fields = json!({ "tenant": "default", "name": name, "vni": 1, "subnets": [], "firewall": [], "members": [],
                 "nodes": [node], "created_ms": 0, "revision": 1 });
-            serde_json::from_value(words).unwrap()
+            serde_json::from_value(fields).unwrap()
         };
         let found = networks(&[network("lan"), network("wan")]);
         assert_eq!(found.len(), 2, "{found:?}");
-        is(&found[0], Level::Warning, "outside: a firewall smartnode --tenant default network inspect lan");
-        is(&found[1], Level::Warning, "n1 reaches n2 only through n3");
+        assert_finding(&found[0], Level::Warning, "outside: a firewall smartnode --tenant default network inspect lan");
+        assert_finding(&found[1], Level::Warning, "n1 reaches n2 only through n3");
     }
 }

@@ -11,20 +11,20 @@ use fabric::seams::real::KernelClock;
 use serde::de::DeserializeOwned;
 use smartnode_api::client::{Client, segment};
 use smartnode_api::failure::{Class, Failure};
-use smartnode_api::types::{Answer, Event, List, Liveness, Network, Node, Status, Tenant};
-use smartnode_runtime::preflight::clock_is_kept;
+use smartnode_api::types::{Event, ItemResponse, List, Liveness, Network, Node, Status, Tenant};
+use smartnode_runtime::preflight::clock_is_synced;
 use smartnode_settings::config::{ADMIN_PORT, DATA_DIR, FABRIC_PORT, LOCK_FILE, NodeArgs, NodeOptions};
 use smartnode_settings::error::{CliError, Exit};
 use tokio::time::timeout;
 
-use crate::doctor::cluster::{self, Daemon};
+use crate::doctor::cluster::{self, DaemonState};
 use crate::doctor::{Finding, Level, facts, host};
 use crate::flags::Global;
 use crate::output::{self, Row};
-use crate::session::{Session, is_used};
+use crate::session::{Session, is_locked};
 
 /// Time-out for each answer of the daemon.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most networks that are examined: for each one its nodes are queried.
 const NETWORKS_MAX: usize = 16;
 
@@ -46,7 +46,7 @@ impl Row for Finding {
 
 /// The answers of the daemon; empty without a daemon.
 #[derive(Debug, Default)]
-struct DaemonAnswers {
+struct ClusterInfo {
     nodes: Vec<Node>,
     networks: Vec<Network>,
     tenants: Vec<Tenant>,
@@ -61,92 +61,96 @@ struct DaemonAnswers {
 /// When stdout is closed.
 pub async fn run(global: &Global) -> Result<u8, CliError> {
     let items = examine(global).await;
-    let is_well = items.iter().all(|finding| finding.result != Level::Problem);
+    let is_healthy = items.iter().all(|finding| finding.result != Level::Problem);
     output::list(
         global.output,
         &List { items, next_cursor: None, staleness_ms: 0, unreachable: vec![], partial: false },
     )?;
-    Ok(if is_well { 0 } else { Exit::Failed as u8 })
+    Ok(if is_healthy { 0 } else { Exit::Failed as u8 })
 }
 
 /// All findings, from the host up to the cluster.
 pub async fn examine(global: &Global) -> Vec<Finding> {
     let data_dir = global.place.resolve().map_or_else(|_| DATA_DIR.into(), |(data_dir, _)| data_dir);
     let now_ms = output::now_ms();
-    let (daemon, told, of_daemon) = match Session::new(global.clone()) {
+    let (daemon, info, daemon_findings) = match Session::new(global.clone()) {
         Ok(mut session) => {
-            let (daemon, told) = ask(&mut session.client, &data_dir).await;
-            let of_daemon = cluster::daemon(&daemon, env!("CARGO_PKG_VERSION"), now_ms);
-            (daemon, told, of_daemon)
+            let (daemon, info) = query_daemon(&mut session.client, &data_dir).await;
+            let daemon_findings = cluster::daemon(&daemon, env!("CARGO_PKG_VERSION"), now_ms);
+            (daemon, info, daemon_findings)
         }
         Err(error) => {
             let next = error.hint.unwrap_or_else(|| "smartnode doctor --help".into());
             let broken = Finding::problem("configuration", error.cause, next);
-            (Daemon::Denied("it was not asked".into()), DaemonAnswers::default(), vec![broken])
+            (DaemonState::Denied("it was not asked".into()), ClusterInfo::default(), vec![broken])
         }
     };
-    let mut findings = look(global, &data_dir, &daemon, &told);
-    findings.extend(of_daemon);
-    if let Daemon::Answers(status) = &daemon {
+    let mut findings = host_findings(global, &data_dir, &daemon, &info);
+    findings.extend(daemon_findings);
+    if let DaemonState::Running(status) = &daemon {
         findings.push(cluster::quorum(status));
     }
-    let listed = match &daemon {
-        Daemon::Answers(status) => status.not_well(),
+    let alerts = match &daemon {
+        DaemonState::Running(status) => status.all_alerts(),
         _ => &[],
     };
-    findings.extend(cluster::nodes(&told.nodes, listed, now_ms));
-    findings.extend(cluster::versions(&told.nodes));
-    findings.extend(cluster::identities(&told.nodes, &told.events, now_ms));
-    findings.extend(cluster::networks(&told.networks));
-    findings.extend(super::walls::tenants(
-        &told.tenants,
-        told.tokens.iter().any(|token| token.tenant.as_deref() == Some("default")),
+    findings.extend(cluster::nodes(&info.nodes, alerts, now_ms));
+    findings.extend(cluster::versions(&info.nodes));
+    findings.extend(cluster::identities(&info.nodes, &info.events, now_ms));
+    findings.extend(cluster::networks(&info.networks));
+    findings.extend(super::isolation::tenants(
+        &info.tenants,
+        info.tokens.iter().any(|token| token.tenant.as_deref() == Some("default")),
     ));
-    if told.tokens.iter().any(|token| token.tenant.is_some()) {
-        findings.extend(super::walls::host(super::walls::setting, facts::addresses(), super::walls::has_aead()));
+    if info.tokens.iter().any(|token| token.tenant.is_some()) {
+        findings.extend(super::isolation::host(
+            super::isolation::sysctl,
+            facts::addresses(),
+            super::isolation::has_aead(),
+        ));
     }
     findings
 }
 
 /// Findings about this host.
-fn look(global: &Global, data_dir: &Path, daemon: &Daemon, told: &DaemonAnswers) -> Vec<Finding> {
+fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &ClusterInfo) -> Vec<Finding> {
     let options = NodeOptions::resolve(&global.place, NodeArgs::default());
     let (listen, admin) =
         options.map_or((FABRIC_PORT, ADMIN_PORT), |options| (options.listen.port(), options.admin_listen.port()));
-    let is_up = !matches!(daemon, Daemon::Stopped | Daemon::Absent) || is_used(data_dir);
-    let own = match daemon {
-        Daemon::Answers(status) => status.node.as_str(),
+    let is_up = !matches!(daemon, DaemonState::Stopped | DaemonState::NotMember) || is_locked(data_dir);
+    let own_name = match daemon {
+        DaemonState::Running(status) => status.node.as_str(),
         _ => "",
     };
-    let others = move || told.nodes.iter().filter(move |node| node.name != own);
+    let others = move || info.nodes.iter().filter(move |node| node.name != own_name);
     let mut peers: Vec<(String, SocketAddr)> =
         others().filter_map(|node| Some((node.name.clone(), node.address.parse().ok()?))).collect();
-    if told.nodes.is_empty() {
-        peers = facts::remembered_peers(data_dir);
+    if info.nodes.is_empty() {
+        peers = facts::saved_peers(data_dir);
     }
     let mut findings = host::kernel(&facts::checks(data_dir));
     findings.push(host::modules(&facts::missing_modules()));
     findings.push(host::devices(facts::missing_devices()));
     findings.push(host::programs(&facts::missing_programs()));
     findings.push(host::hypervisor(&smartnode_vm::host::probe()));
-    findings.extend(host::disk(&facts::syncs(data_dir).unwrap_or_default(), data_dir));
+    findings.extend(host::disk(&facts::measure_syncs(data_dir).unwrap_or_default(), data_dir));
     findings.extend(facts::space(data_dir).map(|space| host::space(space, data_dir)));
-    findings.push(host::clock(clock_is_kept(), told.clock_ahead_ms));
+    findings.push(host::clock(clock_is_synced(), info.clock_ahead_ms));
     findings.extend(facts::certificate(data_dir).map(|ends| host::certificate(ends, KernelClock.wall())));
-    findings.extend(host::ports([(listen, "udp"), (admin, "tcp")], &facts::holders(listen, admin), is_up));
+    findings.extend(host::ports([(listen, "udp"), (admin, "tcp")], &facts::port_owners(listen, admin), is_up));
     findings.extend(host::mtu(&facts::mtus(&peers)));
     let is_reached = others().any(|node| node.liveness == Liveness::Alive);
     findings.extend(host::firewalls(&facts::rules(), listen, is_reached));
     findings
 }
 
-async fn ask(client: &mut Client, data_dir: &Path) -> (Daemon, DaemonAnswers) {
-    client.timeout = PATIENCE;
+async fn query_daemon(client: &mut Client, data_dir: &Path) -> (DaemonState, ClusterInfo) {
+    client.timeout = REQUEST_TIMEOUT;
     let status: Status = match client.get("/v1/status").await {
         Ok(status) => status,
-        Err(failure) => return (unanswered(&failure, data_dir), DaemonAnswers::default()),
+        Err(failure) => return (classify_failure(&failure, data_dir), ClusterInfo::default()),
     };
-    let told = DaemonAnswers {
+    let info = ClusterInfo {
         nodes: items(client, "/v1/nodes?limit=1000").await,
         networks: networks(client).await,
         tenants: items(client, "/v1/tenants?limit=1000").await,
@@ -158,19 +162,19 @@ async fn ask(client: &mut Client, data_dir: &Path) -> (Daemon, DaemonAnswers) {
             .ok()
             .and_then(|text| metric(&text, "smartnode_clock_ahead_ms")),
     };
-    (Daemon::Answers(Box::new(status)), told)
+    (DaemonState::Running(Box::new(status)), info)
 }
 
 /// The state of a daemon that does not answer.
-fn unanswered(failure: &Failure, data_dir: &Path) -> Daemon {
-    let words = failure.refusal.message.clone();
+fn classify_failure(failure: &Failure, data_dir: &Path) -> DaemonState {
+    let message = failure.refusal.message.clone();
     match failure.class {
-        Class::Denied | Class::Unauthenticated => Daemon::Denied(words),
-        _ if is_used(data_dir) => Daemon::Silent(words),
-        _ if smartnode_settings::config::is_member(data_dir) => Daemon::Stopped,
+        Class::Denied | Class::Unauthenticated => DaemonState::Denied(message),
+        _ if is_locked(data_dir) => DaemonState::Unresponsive(message),
+        _ if smartnode_settings::config::is_member(data_dir) => DaemonState::Stopped,
         // Only root can look into the data directory.
-        _ if data_dir.join(LOCK_FILE).try_exists().is_err() => Daemon::Denied(words),
-        _ => Daemon::Absent,
+        _ if data_dir.join(LOCK_FILE).try_exists().is_err() => DaemonState::Denied(message),
+        _ => DaemonState::NotMember,
     }
 }
 
@@ -184,10 +188,12 @@ async fn networks(client: &mut Client) -> Vec<Network> {
     let mut all = vec![];
     for tenant in items::<Tenant>(client, "/v1/tenants?limit=1000").await {
         let path = format!("/v1/tenants/{}/networks", segment(&tenant.name));
-        let left = NETWORKS_MAX - all.len();
-        for network in items::<Network>(client, &format!("{path}?limit={NETWORKS_MAX}")).await.into_iter().take(left) {
-            let asked = client.get::<Answer<Network>>(&format!("{path}/{}", segment(&network.name))).await;
-            all.extend(asked.ok().map(|answer| answer.item));
+        let remaining = NETWORKS_MAX - all.len();
+        for network in
+            items::<Network>(client, &format!("{path}?limit={NETWORKS_MAX}")).await.into_iter().take(remaining)
+        {
+            let result = client.get::<ItemResponse<Network>>(&format!("{path}/{}", segment(&network.name))).await;
+            all.extend(result.ok().map(|response| response.item));
         }
         if all.len() >= NETWORKS_MAX {
             break;
@@ -200,14 +206,14 @@ async fn networks(client: &mut Client) -> Vec<Network> {
 pub async fn events<T: DeserializeOwned>(client: &Client) -> Vec<T> {
     let mut events = vec![];
     let read = async {
-        let mut lines = client.another().lines("/v1/events?follow=false", None).await?;
+        let mut lines = client.duplicate().lines("/v1/events?follow=false", None).await?;
         while let Some(event) = lines.event().await? {
             events.push(event);
         }
         Ok::<_, Failure>(())
     };
     // After an error or a time-out, the events that have arrived are still used.
-    let _ended = timeout(PATIENCE, read).await;
+    let _result = timeout(REQUEST_TIMEOUT, read).await;
     events
 }
 
@@ -219,7 +225,7 @@ fn metric(text: &str, name: &str) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use smartnode_api::fake::Served;
+    use smartnode_api::fake::TestServer;
 
     use super::*;
     use crate::Cli;
@@ -233,10 +239,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cluster_is_examined_and_a_host_without_one_too() {
-        let (served, data) = (Served::new().await, tempfile::tempdir().unwrap());
-        let (daemon, told) = ask(&mut served.root(), data.path()).await;
-        assert!(matches!(daemon, Daemon::Answers(_)) && !told.nodes.is_empty(), "{daemon:?}");
+    async fn doctor_works_with_and_without_a_cluster() {
+        let (served, data) = (TestServer::new().await, tempfile::tempdir().unwrap());
+        let (daemon, info) = query_daemon(&mut served.root(), data.path()).await;
+        assert!(matches!(daemon, DaemonState::Running(_)) && !info.nodes.is_empty(), "{daemon:?}");
 
         let directory = data.path().to_str().unwrap();
         let cli = Cli::try_parse_from(["smartnode", "version", "--data-dir", directory]).unwrap();

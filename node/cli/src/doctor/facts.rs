@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use fabric::binaries;
 use fabric::identity::{Credentials, NodeKey};
-use fabric::programs;
 use fabric::seams::Clock;
 use fabric::seams::real::{self, KernelClock};
 use netvirt::tap;
@@ -31,24 +31,24 @@ const PROGRAMS: [&str; 2] = ["nft", "modprobe"];
 /// Number of measured syncs.
 const SYNCS: usize = 8;
 /// Time after which no further sync is started.
-const SYNCS_TIME: Duration = Duration::from_secs(1);
+const SYNC_TIME_BUDGET: Duration = Duration::from_secs(1);
 /// Bytes of each sync: one page.
 const SYNC_BYTES: usize = 4096;
 
 /// The kernel modules that this host could still load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Loadable {
+pub enum LoadableModules {
     /// Modules for the running kernel.
-    Own,
+    RunningKernel,
     /// Only modules for other kernels: the kernel was updated, and the host not restarted.
-    Others,
+    OtherKernels,
     /// None. All features of this kernel are built in, even if there are directories with modules.
     None,
 }
 
 /// The rules of all firewalls, as their programs print them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Rules {
+pub struct FirewallRules {
     /// Output of `nft --json list ruleset`; none if this process may not read the rules.
     pub nft: Option<Vec<u8>>,
     /// Output of `iptables-legacy -S`; empty if that is not in use.
@@ -66,12 +66,12 @@ pub struct CertificateExpiry {
 
 /// The output of a program, if it succeeds.
 pub fn output(program: &str, arguments: &[&str]) -> Option<Vec<u8>> {
-    let output = Command::new(programs::find(program)).args(arguments).stdin(Stdio::null()).output().ok()?;
+    let output = Command::new(binaries::find(program)).args(arguments).stdin(Stdio::null()).output().ok()?;
     output.status.success().then_some(output.stdout)
 }
 
 /// The directory itself, or its closest parent that exists.
-fn existing(directory: &Path) -> PathBuf {
+fn existing_ancestor(directory: &Path) -> PathBuf {
     directory.ancestors().find(|it| it.is_dir()).unwrap_or(Path::new("/")).to_owned()
 }
 
@@ -84,34 +84,36 @@ pub fn checks(data_dir: &Path) -> Vec<Check> {
 }
 
 /// Kernel modules that are neither available nor loadable.
-pub fn missing_modules() -> (Vec<&'static str>, Loadable) {
+pub fn missing_modules() -> (Vec<&'static str>, LoadableModules) {
     let directory = Path::new("/lib/modules");
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let own = directory.join(release.trim());
     let lists = ["modules.dep", "modules.builtin"].map(|list| fs::read_to_string(own.join(list)));
     let loadable = match lists.iter().any(Result::is_ok) {
         // A kernel that can load modules has this file.
-        _ if !Path::new("/proc/modules").exists() => Loadable::None,
-        true => Loadable::Own,
-        false if fs::read_dir(directory).is_ok_and(|mut kernels| kernels.next().is_some()) => Loadable::Others,
-        false => Loadable::None,
+        _ if !Path::new("/proc/modules").exists() => LoadableModules::None,
+        true => LoadableModules::RunningKernel,
+        false if fs::read_dir(directory).is_ok_and(|mut kernels| kernels.next().is_some()) => {
+            LoadableModules::OtherKernels
+        }
+        false => LoadableModules::None,
     };
     let listed = lists.map(Result::unwrap_or_default).concat();
     let is_missing =
-        |(name, shown): &(&str, &str)| !Path::new(shown).exists() && !listed.contains(&format!("/{name}.ko"));
+        |(name, marker): &(&str, &str)| !Path::new(marker).exists() && !listed.contains(&format!("/{name}.ko"));
     (MODULES.into_iter().filter(is_missing).map(|(name, _)| name).collect(), loadable)
 }
 
 /// The reason why the host has no devices for networks, with the solution after a colon.
 pub fn missing_devices() -> Option<&'static str> {
     // Without root, the mode of the device may deny access although the device works.
-    tap::lack().filter(|_| nix::unistd::geteuid().is_root() || !Path::new("/dev/net/tun").exists())
+    tap::missing_requirement().filter(|_| nix::unistd::geteuid().is_root() || !Path::new("/dev/net/tun").exists())
 }
 
 /// Programs that are not installed.
 pub fn missing_programs() -> Vec<&'static str> {
     let is_missing = |program: &&str| {
-        let started = Command::new(programs::find(program)).arg("--version").stdin(Stdio::null()).output();
+        let started = Command::new(binaries::find(program)).arg("--version").stdin(Stdio::null()).output();
         started.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     };
     PROGRAMS.into_iter().filter(is_missing).collect()
@@ -141,7 +143,7 @@ pub fn mtus(peers: &[(String, SocketAddr)]) -> Vec<(String, u32)> {
 }
 
 /// The addresses of other nodes that a daemon has stored for its next start.
-pub fn remembered_peers(data_dir: &Path) -> Vec<(String, SocketAddr)> {
+pub fn saved_peers(data_dir: &Path) -> Vec<(String, SocketAddr)> {
     if !smartnode_settings::config::is_member(data_dir) {
         return vec![];
     }
@@ -154,12 +156,12 @@ pub fn remembered_peers(data_dir: &Path) -> Vec<(String, SocketAddr)> {
 ///
 /// # Errors
 /// When this process may not write to the directory.
-pub fn syncs(directory: &Path) -> io::Result<Vec<Duration>> {
-    let path = existing(directory).join(format!(".doctor-{}", std::process::id()));
+pub fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
+    let path = existing_ancestor(directory).join(format!(".doctor-{}", std::process::id()));
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
     let mut measure = || -> io::Result<Vec<Duration>> {
-        let (begun, mut times) = (KernelClock.boottime(), Vec::new());
-        while times.len() < SYNCS && KernelClock.boottime() - begun < SYNCS_TIME {
+        let (started, mut times) = (KernelClock.boottime(), Vec::new());
+        while times.len() < SYNCS && KernelClock.boottime() - started < SYNC_TIME_BUDGET {
             let before = KernelClock.boottime();
             file.write_all(&[0; SYNC_BYTES])?;
             file.sync_data()?;
@@ -174,7 +176,7 @@ pub fn syncs(directory: &Path) -> io::Result<Vec<Duration>> {
 
 /// The space on the file system of the data directory, even if the directory does not exist yet.
 pub fn space(data_dir: &Path) -> Option<smartnode_storage::space::DiskSpace> {
-    smartnode_storage::space::space(&existing(data_dir))
+    smartnode_storage::space::space(&existing_ancestor(data_dir))
 }
 
 /// The expiry of the node's certificate; none if there is no certificate, or this process may not read it.
@@ -188,19 +190,19 @@ pub fn certificate(data_dir: &Path) -> Option<CertificateExpiry> {
 }
 
 /// The rules of the host's firewalls.
-pub fn rules() -> Rules {
+pub fn rules() -> FirewallRules {
     // iptables-legacy creates its tables when it is called, so it is only called if they exist.
     let tables = fs::read_to_string("/proc/net/ip_tables_names").unwrap_or_default();
     let legacy = tables.lines().any(|table| table == "filter").then(|| output("iptables-legacy", &["-S"])).flatten();
-    Rules {
+    FirewallRules {
         nft: output("nft", &["--json", "list", "ruleset"]),
         legacy: String::from_utf8_lossy(&legacy.unwrap_or_default()).into_owned(),
     }
 }
 
 /// The processes that use the ports of a node: UDP for its peers and TCP for its admin port. None for a free port.
-pub fn holders(listen: u16, admin: u16) -> [Option<String>; 2] {
-    [sockets::holder(Protocol::Udp, listen), sockets::holder(Protocol::Tcp, admin)]
+pub fn port_owners(listen: u16, admin: u16) -> [Option<String>; 2] {
+    [sockets::port_owner(Protocol::Udp, listen), sockets::port_owner(Protocol::Tcp, admin)]
 }
 
 #[cfg(test)]
@@ -208,9 +210,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_disk_is_measured_and_left_as_it_was() {
+    fn disk_measurement_leaves_no_files() {
         let directory = tempfile::tempdir().unwrap();
-        let times = syncs(&directory.path().join("not/there/yet")).unwrap();
+        let times = measure_syncs(&directory.path().join("not/there/yet")).unwrap();
         assert!((1..=SYNCS).contains(&times.len()));
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
         assert!(space(&directory.path().join("not")).unwrap().total_bytes > 0);
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_to_this_host_itself_takes_large_packets() {
+    fn loopback_has_a_large_mtu() {
         let found = mtus(&[("n1".into(), ([127, 0, 0, 1], 7420).into()), ("n2".into(), "[::1]:7420".parse().unwrap())]);
         assert_eq!(found.len(), 1);
         assert!(found[0].1 >= 1_280, "{found:?}");

@@ -8,9 +8,9 @@ pub mod cluster;
 pub mod command;
 pub mod facts;
 pub mod host;
+mod isolation;
 pub mod redact;
 mod sockets;
-mod walls;
 
 use serde::Serialize;
 

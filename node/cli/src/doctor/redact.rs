@@ -7,39 +7,39 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 /// The replacement for a secret.
-pub const HIDDEN: &str = "...";
+pub const REDACTED: &str = "...";
 /// Endings of the names of secrets.
-const NAMES: [&str; 8] =
+const SECRET_SUFFIXES: [&str; 8] =
     ["token", "secret", "password", "passwd", "authorization", "credential", "apikey", "private_key"];
 /// Authentication schemes, which are followed by a secret in HTTP (RFC 9110, section 11.4).
 const SCHEMES: [&str; 2] = ["bearer", "basic"];
 /// Names of fields with a program and its arguments.
-const ARGUMENTS: [&str; 5] = ["command", "argv", "args", "entrypoint", "test"];
+const COMMAND_FIELDS: [&str; 5] = ["command", "argv", "args", "entrypoint", "test"];
 /// Least length of a cluster token. Tokens begin with `sn` and a kind, and names with that prefix are shorter.
 const TOKEN_BYTES_MIN: usize = 40;
 /// Least length of a piece of a known secret. Shorter pieces may be ordinary words.
-const PIECE_BYTES_MIN: usize = 8;
+const FRAGMENT_BYTES_MIN: usize = 8;
 
 /// Known secrets, split into pieces without spaces and punctuation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Secrets(BTreeSet<String>);
 
-fn is_of_a_piece(c: char) -> bool {
+fn is_fragment_char(c: char) -> bool {
     c.is_alphanumeric() || "-_+".contains(c)
 }
 
 /// Whether a character belongs to a word. Paths, web tokens and base64 are single words.
-fn is_of_a_word(c: char) -> bool {
-    is_of_a_piece(c) || "/.~%".contains(c)
+fn is_word_char(c: char) -> bool {
+    is_fragment_char(c) || "/.~%".contains(c)
 }
 
-fn pieces(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c: char| !is_of_a_piece(c))
+fn fragments(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !is_fragment_char(c))
 }
 
-fn is_name(word: &str) -> bool {
+fn is_secret_name(word: &str) -> bool {
     let word = word.to_ascii_lowercase();
-    NAMES.iter().any(|name| word.ends_with(name))
+    SECRET_SUFFIXES.iter().any(|name| word.ends_with(name))
 }
 
 fn is_token(word: &str) -> bool {
@@ -50,13 +50,13 @@ fn is_token(word: &str) -> bool {
 impl Secrets {
     /// Adds a secret.
     pub fn add(&mut self, secret: &str) {
-        let long = pieces(secret).filter(|piece| piece.len() >= PIECE_BYTES_MIN);
+        let long = fragments(secret).filter(|fragment| fragment.len() >= FRAGMENT_BYTES_MIN);
         self.0.extend(long.map(str::to_owned));
     }
 
     /// Adds the values of all environment variables in an answer of the API.
-    pub fn add_environments(&mut self, answer: &Value) {
-        match answer {
+    pub fn add_environments(&mut self, response: &Value) {
+        match response {
             Value::Object(fields) => {
                 for (name, value) in fields {
                     match value {
@@ -73,17 +73,17 @@ impl Secrets {
     }
 
     /// Removes known secrets, tokens, and values after `password=` and the like from a text.
-    pub fn hide(&self, text: &str) -> String {
-        let (mut out, mut rest, mut is_announced) = (String::with_capacity(text.len()), text, false);
+    pub fn redact(&self, text: &str) -> String {
+        let (mut out, mut rest, mut expects_secret) = (String::with_capacity(text.len()), text, false);
         while !rest.is_empty() {
-            let (word, after) = rest.split_at(rest.find(|c: char| !is_of_a_word(c)).unwrap_or(rest.len()));
-            let (gap, next) = after.split_at(after.find(is_of_a_word).unwrap_or(after.len()));
-            let is_known = || is_token(word) || pieces(word).any(|piece| self.0.contains(piece));
-            out.push_str(if !word.is_empty() && (is_announced || is_known()) { HIDDEN } else { word });
+            let (word, after) = rest.split_at(rest.find(|c: char| !is_word_char(c)).unwrap_or(rest.len()));
+            let (gap, next) = after.split_at(after.find(is_word_char).unwrap_or(after.len()));
+            let is_known = || is_token(word) || fragments(word).any(|fragment| self.0.contains(fragment));
+            out.push_str(if !word.is_empty() && (expects_secret || is_known()) { REDACTED } else { word });
             out.push_str(gap);
             let is_scheme = SCHEMES.iter().any(|scheme| word.eq_ignore_ascii_case(scheme));
             let is_joined = gap.contains(['=', ':']) || (gap == " " && (is_scheme || word.starts_with("--")));
-            is_announced = is_joined && !gap.contains('\n') && (is_scheme || is_name(word));
+            expects_secret = is_joined && !gap.contains('\n') && (is_scheme || is_secret_name(word));
             rest = next;
         }
         out
@@ -91,25 +91,25 @@ impl Secrets {
 
     /// Removes secrets from an answer of the API: environment variables, files, arguments of programs, and secrets in
     /// texts.
-    pub fn hide_in(&self, answer: &mut Value) {
-        match answer {
+    pub fn redact_json(&self, response: &mut Value) {
+        match response {
             Value::Object(fields) => {
                 for (name, value) in fields {
                     match value {
                         // Files that users give to machines contain keys and passwords as often as variables do.
-                        Value::Object(given) if is_environment(name) || name == "files" => {
-                            given.values_mut().for_each(|value| *value = HIDDEN.into());
+                        Value::Object(entries) if is_environment(name) || name == "files" => {
+                            entries.values_mut().for_each(|value| *value = REDACTED.into());
                         }
-                        Value::Array(words) if ARGUMENTS.contains(&name.as_str()) => {
-                            words.iter_mut().skip(1).for_each(|word| *word = HIDDEN.into());
+                        Value::Array(args) if COMMAND_FIELDS.contains(&name.as_str()) => {
+                            args.iter_mut().skip(1).for_each(|arg| *arg = REDACTED.into());
                         }
-                        value if is_environment(name) || is_name(name) => *value = HIDDEN.into(),
-                        value => self.hide_in(value),
+                        value if is_environment(name) || is_secret_name(name) => *value = REDACTED.into(),
+                        value => self.redact_json(value),
                     }
                 }
             }
-            Value::Array(items) => items.iter_mut().for_each(|item| self.hide_in(item)),
-            Value::String(text) => *text = self.hide(text),
+            Value::Array(items) => items.iter_mut().for_each(|item| self.redact_json(item)),
+            Value::String(text) => *text = self.redact(text),
             _ => {}
         }
     }
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_taken_out_of_a_log_and_the_rest_stays() {
+    fn only_secrets_are_redacted_from_logs() {
         let token =
             fabric::token::JoinToken { id: Default::default(), secret: [2; 16], ca: Default::default() }.to_string();
         let mut secrets = Secrets::default();
@@ -145,21 +145,21 @@ mod tests {
                 "node=9f86d081884c7d659a2feaa0c55ad015a3bf4f1b up, sn-aabbcc000001",
             ),
         ] {
-            assert_eq!(secrets.hide(&line), hidden);
+            assert_eq!(secrets.redact(&line), hidden);
         }
     }
 
     #[test]
-    fn names_of_variables_stay_and_their_values_go() {
-        let mut answer = json!({ "items": [{ "name": "web", "spec": { "env": { "KEY": "a-long-secret", "MODE": "x" },
+    fn variable_values_are_redacted_but_names_remain() {
+        let mut response = json!({ "items": [{ "name": "web", "spec": { "env": { "KEY": "a-long-secret", "MODE": "x" },
             "command": ["/bin/app", "--key", "k"], "files": { "/run/secrets/key": "k" }, "health": { "test": ["CMD", "k"] },
             "labels": { "tier": "front" } }, "api_token": "t",
             "waiting": "cannot run with a-long-secret" }] });
         let mut secrets = Secrets::default();
-        secrets.add_environments(&answer);
-        secrets.hide_in(&mut answer);
+        secrets.add_environments(&response);
+        secrets.redact_json(&mut response);
         assert_eq!(
-            answer,
+            response,
             json!({ "items": [{ "name": "web", "spec": { "env": { "KEY": "...", "MODE": "..." },
                 "command": ["/bin/app", "...", "..."], "files": { "/run/secrets/key": "..." },
                 "health": { "test": ["CMD", "..."] }, "labels": { "tier": "front" } }, "api_token": "...",
@@ -169,10 +169,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_and_no_known_secret_is_left(before in "\\PC{0,40}", secret in "[a-z0-9]{12,20}", after in "\\PC{0,40}") {
+        fn known_secret_is_redacted_in_any_text(before in "\\PC{0,40}", secret in "[a-z0-9]{12,20}", after in "\\PC{0,40}") {
             let mut secrets = Secrets::default();
             secrets.add(&secret);
-            let hidden = secrets.hide(&format!("{before} {secret}\n{after}"));
+            let hidden = secrets.redact(&format!("{before} {secret}\n{after}"));
             prop_assert!(!hidden.contains(&format!(" {secret}\n")), "{hidden}");
         }
     }

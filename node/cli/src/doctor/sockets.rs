@@ -21,7 +21,7 @@ impl Protocol {
     }
 
     /// The state of a listening socket in the kernel's listing. For UDP that is the state "closed".
-    fn waiting(self) -> &'static str {
+    fn listen_state(self) -> &'static str {
         match self {
             Protocol::Tcp => "0A",
             Protocol::Udp => "07",
@@ -30,11 +30,11 @@ impl Protocol {
 }
 
 /// The process that uses a port, described for people; none if the port is free.
-pub fn holder(protocol: Protocol, port: u16) -> Option<String> {
+pub fn port_owner(protocol: Protocol, port: u16) -> Option<String> {
     let name = protocol.name();
     let listings = [format!("/proc/net/{name}"), format!("/proc/net/{name}6")];
     let listings = listings.into_iter().filter_map(|path| fs::read_to_string(path).ok());
-    let inode = listings.flat_map(|listing| sockets(&listing, port, protocol.waiting())).next()?;
+    let inode = listings.flat_map(|listing| sockets(&listing, port, protocol.listen_state())).next()?;
     Some(process(inode).unwrap_or_else(|| "another program".into()))
 }
 
@@ -42,10 +42,10 @@ pub fn holder(protocol: Protocol, port: u16) -> Option<String> {
 fn sockets(listing: &str, port: u16, state: &str) -> Vec<u64> {
     let port = format!("{port:04X}");
     let socket = |line: &str| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let (_, at) = words.get(1)?.split_once(':')?;
-        let is_it = at == port && words.get(3) == Some(&state);
-        words.get(9)?.parse().ok().filter(|_| is_it)
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let (_, local_port) = fields.get(1)?.split_once(':')?;
+        let is_match = local_port == port && fields.get(3) == Some(&state);
+        fields.get(9)?.parse().ok().filter(|_| is_match)
     };
     listing.lines().skip(1).filter_map(socket).collect()
 }
@@ -54,13 +54,13 @@ fn sockets(listing: &str, port: u16, state: &str) -> Vec<u64> {
 fn process(inode: u64) -> Option<String> {
     let socket = format!("socket:[{inode}]");
     let entries = fs::read_dir("/proc").ok()?.flatten();
-    let mut numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    let number = numbers.find(|number| {
-        let open = fs::read_dir(format!("/proc/{number}/fd")).into_iter().flatten().flatten();
-        open.filter_map(|entry| fs::read_link(entry.path()).ok()).any(|link| link.as_os_str() == socket.as_str())
+    let mut pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+    let pid = pids.find(|pid| {
+        let fds = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+        fds.filter_map(|entry| fs::read_link(entry.path()).ok()).any(|link| link.as_os_str() == socket.as_str())
     })?;
-    let name = fs::read_to_string(format!("/proc/{number}/comm")).unwrap_or_default();
-    Some(format!("{} (process {number})", name.trim()))
+    let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    Some(format!("{} (process {pid})", name.trim()))
 }
 
 #[cfg(test)]
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_found_where_somebody_waits_at_it() {
+    fn finds_listening_sockets_by_port() {
         let udp = "   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode ref pointer drops\n\
               218: 00000000:1CFC 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 34567 2 0000000000000000 0\n\
               219: 0100007F:0035 00000000:0000 07 00000000:00000000 00:00000000 00000000   101        0 11111 2 0000000000000000 0\n";
@@ -81,12 +81,12 @@ mod tests {
     }
 
     #[test]
-    fn the_process_of_a_port_is_named() {
+    fn finds_the_process_that_owns_a_port() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let found = holder(Protocol::Tcp, port).unwrap();
+        let found = port_owner(Protocol::Tcp, port).unwrap();
         assert!(found.contains(&format!("(process {})", std::process::id())), "{found}");
         drop(listener);
-        assert_eq!(holder(Protocol::Tcp, port), None);
+        assert_eq!(port_owner(Protocol::Tcp, port), None);
     }
 }

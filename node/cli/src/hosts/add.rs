@@ -4,11 +4,11 @@ use axum::http::Method;
 use clap::Args;
 use serde_json::json;
 use smartnode_api::client::segment;
-use smartnode_api::types::{CreateToken, NewTokenAnswer, Role};
+use smartnode_api::types::{CreateToken, NewTokenResponse, Role};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::install::{APT, Means};
-use super::ssh::{Input, destination, quoted};
+use super::install::{APT, InstallArgs};
+use super::ssh::{Input, destination, shell_quote};
 use crate::session::Session;
 use crate::token::node_role;
 
@@ -17,19 +17,20 @@ pub const SSH_LABEL: &str = "ssh";
 /// How long the token of a new host is valid, milliseconds.
 const TOKEN_TTL_MS: u64 = 600_000;
 
-const IS_FREE: &str = "if [ -e /var/lib/smartnode/cluster ]; then
+const CHECK_NOT_MEMBER: &str = "if [ -e /var/lib/smartnode/cluster ]; then
   echo 'this host is a node already. To take it out of its cluster, run there: smartnode leave --purge'
   exit 1
 fi";
 
 /// What networks and volumes need. Without apt, `doctor` names it.
-const NEEDS: &str = "if command -v apt-get >/dev/null && ! { command -v nft && command -v mkfs.ext4; } >/dev/null; then
+const INSTALL_DEPENDENCIES: &str =
+    "if command -v apt-get >/dev/null && ! { command -v nft && command -v mkfs.ext4; } >/dev/null; then
   apt update || true
   apt install --no-install-recommends nftables e2fsprogs
 fi";
 
 /// Hands a daemon that has joined to systemd, if the host has it.
-const WITH_HOST: &str = "if [ -d /run/systemd/system ]; then
+const ENABLE_UNIT: &str = "if [ -d /run/systemd/system ]; then
   systemctl cat smartnode >/dev/null 2>&1 || smartnode unit install
   smartnode stop
   systemctl enable --now smartnode
@@ -47,7 +48,7 @@ pub struct AddArgs {
     #[arg(long, default_value = "voter", value_parser = node_role)]
     role: Role,
     #[command(flatten)]
-    means: Means,
+    means: InstallArgs,
     /// Flags of `smartnode join` on that host, such as --name or --zone.
     #[arg(last = true, value_name = "FLAG")]
     flags: Vec<String>,
@@ -55,34 +56,34 @@ pub struct AddArgs {
 
 /// `node add`.
 pub async fn add(session: &mut Session, args: AddArgs) -> Result<()> {
-    let (ssh, asked) =
-        (args.means.to(args.host.clone()), CreateToken { role: args.role, ttl_ms: TOKEN_TTL_MS, uses: 1 });
+    let (ssh, request) =
+        (args.means.ssh(args.host.clone()), CreateToken { role: args.role, ttl_ms: TOKEN_TTL_MS, uses: 1 });
     // Nothing is installed for a caller who may not admit nodes.
-    session.client.send_only(Method::POST, "/v1/tokens?dry_run=true", &asked).await?;
-    ssh.run("the look at the host", IS_FREE, Input::Text(""))?;
+    session.client.send_only(Method::POST, "/v1/tokens?dry_run=true", &request).await?;
+    ssh.run("the look at the host", CHECK_NOT_MEMBER, Input::Text(""))?;
     if session.global.dry_run {
-        session.say(&format!("dry run: {} is reached and is no node yet; nothing was changed", args.host));
-        return session.say_done("the host would be added");
+        session.info(&format!("dry run: {} is reached and is no node yet; nothing was changed", args.host));
+        return session.report_done("the host would be added");
     }
-    session.say(&format!("installing on {}", args.host));
+    session.info(&format!("installing on {}", args.host));
     args.means.install(&ssh)?;
     if args.role != Role::Witness {
-        ssh.run("installing nftables and e2fsprogs", &format!("{APT}\n{NEEDS}"), Input::Text(""))?;
+        ssh.run("installing nftables and e2fsprogs", &format!("{APT}\n{INSTALL_DEPENDENCIES}"), Input::Text(""))?;
     }
-    let token: NewTokenAnswer = session.client.send(Method::POST, "/v1/tokens", &asked).await?;
+    let token: NewTokenResponse = session.client.send(Method::POST, "/v1/tokens", &request).await?;
     let peers = token.join.split(' ').skip(2).take_while(|word| *word != "--token");
     let label = format!("--label={SSH_LABEL}={}", args.host);
-    let words: Vec<String> =
-        peers.chain([label.as_str()]).chain(args.flags.iter().map(String::as_str)).map(quoted).collect();
-    let script = format!("smartnode join {} --token - --detach\n{WITH_HOST}", words.join(" "));
+    let join_args: Vec<String> =
+        peers.chain([label.as_str()]).chain(args.flags.iter().map(String::as_str)).map(shell_quote).collect();
+    let script = format!("smartnode join {} --token - --detach\n{ENABLE_UNIT}", join_args.join(" "));
     let joined = ssh.run("joining", &script, Input::Text(&format!("{}\n", token.token)));
     // An unused token must not stay valid.
     let _ = session.client.send_only(Method::DELETE, &format!("/v1/tokens/{}", segment(&token.id)), &json!({})).await;
-    joined?.lines().for_each(|line| session.say(&line.replace(char::is_control, " ")));
+    joined?.lines().for_each(|line| session.info(&line.replace(char::is_control, " ")));
     let name = ssh.run("the look at the node", "smartnode status --quiet -o name", Input::Text(""))?;
     let name: fabric::model::Name =
         name.trim().parse().map_err(|_| CliError::new(Exit::Failed, "the node does not tell its name"))?;
-    crate::output::one(session.global.output, &json!({ "node": name, "ssh": args.host }), name.as_str(), || {
+    crate::output::object(session.global.output, &json!({ "node": name, "ssh": args.host }), name.as_str(), || {
         format!("{name}\n")
     })
 }

@@ -11,7 +11,7 @@ use super::ssh::{Input, Ssh};
 pub const APT: &str = include_str!("apt.sh");
 
 /// The file is tried before it replaces anything, and by a rename: machines still run the old one.
-const FILE: &str = r#"at=$(command -v smartnode || echo /usr/local/bin/smartnode)
+const INSTALL_BINARY: &str = r#"at=$(command -v smartnode || echo /usr/local/bin/smartnode)
 trap 'rm -f "$at.new"' EXIT
 cat > "$at.new"
 chmod 755 "$at.new"
@@ -30,7 +30,7 @@ fi
 echo "$version""#;
 
 /// Fresh hosts have empty package lists. A failed update is not fatal, since the dependencies may be installed already.
-const PACKAGE: &str = r#"directory=$(mktemp -d)
+const INSTALL_PACKAGE: &str = r#"directory=$(mktemp -d)
 trap 'rm -rf "$directory"' EXIT
 chmod 755 "$directory"
 cat > "$directory/smartnode.deb"
@@ -40,7 +40,7 @@ smartnode version"#;
 
 /// Flags of the commands that reach hosts.
 #[derive(Debug, Args)]
-pub struct Means {
+pub struct InstallArgs {
     /// The program to install, or its Debian package [default: this program]
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
@@ -49,9 +49,9 @@ pub struct Means {
     ssh_options: Vec<String>,
 }
 
-impl Means {
+impl InstallArgs {
     /// The way to a host.
-    pub fn to(&self, host: String) -> Ssh {
+    pub fn ssh(&self, host: String) -> Ssh {
         Ssh { host, options: self.ssh_options.clone() }
     }
 
@@ -62,10 +62,13 @@ impl Means {
     pub fn install(&self, ssh: &Ssh) -> Result<String> {
         // This name still leads to the running program when its own file has been replaced.
         let file = self.program.as_deref().unwrap_or(Path::new("/proc/self/exe"));
-        let script =
-            if file.extension().is_some_and(|it| it == "deb") { format!("{APT}\n{PACKAGE}") } else { FILE.into() };
-        let said = ssh.run("installing the program", &script, Input::File(file))?;
-        Ok(said.lines().last().and_then(|line| line.split(' ').nth(1)).unwrap_or_default().to_owned())
+        let script = if file.extension().is_some_and(|it| it == "deb") {
+            format!("{APT}\n{INSTALL_PACKAGE}")
+        } else {
+            INSTALL_BINARY.into()
+        };
+        let output = ssh.run("installing the program", &script, Input::File(file))?;
+        Ok(output.lines().last().and_then(|line| line.split(' ').nth(1)).unwrap_or_default().to_owned())
     }
 }
 
@@ -79,12 +82,12 @@ mod tests {
     fn install_with(apt_get: &str) -> Output {
         let directory = tempfile::tempdir().unwrap();
         let setup = r#"printf '#!/bin/sh\n%s\n' "$0" > apt-get; chmod +x apt-get; PATH=$PWD:$PATH; smartnode() { :; }"#;
-        let script = format!("{setup}\n{APT}\n{PACKAGE}");
+        let script = format!("{setup}\n{APT}\n{INSTALL_PACKAGE}");
         Command::new("sh").args(["-ec", &script, apt_get]).current_dir(directory.path()).output().unwrap()
     }
 
     #[test]
-    fn empty_lists_are_updated_once_their_lock_is_free() {
+    fn apt_update_is_retried_until_the_lock_is_free() {
         let output = install_with(
             "case $* in
                *update) [ -e tried ] || { touch tried; echo 'E: Could not get lock' >&2; exit 100; }; touch lists ;;

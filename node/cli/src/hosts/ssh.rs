@@ -36,7 +36,7 @@ pub enum Input<'a> {
 }
 
 /// A word for a shell.
-pub fn quoted(word: &str) -> String {
+pub fn shell_quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
@@ -56,40 +56,42 @@ impl Ssh {
     ///
     /// # Errors
     /// When the host cannot be reached or the script fails; `what` names the step then.
-    pub fn run(&self, what: &str, script: &str, input: Input<'_>) -> Result<String> {
-        let script = quoted(&format!("PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin\n{script}"));
-        let remote =
-            format!("sh -c {}", quoted(&format!("s=; [ $(id -u) = 0 ] || s='sudo -n'; exec $s sh -ec {script} 2>&1")));
+    pub fn run(&self, step: &str, script: &str, input: Input<'_>) -> Result<String> {
+        let script = shell_quote(&format!("PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin\n{script}"));
+        let remote = format!(
+            "sh -c {}",
+            shell_quote(&format!("s=; [ $(id -u) = 0 ] || s='sudo -n'; exec $s sh -ec {script} 2>&1"))
+        );
         let mut command = Command::new("ssh");
         let options = self.options.iter().map(String::as_str).chain(["ConnectTimeout=15", "ServerAliveInterval=15"]);
         command.args(options.flat_map(|option| ["-o", option])).args(["-T", "--", &self.host, &remote]);
-        let unread =
+        let read_error =
             |path: &Path, error| CliError::new(Exit::Usage, format!("cannot read {}: {error}", path.display()));
         command.stdout(Stdio::piped()).stdin(match input {
-            Input::File(path) => File::open(path).map_err(|error| unread(path, error))?.into(),
+            Input::File(path) => File::open(path).map_err(|error| read_error(path, error))?.into(),
             Input::Text(_) => Stdio::piped(),
         });
-        let absent =
+        let spawn_error =
             |error| CliError::new(Exit::Failed, format!("cannot run ssh: {error}")).hint("apt install openssh-client");
-        let mut child = command.spawn().map_err(absent)?;
+        let mut child = command.spawn().map_err(spawn_error)?;
         if let (Some(mut stdin), Input::Text(text)) = (child.stdin.take(), input) {
             // If it does not read, its exit code says why.
             let _ = stdin.write_all(text.as_bytes());
         }
-        let mut said = Vec::new();
-        child.stdout.take().map(|out| out.take(OUTPUT_BYTES_MAX).read_to_end(&mut said)).transpose()?;
-        let (status, said, host) = (child.wait()?, String::from_utf8_lossy(&said), &self.host);
+        let mut output = Vec::new();
+        child.stdout.take().map(|out| out.take(OUTPUT_BYTES_MAX).read_to_end(&mut output)).transpose()?;
+        let (status, output, host) = (child.wait()?, String::from_utf8_lossy(&output), &self.host);
         if status.success() {
-            return Ok(said.into_owned());
+            return Ok(output.into_owned());
         }
         if status.code() == Some(SSH_FAILED) {
             return Err(
                 CliError::new(Exit::Failed, format!("ssh does not reach {host}")).hint(format!("try: ssh {host}"))
             );
         }
-        let lines: Vec<String> = said.lines().map(|line| line.replace(char::is_control, " ")).collect();
+        let lines: Vec<String> = output.lines().map(|line| line.replace(char::is_control, " ")).collect();
         let last = lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n");
-        Err(CliError::new(Exit::Failed, format!("{what} failed on {host}:\n{last}")))
+        Err(CliError::new(Exit::Failed, format!("{step} failed on {host}:\n{last}")))
     }
 }
 
@@ -108,9 +110,9 @@ mod tests {
     }
 
     #[test]
-    fn a_quoted_word_reaches_the_shell_as_it_is() {
+    fn quoted_word_survives_the_shell() {
         let word = "it's \"$HOME\" `x` \\ ;\n*";
-        let said = Command::new("sh").args(["-c", &format!("printf %s {}", quoted(word))]).output().unwrap();
-        assert_eq!(said.stdout, word.as_bytes());
+        let output = Command::new("sh").args(["-c", &format!("printf %s {}", shell_quote(word))]).output().unwrap();
+        assert_eq!(output.stdout, word.as_bytes());
     }
 }

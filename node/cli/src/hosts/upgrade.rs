@@ -7,22 +7,22 @@ use axum::http::Method;
 use clap::Args;
 use serde_json::json;
 use smartnode_api::client::segment;
-use smartnode_api::types::{Answer, Liveness, Node, Operation, RaftRole, Status};
+use smartnode_api::types::{ItemResponse, Liveness, Node, Operation, RaftRole, Status};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
 
 use super::add::SSH_LABEL;
-use super::install::{APT, Means};
+use super::install::{APT, InstallArgs};
 use super::ssh::{Input, Ssh, destination};
 use crate::flags::ListArgs;
 use crate::lists::{list_all, list_query};
 use crate::session::Session;
 
 /// Pause between two looks at the cluster, or at a host that reboots.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A cluster that is not well before the first node is given this long.
-const FIRST_PATIENCE: Duration = Duration::from_secs(10);
+const PRECHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Restarts the daemon unless it runs the installed file. Machines keep running.
 const RESTART: &str = r#"for process in /proc/[0-9]*; do
@@ -35,8 +35,8 @@ else
   smartnode stop
   smartnode start --detach
 fi"#;
-const BOOT: &str = "cat /proc/sys/kernel/random/boot_id";
-const STARTS_BY_ITSELF: &str = "if ! systemctl is-enabled --quiet smartnode; then
+const READ_BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
+const CHECK_UNIT_ENABLED: &str = "if ! systemctl is-enabled --quiet smartnode; then
   echo 'the node would not start with its host: smartnode unit install, and the command that it prints'
   exit 1
 fi";
@@ -56,9 +56,9 @@ pub struct UpgradeArgs {
     reboot: bool,
     /// How long a node may take until it is back and the cluster is well
     #[arg(long = "patience", value_name = "DURATION", value_parser = units::duration, default_value = "10m")]
-    patience: Duration,
+    node_timeout: Duration,
     #[command(flatten)]
-    means: Means,
+    means: InstallArgs,
 }
 
 /// Whether a version comes before another one.
@@ -68,12 +68,12 @@ pub fn is_older(version: &str, than: &str) -> bool {
     numbers(version) < numbers(than)
 }
 
-fn failed(words: String) -> CliError {
-    CliError::new(Exit::Failed, words)
+fn failed(message: String) -> CliError {
+    CliError::new(Exit::Failed, message)
 }
 
 /// The nodes with their hosts, in order: the leader late, so that it changes seldom, and the node that is asked last.
-fn plan(mut all: Vec<Node>, args: &UpgradeArgs, asked: &str) -> Result<Vec<(Node, Ssh)>> {
+fn plan(mut all: Vec<Node>, args: &UpgradeArgs, api_node: &str) -> Result<Vec<(Node, Ssh)>> {
     let named: Vec<(&str, Option<&str>)> = args
         .nodes
         .iter()
@@ -83,35 +83,36 @@ fn plan(mut all: Vec<Node>, args: &UpgradeArgs, asked: &str) -> Result<Vec<(Node
         return Err(CliError::new(Exit::Usage, format!("there is no node {name}")).hint("smartnode node list"));
     }
     all.retain(|node| named.is_empty() || named.iter().any(|(name, _)| *name == node.name));
-    all.sort_by_key(|node| (node.name == asked, node.gossip.as_ref().is_some_and(|it| it.raft == RaftRole::Leader)));
+    all.sort_by_key(|node| (node.name == api_node, node.gossip.as_ref().is_some_and(|it| it.raft == RaftRole::Leader)));
     let with_host = |node: Node| {
-        let typed = named.iter().find(|(name, _)| *name == node.name).and_then(|(_, host)| *host);
+        let explicit = named.iter().find(|(name, _)| *name == node.name).and_then(|(_, host)| *host);
         let at_address = || node.address.parse().map(|at: SocketAddr| format!("root@{}", at.ip())).unwrap_or_default();
-        let host = typed.map(str::to_owned).or_else(|| node.labels.get(SSH_LABEL).cloned()).unwrap_or_else(at_address);
+        let host =
+            explicit.map(str::to_owned).or_else(|| node.labels.get(SSH_LABEL).cloned()).unwrap_or_else(at_address);
         let host = destination(&host)
             .map_err(|why| CliError::new(Exit::Usage, format!("the host of {}: {why}", node.name)))?;
-        Ok((node, args.means.to(host)))
+        Ok((node, args.means.ssh(host)))
     };
     all.into_iter().map(with_host).collect()
 }
 
 /// Why the cluster is not well, or a node is not back with a version; none if all is well.
-async fn doubt(session: &mut Session, back: Option<(&Node, &str)>) -> Result<Option<String>> {
-    if let Some((node, version)) = back {
-        let now: Answer<Node> = session.client.get(&format!("/v1/nodes/{}", segment(&node.id))).await?;
-        let runs = now.item.gossip.is_some_and(|it| it.version == version);
-        if now.item.liveness != Liveness::Alive || now.item.absent_until_ms.is_some() || !runs {
+async fn blocker(session: &mut Session, expected: Option<(&Node, &str)>) -> Result<Option<String>> {
+    if let Some((node, version)) = expected {
+        let now: ItemResponse<Node> = session.client.get(&format!("/v1/nodes/{}", segment(&node.id))).await?;
+        let has_version = now.item.gossip.is_some_and(|it| it.version == version);
+        if now.item.liveness != Liveness::Alive || now.item.absent_until_ms.is_some() || !has_version {
             return Ok(Some(format!("{} is not back with version {version}", node.name)));
         }
     }
-    Ok(crate::cluster::obstacle(session.client.get("/v1/status").await?))
+    Ok(crate::cluster::upgrade_blocker(session.client.get("/v1/status").await?))
 }
 
-async fn wait_well(session: &mut Session, back: Option<(&Node, &str)>, patience: Duration) -> Result<()> {
-    let deadline = Instant::now() + patience;
+async fn wait_healthy(session: &mut Session, expected: Option<(&Node, &str)>, timeout: Duration) -> Result<()> {
+    let deadline = Instant::now() + timeout;
     loop {
         // The node that is asked may be the one that has restarted.
-        let why = match doubt(session, back).await {
+        let why = match blocker(session, expected).await {
             Ok(None) => return Ok(()),
             Ok(Some(why)) => why,
             Err(error) => error.to_string(),
@@ -119,20 +120,20 @@ async fn wait_well(session: &mut Session, back: Option<(&Node, &str)>, patience:
         if Instant::now() >= deadline {
             return Err(failed(format!("the cluster is not well: {why}")));
         }
-        session.client = session.client.another();
-        sleep(LOOK).await;
+        session.client = session.client.duplicate();
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Moves the machines of a node away, and returns their names as `tenant/name`.
 async fn drain(session: &mut Session, node: &Node) -> Result<Vec<String>> {
-    let begun: Operation =
+    let operation: Operation =
         session.client.send(Method::POST, &format!("/v1/nodes/{}/drain", segment(&node.id)), &json!({})).await?;
-    Ok(session.follow(begun).await?.moves.into_iter().map(|it| format!("{}/{}", it.tenant, it.machine)).collect())
+    Ok(session.follow(operation).await?.moves.into_iter().map(|it| format!("{}/{}", it.tenant, it.machine)).collect())
 }
 
 /// Moves the machines of a node back, and leaves it as open as it was. A machine that cannot move runs well where it is.
-async fn refill(session: &mut Session, node: &Node, machines: &[String]) -> Result<()> {
+async fn undrain(session: &mut Session, node: &Node, machines: &[String]) -> Result<()> {
     session.client.send_only(Method::POST, &format!("/v1/nodes/{}/uncordon", segment(&node.id)), &json!({})).await?;
     for (tenant, name) in machines.iter().filter_map(|machine| machine.split_once('/')) {
         let path = format!("/v1/tenants/{}/machines/{}/move", segment(tenant), segment(name));
@@ -140,7 +141,7 @@ async fn refill(session: &mut Session, node: &Node, machines: &[String]) -> Resu
             Ok(operation) => session.follow(operation).await.map(drop),
             Err(failure) => Err(failure.into()),
         };
-        moved.unwrap_or_else(|error| session.say(&format!("{tenant}/{name} stays where it is: {error}")));
+        moved.unwrap_or_else(|error| session.info(&format!("{tenant}/{name} stays where it is: {error}")));
     }
     if node.cordoned {
         session.client.send_only(Method::POST, &format!("/v1/nodes/{}/cordon", segment(&node.id)), &json!({})).await?;
@@ -148,15 +149,15 @@ async fn refill(session: &mut Session, node: &Node, machines: &[String]) -> Resu
     Ok(())
 }
 
-async fn reboot(ssh: &Ssh, patience: Duration) -> Result<()> {
-    let boot = || ssh.run("the look at the host", BOOT, Input::Text(""));
-    let (before, deadline) = (boot()?, Instant::now() + patience);
+async fn reboot(ssh: &Ssh, timeout: Duration) -> Result<()> {
+    let boot_id = || ssh.run("the look at the host", READ_BOOT_ID, Input::Text(""));
+    let (before, deadline) = (boot_id()?, Instant::now() + timeout);
     ssh.run("the reboot", REBOOT, Input::Text(""))?;
-    while !boot().is_ok_and(|now| now != before) {
+    while !boot_id().is_ok_and(|now| now != before) {
         if Instant::now() >= deadline {
             return Err(failed(format!("{} has not come back from its reboot", ssh.host)));
         }
-        sleep(4 * LOOK).await;
+        sleep(4 * POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -172,21 +173,21 @@ async fn upgrade_one(
         // Before the drain, so that a held lock or a broken mirror moves no machine.
         ssh.run("updating the package lists", &format!("{APT}\napt update"), Input::Text(""))?;
     }
-    let is_emptied = (args.packages || reboots) && node.role != smartnode_api::types::Role::Witness;
-    let machines = if is_emptied { drain(session, node).await? } else { Vec::new() };
+    let needs_drain = (args.packages || reboots) && node.role != smartnode_api::types::Role::Witness;
+    let machines = if needs_drain { drain(session, node).await? } else { Vec::new() };
     if args.packages {
         ssh.run("upgrading the packages", &format!("{APT}\napt dist-upgrade"), Input::Text(""))?;
     }
     match reboots {
-        true => reboot(ssh, args.patience).await?,
+        true => reboot(ssh, args.node_timeout).await?,
         false => drop(ssh.run("restarting the daemon", RESTART, Input::Text(""))?),
     }
-    wait_well(session, Some((node, &version)), args.patience).await?;
-    if is_emptied && !node.draining {
-        refill(session, node, &machines).await?;
-        wait_well(session, None, args.patience).await?;
+    wait_healthy(session, Some((node, &version)), args.node_timeout).await?;
+    if needs_drain && !node.draining {
+        undrain(session, node, &machines).await?;
+        wait_healthy(session, None, args.node_timeout).await?;
     }
-    session.say(&format!("{} runs version {version}, and all is well", node.name));
+    session.info(&format!("{} runs version {version}, and all is well", node.name));
     Ok(())
 }
 
@@ -196,36 +197,38 @@ pub async fn upgrade(session: &mut Session, args: UpgradeArgs) -> Result<()> {
     let all = list_all::<Node>(session, "/v1/nodes", &list_query(&ListArgs::default())).await?.items;
     let hosts = plan(all, &args, &status.node)?;
     // A reboot of this host would end this command.
-    let is_here = session.is_here();
-    let reboots = |node: &Node| args.reboot && !(is_here && node.name == status.node);
+    let is_local = session.is_local();
+    let reboots = |node: &Node| args.reboot && !(is_local && node.name == status.node);
     for (node, ssh) in &hosts {
-        let script = format!("{}\nsmartnode status --quiet -o json", if reboots(node) { STARTS_BY_ITSELF } else { "" });
+        let script =
+            format!("{}\nsmartnode status --quiet -o json", if reboots(node) { CHECK_UNIT_ENABLED } else { "" });
         if !ssh.run("the look at the host", &script, Input::Text(""))?.contains(&format!("\"{}\"", node.id)) {
             return Err(failed(format!("{} is not the host of {}", ssh.host, node.name))
                 .hint(format!("name it: {}=USER@HOST", node.name)));
         }
     }
-    wait_well(session, None, FIRST_PATIENCE)
+    wait_healthy(session, None, PRECHECK_TIMEOUT)
         .await
         .map_err(|error| error.hint("nothing was changed: smartnode status"))?;
     let names = |hosts: &[(Node, Ssh)]| hosts.iter().map(|(node, _)| node.name.as_str()).collect::<Vec<_>>().join(" ");
     if session.global.dry_run {
-        session.say(&format!("dry run: all hosts are reached, and would be upgraded in this order: {}", names(&hosts)));
-        return session.say_done("the nodes would be upgraded");
+        session
+            .info(&format!("dry run: all hosts are reached, and would be upgraded in this order: {}", names(&hosts)));
+        return session.report_done("the nodes would be upgraded");
     }
     for (at, host @ (node, ssh)) in hosts.iter().enumerate() {
-        session.say(&format!("upgrading {} at {}", node.name, ssh.host));
+        session.info(&format!("upgrading {} at {}", node.name, ssh.host));
         let (name, rest) = (&node.name, names(&hosts[at..]));
-        let mut left = format!("the upgrade has stopped at {name}; later nodes are untouched. Still to do: {rest}");
+        let mut hint = format!("the upgrade has stopped at {name}; later nodes are untouched. Still to do: {rest}");
         if (args.packages || args.reboot) && !node.cordoned {
-            left += &format!(". If the node is drained, first run: smartnode node uncordon {name}");
+            hint += &format!(". If the node is drained, first run: smartnode node uncordon {name}");
         }
-        upgrade_one(session, &args, host, reboots(node)).await.map_err(|error| error.hint(left))?;
+        upgrade_one(session, &args, host, reboots(node)).await.map_err(|error| error.hint(hint))?;
         if args.reboot && !reboots(node) {
-            session.say(&format!("{} is this host, and was not rebooted: run reboot", node.name));
+            session.info(&format!("{} is this host, and was not rebooted: run reboot", node.name));
         }
     }
-    session.say_done(&format!("upgraded: {}", names(&hosts)))
+    session.report_done(&format!("upgraded: {}", names(&hosts)))
 }
 
 #[cfg(test)]

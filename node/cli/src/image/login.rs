@@ -6,10 +6,10 @@ use clap::Args;
 use fabric::human::with_causes;
 use smartnode_api::types::RegistryLogin;
 use smartnode_settings::error::{CliError, Exit, Result};
-use smartnode_storage::registry::{self, Credentials, Reference, RegistryError, TakeError, credentials};
+use smartnode_storage::registry::{self, Credentials, ImportError, Reference, RegistryError, credentials};
 
 use crate::session::Session;
-use crate::stdin::{first_line_of_stdin, unseen};
+use crate::stdin::{prompt_hidden, read_stdin_line};
 
 /// Longest password: some registries take a whole key file as one.
 const PASSWORD_BYTES_MAX: u64 = 64 * 1024;
@@ -30,8 +30,8 @@ pub struct LoginArgs {
 
 /// The login for the registry of an image, from this user's settings. If it cannot be read, a message says so, and the
 /// request goes on without a login, since the image may be public.
-pub fn of(session: &Session, reference: &Reference) -> RegistryLogin {
-    match credentials::of(reference.registry()) {
+pub fn for_reference(session: &Session, reference: &Reference) -> RegistryLogin {
+    match credentials::load(reference.registry()) {
         Ok(Credentials::Anonymous) => RegistryLogin::default(),
         Ok(Credentials::Password { user, password }) => {
             RegistryLogin { user: Some(user), password: Some(password), identity_token: None }
@@ -40,7 +40,7 @@ pub fn of(session: &Session, reference: &Reference) -> RegistryLogin {
             RegistryLogin { identity_token: Some(token), ..RegistryLogin::default() }
         }
         Err(error) => {
-            session.say(&format!("no login is sent to {}: {}", reference.registry(), with_causes(&error)));
+            session.info(&format!("no login is sent to {}: {}", reference.registry(), with_causes(&error)));
             RegistryLogin::default()
         }
     }
@@ -48,11 +48,11 @@ pub fn of(session: &Session, reference: &Reference) -> RegistryLogin {
 
 /// The same for the name of an image; none if the user has no login for it.
 pub fn for_image(session: &Session, text: &str) -> Option<RegistryLogin> {
-    Some(of(session, &text.parse().ok()?)).filter(|login| !login.is_empty())
+    Some(for_reference(session, &text.parse().ok()?)).filter(|login| !login.is_empty())
 }
 
 /// An arbitrary image of a registry. It gives the registry's address and the name of its login.
-fn any_of(registry: &str) -> Result<Reference> {
+fn parse_registry(registry: &str) -> Result<Reference> {
     let registry = registry.trim_end_matches('/').trim_end_matches("/v1").trim_end_matches("/v2");
     let any = format!("{registry}/any").parse::<Reference>().ok();
     any.filter(|any| any.repository().trim_start_matches("library/") == "any").ok_or_else(|| {
@@ -61,19 +61,19 @@ fn any_of(registry: &str) -> Result<Reference> {
     })
 }
 
-fn unusable(error: &credentials::CredentialsError) -> CliError {
+fn credentials_error(error: &credentials::CredentialsError) -> CliError {
     CliError::of(Exit::Failed, error)
 }
 
 /// `image login`.
 pub async fn login(session: &Session, args: LoginArgs) -> Result<()> {
-    let any = any_of(&args.registry)?;
+    let any = parse_registry(&args.registry)?;
     let registry = any.registry();
     let user = match args.username {
         Some(user) => user,
         None if io::stdin().is_terminal() => {
             let _ = write!(anstream::stderr(), "user name at {registry}: ");
-            first_line_of_stdin()?
+            read_stdin_line()?
         }
         None => return Err(CliError::new(Exit::Usage, "no user was named").hint("name it: --username USER")),
     };
@@ -82,7 +82,7 @@ pub async fn login(session: &Session, args: LoginArgs) -> Result<()> {
         io::stdin().lock().take(PASSWORD_BYTES_MAX).read_to_string(&mut password)?;
         password.trim_end_matches(['\r', '\n']).to_owned()
     } else if io::stdin().is_terminal() {
-        unseen(&format!("password of {user}"))?
+        prompt_hidden(&format!("password of {user}"))?
     } else {
         return Err(CliError::new(Exit::Usage, "cannot ask for the password: stdin is not a terminal")
             .hint("give it on standard input, with --password-stdin"));
@@ -90,43 +90,43 @@ pub async fn login(session: &Session, args: LoginArgs) -> Result<()> {
     if user.is_empty() || password.is_empty() {
         return Err(CliError::new(Exit::Usage, "a login has a user name and a password"));
     }
-    let known = Credentials::Password { user: user.clone(), password: password.clone() };
+    let entered = Credentials::Password { user: user.clone(), password: password.clone() };
     let scheme = if any.is_plain_http() { "http://" } else { "" };
-    match registry::sign_in(&format!("{scheme}{registry}"), &known).await {
+    match registry::sign_in(&format!("{scheme}{registry}"), &entered).await {
         Ok(()) => {}
-        Err(TakeError::Registry(RegistryError::Login { .. })) => {
+        Err(ImportError::Registry(RegistryError::Login { .. })) => {
             return Err(CliError::new(Exit::Denied, format!("{registry} refuses this user name and password"))
                 .hint("many registries take an access token in place of the password"));
         }
         // A node may reach the registry although this host does not.
-        Err(error) => session.say(&format!("the login could not be checked: {}", with_causes(&error))),
+        Err(error) => session.info(&format!("the login could not be checked: {}", with_causes(&error))),
     }
     if session.global.dry_run {
-        session.say("dry run: the login is not kept");
+        session.info("dry run: the login is not kept");
         return Ok(());
     }
-    credentials::remember(registry, &user, &password).map_err(|error| unusable(&error))?;
-    if credentials::of(registry).map_err(|error| unusable(&error))? != known {
-        let words = format!("a credential helper answers for {registry}, and does not know this login");
-        return Err(CliError::new(Exit::Conflict, words).hint(format!("docker login {registry}")));
+    credentials::save(registry, &user, &password).map_err(|error| credentials_error(&error))?;
+    if credentials::load(registry).map_err(|error| credentials_error(&error))? != entered {
+        let message = format!("a credential helper answers for {registry}, and does not know this login");
+        return Err(CliError::new(Exit::Conflict, message).hint(format!("docker login {registry}")));
     }
-    session.say_done(&format!("the login for {registry} is kept in this user's settings"))
+    session.report_done(&format!("the login for {registry} is kept in this user's settings"))
 }
 
 /// `image logout`.
 pub fn logout(session: &Session, registry: &str) -> Result<()> {
-    let any = any_of(registry)?;
+    let any = parse_registry(registry)?;
     let registry = any.registry();
     if session.global.dry_run {
-        session.say("dry run: nothing is forgotten");
+        session.info("dry run: nothing is forgotten");
         return Ok(());
     }
-    let had = credentials::forget(registry).map_err(|error| unusable(&error))?;
-    if credentials::of(registry).is_ok_and(|left| left != Credentials::Anonymous) {
-        let words = format!("a credential helper still has a login for {registry}");
-        return Err(CliError::new(Exit::Conflict, words).hint(format!("docker logout {registry}")));
+    let existed = credentials::remove(registry).map_err(|error| credentials_error(&error))?;
+    if credentials::load(registry).is_ok_and(|left| left != Credentials::Anonymous) {
+        let message = format!("a credential helper still has a login for {registry}");
+        return Err(CliError::new(Exit::Conflict, message).hint(format!("docker logout {registry}")));
     }
-    session.say_done(&match had {
+    session.report_done(&match existed {
         true => format!("the login for {registry} is forgotten"),
         false => format!("there was no login for {registry}"),
     })
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_registry_is_named_by_its_host() {
+    fn registry_argument_is_normalized_to_its_host() {
         for (typed, registry) in [
             ("docker.io", "docker.io"),
             ("https://index.docker.io/v1/", "docker.io"),
@@ -145,10 +145,10 @@ mod tests {
             ("http://localhost:5000/", "localhost:5000"),
             ("registry.example.org:5000", "registry.example.org:5000"),
         ] {
-            assert_eq!(any_of(typed).unwrap().registry(), registry, "{typed}");
+            assert_eq!(parse_registry(typed).unwrap().registry(), registry, "{typed}");
         }
         for typed in ["", "nginx", "ghcr.io/owner", "a b"] {
-            assert_eq!(any_of(typed).unwrap_err().exit, Exit::Usage, "{typed:?}");
+            assert_eq!(parse_registry(typed).unwrap_err().exit, Exit::Usage, "{typed:?}");
         }
     }
 }

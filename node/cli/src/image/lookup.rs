@@ -7,10 +7,10 @@ use smartnode_settings::error::Result;
 use smartnode_storage::registry::Reference;
 
 use crate::session::Session;
-use crate::terminal::explained;
+use crate::terminal::explain_old_node;
 
 /// The short form of an image's name in a registry: `nginx:1.27`.
-pub fn familiar(reference: &str) -> String {
+pub fn short_reference(reference: &str) -> String {
     reference.parse::<Reference>().map_or_else(|_| reference.to_owned(), |reference| reference.familiar())
 }
 
@@ -19,7 +19,7 @@ pub async fn find(session: &mut Session, text: &str) -> Result<Option<Image>> {
     let path = session.tenant_path(&format!("images?reference={}", segment(text)));
     let found = match session.client.get::<List<Image>>(&path).await {
         Ok(found) if found.partial || !found.items.is_empty() => found,
-        Err(failure) if failure.class != Class::NotFound => return Err(explained(failure)),
+        Err(failure) if failure.class != Class::NotFound => return Err(explain_old_node(failure)),
         // The image and its tenant may have been created a moment ago, so the leader is asked.
         _ => session.client.get(&format!("{path}&consistency=linearizable")).await?,
     };
@@ -27,7 +27,7 @@ pub async fn find(session: &mut Session, text: &str) -> Result<Option<Image>> {
 }
 
 /// The path of an image in the API. `text` is its name in the cluster or in a registry.
-pub async fn path_of(session: &mut Session, text: &str, rest: &str) -> Result<String> {
+pub async fn image_path(session: &mut Session, text: &str, suffix: &str) -> Result<String> {
     let image = find(session, text).await?.ok_or_else(|| Failure::not_found("image", text))?;
-    Ok(session.tenant_path(&format!("images/{}{rest}", segment(&image.name))))
+    Ok(session.tenant_path(&format!("images/{}{suffix}", segment(&image.name))))
 }

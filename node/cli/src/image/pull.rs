@@ -9,7 +9,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::registry::Reference;
 
 use super::login;
-use super::lookup::{familiar, find};
+use super::lookup::{find, short_reference};
 use crate::session::Session;
 
 /// When an image is pulled for a machine.
@@ -47,16 +47,16 @@ pub async fn run(
 
 /// Has the asked node pull an image, and shows the progress.
 async fn pull(session: &mut Session, name: &str, reference: &Reference, platform: Option<String>) -> Result<()> {
-    let login = login::of(session, reference);
+    let login = login::for_reference(session, reference);
     let body = PullImage { reference: Some(reference.to_string()), platform, login };
     let path = session.tenant_path(&format!("images/{}/pull", segment(name)));
     // The idempotency key belongs to the request after the pull, if there is one. The pull itself can be repeated
     // without a key.
     let key = session.client.idempotency_key.take();
-    let begun: Result<Operation> = session.write(Method::POST, &path, &body).await;
-    let pulled = match begun {
-        Ok(operation) if !session.global.dry_run => session.follow_to_its_end(operation).await.map(drop),
-        begun => begun.map(drop),
+    let started: Result<Operation> = session.write(Method::POST, &path, &body).await;
+    let pulled = match started {
+        Ok(operation) if !session.global.dry_run => session.follow_or_cancel(operation).await.map(drop),
+        started => started.map(drop),
     };
     session.client.idempotency_key = key;
     pulled
@@ -67,7 +67,7 @@ async fn pull(session: &mut Session, name: &str, reference: &Reference, platform
 ///
 /// # Errors
 /// Errors of the registry and of the API; `not found` if the image does not exist and must not be pulled.
-pub async fn ensured(session: &mut Session, text: &str, policy: PullPolicy) -> Result<Option<String>> {
+pub async fn ensure_image(session: &mut Session, text: &str, policy: PullPolicy) -> Result<Option<String>> {
     let (name, reference) = match find(session, text).await? {
         Some(image) => match image.reference {
             Some(from) if policy == PullPolicy::Always => (image.name, reference(&from)?),
@@ -80,7 +80,7 @@ pub async fn ensured(session: &mut Session, text: &str, policy: PullPolicy) -> R
         }
     };
     if session.global.dry_run {
-        session.say(&format!("dry run: {} would be pulled first, and the rest is not checked", reference.familiar()));
+        session.info(&format!("dry run: {} would be pulled first, and the rest is not checked", reference.familiar()));
         return Ok(None);
     }
     pull(session, &name, &reference, None).await?;
@@ -91,10 +91,10 @@ pub async fn ensured(session: &mut Session, text: &str, policy: PullPolicy) -> R
 ///
 /// # Errors
 /// Errors of the registry and of the API.
-pub async fn renewed(session: &mut Session, name: &str, from: Option<&str>) -> Result<()> {
+pub async fn pull_again(session: &mut Session, name: &str, from: Option<&str>) -> Result<()> {
     let Some(from) = from else { return Ok(()) };
     if session.global.dry_run {
-        session.say(&format!("dry run: the registry is not asked for a newer {}", familiar(from)));
+        session.info(&format!("dry run: the registry is not asked for a newer {}", short_reference(from)));
         return Ok(());
     }
     pull(session, name, &reference(from)?, None).await

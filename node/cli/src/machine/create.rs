@@ -4,22 +4,24 @@ use std::path::PathBuf;
 
 use axum::http::Method;
 use clap::Args;
-use fabric::model::{DEFAULT_NETWORK, VOLUME_BYTES};
+use fabric::model::{DEFAULT_NETWORK, VOLUME_BYTES_DEFAULT};
 use smartnode_api::client::segment;
 use smartnode_api::failure::Class;
-use smartnode_api::types::{Answer, Attachment, CreateMachine, Desired, Machine, MachineSpec, Node, OnLoss, Restart};
+use smartnode_api::types::{
+    Attachment, CreateMachine, Desired, ItemResponse, Machine, MachineSpec, Node, OnLoss, Restart,
+};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units::{self, Ports};
 
 use super::guest::{self, GuestFlags};
+use crate::container_flags::{ContainerArgs, restart};
 use crate::disk::on_loss;
 use crate::environment::{self, variable};
 use crate::image::{self, PullPolicy};
-use crate::inside::{InsideArgs, restart};
 use crate::session::Session;
 use crate::volume::{DiskFlags, warn_uncopied};
-use crate::waiting::{tell_trouble, wait};
+use crate::waiting::{wait, warn_if_unhealthy};
 use crate::{output, secret};
 
 /// `machine create`.
@@ -101,21 +103,21 @@ pub struct MachineFlags {
     pub disk: DiskFlags,
     /// Who the program is, what it finds, how its health is checked.
     #[command(flatten)]
-    pub inside: InsideArgs,
+    pub inside: ContainerArgs,
     /// Whether it is a virtual machine, and which.
     #[command(flatten)]
     pub guest: GuestFlags,
 }
 
 /// The networks from the flags. Without any, a machine joins the tenant's default network, as with docker.
-fn networks(mut named: Vec<Attachment>) -> Result<Vec<Attachment>> {
-    if named.is_empty() {
+fn networks(mut attachments: Vec<Attachment>) -> Result<Vec<Attachment>> {
+    if attachments.is_empty() {
         return Ok(vec![Attachment { network: DEFAULT_NETWORK.to_owned(), addresses: vec![] }]);
     }
-    let count = named.len();
-    named.retain(|place| place.network != "none");
-    match named.len() {
-        left if left == count || left == 0 => Ok(named),
+    let count = attachments.len();
+    attachments.retain(|it| it.network != "none");
+    match attachments.len() {
+        left if left == count || left == 0 => Ok(attachments),
         _ => Err(CliError::new(Exit::Usage, "--network none cannot be combined with other networks")),
     }
 }
@@ -132,24 +134,25 @@ pub async fn spec(
     command: Vec<String>,
 ) -> Result<Option<MachineSpec>> {
     let networks = networks(args.networks)?;
-    let env = environment::gathered(&args.env_files, args.environment)?;
+    let env = environment::collect(&args.env_files, args.environment)?;
     let defaults = args.guest.spec()?;
     let found = match args.guest.is_vm() {
-        true => guest::disk(session, image).await?.map(|(image, least)| (image, Some(least))),
-        false => image::ensured(session, image, args.pull).await?.map(|image| (image, None)),
+        true => guest::disk_image(session, image).await?.map(|(image, min_bytes)| (image, Some(min_bytes))),
+        false => image::ensure_image(session, image, args.pull).await?.map(|image| (image, None)),
     };
-    let Some((image, least)) = found else { return Ok(None) };
+    let Some((image, min_bytes)) = found else { return Ok(None) };
     if args.guest.is_vm() {
         guest::warn_about_folders(session, &args.inside.volumes).await;
     }
-    let secrets = secret::of_spec(session, &args.inside.secrets).await?;
-    if least > Some(VOLUME_BYTES) && args.inside.volumes.contains(&format!("{name}-disk-#:/")) {
+    let secrets = secret::for_spec(session, &args.inside.secrets).await?;
+    if min_bytes > Some(VOLUME_BYTES_DEFAULT) && args.inside.volumes.contains(&format!("{name}-disk-#:/")) {
         let error =
             CliError::new(Exit::Usage, "this image needs more than the 10 GiB that each machine of a service gets");
         return Err(error.hint("create the volumes big-1, big-2 and so on, and name them: -v 'big-#:/'"));
     }
-    let least = least.filter(|_| !args.inside.volumes.iter().any(|volume| volume.ends_with(":/")));
-    let size = least.map(|least| guest::volume_bytes(args.disk.size, least)).transpose()?.or(args.disk.size);
+    let min_bytes = min_bytes.filter(|_| !args.inside.volumes.iter().any(|volume| volume.ends_with(":/")));
+    let size =
+        min_bytes.map(|min_bytes| guest::volume_bytes(args.disk.size, min_bytes)).transpose()?.or(args.disk.size);
     let disk = args.disk.volume(session, name, size).await?;
     let spec = MachineSpec {
         image,
@@ -192,42 +195,45 @@ pub async fn create(
     let Some(spec) = spec(session, (&name, image), args, command).await? else { return Ok(()) };
     let body = CreateMachine { name, spec, desired: Desired::Running };
     let collection = session.tenant_path("machines");
-    let mut made: Result<Machine> = session.write(Method::POST, &collection, &body).await;
-    if made.as_ref().is_err_and(|error| error.exit == Exit::Conflict) && outlived(session, &body.name).await? {
-        made = session.write(Method::POST, &collection, &body).await;
+    let mut created: Result<Machine> = session.write(Method::POST, &collection, &body).await;
+    if created.as_ref().is_err_and(|error| error.exit == Exit::Conflict) && wait_for_name(session, &body.name).await? {
+        created = session.write(Method::POST, &collection, &body).await;
     }
-    let made = made?;
+    let created = created?;
     warn_uncopied(session, &body.spec.volumes, copies).await;
-    let made = match session.waits() {
-        true => wait(session, &made.name, "running").await?.unwrap_or(made),
+    let created = match session.should_wait() {
+        true => wait(session, &created.name, "running").await?.unwrap_or(created),
         false => {
-            tell_trouble(session, &made);
-            made
+            warn_if_unhealthy(session, &created);
+            created
         }
     };
-    if let Some(why) = made.waiting.as_ref().filter(|_| made.placement.is_none()) {
-        session.say(&format!("{} waits for a node: {why}", made.name));
+    if let Some(why) = created.waiting.as_ref().filter(|_| created.placement.is_none()) {
+        session.info(&format!("{} waits for a node: {why}", created.name));
     }
-    if let Some(placement) = made.placement.as_ref().filter(|_| !made.spec.kind.is_default()) {
+    if let Some(placement) = created.placement.as_ref().filter(|_| !created.spec.kind.is_default()) {
         // Tenants are not told of nodes. The machine's log says it, too.
-        let node = session.client.get::<Answer<Node>>(&format!("/v1/nodes/{}", segment(&placement.node))).await.ok();
+        let node =
+            session.client.get::<ItemResponse<Node>>(&format!("/v1/nodes/{}", segment(&placement.node))).await.ok();
         if node.and_then(|node| node.item.gossip?.hypervisor).is_some_and(|it| !it.starts_with("KVM")) {
-            session
-                .say(&format!("{} has no KVM: the processor of {} is emulated, and slow", placement.node, made.name));
+            session.info(&format!(
+                "{} has no KVM: the processor of {} is emulated, and slow",
+                placement.node, created.name
+            ));
         }
     }
-    output::one(session.global.output, &made, &made.name, || format!("{}\n", made.name))
+    output::object(session.global.output, &created, &created.name, || format!("{}\n", created.name))
 }
 
 /// If the name still belongs to a machine that is being deleted, waits until that is gone. Returns whether the name may
 /// be free now.
-async fn outlived(session: &mut Session, name: &str) -> Result<bool> {
+async fn wait_for_name(session: &mut Session, name: &str) -> Result<bool> {
     // A request with the same idempotency key gets the same answer again, so a repetition is of no use.
     if session.global.dry_run || session.global.idempotency_key.is_some() {
         return Ok(false);
     }
     let path = session.tenant_path(&format!("machines/{}", segment(name)));
-    match session.client.get::<Answer<Machine>>(&path).await {
+    match session.client.get::<ItemResponse<Machine>>(&path).await {
         Ok(former) if former.item.desired == Desired::Deleted => wait(session, name, "gone").await.map(|_| true),
         Ok(_) => Ok(false),
         Err(failure) if failure.class == Class::NotFound => Ok(true),

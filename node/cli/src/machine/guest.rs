@@ -7,11 +7,11 @@ use clap::{Args, ValueEnum};
 use fabric::human;
 use fabric::model::{DISK_BYTES_LABEL, DISK_FORMAT_LABEL, MachineOptions, Name};
 use smartnode_api::client::segment;
-use smartnode_api::types::{Answer, InspectedImage, MachineKind, MachineSpec};
+use smartnode_api::types::{InspectedImage, ItemResponse, MachineKind, MachineSpec};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use crate::files::cannot;
+use crate::files::file_error;
 use crate::image;
 use crate::session::Session;
 
@@ -59,17 +59,17 @@ pub struct GuestFlags {
 }
 
 /// The text of a file, as the guest's programs expect it: UTF-8 without a mark, with bare line ends.
-fn text_of(path: &Path) -> Result<String> {
+fn read_text(path: &Path) -> Result<String> {
     use std::io::Read;
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(TEXT_BYTES_MAX).read_to_end(&mut bytes));
-    read.map_err(|error| cannot("read", path, &error))?;
-    let wide = |rest: &[u8], word: fn([u8; 2]) -> u16| {
+    read.map_err(|error| file_error("read", path, &error))?;
+    let from_utf16 = |rest: &[u8], word: fn([u8; 2]) -> u16| {
         String::from_utf16(&rest.as_chunks().0.iter().copied().map(word).collect::<Vec<_>>()).ok()
     };
     let text = match &bytes[..] {
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
     };
     let text = text.filter(|text| !text.contains('\0'));
@@ -77,18 +77,18 @@ fn text_of(path: &Path) -> Result<String> {
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
-fn keys_in(path: &Path) -> Result<Vec<String>> {
-    let text = text_of(path)?;
+fn read_public_keys(path: &Path) -> Result<Vec<String>> {
+    let text = read_text(path)?;
     if text.contains("PRIVATE KEY") || text.starts_with("PuTTY-User-Key") {
-        let words = format!("{} is a private key, which must stay on this host", path.display());
-        return Err(CliError::new(Exit::Usage, words).hint("name the file that ends in .pub"));
+        let message = format!("{} is a private key, which must stay on this host", path.display());
+        return Err(CliError::new(Exit::Usage, message).hint("name the file that ends in .pub"));
     }
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     Ok(lines.map(|line| line.replace('\t', " ")).collect())
 }
 
 /// The name of the image in a file: `Debian_12.qcow2` is `debian-12`.
-fn name_of(file: &Path) -> String {
+fn image_name(file: &Path) -> String {
     let stem = file.file_stem().unwrap_or_default().to_string_lossy().to_lowercase();
     let words: Vec<&str> = stem.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
     let name: String = words.join("-").chars().take(fabric::limits::NAME_BYTES_MAX).collect();
@@ -103,34 +103,34 @@ impl GuestFlags {
 
     /// A spec with these flags, and all else at its default.
     pub fn spec(&self) -> Result<MachineSpec> {
-        let keys: Vec<Vec<String>> = self.ssh_keys.iter().map(|path| keys_in(path)).collect::<Result<_>>()?;
-        let usual = MachineSpec::with_image("");
+        let keys: Vec<Vec<String>> = self.ssh_keys.iter().map(|path| read_public_keys(path)).collect::<Result<_>>()?;
+        let defaults = MachineSpec::with_image("");
         Ok(MachineSpec {
             kind: if self.is_vm() { MachineKind::Vm } else { MachineKind::Container },
-            memory_bytes: if self.is_vm() { MEMORY_BYTES } else { usual.memory_bytes },
+            memory_bytes: if self.is_vm() { MEMORY_BYTES } else { defaults.memory_bytes },
             uefi: self.uefi,
             host_cpu: self.host_cpu,
             cpu_model: self.cpu_model.clone().unwrap_or_default(),
             windows: self.windows,
             no_virtio: self.no_virtio,
             ssh_keys: keys.concat(),
-            cloud_init: self.cloud_init.as_deref().map(text_of).transpose()?.unwrap_or_default(),
-            ..usual
+            cloud_init: self.cloud_init.as_deref().map(read_text).transpose()?.unwrap_or_default(),
+            ..defaults
         })
     }
 }
 
 /// The name of a disk's image, which is imported if `text` is a file, and the least size of a volume for it. None if a dry run
 /// would have imported it.
-pub async fn disk(session: &mut Session, text: &str) -> Result<Option<(String, u64)>> {
+pub async fn disk_image(session: &mut Session, text: &str) -> Result<Option<(String, u64)>> {
     let name = if Path::new(text).is_file() {
         if session.global.dry_run {
-            session.say(&format!("dry run: {text} would be imported first, and the rest is not checked"));
+            session.info(&format!("dry run: {text} would be imported first, and the rest is not checked"));
             return Ok(None);
         }
         // The idempotency key belongs to the request that creates the machine.
         let key = session.client.idempotency_key.take();
-        let imported = image::import(session, text, vec![("name", name_of(Path::new(text)))]).await;
+        let imported = image::import(session, text, vec![("name", image_name(Path::new(text)))]).await;
         session.client.idempotency_key = key;
         imported?.name
     } else {
@@ -140,10 +140,10 @@ pub async fn disk(session: &mut Session, text: &str) -> Result<Option<(String, u
         image::find(session, text).await?.ok_or_else(missing)?.name
     };
     let path = session.tenant_path(&format!("images/{}", segment(&name)));
-    let labels = session.client.get::<Answer<InspectedImage>>(&path).await?.item.config.labels;
+    let labels = session.client.get::<ItemResponse<InspectedImage>>(&path).await?.item.config.labels;
     if !labels.contains_key(DISK_FORMAT_LABEL) {
-        let words = format!("{text} is no disk: a virtual machine needs qcow2, raw, VMDK, VHDX, OVA or ISO");
-        return Err(CliError::new(Exit::Usage, words));
+        let message = format!("{text} is no disk: a virtual machine needs qcow2, raw, VMDK, VHDX, OVA or ISO");
+        return Err(CliError::new(Exit::Usage, message));
     }
     let bytes: u64 = labels.get(DISK_BYTES_LABEL).and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
     // A volume's file system takes some of it.
@@ -154,9 +154,11 @@ pub async fn disk(session: &mut Session, text: &str) -> Result<Option<(String, u
 pub async fn warn_about_folders(session: &mut Session, mounts: &[String]) {
     for (name, _) in mounts.iter().filter_map(|mount| mount.split_once(':')) {
         let path = session.tenant_path(&format!("volumes/{}", segment(name)));
-        let Ok(volume) = session.client.get::<Answer<smartnode_api::types::Volume>>(&path).await else { continue };
+        let Ok(volume) = session.client.get::<ItemResponse<smartnode_api::types::Volume>>(&path).await else {
+            continue;
+        };
         if let Some(folder) = volume.item.host_path.or(volume.item.nfs) {
-            session.say(&format!(
+            session.info(&format!(
                 "warning: a virtual machine cannot mount the folder {folder}; it uses disk.raw in that folder as a \
                  disk, and does not start without one. To create it there: truncate -s SIZE disk.raw"
             ));
@@ -165,14 +167,14 @@ pub async fn warn_about_folders(session: &mut Session, mounts: &[String]) {
 }
 
 /// The size of the volume for a disk that needs `least`.
-pub fn volume_bytes(asked: Option<u64>, least: u64) -> Result<u64> {
-    match asked {
-        Some(bytes) if bytes < least => {
-            let words =
-                format!("--disk {} is too small: this image needs {}", human::bytes(bytes), human::bytes(least));
-            Err(CliError::new(Exit::Usage, words))
+pub fn volume_bytes(requested: Option<u64>, min_bytes: u64) -> Result<u64> {
+    match requested {
+        Some(bytes) if bytes < min_bytes => {
+            let message =
+                format!("--disk {} is too small: this image needs {}", human::bytes(bytes), human::bytes(min_bytes));
+            Err(CliError::new(Exit::Usage, message))
         }
-        _ => Ok(asked.unwrap_or(least.max(fabric::model::VOLUME_BYTES))),
+        _ => Ok(requested.unwrap_or(min_bytes.max(fabric::model::VOLUME_BYTES_DEFAULT))),
     }
 }
 
@@ -181,17 +183,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_read_as_people_save_them() {
+    fn key_files_are_read_in_common_encodings() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("Debian_12 (ü).pub");
         let text = "# anna\r\nssh-ed25519\tAAAA anna\r\n\r\n";
-        let wide: Vec<u8> = "\u{feff}".encode_utf16().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect();
-        for bytes in [text.into(), format!("\u{feff}{text}").into_bytes(), wide] {
+        let utf16: Vec<u8> = "\u{feff}".encode_utf16().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.into(), format!("\u{feff}{text}").into_bytes(), utf16] {
             std::fs::write(&path, bytes).unwrap();
-            assert_eq!(keys_in(&path).unwrap(), ["ssh-ed25519 AAAA anna"]);
+            assert_eq!(read_public_keys(&path).unwrap(), ["ssh-ed25519 AAAA anna"]);
         }
         std::fs::write(&path, "-----BEGIN OPENSSH PRIVATE KEY-----\n").unwrap();
-        assert!(keys_in(&path).is_err());
-        assert_eq!([name_of(&path), name_of(Path::new("ü.raw"))], ["debian-12", "disk"]);
+        assert!(read_public_keys(&path).is_err());
+        assert_eq!([image_name(&path), image_name(Path::new("ü.raw"))], ["debian-12", "disk"]);
     }
 }

@@ -8,7 +8,7 @@ pub enum Key {
     Control(char),
     Enter,
     Escape,
-    Back,
+    Backspace,
     Up,
     Down,
     PageUp,
@@ -18,7 +18,7 @@ pub enum Key {
 }
 
 /// The keys in what one read has brought. Unknown sequences are left out.
-pub fn read(bytes: &[u8]) -> Vec<Key> {
+pub fn parse(bytes: &[u8]) -> Vec<Key> {
     let text = String::from_utf8_lossy(bytes);
     let (mut chars, mut keys) = (text.chars().peekable(), Vec::new());
     while let Some(char) = chars.next() {
@@ -37,7 +37,7 @@ pub fn read(bytes: &[u8]) -> Vec<Key> {
             }
             '\u{1b}' => Key::Escape,
             '\r' | '\n' => Key::Enter,
-            '\u{7f}' | '\u{8}' => Key::Back,
+            '\u{7f}' | '\u{8}' => Key::Backspace,
             '\u{1}'..='\u{1a}' => Key::Control((b'a' - 1 + char as u8).into()),
             char if char.is_control() => continue,
             char => Key::Char(char),
@@ -52,9 +52,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sequences_are_one_key_each() {
+    fn escape_sequences_parse_as_single_keys() {
         let typed = b"j\x1b[A\x1bOB\x1b[6~\x1b[15;2~\x04\r\x7f\xc3\xa9\x1b";
-        assert_eq!(read(typed), [Char('j'), Up, Down, PageDown, Control('d'), Enter, Back, Char('é'), Escape]);
-        assert_eq!(read(b"\x1b["), []);
+        assert_eq!(parse(typed), [Char('j'), Up, Down, PageDown, Control('d'), Enter, Backspace, Char('é'), Escape]);
+        assert_eq!(parse(b"\x1b["), []);
     }
 }

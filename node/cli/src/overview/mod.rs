@@ -2,7 +2,7 @@
 //!
 //! `screen` decides and `ask` talks to the node. This file has the terminal.
 
-mod ask;
+mod api;
 mod keys;
 mod screen;
 
@@ -11,7 +11,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use nix::fcntl::OFlag;
-use smartnode_runtime::terminal::window_of;
+use smartnode_runtime::terminal::window_size;
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
@@ -22,34 +22,34 @@ use self::screen::{Effect, Screen};
 use super::flags::Output;
 use super::output;
 use super::session::Session;
-use super::terminal::{Raw, killed};
+use super::terminal::{RawMode, termination_signal};
 use super::top::{self, TopArgs};
 
 /// Keys wait for the node at most this long.
-const PATIENCE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The terminal's second screen, without cursor and wrapping; and the way back.
-const ENTER: &str = "\u{1b}[?1049h\u{1b}[?25l\u{1b}[?7l";
-const LEAVE: &str = "\u{1b}[?7h\u{1b}[?25h\u{1b}[?1049l";
+const ENTER_SCREEN: &str = "\u{1b}[?1049h\u{1b}[?25l\u{1b}[?7l";
+const LEAVE_SCREEN: &str = "\u{1b}[?7h\u{1b}[?25h\u{1b}[?1049l";
 
 /// The terminal while it shows the overview. Dropping this restores it.
 struct Terminal {
     /// Opened anew, since reads of standard input cannot be called off, and would take keys from a shell.
     keys: Receiver,
-    _raw: Option<Raw>,
+    _raw: Option<RawMode>,
 }
 
 impl Terminal {
-    fn begin() -> Result<Self> {
+    fn enter() -> Result<Self> {
         let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
         let open = |path: &str| nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty());
         let keys = open("/proc/self/fd/0").or_else(|_| open("/dev/tty")).map_err(io::Error::from)?;
         let keys = Receiver::from_owned_fd_unchecked(keys)?;
-        let terminal = Terminal { keys, _raw: Raw::begin() };
-        output::is_taken(io::stdout(), ENTER)?;
+        let terminal = Terminal { keys, _raw: RawMode::enable() };
+        output::try_write(io::stdout(), ENTER_SCREEN)?;
         Ok(terminal)
     }
 
-    async fn typed(&mut self) -> io::Result<Vec<u8>> {
+    async fn read_input(&mut self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; 1024];
         let count = self.keys.read(&mut bytes).await?;
         bytes.truncate(count);
@@ -60,7 +60,7 @@ impl Terminal {
 impl Drop for Terminal {
     fn drop(&mut self) {
         // An error means that the terminal is gone.
-        let _ = output::is_taken(io::stdout(), LEAVE);
+        let _ = output::try_write(io::stdout(), LEAVE_SCREEN);
     }
 }
 
@@ -73,30 +73,31 @@ async fn shell(session: &Session, machine: &str) -> Result<String> {
         command.args(file.iter().flat_map(|file| [flag.as_ref(), file.as_os_str()]));
     }
     command.args(["machine", "exec", "-it", machine, "/bin/sh"]).stderr(std::process::Stdio::piped());
-    let ended = command.spawn()?.wait_with_output().await?;
-    Ok(String::from_utf8_lossy(&ended.stderr).lines().next().unwrap_or_default().to_owned())
+    let finished = command.spawn()?.wait_with_output().await?;
+    Ok(String::from_utf8_lossy(&finished.stderr).lines().next().unwrap_or_default().to_owned())
 }
 
 /// Shows the overview until the user ends it or wants a shell, whose machine is the result.
-async fn browse(session: &mut Session, screen: &mut Screen, every: Duration) -> Result<Option<String>> {
-    let (mut terminal, mut resized) = (Terminal::begin()?, signal(SignalKind::window_change())?);
-    let (mut due, mut answered, mut pressed) = (Instant::now(), Instant::now(), VecDeque::new());
+async fn browse(session: &mut Session, screen: &mut Screen, interval: Duration) -> Result<Option<String>> {
+    let (mut terminal, mut resized) = (Terminal::enter()?, signal(SignalKind::window_change())?);
+    let (mut due, mut refreshed_at, mut pressed) = (Instant::now(), Instant::now(), VecDeque::new());
     loop {
         if due <= Instant::now() {
-            match ask::read(session, screen).await {
-                Ok(()) => answered = Instant::now(),
+            match api::refresh(session, screen).await {
+                Ok(()) => refreshed_at = Instant::now(),
                 Err(error) => {
-                    screen.head = vec![format!("this is {} s old: {}", answered.elapsed().as_secs(), error.cause)];
+                    screen.header =
+                        vec![format!("this is {} s old: {}", refreshed_at.elapsed().as_secs(), error.cause)];
                 }
             }
-            due = Instant::now() + every;
+            due = Instant::now() + interval;
         }
-        let window = window_of(io::stdout()).unwrap_or_default();
-        output::is_taken(io::stdout(), screen.draw(window.rows.into(), window.columns.into()))?;
+        let window = window_size(io::stdout()).unwrap_or_default();
+        output::try_write(io::stdout(), screen.draw(window.rows.into(), window.columns.into()))?;
         if pressed.is_empty() {
             tokio::select! {
                 biased;
-                typed = terminal.typed() => pressed.extend(keys::read(&typed?)),
+                typed = terminal.read_input() => pressed.extend(keys::parse(&typed?)),
                 _ = resized.recv() => {}
                 () = tokio::time::sleep_until(due) => {}
             }
@@ -106,10 +107,10 @@ async fn browse(session: &mut Session, screen: &mut Screen, every: Duration) -> 
             None => continue,
             Some(Effect::Quit) => return Ok(None),
             Some(Effect::Shell(machine)) => return Ok(Some(machine)),
-            Some(Effect::Read) => {}
+            Some(Effect::Refresh) => {}
             Some(Effect::Change(change)) => {
-                let asked = ask::change(session, &change).await;
-                screen.said = asked.map_or_else(|error| error.cause, |()| format!("asked: {}", change.command()));
+                let result = api::change(session, &change).await;
+                screen.message = result.map_or_else(|error| error.cause, |()| format!("asked: {}", change.command()));
             }
         }
         due = Instant::now();
@@ -118,20 +119,20 @@ async fn browse(session: &mut Session, screen: &mut Screen, every: Duration) -> 
 
 /// `smartnode top`. With names or options of a measurement, and outside a terminal, it is `machine top`.
 pub async fn run(session: &mut Session, args: TopArgs) -> Result<()> {
-    let is_watched = io::stdin().is_terminal() && io::stdout().is_terminal();
-    if !is_watched || !args.is_bare() || session.global.output != Output::Table || session.global.dry_run {
+    let is_interactive = io::stdin().is_terminal() && io::stdout().is_terminal();
+    if !is_interactive || !args.is_bare() || session.global.output != Output::Table || session.global.dry_run {
         return top::run(session, args).await;
     }
     let mut screen = Screen::default();
-    session.client.timeout = PATIENCE;
-    ask::read(session, &mut screen).await?;
+    session.client.timeout = REQUEST_TIMEOUT;
+    api::refresh(session, &mut screen).await?;
     loop {
         let machine = tokio::select! {
             biased;
-            () = killed() => return Err(CliError::new(Exit::Interrupted, "interrupted by a signal")),
+            () = termination_signal() => return Err(CliError::new(Exit::Interrupted, "interrupted by a signal")),
             browsed = browse(session, &mut screen, args.every) => browsed?,
         };
         let Some(machine) = machine else { return Ok(()) };
-        screen.said = shell(session, &machine).await?;
+        screen.message = shell(session, &machine).await?;
     }
 }

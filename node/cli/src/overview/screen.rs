@@ -46,14 +46,14 @@ impl Change {
 pub enum Effect {
     Quit,
     /// Ask the node for what is shown now.
-    Read,
+    Refresh,
     Shell(String),
     Change(Change),
 }
 
 /// A text that is shown instead of the list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Text {
+pub enum TextView {
     Help,
     Description(String),
     Log(String),
@@ -75,16 +75,16 @@ pub struct Screen {
     /// Index in [`LISTS`].
     list: usize,
     /// Lines about the cluster.
-    pub head: Vec<String>,
+    pub header: Vec<String>,
     pub columns: &'static [&'static str],
     /// The name and the cells of each thing.
     pub rows: Vec<(String, Vec<String>)>,
-    pub text: Option<Text>,
+    pub text: Option<TextView>,
     pub lines: Vec<String>,
     /// The last message.
-    pub said: String,
+    pub message: String,
     /// The choice stays with its thing while the list changes.
-    chosen: Option<String>,
+    selected: Option<String>,
     /// The first line in view; none follows the end of a text.
     top: Option<usize>,
     /// Lines in view.
@@ -97,7 +97,7 @@ pub struct Screen {
 fn edit(line: &mut String, key: Key) {
     match key {
         Key::Char(char) if line.len() < 256 => line.push(char),
-        Key::Back => drop(line.pop()),
+        Key::Backspace => drop(line.pop()),
         _ => {}
     }
 }
@@ -113,20 +113,20 @@ impl Screen {
     }
 
     /// The rows that pass the filter, and the index of the chosen one.
-    fn shown(&self) -> (Vec<&(String, Vec<String>)>, usize) {
+    fn filtered_rows(&self) -> (Vec<&(String, Vec<String>)>, usize) {
         let rows: Vec<_> = self.rows.iter().filter(|(_, cells)| self.matches(&cells.join(" "))).collect();
-        let at = rows.iter().position(|(name, _)| Some(name) == self.chosen.as_ref());
+        let at = rows.iter().position(|(name, _)| Some(name) == self.selected.as_ref());
         (rows, at.unwrap_or(0))
     }
 
-    fn show(&mut self, list: usize, text: Option<Text>) -> Option<Effect> {
+    fn show(&mut self, list: usize, text: Option<TextView>) -> Option<Effect> {
         if list != self.list {
-            (self.list, self.chosen, self.rows) = (list, None, Vec::new());
+            (self.list, self.selected, self.rows) = (list, None, Vec::new());
         }
-        self.lines = if text == Some(Text::Help) { HELP.lines().map(str::to_owned).collect() } else { Vec::new() };
-        (self.top, self.filter) = (if matches!(text, Some(Text::Log(_))) { None } else { Some(0) }, String::new());
+        self.lines = if text == Some(TextView::Help) { HELP.lines().map(str::to_owned).collect() } else { Vec::new() };
+        (self.top, self.filter) = (if matches!(text, Some(TextView::Log(_))) { None } else { Some(0) }, String::new());
         self.text = text;
-        Some(Effect::Read)
+        Some(Effect::Refresh)
     }
 
     fn step(&mut self, by: isize) {
@@ -135,13 +135,13 @@ impl Screen {
             self.top = Some(self.top.unwrap_or(end).saturating_add_signed(by)).filter(|top| *top < end);
             return;
         }
-        let (rows, at) = self.shown();
-        self.chosen = rows.get(at.saturating_add_signed(by)).or(rows.last()).map(|(name, _)| name.clone());
+        let (rows, at) = self.filtered_rows();
+        self.selected = rows.get(at.saturating_add_signed(by)).or(rows.last()).map(|(name, _)| name.clone());
     }
 
     /// Takes a key.
     pub fn press(&mut self, key: Key) -> Option<Effect> {
-        self.said.clear();
+        self.message.clear();
         match (std::mem::take(&mut self.prompt), key) {
             (_, Key::Control('c')) => return Some(Effect::Quit),
             (Prompt::None, key) => return self.browse(key),
@@ -152,12 +152,12 @@ impl Screen {
             (Prompt::List(word), Key::Enter) => {
                 match LISTS.iter().position(|(kind, short)| word == *short || format!("{kind}s").starts_with(&word)) {
                     Some(list) => return self.show(list, None),
-                    None => self.said = format!("there is no list {word:?}: ? names them"),
+                    None => self.message = format!("there is no list {word:?}: ? names them"),
                 }
             }
             (Prompt::Scale(change, number), Key::Enter) => match number.trim().parse() {
                 Ok(number) => self.prompt = Prompt::Confirm(Change { replicas: Some(number), ..change }),
-                Err(_) => self.said = format!("{number:?} is no number"),
+                Err(_) => self.message = format!("{number:?} is no number"),
             },
             (mut prompt, key) => {
                 match &mut prompt {
@@ -181,7 +181,7 @@ impl Screen {
             Key::Char('G') | Key::End => self.step(isize::MAX),
             Key::Char(':') => self.prompt = Prompt::List(String::new()),
             Key::Char('/') => (self.prompt, self.filter) = (Prompt::Filter, String::new()),
-            Key::Char('?') => return self.show(self.list, Some(Text::Help)),
+            Key::Char('?') => return self.show(self.list, Some(TextView::Help)),
             Key::Char(digit @ '1'..='6') => return self.show(digit as usize - '1' as usize, None),
             Key::Escape if !self.filter.is_empty() => self.filter.clear(),
             Key::Escape | Key::Char('q') if self.text.is_some() => return self.show(self.list, None),
@@ -194,13 +194,13 @@ impl Screen {
 
     /// Takes a key that is about the chosen thing.
     fn act(&mut self, key: Key) -> Option<Effect> {
-        let (rows, at) = self.shown();
+        let (rows, at) = self.filtered_rows();
         let (kind, name) = (self.kind(), rows.get(at)?.0.clone());
-        self.chosen = Some(name.clone());
+        self.selected = Some(name.clone());
         let change = |verb| Change { kind, name: name.clone(), verb, replicas: None };
         self.prompt = match (kind, key) {
-            (_, Key::Enter | Key::Char('d' | 'y')) => return self.show(self.list, Some(Text::Description(name))),
-            ("machine" | "project", Key::Char('l')) => return self.show(self.list, Some(Text::Log(name))),
+            (_, Key::Enter | Key::Char('d' | 'y')) => return self.show(self.list, Some(TextView::Description(name))),
+            ("machine" | "project", Key::Char('l')) => return self.show(self.list, Some(TextView::Log(name))),
             ("machine", Key::Char('s')) => return Some(Effect::Shell(name)),
             ("service", Key::Char('s')) => Prompt::Scale(change("scale"), String::new()),
             ("machine", Key::Char('r')) => Prompt::Confirm(change("restart")),
@@ -219,41 +219,42 @@ impl Screen {
             let lines: Vec<&String> = self.lines.iter().filter(|line| self.matches(line)).collect();
             let end = lines.len().saturating_sub(self.height);
             let title = match text {
-                Text::Help => "keys".to_owned(),
-                Text::Description(name) => format!("{} {name}", self.kind()),
-                Text::Log(name) => format!("log of {name}"),
+                TextView::Help => "keys".to_owned(),
+                TextView::Description(name) => format!("{} {name}", self.kind()),
+                TextView::Log(name) => format!("log of {name}"),
             };
             let lines = lines.into_iter().skip(self.top.unwrap_or(end).min(end)).take(self.height);
             return (title, lines.cloned().collect(), None);
         }
-        let ((rows, at), height) = (self.shown(), self.height.saturating_sub(1).max(1));
+        let ((rows, at), height) = (self.filtered_rows(), self.height.saturating_sub(1).max(1));
         let top = self.top.unwrap_or(0).clamp((at + 1).saturating_sub(height), at);
         let cells: Vec<_> = rows.iter().skip(top).take(height).map(|(_, cells)| cells.clone()).collect();
-        let (title, chosen) = (format!("{}s ({})", self.kind(), rows.len()), (!rows.is_empty()).then(|| at - top + 1));
+        let (title, selected) =
+            (format!("{}s ({})", self.kind(), rows.len()), (!rows.is_empty()).then(|| at - top + 1));
         self.top = Some(top);
-        (title, output::table(self.columns, &cells).lines().map(str::to_owned).collect(), chosen)
+        (title, output::table(self.columns, &cells).lines().map(str::to_owned).collect(), selected)
     }
 
     /// What is written to a terminal of this size. No text of others moves its cursor.
     pub fn draw(&mut self, rows: usize, columns: usize) -> String {
-        let head: Vec<String> = self.head.iter().take(rows / 3).cloned().collect();
+        let head: Vec<String> = self.header.iter().take(rows / 3).cloned().collect();
         self.height = rows.saturating_sub(head.len() + 3).max(1);
-        let (title, body, chosen) = self.body();
-        let last = match &self.prompt {
+        let (title, body, selected) = self.body();
+        let footer = match &self.prompt {
             Prompt::List(word) => format!(":{word}"),
             Prompt::Filter => format!("/{}", self.filter),
             Prompt::Scale(change, number) => format!("machines of {}: {number}", change.name),
             Prompt::Confirm(change) => format!("{}? [y/N]", change.command()),
-            Prompt::None if self.said.is_empty() => HINT.to_owned(),
-            Prompt::None => self.said.clone(),
+            Prompt::None if self.message.is_empty() => HINT.to_owned(),
+            Prompt::None => self.message.clone(),
         };
         let title = if self.filter.is_empty() { title } else { format!("{title} with {:?}", self.filter) };
         let mut lines: Vec<(&str, String)> = head.into_iter().map(|line| ("", line)).collect();
         lines.extend([("", String::new()), ("\u{1b}[1m", title)]);
-        let style = |at| if chosen == Some(at) { "\u{1b}[7m" } else { "" };
+        let style = |at| if selected == Some(at) { "\u{1b}[7m" } else { "" };
         lines.extend(body.into_iter().enumerate().map(|(at, line)| (style(at), line)));
         lines.resize(rows.saturating_sub(1), ("", String::new()));
-        lines.push(("", last));
+        lines.push(("", footer));
         let plain = |char: char| if char.is_control() { ' ' } else { char };
         let written = lines.iter().map(|(style, line)| {
             format!("\u{1b}[2K{style}{}\u{1b}[m", line.chars().map(plain).take(columns).collect::<String>())
@@ -271,33 +272,33 @@ mod tests {
         names.iter().map(|name| ((*name).to_owned(), vec![(*name).to_owned()])).collect()
     }
 
-    fn typed(screen: &mut Screen, text: &str) -> Option<Effect> {
-        keys::read(text.as_bytes()).into_iter().map(|key| screen.press(key)).last().flatten()
+    fn type_keys(screen: &mut Screen, text: &str) -> Option<Effect> {
+        keys::parse(text.as_bytes()).into_iter().map(|key| screen.press(key)).last().flatten()
     }
 
     #[test]
-    fn a_change_is_about_the_thing_that_was_chosen_and_needs_a_yes() {
+    fn action_targets_the_selection_and_needs_confirmation() {
         let mut screen = Screen { columns: &["name"], rows: rows(&["a", "db", "web"]), ..Screen::default() };
-        typed(&mut screen, "j");
+        type_keys(&mut screen, "j");
         screen.rows = rows(&["db", "new", "web"]);
-        assert_eq!(typed(&mut screen, "\x04"), None);
+        assert_eq!(type_keys(&mut screen, "\x04"), None);
         assert!(screen.draw(10, 80).ends_with("smartnode machine delete db? [y/N]\u{1b}[m"));
-        assert_eq!(typed(&mut screen, "\r"), None, "only y confirms");
-        assert_eq!(typed(&mut screen, "/WE\rs"), Some(Effect::Shell("web".into())));
-        assert_eq!((typed(&mut screen, ":svc\r"), screen.kind()), (Some(Effect::Read), "service"));
-        assert_eq!(typed(&mut screen, "\x04y"), None, "nothing is chosen in an empty list");
+        assert_eq!(type_keys(&mut screen, "\r"), None, "only y confirms");
+        assert_eq!(type_keys(&mut screen, "/WE\rs"), Some(Effect::Shell("web".into())));
+        assert_eq!((type_keys(&mut screen, ":svc\r"), screen.kind()), (Some(Effect::Refresh), "service"));
+        assert_eq!(type_keys(&mut screen, "\x04y"), None, "nothing is chosen in an empty list");
         screen.rows = rows(&["web"]);
-        let Some(Effect::Change(change)) = typed(&mut screen, "s13\x7f\ry") else { panic!("no change") };
+        let Some(Effect::Change(change)) = type_keys(&mut screen, "s13\x7f\ry") else { panic!("no change") };
         assert_eq!(change.command(), "smartnode service scale web=1");
-        assert_eq!(typed(&mut screen, ":q\r"), Some(Effect::Quit));
+        assert_eq!(type_keys(&mut screen, ":q\r"), Some(Effect::Quit));
     }
 
     #[test]
-    fn the_choice_stays_in_view_in_a_terminal_of_any_size() {
+    fn selection_stays_visible_at_any_terminal_size() {
         let names: Vec<String> = (0..10_000).map(|number| format!("m{number}")).collect();
         let all = rows(&names.iter().map(String::as_str).collect::<Vec<_>>());
-        let mut screen = Screen { columns: &["name"], rows: all, head: vec!["head".into(); 9], ..Screen::default() };
-        typed(&mut screen, "G");
+        let mut screen = Screen { columns: &["name"], rows: all, header: vec!["head".into(); 9], ..Screen::default() };
+        type_keys(&mut screen, "G");
         let drawn = screen.draw(24, 80);
         assert!(drawn.contains("\u{1b}[7mm9999") && drawn.lines().count() == 24, "{drawn}");
         for size in 0..5 {
@@ -306,13 +307,13 @@ mod tests {
     }
 
     #[test]
-    fn a_log_follows_its_end_and_does_not_command_the_terminal() {
+    fn log_view_follows_the_end_and_strips_escapes() {
         let mut screen = Screen { rows: rows(&["web"]), ..Screen::default() };
-        typed(&mut screen, "l");
+        type_keys(&mut screen, "l");
         screen.lines = (0..50).map(|number| format!("{number}: \u{1b}]0;title\u{7}\u{9b}2J")).collect();
         let drawn = screen.draw(10, 80);
         assert!(drawn.contains("49:  ]0;title  2J") && !drawn.contains("40:"), "{drawn}");
-        typed(&mut screen, "g");
+        type_keys(&mut screen, "g");
         assert!(screen.draw(10, 80).contains("K0: "));
     }
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use smartnode_api::client::{Client, segment};
 use smartnode_api::failure::Class;
 use smartnode_api::limits::API_WAIT_MAX;
-use smartnode_api::types::{Answer, Attachment, HealthCheck, Machine, MachineSpec, OnLoss, Restart, Service};
+use smartnode_api::types::{Attachment, HealthCheck, ItemResponse, Machine, MachineSpec, OnLoss, Restart, Service};
 use smartnode_settings::ALIASES_LABEL;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -19,7 +19,7 @@ use crate::machine::create::{self, MachineFlags};
 use crate::output;
 use crate::session::Session;
 use crate::streams::print_log;
-use crate::terminal::killed;
+use crate::terminal::termination_signal;
 
 /// What runs once.
 #[derive(Debug, Args)]
@@ -45,33 +45,33 @@ pub async fn run(
         let error = CliError::new(Exit::Usage, "run --like gives a program neither a terminal nor input");
         return Err(error.hint("to run it in a machine of the service: smartnode exec -it MACHINE CMD"));
     }
-    let machine = machine_of(session, service).await?;
-    let names_networks = !flags.networks.is_empty();
-    let Some(typed) = create::spec(session, (name, &machine.image), flags, command).await? else { return Ok(0) };
-    let spec = once(machine, &typed, names_networks).map_err(|error| CliError::of(Exit::Failed, &error))?;
+    let machine = service_template(session, service).await?;
+    let has_networks = !flags.networks.is_empty();
+    let Some(overrides) = create::spec(session, (name, &machine.image), flags, command).await? else { return Ok(0) };
+    let spec = one_off_spec(machine, &overrides, has_networks).map_err(|error| CliError::of(Exit::Failed, &error))?;
     let body = json!({ "name": name, "spec": spec });
     session.write_only(Method::POST, &session.tenant_path("machines"), &body).await?;
     match session.global.dry_run {
         true => Ok(0),
-        false if detach => output::one(session.global.output, &name, name, || format!("{name}\n")).map(|()| 0),
-        false => to_its_end(session, name).await,
+        false if detach => output::object(session.global.output, &name, name, || format!("{name}\n")).map(|()| 0),
+        false => run_attached(session, name).await,
     }
 }
 
 /// The spec of the machines of a service: one of the project in this directory, or else of the tenant.
-async fn machine_of(session: &mut Session, service: &str) -> Result<MachineSpec> {
-    let of_project = compose::name_of(service);
-    let planned = of_project.as_ref().ok().cloned().flatten();
+async fn service_template(session: &mut Session, service: &str) -> Result<MachineSpec> {
+    let project_name = compose::service_name(service);
+    let planned = project_name.as_ref().ok().cloned().flatten();
     for name in planned.iter().map(String::as_str).chain([service]) {
         let path = session.tenant_path(&format!("services/{}", segment(name)));
-        match session.client.get::<Answer<Service>>(&path).await {
+        match session.client.get::<ItemResponse<Service>>(&path).await {
             // Names in files may have letters that those in the cluster have not.
             Err(failure) if matches!(failure.class, Class::NotFound | Class::Invalid) => {}
             found => return Ok(found?.item.spec.machine),
         }
     }
     // If the files cannot be read, the service may be in them.
-    let hint = match of_project? {
+    let hint = match project_name? {
         Some(_) => format!("it is in the compose file: smartnode up {service}"),
         None => "smartnode service list".to_owned(),
     };
@@ -80,30 +80,30 @@ async fn machine_of(session: &mut Session, service: &str) -> Result<MachineSpec>
 
 /// The spec of a machine for one run: that of a service's machines with what was typed. The machine gets none of the
 /// service's requests.
-fn once(service: MachineSpec, typed: &MachineSpec, names_networks: bool) -> serde_json::Result<MachineSpec> {
+fn one_off_spec(service: MachineSpec, overrides: &MachineSpec, has_networks: bool) -> serde_json::Result<MachineSpec> {
     let mut labels = service.labels;
     labels.retain(|label, _| ![SERVICE_LABEL, ALIASES_LABEL].contains(&label.as_str()));
-    let networks = match names_networks {
-        true => typed.networks.clone(),
-        false => service.networks.into_iter().map(|place| Attachment { addresses: vec![], ..place }).collect(),
+    let networks = match has_networks {
+        true => overrides.networks.clone(),
+        false => service.networks.into_iter().map(|it| Attachment { addresses: vec![], ..it }).collect(),
     };
     // Arguments of the service's program mean nothing to another one.
-    let command = if typed.entrypoint.is_some() { vec![] } else { service.command };
+    let command = if overrides.entrypoint.is_some() { vec![] } else { service.command };
     let health = HealthCheck { test: vec!["NONE".to_owned()], ..HealthCheck::default() };
-    let (publish, domains, volumes) = (vec![], vec![], common(service.volumes));
-    let own = MachineSpec { command, labels, networks, health, publish, domains, volumes, api: false, ..service };
-    let mut spec = serde_json::to_value(own)?;
-    let usual = serde_json::to_value(MachineSpec::with_image(typed.image.as_str()))?;
-    let Value::Object(typed) = serde_json::to_value(typed)? else {
+    let (publish, domains, volumes) = (vec![], vec![], shared_volumes(service.volumes));
+    let base = MachineSpec { command, labels, networks, health, publish, domains, volumes, api: false, ..service };
+    let mut spec = serde_json::to_value(base)?;
+    let defaults = serde_json::to_value(MachineSpec::with_image(overrides.image.as_str()))?;
+    let Value::Object(overrides) = serde_json::to_value(overrides)? else {
         return serde_json::from_slice(spec.to_string().as_bytes());
     };
-    let is_typed = |(field, value): &(String, Value)| field != "networks" && usual.get(field) != Some(value);
-    for (field, value) in typed.into_iter().filter(is_typed) {
-        let is_whole = field == "command" || field == "entrypoint";
+    let is_set = |(field, value): &(String, Value)| field != "networks" && defaults.get(field) != Some(value);
+    for (field, value) in overrides.into_iter().filter(is_set) {
+        let replaces = field == "command" || field == "entrypoint";
         match (&mut spec[field], value) {
-            (Value::Object(have), Value::Object(more)) => have.extend(more),
-            (Value::Array(have), Value::Array(more)) if !is_whole => have.extend(more),
-            (have, value) => *have = value,
+            (Value::Object(current), Value::Object(extra)) => current.extend(extra),
+            (Value::Array(current), Value::Array(extra)) if !replaces => current.extend(extra),
+            (current, value) => *current = value,
         }
     }
     // If its node dies, the program must not begin once more elsewhere.
@@ -117,48 +117,50 @@ fn once(service: MachineSpec, typed: &MachineSpec, names_networks: bool) -> serd
 /// The volumes of a service that one more machine can use. It gets none of those that each machine has of its own: what
 /// the image has there is on its disk. But inside of another volume there is nothing of the image, so it uses the volume
 /// of the first machine there.
-fn common(volumes: Vec<String>) -> Vec<String> {
+fn shared_volumes(volumes: Vec<String>) -> Vec<String> {
     let mounts: Vec<VolumeMount> = volumes.iter().filter_map(|text| VolumeMount::parse(text)).collect();
-    let is_inside = |own: &VolumeMount| {
-        let is_around = |other: &VolumeMount| Path::new(&own.path).starts_with(&other.path);
-        mounts.iter().any(|other| !other.is_own() && !other.is_disk() && is_around(other))
+    let is_nested = |own: &VolumeMount| {
+        let encloses = |other: &VolumeMount| Path::new(&own.path).starts_with(&other.path);
+        mounts.iter().any(|other| !other.is_per_replica() && !other.is_disk() && encloses(other))
     };
-    let usable = |text: String| match VolumeMount::parse(&text).filter(VolumeMount::is_own) {
-        Some(own) => is_inside(&own).then(|| text.replacen('#', "1", 1)),
+    let usable = |text: String| match VolumeMount::parse(&text).filter(VolumeMount::is_per_replica) {
+        Some(own) => is_nested(&own).then(|| text.replacen('#', "1", 1)),
         None => Some(text),
     };
     volumes.into_iter().filter_map(usable).collect()
 }
 
 /// Prints what the program prints, and deletes the machine after its end, or when this command is interrupted.
-async fn to_its_end(session: &mut Session, name: &str) -> Result<u8> {
+async fn run_attached(session: &mut Session, name: &str) -> Result<u8> {
     let path = session.tenant_path(&format!("machines/{}", segment(name)));
-    let ended = tokio::select! {
+    let result = tokio::select! {
         biased;
-        () = killed() => Err(CliError::new(Exit::Interrupted, format!("interrupted: machine {name} is deleted"))),
-        ended = follow(session, name, &path) => ended,
+        () = termination_signal() => Err(CliError::new(Exit::Interrupted, format!("interrupted: machine {name} is deleted"))),
+        result = follow(session, name, &path) => result,
     };
-    if ended.as_ref().is_err_and(|error| error.exit == Exit::Unreachable) {
-        return ended.map_err(|error| error.hint(format!("the program goes on: smartnode machine logs -f {name}")));
+    if result.as_ref().is_err_and(|error| error.exit == Exit::Unreachable) {
+        return result.map_err(|error| error.hint(format!("the program goes on: smartnode machine logs -f {name}")));
     }
     // The interrupted request may still occupy the connection.
-    if let Err(failure) = session.client.another().send_only(Method::DELETE, &path, &json!({})).await {
+    if let Err(failure) = session.client.duplicate().send_only(Method::DELETE, &path, &json!({})).await {
         CliError::from(failure).hint(format!("smartnode machine delete {name}")).print(session.global.quiet);
     }
-    ended
+    result
 }
 
 /// Prints what the program prints, and returns its exit code.
 async fn follow(session: &mut Session, name: &str, path: &str) -> Result<u8> {
-    let look = format!("smartnode machine inspect {name}");
-    if let Err(error) = session.wait_for::<Answer<Machine>>(&format!("{path}?wait=running"), &look).await {
+    let status_command = format!("smartnode machine inspect {name}");
+    if let Err(error) =
+        session.wait_for::<ItemResponse<Machine>>(&format!("{path}?wait=running"), &status_command).await
+    {
         // A quick program has ended already. Otherwise it cannot start.
-        let seen: Option<Answer<Machine>> = session.client.get(path).await.ok();
-        if seen.is_none_or(|seen| seen.item.status.exit_code.is_none()) {
+        let current: Option<ItemResponse<Machine>> = session.client.get(path).await.ok();
+        if current.is_none_or(|current| current.item.status.exit_code.is_none()) {
             return Err(error);
         }
     }
-    let (mut reader, mut watcher) = (session.client.another(), session.client.another());
+    let (mut reader, mut watcher) = (session.client.duplicate(), session.client.duplicate());
     let log = format!("{path}/logs?follow=true");
     let printing = async {
         // Without its output, the program still has an exit code.
@@ -167,22 +169,22 @@ async fn follow(session: &mut Session, name: &str, path: &str) -> Result<u8> {
         }
         Ok::<(), CliError>(())
     };
-    let ((), machine) = tokio::try_join!(printing, end_of(&mut watcher, path))?;
+    let ((), machine) = tokio::try_join!(printing, wait_for_exit(&mut watcher, path))?;
     let code = machine.status.exit_code.and_then(|code| u8::try_from(code).ok());
     code.ok_or_else(|| CliError::new(Exit::Failed, format!("the program of {name} has ended without an exit code")))
 }
 
 /// Waits until the program has ended. Then the machine is not to run any more, which ends its log.
-async fn end_of(client: &mut Client, path: &str) -> Result<Machine> {
-    let waiting = format!("{path}?wait=stopped&timeout_ms={}", API_WAIT_MAX.as_millis());
-    let ended: Answer<Machine> = loop {
-        match client.get(&waiting).await {
+async fn wait_for_exit(client: &mut Client, path: &str) -> Result<Machine> {
+    let wait_path = format!("{path}?wait=stopped&timeout_ms={}", API_WAIT_MAX.as_millis());
+    let exited: ItemResponse<Machine> = loop {
+        match client.get(&wait_path).await {
             Err(failure) if failure.class == Class::Timeout => {}
-            answer => break answer?,
+            response => break response?,
         }
     };
     client.send_only(Method::POST, &format!("{path}/stop"), &json!({})).await?;
-    Ok(ended.item)
+    Ok(exited.item)
 }
 
 #[cfg(test)]
@@ -190,23 +192,23 @@ mod tests {
     use fabric::ids::Digest;
     use fabric::model::{self, MachineState, ServiceRecord, ServiceSpec};
     use smartnode_api::client::Address;
-    use smartnode_api::fake::{Served, name};
+    use smartnode_api::fake::{TestServer, name};
 
     use super::*;
     use crate::{dispatch, parse};
 
     /// Runs a command line against a fake node with the service `web`.
-    async fn typed(served: &Served, line: &str) -> Result<u8> {
-        let words = ["smartnode", "--quiet", "--tenant", "acme"].into_iter().chain(line.split(' '));
-        let mut cli = parse(words.map(Into::into)).unwrap();
+    async fn run_line(served: &TestServer, line: &str) -> Result<u8> {
+        let args = ["smartnode", "--quiet", "--tenant", "acme"].into_iter().chain(line.split(' '));
+        let mut cli = parse(args.map(Into::into)).unwrap();
         cli.global.admin = Some(Address::Unix(served.socket()));
         let mut session = Session::new(cli.global)?;
         session.client = served.root();
-        dispatch::client(session, cli.command).await
+        dispatch::run_client(session, cli.command).await
     }
 
-    async fn with_service() -> Served {
-        let served = Served::new().await;
+    async fn with_service() -> TestServer {
+        let served = TestServer::new().await;
         let pairs = |pairs: [(&str, &str); 2]| pairs.map(|(key, value)| (key.to_owned(), value.to_owned()));
         let machine = model::MachineSpec {
             command: vec!["/bin/http".into()],
@@ -222,11 +224,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_machine_is_like_those_of_a_service_with_what_was_typed() {
+    async fn one_off_machine_inherits_service_spec_with_overrides() {
         let served = with_service().await;
-        assert_eq!(typed(&served, "run --like none -- true").await.unwrap_err().exit, Exit::NotFound);
-        assert_eq!(typed(&served, "run -it --like web -- sh").await.unwrap_err().exit, Exit::Usage);
-        assert_eq!(typed(&served, "run -d --like web --name one -e B=2 -- /bin/migrate --all").await, Ok(0));
+        assert_eq!(run_line(&served, "run --like none -- true").await.unwrap_err().exit, Exit::NotFound);
+        assert_eq!(run_line(&served, "run -it --like web -- sh").await.unwrap_err().exit, Exit::Usage);
+        assert_eq!(run_line(&served, "run -d --like web --name one -e B=2 -- /bin/migrate --all").await, Ok(0));
         let spec = served.fake.state.lock().unwrap().machines[&name("one")].spec.clone();
         assert_eq!(spec.command, ["/bin/migrate", "--all"]);
         let env: Vec<String> = spec.env.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -236,24 +238,24 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_runs_once_has_no_volume_of_its_own() {
+    fn one_off_machine_gets_no_per_machine_volumes() {
         let volumes = ["code:/app", "modules-#:/app/modules", "data-#:/data", "logs:/logs:ro", "#-old:/application"];
-        let common = common(volumes.map(str::to_owned).to_vec());
+        let common = shared_volumes(volumes.map(str::to_owned).to_vec());
         assert_eq!(common, ["code:/app", "modules-1:/app/modules", "logs:/logs:ro"]);
-        assert_eq!(super::common(vec!["root:/".into(), "data-#:/data".into()]), ["root:/"]);
+        assert_eq!(super::shared_volumes(vec!["root:/".into(), "data-#:/data".into()]), ["root:/"]);
     }
 
     #[tokio::test]
-    async fn the_exit_code_is_the_programs_and_the_machine_is_deleted() {
+    async fn returns_the_exit_code_and_deletes_the_machine() {
         let served = with_service().await;
-        let is_there = || served.fake.state.lock().unwrap().machines.contains_key(&name("one"));
-        let ending = async {
-            while !is_there() {
+        let exists = || served.fake.state.lock().unwrap().machines.contains_key(&name("one"));
+        let exit = async {
+            while !exists() {
                 tokio::task::yield_now().await;
             }
             served.fake.observe("one", MachineState::Exited, Some(3));
         };
-        let (code, ()) = tokio::join!(typed(&served, "run --like web --name one -- /bin/migrate"), ending);
-        assert_eq!((code, is_there()), (Ok(3), false));
+        let (code, ()) = tokio::join!(run_line(&served, "run --like web --name one -- /bin/migrate"), exit);
+        assert_eq!((code, exists()), (Ok(3), false));
     }
 }

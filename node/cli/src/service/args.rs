@@ -95,7 +95,7 @@ pub struct ServiceLogsArgs {
 const CPU_PERCENT: u32 = 60;
 
 /// Parses a word that the API defines, such as a policy.
-fn word<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+fn api_enum<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_json::from_value(Value::String(text.to_owned())).map_err(|error| error.to_string())
 }
 
@@ -118,10 +118,10 @@ pub struct PolicyArgs {
     #[arg(long, value_name = "N")]
     update_parallelism: Option<u32>,
     /// start-first, or stop-first [default: stop-first for machines that are exclusive or have an address of their own]
-    #[arg(long, value_name = "ORDER", value_parser = word::<UpdateOrder>)]
+    #[arg(long, value_name = "ORDER", value_parser = api_enum::<UpdateOrder>)]
     update_order: Option<UpdateOrder>,
     /// When new machines do not get ready: rollback, pause or continue [default: rollback]
-    #[arg(long, value_name = "ACTION", value_parser = word::<OnFailure>)]
+    #[arg(long, value_name = "ACTION", value_parser = api_enum::<OnFailure>)]
     update_failure_action: Option<OnFailure>,
     /// How long a new machine has to stay ready before the next one follows [default: 5s]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
@@ -366,13 +366,13 @@ impl UpdateServiceArgs {
         let named = machine.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
         let machine: Map<String, Value> =
             named.chain(self.fields.into_iter().map(|(name, text)| (name, value(&text)))).collect();
-        let some = |fields: Map<String, Value>| (!fields.is_empty()).then_some(Value::Object(fields));
+        let non_empty = |fields: Map<String, Value>| (!fields.is_empty()).then_some(Value::Object(fields));
         let fields = [
-            ("machine", some(machine)),
+            ("machine", non_empty(machine)),
             ("replicas", self.replicas.map(Value::from)),
             // A fixed number turns the scaling off.
             ("scaling", self.replicas.map(|_| Value::Null).or(self.scaling.scaling().as_ref().map(patch))),
-            ("update", some(self.policy.patch())),
+            ("update", non_empty(self.policy.patch())),
             ("job", self.schedule.map(|schedule| json!({ "schedule": schedule }))),
         ];
         let spec = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
@@ -384,7 +384,7 @@ impl UpdateServiceArgs {
 #[derive(Debug, Args)]
 pub struct ScaleArgs {
     /// Services and their numbers: web=5, or web=2..10 for as many as their load needs
-    #[arg(id = "scale", required = true, value_name = "NAME=N", value_parser = wanted)]
+    #[arg(id = "scale", required = true, value_name = "NAME=N", value_parser = replica_target)]
     pub services: Vec<(String, ReplicaTarget)>,
     /// With a range: what machines are to use on average, in percent of the cores that they are guaranteed [default: 60%]
     #[arg(long, value_name = "PERCENT", value_parser = percent)]
@@ -403,16 +403,16 @@ pub enum ReplicaTarget {
     /// A fixed number.
     Number(u32),
     /// A range, in which the load decides.
-    Between(u32, u32),
+    Range(u32, u32),
 }
 
-fn wanted(text: &str) -> Result<(String, ReplicaTarget), String> {
-    let refused = || format!("{text:?} is not understood: write it as web=5 or web=2..10");
-    let (name, number) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(refused)?;
+fn replica_target(text: &str) -> Result<(String, ReplicaTarget), String> {
+    let invalid = || format!("{text:?} is not understood: write it as web=5 or web=2..10");
+    let (name, number) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(invalid)?;
     let wanted = match (number.parse(), range(number)) {
         (Ok(number), _) => ReplicaTarget::Number(number),
-        (_, Ok((min, max))) => ReplicaTarget::Between(min, max),
-        _ => return Err(refused()),
+        (_, Ok((min, max))) => ReplicaTarget::Range(min, max),
+        _ => return Err(invalid()),
     };
     Ok((name.to_owned(), wanted))
 }
@@ -428,7 +428,7 @@ impl ScaleArgs {
     pub fn body(&self, wanted: ReplicaTarget) -> UpdateService {
         let spec = match wanted {
             ReplicaTarget::Number(replicas) => [("replicas", json!(replicas)), ("scaling", Value::Null)].to_vec(),
-            ReplicaTarget::Between(min, max) => {
+            ReplicaTarget::Range(min, max) => {
                 let scaling = self.metric.scaling((min, max), self.cpu.unwrap_or(CPU_PERCENT), self.requests);
                 [("scaling", patch(&scaling))].to_vec()
             }
@@ -444,18 +444,18 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Parser)]
-    struct Typed {
+    struct TestCli {
         #[command(subcommand)]
         service: ServiceCommand,
     }
 
-    fn typed(line: &[&str]) -> ServiceCommand {
-        Typed::try_parse_from([&["service"][..], line].concat()).unwrap_or_else(|error| panic!("{error}")).service
+    fn parse(line: &[&str]) -> ServiceCommand {
+        TestCli::try_parse_from([&["service"][..], line].concat()).unwrap_or_else(|error| panic!("{error}")).service
     }
 
     #[test]
-    fn a_change_names_what_was_typed_and_nothing_else() {
-        let body = |line: &[&str]| match typed(&[&["update", "web"][..], line].concat()) {
+    fn update_body_contains_only_the_given_flags() {
+        let body = |line: &[&str]| match parse(&[&["update", "web"][..], line].concat()) {
             ServiceCommand::Update(args) => json!(args.body()),
             other => panic!("{other:?}"),
         };
@@ -471,24 +471,24 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_scaled_to_a_number_or_by_its_load() {
-        let ServiceCommand::Scale(args) = typed(&["scale", "web=5", "api=2..10", "--cpu", "70%"]) else { panic!() };
+    fn scale_accepts_a_count_or_a_range() {
+        let ServiceCommand::Scale(args) = parse(&["scale", "web=5", "api=2..10", "--cpu", "70%"]) else { panic!() };
         assert_eq!(args.services[0], ("web".to_owned(), ReplicaTarget::Number(5)));
         assert_eq!(json!(args.body(args.services[0].1)), json!({"spec": {"replicas": 5, "scaling": null}}));
         let scaling = &json!(args.body(args.services[1].1))["spec"]["scaling"];
         assert_eq!((&scaling["min"], &scaling["max"], &scaling["cpu_percent"]), (&json!(2), &json!(10), &json!(70)));
         assert_eq!(scaling.get("requests_per_second"), Some(&Value::Null));
-        let ServiceCommand::Scale(args) = typed(&["scale", "web=2..10", "--requests", "200"]) else { panic!() };
+        let ServiceCommand::Scale(args) = parse(&["scale", "web=2..10", "--requests", "200"]) else { panic!() };
         let scaling = &json!(args.body(args.services[0].1))["spec"]["scaling"];
         assert_eq!((&scaling["requests_per_second"], scaling.get("metric")), (&json!(200), Some(&Value::Null)));
-        let lacks = |line: &[&str]| match typed(&[&["scale"][..], line].concat()) {
+        let lacks = |line: &[&str]| match parse(&[&["scale"][..], line].concat()) {
             ServiceCommand::Scale(args) => args.lacks_range(),
             other => panic!("{other:?}"),
         };
         assert!(lacks(&["web=5", "--requests", "200"]) && lacks(&["web=5", "--cpu", "70%"]));
         assert!(!lacks(&["web=5"]) && !lacks(&["web=5", "api=2..10", "--cpu", "70%"]));
         for bad in ["web", "=5", "web=many", "web=2..", "web=-1"] {
-            assert!(wanted(bad).is_err(), "{bad}");
+            assert!(replica_target(bad).is_err(), "{bad}");
         }
     }
 
@@ -496,19 +496,19 @@ mod tests {
     fn a_metric_needs_a_range() {
         assert!(metric("queue_length").is_err() && metric("queue_length=long").is_err());
         let line = ["scale", "web=2..10", "--metric", "queue_length=0.5"];
-        let ServiceCommand::Scale(args) = typed(&line) else { panic!() };
+        let ServiceCommand::Scale(args) = parse(&line) else { panic!() };
         let metric = json!({"name": "queue_length", "target": 0.5, "path": "/metrics", "port": null});
         assert_eq!(json!(args.body(args.services[0].1))["spec"]["scaling"]["metric"], metric);
         let line = ["update", "web", "--scale", "2..10", "--metric", "queue_length=0.5"];
-        let ServiceCommand::Update(args) = typed(&line) else { panic!() };
+        let ServiceCommand::Update(args) = parse(&line) else { panic!() };
         assert_eq!(json!(args.body())["spec"]["scaling"]["metric"], metric);
         let without_range = ["service", "update", "web", "--metric", "queue_length=0.5"];
-        assert!(Typed::try_parse_from(without_range).unwrap_err().to_string().contains("--scale"));
+        assert!(TestCli::try_parse_from(without_range).unwrap_err().to_string().contains("--scale"));
     }
 
     #[test]
     fn a_job_is_recognised_by_its_flags() {
-        let create = |line: &[&str]| match typed(&[&["create", "x", "--image", "i"][..], line].concat()) {
+        let create = |line: &[&str]| match parse(&[&["create", "x", "--image", "i"][..], line].concat()) {
             ServiceCommand::Create(args) => *args,
             other => panic!("{other:?}"),
         };

@@ -1,19 +1,19 @@
 //! `service logs`: the merged output of all machines of a service.
 
-use smartnode_api::types::{Answer, Service};
+use smartnode_api::types::{ItemResponse, Service};
 use smartnode_settings::error::CliError;
 
 use super::args::ServiceLogsArgs;
 use super::path;
+use crate::merged_logs::{LogSelection, print_logs};
 use crate::session::Session;
-use crate::together::{LogSelection, print_logs};
 
 /// `service logs`.
 pub async fn run(session: &mut Session, args: ServiceLogsArgs) -> Result<(), CliError> {
     let ServiceLogsArgs { name, follow, tail, timestamps } = args;
     let wanted = LogSelection { follow, tail, timestamps, ..LogSelection::default() };
     let machines = async |session: &mut Session| -> Result<Vec<String>, CliError> {
-        let service: Answer<Service> = session.client.get(&path(session, &name, "")).await?;
+        let service: ItemResponse<Service> = session.client.get(&path(session, &name, "")).await?;
         Ok(service.item.machines.into_iter().map(|machine| machine.name).collect())
     };
     print_logs(session, &wanted, machines).await

@@ -10,7 +10,7 @@ use axum::http::Method;
 use clap::ValueEnum;
 use smartnode_api::client::Client;
 use smartnode_api::failure::Class;
-use smartnode_api::types::{BeginLogin, BegunLogin, FinishLogin, LOOPBACK_ADDRESS, LOOPBACK_REDIRECT, LoggedIn};
+use smartnode_api::types::{BeginLogin, FinishLogin, LOOPBACK_ADDRESS, LOOPBACK_REDIRECT, LoginResult, PendingLogin};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
@@ -33,19 +33,19 @@ pub enum Flow {
 
 struct BrowserLogin {
     listener: TcpListener,
-    login: BegunLogin,
+    login: PendingLogin,
 }
 
 fn print(line: &str) {
-    let _ = output::is_taken(anstream::stderr(), line.replace(char::is_control, "") + "\n");
+    let _ = output::try_write(anstream::stderr(), line.replace(char::is_control, "") + "\n");
 }
 
-async fn begin(client: &mut Client, redirect_uri: Option<String>) -> Result<BegunLogin> {
+async fn start_login(client: &mut Client, redirect_uri: Option<String>) -> Result<PendingLogin> {
     Ok(client.send(Method::POST, "/v1/login/begin", &BeginLogin { redirect_uri }).await?)
 }
 
-async fn begin_in_browser(client: &mut Client) -> Result<BrowserLogin> {
-    let login = begin(client, Some(LOOPBACK_REDIRECT.to_owned())).await?;
+async fn start_browser_login(client: &mut Client) -> Result<BrowserLogin> {
+    let login = start_login(client, Some(LOOPBACK_REDIRECT.to_owned())).await?;
     let listener = TcpListener::bind(LOOPBACK_ADDRESS).await.map_err(|error| {
         CliError::new(Exit::Conflict, format!("failed to listen on {LOOPBACK_ADDRESS}: {error}"))
             .hint("stop the other login or program that uses this port")
@@ -54,11 +54,11 @@ async fn begin_in_browser(client: &mut Client) -> Result<BrowserLogin> {
 }
 
 /// Starts the chosen flow, or all that are available. At least one is returned.
-async fn begin_flows(client: &mut Client, flow: Option<Flow>) -> Result<(Option<BrowserLogin>, Option<BegunLogin>)> {
+async fn start_flows(client: &mut Client, flow: Option<Flow>) -> Result<(Option<BrowserLogin>, Option<PendingLogin>)> {
     match flow {
-        Some(Flow::Browser) => Ok((Some(begin_in_browser(client).await?), None)),
-        Some(Flow::Device) => Ok((None, Some(begin(client, None).await?))),
-        None => match (begin_in_browser(client).await, begin(client, None).await) {
+        Some(Flow::Browser) => Ok((Some(start_browser_login(client).await?), None)),
+        Some(Flow::Device) => Ok((None, Some(start_login(client, None).await?))),
+        None => match (start_browser_login(client).await, start_login(client, None).await) {
             (browser, Ok(device)) => Ok((browser.ok().filter(|it| !it.login.redirect_rejected), Some(device))),
             (Ok(browser), Err(_)) => Ok((Some(browser), None)),
             // Version 0.4 rejects the loopback redirect as invalid, so only the other error is useful.
@@ -70,13 +70,13 @@ async fn begin_flows(client: &mut Client, flow: Option<Flow>) -> Result<(Option<
 fn open_browser(url: &str) -> bool {
     // The URL comes from the network, and must not be taken for an option or a file.
     let is_web = url.starts_with("https://") || url.starts_with("http://");
-    ui::browser_program().filter(|_| is_web).is_some_and(|program| {
+    ui::browser_command().filter(|_| is_web).is_some_and(|program| {
         Command::new(program).arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().is_ok()
     })
 }
 
 /// Prints the instructions, the preferred flow first.
-fn prompt(browser: Option<&BegunLogin>, device: Option<&BegunLogin>, is_opened: bool) {
+fn prompt(browser: Option<&PendingLogin>, device: Option<&PendingLogin>, is_opened: bool) {
     if browser.is_some_and(|login| login.redirect_rejected) {
         print(&format!("warning: the provider may reject this login; register {LOOPBACK_REDIRECT} as a redirect URI"));
     }
@@ -93,7 +93,7 @@ fn prompt(browser: Option<&BegunLogin>, device: Option<&BegunLogin>, is_opened: 
 /// Polls until the user has confirmed the code. `outage` holds the last temporary error.
 async fn poll_device(
     client: &mut Client,
-    login: BegunLogin,
+    login: PendingLogin,
     tenant: Option<String>,
     outage: &mut Option<CliError>,
 ) -> Result<String> {
@@ -103,8 +103,8 @@ async fn poll_device(
         sleep(interval).await;
         *outage = None;
         match client.send(Method::POST, "/v1/login/finish", &request).await {
-            Ok(LoggedIn { token: Some(token), .. }) => return Ok(token),
-            Ok(LoggedIn { slow_down, .. }) => interval += SLOW_DOWN * u32::from(slow_down),
+            Ok(LoginResult { token: Some(token), .. }) => return Ok(token),
+            Ok(LoginResult { slow_down, .. }) => interval += SLOW_DOWN * u32::from(slow_down),
             Err(failure) if matches!(failure.class, Class::Unreachable | Class::Busy) => *outage = Some(failure.into()),
             Err(failure) => return Err(failure.into()),
         }
@@ -134,17 +134,18 @@ async fn finish_in_browser(
     };
     let request =
         FinishLogin { verifier: login.verifier, code, redirect_uri: Some(LOOPBACK_REDIRECT.to_owned()), tenant };
-    let LoggedIn { token, .. } = client.send(Method::POST, "/v1/login/finish", &request).await?;
+    let LoginResult { token, .. } = client.send(Method::POST, "/v1/login/finish", &request).await?;
     token.ok_or_else(|| CliError::new(Exit::Denied, "the provider did not complete the login"))
 }
 
 /// Logs the user in at the cluster's provider, and returns an API token.
 pub async fn log_in(client: &mut Client, tenant: Option<String>, flow: Option<Flow>) -> Result<String> {
-    let (browser, device) = begin_flows(client, flow).await?;
+    let (browser, device) = start_flows(client, flow).await?;
     let is_opened = browser.as_ref().is_some_and(|browser| open_browser(&browser.login.url));
     prompt(browser.as_ref().map(|browser| &browser.login), device.as_ref(), is_opened);
     let has_fallback = AtomicBool::new(browser.is_some() && device.is_some());
-    let (in_browser, mut outage) = (finish_in_browser(client.another(), browser, tenant.clone(), &has_fallback), None);
+    let (in_browser, mut outage) =
+        (finish_in_browser(client.duplicate(), browser, tenant.clone(), &has_fallback), None);
     let on_device = async {
         let Some(login) = device else { return pending().await };
         match poll_device(client, login, tenant, &mut outage).await {

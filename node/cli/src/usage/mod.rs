@@ -9,15 +9,15 @@ use clap::{Args, Subcommand};
 use fabric::model::{Meter, month_of, month_text, parse_month};
 use fabric::prices;
 use serde_json::json;
-use smartnode_api::types::{Prices, SetBudget, UsageReport, money};
+use smartnode_api::types::{Prices, SetBudget, UsageReport, format_money};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::files::cannot;
+use super::files::file_error;
 use super::flags::Output;
 use super::output;
 use super::session::Session;
-use super::sink::whose;
+use super::sink::tenant_query;
 
 /// Longest file with prices.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -58,7 +58,7 @@ pub enum BudgetCommand {
     /// Say what the tenant and those below it may spend in a month; alarms begin at 80 % and 100 %
     Set {
         /// In the currency of the prices, such as 50
-        #[arg(value_parser = prices::amount)]
+        #[arg(value_parser = prices::parse_amount)]
         amount: (u64, Option<String>),
         /// Stop their machines when it is used up, until it is raised or the month ends
         #[arg(long)]
@@ -83,7 +83,8 @@ fn month(text: &str) -> Result<String, String> {
 }
 
 async fn report(session: &mut Session, month: Option<String>) -> Result<UsageReport> {
-    let query: Vec<String> = month.map(|month| format!("month={month}")).into_iter().chain([whose(session)]).collect();
+    let query: Vec<String> =
+        month.map(|month| format!("month={month}")).into_iter().chain([tenant_query(session)]).collect();
     Ok(session.client.get(format!("/v1/usage?{}", query.join("&")).trim_end_matches(['?', '&'])).await?)
 }
 
@@ -92,15 +93,15 @@ pub async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
     let report = report(session, args.month).await?;
     if let Some(hours) = report.missing_hours {
         let hours = fabric::human::count(hours as usize, "hour");
-        session.say(&format!("warning: usage is missing for about {hours}: the cluster was restored from a backup"));
+        session.info(&format!("warning: usage is missing for about {hours}: the cluster was restored from a backup"));
     }
     if report.partial {
-        session.say("a node does not answer: its last hours may be missing");
+        session.info("a node does not answer: its last hours may be missing");
     }
     match session.global.output {
         Output::Csv => output::print(&sheets::csv(&report)),
         Output::Focus => output::print(&sheets::focus(&report)?),
-        output => output::one(output, &report, &money(report.cost_micros), || sheets::text(&report)),
+        output => output::object(output, &report, &format_money(report.cost_micros), || sheets::text(&report)),
     }
 }
 
@@ -108,12 +109,12 @@ fn table(prices: &Prices) -> String {
     let price = |meter: Meter| {
         prices
             .price_micros
-            .get(meter.word())
-            .map_or_else(|| "-".to_owned(), |it| format!("{} {}", money(*it), prices.currency))
+            .get(meter.as_str())
+            .map_or_else(|| "-".to_owned(), |it| format!("{} {}", format_money(*it), prices.currency))
     };
     output::table(
         &["meter", "unit", "price"],
-        &Meter::ALL.map(|meter| vec![meter.word().to_owned(), meter.unit().to_owned(), price(meter)]),
+        &Meter::ALL.map(|meter| vec![meter.as_str().to_owned(), meter.unit().to_owned(), price(meter)]),
     )
 }
 
@@ -123,41 +124,47 @@ pub async fn price(session: &mut Session, command: PriceCommand) -> Result<()> {
         PriceCommand::List(args) => report(session, args.month).await?.prices.unwrap_or_default(),
         PriceCommand::Set { prices, file, from } => {
             let lines = match &file {
-                Some(file) => text::read(file, FILE_BYTES_MAX).map_err(|error| cannot("read", file, &error))?,
+                Some(file) => text::read(file, FILE_BYTES_MAX).map_err(|error| file_error("read", file, &error))?,
                 None => prices.join("\n"),
             };
-            let list = prices::list(lines.split(['\r', '\n'])).map_err(|why| CliError::new(Exit::Usage, why))?;
+            let list = prices::parse_list(lines.split(['\r', '\n'])).map_err(|why| CliError::new(Exit::Usage, why))?;
             let list = Prices { currency: list.currency, price_micros: list.price_micros };
             let path = from.map_or_else(|| "/v1/prices".to_owned(), |month| format!("/v1/prices?month={month}"));
             session.write(Method::PUT, &path, &list).await?
         }
     };
-    output::one(session.global.output, &prices, &prices.currency, || table(&prices))
+    output::object(session.global.output, &prices, &prices.currency, || table(&prices))
 }
 
 /// `budget`.
 pub async fn budget(session: &mut Session, command: BudgetCommand) -> Result<()> {
     let (path, tenant) = (session.tenant_path("budget"), session.global.tenant().to_owned());
     match command {
-        BudgetCommand::Set { amount: (budget_micros, named), stop } => {
+        BudgetCommand::Set { amount: (budget_micros, given_currency), stop } => {
             let report = report(session, None).await?;
             let currency = sheets::currency(&report);
-            if let Some(named) = named.filter(|named| !currency.is_empty() && named != currency) {
-                return Err(CliError::new(Exit::Usage, format!("the prices are in {currency}, not in {named}")));
+            if let Some(given_currency) =
+                given_currency.filter(|given_currency| !currency.is_empty() && given_currency != currency)
+            {
+                return Err(CliError::new(
+                    Exit::Usage,
+                    format!("the prices are in {currency}, not in {given_currency}"),
+                ));
             }
             session.write::<_, SetBudget>(Method::PUT, &path, &SetBudget { budget_micros, stop }).await?;
-            session.say_done(&format!("tenant {tenant} may spend {} {currency} a month", money(budget_micros)))
+            session
+                .report_done(&format!("tenant {tenant} may spend {} {currency} a month", format_money(budget_micros)))
         }
         BudgetCommand::List => {
             let report = report(session, None).await?;
             let names: Vec<&str> = report.budgets.iter().map(|budget| &budget.tenant[..]).collect();
-            output::one(session.global.output, &json!({ "items": report.budgets }), &names.join("\n"), || {
+            output::object(session.global.output, &json!({ "items": report.budgets }), &names.join("\n"), || {
                 sheets::budgets(&report)
             })
         }
         BudgetCommand::Delete => {
             session.write_only(Method::DELETE, &path, &json!({})).await?;
-            session.say_done(&format!("tenant {tenant} has no budget any more"))
+            session.report_done(&format!("tenant {tenant} has no budget any more"))
         }
     }
 }

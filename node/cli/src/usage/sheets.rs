@@ -1,7 +1,7 @@
 //! A month's report for people, for spreadsheets, and in the columns of FOCUS 1.2. Pure.
 
 use fabric::model::{month_text, next_month, parse_month};
-use smartnode_api::types::{UsageLine, UsageReport, money};
+use smartnode_api::types::{UsageLine, UsageReport, format_money};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use crate::output;
@@ -38,8 +38,8 @@ pub fn csv(report: &UsageReport) -> String {
             ("meter", line.meter.clone()),
             ("quantity", format!("{:.9}", line.quantity)),
             ("unit", line.unit.clone()),
-            ("price", money(line.price_micros)),
-            ("cost", money(line.cost_micros)),
+            ("price", format_money(line.price_micros)),
+            ("cost", format_money(line.cost_micros)),
             ("currency", currency(report).to_owned()),
         ]
     })
@@ -57,7 +57,7 @@ pub fn focus(report: &UsageReport) -> Result<String> {
     let month = parse_month(&report.month).unwrap_or_default();
     let [start, end] = [month, next_month(month)].map(|month| format!("{}-01T00:00:00Z", month_text(month)));
     Ok(sheet(report, |line| {
-        let (cost, quantity, own) = (money(line.cost_micros), format!("{:.9}", line.quantity), str::to_owned);
+        let (cost, quantity, own) = (format_money(line.cost_micros), format!("{:.9}", line.quantity), str::to_owned);
         let (category, service) = match line.meter.as_str() {
             "disk" | "copies" => ("Storage", "Volumes"),
             "traffic" | "requests" => ("Networking", "Network"),
@@ -82,7 +82,7 @@ pub fn focus(report: &UsageReport) -> Result<String> {
             ("EffectiveCost", cost.clone()),
             ("InvoiceIssuerName", own("smartnode")),
             ("ListCost", cost),
-            ("ListUnitPrice", money(line.price_micros)),
+            ("ListUnitPrice", format_money(line.price_micros)),
             ("PricingQuantity", quantity),
             ("PricingUnit", line.unit.clone()),
             ("ProviderName", own("smartnode")),
@@ -103,7 +103,7 @@ pub fn focus(report: &UsageReport) -> Result<String> {
 
 /// Money in hundredths, as on a bill.
 pub fn rounded(micros: u64) -> String {
-    money(micros.saturating_add(5_000) / 10_000 * 10_000)
+    format_money(micros.saturating_add(5_000) / 10_000 * 10_000)
 }
 
 /// The budgets of a report as a table.
@@ -134,7 +134,7 @@ pub fn text(report: &UsageReport) -> String {
                 it.meter.clone(),
                 quantity,
                 it.unit.clone(),
-                money(it.price_micros),
+                format_money(it.price_micros),
                 format!("{:>10}", rounded(it.cost_micros)),
             ][..columns]
                 .to_vec()
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spreadsheet_finds_no_formula_and_the_year_goes_on() {
+    fn csv_escapes_formulas_and_period_crosses_the_year() {
         let line = UsageLine {
             tenant: "@acme".into(),
             name: "=HYPERLINK(\"x\",1)".into(),

@@ -4,17 +4,17 @@ use axum::http::Method;
 use fabric::human;
 use serde_json::json;
 use smartnode_api::limits::API_LIST_MAX;
-use smartnode_api::types::{Answer, List, RestoreVolume, SNAPSHOT_IN_TRANSIT, Volume};
+use smartnode_api::types::{ItemResponse, List, RestoreVolume, SNAPSHOT_IN_TRANSIT, Volume};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::Instant;
 
-use super::{outside, path, wait_ready};
+use super::{external_location, path, wait_ready};
 use crate::lists::list_all;
 use crate::output;
 use crate::session::Session;
 
 fn deletion_cost(volume: &Volume, snapshots: &[&str], now_ms: u64) -> String {
-    if let Some(location) = outside(volume) {
+    if let Some(location) = external_location(volume) {
         return format!("{} is {location}, whose files stay as they are", volume.name);
     }
     let bytes = human::bytes(volume.used_bytes.unwrap_or(volume.size_bytes));
@@ -36,7 +36,7 @@ fn deletion_cost(volume: &Volume, snapshots: &[&str], now_ms: u64) -> String {
 }
 
 async fn fetch_deletion_cost(session: &mut Session, name: &str) -> Result<String> {
-    let volume: Answer<Volume> = session.client.get(&path(session, name)).await?;
+    let volume: ItemResponse<Volume> = session.client.get(&path(session, name)).await?;
     let all: List<Volume> =
         list_all(session, &session.tenant_path("volumes"), &format!("limit={API_LIST_MAX}")).await?;
     let snapshots = all.items.iter().filter(|other| other.snapshot_of.as_deref() == Some(name));
@@ -54,12 +54,12 @@ pub async fn delete(session: &mut Session, kind: &str, name: &str) -> Result<()>
         Err(error) => return Err(error),
     }
     session.write_only(Method::DELETE, &path(session, name), &json!({})).await?;
-    session.say_done(&format!("{kind} {name} is deleted"))
+    session.report_done(&format!("{kind} {name} is deleted"))
 }
 
 /// Replaces a volume's content with one of its snapshots.
 pub async fn restore_snapshot(session: &mut Session, name: &str, group: Option<bool>) -> Result<()> {
-    let snapshot = session.client.get::<Answer<Volume>>(&path(session, name)).await?.item;
+    let snapshot = session.client.get::<ItemResponse<Volume>>(&path(session, name)).await?.item;
     let Some(volume) = snapshot.snapshot_of else {
         return Err(CliError::new(Exit::Failed, format!("{name} is not a snapshot")).hint("smartnode snapshot list"));
     };
@@ -70,7 +70,7 @@ pub async fn restore_snapshot(session: &mut Session, name: &str, group: Option<b
     session.confirm_cost(&cost, &format!("Restore volume {volume} from {name}"))?;
     let started = request_restore(session, &volume, &RestoreVolume { snapshot: name.to_owned(), group }).await?;
     let restored = wait_restored(session, started).await?;
-    output::one(session.global.output, &restored, &volume, || format!("{volume}\n"))
+    output::object(session.global.output, &restored, &volume, || format!("{volume}\n"))
 }
 
 /// Starts a restore. Repeats the request until `--timeout` while a snapshot is moving to the volume's node.
@@ -86,7 +86,7 @@ pub async fn request_restore(session: &mut Session, volume: &str, body: &Restore
                 if started.elapsed() >= session.global.timeout {
                     return Err(CliError { exit: Exit::Timeout, ..failure.into() });
                 }
-                session.say(&failure.refusal.message);
+                session.info(&failure.refusal.message);
             }
             result => return Ok(result?),
         }

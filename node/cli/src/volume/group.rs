@@ -3,7 +3,7 @@
 use axum::http::Method;
 use fabric::human;
 use serde_json::json;
-use smartnode_api::types::{Answer, RestoreVolume, Volume};
+use smartnode_api::types::{ItemResponse, RestoreVolume, Volume};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::destructive::{request_restore, wait_restored};
@@ -12,7 +12,7 @@ use crate::output;
 use crate::session::Session;
 
 async fn get(session: &mut Session, name: &str) -> Result<Volume, CliError> {
-    Ok(session.client.get::<Answer<Volume>>(&path(session, name)).await?.item)
+    Ok(session.client.get::<ItemResponse<Volume>>(&path(session, name)).await?.item)
 }
 
 async fn group_snapshot(session: &mut Session, name: &str) -> Result<Volume, CliError> {
@@ -33,14 +33,14 @@ pub async fn restore(session: &mut Session, name: String) -> Result<(), CliError
     let cost =
         format!("snapshot {name} was created {age}; restoring it permanently discards all later writes to {list}");
     session.confirm_cost(&cost, &format!("Restore volumes {list}"))?;
-    let named = snapshot.snapshot_of.unwrap_or_default();
-    let started = request_restore(session, &named, &RestoreVolume { snapshot: name, group: Some(true) }).await?;
-    for other in volumes.iter().filter(|volume| **volume != named) {
+    let source = snapshot.snapshot_of.unwrap_or_default();
+    let started = request_restore(session, &source, &RestoreVolume { snapshot: name, group: Some(true) }).await?;
+    for other in volumes.iter().filter(|volume| **volume != source) {
         let volume = get(session, other).await?;
         wait_restored(session, volume).await?;
     }
     let restored = wait_restored(session, started).await?;
-    output::one(session.global.output, &restored, &named, || format!("{}\n", volumes.join("\n")))
+    output::object(session.global.output, &restored, &source, || format!("{}\n", volumes.join("\n")))
 }
 
 pub async fn delete(session: &mut Session, name: &str) -> Result<(), CliError> {
@@ -53,5 +53,5 @@ pub async fn delete(session: &mut Session, name: &str) -> Result<(), CliError> {
     }
     session.client.idempotency_key = key;
     session.write_only(Method::DELETE, &path(session, name), &json!({})).await?;
-    session.say_done(&format!("deleted the snapshots {}", members.join(", ")))
+    session.report_done(&format!("deleted the snapshots {}", members.join(", ")))
 }

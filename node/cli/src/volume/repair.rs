@@ -2,10 +2,10 @@
 
 use axum::http::Method;
 use fabric::human;
-use smartnode_api::types::{Answer, RepairVolume, Volume, VolumeDamage};
+use smartnode_api::types::{ItemResponse, RepairVolume, Volume, VolumeDamage};
 use smartnode_settings::error::{CliError, Exit};
 
-use super::{LOOK, path};
+use super::{POLL_INTERVAL, path};
 use crate::output;
 use crate::session::Session;
 
@@ -27,20 +27,20 @@ fn cost_of_resuming(volume: &Volume, damage: &VolumeDamage, now_ms: u64) -> Stri
 /// Names the cost of a repair, starts it, and waits for it.
 pub(super) async fn run(session: &mut Session, name: &str, accept_damage: bool) -> Result<(), CliError> {
     let path = path(session, name);
-    let volume = session.client.get::<Answer<Volume>>(&path).await?.item;
+    let volume = session.client.get::<ItemResponse<Volume>>(&path).await?.item;
     let cost = match &volume.damage {
         Some(_) if accept_damage => Some(format!("The damaged content of {name} will overwrite its good copies.")),
         damage => damage.as_ref().map(|damage| cost_of_resuming(&volume, damage, output::now_ms())),
     };
-    cost.iter().for_each(|cost| session.say(cost));
+    cost.iter().for_each(|cost| session.info(cost));
     session.confirm(&format!("Repair volume {name}"))?;
     let request = RepairVolume { accept_damage };
     let mut volume: Volume = session.write(Method::POST, &format!("{path}/repair"), &request).await?;
     let timeout = session.global.timeout;
     let repaired = async {
         while !session.global.dry_run && (volume.damage.is_some() || !volume.ready) {
-            tokio::time::sleep(LOOK).await;
-            volume = session.client.get::<Answer<Volume>>(&path).await?.item;
+            tokio::time::sleep(POLL_INTERVAL).await;
+            volume = session.client.get::<ItemResponse<Volume>>(&path).await?.item;
         }
         Ok::<_, CliError>(())
     };
@@ -48,5 +48,5 @@ pub(super) async fn run(session: &mut Session, name: &str, accept_damage: bool) 
         CliError::new(Exit::Timeout, format!("the repair of volume {name} has not finished yet"))
             .hint("smartnode status")
     })??;
-    output::one(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+    output::object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
 }

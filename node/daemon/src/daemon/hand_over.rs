@@ -15,82 +15,83 @@ use raft_store::command::{Command, NodePatch};
 use sd_notify::NotifyState;
 use smartnode_backend::NodeBackend;
 use smartnode_machines::context::Context;
-use smartnode_machines::moving::many;
+use smartnode_machines::migration::batch;
 use smartnode_machines::operations::Progress;
-use smartnode_machines::reconcile::held::HeldGuard;
+use smartnode_machines::reconcile::locks::MachineGuard;
 use smartnode_member::cluster::Cluster;
 use smartnode_runtime::RuntimeError;
-use smartnode_storage::transfer::limits::FLUSH_MAX;
+use smartnode_storage::transfer::limits::FLUSH_TIMEOUT;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::GRACE;
+use super::STOP_GRACE;
 
 /// Time that the daemon requests from systemd, which kills it afterwards unless it requests more. Each step below fits
 /// into it, and so does the end of the daemon.
-const ASKED: Duration = Duration::from_secs(90);
+const STOP_EXTENSION: Duration = Duration::from_secs(90);
 /// Time-out for writing to the ledger that this node takes no new machines.
-const CLOSING: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time-out for all moves with disks. systemd turns the host off by force half an hour after a power-off has begun
 /// (`JobTimeoutSec` of `poweroff.target`), and other services need some of that time.
-const MOVING: Duration = Duration::from_secs(1200);
+const MOVES_TIMEOUT: Duration = Duration::from_secs(1200);
 /// Moves without progress for this long are given up. Their destinations may have to write much to slow disks.
-const STANDSTILL: Duration = FLUSH_MAX;
+const STALL_TIMEOUT: Duration = FLUSH_TIMEOUT;
 /// Pause between two checks for progress.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Reading this many bytes counts as progress.
-const READ_BYTES: u64 = 1 << 20;
+const PROGRESS_BYTES: u64 = 1 << 20;
 /// Time-out for stopping the remaining machines, which may take their whole grace period, and releasing them.
-const ENDING: Duration = Duration::from_secs(18);
+const STOP_TIMEOUT: Duration = Duration::from_secs(18);
 /// Time-out for an action that is under way on a machine, such as its start.
-const ACTION: Duration = Duration::from_secs(3);
+const ACTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time-out for a caretaker to find another node for a machine. This node waits for that, since it may be the caretaker.
-const PLACING: Duration = Duration::from_secs(2);
+const PLACE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Moves at the same time: several, so that one large disk does not hold up the others.
 const MOVES_MAX: usize = 4;
 /// Maximum number of tries to move a machine.
 const TRIES_MAX: usize = 4;
 /// Pause between two of these tries.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Machines that are stopped at the same time.
-const ENDS_MAX: usize = 64;
+const STOPS_MAX: usize = 64;
 /// Pause between two tries to take new machines again.
-const REOPEN: Duration = Duration::from_secs(2);
+const REOPEN_RETRY: Duration = Duration::from_secs(2);
 
 /// Whether the node has closed itself when its host was powered off.
-fn has_closed_itself(node: &NodeRecord) -> bool {
+fn is_self_drained(node: &NodeRecord) -> bool {
     node.draining && !node.cordoned
 }
 
 /// From now on, the reconciler leaves the machines of this node as they are. If the daemon was started by hand, a host
 /// that goes down ends the machines together with it, and would have to wait for each one that is started again.
 pub fn hold_all(context: &Context) {
-    for machine in machines(&context.cluster) {
-        context.held.take_for_move(machine.id).into_iter().for_each(HeldGuard::keep);
+    for machine in local_machines(&context.cluster) {
+        context.locks.lock_for_move(machine.id).into_iter().for_each(MachineGuard::leak);
     }
 }
 
 /// Asks systemd to wait for this daemon.
-fn ask_for_time() {
-    let _ = sd_notify::notify(&[NotifyState::ExtendTimeoutUsec(ASKED.as_micros() as u32)]);
+fn extend_stop_timeout() {
+    let _ = sd_notify::notify(&[NotifyState::ExtendTimeoutUsec(STOP_EXTENSION.as_micros() as u32)]);
 }
 
 /// Hands over as many machines as possible, and stops all others.
 pub async fn hand_over(context: &Context, backend: &NodeBackend, reopening: Reopening) {
-    ask_for_time();
+    extend_stop_timeout();
     let cluster = &context.cluster;
-    let closed = timeout(CLOSING, close(cluster, reopening)).await;
+    let closed = timeout(CLOSE_TIMEOUT, close(cluster, reopening)).await;
     let is_closed = matches!(closed, Ok(Ok(())));
     if is_closed {
         move_away(context, backend).await;
     } else {
         tracing::warn!("the host powers off, and no leader can be reached: machines are not handed over");
     }
-    ask_for_time();
-    let mut left = machines(cluster);
-    left.retain(|machine| machine.desired == Desired::Running);
-    let ends = stream::iter(left).for_each_concurrent(ENDS_MAX, |machine| end(context, backend, machine, is_closed));
-    if timeout(ENDING, ends).await.is_err() {
+    extend_stop_timeout();
+    let mut remaining = local_machines(cluster);
+    remaining.retain(|machine| machine.desired == Desired::Running);
+    let stops = stream::iter(remaining)
+        .for_each_concurrent(STOPS_MAX, |machine| stop_and_release(context, backend, machine, is_closed));
+    if timeout(STOP_TIMEOUT, stops).await.is_err() {
         tracing::warn!("some machines end with the host");
     }
 }
@@ -118,16 +119,16 @@ pub struct Reopening(AbortOnDropHandle<()>);
 
 /// Takes new machines again after a power-off. The task ends when that is settled, or the node stops.
 pub fn reopen(cluster: Cluster) -> Reopening {
-    Reopening(AbortOnDropHandle::new(tokio::spawn(keep_trying_to_reopen(cluster))))
+    Reopening(AbortOnDropHandle::new(tokio::spawn(reopen_with_retries(cluster))))
 }
 
-async fn keep_trying_to_reopen(cluster: Cluster) {
+async fn reopen_with_retries(cluster: Cluster) {
     while let Err(refusal) = try_reopen(&cluster).await {
         tracing::debug!(reason = %refusal, "whether this node takes new machines is not settled yet");
         tokio::select! {
             biased;
             () = cluster.shutdown.cancelled() => return,
-            () = tokio::time::sleep(REOPEN) => {}
+            () = tokio::time::sleep(REOPEN_RETRY) => {}
         }
     }
 }
@@ -135,7 +136,7 @@ async fn keep_trying_to_reopen(cluster: Cluster) {
 async fn try_reopen(cluster: &Cluster) -> Result<(), Refusal> {
     // A replica from before the restart may lack this node's last write.
     cluster.ledger.linearizable().await?;
-    if cluster.ledger.read(|state| state.nodes.get(&cluster.me).is_some_and(has_closed_itself)) {
+    if cluster.ledger.read(|state| state.nodes.get(&cluster.me).is_some_and(is_self_drained)) {
         set_draining(cluster, false).await?;
         tracing::info!("back after a power-off: this node takes new machines again");
     }
@@ -143,32 +144,32 @@ async fn try_reopen(cluster: &Cluster) -> Result<(), Refusal> {
 }
 
 /// The machines of this node.
-fn machines(cluster: &Cluster) -> Vec<MachineRecord> {
+fn local_machines(cluster: &Cluster) -> Vec<MachineRecord> {
     cluster.ledger.read(|state| state.machines_on(cluster.me).cloned().collect())
 }
 
 /// Decides how long moves may go on: while they make progress, and at most [`MOVING`].
 #[derive(Debug, Default)]
-struct Patience {
+struct StallDetector {
     /// A measure of progress, which only grows.
-    seen: u64,
+    progress: u64,
     /// Time of the last progress, since the beginning.
     at: Duration,
 }
 
-impl Patience {
-    fn is_over(&mut self, now: Duration, seen: u64) -> bool {
-        if seen != self.seen {
-            *self = Patience { seen, at: now };
+impl StallDetector {
+    fn is_expired(&mut self, now: Duration, progress: u64) -> bool {
+        if progress != self.progress {
+            *self = StallDetector { progress, at: now };
         }
-        now >= MOVING || now.saturating_sub(self.at) >= STANDSTILL
+        now >= MOVES_TIMEOUT || now.saturating_sub(self.at) >= STALL_TIMEOUT
     }
 }
 
 /// Bytes that this daemon has read so far. Moves read disks to find out what to send, and to send it.
 fn read_bytes() -> u64 {
-    let told = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
-    let bytes = told.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok());
+    let stats = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
+    let bytes = stats.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok());
     bytes.unwrap_or_default()
 }
 
@@ -176,14 +177,14 @@ fn read_bytes() -> u64 {
 async fn wait_for(moves: impl Future<Output = ()>, context: &Context) -> bool {
     let steps = context.operations.watch();
     // Moves of small disks read little, so their steps count, too.
-    let seen = || read_bytes() / READ_BYTES + *steps.borrow();
+    let progress = || read_bytes() / PROGRESS_BYTES + *steps.borrow();
     let mut moves = pin!(moves);
-    let (begun, mut patience) = (Instant::now(), Patience::default());
-    while timeout(LOOK, &mut moves).await.is_err() {
-        if patience.is_over(begun.elapsed(), seen()) {
+    let (start, mut detector) = (Instant::now(), StallDetector::default());
+    while timeout(POLL_INTERVAL, &mut moves).await.is_err() {
+        if detector.is_expired(start.elapsed(), progress()) {
             return false;
         }
-        ask_for_time();
+        extend_stop_timeout();
     }
     true
 }
@@ -192,7 +193,7 @@ async fn wait_for(moves: impl Future<Output = ()>, context: &Context) -> bool {
 /// one can wait for this host.
 async fn move_away(context: &Context, backend: &NodeBackend) {
     let cluster = &context.cluster;
-    let mut all = machines(cluster);
+    let mut all = local_machines(cluster);
     all.sort_by_key(|machine| machine.desired != Desired::Running);
     tracing::info!("the host powers off: handing over {}", human::count(all.len(), "machine"));
     let progress = match context.operations.begin("drain", None, cluster.name.as_str()) {
@@ -200,8 +201,8 @@ async fn move_away(context: &Context, backend: &NodeBackend) {
         Err(refusal) => return tracing::warn!(reason = %refusal, "no disks are handed over"),
     };
     // One of those that share volumes takes the others along.
-    let parties = cluster.ledger.read(|state| many::parties(state, all.iter()));
-    let first = parties.into_iter().filter_map(|party| party.into_iter().next());
+    let groups = cluster.ledger.read(|state| batch::move_groups(state, all.iter()));
+    let first = groups.into_iter().filter_map(|group| group.into_iter().next());
     let moves = stream::iter(first).for_each_concurrent(MOVES_MAX, |machine| move_one(backend, &progress, machine));
     let moved = wait_for(moves, context).await;
     match moved {
@@ -218,23 +219,23 @@ async fn move_one(backend: &NodeBackend, progress: &Progress, machine: MachineRe
             Ok(()) => return tracing::info!(machine = %machine.name, "handed over with its disk"),
             Err(refusal) => tracing::warn!(machine = %machine.name, reason = %refusal, "not handed over with its disk"),
         }
-        if !backend.has_room_elsewhere(&machine).await {
+        if !backend.fits_elsewhere(&machine).await {
             return;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Stops a machine that is still here, so that its program can save its data. Then releases it if another node can
 /// start it without its disk.
-async fn end(context: &Context, backend: &NodeBackend, machine: MachineRecord, is_closed: bool) {
+async fn stop_and_release(context: &Context, backend: &NodeBackend, machine: MachineRecord, is_closed: bool) {
     let (name, cluster) = (&machine.name, &context.cluster);
     let Some(placement) = machine.placement else { return };
     // None while a move has the machine: the ledger decides how that ends.
-    let Some(held) = context.held.wait_for_move(machine.id, ACTION).await else { return };
+    let Some(held) = context.locks.wait_for_move(machine.id, ACTION_TIMEOUT).await else { return };
     // The reconciler does not start it here again.
-    held.keep();
-    match context.hosting.runtime.stop(machine.id, GRACE).await {
+    held.leak();
+    match context.hosting.runtime.stop(machine.id, STOP_GRACE).await {
         Ok(()) | Err(RuntimeError::NotFound(_)) => {}
         Err(error) => return tracing::error!(machine = %name, %error, "it ends with the host"),
     }
@@ -242,24 +243,24 @@ async fn end(context: &Context, backend: &NodeBackend, machine: MachineRecord, i
     // volumes. If there is none, they need this host's disk.
     let options = &machine.spec.options;
     let waits = options.on_loss == OnLoss::Wait || !options.volumes.is_empty();
-    if !is_closed || waits || !backend.has_room_elsewhere(&machine).await {
+    if !is_closed || waits || !backend.fits_elsewhere(&machine).await {
         return tracing::info!(machine = %name, "ended: it waits for this host, which has its disk");
     }
     match cluster.submit(Command::Release { machine: machine.id, epoch: placement.epoch }).await {
         Ok(_) => {
             tracing::info!(machine = %name, "given up: another node starts it without its disk");
-            let _ = timeout(PLACING, placed(cluster, machine.id)).await;
+            let _ = timeout(PLACE_TIMEOUT, wait_until_placed(cluster, machine.id)).await;
         }
         Err(refusal) => tracing::warn!(machine = %name, reason = %refusal, "not given up"),
     }
 }
 
 /// Returns when a released machine has another node.
-async fn placed(cluster: &Cluster, machine: MachineId) {
+async fn wait_until_placed(cluster: &Cluster, machine: MachineId) {
     let mut changed = cluster.ledger.changed();
-    let is_homeless =
+    let is_unplaced =
         || cluster.ledger.read(|state| state.machines.get(&machine).is_some_and(|record| record.placement.is_none()));
-    while is_homeless() && changed.changed().await.is_ok() {}
+    while is_unplaced() && changed.changed().await.is_ok() {}
 }
 
 #[cfg(test)]
@@ -270,30 +271,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_reopens_itself_and_leaves_an_operators_cordon_and_drain() {
+    fn node_undoes_only_its_own_drain() {
         let key = (NodeId([1; 32]), [0; 32]);
-        let made = NodeRecord::new(key, "n1".parse().unwrap(), Role::Voter);
-        let node = |cordoned, draining| NodeRecord { cordoned, draining, ..made.clone() };
+        let base = NodeRecord::new(key, "n1".parse().unwrap(), Role::Voter);
+        let node = |cordoned, draining| NodeRecord { cordoned, draining, ..base.clone() };
         let closed = [(false, false), (true, false), (true, true), (false, true)];
         assert_eq!(
-            closed.map(|(cordoned, draining)| has_closed_itself(&node(cordoned, draining))),
+            closed.map(|(cordoned, draining)| is_self_drained(&node(cordoned, draining))),
             [false, false, false, true]
         );
     }
 
     #[test]
-    fn the_steps_fit_into_what_systemd_is_told() {
-        assert!(CLOSING + LOOK < ASKED && ENDING < ASKED);
-        assert!(ACTION + GRACE < ENDING);
+    fn steps_fit_within_the_systemd_extension() {
+        assert!(CLOSE_TIMEOUT + POLL_INTERVAL < STOP_EXTENSION && STOP_TIMEOUT < STOP_EXTENSION);
+        assert!(ACTION_TIMEOUT + STOP_GRACE < STOP_TIMEOUT);
     }
 
     #[test]
-    fn moves_are_waited_for_while_they_get_on() {
-        let mut slow = Patience::default();
-        assert!((1..12).all(|step| !slow.is_over(step as u32 * MOVING / 12, step)), "a little more each time");
-        assert!(slow.is_over(MOVING, 12), "systemd waits no longer");
-        let mut stuck = Patience::default();
-        assert!(!stuck.is_over(LOOK, 7) && !stuck.is_over(STANDSTILL, 7) && stuck.is_over(LOOK + STANDSTILL, 7));
+    fn moves_continue_while_making_progress() {
+        let mut slow = StallDetector::default();
+        assert!(
+            (1..12).all(|step| !slow.is_expired(step as u32 * MOVES_TIMEOUT / 12, step)),
+            "a little more each time"
+        );
+        assert!(slow.is_expired(MOVES_TIMEOUT, 12), "systemd waits no longer");
+        let mut stuck = StallDetector::default();
+        assert!(
+            !stuck.is_expired(POLL_INTERVAL, 7)
+                && !stuck.is_expired(STALL_TIMEOUT, 7)
+                && stuck.is_expired(POLL_INTERVAL + STALL_TIMEOUT, 7)
+        );
         assert!(read_bytes() > 0);
     }
 }

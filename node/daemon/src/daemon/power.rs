@@ -3,13 +3,13 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use fabric::programs;
+use fabric::binaries;
 use tokio::process::Command;
 use tokio::time::timeout;
 
 /// Time-out for the answer of systemd, which is slow on hosts that go down. Without an answer the daemon stops as if
 /// its host stayed up.
-const PATIENCE: Duration = Duration::from_secs(15);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The part of the host that stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,10 +24,10 @@ pub enum Shutdown {
 
 /// Asks systemd for its jobs. Without systemd, only the daemon stops.
 pub async fn reason() -> Shutdown {
-    let mut command = Command::new(programs::find("systemctl"));
+    let mut command = Command::new(binaries::find("systemctl"));
     command.args(["list-jobs", "--full", "--no-legend", "--no-pager"]).stdin(Stdio::null()).kill_on_drop(true);
-    match timeout(PATIENCE, command.output()).await {
-        Ok(Ok(output)) => why(&String::from_utf8_lossy(&output.stdout)),
+    match timeout(QUERY_TIMEOUT, command.output()).await {
+        Ok(Ok(output)) => parse_jobs(&String::from_utf8_lossy(&output.stdout)),
         Ok(Err(_)) => Shutdown::Daemon,
         Err(_) => {
             tracing::warn!("systemd does not say whether this host goes down");
@@ -38,10 +38,10 @@ pub async fn reason() -> Shutdown {
 
 /// Reads the output of `systemctl list-jobs`: a line for each job, with its number, unit, type and state. While the
 /// host goes down, the start of its target, such as `reboot.target`, waits until all services have stopped.
-fn why(jobs: &str) -> Shutdown {
+fn parse_jobs(jobs: &str) -> Shutdown {
     let mut started = jobs.lines().filter_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        words.get(2).is_some_and(|kind| *kind == "start").then(|| words[1])
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        fields.get(2).is_some_and(|kind| *kind == "start").then(|| fields[1])
     });
     let reason = started.find_map(|unit| match unit {
         "reboot.target" | "kexec.target" | "soft-reboot.target" => Some(Shutdown::Reboot),
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     /// Jobs of a host that goes down to `target`.
-    fn going_down_to(target: &str) -> String {
+    fn shutdown_jobs(target: &str) -> String {
         format!(
             "287 local-fs.target             stop  waiting
 306 user.slice                  stop  waiting
@@ -70,17 +70,17 @@ mod tests {
     }
 
     #[test]
-    fn the_target_that_waits_says_where_the_host_goes() {
+    fn pending_target_distinguishes_reboot_from_power_off() {
         for target in ["reboot.target", "kexec.target", "soft-reboot.target"] {
-            assert_eq!(why(&going_down_to(target)), Shutdown::Reboot, "{target}");
+            assert_eq!(parse_jobs(&shutdown_jobs(target)), Shutdown::Reboot, "{target}");
         }
         for target in ["poweroff.target", "halt.target", "exit.target"] {
-            assert_eq!(why(&going_down_to(target)), Shutdown::PowerOff, "{target}");
+            assert_eq!(parse_jobs(&shutdown_jobs(target)), Shutdown::PowerOff, "{target}");
         }
     }
 
     #[test]
-    fn a_host_that_stays_up_has_jobs_too() {
+    fn unrelated_jobs_do_not_indicate_host_shutdown() {
         for jobs in [
             "",
             "No jobs running.\n",
@@ -90,7 +90,7 @@ mod tests {
             "1734 reboot.target stop waiting\n",
             "a line\n",
         ] {
-            assert_eq!(why(jobs), Shutdown::Daemon, "{jobs:?}");
+            assert_eq!(parse_jobs(jobs), Shutdown::Daemon, "{jobs:?}");
         }
     }
 }

@@ -9,56 +9,56 @@ use smartnode_api::direct::Method;
 use smartnode_api::types::{CreateVolume, MachineSpec};
 
 use super::service::Service;
-use crate::Job;
+use crate::DeployJob;
 
 /// Mount point of the volume.
-const PLACE: &str = "/data";
+const MOUNT_POINT: &str = "/data";
 /// Replicas of the volume on other nodes.
 const COPIES: u32 = 1;
 /// The flag, followed by a schedule, with which the app's process calls `scheduled` itself.
-const CRON: &str = "--cron";
+const CRON_FLAG: &str = "--cron";
 
-fn volume(app: &str) -> String {
+fn volume_name(app: &str) -> String {
     format!("{app}-db")
 }
 
 /// The volume and its mount point, as in the spec of a machine.
 pub fn mount(app: &str) -> String {
-    format!("{}:{PLACE}", volume(app))
+    format!("{}:{MOUNT_POINT}", volume_name(app))
 }
 
 /// Whether an app has a database.
-pub fn is_there(app: &Service) -> bool {
+pub fn is_enabled(app: &Service) -> bool {
     app.spec.machine.volumes.contains(&mount(&app.name))
 }
 
 /// The arguments of an app's process with those for a database and these schedules, in place of any that it has.
 pub fn with_flags(mut command: Vec<String>, schedules: &[String]) -> Vec<String> {
     command.truncate(command.iter().position(|word| word == "--db").unwrap_or(command.len()));
-    command.extend(["--db".to_owned(), format!("{PLACE}/app.sqlite")]);
-    command.extend(schedules.iter().flat_map(|schedule| [CRON.to_owned(), schedule.clone()]));
+    command.extend(["--db".to_owned(), format!("{MOUNT_POINT}/app.sqlite")]);
+    command.extend(schedules.iter().flat_map(|schedule| [CRON_FLAG.to_owned(), schedule.clone()]));
     command
 }
 
 /// The schedules in the arguments of such a process.
 pub fn schedules(machine: &MachineSpec) -> Vec<String> {
-    let told = machine.command.windows(2).filter(|words| words[0] == CRON);
-    told.map(|words| words[1].clone()).collect()
+    let cron_args = machine.command.windows(2).filter(|pair| pair[0] == CRON_FLAG);
+    cron_args.map(|pair| pair[1].clone()).collect()
 }
 
 /// Creates the volume, unless it exists.
-pub async fn make(job: &Job<'_>, app: &str) -> Result<()> {
-    let volume = volume(app);
+pub async fn ensure_volume(job: &DeployJob<'_>, app: &str) -> Result<()> {
+    let volume = volume_name(app);
     if job.find::<Value>("volumes", &volume).await?.is_some() {
         return Ok(());
     }
-    let copies = if job.site.nodes() > 1 { COPIES } else { 0 };
+    let copies = if job.context.node_count() > 1 { COPIES } else { 0 };
     if copies == 0 {
-        job.say(format!(
+        job.note(format!(
             "the database has no copy on another node, since there is none: later, smartnode volume copies {volume} {COPIES}"
         ));
     }
-    job.write(Method::POST, &job.all("volumes"), &CreateVolume { copies, ..CreateVolume::named(volume) }).await
+    job.write(Method::POST, &job.list_path("volumes"), &CreateVolume { copies, ..CreateVolume::named(volume) }).await
 }
 
 #[cfg(test)]
@@ -66,10 +66,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_app_is_told_of_its_file_and_its_schedules() {
-        let told = ["0 3 * * *", "@hourly"].map(str::to_owned);
-        let command = with_flags(with_flags(vec!["app-server".into()], &["@daily".into()]), &told);
+    fn command_has_database_and_schedule_flags() {
+        let expected = ["0 3 * * *", "@hourly"].map(str::to_owned);
+        let command = with_flags(with_flags(vec!["app-server".into()], &["@daily".into()]), &expected);
         assert_eq!(command, ["app-server", "--db", "/data/app.sqlite", "--cron", "0 3 * * *", "--cron", "@hourly"]);
-        assert_eq!(schedules(&MachineSpec { command, ..MachineSpec::with_image("app-shop-1") }), told);
+        assert_eq!(schedules(&MachineSpec { command, ..MachineSpec::with_image("app-shop-1") }), expected);
     }
 }

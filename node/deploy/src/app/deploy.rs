@@ -10,16 +10,17 @@ use serde_json::{Value, json};
 use smartnode_api::backend::Result;
 use smartnode_api::failure::{Class, Failure};
 use smartnode_api::types::{
-    APP_VARIABLE, AppCode, AppInstances, AppLimits, AppSettings, MachineSpec, Publish, PutApp, Share, parse_chunks,
+    APP_VARIABLE_PREFIX, AppCode, AppInstances, AppLimits, AppSettings, MachineSpec, Publish, PutApp, Share,
+    parse_chunks,
 };
 
-use super::rollout::{create, free_port, is_begun, patch, settle};
+use super::rollout::{create, free_port, is_started, patch, wait_ready};
 use super::service::{LABEL, PORT, Service, existing, find, image, versions};
 use super::{database, previews, schedules, secrets};
-use crate::{ImageFile, Job, LEVEL};
+use crate::{DEPLOY_LEVEL, DeployJob, ImageFile};
 
 /// Default for the maximum of instances.
-const INSTANCES_MAX: u32 = 10;
+const DEFAULT_INSTANCES_MAX: u32 = 10;
 /// Target of the autoscaling, in percent of the tenth of a core that each instance is guaranteed: instances use half a
 /// core on average. An engine uses one core at most.
 const CPU_PERCENT: u32 = 500;
@@ -30,13 +31,13 @@ const VERSIONS_KEPT: usize = 10;
 /// Bytes of all modules together, as the engine takes them.
 const MODULES_BYTES_MAX: usize = 8 << 20;
 /// Memory besides that of the app: for the engine, and for an app that ends while its successor starts.
-const PROGRAM_BYTES: u64 = 64 << 20;
+const OVERHEAD_BYTES: u64 = 64 << 20;
 /// The same for another engine than the node's.
 const ENGINE_BYTES: u64 = 512 << 20;
 /// Other engines.
-const ENGINES: [&str; 3] = ["workerd", "deno", "bun"];
+const EXTERNAL_ENGINES: [&str; 3] = ["workerd", "deno", "bun"];
 /// The directory of their programs in an image.
-const ENGINE_PLACE: &str = "/opt/engine";
+const ENGINE_DIR: &str = "/opt/engine";
 
 /// The order for a new version.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -51,8 +52,8 @@ pub struct Deploy {
     asks_others: bool,
 }
 
-fn invalid(field: &str, value: impl ToString, words: impl Into<String>, hint: &str) -> Failure {
-    Refusal::new(codes::INVALID, words).field(field, value).hint(hint).into()
+fn invalid(field: &str, value: impl ToString, message: impl Into<String>, hint: &str) -> Failure {
+    Refusal::new(codes::INVALID, message).field(field, value).hint(hint).into()
 }
 
 /// Refuses an app that could not work.
@@ -72,21 +73,21 @@ fn check(name: &str, PutApp { code, settings, .. }: &PutApp, before: Option<&Ser
     }
     let bytes: usize = modules.values().map(String::len).sum();
     if bytes > MODULES_BYTES_MAX {
-        let words = format!("the modules have {}, and may have 8 MiB", human::bytes(bytes as u64));
-        return Err(Failure::new("too-large", words).hint("keep data in env.KV or env.DB"));
+        let message = format!("the modules have {}, and may have 8 MiB", human::bytes(bytes as u64));
+        return Err(Failure::new("too-large", message).hint("keep data in env.KV or env.DB"));
     }
     schedules::check(&settings.schedules)?;
     if !settings.schedules.is_empty() && !modules.values().any(|source| source.contains("scheduled")) {
-        let words = "the app has no function scheduled, which --cron would have called";
-        return Err(invalid("schedules", &settings.schedules[0], words, "export it beside fetch"));
+        let message = "the app has no function scheduled, which --cron would have called";
+        return Err(invalid("schedules", &settings.schedules[0], message, "export it beside fetch"));
     }
-    if let Some(engine) = settings.engine.as_ref().filter(|engine| !ENGINES.contains(&engine.name.as_str())) {
-        return Err(Failure::invalid("engine", &engine.name, ENGINES.join(", ")));
+    if let Some(engine) = settings.engine.as_ref().filter(|engine| !EXTERNAL_ENGINES.contains(&engine.name.as_str())) {
+        return Err(Failure::invalid("engine", &engine.name, EXTERNAL_ENGINES.join(", ")));
     }
-    if settings.db || before.is_some_and(database::is_there) {
+    if settings.db || before.is_some_and(database::is_enabled) {
         if let Some(instances) = settings.instances.filter(|instances| (instances.min, instances.max) != (1, 1)) {
-            let words = "an app with a database has one instance, which alone writes to it";
-            return Err(invalid("instances", instances.max, words, "leave --instances out"));
+            let message = "an app with a database has one instance, which alone writes to it";
+            return Err(invalid("instances", instances.max, message, "leave --instances out"));
         }
         if let Some(engine) = &settings.engine {
             return Err(invalid("engine", &engine.name, "env.DB needs the embedded engine", "leave --engine out"));
@@ -96,16 +97,16 @@ fn check(name: &str, PutApp { code, settings, .. }: &PutApp, before: Option<&Ser
 }
 
 /// Whether an app, or one of its packages, calls `fetch`. Its own function of this name is no call.
-fn asks_others(source: &str) -> bool {
+fn source_calls_fetch(source: &str) -> bool {
     ["await fetch(", "return fetch(", "= fetch(", "=> fetch(", "(fetch("].iter().any(|call| source.contains(call))
 }
 
 /// The path of the packed modules in the images of an app. All its versions have the same, so that a rollback changes the
 /// image alone.
-fn place(name: &str, before: Option<&Service>) -> String {
+fn modules_path(name: &str, before: Option<&Service>) -> String {
     let command = before.map_or(&[][..], |app| &app.spec.machine.command);
-    let known = command.windows(2).find(|words| words[0] == "--packed").map(|words| words[1].clone());
-    known.unwrap_or_else(|| format!("/var/cache/smartnode/apps/{name}/app.json"))
+    let current = command.windows(2).find(|pair| pair[0] == "--packed").map(|pair| pair[1].clone());
+    current.unwrap_or_else(|| format!("/var/cache/smartnode/apps/{name}/app.json"))
 }
 
 /// Routes a domain without a port to the app's port. Invalid domains are left for the service's validation.
@@ -117,70 +118,77 @@ fn with_app_port(text: &str) -> String {
 }
 
 /// The number of instances, as fields of a service's spec.
-fn scale(AppInstances { min, max }: AppInstances) -> [(&'static str, Value); 2] {
+fn scaling_fields(AppInstances { min, max }: AppInstances) -> [(&'static str, Value); 2] {
     let scaling = json!({ "min": min, "max": max, "cpu_percent": CPU_PERCENT });
     [("replicas", min.max(1).into()), ("scaling", if min == max { Value::Null } else { scaling })]
 }
 
 impl Deploy {
     /// Checks a request. `last` is the highest version that an earlier order may still bring about.
-    pub(super) async fn of(job: &Job<'_>, name: &str, asked: PutApp, last: u32, is_dry: bool) -> Result<(Self, bool)> {
-        let before = if asked.preview { Some(existing(job, name).await?) } else { find(job, name).await? };
-        check(name, &asked, before.as_ref())?;
-        before.iter().filter(|_| asked.preview).try_for_each(previews::check)?;
-        let PutApp { code, settings, preview } = asked;
+    pub(super) async fn prepare(
+        job: &DeployJob<'_>,
+        name: &str,
+        request: PutApp,
+        last: u32,
+        dry_run: bool,
+    ) -> Result<(Self, bool)> {
+        let before = if request.preview { Some(existing(job, name).await?) } else { find(job, name).await? };
+        check(name, &request, before.as_ref())?;
+        before.iter().filter(|_| request.preview).try_for_each(previews::check)?;
+        let PutApp { code, settings, preview } = request;
         settings.engine.iter().try_for_each(|engine| parse_chunks(&engine.chunks).map(drop))?;
         let number = versions(job, name).await?.last().map_or(0, |version| version.number).max(last).saturating_add(1);
-        let asks_others = code.modules.values().any(|source| asks_others(source));
-        let code = if is_dry { vec![] } else { job.site.keep(serde_json::to_vec(&code).unwrap_or_default()).await? };
-        Ok((Deploy { number, code, settings, preview, asks_others }, before.is_some()))
+        let calls_fetch = code.modules.values().any(|source| source_calls_fetch(source));
+        let code =
+            if dry_run { vec![] } else { job.context.store(serde_json::to_vec(&code).unwrap_or_default()).await? };
+        Ok((Deploy { number, code, settings, preview, asks_others: calls_fetch }, before.is_some()))
     }
 
     /// Does what is left of the order.
-    pub(super) async fn run(&self, job: &Job<'_>, name: &str) -> Result<()> {
+    pub(super) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         let (before, image) = (find(job, name).await?, image(name, self.number));
-        let modules = place(name, before.as_ref());
-        let program = match job.site.has_written("put-image", &image) {
+        let modules = modules_path(name, before.as_ref());
+        let binary = match job.context.has_written("put-image", &image) {
             true => None,
-            false => job.site.pack(&image, &self.files(&modules)?, job.site.level() < LEVEL).await?,
+            false => job.context.pack(&image, &self.files(&modules)?, job.context.level() < DEPLOY_LEVEL).await?,
         };
-        let brought = match before.as_ref().filter(|_| self.preview) {
+        let result = match before.as_ref().filter(|_| self.preview) {
             Some(app) => previews::run(job, app, self.number, None, Share { from: 0, to: 0 }).await,
-            None => self.bring(job, name, self.command(program, modules), before.as_ref()).await,
+            None => self.roll_out(job, name, self.command(binary, modules), before.as_ref()).await,
         };
         // After a time-out the update may still succeed. After other errors no rollback may return to this version.
-        if brought.as_ref().is_err_and(|failure| !matches!(failure.class, Class::Timeout | Class::Unreachable)) {
-            let _ = job.site.forget_image(&image).await;
+        if result.as_ref().is_err_and(|failure| !matches!(failure.class, Class::Timeout | Class::Unreachable)) {
+            let _ = job.context.delete_image(&image).await;
         }
-        brought?;
+        result?;
         let app = existing(job, name).await?;
         if !self.preview {
-            match (database::is_there(&app), &self.settings.schedules[..]) {
+            match (database::is_enabled(&app), &self.settings.schedules[..]) {
                 (true, _) => schedules::replace(job, name, &[]).await?,
-                (false, []) => schedules::follow(job, name).await?,
+                (false, []) => schedules::sync_jobs(job, name).await?,
                 (false, schedules) => schedules::replace(job, name, schedules).await?,
             }
-            previews::rest(job, name).await?;
+            previews::reset_traffic(job, name).await?;
             if self.asks_others && app.spec.machine.networks.is_empty() {
-                job.say(
+                job.note(
                     "the app calls fetch, which needs a network: smartnode app deploy --network default gives it one",
                 );
             }
         }
-        clean(job, &app).await
+        prune_versions(job, &app).await
     }
 
     fn files(&self, modules: &str) -> Result<Vec<ImageFile>> {
         let mut files = vec![ImageFile { path: modules.to_owned(), mode: 0o644, chunks: self.code.clone() }];
         if let Some(engine) = &self.settings.engine {
-            let path = format!("{ENGINE_PLACE}/{}", engine.name);
+            let path = format!("{ENGINE_DIR}/{}", engine.name);
             files.push(ImageFile { path, mode: 0o755, chunks: parse_chunks(&engine.chunks)? });
         }
         Ok(files)
     }
 
     /// The command line of the app's process. `program` is in its image while some nodes have no engine.
-    fn command(&self, program: Option<String>, modules: String) -> Vec<String> {
+    fn command(&self, binary: Option<String>, modules: String) -> Vec<String> {
         let AppLimits { cpu_ms, memory_bytes, run_ms, body_bytes, subrequests } = self.settings.limits;
         let flags = format!(
             "--listen 0.0.0.0:{PORT} --kv {NODE_SOCKETS}/{KV_SOCKET} --secrets {} --cpu-time={cpu_ms}ms --memory={memory_bytes} \
@@ -188,61 +196,67 @@ impl Deploy {
             secrets::FOLDER
         );
         let engine =
-            self.settings.engine.iter().map(|it| format!(" --engine {0} --engine-program {ENGINE_PLACE}/{0}", it.name));
+            self.settings.engine.iter().map(|it| format!(" --engine {0} --engine-program {ENGINE_DIR}/{0}", it.name));
         let flags = flags + &engine.collect::<String>();
-        let first = program.into_iter().chain(["app-server".to_owned(), "--packed".to_owned(), modules]);
+        let first = binary.into_iter().chain(["app-server".to_owned(), "--packed".to_owned(), modules]);
         first.chain(flags.split(' ').map(str::to_owned)).collect()
     }
 
     /// Minimum and maximum of instances; none if they do not change.
     fn instances(&self, before: Option<&Service>) -> Option<AppInstances> {
         let AppSettings { networks, db, port, domains, instances, .. } = &self.settings;
-        let usual = match before {
+        let default = match before {
             // A fixed address and a volume with a database belong to a single machine.
             _ if *db || networks.iter().any(|network| !network.addresses.is_empty()) => Some((1, 1)),
             // An app may scale to zero only behind front doors: they start an instance at the next request.
             Some(app) => app.spec.scaling.as_ref().filter(|old| old.min == 0 && port.is_some()).map(|old| (1, old.max)),
-            None => Some((u32::from(domains.is_empty() || port.is_some()), INSTANCES_MAX)),
+            None => Some((u32::from(domains.is_empty() || port.is_some()), DEFAULT_INSTANCES_MAX)),
         };
-        instances.or(usual.map(|(min, max)| AppInstances { min, max }))
+        instances.or(default.map(|(min, max)| AppInstances { min, max }))
     }
 
     /// Creates the service or replaces its machines, and waits until they are ready.
-    async fn bring(&self, job: &Job<'_>, name: &str, mut command: Vec<String>, before: Option<&Service>) -> Result<()> {
-        if is_begun(job, name) {
-            return settle(job, name).await;
+    async fn roll_out(
+        &self,
+        job: &DeployJob<'_>,
+        name: &str,
+        mut command: Vec<String>,
+        before: Option<&Service>,
+    ) -> Result<()> {
+        if is_started(job, name) {
+            return wait_ready(job, name).await;
         }
-        if self.settings.db || before.is_some_and(database::is_there) {
-            database::make(job, name).await?;
+        if self.settings.db || before.is_some_and(database::is_enabled) {
+            database::ensure_volume(job, name).await?;
             command = match (before, &self.settings.schedules[..]) {
                 (Some(app), []) => database::with_flags(command, &schedules::list(job, app).await?),
                 (_, schedules) => database::with_flags(command, schedules),
             };
         }
         let mut spec = json!({ "machine": self.machine(job, name, command, before.is_some()).await? });
-        for (field, value) in self.instances(before).into_iter().flat_map(scale) {
+        for (field, value) in self.instances(before).into_iter().flat_map(scaling_fields) {
             spec[field] = value;
         }
         match before {
             Some(_) => patch(job, name, spec).await?,
             None => create(job, name, spec, self.settings.port.is_some()).await?,
         }
-        settle(job, name).await
+        wait_ready(job, name).await
     }
 
     /// The spec of the service's machines: all fields for a new service, else only those that the request names.
-    async fn machine(&self, job: &Job<'_>, name: &str, command: Vec<String>, exists: bool) -> Result<Value> {
+    async fn machine(&self, job: &DeployJob<'_>, name: &str, command: Vec<String>, exists: bool) -> Result<Value> {
         let AppSettings { env, port, domains, networks, db, limits, engine, .. } = &self.settings;
         let host_port = match port {
             None if !exists && domains.is_empty() => Some(free_port(job).await?),
             port => *port,
         };
-        let program = PROGRAM_BYTES + engine.as_ref().map_or(0, |_| ENGINE_BYTES);
+        let overhead = OVERHEAD_BYTES + engine.as_ref().map_or(0, |_| ENGINE_BYTES);
         let mut machine = json!(MachineSpec {
             command,
-            engine: job.site.level() >= LEVEL,
-            env: env.iter().map(|(key, value)| (format!("{APP_VARIABLE}{key}"), value.clone())).collect(),
-            burst_memory_bytes: Some(limits.memory_bytes.saturating_mul(2).saturating_add(program)),
+            engine: job.context.level() >= DEPLOY_LEVEL,
+            env: env.iter().map(|(key, value)| (format!("{APP_VARIABLE_PREFIX}{key}"), value.clone())).collect(),
+            burst_memory_bytes: Some(limits.memory_bytes.saturating_mul(2).saturating_add(overhead)),
             publish: host_port.map(|host_port| Publish::new(host_port, PORT)).into_iter().collect(),
             domains: domains.iter().map(|domain| with_app_port(domain)).collect(),
             networks: networks.clone(),
@@ -265,13 +279,13 @@ impl Deploy {
 }
 
 /// Deletes old versions, except the last [`VERSIONS_KEPT`] and those that are running.
-async fn clean(job: &Job<'_>, app: &Service) -> Result<()> {
+async fn prune_versions(job: &DeployJob<'_>, app: &Service) -> Result<()> {
     let versions = versions(job, &app.name).await?;
     let old = &versions[..versions.len().saturating_sub(VERSIONS_KEPT)];
     let previews = if old.is_empty() { vec![] } else { previews::running(job, &app.name).await? };
-    let runs = |number: u32| number == app.version() || previews.iter().any(|(version, _)| *version == number);
-    for version in old.iter().filter(|version| !runs(version.number)) {
-        job.site.forget_image(&image(&app.name, version.number)).await?;
+    let is_running = |number: u32| number == app.version() || previews.iter().any(|(version, _)| *version == number);
+    for version in old.iter().filter(|version| !is_running(version.number)) {
+        job.context.delete_image(&image(&app.name, version.number)).await?;
     }
     Ok(())
 }
@@ -281,33 +295,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instances_follow_the_load_unless_their_number_is_given() {
-        assert_eq!(scale(AppInstances { min: 3, max: 3 }), [("replicas", json!(3)), ("scaling", Value::Null)]);
-        let [(_, replicas), (_, scaling)] = scale(AppInstances { min: 0, max: 10 });
+    fn instances_autoscale_unless_the_count_is_fixed() {
+        assert_eq!(scaling_fields(AppInstances { min: 3, max: 3 }), [("replicas", json!(3)), ("scaling", Value::Null)]);
+        let [(_, replicas), (_, scaling)] = scaling_fields(AppInstances { min: 0, max: 10 });
         assert_eq!((replicas, &scaling["min"], &scaling["max"]), (json!(1), &json!(0), &json!(10)));
     }
 
     #[test]
-    fn calls_of_fetch_are_told_from_the_function() {
-        assert!(asks_others("export default { async fetch(request) { return fetch(request); } };"));
-        assert!(!asks_others("export default { async fetch(request) { return new Response(request.url); } };"));
+    fn fetch_calls_are_distinguished_from_the_handler() {
+        assert!(source_calls_fetch("export default { async fetch(request) { return fetch(request); } };"));
+        assert!(!source_calls_fetch("export default { async fetch(request) { return new Response(request.url); } };"));
     }
 
     #[test]
-    fn an_app_that_could_not_work_is_refused_with_its_field() {
+    fn invalid_app_error_names_the_field() {
         let field = |name: &str, main: &str, settings: Value| {
-            let asked = json!({ "code": { "main": main, "modules": { "main.js": "" } }, "settings": settings });
-            check(name, &serde_json::from_value(asked).unwrap(), None).err().and_then(|failure| failure.refusal.field)
+            let request = json!({ "code": { "main": main, "modules": { "main.js": "" } }, "settings": settings });
+            check(name, &serde_json::from_value(request).unwrap(), None).err().and_then(|failure| failure.refusal.field)
         };
         assert_eq!(field("shop", "main.js", json!({})), None);
         assert_eq!(field(&"a".repeat(41), "main.js", json!({})).unwrap(), "name");
         assert_eq!(field("shop", "index.js", json!({})).unwrap(), "main");
-        for (settings, named) in [
+        for (settings, expected) in [
             (json!({ "schedules": ["@daily"] }), "schedules"),
             (json!({ "engine": { "name": "../sh", "chunks": [] } }), "engine"),
             (json!({ "db": true, "instances": { "min": 1, "max": 2 } }), "instances"),
         ] {
-            assert_eq!(field("shop", "main.js", settings).unwrap(), named);
+            assert_eq!(field("shop", "main.js", settings).unwrap(), expected);
         }
     }
 }

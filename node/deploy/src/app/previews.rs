@@ -8,40 +8,44 @@ use fabric::model::{self, SERVICE_LABEL};
 use serde_json::{Value, json};
 use smartnode_api::backend::Result;
 use smartnode_api::failure::Failure;
-use smartnode_api::types::{AppPart, AppPreview, Domain, MachineSpec, Publish, Share};
+use smartnode_api::types::{AppPreview, AppTrafficShare, Domain, MachineSpec, Publish, Share};
 
 use super::database;
-use super::rollout::{between, create, free_port, is_begun, patch, replace, settle};
-use super::service::{PORT, Service, existing, others};
-use crate::Job;
+use super::rollout::{create, free_port, is_started, machine_patch, patch, replace, wait_ready};
+use super::service::{PORT, Service, auxiliary_services, existing};
+use crate::DeployJob;
 
-fn service(app: &str, version: u32) -> String {
+fn service_name(app: &str, version: u32) -> String {
     format!("{app}-v{version}")
 }
 
 /// The previews of an app: version and service.
-pub async fn running(job: &Job<'_>, app: &str) -> Result<Vec<(u32, Service)>> {
+pub async fn running(job: &DeployJob<'_>, app: &str) -> Result<Vec<(u32, Service)>> {
     let version =
         |service: &Service| -> Option<u32> { service.name.strip_prefix(app)?.strip_prefix("-v")?.parse().ok() };
-    Ok(others(job, app).await?.into_iter().filter_map(|service| Some((version(&service)?, service))).collect())
+    Ok(auxiliary_services(job, app)
+        .await?
+        .into_iter()
+        .filter_map(|service| Some((version(&service)?, service)))
+        .collect())
 }
 
 /// The previews of an app, as the API shows them.
-pub async fn list(job: &Job<'_>, app: &str) -> Result<Vec<AppPreview>> {
-    let shown = |(version, service): (u32, Service)| AppPreview {
+pub async fn list(job: &DeployJob<'_>, app: &str) -> Result<Vec<AppPreview>> {
+    let to_preview = |(version, service): (u32, Service)| AppPreview {
         version,
         url: String::new(),
         port: service.spec.machine.publish.first().map(|port| port.host_port),
         percent: service.spec.share.map_or(100, |share| share.to.saturating_sub(share.from)),
     };
-    Ok(running(job, app).await?.into_iter().map(shown).collect())
+    Ok(running(job, app).await?.into_iter().map(to_preview).collect())
 }
 
 /// Runs a version with a share of the requests, and waits until it is ready. `old` is its service, if it runs already.
-pub async fn run(job: &Job<'_>, app: &Service, version: u32, old: Option<&Service>, share: Share) -> Result<()> {
-    let name = service(&app.name, version);
+pub async fn run(job: &DeployJob<'_>, app: &Service, version: u32, old: Option<&Service>, share: Share) -> Result<()> {
+    let name = service_name(&app.name, version);
     let machine = |publish| {
-        let mut machine = MachineSpec { publish, ..app.with_version(version, job.site.level()) };
+        let mut machine = MachineSpec { publish, ..app.with_version(version, job.context.level()) };
         // The ledger adds this label itself, with the name of each service.
         machine.labels.remove(SERVICE_LABEL);
         machine
@@ -52,11 +56,11 @@ pub async fn run(job: &Job<'_>, app: &Service, version: u32, old: Option<&Servic
         spec
     };
     match old.map(|old| &old.spec.machine) {
-        _ if is_begun(job, &name) => {}
-        Some(old) => patch(job, &name, with_share(between(old, &machine(old.publish.clone())))).await?,
+        _ if is_started(job, &name) => {}
+        Some(old) => patch(job, &name, with_share(machine_patch(old, &machine(old.publish.clone())))).await?,
         None if requires_login(job, app).await? => {
             create(job, &name, with_share(json!({ "machine": machine(vec![]) })), false).await?;
-            job.say(format!(
+            job.note(format!(
                 "version {version} has no public port because the app requires a login; \
                  to reach it: smartnode machine forward {name}-1 {PORT}:{PORT}"
             ));
@@ -66,11 +70,11 @@ pub async fn run(job: &Job<'_>, app: &Service, version: u32, old: Option<&Servic
             create(job, &name, with_share(json!({ "machine": machine(vec![port]) })), false).await?;
         }
     }
-    settle(job, &name).await
+    wait_ready(job, &name).await
 }
 
 /// Whether a published port would open a new path around the login of one of the app's domains.
-async fn requires_login(job: &Job<'_>, app: &Service) -> Result<bool> {
+async fn requires_login(job: &DeployJob<'_>, app: &Service) -> Result<bool> {
     let machine = &app.spec.machine;
     if !machine.publish.is_empty() {
         return Ok(false);
@@ -82,79 +86,80 @@ async fn requires_login(job: &Job<'_>, app: &Service) -> Result<bool> {
 
 /// Refuses an app that cannot run two versions at once.
 pub fn check(app: &Service) -> Result<()> {
-    if !database::is_there(app) {
+    if !database::is_enabled(app) {
         return Ok(());
     }
-    let words = format!("{} has a database, which one version at a time can write to", app.name);
-    Err(Failure::new("conflict", words).hint("try the version by smartnode app dev, or deploy it under another --name"))
+    let message = format!("{} has a database, which one version at a time can write to", app.name);
+    Err(Failure::new("conflict", message)
+        .hint("try the version by smartnode app dev, or deploy it under another --name"))
 }
 
 /// The version that the app's own service runs, and the share of each version. None unless the percentages add up to
 /// 100.
-fn plan(wanted: &[AppPart], runs: u32) -> Option<(u32, Vec<(u32, Share)>)> {
-    let numbers: BTreeSet<u32> = wanted.iter().map(|part| part.version).collect();
-    let sum: u32 = wanted.iter().map(|part| u32::from(part.percent)).sum();
-    if sum != 100 || numbers.len() != wanted.len() {
+fn plan(parts: &[AppTrafficShare], current: u32) -> Option<(u32, Vec<(u32, Share)>)> {
+    let numbers: BTreeSet<u32> = parts.iter().map(|part| part.version).collect();
+    let sum: u32 = parts.iter().map(|part| u32::from(part.percent)).sum();
+    if sum != 100 || numbers.len() != parts.len() {
         return None;
     }
-    let (largest, mut to) = (wanted.iter().max_by_key(|part| part.percent)?.version, 0);
-    let share = |part: &AppPart| {
+    let (largest, mut to) = (parts.iter().max_by_key(|part| part.percent)?.version, 0);
+    let share = |part: &AppTrafficShare| {
         to += part.percent;
         (part.version, Share { from: to - part.percent, to })
     };
-    let shares = wanted.iter().map(share).collect();
-    Some((if numbers.contains(&runs) { runs } else { largest }, shares))
+    let shares = parts.iter().map(share).collect();
+    Some((if numbers.contains(&current) { current } else { largest }, shares))
 }
 
-fn planned(app: &Service, wanted: &[AppPart]) -> Result<(u32, Vec<(u32, Share)>)> {
-    plan(wanted, app.version()).ok_or_else(|| {
-        let words = "the parts must be those of different versions, and 100 percent together";
-        let refusal = fabric::rpc::Refusal::new(codes::INVALID, words).field("parts", wanted.len());
+fn checked_plan(app: &Service, parts: &[AppTrafficShare]) -> Result<(u32, Vec<(u32, Share)>)> {
+    plan(parts, app.version()).ok_or_else(|| {
+        let message = "the parts must be those of different versions, and 100 percent together";
+        let refusal = fabric::rpc::Refusal::new(codes::INVALID, message).field("parts", parts.len());
         refusal.hint(format!("smartnode app traffic {} {}=100", app.name, app.version())).into()
     })
 }
 
 /// Refuses parts that an app with these versions cannot have.
-pub fn check_parts(app: &Service, wanted: &[AppPart], known: &[u32]) -> Result<()> {
+pub fn check_split(app: &Service, parts: &[AppTrafficShare], versions: &[u32]) -> Result<()> {
     let name = &app.name;
-    planned(app, wanted)?;
-    if let Some(missing) = wanted.iter().find(|part| !known.contains(&part.version)) {
-        let words = format!("{name} has no version {}", missing.version);
-        return Err(Failure::new(codes::NOT_FOUND, words).hint(format!("smartnode app inspect {name}")));
+    checked_plan(app, parts)?;
+    if let Some(missing) = parts.iter().find(|part| !versions.contains(&part.version)) {
+        let message = format!("{name} has no version {}", missing.version);
+        return Err(Failure::new(codes::NOT_FOUND, message).hint(format!("smartnode app inspect {name}")));
     }
-    if wanted.len() > 1 {
+    if parts.len() > 1 {
         check(app)?;
         if app.spec.machine.domains.is_empty() {
-            let words = format!("front doors share requests out, and no domain leads to {name}");
-            return Err(Failure::new("conflict", words).hint("smartnode app deploy --domain HOST"));
+            let message = format!("front doors share requests out, and no domain leads to {name}");
+            return Err(Failure::new("conflict", message).hint("smartnode app deploy --domain HOST"));
         }
     }
     Ok(())
 }
 
 /// Runs the named versions, and ends all others.
-pub async fn split(job: &Job<'_>, app: &Service, wanted: &[AppPart]) -> Result<()> {
-    let ((own, shares), name) = (planned(app, wanted)?, &app.name);
-    if own != app.version() || is_begun(job, name) {
-        replace(job, app, &app.with_version(own, job.site.level())).await?;
+pub async fn split(job: &DeployJob<'_>, app: &Service, parts: &[AppTrafficShare]) -> Result<()> {
+    let ((main, shares), name) = (checked_plan(app, parts)?, &app.name);
+    if main != app.version() || is_started(job, name) {
+        replace(job, app, &app.with_version(main, job.context.level())).await?;
     }
     let (app, before) = (existing(job, name).await?, running(job, name).await?);
     for (version, share) in shares {
         let old = before.iter().find(|(number, _)| *number == version).map(|(_, service)| service);
-        match version == own {
+        match version == main {
             true => patch(job, name, json!({ "share": share })).await?,
             false => run(job, &app, version, old, share).await?,
         }
     }
-    let is_named = |version: u32| version != own && wanted.iter().any(|part| part.version == version);
-    for (_, service) in before.iter().filter(|(version, _)| !is_named(*version)) {
+    let is_listed = |version: u32| version != main && parts.iter().any(|part| part.version == version);
+    for (_, service) in before.iter().filter(|(version, _)| !is_listed(*version)) {
         job.delete("services", &service.name).await?;
     }
     Ok(())
 }
 
 /// Sends all requests to the app's own version. The previews stay available at their own addresses.
-pub async fn rest(job: &Job<'_>, app: &str) -> Result<()> {
+pub async fn reset_traffic(job: &DeployJob<'_>, app: &str) -> Result<()> {
     let running = running(job, app).await?;
     if !running.is_empty() {
         patch(job, app, json!({ "share": null })).await?;
@@ -170,11 +175,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_follow_each_other_and_are_all() {
+    fn shares_are_contiguous_and_total_100() {
         let plan = |parts: &[(u32, u8)]| {
-            let parts: Vec<_> = parts.iter().map(|&(version, percent)| AppPart { version, percent }).collect();
-            let (own, shares) = plan(&parts, 3)?;
-            Some((own, shares.into_iter().map(|(version, share)| (version, share.from, share.to)).collect::<Vec<_>>()))
+            let parts: Vec<_> = parts.iter().map(|&(version, percent)| AppTrafficShare { version, percent }).collect();
+            let (main, shares) = plan(&parts, 3)?;
+            Some((main, shares.into_iter().map(|(version, share)| (version, share.from, share.to)).collect::<Vec<_>>()))
         };
         assert_eq!(plan(&[(3, 90), (4, 10)]), Some((3, vec![(3, 0, 90), (4, 90, 100)])));
         assert_eq!(plan(&[(4, 100)]), Some((4, vec![(4, 0, 100)])));

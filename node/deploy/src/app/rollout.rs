@@ -8,89 +8,95 @@ use serde_json::{Value, json};
 use smartnode_api::backend::Result;
 use smartnode_api::direct::Method;
 use smartnode_api::failure::Failure;
-use smartnode_api::types::{Answer, Machine, MachineSpec, Tenant, difference};
+use smartnode_api::types::{ItemResponse, Machine, MachineSpec, Tenant, difference};
 
 use super::service::{PORT, Service};
-use crate::Job;
+use crate::DeployJob;
 use crate::output::LastOutput;
 
 /// Time for which a new instance must stay ready before an old one is stopped.
 const MONITOR_MS: u64 = 1_000;
 /// Ports that are tried after the first free one, in case other tenants use it.
-const PORTS_TRIED: u32 = 100;
+const PORT_RETRIES_MAX: u32 = 100;
 /// Interval between two looks at the output of new instances.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Creates a service. If the user did not choose the port, a port in use is replaced by the next one: only the ledger
 /// knows the ports of other tenants.
-pub async fn create(job: &Job<'_>, name: &str, mut spec: Value, is_chosen: bool) -> Result<()> {
+pub async fn create(job: &DeployJob<'_>, name: &str, mut spec: Value, is_port_fixed: bool) -> Result<()> {
     // An app that starts listens at once, so a short observation suffices.
     spec["update"] = json!({ "monitor_ms": MONITOR_MS });
     let mut tries = 0;
     loop {
-        let made = job.write(Method::POST, &job.all("services"), &json!({ "name": name, "spec": spec })).await;
-        let port = spec.pointer_mut("/machine/publish/0/host_port").filter(|_| !is_chosen && tries < PORTS_TRIED);
-        match (made, port) {
+        let result = job.write(Method::POST, &job.list_path("services"), &json!({ "name": name, "spec": spec })).await;
+        let port =
+            spec.pointer_mut("/machine/publish/0/host_port").filter(|_| !is_port_fixed && tries < PORT_RETRIES_MAX);
+        match (result, port) {
             (Err(failure), Some(port)) if failure.refusal.field.as_deref() == Some("publish") => {
                 *port = (port.as_u64().unwrap_or_default() + 1).into();
                 tries += 1;
             }
-            (made, _) => return made,
+            (result, _) => return result,
         }
     }
 }
 
 /// The first port that no machine of this tenant publishes: of those that the tenant was given, or else from 8080 on.
-pub async fn free_port(job: &Job<'_>) -> Result<u16> {
+pub async fn free_port(job: &DeployJob<'_>) -> Result<u16> {
     let machines: Vec<Machine> = job.list("machines", None).await?;
-    let taken: BTreeSet<u16> = machines.iter().flat_map(|it| &it.spec.publish).map(|port| port.host_port).collect();
-    let tenant: Answer<Tenant> = job.get(&format!("/v1/tenants/{}", job.site.tenant())).await?;
-    let given =
-        tenant.item.walls.ports.iter().filter_map(|ports| ports.parse::<PortGrant>().ok()).filter(|it| it.ip.is_none());
+    let used: BTreeSet<u16> = machines.iter().flat_map(|it| &it.spec.publish).map(|port| port.host_port).collect();
+    let tenant: ItemResponse<Tenant> = job.get(&format!("/v1/tenants/{}", job.context.tenant())).await?;
+    let granted = tenant
+        .item
+        .policy
+        .ports
+        .iter()
+        .filter_map(|ports| ports.parse::<PortGrant>().ok())
+        .filter(|it| it.ip.is_none());
     let free =
-        given.flat_map(|ports| ports.first..=ports.last).chain(PORT..=u16::MAX).find(|port| !taken.contains(port));
+        granted.flat_map(|ports| ports.first..=ports.last).chain(PORT..=u16::MAX).find(|port| !used.contains(port));
     free.ok_or_else(|| Failure::new("conflict", "no port is free").hint("choose one: --port PORT"))
 }
 
 /// Changes fields of a service's spec.
-pub async fn patch(job: &Job<'_>, service: &str, spec: Value) -> Result<()> {
-    job.write(Method::PATCH, &job.one("services", service), &json!({ "spec": spec })).await
+pub async fn patch(job: &DeployJob<'_>, service: &str, spec: Value) -> Result<()> {
+    job.write(Method::PATCH, &job.item_path("services", service), &json!({ "spec": spec })).await
 }
 
 /// The fields of a spec that turn one machine into another.
-pub fn between(old: &MachineSpec, new: &MachineSpec) -> Value {
+pub fn machine_patch(old: &MachineSpec, new: &MachineSpec) -> Value {
     json!({ "machine": difference(&json!(old), &json!(new)) })
 }
 
 /// Whether an earlier runner has given a service its new machines. If the cluster has undone that since, it must not be done
 /// again.
-pub fn is_begun(job: &Job<'_>, service: &str) -> bool {
-    ["create-service", "update-service"].iter().any(|verb| job.site.has_written(verb, service))
+pub fn is_started(job: &DeployJob<'_>, service: &str) -> bool {
+    ["create-service", "update-service"].iter().any(|verb| job.context.has_written(verb, service))
 }
 
 /// Replaces the instances of an app one after the other, and waits until they are ready.
-pub async fn replace(job: &Job<'_>, app: &Service, machine: &MachineSpec) -> Result<()> {
-    if !is_begun(job, &app.name) {
-        patch(job, &app.name, between(&app.spec.machine, machine)).await?;
+pub async fn replace(job: &DeployJob<'_>, app: &Service, machine: &MachineSpec) -> Result<()> {
+    if !is_started(job, &app.name) {
+        patch(job, &app.name, machine_patch(&app.spec.machine, machine)).await?;
     }
-    settle(job, &app.name).await
+    wait_ready(job, &app.name).await
 }
 
 /// Waits until all instances are ready. If new ones fail, the old ones keep running, and the error says so.
-pub async fn settle(job: &Job<'_>, name: &str) -> Result<()> {
-    let (ready, mut output) = (format!("{}?wait=ready", job.one("services", name)), LastOutput::default());
-    let mut waiting = std::pin::pin!(job.wait_for(&ready));
+pub async fn wait_ready(job: &DeployJob<'_>, name: &str) -> Result<()> {
+    let (path, mut output) = (format!("{}?wait=ready", job.item_path("services", name)), LastOutput::default());
+    let mut waiting = std::pin::pin!(job.wait_for(&path));
     loop {
-        let look = async {
-            tokio::time::sleep(LOOK).await;
-            if let Ok(Some(there)) = job.find::<Service>("services", name).await {
-                output.read(job, &there.rollout, there.template, &there.machines).await;
+        let poll = async {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Ok(Some(service)) = job.find::<Service>("services", name).await {
+                output.read(job, &service.rollout, service.template, &service.machines).await;
             }
         };
         tokio::select! {
             biased;
-            waited = &mut waiting => return waited.map_err(|failure| output.add_to(failure)),
-            () = look => {}
+            result = &mut waiting => return result.map_err(|failure| output.add_to(failure)),
+            () = poll => {}
         }
     }
 }

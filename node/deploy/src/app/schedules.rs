@@ -9,12 +9,12 @@ use smartnode_api::failure::Failure;
 use smartnode_api::types::MachineSpec;
 
 use super::database;
-use super::rollout::{between, patch};
-use super::service::{Service, existing, others};
-use crate::Job;
+use super::rollout::{machine_patch, patch};
+use super::service::{Service, auxiliary_services, existing};
+use crate::DeployJob;
 
 /// The flag, followed by a schedule, with which the app's process calls `scheduled` once and ends.
-const ONCE: &str = "--once";
+const ONCE_FLAG: &str = "--once";
 /// Most schedules of an app.
 const SCHEDULES_MAX: usize = 64;
 
@@ -23,16 +23,16 @@ pub fn check(schedules: &[String]) -> Result<()> {
     if schedules.len() > SCHEDULES_MAX {
         return Err(Failure::invalid("schedules", schedules.len(), format!("at most {SCHEDULES_MAX}")));
     }
-    let wrong = |text: &String| {
+    let parse_error = |text: &String| {
         text.parse::<Schedule>().err().map(|error| Failure::invalid("schedules", text, error.to_string()))
     };
-    schedules.iter().find_map(wrong).map_or(Ok(()), Err)
+    schedules.iter().find_map(parse_error).map_or(Ok(()), Err)
 }
 
 /// The machine of a job: that of the app, with more arguments.
-fn machine(app: &MachineSpec, schedule: &str) -> MachineSpec {
+fn job_machine(app: &MachineSpec, schedule: &str) -> MachineSpec {
     let mut machine = app.clone();
-    machine.command.extend([ONCE, schedule].map(str::to_owned));
+    machine.command.extend([ONCE_FLAG, schedule].map(str::to_owned));
     // A job receives no requests.
     (machine.publish, machine.domains) = (vec![], vec![]);
     // The ledger adds this label itself, with the name of each service.
@@ -42,46 +42,47 @@ fn machine(app: &MachineSpec, schedule: &str) -> MachineSpec {
 
 /// The schedule in the machine of a job.
 fn schedule(machine: &MachineSpec) -> Option<&String> {
-    machine.command.iter().position(|word| word == ONCE).and_then(|at| machine.command.get(at + 1))
+    machine.command.iter().position(|word| word == ONCE_FLAG).and_then(|at| machine.command.get(at + 1))
 }
 
 /// The jobs of an app, each with its schedule.
-async fn jobs(job: &Job<'_>, app: &str) -> Result<Vec<(String, Service)>> {
-    let others = others(job, app).await?;
+async fn jobs(job: &DeployJob<'_>, app: &str) -> Result<Vec<(String, Service)>> {
+    let others = auxiliary_services(job, app).await?;
     Ok(others.into_iter().filter_map(|other| Some((schedule(&other.spec.machine)?.clone(), other))).collect())
 }
 
 /// The schedules of an app, with or without a database.
-pub async fn list(job: &Job<'_>, app: &Service) -> Result<Vec<String>> {
-    let of_jobs = jobs(job, &app.name).await?.into_iter().map(|(schedule, _)| schedule);
-    Ok(database::schedules(&app.spec.machine).into_iter().chain(of_jobs).collect())
+pub async fn list(job: &DeployJob<'_>, app: &Service) -> Result<Vec<String>> {
+    let from_jobs = jobs(job, &app.name).await?.into_iter().map(|(schedule, _)| schedule);
+    Ok(database::schedules(&app.spec.machine).into_iter().chain(from_jobs).collect())
 }
 
 /// Copies the app's own machine (version, variables, secrets, networks) to all its jobs.
-pub async fn follow(job: &Job<'_>, app: &str) -> Result<()> {
+pub async fn sync_jobs(job: &DeployJob<'_>, app: &str) -> Result<()> {
     let jobs = jobs(job, app).await?;
-    let Some(own) = (if jobs.is_empty() { None } else { Some(existing(job, app).await?) }) else { return Ok(()) };
+    let Some(main) = (if jobs.is_empty() { None } else { Some(existing(job, app).await?) }) else { return Ok(()) };
     for (schedule, other) in jobs {
-        patch(job, &other.name, between(&other.spec.machine, &machine(&own.spec.machine, &schedule))).await?;
+        patch(job, &other.name, machine_patch(&other.spec.machine, &job_machine(&main.spec.machine, &schedule)))
+            .await?;
     }
     Ok(())
 }
 
 /// Gives an app jobs for these schedules, and no others.
-pub async fn replace(job: &Job<'_>, app: &str, schedules: &[String]) -> Result<()> {
-    let (own, there) = (existing(job, app).await?, jobs(job, app).await?);
-    let named =
-        |(schedule, number): (&String, u32)| (schedule.clone(), format!("{app}-cron-{}-{number}", own.version()));
-    let mut wanted: Vec<(String, String)> = schedules.iter().zip(1..).map(named).collect();
-    for (schedule, other) in there {
+pub async fn replace(job: &DeployJob<'_>, app: &str, schedules: &[String]) -> Result<()> {
+    let (main, current) = (existing(job, app).await?, jobs(job, app).await?);
+    let with_name =
+        |(schedule, number): (&String, u32)| (schedule.clone(), format!("{app}-cron-{}-{number}", main.version()));
+    let mut wanted: Vec<(String, String)> = schedules.iter().zip(1..).map(with_name).collect();
+    for (schedule, other) in current {
         match wanted.iter().position(|wanted| (&wanted.0, &wanted.1) == (&schedule, &other.name)) {
             Some(at) => drop(wanted.remove(at)),
             None => drop(job.delete("services", &other.name).await?),
         }
     }
     for (schedule, name) in wanted {
-        let spec = json!({ "machine": machine(&own.spec.machine, &schedule), "job": { "schedule": schedule } });
-        job.write(Method::POST, &job.all("services"), &json!({ "name": name, "spec": spec })).await?;
+        let spec = json!({ "machine": job_machine(&main.spec.machine, &schedule), "job": { "schedule": schedule } });
+        job.write(Method::POST, &job.list_path("services"), &json!({ "name": name, "spec": spec })).await?;
     }
     Ok(())
 }
@@ -91,11 +92,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_is_the_app_with_another_end() {
+    fn job_command_appends_the_once_flag() {
         let app = MachineSpec { command: vec!["app-server".into()], ..MachineSpec::with_image("app-shop-1") };
-        let wanted = machine(&app, "0 3 * * *");
-        assert_eq!(wanted.command, ["app-server", "--once", "0 3 * * *"]);
-        assert_eq!(schedule(&wanted).map(String::as_str), Some("0 3 * * *"));
+        let spec = job_machine(&app, "0 3 * * *");
+        assert_eq!(spec.command, ["app-server", "--once", "0 3 * * *"]);
+        assert_eq!(schedule(&spec).map(String::as_str), Some("0 3 * * *"));
         assert!(check(&["0 3 * * *".into()]).is_ok() && check(&["0 25 * * *".into()]).is_err());
     }
 }

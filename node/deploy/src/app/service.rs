@@ -6,7 +6,7 @@ use smartnode_api::backend::Result;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{AppVersion, Image, MachineSpec, Rollout, Scaling, ServiceMachine, Share};
 
-use crate::{Job, LEVEL};
+use crate::{DEPLOY_LEVEL, DeployJob};
 
 /// The label that marks services as apps.
 pub const LABEL: &str = "app";
@@ -54,7 +54,7 @@ impl Service {
     /// gets the node's with it: that runs old and new versions alike.
     pub fn with_version(&self, number: u32, level: u32) -> MachineSpec {
         let mut machine = MachineSpec { image: image(&self.name, number), ..self.spec.machine.clone() };
-        if !machine.engine && level >= LEVEL && !machine.command.is_empty() {
+        if !machine.engine && level >= DEPLOY_LEVEL && !machine.command.is_empty() {
             machine.engine = true;
             machine.command.remove(0);
         }
@@ -73,7 +73,7 @@ pub fn version(app: &str, image: &str) -> Option<u32> {
 }
 
 /// The service of an app; none if there is no service of this name.
-pub async fn find(job: &Job<'_>, name: &str) -> Result<Option<Service>> {
+pub async fn find(job: &DeployJob<'_>, name: &str) -> Result<Option<Service>> {
     match job.find::<Service>("services", name).await? {
         Some(service) if !service.is_app() => {
             Err(Failure::new(codes::EXISTS, format!("the service {name} is no app")).hint("choose another --name"))
@@ -83,20 +83,21 @@ pub async fn find(job: &Job<'_>, name: &str) -> Result<Option<Service>> {
 }
 
 /// The service of an app, which must exist.
-pub async fn existing(job: &Job<'_>, name: &str) -> Result<Service> {
+pub async fn existing(job: &DeployJob<'_>, name: &str) -> Result<Service> {
     find(job, name).await?.ok_or_else(|| Failure::not_found("app", name))
 }
 
 /// The services of an app other than its own: previews and schedules.
-pub async fn others(job: &Job<'_>, app: &str) -> Result<Vec<Service>> {
+pub async fn auxiliary_services(job: &DeployJob<'_>, app: &str) -> Result<Vec<Service>> {
     let services: Vec<Service> = job.list("services", Some(&format!("{LABEL}={app}"))).await?;
     Ok(services.into_iter().filter(|service| service.name != app).collect())
 }
 
 /// The versions of an app, oldest first.
-pub async fn versions(job: &Job<'_>, name: &str) -> Result<Vec<AppVersion>> {
-    let own = |image: Image| Some(AppVersion { number: version(name, &image.name)?, created_ms: image.created_ms });
-    let mut versions: Vec<AppVersion> = job.list("images", None).await?.into_iter().filter_map(own).collect();
+pub async fn versions(job: &DeployJob<'_>, name: &str) -> Result<Vec<AppVersion>> {
+    let to_version =
+        |image: Image| Some(AppVersion { number: version(name, &image.name)?, created_ms: image.created_ms });
+    let mut versions: Vec<AppVersion> = job.list("images", None).await?.into_iter().filter_map(to_version).collect();
     versions.sort_by_key(|version| version.number);
     Ok(versions)
 }
@@ -106,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_name_versions() {
+    fn version_is_parsed_from_the_image_name() {
         assert_eq!(version("shop", &image("shop", 12)), Some(12));
         assert_eq!(version("shop-2", "app-shop-2-3"), Some(3));
         for other in ["app-shop-2-3", "app-shop", "shop-1", "app-shops-1"] {
@@ -115,16 +116,16 @@ mod tests {
     }
 
     #[test]
-    fn an_app_of_version_0_3_gets_the_engine_of_its_node_with_another_version() {
+    fn app_from_0_3_switches_to_the_node_engine() {
         let machine = serde_json::json!({ "image": "app-shop-1", "command": ["/usr/bin/smartnode", "app-server"] });
         let app = serde_json::json!({
             "name": "shop", "spec": { "machine": machine }, "template": 1, "rollout": { "state": "done", "since_ms": 1 },
             "wanted": 1, "ready": 1, "created_ms": 1,
         });
         let mut app: Service = serde_json::from_value(app).unwrap();
-        assert_eq!(app.with_version(2, LEVEL - 1).command.len(), 2, "some nodes have no engine yet");
-        app.spec.machine = app.with_version(2, LEVEL);
+        assert_eq!(app.with_version(2, DEPLOY_LEVEL - 1).command.len(), 2, "some nodes have no engine yet");
+        app.spec.machine = app.with_version(2, DEPLOY_LEVEL);
         assert_eq!((app.version(), app.spec.machine.engine), (2, true));
-        assert_eq!(app.with_version(1, LEVEL).command, ["app-server"]);
+        assert_eq!(app.with_version(1, DEPLOY_LEVEL).command, ["app-server"]);
     }
 }

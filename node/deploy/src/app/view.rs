@@ -2,23 +2,23 @@
 
 use fabric::model::Domain;
 use smartnode_api::backend::Result;
-use smartnode_api::types::{APP_VARIABLE, App, AppInstance, ServiceMachine};
+use smartnode_api::types::{APP_VARIABLE_PREFIX, App, AppInstance, ServiceMachine};
 
 use super::service::{LABEL, Service, existing, versions};
 use super::{previews, schedules, secrets};
-use crate::Job;
+use crate::DeployJob;
 
-fn of(service: Service) -> App {
+fn to_app(service: Service) -> App {
     let machine = &service.spec.machine;
-    let variables = machine.env.keys().filter_map(|key| key.strip_prefix(APP_VARIABLE));
+    let variables = machine.env.keys().filter_map(|key| key.strip_prefix(APP_VARIABLE_PREFIX));
     let domain = machine.domains.iter().find_map(|text| Domain::parse(text));
     let instance = |ServiceMachine { name, node, ready, reason, .. }| AppInstance { name, node, ready, reason };
     App {
-        url: domain.map(|domain| format!("http://{}", domain.place())).unwrap_or_default(),
+        url: domain.map(|domain| format!("http://{}", domain.host_path())).unwrap_or_default(),
         port: machine.publish.first().map(|port| port.host_port),
         version: service.version(),
         variables: variables.map(str::to_owned).collect(),
-        secrets: secrets::of(machine).into_keys().collect(),
+        secrets: secrets::by_key(machine).into_keys().collect(),
         name: service.name,
         ready: service.ready,
         wanted: service.wanted,
@@ -33,19 +33,23 @@ fn of(service: Service) -> App {
 ///
 /// # Errors
 /// `not-found`, and errors of the API.
-pub async fn inspect(job: &Job<'_>, name: &str) -> Result<App> {
+pub async fn inspect(job: &DeployJob<'_>, name: &str) -> Result<App> {
     let service = existing(job, name).await?;
     let (versions, schedules) = (versions(job, name).await?, schedules::list(job, &service).await?);
-    Ok(App { versions, schedules, previews: previews::list(job, name).await?, ..of(service) })
+    Ok(App { versions, schedules, previews: previews::list(job, name).await?, ..to_app(service) })
 }
 
 /// The apps of the tenant whose labels `takes` accepts, by name.
 ///
 /// # Errors
 /// Errors of the API.
-pub async fn list(job: &Job<'_>, takes: impl Fn(&fabric::model::Labels) -> bool) -> Result<Vec<App>> {
+pub async fn list(job: &DeployJob<'_>, filter: impl Fn(&fabric::model::Labels) -> bool) -> Result<Vec<App>> {
     let services: Vec<Service> = job.list("services", Some(LABEL)).await?;
-    Ok(services.into_iter().filter(|service| service.is_app() && takes(&service.spec.machine.labels)).map(of).collect())
+    Ok(services
+        .into_iter()
+        .filter(|service| service.is_app() && filter(&service.spec.machine.labels))
+        .map(to_app)
+        .collect())
 }
 
 #[cfg(test)]
@@ -65,10 +69,10 @@ mod tests {
             "machines": [{ "name": "shop-1", "node": "n1", "state": "running", "ready": true, "template": 4 }],
         });
         let mut service: Service = serde_json::from_value(service).unwrap();
-        let app = of(service.clone());
+        let app = to_app(service.clone());
         assert_eq!((app.url.as_str(), app.port, app.version, app.instances.len()), ("", Some(8081), 3, 1));
         assert_eq!((app.variables, app.secrets), (vec!["A".to_owned()], vec!["B".to_owned()]));
         service.spec.machine.domains = vec!["shop.example.org/a=8080".into()];
-        assert_eq!(of(service).url, "http://shop.example.org/a");
+        assert_eq!(to_app(service).url, "http://shop.example.org/a");
     }
 }

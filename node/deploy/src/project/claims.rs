@@ -9,13 +9,13 @@ use serde_json::Value;
 use smartnode_api::backend::Result;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{Desired, Machine, Project};
-use smartnode_compose::plan::names::plain;
+use smartnode_compose::plan::names::sanitize;
 use smartnode_compose::plan::{self, Plan};
 
 use super::fill::PROJECT_LABEL;
-use super::storage::{Volumes, name_of};
-use super::wishes::located;
-use crate::{Claims, Job, ORIGIN_LEVEL};
+use super::spec::with_location;
+use super::storage::{Volumes, mount_source};
+use crate::{Claims, DeployJob, ORIGIN_LEVEL};
 
 /// The source of a folder whose path was not recorded.
 const UNKNOWN_FOLDER: &str = "./";
@@ -27,15 +27,15 @@ pub fn is_folder(source: &str) -> bool {
 
 /// The claims by volume. For the volumes in `names`, this includes other projects that were deployed before claims existed.
 pub async fn load(
-    job: &Job<'_>,
+    job: &DeployJob<'_>,
     project: &str,
     volumes: &Volumes,
     names: &BTreeSet<String>,
 ) -> Result<BTreeMap<String, Claims>> {
-    let mut all = job.site.claims();
+    let mut all = job.context.claims();
     for volume in names.iter().filter_map(|name| volumes.get(name)) {
         let claims = all.entry(volume.name.clone()).or_default();
-        for other in job.site.labels_of_users(&volume.name, PROJECT_LABEL) {
+        for other in job.context.volume_user_labels(&volume.name, PROJECT_LABEL) {
             if other == project || claims.contains_key(&other) {
                 continue;
             }
@@ -55,7 +55,7 @@ pub async fn load(
 /// The source of a mounted volume in a resolved compose file; none if the volume is external.
 fn source_in(compose: &Value, volume: &str) -> Option<String> {
     let mut declared = compose["volumes"].as_object().into_iter().flat_map(|all| all.values());
-    match declared.find(|it| it["name"].as_str().is_some_and(|name| plain(name) == volume)) {
+    match declared.find(|it| it["name"].as_str().is_some_and(|name| sanitize(name) == volume)) {
         Some(found) => found["name"].as_str().filter(|_| found["external"] != true).map(str::to_owned),
         None => Some(UNKNOWN_FOLDER.to_owned()),
     }
@@ -110,33 +110,34 @@ pub fn check(
                 ". To share the data, use `external: true` and `name: {name}`. To start from a copy, {separate}"
             );
         }
-        return Err(located(&["volumes", name], "", Failure::new("conflict", collision).hint(hint)));
+        return Err(with_location(&["volumes", name], "", Failure::new("conflict", collision).hint(hint)));
     }
     Ok(notes)
 }
 
 /// Records the project's claims on those of its volumes that exist.
-pub async fn record(job: &Job<'_>, plan: &Plan) -> Result<()> {
-    let all = job.site.claims();
-    for volume in plan.volumes.iter().filter(|volume| !volume.sources.is_empty() && job.site.level() >= ORIGIN_LEVEL) {
+pub async fn record(job: &DeployJob<'_>, plan: &Plan) -> Result<()> {
+    let all = job.context.claims();
+    for volume in plan.volumes.iter().filter(|volume| !volume.sources.is_empty() && job.context.level() >= ORIGIN_LEVEL)
+    {
         let Some(claims) = all.get(&volume.name) else { continue };
         if !volume.external && claims.get(&plan.project) != Some(&volume.sources) {
-            job.site.claim(&volume.name, &plan.project, &volume.sources).await?;
+            job.context.claim(&volume.name, &plan.project, &volume.sources).await?;
         }
     }
     Ok(())
 }
 
 /// Releases shared volumes that the project has stopped using. A sole claim stays, since it protects the project's data.
-pub async fn release_unused(job: &Job<'_>, plan: &Plan, machines: &[Machine]) -> Result<()> {
-    for (name, claims) in job.site.claims() {
+pub async fn release_unused(job: &DeployJob<'_>, plan: &Plan, machines: &[Machine]) -> Result<()> {
+    for (name, claims) in job.context.claims() {
         let mut mounts = machines.iter().filter(|it| it.desired != Desired::Deleted).flat_map(|it| &it.spec.volumes);
         let is_used = match plan.volumes.iter().find(|volume| volume.name == name) {
             Some(volume) => !volume.external,
-            None => mounts.any(|mount| name_of(mount) == name),
+            None => mounts.any(|mount| mount_source(mount) == name),
         };
         if !is_used && claims.len() > 1 && claims.contains_key(&plan.project) {
-            job.site.claim(&name, &plan.project, &BTreeSet::new()).await?;
+            job.context.claim(&name, &plan.project, &BTreeSet::new()).await?;
         }
     }
     Ok(())
@@ -146,7 +147,7 @@ pub async fn release_unused(job: &Job<'_>, plan: &Plan, machines: &[Machine]) ->
 mod tests {
     use serde_json::json;
 
-    use super::super::storage::tests::{plan_of, there};
+    use super::super::storage::tests::{plan_of, volumes_named};
     use super::*;
 
     const NAME: &str = "shop-db-data";
@@ -159,7 +160,9 @@ mod tests {
         let claims =
             claims.iter().map(|(owner, source)| ((*owner).to_owned(), [(*source).to_owned()].into())).collect();
         let mounted = is_mounted.then(|| NAME.to_owned()).into_iter().collect();
-        check(&plan, &there(&[NAME]), &[(NAME.to_owned(), claims)].into(), &mounted).ok().map(|notes| notes.len())
+        check(&plan, &volumes_named(&[NAME]), &[(NAME.to_owned(), claims)].into(), &mounted)
+            .ok()
+            .map(|notes| notes.len())
     }
 
     #[test]
@@ -184,7 +187,7 @@ mod tests {
     #[test]
     fn two_keys_of_one_file_do_not_share_a_new_volume() {
         let plan = plan_of("services: {a: {image: x, volumes: ['a_b:/1', 'a-b:/2']}}\nvolumes: {a_b: , a-b: }");
-        let checked = |names: &[&str]| check(&plan, &there(names), &BTreeMap::new(), &BTreeSet::new());
+        let checked = |names: &[&str]| check(&plan, &volumes_named(names), &BTreeMap::new(), &BTreeSet::new());
         assert!(checked(&[]).is_err());
         assert!(checked(&["shop-a-b"]).unwrap()[0].contains("volume clone shop-a-b NEW"));
     }

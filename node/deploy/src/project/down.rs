@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api::backend::Result;
 use smartnode_api::types::{DeploymentPlan, Machine, Network, PlannedAction, PlannedChange};
-use smartnode_compose::plan::names::plain;
+use smartnode_compose::plan::names::sanitize;
 use smartnode_compose::plan::{Plan, Secret};
 
-use super::fill::{FILL, PROJECT_LABEL};
+use super::fill::{HELPER_SUFFIX, PROJECT_LABEL};
 use super::layout::Layout;
-use super::steps::Present;
+use super::steps::ExistingService;
 use super::{claims, storage};
-use crate::{Claims, Job, ORIGIN_LEVEL};
+use crate::{Claims, DeployJob, ORIGIN_LEVEL};
 
 /// The order to end a project. Its services name what else it has, so that is found before they are deleted.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -32,27 +32,34 @@ pub struct Down {
 
 impl Down {
     /// Finds what a project has. Its plan also names what no service uses any more.
-    pub(super) async fn of(
-        job: &Job<'_>,
+    pub(super) async fn prepare(
+        job: &DeployJob<'_>,
         name: &str,
         mut planned: Option<Plan>,
         directory: &str,
         with_volumes: bool,
     ) -> Result<(Self, DeploymentPlan)> {
-        let services: Vec<Present> = job.list("services", Some(&format!("{PROJECT_LABEL}={name}"))).await?;
+        let services: Vec<ExistingService> = job.list("services", Some(&format!("{PROJECT_LABEL}={name}"))).await?;
         let in_use = &storage::mounted(&services);
-        let (existing, level) = (storage::volumes(job).await?, job.site.level());
+        let (existing, level) = (storage::volumes(job).await?, job.context.level());
         if let Some(plan) = &mut planned {
-            Layout { whole: &plan.clone(), directory, volumes: &existing, claims: &job.site.claims(), in_use, level }
-                .apply(plan);
+            Layout {
+                full_plan: &plan.clone(),
+                directory,
+                volumes: &existing,
+                claims: &job.context.claims(),
+                in_use,
+                level,
+            }
+            .apply(plan);
         }
         let planned = planned.as_ref();
-        let own = format!("{}-", plain(name));
+        let prefix = format!("{}-", sanitize(name));
         let listed = |field: &str, name_of: fn(&Value) -> Option<String>| {
             let all = services.iter().filter_map(|service| service.spec["machine"][field].as_array()).flatten();
-            all.filter_map(name_of).filter(|name| name.starts_with(&own)).collect::<BTreeSet<String>>()
+            all.filter_map(name_of).filter(|name| name.starts_with(&prefix)).collect::<BTreeSet<String>>()
         };
-        let mut networks = listed("networks", |place| place["network"].as_str().map(str::to_owned));
+        let mut networks = listed("networks", |attachment| attachment["network"].as_str().map(str::to_owned));
         let mut volumes = listed("volumes", |mount| mount.as_str()?.split(':').next().map(str::to_owned));
         if let Some(plan) = planned {
             networks.extend(plan.networks.iter().map(|network| network.name.clone()));
@@ -62,20 +69,20 @@ impl Down {
             networks.retain(|name| !plan.networks.iter().any(|network| network.external && network.name == *name));
             volumes.retain(|name| !plan.volumes.iter().any(|volume| volume.external && volume.name == *name));
         }
-        let of_file = planned.iter().flat_map(|plan| &plan.services).map(|service| service.name.clone());
-        let names = services.iter().map(|service| service.name.clone()).chain(of_file).collect();
-        volumes.extend(storage::own_volumes(&existing, &volumes, &names));
+        let from_file = planned.iter().flat_map(|plan| &plan.services).map(|service| service.name.clone());
+        let names = services.iter().map(|service| service.name.clone()).chain(from_file).collect();
+        volumes.extend(storage::per_machine_volumes(&existing, &volumes, &names));
         volumes.retain(|name| with_volumes && existing.contains_key(name));
         let claims = claims::load(job, name, &existing, &volumes).await?;
-        let there: Vec<Network> = job.list("networks", None).await?;
-        networks.retain(|name| there.iter().any(|network| network.name == *name));
-        let mut down = Down { networks, secrets: secrets(&services, planned, &own), volumes, ..Down::default() };
+        let existing_networks: Vec<Network> = job.list("networks", None).await?;
+        networks.retain(|name| existing_networks.iter().any(|network| network.name == *name));
+        let mut down = Down { networks, secrets: secrets(&services, planned, &prefix), volumes, ..Down::default() };
         down.keep_shared(name, &claims);
         if let Some(plan) = planned.filter(|_| !with_volumes && level >= ORIGIN_LEVEL) {
             down.claim_mounted(plan, in_use, &claims);
         }
-        let gone = services.iter().map(|service| ("service", &service.name)).chain(down.others());
-        let changes = gone.map(|(kind, name)| PlannedChange::new(PlannedAction::Delete, kind, name)).collect();
+        let deleted = services.iter().map(|service| ("service", &service.name)).chain(down.other_resources());
+        let changes = deleted.map(|(kind, name)| PlannedChange::new(PlannedAction::Delete, kind, name)).collect();
         let plan = DeploymentPlan { changes, notes: down.notes.clone(), ..DeploymentPlan::default() };
         Ok((down, plan))
     }
@@ -102,30 +109,30 @@ impl Down {
     }
 
     /// What is deleted after the services, each with its kind.
-    fn others(&self) -> impl Iterator<Item = (&'static str, &String)> {
+    fn other_resources(&self) -> impl Iterator<Item = (&'static str, &String)> {
         let all = [("network", &self.networks), ("secret", &self.secrets), ("volume", &self.volumes)];
         all.into_iter().flat_map(|(kind, names)| names.iter().map(move |name| (kind, name)))
     }
 
     /// Does what is left of the order.
-    pub(crate) async fn run(&self, job: &Job<'_>, name: &str) -> Result<()> {
-        self.notes.iter().for_each(|note| job.say(note));
+    pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
+        self.notes.iter().for_each(|note| job.note(note));
         for (volume, sources) in &self.claims {
-            match job.site.claim(volume, name, sources).await {
+            match job.context.claim(volume, name, sources).await {
                 // A tenant that has exhausted its quota must still be able to delete a project.
                 Err(failure)
                     if matches!(failure.refusal.code.as_str(), codes::QUOTA | codes::LIMIT | codes::NOT_FOUND) =>
                 {
-                    job.say(format!("failed to record the owner of volume {volume}: {failure}"));
+                    job.note(format!("failed to record the owner of volume {volume}: {failure}"));
                 }
-                claimed => claimed?,
+                result => result?,
             }
         }
         let label = format!("{PROJECT_LABEL}={name}");
-        end(job, &job.list::<Present>("services", Some(&label)).await?).await?;
+        delete_services(job, &job.list::<ExistingService>("services", Some(&label)).await?).await?;
         for machine in job.list::<Machine>("machines", Some(&label)).await? {
             // A machine that was to fill a volume may be left from an `up` that failed.
-            let is_helper = machine.name.ends_with(FILL);
+            let is_helper = machine.name.ends_with(HELPER_SUFFIX);
             if is_helper {
                 delete(job, "machine", &machine.name).await?;
             }
@@ -134,7 +141,7 @@ impl Down {
                 job.wait_gone(&machine.name).await?;
             }
         }
-        for (kind, name) in self.others() {
+        for (kind, name) in self.other_resources() {
             delete(job, kind, name).await?;
         }
         Ok(())
@@ -142,7 +149,7 @@ impl Down {
 }
 
 /// Deletes services, and waits until their machines are gone, which frees their networks and volumes.
-pub async fn end(job: &Job<'_>, services: &[Present]) -> Result<()> {
+pub async fn delete_services(job: &DeployJob<'_>, services: &[ExistingService]) -> Result<()> {
     for service in services {
         delete(job, "service", &service.name).await?;
     }
@@ -153,21 +160,22 @@ pub async fn end(job: &Job<'_>, services: &[Present]) -> Result<()> {
 }
 
 /// The secrets that the project has created: those of its services and those of its file.
-fn secrets(services: &[Present], planned: Option<&Plan>, own: &str) -> BTreeSet<String> {
+fn secrets(services: &[ExistingService], planned: Option<&Plan>, prefix: &str) -> BTreeSet<String> {
     let used = services.iter().filter_map(|service| service.spec["machine"]["secrets"].as_object());
     let used = used.flat_map(|secrets| secrets.values()).filter_map(Value::as_str);
-    let used = used.filter_map(|text| text.split('@').next()).filter(|name| name.starts_with(own)).map(str::to_owned);
-    let (external, made): (Vec<&Secret>, Vec<&Secret>) =
+    let used =
+        used.filter_map(|text| text.split('@').next()).filter(|name| name.starts_with(prefix)).map(str::to_owned);
+    let (external, owned): (Vec<&Secret>, Vec<&Secret>) =
         planned.iter().flat_map(|plan| &plan.secrets).partition(|secret| secret.external);
-    let mut all: BTreeSet<String> = used.chain(made.into_iter().map(|secret| secret.name.clone())).collect();
+    let mut all: BTreeSet<String> = used.chain(owned.into_iter().map(|secret| secret.name.clone())).collect();
     all.retain(|name| !external.iter().any(|secret| secret.name == *name));
     all
 }
 
 /// Deletes an object. It is no error if the object is gone already.
-async fn delete(job: &Job<'_>, kind: &str, name: &str) -> Result<()> {
+async fn delete(job: &DeployJob<'_>, kind: &str, name: &str) -> Result<()> {
     if job.delete(&format!("{kind}s"), name).await? {
-        job.say(format!("{kind} {name} is deleted"));
+        job.note(format!("{kind} {name} is deleted"));
     }
     Ok(())
 }

@@ -16,33 +16,33 @@ use smartnode_compose::plan::{self, Plan, Service};
 
 use super::images::Images;
 use super::manifest::{self, Manifest};
-use super::storage::{Volumes, name_of};
-use super::uploads::Sent;
-use crate::{Job, ORIGIN_LEVEL, unpack};
+use super::storage::{Volumes, mount_source};
+use super::uploads::FolderUpload;
+use crate::{DeployJob, ORIGIN_LEVEL, unpack};
 
 /// The label that all machines of a project have.
 pub const PROJECT_LABEL: &str = "project";
 /// Suffix of the names of machines that fill a volume.
-pub const FILL: &str = "-fill";
+pub const HELPER_SUFFIX: &str = "-fill";
 /// The program of these machines, which only has to wait.
-const WAITER: &str = "/bin/sleep";
+const HELPER_COMMAND: &str = "/bin/sleep";
 /// Where they have the volume.
-const PLACE: &str = "/fill";
+const MOUNT_POINT: &str = "/fill";
 /// Marks a helper of a volume that already has content. If such a helper is left behind, the volume is not filled again.
 const SYNC_LABEL: &str = "sync";
 /// Number of directories that one helper creates.
 const DIRECTORIES_PER_HELPER: usize = 32;
 
 /// What copying needs to know.
-pub struct Filling<'a> {
+pub struct VolumeFiller<'a> {
     /// The node.
-    pub job: Job<'a>,
+    pub job: DeployJob<'a>,
     /// The plan from the files.
     pub plan: &'a Plan,
     /// The images of its services.
     pub images: &'a Images,
     /// The volumes that the cluster has.
-    pub there: &'a Volumes,
+    pub existing: &'a Volumes,
     /// The machines that the project has.
     pub machines: &'a [Machine],
 }
@@ -55,40 +55,41 @@ struct Writer {
     is_helper: bool,
 }
 
-impl Filling<'_> {
+impl VolumeFiller<'_> {
     /// Whether a volume lacks the content of its folder. A helper that is left from an earlier run means that the volume is
     /// incomplete.
     fn is_empty(&self, volume: &str) -> bool {
-        let is_used = self.there.get(volume).is_some_and(|there| there.node.is_some() || there.nfs.is_some());
+        let is_used =
+            self.existing.get(volume).is_some_and(|existing| existing.node.is_some() || existing.nfs.is_some());
         let is_filling =
             |helper: &Machine| helper.desired != Desired::Deleted && !helper.spec.labels.contains_key(SYNC_LABEL);
-        !is_used || self.leftover(volume).is_some_and(is_filling)
+        !is_used || self.leftover_helper(volume).is_some_and(is_filling)
     }
 
-    fn leftover(&self, volume: &str) -> Option<&Machine> {
-        self.machines.iter().find(|machine| machine.name == helper_of(volume))
+    fn leftover_helper(&self, volume: &str) -> Option<&Machine> {
+        self.machines.iter().find(|machine| machine.name == helper_name(volume))
     }
 
     fn manifest(&self, volume: &str) -> Option<Manifest> {
-        unpack(&self.job.site.manifest(volume)).ok()
+        unpack(&self.job.context.manifest(volume)).ok()
     }
 
     /// The volumes of folders, for a plan.
     pub fn planned(&self) -> Vec<PlannedFolder> {
         let planned = |volume: &plan::Volume| {
-            let (name, there) = (&volume.name, self.there.get(&volume.name));
-            let size = there.map_or(CreateVolume::named(name).size_bytes, |there| there.size_bytes);
+            let (name, existing) = (&volume.name, self.existing.get(&volume.name));
+            let size = existing.map_or(CreateVolume::named(name).size_bytes, |existing| existing.size_bytes);
             Some(PlannedFolder {
                 path: volume.filled_from.clone().or_else(|| volume.folder.clone())?,
                 volume: name.clone(),
-                volume_id: there.map(|there| there.id.clone()),
+                volume_id: existing.map(|existing| existing.id.clone()),
                 empty: self.is_empty(name),
-                tracked: self.job.site.level() >= ORIGIN_LEVEL,
+                tracked: self.job.context.level() >= ORIGIN_LEVEL,
                 copied: self
                     .manifest(name)
                     .filter(|_| !self.is_empty(name))
                     .map(|all| manifest::below(all, &volume.subpath)),
-                size_bytes: match (there, volume.wanted.size_bytes) {
+                size_bytes: match (existing, volume.wanted.size_bytes) {
                     (None, Some(wanted)) => wanted,
                     (Some(_), Some(wanted)) if size > 0 => size.max(wanted),
                     _ => size,
@@ -96,15 +97,20 @@ impl Filling<'_> {
                 users: self.users(name).iter().map(|service| service.machine.user.clone()).collect(),
             })
         };
-        self.plan.volumes.iter().filter(|volume| !volume.is_own() && !volume.is_scratch()).filter_map(planned).collect()
+        self.plan
+            .volumes
+            .iter()
+            .filter(|volume| !volume.is_per_machine() && !volume.is_scratch())
+            .filter_map(planned)
+            .collect()
     }
 
     /// Fills new volumes, and with `sync` copies into the others, too.
-    pub async fn all(&self, folders: &BTreeMap<String, Sent>, sync: bool) -> Result<()> {
+    pub async fn fill_all(&self, folders: &BTreeMap<String, FolderUpload>, sync: bool) -> Result<()> {
         for volume in &self.plan.volumes {
             let Some(folder) = volume.filled_from.as_ref().or(volume.folder.as_ref()) else { continue };
-            if let Some(helper) = self.leftover(&volume.name).filter(|_| !self.is_empty(&volume.name)) {
-                self.end(&helper.name).await?;
+            if let Some(helper) = self.leftover_helper(&volume.name).filter(|_| !self.is_empty(&volume.name)) {
+                self.delete_helper(&helper.name).await?;
             }
             self.fill(volume, folder, folders.get(folder).filter(|_| volume.filled_from.is_some()), sync).await?;
             self.create_subpaths(&volume.name).await?;
@@ -112,23 +118,23 @@ impl Filling<'_> {
         Ok(())
     }
 
-    async fn fill(&self, volume: &plan::Volume, folder: &str, sent: Option<&Sent>, sync: bool) -> Result<()> {
-        let (name, nothing) = (&volume.name, Sent::default());
+    async fn fill(&self, volume: &plan::Volume, folder: &str, upload: Option<&FolderUpload>, sync: bool) -> Result<()> {
+        let (name, empty) = (&volume.name, FolderUpload::default());
         // A node of version 0.4 may have started an unlabelled helper for this sync.
-        let resumes =
-            sent.is_some_and(|sent| sent.partial) && self.job.site.has_written("create-machine", &helper_of(name));
+        let resumes = upload.is_some_and(|upload| upload.partial)
+            && self.job.context.has_written("create-machine", &helper_name(name));
         let is_new = self.is_empty(name) && !resumes;
-        if is_new && sent.is_none() && volume.filled_from.is_some() {
-            self.job.say(format!("volume {name} begins empty: versions do not keep {folder}"));
+        if is_new && upload.is_none() && volume.filled_from.is_some() {
+            self.job.note(format!("volume {name} begins empty: versions do not keep {folder}"));
         }
-        let sent = sent.unwrap_or(&nothing);
-        if is_new && sent.partial {
-            let words = format!("volume {name} needs all of {folder}, and the request has only its changes");
-            return Err(Failure::new("conflict", words).hint("repeat the command"));
+        let upload = upload.unwrap_or(&empty);
+        if is_new && upload.partial {
+            let message = format!("volume {name} needs all of {folder}, and the request has only its changes");
+            return Err(Failure::new("conflict", message).hint("repeat the command"));
         }
-        if sent.chunks.is_empty() && sent.removed.is_empty() {
-            return if is_new || !sent.fingerprints.is_empty() {
-                self.record(volume, sent, is_new).await
+        if upload.chunks.is_empty() && upload.removed.is_empty() {
+            return if is_new || !upload.fingerprints.is_empty() {
+                self.record(volume, upload, is_new).await
             } else {
                 Ok(())
             };
@@ -138,18 +144,18 @@ impl Filling<'_> {
         }
         let writer = match self.running(volume).filter(|_| !self.is_empty(name)) {
             Some(writer) => Some(writer),
-            None => self.helper(name, &[mount(name, PLACE.to_owned(), &volume.subpath)], is_new).await?,
+            None => self.helper(name, &[mount(name, MOUNT_POINT.to_owned(), &volume.subpath)], is_new).await?,
         };
-        let (Some(writer), site) = (writer, self.job.site) else { return Ok(()) };
+        let (Some(writer), context) = (writer, self.job.context) else { return Ok(()) };
         // If the first copy fails, its helper stays, so that the next run continues.
-        if !sent.chunks.is_empty() {
-            site.unpack(&writer.machine, &writer.path, &sent.chunks).await?;
+        if !upload.chunks.is_empty() {
+            context.unpack(&writer.machine, &writer.path, &upload.chunks).await?;
         }
-        let removed: Vec<String> = sent.removed.iter().map(|gone| format!("{}/{gone}", writer.path)).collect();
-        site.remove(&writer.machine, &removed).await?;
-        self.record(volume, sent, is_new).await?;
+        let removed: Vec<String> = upload.removed.iter().map(|path| format!("{}/{path}", writer.path)).collect();
+        context.remove(&writer.machine, &removed).await?;
+        self.record(volume, upload, is_new).await?;
         self.release(writer).await?;
-        self.job.say(match is_new {
+        self.job.note(match is_new {
             true => format!("volume {name} has the content of {folder}"),
             false => format!("volume {name} synced with {folder}"),
         });
@@ -157,31 +163,31 @@ impl Filling<'_> {
     }
 
     /// Updates the volume's manifest after a copy.
-    async fn record(&self, volume: &plan::Volume, sent: &Sent, is_new: bool) -> Result<()> {
-        let (name, site, prefix) = (&volume.name, self.job.site, manifest::prefix(&volume.subpath));
-        if site.level() < ORIGIN_LEVEL {
+    async fn record(&self, volume: &plan::Volume, upload: &FolderUpload, is_new: bool) -> Result<()> {
+        let (name, context, prefix) = (&volume.name, self.job.context, manifest::prefix(&volume.subpath));
+        if context.level() < ORIGIN_LEVEL {
             return Ok(());
         }
         let mut files = self.manifest(name).filter(|_| !is_new).unwrap_or_default();
-        if !sent.fingerprints.is_empty() {
-            let copied: Manifest = unpack(&site.read(&sent.fingerprints).await?)?;
+        if !upload.fingerprints.is_empty() {
+            let copied: Manifest = unpack(&context.read(&upload.fingerprints).await?)?;
             files.extend(copied.into_iter().map(|(path, hash)| (format!("{prefix}{path}"), hash)));
-        } else if !sent.chunks.is_empty() {
+        } else if !upload.chunks.is_empty() {
             // The client did not describe its archive, so the manifest is no longer reliable.
-            return site.set_manifest(name, &[]).await;
+            return context.set_manifest(name, &[]).await;
         }
-        for path in &sent.removed {
+        for path in &upload.removed {
             files.remove(&format!("{prefix}{path}"));
         }
         let total = files.len();
         let packed = manifest::pack_within_limit(&mut files);
         if files.len() < total {
-            self.job.say(format!(
+            self.job.note(format!(
                 "volume {name}: only {} of {total} files can be tracked; the others always count as changed",
                 files.len()
             ));
         }
-        site.set_manifest(name, &packed).await
+        context.set_manifest(name, &packed).await
     }
 
     /// Creates the directories of new read-only mounts. Docker creates a missing folder, but here only a writer can.
@@ -191,7 +197,7 @@ impl Filling<'_> {
         let new = planned.filter(|text| !deployed.contains(text)).filter_map(|text| VolumeMount::parse(text));
         let new = new.filter(|it| it.source == volume && it.read_only && !it.subpath.is_empty());
         let mounts: Vec<String> =
-            new.enumerate().map(|(at, it)| mount(volume, format!("{PLACE}/{at}"), &it.subpath)).collect();
+            new.enumerate().map(|(at, it)| mount(volume, format!("{MOUNT_POINT}/{at}"), &it.subpath)).collect();
         for mounts in mounts.chunks(DIRECTORIES_PER_HELPER) {
             if let Some(helper) = self.helper(volume, mounts, false).await? {
                 self.release(helper).await?;
@@ -202,21 +208,21 @@ impl Filling<'_> {
 
     async fn release(&self, Writer { machine, is_helper, .. }: Writer) -> Result<()> {
         if is_helper {
-            self.end(&machine).await?;
+            self.delete_helper(&machine).await?;
             // Usually there is no such image.
-            let _ = self.job.site.forget_image(&machine).await;
+            let _ = self.job.context.delete_image(&machine).await;
         }
         Ok(())
     }
 
-    async fn end(&self, helper: &str) -> Result<()> {
+    async fn delete_helper(&self, helper: &str) -> Result<()> {
         self.job.delete("machines", helper).await?;
         self.job.wait_gone(helper).await
     }
 
     /// The services that mount a volume.
     fn users(&self, volume: &str) -> Vec<&Service> {
-        let uses = |service: &&Service| service.machine.volumes.iter().any(|mount| name_of(mount) == volume);
+        let uses = |service: &&Service| service.machine.volumes.iter().any(|mount| mount_source(mount) == volume);
         self.plan.services.iter().filter(uses).collect()
     }
 
@@ -226,12 +232,13 @@ impl Filling<'_> {
             .machines
             .iter()
             .filter(|it| it.status.state == MachineState::Running && it.desired == Desired::Running);
-        running.filter(|it| it.name != helper_of(&volume.name)).find_map(|Machine { name, spec, .. }| {
+        running.filter(|it| it.name != helper_name(&volume.name)).find_map(|Machine { name, spec, .. }| {
             let mounts: Vec<VolumeMount> = spec.volumes.iter().filter_map(|text| VolumeMount::parse(text)).collect();
             let own =
                 mounts.iter().find(|it| it.source == volume.name && it.subpath == volume.subpath && !it.read_only)?;
             // Files that are written below another mount would not reach this volume.
-            let others = spec.tmpfs.iter().chain(spec.files.keys()).chain(spec.secrets.keys()).map(|it| name_of(it));
+            let others =
+                spec.tmpfs.iter().chain(spec.files.keys()).chain(spec.secrets.keys()).map(|it| mount_source(it));
             let mut paths = others.chain(mounts.iter().filter(|it| *it != own).map(|it| it.path.as_str()));
             let is_covered = paths.any(|path| Path::new(path).starts_with(&own.path));
             (!is_covered).then(|| Writer { machine: name.clone(), path: own.path.clone(), is_helper: false })
@@ -244,35 +251,36 @@ impl Filling<'_> {
         labels.extend((!is_first_copy).then_some((SYNC_LABEL, "true")));
         let (job, users) = (&self.job, self.users(volume));
         let Some(image) = users.first().and_then(|service| self.images.get(&service.key)) else { return Ok(None) };
-        let (helper, node) = (helper_of(volume), self.node_of(&users).await?);
+        let (helper, node) = (helper_name(volume), self.node_of(&users).await?);
         // The image's health check is disabled, since the helper does not run the image's program.
         let machine = |image: &str| {
             let spec = json!({
-                "image": image, "entrypoint": [WAITER], "command": ["86400"], "user": "0", "restart": "never",
+                "image": image, "entrypoint": [HELPER_COMMAND], "command": ["86400"], "user": "0", "restart": "never",
                 "volumes": mounts, "labels": labels,
                 "health": { "test": ["NONE"] }, "node": node,
             });
             json!({ "name": helper, "spec": spec })
         };
-        job.site.phase(&format!("filling volume {volume}"));
+        job.context.set_phase(&format!("filling volume {volume}"));
         if job.find::<Value>("machines", &helper).await?.is_none() {
-            job.write(Method::POST, &job.all("machines"), &machine(&image.name)).await?;
+            job.write(Method::POST, &job.list_path("machines"), &machine(&image.name)).await?;
         }
-        let running = format!("{}?wait=running", job.one("machines", &helper));
-        let mut there = job.wait_for(&running).await;
+        let running = format!("{}?wait=running", job.item_path("machines", &helper));
+        let mut started = job.wait_for(&running).await;
         // The machine failed, probably because its image has no such program.
-        if there.as_ref().is_err_and(|failure| failure.class == Class::Conflict)
-            && job.site.pack_waiter(&helper).await.is_ok()
+        if started.as_ref().is_err_and(|failure| failure.class == Class::Conflict)
+            && job.context.pack_sleep_image(&helper).await.is_ok()
         {
             // It is changed and not made anew: without it, the volume would count as complete.
-            job.write(Method::PATCH, &job.one("machines", &helper), &json!({ "spec": { "image": helper } })).await?;
-            job.write(Method::POST, &format!("{}/restart", job.one("machines", &helper)), &json!({})).await?;
-            there = job.wait_for(&running).await;
+            job.write(Method::PATCH, &job.item_path("machines", &helper), &json!({ "spec": { "image": helper } }))
+                .await?;
+            job.write(Method::POST, &format!("{}/restart", job.item_path("machines", &helper)), &json!({})).await?;
+            started = job.wait_for(&running).await;
         }
-        there.map_err(|failure| {
+        started.map_err(|failure| {
             failure.hint(format!("repeat the command, or fill the volume by hand and delete machine {helper}"))
         })?;
-        Ok(Some(Writer { machine: helper, path: PLACE.to_owned(), is_helper: true }))
+        Ok(Some(Writer { machine: helper, path: MOUNT_POINT.to_owned(), is_helper: true }))
     }
 
     /// The node for a volume of these services: the one that they name, or that of their other volumes. If there is none, the
@@ -283,7 +291,7 @@ impl Filling<'_> {
         }
         for mount in users.iter().flat_map(|service| &service.machine.volumes) {
             // Asked for anew: the volume before this one may have got its node just now.
-            match self.job.find::<Volume>("volumes", name_of(mount)).await {
+            match self.job.find::<Volume>("volumes", mount_source(mount)).await {
                 Ok(Some(Volume { node: Some(node), .. })) if node != HIDDEN => return Ok(Some(node)),
                 Err(failure) if failure.refusal.code != codes::INVALID => return Err(failure),
                 _ => {}
@@ -298,6 +306,6 @@ fn mount(volume: &str, path: String, subpath: &str) -> String {
 }
 
 /// The name of the machine that fills a volume.
-fn helper_of(volume: &str) -> String {
-    plan::names::plain(&format!("{volume}{FILL}"))
+fn helper_name(volume: &str) -> String {
+    plan::names::sanitize(&format!("{volume}{HELPER_SUFFIX}"))
 }

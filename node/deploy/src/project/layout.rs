@@ -6,19 +6,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use fabric::model::{VOLUME_BYTES, VolumeMount};
+use fabric::model::{VOLUME_BYTES_DEFAULT, VolumeMount};
 use smartnode_api::types::Machine;
 use smartnode_compose::files::join;
 use smartnode_compose::plan::{Plan, Volume};
 
 use super::claims::is_folder;
-use super::storage::{Volumes, name_of};
+use super::storage::{Volumes, mount_source};
 use crate::{Claims, ORIGIN_LEVEL};
 
 /// The facts that decide where folders are stored.
 pub struct Layout<'a> {
     /// The plan for all services of the project.
-    pub whole: &'a Plan,
+    pub full_plan: &'a Plan,
     /// The project's directory.
     pub directory: &'a str,
     /// The tenant's volumes.
@@ -38,8 +38,8 @@ fn relative<'a>(inner: &'a str, outer: &str) -> Option<&'a str> {
 
 /// Applies the layout that a project gets in an empty cluster.
 pub fn nest_folders(plan: &mut Plan) {
-    let (whole, volumes, claims) = (&plan.clone(), &Volumes::new(), &BTreeMap::new());
-    Layout { whole, directory: "/", volumes, claims, in_use: &BTreeSet::new(), level: ORIGIN_LEVEL }.apply(plan);
+    let (full_plan, volumes, claims) = (&plan.clone(), &Volumes::new(), &BTreeMap::new());
+    Layout { full_plan, directory: "/", volumes, claims, in_use: &BTreeSet::new(), level: ORIGIN_LEVEL }.apply(plan);
 }
 
 impl Layout<'_> {
@@ -47,7 +47,7 @@ impl Layout<'_> {
     fn exists(&self, volume: &Volume) -> bool {
         volume.formerly.values().chain([&volume.name]).filter(|name| self.volumes.contains_key(*name)).any(|name| {
             let claims = self.claims.get(name).filter(|claims| !claims.is_empty());
-            claims.is_none_or(|claims| match claims.get(&self.whole.project) {
+            claims.is_none_or(|claims| match claims.get(&self.full_plan.project) {
                 Some(own) => !own.is_disjoint(&volume.sources) || own.contains(name),
                 // Another project's volume holds this folder only if version 0.4 let them collide.
                 None => self.in_use.contains(name),
@@ -61,9 +61,9 @@ impl Layout<'_> {
         let depth = |volume: &Volume| volume.folder.as_ref().map(String::len);
         let is_usable =
             |volume: &Volume| contains(volume) && (!volume.is_scratch() || depth(volume) == Some(folder.len()));
-        let mounted = self.whole.volumes.iter().filter(|volume| is_usable(volume)).cloned();
+        let mounted = self.full_plan.volumes.iter().filter(|volume| is_usable(volume)).cloned();
         let claimed = self.claims.iter().filter_map(|(name, claims)| {
-            let sources = claims.get(&self.whole.project)?.clone();
+            let sources = claims.get(&self.full_plan.project)?.clone();
             let folder = Some(join(self.directory, sources.first().filter(|source| is_folder(source))?));
             Some(Volume { folder, sources, ..Volume::named(name.clone()) })
         });
@@ -76,7 +76,8 @@ impl Layout<'_> {
     pub fn apply(&self, plan: &mut Plan) {
         let mut moved = BTreeMap::new();
         for planned in std::mem::take(&mut plan.volumes) {
-            let mut volume = self.whole.volumes.iter().find(|it| it.name == planned.name).cloned().unwrap_or(planned);
+            let mut volume =
+                self.full_plan.volumes.iter().find(|it| it.name == planned.name).cloned().unwrap_or(planned);
             if let Some(folder) = volume.folder.clone().filter(|_| self.level >= ORIGIN_LEVEL)
                 && let Some(storage) = self.storage_of(&folder).filter(|storage| storage.name != volume.name)
             {
@@ -85,12 +86,14 @@ impl Layout<'_> {
                 volume = self.stored_in(&volume, storage);
             }
             match plan.volumes.iter_mut().find(|it| (&it.name, &it.folder) == (&volume.name, &volume.folder)) {
-                Some(known) => known.wanted = known.wanted.most(volume.wanted),
+                Some(existing) => existing.wanted = existing.wanted.max_each(volume.wanted),
                 None => plan.volumes.push(volume),
             }
         }
         for text in plan.services.iter_mut().flat_map(|service| &mut service.machine.volumes) {
-            if let Some(((source, subpath), mount)) = moved.get(name_of(text)).cloned().zip(VolumeMount::parse(text)) {
+            if let Some(((source, subpath), mount)) =
+                moved.get(mount_source(text)).cloned().zip(VolumeMount::parse(text))
+            {
                 *text = VolumeMount { source, subpath, ..mount }.to_string();
             }
         }
@@ -103,11 +106,12 @@ impl Layout<'_> {
             relative(inner.folder.as_ref()?, outer.folder.as_ref()?)?;
             relative(outer.folder.as_ref()?, storage.folder.as_ref()?).map(str::to_owned)
         };
-        let around = self.whole.volumes.iter().filter_map(|outer| Some((subpath(outer)?, outer)));
-        let (subpath, outer) = around.min_by_key(|(subpath, _)| subpath.len()).unwrap_or((String::new(), inner));
-        let mut wanted = outer.wanted.most(inner.wanted);
+        let enclosing = self.full_plan.volumes.iter().filter_map(|outer| Some((subpath(outer)?, outer)));
+        let (subpath, outer) = enclosing.min_by_key(|(subpath, _)| subpath.len()).unwrap_or((String::new(), inner));
+        let mut wanted = outer.wanted.max_each(inner.wanted);
         // A small size for the inner folder must not replace the default size of the outer one.
-        wanted.size_bytes = wanted.size_bytes.filter(|size| outer.wanted.size_bytes.is_some() || *size > VOLUME_BYTES);
+        wanted.size_bytes =
+            wanted.size_bytes.filter(|size| outer.wanted.size_bytes.is_some() || *size > VOLUME_BYTES_DEFAULT);
         Volume { subpath, wanted, folder: outer.folder.clone(), filled_from: outer.filled_from.clone(), ..storage }
     }
 }
@@ -130,8 +134,8 @@ pub fn split_notes(plan: &Plan, machines: &[Machine], level: u32) -> Vec<String>
     folders.sort_by_key(|(folder, it)| (folder.len(), location(machines, &it.name, true).is_none()));
     let mut notes = BTreeSet::new();
     for (at, (folder, inner)) in folders.iter().enumerate() {
-        let around = folders[..at].iter().find_map(|(path, outer)| Some((relative(folder, path)?, outer)));
-        let Some((subpath, outer)) = around.filter(|(_, outer)| outer.name != inner.name) else { continue };
+        let enclosing = folders[..at].iter().find_map(|(path, outer)| Some((relative(folder, path)?, outer)));
+        let Some((subpath, outer)) = enclosing.filter(|(_, outer)| outer.name != inner.name) else { continue };
         let (from, into) = (&inner.name, &outer.name);
         let save = location(machines, from, false).unwrap_or_else(|| "MACHINE:PATH".to_owned());
         let switch = format!("`smartnode down`, `smartnode volume delete {from}` and `smartnode up`");
@@ -158,18 +162,18 @@ pub fn split_notes(plan: &Plan, machines: &[Machine], level: u32) -> Vec<String>
 
 #[cfg(test)]
 mod tests {
-    use super::super::storage::tests::{plan_of, there};
+    use super::super::storage::tests::{plan_of, volumes_named};
     use super::*;
 
-    fn arranged(mounts: &str, existing: &[&str], claimed: &[(&str, &str)], level: u32) -> Plan {
-        let whole = plan_of(&format!("services: {{a: {{image: x, volumes: [{mounts}]}}}}"));
+    fn laid_out(mounts: &str, existing: &[&str], claimed: &[(&str, &str)], level: u32) -> Plan {
+        let full_plan = plan_of(&format!("services: {{a: {{image: x, volumes: [{mounts}]}}}}"));
         let claim = |source: &str| Claims::from([("shop".to_owned(), [source.to_owned()].into())]);
         let claims = &claimed.iter().map(|(name, source)| ((*name).to_owned(), claim(source))).collect();
-        let mut plan = whole.clone();
+        let mut plan = full_plan.clone();
         Layout {
-            whole: &whole,
+            full_plan: &full_plan,
             directory: "/shop",
-            volumes: &there(existing),
+            volumes: &volumes_named(existing),
             claims,
             in_use: &BTreeSet::new(),
             level,
@@ -182,48 +186,52 @@ mod tests {
 
     #[test]
     fn a_nested_folder_is_a_subpath_of_the_outer_volume() {
-        let plan = arranged(NESTED, &[], &[], 5);
+        let plan = laid_out(NESTED, &[], &[], 5);
         assert_eq!(
             plan.services[0].machine.volumes,
             ["shop-data:/d", "shop-data:/b:ro:subpath=a/b", "shop-database:/db"]
         );
         assert_eq!((plan.volumes.len(), split_notes(&plan, &[], 5).len()), (2, 0));
-        assert_eq!(arranged("'/tmp:/tmp', '/tmp/site:/site'", &[], &[], 5).volumes.len(), 2, "/tmp is never copied");
+        assert_eq!(laid_out("'/tmp:/tmp', '/tmp/site:/site'", &[], &[], 5).volumes.len(), 2, "/tmp is never copied");
         let sized =
-            arranged("'./a:/a', {type: bind, source: ./a/b, target: /b, x-size: 64m, x-copies: 1}", &[], &[], 5);
+            laid_out("'./a:/a', {type: bind, source: ./a/b, target: /b, x-size: 64m, x-copies: 1}", &[], &[], 5);
         assert_eq!((sized.volumes[0].wanted.size_bytes, sized.volumes[0].wanted.copies), (None, Some(1)));
     }
 
     #[test]
     fn a_volume_of_another_project_does_not_split_a_folder() {
-        let mut plan = arranged(NESTED, &[], &[], 4);
+        let mut plan = laid_out(NESTED, &[], &[], 4);
         let claim = Claims::from([("shop-data".to_owned(), ["./a/b".to_owned()].into())]);
-        let (volumes, claims) = (&there(&["shop-data-a-b"]), &[("shop-data-a-b".to_owned(), claim)].into());
-        Layout { whole: &plan.clone(), directory: "/shop", volumes, claims, in_use: &BTreeSet::new(), level: 5 }
+        let (volumes, claims) = (&volumes_named(&["shop-data-a-b"]), &[("shop-data-a-b".to_owned(), claim)].into());
+        Layout { full_plan: &plan.clone(), directory: "/shop", volumes, claims, in_use: &BTreeSet::new(), level: 5 }
             .apply(&mut plan);
         assert_eq!(plan.services[0].machine.volumes[1], "shop-data:/b:ro:subpath=a/b");
     }
 
     #[test]
     fn split_volumes_keep_their_data_and_are_explained() {
-        let plan = arranged(NESTED, &["shop-data", "shop-data-a-b"], &[], 5);
+        let plan = laid_out(NESTED, &["shop-data", "shop-data-a-b"], &[], 5);
         assert_eq!(plan.services[0].machine.volumes[1], "shop-data-a-b:/b:ro");
         assert!(split_notes(&plan, &[], 5)[0].contains("first save the files of shop-data-a-b"));
-        assert!(split_notes(&arranged(NESTED, &[], &[], 4), &[], 4)[0].contains("upgraded"));
+        assert!(split_notes(&laid_out(NESTED, &[], &[], 4), &[], 4)[0].contains("upgraded"));
     }
 
     #[test]
     fn volumes_from_version_0_3_are_merged_before_one_is_deleted() {
         let mut plan = plan_of("services: {a: {image: x, volumes: ['./up:/a']}, b: {image: x, volumes: ['./up:/b']}}");
-        let whole = plan.volumes.clone();
-        super::super::storage::keep_former(&mut plan, &whole, &there(&["shop-a-from-up", "shop-b-from-up"]));
+        let all_volumes = plan.volumes.clone();
+        super::super::storage::keep_legacy_volumes(
+            &mut plan,
+            &all_volumes,
+            &volumes_named(&["shop-a-from-up", "shop-b-from-up"]),
+        );
         let note = &split_notes(&plan, &[], 5)[0];
         assert!(note.find("first save").unwrap() < note.find("volume delete shop-b-from-up").unwrap(), "{note}");
     }
 
     #[test]
     fn a_folder_keeps_its_data_when_the_outer_mount_is_removed() {
-        let plan = arranged("'./data/a:/a', './data/a/b:/b'", &["shop-data"], &[("shop-data", "./data")], 5);
+        let plan = laid_out("'./data/a:/a', './data/a/b:/b'", &["shop-data"], &[("shop-data", "./data")], 5);
         assert_eq!(plan.services[0].machine.volumes, ["shop-data:/a:subpath=a", "shop-data:/b:subpath=a/b"]);
         let copied: Vec<_> = plan.volumes.iter().map(|it| (it.folder.as_deref(), it.subpath.as_str())).collect();
         assert_eq!(copied, [(Some("/shop/data/a"), "a")]);

@@ -80,8 +80,8 @@ impl Changes {
             changes.is_untracked |= copied.is_none();
             let changed = current.iter().filter(|(path, hash)| copied.and_then(|it| it.get(*path)) != Some(*hash));
             changes.changed.extend(changed.map(|(path, hash)| (path.clone(), hash.clone())));
-            let known = copied.into_iter().flat_map(Manifest::keys);
-            changes.removed.extend(known.filter(|path| !current.contains_key(*path)).cloned());
+            let copied_paths = copied.into_iter().flat_map(Manifest::keys);
+            changes.removed.extend(copied_paths.filter(|path| !current.contains_key(*path)).cloned());
         }
         changes.removed.sort();
         changes.removed.dedup();
@@ -92,7 +92,7 @@ impl Changes {
     pub fn describe(&self, folder: &str, copies: bool, deletes: bool) -> Vec<String> {
         let mut notes = vec![];
         if !self.changed.is_empty() {
-            let files = listed(self.changed.keys());
+            let files = format_files(self.changed.keys());
             notes.push(match (copies, self.is_untracked) {
                 (true, _) => format!("{folder}: {files} to copy"),
                 (false, false) => format!("{folder}: {files} changed but not copied; up --sync copies the changes"),
@@ -103,7 +103,7 @@ impl Changes {
             });
         }
         if !self.removed.is_empty() {
-            let files = listed(self.removed.iter());
+            let files = format_files(self.removed.iter());
             notes.push(match deletes {
                 true => format!("{folder}: {files} to delete from the volume"),
                 false => format!(
@@ -115,7 +115,7 @@ impl Changes {
     }
 }
 
-fn listed<'a>(paths: impl ExactSizeIterator<Item = &'a String>) -> String {
+fn format_files<'a>(paths: impl ExactSizeIterator<Item = &'a String>) -> String {
     let total = paths.len();
     let names: Vec<String> = paths.take(LISTED_MAX).map(|path| path.replace(char::is_control, "?")).collect();
     let more = if total > LISTED_MAX { format!(" and {} more", total - LISTED_MAX) } else { String::new() };
@@ -143,12 +143,12 @@ mod tests {
 
     #[test]
     fn a_fingerprint_covers_every_block() {
-        let of = |at: usize| {
+        let fingerprint_with = |at: usize| {
             let mut content = vec![0; BLOCK_BYTES as usize + 2];
             content[at] = 1;
             fingerprint(&content[..], false).unwrap()
         };
-        assert_ne!(of(0), of(1));
-        assert_ne!(of(BLOCK_BYTES as usize), of(BLOCK_BYTES as usize + 1));
+        assert_ne!(fingerprint_with(0), fingerprint_with(1));
+        assert_ne!(fingerprint_with(BLOCK_BYTES as usize), fingerprint_with(BLOCK_BYTES as usize + 1));
     }
 }

@@ -10,11 +10,11 @@ mod images;
 mod layout;
 pub mod manifest;
 mod services;
+mod spec;
 mod steps;
 mod storage;
 mod up;
 mod uploads;
-mod wishes;
 
 use std::collections::BTreeMap;
 
@@ -22,20 +22,20 @@ use smartnode_api::backend::Result;
 use smartnode_api::direct::Method;
 use smartnode_api::failure::{Class, Failure};
 use smartnode_api::types::{
-    EndProject, PlannedAction, PlannedChange, ProjectChange, ProjectService, PullWhen, PutProject, RollBackProject,
-    Secret, SetSecret,
+    DownProject, ImagePullPolicy, PlannedAction, PlannedChange, ProjectChange, ProjectService, PutProject,
+    RollBackProject, Secret, SetSecret,
 };
 use smartnode_compose::plan::{self, Plan};
 
 pub use self::down::Down;
 pub use self::fill::PROJECT_LABEL;
 pub use self::layout::nest_folders;
-use self::steps::Present;
+pub use self::spec::{ProjectSpec, source_of};
+use self::spec::{check_supported, compose_error, load, with_location};
+use self::steps::ExistingService;
 pub use self::up::Up;
-use self::up::{check_losses, label, present_version};
-pub use self::wishes::{Wishes, source_of};
-use self::wishes::{load, located, possible, wrong};
-use crate::{Accepted, Job, Order, pack, unpack};
+use self::up::{check_losses, label, secret_version};
+use crate::{DeployJob, DeploymentRequest, PreparedDeployment, pack, unpack};
 
 /// A version that the ledger keeps of a project.
 #[derive(Debug, Clone, Copy)]
@@ -43,9 +43,9 @@ pub struct Version<'a> {
     /// Its number.
     pub number: u64,
     /// Its wishes, packed.
-    pub wishes: &'a [u8],
+    pub spec: &'a [u8],
     /// An order has brought it about.
-    pub has_worked: bool,
+    pub succeeded: bool,
 }
 
 /// Checks a change of the project `name`, which has these versions. Unless it is a dry run, the values of its secrets are
@@ -54,136 +54,147 @@ pub struct Version<'a> {
 /// # Errors
 /// What the cluster would refuse.
 pub async fn accept(
-    job: &Job<'_>,
+    job: &DeployJob<'_>,
     name: &str,
     versions: &[Version<'_>],
     change: ProjectChange,
-    is_dry: bool,
-) -> Result<Accepted> {
+    dry_run: bool,
+) -> Result<PreparedDeployment> {
     let mut accepted = match change {
-        ProjectChange::Up(asked) => bring_up(job, name, *asked, is_dry).await?,
-        ProjectChange::RollBack(asked) => roll_back(job, name, versions, asked, is_dry).await?,
-        ProjectChange::Down(asked) => return end(job, name, versions, asked).await,
+        ProjectChange::Up(request) => prepare_up(job, name, *request, dry_run).await?,
+        ProjectChange::RollBack(request) => prepare_rollback(job, name, versions, request, dry_run).await?,
+        ProjectChange::Down(request) => return prepare_down(job, name, versions, request).await,
     };
     let last = versions.last();
-    accepted.version = last.map_or(1, |last| last.number + u64::from(last.wishes != accepted.wishes));
+    accepted.version = last.map_or(1, |last| last.number + u64::from(last.spec != accepted.spec));
     Ok(accepted)
 }
 
-async fn bring_up(job: &Job<'_>, name: &str, asked: PutProject, is_dry: bool) -> Result<Accepted> {
-    let PutProject { source, images, logins, options } = asked;
+async fn prepare_up(job: &DeployJob<'_>, name: &str, request: PutProject, dry_run: bool) -> Result<PreparedDeployment> {
+    let PutProject { source, images, logins, options } = request;
     let loaded = load(&source, name)?;
-    let planned = plan::plan_of(&loaded.parcel, &loaded.project, &options.services).map_err(wrong)?;
-    possible(&planned)?;
-    let mut wishes = Wishes { source: loaded.lasting()?, images, secrets: BTreeMap::new() };
+    let planned = plan::plan_services(&loaded.bundle, &loaded.project, &options.services).map_err(compose_error)?;
+    check_supported(&planned)?;
+    let mut spec = ProjectSpec { source: loaded.stored_source()?, images, secrets: BTreeMap::new() };
     let mut up = Up { options, ..Up::default() };
-    let secrets = set_secrets(job, &planned, &mut wishes, true, &mut up.notes).await?;
+    let secrets = set_secrets(job, &planned, &mut spec, true, &mut up.notes).await?;
     let new = secrets.iter().filter(|secret| secret.action != PlannedAction::Keep).map(|secret| secret.name.clone());
-    let mut plan = up.plan(job, name, &wishes, &new.collect::<Vec<_>>()).await?;
+    let mut plan = up.plan(job, name, &spec, &new.collect::<Vec<_>>()).await?;
     plan.changes.splice(..0, secrets);
     plan.notes.append(&mut up.notes);
     plan.remarks = planned.remarks.iter().map(ToString::to_string).collect();
-    let inline = uploads::compare(&source, &loaded.parcel, &up.options, &mut plan);
+    let inline = uploads::compare(&source, &loaded.bundle, &up.options, &mut plan);
     // Nodes of version 0.4 reject a stored request with this option. Its effect is part of `inline` now.
     up.options.sync_delete = false;
-    if !is_dry {
+    if !dry_run {
         check_losses(&plan.losses, &up.options)?;
-        up.folders = uploads::store(job, &source, &loaded.parcel, inline).await?;
-        set_secrets(job, &planned, &mut wishes, false, &mut vec![]).await?;
+        up.folders = uploads::store(job, &source, &loaded.bundle, inline).await?;
+        set_secrets(job, &planned, &mut spec, false, &mut vec![]).await?;
     }
     up.notes.clone_from(&plan.notes);
-    Ok(Accepted { wishes: pack(&wishes), logins, ..Accepted::new("up", Order::Up(up), plan) })
+    Ok(PreparedDeployment {
+        spec: pack(&spec),
+        logins,
+        ..PreparedDeployment::new("up", DeploymentRequest::Up(up), plan)
+    })
 }
 
 /// Sets the values of a project's secrets, and notes their versions in its wishes.
 async fn set_secrets(
-    job: &Job<'_>,
+    job: &DeployJob<'_>,
     plan: &Plan,
-    wishes: &mut Wishes,
-    is_dry: bool,
+    spec: &mut ProjectSpec,
+    dry_run: bool,
     notes: &mut Vec<String>,
 ) -> Result<Vec<PlannedChange>> {
     let mut changes = vec![];
     for plan::Secret { name, external, content } in &plan.secrets {
         let before = job.find::<Secret>("secrets", name).await?.map(|secret| secret.version);
-        let path = format!("{}?dry_run={is_dry}", job.one("secrets", name));
+        let path = format!("{}?dry_run={dry_run}", job.item_path("secrets", name));
         let version = match external {
-            true => present_version(job, name, None).await?,
-            false => match (job.send::<Secret>(Method::PUT, &path, &SetSecret::of(content.clone())).await, before) {
-                (Ok(set), _) => set.version,
-                (Err(failure), Some(present)) if failure.class == Class::Denied => {
-                    notes.push(format!("secret {name} keeps its value: this token may not set secrets"));
-                    present
+            true => secret_version(job, name, None).await?,
+            false => {
+                match (job.send::<Secret>(Method::PUT, &path, &SetSecret::from_bytes(content.clone())).await, before) {
+                    (Ok(set), _) => set.version,
+                    (Err(failure), Some(current)) if failure.class == Class::Denied => {
+                        notes.push(format!("secret {name} keeps its value: this token may not set secrets"));
+                        current
+                    }
+                    (Err(failure), _) => return Err(with_location(&["secrets", name], "", failure)),
                 }
-                (Err(failure), _) => return Err(located(&["secrets", name], "", failure)),
-            },
+            }
         };
         let action = match before {
             None => PlannedAction::Create,
             Some(before) if before == version => PlannedAction::Keep,
             Some(_) => PlannedAction::Update,
         };
-        wishes.secrets.insert(name.clone(), version);
+        spec.secrets.insert(name.clone(), version);
         changes.push(PlannedChange::new(action, "secret", name));
     }
     Ok(changes)
 }
 
-async fn roll_back(
-    job: &Job<'_>,
+async fn prepare_rollback(
+    job: &DeployJob<'_>,
     name: &str,
     versions: &[Version<'_>],
     RollBackProject { to, mut options }: RollBackProject,
-    is_dry: bool,
-) -> Result<Accepted> {
-    let earlier = versions.iter().rev().skip(1).find(|version| version.has_worked);
+    dry_run: bool,
+) -> Result<PreparedDeployment> {
+    let earlier = versions.iter().rev().skip(1).find(|version| version.succeeded);
     let found = to.map_or(earlier, |to| versions.iter().find(|version| version.number == to));
     let found = found.ok_or_else(|| {
-        let words = match to {
+        let message = match to {
             Some(to) => format!("project {name} has no version {to}"),
             None => format!("project {name} has no earlier version that has worked"),
         };
-        Failure::new(fabric::codes::NOT_FOUND, words).hint(format!("smartnode projects {name}"))
+        Failure::new(fabric::codes::NOT_FOUND, message).hint(format!("smartnode projects {name}"))
     })?;
-    let mut wishes: Wishes = unpack(found.wishes)?;
-    for (secret, version) in &mut wishes.secrets {
-        *version = present_version(job, secret, Some(*version)).await?;
+    let mut spec: ProjectSpec = unpack(found.spec)?;
+    for (secret, version) in &mut spec.secrets {
+        *version = secret_version(job, secret, Some(*version)).await?;
     }
     options.sync_delete = false;
     // A pull would bring what is newest.
-    options.pull = options.pull.or(Some(PullWhen::Missing));
+    options.pull = options.pull.or(Some(ImagePullPolicy::Missing));
     let mut up = Up { options, ..Up::default() };
-    let plan = up.plan(job, name, &wishes, &[]).await?;
-    if !is_dry {
+    let plan = up.plan(job, name, &spec, &[]).await?;
+    if !dry_run {
         check_losses(&plan.losses, &up.options)?;
     }
     up.notes = std::iter::once(format!("project {name} returns to version {}", found.number))
         .chain(plan.notes.clone())
         .collect();
-    Ok(Accepted { wishes: pack(&wishes), ..Accepted::new("up", Order::Up(up), plan) })
+    Ok(PreparedDeployment { spec: pack(&spec), ..PreparedDeployment::new("up", DeploymentRequest::Up(up), plan) })
 }
 
-async fn end(job: &Job<'_>, name: &str, versions: &[Version<'_>], asked: EndProject) -> Result<Accepted> {
-    let kept = versions.last().map(|last| unpack::<Wishes>(last.wishes)).transpose()?;
-    let loaded = match asked.source {
+async fn prepare_down(
+    job: &DeployJob<'_>,
+    name: &str,
+    versions: &[Version<'_>],
+    request: DownProject,
+) -> Result<PreparedDeployment> {
+    let stored = versions.last().map(|last| unpack::<ProjectSpec>(last.spec)).transpose()?;
+    let loaded = match request.source {
         Some(source) => Some(load(&source, name)?),
         // An earlier version may have stored a source that exceeds today's limits. The project must still be deletable.
-        None => kept.and_then(|wishes| load(&wishes.source, name).ok()),
+        None => stored.and_then(|spec| load(&spec.source, name).ok()),
     };
     let directory = loaded.as_ref().map(|loaded| loaded.project.folder.clone()).unwrap_or_default();
-    let planned = loaded.and_then(|loaded| plan::plan(&loaded.parcel, &loaded.project).ok());
-    let (down, plan) = Down::of(job, name, planned, &directory, asked.volumes).await?;
-    Ok(Accepted::new("down", Order::Down(down), plan))
+    let planned = loaded.and_then(|loaded| plan::plan(&loaded.bundle, &loaded.project).ok());
+    let (down, plan) = Down::prepare(job, name, planned, &directory, request.volumes).await?;
+    Ok(PreparedDeployment::new("down", DeploymentRequest::Down(down), plan))
 }
 
 /// The services of the tenant's projects, or of one, by project.
 ///
 /// # Errors
 /// Errors of the API.
-pub async fn services(job: &Job<'_>, only: Option<&str>) -> Result<BTreeMap<String, Vec<ProjectService>>> {
+pub async fn services(job: &DeployJob<'_>, only: Option<&str>) -> Result<BTreeMap<String, Vec<ProjectService>>> {
     let mut all: BTreeMap<String, Vec<ProjectService>> = BTreeMap::new();
     let wanted = only.map_or_else(|| PROJECT_LABEL.to_owned(), label);
-    for Present { name, spec, ready, wanted, .. } in job.list("services", Some(&wanted)).await? {
+    for ExistingService { name, spec, ready, wanted, .. } in job.list("services", Some(&wanted)).await? {
         let project = spec["machine"]["labels"][PROJECT_LABEL].as_str().unwrap_or_default().to_owned();
         all.entry(project).or_default().push(ProjectService { name, ready, wanted });
     }

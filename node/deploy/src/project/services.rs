@@ -11,62 +11,65 @@ use smartnode_api::backend::Result;
 use smartnode_api::direct::Method;
 use smartnode_api::failure::{Class, Failure};
 use smartnode_api::types::{
-    Answer, Health, Machine, MachineState, PlannedAction, PlannedChange, Rollout, RolloutState, ServiceChanges,
+    Health, ItemResponse, Machine, MachineState, PlannedAction, PlannedChange, Rollout, RolloutState, ServiceChanges,
     ServiceMachine, ServiceSpec, difference,
 };
-use smartnode_compose::plan::{Service, Until};
+use smartnode_compose::plan::{Service, WaitCondition};
 use tokio::time::{Instant, sleep};
 
 use super::images::Images;
-use super::steps::{Ending, MARK, Present, SUM, Wanted, change, ending, is_reached, wanted};
-use super::wishes::located;
-use crate::job::if_there;
+use super::spec::with_location;
+use super::steps::{
+    CHECKSUM_FIELD, CHECKSUM_LABEL, DesiredService, ExistingService, RolloutProgress, desired_service, is_reached,
+    rollout_progress, service_patch,
+};
+use crate::job::optional;
 use crate::output::{LastOutput, last_lines};
-use crate::{Job, LEVEL};
+use crate::{DEPLOY_LEVEL, DeployJob};
 
 /// Interval between two checks of a service: it doubles from the first to the second.
-const LOOKS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(300));
+const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(300));
 /// An update whose machines do not work is undone within this time, if there is a version to return to.
-const STUCK: Duration = Duration::from_secs(5);
+const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most machines whose last output is shown, of those that do not stay up.
-const SHOWN_MAX: usize = 3;
+const LOGS_SHOWN_MAX: usize = 3;
 
 /// The state and the goal of `up`.
-pub struct Work<'a> {
-    job: Job<'a>,
+pub struct ServiceReconciler<'a> {
+    job: DeployJob<'a>,
     /// Images in the cluster, by service.
     images: &'a Images,
     /// The services that existed before.
-    before: &'a [Present],
+    before: &'a [ExistingService],
     /// Ports that other machines of the project will release.
-    freed: &'a BTreeSet<u16>,
+    freed_ports: &'a BTreeSet<u16>,
     /// Services whose machines are what the file says, though an earlier version of this program has marked them.
-    alike: BTreeSet<String>,
+    equivalent: BTreeSet<String>,
 }
 
 /// Networks, and versions of secrets, that services are to use and that do not exist yet.
 #[derive(Debug, Default)]
-pub struct Coming {
+pub struct PendingResources {
     /// Names of networks.
     pub networks: BTreeSet<String>,
     /// Secrets, as specs name them.
     pub secrets: BTreeSet<String>,
 }
 
-impl Coming {
+impl PendingResources {
     /// Takes them out of a request, which the cluster would refuse for them. Returns the fields that had any.
-    fn leave_out(&self, body: &mut Value) -> Vec<String> {
+    fn strip_from(&self, body: &mut Value) -> Vec<String> {
         let has = |names: &BTreeSet<String>, name: &Value| name.as_str().is_some_and(|name| names.contains(name));
         let mut fields = vec![];
-        if let Some(Value::Array(places)) = body.pointer_mut("/spec/machine/networks") {
-            let all = places.len();
-            places.retain(|place| !has(&self.networks, &place["network"]));
-            fields.extend((places.len() < all).then(|| "networks".to_owned()));
+        if let Some(Value::Array(attachments)) = body.pointer_mut("/spec/machine/networks") {
+            let total = attachments.len();
+            attachments.retain(|attachment| !has(&self.networks, &attachment["network"]));
+            fields.extend((attachments.len() < total).then(|| "networks".to_owned()));
         }
         if let Some(Value::Object(secrets)) = body.pointer_mut("/spec/machine/secrets") {
-            let all = secrets.len();
+            let total = secrets.len();
             secrets.retain(|_, used| !has(&self.secrets, used));
-            fields.extend((secrets.len() < all).then(|| "secrets".to_owned()));
+            fields.extend((secrets.len() < total).then(|| "secrets".to_owned()));
         }
         fields
     }
@@ -74,23 +77,28 @@ impl Coming {
 
 /// The part of an answer that says what a request has changed.
 #[derive(Debug, Deserialize)]
-struct Changed {
+struct UpdateResponse {
     #[serde(default)]
     changes: ServiceChanges,
 }
 
-impl<'a> Work<'a> {
+impl<'a> ServiceReconciler<'a> {
     /// What is to be done with these services.
-    pub fn new(job: Job<'a>, images: &'a Images, before: &'a [Present], freed: &'a BTreeSet<u16>) -> Self {
-        Work { job, images, before, freed, alike: BTreeSet::new() }
+    pub fn new(
+        job: DeployJob<'a>,
+        images: &'a Images,
+        before: &'a [ExistingService],
+        freed_ports: &'a BTreeSet<u16>,
+    ) -> Self {
+        ServiceReconciler { job, images, before, freed_ports, equivalent: BTreeSet::new() }
     }
 
-    fn before(&self, service: &Service) -> Option<&'a Present> {
-        self.before.iter().find(|present| present.name == service.name)
+    fn before(&self, service: &Service) -> Option<&'a ExistingService> {
+        self.before.iter().find(|existing| existing.name == service.name)
     }
 
     fn has_written(&self, verb: &str, service: &Service) -> bool {
-        self.job.site.has_written(verb, &service.name)
+        self.job.context.has_written(verb, &service.name)
     }
 
     /// Whether an earlier runner has changed the service. If the cluster has undone that since, it must not be done again.
@@ -104,19 +112,19 @@ impl<'a> Work<'a> {
             Some(_) if self.is_changed(service) => {
                 Some(Rollout { state: RolloutState::Done, since_ms: 0, reason: None })
             }
-            present => present.map(|present| present.rollout.clone()),
+            existing => existing.map(|existing| existing.rollout.clone()),
         }
     }
 
-    fn wanted(&self, service: &Service) -> Result<Wanted> {
+    fn desired(&self, service: &Service) -> Result<DesiredService> {
         let image = self.images.get(&service.key).map_or(&service.machine.image, |image| &image.name);
-        let mut wanted = wanted(service, image).map_err(|error| Failure::internal(error.to_string()))?;
-        if let Some(spec) = wanted.spec.as_object_mut().filter(|_| self.job.site.level() < LEVEL) {
+        let mut desired = desired_service(service, image).map_err(|error| Failure::internal(error.to_string()))?;
+        if let Some(spec) = desired.spec.as_object_mut().filter(|_| self.job.context.level() < DEPLOY_LEVEL) {
             // Nodes of version 0.3 would not heed these.
-            spec.remove(SUM);
+            spec.remove(CHECKSUM_FIELD);
             spec.get_mut("update").and_then(Value::as_object_mut).map(|update| update.remove("ignore_health"));
         }
-        Ok(wanted)
+        Ok(desired)
     }
 
     /// The request that creates or changes a service; none if it is as planned.
@@ -124,32 +132,32 @@ impl<'a> Work<'a> {
         if self.is_changed(service) || self.has_written("create-service", service) {
             return Ok(None);
         }
-        let wanted = self.wanted(service)?;
-        let Some(there) = self.before(service) else {
-            let body = json!({ "name": service.name, "spec": wanted.spec });
-            return Ok(Some((Method::POST, self.job.all("services"), body)));
+        let desired = self.desired(service)?;
+        let Some(existing) = self.before(service) else {
+            let body = json!({ "name": service.name, "spec": desired.spec });
+            return Ok(Some((Method::POST, self.job.list_path("services"), body)));
         };
-        let path = self.job.one("services", &service.name);
-        let mut change = change(&there.spec, &wanted).unwrap_or_else(|| json!({}));
-        if let Some(fields) = change.as_object_mut().filter(|_| self.alike.contains(&service.name)) {
+        let path = self.job.item_path("services", &service.name);
+        let mut change = service_patch(&existing.spec, &desired).unwrap_or_else(|| json!({}));
+        if let Some(fields) = change.as_object_mut().filter(|_| self.equivalent.contains(&service.name)) {
             fields.remove("machine");
         }
         // The name of an image may stand for another one since, by a pull or a build.
-        let is_renewed = self.images.get(&service.key).is_some_and(|image| there.image_digest != image.digest);
-        if change != json!({}) || is_renewed {
-            return Ok(Some((Method::PATCH, path, json!({ "spec": change, "pull": is_renewed }))));
+        let has_new_image = self.images.get(&service.key).is_some_and(|image| existing.image_digest != image.digest);
+        if change != json!({}) || has_new_image {
+            return Ok(Some((Method::PATCH, path, json!({ "spec": change, "pull": has_new_image }))));
         }
         // The same file may work now.
-        let is_paused = there.rollout.state == RolloutState::Paused;
+        let is_paused = existing.rollout.state == RolloutState::Paused;
         Ok(is_paused.then(|| (Method::POST, format!("{path}/resume"), json!({}))))
     }
 
-    async fn rehearse(&self, method: Method, path: &str, body: &Value) -> Result<ServiceChanges> {
-        Ok(self.job.send::<Changed>(method, &format!("{path}?dry_run=true"), body).await?.changes)
+    async fn dry_run(&self, method: Method, path: &str, body: &Value) -> Result<ServiceChanges> {
+        Ok(self.job.send::<UpdateResponse>(method, &format!("{path}?dry_run=true"), body).await?.changes)
     }
 
     /// Has the cluster check a service, unless its image is still to come.
-    pub async fn check(&mut self, service: &Service, coming: &Coming) -> Result<PlannedChange> {
+    pub async fn check(&mut self, service: &Service, pending: &PendingResources) -> Result<PlannedChange> {
         let planned = |action, fields| PlannedChange { fields, ..PlannedChange::new(action, "service", &service.name) };
         let Some((method, path, mut body)) = self.request(service)? else {
             return Ok(planned(PlannedAction::Keep, vec![]));
@@ -161,36 +169,36 @@ impl<'a> Work<'a> {
         }
         if let Some(Value::Object(labels)) = body.pointer_mut("/spec/machine/labels").filter(|_| is_change) {
             // A new mark alone is no reason to replace machines.
-            labels.remove(MARK);
+            labels.remove(CHECKSUM_LABEL);
         }
-        let mut fields = coming.leave_out(&mut body);
-        match self.rehearse(method, &path, &body).await {
+        let mut fields = pending.strip_from(&mut body);
+        match self.dry_run(method, &path, &body).await {
             Ok(changes) if is_change => {
                 if changes.by_replacement.is_empty() && fields.is_empty() {
-                    self.alike.insert(service.name.clone());
+                    self.equivalent.insert(service.name.clone());
                 }
                 fields.extend(changes.by_replacement.into_iter().chain(changes.at_once));
-                let fields: BTreeSet<String> = fields.into_iter().filter(|field| field != SUM).collect();
+                let fields: BTreeSet<String> = fields.into_iter().filter(|field| field != CHECKSUM_FIELD).collect();
                 Ok(planned(if fields.is_empty() { PlannedAction::Keep } else { action }, fields.into_iter().collect()))
             }
-            Err(failure) if !self.is_freed(&failure) => Err(refused(service, failure)),
+            Err(failure) if !self.is_port_pending(&failure) => Err(locate_error(service, failure)),
             _ => Ok(planned(action, vec![])),
         }
     }
 
     /// Words about the fields in which a service differs from its file, though that says the same as at the last `up`.
-    pub async fn by_hand(&self, service: &Service) -> Option<String> {
-        let (there, wanted) = (self.before(service)?, self.wanted(service).ok()?);
-        let (had, says) = (&there.spec["machine"], &wanted.spec["machine"]);
-        if had["labels"][MARK] != says["labels"][MARK] {
+    pub async fn drift_note(&self, service: &Service) -> Option<String> {
+        let (existing, desired) = (self.before(service)?, self.desired(service).ok()?);
+        let (actual, expected) = (&existing.spec["machine"], &desired.spec["machine"]);
+        if actual["labels"][CHECKSUM_LABEL] != expected["labels"][CHECKSUM_LABEL] {
             return None;
         }
-        let mut spec = json!({ "machine": difference(had, says) });
-        if there.spec[SUM] == wanted.spec[SUM] {
+        let mut spec = json!({ "machine": difference(actual, expected) });
+        if existing.spec[CHECKSUM_FIELD] == desired.spec[CHECKSUM_FIELD] {
             spec["replicas"] = service.replicas.into();
         }
-        let path = self.job.one("services", &service.name);
-        let changes = self.rehearse(Method::PATCH, &path, &json!({ "spec": spec })).await.ok()?;
+        let path = self.job.item_path("services", &service.name);
+        let changes = self.dry_run(Method::PATCH, &path, &json!({ "spec": spec })).await.ok()?;
         let fields = [changes.by_replacement, changes.at_once].concat().join(", ");
         let name = &service.name;
         (!fields.is_empty())
@@ -198,12 +206,14 @@ impl<'a> Work<'a> {
     }
 
     /// A note if the tenant's quota or limits do not allow all machines of these services.
-    pub fn limit_note(&self, services: &[Service], removed: &[Present]) -> Option<String> {
+    pub fn limit_note(&self, services: &[Service], removed: &[ExistingService]) -> Option<String> {
         let planned = |service: &Service| {
-            let (name, mut spec) = (service.name.parse().ok()?, self.wanted(service).ok()?.spec);
+            let (name, mut spec) = (service.name.parse().ok()?, self.desired(service).ok()?.spec);
             // A replica count that was set manually stays until the file changes.
-            if let Some(present) = self.before(service).filter(|it| it.spec[SUM] == spec[SUM] && !service.every_node) {
-                spec["replicas"] = present.wanted.into();
+            if let Some(existing) =
+                self.before(service).filter(|it| it.spec[CHECKSUM_FIELD] == spec[CHECKSUM_FIELD] && !service.every_node)
+            {
+                spec["replicas"] = existing.wanted.into();
             }
             // The image may not be pulled yet, and does not affect the result.
             spec["machine"]["image"] = "image".into();
@@ -212,7 +222,7 @@ impl<'a> Work<'a> {
         };
         let services: Vec<_> = services.iter().filter_map(planned).collect();
         let removed: Vec<_> = removed.iter().filter_map(|service| service.name.parse().ok()).collect();
-        let reason = self.job.site.exceeded_limit(&services, &removed)?;
+        let reason = self.job.context.exceeded_limit(&services, &removed)?;
         Some(format!("some machines will not be created, because {reason}"))
     }
 
@@ -220,26 +230,26 @@ impl<'a> Work<'a> {
     pub async fn apply(&self, service: &Service) -> Result<()> {
         let name = &service.name;
         let Some((method, path, body)) = self.request(service)? else {
-            let done = match self.has_written("create-service", service) {
+            let outcome = match self.has_written("create-service", service) {
                 true => "made",
                 false if self.is_changed(service) => "changed",
                 false => "as planned",
             };
-            self.job.say(format!("service {name} is {done}"));
+            self.job.note(format!("service {name} is {outcome}"));
             return Ok(());
         };
-        let deadline = Instant::now() + self.job.patience;
-        let Changed { changes } = loop {
+        let deadline = Instant::now() + self.job.timeout;
+        let UpdateResponse { changes } = loop {
             match self.job.send(method.clone(), &path, &body).await {
                 Ok(changed) => break changed,
-                Err(failure) if self.is_freed(&failure) && Instant::now() < deadline => {
-                    self.job.site.phase(&failure.refusal.message);
-                    sleep(LOOKS.1).await;
+                Err(failure) if self.is_port_pending(&failure) && Instant::now() < deadline => {
+                    self.job.context.set_phase(&failure.refusal.message);
+                    sleep(POLL_BACKOFF.1).await;
                 }
-                Err(failure) => return Err(refused(service, failure)),
+                Err(failure) => return Err(locate_error(service, failure)),
             }
         };
-        self.job.say(match method {
+        self.job.note(match method {
             Method::PATCH if changes == ServiceChanges::default() => format!("service {name} is as planned"),
             Method::PATCH => format!("service {name} is changed"),
             _ if path.ends_with("/resume") => format!("service {name}: its last update goes on"),
@@ -252,76 +262,85 @@ impl<'a> Work<'a> {
     pub async fn rerun(&self, service: &Service, exited: &[&Machine]) -> Result<()> {
         let is_new = self.has_written("create-service", service);
         let Some(before) = self.before(service).filter(|_| !exited.is_empty() && !is_new) else { return Ok(()) };
-        let now = self.job.find::<Present>("services", &service.name).await?;
+        let now = self.job.find::<ExistingService>("services", &service.name).await?;
         if now.is_none_or(|now| now.template != before.template) {
             return Ok(());
         }
-        for machine in exited.iter().filter(|machine| !self.job.site.has_written("start-machine", &machine.id)) {
+        for machine in exited.iter().filter(|machine| !self.job.context.has_written("start-machine", &machine.id)) {
             if before.machines.iter().any(|it| it.name == machine.name && it.template == before.template && !it.leaving)
             {
-                let path = format!("{}/start", self.job.one("machines", &machine.name));
-                if_there(self.job.write(Method::POST, &path, &json!({})).await)?;
+                let path = format!("{}/start", self.job.item_path("machines", &machine.name));
+                optional(self.job.write(Method::POST, &path, &json!({})).await)?;
             }
         }
         Ok(())
     }
 
     /// Whether a request was refused only for a port that will soon be released.
-    fn is_freed(&self, failure: &Failure) -> bool {
+    fn is_port_pending(&self, failure: &Failure) -> bool {
         let refusal = &failure.refusal;
         let port = refusal.value.as_ref().and_then(|value| value.parse().ok());
         failure.class == Class::Conflict
             && refusal.field.as_deref() == Some("publish")
-            && port.is_some_and(|port: u16| self.freed.contains(&port))
+            && port.is_some_and(|port: u16| self.freed_ports.contains(&port))
     }
 
     /// Looks at a service until it is far enough. `ends` includes the end of its update: no old machine answers any more.
-    pub async fn watch(&self, service: &Service, until: Until, ends: bool) -> Result<()> {
+    pub async fn watch(&self, service: &Service, until: WaitCondition, await_rollout: bool) -> Result<()> {
         let (job, name) = (&self.job, &service.name);
-        let look = format!("smartnode service inspect {name}");
-        let (deadline, before) = (Instant::now() + job.patience, self.rollout_before(service));
-        let (mut output, mut stuck_since, mut pause) = (LastOutput::default(), None::<Instant>, LOOKS.0);
-        let failed = |output: &LastOutput, failure| output.add_to(located(&["services", &service.key], "", failure));
+        let inspect = format!("smartnode service inspect {name}");
+        let (deadline, before) = (Instant::now() + job.timeout, self.rollout_before(service));
+        let (mut output, mut stuck_since, mut delay) = (LastOutput::default(), None::<Instant>, POLL_BACKOFF.0);
+        let failed =
+            |output: &LastOutput, failure| output.add_to(with_location(&["services", &service.key], "", failure));
         loop {
-            let Answer { item: there, .. } = job.get::<Answer<Present>>(&job.one("services", name)).await?;
-            output.read(job, &there.rollout, there.template, &there.machines).await;
-            let is_far = match is_reached(&there, before.as_ref(), until) {
-                Ok(is_far) => is_far,
-                Err(why) => return Err(failed(&output, Failure::new(codes::FAILED, why).hint(look))),
+            let ItemResponse { item: existing, .. } =
+                job.get::<ItemResponse<ExistingService>>(&job.item_path("services", name)).await?;
+            output.read(job, &existing.rollout, existing.template, &existing.machines).await;
+            let reached = match is_reached(&existing, before.as_ref(), until) {
+                Ok(reached) => reached,
+                Err(why) => return Err(failed(&output, Failure::new(codes::FAILED, why).hint(inspect))),
             };
-            let ending = if ends { ending(&there, before.as_ref()) } else { Ending::Over };
-            stuck_since = stuck_since.or_else(|| Some(Instant::now())).filter(|_| ending == Ending::Stuck);
-            let is_stuck = stuck_since.is_some_and(|since| since.elapsed() >= STUCK);
-            if is_far && (ending == Ending::Over || is_stuck) {
-                let created = there.machines.len();
-                if let Some(reason) = there.waiting.as_ref().filter(|_| ends && created < there.wanted as usize) {
-                    job.say(format!("{name}: only {created}/{} machines created: {reason}", there.wanted));
+            let progress =
+                if await_rollout { rollout_progress(&existing, before.as_ref()) } else { RolloutProgress::Done };
+            stuck_since = stuck_since.or_else(|| Some(Instant::now())).filter(|_| progress == RolloutProgress::Stuck);
+            let is_stuck = stuck_since.is_some_and(|since| since.elapsed() >= STUCK_TIMEOUT);
+            if reached && (progress == RolloutProgress::Done || is_stuck) {
+                let created = existing.machines.len();
+                if let Some(reason) =
+                    existing.waiting.as_ref().filter(|_| await_rollout && created < existing.wanted as usize)
+                {
+                    job.note(format!("{name}: only {created}/{} machines created: {reason}", existing.wanted));
                 }
-                tell_unproven(job, &there, before.as_ref().filter(|_| ends));
+                report_pending_health(job, &existing, before.as_ref().filter(|_| await_rollout));
                 return Ok(());
             }
-            let why =
-                there.machines.iter().rev().find_map(|machine| machine.reason.as_ref()).or(there.waiting.as_ref());
+            let why = existing
+                .machines
+                .iter()
+                .rev()
+                .find_map(|machine| machine.reason.as_ref())
+                .or(existing.waiting.as_ref());
             let why = why.map(|why| format!(" ({why})")).unwrap_or_default();
-            let open = if ending == Ending::Open { ", and is being updated" } else { "" };
-            let words = format!("{name} has {} of {} ready{open}{why}", there.ready, there.wanted);
-            if Instant::now() >= deadline && is_far && until == Until::Started {
-                job.say(format!("{words}. To see how that ends: {look}"));
+            let updating = if progress == RolloutProgress::Running { ", and is being updated" } else { "" };
+            let message = format!("{name} has {} of {} ready{updating}{why}", existing.ready, existing.wanted);
+            if Instant::now() >= deadline && reached && until == WaitCondition::Started {
+                job.note(format!("{message}. To see how that ends: {inspect}"));
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                let hint = format!("{look}; to wait longer, use --timeout 10m");
-                return Err(failed(&output, Failure::new("timeout", words).hint(hint)));
+                let hint = format!("{inspect}; to wait longer, use --timeout 10m");
+                return Err(failed(&output, Failure::new("timeout", message).hint(hint)));
             }
-            job.site.phase(&words);
-            sleep(pause).await;
-            pause = LOOKS.1.min(2 * pause);
+            job.context.set_phase(&message);
+            sleep(delay).await;
+            delay = POLL_BACKOFF.1.min(2 * delay);
         }
     }
 }
 
 /// Adds the place in the files to a refusal. Most fields have the same name in both.
-fn refused(service: &Service, failure: Failure) -> Failure {
+fn locate_error(service: &Service, failure: Failure) -> Failure {
     let (field, value) = (failure.refusal.field.clone(), failure.refusal.value.clone());
     let key = match field.as_deref().unwrap_or_default() {
         "publish" => "ports",
@@ -330,21 +349,21 @@ fn refused(service: &Service, failure: Failure) -> Failure {
         "replicas" | "node" | "cpu_millis" | "memory_bytes" | "burst_cpu_millis" | "burst_memory_bytes" => "deploy",
         field => field,
     };
-    let failure = located(&["services", &service.key, key], &value.unwrap_or_default(), failure);
+    let failure = with_location(&["services", &service.key, key], &value.unwrap_or_default(), failure);
     if failure.class == Class::Invalid { failure.hint("change it there, and repeat the command") } else { failure }
 }
 
 /// Reports problems of machines that have been started.
-pub async fn tell_troubles(job: &Job<'_>, machines: Vec<Machine>) {
+pub async fn report_problems(job: &DeployJob<'_>, machines: Vec<Machine>) {
     let mut shown = 0;
     for Machine { name, status, .. } in machines {
-        let words = match (status.state, status.reason, status.exit_code) {
+        let message = match (status.state, status.reason, status.exit_code) {
             (MachineState::Running, Some(why), _) => {
-                job.say(format!("{name} is running, with a problem: {why}"));
+                job.note(format!("{name} is running, with a problem: {why}"));
                 continue;
             }
             (MachineState::Restarting, Some(why), _) if fabric::model::is_host_interruption(&why) => {
-                job.say(format!("{name} is restarting: {why}"));
+                job.note(format!("{name} is restarting: {why}"));
                 continue;
             }
             (MachineState::Restarting, Some(why), _) => format!("{name} does not stay up: {why}"),
@@ -352,22 +371,22 @@ pub async fn tell_troubles(job: &Job<'_>, machines: Vec<Machine>) {
             _ => continue,
         };
         shown += 1;
-        let last = if shown <= SHOWN_MAX { last_lines(job, &name).await } else { String::new() };
+        let last = if shown <= LOGS_SHOWN_MAX { last_lines(job, &name).await } else { String::new() };
         match last.is_empty() {
-            true => job.say(format!("{words}. Its output: smartnode logs {name}")),
-            false => job.say(format!("{words}. {LAST_LINES}its log:{last}")),
+            true => job.note(format!("{message}. Its output: smartnode logs {name}")),
+            false => job.note(format!("{message}. {LAST_LINES}its log:{last}")),
         }
     }
 }
 
 /// Reports new machines that have taken the place of old ones although no health check has passed yet. `before` is the
 /// state of the service's update when this `up` began.
-fn tell_unproven(job: &Job<'_>, service: &Present, before: Option<&Rollout>) {
+fn report_pending_health(job: &DeployJob<'_>, service: &ExistingService, before: Option<&Rollout>) {
     let is_updated = before.is_some_and(|before| *before != service.rollout);
-    let waits = |machine: &&ServiceMachine| {
+    let is_pending = |machine: &&ServiceMachine| {
         machine.template == service.template && !machine.ready && machine.health == Some(Health::Starting)
     };
-    for ServiceMachine { name, .. } in service.machines.iter().filter(waits).filter(|_| is_updated) {
-        job.say(format!("{name} is new and runs, but its health check has not passed yet"));
+    for ServiceMachine { name, .. } in service.machines.iter().filter(is_pending).filter(|_| is_updated) {
+        job.note(format!("{name} is new and runs, but its health check has not passed yet"));
     }
 }

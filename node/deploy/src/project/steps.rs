@@ -6,19 +6,19 @@ use fabric::model::SERVICE_LABEL;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use smartnode_api::types::{Health, MachineState, Rollout, RolloutState, ServiceMachine, difference};
-use smartnode_compose::plan::names::sum;
-use smartnode_compose::plan::{Plan, Service, Until, Waits};
+use smartnode_compose::plan::names::fnv1a;
+use smartnode_compose::plan::{DependencyGraph, Plan, Service, WaitCondition};
 
 /// The label of machines with a checksum of what the file says of them.
-pub const MARK: &str = "compose";
+pub const CHECKSUM_LABEL: &str = "compose";
 /// The field of a service with a checksum of what the file says of it besides its machines.
-pub const SUM: &str = "compose_sum";
+pub const CHECKSUM_FIELD: &str = "compose_sum";
 /// How long new machines have to stay up before old ones go, if the file has no `update_config`.
 const MONITOR_MS: u64 = 2_000;
 
 /// The fields of an existing service that `up` needs.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Present {
+pub struct ExistingService {
     /// Its name.
     pub name: String,
     /// The requested spec.
@@ -42,51 +42,51 @@ pub struct Present {
 
 /// What the file says of a service.
 #[derive(Debug)]
-pub struct Wanted {
+pub struct DesiredService {
     /// The spec for the admin API, with the checksums.
     pub spec: Value,
     /// The mark that version 0.3 gave to machines: a checksum of the whole spec, including the number of machines.
-    former_mark: String,
+    legacy_checksum: String,
 }
 
-fn mark(said: &Value) -> String {
-    format!("{:016x}", sum(&said.to_string()))
+fn checksum(value: &Value) -> String {
+    format!("{:016x}", fnv1a(&value.to_string()))
 }
 
 /// The spec of a service. `image` is the name of its image in the cluster.
-pub fn wanted(service: &Service, image: &str) -> serde_json::Result<Wanted> {
+pub fn desired_service(service: &Service, image: &str) -> serde_json::Result<DesiredService> {
     let mut machine = serde_json::to_value(&service.machine)?;
     machine["image"] = image.into();
-    let own_mark = mark(&machine);
+    let machine_checksum = checksum(&machine);
     let mut spec = json!({
         "machine": machine, "replicas": service.replicas, "every_node": service.every_node, "update": service.update,
     });
-    let former_mark = mark(&spec);
+    let legacy_checksum = checksum(&spec);
     if !service.heeds_health {
         spec["update"] = json!({ "ignore_health": true, "monitor_ms": MONITOR_MS });
     }
     let rest = json!([service.replicas, service.every_node, spec["update"]]);
-    spec[SUM] = (sum(&rest.to_string()) as u32).into();
+    spec[CHECKSUM_FIELD] = (fnv1a(&rest.to_string()) as u32).into();
     let labels = &mut spec["machine"]["labels"];
-    labels[MARK] = own_mark.into();
+    labels[CHECKSUM_LABEL] = machine_checksum.into();
     // The cluster sets this label in any case. Without it here, the machines would seem to change.
     labels[SERVICE_LABEL] = service.name.as_str().into();
-    Ok(Wanted { spec, former_mark })
+    Ok(DesiredService { spec, legacy_checksum })
 }
 
 /// The change for an existing service; none if its file says the same as before. The machines and everything else are
 /// compared separately, so manual changes of one stay until the file says something else about it.
-pub fn change(present: &Value, wanted: &Wanted) -> Option<Value> {
-    let marked = &present["machine"]["labels"][MARK];
-    if marked.as_str() == Some(wanted.former_mark.as_str()) {
+pub fn service_patch(current: &Value, desired: &DesiredService) -> Option<Value> {
+    let label = &current["machine"]["labels"][CHECKSUM_LABEL];
+    if label.as_str() == Some(desired.legacy_checksum.as_str()) {
         return None;
     }
-    let has_same_machines = *marked == wanted.spec["machine"]["labels"][MARK];
-    let has_same_rest = present[SUM] == wanted.spec[SUM];
+    let has_same_machines = *label == desired.spec["machine"]["labels"][CHECKSUM_LABEL];
+    let has_same_rest = current[CHECKSUM_FIELD] == desired.spec[CHECKSUM_FIELD];
     let is_same = |field: &str| if field == "machine" { has_same_machines } else { has_same_rest };
-    let fields = wanted.spec.as_object()?.iter().filter(|(field, _)| !is_same(field));
+    let fields = desired.spec.as_object()?.iter().filter(|(field, _)| !is_same(field));
     let changed: Map<String, Value> =
-        fields.map(|(field, value)| (field.clone(), difference(&present[field], value))).collect();
+        fields.map(|(field, value)| (field.clone(), difference(&current[field], value))).collect();
     (!changed.is_empty()).then_some(Value::Object(changed))
 }
 
@@ -95,7 +95,7 @@ pub fn change(present: &Value, wanted: &Wanted) -> Option<Value> {
 ///
 /// # Errors
 /// The reason why it will never reach that state.
-pub fn is_reached(service: &Present, before: Option<&Rollout>, until: Until) -> Result<bool, String> {
+pub fn is_reached(service: &ExistingService, before: Option<&Rollout>, until: WaitCondition) -> Result<bool, String> {
     let Rollout { state, reason, .. } = &service.rollout;
     if matches!(state, RolloutState::Paused | RolloutState::RolledBack) && before != Some(&service.rollout) {
         let why = reason.as_deref().unwrap_or("they do not get ready");
@@ -104,7 +104,7 @@ pub fn is_reached(service: &Present, before: Option<&Rollout>, until: Until) -> 
     // Machines from before an update do not count.
     let is_new = |machine: &&ServiceMachine| machine.template == service.template;
     let new: Vec<&ServiceMachine> = service.machines.iter().filter(is_new).collect();
-    let has_ended = |machine: &&ServiceMachine| machine.state == MachineState::Exited;
+    let has_exited = |machine: &&ServiceMachine| machine.state == MachineState::Exited;
     // An exited machine has been started, too.
     let is_up = |machine: &&ServiceMachine| {
         use MachineState::{Exited, Frozen, Restarting, Running};
@@ -112,19 +112,25 @@ pub fn is_reached(service: &Present, before: Option<&Rollout>, until: Until) -> 
     };
     match until {
         _ if *state == RolloutState::RollingBack => Ok(false),
-        Until::Started => Ok(service.wanted == 0 || (!new.is_empty() && new.iter().all(is_up))),
-        Until::Healthy => match new.iter().find(|machine| machine.health == Some(Health::Unhealthy)) {
+        WaitCondition::Started => Ok(service.wanted == 0 || (!new.is_empty() && new.iter().all(is_up))),
+        WaitCondition::Healthy => match new.iter().find(|machine| machine.health == Some(Health::Unhealthy)) {
             // During an update, the cluster decides what becomes of such a machine.
-            Some(sick) if before.is_none_or(|before| *before == service.rollout) || *state == RolloutState::Done => {
-                Err(format!("{} is unhealthy: {}", sick.name, sick.reason.as_deref().unwrap_or("its check fails")))
+            Some(unhealthy)
+                if before.is_none_or(|before| *before == service.rollout) || *state == RolloutState::Done =>
+            {
+                Err(format!(
+                    "{} is unhealthy: {}",
+                    unhealthy.name,
+                    unhealthy.reason.as_deref().unwrap_or("its check fails")
+                ))
             }
             _ => Ok(new.iter().filter(|machine| machine.ready).count() >= service.wanted as usize),
         },
         // Until the ledger has its exit code, a machine that has ended is not ready, and has no reason for that.
-        Until::Completed => {
-            match new.iter().find_map(|it| Some((&it.name, it.reason.as_ref().filter(|_| has_ended(it))?))) {
+        WaitCondition::Completed => {
+            match new.iter().find_map(|it| Some((&it.name, it.reason.as_ref().filter(|_| has_exited(it))?))) {
                 Some((failed, why)) => Err(format!("{failed}: {why}")),
-                None => Ok(!new.is_empty() && new.iter().all(|machine| has_ended(machine) && machine.ready)),
+                None => Ok(!new.is_empty() && new.iter().all(|machine| has_exited(machine) && machine.ready)),
             }
         }
     }
@@ -132,17 +138,17 @@ pub fn is_reached(service: &Present, before: Option<&Rollout>, until: Until) -> 
 
 /// How far the update of a service is, after its new machines are what `up` waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum RolloutProgress {
     /// There was none, or it has ended: no old machine answers.
-    Over,
+    Done,
     /// Old machines are being replaced.
-    Open,
+    Running,
     /// Only new machines are left, and one does not work. If there is a version to return to, the cluster does so soon.
     Stuck,
 }
 
 /// Whether a machine was started, and the cluster has found out that it does not get ready.
-fn does_not_work(machine: &ServiceMachine) -> bool {
+fn is_failing(machine: &ServiceMachine) -> bool {
     use MachineState::{Exited, Failed, Restarting, Running};
     let is_resuming =
         machine.state == Restarting && machine.reason.as_deref().is_some_and(fabric::model::is_host_interruption);
@@ -153,46 +159,46 @@ fn does_not_work(machine: &ServiceMachine) -> bool {
 }
 
 /// How far the update is that this `up` has begun. `before` is the state of the service's update when this `up` began.
-pub fn ending(service: &Present, before: Option<&Rollout>) -> Ending {
+pub fn rollout_progress(service: &ExistingService, before: Option<&Rollout>) -> RolloutProgress {
     let is_old = |machine: &ServiceMachine| machine.template != service.template && !machine.leaving;
     let has_old = service.machines.iter().any(is_old);
     let is_updated = before.is_some_and(|before| *before != service.rollout);
     match service.rollout.state {
-        RolloutState::Running if has_old => Ending::Open,
-        RolloutState::Running if is_updated && service.machines.iter().any(does_not_work) => Ending::Stuck,
-        RolloutState::Running if is_updated => Ending::Open,
-        RolloutState::RollingBack => Ending::Open,
-        _ => Ending::Over,
+        RolloutState::Running if has_old => RolloutProgress::Running,
+        RolloutState::Running if is_updated && service.machines.iter().any(is_failing) => RolloutProgress::Stuck,
+        RolloutState::Running if is_updated => RolloutProgress::Running,
+        RolloutState::RollingBack => RolloutProgress::Running,
+        _ => RolloutProgress::Done,
     }
 }
 
 /// Lets services that take over a port start after those that release it, and returns these ports. `published` has the
 /// ports of the project's machines, each with its service, and `ended` the services that end before.
-pub fn hand_over(plan: &mut Plan, published: &[(String, u16)], ended: &BTreeSet<&str>) -> BTreeSet<u16> {
-    let (mut freed, mut behind) = (BTreeSet::new(), Waits::new());
+pub fn hand_over_ports(plan: &mut Plan, published: &[(String, u16)], removed: &BTreeSet<&str>) -> BTreeSet<u16> {
+    let (mut freed, mut dependencies) = (BTreeSet::new(), DependencyGraph::new());
     for (name, port) in published {
         let publishes = |service: &&Service| service.machine.publish.iter().any(|own| own.host_port == *port);
         let holder = plan.services.iter().find(|service| service.name == *name);
-        if holder.as_ref().map_or(!ended.contains(name.as_str()), publishes) {
+        if holder.as_ref().map_or(!removed.contains(name.as_str()), publishes) {
             continue;
         }
         freed.insert(*port);
         if let (Some(holder), Some(next)) = (holder, plan.services.iter().find(publishes)) {
-            behind.entry(next.key.clone()).or_default().insert(holder.key.clone());
+            dependencies.entry(next.key.clone()).or_default().insert(holder.key.clone());
         }
     }
-    if plan.reorder(&behind) { freed } else { BTreeSet::new() }
+    if plan.reorder(&dependencies) { freed } else { BTreeSet::new() }
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use smartnode_compose::Wishes;
+    use smartnode_compose::LoadOptions;
 
     use super::*;
 
-    fn present(states: &[(MachineState, bool)]) -> Present {
+    fn existing_service(states: &[(MachineState, bool)]) -> ExistingService {
         let machine = |(state, ready): &(MachineState, bool)| ServiceMachine {
             name: "shop-db-1".into(),
             node: None,
@@ -205,7 +211,7 @@ mod tests {
         };
         let ready = states.iter().filter(|(_, ready)| *ready).count() as u32;
         let machines: Vec<_> = states.iter().map(machine).collect();
-        Present {
+        ExistingService {
             name: "shop-db".into(),
             spec: Value::Null,
             template: 1,
@@ -225,135 +231,150 @@ mod tests {
     /// The only service of a file.
     fn only_service(text: String) -> Service {
         let disk: BTreeMap<String, String> = [("/shop/compose.yaml".to_owned(), text)].into();
-        let wishes = Wishes { here: "/shop".into(), ..Wishes::default() };
-        let project = smartnode_compose::load(&disk, smartnode_compose::find(&disk, wishes).unwrap()).unwrap();
+        let options = LoadOptions { cwd: "/shop".into(), ..LoadOptions::default() };
+        let project = smartnode_compose::load(&disk, smartnode_compose::find(&disk, options).unwrap()).unwrap();
         smartnode_compose::plan::plan(&disk, &project).unwrap().services.remove(0)
     }
 
     /// What the cluster has after a service was made with this spec, and its number of machines was set by hand.
-    fn made(wanted: &Wanted, replicas: u32) -> Value {
-        let mut spec = wanted.spec.clone();
+    fn scaled_manually(desired: &DesiredService, replicas: u32) -> Value {
+        let mut spec = desired.spec.clone();
         spec["replicas"] = replicas.into();
         spec["scaling"] = json!({ "min": 1, "max": 5, "cpu_percent": 60 });
         spec
     }
 
     #[test]
-    fn a_service_is_changed_when_its_file_says_something_else() {
-        let says = |keys: &str| wanted(&service(keys), "x").unwrap();
-        let there = made(&says("environment: {A: 1, B: 2}"), 7);
-        assert_eq!(change(&there, &says("environment: {A: 1, B: 2}")), None);
-        let new = says("environment: {A: 1, C: 3}");
-        let machine =
-            json!({ "env": { "B": null, "C": "3" }, "labels": { MARK: new.spec["machine"]["labels"][MARK] } });
-        assert_eq!(change(&there, &new), Some(json!({ "machine": machine })), "the number that was set by hand stays");
+    fn service_is_patched_only_when_its_file_changes() {
+        let from_file = |keys: &str| desired_service(&service(keys), "x").unwrap();
+        let existing = scaled_manually(&from_file("environment: {A: 1, B: 2}"), 7);
+        assert_eq!(service_patch(&existing, &from_file("environment: {A: 1, B: 2}")), None);
+        let new = from_file("environment: {A: 1, C: 3}");
+        let machine = json!({ "env": { "B": null, "C": "3" }, "labels": { CHECKSUM_LABEL: new.spec["machine"]["labels"][CHECKSUM_LABEL] } });
+        assert_eq!(
+            service_patch(&existing, &new),
+            Some(json!({ "machine": machine })),
+            "the number that was set by hand stays"
+        );
         // Machines are as they were, so they are not replaced.
-        let scaled = says("environment: {A: 1, B: 2}, scale: 3");
-        let changed = change(&there, &scaled).unwrap();
+        let scaled = from_file("environment: {A: 1, B: 2}, scale: 3");
+        let changed = service_patch(&existing, &scaled).unwrap();
         assert_eq!((&changed["replicas"], changed.get("machine")), (&json!(3), None));
-        assert_eq!(change(&made(&scaled, 7), &scaled), None);
+        assert_eq!(service_patch(&scaled_manually(&scaled, 7), &scaled), None);
     }
 
     #[test]
-    fn a_service_of_version_0_3_is_as_planned_while_its_file_says_the_same() {
-        let says = |door: &str| {
+    fn service_from_0_3_is_unchanged_for_the_same_file() {
+        let from_file = |keys: &str| {
             let run = "image: sh, command: [/bin/sh, -c, 'while :; do sleep 1; done'], volumes: ['papers:/papers']";
-            let text = format!("name: club\nservices: {{door: {{{run}, {door}}}}}\nvolumes: {{papers: }}\n");
-            wanted(&only_service(text), "sh").unwrap()
+            let text = format!("name: club\nservices: {{door: {{{run}, {keys}}}}}\nvolumes: {{papers: }}\n");
+            desired_service(&only_service(text), "sh").unwrap()
         };
-        let now = says("environment: {ROOM: 1}");
-        let mut there = made(&now, 7);
-        there.as_object_mut().unwrap().remove(SUM);
+        let desired = from_file("environment: {ROOM: 1}");
+        let mut existing = scaled_manually(&desired, 7);
+        existing.as_object_mut().unwrap().remove(CHECKSUM_FIELD);
         // That version has given this mark to the machines of this service.
-        there["machine"]["labels"][MARK] = "47c90c7472452230".into();
-        assert_eq!(change(&there, &now), None);
-        assert!(change(&there, &says("environment: {ROOM: 2}")).is_some());
+        existing["machine"]["labels"][CHECKSUM_LABEL] = "47c90c7472452230".into();
+        assert_eq!(service_patch(&existing, &desired), None);
+        assert!(service_patch(&existing, &from_file("environment: {ROOM: 2}")).is_some());
     }
 
     #[test]
-    fn an_update_goes_on_whatever_health_checks_say_unless_the_file_has_a_policy() {
-        let update = |keys: &str| wanted(&service(keys), "x").unwrap().spec["update"].clone();
+    fn update_ignores_health_without_update_config() {
+        let update = |keys: &str| desired_service(&service(keys), "x").unwrap().spec["update"].clone();
         assert_eq!(update("scale: 1")["ignore_health"], true);
         assert_eq!(update("deploy: {update_config: {order: stop-first}}"), json!({ "order": "stop-first" }));
     }
 
     #[test]
-    fn others_wait_until_a_service_is_far_enough() {
+    fn dependents_wait_for_the_required_state() {
         use MachineState::{Exited, Pending, Preparing, Restarting, Running};
-        let reached = |states: &[(MachineState, bool)], until| is_reached(&present(states), None, until);
-        assert_eq!(reached(&[(Preparing, false)], Until::Started), Ok(false));
-        assert_eq!(reached(&[(Running, false), (Restarting, false)], Until::Started), Ok(true));
-        assert_eq!(reached(&[(Running, true), (Pending, false)], Until::Started), Ok(false));
-        assert_eq!(reached(&[(Running, true), (Running, false)], Until::Healthy), Ok(false));
-        assert_eq!(reached(&[(Running, true)], Until::Completed), Ok(false));
-        assert_eq!(reached(&[(Exited, true)], Until::Completed), Ok(true));
-        assert_eq!(reached(&[(Exited, false)], Until::Completed), Ok(false), "its exit code is on its way");
-        let mut failed = present(&[(Exited, false)]);
+        let reached = |states: &[(MachineState, bool)], until| is_reached(&existing_service(states), None, until);
+        assert_eq!(reached(&[(Preparing, false)], WaitCondition::Started), Ok(false));
+        assert_eq!(reached(&[(Running, false), (Restarting, false)], WaitCondition::Started), Ok(true));
+        assert_eq!(reached(&[(Running, true), (Pending, false)], WaitCondition::Started), Ok(false));
+        assert_eq!(reached(&[(Running, true), (Running, false)], WaitCondition::Healthy), Ok(false));
+        assert_eq!(reached(&[(Running, true)], WaitCondition::Completed), Ok(false));
+        assert_eq!(reached(&[(Exited, true)], WaitCondition::Completed), Ok(true));
+        assert_eq!(reached(&[(Exited, false)], WaitCondition::Completed), Ok(false), "its exit code is on its way");
+        let mut failed = existing_service(&[(Exited, false)]);
         failed.machines[0].reason = Some("it ended with 3".into());
-        assert_eq!(is_reached(&failed, None, Until::Completed), Err("shop-db-1: it ended with 3".into()));
+        assert_eq!(is_reached(&failed, None, WaitCondition::Completed), Err("shop-db-1: it ended with 3".into()));
     }
 
     #[test]
-    fn machines_of_before_an_update_keep_nobody_from_waiting() {
-        let mut service = present(&[(MachineState::Exited, true)]);
+    fn old_machines_do_not_satisfy_a_wait() {
+        let mut service = existing_service(&[(MachineState::Exited, true)]);
         service.template = 2;
-        for until in [Until::Started, Until::Healthy, Until::Completed] {
+        for until in [WaitCondition::Started, WaitCondition::Healthy, WaitCondition::Completed] {
             assert_eq!(is_reached(&service, None, until), Ok(false));
         }
         // The update failed and was rolled back.
         (service.template, service.rollout.state) = (1, RolloutState::RolledBack);
-        assert!(is_reached(&service, None, Until::Completed).is_err());
-        assert_eq!(is_reached(&service, Some(&service.rollout), Until::Completed), Ok(true), "that was another update");
+        assert!(is_reached(&service, None, WaitCondition::Completed).is_err());
+        assert_eq!(
+            is_reached(&service, Some(&service.rollout), WaitCondition::Completed),
+            Ok(true),
+            "that was another update"
+        );
     }
 
     #[test]
-    fn an_unhealthy_machine_is_told_once_it_is_there_to_stay() {
-        let mut service = present(&[(MachineState::Running, false)]);
+    fn unhealthy_machine_is_reported_once_the_rollout_is_done() {
+        let mut service = existing_service(&[(MachineState::Running, false)]);
         (service.machines[0].health, service.machines[0].reason) = (Some(Health::Unhealthy), Some("no answer".into()));
-        let told = Err("shop-db-1 is unhealthy: no answer".to_owned());
-        assert_eq!(is_reached(&service, None, Until::Healthy), told);
+        let expected = Err("shop-db-1 is unhealthy: no answer".to_owned());
+        assert_eq!(is_reached(&service, None, WaitCondition::Healthy), expected);
         let before = Rollout { since_ms: 0, ..service.rollout.clone() };
-        assert_eq!(is_reached(&service, Some(&before), Until::Healthy), Ok(false), "it may be replaced");
+        assert_eq!(is_reached(&service, Some(&before), WaitCondition::Healthy), Ok(false), "it may be replaced");
         service.rollout.state = RolloutState::Done;
-        assert_eq!(is_reached(&service, Some(&before), Until::Healthy), told);
-        assert_eq!(is_reached(&service, Some(&before), Until::Started), Ok(true));
+        assert_eq!(is_reached(&service, Some(&before), WaitCondition::Healthy), expected);
+        assert_eq!(is_reached(&service, Some(&before), WaitCondition::Started), Ok(true));
     }
 
     #[test]
-    fn an_update_is_over_when_no_old_machine_answers() {
-        let mut service = present(&[(MachineState::Running, true), (MachineState::Running, true)]);
+    fn rollout_is_done_when_no_old_machine_serves() {
+        let mut service = existing_service(&[(MachineState::Running, true), (MachineState::Running, true)]);
         let before = Rollout { state: RolloutState::Done, since_ms: 0, reason: None };
-        assert_eq!(ending(&service, None), Ending::Over, "a service that is new has no old machines");
-        assert_eq!(ending(&service, Some(&service.rollout)), Ending::Over, "it was not changed");
-        assert_eq!(ending(&service, Some(&before)), Ending::Open, "its machines are still watched");
+        assert_eq!(
+            rollout_progress(&service, None),
+            RolloutProgress::Done,
+            "a service that is new has no old machines"
+        );
+        assert_eq!(rollout_progress(&service, Some(&service.rollout)), RolloutProgress::Done, "it was not changed");
+        assert_eq!(
+            rollout_progress(&service, Some(&before)),
+            RolloutProgress::Running,
+            "its machines are still watched"
+        );
         (service.machines[1].ready, service.machines[1].reason) = (false, Some("it ended with 3".into()));
-        assert_eq!(ending(&service, Some(&before)), Ending::Stuck);
+        assert_eq!(rollout_progress(&service, Some(&before)), RolloutProgress::Stuck);
         service.machines[1].state = MachineState::Restarting;
         service.machines[1].reason = Some(fabric::model::HOST_SHUT_DOWN.into());
-        assert_eq!(ending(&service, Some(&before)), Ending::Open, "a reboot is not a crash");
+        assert_eq!(rollout_progress(&service, Some(&before)), RolloutProgress::Running, "a reboot is not a crash");
         service.template = 2;
         service.machines[0].template = 2;
-        assert_eq!(ending(&service, Some(&before)), Ending::Open);
+        assert_eq!(rollout_progress(&service, Some(&before)), RolloutProgress::Running);
         service.machines[1].leaving = true;
         service.rollout.state = RolloutState::Done;
-        assert_eq!(ending(&service, Some(&before)), Ending::Over);
+        assert_eq!(rollout_progress(&service, Some(&before)), RolloutProgress::Done);
     }
 
     #[test]
-    fn a_port_is_taken_over_once_it_is_given_up() {
+    fn port_is_taken_over_after_it_is_released() {
         let text =
             "services: {a: {image: x, ports: ['80:80']}, b: {image: x}, c: {image: x, ports: ['81:81', '82:82']}}";
         let disk: BTreeMap<String, String> = [("/shop/compose.yaml".to_owned(), text.to_owned())].into();
-        let wishes = Wishes { here: "/shop".into(), ..Wishes::default() };
-        let project = smartnode_compose::load(&disk, smartnode_compose::find(&disk, wishes).unwrap()).unwrap();
+        let options = LoadOptions { cwd: "/shop".into(), ..LoadOptions::default() };
+        let project = smartnode_compose::load(&disk, smartnode_compose::find(&disk, options).unwrap()).unwrap();
         let mut plan = smartnode_compose::plan::plan(&disk, &project).unwrap();
         let named = |(name, port): (&str, u16)| (name.to_owned(), port);
         let published = [("shop-b", 80), ("shop-c", 81), ("shop-gone", 82)].map(named);
-        assert_eq!(hand_over(&mut plan, &published, &BTreeSet::new()), BTreeSet::from([80]));
+        assert_eq!(hand_over_ports(&mut plan, &published, &BTreeSet::new()), BTreeSet::from([80]));
         assert_eq!(plan.services.iter().map(|service| service.key.as_str()).collect::<Vec<_>>(), ["b", "a", "c"]);
-        let ended = BTreeSet::from(["shop-gone"]);
-        assert_eq!(hand_over(&mut plan, &published, &ended), BTreeSet::from([80, 82]));
+        let removed = BTreeSet::from(["shop-gone"]);
+        assert_eq!(hand_over_ports(&mut plan, &published, &removed), BTreeSet::from([80, 82]));
         let swapped = [("shop-c", 80), ("shop-a", 81)].map(named);
-        assert_eq!(hand_over(&mut plan, &swapped, &ended), BTreeSet::new(), "each would wait for the other");
+        assert_eq!(hand_over_ports(&mut plan, &swapped, &removed), BTreeSet::new(), "each would wait for the other");
     }
 }

@@ -10,48 +10,48 @@ use smartnode_api::backend::Result;
 use smartnode_api::direct::Method;
 use smartnode_api::failure::{Class, Failure};
 use smartnode_api::types::{CreateVolume, PlannedAction, PlannedChange, UpdateVolume, Volume};
-use smartnode_compose::plan::names::{own_volume, sum};
-use smartnode_compose::plan::{self, Plan, Service, Wanted};
+use smartnode_compose::plan::names::{fnv1a, per_machine_volume};
+use smartnode_compose::plan::{self, Plan, Service, VolumeOptions};
 
 use super::images::Images;
-use super::steps::{Present, change, wanted};
-use super::wishes::located;
-use crate::{Job, LEVEL};
+use super::spec::with_location;
+use super::steps::{ExistingService, desired_service, service_patch};
+use crate::{DEPLOY_LEVEL, DeployJob};
 
 /// The volumes of the tenant, by name.
 pub type Volumes = BTreeMap<String, Volume>;
 
 /// Lists the volumes of the tenant.
-pub async fn volumes(job: &Job<'_>) -> Result<Volumes> {
+pub async fn volumes(job: &DeployJob<'_>) -> Result<Volumes> {
     Ok(job.list::<Volume>("volumes", None).await?.into_iter().map(|volume| (volume.name.clone(), volume)).collect())
 }
 
 /// The name of the volume in a mount.
-pub fn name_of(mount: &str) -> &str {
+pub fn mount_source(mount: &str) -> &str {
     mount.split(':').next().unwrap_or(mount)
 }
 
 /// Whether each machine of the service has the volume of this mount of its own.
-fn is_own(mount: &str) -> bool {
-    name_of(mount).contains('#')
+fn is_per_machine(mount: &str) -> bool {
+    mount_source(mount).contains('#')
 }
 
 /// Lets services go on with the volumes that each had for a folder before version 0.4, where these exist. `whole` are the
 /// volumes of the whole project.
-pub fn keep_former(plan: &mut Plan, whole: &[plan::Volume], there: &Volumes) {
+pub fn keep_legacy_volumes(plan: &mut Plan, all_volumes: &[plan::Volume], existing: &Volumes) {
     for volume in std::mem::take(&mut plan.volumes) {
-        let known = whole.iter().find(|known| known.name == volume.name).unwrap_or(&volume);
-        let mut former = known.formerly.clone();
-        former.retain(|_, name| there.contains_key(name));
-        let first = former.values().next().filter(|_| !there.contains_key(&volume.name)).cloned();
+        let planned = all_volumes.iter().find(|planned| planned.name == volume.name).unwrap_or(&volume);
+        let mut legacy = planned.formerly.clone();
+        legacy.retain(|_, name| existing.contains_key(name));
+        let first = legacy.values().next().filter(|_| !existing.contains_key(&volume.name)).cloned();
         let Some(first) = first else {
             plan.volumes.push(volume);
             continue;
         };
         let mut used = BTreeSet::new();
         for service in &mut plan.services {
-            let name = former.get(&service.key).unwrap_or(&first);
-            for mount in service.machine.volumes.iter_mut().filter(|mount| name_of(mount) == volume.name) {
+            let name = legacy.get(&service.key).unwrap_or(&first);
+            for mount in service.machine.volumes.iter_mut().filter(|mount| mount_source(mount) == volume.name) {
                 *mount = format!("{name}{}", &mount[volume.name.len()..]);
                 used.insert(name.clone());
             }
@@ -67,15 +67,15 @@ fn add_declared(service: &mut Service, declared: &[String]) -> Vec<plan::Volume>
         let path = format!("/{}", path.trim_matches('/'));
         let machine = &service.machine;
         let mounted = machine.volumes.iter().filter_map(|mount| mount.split(':').nth(1));
-        let mounted = mounted.chain(machine.tmpfs.iter().map(|mount| name_of(mount)));
-        let given = machine.files.keys().chain(machine.secrets.keys()).map(|file| name_of(file));
-        if mounted.chain(given).any(|other| Path::new(&path).starts_with(other)) {
+        let mounted = mounted.chain(machine.tmpfs.iter().map(|mount| mount_source(mount)));
+        let files = machine.files.keys().chain(machine.secrets.keys()).map(|file| mount_source(file));
+        if mounted.chain(files).any(|other| Path::new(&path).starts_with(other)) {
             continue;
         }
-        let mut name = own_volume(&service.name, &path);
-        if machine.volumes.iter().any(|mount| name_of(mount) == name) {
+        let mut name = per_machine_volume(&service.name, &path);
+        if machine.volumes.iter().any(|mount| mount_source(mount) == name) {
             // Two paths differ only in characters that names do not have.
-            name = own_volume(&service.name, &format!("{path}-{:08x}", sum(&path) as u32));
+            name = per_machine_volume(&service.name, &format!("{path}-{:08x}", fnv1a(&path) as u32));
         }
         let mount = format!("{name}:{path}");
         let is_in_kernel = ["/proc", "/sys", "/dev"].iter().any(|part| Path::new(&path).starts_with(part));
@@ -88,14 +88,14 @@ fn add_declared(service: &mut Service, declared: &[String]) -> Vec<plan::Volume>
 }
 
 /// The mounts of an existing service.
-fn mounts_of(present: &Present) -> Vec<&str> {
+fn mounts_of(present: &ExistingService) -> Vec<&str> {
     let mounts = present.spec["machine"]["volumes"].as_array();
     mounts.into_iter().flatten().filter_map(|mount| mount.as_str()).collect()
 }
 
 /// The names of the volumes that existing services mount.
-pub fn mounted(services: &[Present]) -> BTreeSet<String> {
-    services.iter().flat_map(mounts_of).map(|mount| name_of(mount).to_owned()).collect()
+pub fn mounted(services: &[ExistingService]) -> BTreeSet<String> {
+    services.iter().flat_map(mounts_of).map(|mount| mount_source(mount).to_owned()).collect()
 }
 
 /// Leaves an existing service without volumes of its own that it has not had so far, as long as nothing else changes: its
@@ -103,18 +103,18 @@ pub fn mounted(services: &[Present]) -> BTreeSet<String> {
 /// are for another `image`, of which this is the name and the digest.
 fn keep_disks(
     service: &mut Service,
-    present: &Present,
+    present: &ExistingService,
     (image, digest): (&str, &str),
 ) -> serde_json::Result<Vec<String>> {
-    let there = mounts_of(present);
-    let is_new = |mount: &String| is_own(mount) && !there.contains(&mount.as_str());
+    let mounts = mounts_of(present);
+    let is_new = |mount: &String| is_per_machine(mount) && !mounts.contains(&mount.as_str());
     let mut before = service.clone();
     before.machine.volumes.retain(|mount| !is_new(mount));
     let new: Vec<String> = service.machine.volumes.iter().filter(|mount| is_new(mount)).cloned().collect();
     if new.is_empty() || present.machines.is_empty() {
         return Ok(vec![]);
     }
-    if present.image_digest == digest && change(&present.spec, &wanted(&before, image)?).is_none() {
+    if present.image_digest == digest && service_patch(&present.spec, &desired_service(&before, image)?).is_none() {
         *service = before;
         return Ok(vec![]);
     }
@@ -123,7 +123,7 @@ fn keep_disks(
 
 /// What [`settle`] has found.
 #[derive(Debug, Default)]
-pub struct Settled {
+pub struct StorageReport {
     /// Data on the disks of machines that their successors will lack, each as `MACHINE:PATH`.
     pub losses: Vec<String>,
     /// Remarks for the user.
@@ -131,47 +131,49 @@ pub struct Settled {
 }
 
 /// Adapts the volumes in a plan to what the cluster has. `whole` are the volumes of all services of the project.
-pub fn settle(
+pub fn resolve(
     plan: &mut Plan,
-    whole: &[plan::Volume],
-    there: &Volumes,
+    all_volumes: &[plan::Volume],
+    existing: &Volumes,
     images: &Images,
-    before: &[Present],
+    before: &[ExistingService],
     level: u32,
-) -> Result<Settled> {
-    keep_former(plan, whole, there);
-    let mut settled = Settled::default();
+) -> Result<StorageReport> {
+    keep_legacy_volumes(plan, all_volumes, existing);
+    let mut report = StorageReport::default();
     let present = |service: &Service| before.iter().find(|present| present.name == service.name);
     for service in &mut plan.services {
         let declared = match images.get(&service.key).and_then(|image| image.config.as_ref()) {
             Some(config) => config.volumes.clone(),
             // The volumes that the service has must stay.
             None => {
-                let own = present(service).into_iter().flat_map(mounts_of).filter(|mount| is_own(mount));
+                let own = present(service).into_iter().flat_map(mounts_of).filter(|mount| is_per_machine(mount));
                 own.filter_map(|mount| mount.split(':').nth(1)).map(str::to_owned).collect()
             }
         };
         plan.volumes.extend(add_declared(service, &declared));
     }
-    if level < LEVEL && plan.services.iter().any(|service| service.machine.volumes.iter().any(|mount| is_own(mount))) {
-        settled.notes.push("volumes without a name are kept over changes once all nodes have been upgraded".into());
-        plan.services.iter_mut().for_each(|service| service.machine.volumes.retain(|mount| !is_own(mount)));
+    if level < DEPLOY_LEVEL
+        && plan.services.iter().any(|service| service.machine.volumes.iter().any(|mount| is_per_machine(mount)))
+    {
+        report.notes.push("volumes without a name are kept over changes once all nodes have been upgraded".into());
+        plan.services.iter_mut().for_each(|service| service.machine.volumes.retain(|mount| !is_per_machine(mount)));
     }
     for service in &mut plan.services {
         let (Some(present), Some(image)) = (present(service), images.get(&service.key)) else { continue };
         let paths = keep_disks(service, present, (&image.name, &image.digest));
         let paths = paths.map_err(|error| Failure::internal(error.to_string()))?;
-        settled.losses.extend(paths.into_iter().map(|path| format!("{}:{path}", present.machines[0].name)));
+        report.losses.extend(paths.into_iter().map(|path| format!("{}:{path}", present.machines[0].name)));
     }
-    Ok(settled)
+    Ok(report)
 }
 
 /// The volumes that a volume of the plan stands for: one for each machine, if they have their own. Those of machines on
 /// every node are made with the machines.
-fn names(volume: &plan::Volume, plan: &Plan) -> Vec<String> {
-    let is_user = |service: &&Service| service.machine.volumes.iter().any(|mount| name_of(mount) == volume.name);
+fn volume_names(volume: &plan::Volume, plan: &Plan) -> Vec<String> {
+    let is_user = |service: &&Service| service.machine.volumes.iter().any(|mount| mount_source(mount) == volume.name);
     let Some(user) = plan.services.iter().find(is_user) else { return vec![] };
-    match (volume.is_own(), user.every_node) {
+    match (volume.is_per_machine(), user.every_node) {
         (false, _) => vec![volume.name.clone()],
         (true, false) => (1..=user.replicas).map(|number| volume.name.replace('#', &number.to_string())).collect(),
         (true, true) => vec![],
@@ -179,36 +181,36 @@ fn names(volume: &plan::Volume, plan: &Plan) -> Vec<String> {
 }
 
 /// A volume that is created as the files ask for, or changed.
-enum Shape {
-    New(CreateVolume),
-    Other(UpdateVolume),
+enum VolumeAction {
+    Create(CreateVolume),
+    Update(UpdateVolume),
 }
 
 /// What has to be done for volumes to have the size and the copies that the files ask for; also creates those of folders. Each
 /// comes with its name in the plan and in the cluster.
-fn shapes<'a>(plan: &'a Plan, there: &Volumes) -> Vec<(&'a plan::Volume, String, Shape)> {
+fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volume, String, VolumeAction)> {
     let mut all = vec![];
     for volume in plan.volumes.iter().filter(|volume| !volume.external) {
         let is_folder = volume.folder.is_some() || volume.filled_from.is_some();
-        let Wanted { size_bytes, copies } = volume.wanted;
+        let VolumeOptions { size_bytes, copies } = volume.wanted;
         let (size, copies) = (size_bytes.map(volume_size), copies.and_then(|copies| u32::try_from(copies).ok()));
-        for name in names(volume, plan) {
-            let shape = match there.get(&name) {
-                None if volume.wanted == Wanted::default() && !is_folder => continue,
+        for name in volume_names(volume, plan) {
+            let action = match existing.get(&name) {
+                None if volume.wanted == VolumeOptions::default() && !is_folder => continue,
                 None => {
                     let new = CreateVolume::named(&name);
                     let (size_bytes, copies) = (size.unwrap_or(new.size_bytes), copies.unwrap_or_default());
-                    Shape::New(CreateVolume { size_bytes, copies, ..new })
+                    VolumeAction::Create(CreateVolume { size_bytes, copies, ..new })
                 }
-                Some(there) if there.host_path.is_some() || there.nfs.is_some() => continue,
-                Some(there) => Shape::Other(UpdateVolume {
-                    size_bytes: size.filter(|size| *size > there.size_bytes),
-                    copies: copies.filter(|copies| *copies != there.copies_wanted),
+                Some(existing) if existing.host_path.is_some() || existing.nfs.is_some() => continue,
+                Some(existing) => VolumeAction::Update(UpdateVolume {
+                    size_bytes: size.filter(|size| *size > existing.size_bytes),
+                    copies: copies.filter(|copies| *copies != existing.copies_wanted),
                     every_ms: None,
                 }),
             };
-            if !matches!(&shape, Shape::Other(update) if *update == UpdateVolume::default()) {
-                all.push((volume, name, shape));
+            if !matches!(&action, VolumeAction::Update(update) if *update == UpdateVolume::default()) {
+                all.push((volume, name, action));
             }
         }
     }
@@ -216,25 +218,25 @@ fn shapes<'a>(plan: &'a Plan, there: &Volumes) -> Vec<(&'a plan::Volume, String,
 }
 
 /// The changes of volumes, for a plan; adds to `notes` the sizes that cannot be had.
-pub fn planned(plan: &Plan, there: &Volumes, notes: &mut Vec<String>) -> Result<Vec<PlannedChange>> {
-    let changed = shapes(plan, there);
+pub fn planned_changes(plan: &Plan, existing: &Volumes, notes: &mut Vec<String>) -> Result<Vec<PlannedChange>> {
+    let changed = volume_actions(plan, existing);
     let mut changes = vec![];
     for volume in &plan.volumes {
-        if volume.external && !there.contains_key(&volume.name) {
+        if volume.external && !existing.contains_key(&volume.name) {
             // A machine that mounts a missing volume would create an empty one.
             let failure = Failure::new(fabric::codes::NOT_FOUND, format!("there is no volume {}", volume.name));
             let failure = failure.hint(format!("smartnode volume create {}", volume.name));
-            return Err(located(&["volumes", &volume.name], "", failure));
+            return Err(with_location(&["volumes", &volume.name], "", failure));
         }
-        for name in names(volume, plan) {
-            let has = there.get(&name).map(|there| there.size_bytes);
-            if let Some((has, size)) =
-                has.zip(volume.wanted.size_bytes.map(volume_size)).filter(|(has, size)| size < has)
+        for name in volume_names(volume, plan) {
+            let current = existing.get(&name).map(|existing| existing.size_bytes);
+            if let Some((current, size)) =
+                current.zip(volume.wanted.size_bytes.map(volume_size)).filter(|(current, size)| size < current)
             {
-                let (has, size) = (human::bytes(has), human::bytes(size));
-                notes.push(format!("volume {name} keeps its {has}: volumes grow, and do not shrink to {size}"));
+                let (current, size) = (human::bytes(current), human::bytes(size));
+                notes.push(format!("volume {name} keeps its {current}: volumes grow, and do not shrink to {size}"));
             }
-            let action = match has {
+            let action = match current {
                 None => PlannedAction::Create,
                 Some(_) if changed.iter().any(|(_, changed, _)| *changed == name) => PlannedAction::Update,
                 Some(_) => PlannedAction::Keep,
@@ -249,75 +251,81 @@ pub fn planned(plan: &Plan, there: &Volumes, notes: &mut Vec<String>) -> Result<
 }
 
 /// Creates the volumes of folders, and gives volumes the size and the copies that the files ask for.
-pub async fn shape(job: &Job<'_>, plan: &Plan, there: &mut Volumes) -> Result<()> {
-    for (volume, name, shape) in shapes(plan, there) {
-        let shaped = match &shape {
-            Shape::New(new) => job.send::<Volume>(Method::POST, &job.all("volumes"), new).await,
-            Shape::Other(update) => job.send(Method::PATCH, &job.one("volumes", &name), update).await,
+pub async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut Volumes) -> Result<()> {
+    for (volume, name, shape) in volume_actions(plan, existing) {
+        let updated = match &shape {
+            VolumeAction::Create(new) => job.send::<Volume>(Method::POST, &job.list_path("volumes"), new).await,
+            VolumeAction::Update(update) => job.send(Method::PATCH, &job.item_path("volumes", &name), update).await,
         };
-        let shaped = shaped.map_err(|failure| located(&["volumes", &volume.name], "", failure))?;
-        if matches!(shape, Shape::Other(_)) {
-            let (size, copies) = (human::bytes(shaped.size_bytes), shaped.copies_wanted);
-            job.say(format!(
+        let updated = updated.map_err(|failure| with_location(&["volumes", &volume.name], "", failure))?;
+        if matches!(shape, VolumeAction::Update(_)) {
+            let (size, copies) = (human::bytes(updated.size_bytes), updated.copies_wanted);
+            job.note(format!(
                 "volume {name} is to have {size} and {copies} {}",
                 if copies == 1 { "copy" } else { "copies" }
             ));
         }
-        there.insert(name, shaped);
+        existing.insert(name, updated);
     }
     Ok(())
 }
 
 /// Creates the remaining named volumes, so that they can be claimed before a service writes to them.
-pub async fn create_named(job: &Job<'_>, plan: &Plan, there: &Volumes) -> Result<()> {
+pub async fn create_named(job: &DeployJob<'_>, plan: &Plan, existing: &Volumes) -> Result<()> {
     for volume in
-        plan.volumes.iter().filter(|it| !it.sources.is_empty() && !it.external && !there.contains_key(&it.name))
+        plan.volumes.iter().filter(|it| !it.sources.is_empty() && !it.external && !existing.contains_key(&it.name))
     {
-        match job.write(Method::POST, &job.all("volumes"), &CreateVolume::named(&volume.name)).await {
+        match job.write(Method::POST, &job.list_path("volumes"), &CreateVolume::named(&volume.name)).await {
             // Deployers may not create volumes directly. The first machine that mounts the volume creates it.
             Err(failure) if failure.class == Class::Denied => {}
-            created => created.map_err(|failure| located(&["volumes", &volume.name], "", failure))?,
+            created => created.map_err(|failure| with_location(&["volumes", &volume.name], "", failure))?,
         }
     }
     Ok(())
 }
 
 /// Whether a text stands for a machine in the name of its volume: a number, or the short id of a node.
-fn is_number(text: &str) -> bool {
+fn is_machine_suffix(text: &str) -> bool {
     let is_id = text.len() == 10 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     is_id || (!text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 /// The volumes that machines of these services have, or had, of their own. `patterns` are the names with a `#`.
-pub fn own_volumes(there: &Volumes, patterns: &BTreeSet<String>, services: &BTreeSet<String>) -> BTreeSet<String> {
-    let is_named = |name: &str| {
+pub fn per_machine_volumes(
+    existing: &Volumes,
+    patterns: &BTreeSet<String>,
+    services: &BTreeSet<String>,
+) -> BTreeSet<String> {
+    let matches_pattern = |name: &str| {
         patterns.iter().filter_map(|pattern| pattern.split_once('#')).any(|(first, last)| {
-            name.strip_prefix(first).and_then(|rest| rest.strip_suffix(last)).is_some_and(is_number)
+            name.strip_prefix(first).and_then(|rest| rest.strip_suffix(last)).is_some_and(is_machine_suffix)
         })
     };
-    let is_of = |name: &str, service: &String| {
+    let belongs_to = |name: &str, service: &String| {
         let path = name.strip_prefix(service.as_str()).and_then(|rest| rest.strip_prefix("-at-"));
-        path.and_then(|path| path.rsplit_once('-')).is_some_and(|(_, number)| is_number(number))
+        path.and_then(|path| path.rsplit_once('-')).is_some_and(|(_, number)| is_machine_suffix(number))
     };
-    let names = there.keys().filter(|name| is_named(name) || services.iter().any(|service| is_of(name, service)));
+    let names = existing
+        .keys()
+        .filter(|name| matches_pattern(name) || services.iter().any(|service| belongs_to(name, service)));
     names.cloned().collect()
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use serde_json::{Value, json};
-    use smartnode_compose::Wishes;
+    use smartnode_compose::LoadOptions;
 
     use super::*;
 
     pub fn plan_of(text: &str) -> Plan {
         let disk: BTreeMap<String, String> = [("/shop/compose.yaml".to_owned(), text.to_owned())].into();
-        let wishes = Wishes { here: "/shop".into(), ..Wishes::default() };
-        let project = smartnode_compose::load(&disk, smartnode_compose::find(&disk, wishes).unwrap()).unwrap();
+        let options = LoadOptions { cwd: "/shop".into(), ..LoadOptions::default() };
+        let project = smartnode_compose::load(&disk, smartnode_compose::find(&disk, options).unwrap()).unwrap();
         plan::plan(&disk, &project).unwrap()
     }
 
-    pub fn there(names: &[&str]) -> Volumes {
+    pub fn volumes_named(names: &[&str]) -> Volumes {
         let volume = |name: &&str| {
             let volume = json!({
                 "tenant": "default", "name": name, "id": "0a", "size_bytes": 1, "ready": true, "copies_wanted": 0,
@@ -329,26 +337,26 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_project_of_an_earlier_version_keeps_the_volumes_of_its_folders() {
+    fn project_from_0_3_keeps_its_folder_volumes() {
         let text = "services: {a: {image: x, volumes: ['./data:/data']}, b: {image: x, volumes: ['./data:/srv:ro']}}";
-        let kept = |names: &[&str]| {
+        let mounts_with = |names: &[&str]| {
             let mut plan = plan_of(text);
-            let whole = plan.volumes.clone();
-            keep_former(&mut plan, &whole, &there(names));
+            let all_volumes = plan.volumes.clone();
+            keep_legacy_volumes(&mut plan, &all_volumes, &volumes_named(names));
             let mounts: Vec<String> =
                 plan.services.iter().flat_map(|service| service.machine.volumes.clone()).collect();
             (mounts, plan.volumes.len())
         };
-        let is = |a: &str, b: &str| vec![format!("{a}:/data"), format!("{b}:/srv:ro")];
+        let expected = |a: &str, b: &str| vec![format!("{a}:/data"), format!("{b}:/srv:ro")];
         let (own_a, own_b) = ("shop-a-from-data", "shop-b-from-data");
-        assert_eq!(kept(&[]), (is("shop-data", "shop-data"), 1));
-        assert_eq!(kept(&["shop-data", own_a]), (is("shop-data", "shop-data"), 1));
-        assert_eq!(kept(&[own_a]), (is(own_a, own_a), 1), "b sees the files of a");
-        assert_eq!(kept(&[own_a, own_b]), (is(own_a, own_b), 2));
+        assert_eq!(mounts_with(&[]), (expected("shop-data", "shop-data"), 1));
+        assert_eq!(mounts_with(&["shop-data", own_a]), (expected("shop-data", "shop-data"), 1));
+        assert_eq!(mounts_with(&[own_a]), (expected(own_a, own_a), 1), "b sees the files of a");
+        assert_eq!(mounts_with(&[own_a, own_b]), (expected(own_a, own_b), 2));
     }
 
     #[test]
-    fn what_an_image_declares_is_a_volume_unless_the_file_has_one_there() {
+    fn image_volumes_are_added_unless_already_mounted() {
         let text =
             "services: {db: {image: x, volumes: ['data:/var/lib/db'], tmpfs: [/run], x-size: 1GiB}}\nvolumes: {data: }";
         let mut plan = plan_of(text);
@@ -358,33 +366,33 @@ pub(super) mod tests {
         assert_eq!(mounts[..], ["shop-data:/var/lib/db", "shop-db-at-var-lib-#:/var/lib", "shop-db-at-logs-#:/logs"]);
         assert_eq!((added.len(), added[0].wanted.size_bytes), (2, Some(1 << 30)));
         plan.services[0].replicas = 2;
-        assert_eq!(names(&added[1], &plan), ["shop-db-at-logs-1", "shop-db-at-logs-2"]);
+        assert_eq!(volume_names(&added[1], &plan), ["shop-db-at-logs-1", "shop-db-at-logs-2"]);
     }
 
     #[test]
-    fn data_on_the_disk_of_a_machine_is_not_lost_without_a_word() {
+    fn machine_disk_data_is_never_lost_silently() {
         let service = |text: &str| plan_of(text).services.remove(0);
         let old = service("services: {db: {image: x}}");
         let machine = json!({ "name": "shop-db-1", "state": "running", "ready": true, "template": 1 });
         let present = json!({
-            "name": "shop-db", "spec": wanted(&old, "x").unwrap().spec, "image_digest": "0a", "template": 1, "wanted": 1, "ready": 1,
+            "name": "shop-db", "spec": desired_service(&old, "x").unwrap().spec, "image_digest": "0a", "template": 1, "wanted": 1, "ready": 1,
             "rollout": { "state": "done", "since_ms": 1 }, "machines": [machine],
         });
-        let present: Present = serde_json::from_value(present).unwrap();
+        let present: ExistingService = serde_json::from_value(present).unwrap();
         let mut same = service("services: {db: {image: x, volumes: [/data]}}");
         assert_eq!(keep_disks(&mut same, &present, ("x", "0a")).unwrap(), Vec::<String>::new());
         assert_eq!(same.machine.volumes, old.machine.volumes, "it stays as it is");
         let mut changed = service("services: {db: {image: x, volumes: [/data], user: '5'}}");
         assert_eq!(keep_disks(&mut changed, &present, ("x", "0a")).unwrap(), ["/data"]);
-        let gone = Present { machines: vec![], spec: Value::Null, ..present };
+        let gone = ExistingService { machines: vec![], spec: Value::Null, ..present };
         assert_eq!(keep_disks(&mut changed, &gone, ("x", "0a")).unwrap(), Vec::<String>::new());
     }
 
     #[test]
-    fn volumes_of_machines_are_found_by_their_numbers() {
+    fn per_machine_volumes_are_found_by_suffix() {
         let names = ["shop-web-at-a-1", "shop-web-at-a-0a0b0c0d0e", "shop-web-at-a", "logs-2", "logs-x", "shop-db-1"];
         let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<String>>();
-        let found = own_volumes(&there(&names), &set(&["logs-#"]), &set(&["shop-web", "shop-db"]));
+        let found = per_machine_volumes(&volumes_named(&names), &set(&["logs-#"]), &set(&["shop-web", "shop-db"]));
         assert_eq!(found, set(&["logs-2", "shop-web-at-a-0a0b0c0d0e", "shop-web-at-a-1"]));
     }
 }

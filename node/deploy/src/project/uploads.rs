@@ -10,11 +10,11 @@ use smartnode_api::backend::Result;
 use smartnode_api::failure::Failure;
 use smartnode_api::types::{DeploymentPlan, PlannedAction, ProjectSource, UpOptions, parse_chunks};
 use smartnode_compose::files::join;
-use smartnode_compose::parcel::Parcel;
+use smartnode_compose::parcel::FileBundle;
 
 use super::manifest::{Changes, EXECUTABLE, Manifest, fingerprint};
-use super::wishes::directory;
-use crate::{Job, pack};
+use super::spec::directory;
+use crate::{DeployJob, pack};
 
 /// Browsers skip these directories when they send a folder, so their absence is not a deletion.
 const NEVER_INLINE: [&str; 2] = [".git", "node_modules"];
@@ -23,7 +23,7 @@ const ARCHIVE_BYTES_MAX: usize = 32 << 20;
 
 /// The content that a client has sent for a folder.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Sent {
+pub struct FolderUpload {
     /// A tar archive.
     pub chunks: Vec<Digest>,
     /// The archive contains only changes.
@@ -36,31 +36,37 @@ pub struct Sent {
 }
 
 /// The inline files to copy for a folder.
-pub struct Inline {
+pub struct InlineFolder {
     folder: String,
     changes: Changes,
     partial: bool,
 }
 
 /// Compares inline folders with their last copies, and adds the differences to the plan.
-pub fn compare(source: &ProjectSource, parcel: &Parcel, options: &UpOptions, plan: &mut DeploymentPlan) -> Vec<Inline> {
+pub fn compare(
+    source: &ProjectSource,
+    bundle: &FileBundle,
+    options: &UpOptions,
+    plan: &mut DeploymentPlan,
+) -> Vec<InlineFolder> {
     let (directory, mut all) = (directory(source), vec![]);
     for folder in plan.folders.iter().map(|planned| &planned.path).collect::<BTreeSet<_>>() {
         let volumes = || plan.folders.iter().filter(|planned| planned.path == *folder);
         let partial = volumes().all(|volume| !volume.empty);
-        let shown = folder.strip_prefix(&format!("{directory}/")).unwrap_or(folder);
+        let display_path = folder.strip_prefix(&format!("{directory}/")).unwrap_or(folder);
         if let Some((_, uploaded)) = source.folders.iter().find(|(path, _)| join(&directory, path) == *folder) {
             if partial && !options.sync && !uploaded.chunks.is_empty() {
-                plan.notes.push(format!("{shown}: not copied, since the volume has content; up --sync overwrites it"));
+                plan.notes
+                    .push(format!("{display_path}: not copied, since the volume has content; up --sync overwrites it"));
             }
             continue;
         }
         let mut current = Manifest::new();
-        for (path, content) in parcel.below(folder) {
+        for (path, content) in bundle.files_in(folder) {
             // Browsers cannot read file modes, so a script keeps the mode of its last copy.
             let was_executable =
                 volumes().filter_map(|it| it.copied.as_ref()?.get(path)).any(|it| it.ends_with(EXECUTABLE));
-            let hash = fingerprint(&content.bytes[..], content.is_program || was_executable);
+            let hash = fingerprint(&content.bytes[..], content.is_executable || was_executable);
             current.insert(path.to_owned(), hash.unwrap_or_default());
         }
         if current.is_empty() {
@@ -68,12 +74,12 @@ pub fn compare(source: &ProjectSource, parcel: &Parcel, options: &UpOptions, pla
         }
         let mut changes = Changes::between(volumes().map(|volume| volume.copied.as_ref()), &current);
         changes.removed.retain(|path| {
-            let is_directory = parcel.below(&format!("{folder}/{path}")).next().is_some();
+            let is_directory = bundle.files_in(&format!("{folder}/{path}")).next().is_some();
             is_relative(path) && !is_directory && !path.split('/').any(|part| NEVER_INLINE.contains(&part))
         });
         let deletes = options.sync && options.sync_delete;
         if partial {
-            plan.notes.extend(changes.describe(shown, options.sync, deletes));
+            plan.notes.extend(changes.describe(display_path, options.sync, deletes));
         }
         changes.removed.retain(|_| deletes);
         if partial && (!options.sync || (changes.changed.is_empty() && changes.removed.is_empty())) {
@@ -84,7 +90,7 @@ pub fn compare(source: &ProjectSource, parcel: &Parcel, options: &UpOptions, pla
                 (change.action, change.fields) = (PlannedAction::Update, vec!["files".to_owned()]);
             }
         }
-        all.push(Inline { folder: folder.clone(), changes, partial });
+        all.push(InlineFolder { folder: folder.clone(), changes, partial });
     }
     all
 }
@@ -95,33 +101,34 @@ fn is_relative(path: &str) -> bool {
 
 /// Stores the folders of a request as chunks, and returns them by absolute path.
 pub async fn store(
-    job: &Job<'_>,
+    job: &DeployJob<'_>,
     source: &ProjectSource,
-    parcel: &Parcel,
-    inline: Vec<Inline>,
-) -> Result<BTreeMap<String, Sent>> {
+    bundle: &FileBundle,
+    inline: Vec<InlineFolder>,
+) -> Result<BTreeMap<String, FolderUpload>> {
     let (mut all, directory) = (BTreeMap::new(), directory(source));
     for (path, folder) in &source.folders {
         if let Some(path) = folder.removed.iter().find(|path| !is_relative(path)) {
             return Err(Failure::invalid("removed", path, "a path within the folder"));
         }
         let chunks = parse_chunks(&folder.chunks)?;
-        let fingerprints = job.site.keep(folder.fingerprints.as_ref().map(pack).unwrap_or_default()).await?;
-        let sent = Sent { chunks, partial: folder.partial, removed: folder.removed.clone(), fingerprints };
-        all.insert(join(&directory, path), sent);
+        let fingerprints = job.context.store(folder.fingerprints.as_ref().map(pack).unwrap_or_default()).await?;
+        let upload = FolderUpload { chunks, partial: folder.partial, removed: folder.removed.clone(), fingerprints };
+        all.insert(join(&directory, path), upload);
     }
-    for Inline { folder, changes, partial } in inline {
-        let archive = archive(parcel, &folder, &changes.changed, job.site.now_ms() / 1000);
+    for InlineFolder { folder, changes, partial } in inline {
+        let archive = archive(bundle, &folder, &changes.changed, job.context.now_ms() / 1000);
         let archive = archive.map_err(|error| Failure::invalid("files", &folder, error.to_string()))?;
-        let (chunks, fingerprints) = (job.site.keep(archive).await?, job.site.keep(pack(&changes.changed)).await?);
-        all.insert(folder, Sent { chunks, partial, removed: changes.removed, fingerprints });
+        let (chunks, fingerprints) =
+            (job.context.store(archive).await?, job.context.store(pack(&changes.changed)).await?);
+        all.insert(folder, FolderUpload { chunks, partial, removed: changes.removed, fingerprints });
     }
     Ok(all)
 }
 
 /// A tar archive of the `wanted` files of a folder, owned by root and readable by all. Web servers derive their cache
 /// validators from `mtime`, so it must change with the content.
-fn archive(parcel: &Parcel, folder: &str, wanted: &Manifest, mtime: u64) -> std::io::Result<Vec<u8>> {
+fn archive(bundle: &FileBundle, folder: &str, wanted: &Manifest, mtime: u64) -> std::io::Result<Vec<u8>> {
     let (mut archive, mut directories) = (tar::Builder::new(Vec::new()), BTreeSet::new());
     let mut add = |path: &str, kind, mode, bytes: &[u8]| {
         let size = archive.get_ref().len() + bytes.len();
@@ -139,10 +146,10 @@ fn archive(parcel: &Parcel, folder: &str, wanted: &Manifest, mtime: u64) -> std:
         archive.append_data(&mut header, path, bytes)
     };
     add(".", tar::EntryType::Directory, 0o755, &[])?;
-    for (path, content) in parcel.below(folder) {
+    for (path, content) in bundle.files_in(folder) {
         let Some(hash) = wanted.get(path) else { continue };
-        for above in path.match_indices('/').map(|(at, _)| &path[..at]).filter(|above| directories.insert(*above)) {
-            add(above, tar::EntryType::Directory, 0o755, &[])?;
+        for parent in path.match_indices('/').map(|(at, _)| &path[..at]).filter(|parent| directories.insert(*parent)) {
+            add(parent, tar::EntryType::Directory, 0o755, &[])?;
         }
         add(path, tar::EntryType::Regular, if hash.ends_with(EXECUTABLE) { 0o755 } else { 0o644 }, &content.bytes)?;
     }
@@ -158,7 +165,7 @@ mod tests {
         let paths = || (0..300).map(|n| format!("{n:04000}{}", "/a".repeat(40)));
         let files = paths().map(|path| (format!("/p/{path}"), Default::default())).collect();
         let wanted = paths().map(|path| (path, String::new())).collect();
-        let error = archive(&Parcel { files, ..Parcel::default() }, "/p", &wanted, 0).map(drop).unwrap_err();
+        let error = archive(&FileBundle { files, ..FileBundle::default() }, "/p", &wanted, 0).map(drop).unwrap_err();
         assert!(error.to_string().contains("33554432 bytes"), "{error}");
     }
 }

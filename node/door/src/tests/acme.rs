@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::acme::{AcmeError, Orderer};
+use crate::acme::{AcmeClient, AcmeError};
 
 /// An ACME server that signs one order after the other, once the door has given the right answer. It checks no
 /// signatures.
 struct Server {
     address: SocketAddr,
-    door: SocketAddr,
+    ingress: SocketAddr,
     issuer: Issuer<'static, KeyPair>,
     /// Thumbprint of the only account that it knows; empty while it knows none.
     thumbprint: Mutex<String>,
@@ -23,22 +23,22 @@ struct Server {
 }
 
 /// Decodes base64url without padding.
-fn decoded(text: &str) -> Vec<u8> {
+fn decode(text: &str) -> Vec<u8> {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let digit = |byte: &u8| DIGITS.iter().position(|digit| digit == byte).unwrap() as u32;
-    let bytes = text.as_bytes().chunks(4).flat_map(|four| {
-        let bits = four.iter().fold(0, |bits, byte| (bits << 6) | digit(byte)) << (6 * (4 - four.len()));
-        bits.to_be_bytes()[1..four.len()].to_vec()
+    let bytes = text.as_bytes().chunks(4).flat_map(|group| {
+        let bits = group.iter().fold(0, |bits, byte| (bits << 6) | digit(byte)) << (6 * (4 - group.len()));
+        bits.to_be_bytes()[1..group.len()].to_vec()
     });
     bytes.collect()
 }
 
 impl Server {
-    async fn start(door: SocketAddr) -> Arc<Self> {
+    async fn start(ingress: SocketAddr) -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = Arc::new(Server {
             address: listener.local_addr().unwrap(),
-            door,
+            ingress,
             issuer: Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap()),
             thumbprint: Mutex::default(),
             order: Mutex::new(("pending", String::new())),
@@ -53,30 +53,30 @@ impl Server {
     }
 
     async fn serve(self: Arc<Self>, mut stream: TcpStream) {
-        while let Some(asked) = head(&mut stream).await {
-            let asked = asked.to_lowercase();
-            let length = asked.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+        while let Some(request) = head(&mut stream).await {
+            let request = request.to_lowercase();
+            let length = request.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
             let mut body = vec![0; length.unwrap_or(0)];
             stream.read_exact(&mut body).await.unwrap();
-            let path = asked.split(' ').nth(1).unwrap();
-            let answer = self.answer(path, &body).await;
-            let place = format!("http://{}{path}/1", self.address);
-            let status = if answer.contains("urn:ietf:params:acme:error:") { "400 Bad Request" } else { "200 OK" };
+            let path = request.split(' ').nth(1).unwrap();
+            let response = self.respond(path, &body).await;
+            let location = format!("http://{}{path}/1", self.address);
+            let status = if response.contains("urn:ietf:params:acme:error:") { "400 Bad Request" } else { "200 OK" };
             let head = format!(
-                "HTTP/1.1 {status}\r\nReplay-Nonce: once\r\nLocation: {place}\r\nContent-Length: {}\r\n\r\n",
-                answer.len()
+                "HTTP/1.1 {status}\r\nReplay-Nonce: once\r\nLocation: {location}\r\nContent-Length: {}\r\n\r\n",
+                response.len()
             );
             stream.write_all(head.as_bytes()).await.unwrap();
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
         }
     }
 
-    async fn answer(&self, path: &str, body: &[u8]) -> String {
-        let at = |path: &str| format!("http://{}{path}", self.address);
-        let challenge = json!({ "type": "http-01", "url": at("/challenge"), "token": "token", "status": "pending" });
+    async fn respond(&self, path: &str, body: &[u8]) -> String {
+        let url = |path: &str| format!("http://{}{path}", self.address);
+        let challenge = json!({ "type": "http-01", "url": url("/challenge"), "token": "token", "status": "pending" });
         match path {
             "/directory" => {
-                let [nonce, account, order] = ["/nonce", "/account", "/order"].map(at);
+                let [nonce, account, order] = ["/nonce", "/account", "/order"].map(url);
                 return json!({ "newNonce": nonce, "newAccount": account, "newOrder": order }).to_string();
             }
             "/nonce" => return String::new(),
@@ -86,8 +86,8 @@ impl Server {
                 return json!({ "identifier": identifier, "status": "pending", "challenges": [challenge] }).to_string();
             }
             "/challenge" => {
-                let is_right = self.checks().await;
-                self.order.lock().unwrap().0 = if is_right { "ready" } else { "invalid" };
+                let is_valid = self.validate().await;
+                self.order.lock().unwrap().0 = if is_valid { "ready" } else { "invalid" };
                 return challenge.to_string();
             }
             "/certificate" => return self.order.lock().unwrap().1.clone(),
@@ -99,8 +99,8 @@ impl Server {
             _ => {}
         }
         let status = self.order.lock().unwrap().0;
-        let [finalize, certificate] = ["/finalize", "/certificate"].map(at);
-        let authorizations = [at("/authorization")];
+        let [finalize, certificate] = ["/finalize", "/certificate"].map(url);
+        let authorizations = [url("/authorization")];
         let order = json!({
             "status": status, "authorizations": authorizations, "finalize": finalize, "certificate": certificate,
         });
@@ -108,41 +108,41 @@ impl Server {
     }
 
     /// Checks the challenge at the front door, as real servers do.
-    async fn checks(&self) -> bool {
-        let mut door = TcpStream::connect(self.door).await.unwrap();
-        let answer = ask(&mut door, &get(HOST, "/.well-known/acme-challenge/token")).await;
-        let right = format!("\r\n\r\ntoken.{}", self.thumbprint.lock().unwrap());
-        answer.starts_with("HTTP/1.1 200") && answer.ends_with(&right)
+    async fn validate(&self) -> bool {
+        let mut ingress = TcpStream::connect(self.ingress).await.unwrap();
+        let response = send(&mut ingress, &get(HOST, "/.well-known/acme-challenge/token")).await;
+        let expected = format!("\r\n\r\ntoken.{}", self.thumbprint.lock().unwrap());
+        response.starts_with("HTTP/1.1 200") && response.ends_with(&expected)
     }
 
     fn sign(&self, body: &[u8]) -> String {
         let signed: Value = serde_json::from_slice(body).unwrap();
-        let payload: Value = serde_json::from_slice(&decoded(signed["payload"].as_str().unwrap())).unwrap();
-        let request = CertificateSigningRequestDer::from(decoded(payload["csr"].as_str().unwrap()));
+        let payload: Value = serde_json::from_slice(&decode(signed["payload"].as_str().unwrap())).unwrap();
+        let request = CertificateSigningRequestDer::from(decode(payload["csr"].as_str().unwrap()));
         let request = CertificateSigningRequestParams::from_der(&request).unwrap();
         request.signed_by(&self.issuer).unwrap().pem()
     }
 }
 
 #[tokio::test]
-async fn a_domain_gets_a_certificate_once_the_door_answers_for_it() {
-    let world = world(&[Manner::Answers]);
+async fn certificate_is_issued_once_challenge_is_served() {
+    let world = world(&[Behavior::Responds]);
     let server = Server::start(world.http.address).await;
     let directory = format!("http://{}/directory", server.address);
-    let first = Orderer::register(&directory, Some("admin@example.org")).await.unwrap();
+    let first = AcmeClient::register(&directory, Some("admin@example.org")).await.unwrap();
     let forgotten = first.order(HOST).await.unwrap_err();
-    assert!(forgotten.is_of_account(), "{forgotten:?}");
+    assert!(forgotten.is_unknown_account(), "{forgotten:?}");
     *server.thumbprint.lock().unwrap() = first.thumbprint().to_owned();
     // Another front door uses the same account.
-    let orderer = Orderer::restore(&directory, first.credentials.as_ref().unwrap()).await.unwrap();
-    assert_eq!(orderer.thumbprint(), first.thumbprint());
-    let unknown = orderer.order(HOST).await.unwrap_err();
-    assert!(matches!(unknown, AcmeError::NotChecked(domain) if domain == HOST));
+    let client = AcmeClient::restore(&directory, first.credentials.as_ref().unwrap()).await.unwrap();
+    assert_eq!(client.thumbprint(), first.thumbprint());
+    let error = client.order(HOST).await.unwrap_err();
+    assert!(matches!(error, AcmeError::ChallengeFailed(domain) if domain == HOST));
 
     world.tables.send_modify(|table| {
-        let site = Arc::make_mut(table).sites.get_mut(HOST).unwrap();
-        site.thumbprint = Some(orderer.thumbprint().to_owned());
+        let vhost = Arc::make_mut(table).hosts.get_mut(HOST).unwrap();
+        vhost.thumbprint = Some(client.thumbprint().to_owned());
     });
-    let (chain, key) = orderer.order(HOST).await.unwrap();
+    let (chain, key) = client.order(HOST).await.unwrap();
     assert!(Certificate::read(&chain, &key).unwrap().covers(HOST));
 }

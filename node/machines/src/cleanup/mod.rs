@@ -8,17 +8,17 @@
 use fabric::ids::NodeId;
 use fabric::model::MachineRecord;
 
-use crate::moving::marker::MarkerV1;
+use crate::migration::marker::MarkerV1;
 
 pub mod driver;
 
 /// Whether this node, the destination of a noted move, may still need the layer that the move brings: the move is open,
 /// or it is decided and neither end has confirmed yet that the machine runs.
-pub fn is_needed(note: &MarkerV1, record: Option<&MachineRecord>, me: NodeId) -> bool {
+pub fn is_needed(marker: &MarkerV1, record: Option<&MachineRecord>, me: NodeId) -> bool {
     let Some(placement) = record.and_then(|record| record.placement) else { return false };
-    let open = placement.moving.is_some_and(|moving| moving.id == note.id);
-    let unsettled = placement.previous.filter(|_| !placement.confirmed && !placement.fresh);
-    open || unsettled.is_some_and(|previous| placement.node == me || previous.node == me)
+    let open = placement.moving.is_some_and(|moving| moving.id == marker.id);
+    let unconfirmed = placement.previous.filter(|_| !placement.confirmed && !placement.fresh);
+    open || unconfirmed.is_some_and(|previous| placement.node == me || previous.node == me)
 }
 
 #[cfg(test)]

@@ -1,30 +1,30 @@
 use fabric::ids::{MachineId, MoveId};
-use fabric::model::{MoveV1, Placement, PreviousV1};
+use fabric::model::{MoveV1, Placement, PreviousOwnerV1};
 use smartnode_member::fixtures;
 
 use super::*;
 
 const ME: NodeId = NodeId([1; 32]);
 const OTHER: NodeId = NodeId([2; 32]);
-const NOTE: MarkerV1 = MarkerV1 { machine: MachineId([9; 16]), id: MoveId([3; 16]), epoch: 4 };
+const MARKER: MarkerV1 = MarkerV1 { machine: MachineId([9; 16]), id: MoveId([3; 16]), epoch: 4 };
 
 fn needed(placement: Placement) -> bool {
-    is_needed(&NOTE, Some(&fixtures::machine(9, Some(placement))), ME)
+    is_needed(&MARKER, Some(&fixtures::machine(9, Some(placement))), ME)
 }
 
 #[test]
 fn a_staged_layer_is_kept_while_its_move_is_open() {
     let moving = |id| Some(MoveV1 { id, to: ME, since_ms: 0 });
-    assert!(needed(Placement { moving: moving(NOTE.id), ..fixtures::placed(OTHER, 4) }));
+    assert!(needed(Placement { moving: moving(MARKER.id), ..fixtures::placed(OTHER, 4) }));
     assert!(!needed(Placement { moving: moving(MoveId([8; 16])), ..fixtures::placed(OTHER, 4) }), "another move");
     assert!(!needed(fixtures::placed(OTHER, 4)), "given up");
-    assert!(!is_needed(&NOTE, None, ME), "the machine is deleted");
-    assert!(!is_needed(&NOTE, Some(&fixtures::machine(9, None)), ME));
+    assert!(!is_needed(&MARKER, None, ME), "the machine is deleted");
+    assert!(!is_needed(&MARKER, Some(&fixtures::machine(9, None)), ME));
 }
 
 #[test]
 fn a_staged_layer_is_kept_until_the_machine_runs_somewhere() {
-    let from = |node| Some(PreviousV1 { node, epoch: 4 });
+    let from = |node| Some(PreviousOwnerV1 { node, epoch: 4 });
     let here = Placement { confirmed: false, previous: from(OTHER), ..fixtures::placed(ME, 5) };
     assert!(needed(here), "switched, not yet adopted");
     assert!(!needed(Placement { confirmed: true, ..here }), "it runs here, on the adopted disk");

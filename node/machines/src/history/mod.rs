@@ -13,7 +13,7 @@ use fabric::model::Name;
 use smartnode_runtime::Meters;
 
 use self::ring::Ring;
-pub use self::ring::{Figures, STEP_MS, Span};
+pub use self::ring::{STEP_MS, Span, UsageValues};
 
 /// Most subjects that a node remembers, with at most 25 KiB each. Beyond, it forgets those that have been idle for longest.
 const SUBJECTS_MAX: usize = 4_096;
@@ -37,7 +37,7 @@ pub enum Subject {
 #[derive(Debug, Default)]
 pub struct Reading {
     /// The time on a clock that does not jump, milliseconds.
-    pub steady_ms: u64,
+    pub monotonic_ms: u64,
     /// The meters of its machines that are up.
     pub meters: BTreeMap<MachineId, Meters>,
     /// Requests in a thousand seconds that its front door leads to machines of any node.
@@ -45,7 +45,7 @@ pub struct Reading {
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Inner {
     rings: BTreeMap<Subject, Ring>,
     last: Reading,
     cpu_millis: BTreeMap<MachineId, u64>,
@@ -53,11 +53,11 @@ struct Kept {
 
 /// The histories of a node. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct History(Arc<Mutex<Kept>>);
+pub struct History(Arc<Mutex<Inner>>);
 
 /// The figures of machines between two readings.
-fn between(last: &Reading, now: &Reading) -> BTreeMap<MachineId, Figures> {
-    let (millis, mut figures) = (now.steady_ms.saturating_sub(last.steady_ms).max(1), BTreeMap::new());
+fn usage_between(last: &Reading, now: &Reading) -> BTreeMap<MachineId, UsageValues> {
+    let (millis, mut values) = (now.monotonic_ms.saturating_sub(last.monotonic_ms).max(1), BTreeMap::new());
     for (machine, meters) in &now.meters {
         // The counters of a machine that is new here may be days old, after a restart of the daemon.
         let before = last.meters.get(machine).unwrap_or(meters);
@@ -65,38 +65,38 @@ fn between(last: &Reading, now: &Reading) -> BTreeMap<MachineId, Figures> {
         let cpu_millis = meters.cpu_micros.saturating_sub(before.cpu_micros) / millis;
         let disk = per_second(meters.disk_bytes, before.disk_bytes);
         let network = per_second(meters.network_bytes, before.network_bytes);
-        figures.insert(*machine, [cpu_millis, meters.memory_bytes, disk, network, 0]);
+        values.insert(*machine, [cpu_millis, meters.memory_bytes, disk, network, 0]);
     }
     for (machine, rate) in &now.requests {
-        figures.entry(*machine).or_insert([0; 5])[4] = *rate;
+        values.entry(*machine).or_insert([0; 5])[4] = *rate;
     }
-    figures
+    values
 }
 
 /// Adds figures to a sum.
-pub fn add(sum: &mut Figures, figures: Figures) {
-    sum.iter_mut().zip(figures).for_each(|(sum, figure)| *sum = sum.saturating_add(figure));
+pub fn add(sum: &mut UsageValues, values: UsageValues) {
+    sum.iter_mut().zip(values).for_each(|(sum, value)| *sum = sum.saturating_add(value));
 }
 
 impl History {
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Notes the sample with this number. `groups` gives the tenant and the service that a machine counts for.
-    pub fn note(&self, sample: u64, reading: Reading, groups: impl Fn(MachineId) -> Vec<Subject>) {
-        let mut kept = self.kept();
-        let figures = between(&kept.last, &reading);
-        let is_measured = |machine: &&MachineId| kept.last.meters.contains_key(machine);
-        kept.cpu_millis = reading.meters.keys().filter(is_measured).map(|id| (*id, figures[id][0])).collect();
+    pub fn record(&self, sample: u64, reading: Reading, groups: impl Fn(MachineId) -> Vec<Subject>) {
+        let mut inner = self.lock();
+        let values = usage_between(&inner.last, &reading);
+        let is_measured = |machine: &&MachineId| inner.last.meters.contains_key(machine);
+        inner.cpu_millis = reading.meters.keys().filter(is_measured).map(|id| (*id, values[id][0])).collect();
         let mut sums = BTreeMap::from([(Subject::All, [0; 5])]);
-        for (machine, figures) in figures {
+        for (machine, values) in values {
             for subject in groups(machine).into_iter().chain([Subject::All, Subject::Machine(machine)]) {
-                add(sums.entry(subject).or_default(), figures);
+                add(sums.entry(subject).or_default(), values);
             }
         }
-        kept.last = reading;
-        let rings = &mut kept.rings;
+        inner.last = reading;
+        let rings = &mut inner.rings;
         sums.into_iter().for_each(|(subject, sum)| rings.entry(subject).or_default().add(sample, sum));
         rings.retain(|_, ring| ring.newest().abs_diff(sample) < IDLE_SAMPLES_MAX);
         if rings.len() > SUBJECTS_MAX {
@@ -108,13 +108,13 @@ impl History {
     }
 
     /// The known points of a subject in a span, by their numbers.
-    pub fn read(&self, subject: &Subject, span: Span) -> Vec<(u64, Figures)> {
-        self.kept().rings.get(subject).map(|ring| ring.read(span)).unwrap_or_default()
+    pub fn read(&self, subject: &Subject, span: Span) -> Vec<(u64, UsageValues)> {
+        self.lock().rings.get(subject).map(|ring| ring.read(span)).unwrap_or_default()
     }
 
     /// Thousandths of a core that a machine of this node has used in the last step.
     pub fn cpu_millis(&self, machine: MachineId) -> Option<u64> {
-        self.kept().cpu_millis.get(&machine).copied()
+        self.lock().cpu_millis.get(&machine).copied()
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
             network_bytes: seconds * 100,
         };
         Reading {
-            steady_ms: seconds * 1_000,
+            monotonic_ms: seconds * 1_000,
             meters: machines.map(|n| (machine(n), meters)).collect(),
             requests: vec![],
         }
@@ -146,22 +146,22 @@ mod tests {
     fn counters_become_rates_of_machines_and_sums_of_their_groups() {
         let (history, acme) = (History::default(), Subject::Tenant("acme".parse().unwrap()));
         let groups = |id| if id == machine(0) { vec![] } else { vec![acme.clone()] };
-        history.note(7, reading(1_000, 0..3), groups);
+        history.record(7, reading(1_000, 0..3), groups);
         assert_eq!(history.cpu_millis(machine(1)), None, "one reading says nothing about a rate");
-        history.note(8, Reading { requests: vec![(machine(9), 1_500)], ..reading(1_010, 0..3) }, groups);
+        history.record(8, Reading { requests: vec![(machine(9), 1_500)], ..reading(1_010, 0..3) }, groups);
         let read = |subject| history.read(subject, Span { tier: 0, samples: (0, 8) });
         assert_eq!(read(&acme), [(7, [0, 2 << 20, 0, 0, 0]), (8, [500, 2 << 20, 8_192, 200, 1_500])]);
         assert_eq!((read(&Subject::All)[1].1[0], history.cpu_millis(machine(1))), (750, Some(250)));
     }
 
     #[test]
-    fn machines_that_come_and_go_do_not_fill_a_node() {
+    fn subject_count_is_bounded_under_machine_churn() {
         let history = History::default();
         for round in 0..4 {
-            history.note(u64::from(round) + 1, reading(0, round * 2_000..(round + 1) * 2_000), |_| vec![]);
+            history.record(u64::from(round) + 1, reading(0, round * 2_000..(round + 1) * 2_000), |_| vec![]);
         }
         let has = |subject| !history.read(&subject, Span { tier: 0, samples: (0, 9) }).is_empty();
-        assert_eq!(history.kept().rings.len(), SUBJECTS_MAX);
+        assert_eq!(history.lock().rings.len(), SUBJECTS_MAX);
         assert!(has(Subject::All) && has(Subject::Machine(machine(7_999))) && !has(Subject::Machine(machine(0))));
     }
 }

@@ -10,7 +10,7 @@ const TIERS: [(u64, usize); 3] = [(1, 360), (30, 288), (360, 168)];
 const SET_BACK_MAX: u64 = 6;
 
 /// Thousandths of a core, bytes of memory, bytes a second of disks and of networks, requests in a thousand seconds.
-pub type Figures = [u64; 5];
+pub type UsageValues = [u64; 5];
 
 /// A part of time in one resolution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,8 +27,8 @@ impl Span {
         // Nodes get a second to take their sample.
         let last = (now_ms.saturating_sub(1_000) / STEP_MS).saturating_sub(1);
         let first = (from_ms / STEP_MS).min(last);
-        let reaches = |(samples, points): &(u64, usize)| last - first <= samples * *points as u64;
-        Span { tier: TIERS.iter().position(reaches).unwrap_or(TIERS.len() - 1) as u8, samples: (first, last) }
+        let covers = |(samples, points): &(u64, usize)| last - first <= samples * *points as u64;
+        Span { tier: TIERS.iter().position(covers).unwrap_or(TIERS.len() - 1) as u8, samples: (first, last) }
     }
 
     fn tier(self) -> usize {
@@ -66,35 +66,35 @@ impl Ring {
     }
 
     /// Adds the sample with this number.
-    pub fn add(&mut self, sample: u64, figures: Figures) {
+    pub fn add(&mut self, sample: u64, values: UsageValues) {
         if sample.saturating_add(SET_BACK_MAX) < self.newest() {
             *self = Ring::default();
         } else if sample <= self.newest() {
             return;
         }
         for (Tier { sums, newest }, (samples, points)) in self.0.iter_mut().zip(TIERS) {
-            let passed = sample / samples - *newest;
-            if passed >= points as u64 || sums.is_empty() {
+            let elapsed = sample / samples - *newest;
+            if elapsed >= points as u64 || sums.is_empty() {
                 *sums = [None].into();
             } else {
-                sums.drain(..(sums.len() + passed as usize).saturating_sub(points));
-                sums.extend((0..passed).map(|_| None));
+                sums.drain(..(sums.len() + elapsed as usize).saturating_sub(points));
+                sums.extend((0..elapsed).map(|_| None));
             }
             *newest = sample / samples;
             let Some(point) = sums.back_mut() else { continue };
-            point.get_or_insert_default().iter_mut().zip(figures).for_each(|(sum, figure)| *sum += figure as f32);
+            point.get_or_insert_default().iter_mut().zip(values).for_each(|(sum, value)| *sum += value as f32);
         }
     }
 
     /// The known points of a span by their numbers. Each is the average over its whole time, in which a missing sample counts
     /// as nothing: so the points of several nodes add up, also for a machine that has moved in that time.
-    pub fn read(&self, span: Span) -> Vec<(u64, Figures)> {
+    pub fn read(&self, span: Span) -> Vec<(u64, UsageValues)> {
         let (Tier { sums, newest }, (samples, _)) = (&self.0[span.tier()], TIERS[span.tier()]);
         let average = |point: u64| {
             let sum = (*sums.get(sums.len().checked_sub(usize::try_from(newest.checked_sub(point)?).ok()? + 1)?)?)?;
             // The last point is not over yet.
-            let passed = span.samples.1.max(self.newest()).saturating_sub(point * samples).min(samples - 1) + 1;
-            Some((point, sum.map(|sum| (f64::from(sum) / passed as f64).round() as u64)))
+            let elapsed = span.samples.1.max(self.newest()).saturating_sub(point * samples).min(samples - 1) + 1;
+            Some((point, sum.map(|sum| (f64::from(sum) / elapsed as f64).round() as u64)))
         };
         span.points().filter_map(average).collect()
     }
@@ -108,11 +108,11 @@ mod tests {
     const BEGIN: u64 = 360 * 500_000;
 
     fn cpu(ring: &Ring, tier: u8, last: u64) -> Vec<u64> {
-        ring.read(Span { tier, samples: (0, last) }).into_iter().map(|(_, figures)| figures[0]).collect()
+        ring.read(Span { tier, samples: (0, last) }).into_iter().map(|(_, values)| values[0]).collect()
     }
 
     #[test]
-    fn longer_spans_have_averages_and_nothing_grows_after_a_week() {
+    fn coarser_tiers_average_and_stay_bounded() {
         let (mut ring, last) = (Ring::default(), BEGIN + 8 * 8640 + 14);
         (BEGIN..=last).for_each(|sample| ring.add(sample, [sample % 2 * 300, 0, 0, 0, 0]));
         assert_eq!(ring.0.each_ref().map(|tier| tier.sums.len()), [360, 288, 168]);
@@ -122,18 +122,18 @@ mod tests {
     }
 
     #[test]
-    fn the_points_of_two_nodes_add_up_for_a_machine_that_has_moved() {
-        let (mut left, mut reached) = (Ring::default(), Ring::default());
-        (BEGIN..BEGIN + 10).for_each(|sample| left.add(sample, [900; 5]));
-        (BEGIN + 10..BEGIN + 30).for_each(|sample| reached.add(sample, [900; 5]));
-        assert_eq!([cpu(&left, 1, BEGIN + 29), cpu(&reached, 1, BEGIN + 29)], [[300], [600]]);
+    fn points_from_two_nodes_add_up_after_a_move() {
+        let (mut source, mut target) = (Ring::default(), Ring::default());
+        (BEGIN..BEGIN + 10).for_each(|sample| source.add(sample, [900; 5]));
+        (BEGIN + 10..BEGIN + 30).for_each(|sample| target.add(sample, [900; 5]));
+        assert_eq!([cpu(&source, 1, BEGIN + 29), cpu(&target, 1, BEGIN + 29)], [[300], [600]]);
     }
 
     #[test]
     fn gaps_stay_unknown_and_clocks_may_jump() {
         let mut ring = Ring::default();
-        for (sample, figure) in [(BEGIN, 1), (BEGIN + 3, 2), (BEGIN + 1, 9)] {
-            ring.add(sample, [figure; 5]);
+        for (sample, value) in [(BEGIN, 1), (BEGIN + 3, 2), (BEGIN + 1, 9)] {
+            ring.add(sample, [value; 5]);
         }
         assert_eq!(ring.read(Span { tier: 0, samples: (BEGIN, BEGIN + 9) }), [(BEGIN, [1; 5]), (BEGIN + 3, [2; 5])]);
         ring.add(BEGIN * 2, [3; 5]);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_has_the_finest_resolution_that_reaches_its_beginning() {
+    fn span_uses_the_finest_resolution_that_covers_it() {
         let (now_ms, hour) = (BEGIN * STEP_MS + 5_000, 3_600_000);
         let step = |ago: u64| Span::until(now_ms - ago, now_ms).step_ms();
         assert_eq!([0, hour, 2 * hour, 24 * hour, 1000 * hour].map(step), [10_000, 10_000, 300_000, 300_000, hour]);

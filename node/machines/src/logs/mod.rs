@@ -2,6 +2,6 @@
 //!
 //! Workers keep none, since their root would read the logs of all tenants.
 
-pub mod keep;
+pub mod retention;
 pub mod ship;
 pub(crate) mod state;

@@ -10,81 +10,81 @@ use fabric::model::{Name, Role, SERVICE_LABEL};
 use fabric::{codes, wire};
 use smartnode_member::cluster::pause;
 use smartnode_runtime::log::{Line, Selection};
-use smartnode_storage::logs::{KeptLineV1, LogChunkV1};
+use smartnode_storage::logs::{LogChunkV1, RetainedLineV1};
 use smartnode_storage::stream::blocking;
 use tokio::time::timeout;
 
-use super::keep::{KEEP_LOGS, KeepLogsV1, check_keeper, keep, retention};
-use super::state::Followed;
+use super::retention::{RETAIN_LOGS, RetainLogsRequestV1, check_eligible, retention, store_lines};
+use super::state::LogCursor;
 use crate::context::Context;
 
 /// The feature level from which voters keep logs.
-const KEPT_AT: u32 = 4;
+const RETENTION_LEVEL: u32 = 4;
 /// Pause between two rounds.
-const ROUND: Duration = Duration::from_secs(2);
+const SHIP_INTERVAL: Duration = Duration::from_secs(2);
 /// A machine that has printed nothing for so many rounds is read in only one of as many.
-const IDLE_ROUNDS: u32 = 5;
+const IDLE_PASSES: u32 = 5;
 /// Bytes that are read of one machine in a round, and bytes of all that wait. A machine that prints more for long loses lines
 /// when its own log is rotated.
 const BYTES_MAX: [usize; 2] = [512 << 10, 8 << 20];
 /// A request is closed at this size.
 const REQUEST_BYTES: usize = 512 << 10;
 /// Time for the last lines of a machine whose disk is about to go.
-const LAST_WORDS: Duration = Duration::from_secs(8);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(8);
 /// Nodes that keep each line.
 const COPIES: usize = 2;
 /// Name of the note with the times of the last lines that were sent.
-const NOTE: &str = "shipped";
+const CHECKPOINT: &str = "shipped";
 
 fn bytes(chunk: &LogChunkV1) -> usize {
     chunk.lines.iter().map(|line| line.text.len() + 32).sum()
 }
 
-fn follow(context: &Context, machine: MachineId) -> Option<Followed> {
+fn new_cursor(context: &Context, machine: MachineId) -> Option<LogCursor> {
     let since_ms = context.hosting.logs.outbox().sent.get(&machine.to_string()).map_or(0, |sent| sent.0);
     context.cluster.ledger.read(|state| {
-        let record = state.machines.get(&machine).filter(|_| state.settings.feature_level >= KEPT_AT)?;
+        let record = state.machines.get(&machine).filter(|_| state.settings.feature_level >= RETENTION_LEVEL)?;
         let service = record.spec.labels.get(SERVICE_LABEL).and_then(|name| name.parse().ok());
-        let head = LogChunkV1 { machine, name: record.name.clone(), service, forwards: false, lines: Vec::new() };
-        Some(Followed { tenant: record.tenant.clone(), head, after: None, last: (since_ms, 0), idle: 0 })
+        let template = LogChunkV1 { machine, name: record.name.clone(), service, forwards: false, lines: Vec::new() };
+        Some(LogCursor { tenant: record.tenant.clone(), template, after: None, last: (since_ms, 0), idle: 0 })
     })
 }
 
 /// Puts new lines of a machine into the outbox.
 async fn collect(context: &Context, machine: MachineId, is_last: bool) {
     let logs = &context.hosting.logs;
-    let mut all = logs.followed.lock().await;
-    if !all.contains_key(&machine) {
-        all.extend(follow(context, machine).map(|followed| (machine, followed)));
+    let mut cursors = logs.cursors.lock().await;
+    if !cursors.contains_key(&machine) {
+        cursors.extend(new_cursor(context, machine).map(|cursor| (machine, cursor)));
     }
-    let Some(followed) = all.get_mut(&machine) else { return };
-    followed.idle = followed.idle.wrapping_add(1);
-    let rests = !is_last && followed.idle > IDLE_ROUNDS && !followed.idle.is_multiple_of(IDLE_ROUNDS);
-    if rests || context.cluster.ledger.read(|state| retention(state, &followed.tenant).0 == 0) {
+    let Some(cursor) = cursors.get_mut(&machine) else { return };
+    cursor.idle = cursor.idle.wrapping_add(1);
+    let skip = !is_last && cursor.idle > IDLE_PASSES && !cursor.idle.is_multiple_of(IDLE_PASSES);
+    if skip || context.cluster.ledger.read(|state| retention(state, &cursor.tenant).0 == 0) {
         return;
     }
-    let since_ms = followed.after.is_none().then_some(followed.last.0);
-    let selection = Selection { since_ms, after: followed.after, own: true, ..Selection::default() };
+    let since_ms = cursor.after.is_none().then_some(cursor.last.0);
+    let selection = Selection { since_ms, after: cursor.after, local_only: true, ..Selection::default() };
     let (Ok(mut parts), mut read) = (context.hosting.runtime.read_log(machine, selection).await, 0) else {
         return;
     };
     while (is_last || read < BYTES_MAX[0]) && logs.outbox().bytes < BYTES_MAX[1] * (1 + usize::from(is_last)) {
         let Some(part) = parts.recv().await else { break };
-        let mut chunk = followed.head.clone();
+        let mut chunk = cursor.template.clone();
         for Line { at_ms, stderr, text, .. } in part.lines {
-            let ordinal = if at_ms == followed.last.0 { followed.last.1 } else { 0 };
-            followed.last = (at_ms, ordinal + 1);
-            chunk.lines.push(KeptLineV1 { at_ms, ordinal, stderr, text });
+            let ordinal = if at_ms == cursor.last.0 { cursor.last.1 } else { 0 };
+            cursor.last = (at_ms, ordinal + 1);
+            chunk.lines.push(RetainedLineV1 { at_ms, ordinal, stderr, text });
         }
-        (followed.after, followed.idle, read) = (Some(part.end), 0, read + bytes(&chunk));
+        (cursor.after, cursor.idle, read) = (Some(part.end), 0, read + bytes(&chunk));
         let mut outbox = logs.outbox();
         outbox.bytes += bytes(&chunk);
-        outbox.chunks.push_back((followed.tenant.clone(), chunk));
+        outbox.chunks.push_back((cursor.tenant.clone(), chunk));
     }
 }
 
 /// Voters, then standbys. Each tenant has its own order, so that tenants spread over them.
-fn keepers(context: &Context, tenant: &Name) -> Vec<NodeId> {
+fn targets(context: &Context, tenant: &Name) -> Vec<NodeId> {
     let status = context.cluster.ledger.status();
     let mut nodes = [&status.voters[..], &status.standbys].concat();
     nodes.sort_by_cached_key(|node| {
@@ -94,17 +94,17 @@ fn keepers(context: &Context, tenant: &Name) -> Vec<NodeId> {
 }
 
 /// Sends lines to eligible nodes. Returns false if the delivery must be retried.
-async fn deliver(context: &Context, mut ask: KeepLogsV1) -> bool {
+async fn deliver(context: &Context, mut request: RetainLogsRequestV1) -> bool {
     let (cluster, alive) = (&context.cluster, context.cluster.membership.active());
-    let nodes = keepers(context, &ask.tenant);
+    let nodes = targets(context, &request.tenant);
     let (mut copies, mut ineligible) = (0, 0);
     for &node in &nodes {
-        ask.chunks.iter_mut().for_each(|chunk| chunk.forwards = copies == 0);
+        request.chunks.iter_mut().for_each(|chunk| chunk.forwards = copies == 0);
         // The receiver checks again, since workers have no records of dedicated nodes.
-        let result = match check_keeper(context, node, &ask.tenant) {
-            Ok(()) if node == cluster.me => keep(context, None, ask.clone()).await,
+        let result = match check_eligible(context, node, &request.tenant) {
+            Ok(()) if node == cluster.me => store_lines(context, None, request.clone()).await,
             Ok(()) if !alive.contains_key(&node) => continue,
-            Ok(()) => cluster.call(node, KEEP_LOGS, wire::encode(&ask), CALL_TIMEOUT).await.map(drop),
+            Ok(()) => cluster.call(node, RETAIN_LOGS, wire::encode(&request), CALL_TIMEOUT).await.map(drop),
             refused => refused,
         };
         copies += usize::from(result.is_ok());
@@ -117,7 +117,7 @@ async fn deliver(context: &Context, mut ask: KeepLogsV1) -> bool {
         return copies > 0;
     }
     // Retrying would block other tenants' lines. This node already has the machine's log, so it may retain them.
-    if let Err(refusal) = keep(context, None, ask).await {
+    if let Err(refusal) = store_lines(context, None, request).await {
         tracing::debug!(reason = %refusal, "failed to retain logs: all voters are dedicated to other tenants");
     }
     true
@@ -128,19 +128,19 @@ async fn send(context: &Context) {
     let logs = &context.hosting.logs;
     let _sending = logs.sending.lock().await;
     loop {
-        let ask = {
+        let request = {
             let (outbox, mut sum) = (logs.outbox(), 0);
             let Some((tenant, _)) = outbox.chunks.front() else { return };
-            let fits = |(of, chunk): &&(Name, LogChunkV1)| {
-                let has_room = sum < REQUEST_BYTES;
+            let fits = |(owner, chunk): &&(Name, LogChunkV1)| {
+                let below_limit = sum < REQUEST_BYTES;
                 sum += bytes(chunk);
-                of == tenant && has_room
+                owner == tenant && below_limit
             };
             let chunks = outbox.chunks.iter().take_while(fits).map(|(_, chunk)| chunk.clone());
-            KeepLogsV1 { tenant: tenant.clone(), chunks: chunks.collect() }
+            RetainLogsRequestV1 { tenant: tenant.clone(), chunks: chunks.collect() }
         };
-        let count = ask.chunks.len();
-        if !deliver(context, ask).await {
+        let count = request.chunks.len();
+        if !deliver(context, request).await {
             return;
         }
         let outbox = &mut *logs.outbox();
@@ -152,7 +152,7 @@ async fn send(context: &Context) {
 }
 
 /// Saves the last lines of a machine whose disk is about to go.
-pub(crate) async fn last_words(context: &Context, machine: MachineId) {
+pub(crate) async fn flush_machine(context: &Context, machine: MachineId) {
     let logs = &context.hosting.logs;
     let saving = async {
         if logs.store.get().is_some() {
@@ -165,32 +165,32 @@ pub(crate) async fn last_words(context: &Context, machine: MachineId) {
             send(context).await;
         }
     };
-    let _ = timeout(LAST_WORDS, saving).await;
+    let _ = timeout(FLUSH_TIMEOUT, saving).await;
 }
 
 /// Sends lines until the node stops.
 pub async fn run(context: Arc<Context>) {
     let logs = &context.hosting.logs;
     let Some(store) = logs.store.get().cloned() else { return };
-    let (mut noted, mut turn) = (store.noted(NOTE), 0_usize);
-    logs.outbox().sent = noted.clone();
-    while pause(&context.cluster, ROUND).await {
+    let (mut saved, mut offset) = (store.load_cursors(CHECKPOINT), 0_usize);
+    logs.outbox().sent = saved.clone();
+    while pause(&context.cluster, SHIP_INTERVAL).await {
         let Ok(listed) = context.hosting.runtime.list().await else { continue };
         let mut machines: Vec<MachineId> = listed.iter().map(|machine| machine.id).collect();
         // Each machine is the first in turn, so that loud ones do not keep the others out.
-        turn = (turn + 1) % machines.len().max(1);
-        machines.rotate_left(turn);
+        offset = (offset + 1) % machines.len().max(1);
+        machines.rotate_left(offset);
         for machine in &machines {
             collect(&context, *machine, false).await;
         }
         send(&context).await;
-        let here: BTreeSet<MachineId> = machines.into_iter().collect();
-        logs.followed.lock().await.retain(|machine, _| here.contains(machine));
-        logs.outbox().sent.retain(|machine, _| machine.parse().is_ok_and(|machine| here.contains(&machine)));
+        let local: BTreeSet<MachineId> = machines.into_iter().collect();
+        logs.cursors.lock().await.retain(|machine, _| local.contains(machine));
+        logs.outbox().sent.retain(|machine, _| machine.parse().is_ok_and(|machine| local.contains(&machine)));
         let (sent, store) = (logs.outbox().sent.clone(), store.clone());
-        if sent != noted {
-            noted = sent.clone();
-            let _ = blocking(move || store.note(NOTE, &sent)).await;
+        if sent != saved {
+            saved = sent.clone();
+            let _ = blocking(move || store.save_cursors(CHECKPOINT, &sent)).await;
         }
     }
 }

@@ -14,10 +14,10 @@ const SEARCHES_MAX: usize = 4;
 
 /// How far the log of a machine has been read.
 #[derive(Debug)]
-pub struct Followed {
+pub struct LogCursor {
     pub tenant: Name,
     /// Its chunks, without lines.
-    pub head: LogChunkV1,
+    pub template: LogChunkV1,
     pub after: Option<Position>,
     /// The time of the last line, and how many lines had it.
     pub last: (u64, u32),
@@ -39,7 +39,7 @@ pub struct Outbox {
 pub struct Logs {
     /// Set at the start, unless the host is simulated.
     pub store: OnceLock<Arc<LogStore>>,
-    pub(super) followed: tokio::sync::Mutex<BTreeMap<MachineId, Followed>>,
+    pub(super) cursors: tokio::sync::Mutex<BTreeMap<MachineId, LogCursor>>,
     outbox: Mutex<Outbox>,
     /// Held while chunks are sent.
     pub(super) sending: tokio::sync::Mutex<()>,
@@ -48,8 +48,8 @@ pub struct Logs {
 
 impl Default for Logs {
     fn default() -> Self {
-        let (store, followed, outbox, sending) = Default::default();
-        Logs { store, followed, outbox, sending, searches: Shares::new(SEARCHES_MAX, 1) }
+        let (store, cursors, outbox, sending) = Default::default();
+        Logs { store, cursors, outbox, sending, searches: Shares::new(SEARCHES_MAX, 1) }
     }
 }
 

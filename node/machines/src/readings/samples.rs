@@ -14,7 +14,7 @@ pub struct Samples<'a> {
 
 impl<'a> Samples<'a> {
     /// For a new page.
-    pub fn of(name: &'a str) -> Self {
+    pub fn new(name: &'a str) -> Self {
         Samples { name, sum: None, line: Vec::new(), bytes: 0 }
     }
 
@@ -22,12 +22,12 @@ impl<'a> Samples<'a> {
     ///
     /// # Errors
     /// When the page or one of its lines is too long.
-    pub fn take(&mut self, part: &[u8]) -> Result<(), String> {
-        self.bytes += part.len();
+    pub fn feed(&mut self, chunk: &[u8]) -> Result<(), String> {
+        self.bytes += chunk.len();
         if self.bytes > METRICS_BYTES_MAX {
             return Err(format!("it serves more than {METRICS_BYTES_MAX} bytes"));
         }
-        let mut lines = part.split(|byte| *byte == b'\n');
+        let mut lines = chunk.split(|byte| *byte == b'\n');
         self.line.extend_from_slice(lines.next().unwrap_or_default());
         for next in lines {
             self.end_line();
@@ -50,7 +50,7 @@ impl<'a> Samples<'a> {
     ///
     /// # Errors
     /// When there is none.
-    pub fn end(mut self) -> Result<u64, String> {
+    pub fn finish(mut self) -> Result<u64, String> {
         self.end_line();
         match self.sum {
             // The cast makes 0 of a negative sum: there is nothing to do then.
@@ -98,9 +98,9 @@ mod tests {
     use super::*;
 
     fn sum(page: &str) -> Result<u64, String> {
-        let mut samples = Samples::of("queue_length");
-        samples.take(page.as_bytes())?;
-        samples.end()
+        let mut samples = Samples::new("queue_length");
+        samples.feed(page.as_bytes())?;
+        samples.finish()
     }
 
     #[test]
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_is_unknown() {
+    fn missing_or_invalid_values_are_errors() {
         for (page, why) in [
             ("", "it serves no queue_length"),
             ("queue_length_max 1", "it serves no queue_length"),
@@ -144,13 +144,13 @@ mod tests {
                 page.push_str(&format!("queue_length{{of=\"{label}\"}} {value}\nqueue_length_{{of=\"{label}\"}} 7\n"));
             }
             let (first, second) = page.as_bytes().split_at(at.index(page.len()));
-            let mut sum = Samples::of("queue_length");
-            prop_assert!(sum.take(first).is_ok() && sum.take(second).is_ok());
-            prop_assert_eq!(sum.end(), Ok(samples.iter().map(|(_, value)| value * 1_000).sum::<u64>()));
+            let mut sum = Samples::new("queue_length");
+            prop_assert!(sum.feed(first).is_ok() && sum.feed(second).is_ok());
+            prop_assert_eq!(sum.finish(), Ok(samples.iter().map(|(_, value)| value * 1_000).sum::<u64>()));
         }
 
         #[test]
-        fn no_page_panics(page in "(queue_length|[ {}\"\\\\=\n1]|.){0,40}") {
+        fn parsing_never_panics(page in "(queue_length|[ {}\"\\\\=\n1]|.){0,40}") {
             let _ = sum(&page);
         }
     }

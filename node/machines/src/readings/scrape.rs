@@ -13,7 +13,7 @@ use futures_util::StreamExt;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use smartnode_member::cluster::Cluster;
-use smartnode_member::details::Metrics;
+use smartnode_member::status_details::Metrics;
 use smartnode_runtime::Duplex;
 use smartnode_settings::limits::METRICS_TIMEOUT;
 use tokio::time::timeout;
@@ -22,17 +22,17 @@ use tokio_util::task::AbortOnDropHandle;
 use super::Reading;
 use super::samples::Samples;
 use crate::hosting::Hosting;
-use crate::ports::{EXPOSED, port_of};
+use crate::ports::{EXPOSED, resolve_port};
 
 /// The last readings of these metrics in machines of this node; those that are due are read again.
 pub fn readings(cluster: &Cluster, hosting: &Hosting, metrics: &Metrics) -> BTreeMap<MachineId, Reading> {
-    hosting.readings.of(metrics, |machine, metric| read(cluster.clone(), hosting.clone(), machine, metric))
+    hosting.readings.get(metrics, |machine, metric| read(cluster.clone(), hosting.clone(), machine, metric))
 }
 
 async fn read(cluster: Cluster, hosting: Hosting, machine: MachineId, metric: Metric) -> Reading {
     let reading = async {
-        let port = port_of(&cluster, &hosting, machine, metric.port.unwrap_or(EXPOSED)).await?;
-        ask(hosting.runtime.connect(machine, port).await?, &metric).await
+        let port = resolve_port(&cluster, &hosting, machine, metric.port.unwrap_or(EXPOSED)).await?;
+        scrape(hosting.runtime.connect(machine, port).await?, &metric).await
     };
     match timeout(METRICS_TIMEOUT, reading).await {
         Ok(reading) => reading.map_err(|error| with_causes(&*error)),
@@ -41,20 +41,20 @@ async fn read(cluster: Cluster, hosting: Hosting, machine: MachineId, metric: Me
 }
 
 /// Asks a machine for its metrics, and adds up the samples of one of them.
-async fn ask(stream: Box<dyn Duplex>, metric: &Metric) -> Result<u64, Box<dyn Error + Send + Sync>> {
+async fn scrape(stream: Box<dyn Duplex>, metric: &Metric) -> Result<u64, Box<dyn Error + Send + Sync>> {
     let (mut sender, connection) = http1::handshake::<_, Body>(TokioIo::new(stream)).await?;
-    let _carrying = AbortOnDropHandle::new(tokio::spawn(connection));
+    let _driver = AbortOnDropHandle::new(tokio::spawn(connection));
     let request = Request::get(&metric.path).header(HOST, "localhost").header(ACCEPT, "text/plain;version=0.0.4");
-    let answer = sender.send_request(request.body(Body::empty())?).await?;
-    if answer.status() != StatusCode::OK {
-        return Err(format!("it answers {} with {}", metric.path, answer.status()).into());
+    let response = sender.send_request(request.body(Body::empty())?).await?;
+    if response.status() != StatusCode::OK {
+        return Err(format!("it answers {} with {}", metric.path, response.status()).into());
     }
-    let mut parts = Body::new(answer.into_body()).into_data_stream();
-    let mut samples = Samples::of(&metric.name);
+    let mut parts = Body::new(response.into_body()).into_data_stream();
+    let mut samples = Samples::new(&metric.name);
     while let Some(part) = parts.next().await {
-        samples.take(&part?)?;
+        samples.feed(&part?)?;
     }
-    Ok(samples.end()?)
+    Ok(samples.finish()?)
 }
 
 #[cfg(test)]
@@ -64,20 +64,20 @@ mod tests {
     use super::*;
 
     /// The reading from an HTTP answer.
-    async fn answered(answer: &str) -> Reading {
-        let (near, mut far) = duplex(4_096);
+    async fn scrape_mock(response: &str) -> Reading {
+        let (client, mut server) = duplex(4_096);
         let metric =
             Metric { name: "queue_length".into(), target_millis: 1, path: "/metrics?all".into(), port: Some(9_090) };
         let serve = async {
             let mut request = Vec::new();
             while !request.ends_with(b"\r\n\r\n") {
-                far.read_buf(&mut request).await.unwrap();
+                server.read_buf(&mut request).await.unwrap();
             }
-            far.write_all(answer.as_bytes()).await.unwrap();
-            drop(far);
+            server.write_all(response.as_bytes()).await.unwrap();
+            drop(server);
             String::from_utf8(request).unwrap()
         };
-        let (reading, request) = tokio::join!(ask(Box::new(near), &metric), serve);
+        let (reading, request) = tokio::join!(scrape(Box::new(client), &metric), serve);
         assert!(request.starts_with("GET /metrics?all HTTP/1.1\r\n"), "{request}");
         reading.map_err(|error| with_causes(&*error))
     }
@@ -88,11 +88,14 @@ mod tests {
         let (first, second) = page.split_at(30);
         let chunked = format!("{:x}\r\n{first}\r\n{:x}\r\n{second}\r\n0\r\n\r\n", first.len(), second.len());
         let chunked = format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{chunked}");
-        assert_eq!(answered(&chunked).await, Ok(42_000));
-        assert_eq!(answered(&format!("HTTP/1.0 200 OK\r\n\r\n{page}")).await, Ok(42_000));
-        let missing = answered("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await;
+        assert_eq!(scrape_mock(&chunked).await, Ok(42_000));
+        assert_eq!(scrape_mock(&format!("HTTP/1.0 200 OK\r\n\r\n{page}")).await, Ok(42_000));
+        let missing = scrape_mock("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await;
         assert_eq!(missing, Err("it answers /metrics?all with 404 Not Found".to_owned()));
-        assert!(answered("SSH-2.0-OpenSSH\r\n").await.is_err());
-        assert!(answered("HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\nqueue_length 1\n").await.is_err(), "cut short");
+        assert!(scrape_mock("SSH-2.0-OpenSSH\r\n").await.is_err());
+        assert!(
+            scrape_mock("HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\nqueue_length 1\n").await.is_err(),
+            "cut short"
+        );
     }
 }

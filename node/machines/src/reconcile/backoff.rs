@@ -10,9 +10,9 @@ use std::time::Duration;
 use fabric::ids::MachineId;
 use fabric::model::Restart;
 use smartnode_runtime::limits::BACKOFF_FIRST;
-use smartnode_runtime::policy::{self, Next};
+use smartnode_runtime::policy::{self, RestartDecision};
 
-use super::Local;
+use super::LocalMachine;
 
 /// A machine that has lost its supervisor, perhaps several times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,15 +32,20 @@ pub type Retries = BTreeMap<MachineId, Retry>;
 
 /// Updates `retries` to the state at `now`: `lost` are the machines that are to be restarted and whose supervisor was
 /// killed.
-pub fn look(retries: &mut Retries, now: Duration, locals: &BTreeMap<MachineId, Local>, lost: &BTreeSet<MachineId>) {
+pub fn update(
+    retries: &mut Retries,
+    now: Duration,
+    locals: &BTreeMap<MachineId, LocalMachine>,
+    lost: &BTreeSet<MachineId>,
+) {
     retries.retain(|id, retry| {
-        let up = locals.get(id).is_some_and(|local| local.runs());
-        let ran = retry.started.map_or(Duration::ZERO, |since| now.saturating_sub(since));
-        lost.contains(id) || (up && ran < smartnode_runtime::limits::BACKOFF_RESET)
+        let up = locals.get(id).is_some_and(|local| local.is_running());
+        let uptime = retry.started.map_or(Duration::ZERO, |since| now.saturating_sub(since));
+        lost.contains(id) || (up && uptime < smartnode_runtime::limits::BACKOFF_RESET)
     });
     for id in lost {
-        let known = retries.get(id).copied();
-        let (attempt, ran, wait) = match known {
+        let existing = retries.get(id).copied();
+        let (attempt, uptime, wait) = match existing {
             None => (0, Duration::ZERO, BACKOFF_FIRST),
             Some(Retry { started: Some(since), attempt, next_wait, .. }) => {
                 (attempt, now.saturating_sub(since), next_wait)
@@ -49,13 +54,16 @@ pub fn look(retries: &mut Retries, now: Duration, locals: &BTreeMap<MachineId, L
             Some(_) => continue,
         };
         // Only the wait matters here: `lost` has only machines whose policy restarts them.
-        let Next::Restart { wait, next_wait } = policy::after(Restart::Always, 128 + 9, ran, wait) else { continue };
+        let RestartDecision::Restart { wait, next_wait } = policy::after_exit(Restart::Always, 128 + 9, uptime, wait)
+        else {
+            continue;
+        };
         retries.insert(*id, Retry { attempt: attempt + 1, not_before: now + wait, next_wait, started: None });
     }
 }
 
 /// Notes that a machine is being started at `now`.
-pub fn started(retries: &mut Retries, id: MachineId, now: Duration) {
+pub fn mark_started(retries: &mut Retries, id: MachineId, now: Duration) {
     if let Some(retry) = retries.get_mut(&id) {
         retry.started = Some(now);
     }
@@ -76,43 +84,43 @@ mod tests {
 
     const ID: MachineId = MachineId([1; 16]);
 
-    fn locals(phase: Phase) -> BTreeMap<MachineId, Local> {
-        BTreeMap::from([(ID, Local { epoch: 1, restarts: 0, limits: None, phase })])
+    fn locals(phase: Phase) -> BTreeMap<MachineId, LocalMachine> {
+        BTreeMap::from([(ID, LocalMachine { epoch: 1, restarts: 0, limits: None, phase })])
     }
 
     #[test]
-    fn the_waits_double_while_it_is_lost_again_and_again() {
+    fn backoff_doubles_on_repeated_supervisor_loss() {
         let (mut retries, lost) = (Retries::new(), BTreeSet::from([ID]));
         let mut now = Duration::from_secs(5);
         let mut waits = vec![];
         for attempt in 1..=11 {
-            look(&mut retries, now, &locals(Phase::Lost), &lost);
-            let (who, wait) = waiting(&retries, now);
+            update(&mut retries, now, &locals(Phase::Lost), &lost);
+            let (machines, wait) = waiting(&retries, now);
             let wait = wait.expect("it waits");
-            assert_eq!((who, retries[&ID].attempt), (lost.clone(), attempt));
+            assert_eq!((machines, retries[&ID].attempt), (lost.clone(), attempt));
             // Looking again changes nothing.
-            look(&mut retries, now + wait / 2, &locals(Phase::Lost), &lost);
+            update(&mut retries, now + wait / 2, &locals(Phase::Lost), &lost);
             now += wait;
             assert_eq!(waiting(&retries, now), (BTreeSet::new(), None));
             waits.push(wait.as_millis());
-            started(&mut retries, ID, now);
+            mark_started(&mut retries, ID, now);
         }
         assert_eq!(waits[..4], [100, 200, 400, 800]);
         assert_eq!(waits[10], BACKOFF_MAX.as_millis());
     }
 
     #[test]
-    fn a_long_run_or_an_ordinary_end_is_a_new_beginning() {
+    fn long_run_or_normal_exit_resets_the_backoff() {
         let (mut retries, lost) = (Retries::new(), BTreeSet::from([ID]));
         let second = Duration::from_secs(1);
-        look(&mut retries, second, &locals(Phase::Lost), &lost);
-        started(&mut retries, ID, second * 2);
-        look(&mut retries, second * 3, &locals(Phase::Up), &BTreeSet::new());
+        update(&mut retries, second, &locals(Phase::Lost), &lost);
+        mark_started(&mut retries, ID, second * 2);
+        update(&mut retries, second * 3, &locals(Phase::Up), &BTreeSet::new());
         assert_eq!(retries[&ID].attempt, 1, "still remembered");
-        look(&mut retries, second * 2 + BACKOFF_RESET, &locals(Phase::Up), &BTreeSet::new());
+        update(&mut retries, second * 2 + BACKOFF_RESET, &locals(Phase::Up), &BTreeSet::new());
         assert!(retries.is_empty());
-        look(&mut retries, second, &locals(Phase::Lost), &lost);
-        look(&mut retries, second, &locals(Phase::Ended), &BTreeSet::new());
+        update(&mut retries, second, &locals(Phase::Lost), &lost);
+        update(&mut retries, second, &locals(Phase::Failed), &BTreeSet::new());
         assert!(retries.is_empty());
     }
 }

@@ -9,40 +9,40 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::events::Happening;
+use fabric::events::NewEvent;
 use fabric::ids::{IdempotencyKey, MachineId, MoveId};
 use fabric::model::{Desired, MachineRecord, MachineSpec};
 use fabric::rpc::Refusal;
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use raft_store::command::{Actor, Command};
-use smartnode_member::cluster::{Cluster, DOUBT};
-use smartnode_runtime::{AWAITING, Launch, Observed, RuntimeError, SecretFiles};
-use smartnode_vm::talk;
+use smartnode_member::cluster::{Cluster, LEDGER_RETRY_DELAY};
+use smartnode_runtime::{INCOMING_EPOCH, Launch, Observed, RuntimeError, SecretFiles};
+use smartnode_vm::protocol;
 use tokio::io::BufReader;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::held::{Answer, HeldGuard, answer};
-use super::{Action, Facts, Local, Phase, View, backed_off, backoff, decide, limits, lost};
-use crate::cleanup::driver::moment;
+use super::locks::{MachineGuard, WriteOutcome, classify};
+use super::{Action, Freshness, Inputs, LocalMachine, Phase, backoff, decide, limits, lost, next_retry_in};
+use crate::cleanup::driver::quarantine_time;
 use crate::context::Context;
 use crate::guests;
-use crate::logs::ship::last_words;
-use crate::moving::incoming;
-use crate::moving::marker::MarkerV1;
+use crate::logs::ship::flush_machine;
+use crate::migration::incoming;
+use crate::migration::marker::MarkerV1;
 use crate::sessions::logs;
-use crate::volumes::{self, ready};
+use crate::volumes::{self, prepare};
 
 /// How long a starting daemon waits for a linearizable read. Then it uses its local ledger replica, so that machines
 /// that need no lease run on an isolated node.
-const ALONE: Duration = Duration::from_secs(15);
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longest pause between two runs.
-const LOOK: Duration = Duration::from_secs(2);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a failed action.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Wake-ups within this time are served by one run.
-const GATHER: Duration = Duration::from_millis(2);
+const DEBOUNCE: Duration = Duration::from_millis(2);
 /// SIGTERM to SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
 /// First back-off of a placement that failed; it doubles at each failure.
@@ -52,10 +52,10 @@ const BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// Failure code when this node has no lease that covers the decision: the machine is not at fault.
 const UNLEASED: &str = "unleased";
 
-enum Done {
-    Well(MachineId),
+enum ActionResult {
+    Succeeded(MachineId),
     /// With the revision of the record on which the action was decided.
-    Badly(MachineId, Option<u64>),
+    Failed(MachineId, Option<u64>),
     Absent(MachineId),
 }
 
@@ -64,14 +64,14 @@ struct Reconciler {
     busy: BTreeSet<MachineId>,
     /// Machines whose last action failed: they are left alone until this time, or until their record has another
     /// revision.
-    resting: BTreeMap<MachineId, (Instant, Option<u64>)>,
+    cooldowns: BTreeMap<MachineId, (Instant, Option<u64>)>,
     absent: BTreeSet<MachineId>,
-    view: View,
+    view: Freshness,
     /// Machines whose damaged launch record was reported.
     damaged: BTreeSet<MachineId>,
     /// Pause before the next run.
-    next: Duration,
-    done: mpsc::UnboundedSender<Done>,
+    next_delay: Duration,
+    done: mpsc::UnboundedSender<ActionResult>,
 }
 
 /// Reconciles until the node stops. Does not return before.
@@ -79,50 +79,50 @@ pub async fn run(context: Arc<Context>) {
     // One message per action under way, and actions are bounded by the machines of this node.
     let (done, mut finished) = mpsc::unbounded_channel();
     let (mut ledger, mut runtime) = (context.cluster.ledger.changed(), context.hosting.runtime.watch());
-    let (mut renewed, mut room) = (context.lease.renewed(), context.hosting.room.subscribe());
-    let mut freed = context.held.freed();
+    let (mut renewed, mut space) = (context.lease.subscribe(), context.hosting.disk_space.subscribe());
+    let mut released = context.locks.released();
     let mut reconciler = Reconciler {
         context: context.clone(),
         busy: BTreeSet::new(),
-        resting: BTreeMap::new(),
+        cooldowns: BTreeMap::new(),
         absent: BTreeSet::new(),
-        view: View::Unknown,
+        view: Freshness::Unknown,
         damaged: BTreeSet::new(),
-        next: LOOK,
+        next_delay: RECONCILE_INTERVAL,
         done,
     };
     // A task of its own, so that this loop does not interrupt it.
-    let mut asking = JoinSet::from_iter([current(context.cluster.clone())]);
-    let mut alone = pin!(tokio::time::sleep(ALONE));
+    let mut first_read = JoinSet::from_iter([wait_current(context.cluster.clone())]);
+    let mut isolated = pin!(tokio::time::sleep(ISOLATION_TIMEOUT));
     loop {
-        reconciler.look().await;
+        reconciler.reconcile().await;
         tokio::select! {
             biased;
             () = context.cluster.shutdown.cancelled() => return,
-            Some(_) = asking.join_next() => reconciler.view = View::Current,
-            () = &mut alone, if reconciler.view == View::Unknown => {
-                reconciler.view = View::Own;
+            Some(_) = first_read.join_next() => reconciler.view = Freshness::Current,
+            () = &mut isolated, if reconciler.view == Freshness::Unknown => {
+                reconciler.view = Freshness::Isolated;
                 tracing::warn!("nobody tells this node how its machines are to be: it goes by its own copy");
             }
-            Some(outcome) = finished.recv() => reconciler.finished(outcome),
+            Some(outcome) = finished.recv() => reconciler.on_finished(outcome),
             _ = changed(&mut runtime) => {}
             _ = changed(&mut renewed) => {}
-            _ = changed(&mut room) => {}
-            _ = changed(&mut freed) => {}
+            _ = changed(&mut space) => {}
+            _ = changed(&mut released) => {}
             _ = changed(&mut ledger) => {}
-            () = tokio::time::sleep(reconciler.next) => {}
+            () = tokio::time::sleep(reconciler.next_delay) => {}
         }
         while let Ok(outcome) = finished.try_recv() {
-            reconciler.finished(outcome);
+            reconciler.on_finished(outcome);
         }
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(DEBOUNCE).await;
     }
 }
 
 /// Returns once a linearizable read has succeeded.
-async fn current(cluster: Cluster) {
+async fn wait_current(cluster: Cluster) {
     while cluster.ledger.linearizable().await.is_err() {
-        tokio::time::sleep(DOUBT).await;
+        tokio::time::sleep(LEDGER_RETRY_DELAY).await;
     }
 }
 
@@ -134,7 +134,7 @@ async fn changed<T>(watched: &mut watch::Receiver<T>) {
 }
 
 /// The part of an observed machine that the decision needs.
-pub fn local(observed: &Observed) -> Local {
+pub fn local(observed: &Observed) -> LocalMachine {
     use fabric::model::MachineState::{Exited, Failed, Frozen};
     let phase = match observed.status.state {
         _ if observed.image.is_none() && observed.is_up() => Phase::Unrecorded,
@@ -142,25 +142,28 @@ pub fn local(observed: &Observed) -> Local {
         _ if observed.image.is_none() => Phase::Damaged,
         Failed if observed.lost => Phase::Lost,
         Exited => Phase::Exited(observed.status.exit_code.unwrap_or_default()),
-        Failed => Phase::Ended,
+        Failed => Phase::Failed,
         _ if observed.is_up() => Phase::Up,
         _ => Phase::Down,
     };
-    Local { epoch: observed.epoch, restarts: observed.requested_restarts, limits: observed.limits, phase }
+    LocalMachine { epoch: observed.epoch, restarts: observed.requested_restarts, limits: observed.limits, phase }
 }
 
 impl Reconciler {
-    fn finished(&mut self, outcome: Done) {
-        let (Done::Well(machine) | Done::Badly(machine, _) | Done::Absent(machine)) = outcome;
+    fn on_finished(&mut self, outcome: ActionResult) {
+        let (ActionResult::Succeeded(machine) | ActionResult::Failed(machine, _) | ActionResult::Absent(machine)) =
+            outcome;
         self.busy.remove(&machine);
         match outcome {
-            Done::Well(_) => drop(self.resting.remove(&machine)),
-            Done::Badly(_, revision) => drop(self.resting.insert(machine, (Instant::now() + PAUSE, revision))),
-            Done::Absent(_) => drop(self.absent.insert(machine)),
+            ActionResult::Succeeded(_) => drop(self.cooldowns.remove(&machine)),
+            ActionResult::Failed(_, revision) => {
+                drop(self.cooldowns.insert(machine, (Instant::now() + RETRY_DELAY, revision)))
+            }
+            ActionResult::Absent(_) => drop(self.absent.insert(machine)),
         }
     }
 
-    async fn look(&mut self) {
+    async fn reconcile(&mut self) {
         let context = self.context.clone();
         let (cluster, hosting) = (&context.cluster, &context.hosting);
         let observed = match hosting.runtime.list().await {
@@ -170,23 +173,23 @@ impl Reconciler {
                 return;
             }
         };
-        let Some((index, records)) = cluster.mine(observed.iter().map(|machine| machine.id)) else { return };
+        let Some((index, records)) = cluster.local_machines(observed.iter().map(|machine| machine.id)) else { return };
         let locals: BTreeMap<_, _> = observed.iter().map(|machine| (machine.id, local(machine))).collect();
         let now = Instant::now();
         let revision = |machine: &MachineId| records.get(machine).map(|record| record.revision);
-        self.resting.retain(|machine, (until, seen)| *until > now && revision(machine) == *seen);
-        let mut busy = self.context.held.busy(index);
-        busy.extend(self.busy.iter().chain(self.resting.keys()));
+        self.cooldowns.retain(|machine, (until, failed_at)| *until > now && revision(machine) == *failed_at);
+        let mut busy = self.context.locks.busy(index);
+        busy.extend(self.busy.iter().chain(self.cooldowns.keys()));
         self.absent.retain(|machine| locals.contains_key(machine) && !records.contains_key(machine));
         let (boottime, now_ms) = (cluster.clock.boottime(), cluster.ledger.now_ms());
         let none = BTreeSet::new();
-        self.tell_damaged(&locals, &records);
-        let (moved, room) = (self.moved(), hosting.room.borrow().clone());
+        self.report_damaged(&locals, &records);
+        let (moved, space) = (self.moved(), hosting.disk_space.borrow().clone());
         let filling: BTreeSet<MachineId> = cluster.ledger.read(|state| {
-            let filling = records.values().filter(|record| volumes::filling(state, record).is_some());
+            let filling = records.values().filter(|record| volumes::filling_reason(state, record).is_some());
             filling.map(|record| record.id).collect()
         });
-        let mut facts = Facts {
+        let mut facts = Inputs {
             me: cluster.me,
             records: &records,
             locals: &locals,
@@ -195,7 +198,7 @@ impl Reconciler {
             waiting: &none,
             filling: &filling,
             moved: &moved,
-            room: &room,
+            disk_space: &space,
             offered: hosting.offered,
             leased: self.context.lease.covers(boottime, index),
             view: self.view,
@@ -206,35 +209,36 @@ impl Reconciler {
         let mut retries = hosting.retries.borrow().clone();
         // A machine that is being started looks lost until its new supervisor is there.
         lost.retain(|id| !starting(id));
-        let kept: Vec<_> = retries.iter().filter(|(id, _)| starting(id)).map(|(id, retry)| (*id, *retry)).collect();
-        backoff::look(&mut retries, boottime, &locals, &lost);
-        retries.extend(kept);
+        let in_progress: Vec<_> =
+            retries.iter().filter(|(id, _)| starting(id)).map(|(id, retry)| (*id, *retry)).collect();
+        backoff::update(&mut retries, boottime, &locals, &lost);
+        retries.extend(in_progress);
         let (waiting, first) = backoff::waiting(&retries, boottime);
-        let failed = backed_off(&records, cluster.me, now_ms);
-        let rests = self.resting.values().map(|(until, _)| until.saturating_duration_since(now));
-        self.next = first.into_iter().chain(failed).chain(rests).fold(LOOK, Duration::min);
+        let failed = next_retry_in(&records, cluster.me, now_ms);
+        let cooldowns = self.cooldowns.values().map(|(until, _)| until.saturating_duration_since(now));
+        self.next_delay = first.into_iter().chain(failed).chain(cooldowns).fold(RECONCILE_INTERVAL, Duration::min);
         facts.waiting = &waiting;
         let actions = decide(&facts);
         for action in &actions {
             if let Action::Start { machine, .. } = action {
-                backoff::started(&mut retries, *machine, boottime);
+                backoff::mark_started(&mut retries, *machine, boottime);
             }
         }
-        hosting.retries.send_if_modified(|told| {
-            let changed = *told != retries;
-            *told = retries;
+        hosting.retries.send_if_modified(|published| {
+            let changed = *published != retries;
+            *published = retries;
             changed
         });
         for action in actions {
-            self.begin(action, index, &records);
+            self.spawn_action(action, index, &records);
         }
     }
 
     /// Machines that this node has moved away, with the epochs of their disks here. None are known if the notes cannot
     /// be read: the disks are kept aside then.
     fn moved(&self) -> BTreeSet<(MachineId, u64)> {
-        match self.context.notes.done.load() {
-            Ok(notes) => notes.into_iter().map(|note| (note.machine, note.epoch)).collect(),
+        match self.context.markers.done.load() {
+            Ok(markers) => markers.into_iter().map(|marker| (marker.machine, marker.epoch)).collect(),
             Err(error) => {
                 tracing::warn!(%error, "the notes of moves that are done cannot be read");
                 BTreeSet::new()
@@ -243,7 +247,11 @@ impl Reconciler {
     }
 
     /// Reports disks of unknown epoch: an operator has to decide about them.
-    fn tell_damaged(&mut self, locals: &BTreeMap<MachineId, Local>, records: &BTreeMap<MachineId, MachineRecord>) {
+    fn report_damaged(
+        &mut self,
+        locals: &BTreeMap<MachineId, LocalMachine>,
+        records: &BTreeMap<MachineId, MachineRecord>,
+    ) {
         self.damaged.retain(|id| locals.contains_key(id));
         for id in locals.iter().filter(|(_, local)| local.phase == Phase::Damaged).map(|(id, _)| *id) {
             if !self.damaged.insert(id) {
@@ -255,7 +263,7 @@ impl Reconciler {
                 self.context.cluster.name
             );
             tracing::error!(machine = %name, "its launch record is missing or damaged: its disk is kept and not used");
-            self.context.cluster.events.record(Happening {
+            self.context.cluster.events.record(NewEvent {
                 kind: "machine-damaged",
                 subject: name,
                 message,
@@ -264,27 +272,27 @@ impl Reconciler {
         }
     }
 
-    fn begin(&mut self, action: Action, view: u64, records: &BTreeMap<MachineId, MachineRecord>) {
+    fn spawn_action(&mut self, action: Action, view: u64, records: &BTreeMap<MachineId, MachineRecord>) {
         let machine = action.machine();
         // A move may have taken the machine since the decision; the next run decides anew.
-        let Some(held) = self.context.held.take_for_action(machine, view) else { return };
+        let Some(lock) = self.context.locks.lock_for_action(machine, view) else { return };
         let (context, done, record) = (self.context.clone(), self.done.clone(), records.get(&machine).cloned());
         let revision = record.as_ref().map(|record| record.revision);
         self.busy.insert(machine);
         tokio::spawn(async move {
             tracing::debug!(machine = %machine.short(), ?action, "reconcile");
-            let outcome = match perform(&context, &held, &action, record).await {
-                Ok(false) => Done::Well(machine),
-                Ok(true) => Done::Absent(machine),
+            let outcome = match perform(&context, &lock, &action, record).await {
+                Ok(false) => ActionResult::Succeeded(machine),
+                Ok(true) => ActionResult::Absent(machine),
                 Err(failure) => {
                     // Memory in use is not taken away. The machine's status says so, and no warning is needed.
                     if !matches!(action, Action::Resize(_)) || failure.code != "state" {
                         tracing::warn!(machine = %machine.short(), ?action, reason = %failure, "will be tried again");
                     }
-                    Done::Badly(machine, revision)
+                    ActionResult::Failed(machine, revision)
                 }
             };
-            drop(held);
+            drop(lock);
             let _ = done.send(outcome);
         });
     }
@@ -294,7 +302,7 @@ impl Action {
     fn machine(&self) -> MachineId {
         match self {
             Action::Start { machine, .. }
-            | Action::Ended { machine, .. }
+            | Action::RecordExit { machine, .. }
             | Action::Confirm(machine, _)
             | Action::Restart(machine)
             | Action::Resize(machine)
@@ -303,7 +311,7 @@ impl Action {
             | Action::Forget(machine, _)
             | Action::Quarantine(machine)
             | Action::Discard(machine)
-            | Action::Ask(machine)
+            | Action::VerifyAbsent(machine)
             | Action::Thaw(machine) => *machine,
         }
     }
@@ -311,9 +319,9 @@ impl Action {
 
 /// Proposes a command about a machine that is held. The next decision about it waits until this node's ledger replica
 /// includes the command.
-async fn submit(cluster: &Cluster, held: &HeldGuard, command: Command) -> Result<(), Refusal> {
+async fn submit(cluster: &Cluster, lock: &MachineGuard, command: Command) -> Result<(), Refusal> {
     let applied = cluster.propose(command).await?;
-    held.until_seen(applied.index);
+    lock.require_index(applied.index);
     Ok(())
 }
 
@@ -323,56 +331,57 @@ async fn submit(cluster: &Cluster, held: &HeldGuard, command: Command) -> Result
 /// earlier daemon may have proposed the same.
 async fn give_up(
     context: &Context,
-    held: &HeldGuard,
+    lock: &MachineGuard,
     command: Command,
-    (note, mut doubted): (Option<MarkerV1>, bool),
+    (marker, mut in_doubt): (Option<MarkerV1>, bool),
 ) -> Result<(), Refusal> {
     // One key for all attempts: a repeated command gets the answer of the first one.
-    let key = IdempotencyKey(draw(&*context.seams.entropy));
+    let key = IdempotencyKey(random_bytes(&*context.seams.entropy));
     loop {
-        let said = context.cluster.ledger.write(Actor::fabric(context.cluster.me), Some(key), command.clone()).await;
-        let index = match answer(&said, doubted) {
-            Answer::Known(index) => Some(index),
-            Answer::NotDone => None,
-            Answer::Read if context.cluster.ledger.linearizable().await.is_ok() => {
+        let result = context.cluster.ledger.write(Actor::fabric(context.cluster.me), Some(key), command.clone()).await;
+        let index = match classify(&result, in_doubt) {
+            WriteOutcome::Committed(index) => Some(index),
+            WriteOutcome::NotCommitted => None,
+            WriteOutcome::NeedsRead if context.cluster.ledger.linearizable().await.is_ok() => {
                 Some(context.cluster.ledger.read_at(|index, _| index))
             }
-            Answer::Read | Answer::Unknown => {
-                doubted = true;
+            WriteOutcome::NeedsRead | WriteOutcome::Unknown => {
+                in_doubt = true;
                 tokio::select! {
                     biased;
                     () = context.cluster.shutdown.cancelled() => {
-                        held.until_seen(u64::MAX);
-                        return said.map(drop).map_err(Refusal::from);
+                        lock.require_index(u64::MAX);
+                        return result.map(drop).map_err(Refusal::from);
                     }
-                    () = tokio::time::sleep(DOUBT) => continue,
+                    () = tokio::time::sleep(LEDGER_RETRY_DELAY) => continue,
                 }
             }
         };
-        index.into_iter().for_each(|index| held.until_seen(index));
-        if let Ok(applied) = &said {
-            context.cluster.caught_up(applied.index).await;
+        index.into_iter().for_each(|index| lock.require_index(index));
+        if let Ok(applied) = &result {
+            context.cluster.catch_up(applied.index).await;
         }
-        if let Some(note) = note
-            && context.cluster.reached(index.unwrap_or(0)).await
-            && let Err(error) = context.notes.given.remove(note)
+        if let Some(marker) = marker
+            && context.cluster.wait_for_index(index.unwrap_or(0)).await
+            && let Err(error) = context.markers.given_up.remove(marker)
         {
             tracing::warn!(%error, "the note of a machine that was given up stays until the next start");
         }
-        return said.map(drop).map_err(Refusal::from);
+        return result.map(drop).map_err(Refusal::from);
     }
 }
 
 /// Whether the machine was confirmed here at the epoch at which it was being given up. It was started then, which
 /// happens only after this node knows that it is still the owner. None when the node stops before that is known.
-async fn runs_since(cluster: &Cluster, note: MarkerV1) -> Option<bool> {
+async fn is_confirmed_here(cluster: &Cluster, marker: MarkerV1) -> Option<bool> {
     tokio::select! {
         biased;
         () = cluster.shutdown.cancelled() => return None,
-        () = current(cluster.clone()) => {}
+        () = wait_current(cluster.clone()) => {}
     }
-    let placement = cluster.ledger.read(|state| state.machines.get(&note.machine).and_then(|record| record.placement));
-    Some(placement.is_some_and(|now| now.node == cluster.me && now.epoch == note.epoch && now.confirmed))
+    let placement =
+        cluster.ledger.read(|state| state.machines.get(&marker.machine).and_then(|record| record.placement));
+    Some(placement.is_some_and(|now| now.node == cluster.me && now.epoch == marker.epoch && now.confirmed))
 }
 
 /// After a start of the daemon: gives up again the machines that an earlier daemon was giving up, since its commands
@@ -381,25 +390,25 @@ async fn runs_since(cluster: &Cluster, note: MarkerV1) -> Option<bool> {
 /// # Errors
 /// When the notes cannot be read: nothing may be started then.
 pub fn resume(context: &Arc<Context>) -> std::io::Result<()> {
-    for note in context.notes.given.load()? {
-        let Some(held) = context.held.take_for_move(note.machine) else { continue };
+    for marker in context.markers.given_up.load()? {
+        let Some(lock) = context.locks.lock_for_move(marker.machine) else { continue };
         let context = context.clone();
         tokio::spawn(async move {
-            let (machine, epoch) = (note.machine, note.epoch);
-            match runs_since(&context.cluster, note).await {
-                None => return held.keep(),
+            let (machine, epoch) = (marker.machine, marker.epoch);
+            match is_confirmed_here(&context.cluster, marker).await {
+                None => return lock.leak(),
                 Some(false) => {}
                 Some(true) => {
                     // It had not been given up: only its note could not be removed.
-                    let removed = context.notes.given.remove(note);
+                    let removed = context.markers.given_up.remove(marker);
                     return tracing::info!(machine = %machine.short(), ?removed, "it was not given up after all");
                 }
             }
             let reason = "its node's daemon ended while it gave the machine up".to_owned();
             let back_off_ms = BACKOFF.as_millis() as u64;
-            let failed = Command::Failed { machine, epoch, reason, back_off_ms, here: false };
-            let given = give_up(&context, &held, failed, (Some(note), true)).await;
-            tracing::info!(machine = %machine.short(), ?given, "what a former daemon was giving up is settled");
+            let failed = Command::Failed { machine, epoch, reason, back_off_ms, keep_on_node: false };
+            let result = give_up(&context, &lock, failed, (Some(marker), true)).await;
+            tracing::info!(machine = %machine.short(), ?result, "what a former daemon was giving up is settled");
         });
     }
     Ok(())
@@ -408,7 +417,7 @@ pub fn resume(context: &Arc<Context>) -> std::io::Result<()> {
 /// Runs one action; true when it found that the ledger has no record of the machine for this node.
 async fn perform(
     context: &Context,
-    held: &HeldGuard,
+    lock: &MachineGuard,
     action: &Action,
     record: Option<MachineRecord>,
 ) -> Result<bool, Refusal> {
@@ -417,15 +426,15 @@ async fn perform(
         Action::Start { machine, epoch, clean } => {
             let Some(record) = record else { return Ok(false) };
             if clean {
-                runtime.quarantine(machine, moment(&context.cluster)).await?;
+                runtime.quarantine(machine, quarantine_time(&context.cluster)).await?;
             }
-            start(context, held, &record, epoch).await?;
+            start(context, lock, &record, epoch).await?;
         }
         Action::Restart(machine) => {
             let Some(record) = record else { return Ok(false) };
             let epoch = record.placement.map_or(record.epoch, |placement| placement.epoch);
             runtime.stop(machine, GRACE).await?;
-            start(context, held, &record, epoch).await?;
+            start(context, lock, &record, epoch).await?;
         }
         Action::Resize(machine) => {
             let Some(record) = record else { return Ok(false) };
@@ -436,52 +445,52 @@ async fn perform(
             // destroys its own.
             if let Some(record) = record.filter(|record| record.desired == Desired::Stopped) {
                 match prepare(context, &record, epoch).await {
-                    Ok(_) => logs::bring(context, &record).await,
-                    Err(failure) if is_early(&failure) => return Err(failure),
-                    Err(failure) => return Err(give_back(context, held, (&record, epoch), failure, false).await),
+                    Ok(_) => logs::import(context, &record).await,
+                    Err(failure) if is_premature(&failure) => return Err(failure),
+                    Err(failure) => return Err(report_failure(context, lock, (&record, epoch), failure, false).await),
                 }
             }
             // After the confirmation, the source of a move destroys its disk: the one here must be durable before.
             runtime.persist(machine).await?;
-            submit(&context.cluster, held, Command::Confirm { machine, epoch }).await?;
-            incoming::settled(context, machine, epoch)?;
+            submit(&context.cluster, lock, Command::Confirm { machine, epoch }).await?;
+            incoming::clear_markers(context, machine, epoch)?;
         }
-        Action::Ended { machine, epoch, restarts, code } => {
-            submit(&context.cluster, held, Command::Ended { machine, epoch, restarts, code }).await?;
+        Action::RecordExit { machine, epoch, restarts, code } => {
+            submit(&context.cluster, lock, Command::Ended { machine, epoch, restarts, code }).await?;
         }
         Action::Stop(machine) => runtime.stop(machine, GRACE).await?,
         Action::Destroy(machine, epoch) => {
             runtime.stop(machine, GRACE).await?;
-            last_words(context, machine).await;
+            flush_machine(context, machine).await;
             runtime.destroy(machine).await?;
-            submit(&context.cluster, held, Command::Forget { machine, epoch }).await?;
+            submit(&context.cluster, lock, Command::Forget { machine, epoch }).await?;
         }
-        Action::Forget(machine, epoch) => submit(&context.cluster, held, Command::Forget { machine, epoch }).await?,
-        Action::Quarantine(machine) => runtime.quarantine(machine, moment(&context.cluster)).await?,
+        Action::Forget(machine, epoch) => submit(&context.cluster, lock, Command::Forget { machine, epoch }).await?,
+        Action::Quarantine(machine) => runtime.quarantine(machine, quarantine_time(&context.cluster)).await?,
         Action::Discard(machine) => {
-            last_words(context, machine).await;
+            flush_machine(context, machine).await;
             runtime.destroy(machine).await?;
         }
-        Action::Ask(machine) => return context.cluster.is_absent(machine).await,
+        Action::VerifyAbsent(machine) => return context.cluster.is_absent(machine).await,
         Action::Thaw(machine) => context.lease.thaw(machine).await?,
     }
     Ok(false)
 }
 
-async fn start(context: &Context, held: &HeldGuard, record: &MachineRecord, epoch: u64) -> Result<(), Refusal> {
-    let here = has_disk(context, record, epoch).await;
+async fn start(context: &Context, lock: &MachineGuard, record: &MachineRecord, epoch: u64) -> Result<(), Refusal> {
+    let has_data = has_disk(context, record, epoch).await;
     match launch(context, record, epoch).await {
         Ok(()) => Ok(()),
-        Err(failure) if is_early(&failure) => Err(failure),
+        Err(failure) if is_premature(&failure) => Err(failure),
         Err(failure) => {
             // Without this, a machine that only starts slowly would run here and elsewhere.
-            if !here
+            if !has_data
                 && let Err(error) = context.hosting.runtime.stop(record.id, Duration::ZERO).await
                 && !matches!(error, RuntimeError::NotFound(_))
             {
                 return Err(error.into());
             }
-            Err(give_back(context, held, (record, epoch), failure, here).await)
+            Err(report_failure(context, lock, (record, epoch), failure, has_data).await)
         }
     }
 }
@@ -490,25 +499,25 @@ async fn start(context: &Context, held: &HeldGuard, record: &MachineRecord, epoc
 /// have run on it, or has confirmed the placement. A disk that was prepared for a move's data does not count until it
 /// has the data: it is still empty.
 async fn has_disk(context: &Context, record: &MachineRecord, epoch: u64) -> bool {
-    let told = record.placement.is_some_and(|placement| placement.epoch == epoch && placement.confirmed);
+    let confirmed = record.placement.is_some_and(|placement| placement.epoch == epoch && placement.confirmed);
     match context.hosting.runtime.status(record.id).await {
-        Ok(status) => told || (status.epoch == epoch && !awaits_disk(context, record.id)),
+        Ok(status) => confirmed || (status.epoch == epoch && !awaits_disk(context, record.id)),
         Err(RuntimeError::NotFound(_)) => false,
-        Err(_) => told,
+        Err(_) => confirmed,
     }
 }
 
 /// Whether a move has brought the machine's disk, and the machine has not got it yet; also true if that is unknown.
 fn awaits_disk(context: &Context, machine: MachineId) -> bool {
-    let is_staged = |note: &MarkerV1| context.hosting.layers.is_prepared(note.id).unwrap_or(true);
-    let notes = context.notes.coming.load();
-    notes.map_or(true, |notes| notes.iter().any(|note| note.machine == machine && is_staged(note)))
+    let is_staged = |marker: &MarkerV1| context.hosting.layers.is_prepared(marker.id).unwrap_or(true);
+    let markers = context.markers.incoming.load();
+    markers.map_or(true, |markers| markers.iter().any(|marker| marker.machine == machine && is_staged(marker)))
 }
 
 /// Whether the machine is not at fault: its start is decided anew once there is a lease, or its volumes have their
 /// content.
-fn is_early(failure: &Refusal) -> bool {
-    [UNLEASED, ready::FILLING].contains(&failure.code.as_str())
+fn is_premature(failure: &Refusal) -> bool {
+    [UNLEASED, prepare::FILLING].contains(&failure.code.as_str())
 }
 
 fn unleased() -> Refusal {
@@ -517,15 +526,15 @@ fn unleased() -> Refusal {
 
 /// Tells the ledger that this node could not start the machine. It is tried again after a back-off that doubles; on
 /// another node, unless its disk is `here`.
-async fn give_back(
+async fn report_failure(
     context: &Context,
-    held: &HeldGuard,
+    lock: &MachineGuard,
     (record, epoch): (&MachineRecord, u64),
     failure: Refusal,
     here: bool,
 ) -> Refusal {
     // The source of this move has no usable volume either, so the machine moves on from here to another copy.
-    let has_moved = record.placement.is_some_and(|placement| raft_store::state::unsettled(&placement).is_some());
+    let has_moved = record.placement.is_some_and(|placement| raft_store::state::unsettled_move(&placement).is_some());
     let moves_on = has_moved && failure.code == volumes::damage::LOST;
     let here = here || (moves_on && context.hosting.runtime.persist(record.id).await.is_ok());
     let doubled = BACKOFF * 2u32.saturating_pow(record.failures.min(16));
@@ -533,39 +542,39 @@ async fn give_back(
     // It is read by people who do not know which node that was.
     let me = context.cluster.name.as_str();
     let reason = failure.message.replace("this node", me).replace("this host", me);
-    let failed = Command::Failed { machine: record.id, epoch, reason, back_off_ms, here };
+    let failed = Command::Failed { machine: record.id, epoch, reason, back_off_ms, keep_on_node: here };
     // One that stays here may be started whenever that is done.
-    let note = (!here).then_some(MarkerV1 { machine: record.id, id: MoveId([0; 16]), epoch });
-    if let Some(Err(error)) = note.map(|note| context.notes.given.add(note)) {
+    let marker = (!here).then_some(MarkerV1 { machine: record.id, id: MoveId([0; 16]), epoch });
+    if let Some(Err(error)) = marker.map(|marker| context.markers.given_up.add(marker)) {
         return Refusal::internal(format!("it cannot be noted that {} is given up: {error}", record.name));
     }
-    give_up(context, held, failed, (note, false)).await.err().unwrap_or(failure)
+    give_up(context, lock, failed, (marker, false)).await.err().unwrap_or(failure)
 }
 
 async fn launch(context: &Context, record: &MachineRecord, epoch: u64) -> Result<(), Refusal> {
-    let room = context.hosting.room.borrow().clone();
-    if room.full && context.hosting.runtime.status(record.id).await.is_err() {
+    let space = context.hosting.disk_space.borrow().clone();
+    if space.full && context.hosting.runtime.status(record.id).await.is_err() {
         // It has no disk here yet, so it can start elsewhere.
-        return Err(room.refusal(&context.cluster.name));
+        return Err(space.full_error(&context.cluster.name));
     }
     if !record.interfaces.is_empty() && record.placement.is_some_and(|placement| placement.confirmed) {
         // It may be in other networks than in its last run.
-        context.networks.knows(record.revision).await;
+        context.networks.wait_synced(record.revision).await;
     }
-    if let Some(here) = waiting_guest(context, record).await? {
-        return go_on(context, record, epoch, here).await;
+    if let Some(guest) = resumable_guest(context, record).await? {
+        return resume_guest(context, record, epoch, guest).await;
     }
     let mut launch = prepare(context, record, epoch).await?;
-    launch.secrets = crate::secrets::of_machine(&context.cluster, record).await?;
+    launch.secrets = crate::secrets::for_machine(&context.cluster, record).await?;
     // Kept until the machine has mounted them.
-    let volumes = ready::attach(context, record, &mut launch.spec).await?;
-    guests::dress(context, record, &mut launch).await?;
+    let volumes = prepare::attach(context, record, &mut launch.spec).await?;
+    guests::adapt_launch(context, record, &mut launch).await?;
     // Determined again, since image and volumes may have taken long.
     launch.lease_deadline = lease_deadline(context, record, epoch)?;
-    let (started, ()) = tokio::join!(context.hosting.runtime.start(&launch), logs::bring(context, record));
+    let (started, ()) = tokio::join!(context.hosting.runtime.start(&launch), logs::import(context, record));
     drop(volumes);
     match started {
-        Err(RuntimeError::LeaseOver(_)) => {
+        Err(RuntimeError::LeaseExpired(_)) => {
             context.hosting.runtime.stop(record.id, Duration::ZERO).await?;
             Err(unleased())
         }
@@ -574,48 +583,55 @@ async fn launch(context: &Context, record: &MachineRecord, epoch: u64) -> Result
 }
 
 /// A guest in this node's memory that goes on instead of booting.
-async fn waiting_guest(context: &Context, record: &MachineRecord) -> Result<Option<Local>, Refusal> {
+async fn resumable_guest(context: &Context, record: &MachineRecord) -> Result<Option<LocalMachine>, Refusal> {
     let Some(placement) = record.placement.filter(|_| record.spec.options.is_vm()) else { return Ok(None) };
-    let here = context.hosting.runtime.list().await?.iter().find(|machine| machine.id == record.id).map(local);
+    let guest = context.hosting.runtime.list().await?.iter().find(|machine| machine.id == record.id).map(local);
     // A frozen one that has not left was stopped before this action.
-    Ok(here.filter(|here| super::goes_on(record, &placement, *here, true)))
+    Ok(guest.filter(|guest| super::can_resume(record, &placement, *guest, true)))
 }
 
 /// Lets a guest go on that is `here`. If one that has arrived cannot, it goes back to its source, which still has
 /// it. One that has come back boots then.
-async fn go_on(context: &Context, record: &MachineRecord, epoch: u64, here: Local) -> Result<(), Refusal> {
-    let (runtime, from) = (&context.hosting.runtime, here.epoch);
-    let going = async {
-        let room = context.hosting.room.borrow().clone();
-        if from == AWAITING && room.full {
-            return Err(room.refusal(&context.cluster.name));
+async fn resume_guest(
+    context: &Context,
+    record: &MachineRecord,
+    epoch: u64,
+    guest: LocalMachine,
+) -> Result<(), Refusal> {
+    let (runtime, old_epoch) = (&context.hosting.runtime, guest.epoch);
+    let resuming = async {
+        let space = context.hosting.disk_space.borrow().clone();
+        if old_epoch == INCOMING_EPOCH && space.full {
+            return Err(space.full_error(&context.cluster.name));
         }
-        let mut used = volumes::used(&context.cluster, record).into_iter();
-        if from != AWAITING && used.any(|(mount, volume)| !mount.read_only && volume.options.outside.is_some()) {
+        let mut used = volumes::used_by(&context.cluster, record).into_iter();
+        if old_epoch != INCOMING_EPOCH
+            && used.any(|(mount, volume)| !mount.read_only && volume.options.outside.is_some())
+        {
             return Err(Refusal::new("volume", "its guest may have written to a server's disk from the other node"));
         }
-        let (launch, begun) = tokio::join!(launch_of(context, record, epoch), ready::begin(context, record));
-        let mut launch = begun.and(launch)?;
+        let (launch, prepared) = tokio::join!(build_launch(context, record, epoch), prepare::activate(context, record));
+        let mut launch = prepared.and(launch)?;
         // Restarts and limits that were asked for meanwhile follow.
-        launch.requested_restarts = here.restarts;
-        launch.spec.resources = here.limits.map_or(launch.spec.resources, |limits| limits.resources);
-        let _volumes = ready::attach(context, record, &mut launch.spec).await?;
-        guests::dress(context, record, &mut launch).await?;
-        let order = (from == AWAITING).then(|| incoming::order_to_run(context, record.id)).transpose()?;
-        let Some(monitor) = runtime.go_on(&launch, order.as_deref()).await? else { return Ok(()) };
-        let ran = talk::expect(&mut BufReader::new(monitor), talk::DONE, GRACE).await;
-        ran.map_err(|error| Refusal::new("start", format!("its guest did not go on: {error}")))
+        launch.requested_restarts = guest.restarts;
+        launch.spec.resources = guest.limits.map_or(launch.spec.resources, |limits| limits.resources);
+        let _volumes = prepare::attach(context, record, &mut launch.spec).await?;
+        guests::adapt_launch(context, record, &mut launch).await?;
+        let command = (old_epoch == INCOMING_EPOCH).then(|| incoming::run_command(context, record.id)).transpose()?;
+        let Some(monitor) = runtime.resume(&launch, command.as_deref()).await? else { return Ok(()) };
+        let resumed = protocol::expect(&mut BufReader::new(monitor), protocol::DONE, GRACE).await;
+        resumed.map_err(|error| Refusal::new("start", format!("its guest did not go on: {error}")))
     };
-    match tokio::join!(biased; going, logs::bring(context, record)).0 {
-        Err(failure) if !is_early(&failure) && from == AWAITING => {
+    match tokio::join!(biased; resuming, logs::import(context, record)).0 {
+        Err(failure) if !is_premature(&failure) && old_epoch == INCOMING_EPOCH => {
             runtime.destroy(record.id).await?;
             Err(failure)
         }
-        Err(failure) if !is_early(&failure) => {
+        Err(failure) if !is_premature(&failure) => {
             runtime.stop(record.id, Duration::ZERO).await?;
             Err(Refusal::new(UNLEASED, failure.message))
         }
-        ended => ended,
+        result => result,
     }
 }
 
@@ -637,10 +653,11 @@ fn resolvers(cluster: &Cluster, record: &MachineRecord) -> Vec<IpAddr> {
 
 /// Prepares everything that the machine needs here: its image, its volumes, and the disk that a move has brought.
 async fn prepare(context: &Context, record: &MachineRecord, epoch: u64) -> Result<Launch, Refusal> {
-    let launch = launch_of(context, record, epoch).await?;
+    let launch = build_launch(context, record, epoch).await?;
     // Both wait for the disk, so they run at the same time.
-    let (begun, adopted) = tokio::join!(ready::begin(context, record), incoming::adopt(context, record, &launch));
-    adopted.and(begun)?;
+    let (prepared, adopted) =
+        tokio::join!(prepare::activate(context, record), incoming::adopt(context, record, &launch));
+    adopted.and(prepared)?;
     Ok(launch)
 }
 
@@ -648,16 +665,16 @@ async fn prepare(context: &Context, record: &MachineRecord, epoch: u64) -> Resul
 ///
 /// # Errors
 /// When no node delivers the image, or an exclusive machine has no lease.
-pub(crate) async fn launch_of(context: &Context, record: &MachineRecord, epoch: u64) -> Result<Launch, Refusal> {
-    let image = context.hosting.image(record.image, &context.cluster).await?;
+pub(crate) async fn build_launch(context: &Context, record: &MachineRecord, epoch: u64) -> Result<Launch, Refusal> {
+    let image = context.hosting.ensure_image(record.image, &context.cluster).await?;
     let resources = limits(&record.spec, context.hosting.offered).resources;
     let mut spec = MachineSpec { resources, ..record.spec.clone() };
-    let guarded = context.cluster.ledger.bounds_of(&record.tenant).filter(|bounds| bounds.is_guarded);
-    (spec.options.guarded, spec.options.share_of) = (guarded.is_some(), guarded.map(|bounds| bounds.top));
+    let restricted = context.cluster.ledger.bounds_of(&record.tenant).filter(|bounds| bounds.is_restricted);
+    (spec.options.guarded, spec.options.share_of) = (restricted.is_some(), restricted.map(|bounds| bounds.root));
     if spec.options.is_vm() {
         guests::hypervisor(context, record).await?;
     }
-    context.hosting.engine.give(&*context.hosting.images, &*context.hosting.host, &mut spec.options).await?;
+    context.hosting.engine.apply(&*context.hosting.images, &*context.hosting.host, &mut spec.options).await?;
     Ok(Launch {
         id: record.id,
         epoch,
@@ -667,7 +684,7 @@ pub(crate) async fn launch_of(context: &Context, record: &MachineRecord, epoch: 
         spec,
         image: record.image,
         rootfs: image.rootfs,
-        config: super::image::told_by(image.config),
+        config: super::image::to_runtime_config(image.config),
         resolvers: resolvers(&context.cluster, record),
         lease_deadline: lease_deadline(context, record, epoch)?,
         secrets: SecretFiles::default(),

@@ -7,7 +7,7 @@ use fabric::model::{HealthCheck, ImageConfig};
 use smartnode_storage::images::config;
 
 /// The configuration as the runtime's type.
-pub(crate) fn told_by(image: config::ImageConfig) -> ImageConfig {
+pub(crate) fn to_runtime_config(image: config::ImageConfig) -> ImageConfig {
     ImageConfig {
         entrypoint: image.entrypoint,
         command: image.cmd,

@@ -1,5 +1,5 @@
 use fabric::ids::MoveId;
-use fabric::model::{LeftDisk, MoveV1, PreviousV1};
+use fabric::model::{AbandonedDisk, MoveV1, PreviousOwnerV1};
 use smartnode_member::fixtures::{self, placed};
 
 use super::*;
@@ -13,20 +13,21 @@ fn record(placement: Option<Placement>) -> MachineRecord {
     fixtures::machine(9, placement)
 }
 
-fn local(epoch: u64, phase: Phase) -> Local {
-    Local { epoch, restarts: 0, limits: Some(limits(&fixtures::machine(9, None).spec, OFFERED)), phase }
+fn local(epoch: u64, phase: Phase) -> LocalMachine {
+    LocalMachine { epoch, restarts: 0, limits: Some(limits(&fixtures::machine(9, None).spec, OFFERED)), phase }
 }
 
-fn facts<'a>(
+fn inputs<'a>(
     records: &'a BTreeMap<MachineId, MachineRecord>,
-    locals: &'a BTreeMap<MachineId, Local>,
+    locals: &'a BTreeMap<MachineId, LocalMachine>,
     waiting: &'a BTreeSet<MachineId>,
     leased: bool,
-) -> Facts<'a> {
+) -> Inputs<'a> {
     static NONE: BTreeSet<MachineId> = BTreeSet::new();
     static NOTHING: BTreeSet<(MachineId, u64)> = BTreeSet::new();
-    static ROOM: Room = Room { full: false, held: BTreeSet::new(), barred: BTreeMap::new() };
-    Facts {
+    static DISK_SPACE: DiskSpaceState =
+        DiskSpaceState { full: false, stopped: BTreeSet::new(), blocked: BTreeMap::new() };
+    Inputs {
         me: ME,
         records,
         locals,
@@ -35,8 +36,8 @@ fn facts<'a>(
         waiting,
         filling: &NONE,
         moved: &NOTHING,
-        view: View::Current,
-        room: &ROOM,
+        view: Freshness::Current,
+        disk_space: &DISK_SPACE,
         offered: OFFERED,
         leased,
         now_ms: 1000,
@@ -44,75 +45,75 @@ fn facts<'a>(
 }
 
 /// Decides about a machine that this node has moved away at epoch `moved`.
-fn decided_after(moved: u64, record: MachineRecord, local: Local) -> Vec<Action> {
+fn after_move(moved: u64, record: MachineRecord, local: LocalMachine) -> Vec<Action> {
     let (records, locals) = (BTreeMap::from([(ID, record)]), BTreeMap::from([(ID, local)]));
     let (none, moved) = (BTreeSet::new(), BTreeSet::from([(ID, moved)]));
-    decide(&Facts { moved: &moved, ..facts(&records, &locals, &none, true) })
+    decide(&Inputs { moved: &moved, ..inputs(&records, &locals, &none, true) })
 }
 
 /// Decides on a host whose disk is nearly full.
-fn decided_in(room: &Room, record: MachineRecord, local: Option<Local>) -> Vec<Action> {
+fn with_space(disk_space: &DiskSpaceState, record: MachineRecord, local: Option<LocalMachine>) -> Vec<Action> {
     let (records, locals) = (BTreeMap::from([(ID, record)]), local.into_iter().map(|l| (ID, l)).collect());
     let none = BTreeSet::new();
-    decide(&Facts { room, ..facts(&records, &locals, &none, true) })
+    decide(&Inputs { disk_space, ..inputs(&records, &locals, &none, true) })
 }
 
-fn previous(node: NodeId, epoch: u64) -> Option<PreviousV1> {
-    Some(PreviousV1 { node, epoch })
+fn previous(node: NodeId, epoch: u64) -> Option<PreviousOwnerV1> {
+    Some(PreviousOwnerV1 { node, epoch })
 }
 
-fn decided(record: Option<MachineRecord>, local: Option<Local>, leased: bool) -> Vec<Action> {
+fn actions(record: Option<MachineRecord>, local: Option<LocalMachine>, leased: bool) -> Vec<Action> {
     let records = record.into_iter().map(|r| (ID, r)).collect();
     let locals = local.into_iter().map(|l| (ID, l)).collect();
     let none = BTreeSet::new();
-    decide(&facts(&records, &locals, &none, leased))
+    decide(&inputs(&records, &locals, &none, leased))
 }
 
 #[test]
-fn nothing_is_done_by_a_view_that_may_be_of_before_the_restart() {
+fn no_actions_before_the_first_linearizable_read() {
     let (records, locals) = (BTreeMap::from([(ID, record(Some(placed(ME, 1))))]), BTreeMap::new());
     let none = BTreeSet::new();
-    assert_eq!(decide(&Facts { view: View::Unknown, ..facts(&records, &locals, &none, true) }), []);
-    assert_eq!(decide(&facts(&records, &locals, &none, true)).len(), 1);
+    assert_eq!(decide(&Inputs { view: Freshness::Unknown, ..inputs(&records, &locals, &none, true) }), []);
+    assert_eq!(decide(&inputs(&records, &locals, &none, true)).len(), 1);
 }
 
 #[test]
-fn a_node_that_is_alone_starts_what_has_its_disk_here_and_begins_no_other() {
-    let decided = |record: MachineRecord, local: Option<Local>| {
+fn isolated_node_only_starts_machines_with_a_local_disk() {
+    let actions = |record: MachineRecord, local: Option<LocalMachine>| {
         let (records, locals) = (BTreeMap::from([(ID, record)]), local.into_iter().map(|l| (ID, l)).collect());
         let none = BTreeSet::new();
-        decide(&Facts { view: View::Own, ..facts(&records, &locals, &none, true) })
+        decide(&Inputs { view: Freshness::Isolated, ..inputs(&records, &locals, &none, true) })
     };
     let start = |epoch| [Action::Start { machine: ID, epoch, clean: false }];
-    assert_eq!(decided(record(Some(placed(ME, 1))), Some(local(1, Phase::Down))), start(1));
-    assert_eq!(decided(record(Some(placed(ME, 1))), None), [], "it may have been deleted since");
-    let anew = Placement { fresh: true, ..placed(ME, 3) };
-    assert_eq!(decided(record(Some(anew)), Some(local(1, Phase::Down))), [], "the same");
+    assert_eq!(actions(record(Some(placed(ME, 1))), Some(local(1, Phase::Down))), start(1));
+    assert_eq!(actions(record(Some(placed(ME, 1))), None), [], "it may have been deleted since");
+    let fresh = Placement { fresh: true, ..placed(ME, 3) };
+    assert_eq!(actions(record(Some(fresh)), Some(local(1, Phase::Down))), [], "the same");
 }
 
 #[test]
-fn what_was_moved_away_is_not_started_by_an_older_view() {
+fn stale_replica_does_not_restart_a_moved_machine() {
     let down = local(2, Phase::Down);
-    assert_eq!(decided_after(2, record(Some(placed(ME, 2))), down), []);
-    assert_eq!(decided_after(4, record(Some(placed(ME, 2))), down), [], "it has come back and left again since");
+    assert_eq!(after_move(2, record(Some(placed(ME, 2))), down), []);
+    assert_eq!(after_move(4, record(Some(placed(ME, 2))), down), [], "it has come back and left again since");
     let start = Action::Start { machine: ID, epoch: 3, clean: false };
-    assert_eq!(decided_after(2, record(Some(placed(ME, 3))), local(3, Phase::Down)), [start]);
+    assert_eq!(after_move(2, record(Some(placed(ME, 3))), local(3, Phase::Down)), [start]);
 }
 
 #[test]
 fn a_new_placement_starts_and_is_confirmed() {
     let fresh = Placement { confirmed: false, ..placed(ME, 1) };
-    assert_eq!(decided(Some(record(Some(fresh))), None, true), [Action::Start { machine: ID, epoch: 1, clean: false }]);
-    assert_eq!(decided(Some(record(Some(fresh))), Some(local(1, Phase::Up)), true), [Action::Confirm(ID, 1)]);
-    assert_eq!(decided(Some(record(Some(placed(ME, 1)))), Some(local(1, Phase::Up)), true), []);
+    assert_eq!(actions(Some(record(Some(fresh))), None, true), [Action::Start { machine: ID, epoch: 1, clean: false }]);
+    assert_eq!(actions(Some(record(Some(fresh))), Some(local(1, Phase::Up)), true), [Action::Confirm(ID, 1)]);
+    assert_eq!(actions(Some(record(Some(placed(ME, 1)))), Some(local(1, Phase::Up)), true), []);
 }
 
 #[test]
-fn a_machine_whose_node_is_back_keeps_the_disk_that_was_abandoned_meanwhile() {
+fn returning_node_confirms_machine_whose_disk_was_abandoned() {
     let abandoned = |epoch| {
         let mut record = record(Some(placed(ME, 2)));
-        record.spec.options.history.left_disk = Some(LeftDisk { node: "n1".into(), epoch, since_ms: 0 });
-        decided(Some(record), Some(local(2, Phase::Up)), true)
+        record.spec.options.history.left_disk = Some(AbandonedDisk { node: "n1".into(), epoch, since_ms: 0 });
+        actions(Some(record), Some(local(2, Phase::Up)), true)
     };
     assert_eq!(abandoned(2), [Action::Confirm(ID, 2)]);
     assert_eq!(abandoned(1), [], "the one that it had before");
@@ -122,331 +123,344 @@ fn a_machine_whose_node_is_back_keeps_the_disk_that_was_abandoned_meanwhile() {
 fn an_exclusive_machine_waits_for_the_lease() {
     let mut exclusive = record(Some(placed(ME, 1)));
     exclusive.spec.exclusive = true;
-    assert_eq!(decided(Some(exclusive.clone()), None, false), []);
-    assert_eq!(decided(Some(exclusive.clone()), Some(local(1, Phase::Frozen)), false), []);
-    assert_eq!(decided(Some(exclusive), Some(local(1, Phase::Frozen)), true), [Action::Thaw(ID)]);
+    assert_eq!(actions(Some(exclusive.clone()), None, false), []);
+    assert_eq!(actions(Some(exclusive.clone()), Some(local(1, Phase::Frozen)), false), []);
+    assert_eq!(actions(Some(exclusive), Some(local(1, Phase::Frozen)), true), [Action::Thaw(ID)]);
 }
 
 #[test]
-fn a_machine_begins_once_its_volumes_have_their_content() {
+fn machine_starts_only_after_its_volumes_are_filled() {
     let filling = BTreeSet::from([ID]);
-    let decided = |record: MachineRecord, local: Option<Local>, filling: &BTreeSet<MachineId>| {
+    let actions = |record: MachineRecord, local: Option<LocalMachine>, filling: &BTreeSet<MachineId>| {
         let (records, locals) = (BTreeMap::from([(ID, record)]), local.into_iter().map(|l| (ID, l)).collect());
         let none = BTreeSet::new();
-        decide(&Facts { filling, ..facts(&records, &locals, &none, true) })
+        decide(&Inputs { filling, ..inputs(&records, &locals, &none, true) })
     };
-    let (mine, asked) = (record(Some(placed(ME, 1))), MachineRecord { restarts: 1, ..record(Some(placed(ME, 1))) });
+    let (owned, restarted) =
+        (record(Some(placed(ME, 1))), MachineRecord { restarts: 1, ..record(Some(placed(ME, 1))) });
     let start = Action::Start { machine: ID, epoch: 1, clean: false };
     let cases = [
-        (mine.clone(), None, start.clone()),
-        (mine, Some(Phase::Down), start),
+        (owned.clone(), None, start.clone()),
+        (owned, Some(Phase::Down), start),
         // It runs on until it can restart.
-        (asked, Some(Phase::Up), Action::Restart(ID)),
+        (restarted, Some(Phase::Up), Action::Restart(ID)),
     ];
     for (record, phase, action) in cases {
         let local = phase.map(|phase| local(1, phase));
-        assert_eq!(decided(record.clone(), local, &filling), []);
-        assert_eq!(decided(record, local, &BTreeSet::new()), [action]);
+        assert_eq!(actions(record.clone(), local, &filling), []);
+        assert_eq!(actions(record, local, &BTreeSet::new()), [action]);
     }
 }
 
 #[test]
-fn a_higher_epoch_elsewhere_stops_and_keeps_the_disk_aside() {
-    let taken = Placement { fresh: true, previous: Some(PreviousV1 { node: ME, epoch: 1 }), ..placed(OTHER, 2) };
-    assert_eq!(decided(Some(record(Some(taken))), Some(local(1, Phase::Up)), true), [Action::Stop(ID)]);
-    assert_eq!(decided(Some(record(Some(taken))), Some(local(1, Phase::Down)), true), [Action::Quarantine(ID)]);
+fn takeover_stops_the_machine_and_quarantines_its_disk() {
+    let taken_over =
+        Placement { fresh: true, previous: Some(PreviousOwnerV1 { node: ME, epoch: 1 }), ..placed(OTHER, 2) };
+    assert_eq!(actions(Some(record(Some(taken_over))), Some(local(1, Phase::Up)), true), [Action::Stop(ID)]);
+    assert_eq!(actions(Some(record(Some(taken_over))), Some(local(1, Phase::Down)), true), [Action::Quarantine(ID)]);
 }
 
 #[test]
 fn a_moved_machine_is_kept_until_the_destination_runs_it() {
     let switched =
-        Placement { confirmed: false, previous: Some(PreviousV1 { node: ME, epoch: 1 }), ..placed(OTHER, 2) };
+        Placement { confirmed: false, previous: Some(PreviousOwnerV1 { node: ME, epoch: 1 }), ..placed(OTHER, 2) };
     let down = local(1, Phase::Down);
-    assert_eq!(decided_after(1, record(Some(switched)), down), []);
+    assert_eq!(after_move(1, record(Some(switched)), down), []);
     let running = Placement { confirmed: true, previous: None, ..switched };
-    assert_eq!(decided_after(1, record(Some(running)), down), [Action::Discard(ID)]);
+    assert_eq!(after_move(1, record(Some(running)), down), [Action::Discard(ID)]);
     // It has moved on from there.
-    assert_eq!(decided_after(1, record(Some(placed(OTHER, 7))), down), [Action::Discard(ID)]);
+    assert_eq!(after_move(1, record(Some(placed(OTHER, 7))), down), [Action::Discard(ID)]);
     // If the destination has lost it, the disk here is the best that is left.
     let lost = Placement { fresh: true, ..placed(OTHER, 3) };
-    assert_eq!(decided_after(1, record(Some(lost)), down), [Action::Quarantine(ID)]);
+    assert_eq!(after_move(1, record(Some(lost)), down), [Action::Quarantine(ID)]);
 }
 
 #[test]
-fn a_copy_that_this_node_did_not_move_away_is_kept_aside_wherever_the_machine_went_since() {
+fn disk_not_moved_by_this_node_is_quarantined() {
     let down = local(1, Phase::Down);
-    let kept =
-        |placement| assert_eq!(decided(Some(record(Some(placement))), Some(down), true), [Action::Quarantine(ID)]);
+    let assert_quarantined =
+        |placement| assert_eq!(actions(Some(record(Some(placement))), Some(down), true), [Action::Quarantine(ID)]);
     // Taken over at epoch 2, then moved at 3 by its new owner: whether that was confirmed or not.
-    kept(Placement { confirmed: false, previous: previous(NodeId([3; 32]), 2), ..placed(OTHER, 3) });
-    kept(placed(OTHER, 3));
+    assert_quarantined(Placement { confirmed: false, previous: previous(NodeId([3; 32]), 2), ..placed(OTHER, 3) });
+    assert_quarantined(placed(OTHER, 3));
     // A move of another epoch's disk proves nothing about this one.
-    assert_eq!(decided_after(4, record(Some(placed(OTHER, 5))), down), [Action::Quarantine(ID)]);
+    assert_eq!(after_move(4, record(Some(placed(OTHER, 5))), down), [Action::Quarantine(ID)]);
 }
 
 #[test]
-fn what_was_moved_here_again_takes_the_place_of_the_old_copy() {
+fn machine_moved_back_replaces_the_old_disk() {
     // Taken over from here at epoch 2, moved back at 3: the start keeps the old disk aside and takes the new one.
     let back = Placement { confirmed: false, previous: previous(OTHER, 2), ..placed(ME, 3) };
     let start = |clean| Action::Start { machine: ID, epoch: 3, clean };
-    assert_eq!(decided(Some(record(Some(back))), Some(local(1, Phase::Down)), true), [start(false)]);
+    assert_eq!(actions(Some(record(Some(back))), Some(local(1, Phase::Down)), true), [start(false)]);
     // Taken over from there, too: its disk is lost, and the old one must not pass for it.
     let again = Placement { fresh: true, ..back };
-    assert_eq!(decided(Some(record(Some(again))), Some(local(1, Phase::Down)), true), [start(true)]);
+    assert_eq!(actions(Some(record(Some(again))), Some(local(1, Phase::Down)), true), [start(true)]);
 }
 
 #[test]
-fn the_copy_of_a_deleted_machine_goes_and_one_of_another_machine_does_not() {
-    let mut gone = record(Some(placed(OTHER, 4)));
-    gone.desired = Desired::Deleted;
-    assert_eq!(decided(Some(gone.clone()), Some(local(2, Phase::Up)), true), [Action::Stop(ID)]);
-    assert_eq!(decided(Some(gone), Some(local(2, Phase::Down)), true), [Action::Discard(ID)]);
+fn deleted_machines_disk_is_discarded_and_unknown_one_quarantined() {
+    let mut deleted = record(Some(placed(OTHER, 4)));
+    deleted.desired = Desired::Deleted;
+    assert_eq!(actions(Some(deleted.clone()), Some(local(2, Phase::Up)), true), [Action::Stop(ID)]);
+    assert_eq!(actions(Some(deleted), Some(local(2, Phase::Down)), true), [Action::Discard(ID)]);
     // A machine that is created again under the same name is another one. The first has no record, and its disk is kept
     // aside.
-    let again = MachineRecord { id: MachineId([8; 16]), ..record(Some(placed(ME, 1))) };
-    let (records, locals) = (BTreeMap::from([(again.id, again)]), BTreeMap::from([(ID, local(2, Phase::Down))]));
+    let recreated = MachineRecord { id: MachineId([8; 16]), ..record(Some(placed(ME, 1))) };
+    let (records, locals) =
+        (BTreeMap::from([(recreated.id, recreated)]), BTreeMap::from([(ID, local(2, Phase::Down))]));
     let none = BTreeSet::new();
     let start = Action::Start { machine: MachineId([8; 16]), epoch: 1, clean: false };
-    let asking = facts(&records, &locals, &none, true);
-    assert_eq!(decide(&asking), [start.clone(), Action::Ask(ID)]);
+    let unverified = inputs(&records, &locals, &none, true);
+    assert_eq!(decide(&unverified), [start.clone(), Action::VerifyAbsent(ID)]);
     let absent = BTreeSet::from([ID]);
-    assert_eq!(decide(&Facts { known_absent: &absent, ..asking }), [start, Action::Quarantine(ID)]);
+    assert_eq!(decide(&Inputs { known_absent: &absent, ..unverified }), [start, Action::Quarantine(ID)]);
 }
 
 #[test]
-fn a_disk_of_unknown_age_is_neither_started_nor_taken_for_a_new_one() {
+fn disk_of_unknown_epoch_is_neither_started_nor_reused() {
     let damaged = Some(local(0, Phase::Damaged));
     for fresh in [false, true] {
         for confirmed in [false, true] {
-            let mine = Placement { fresh, confirmed, ..placed(ME, 3) };
-            assert_eq!(decided(Some(record(Some(mine))), damaged, true), []);
+            let owned = Placement { fresh, confirmed, ..placed(ME, 3) };
+            assert_eq!(actions(Some(record(Some(owned))), damaged, true), []);
         }
     }
     let mut stopped = record(Some(Placement { confirmed: false, ..placed(ME, 3) }));
     stopped.desired = Desired::Stopped;
-    assert_eq!(decided(Some(stopped), damaged, true), []);
+    assert_eq!(actions(Some(stopped), damaged, true), []);
     // It makes way for the disk that a move brings, and is kept aside if another node owns the machine.
-    let brought = Placement { confirmed: false, previous: previous(OTHER, 2), ..placed(ME, 3) };
+    let moved_in = Placement { confirmed: false, previous: previous(OTHER, 2), ..placed(ME, 3) };
     let start = Action::Start { machine: ID, epoch: 3, clean: false };
-    assert_eq!(decided(Some(record(Some(brought))), damaged, true), [start]);
-    assert_eq!(decided(Some(record(Some(placed(OTHER, 3)))), damaged, true), [Action::Quarantine(ID)]);
-    assert_eq!(decided(None, damaged, true), [Action::Ask(ID)]);
-    let mut gone = record(Some(placed(ME, 3)));
-    gone.desired = Desired::Deleted;
-    assert_eq!(decided(Some(gone), damaged, true), [Action::Destroy(ID, 3)]);
+    assert_eq!(actions(Some(record(Some(moved_in))), damaged, true), [start]);
+    assert_eq!(actions(Some(record(Some(placed(OTHER, 3)))), damaged, true), [Action::Quarantine(ID)]);
+    assert_eq!(actions(None, damaged, true), [Action::VerifyAbsent(ID)]);
+    let mut deleted = record(Some(placed(ME, 3)));
+    deleted.desired = Desired::Deleted;
+    assert_eq!(actions(Some(deleted), damaged, true), [Action::Destroy(ID, 3)]);
 }
 
 #[test]
-fn what_runs_goes_on_though_its_launch_record_is_damaged() {
+fn running_machine_survives_a_damaged_launch_record() {
     let up = Some(local(0, Phase::Unrecorded));
     for confirmed in [false, true] {
         for restarts in [0, 3] {
-            let mine = MachineRecord { restarts, ..record(Some(Placement { confirmed, ..placed(ME, 3) })) };
-            assert_eq!(decided(Some(mine.clone()), up, true), []);
-            assert_eq!(decided(Some(mine), up, false), []);
+            let owned = MachineRecord { restarts, ..record(Some(Placement { confirmed, ..placed(ME, 3) })) };
+            assert_eq!(actions(Some(owned.clone()), up, true), []);
+            assert_eq!(actions(Some(owned), up, false), []);
         }
     }
-    assert_eq!(decided(None, up, true), [Action::Ask(ID)]);
+    assert_eq!(actions(None, up, true), [Action::VerifyAbsent(ID)]);
     // The machine is still stopped or deleted on request, and when another node owns it.
     let wanted = |desired| MachineRecord { desired, ..record(Some(placed(ME, 3))) };
-    assert_eq!(decided(Some(wanted(Desired::Stopped)), up, true), [Action::Stop(ID)]);
-    assert_eq!(decided(Some(wanted(Desired::Deleted)), up, true), [Action::Destroy(ID, 3)]);
-    assert_eq!(decided(Some(record(Some(placed(OTHER, 3)))), up, true), [Action::Stop(ID)]);
-    let brought = Placement { confirmed: false, previous: previous(OTHER, 2), ..placed(ME, 3) };
-    assert_eq!(decided(Some(record(Some(brought))), up, true), [Action::Stop(ID)]);
+    assert_eq!(actions(Some(wanted(Desired::Stopped)), up, true), [Action::Stop(ID)]);
+    assert_eq!(actions(Some(wanted(Desired::Deleted)), up, true), [Action::Destroy(ID, 3)]);
+    assert_eq!(actions(Some(record(Some(placed(OTHER, 3)))), up, true), [Action::Stop(ID)]);
+    let moved_in = Placement { confirmed: false, previous: previous(OTHER, 2), ..placed(ME, 3) };
+    assert_eq!(actions(Some(record(Some(moved_in))), up, true), [Action::Stop(ID)]);
 }
 
 #[test]
-fn on_a_full_disk_nothing_starts_and_who_filled_it_stops() {
-    let (mine, start) = (record(Some(placed(ME, 1))), Action::Start { machine: ID, epoch: 1, clean: false });
-    let full = Room { full: true, ..Room::default() };
+fn full_disk_blocks_starts_and_stops_the_offender() {
+    let (owned, start) = (record(Some(placed(ME, 1))), Action::Start { machine: ID, epoch: 1, clean: false });
+    let full = DiskSpaceState { full: true, ..DiskSpaceState::default() };
     for phase in [Phase::Down, Phase::Lost] {
-        assert_eq!(decided_in(&full, mine.clone(), Some(local(1, phase))), []);
-        assert_eq!(decided_in(&Room::default(), mine.clone(), Some(local(1, phase))), std::slice::from_ref(&start));
+        assert_eq!(with_space(&full, owned.clone(), Some(local(1, phase))), []);
+        assert_eq!(
+            with_space(&DiskSpaceState::default(), owned.clone(), Some(local(1, phase))),
+            std::slice::from_ref(&start)
+        );
     }
-    assert_eq!(decided_in(&full, mine.clone(), Some(local(1, Phase::Up))), []);
+    assert_eq!(with_space(&full, owned.clone(), Some(local(1, Phase::Up))), []);
     // A machine without a disk here is tried, so that it is refused and goes elsewhere.
-    assert_eq!(decided_in(&full, mine.clone(), None), [start]);
-    let held = Room { full: true, held: BTreeSet::from([ID]), ..Room::default() };
-    assert_eq!(decided_in(&held, mine.clone(), Some(local(1, Phase::Up))), [Action::Stop(ID)]);
-    assert_eq!(decided_in(&held, mine.clone(), Some(local(1, Phase::Down))), []);
-    let gone = MachineRecord { desired: Desired::Deleted, ..mine };
-    assert_eq!(decided_in(&held, gone, Some(local(1, Phase::Down))), [Action::Destroy(ID, 1)]);
+    assert_eq!(with_space(&full, owned.clone(), None), [start]);
+    let stopped = DiskSpaceState { full: true, stopped: BTreeSet::from([ID]), ..DiskSpaceState::default() };
+    assert_eq!(with_space(&stopped, owned.clone(), Some(local(1, Phase::Up))), [Action::Stop(ID)]);
+    assert_eq!(with_space(&stopped, owned.clone(), Some(local(1, Phase::Down))), []);
+    let deleted = MachineRecord { desired: Desired::Deleted, ..owned };
+    assert_eq!(with_space(&stopped, deleted, Some(local(1, Phase::Down))), [Action::Destroy(ID, 1)]);
 }
 
 #[test]
-fn absence_alone_never_removes() {
-    assert_eq!(decided(None, Some(local(1, Phase::Up)), true), [Action::Ask(ID)]);
+fn missing_record_is_verified_before_removal() {
+    assert_eq!(actions(None, Some(local(1, Phase::Up)), true), [Action::VerifyAbsent(ID)]);
 }
 
 #[test]
 fn an_older_view_of_the_ledger_stops_nothing() {
-    assert_eq!(decided(Some(record(Some(placed(OTHER, 1)))), Some(local(2, Phase::Up)), true), []);
+    assert_eq!(actions(Some(record(Some(placed(OTHER, 1)))), Some(local(2, Phase::Up)), true), []);
 }
 
 #[test]
-fn what_comes_back_after_a_takeover_starts_clean() {
+fn machine_returning_after_takeover_starts_clean() {
     let again = Placement { fresh: true, confirmed: false, ..placed(ME, 5) };
-    assert_eq!(decided(Some(record(Some(again))), Some(local(2, Phase::Up)), true), [Action::Stop(ID)]);
+    assert_eq!(actions(Some(record(Some(again))), Some(local(2, Phase::Up)), true), [Action::Stop(ID)]);
     assert_eq!(
-        decided(Some(record(Some(again))), Some(local(2, Phase::Down)), true),
+        actions(Some(record(Some(again))), Some(local(2, Phase::Down)), true),
         [Action::Start { machine: ID, epoch: 5, clean: true }]
     );
 }
 
 #[test]
 fn delete_destroys_then_forgets() {
-    let mut gone = record(Some(placed(ME, 3)));
-    gone.desired = Desired::Deleted;
-    assert_eq!(decided(Some(gone.clone()), Some(local(3, Phase::Up)), true), [Action::Destroy(ID, 3)]);
-    assert_eq!(decided(Some(gone), None, true), [Action::Forget(ID, 3)]);
+    let mut deleted = record(Some(placed(ME, 3)));
+    deleted.desired = Desired::Deleted;
+    assert_eq!(actions(Some(deleted.clone()), Some(local(3, Phase::Up)), true), [Action::Destroy(ID, 3)]);
+    assert_eq!(actions(Some(deleted), None, true), [Action::Forget(ID, 3)]);
 }
 
 #[test]
 fn a_machine_that_is_being_received_is_left_to_the_move() {
     let moving = MoveV1 { id: MoveId([3; 16]), to: ME, since_ms: 0 };
-    let coming = Placement { moving: Some(moving), ..placed(OTHER, 4) };
-    assert_eq!(decided(Some(record(Some(coming))), Some(local(2, Phase::Down)), true), []);
+    let incoming = Placement { moving: Some(moving), ..placed(OTHER, 4) };
+    assert_eq!(actions(Some(record(Some(incoming))), Some(local(2, Phase::Down)), true), []);
 }
 
 #[test]
 fn a_restart_on_request_happens_once() {
-    let mut asked = record(Some(placed(ME, 1)));
-    asked.restarts = 1;
-    assert_eq!(decided(Some(asked.clone()), Some(local(1, Phase::Up)), true), [Action::Restart(ID)]);
-    let done = Local { restarts: 1, ..local(1, Phase::Up) };
-    assert_eq!(decided(Some(asked), Some(done), true), []);
+    let mut restarted = record(Some(placed(ME, 1)));
+    restarted.restarts = 1;
+    assert_eq!(actions(Some(restarted.clone()), Some(local(1, Phase::Up)), true), [Action::Restart(ID)]);
+    let done = LocalMachine { restarts: 1, ..local(1, Phase::Up) };
+    assert_eq!(actions(Some(restarted), Some(done), true), []);
 }
 
 #[test]
-fn other_limits_are_given_to_what_runs_once_it_is_settled() {
+fn confirmed_running_machine_is_resized_to_new_limits() {
     let mut grown = record(Some(placed(ME, 1)));
     grown.spec.resources.memory_bytes *= 2;
     let up = local(1, Phase::Up);
-    assert_eq!(decided(Some(grown.clone()), Some(up), true), [Action::Resize(ID)]);
-    assert_eq!(decided(Some(grown.clone()), Some(Local { limits: None, ..up }), true), [], "its record is damaged");
-    assert_eq!(decided(Some(grown.clone()), Some(local(1, Phase::Exited(0))), true).len(), 1, "its end is told");
-    let given = Local { limits: Some(limits(&grown.spec, OFFERED)), ..up };
-    assert_eq!(decided(Some(grown.clone()), Some(given), true), []);
+    assert_eq!(actions(Some(grown.clone()), Some(up), true), [Action::Resize(ID)]);
+    assert_eq!(
+        actions(Some(grown.clone()), Some(LocalMachine { limits: None, ..up }), true),
+        [],
+        "its record is damaged"
+    );
+    assert_eq!(actions(Some(grown.clone()), Some(local(1, Phase::Exited(0))), true).len(), 1, "its end is told");
+    let resized = LocalMachine { limits: Some(limits(&grown.spec, OFFERED)), ..up };
+    assert_eq!(actions(Some(grown.clone()), Some(resized), true), []);
     let unconfirmed = Placement { confirmed: false, ..placed(ME, 1) };
     let new = MachineRecord { placement: Some(unconfirmed), ..grown.clone() };
-    assert_eq!(decided(Some(new), Some(up), true), [Action::Confirm(ID, 1)]);
+    assert_eq!(actions(Some(new), Some(up), true), [Action::Confirm(ID, 1)]);
     // A restart applies the new limits, too.
-    let asked = MachineRecord { restarts: 1, ..grown };
-    assert_eq!(decided(Some(asked), Some(up), true), [Action::Restart(ID)]);
+    let restarted = MachineRecord { restarts: 1, ..grown };
+    assert_eq!(actions(Some(restarted), Some(up), true), [Action::Restart(ID)]);
     let never = MachineRecord {
         spec: MachineSpec { restart: Restart::Never, ..record(None).spec },
         ..record(Some(placed(ME, 1)))
     };
-    assert_eq!(decided(Some(never), Some(up), true), [Action::Resize(ID)], "when it is started again counts, too");
+    assert_eq!(actions(Some(never), Some(up), true), [Action::Resize(ID)], "when it is started again counts, too");
 }
 
 #[test]
-fn who_has_no_cap_may_use_what_the_host_offers() {
+fn missing_caps_default_to_the_hosts_capacity() {
     let spec = record(None).spec;
-    let own = |offered| limits(&spec, offered).resources;
-    assert_eq!((own(OFFERED).burst_cpu_millis, own(OFFERED).burst_memory_bytes), (Some(4_000), Some(8 << 30)));
-    let nothing = own(Capacity::default());
-    assert_eq!(nothing.burst_cpu_millis, Some(nothing.cpu_millis), "and never less than its guarantee");
+    let resources = |offered| limits(&spec, offered).resources;
+    assert_eq!(
+        (resources(OFFERED).burst_cpu_millis, resources(OFFERED).burst_memory_bytes),
+        (Some(4_000), Some(8 << 30))
+    );
+    let minimal = resources(Capacity::default());
+    assert_eq!(minimal.burst_cpu_millis, Some(minimal.cpu_millis), "and never less than its guarantee");
 }
 
 #[test]
-fn a_machine_killed_with_its_supervisor_starts_again_unless_its_policy_is_never_and_has_not_ended() {
+fn lost_machine_restarts_unless_policy_is_never() {
     let mut owned = record(Some(placed(ME, 1)));
-    let again = Action::Start { machine: ID, epoch: 1, clean: false };
-    assert_eq!(decided(Some(owned.clone()), Some(local(1, Phase::Lost)), true), [again]);
+    let start = Action::Start { machine: ID, epoch: 1, clean: false };
+    assert_eq!(actions(Some(owned.clone()), Some(local(1, Phase::Lost)), true), [start]);
     owned.spec.restart = Restart::Never;
-    assert_eq!(decided(Some(owned.clone()), Some(local(1, Phase::Lost)), true), []);
+    assert_eq!(actions(Some(owned.clone()), Some(local(1, Phase::Lost)), true), []);
     // A requested restart still starts it, and so does the destination of a move.
-    let again = Action::Start { machine: ID, epoch: 1, clean: false };
-    let asked = MachineRecord { restarts: 1, ..owned.clone() };
-    assert_eq!(decided(Some(asked), Some(local(1, Phase::Lost)), true), [again]);
+    let start = Action::Start { machine: ID, epoch: 1, clean: false };
+    let restarted = MachineRecord { restarts: 1, ..owned.clone() };
+    assert_eq!(actions(Some(restarted), Some(local(1, Phase::Lost)), true), [start]);
     owned.placement = Some(Placement { previous: previous(OTHER, 1), confirmed: false, ..placed(ME, 2) });
     let there = Action::Start { machine: ID, epoch: 2, clean: false };
-    assert_eq!(decided(Some(owned), None, true), [there]);
+    assert_eq!(actions(Some(owned), None, true), [there]);
 }
 
 #[test]
-fn what_runs_waits_for_nothing_any_more() {
+fn running_machine_clears_its_waiting_reason() {
     // A takeover in its node's absence found no other node for it, and the placement stays confirmed.
-    let waits = MachineRecord { waiting: Some("its node does not answer".into()), ..record(Some(placed(ME, 1))) };
-    assert_eq!(decided(Some(waits.clone()), Some(local(1, Phase::Up)), true), [Action::Confirm(ID, 1)]);
+    let waiting = MachineRecord { wait_reason: Some("its node does not answer".into()), ..record(Some(placed(ME, 1))) };
+    assert_eq!(actions(Some(waiting.clone()), Some(local(1, Phase::Up)), true), [Action::Confirm(ID, 1)]);
     // A machine that does not run still waits.
-    assert_eq!(decided(Some(waits.clone()), Some(local(1, Phase::Frozen)), true), [Action::Thaw(ID)]);
-    let mut never = waits.clone();
+    assert_eq!(actions(Some(waiting.clone()), Some(local(1, Phase::Frozen)), true), [Action::Thaw(ID)]);
+    let mut never = waiting.clone();
     never.spec.restart = Restart::Never;
-    assert_eq!(decided(Some(never), Some(local(1, Phase::Ended)), true), []);
-    assert_eq!(decided(Some(MachineRecord { waiting: None, ..waits }), Some(local(1, Phase::Up)), true), []);
+    assert_eq!(actions(Some(never), Some(local(1, Phase::Failed)), true), []);
+    assert_eq!(actions(Some(MachineRecord { wait_reason: None, ..waiting }), Some(local(1, Phase::Up)), true), []);
 }
 
 #[test]
-fn an_end_is_told_until_the_ledger_shows_it_and_no_later_run_is_taken_for_it() {
-    let (mine, exited) = (record(Some(placed(ME, 1))), Some(local(1, Phase::Exited(3))));
-    let ended = Action::Ended { machine: ID, epoch: 1, restarts: 0, code: 3 };
-    assert_eq!(decided(Some(mine.clone()), exited, true), std::slice::from_ref(&ended));
-    assert_eq!(decided(Some(mine.clone()), exited, false), [ended]);
-    let told = MachineRecord { desired: Desired::Stopped, ended: Some(3), ..mine.clone() };
-    assert_eq!(decided(Some(told), exited, true), []);
+fn exit_is_reported_until_recorded_and_only_for_its_run() {
+    let (owned, exited) = (record(Some(placed(ME, 1))), Some(local(1, Phase::Exited(3))));
+    let report = Action::RecordExit { machine: ID, epoch: 1, restarts: 0, code: 3 };
+    assert_eq!(actions(Some(owned.clone()), exited, true), std::slice::from_ref(&report));
+    assert_eq!(actions(Some(owned.clone()), exited, false), [report]);
+    let recorded = MachineRecord { desired: Desired::Stopped, exit_code: Some(3), ..owned.clone() };
+    assert_eq!(actions(Some(recorded), exited, true), []);
     // The placement is confirmed first, for clients that wait for it.
     let fresh = record(Some(Placement { confirmed: false, ..placed(ME, 1) }));
-    assert_eq!(decided(Some(fresh), exited, true), [Action::Confirm(ID, 1)]);
+    assert_eq!(actions(Some(fresh), exited, true), [Action::Confirm(ID, 1)]);
     let start = |epoch| Action::Start { machine: ID, epoch, clean: false };
-    assert_eq!(decided(Some(MachineRecord { restarts: 1, ..mine }), exited, true), [start(1)]);
+    assert_eq!(actions(Some(MachineRecord { restarts: 1, ..owned }), exited, true), [start(1)]);
     // No end is told if it was that of an older placement, or if the machine runs, is restarted, or cannot run.
     let again = Placement { previous: previous(OTHER, 2), ..placed(ME, 3) };
-    assert_eq!(decided(Some(record(Some(again))), exited, true), [start(3)]);
-    for phase in [Phase::Up, Phase::Frozen, Phase::Ended, Phase::Lost] {
-        let decided = decided(Some(record(Some(placed(ME, 1)))), Some(local(1, phase)), true);
-        assert!(!decided.iter().any(|action| matches!(action, Action::Ended { .. })), "{phase:?}");
+    assert_eq!(actions(Some(record(Some(again))), exited, true), [start(3)]);
+    for phase in [Phase::Up, Phase::Frozen, Phase::Failed, Phase::Lost] {
+        let decided = actions(Some(record(Some(placed(ME, 1)))), Some(local(1, phase)), true);
+        assert!(!decided.iter().any(|action| matches!(action, Action::RecordExit { .. })), "{phase:?}");
     }
 }
 
 #[test]
-fn a_machine_that_lost_its_supervisor_waits_its_turn_and_no_longer_than_it_is_wanted() {
-    let (mine, lost, waits) = (record(Some(placed(ME, 1))), local(1, Phase::Lost), BTreeSet::from([ID]));
+fn lost_machine_backs_off_unless_deleted_or_restarted() {
+    let (owned, lost, backing_off) = (record(Some(placed(ME, 1))), local(1, Phase::Lost), BTreeSet::from([ID]));
     let locals = BTreeMap::from([(ID, lost)]);
     let decide_for = |record: MachineRecord, waiting: &BTreeSet<MachineId>| {
         let records = BTreeMap::from([(ID, record)]);
-        let facts = facts(&records, &locals, waiting, true);
-        (decide(&facts), super::lost(&facts).contains(&ID))
+        let input = inputs(&records, &locals, waiting, true);
+        (decide(&input), super::lost(&input).contains(&ID))
     };
     let start = Action::Start { machine: ID, epoch: 1, clean: false };
-    assert_eq!(decide_for(mine.clone(), &waits), (vec![], true));
-    assert_eq!(decide_for(mine.clone(), &BTreeSet::new()), (vec![start.clone()], true));
+    assert_eq!(decide_for(owned.clone(), &backing_off), (vec![], true));
+    assert_eq!(decide_for(owned.clone(), &BTreeSet::new()), (vec![start.clone()], true));
     // A deletion or a requested restart does not wait.
-    let gone = MachineRecord { desired: Desired::Deleted, ..mine.clone() };
-    assert_eq!(decide_for(gone, &waits), (vec![Action::Destroy(ID, 1)], false));
-    assert_eq!(decide_for(MachineRecord { restarts: 1, ..mine.clone() }, &waits), (vec![start], true));
-    let mut never = mine;
+    let deleted = MachineRecord { desired: Desired::Deleted, ..owned.clone() };
+    assert_eq!(decide_for(deleted, &backing_off), (vec![Action::Destroy(ID, 1)], false));
+    assert_eq!(decide_for(MachineRecord { restarts: 1, ..owned.clone() }, &backing_off), (vec![start], true));
+    let mut never = owned;
     never.spec.restart = Restart::Never;
     assert_eq!(decide_for(never, &BTreeSet::new()), (vec![], false));
 }
 
 #[test]
-fn what_has_failed_here_is_not_tried_before_its_back_off_is_over() {
+fn failed_machine_is_not_retried_during_backoff() {
     let after = |not_before_ms| MachineRecord { not_before_ms, ..record(Some(placed(ME, 1))) };
     let start = Action::Start { machine: ID, epoch: 1, clean: false };
-    for here in [None, Some(local(1, Phase::Down)), Some(local(1, Phase::Ended)), Some(local(1, Phase::Lost))] {
-        assert_eq!(decided(Some(after(1001)), here, true), []);
-        assert_eq!(decided(Some(after(1000)), here, true), std::slice::from_ref(&start));
+    for here in [None, Some(local(1, Phase::Down)), Some(local(1, Phase::Failed)), Some(local(1, Phase::Lost))] {
+        assert_eq!(actions(Some(after(1001)), here, true), []);
+        assert_eq!(actions(Some(after(1000)), here, true), std::slice::from_ref(&start));
     }
     // Taking over the disk of a stopped machine may fail as well.
     let mut stopped = MachineRecord { desired: Desired::Stopped, ..after(1001) };
     stopped.placement = Some(Placement { confirmed: false, ..placed(ME, 1) });
-    assert_eq!(decided(Some(stopped.clone()), None, true), []);
-    assert_eq!(decided(Some(MachineRecord { not_before_ms: 0, ..stopped }), None, true), [Action::Confirm(ID, 1)]);
+    assert_eq!(actions(Some(stopped.clone()), None, true), []);
+    assert_eq!(actions(Some(MachineRecord { not_before_ms: 0, ..stopped }), None, true), [Action::Confirm(ID, 1)]);
     // A confirmation or a deletion does not wait.
     let fresh = MachineRecord { placement: Some(Placement { confirmed: false, ..placed(ME, 1) }), ..after(1001) };
-    assert_eq!(decided(Some(fresh), Some(local(1, Phase::Up)), true), [Action::Confirm(ID, 1)]);
-    let gone = MachineRecord { desired: Desired::Deleted, ..after(1001) };
-    assert_eq!(decided(Some(gone), Some(local(1, Phase::Down)), true), [Action::Destroy(ID, 1)]);
-    let first = |record: MachineRecord| backed_off(&BTreeMap::from([(ID, record)]), ME, 1000);
+    assert_eq!(actions(Some(fresh), Some(local(1, Phase::Up)), true), [Action::Confirm(ID, 1)]);
+    let deleted = MachineRecord { desired: Desired::Deleted, ..after(1001) };
+    assert_eq!(actions(Some(deleted), Some(local(1, Phase::Down)), true), [Action::Destroy(ID, 1)]);
+    let first = |record: MachineRecord| next_retry_in(&BTreeMap::from([(ID, record)]), ME, 1000);
     assert_eq!((first(after(1250)), first(after(1000))), (Some(Duration::from_millis(250)), None));
     assert_eq!(first(MachineRecord { placement: Some(placed(OTHER, 1)), ..after(1250) }), None, "another's to try");
 }
 
 #[test]
-fn a_guest_in_memory_goes_on_only_after_its_own_move() {
+fn guest_resumes_only_after_its_own_migration() {
     let vm = |placement| {
         let mut record = record(Some(placement));
         record.spec.options.kind = fabric::model::MachineKind::Vm;
@@ -455,16 +469,16 @@ fn a_guest_in_memory_goes_on_only_after_its_own_move() {
     let moved =
         |epoch| Placement { confirmed: false, fresh: false, previous: previous(OTHER, epoch - 1), ..placed(ME, epoch) };
     let (start, stop) = (|epoch| [Action::Start { machine: ID, epoch, clean: false }], [Action::Stop(ID)]);
-    let (awaiting, frozen) = (local(AWAITING, Phase::Up), local(3, Phase::Frozen));
-    assert_eq!(decided(Some(vm(moved(4))), Some(awaiting), true), start(4));
+    let (awaiting, frozen) = (local(INCOMING_EPOCH, Phase::Up), local(3, Phase::Frozen));
+    assert_eq!(actions(Some(vm(moved(4))), Some(awaiting), true), start(4));
     assert_eq!(
-        decided(Some(vm(Placement { fresh: true, ..moved(4) })), Some(awaiting), true),
+        actions(Some(vm(Placement { fresh: true, ..moved(4) })), Some(awaiting), true),
         stop,
         "its source has died"
     );
-    assert_eq!(decided(Some(vm(placed(OTHER, 3))), Some(awaiting), true), stop, "the move was given up");
-    assert_eq!(decided_after(3, vm(moved(5)), frozen), start(5), "it was given back");
-    assert_eq!(decided_after(3, vm(moved(7)), frozen), stop, "it has run elsewhere");
-    assert_eq!(decided(Some(vm(moved(5))), Some(frozen), true), stop, "it was frozen by its lease, and taken over");
-    assert_eq!(decided_after(3, record(Some(moved(5))), frozen), stop, "a container");
+    assert_eq!(actions(Some(vm(placed(OTHER, 3))), Some(awaiting), true), stop, "the move was given up");
+    assert_eq!(after_move(3, vm(moved(5)), frozen), start(5), "it was given back");
+    assert_eq!(after_move(3, vm(moved(7)), frozen), stop, "it has run elsewhere");
+    assert_eq!(actions(Some(vm(moved(5))), Some(frozen), true), stop, "it was frozen by its lease, and taken over");
+    assert_eq!(after_move(3, record(Some(moved(5))), frozen), stop, "a container");
 }

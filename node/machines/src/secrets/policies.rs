@@ -4,27 +4,27 @@ use fabric::rpc::Refusal;
 use fabric::seams::Entropy;
 use raft_store::state::State;
 use raft_store::state::encryption::POLICIES_CONTEXT;
-use smartnode_storage::vault::seal;
+use smartnode_storage::repository::seal;
 
-use super::keys::derived;
+use super::keys::derive_keys;
 
 /// Encrypts a text for a purpose.
 ///
 /// # Errors
 /// When this node has no key of the CA.
-pub fn close(state: &State, about: &str, content: Vec<u8>, entropy: &dyn Entropy) -> Result<Vec<u8>, Refusal> {
-    let key = derived(state, POLICIES_CONTEXT, &[]).into_iter().next().ok_or_else(no_key)?;
-    Ok(seal::seal(&key, about, content, entropy))
+pub fn encrypt(state: &State, label: &str, content: Vec<u8>, entropy: &dyn Entropy) -> Result<Vec<u8>, Refusal> {
+    let key = derive_keys(state, POLICIES_CONTEXT, &[]).into_iter().next().ok_or_else(no_key)?;
+    Ok(seal::seal(&key, label, content, entropy))
 }
 
 /// Decrypts it; none if it was made for another purpose, or changed.
 ///
 /// # Errors
 /// When this node has no key of the CA.
-pub fn open(state: &State, about: &str, sealed: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
-    let keys = derived(state, POLICIES_CONTEXT, &[]);
+pub fn decrypt(state: &State, label: &str, sealed: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
+    let keys = derive_keys(state, POLICIES_CONTEXT, &[]);
     keys.first().ok_or_else(no_key)?;
-    Ok(keys.iter().find_map(|key| seal::open(key, about, sealed.to_vec())))
+    Ok(keys.iter().find_map(|key| seal::open(key, label, sealed.to_vec())))
 }
 
 fn no_key() -> Refusal {

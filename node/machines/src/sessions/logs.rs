@@ -11,15 +11,15 @@ use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api::backend::LogLine;
 use smartnode_api::failure::Failure;
-use smartnode_member::asks::{LOGS, LogLineV1, LogsAskV1, operator, read};
 use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc::{LOGS, LogLineV1, LogsRequestV1, read, require_voter};
 use smartnode_member::streams::{accept, read_frame};
-use smartnode_runtime::log::{Line, Part, Position, Selection, SelectionV1};
+use smartnode_runtime::log::{Line, LogChunk, Position, Selection, SelectionV1};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{is_unknown, share};
+use super::{acquire_share, is_unsupported};
 use crate::context::{Context, Starting, started};
 use crate::hosting::Hosting;
 
@@ -29,31 +29,31 @@ pub const LOG: Kind = 357;
 /// How long an owner may take to open a log.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before a followed log that has ended is opened again.
-const LOOK: Duration = Duration::from_millis(300);
+const REOPEN_DELAY: Duration = Duration::from_millis(300);
 /// Most bytes of its log that a machine takes along when it moves.
-const BROUGHT_BYTES: u64 = 4 << 20;
+const IMPORT_BYTES_MAX: u64 = 4 << 20;
 /// How long the former owner of a machine may take to begin sending its log, and to send all of it.
-const BRING_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
+const IMPORT_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 
 /// Header of [`LOG`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct LogAskV1 {
+pub struct LogRequestV1 {
     /// The machine.
     pub machine: MachineId,
     /// Which lines.
     pub selection: SelectionV1,
 }
 
-records!(LogAskV1 = (421, 1));
+records!(LogRequestV1 = (421, 1));
 
 /// Serves [`LOG`].
 pub async fn serve(starting: Starting, request: StreamRequest) {
     let prepared = async {
         let context = started(&starting)?;
-        let ask: LogAskV1 = read(&request.header)?;
-        allowed(&context.cluster, request.peer, ask.machine)?;
-        let share = share(&context, &request, ask.machine)?;
-        let parts = context.hosting.runtime.read_log(ask.machine, ask.selection).await;
+        let header: LogRequestV1 = read(&request.header)?;
+        authorize(&context.cluster, request.peer, header.machine)?;
+        let share = acquire_share(&context, &request, header.machine)?;
+        let parts = context.hosting.runtime.read_log(header.machine, header.selection).await;
         parts.map(|parts| (parts, share)).map_err(Refusal::from)
     };
     let prepared = prepared.await;
@@ -67,7 +67,7 @@ pub async fn serve(starting: Starting, request: StreamRequest) {
     }
 }
 
-async fn send(to: &mut (impl AsyncWrite + Unpin), parts: &mut mpsc::Receiver<Part>) -> std::io::Result<()> {
+async fn send(to: &mut (impl AsyncWrite + Unpin), parts: &mut mpsc::Receiver<LogChunk>) -> std::io::Result<()> {
     while let Some(part) = parts.recv().await {
         to.write_all(&wire::encode(&part)).await?;
     }
@@ -75,22 +75,22 @@ async fn send(to: &mut (impl AsyncWrite + Unpin), parts: &mut mpsc::Receiver<Par
 }
 
 /// Checks that a peer may read a machine's log: a worker only if the machine is on it, or is moving there.
-fn allowed(cluster: &Cluster, peer: Peer, machine: MachineId) -> Result<(), Refusal> {
-    let is_its = cluster.ledger.read(|state| {
+fn authorize(cluster: &Cluster, peer: Peer, machine: MachineId) -> Result<(), Refusal> {
+    let is_owner = cluster.ledger.read(|state| {
         let placement = state.machines.get(&machine).and_then(|record| record.placement);
         placement.is_some_and(|at| at.node == peer.id || at.moving.is_some_and(|moving| moving.to == peer.id))
     });
-    if is_its { Ok(()) } else { operator(peer) }
+    if is_owner { Ok(()) } else { require_voter(peer) }
 }
 
 /// The source of a log: this node, or a stream from another one.
 enum Source {
-    Here(mpsc::Receiver<Part>),
-    There {
+    Local(mpsc::Receiver<LogChunk>),
+    Remote {
         stream: Box<Stream>,
         /// Set if the node runs an earlier version, which sends single lines and does not select by time: the lines
         /// that are wanted.
-        earlier: Option<Selection>,
+        legacy: Option<Selection>,
     },
 }
 
@@ -100,41 +100,41 @@ impl Source {
         owner: NodeId,
         machine: MachineId,
         selection: Selection,
-        patience: Duration,
+        open_timeout: Duration,
     ) -> Result<Self, Refusal> {
         if owner == cluster.me {
-            return Ok(Source::Here(hosting.runtime.read_log(machine, selection).await?));
+            return Ok(Source::Local(hosting.runtime.read_log(machine, selection).await?));
         }
-        let open = |kind, header| cluster.transport.open(owner, Class::Session, kind, header, patience);
-        match open(LOG, wire::encode(&LogAskV1 { machine, selection })).await {
-            Err(error) if is_unknown(&error) => {
-                let ask = LogsAskV1 { machine, tail: tail_of(&selection), follow: selection.follow };
+        let open = |kind, header| cluster.transport.open(owner, Class::Session, kind, header, open_timeout);
+        match open(LOG, wire::encode(&LogRequestV1 { machine, selection })).await {
+            Err(error) if is_unsupported(&error) => {
+                let ask = LogsRequestV1 { machine, tail: tail_of(&selection), follow: selection.follow };
                 let stream = open(LOGS, wire::encode(&ask)).await.map_err(|error| cluster.refusal(error))?;
-                Ok(Source::There { stream: Box::new(stream), earlier: Some(selection) })
+                Ok(Source::Remote { stream: Box::new(stream), legacy: Some(selection) })
             }
             opened => {
                 let stream = opened.map_err(|error| cluster.refusal(error))?;
-                Ok(Source::There { stream: Box::new(stream), earlier: None })
+                Ok(Source::Remote { stream: Box::new(stream), legacy: None })
             }
         }
     }
 
     /// The next part; none at the end.
-    async fn next(&mut self) -> Result<Option<Part>, Refusal> {
-        let (stream, earlier) = match self {
-            Source::Here(parts) => return Ok(parts.recv().await),
-            Source::There { stream, earlier } => (stream, earlier),
+    async fn next(&mut self) -> Result<Option<LogChunk>, Refusal> {
+        let (stream, legacy) = match self {
+            Source::Local(parts) => return Ok(parts.recv().await),
+            Source::Remote { stream, legacy } => (stream, legacy),
         };
         let gone = |error| Refusal::new("unreachable", format!("the machine's node is gone: {error}"));
         let Some(frame) = read_frame(stream).await.map_err(gone)? else { return Ok(None) };
         let garbled = |error: wire::WireError| Refusal::internal(error.to_string());
-        let Some(selection) = earlier else { return wire::decode(&frame).map(Some).map_err(garbled) };
+        let Some(selection) = legacy else { return wire::decode(&frame).map(Some).map_err(garbled) };
         let LogLineV1 { at_ms, stderr, text } = wire::decode(&frame).map_err(garbled)?;
-        let lines = match selection.has(at_ms) {
+        let lines = match selection.contains(at_ms) {
             true => vec![Line { at_ms, stderr, continues: false, text }],
             false => vec![],
         };
-        Ok(Some(Part { lines, end: Position { file: 0, offset: 0 } }))
+        Ok(Some(LogChunk { lines, end: Position { file: 0, offset: 0 } }))
     }
 }
 
@@ -189,11 +189,11 @@ impl Reader {
                 if !self.selection.follow {
                     return None;
                 }
-                self.go_on().await?;
+                self.reopen().await?;
                 continue;
             };
             match source.next().await {
-                Ok(Some(Part { mut lines, end })) => {
+                Ok(Some(LogChunk { mut lines, end })) => {
                     lines.reverse();
                     (self.lines, self.last) = (lines, Some((self.owner, end)));
                 }
@@ -209,19 +209,19 @@ impl Reader {
     }
 
     /// After a pause, opens the log at the machine's current owner; none when no more lines can come.
-    async fn go_on(&mut self) -> Option<()> {
+    async fn reopen(&mut self) -> Option<()> {
         tokio::select! {
             biased;
             () = self.cluster.shutdown.cancelled() => return None,
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(REOPEN_DELAY) => {}
         }
         let now_ms = self.cluster.clock.wall().as_millis() as u64;
         let record = self.cluster.ledger.read(|state| state.machines.get(&self.machine).cloned())?;
-        if !says_more(&record) || self.selection.until_ms.is_some_and(|until| now_ms >= until) {
+        if !expects_output(&record) || self.selection.until_ms.is_some_and(|until| now_ms >= until) {
             return None;
         }
         let Some(placement) = record.placement else { return Some(()) };
-        let selection = further(self.selection, self.last, placement.node);
+        let selection = resume_selection(self.selection, self.last, placement.node);
         let parts = (&self.cluster, &self.hosting);
         if let Ok(source) = Source::open(parts, placement.node, self.machine, selection, OPEN_TIMEOUT).await {
             (self.owner, self.source) = (placement.node, Some(source));
@@ -231,30 +231,30 @@ impl Reader {
 }
 
 /// Whether more lines may come: a machine that is down, or has no node, is to run again.
-fn says_more(record: &MachineRecord) -> bool {
+fn expects_output(record: &MachineRecord) -> bool {
     record.desired == Desired::Running
 }
 
 /// The lines to read next at a node. Those that the machine has brought there from another node were read already.
-fn further(asked: Selection, last: Option<(NodeId, Position)>, owner: NodeId) -> Selection {
+fn resume_selection(requested: Selection, last: Option<(NodeId, Position)>, owner: NodeId) -> Selection {
     match last {
-        None => asked,
-        Some((node, end)) if node == owner => Selection { tail: None, after: Some(end), ..asked },
-        Some(_) => Selection { tail: None, own: true, ..asked },
+        None => requested,
+        Some((node, end)) if node == owner => Selection { tail: None, after: Some(end), ..requested },
+        Some(_) => Selection { tail: None, local_only: true, ..requested },
     }
 }
 
 /// Fetches the log of a machine that has just moved here from its former node. That node keeps its disk and log until
 /// the ledger knows that the machine runs here, so this is done before. A log is not worth failing a move: the rest is
 /// left behind on an error.
-pub async fn bring(context: &Context, record: &MachineRecord) {
+pub async fn import(context: &Context, record: &MachineRecord) {
     let Some(placement) = record.placement.filter(|placement| !placement.confirmed && !placement.fresh) else { return };
     let Some(from) = placement.previous.map(|previous| previous.node).filter(|node| *node != context.cluster.me) else {
         return;
     };
     let (cluster, hosting) = (&context.cluster, &context.hosting);
-    let selection = Selection { last_bytes: Some(BROUGHT_BYTES), ..Selection::default() };
-    let Ok(mut source) = Source::open((cluster, hosting), from, record.id, selection, BRING_TIMEOUTS.0).await else {
+    let selection = Selection { last_bytes: Some(IMPORT_BYTES_MAX), ..Selection::default() };
+    let Ok(mut source) = Source::open((cluster, hosting), from, record.id, selection, IMPORT_TIMEOUTS.0).await else {
         return;
     };
     let name = cluster.ledger.read(|state| state.nodes.get(&from).map(|node| node.name.to_string()));
@@ -267,10 +267,10 @@ pub async fn bring(context: &Context, record: &MachineRecord) {
         }
     };
     let name = name.unwrap_or_else(|| from.short());
-    let taken = hosting.runtime.bring_log(record.id, &name, parts);
+    let imported = hosting.runtime.import_log(record.id, &name, parts);
     // After a time-out, the part that has arrived is kept: `reading` is dropped with the sender, which ends `parts`.
-    let (_late, taken) = tokio::join!(timeout(BRING_TIMEOUTS.1, reading), taken);
-    if let Err(error) = taken {
+    let (_timed_out, imported) = tokio::join!(timeout(IMPORT_TIMEOUTS.1, reading), imported);
+    if let Err(error) = imported {
         tracing::warn!(machine = %record.name, error = &error as &dyn std::error::Error, "its log stays where it was");
     }
 }
@@ -280,24 +280,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_goes_on_where_it_was_and_hears_nothing_twice() {
+    fn reader_resumes_without_repeating_lines() {
         let (here, there) = (NodeId([1; 32]), NodeId([2; 32]));
         let end = Position { file: 7, offset: 9 };
-        let asked = Selection { tail: Some(5), since_ms: Some(3), follow: true, ..Selection::default() };
-        assert_eq!(further(asked, None, there), asked, "nothing was told yet");
-        let again = further(asked, Some((here, end)), here);
-        assert_eq!(again, Selection { tail: None, after: Some(end), ..asked }, "after a restart");
-        assert_eq!(tail_of(&again), Some(0));
-        let moved = further(asked, Some((here, end)), there);
-        assert_eq!(moved, Selection { tail: None, own: true, ..asked });
+        let requested = Selection { tail: Some(5), since_ms: Some(3), follow: true, ..Selection::default() };
+        assert_eq!(resume_selection(requested, None, there), requested, "nothing was told yet");
+        let resumed = resume_selection(requested, Some((here, end)), here);
+        assert_eq!(resumed, Selection { tail: None, after: Some(end), ..requested }, "after a restart");
+        assert_eq!(tail_of(&resumed), Some(0));
+        let moved = resume_selection(requested, Some((here, end)), there);
+        assert_eq!(moved, Selection { tail: None, local_only: true, ..requested });
     }
 
     #[test]
-    fn there_is_more_until_the_machine_is_to_be_down() {
+    fn output_is_expected_while_machine_should_run() {
         let mut machine = smartnode_member::fixtures::machine(3, None);
         machine.desired = Desired::Running;
-        assert!(says_more(&machine), "it restarts, moves, or waits for a node");
+        assert!(expects_output(&machine), "it restarts, moves, or waits for a node");
         machine.desired = Desired::Stopped;
-        assert!(!says_more(&machine));
+        assert!(!expects_output(&machine));
     }
 }

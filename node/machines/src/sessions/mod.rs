@@ -4,8 +4,8 @@
 //! versions know only plain programs and plain logs: they get requests for these in the old form, and for all others
 //! the client gets an error that names what is missing.
 
-mod carry;
 pub mod logs;
+mod relay;
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -19,14 +19,14 @@ use fabric::transport::{Class, Stream, StreamRequest, StreamRouter};
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api::backend::Duplex;
-use smartnode_member::asks::{EXEC, ExecAskV1, operator, read};
+use smartnode_member::rpc::{EXEC, ExecRequestV1, read, require_voter};
 use smartnode_member::streams::accept;
 use smartnode_runtime::limits::CONSOLES_MAX;
 use smartnode_runtime::session::{self, Request, RequestV1, Session};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::context::{Context, Starting, started};
-use crate::reconcile::held::HeldGuard;
+use crate::reconcile::locks::MachineGuard;
 
 /// A stream that carries a session in a machine: frames of `api::frames`.
 pub const SESSION: Kind = 356;
@@ -40,18 +40,18 @@ const PIPE_BYTES: usize = 64 * 1024;
 /// A file copy without progress for this long is ended: while it lasts, a stopped machine cannot be started.
 const COPY_IDLE: Duration = Duration::from_secs(30);
 /// How long a file copy waits for the reconciler's current action on its machine.
-const ACTION_PATIENCE: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Header of [`SESSION`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct SessionAskV1 {
+pub struct SessionRequestV1 {
     /// The machine.
     pub machine: MachineId,
     /// The kind of session, with its parameters.
     pub request: RequestV1,
 }
 
-records!(SessionAskV1 = (420, 1));
+records!(SessionRequestV1 = (420, 1));
 
 /// Sessions by tenant, for the whole process: a host has one node.
 static SESSIONS: LazyLock<Arc<Shares<Option<Name>>>> = LazyLock::new(|| Shares::new(SESSIONS_MAX, SESSIONS_MAX));
@@ -60,25 +60,25 @@ static CONSOLES: LazyLock<Arc<Shares<MachineId>>> = LazyLock::new(|| Shares::new
 
 /// Serves what peers ask for here.
 pub fn register(streams: &mut StreamRouter, starting: &Starting) {
-    let here = starting.clone();
-    streams.on(SESSION, move |request| serve(here.clone(), request));
-    let here = starting.clone();
-    streams.on(logs::LOG, move |request| logs::serve(here.clone(), request));
+    let handle = starting.clone();
+    streams.on(SESSION, move |request| serve(handle.clone(), request));
+    let handle = starting.clone();
+    streams.on(logs::LOG, move |request| logs::serve(handle.clone(), request));
 }
 
 /// A session in a machine of this node, with its share of the limits.
-pub struct Begun {
+pub struct OpenSession {
     session: Session,
     idle: Option<Duration>,
-    _places: Places,
+    _permits: Permits,
     /// Keeps a stopped machine down while its files are copied.
-    _held: Option<HeldGuard>,
+    _lock: Option<MachineGuard>,
 }
 
-impl Begun {
+impl OpenSession {
     /// Carries it until it has ended, or the client is gone.
-    async fn carry<S: AsyncRead + AsyncWrite + Send>(self, stream: S) {
-        if let Err(error) = carry::carry(self.session, stream, self.idle).await {
+    async fn relay<S: AsyncRead + AsyncWrite + Send>(self, stream: S) {
+        if let Err(error) = relay::relay(self.session, stream, self.idle).await {
             tracing::debug!(%error, "a session ended early");
         }
     }
@@ -88,7 +88,7 @@ impl Begun {
         let abandoned = stream.writer.abandoned();
         tokio::select! {
             biased;
-            () = self.carry(stream) => {}
+            () = self.relay(stream) => {}
             // The client is gone: a program that does not read its input would hide that.
             () = abandoned => {}
         }
@@ -99,21 +99,21 @@ impl Begun {
 ///
 /// # Errors
 /// `busy` at a limit; when the machine does not run, or the program cannot be started.
-pub async fn begin(context: &Context, machine: MachineId, request: &Request) -> Result<Begun, Refusal> {
-    let places = places(tenant_of(context, machine), machine, request)?;
-    let (mut held, mut idle) = (None, None);
-    if matches!(request, Request::Files(_)) {
+pub async fn open_local(context: &Context, machine: MachineId, request: &Request) -> Result<OpenSession, Refusal> {
+    let permits = acquire_permits(tenant_of(context, machine), machine, request)?;
+    let (mut lock, mut idle) = (None, None);
+    if matches!(request, Request::CopyFiles(_)) {
         idle = Some(COPY_IDLE);
-        held = keep_down(context, machine).await?;
+        lock = keep_down(context, machine).await?;
     }
     let session = context.hosting.runtime.open_session(machine, request).await?;
-    Ok(Begun { session, idle, _places: places, _held: held })
+    Ok(OpenSession { session, idle, _permits: permits, _lock: lock })
 }
 
 /// The tenant whose share a machine uses: its own, or the one at the top of its tree.
 fn tenant_of(context: &Context, machine: MachineId) -> Option<Name> {
     let tenant = context.cluster.ledger.read(|state| Some(state.machines.get(&machine)?.tenant.clone()))?;
-    Some(context.cluster.ledger.bounds_of(&tenant).map_or(tenant, |bounds| bounds.top))
+    Some(context.cluster.ledger.bounds_of(&tenant).map_or(tenant, |bounds| bounds.root))
 }
 
 /// Counts a peer's stream to a machine against the share of the machine's tenant: a peer may have a limited number of
@@ -121,7 +121,7 @@ fn tenant_of(context: &Context, machine: MachineId) -> Option<Name> {
 ///
 /// # Errors
 /// `busy` when the tenant has half of those that others leave free.
-pub fn share(
+pub fn acquire_share(
     context: &Context,
     request: &StreamRequest,
     machine: MachineId,
@@ -130,24 +130,24 @@ pub fn share(
     let bounds =
         ledger.read(|state| Some(state.machines.get(&machine)?.tenant.clone())).and_then(|own| ledger.bounds_of(&own));
     // Streams to published ports have a connection of their own, all of which a tenant that is not guarded may use.
-    if request.class != Class::Session && bounds.as_ref().is_none_or(|bounds| !bounds.is_guarded) {
+    if request.class != Class::Session && bounds.as_ref().is_none_or(|bounds| !bounds.is_restricted) {
         return Ok(None);
     }
     let share = request.shares.take(&tenant).ok_or_else(|| {
-        let words = "the tenant has its full share of streams open between the asked node and the machine's node";
-        Refusal::new("busy", format!("{words}: half of what others leave free of {STREAMS_OPEN_MAX}"))
+        let message = "the tenant has its full share of streams open between the asked node and the machine's node";
+        Refusal::new("busy", format!("{message}: half of what others leave free of {STREAMS_OPEN_MAX}"))
             .hint("end some of them (logs --follow, exec, forward), or ask another node")
     })?;
     Ok(Some(share))
 }
 
 /// A session's share of the limits: it counts for its tenant, and a console also for its machine.
-type Places = (Share<Option<Name>>, Option<Share<MachineId>>);
+type Permits = (Share<Option<Name>>, Option<Share<MachineId>>);
 
-fn places(tenant: Option<Name>, machine: MachineId, request: &Request) -> Result<Places, Refusal> {
+fn acquire_permits(tenant: Option<Name>, machine: MachineId, request: &Request) -> Result<Permits, Refusal> {
     let session = SESSIONS.take(&tenant).ok_or_else(|| {
-        let words = "the tenant has its full share of programs, consoles and copies open on the machine's node";
-        Refusal::new("busy", format!("{words}: half of what others leave free of {SESSIONS_MAX}"))
+        let message = "the tenant has its full share of programs, consoles and copies open on the machine's node";
+        Refusal::new("busy", format!("{message}: half of what others leave free of {SESSIONS_MAX}"))
             .hint("end one of them, and try again")
     })?;
     if !matches!(request, Request::Console) {
@@ -162,7 +162,7 @@ fn places(tenant: Option<Name>, machine: MachineId, request: &Request) -> Result
 
 /// Keeps a stopped machine down and on this node: its disk must not be mounted twice, or move while files are written
 /// to it.
-async fn keep_down(context: &Context, machine: MachineId) -> Result<Option<HeldGuard>, Refusal> {
+async fn keep_down(context: &Context, machine: MachineId) -> Result<Option<MachineGuard>, Refusal> {
     let is_up = async || {
         let observed = context.hosting.runtime.list().await?;
         Ok::<_, Refusal>(observed.iter().any(|observed| observed.id == machine && observed.is_up()))
@@ -170,26 +170,26 @@ async fn keep_down(context: &Context, machine: MachineId) -> Result<Option<HeldG
     if is_up().await? {
         return Ok(None);
     }
-    let held = context.held.wait_for_move(machine, ACTION_PATIENCE).await;
-    let held = held.ok_or_else(|| {
+    let lock = context.locks.wait_for_move(machine, LOCK_TIMEOUT).await;
+    let lock = lock.ok_or_else(|| {
         Refusal::new("conflict", "the machine is being started, moved or copied").hint("try again in a moment")
     })?;
     // It may have been started before it was held.
-    Ok((!is_up().await?).then_some(held))
+    Ok((!is_up().await?).then_some(lock))
 }
 
 /// Serves [`SESSION`].
 async fn serve(starting: Starting, request: StreamRequest) {
     let prepared = async {
-        operator(request.peer)?;
+        require_voter(request.peer)?;
         let context = started(&starting)?;
-        let ask: SessionAskV1 = read(&request.header)?;
-        let share = share(&context, &request, ask.machine)?;
-        begin(&context, ask.machine, &ask.request).await.map(|begun| (begun, share))
+        let header: SessionRequestV1 = read(&request.header)?;
+        let share = acquire_share(&context, &request, header.machine)?;
+        open_local(&context, header.machine, &header.request).await.map(|opened| (opened, share))
     };
     let prepared = prepared.await;
-    if let Some((stream, (begun, _share))) = accept(request, prepared).await {
-        begun.serve(stream).await;
+    if let Some((stream, (opened, _share))) = accept(request, prepared).await {
+        opened.serve(stream).await;
     }
 }
 
@@ -204,40 +204,40 @@ pub async fn open(
     request: Request,
 ) -> Result<Duplex, Refusal> {
     if owner == context.cluster.me {
-        let begun = begin(context, machine, &request).await?;
-        let (near, far) = tokio::io::duplex(PIPE_BYTES);
-        tokio::spawn(begun.carry(far));
-        return Ok(Box::new(near));
+        let opened = open_local(context, machine, &request).await?;
+        let (client, server) = tokio::io::duplex(PIPE_BYTES);
+        tokio::spawn(opened.relay(server));
+        return Ok(Box::new(client));
     }
     let (kind, header) = match request {
-        Request::Program(program) if program.is_plain() => {
-            (EXEC, wire::encode(&ExecAskV1 { machine, argv: program.argv, stdin: program.stdin }))
+        Request::Exec(exec) if exec.is_plain() => {
+            (EXEC, wire::encode(&ExecRequestV1 { machine, argv: exec.argv, stdin: exec.stdin }))
         }
-        request => (SESSION, wire::encode(&SessionAskV1 { machine, request })),
+        request => (SESSION, wire::encode(&SessionRequestV1 { machine, request })),
     };
     match context.cluster.transport.open(owner, Class::Session, kind, header, OPEN_TIMEOUT).await {
         Ok(stream) => Ok(Box::new(stream)),
-        Err(error) if is_unknown(&error) => Err(too_old(&context.cluster.node_name(owner))),
+        Err(error) if is_unsupported(&error) => Err(too_old(&context.cluster.node_name(owner))),
         Err(error) => Err(context.cluster.refusal(error)),
     }
 }
 
 /// Whether the error means that the peer does not know this kind of request.
-fn is_unknown(error: &CallError) -> bool {
+fn is_unsupported(error: &CallError) -> bool {
     matches!(error, CallError::Refused(refusal) if refusal.code == "unknown-request")
 }
 
 fn too_old(owner: &str) -> Refusal {
-    let words = format!(
+    let message = format!(
         "terminals, consoles, copies, and the user, directory and variables of a program need smartnode 0.3 on node {owner}, which \
          has the machine"
     );
-    Refusal::new("unsupported", words).hint("upgrade that node, or move the machine to an upgraded one")
+    Refusal::new("unsupported", message).hint("upgrade that node, or move the machine to an upgraded one")
 }
 
 /// The request of an earlier version: a program without a terminal, user, directory or variables.
-pub fn plain(ask: ExecAskV1) -> Request {
-    Request::Program(session::Program { argv: ask.argv, stdin: ask.stdin, ..session::Program::default() })
+pub fn from_legacy(header: ExecRequestV1) -> Request {
+    Request::Exec(session::ExecSpec { argv: header.argv, stdin: header.stdin, ..session::ExecSpec::default() })
 }
 
 #[cfg(test)]
@@ -245,36 +245,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_earlier_nodes_know_they_are_asked_for_as_ever() {
-        let ask = ExecAskV1 { machine: MachineId([1; 16]), argv: vec!["ls".into()], stdin: true };
-        let Request::Program(program) = plain(ask) else { panic!("a program") };
+    fn plain_commands_use_the_legacy_request() {
+        let header = ExecRequestV1 { machine: MachineId([1; 16]), argv: vec!["ls".into()], stdin: true };
+        let Request::Exec(program) = from_legacy(header) else { panic!("a program") };
         assert!(program.is_plain() && program.stdin);
-        assert!(!session::Program { user: "web".into(), ..program.clone() }.is_plain());
+        assert!(!session::ExecSpec { user: "web".into(), ..program.clone() }.is_plain());
         let unknown = CallError::Refused(Refusal::new("unknown-request", "this node knows no stream of kind 356"));
-        assert!(is_unknown(&unknown) && !is_unknown(&CallError::Refused(Refusal::new("busy", "full"))));
+        assert!(is_unsupported(&unknown) && !is_unsupported(&CallError::Refused(Refusal::new("busy", "full"))));
     }
 
     #[test]
-    fn a_tenant_leaves_places_to_others_and_the_console_that_is_one_too_many_hears_why() {
+    fn sessions_are_limited_per_tenant_and_consoles_per_machine() {
         let (loud, quiet) = ("loud".parse::<Name>().ok(), "quiet".parse::<Name>().ok());
         let machine = |number| MachineId([number; 16]);
-        let consoles: Vec<Places> =
-            std::iter::from_fn(|| places(loud.clone(), machine(1), &Request::Console).ok()).collect();
+        let consoles: Vec<Permits> =
+            std::iter::from_fn(|| acquire_permits(loud.clone(), machine(1), &Request::Console).ok()).collect();
         assert_eq!(consoles.len(), CONSOLES_MAX);
-        let refused = places(quiet.clone(), machine(1), &Request::Console).unwrap_err();
+        let refused = acquire_permits(quiet.clone(), machine(1), &Request::Console).unwrap_err();
         assert!(refused.message.contains("16 consoles"), "{refused}");
-        let program = plain(ExecAskV1 { machine: machine(1), argv: vec![], stdin: false });
-        let programs: Vec<Places> = std::iter::from_fn(|| places(loud.clone(), machine(1), &program).ok()).collect();
+        let program = from_legacy(ExecRequestV1 { machine: machine(1), argv: vec![], stdin: false });
+        let programs: Vec<Permits> =
+            std::iter::from_fn(|| acquire_permits(loud.clone(), machine(1), &program).ok()).collect();
         assert_eq!(consoles.len() + programs.len(), SESSIONS_MAX / 2);
-        assert!(places(quiet, machine(2), &Request::Console).is_ok());
-        assert_eq!(places(loud, machine(2), &program).unwrap_err().code, "busy");
+        assert!(acquire_permits(quiet, machine(2), &Request::Console).is_ok());
+        assert_eq!(acquire_permits(loud, machine(2), &program).unwrap_err().code, "busy");
     }
 
     #[test]
-    fn a_question_survives_its_frame() {
-        let request = Request::Files(session::Files { path: "/srv".into(), into: true, ..session::Files::default() });
-        let ask = SessionAskV1 { machine: MachineId([2; 16]), request };
-        let frame = wire::encode(&ask);
-        assert_eq!(wire::decode::<SessionAskV1>(&frame), Ok(ask));
+    fn session_request_round_trips() {
+        let request =
+            Request::CopyFiles(session::CopySpec { path: "/srv".into(), upload: true, ..session::CopySpec::default() });
+        let header = SessionRequestV1 { machine: MachineId([2; 16]), request };
+        let frame = wire::encode(&header);
+        assert_eq!(wire::decode::<SessionRequestV1>(&frame), Ok(header));
     }
 }

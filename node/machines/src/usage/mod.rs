@@ -9,7 +9,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 
 use fabric::ids::MachineId;
-use fabric::model::{Amounts, Billed, HOUR_MS, Meter, Name, UsageRecord, UsageRecordV1, add_amounts};
+use fabric::model::{Amounts, BilledKind, HOUR_MS, Meter, Name, UsageRecord, UsageRecordV1, add_amounts};
 use fabric::{records, wire};
 use raft_store::state::USAGE_BATCH_MAX;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -36,14 +36,14 @@ pub struct Billable {
     /// Who pays.
     pub tenant: Name,
     /// The kind of its line in the bill.
-    pub kind: Billed,
+    pub kind: BilledKind,
     /// The name of that line.
     pub name: String,
 }
 
 /// A machine that is up.
 #[derive(Debug, Clone)]
-pub struct Running {
+pub struct RunningMachine {
     /// The machine.
     pub id: MachineId,
     /// Its record.
@@ -70,7 +70,7 @@ pub struct Sample {
     /// Since the last sample, by a steady clock; none for the first one of a daemon.
     pub elapsed_ms: Option<u64>,
     /// The machines that are up.
-    pub running: Vec<Running>,
+    pub running: Vec<RunningMachine>,
     /// What else was counted since the last sample.
     pub others: Vec<(Billable, Amounts)>,
 }
@@ -101,16 +101,16 @@ pub struct UsageMeter {
 }
 
 /// Bytes that were held for a time, in the unit of meters.
-pub fn held(bytes: u64, ms: u64) -> u64 {
+pub fn mib_ms(bytes: u64, ms: u64) -> u64 {
     u64::try_from((u128::from(bytes) * u128::from(ms)) >> 20).unwrap_or(u64::MAX)
 }
 
 /// What a machine has used since the counters `before`.
-fn used(machine: &Running, before: Option<&[u64; 3]>, wall_ms: u64, elapsed_ms: u64) -> Amounts {
+fn usage_since(machine: &RunningMachine, before: Option<&[u64; 3]>, wall_ms: u64, elapsed_ms: u64) -> Amounts {
     let (Meters { cpu_micros, memory_bytes, network_bytes, .. }, age_ms) =
         (machine.meters, wall_ms.saturating_sub(machine.started_ms));
     let is_same_run = before.is_some_and(|before| before[0] == machine.started_ms);
-    let grown = |now: u64, at: usize| match before {
+    let delta = |now: u64, at: usize| match before {
         Some(before) if now >= before[at] => now - before[at],
         // Its first process had ended at this sample, so the counter could not be read.
         Some(_) if is_same_run => 0,
@@ -127,10 +127,10 @@ fn used(machine: &Running, before: Option<&[u64; 3]>, wall_ms: u64, elapsed_ms: 
     for (meter, amount) in [
         (Meter::Machine, ms),
         (Meter::CpuReserved, u64::from(machine.reserved.0) * ms),
-        (Meter::CpuUsed, grown(cpu_micros, 1)),
-        (Meter::MemoryReserved, held(machine.reserved.1, ms)),
-        (Meter::MemoryUsed, held(memory_bytes, ms)),
-        (Meter::Traffic, grown(network_bytes, 2)),
+        (Meter::CpuUsed, delta(cpu_micros, 1)),
+        (Meter::MemoryReserved, mib_ms(machine.reserved.1, ms)),
+        (Meter::MemoryUsed, mib_ms(memory_bytes, ms)),
+        (Meter::Traffic, delta(network_bytes, 2)),
     ] {
         amounts[meter as usize] = amount;
     }
@@ -149,17 +149,17 @@ impl UsageMeter {
             wall_ms.saturating_sub(self.head.wall_ms).min(GAP_MS_MAX)
         };
         let is_over = hour > self.head.hour || hour + BACK_HOURS_MAX < self.head.hour;
-        let has_room = self.closed.iter().map(|batch| batch.1.len()).sum::<usize>() < CLOSED_MAX;
+        let can_close = self.closed.iter().map(|batch| batch.1.len()).sum::<usize>() < CLOSED_MAX;
         // What a new daemon finds does not belong to an hour that has long been over.
         let mut has_closed = false;
-        if is_over && has_room && (elapsed_ms.is_none() || self.head.hour == 0) {
+        if is_over && can_close && (elapsed_ms.is_none() || self.head.hour == 0) {
             has_closed = self.close(now_ms, |_| true);
             self.head.hour = hour;
         }
         let before = std::mem::take(&mut self.head.counters);
         for machine in running {
             let last = before.get(&machine.id.0);
-            let amounts = used(&machine, last, wall_ms, elapsed_ms.unwrap_or(gap_ms));
+            let amounts = usage_since(&machine, last, wall_ms, elapsed_ms.unwrap_or(gap_ms));
             let floor = last.filter(|last| last[0] == machine.started_ms).copied().unwrap_or_default();
             let Meters { cpu_micros, network_bytes, .. } = machine.meters;
             self.head
@@ -169,7 +169,7 @@ impl UsageMeter {
         }
         others.into_iter().for_each(|(billable, amounts)| self.add(billable, &amounts, stamp_ms));
         self.head.wall_ms = wall_ms;
-        if has_room {
+        if can_close {
             let is_over = is_over && self.head.hour != hour;
             has_closed |= self.close(now_ms, |record| is_over || has_left(record));
             self.head.hour = if is_over { hour } else { self.head.hour };

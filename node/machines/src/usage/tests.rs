@@ -1,6 +1,6 @@
 use fabric::ids::NodeId;
 use fabric::model::{NodeRecord, Quota, Role, TenantRecord, month_of};
-use raft_store::command::{Actor, Command, Envelope, PolicyAsk};
+use raft_store::command::{Actor, Command, Envelope, PolicyCommand};
 use raft_store::state::{CaRecord, EntryContext, State};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -14,8 +14,8 @@ const DECEMBER_MS: u64 = 1_796_083_200_000;
 #[derive(Clone)]
 struct Machine {
     node: usize,
-    running: Running,
-    own: Amounts,
+    running: RunningMachine,
+    actual: Amounts,
 }
 
 fn machine(number: u32, started_ms: u64) -> Machine {
@@ -24,19 +24,19 @@ fn machine(number: u32, started_ms: u64) -> Machine {
     let billable = Billable {
         source: format!("{id}-0"),
         tenant: "acme".parse().unwrap(),
-        kind: Billed::Machine,
+        kind: BilledKind::Machine,
         name: format!("m{number}"),
     };
     let meters = Meters { memory_bytes: 3 << 20, ..Meters::default() };
-    let running = Running { id, billable, reserved: (250, 64 << 20), is_frozen: false, started_ms, meters };
-    Machine { node: number as usize % 5, running, own: Amounts::default() }
+    let running = RunningMachine { id, billable, reserved: (250, 64 << 20), is_frozen: false, started_ms, meters };
+    Machine { node: number as usize % 5, running, actual: Amounts::default() }
 }
 
 impl Machine {
     fn run(&mut self, ms: u64, cpu_micros: u64) {
         self.running.meters.cpu_micros += cpu_micros;
         self.running.meters.network_bytes += 1_500;
-        add_amounts(&mut self.own, &[ms, 250 * ms, cpu_micros, 64 * ms, 3 * ms, 0, 0, 1_500, 0]);
+        add_amounts(&mut self.actual, &[ms, 250 * ms, cpu_micros, 64 * ms, 3 * ms, 0, 0, 1_500, 0]);
     }
 
     fn sample(&self, now_ms: u64, elapsed_ms: Option<u64>) -> Sample {
@@ -68,14 +68,14 @@ fn ledger() -> State {
 
 fn send(state: &mut State, node: usize, UsageBatchV1(batch, records): UsageBatchV1, at_ms: u64) {
     let (actor, command) =
-        (Actor::fabric(NodeId([node as u8; 32])), Command::Policy(Box::new(PolicyAsk::Usage { batch, records })));
+        (Actor::fabric(NodeId([node as u8; 32])), Command::Policy(Box::new(PolicyCommand::Usage { batch, records })));
     let entry = EntryContext { index: state.settings.index + 1, term: 1, at_ms };
     state.apply(entry, &Envelope { actor, idempotency: None, at_ms, command }).unwrap();
 }
 
 /// Nodes are cut off for hours, lose answers of the ledger, and restart from their files; machines are taken over.
 #[test]
-fn a_month_of_a_thousand_machines_is_what_they_have_counted_themselves() {
+fn month_of_billing_matches_actual_usage_despite_faults() {
     const STEP_MS: u64 = 4 * HOUR_MS;
     let (mut rng, mut state) = (StdRng::seed_from_u64(44), ledger());
     let mut machines: Vec<Machine> = (0..1_000).map(|number| machine(number, DECEMBER_MS)).collect();
@@ -110,10 +110,10 @@ fn a_month_of_a_thousand_machines_is_what_they_have_counted_themselves() {
                 if rng.random_bool(0.1) { repeats += 1 } else { drop(meter.closed.pop_front()) }
             }
         }
-        for taken in machines.iter_mut().filter(|_| rng.random_bool(0.02)) {
-            (taken.node, taken.running.started_ms) = ((taken.node + 1) % 5, now_ms);
-            taken.running.billable.source = format!("{}-{}", taken.running.id, step + 1);
-            taken.running.meters = Meters { memory_bytes: 3 << 20, ..Meters::default() };
+        for moved in machines.iter_mut().filter(|_| rng.random_bool(0.02)) {
+            (moved.node, moved.running.started_ms) = ((moved.node + 1) % 5, now_ms);
+            moved.running.billable.source = format!("{}-{}", moved.running.id, step + 1);
+            moved.running.meters = Meters { memory_bytes: 3 << 20, ..Meters::default() };
         }
     }
     let billed: BTreeMap<String, Amounts> =
@@ -121,11 +121,11 @@ fn a_month_of_a_thousand_machines_is_what_they_have_counted_themselves() {
     assert!(repeats > 10 && billed.len() == 1_000 && state.metering.lines.len() == 1_000 && state.audit.is_empty());
     machines
         .iter()
-        .for_each(|it| assert_eq!(billed[&it.running.billable.name], it.own, "{}", it.running.billable.name));
+        .for_each(|it| assert_eq!(billed[&it.running.billable.name], it.actual, "{}", it.running.billable.name));
 }
 
 #[test]
-fn a_clock_that_jumps_over_midnight_loses_and_doubles_nothing() {
+fn clock_jumps_neither_lose_nor_double_usage() {
     let midnight_ms = DECEMBER_MS + 31 * 24 * HOUR_MS;
     let (mut meter, mut machine) = (UsageMeter::default(), machine(1, midnight_ms - 60_000));
     meter.count(machine.sample(midnight_ms - 60_000, None), |_| false);
@@ -143,12 +143,12 @@ fn a_clock_that_jumps_over_midnight_loses_and_doubles_nothing() {
     records.iter().for_each(|record| add_amounts(&mut sum, &record.amounts));
     assert_eq!(
         (sum, records.iter().map(|it| month_of(it.hour * HOUR_MS)).collect()),
-        (machine.own, vec![202_612, 202_701])
+        (machine.actual, vec![202_612, 202_701])
     );
 }
 
 #[test]
-fn what_ran_before_the_meter_or_was_frozen_is_not_charged() {
+fn time_before_metering_or_frozen_is_not_billed() {
     let (mut meter, mut machine) = (UsageMeter::default(), machine(1, DECEMBER_MS - 90 * 24 * HOUR_MS));
     machine.run(90 * 24 * HOUR_MS, 1 << 40);
     meter.count(machine.sample(DECEMBER_MS, None), |_| false);

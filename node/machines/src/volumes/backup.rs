@@ -4,8 +4,8 @@
 //! copies. Most data that the place of the backups lacks is sent before that, while the volume changes. So little has
 //! to wait on this node's disk, and no copy waits for a slow place.
 
-pub mod elsewhere;
 pub mod hooks;
+pub mod remote;
 pub mod secrets;
 
 use std::path::{Path, PathBuf};
@@ -13,41 +13,41 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::VolumeId;
-use fabric::model::{BackupPlan, Beginning, VolumeRecord};
+use fabric::model::{BackupPlan, EpochOrigin, VolumeRecord};
 use fabric::rpc::{Refusal, Router};
-use fabric::seams::{Clock, draw};
+use fabric::seams::{Clock, random_bytes};
 use fabric::transport::StreamRouter;
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
-use smartnode_api::types::{BackUpVolume, BackupPlace};
-use smartnode_backup::places::{Made, rest};
-use smartnode_storage::space::to_spare;
-use smartnode_storage::stream::StreamError;
-use smartnode_storage::vault::{
-    Backup, BackupGroup, Holder, Login, Moment, Place, Repository, Store, Surroundings, VaultError, WriteKey, Writer,
-    add_present, take,
+use smartnode_api::types::{BackUpVolume, BackupTarget};
+use smartnode_backup::places::{StoredBackup, merge_warnings};
+use smartnode_storage::repository::{
+    Backup, BackupEnv, BackupGroup, BackupTarget, LockHolder, RepoError, Repository, S3Credentials, Store,
+    VolumeCheckpoint, WriteKey, Writer, pre_copy, read_checkpoint,
 };
-use smartnode_storage::volumes::on_no_node;
+use smartnode_storage::space::usable_bytes;
+use smartnode_storage::stream::StreamError;
+use smartnode_storage::volumes::pseudo_node_id;
 
 use self::hooks::Hooks;
-use super::keeper::{PIPE_BYTES, pipe};
-use super::{home_here, sets};
+use super::controller::{PIPE_BYTES, pipe};
+use super::{local_primary, sets};
 use crate::context::{Context, Starting};
 use crate::operations::Progress;
 
 /// Longest pause between two checks of the schedules.
-pub const LOOK: Duration = Duration::from_secs(60);
+pub const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause before a failed backup is tried again, unless the next one is due sooner.
 const RETRY_MS: u64 = 900_000;
 /// How much the clocks of nodes may differ.
-const AHEAD_MS: u64 = 3_600_000;
+const CLOCK_SKEW_MS: u64 = 3_600_000;
 /// How often taking the content of one point in time is tried.
-const TRIES: u32 = 5;
+const CAPTURE_ATTEMPTS: u32 = 5;
 /// Pause between two tries: a machine may be starting with the volume.
-const REST: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// File beside a volume in which blocks wait to be sent.
-const WAITING: &str = "backup";
+const SPOOL_FILE: &str = "backup";
 /// From this feature level on, every node understands requests for group backups.
 const GROUP_LEVEL: u32 = 5;
 
@@ -62,36 +62,36 @@ pub fn hooks_of(before: &[String], after: &[String]) -> Result<Hooks, Refusal> {
 
 /// Serves what other nodes ask about backups.
 pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting) {
-    let here = starting.clone();
-    router.on(secrets::OPEN, move |peer, body| secrets::serve(here.clone(), peer, body));
-    let here = starting.clone();
-    streams.on(elsewhere::BACKUP, move |request| elsewhere::serve(here.clone(), request));
+    let handle = starting.clone();
+    router.on(secrets::OPEN, move |peer, body| secrets::serve(handle.clone(), peer, body));
+    let handle = starting.clone();
+    streams.on(remote::BACKUP, move |request| remote::serve(handle.clone(), request));
 }
 
 /// The key to write to a place.
 ///
 /// # Errors
 /// When the client has sent invalid keys.
-pub fn keys(place: &BackupPlace) -> Result<WriteKey, Refusal> {
-    let refused = |_| Refusal::new("invalid", "these are no keys of backups").field("recipient", &place.recipient);
-    WriteKey::of_parts(&place.recipient, &place.write_key).map_err(refused)
+pub fn write_key(target: &BackupTarget) -> Result<WriteKey, Refusal> {
+    let refused = |_| Refusal::new("invalid", "these are no keys of backups").field("recipient", &target.recipient);
+    WriteKey::from_parts(&target.recipient, &target.write_key).map_err(refused)
 }
 
 /// Opens a place as a client names it.
 ///
 /// # Errors
 /// When the place is invalid.
-pub fn open(place: &BackupPlace, clock: Arc<dyn Clock>) -> Result<Arc<dyn Store>, VaultError> {
-    let BackupPlace { to, endpoint, region, access_key, secret_key, session_token, .. } = place.clone();
+pub fn open(target: &BackupTarget, clock: Arc<dyn Clock>) -> Result<Arc<dyn Store>, RepoError> {
+    let BackupTarget { to, endpoint, region, access_key, secret_key, session_token, .. } = target.clone();
     let login = access_key.zip(secret_key);
-    let login = login.map(|(access_key, secret_key)| Login { access_key, secret_key, session_token });
-    Ok(Place { to, endpoint, region, login }.open(clock)?)
+    let login = login.map(|(access_key, secret_key)| S3Credentials { access_key, secret_key, session_token });
+    Ok(BackupTarget { location: to, endpoint, region, login }.open(clock)?)
 }
 
 /// Does some work, unless the client cancels it.
 async fn unless_cancelled<T>(
     progress: &Progress,
-    work: impl Future<Output = Result<T, VaultError>>,
+    work: impl Future<Output = Result<T, RepoError>>,
 ) -> Result<T, Refusal> {
     tokio::select! {
         biased;
@@ -103,8 +103,8 @@ async fn unless_cancelled<T>(
 /// The volumes of a group snapshot or backup: `volume`, then the others of its placement group by name.
 pub fn group_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a VolumeRecord> {
     let mut group = match state.users_of(volume).is_empty() {
-        true => state.with_former_peers(volume.id, |member| sets::of(state, member)),
-        false => sets::of(state, volume),
+        true => state.with_former_peers(volume.id, |member| sets::members_of(state, member)),
+        false => sets::members_of(state, volume),
     };
     group.retain(|other| other.id != volume.id && other.snapshot_of.is_none());
     group.sort_by(|a, b| a.name.cmp(&b.name));
@@ -122,7 +122,7 @@ pub fn group_sources(state: &State, volume: &VolumeRecord) -> Result<Vec<VolumeR
             .hint("smartnode node upgrade"));
     }
     let mut group = group_of(state, volume);
-    group.retain(|member| member.home.is_some_and(|home| home.settled || home.begins != Beginning::Empty));
+    group.retain(|member| member.primary.is_some_and(|home| home.settled || home.origin != EpochOrigin::Empty));
     state.check_capture(&group)?;
     Ok(group.into_iter().cloned().collect())
 }
@@ -139,126 +139,134 @@ struct Source {
 ///
 /// # Errors
 /// When there is no new backup. Earlier ones are unchanged.
-pub async fn make(
+pub async fn create(
     context: &Context,
     id: VolumeId,
-    (asked, first): (&BackUpVolume, bool),
+    (request, first): (&BackUpVolume, bool),
     progress: &Progress,
-) -> Result<Made, Refusal> {
+) -> Result<StoredBackup, Refusal> {
     progress.phase("waiting for another backup", 0);
-    let turn = async { Ok::<_, VaultError>(context.hosting.backing_up.lock().await) };
-    let _turn = unless_cancelled(progress, turn).await?;
+    let lock = async { Ok::<_, RepoError>(context.hosting.backup_lock.lock().await) };
+    let _guard = unless_cancelled(progress, lock).await?;
     let cluster = &context.cluster;
     // The volume may have left this node.
     cluster.ledger.linearizable().await?;
     let found = cluster.ledger.read(|state| state.volumes.get(&id).cloned());
-    let Some(volume) = found.filter(|volume| home_here(cluster, volume).is_some_and(|home| home.settled)) else {
+    let Some(volume) = found.filter(|volume| local_primary(cluster, volume).is_some_and(|home| home.settled)) else {
         return Err(Refusal::new("conflict", format!("the volume is not on {} any more", cluster.name))
             .hint("look where it is, and try again: smartnode volume list"));
     };
-    let members = match asked.group {
+    let members = match request.group {
         true => cluster.ledger.read(|state| group_sources(state, &volume))?,
         false => vec![volume.clone()],
     };
     progress.phase("looking at the backups", 10);
-    let hooks = hooks_of(&asked.before, &asked.after)?;
+    let hooks = hooks_of(&request.before, &request.after)?;
     let mut sources = Vec::new();
     for volume in members {
         // Another member may be new to the group. The named volume, which comes first, detects a replaced store.
-        let mut writer = begin(context, volume.id, (asked, first || volume.id != id)).await?;
-        let Some(path) = context.hosting.volumes.file(volume.id) else {
+        let mut writer = open_writer(context, volume.id, (request, first || volume.id != id)).await?;
+        let Some(path) = context.hosting.volumes.image_path(volume.id) else {
             return Err(Refusal::new("backup", "this node keeps volumes in a way that cannot be backed up"));
         };
         if writer.is_empty() {
-            send_present(&mut writer, &path, progress).await?;
+            pre_upload(&mut writer, &path, progress).await?;
         }
-        sources.push(Source { epoch: volume.home.map_or(0, |home| home.epoch), volume, path, writer });
+        sources.push(Source { epoch: volume.primary.map_or(0, |home| home.epoch), volume, path, writer });
     }
-    let taking = capture(context, &mut sources, progress);
-    let (moments, failed) = hooks.around((context, &volume), &progress.cancelled, taking).await?;
-    let backups = store(context, &mut sources, moments, asked.group, progress).await?;
+    let capturing = capture(context, &mut sources, progress);
+    let (captures, failed) = hooks.around((context, &volume), &progress.cancelled, capturing).await?;
+    let backups = store(context, &mut sources, captures, request.group, progress).await?;
     progress.phase("removing old backups", 950);
     let mut prune_error = None;
     for (Source { volume, mut writer, .. }, backup) in sources.into_iter().zip(&backups) {
-        if let Some(keep) = asked.keep {
+        if let Some(keep) = request.keep {
             prune_error = writer.prune(keep as usize, Some(backup)).await.err().or(prune_error);
         }
-        if let Err(error) = writer.end().await {
+        if let Err(error) = writer.close().await {
             tracing::info!(volume = %volume.name, %error, "failed to release the backup lock; waiting for it to expire");
         }
     }
-    Ok(Made { made_ms: backups[0].made_ms, rest: rest(failed, prune_error) })
+    Ok(StoredBackup { created_ms: backups[0].made_ms, warning: merge_warnings(failed, prune_error) })
 }
 
 /// Uploads the captured blocks, then records a backup of each volume.
 async fn store(
     context: &Context,
     sources: &mut [Source],
-    moments: Vec<Moment>,
+    captures: Vec<VolumeCheckpoint>,
     is_group: bool,
     progress: &Progress,
 ) -> Result<Vec<Backup>, Refusal> {
     progress.phase("sending what has changed", 700);
     let group = is_group.then(|| BackupGroup {
-        id: VolumeId(draw(&*context.seams.entropy)).to_string(),
+        id: VolumeId(random_bytes(&*context.seams.entropy)).to_string(),
         folders: sources.iter().map(|source| source.volume.id.to_string()).collect(),
     });
-    let made_ms = context.cluster.ledger.time_of(moments[0].stamp.at_ms);
+    let created_ms = context.cluster.ledger.time_of(captures[0].stamp.at_ms);
     let (meter, count, mut uploaded) = (progress.meter(), sources.len() as u64, Vec::new());
-    for (source, moment) in sources.iter_mut().zip(moments) {
-        let about = Backup {
+    for (source, captured) in sources.iter_mut().zip(captures) {
+        let metadata = Backup {
             cluster: context.cluster.id.to_string(),
             tenant: source.volume.tenant.to_string(),
             volume: source.volume.name.to_string(),
-            made_ms,
-            size_bytes: moment.size_bytes,
+            made_ms: created_ms,
+            size_bytes: captured.size_bytes,
             group: group.clone(),
             ..Backup::default()
         };
         let index = uploaded.len() as u64;
-        let report = |done: u64, all: u64| meter.at(700 + ((index * 250 + done * 250 / all.max(1)) / count) as u32);
-        uploaded.push((about, unless_cancelled(progress, moment.add(&mut source.writer, &report)).await?));
+        let report = |done: u64, all: u64| meter.set(700 + ((index * 250 + done * 250 / all.max(1)) / count) as u32);
+        uploaded.push((metadata, unless_cancelled(progress, captured.add(&mut source.writer, &report)).await?));
     }
     let mut backups = Vec::new();
-    for (source, (about, content)) in sources.iter_mut().zip(uploaded) {
-        backups.push(source.writer.keep(about, &content).await?);
+    for (source, (metadata, content)) in sources.iter_mut().zip(uploaded) {
+        backups.push(source.writer.commit(metadata, &content).await?);
     }
     Ok(backups)
 }
 
 /// Opens the backups of a volume, and locks them for writing.
-async fn begin(context: &Context, id: VolumeId, (asked, first): (&BackUpVolume, bool)) -> Result<Writer, Refusal> {
+async fn open_writer(
+    context: &Context,
+    id: VolumeId,
+    (request, first): (&BackUpVolume, bool),
+) -> Result<Writer, Refusal> {
     let (cluster, seams) = (&context.cluster, &context.seams);
-    let (store, key) = (open(&asked.place, seams.clock.clone())?, keys(&asked.place)?);
-    let around = Surroundings { clock: seams.clock.clone(), entropy: seams.entropy.clone() };
+    let (store, key) = (open(&request.place, seams.clock.clone())?, write_key(&request.place)?);
+    let env = BackupEnv { clock: seams.clock.clone(), entropy: seams.entropy.clone() };
     let folder = id.to_string();
-    let repository = match Repository::open(&store, &folder, &key, &around).await? {
+    let repository = match Repository::open(&store, &folder, &key, &env).await? {
         Some(repository) => repository,
-        None if first => Repository::begin(&store, &folder, &key, &around).await?,
+        None if first => Repository::create(&store, &folder, &key, &env).await?,
         None => {
-            let words = format!("the backups in {} are gone: is the disk or bucket another one?", asked.place.to);
-            return Err(Refusal::new("backup", words).hint("to begin anew, run smartnode volume backup once by hand"));
+            let message = format!("the backups in {} are gone: is the disk or bucket another one?", request.place.to);
+            return Err(Refusal::new("backup", message).hint("to begin anew, run smartnode volume backup once by hand"));
         }
     };
-    let holder = Holder { id: cluster.me.to_string(), name: cluster.name.to_string() };
+    let holder = LockHolder { id: cluster.me.to_string(), name: cluster.name.to_string() };
     Ok(Writer::begin(repository, &holder).await?)
 }
 
 /// Sends the present content of a volume, while it changes.
-async fn send_present(writer: &mut Writer, path: &Path, progress: &Progress) -> Result<(), Refusal> {
+async fn pre_upload(writer: &mut Writer, path: &Path, progress: &Progress) -> Result<(), Refusal> {
     progress.phase("sending the volume", 20);
     let meter = progress.meter();
-    let tell = |done: u64, all: u64| meter.at(20 + (done * 630 / all.max(1)) as u32);
-    unless_cancelled(progress, add_present(writer, path, &tell)).await
+    let report = |done: u64, all: u64| meter.set(20 + (done * 630 / all.max(1)) as u32);
+    unless_cancelled(progress, pre_copy(writer, path, &report)).await
 }
 
 /// Captures the volumes at one instant. If too much has changed since they were sent, they are sent again first.
-async fn capture(context: &Context, sources: &mut [Source], progress: &Progress) -> Result<Vec<Moment>, Refusal> {
-    let mut tries = TRIES;
+async fn capture(
+    context: &Context,
+    sources: &mut [Source],
+    progress: &Progress,
+) -> Result<Vec<VolumeCheckpoint>, Refusal> {
+    let mut tries = CAPTURE_ATTEMPTS;
     loop {
         progress.phase("taking a moment of the volume", 650);
         let error = match try_capture(context, sources, progress).await {
-            Ok(moments) => return Ok(moments),
+            Ok(captures) => return Ok(captures),
             Err(error) => error,
         };
         tries -= 1;
@@ -266,53 +274,59 @@ async fn capture(context: &Context, sources: &mut [Source], progress: &Progress)
             return Err(error.into());
         }
         tracing::info!(volume = %sources[0].volume.name, %error, "failed to capture a backup; retrying");
-        tokio::time::sleep(REST).await;
-        if matches!(error, VaultError::TooMuch) {
+        tokio::time::sleep(RETRY_DELAY).await;
+        if matches!(error, RepoError::SpoolFull) {
             // This takes less time than before, so less changes meanwhile.
             for source in &mut *sources {
-                send_present(&mut source.writer, &source.path, progress).await?;
+                pre_upload(&mut source.writer, &source.path, progress).await?;
             }
         }
     }
 }
 
-async fn try_capture(context: &Context, sources: &[Source], progress: &Progress) -> Result<Vec<Moment>, VaultError> {
+async fn try_capture(
+    context: &Context,
+    sources: &[Source],
+    progress: &Progress,
+) -> Result<Vec<VolumeCheckpoint>, RepoError> {
     let (mut senders, mut receivers) = (Vec::new(), Vec::new());
     for source in sources {
-        let (near, far) = tokio::io::duplex(PIPE_BYTES);
-        senders.push(((source.volume.id, source.epoch), pipe(near)));
+        let (tx, rx) = tokio::io::duplex(PIPE_BYTES);
+        senders.push(((source.volume.id, source.epoch), pipe(tx)));
         receivers.push(async move {
-            let mut claim = context.hosting.coming.claim();
-            let mut room = |needed| context.hosting.host.disk().map(|disk| claim.ask(needed, to_spare(disk)));
-            take(&source.writer, pipe(far), &source.path.with_file_name(WAITING), &mut room).await
+            let mut claim = context.hosting.incoming_bytes.claim();
+            let mut reserve =
+                |needed| context.hosting.host.disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
+            read_checkpoint(&source.writer, pipe(rx), &source.path.with_file_name(SPOOL_FILE), &mut reserve).await
         });
     }
     // A restore or a move since the backup began may have replaced only some of the volumes.
     let is_unchanged = |state: &State| {
-        sources.iter().all(|it| state.volumes.get(&it.volume.id).and_then(|now| now.home) == it.volume.home)
+        sources.iter().all(|it| state.volumes.get(&it.volume.id).and_then(|now| now.primary) == it.volume.primary)
     };
     let wanted = || !progress.cancelled.is_cancelled() && context.cluster.ledger.read(is_unchanged);
-    let sending = sets::give(context, senders, on_no_node(draw(&*context.seams.entropy)), &wanted);
+    let sending = sets::export(context, senders, pseudo_node_id(random_bytes(&*context.seams.entropy)), &wanted);
     let (sent, received) = tokio::join!(sending, join_all(receivers));
-    let mut moments = Vec::new();
+    let mut captures = Vec::new();
     for result in received {
         match result {
             // The sender or another receiver has the cause.
-            Err(VaultError::Stream(_)) if sent.is_err() => {}
-            result => moments.push(result?),
+            Err(RepoError::Stream(_)) if sent.is_err() => {}
+            result => captures.push(result?),
         }
     }
     sent.map_err(StreamError::Refused)?;
-    Ok(moments)
+    Ok(captures)
 }
 
 /// When the next backup is due, Unix milliseconds. A last backup with a time too far ahead does not count: its clock
 /// was wrong.
-pub fn due(plan: &BackupPlan, now_ms: u64) -> u64 {
-    let last_ms = plan.last_ms.filter(|last| *last <= now_ms.saturating_add(AHEAD_MS));
-    let next = last_ms.map_or(0, |last| last.saturating_add(plan.every_ms));
-    let again = plan.problem.as_ref().map_or(0, |_| plan.tried_ms.saturating_add(RETRY_MS.min(plan.every_ms)));
-    next.max(again)
+pub fn next_due_ms(plan: &BackupPlan, now_ms: u64) -> u64 {
+    let last_ms = plan.last_ms.filter(|last| *last <= now_ms.saturating_add(CLOCK_SKEW_MS));
+    let next = last_ms.map_or(0, |last| last.saturating_add(plan.interval_ms));
+    let retry =
+        plan.problem.as_ref().map_or(0, |_| plan.last_attempt_ms.saturating_add(RETRY_MS.min(plan.interval_ms)));
+    next.max(retry)
 }
 
 /// Makes backups by the schedules of this node's volumes, one after the other, until the node stops.
@@ -322,15 +336,16 @@ pub async fn run(context: &Context) {
     loop {
         let now_ms = cluster.ledger.now_ms();
         let next = cluster.ledger.read(|state| {
-            let is_here = |volume: &&VolumeRecord| home_here(cluster, volume).is_some_and(|home| home.settled);
+            let is_here = |volume: &&VolumeRecord| local_primary(cluster, volume).is_some_and(|home| home.settled);
             let planned = state.volumes_on(cluster.me).filter(is_here);
-            planned.filter_map(|volume| Some((due(volume.backup.as_deref()?, now_ms), volume.id))).min()
+            planned.filter_map(|volume| Some((next_due_ms(volume.backup.as_deref()?, now_ms), volume.id))).min()
         });
-        let wait = next.map_or(LOOK, |(at, _)| Duration::from_millis(at.saturating_sub(now_ms)).min(LOOK));
+        let wait =
+            next.map_or(POLL_INTERVAL, |(at, _)| Duration::from_millis(at.saturating_sub(now_ms)).min(POLL_INTERVAL));
         if let Some((_, volume)) = next.filter(|_| wait.is_zero()) {
-            if let Err(refusal) = by_schedule(context, volume).await {
+            if let Err(refusal) = run_scheduled(context, volume).await {
                 tracing::info!(volume = %volume.short(), reason = %refusal, "the ledger has not heard of a backup");
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             continue;
         }
@@ -343,34 +358,35 @@ pub async fn run(context: &Context) {
 }
 
 /// Makes the backup that is due, and tells the ledger the result.
-async fn by_schedule(context: &Context, id: VolumeId) -> Result<(), Refusal> {
+async fn run_scheduled(context: &Context, id: VolumeId) -> Result<(), Refusal> {
     let volume = context.cluster.ledger.read(|state| state.volumes.get(&id).cloned());
-    let parts = volume.as_ref().and_then(|volume| Some((volume, volume.home?, volume.backup.as_deref()?)));
+    let parts = volume.as_ref().and_then(|volume| Some((volume, volume.primary?, volume.backup.as_deref()?)));
     let Some((volume, home, plan)) = parts else { return Ok(()) };
-    let making = async {
-        let secrets::Kept { place, hooks: Hooks { before, after }, .. } =
+    let backup = async {
+        let secrets::ScheduleSecrets { target, hooks: Hooks { before, after }, .. } =
             secrets::open(&context.cluster, volume).await?;
-        let asked = BackUpVolume { place, keep: Some(plan.keep), before, after, group: volume.options.backup_group };
+        let request =
+            BackUpVolume { place: target, keep: Some(plan.keep), before, after, group: volume.options.backup_group };
         let progress = context.operations.begin("backup", Some(volume.tenant.clone()), volume.name.as_str())?;
-        let made = make(context, id, (&asked, plan.last_ms.is_none()), &progress).await;
-        match &made {
+        let result = create(context, id, (&request, plan.last_ms.is_none()), &progress).await;
+        match &result {
             Ok(_) => progress.done(),
             Err(refusal) => progress.failed(refusal.clone()),
         }
-        made
+        result
     };
-    let (made_ms, problem) = match making.await {
-        Ok(Made { made_ms, rest }) => (Some(made_ms), rest),
+    let (created_ms, problem) = match backup.await {
+        Ok(StoredBackup { created_ms, warning: rest }) => (Some(created_ms), rest),
         Err(refusal) => (None, Some(refusal)),
     };
     if let Some(problem) = &problem {
         tracing::warn!(volume = %volume.name, reason = %problem, "a backup is not as it should be");
     }
     let problem = problem.map(|refusal| refusal.message);
-    let told = VolumeCommand::BackedUp { volume: id, epoch: home.epoch, made_ms, problem };
-    let told = context.cluster.propose(Command::Volume(Box::new(told))).await?;
+    let entry = VolumeCommand::BackedUp { volume: id, epoch: home.epoch, created_ms, problem };
+    let entry = context.cluster.propose(Command::Volume(Box::new(entry))).await?;
     // Until its ledger replica shows the result, this node would take the same backup for due.
-    context.cluster.reached(told.index).await;
+    context.cluster.wait_for_index(entry.index).await;
     Ok(())
 }
 
@@ -379,23 +395,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_is_due_after_its_time_and_one_that_failed_sooner() {
+    fn backup_is_due_after_interval_or_sooner_on_failure() {
         let plan = BackupPlan {
-            to: "/mnt".into(),
-            every_ms: 86_400_000,
+            target: "/mnt".into(),
+            interval_ms: 86_400_000,
             keep: 7,
             sealed: vec![],
             last_ms: None,
-            tried_ms: 0,
+            last_attempt_ms: 0,
             problem: None,
         };
-        assert_eq!(due(&plan, 9), 0, "at once");
-        let made = BackupPlan { last_ms: Some(1_000), ..plan.clone() };
-        assert_eq!(due(&made, 2_000), 86_401_000);
-        assert_eq!(due(&BackupPlan { last_ms: Some(2 * AHEAD_MS), ..made.clone() }, 2_000), 0, "that was never");
-        let failed = BackupPlan { tried_ms: 86_401_000, problem: Some("it is full".into()), ..made };
-        assert_eq!(due(&failed, 86_402_000), 86_401_000 + RETRY_MS);
-        let never = BackupPlan { tried_ms: 5_000, problem: Some("it is full".into()), every_ms: 60_000, ..plan };
-        assert_eq!(due(&never, 5_000), 65_000);
+        assert_eq!(next_due_ms(&plan, 9), 0, "at once");
+        let succeeded = BackupPlan { last_ms: Some(1_000), ..plan.clone() };
+        assert_eq!(next_due_ms(&succeeded, 2_000), 86_401_000);
+        assert_eq!(
+            next_due_ms(&BackupPlan { last_ms: Some(2 * CLOCK_SKEW_MS), ..succeeded.clone() }, 2_000),
+            0,
+            "that was never"
+        );
+        let failed = BackupPlan { last_attempt_ms: 86_401_000, problem: Some("it is full".into()), ..succeeded };
+        assert_eq!(next_due_ms(&failed, 86_402_000), 86_401_000 + RETRY_MS);
+        let never =
+            BackupPlan { last_attempt_ms: 5_000, problem: Some("it is full".into()), interval_ms: 60_000, ..plan };
+        assert_eq!(next_due_ms(&never, 5_000), 65_000);
     }
 }

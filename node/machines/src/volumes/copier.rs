@@ -7,23 +7,23 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::events::Happening;
+use fabric::events::NewEvent;
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{Beginning, Desired, MachineRecord, VolumeHome, VolumeRecord};
+use fabric::model::{Desired, EpochOrigin, MachineRecord, VolumePrimary, VolumeRecord};
 use fabric::rpc::{Kind, Refusal};
-use fabric::seams::draw;
+use fabric::seams::random_bytes;
 use fabric::transport::Class;
 use fabric::{human, records, wire};
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::cluster::until;
-use smartnode_storage::volumes::{Round, VolumeError};
+use smartnode_member::cluster::wait_for_ledger;
+use smartnode_storage::volumes::{SyncResult, VolumeError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::following::ERRORS;
+use super::copy_lag::ERRORS;
 use super::holders;
 use super::sets::{self, Member};
 use crate::context::Context;
@@ -33,11 +33,11 @@ mod listing;
 /// A stream that brings a copy of a volume up to date.
 pub const COPY: Kind = 365;
 /// Least time between two rounds.
-const REST: Duration = Duration::from_secs(1);
+const SYNC_GAP_MIN: Duration = Duration::from_secs(1);
 /// Between two rounds, writers run this many times as long as they were paused.
-pub const CALM: u32 = 20;
+pub const RUN_TO_PAUSE_RATIO: u32 = 20;
 /// From this feature level on, all nodes can compare their copies with the volume.
-const COMPARED_LEVEL: u32 = 4;
+const COMPARE_LEVEL: u32 = 4;
 /// A bulk transfer pauses after this time, because a round blocks moves, snapshots and the volume's other copies.
 const PASS_TIME: Duration = Duration::from_secs(3);
 /// How long another node may take to open the stream of a copy.
@@ -45,18 +45,18 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// [`COPY`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CopyAskV1 {
+pub struct CopyRequestV1 {
     /// The volume.
     pub volume: VolumeId,
     /// Its home's epoch.
     pub epoch: u64,
 }
 
-records!(CopyAskV1 = (487, 1));
+records!(CopyRequestV1 = (487, 1));
 
 /// Whether a volume has settled, and has copies or is to have some.
 fn is_copied(volume: &VolumeRecord) -> bool {
-    let is_settled = !volume.deleted && volume.home.is_some_and(|home| home.settled);
+    let is_settled = !volume.deleted && volume.primary.is_some_and(|primary| primary.settled);
     is_settled && (volume.copies_wanted > 0 || !volume.copies.is_empty())
 }
 
@@ -64,7 +64,7 @@ fn is_copied(volume: &VolumeRecord) -> bool {
 #[derive(Debug, PartialEq, Eq)]
 struct Config {
     volume: VolumeId,
-    home: Option<VolumeHome>,
+    primary: Option<VolumePrimary>,
     copies_wanted: u32,
     every_ms: u64,
     is_copied: bool,
@@ -76,9 +76,9 @@ struct Config {
 fn configs(state: &State, id: VolumeId, me: NodeId) -> Vec<Config> {
     let config = |volume: &VolumeRecord| Config {
         volume: volume.id,
-        home: volume.home,
+        primary: volume.primary,
         copies_wanted: volume.copies_wanted,
-        every_ms: volume.every_ms,
+        every_ms: volume.interval_ms,
         is_copied: is_copied(volume),
         is_stranded: is_stranded(state, volume),
         has_ineligible_copy: holders::has_ineligible_copy(state, volume),
@@ -97,14 +97,14 @@ pub async fn run(context: Arc<Context>) {
     let (mut busy, mut tracked) = (BTreeSet::new(), BTreeSet::new());
     loop {
         let copied: BTreeSet<VolumeId> = cluster.ledger.read(|state| {
-            let is_here = |volume: &&VolumeRecord| volume.home.is_some_and(|home| home.node == cluster.me);
+            let is_here = |volume: &&VolumeRecord| volume.primary.is_some_and(|primary| primary.node == cluster.me);
             let here = state.volumes_on(cluster.me).filter(is_here);
             here.filter(|volume| is_copied(volume)).map(|volume| volume.id).collect()
         });
         for id in &tracked - &copied {
             if !busy.contains(&id) {
                 tracked.remove(&id);
-                context.hosting.copying.forget(id);
+                context.hosting.replication.forget(id);
             }
         }
         for id in copied {
@@ -116,7 +116,7 @@ pub async fn run(context: Arc<Context>) {
             if !set.iter().any(|member| busy.contains(&member.volume)) {
                 busy.extend(set.iter().map(|member| member.volume));
                 tracked.extend(set.iter().map(|member| member.volume));
-                tasks.spawn(copy(context.clone(), set));
+                tasks.spawn(sync_set(context.clone(), set));
             }
         }
         tokio::select! {
@@ -130,7 +130,7 @@ pub async fn run(context: Arc<Context>) {
 }
 
 /// Runs the rounds of one set, until its configuration changes.
-async fn copy(context: Arc<Context>, set: Vec<Config>) -> Vec<Config> {
+async fn sync_set(context: Arc<Context>, set: Vec<Config>) -> Vec<Config> {
     let cluster = &context.cluster;
     // A stranded machine can start on another node as soon as the copies there are complete.
     let interval_ms = |member: &Config| if member.is_stranded { 0 } else { member.every_ms };
@@ -140,7 +140,7 @@ async fn copy(context: Arc<Context>, set: Vec<Config>) -> Vec<Config> {
         let updated = update(&context, &set).await;
         let remaining = Duration::from_millis(every_ms).saturating_sub(started.elapsed());
         let delay = match updated {
-            Ok(Update::Done { pause }) => remaining.max(pause * CALM),
+            Ok(Update::Done { pause }) => remaining.max(pause * RUN_TO_PAUSE_RATIO),
             Ok(Update::Interrupted) => Duration::ZERO,
             Err(refusal) => {
                 tracing::info!(volume = %set[0].volume.short(), reason = %refusal, "failed to update volume copies");
@@ -149,8 +149,8 @@ async fn copy(context: Arc<Context>, set: Vec<Config>) -> Vec<Config> {
         };
         tokio::select! {
             biased;
-            () = tokio::time::sleep(delay.max(REST)) => {}
-            () = until(cluster, |state| !is_current(state, &set, cluster.me)) => {}
+            () = tokio::time::sleep(delay.max(SYNC_GAP_MIN)) => {}
+            () = wait_for_ledger(cluster, |state| !is_current(state, &set, cluster.me)) => {}
         }
     }
     set
@@ -167,8 +167,8 @@ fn is_stranded(state: &State, volume: &VolumeRecord) -> bool {
 
 /// The nodes to which members of a set are moving. The move updates the copies there.
 fn destinations(context: &Context, set: &[Config]) -> BTreeSet<NodeId> {
-    let carried = set.iter().filter_map(|member| context.hosting.copying.carried_to(member.volume));
-    let mut nodes: BTreeSet<NodeId> = carried.collect();
+    let targets = set.iter().filter_map(|member| context.hosting.replication.outgoing_to(member.volume));
+    let mut nodes: BTreeSet<NodeId> = targets.collect();
     context.cluster.ledger.read(|state| {
         let volumes = set.iter().filter_map(|member| state.volumes.get(&member.volume));
         let users = volumes.flat_map(|volume| state.users_of(volume));
@@ -182,16 +182,17 @@ fn destinations(context: &Context, set: &[Config]) -> BTreeSet<NodeId> {
 /// # Errors
 /// When it refuses, or does not answer.
 pub async fn join(context: &Context, volume: VolumeId, epoch: u64, node: NodeId) -> Result<(), Refusal> {
-    let ask = wire::encode(&CopyAskV1 { volume, epoch });
-    let stream = context.cluster.open(node, Class::Bulk, COPY, ask, OPEN_TIMEOUT).await?;
+    let header = wire::encode(&CopyRequestV1 { volume, epoch });
+    let stream = context.cluster.open(node, Class::Bulk, COPY, header, OPEN_TIMEOUT).await?;
     Ok(context.hosting.volumes.join(volume, node, stream.into()).await?)
 }
 
 /// The nodes on which copies of a volume, or of volumes that are used with it, do not keep up.
 fn unfit(context: &Context, volume: &VolumeRecord, now_ms: u64) -> BTreeSet<NodeId> {
-    let together = context.cluster.ledger.read(|state| holders::together(state, volume));
-    let of = |volume: &VolumeRecord| context.hosting.copying.of(volume.id).unfit(now_ms, volume.every_ms);
-    together.iter().flat_map(of).collect()
+    let group = context.cluster.ledger.read(|state| holders::volume_group(state, volume));
+    let unfit_for =
+        |volume: &VolumeRecord| context.hosting.replication.copies_of(volume.id).unfit(now_ms, volume.interval_ms);
+    group.iter().flat_map(unfit_for).collect()
 }
 
 /// How an update of a set has ended.
@@ -212,7 +213,7 @@ struct Plan {
 }
 
 fn epoch(volume: &VolumeRecord) -> u64 {
-    volume.home.map_or(0, |home| home.epoch)
+    volume.primary.map_or(0, |primary| primary.epoch)
 }
 
 /// Assigns nodes to volumes. Each volume takes a prefix of the same list, so that the first nodes have all of them.
@@ -221,23 +222,24 @@ async fn plan(context: &Context, volumes: Vec<VolumeRecord>, excluded: &BTreeSet
         return Ok(Plan { volumes, members: Vec::new(), chosen: Vec::new() });
     };
     let mut unfit = unfit(context, widest, context.cluster.ledger.stamp_ms());
-    let mut chosen = holders::of(&context.cluster, widest, unfit.clone()).await?;
-    let is_slow = |node: &NodeId| volumes.iter().any(|volume| context.hosting.copying.of(volume.id).is_slow(*node));
+    let mut chosen = holders::select(&context.cluster, widest, unfit.clone()).await?;
+    let is_slow =
+        |node: &NodeId| volumes.iter().any(|volume| context.hosting.replication.copies_of(volume.id).is_slow(*node));
     if chosen.len() < widest.copies_wanted as usize && unfit.iter().any(is_slow) {
         // A copy behind a slow link is better than none.
         unfit.retain(|node| !is_slow(node));
-        chosen = holders::of(&context.cluster, widest, unfit.clone()).await?;
+        chosen = holders::select(&context.cluster, widest, unfit.clone()).await?;
     }
-    let own = |volume: &VolumeRecord| -> BTreeSet<NodeId> {
+    let nodes_for = |volume: &VolumeRecord| -> BTreeSet<NodeId> {
         let prefix = &chosen[..chosen.len().min(volume.copies_wanted as usize)];
-        holders::taking_part(volume, prefix, &unfit).into_iter().collect()
+        holders::sync_targets(volume, prefix, &unfit).into_iter().collect()
     };
-    let all = &volumes.iter().flat_map(own).collect::<BTreeSet<NodeId>>() - excluded;
+    let all = &volumes.iter().flat_map(nodes_for).collect::<BTreeSet<NodeId>>() - excluded;
     // A node that receives any member also needs all others that are listed on it.
     let member = |volume: &VolumeRecord| Member {
         volume: volume.id,
         epoch: epoch(volume),
-        nodes: (&own(volume) | &sets::listed(context, volume.id)).intersection(&all).copied().collect(),
+        nodes: (&nodes_for(volume) | &sets::listed_copies(context, volume.id)).intersection(&all).copied().collect(),
     };
     let members = volumes.iter().map(member).collect();
     Ok(Plan { volumes, members, chosen })
@@ -246,13 +248,13 @@ async fn plan(context: &Context, volumes: Vec<VolumeRecord>, excluded: &BTreeSet
 /// Whether a failover would discard the content of an unsettled volume, by going back to an earlier epoch or to an empty
 /// file system. The copies of the other members must not get ahead of that.
 async fn would_roll_back(context: &Context, volume: &VolumeRecord) -> bool {
-    let Some(home) = volume.home.filter(|home| !home.settled) else { return false };
-    if home.begins != Beginning::Empty {
-        return home.from.is_some() || !volume.copies.is_empty();
+    let Some(primary) = volume.primary.filter(|primary| !primary.settled) else { return false };
+    if primary.origin != EpochOrigin::Empty {
+        return primary.from.is_some() || !volume.copies.is_empty();
     }
     let is_starting = |user: &&MachineRecord| user.desired == Desired::Running && user.placement.is_some();
     context.cluster.ledger.read(|state| state.users_of(volume).iter().any(is_starting))
-        && context.hosting.volumes.held().await.is_ok_and(|held| held.contains_key(&volume.id))
+        && context.hosting.volumes.list_local().await.is_ok_and(|stored| stored.contains_key(&volume.id))
 }
 
 /// Removes members with errors from the plan, so that their copies keep the content from before the errors.
@@ -262,9 +264,10 @@ async fn would_roll_back(context: &Context, volume: &VolumeRecord) -> bool {
 async fn check(context: &Context, all: &[VolumeRecord], plan: &mut Plan) -> Result<(), Refusal> {
     let now_ms = context.cluster.ledger.stamp_ms();
     let report = |member: &Member, refusal: &Refusal| {
-        let copying = &context.hosting.copying;
-        copying
-            .note(member.volume, |copies| member.nodes.iter().for_each(|node| copies.refused(*node, refusal, now_ms)));
+        let copying = &context.hosting.replication;
+        copying.update(member.volume, |copies| {
+            member.nodes.iter().for_each(|node| copies.record_error(*node, refusal, now_ms))
+        });
     };
     for volume in all {
         let mut problem = "not ready yet".to_owned();
@@ -272,7 +275,7 @@ async fn check(context: &Context, all: &[VolumeRecord], plan: &mut Plan) -> Resu
             let Some(errors) = super::damage::blocks_sync(context, volume.id).await else { continue };
             plan.volumes.remove(index);
             report(&plan.members.remove(index), &Refusal::new(ERRORS, errors.clone()));
-            if sets::listed(context, volume.id).is_empty() {
+            if sets::listed_copies(context, volume.id).is_empty() {
                 continue;
             }
             problem = errors;
@@ -295,9 +298,9 @@ async fn connect(context: &Context, member: &Member, node: NodeId) {
     if let Err(refusal) = joined {
         let (volume, now_ms) = (member.volume, context.cluster.ledger.stamp_ms());
         tracing::info!(volume = %volume.short(), node = %node.short(), reason = %refusal, "failed to open a volume copy");
-        context.hosting.copying.note(volume, |copies| copies.refused(node, &refusal, now_ms));
-    } else if !sets::listed(context, member.volume).contains(&node) {
-        context.hosting.copying.note(member.volume, |copies| copies.start(node));
+        context.hosting.replication.update(volume, |copies| copies.record_error(node, &refusal, now_ms));
+    } else if !sets::listed_copies(context, member.volume).contains(&node) {
+        context.hosting.replication.update(member.volume, |copies| copies.start(node));
     }
 }
 
@@ -314,7 +317,10 @@ async fn update(context: &Context, set: &[Config]) -> Result<Update, Refusal> {
             continue;
         }
         let wanted = volume.copies_wanted as usize;
-        context.hosting.copying.note(volume.id, |copies| copies.count(volume.copies.len(), wanted, now_ms));
+        context
+            .hosting
+            .replication
+            .update(volume.id, |copies| copies.record_count(volume.copies.len(), wanted, now_ms));
         match wanted {
             0 => publish(context, volume, BTreeSet::new(), false).await?,
             _ => volumes.push(volume.clone()),
@@ -323,7 +329,7 @@ async fn update(context: &Context, set: &[Config]) -> Result<Update, Refusal> {
     let moving_to = destinations(context, set);
     let mut plan = plan(context, volumes, &moving_to).await?;
     if plan.members.iter().all(|member| member.nodes.is_empty()) {
-        settle(context, &plan, &vec![Round::default(); plan.members.len()]).await?;
+        publish_all(context, &plan, &vec![SyncResult::default(); plan.members.len()]).await?;
         return Ok(Update::Done { pause: Duration::ZERO });
     }
     check(context, &all, &mut plan).await?;
@@ -332,7 +338,7 @@ async fn update(context: &Context, set: &[Config]) -> Result<Update, Refusal> {
         member.nodes.iter().for_each(|node| connecting.push(connect(context, member, *node)));
     }
     join_all(connecting).await;
-    let done = follow(context, &plan, &|| is_unchanged() && destinations(context, set) == moving_to).await;
+    let done = catch_up(context, &plan, &|| is_unchanged() && destinations(context, set) == moving_to).await;
     // All at once: a move to one of these nodes has to reconnect each time that it loses a stream.
     let mut leaving = Vec::new();
     for member in &plan.members {
@@ -343,26 +349,26 @@ async fn update(context: &Context, set: &[Config]) -> Result<Update, Refusal> {
 }
 
 /// Runs rounds until no copy is behind.
-async fn follow(context: &Context, plan: &Plan, is_current: &(dyn Fn() -> bool + Sync)) -> Result<Update, Refusal> {
+async fn catch_up(context: &Context, plan: &Plan, is_current: &(dyn Fn() -> bool + Sync)) -> Result<Update, Refusal> {
     while is_current() {
-        let (at_ms, rounds) = match sets::round(context, &plan.members, Some(PASS_TIME), is_current).await {
-            Err(VolumeError::Outrun) => break,
+        let (at_ms, results) = match sets::sync(context, &plan.members, Some(PASS_TIME), is_current).await {
+            Err(VolumeError::Preempted) => break,
             result => result?,
         };
         let mut is_unfit = false;
-        for ((volume, member), round) in plan.volumes.iter().zip(&plan.members).zip(&rounds) {
-            is_unfit |= context.hosting.copying.note(volume.id, |copies| {
-                copies.note(&member.nodes, at_ms, round);
-                copies.unfit(at_ms, volume.every_ms).iter().any(|node| member.nodes.contains(node))
+        for ((volume, member), sync) in plan.volumes.iter().zip(&plan.members).zip(&results) {
+            is_unfit |= context.hosting.replication.update(volume.id, |copies| {
+                copies.record_sync(&member.nodes, at_ms, sync);
+                copies.unfit(at_ms, volume.interval_ms).iter().any(|node| member.nodes.contains(node))
             });
         }
-        settle(context, plan, &rounds).await?;
-        let pause = sets::pause(&rounds);
+        publish_all(context, plan, &results).await?;
+        let pause = sets::max_pause(&results);
         let is_replaced = is_unfit && has_alternative(context, plan).await;
-        if is_replaced || (rounds.iter().all(|round| round.behind.is_empty()) && !needs_repair(context, plan).await) {
+        if is_replaced || (results.iter().all(|sync| sync.lagging.is_empty()) && !needs_repair(context, plan).await) {
             return Ok(Update::Done { pause });
         }
-        tokio::time::sleep(pause * CALM).await;
+        tokio::time::sleep(pause * RUN_TO_PAUSE_RATIO).await;
     }
     Ok(Update::Interrupted)
 }
@@ -378,7 +384,7 @@ async fn has_alternative(context: &Context, current: &Plan) -> bool {
 /// Compares some content of the members with their copies. The order is random, because the first member may use up the
 /// disk time that is available for this.
 async fn needs_repair(context: &Context, plan: &Plan) -> bool {
-    let first = usize::from(u16::from_le_bytes(draw(&*context.seams.entropy)));
+    let first = usize::from(u16::from_le_bytes(random_bytes(&*context.seams.entropy)));
     let mut is_needed = false;
     for index in first..first + plan.volumes.len() {
         is_needed |= compare(context, &plan.volumes[index % plan.volumes.len()]).await;
@@ -389,40 +395,46 @@ async fn needs_repair(context: &Context, plan: &Plan) -> bool {
 /// Compares some of the copies' content with the volume. Gives whether a copy has to be repaired.
 async fn compare(context: &Context, volume: &VolumeRecord) -> bool {
     let cluster = &context.cluster;
-    if cluster.ledger.read(|state| state.settings.feature_level < COMPARED_LEVEL) {
+    if cluster.ledger.read(|state| state.settings.feature_level < COMPARE_LEVEL) {
         return false;
     }
-    let Ok(compared) = context.hosting.volumes.compare(volume.id).await else { return false };
-    let tell = |kind: &'static str, message: String| {
+    let Ok(compared) = context.hosting.volumes.scrub(volume.id).await else { return false };
+    let report = |kind: &'static str, message: String| {
         tracing::warn!("{message}");
         let subject = volume.name.to_string();
-        context.cluster.events.record(Happening { kind, subject, message, data: vec![] });
+        context.cluster.events.record(NewEvent { kind, subject, message, data: vec![] });
     };
     for (node, bytes) in &compared.damaged {
-        context.hosting.copying.note(volume.id, |copies| copies.damaged(*node, cluster.ledger.stamp_ms()));
+        context.hosting.replication.update(volume.id, |copies| copies.record_damage(*node, cluster.ledger.stamp_ms()));
         let (name, node, bytes) = (&volume.name, cluster.node_name(*node), human::bytes(*bytes));
-        let words = "it is mended; the disk may be failing";
-        tell("volume-copy-damaged", format!("the disk of {node} has changed {bytes} of the copy of {name}: {words}"));
+        let advice = "it is mended; the disk may be failing";
+        report(
+            "volume-copy-damaged",
+            format!("the disk of {node} has changed {bytes} of the copy of {name}: {advice}"),
+        );
     }
     let is_recorded = cluster.ledger.read(|state| state.settings.feature_level >= fabric::model::VOLUME_DAMAGE_LEVEL);
-    if compared.own > 0 && !is_recorded {
-        let (name, node, bytes) = (&volume.name, &cluster.name, human::bytes(compared.own));
-        let words = "its disk may be failing: compare the data with a snapshot or a backup";
-        tell("volume-damaged", format!("{bytes} of {name} on {node} are not as in all of its copies: {words}"));
+    if compared.primary_bytes > 0 && !is_recorded {
+        let (name, node, bytes) = (&volume.name, &cluster.name, human::bytes(compared.primary_bytes));
+        let advice = "its disk may be failing: compare the data with a snapshot or a backup";
+        report("volume-damaged", format!("{bytes} of {name} on {node} are not as in all of its copies: {advice}"));
     }
     !compared.damaged.is_empty()
 }
 
 /// Updates the ledger's lists of copies after a round.
-async fn settle(context: &Context, plan: &Plan, rounds: &[Round]) -> Result<(), Refusal> {
-    let holdings = |(volume, round): (&VolumeRecord, &Round)| listing::Holdings {
+async fn publish_all(context: &Context, plan: &Plan, results: &[SyncResult]) -> Result<(), Refusal> {
+    let members = |(volume, result): (&VolumeRecord, &SyncResult)| listing::MemberCopies {
         wanted: volume.copies_wanted as usize,
-        listed: sets::recorded(context, volume.id).into_iter().filter(|node| !round.bare.contains(node)).collect(),
-        committed: round.copies.iter().copied().collect(),
+        listed: sets::recorded_copies(context, volume.id)
+            .into_iter()
+            .filter(|node| !result.incomplete.contains(node))
+            .collect(),
+        committed: result.copies.iter().copied().collect(),
     };
-    let holdings: Vec<_> = plan.volumes.iter().zip(rounds).map(holdings).collect();
-    for (index, copies) in listing::steps(&holdings, &plan.chosen) {
-        publish(context, &plan.volumes[index], copies, !rounds[index].copies.is_empty()).await?;
+    let members: Vec<_> = plan.volumes.iter().zip(results).map(members).collect();
+    for (index, copies) in listing::steps(&members, &plan.chosen) {
+        publish(context, &plan.volumes[index], copies, !results[index].copies.is_empty()).await?;
     }
     Ok(())
 }
@@ -434,16 +446,16 @@ async fn publish(
     copies: BTreeSet<NodeId>,
     was_sent: bool,
 ) -> Result<(), Refusal> {
-    let (id, copying) = (volume.id, &context.hosting.copying);
-    let home = context.cluster.ledger.read(|state| state.volumes.get(&id)?.home);
+    let (id, copying) = (volume.id, &context.hosting.replication);
+    let primary = context.cluster.ledger.read(|state| state.volumes.get(&id)?.primary);
     // Content that was just copied is on this disk, even if this node had reported it lost.
-    let is_back = was_sent && home.is_some_and(|home| home.lost);
-    let is_listed = copying.proposed(id).is_empty() && sets::recorded(context, id) == copies;
-    if home != volume.home || (is_listed && !is_back) {
+    let is_back = was_sent && primary.is_some_and(|primary| primary.lost);
+    let is_listed = copying.proposed(id).is_empty() && sets::recorded_copies(context, id) == copies;
+    if primary != volume.primary || (is_listed && !is_back) {
         return Ok(());
     }
     copying.propose(id, &copies);
-    let settle = VolumeCommand::Settle { volume: id, epoch: epoch(volume), copies: copies.into_iter().collect() };
+    let settle = VolumeCommand::ReportCopies { volume: id, epoch: epoch(volume), copies: copies.into_iter().collect() };
     context.cluster.submit(Command::Volume(Box::new(settle))).await?;
     copying.confirm(id);
     Ok(())

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{Beginning, MachineRecord, VOLUME_DAMAGE_LEVEL, VolumeHome, VolumeRecord, VolumeRepair};
+use fabric::model::{EpochOrigin, MachineRecord, VOLUME_DAMAGE_LEVEL, VolumePrimary, VolumeRecord, VolumeRepair};
 use fabric::rpc::Refusal;
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use smartnode_storage::volumes::{Damage, VolumeError};
 
-use super::{home_here, used_together};
+use super::{group_volumes, local_primary};
 use crate::context::Context;
 
 /// Failure code of a machine whose volume is lost here and has no former primary to return to.
@@ -30,7 +30,7 @@ async fn submit(context: &Context, command: VolumeCommand) -> Result<(), Refusal
 
 /// The epoch of the complete content on this node, or 0.
 async fn stored_epoch(context: &Context, id: VolumeId) -> Result<u64, VolumeError> {
-    Ok(context.hosting.volumes.held().await?.get(&id).map_or(0, |held| held.epoch))
+    Ok(context.hosting.volumes.list_local().await?.get(&id).map_or(0, |stored| stored.epoch))
 }
 
 /// Keeps the ledger's damage reports current until the node stops.
@@ -39,9 +39,9 @@ pub async fn run(context: &Context) {
     loop {
         let volumes: Vec<VolumeRecord> = cluster.ledger.read(|state| state.volumes_on(cluster.me).cloned().collect());
         for volume in &volumes {
-            let is_due = |home: &VolumeHome| home.settled || volume.damage().is_some();
-            let Some(home) = home_here(cluster, volume).filter(is_due) else { continue };
-            if let Err(refusal) = refresh(context, volume, home).await {
+            let is_due = |primary: &VolumePrimary| primary.settled || volume.damage().is_some();
+            let Some(primary) = local_primary(cluster, volume).filter(is_due) else { continue };
+            if let Err(refusal) = refresh(context, volume, primary).await {
                 tracing::warn!(volume = %volume.name, reason = %refusal, "failed to report volume damage");
             }
         }
@@ -50,7 +50,7 @@ pub async fn run(context: &Context) {
 }
 
 /// Carries out a requested repair, and returns the remaining damage after reporting it.
-async fn refresh(context: &Context, volume: &VolumeRecord, home: VolumeHome) -> Result<Option<Damage>, Refusal> {
+async fn refresh(context: &Context, volume: &VolumeRecord, primary: VolumePrimary) -> Result<Option<Damage>, Refusal> {
     let (ledger, volumes) = (&context.cluster.ledger, &context.hosting.volumes);
     if volume.repair() == Some(VolumeRepair::AcceptDamage) {
         // A stale replica may show the acceptance of earlier damage.
@@ -62,11 +62,11 @@ async fn refresh(context: &Context, volume: &VolumeRecord, home: VolumeHome) -> 
     let damage = volumes.damage(volume.id).await;
     let is_quarantined = damage.is_none() && volume.damage().is_some() && stored_epoch(context, volume.id).await? == 0;
     if !is_quarantined {
-        report(context, volume, home, damage.as_ref()).await?;
+        report(context, volume, primary, damage.as_ref()).await?;
     }
-    if damage.is_some() && volume.repair() == Some(VolumeRepair::FromCopy) && !home.lost {
+    if damage.is_some() && volume.repair() == Some(VolumeRepair::FromCopy) && !primary.lost {
         // A report that was in flight during the request has cleared the flag.
-        submit(context, VolumeCommand::Lost { volume: volume.id, epoch: home.epoch }).await?;
+        submit(context, VolumeCommand::Lost { volume: volume.id, epoch: primary.epoch }).await?;
     }
     Ok(damage)
 }
@@ -74,16 +74,16 @@ async fn refresh(context: &Context, volume: &VolumeRecord, home: VolumeHome) -> 
 async fn report(
     context: &Context,
     volume: &VolumeRecord,
-    home: VolumeHome,
+    primary: VolumePrimary,
     damage: Option<&Damage>,
 ) -> Result<(), Refusal> {
     let recorded = context.cluster.ledger.read(|state| Some(state.volumes.get(&volume.id)?.damage()?.is_mountable));
-    let found = damage.map(|damage| damage.is_mountable);
-    if !sync_level(context) || recorded == found {
+    let current = damage.map(|damage| damage.is_mountable);
+    if !sync_level(context) || recorded == current {
         return Ok(());
     }
-    let (reason, is_mountable) = (damage.map(|damage| damage.reason.clone()), found.unwrap_or(true));
-    submit(context, VolumeCommand::Damaged { volume: volume.id, epoch: home.epoch, reason, is_mountable }).await
+    let (reason, is_mountable) = (damage.map(|damage| damage.reason.clone()), current.unwrap_or(true));
+    submit(context, VolumeCommand::Damaged { volume: volume.id, epoch: primary.epoch, reason, is_mountable }).await
 }
 
 /// Why the copies of a volume must not be updated.
@@ -91,7 +91,7 @@ pub(super) async fn blocks_sync(context: &Context, id: VolumeId) -> Option<Strin
     sync_level(context);
     match context.hosting.volumes.damage(id).await {
         Some(damage) => Some(format!("the primary is damaged: {}", damage.reason)),
-        None => context.hosting.volumes.ailing(id).await,
+        None => context.hosting.volumes.fs_error(id).await,
     }
 }
 
@@ -103,7 +103,7 @@ pub(super) async fn blocks_sync(context: &Context, id: VolumeId) -> Option<Strin
 pub(super) async fn verify_all(
     context: &Context,
     mut volumes: Vec<VolumeRecord>,
-    is_failover: &(dyn Fn(VolumeHome) -> bool + Sync),
+    is_failover: &(dyn Fn(VolumePrimary) -> bool + Sync),
 ) -> Result<(), Refusal> {
     volumes.sort_by_key(|volume| volume.id);
     volumes.dedup_by_key(|volume| volume.id);
@@ -114,39 +114,45 @@ pub(super) async fn verify_all(
 pub(super) async fn verify_group(context: &Context, volume: &VolumeRecord) -> Result<(), Refusal> {
     let cluster = &context.cluster;
     let group =
-        cluster.ledger.read(|state| state.volumes_beside(volume).into_iter().chain([volume]).cloned().collect());
-    let is_failover = |home: VolumeHome| home.from.is_none_or(|from| !cluster.membership.active().contains_key(&from));
+        cluster.ledger.read(|state| state.sibling_volumes(volume).into_iter().chain([volume]).cloned().collect());
+    let is_failover =
+        |primary: VolumePrimary| primary.from.is_none_or(|from| !cluster.membership.active().contains_key(&from));
     verify_all(context, group, &is_failover).await
 }
 
 async fn verify(
     context: &Context,
     volume: &VolumeRecord,
-    is_failover: &(dyn Fn(VolumeHome) -> bool + Sync),
+    is_failover: &(dyn Fn(VolumePrimary) -> bool + Sync),
 ) -> Result<(), Refusal> {
     sync_level(context);
-    let has_content = |home: &VolumeHome| home.settled || matches!(home.begins, Beginning::Epoch(_));
-    let Some(home) = home_here(&context.cluster, volume).filter(has_content) else { return Ok(()) };
-    let is_copy = !home.settled && is_failover(home);
+    let has_content = |primary: &VolumePrimary| primary.settled || matches!(primary.origin, EpochOrigin::Epoch(_));
+    let Some(primary) = local_primary(&context.cluster, volume).filter(has_content) else { return Ok(()) };
+    let is_copy = !primary.settled && is_failover(primary);
     if is_copy {
-        match context.hosting.volumes.verify(volume.id, home.epoch).await {
+        match context.hosting.volumes.verify(volume.id, primary.epoch).await {
             Ok(()) | Err(VolumeError::Damaged(_)) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    if let Some(damage) = refresh(context, volume, home).await? {
-        return Err(reject(context, volume, home, &damage).await);
+    if let Some(damage) = refresh(context, volume, primary).await? {
+        return Err(reject(context, volume, primary, &damage).await);
     }
-    if (is_copy || home.lost) && stored_epoch(context, volume.id).await? == 0 {
-        return Err(lose(context, volume, home, volume.damage().map(|damage| damage.reason.as_str())).await);
+    if (is_copy || primary.lost) && stored_epoch(context, volume.id).await? == 0 {
+        return Err(report_lost(context, volume, primary, volume.damage().map(|damage| damage.reason.as_str())).await);
     }
     Ok(())
 }
 
 /// Returns why no machine starts with damaged content. Abandons the content for a good copy unless that would discard
 /// writes that are still readable.
-pub(super) async fn reject(context: &Context, volume: &VolumeRecord, home: VolumeHome, damage: &Damage) -> Refusal {
-    if let Err(refusal) = report(context, volume, home, Some(damage)).await {
+pub(super) async fn reject(
+    context: &Context,
+    volume: &VolumeRecord,
+    primary: VolumePrimary,
+    damage: &Damage,
+) -> Refusal {
+    if let Err(refusal) = report(context, volume, primary, Some(damage)).await {
         return refusal;
     }
     let has_copy = context.cluster.ledger.read(|state| !state.standby_nodes(volume).is_empty());
@@ -156,33 +162,38 @@ pub(super) async fn reject(context: &Context, volume: &VolumeRecord, home: Volum
         (false, true) => {
             format!("restore a snapshot or a backup, or run smartnode volume repair {name} --accept-damage")
         }
-        (true, true) if home.settled && !home.lost => {
+        (true, true) if primary.settled && !primary.lost => {
             format!("to resume from a copy, run smartnode volume repair {name}")
         }
         (true, is_mountable) => {
-            if !is_mountable && let Err(error) = context.hosting.volumes.set_aside(volume.id).await {
+            if !is_mountable && let Err(error) = context.hosting.volumes.quarantine(volume.id).await {
                 tracing::warn!(volume = %name, %error, "failed to quarantine a damaged volume");
             }
-            return lose(context, volume, home, Some(reason)).await;
+            return report_lost(context, volume, primary, Some(reason)).await;
         }
     };
     Refusal::new("damaged", format!("volume {name} is damaged ({reason}); {remedy}"))
 }
 
 /// Reports that the content here is missing or damaged, so that a copy can replace it. Returns why no machine starts.
-pub(super) async fn lose(context: &Context, volume: &VolumeRecord, home: VolumeHome, damage: Option<&str>) -> Refusal {
+pub(super) async fn report_lost(
+    context: &Context,
+    volume: &VolumeRecord,
+    primary: VolumePrimary,
+    damage: Option<&str>,
+) -> Refusal {
     let (cluster, name) = (&context.cluster, &volume.name);
     let (holder, is_reported, is_manual) = cluster.ledger.read(|state| {
         let plan = state.resume_plan(volume);
         let is_reported = state.settings.feature_level < VOLUME_DAMAGE_LEVEL
-            || plan.rolled_back.iter().all(|other| other.home.is_some_and(|home| home.lost));
+            || plan.rolled_back.iter().all(|other| other.primary.is_some_and(|primary| primary.lost));
         (
             plan.nodes.first().map(|node| state.name_of(*node)),
-            home.lost && is_reported,
+            primary.lost && is_reported,
             state.needs_manual_repair(volume),
         )
     });
-    let lost = VolumeCommand::Lost { volume: volume.id, epoch: home.epoch };
+    let lost = VolumeCommand::Lost { volume: volume.id, epoch: primary.epoch };
     if !is_reported && let Err(refusal) = submit(context, lost).await {
         tracing::warn!(volume = %name, reason = %refusal, "failed to report a lost volume");
     }
@@ -195,18 +206,18 @@ pub(super) async fn lose(context: &Context, volume: &VolumeRecord, home: VolumeH
         Some(holder) => format!("resuming from the copy on {holder}"),
         None => "no other node has a copy; is `volumes` of its data directory mounted?".to_owned(),
     };
-    Refusal::new(if home.from.is_none() { LOST } else { "volume" }, format!("{problem}: {next}"))
+    Refusal::new(if primary.from.is_none() { LOST } else { "volume" }, format!("{problem}: {next}"))
 }
 
 /// Removes the volumes that a move must not send. If one has to resume from its copy, so do all that have a copy on the
 /// destination, which keeps them at one instant.
 pub(super) async fn retain_sendable(context: &Context, volumes: &mut Vec<VolumeRecord>, to: NodeId) {
-    let lost = |volume: &VolumeRecord| volume.home.filter(|home| home.lost);
+    let lost = |volume: &VolumeRecord| volume.primary.filter(|primary| primary.lost);
     let mut resumes = false;
     for volume in volumes.iter() {
-        let Some(home) = lost(volume) else { continue };
+        let Some(primary) = lost(volume) else { continue };
         // The content may be back, if its disk was only not mounted.
-        resumes |= stored_epoch(context, volume.id).await.ok() != Some(home.epoch)
+        resumes |= stored_epoch(context, volume.id).await.ok() != Some(primary.epoch)
             || context.hosting.volumes.damage(volume.id).await.is_some();
     }
     if resumes {
@@ -216,5 +227,5 @@ pub(super) async fn retain_sendable(context: &Context, volumes: &mut Vec<VolumeR
 
 /// Whether a move may roll a machine's volumes back. A guest's memory would not match them.
 pub(crate) fn may_roll_back(context: &Context, record: &MachineRecord) -> bool {
-    used_together(&context.cluster, record).iter().any(|volume| volume.damage_or_loss().is_some())
+    group_volumes(&context.cluster, record).iter().any(|volume| volume.damage_or_loss().is_some())
 }

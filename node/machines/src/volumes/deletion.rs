@@ -1,12 +1,12 @@
 //! Removes deleted volumes from this node. A copy is discarded only after another node has retained the content.
 
 use fabric::ids::NodeId;
-use fabric::model::{VolumeHome, VolumeRecord};
+use fabric::model::{VolumePrimary, VolumeRecord};
 use fabric::rpc::Refusal;
 use raft_store::command::{Command, UNDELETE_LEVEL, VolumeCommand};
-use smartnode_storage::space::to_spare;
+use smartnode_storage::space::usable_bytes;
 
-use super::kept;
+use super::retained;
 use crate::context::Context;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,7 +18,7 @@ enum Action {
 }
 
 /// `primary` is none once a primary has retained the content.
-fn decide(primary: Option<VolumeHome>, me: NodeId, is_alive: impl Fn(NodeId) -> bool) -> Action {
+fn decide(primary: Option<VolumePrimary>, me: NodeId, is_alive: impl Fn(NodeId) -> bool) -> Action {
     match primary {
         None => Action::Discard,
         Some(home) if home.node == me || home.from == Some(me) || !is_alive(home.node) => Action::Retain,
@@ -28,20 +28,20 @@ fn decide(primary: Option<VolumeHome>, me: NodeId, is_alive: impl Fn(NodeId) -> 
 
 fn action(context: &Context, volume: &VolumeRecord) -> Action {
     let cluster = &context.cluster;
-    decide(volume.home, cluster.me, |node| cluster.membership.active().contains_key(&node))
+    decide(volume.primary, cluster.me, |node| cluster.membership.active().contains_key(&node))
 }
 
 /// Whether this node's content is undamaged and would not be evicted at once for lack of space.
 async fn can_retain(context: &Context, volume: &VolumeRecord) -> Result<bool, Refusal> {
     // During a failover or after damage, any of the nodes may have the best content.
-    if volume.home.is_some_and(|home| !home.settled) || volume.damage().is_some() {
+    if volume.primary.is_some_and(|home| !home.settled) || volume.damage().is_some() {
         return Ok(false);
     }
     let (hosting, id) = (&context.hosting, volume.id);
-    let is_full = hosting.room.borrow().full || hosting.host.disk().is_some_and(|disk| to_spare(disk) == 0);
+    let is_full = hosting.disk_space.borrow().full || hosting.host.disk().is_some_and(|disk| usable_bytes(disk) == 0);
     let is_complete =
-        hosting.volumes.held().await?.get(&id).is_some_and(|held| held.epoch > 0 && held.problem.is_none());
-    Ok(!is_full && is_complete && hosting.volumes.ailing(id).await.is_none())
+        hosting.volumes.list_local().await?.get(&id).is_some_and(|stored| stored.epoch > 0 && stored.problem.is_none());
+    Ok(!is_full && is_complete && hosting.volumes.fs_error(id).await.is_none())
 }
 
 /// Retains or discards this node's part of a deleted volume and reports that to the ledger. Does nothing while it has
@@ -70,9 +70,9 @@ pub(super) async fn remove(context: &Context, volume: &VolumeRecord) -> Result<(
             if level >= UNDELETE_LEVEL && !can_retain(context, &volume).await? {
                 report = VolumeCommand::PassRetention { volume: id };
             }
-            volumes.describe(id, kept::about(&volume)).await?;
+            volumes.save_identity(id, retained::label(&volume)).await?;
             volumes.save_record(volume).await?;
-            volumes.keep(id, kept::aside(context, kept::DELETED), false).await?;
+            volumes.retain(id, retained::new_retention(context, retained::DELETED), false).await?;
         }
     }
     cluster.submit(Command::Volume(Box::new(report))).await.map(drop)
@@ -80,19 +80,20 @@ pub(super) async fn remove(context: &Context, volume: &VolumeRecord) -> Result<(
 
 #[cfg(test)]
 mod tests {
-    use fabric::model::Beginning;
+    use fabric::model::EpochOrigin;
 
     use super::*;
 
     #[test]
     fn a_copy_stays_until_the_primary_has_retained_the_content() {
         let [node, former, copy] = [1, 2, 3].map(|number| NodeId([number; 32]));
-        let (begins, from) = (Beginning::Epoch(1), Some(former));
-        let home = Some(VolumeHome { node, epoch: 2, begins, from, settled: false, lost: false, since_ms: 0 });
-        assert_eq!(decide(home, node, |_| true), Action::Retain);
-        assert_eq!(decide(home, former, |_| true), Action::Retain);
-        assert_eq!(decide(home, copy, |_| true), Action::Wait);
-        assert_eq!(decide(home, copy, |_| false), Action::Retain);
+        let (begins, from) = (EpochOrigin::Epoch(1), Some(former));
+        let primary =
+            Some(VolumePrimary { node, epoch: 2, origin: begins, from, settled: false, lost: false, since_ms: 0 });
+        assert_eq!(decide(primary, node, |_| true), Action::Retain);
+        assert_eq!(decide(primary, former, |_| true), Action::Retain);
+        assert_eq!(decide(primary, copy, |_| true), Action::Wait);
+        assert_eq!(decide(primary, copy, |_| false), Action::Retain);
         assert_eq!(decide(None, copy, |_| true), Action::Discard);
     }
 }

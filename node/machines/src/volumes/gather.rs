@@ -10,9 +10,9 @@ use std::time::Duration;
 use fabric::ids::NodeId;
 use fabric::model::{MachineRecord, RaftRole, VolumeRecord};
 use raft_store::state::{Purpose, State};
-use smartnode_member::owners::{Owner, owners};
+use smartnode_member::owners::{OwnerState, owners};
 
-use super::carry::carry;
+use super::volume_move::move_volume;
 use crate::context::Context;
 
 /// The first and the longest interval between two passes. It doubles while transfers fail.
@@ -25,8 +25,8 @@ fn next_move(
     machine: &MachineRecord,
     is_alive: impl Fn(NodeId) -> bool,
 ) -> Option<(VolumeRecord, NodeId)> {
-    let group = state.placed_with(machine);
-    let stored = || group.volumes().filter_map(|volume| Some((volume, volume.home?)));
+    let group = state.scheduling_group(machine);
+    let stored = || group.volumes().filter_map(|volume| Some((volume, volume.primary?)));
     let mut sizes = BTreeMap::<NodeId, u64>::new();
     for (volume, primary) in stored() {
         if !primary.settled || primary.lost || !is_alive(primary.node) || state.held_by(volume).is_some() {
@@ -53,13 +53,13 @@ pub(super) async fn run(context: &Arc<Context>) {
     let has_several = |machine: &MachineRecord| machine.spec.options.volumes.len() > 1;
     loop {
         tokio::time::sleep(interval).await;
-        let is_leader = cluster.ledger.status().part == RaftRole::Leader;
+        let is_leader = cluster.ledger.status().role == RaftRole::Leader;
         if !is_leader || !cluster.ledger.read(|state| state.unplaced().any(has_several)) {
             interval = INTERVAL;
             continue;
         }
         let nodes = owners(cluster);
-        let is_alive = |node| nodes.get(&node) == Some(&Owner::Alive);
+        let is_alive = |node| nodes.get(&node) == Some(&OwnerState::Alive);
         let moves: BTreeMap<_, _> = cluster.ledger.read(|state| {
             let waiting = state.unplaced().filter(|machine| has_several(machine));
             let moves = waiting.filter_map(|machine| next_move(state, machine, is_alive));
@@ -67,7 +67,7 @@ pub(super) async fn run(context: &Arc<Context>) {
         });
         let backoff = INTERVAL_MAX.min(2 * std::mem::replace(&mut interval, INTERVAL));
         for (volume, to) in moves.into_values() {
-            if let Err(refusal) = carry(context, &volume, to).await {
+            if let Err(refusal) = move_volume(context, &volume, to).await {
                 tracing::warn!(volume = %volume.name, reason = %refusal, "failed to move a volume to its placement group");
                 interval = backoff;
             }

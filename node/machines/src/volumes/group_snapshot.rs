@@ -4,15 +4,15 @@
 //! others hold the same instant. Without one, all are received again.
 
 use fabric::ids::VolumeId;
-use fabric::model::{Beginning, VolumeRecord};
+use fabric::model::{EpochOrigin, VolumeRecord};
 use fabric::rpc::Refusal;
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
-use smartnode_storage::space::to_spare;
-use smartnode_storage::volumes::on_no_node;
+use smartnode_storage::space::usable_bytes;
+use smartnode_storage::volumes::pseudo_node_id;
 
-use super::keeper::{PIPE_BYTES, pipe};
-use super::{home_here, sets};
+use super::controller::{PIPE_BYTES, pipe};
+use super::{local_primary, sets};
 use crate::context::Context;
 
 /// The epoch of a new snapshot.
@@ -20,8 +20,10 @@ const EPOCH: u64 = 1;
 
 /// Identifies the group of a snapshot that still needs its data, by the first member.
 pub fn pending_group(snapshot: &VolumeRecord) -> Option<VolumeId> {
-    let home = snapshot.home.filter(|home| home.epoch == EPOCH && !home.settled && !home.lost && !snapshot.deleted)?;
-    let is_new = home.begins == Beginning::Volume(snapshot.snapshot_of?);
+    let primary = snapshot
+        .primary
+        .filter(|primary| primary.epoch == EPOCH && !primary.settled && !primary.lost && !snapshot.deleted)?;
+    let is_new = primary.origin == EpochOrigin::Volume(snapshot.snapshot_of?);
     snapshot.options.snapshot_group.first().copied().filter(|_| is_new)
 }
 
@@ -31,27 +33,29 @@ pub async fn fill(context: &Context, group: VolumeId) -> Result<bool, Refusal> {
     let (mut pending, any_settled) = cluster.ledger.read(|state| {
         let pending = state.volumes_on(cluster.me).filter(|volume| pending_group(volume) == Some(group));
         let pending: Vec<VolumeRecord> = pending.cloned().collect();
-        let is_settled = |id: &VolumeId| state.volumes.get(id).and_then(|it| it.home).is_some_and(|home| home.settled);
+        let is_settled =
+            |id: &VolumeId| state.volumes.get(id).and_then(|it| it.primary).is_some_and(|primary| primary.settled);
         let any_settled = pending.first().is_some_and(|member| member.options.snapshot_group.iter().any(is_settled));
         (pending, any_settled)
     });
     if pending.is_empty() {
         return Ok(false);
     }
-    let held = volumes.held().await?;
-    let is_owned = |it: &VolumeRecord| held.get(&it.id).is_some_and(|held| held.epoch == EPOCH && held.stamp.is_none());
+    let stored = volumes.list_local().await?;
+    let is_owned =
+        |it: &VolumeRecord| stored.get(&it.id).is_some_and(|stored| stored.epoch == EPOCH && stored.stamp.is_none());
     if !any_settled && !pending.iter().any(is_owned) {
         capture(context, group, &pending).await?;
-    } else if let Some(missing) = pending.iter().find(|it| held.get(&it.id).is_none_or(|held| held.epoch == 0)) {
+    } else if let Some(missing) = pending.iter().find(|it| stored.get(&it.id).is_none_or(|stored| stored.epoch == 0)) {
         return Err(Refusal::new("volume", format!("the data of snapshot {} is missing", missing.name)));
     }
     for member in pending.iter().filter(|member| !is_owned(member)) {
-        volumes.own(member.id, EPOCH).await?;
+        volumes.promote_clone(member.id, EPOCH).await?;
     }
     // Clients wait for the first member, so it settles last.
     pending.sort_by_key(|member| member.id == group);
     for member in pending {
-        let settle = VolumeCommand::Settle { volume: member.id, epoch: EPOCH, copies: Vec::new() };
+        let settle = VolumeCommand::ReportCopies { volume: member.id, epoch: EPOCH, copies: Vec::new() };
         cluster.submit(Command::Volume(Box::new(settle))).await?;
     }
     Ok(true)
@@ -73,20 +77,20 @@ async fn capture(context: &Context, group: VolumeId, members: &[VolumeRecord]) -
     for member in members {
         let source = cluster.ledger.read(|state| {
             let source = state.volumes.get(&member.snapshot_of?)?;
-            Some((source.id, home_here(cluster, source).filter(|home| home.settled)?.epoch))
+            Some((source.id, local_primary(cluster, source).filter(|primary| primary.settled)?.epoch))
         });
         let unavailable = || Refusal::new("volume", format!("the source of {} is not ready on this node", member.name));
-        let (near, far) = tokio::io::duplex(PIPE_BYTES);
-        sources.push((source.ok_or_else(unavailable)?, pipe(near)));
+        let (tx, rx) = tokio::io::duplex(PIPE_BYTES);
+        sources.push((source.ok_or_else(unavailable)?, pipe(tx)));
         receivers.push(async move {
-            let _coming = hosting.copying.comes(member.id);
-            let mut claim = hosting.coming.claim();
-            let mut room = |needed| hosting.host.disk().map(|disk| claim.ask(needed, to_spare(disk)));
-            hosting.volumes.receive(member.id, pipe(far), &mut room).await
+            let _incoming = hosting.replication.mark_incoming(member.id);
+            let mut claim = hosting.incoming_bytes.claim();
+            let mut reserve = |needed| hosting.host.disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
+            hosting.volumes.receive(member.id, pipe(rx), &mut reserve).await
         });
     }
     let (sent, received) =
-        tokio::join!(sets::give(context, sources, on_no_node(group.0), &wanted), join_all(receivers));
+        tokio::join!(sets::export(context, sources, pseudo_node_id(group.0), &wanted), join_all(receivers));
     // A receiver's error is the cause of the sender's.
     for result in received {
         result?;

@@ -15,27 +15,27 @@ use fabric::{records, wire};
 use raft_store::limits::feature_level_of;
 use raft_store::state::{Purpose, State};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_member::address::says_unreached;
+use smartnode_member::address::reports_unreachable;
 use smartnode_member::cluster::Cluster;
+use smartnode_member::disk_space;
 use smartnode_member::owners::is_absent;
-use smartnode_member::room;
-use smartnode_member::schedule::inventory::image_room;
+use smartnode_member::schedule::inventory::image_fit;
 
-use super::following::{NODE_DOWN, patience_ms};
+use super::copy_lag::{NODE_DOWN, lag_tolerance_ms};
 
 /// Ask a voter which nodes are to have copies of a volume: a worker does not know the other nodes.
 pub const HOLDERS: Kind = 348;
 
 /// [`HOLDERS`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HoldersAskV1 {
+pub struct HoldersRequestV1 {
     /// The volume.
     pub volume: VolumeId,
 }
 
 /// [`HOLDERS`], from feature level 4 on.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct HoldersAskV2 {
+pub struct HoldersRequestV2 {
     /// The volume.
     pub volume: VolumeId,
     /// Nodes on which a copy of it, or of a volume that is used with it, does not keep up.
@@ -44,17 +44,17 @@ pub struct HoldersAskV2 {
 
 /// The answer to [`HOLDERS`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
-pub struct HoldersAnswerV1 {
+pub struct HoldersResponseV1 {
     /// Those nodes.
     pub nodes: Vec<NodeId>,
 }
 
-records!(HoldersAskV1 = (490, 1), HoldersAskV2 = (490, 2), HoldersAnswerV1 = (491, 1));
+records!(HoldersRequestV1 = (490, 1), HoldersRequestV2 = (490, 2), HoldersResponseV1 = (491, 1));
 
 /// From this feature level on all voters read [`HoldersAskV2`].
 const UNFIT_LEVEL: u32 = 4;
 /// Most volumes that are searched for those that are used together.
-const TOGETHER_MAX: usize = 256;
+const GROUP_MAX: usize = 256;
 
 /// The value of a copy on a node, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,13 +80,13 @@ pub struct CopyCandidate {
     pub suitability: Suitability,
     /// It can take no new copy, and no machine can continue there: its disk is nearly full, no node can connect to it,
     /// or its version is older than the cluster's feature level.
-    pub full: bool,
+    pub unusable: bool,
     /// A copy does not keep up there.
     pub unfit: bool,
     /// Its disk may have no room for the images of the machines that use the volume.
-    pub cramped: bool,
+    pub low_on_space: bool,
     /// The volume was there before it moved to its present home: little has to be sent.
-    pub left: bool,
+    pub was_primary: bool,
 }
 
 /// Chooses nodes for the copies of the first of these volumes, which are used together. Nodes that already have most of
@@ -96,37 +96,50 @@ pub struct CopyCandidate {
 /// group of volumes has its own order of nodes, so that copies spread evenly.
 ///
 /// Suitability outranks existing copies, so a copy that no failover could use moves to an eligible node.
-pub fn choose(together: &[VolumeRecord], mut places: Vec<CopyCandidate>) -> Vec<NodeId> {
-    let Some((volume, home)) = together.first().and_then(|volume| Some((volume, volume.home?))) else {
+pub fn choose(volumes: &[VolumeRecord], mut candidates: Vec<CopyCandidate>) -> Vec<NodeId> {
+    let Some((volume, primary)) = volumes.first().and_then(|volume| Some((volume, volume.primary?))) else {
         return Vec::new();
     };
-    let group = together.iter().map(|volume| volume.id).min().unwrap_or(volume.id);
-    let copied = |place: &CopyCandidate| -> u64 {
-        let there = together.iter().filter(|volume| volume.copies.iter().any(|copy| copy.node == place.id));
-        there.map(|volume| volume.size_bytes).sum()
+    let group = volumes.iter().map(|volume| volume.id).min().unwrap_or(volume.id);
+    let copied_bytes = |candidate: &CopyCandidate| -> u64 {
+        let present = volumes.iter().filter(|volume| volume.copies.iter().any(|copy| copy.node == candidate.id));
+        present.map(|volume| volume.size_bytes).sum()
     };
-    let is_poor = |place: &CopyCandidate| place.full || place.unfit || place.suitability == Suitability::Forbidden;
-    let mut zones: Vec<String> =
-        places.iter().filter(|place| place.id == home.node).map(|place| place.zone.clone()).collect();
-    places.retain(|place| place.id != home.node && (copied(place) > 0 || !is_poor(place)));
+    let is_poor = |candidate: &CopyCandidate| {
+        candidate.unusable || candidate.unfit || candidate.suitability == Suitability::Forbidden
+    };
+    let mut zones: Vec<String> = candidates
+        .iter()
+        .filter(|candidate| candidate.id == primary.node)
+        .map(|candidate| candidate.zone.clone())
+        .collect();
+    candidates.retain(|candidate| candidate.id != primary.node && (copied_bytes(candidate) > 0 || !is_poor(candidate)));
     let mut chosen = Vec::new();
     while chosen.len() < volume.copies_wanted as usize {
-        let rank = |place: &CopyCandidate| {
-            let near = zones.iter().filter(|zone| **zone == place.zone).count();
-            let order = *blake3::Hasher::new().update(&group.0).update(&place.id.0).finalize().as_bytes();
-            (is_poor(place), place.suitability, Reverse(copied(place)), place.cramped, near, !place.left, order)
+        let rank = |candidate: &CopyCandidate| {
+            let in_zone = zones.iter().filter(|zone| **zone == candidate.zone).count();
+            let order = *blake3::Hasher::new().update(&group.0).update(&candidate.id.0).finalize().as_bytes();
+            (
+                is_poor(candidate),
+                candidate.suitability,
+                Reverse(copied_bytes(candidate)),
+                candidate.low_on_space,
+                in_zone,
+                !candidate.was_primary,
+                order,
+            )
         };
-        let best = places.iter().enumerate().min_by_key(|(_, place)| rank(place)).map(|(at, _)| at);
-        let Some(place) = best.map(|at| places.swap_remove(at)) else { break };
-        zones.push(place.zone);
-        chosen.push(place.id);
+        let best = candidates.iter().enumerate().min_by_key(|(_, candidate)| rank(candidate)).map(|(at, _)| at);
+        let Some(candidate) = best.map(|at| candidates.swap_remove(at)) else { break };
+        zones.push(candidate.zone);
+        chosen.push(candidate.id);
     }
     chosen
 }
 
 /// The nodes that take part in a round: those that are to have copies. While one of them has none yet, other nodes
 /// whose copies keep up take part, too.
-pub(crate) fn taking_part(volume: &VolumeRecord, chosen: &[NodeId], unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
+pub(crate) fn sync_targets(volume: &VolumeRecord, chosen: &[NodeId], unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let has_copy = |node: &NodeId| volume.copies.iter().any(|copy| copy.node == *node);
     let are_complete = chosen.iter().all(has_copy);
     let others = volume.copies.iter().map(|copy| copy.node);
@@ -136,19 +149,19 @@ pub(crate) fn taking_part(volume: &VolumeRecord, chosen: &[NodeId], unfit: &BTre
 
 /// A volume, followed by the volumes with copies that machines use together with it, directly or through others. What no
 /// node keeps, such as an export of an NFS server, does not join volumes: machines can share it from different nodes.
-pub fn together(state: &State, volume: &VolumeRecord) -> Vec<VolumeRecord> {
-    let mut found = vec![volume];
+pub fn volume_group(state: &State, volume: &VolumeRecord) -> Vec<VolumeRecord> {
+    let mut group = vec![volume];
     let mut at = 0;
-    while let Some(next) = found.get(at).copied().filter(|_| found.len() < TOGETHER_MAX) {
+    while let Some(next) = group.get(at).copied().filter(|_| group.len() < GROUP_MAX) {
         let mounts = state.users_of(next).into_iter().flat_map(|user| state.mounts_of(user));
         for other in mounts.map(|(_, other)| other).chain(state.former_peers(next)) {
-            if other.options.outside.is_none() && !found.iter().any(|known| known.id == other.id) {
-                found.push(other);
+            if other.options.outside.is_none() && !group.iter().any(|member| member.id == other.id) {
+                group.push(other);
             }
         }
         at += 1;
     }
-    let others = found[1..].iter().filter(|other| other.copies_wanted > 0);
+    let others = group[1..].iter().filter(|other| other.copies_wanted > 0);
     std::iter::once(volume).chain(others.copied()).cloned().collect()
 }
 
@@ -156,31 +169,31 @@ pub fn together(state: &State, volume: &VolumeRecord) -> Vec<VolumeRecord> {
 ///
 /// # Errors
 /// On a worker or spare when no voter answers.
-pub async fn of(cluster: &Cluster, volume: &VolumeRecord, unfit: BTreeSet<NodeId>) -> Result<Vec<NodeId>, Refusal> {
+pub async fn select(cluster: &Cluster, volume: &VolumeRecord, unfit: BTreeSet<NodeId>) -> Result<Vec<NodeId>, Refusal> {
     if volume.copies_wanted == 0 {
         return Ok(Vec::new());
     }
     // A spare's replica may lack recent cordons and dedications.
-    if cluster.role == Role::Worker || cluster.ledger.status().part == RaftRole::Spare {
-        let question = match cluster.ledger.read(|state| state.settings.feature_level >= UNFIT_LEVEL) {
-            true => wire::encode(&HoldersAskV2 { volume: volume.id, unfit: unfit.into_iter().collect() }),
-            false => wire::encode(&HoldersAskV1 { volume: volume.id }),
+    if cluster.role == Role::Worker || cluster.ledger.status().role == RaftRole::Spare {
+        let request = match cluster.ledger.read(|state| state.settings.feature_level >= UNFIT_LEVEL) {
+            true => wire::encode(&HoldersRequestV2 { volume: volume.id, unfit: unfit.into_iter().collect() }),
+            false => wire::encode(&HoldersRequestV1 { volume: volume.id }),
         };
-        return Ok(cluster.ask_voters::<HoldersAnswerV1>(HOLDERS, question).await?.nodes);
+        return Ok(cluster.call_voters::<HoldersResponseV1>(HOLDERS, request).await?.nodes);
     }
     Ok(choose_locally(cluster, volume, &unfit))
 }
 
 /// Like [`of`], but always decides from this node's ledger replica.
 pub fn choose_locally(cluster: &Cluster, volume: &VolumeRecord, unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
-    let together = cluster.ledger.read(|state| together(state, volume));
-    choose(&together, places(cluster, &together, unfit))
+    let volumes = cluster.ledger.read(|state| volume_group(state, volume));
+    choose(&volumes, candidates(cluster, &volumes, unfit))
 }
 
 /// Whether a copy should move now, rather than at the next interval, which may be a day away.
 pub(super) fn has_ineligible_copy(state: &State, volume: &VolumeRecord) -> bool {
-    let mut known = volume.copies.iter().filter(|copy| state.nodes.contains_key(&copy.node));
-    known.any(|copy| state.eligibility(copy.node, &volume.tenant, Purpose::Failover).is_err())
+    let mut on_members = volume.copies.iter().filter(|copy| state.nodes.contains_key(&copy.node));
+    on_members.any(|copy| state.eligibility(copy.node, &volume.tenant, Purpose::Failover).is_err())
 }
 
 /// Milliseconds since a node became suspect or down; `None` while it is alive.
@@ -201,35 +214,35 @@ pub(super) fn check_up(cluster: &Cluster, node: NodeId) -> Result<(), Refusal> {
 }
 
 /// Whether an unreachable node keeps its copies, since catching up is far cheaper than a full transfer.
-fn keeps_copies(together: &[VolumeRecord], node: NodeId, downtime_ms: u64, is_announced: bool) -> bool {
-    let has_copy = together.iter().flat_map(|volume| &volume.copies).any(|copy| copy.node == node);
-    has_copy && (is_announced || together.iter().all(|volume| downtime_ms < patience_ms(volume.every_ms)))
+fn keeps_copies(volumes: &[VolumeRecord], node: NodeId, downtime_ms: u64, is_announced: bool) -> bool {
+    let has_copy = volumes.iter().flat_map(|volume| &volume.copies).any(|copy| copy.node == node);
+    has_copy && (is_announced || volumes.iter().all(|volume| downtime_ms < lag_tolerance_ms(volume.interval_ms)))
 }
 
 /// The candidates: nodes that run machines, are not draining, and are alive or only briefly absent. Workers are
 /// excluded, since they do not see volumes of other nodes.
-fn places(cluster: &Cluster, together: &[VolumeRecord], unfit: &BTreeSet<NodeId>) -> Vec<CopyCandidate> {
-    let Some(first) = together.iter().min_by_key(|volume| volume.id) else { return Vec::new() };
-    let (gossiped, supplements) = (cluster.gossiped(), cluster.gossip.supplements());
+fn candidates(cluster: &Cluster, volumes: &[VolumeRecord], unfit: &BTreeSet<NodeId>) -> Vec<CopyCandidate> {
+    let Some(first) = volumes.iter().min_by_key(|volume| volume.id) else { return Vec::new() };
+    let (gossiped, supplements) = (cluster.gossip_states(), cluster.gossip.supplements());
     let now_ms = cluster.ledger.time().as_millis() as u64;
     let nodes: Vec<NodeId> = cluster.ledger.read(|state| state.nodes.keys().copied().collect());
     let down: BTreeMap<NodeId, u64> =
         nodes.into_iter().filter_map(|node| Some((node, downtime_ms(cluster, node)?))).collect();
     cluster.ledger.read(|state| {
         let needed = state.settings.feature_level;
-        let users: Vec<&MachineRecord> = together.iter().flat_map(|volume| state.users_of(volume)).collect();
-        let left: BTreeSet<&str> =
+        let users: Vec<&MachineRecord> = volumes.iter().flat_map(|volume| state.users_of(volume)).collect();
+        let former: BTreeSet<&str> =
             users.iter().filter_map(|user| Some(user.spec.options.history.moves.last()?.from.as_str())).collect();
-        let able = state.nodes.values().filter(|node| {
-            let is_there =
-                down.get(&node.id).is_none_or(|ms| keeps_copies(together, node.id, *ms, is_absent(node, now_ms)));
-            is_there && node.role == Role::Voter && node.capacity.memory_bytes > 0 && !node.draining
+        let eligible = state.nodes.values().filter(|node| {
+            let is_available =
+                down.get(&node.id).is_none_or(|ms| keeps_copies(volumes, node.id, *ms, is_absent(node, now_ms)));
+            is_available && node.role == Role::Voter && node.capacity.memory_bytes > 0 && !node.draining
         });
         let check = state.failover_check(first);
         let suitability = |node| {
             let allows = |purpose| state.eligibility(node, &first.tenant, purpose).is_ok();
             let lacks_hypervisor = supplements.host(node).is_some_and(|host| {
-                users.iter().any(|user| user.spec.options.lacks(host.hypervisor.as_ref()).is_some())
+                users.iter().any(|user| user.spec.options.unmet_requirement(host.hypervisor.as_ref()).is_some())
             });
             match check(node) {
                 Ok(()) if !lacks_hypervisor => Suitability::Failover,
@@ -238,57 +251,59 @@ fn places(cluster: &Cluster, together: &[VolumeRecord], unfit: &BTreeSet<NodeId>
                 _ => Suitability::Forbidden,
             }
         };
-        let place = able.map(|node| CopyCandidate {
+        let candidate = eligible.map(|node| CopyCandidate {
             id: node.id,
             zone: node.zone.clone(),
             suitability: suitability(node.id),
-            full: gossiped.get(&node.id).is_some_and(|said| {
-                let level = feature_level_of(&said.version);
-                room::says_full(said) || says_unreached(said) || level.is_some_and(|level| level < needed)
+            unusable: gossiped.get(&node.id).is_some_and(|reported| {
+                let level = feature_level_of(&reported.version);
+                disk_space::reports_full(reported)
+                    || reports_unreachable(reported)
+                    || level.is_some_and(|level| level < needed)
             }),
             unfit: unfit.contains(&node.id),
-            cramped: gossiped
+            low_on_space: gossiped
                 .get(&node.id)
-                .is_some_and(|said| users.iter().any(|user| image_room(state, said, user).is_scarce())),
-            left: left.contains(node.name.as_str()),
+                .is_some_and(|reported| users.iter().any(|user| image_fit(state, reported, user).is_scarce())),
+            was_primary: former.contains(node.name.as_str()),
         });
-        place.collect()
+        candidate.collect()
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use fabric::model::{Beginning, Outside, VolumeCopy, VolumeHome, VolumeOptions};
+    use fabric::model::{EpochOrigin, ExternalSource, VolumeCopy, VolumeOptions, VolumePrimary};
     use raft_store::snapshot::{CaKeys, from_records, to_records};
     use smartnode_member::fixtures;
 
     use super::*;
 
-    fn place(number: u8, zone: &str) -> CopyCandidate {
+    fn candidate(number: u8, zone: &str) -> CopyCandidate {
         CopyCandidate {
             id: NodeId([number; 32]),
             zone: zone.to_owned(),
             suitability: Suitability::Failover,
-            full: false,
+            unusable: false,
             unfit: false,
-            cramped: false,
-            left: false,
+            low_on_space: false,
+            was_primary: false,
         }
     }
 
     fn volume(copies_wanted: u32, copies: &[u8]) -> VolumeRecord {
         let node = NodeId([1; 32]);
-        let (begins, from) = (Beginning::Empty, None);
-        let home = VolumeHome { node, epoch: 1, begins, from, settled: true, lost: false, since_ms: 0 };
+        let (begins, from) = (EpochOrigin::Empty, None);
+        let primary = VolumePrimary { node, epoch: 1, origin: begins, from, settled: true, lost: false, since_ms: 0 };
         VolumeRecord {
             id: VolumeId([1; 16]),
             tenant: "default".parse().unwrap(),
             name: "data".parse().unwrap(),
             size_bytes: 1 << 30,
             copies_wanted,
-            every_ms: 10_000,
+            interval_ms: 10_000,
             snapshot_of: None,
-            home: Some(home),
+            primary: Some(primary),
             copies: copies.iter().map(|n| VolumeCopy { node: NodeId([*n; 32]), epoch: 1 }).collect(),
             backup: None,
             deleted: false,
@@ -299,43 +314,45 @@ mod tests {
     }
 
     #[test]
-    fn copies_go_where_little_is_lost_together_and_stay_there() {
-        let choose = |volume: VolumeRecord, places| super::choose(&[volume], places);
-        let nodes = vec![place(1, "a"), place(2, "a"), place(3, "a"), place(4, "b"), place(5, "c")];
+    fn copies_spread_over_zones_and_stay_in_place() {
+        let choose = |volume: VolumeRecord, candidates| super::choose(&[volume], candidates);
+        let nodes = vec![candidate(1, "a"), candidate(2, "a"), candidate(3, "a"), candidate(4, "b"), candidate(5, "c")];
         let chosen = choose(volume(2, &[]), nodes.clone());
         assert_eq!(chosen.iter().copied().collect::<BTreeSet<_>>(), [NodeId([4; 32]), NodeId([5; 32])].into());
         assert_eq!(choose(volume(1, &[2]), nodes.clone()), [NodeId([2; 32])]);
         assert_eq!(choose(volume(4, &[]), nodes.clone()).len(), 4);
         for last in 2..=5 {
-            let left = |place: CopyCandidate| CopyCandidate { left: place.id == NodeId([last; 32]), ..place };
-            let chosen = choose(volume(1, &[]), nodes.iter().cloned().map(left).collect());
+            let mark_former =
+                |node: CopyCandidate| CopyCandidate { was_primary: node.id == NodeId([last; 32]), ..node };
+            let chosen = choose(volume(1, &[]), nodes.iter().cloned().map(mark_former).collect());
             assert_eq!(chosen == [NodeId([last; 32])], last > 3, "unless that is in its home's zone");
         }
-        let small = |place: CopyCandidate| CopyCandidate { cramped: place.id == NodeId([4; 32]), ..place };
-        let roomy: Vec<CopyCandidate> = nodes.iter().cloned().map(small).collect();
-        assert_eq!(choose(volume(1, &[]), roomy.clone()), [NodeId([5; 32])], "its machine could not start there");
-        assert_eq!(choose(volume(1, &[4]), roomy), [NodeId([4; 32])], "a copy is a copy");
-        let full = nodes.into_iter().map(|place| CopyCandidate { full: true, ..place }).collect();
-        assert_eq!(choose(volume(2, &[3]), full), [NodeId([3; 32])], "one that is there already");
+        let small = |node: CopyCandidate| CopyCandidate { low_on_space: node.id == NodeId([4; 32]), ..node };
+        let one_small: Vec<CopyCandidate> = nodes.iter().cloned().map(small).collect();
+        assert_eq!(choose(volume(1, &[]), one_small.clone()), [NodeId([5; 32])], "its machine could not start there");
+        assert_eq!(choose(volume(1, &[4]), one_small), [NodeId([4; 32])], "a copy is a copy");
+        let unusable = nodes.into_iter().map(|node| CopyCandidate { unusable: true, ..node }).collect();
+        assert_eq!(choose(volume(2, &[3]), unusable), [NodeId([3; 32])], "one that is there already");
     }
 
     #[test]
-    fn a_copy_leaves_a_node_on_which_it_does_not_follow_once_another_one_is_complete() {
+    fn lagging_copy_is_dropped_once_its_replacement_is_complete() {
         let [bad, good] = [2, 3].map(|number| NodeId([number; 32]));
-        for (full, unfit) in [(true, false), (false, true)] {
-            let nodes = vec![place(1, "a"), CopyCandidate { full, unfit, ..place(2, "b") }, place(3, "a")];
+        for (unusable, unfit) in [(true, false), (false, true)] {
+            let nodes =
+                vec![candidate(1, "a"), CopyCandidate { unusable, unfit, ..candidate(2, "b") }, candidate(3, "a")];
             assert_eq!(choose(&[volume(1, &[2])], nodes.clone()), [good]);
             assert_eq!(choose(&[volume(1, &[2])], nodes[..2].to_vec()), [bad], "nobody else can have it");
         }
-        assert_eq!(taking_part(&volume(1, &[2]), &[good], &BTreeSet::new()), [good, bad], "it follows until then");
-        assert_eq!(taking_part(&volume(1, &[2]), &[good], &[bad].into()), [good]);
-        assert_eq!(taking_part(&volume(1, &[2, 3]), &[good], &BTreeSet::new()), [good]);
+        assert_eq!(sync_targets(&volume(1, &[2]), &[good], &BTreeSet::new()), [good, bad], "it follows until then");
+        assert_eq!(sync_targets(&volume(1, &[2]), &[good], &[bad].into()), [good]);
+        assert_eq!(sync_targets(&volume(1, &[2, 3]), &[good], &BTreeSet::new()), [good]);
     }
 
     #[test]
     fn unusable_copies_move_to_an_eligible_node_if_there_is_one() {
         for suitability in [Suitability::Restricted, Suitability::Fallback, Suitability::Forbidden] {
-            let nodes = [place(1, "a"), CopyCandidate { suitability, ..place(2, "b") }, place(3, "a")];
+            let nodes = [candidate(1, "a"), CopyCandidate { suitability, ..candidate(2, "b") }, candidate(3, "a")];
             assert_eq!(choose(&[volume(1, &[2])], nodes.to_vec()), [nodes[2].id]);
             assert_eq!(choose(&[volume(1, &[2])], nodes[..2].to_vec()), [nodes[1].id]);
             let new = choose(&[volume(1, &[])], nodes[..2].to_vec());
@@ -351,15 +368,15 @@ mod tests {
     }
 
     #[test]
-    fn copies_of_volumes_that_are_used_together_come_together() {
-        let nodes = || (1..=6).map(|number| place(number, "a")).collect::<Vec<_>>();
+    fn volumes_used_together_share_copy_nodes() {
+        let nodes = || (1..=6).map(|number| candidate(number, "a")).collect::<Vec<_>>();
         let with_id = |id: u8, volume: VolumeRecord| VolumeRecord { id: VolumeId([id; 16]), ..volume };
         let apart = [with_id(1, volume(1, &[2])), with_id(2, volume(1, &[3])), with_id(3, volume(2, &[3, 4]))];
         let chosen: Vec<Vec<NodeId>> = (0..3)
             .map(|first| {
-                let mut together = apart.clone();
-                together.swap(0, first);
-                choose(&together, nodes())
+                let mut volumes = apart.clone();
+                volumes.swap(0, first);
+                choose(&volumes, nodes())
             })
             .collect();
         assert_eq!(chosen[0], [NodeId([3; 32])], "where most of them is");
@@ -371,11 +388,11 @@ mod tests {
         assert_eq!(choose(&new, nodes()), choose(&other, nodes()));
     }
     #[test]
-    fn what_no_node_keeps_does_not_join_the_copies_of_volumes() {
+    fn external_volumes_do_not_link_volume_groups() {
         let mut state = State::default();
         for name in ["a", "b", "c", "films"] {
-            let outside = (name == "films").then(|| Outside::Nfs("nas:/films".into()));
-            let options = VolumeOptions { outside, ..VolumeOptions::default() };
+            let external = (name == "films").then(|| ExternalSource::Nfs("nas:/films".into()));
+            let options = VolumeOptions { outside: external, ..VolumeOptions::default() };
             let volume = VolumeRecord { copies_wanted: 1, options, ..fixtures::volume(name, None) };
             state.volumes.insert(volume.id, volume);
         }
@@ -386,10 +403,10 @@ mod tests {
         }
         // Reading the records makes the index of who uses what.
         let state = from_records(to_records(&state, CaKeys::With)).unwrap();
-        let with = |name: &str| -> Vec<String> {
+        let group_of = |name: &str| -> Vec<String> {
             let volume = &state.volumes[&fixtures::volume(name, None).id];
-            together(&state, volume).into_iter().map(|volume| volume.name.to_string()).collect()
+            volume_group(&state, volume).into_iter().map(|volume| volume.name.to_string()).collect()
         };
-        assert_eq!((with("a"), with("b")), (vec!["a".to_owned()], vec!["b".to_owned(), "c".to_owned()]));
+        assert_eq!((group_of("a"), group_of("b")), (vec!["a".to_owned()], vec!["b".to_owned(), "c".to_owned()]));
     }
 }

@@ -21,38 +21,38 @@
 
 use std::sync::Arc;
 
-use fabric::model::{Beginning, MachineRecord, VolumeHome, VolumeMount, VolumeRecord};
-use fabric::seams::draw;
+use fabric::model::{EpochOrigin, MachineRecord, VolumeMount, VolumePrimary, VolumeRecord};
+use fabric::seams::random_bytes;
 use raft_store::state::State;
 use smartnode_member::cluster::Cluster;
 use smartnode_storage::volumes::Stamp;
 
 use crate::context::Context;
 
-mod ailing;
-pub mod astray;
 pub mod backup;
-pub mod carry;
+pub mod controller;
 pub mod copier;
-pub mod copying;
+pub mod copy_lag;
 pub mod damage;
+pub mod degraded;
 mod deletion;
-pub mod following;
+pub mod evacuation;
+pub mod external;
+mod fs_errors;
 mod gather;
 mod group_snapshot;
 pub mod holders;
-pub mod keeper;
-pub mod kept;
-pub mod leaving;
-pub mod near;
-pub mod outside;
-pub mod ready;
-pub mod seen;
+pub mod locality;
+pub mod machine_move;
+pub mod prepare;
+pub mod replication;
+pub mod retained;
 pub mod serve;
 pub mod sets;
 pub mod sizes;
-pub mod travel;
-pub mod wanting;
+pub mod status;
+pub mod stranded;
+pub mod volume_move;
 
 /// Takes care of this node's volumes until the node stops.
 pub async fn run(context: Arc<Context>) {
@@ -60,11 +60,11 @@ pub async fn run(context: Arc<Context>) {
         tokio::join!(
             damage::run(&context),
             copier::run(context.clone()),
-            keeper::run(context.clone()),
+            controller::run(context.clone()),
             backup::run(&context),
-            astray::run(&context),
+            stranded::run(&context),
             gather::run(&context),
-            leaving::run(&context)
+            evacuation::run(&context)
         )
     };
     tokio::select! {
@@ -75,7 +75,7 @@ pub async fn run(context: Arc<Context>) {
 }
 
 /// The volumes that a machine names, each with its mount.
-pub fn used(cluster: &Cluster, record: &MachineRecord) -> Vec<(VolumeMount, VolumeRecord)> {
+pub fn used_by(cluster: &Cluster, record: &MachineRecord) -> Vec<(VolumeMount, VolumeRecord)> {
     if record.spec.options.volumes.is_empty() {
         return Vec::new();
     }
@@ -83,28 +83,28 @@ pub fn used(cluster: &Cluster, record: &MachineRecord) -> Vec<(VolumeMount, Volu
 }
 
 /// The volumes that a machine uses, and those of the machines that get a node together with it.
-pub fn used_together(cluster: &Cluster, record: &MachineRecord) -> Vec<VolumeRecord> {
-    cluster.ledger.read(|state| state.placed_with(record).volumes().cloned().collect())
+pub fn group_volumes(cluster: &Cluster, record: &MachineRecord) -> Vec<VolumeRecord> {
+    cluster.ledger.read(|state| state.scheduling_group(record).volumes().cloned().collect())
 }
 
 /// Why a machine does not start yet: one of its volumes is being filled from another volume.
-pub fn filling(state: &State, record: &MachineRecord) -> Option<String> {
+pub fn filling_reason(state: &State, record: &MachineRecord) -> Option<String> {
     let owner = record.placement?.node;
     state.mounts_of(record).find_map(|(_, volume)| {
-        let home = volume.home.filter(|home| !home.settled && home.node == owner)?;
-        let Beginning::Volume(source) = home.begins else { return None };
+        let primary = volume.primary.filter(|primary| !primary.settled && primary.node == owner)?;
+        let EpochOrigin::Volume(source) = primary.origin else { return None };
         let source = state.volumes.get(&source).map_or_else(|| source.short(), |source| source.name.to_string());
         Some(format!("its volume {} is being given the content of {source}, and it starts after that", volume.name))
     })
 }
 
 /// The volume's home if that is this node.
-fn home_here(cluster: &Cluster, volume: &VolumeRecord) -> Option<VolumeHome> {
-    volume.home.filter(|home| home.node == cluster.me && !volume.deleted)
+fn local_primary(cluster: &Cluster, volume: &VolumeRecord) -> Option<VolumePrimary> {
+    volume.primary.filter(|primary| primary.node == cluster.me && !volume.deleted)
 }
 
 /// A stamp of the present time, in an epoch.
-fn moment(context: &Context, epoch: u64) -> Stamp {
-    let nonce = u64::from_le_bytes(draw(&*context.seams.entropy));
+fn new_stamp(context: &Context, epoch: u64) -> Stamp {
+    let nonce = u64::from_le_bytes(random_bytes(&*context.seams.entropy));
     Stamp { epoch, at_ms: context.cluster.ledger.stamp_ms(), nonce }
 }

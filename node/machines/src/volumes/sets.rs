@@ -12,10 +12,10 @@ use fabric::model::VolumeRecord;
 use fabric::rpc::Refusal;
 use raft_store::state::State;
 use smartnode_storage::images::Pipe;
-use smartnode_storage::volumes::{Round, SET_VOLUMES_MAX, SetMember, SetRound, Stamp, VolumeError};
+use smartnode_storage::volumes::{SET_VOLUMES_MAX, SetMember, SetSync, Stamp, SyncResult, VolumeError};
 
-use super::copier::CALM;
-use super::moment;
+use super::copier::RUN_TO_PAUSE_RATIO;
+use super::new_stamp;
 use crate::context::Context;
 
 /// From this feature level on, all nodes support the two-phase commit.
@@ -23,7 +23,7 @@ const ATOMIC_LEVEL: u32 = 5;
 
 /// The volumes of the placement group that uses a volume, including that one, ordered by id. Host folders, NFS exports
 /// and read-only volumes that several groups share belong to no group.
-pub fn of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a VolumeRecord> {
+pub fn members_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a VolumeRecord> {
     let group = state.users_of(volume).first().map(|user| state.group(user)).unwrap_or_default();
     let machines: BTreeSet<MachineId> = group.iter().map(|machine| machine.id).collect();
     let mounts = group.into_iter().flat_map(|machine| state.mounts_of(machine));
@@ -37,22 +37,22 @@ pub fn of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a VolumeRecor
 /// The members of a volume's set whose primary is `node`; empty if the volume is not among them. A group with more than
 /// [`SET_VOLUMES_MAX`] volumes has several sets.
 pub(super) fn on_node(state: &State, id: VolumeId, node: NodeId) -> Vec<&VolumeRecord> {
-    let mut members = state.with_former_peers(id, |volume| of(state, volume));
-    members.retain(|member| !member.deleted && member.home.is_some_and(|home| home.node == node));
+    let mut members = state.with_former_peers(id, |volume| members_of(state, volume));
+    members.retain(|member| !member.deleted && member.primary.is_some_and(|home| home.node == node));
     let set = members.chunks(SET_VOLUMES_MAX).find(|set| set.iter().any(|member| member.id == id));
     set.unwrap_or_default().to_vec()
 }
 
 /// The nodes on which the local ledger replica lists a copy of a volume.
-pub(super) fn recorded(context: &Context, id: VolumeId) -> BTreeSet<NodeId> {
+pub(super) fn recorded_copies(context: &Context, id: VolumeId) -> BTreeSet<NodeId> {
     context.cluster.ledger.read(|state| {
         state.volumes.get(&id).into_iter().flat_map(|volume| &volume.copies).map(|copy| copy.node).collect()
     })
 }
 
 /// The nodes on which the ledger lists a copy of a volume, or may be about to.
-pub(super) fn listed(context: &Context, id: VolumeId) -> BTreeSet<NodeId> {
-    &context.hosting.copying.proposed(id) | &recorded(context, id)
+pub(super) fn listed_copies(context: &Context, id: VolumeId) -> BTreeSet<NodeId> {
+    &context.hosting.replication.proposed(id) | &recorded_copies(context, id)
 }
 
 /// A volume and the copies that a round updates.
@@ -64,8 +64,12 @@ pub(super) struct Member {
 }
 
 /// Stamps the members with the same time.
-fn stamped(context: &Context, members: &[Member], required: &dyn Fn(VolumeId) -> Vec<NodeId>) -> (u64, Vec<SetMember>) {
-    let now = moment(context, 0);
+fn stamp_members(
+    context: &Context,
+    members: &[Member],
+    required: &dyn Fn(VolumeId) -> Vec<NodeId>,
+) -> (u64, Vec<SetMember>) {
+    let now = new_stamp(context, 0);
     let stamp = |member: &Member| SetMember {
         volume: member.volume,
         stamp: Stamp { epoch: member.epoch, ..now },
@@ -76,22 +80,23 @@ fn stamped(context: &Context, members: &[Member], required: &dyn Fn(VolumeId) ->
 }
 
 /// Runs one round with copies on other nodes. Returns the time of its checkpoint, and a result for each member.
-pub(super) async fn round(
+pub(super) async fn sync(
     context: &Context,
     members: &[Member],
     pass_time: Option<Duration>,
     is_current: &(dyn Fn() -> bool + Sync),
-) -> Result<(u64, Vec<Round>), VolumeError> {
-    let (at_ms, members) = stamped(context, members, &|volume| listed(context, volume).into_iter().collect());
+) -> Result<(u64, Vec<SyncResult>), VolumeError> {
+    let (at_ms, members) =
+        stamp_members(context, members, &|volume| listed_copies(context, volume).into_iter().collect());
     let is_newly_listed = |member: &SetMember| {
-        listed(context, member.volume)
+        listed_copies(context, member.volume)
             .iter()
             .any(|node| member.copies.contains(node) && !member.required.contains(node))
     };
     let is_current = || is_current() && !members.iter().any(is_newly_listed);
     let atomic = context.cluster.ledger.read(|state| state.settings.feature_level >= ATOMIC_LEVEL);
-    let set = SetRound { members: members.clone(), atomic, pass_time, is_current: &is_current };
-    Ok((at_ms, context.hosting.volumes.round_set(&set).await?))
+    let set = SetSync { members: members.clone(), atomic, pass_time, is_current: &is_current };
+    Ok((at_ms, context.hosting.volumes.sync_set(&set).await?))
 }
 
 /// Sends volumes, each given with its epoch, to receivers on this node, all as of one instant. Returns that instant in
@@ -100,7 +105,7 @@ pub(super) async fn round(
 /// # Errors
 /// When a volume cannot be read, a receiver fails, or the result is no longer `wanted`. Some receivers may have committed
 /// by then.
-pub async fn give(
+pub async fn export(
     context: &Context,
     sources: Vec<((VolumeId, u64), Pipe)>,
     copy: NodeId,
@@ -128,21 +133,21 @@ async fn send_locally(
     wanted: &(dyn Fn() -> bool + Sync),
 ) -> Result<u64, Refusal> {
     while wanted() {
-        let (at_ms, members) = stamped(context, members, &|_| vec![copy]);
-        let set = SetRound { members, atomic: false, pass_time: None, is_current: &|| true };
-        let rounds = context.hosting.volumes.round_set(&set).await?;
-        if rounds.iter().all(|round| round.copies.contains(&copy)) {
+        let (at_ms, members) = stamp_members(context, members, &|_| vec![copy]);
+        let set = SetSync { members, atomic: false, pass_time: None, is_current: &|| true };
+        let syncs = context.hosting.volumes.sync_set(&set).await?;
+        if syncs.iter().all(|round| round.copies.contains(&copy)) {
             return Ok(at_ms);
         }
-        if !rounds.iter().all(|round| round.behind.contains_key(&copy)) {
+        if !syncs.iter().all(|round| round.lagging.contains_key(&copy)) {
             return Err(Refusal::new("volume", "the copy was interrupted"));
         }
-        tokio::time::sleep(pause(&rounds) * CALM).await;
+        tokio::time::sleep(max_pause(&syncs) * RUN_TO_PAUSE_RATIO).await;
     }
     Err(Refusal::new("cancelled", "the copy was cancelled"))
 }
 
 /// How long a round has paused the writers of its set.
-pub(super) fn pause(rounds: &[Round]) -> std::time::Duration {
-    rounds.iter().map(|round| round.pause).max().unwrap_or_default()
+pub(super) fn max_pause(syncs: &[SyncResult]) -> std::time::Duration {
+    syncs.iter().map(|round| round.pause).max().unwrap_or_default()
 }

@@ -10,32 +10,32 @@ use fabric::model::Name;
 
 /// Whether a node's disk has space for an image.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum ImageRoom {
+pub enum ImageFit {
     /// The image is there or fits, or it is not known whether it does.
     #[default]
     Enough,
     /// It fits only if some of it is there already.
     Scarce,
     /// Its files take more than is left.
-    Lacking {
+    TooLarge {
         /// Bytes of its files.
         needed: u64,
     },
 }
 
-impl ImageRoom {
+impl ImageFit {
     /// The space for an image of `image_bytes` that the node lacks, with `spare_bytes` free on its disk.
     pub fn of(image_bytes: u64, spare_bytes: u64) -> Self {
         match spare_bytes {
-            spare if spare < image_bytes => ImageRoom::Lacking { needed: image_bytes },
-            spare if spare < image_bytes.saturating_mul(2) => ImageRoom::Scarce,
-            _ => ImageRoom::Enough,
+            spare if spare < image_bytes => ImageFit::TooLarge { needed: image_bytes },
+            spare if spare < image_bytes.saturating_mul(2) => ImageFit::Scarce,
+            _ => ImageFit::Enough,
         }
     }
 
     /// Whether other nodes are better.
     pub fn is_scarce(self) -> bool {
-        self != ImageRoom::Enough
+        self != ImageFit::Enough
     }
 }
 

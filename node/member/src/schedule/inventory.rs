@@ -5,31 +5,31 @@ use fabric::model::{MachineRecord, NodeRecord, NodeState};
 use raft_store::limits::feature_level_of;
 use raft_store::state::{Ineligible, Purpose, State};
 
-use super::{Candidate, Closed, ImageRoom, Inventory, count_zones};
-use crate::address::says_unreached;
-use crate::cluster::{Cluster, IMAGES_TOLD_MAX};
-use crate::room;
+use super::{Candidate, ImageFit, Inventory, Unschedulable, count_zones};
+use crate::address::reports_unreachable;
+use crate::cluster::{Cluster, GOSSIPED_IMAGES_MAX};
+use crate::disk_space;
 
 /// Whether a node has space for the image of a machine, by what it gossips.
-pub fn image_room(state: &State, said: &NodeState, machine: &MachineRecord) -> ImageRoom {
+pub fn image_fit(state: &State, reported: &NodeState, machine: &MachineRecord) -> ImageFit {
     let image = state.images.get(&(machine.tenant.clone(), machine.spec.image.clone()));
-    let Some(image) = image.filter(|image| image.digest == machine.image) else { return ImageRoom::Enough };
+    let Some(image) = image.filter(|image| image.digest == machine.image) else { return ImageFit::Enough };
     // A node with very many images gossips only some. Its free space is 0 if the disk is full, or not known.
-    let may_have = said.images.contains(&machine.image) || said.images.len() >= IMAGES_TOLD_MAX;
-    match said.free.disk_bytes {
-        spare if spare > 0 && !may_have => ImageRoom::of(image.size_bytes, spare),
-        _ => ImageRoom::Enough,
+    let may_have = reported.images.contains(&machine.image) || reported.images.len() >= GOSSIPED_IMAGES_MAX;
+    match reported.free.disk_bytes {
+        spare if spare > 0 && !may_have => ImageFit::of(image.size_bytes, spare),
+        _ => ImageFit::Enough,
     }
 }
 
 impl Cluster {
     /// All nodes, as the scheduler needs them to place `machine`.
     pub fn inventory(&self, machine: &MachineRecord) -> Inventory {
-        let (members, gossiped) = (self.membership.members(), self.gossiped());
+        let (members, gossiped) = (self.membership.members(), self.gossip_states());
         let (members, supplements) = (members.borrow(), self.gossip.supplements());
         let (service, now_ms) = (machine.spec.service(), self.ledger.time().as_millis() as u64);
         self.ledger.read(|state| {
-            let (needed, copied) = (state.settings.feature_level, state.copied_to(machine));
+            let (needed, copied) = (state.settings.feature_level, state.copy_nodes(machine));
             let candidate = |record: &NodeRecord| {
                 let alive =
                     record.id == self.me || members.get(&record.id).is_some_and(|m| m.state == MemberState::Alive);
@@ -46,26 +46,26 @@ impl Cluster {
                     name: record.name.clone(),
                     zone: record.zone.clone(),
                     declared: record.capacity,
-                    free: state.free(record.id),
+                    free: state.free_capacity(record.id),
                     alive,
-                    full: gossip.is_some_and(|said| room::says_full(said)),
+                    disk_full: gossip.is_some_and(|reported| disk_space::reports_full(reported)),
                     // The scheduler reports missing capacity separately.
-                    closed: match eligibility {
-                        Err(Ineligible::Cordoned) if state.is_witness(record.id) => Some(Closed::Witness),
-                        Err(reason) if reason != Ineligible::NoCapacity => Some(Closed::Ineligible(reason)),
-                        _ => gossip.filter(|said| says_unreached(said)).map(|_| Closed::NoInbound),
+                    unschedulable: match eligibility {
+                        Err(Ineligible::Cordoned) if state.is_witness(record.id) => Some(Unschedulable::Witness),
+                        Err(reason) if reason != Ineligible::NoCapacity => Some(Unschedulable::Ineligible(reason)),
+                        _ => gossip.filter(|reported| reports_unreachable(reported)).map(|_| Unschedulable::NoInbound),
                     },
                     outdated: gossip
-                        .and_then(|said| feature_level_of(&said.version))
+                        .and_then(|reported| feature_level_of(&reported.version))
                         .is_some_and(|level| level < needed),
-                    has_image: gossip.is_some_and(|said| said.images.contains(&machine.image)),
-                    image_room: gossip.map_or(ImageRoom::Enough, |said| image_room(state, said, machine)),
-                    failed: machine.spec.options.history.failed_lately(record.id),
+                    has_image: gossip.is_some_and(|reported| reported.images.contains(&machine.image)),
+                    image_fit: gossip.map_or(ImageFit::Enough, |reported| image_fit(state, reported, machine)),
+                    failure_rank: machine.spec.options.history.failure_recency(record.id),
                     has_copies: copied.contains(&record.id),
                     hypervisor: supplements.host(record.id).and_then(|host| host.hypervisor.clone()),
-                    load_millis: gossip.map_or(0, |said| said.load_millis),
+                    load_millis: gossip.map_or(0, |reported| reported.load_millis),
                     pressure: supplements.pressure(record.id).unwrap_or_default(),
-                    available_bytes: gossip.map(|said| said.memory_available_bytes).filter(|bytes| *bytes > 0),
+                    available_bytes: gossip.map(|reported| reported.memory_available_bytes).filter(|bytes| *bytes > 0),
                     siblings: state.machines_on(record.id).filter(sibling).count() as u32,
                     zone_siblings: 0,
                 }

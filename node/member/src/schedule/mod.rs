@@ -18,7 +18,7 @@ use fabric::model::{Capacity, Hypervisor, MachineSpec, Name, Pressure};
 use raft_store::state::Ineligible;
 use thiserror::Error;
 
-pub use image::ImageRoom;
+pub use image::ImageFit;
 
 /// Pressure counts in steps of this many percent, so that small changes do not affect placement.
 const PRESSURE_STEP: u8 = 20;
@@ -30,7 +30,7 @@ const NAMED_NODES_MAX: usize = 3;
 
 /// The reason why a node takes no new machines of a tenant. The message follows the node's name.
 #[derive(Debug, Error, Clone, Copy, PartialEq, Eq)]
-pub enum Closed {
+pub enum Unschedulable {
     /// The ledger excludes the node.
     #[error("{0}")]
     Ineligible(Ineligible),
@@ -58,9 +58,9 @@ pub struct Candidate {
     /// Membership has it as alive.
     pub alive: bool,
     /// Its disk is nearly full, as it gossips itself.
-    pub full: bool,
+    pub disk_full: bool,
     /// Set if the node takes no new machines of the tenant.
-    pub closed: Option<Closed>,
+    pub unschedulable: Option<Unschedulable>,
     /// Its program is older than the cluster's feature level.
     pub outdated: bool,
     /// How it runs virtual machines, from gossip.
@@ -68,9 +68,9 @@ pub struct Candidate {
     /// It holds the image already.
     pub has_image: bool,
     /// Whether its disk has space for the image, from gossip.
-    pub image_room: ImageRoom,
+    pub image_fit: ImageFit,
     /// How lately the machine has failed to start there: 0 for never.
-    pub failed: usize,
+    pub failure_rank: usize,
     /// It has copies of the machine's volumes: little of them has to be sent there.
     pub has_copies: bool,
     /// Runnable tasks in thousandths per core, from gossip: a hint.
@@ -90,7 +90,7 @@ pub type Inventory = BTreeMap<NodeId, Candidate>;
 
 /// Why no node can take a machine.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
-pub enum NoPlace {
+pub enum ScheduleError {
     /// The node that the spec names cannot take it.
     #[error("pinned to {node}: {why}")]
     Pinned {
@@ -101,13 +101,13 @@ pub enum NoPlace {
     },
     /// No node is open at all.
     #[error("no node takes new machines: {reasons}")]
-    Closed {
+    Unschedulable {
         /// The reasons of the first few nodes.
         reasons: String,
     },
     /// No open node runs machines.
     #[error("no node that takes new machines can run any: its log says what its host lacks ({})", nodes.join(", "))]
-    Nowhere {
+    NoRuntime {
         /// Their names.
         nodes: Vec<String>,
     },
@@ -151,7 +151,7 @@ pub enum NoPlace {
     },
     /// Each resource is free on some node, but not all on one.
     #[error("no single node has both {cpu} and {memory} free")]
-    Together {
+    NoSingleNode {
         /// CPU needed.
         cpu: String,
         /// Memory needed.
@@ -159,12 +159,12 @@ pub enum NoPlace {
     },
 }
 
-impl NoPlace {
+impl ScheduleError {
     /// The same reason if it is about several machines, given in words: see [`NoPlace::Shared`].
-    pub fn for_all(self, machines: Option<&str>) -> Self {
+    pub fn for_group(self, machines: Option<&str>) -> Self {
         match (self, machines) {
-            (NoPlace::Memory { need, node, have } | NoPlace::Cpu { need, node, have }, Some(machines)) => {
-                NoPlace::Shared { need, machines: machines.to_owned(), node, have }
+            (ScheduleError::Memory { need, node, have } | ScheduleError::Cpu { need, node, have }, Some(machines)) => {
+                ScheduleError::Shared { need, machines: machines.to_owned(), node, have }
             }
             (reason, _) => reason,
         }
@@ -190,29 +190,29 @@ pub fn count_zones(inventory: &mut Inventory) {
 ///
 /// # Errors
 /// Why no node can take the machine, in the user's words.
-pub fn plan(machine: MachineId, spec: &MachineSpec, inventory: &Inventory) -> Result<Vec<NodeId>, NoPlace> {
+pub fn plan(machine: MachineId, spec: &MachineSpec, inventory: &Inventory) -> Result<Vec<NodeId>, ScheduleError> {
     if let Some(pinned) = spec.pinned {
         return match inventory.get(&pinned) {
-            None => Err(NoPlace::Pinned { node: pinned.short(), why: "it was removed from the cluster".into() }),
-            Some(node) => match untried(node, spec) {
-                Some(why) => Err(NoPlace::Pinned { node: node.name.to_string(), why }),
+            None => Err(ScheduleError::Pinned { node: pinned.short(), why: "it was removed from the cluster".into() }),
+            Some(node) => match hard_obstacle(node, spec) {
+                Some(why) => Err(ScheduleError::Pinned { node: node.name.to_string(), why }),
                 None => Ok(vec![pinned]),
             },
         };
     }
     let rank = |node: &Candidate| {
         let emulates = spec.options.is_vm() && !node.hypervisor.as_ref().is_some_and(|it| it.has_kvm);
-        let last = (node.failed, emulates, node.image_room.is_scarce());
+        let penalties = (node.failure_rank, emulates, node.image_fit.is_scarce());
         let siblings = (node.zone_siblings, node.siblings);
-        (last, siblings, std::cmp::Reverse(score(node, spec)), tie_break(machine, node.id), node.id)
+        (penalties, siblings, std::cmp::Reverse(score(node, spec)), tie_break(machine, node.id), node.id)
     };
-    let without = |in_the_way: fn(&Candidate, &MachineSpec) -> Option<String>| {
-        let able = inventory.values().filter(|node| in_the_way(node, spec).is_none());
-        able.map(rank).collect::<Vec<_>>()
+    let rank_unless = |blocker: fn(&Candidate, &MachineSpec) -> Option<String>| {
+        let eligible = inventory.values().filter(|node| blocker(node, spec).is_none());
+        eligible.map(rank).collect::<Vec<_>>()
     };
-    let mut ranked = without(obstacle);
+    let mut ranked = rank_unless(obstacle);
     if ranked.is_empty() {
-        ranked = without(untried);
+        ranked = rank_unless(hard_obstacle);
     }
     if ranked.is_empty() {
         return Err(explain(spec, inventory));
@@ -228,18 +228,18 @@ fn fits(node: &Candidate, spec: &MachineSpec) -> bool {
 
 /// As [`obstacle`], but the size of the image only counts after the machine has failed to start there: sparse files
 /// take less than their size.
-fn untried(node: &Candidate, spec: &MachineSpec) -> Option<String> {
-    let image_room = if node.failed == 0 { ImageRoom::Enough } else { node.image_room };
-    obstacle(&Candidate { image_room, ..node.clone() }, spec)
+fn hard_obstacle(node: &Candidate, spec: &MachineSpec) -> Option<String> {
+    let image_fit = if node.failure_rank == 0 { ImageFit::Enough } else { node.image_fit };
+    obstacle(&Candidate { image_fit, ..node.clone() }, spec)
 }
 
 /// The obstacle for a machine on a node, in words that follow the node's name; none when there is none.
 pub fn obstacle(node: &Candidate, spec: &MachineSpec) -> Option<String> {
     if !node.alive {
         Some("it is not reachable".into())
-    } else if let Some(reason) = node.closed {
+    } else if let Some(reason) = node.unschedulable {
         Some(format!("it {reason}"))
-    } else if let Some(why) = lack(node, spec).or_else(|| obstruction(node)) {
+    } else if let Some(why) = missing_feature(node, spec).or_else(|| obstruction(node)) {
         Some(why)
     } else if !fits(node, spec) {
         Some(format!(
@@ -255,8 +255,8 @@ pub fn obstacle(node: &Candidate, spec: &MachineSpec) -> Option<String> {
 }
 
 /// What a node lacks for a virtual machine, in the ledger's words.
-fn lack(node: &Candidate, spec: &MachineSpec) -> Option<String> {
-    spec.options.lacks(node.hypervisor.as_ref()).map(|lack| format!("{} {lack}", node.name))
+fn missing_feature(node: &Candidate, spec: &MachineSpec) -> Option<String> {
+    spec.options.unmet_requirement(node.hypervisor.as_ref()).map(|lack| format!("{} {lack}", node.name))
 }
 
 /// An obstacle other than lack of CPU or memory, in the ledger's words.
@@ -264,10 +264,10 @@ fn obstruction(node: &Candidate) -> Option<String> {
     if node.outdated {
         return Some(format!("{} runs an earlier version of smartnode than the cluster needs: upgrade it", node.name));
     }
-    match node.image_room {
-        _ if node.full => Some(format!("the disk of {} is nearly full", node.name)),
-        ImageRoom::Lacking { needed } => Some(image::too_large(&node.name, needed)),
-        ImageRoom::Enough | ImageRoom::Scarce => None,
+    match node.image_fit {
+        _ if node.disk_full => Some(format!("the disk of {} is nearly full", node.name)),
+        ImageFit::TooLarge { needed } => Some(image::too_large(&node.name, needed)),
+        ImageFit::Enough | ImageFit::Scarce => None,
     }
 }
 
@@ -275,11 +275,12 @@ fn obstruction(node: &Candidate) -> Option<String> {
 /// the cost of fetching the image. Memory that machines use beyond their guarantees is not free, though they would have to give it
 /// back. Copies of volumes outweigh all of that: to send a volume may take hours.
 fn score(node: &Candidate, spec: &MachineSpec) -> i64 {
-    let left =
+    let free_share =
         |free: u64, need: u64, all: u64| ((free.saturating_sub(need)) as f64 / all.max(1) as f64 * 1000.0) as i64;
     let unused = node.available_bytes.map_or(node.free.memory_bytes, |bytes| bytes.min(node.free.memory_bytes));
-    let memory = left(unused, spec.resources.memory_bytes, node.declared.memory_bytes);
-    let cpu = left(node.free.cpu_millis.into(), spec.resources.cpu_millis.into(), u64::from(node.declared.cpu_millis));
+    let memory = free_share(unused, spec.resources.memory_bytes, node.declared.memory_bytes);
+    let cpu =
+        free_share(node.free.cpu_millis.into(), spec.resources.cpu_millis.into(), u64::from(node.declared.cpu_millis));
     let load = i64::from(node.load_millis.min(4000)) / 20;
     let image = if node.has_image { 150 } else { 0 };
     let copies = if node.has_copies { 2000 } else { 0 };
@@ -303,9 +304,9 @@ fn tie_break(machine: MachineId, node: NodeId) -> [u8; 32] {
 /// Lists why nodes are unusable. Nodes outside the tenant's pool come last, since they need no repair.
 fn closed_reasons(inventory: &Inventory) -> String {
     let (mut reasons, mut outside_pool) = (Vec::new(), Vec::new());
-    for Candidate { name, closed, .. } in inventory.values() {
+    for Candidate { name, unschedulable: closed, .. } in inventory.values() {
         match closed {
-            Some(Closed::Ineligible(reason @ (Ineligible::OtherTenant | Ineligible::NotDedicated))) => {
+            Some(Unschedulable::Ineligible(reason @ (Ineligible::OtherTenant | Ineligible::NotDedicated))) => {
                 outside_pool.push(format!("{name} {reason}"));
             }
             Some(reason) => reasons.push(format!("{name} {reason}")),
@@ -322,33 +323,37 @@ fn closed_reasons(inventory: &Inventory) -> String {
     }
 }
 
-fn explain(spec: &MachineSpec, inventory: &Inventory) -> NoPlace {
+fn explain(spec: &MachineSpec, inventory: &Inventory) -> ScheduleError {
     let alive: Vec<_> = inventory.values().filter(|node| node.alive).collect();
-    let open: Vec<_> = alive.iter().filter(|node| node.closed.is_none()).collect();
-    let Some(roomy) = open.iter().max_by_key(|node| (node.free.memory_bytes, node.id)) else {
-        return NoPlace::Closed { reasons: closed_reasons(inventory) };
+    let open: Vec<_> = alive.iter().filter(|node| node.unschedulable.is_none()).collect();
+    let Some(most_memory) = open.iter().max_by_key(|node| (node.free.memory_bytes, node.id)) else {
+        return ScheduleError::Unschedulable { reasons: closed_reasons(inventory) };
     };
     if open.iter().all(|node| node.declared == Capacity::default()) {
-        return NoPlace::Nowhere { nodes: open.iter().take(3).map(|node| node.name.to_string()).collect() };
+        return ScheduleError::NoRuntime { nodes: open.iter().take(3).map(|node| node.name.to_string()).collect() };
     }
     let obstructed: Vec<String> = open
         .iter()
         .filter(|node| fits(node, spec))
-        .filter_map(|node| lack(node, spec).or_else(|| obstruction(node)))
+        .filter_map(|node| missing_feature(node, spec).or_else(|| obstruction(node)))
         .take(3)
         .collect();
     if !obstructed.is_empty() {
-        return NoPlace::Obstructed { why: obstructed };
+        return ScheduleError::Obstructed { why: obstructed };
     }
-    let fast = open.iter().max_by_key(|node| (node.free.cpu_millis, node.id)).unwrap_or(roomy);
+    let most_cpu = open.iter().max_by_key(|node| (node.free.cpu_millis, node.id)).unwrap_or(most_memory);
     let memory = human::bytes(spec.resources.memory_bytes);
     let cpu = human::cpu(spec.resources.cpu_millis.into());
-    if roomy.free.memory_bytes < spec.resources.memory_bytes {
-        NoPlace::Memory { need: memory, node: roomy.name.clone(), have: human::bytes(roomy.free.memory_bytes) }
-    } else if fast.free.cpu_millis < spec.resources.cpu_millis {
-        NoPlace::Cpu { need: cpu, node: fast.name.clone(), have: human::cpu(fast.free.cpu_millis.into()) }
+    if most_memory.free.memory_bytes < spec.resources.memory_bytes {
+        ScheduleError::Memory {
+            need: memory,
+            node: most_memory.name.clone(),
+            have: human::bytes(most_memory.free.memory_bytes),
+        }
+    } else if most_cpu.free.cpu_millis < spec.resources.cpu_millis {
+        ScheduleError::Cpu { need: cpu, node: most_cpu.name.clone(), have: human::cpu(most_cpu.free.cpu_millis.into()) }
     } else {
-        NoPlace::Together { cpu, memory }
+        ScheduleError::NoSingleNode { cpu, memory }
     }
 }
 

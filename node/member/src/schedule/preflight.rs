@@ -4,7 +4,7 @@
 use fabric::human;
 use fabric::model::MachineSpec;
 
-use super::{Candidate, ImageRoom, fits, image::too_large};
+use super::{Candidate, ImageFit, fits, image::too_large};
 
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,19 +14,22 @@ pub struct Check {
     /// Whether it passed.
     pub passed: bool,
     /// The result in words.
-    pub words: String,
+    pub message: String,
 }
 
 /// Makes all checks that the ledger and gossip allow. `image_bytes` is the size of the machine's image, where it is
 /// known.
 pub fn checks(spec: &MachineSpec, node: &Candidate, image_bytes: Option<u64>) -> Vec<Check> {
-    let check =
-        |name, passed, well: String, badly: String| Check { name, passed, words: if passed { well } else { badly } };
+    let check = |name, passed, if_passed: String, if_failed: String| Check {
+        name,
+        passed,
+        message: if passed { if_passed } else { if_failed },
+    };
     let name = &node.name;
-    let room = |cpu: u32, memory: u64| format!("{} and {}", human::cpu(cpu.into()), human::bytes(memory));
+    let describe = |cpu: u32, memory: u64| format!("{} and {}", human::cpu(cpu.into()), human::bytes(memory));
     let (free, needed) = (
-        room(node.free.cpu_millis, node.free.memory_bytes),
-        room(spec.resources.cpu_millis, spec.resources.memory_bytes),
+        describe(node.free.cpu_millis, node.free.memory_bytes),
+        describe(spec.resources.cpu_millis, spec.resources.memory_bytes),
     );
     let image = match (node.has_image, image_bytes) {
         (true, _) => format!("{name} has its image"),
@@ -44,9 +47,9 @@ pub fn checks(spec: &MachineSpec, node: &Candidate, image_bytes: Option<u64>) ->
         ),
         check(
             "node",
-            node.alive && node.closed.is_none(),
+            node.alive && node.unschedulable.is_none(),
             format!("{name} takes machines"),
-            match node.closed {
+            match node.unschedulable {
                 Some(reason) if node.alive => format!("{name} {reason}"),
                 _ => format!("{name} is not reachable"),
             },
@@ -57,16 +60,21 @@ pub fn checks(spec: &MachineSpec, node: &Candidate, image_bytes: Option<u64>) ->
             format!("{name} runs a version that the cluster needs"),
             format!("{name} runs an earlier version of smartnode than the cluster needs: upgrade it"),
         ),
-        check("disk", !node.full, format!("the disk of {name} has room"), format!("the disk of {name} is nearly full")),
+        check(
+            "disk",
+            !node.disk_full,
+            format!("the disk of {name} has room"),
+            format!("the disk of {name} is nearly full"),
+        ),
         check(
             "room",
             fits(node, spec),
             format!("{name} has {free} free, and {needed} are needed"),
             format!("{name} has {free} free of the {needed} that are needed"),
         ),
-        match node.image_room {
-            ImageRoom::Lacking { needed } => check("image", false, image, too_large(name, needed)),
-            ImageRoom::Enough | ImageRoom::Scarce => check("image", true, image, String::new()),
+        match node.image_fit {
+            ImageFit::TooLarge { needed } => check("image", false, image, too_large(name, needed)),
+            ImageFit::Enough | ImageFit::Scarce => check("image", true, image, String::new()),
         },
     ];
     checks.extend(spec.options.is_vm().then(|| hypervisor(spec, node)));
@@ -74,17 +82,17 @@ pub fn checks(spec: &MachineSpec, node: &Candidate, image_bytes: Option<u64>) ->
 }
 
 fn hypervisor(spec: &MachineSpec, node: &Candidate) -> Check {
-    let (lack, name) = (spec.options.lacks(node.hypervisor.as_ref()), &node.name);
-    let words = match (lack, &node.hypervisor) {
-        (None, Some(it)) => format!("{name} runs virtual machines by {}", it.means()),
+    let (lack, name) = (spec.options.unmet_requirement(node.hypervisor.as_ref()), &node.name);
+    let message = match (lack, &node.hypervisor) {
+        (None, Some(it)) => format!("{name} runs virtual machines by {}", it.accelerator()),
         (lack, _) => format!("{name} {}", lack.unwrap_or_default()),
     };
-    Check { name: "qemu", passed: lack.is_none(), words }
+    Check { name: "qemu", passed: lack.is_none(), message }
 }
 
 /// The failed checks in one sentence; none when all have passed.
 pub fn obstacles(checks: &[Check]) -> Option<String> {
-    let failed: Vec<&str> = checks.iter().filter(|check| !check.passed).map(|check| check.words.as_str()).collect();
+    let failed: Vec<&str> = checks.iter().filter(|check| !check.passed).map(|check| check.message.as_str()).collect();
     (!failed.is_empty()).then(|| failed.join("; "))
 }
 
@@ -96,18 +104,23 @@ mod tests {
     use crate::fixtures;
 
     #[test]
-    fn everything_that_stands_in_the_way_is_told_at_once() {
+    fn all_obstacles_are_reported_together() {
         let spec = MachineSpec::new("shell".parse().unwrap());
         let good = fixtures::candidate(2);
-        let found = checks(&spec, &good, Some(80 << 20));
-        assert_eq!(obstacles(&found), None);
-        let image = found.iter().find(|check| check.name == "image").unwrap();
-        assert_eq!(image.words, "n2 fetches its image first, 80 MiB, while the machine runs");
-        let image_room = ImageRoom::Lacking { needed: 80 << 20 };
-        let mut bad = Candidate { full: true, closed: Some(crate::schedule::Closed::NoInbound), image_room, ..good };
+        let results = checks(&spec, &good, Some(80 << 20));
+        assert_eq!(obstacles(&results), None);
+        let image = results.iter().find(|check| check.name == "image").unwrap();
+        assert_eq!(image.message, "n2 fetches its image first, 80 MiB, while the machine runs");
+        let image_fit = ImageFit::TooLarge { needed: 80 << 20 };
+        let mut bad = Candidate {
+            disk_full: true,
+            unschedulable: Some(crate::schedule::Unschedulable::NoInbound),
+            image_fit,
+            ..good
+        };
         bad.free.memory_bytes = 1 << 20;
         let pinned = MachineSpec { pinned: Some(NodeId([7; 32])), ..spec };
-        let words = obstacles(&checks(&pinned, &bad, None)).unwrap();
+        let message = obstacles(&checks(&pinned, &bad, None)).unwrap();
         for part in [
             "pinned to another",
             "n2 accepts no connections",
@@ -115,8 +128,8 @@ mod tests {
             "4 CPU and 1 MiB free of",
             "no room for its image, which takes 80 MiB",
         ] {
-            assert!(words.contains(part), "no {part:?} in {words}");
+            assert!(message.contains(part), "no {part:?} in {message}");
         }
-        assert!(!words.contains("earlier version"), "{words}");
+        assert!(!message.contains("earlier version"), "{message}");
     }
 }

@@ -29,7 +29,7 @@ fn the_freest_node_comes_first() {
 }
 
 #[test]
-fn an_image_that_is_there_outweighs_a_little_room() {
+fn cached_image_outweighs_slightly_more_capacity() {
     let mut with_image = node(1, 5);
     with_image.has_image = true;
     let ranked = plan(MACHINE, &spec(1 << 30), &inventory([with_image, node(2, 6)])).unwrap();
@@ -37,14 +37,14 @@ fn an_image_that_is_there_outweighs_a_little_room() {
 }
 
 #[test]
-fn copies_of_its_volumes_outweigh_all_room() {
+fn volume_copies_outweigh_free_capacity() {
     let with_copies = Candidate { has_copies: true, load_millis: 4000, ..node(1, 2) };
     let with_image = Candidate { has_image: true, ..node(2, 8) };
     assert_eq!(plan(MACHINE, &spec(1 << 30), &inventory([with_copies, with_image])).unwrap()[0], NodeId([1; 32]));
 }
 
 #[test]
-fn memory_that_others_have_borrowed_counts_as_used() {
+fn borrowed_memory_counts_as_used() {
     let lent = Candidate { available_bytes: Some(1 << 30), ..node(1, 6) };
     let idle = Candidate { available_bytes: Some(7 << 30), ..node(2, 4) };
     assert_eq!(plan(MACHINE, &spec(1 << 30), &inventory([lent.clone(), idle])).unwrap()[0], NodeId([2; 32]));
@@ -52,21 +52,25 @@ fn memory_that_others_have_borrowed_counts_as_used() {
 }
 
 #[test]
-fn of_nodes_with_equal_room_the_one_under_less_pressure_comes_first() {
-    let waits = |number, memory_percent, io_percent| {
+fn lower_pressure_wins_at_equal_capacity() {
+    let stalled = |number, memory_percent, io_percent| {
         let pressure = Pressure { memory_percent, io_percent, ..Pressure::default() };
         Candidate { pressure, ..node(number, 6) }
     };
     let ranked = |nodes| plan(MACHINE, &spec(1 << 30), &inventory(nodes)).unwrap();
-    let even = ranked([waits(1, 0, 0), waits(2, 0, 0), waits(3, 0, 0)]);
-    assert_eq!(ranked([waits(1, 3, 19), waits(2, 0, 0), waits(3, 12, 7)]), even, "small differences count for nothing");
-    assert_eq!(ranked([waits(1, 0, 90), waits(2, 45, 0), waits(3, 5, 5)]), [3, 2, 1].map(|n| NodeId([n; 32])));
-    let roomy = Candidate { pressure: waits(1, 100, 100).pressure, ..node(1, 8) };
-    assert_eq!(ranked([roomy, node(2, 3), node(3, 2)])[0], NodeId([1; 32]), "much more room outweighs it");
+    let even = ranked([stalled(1, 0, 0), stalled(2, 0, 0), stalled(3, 0, 0)]);
+    assert_eq!(
+        ranked([stalled(1, 3, 19), stalled(2, 0, 0), stalled(3, 12, 7)]),
+        even,
+        "small differences count for nothing"
+    );
+    assert_eq!(ranked([stalled(1, 0, 90), stalled(2, 45, 0), stalled(3, 5, 5)]), [3, 2, 1].map(|n| NodeId([n; 32])));
+    let large = Candidate { pressure: stalled(1, 100, 100).pressure, ..node(1, 8) };
+    assert_eq!(ranked([large, node(2, 3), node(3, 2)])[0], NodeId([1; 32]), "much more room outweighs it");
 }
 
 #[test]
-fn tasks_that_wait_for_cpu_count_only_where_the_cores_are_busy() {
+fn cpu_pressure_counts_only_under_high_load() {
     let pressure = Pressure { cpu_percent: 80, ..Pressure::default() };
     let capped = Candidate { pressure, load_millis: 300, ..node(1, 6) };
     assert_eq!(pressure_steps(&capped), 0);
@@ -74,8 +78,8 @@ fn tasks_that_wait_for_cpu_count_only_where_the_cores_are_busy() {
 }
 
 #[test]
-fn a_full_disk_stands_in_the_way() {
-    let full = Candidate { full: true, ..node(1, 6) };
+fn node_with_full_disk_is_excluded() {
+    let full = Candidate { disk_full: true, ..node(1, 6) };
     let error = plan(MACHINE, &spec(1 << 30), &inventory([full.clone()])).unwrap_err();
     assert_eq!(error.to_string(), "the disk of n1 is nearly full");
     let ranked = plan(MACHINE, &spec(1 << 30), &inventory([full.clone(), node(3, 2)])).unwrap();
@@ -86,26 +90,26 @@ fn a_full_disk_stands_in_the_way() {
 }
 
 #[test]
-fn a_node_that_is_too_small_for_the_image_is_taken_last_and_tried_once() {
-    let room = |number, spare_mib: u64| Candidate {
-        image_room: ImageRoom::of(239 << 20, spare_mib << 20),
+fn node_too_small_for_image_is_tried_last_and_once() {
+    let with_disk = |number, spare_mib: u64| Candidate {
+        image_fit: ImageFit::of(239 << 20, spare_mib << 20),
         ..node(number, 2 + u64::from(number))
     };
-    let (small, tight, roomy) = (room(3, 200), room(2, 400), room(1, 600));
-    let of = |nodes: &[&Candidate]| plan(MACHINE, &spec(1 << 30), &inventory(nodes.iter().copied().cloned()));
-    assert_eq!(of(&[&small, &tight, &roomy]).unwrap(), [roomy.id, tight.id], "whatever else they have");
-    assert_eq!(of(&[&small]).unwrap(), [small.id], "its files may have holes");
-    let failed = Candidate { failed: 1, ..small };
-    let words = "the disk of n3 has no room for its image, which takes 239 MiB";
-    assert_eq!(of(&[&failed]).unwrap_err().to_string(), words);
+    let (small, tight, ample) = (with_disk(3, 200), with_disk(2, 400), with_disk(1, 600));
+    let rank = |nodes: &[&Candidate]| plan(MACHINE, &spec(1 << 30), &inventory(nodes.iter().copied().cloned()));
+    assert_eq!(rank(&[&small, &tight, &ample]).unwrap(), [ample.id, tight.id], "whatever else they have");
+    assert_eq!(rank(&[&small]).unwrap(), [small.id], "its files may have holes");
+    let failed = Candidate { failure_rank: 1, ..small };
+    let message = "the disk of n3 has no room for its image, which takes 239 MiB";
+    assert_eq!(rank(&[&failed]).unwrap_err().to_string(), message);
     let pinned = MachineSpec { pinned: Some(failed.id), ..spec(1 << 30) };
     let error = plan(MACHINE, &pinned, &inventory([failed])).unwrap_err();
-    assert_eq!(error.to_string(), format!("pinned to n3: {words}"));
+    assert_eq!(error.to_string(), format!("pinned to n3: {message}"));
 }
 
 #[test]
-fn where_a_machine_has_not_started_it_is_tried_last_whatever_its_zone() {
-    let failed = |node: Candidate, failed| Candidate { failed, ..node };
+fn nodes_with_failed_starts_rank_last_in_any_zone() {
+    let failed = |node: Candidate, failed| Candidate { failure_rank: failed, ..node };
     let mut nodes = inventory([failed(zoned(1, "a", 8, 0), 2), failed(zoned(2, "b", 8, 0), 1), zoned(3, "c", 1, 4)]);
     count_zones(&mut nodes);
     assert_eq!(plan(MACHINE, &spec(1 << 30), &nodes).unwrap(), [3, 2, 1].map(|n| NodeId([n; 32])));
@@ -115,28 +119,28 @@ fn where_a_machine_has_not_started_it_is_tried_last_whatever_its_zone() {
 }
 
 #[test]
-fn a_refusal_names_the_freest_node_and_what_it_has() {
+fn error_names_the_freest_node_and_its_capacity() {
     let mut freest = node(2, 0);
     freest.free.memory_bytes = 1_503_238_553;
     let error = plan(MACHINE, &spec(2 << 30), &inventory([node(1, 1), freest])).unwrap_err();
     assert_eq!(error.to_string(), "needs 2 GiB guaranteed, the freest node n2 has 1.4 GiB");
-    let words = "needs 2 GiB for 3 machines that share the volume up; the freest node n2 has 1.4 GiB";
-    assert_eq!(error.clone().for_all(Some("3 machines that share the volume up")).to_string(), words);
-    assert_eq!(error.clone().for_all(None), error);
+    let message = "needs 2 GiB for 3 machines that share the volume up; the freest node n2 has 1.4 GiB";
+    assert_eq!(error.clone().for_group(Some("3 machines that share the volume up")).to_string(), message);
+    assert_eq!(error.clone().for_group(None), error);
 }
 
 #[test]
-fn dead_and_closed_nodes_take_nothing() {
+fn dead_and_unschedulable_nodes_are_excluded() {
     let mut dead = node(1, 8);
     dead.alive = false;
     let mut closed = node(2, 8);
-    closed.closed = Some(Closed::Ineligible(Ineligible::OtherTenant));
+    closed.unschedulable = Some(Unschedulable::Ineligible(Ineligible::OtherTenant));
     let error = plan(MACHINE, &spec(1 << 30), &inventory([dead, closed])).unwrap_err();
     assert_eq!(error.to_string(), "no node takes new machines: n1 is not reachable, n2 is dedicated to another tenant");
 }
 
 #[test]
-fn a_pinned_machine_goes_there_or_nowhere() {
+fn pinned_machine_only_goes_to_its_node() {
     let mut pinned = spec(1 << 30);
     pinned.pinned = Some(NodeId([1; 32]));
     assert_eq!(plan(MACHINE, &pinned, &inventory([node(1, 2), node(2, 8)])).unwrap(), [NodeId([1; 32])]);
@@ -150,7 +154,7 @@ fn zoned(number: u8, zone: &str, memory_gib: u64, siblings: u32) -> Candidate {
 }
 
 #[test]
-fn siblings_are_spread_over_zones_before_anything_else_counts() {
+fn zone_spread_outranks_score() {
     let mut nodes = inventory([zoned(1, "a", 8, 0), zoned(2, "a", 7, 1), zoned(3, "b", 3, 0), zoned(4, "b", 2, 0)]);
     count_zones(&mut nodes);
     let ranked = plan(MACHINE, &spec(1 << 30), &nodes).unwrap();
@@ -168,13 +172,13 @@ fn a_group_of_machines_fills_zones_evenly() {
         let best = plan(MACHINE, &spec(1 << 20), &nodes).unwrap()[0];
         nodes.get_mut(&best).unwrap().siblings += 1;
     }
-    let of = |zone: &str| nodes.values().filter(|node| node.zone == zone).map(|node| node.siblings).sum::<u32>();
-    assert_eq!((of("a"), of("b"), of("c")), (2, 2, 2));
+    let count_in = |zone: &str| nodes.values().filter(|node| node.zone == zone).map(|node| node.siblings).sum::<u32>();
+    assert_eq!((count_in("a"), count_in("b"), count_in("c")), (2, 2, 2));
     assert_eq!(nodes[&NodeId([1; 32])].siblings, 1, "and the nodes of a zone, too");
 }
 
 #[test]
-fn the_dead_of_a_zone_and_nodes_without_one_do_not_mislead() {
+fn spread_ignores_dead_nodes_and_works_without_zones() {
     let dead = Candidate { alive: false, ..zoned(1, "a", 8, 5) };
     let mut nodes = inventory([dead, zoned(2, "a", 8, 0), zoned(3, "b", 4, 0)]);
     count_zones(&mut nodes);
@@ -189,7 +193,7 @@ proptest! {
     #[test]
     fn candidates_always_fit(frees in proptest::collection::vec((0u64..16, any::<bool>(), any::<bool>()), 0..40), need in 0u64..16) {
         let nodes = inventory(frees.iter().enumerate().map(|(at, (free, alive, closed))| Candidate {
-            alive: *alive, closed: closed.then_some(Closed::NoInbound), ..node(at as u8, *free)
+            alive: *alive, unschedulable: closed.then_some(Unschedulable::NoInbound), ..node(at as u8, *free)
         }));
         let spec = spec(need << 30);
         let first = plan(MACHINE, &spec, &nodes);
@@ -198,18 +202,18 @@ proptest! {
             prop_assert!(!ranked.is_empty() && ranked.len() <= PLACE_CANDIDATES_MAX);
             for id in &ranked {
                 let node = &nodes[id];
-                prop_assert!(node.alive && node.closed.is_none() && node.free.memory_bytes >= need << 30);
+                prop_assert!(node.alive && node.unschedulable.is_none() && node.free.memory_bytes >= need << 30);
             }
             let distinct: std::collections::BTreeSet<_> = ranked.iter().collect();
             prop_assert_eq!(distinct.len(), ranked.len());
         } else {
-            prop_assert!(nodes.values().all(|n| !n.alive || n.closed.is_some() || n.free.memory_bytes < need << 30));
+            prop_assert!(nodes.values().all(|n| !n.alive || n.unschedulable.is_some() || n.free.memory_bytes < need << 30));
         }
     }
 }
 
 #[test]
-fn a_virtual_machine_goes_to_kvm_first_and_never_to_a_host_without_qemu() {
+fn vm_prefers_kvm_and_requires_qemu() {
     let mut spec = MachineSpec::new("debian".parse().unwrap());
     spec.options.kind = fabric::model::MachineKind::Vm;
     let host = |number, has_kvm: Option<bool>| {

@@ -9,7 +9,7 @@ const QUOTE_CHARS_MAX: usize = 300;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LoginError {
     /// The provider is unavailable.
-    Away(String),
+    Unavailable(String),
     /// The provider rejected the request, or its ID token is invalid.
     Refused(String),
     /// The user has not finished yet; `true` if the provider asks for slower polling.
@@ -19,7 +19,7 @@ pub enum LoginError {
 impl fmt::Display for LoginError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(match self {
-            LoginError::Away(reason) | LoginError::Refused(reason) => reason,
+            LoginError::Unavailable(reason) | LoginError::Refused(reason) => reason,
             LoginError::Pending(_) => "authorization is still pending",
         })
     }

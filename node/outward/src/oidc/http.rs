@@ -26,8 +26,9 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b
 /// # Errors
 /// The expected form.
 pub fn safe_url(text: &str) -> Result<Url, String> {
-    let is_safe =
-        |url: &Url| url.scheme() == "https" || (url.scheme() == "http" && url.host_str().is_some_and(web::is_here));
+    let is_safe = |url: &Url| {
+        url.scheme() == "https" || (url.scheme() == "http" && url.host_str().is_some_and(web::is_localhost))
+    };
     Url::parse(text).ok().filter(is_safe).ok_or_else(|| "an address that begins with https://".to_owned())
 }
 
@@ -72,13 +73,14 @@ impl Response {
                 let description = json["error_description"].as_str().map(|text| format!(": {text}"));
                 let reason = quoted(&format!("the provider returned {error}{}", description.unwrap_or_default()));
                 let is_temporary = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
-                Err(if is_temporary { LoginError::Away(reason) } else { LoginError::Refused(reason) })
+                Err(if is_temporary { LoginError::Unavailable(reason) } else { LoginError::Refused(reason) })
             }
-            None if !status.is_success() => Err(LoginError::Away(format!("HTTP {status}"))),
+            None if !status.is_success() => Err(LoginError::Unavailable(format!("HTTP {status}"))),
             None if json.is_object() => Ok(json),
-            None => {
-                Err(LoginError::Away(format!("expected a JSON object of at most {} KiB", RESPONSE_BYTES_MAX >> 10)))
-            }
+            None => Err(LoginError::Unavailable(format!(
+                "expected a JSON object of at most {} KiB",
+                RESPONSE_BYTES_MAX >> 10
+            ))),
         }
     }
 }
@@ -97,10 +99,10 @@ impl Default for Http {
 impl Http {
     pub async fn send(&self, url: &str, request: Request<'_>) -> Result<Response, LoginError> {
         let slot = tokio::time::timeout(QUEUE_TIMEOUT, self.slots.acquire()).await;
-        let _slot = slot.map_err(|_| LoginError::Away("too many logins are in progress".to_owned()))?;
-        let url =
-            safe_url(url).map_err(|_| LoginError::Away(format!("endpoint {} does not use HTTPS", quoted(url))))?;
-        let unreachable = |error| LoginError::Away(web::unanswered(error));
+        let _slot = slot.map_err(|_| LoginError::Unavailable("too many logins are in progress".to_owned()))?;
+        let url = safe_url(url)
+            .map_err(|_| LoginError::Unavailable(format!("endpoint {} does not use HTTPS", quoted(url))))?;
+        let unreachable = |error| LoginError::Unavailable(web::describe_error(error));
         let client = web::client(url.host_str().unwrap_or_default()).build().map_err(unreachable)?;
         let request = match request {
             Request::Get => client.get(url),

@@ -48,7 +48,7 @@ async fn send(address: &str, offers_tls: bool) -> (Delivery, String) {
         }
         serve(stream, offers_tls.then_some(tls)).await
     });
-    (HostPost.send(&sink, &[Message { text: "Größe".into(), ..message(1) }]).await, relay.await.unwrap())
+    (HostSinkTransport.send(&sink, &[Message { text: "Größe".into(), ..message(1) }]).await, relay.await.unwrap())
 }
 
 #[tokio::test]
@@ -85,6 +85,6 @@ async fn an_endless_reply_is_not_buffered() {
     let relay = tokio::spawn(async move {
         tokio::io::copy(&mut tokio::io::repeat(b'2').take(256 << 20), &mut listener.accept().await.unwrap().0).await
     });
-    assert!(HostPost.send(&sink, &[message(1)]).await.error.is_some());
+    assert!(HostSinkTransport.send(&sink, &[message(1)]).await.error.is_some());
     assert!(relay.await.unwrap().is_err(), "the client read the whole reply");
 }

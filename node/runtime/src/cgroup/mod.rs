@@ -20,7 +20,7 @@ use fabric::model::{Name, Resources};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-pub use pool::{CpuUse, Loans, Pool};
+pub use pool::{BurstLimits, CpuUse, Pool};
 
 /// CPU time and memory that a machine has used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -32,11 +32,11 @@ pub struct Usage {
 }
 
 /// The beginning of the name of a tenant's group.
-const TENANT: &str = "tenant-";
+const TENANT_PREFIX: &str = "tenant-";
 
 /// The name of a machine's group below the prefix: within that of `tenant`, if it has one.
 pub fn name(machine: MachineId, tenant: Option<&Name>) -> String {
-    tenant.map_or_else(|| machine.to_string(), |tenant| format!("{TENANT}{tenant}/{machine}"))
+    tenant.map_or_else(|| machine.to_string(), |tenant| format!("{TENANT_PREFIX}{tenant}/{machine}"))
 }
 
 /// The last part of a group's name: its machine.
@@ -44,14 +44,14 @@ pub fn machine_of(name: &str) -> &str {
     name.rsplit('/').next().unwrap_or(name)
 }
 
-fn is_of_tenant(group: &Path) -> bool {
-    group.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(TENANT.as_bytes()))
+fn is_tenant_group(group: &Path) -> bool {
+    group.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(TENANT_PREFIX.as_bytes()))
 }
 
 /// The groups above that of a machine: its tenant's if it has one, and that of all machines.
 fn parents(group: &Path) -> (Option<&Path>, &Path) {
     let parent = group.parent().unwrap_or(group);
-    match parent.parent().filter(|_| is_of_tenant(parent)) {
+    match parent.parent().filter(|_| is_tenant_group(parent)) {
         Some(all) => (Some(parent), all),
         None => (None, parent),
     }
@@ -69,14 +69,14 @@ pub trait Group: Debug + Send + Sync {
     ///
     /// # Errors
     /// [`io::ErrorKind::ResourceBusy`] when the group uses more than can be reclaimed: it keeps its old cap.
-    fn fit_memory(&self, cap_bytes: u64) -> io::Result<()>;
+    fn resize_memory(&self, cap_bytes: u64) -> io::Result<()>;
     /// The files by which a process with one thread joins the group: it writes `0` to each.
     ///
     /// The process has to join by itself, with no other thread: then the kernel skips a lock whose first taker waits
     /// for every processor (measured: 0.3 ms instead of 16 ms).
     fn join_files(&self) -> Vec<PathBuf>;
     /// The directory by which `clone3` starts a process within the group. None if a process can only join after its start.
-    fn birthplace(&self) -> Option<File>;
+    fn clone_dir(&self) -> Option<File>;
     /// Asks the kernel to freeze the group, or to thaw it.
     ///
     /// # Errors
@@ -94,7 +94,7 @@ pub trait Group: Debug + Send + Sync {
     /// Number of times that the kernel killed a process in the group for lack of memory.
     fn oom_kills(&self) -> u64;
     /// Whether the group has ever met its own cap of memory. Processes are also killed at the caps of groups above.
-    fn has_met_cap(&self) -> bool;
+    fn has_hit_cap(&self) -> bool;
     /// Removes the group if there is one.
     ///
     /// # Errors
@@ -158,7 +158,7 @@ impl Host {
         };
         let mut names = Vec::new();
         for all in roots.iter().map(|root| root.join(prefix)) {
-            let (tenants, machines): (Vec<_>, Vec<_>) = groups_in(&all).into_iter().partition(|it| is_of_tenant(it));
+            let (tenants, machines): (Vec<_>, Vec<_>) = groups_in(&all).into_iter().partition(|it| is_tenant_group(it));
             let machines = machines.into_iter().chain(tenants.iter().flat_map(|tenant| groups_in(tenant)));
             names.extend(machines.filter_map(|group| Some(group.strip_prefix(&all).ok()?.to_str()?.to_owned())));
         }
@@ -185,13 +185,13 @@ impl Host {
 /// passes of its own.
 const PASSES_MAX: usize = 64;
 
-fn named(path: &Path, error: &io::Error) -> io::Error {
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 /// Writes a control file and names it in the error.
 fn write(path: &Path, value: impl AsRef<[u8]>) -> io::Result<()> {
-    std::fs::write(path, value).map_err(|error| named(path, &error))
+    std::fs::write(path, value).map_err(|error| with_path(path, &error))
 }
 
 fn read_number(path: &Path) -> Option<u64> {
@@ -208,8 +208,8 @@ fn read_field(path: &Path, key: &str) -> Option<u64> {
 fn read_pids(path: &Path) -> Vec<u32> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let mut pids: Vec<u32> = text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid != 0).collect();
-    let below = path.parent().map(groups_in).unwrap_or_default();
-    pids.extend(below.iter().flat_map(|group| read_pids(&group.join(path.file_name().unwrap_or_default()))));
+    let children = path.parent().map(groups_in).unwrap_or_default();
+    pids.extend(children.iter().flat_map(|group| read_pids(&group.join(path.file_name().unwrap_or_default()))));
     pids
 }
 
@@ -219,77 +219,77 @@ fn groups_in(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// Removes the groups that a machine has made below its own; those with processes in them stay.
-fn unmake_below(directory: &Path) {
+fn remove_subgroups(directory: &Path) {
     for group in groups_in(directory) {
-        unmake_below(&group);
+        remove_subgroups(&group);
         let _ = std::fs::remove_dir(&group);
     }
 }
 
 /// Limits for the groups that a machine may make below its own: their number and their depth.
-const OWN_GROUPS_MAX: [(&str, &str); 2] = [("cgroup.max.descendants", "1000"), ("cgroup.max.depth", "16")];
+const SUBGROUP_LIMITS: [(&str, &str); 2] = [("cgroup.max.descendants", "1000"), ("cgroup.max.depth", "16")];
 /// Files of a delegated group that its owner may write, as `/sys/kernel/cgroup/delegate` lists them. The group's own
 /// limits and its freezer are not among them.
-const LENT: [&str; 3] = ["cgroup.procs", "cgroup.subtree_control", "cgroup.threads"];
+const DELEGATED_FILES: [&str; 3] = ["cgroup.procs", "cgroup.subtree_control", "cgroup.threads"];
 
 /// Delegates the group to the machine's root, whose user id on the host is `owner`, so that systemd in the machine can
 /// make groups for its services. Called before each run, when the groups are empty.
 ///
 /// # Errors
 /// With version 1, which cannot delegate groups; or names the file that was refused.
-pub fn lend(group: &dyn Group, owner: u32) -> io::Result<()> {
+pub fn delegate_to(group: &dyn Group, owner: u32) -> io::Result<()> {
     let files = group.join_files();
-    let Some(dir) = files.first().and_then(|file| file.parent()).filter(|_| group.birthplace().is_some()) else {
+    let Some(dir) = files.first().and_then(|file| file.parent()).filter(|_| group.clone_dir().is_some()) else {
         return Err(io::Error::other("systemd needs control groups version 2, which this host does not use"));
     };
-    unmake_below(dir);
+    remove_subgroups(dir);
     // A group that has controllers enabled for its children takes no process.
     let control = dir.join("cgroup.subtree_control");
-    let lent = std::fs::read_to_string(&control).unwrap_or_default();
-    if !lent.trim().is_empty() {
-        let back: Vec<String> = lent.split_whitespace().map(|controller| format!("-{controller}")).collect();
-        write(&control, back.join(" "))?;
+    let enabled = std::fs::read_to_string(&control).unwrap_or_default();
+    if !enabled.trim().is_empty() {
+        let disable: Vec<String> = enabled.split_whitespace().map(|controller| format!("-{controller}")).collect();
+        write(&control, disable.join(" "))?;
     }
-    OWN_GROUPS_MAX.iter().try_for_each(|(file, most)| write(&dir.join(file), most))?;
-    for path in LENT.iter().map(|file| dir.join(file)).chain([dir.to_owned()]) {
-        std::os::unix::fs::chown(&path, Some(owner), Some(owner)).map_err(|error| named(&path, &error))?;
+    SUBGROUP_LIMITS.iter().try_for_each(|(file, max)| write(&dir.join(file), max))?;
+    for path in DELEGATED_FILES.iter().map(|file| dir.join(file)).chain([dir.to_owned()]) {
+        std::os::unix::fs::chown(&path, Some(owner), Some(owner)).map_err(|error| with_path(&path, &error))?;
     }
     Ok(())
 }
 
 /// Whether the process with this pid is in a group of this machine, or in one below it.
-pub fn has(prefix: &str, name: &str, pid: u32) -> bool {
+pub fn contains_pid(prefix: &str, name: &str, pid: u32) -> bool {
     is_in(&std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default(), prefix, name)
 }
 
 /// The same by the text of `/proc/PID/cgroup`. The path behind the machine's name does not count, since the machine may
 /// have chosen it.
 fn is_in(groups: &str, prefix: &str, name: &str) -> bool {
-    let above = format!("/{prefix}/");
-    groups.lines().filter_map(|line| line.split_once(&above)).any(|(_, below)| below.starts_with(name))
+    let parent = format!("/{prefix}/");
+    groups.lines().filter_map(|line| line.split_once(&parent)).any(|(_, rest)| rest.starts_with(name))
 }
 
 /// The files by which a process joins the group of the process with this pid: `group` or, under systemd, a group below it.
 pub fn join_files_of(group: &dyn Group, pid: u32) -> Vec<PathBuf> {
     let files = group.join_files();
-    let own = |file: &PathBuf| -> Option<PathBuf> {
+    let nested = |file: &PathBuf| -> Option<PathBuf> {
         let (dir, name) = (file.parent()?, file.file_name()?);
         let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
         let path = groups.lines().find_map(|line| line.strip_prefix("0::"))?;
-        let (_, below) = path.split_once(&format!("/{}/", dir.file_name()?.to_str()?))?;
-        Some(dir.join(below).join(name))
+        let (_, rest) = path.split_once(&format!("/{}/", dir.file_name()?.to_str()?))?;
+        Some(dir.join(rest).join(name))
     };
     match &files[..] {
-        [file] => vec![own(file).unwrap_or_else(|| file.clone())],
+        [file] => vec![nested(file).unwrap_or_else(|| file.clone())],
         _ => files,
     }
 }
 
 /// Makes `directory` and its parent. Another supervisor may remove the empty parent in between, so it is tried again.
-fn make(directory: &Path) -> io::Result<()> {
+fn create_group(directory: &Path) -> io::Result<()> {
     let mut result = Ok(());
     for _ in 0..8 {
-        result = std::fs::create_dir_all(directory).map_err(|error| named(directory, &error));
+        result = std::fs::create_dir_all(directory).map_err(|error| with_path(directory, &error));
         if result.is_ok() {
             break;
         }
@@ -298,10 +298,10 @@ fn make(directory: &Path) -> io::Result<()> {
 }
 
 /// Removes the group of a machine, and those above it that are empty now.
-fn unmake(directory: &Path) -> io::Result<()> {
-    unmake_below(directory);
+fn remove_group(directory: &Path) -> io::Result<()> {
+    remove_subgroups(directory);
     match std::fs::remove_dir(directory) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(named(directory, &error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(with_path(directory, &error)),
         _ => {}
     }
     let (tenant, all) = parents(directory);
@@ -312,18 +312,18 @@ fn unmake(directory: &Path) -> io::Result<()> {
 }
 
 /// Adds up `file` of all groups in the group `above`, and writes `of` that sum to the same file of `above`.
-fn sum_up(above: &Path, file: &str, of: impl Fn(u64) -> u64) -> io::Result<()> {
+fn write_sum(parent: &Path, file: &str, map: impl Fn(u64) -> u64) -> io::Result<()> {
     let mut written = None;
     // Several supervisors may do this at the same time. Each checks the sum again after writing it, so the last writer
     // has seen all.
     for _ in 0..PASSES_MAX {
-        let entries = std::fs::read_dir(above).map_err(|error| named(above, &error))?.flatten();
+        let entries = std::fs::read_dir(parent).map_err(|error| with_path(parent, &error))?.flatten();
         let groups = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
         let sum = groups.filter_map(|group| read_number(&group.path().join(file))).fold(0, u64::saturating_add);
         if written.replace(sum) == Some(sum) {
             break;
         }
-        write(&above.join(file), of(sum).to_string())?;
+        write(&parent.join(file), map(sum).to_string())?;
     }
     Ok(())
 }
@@ -333,21 +333,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_the_machines_whose_group_it_is_in() {
-        let of = |groups: &str| is_in(groups, "smartnode-01", "aa");
-        assert!(of("5:pids:/smartnode-01/aa\n0::/\n") && of("0::/outer/smartnode-01/aa/init.scope\n"));
-        assert!(!of("0::/smartnode-01/bb/smartnode-01/aa\n") && !of("0::/smartnode-02/aa\n") && !of(""));
+    fn process_belongs_to_the_machine_of_its_group() {
+        let belongs = |groups: &str| is_in(groups, "smartnode-01", "aa");
+        assert!(belongs("5:pids:/smartnode-01/aa\n0::/\n") && belongs("0::/outer/smartnode-01/aa/init.scope\n"));
+        assert!(!belongs("0::/smartnode-01/bb/smartnode-01/aa\n") && !belongs("0::/smartnode-02/aa\n") && !belongs(""));
     }
 
     #[test]
-    fn a_group_has_the_sum_of_those_in_it() {
-        let above = tempfile::tempdir().unwrap();
+    fn parent_gets_the_sum_of_its_children() {
+        let parent = tempfile::tempdir().unwrap();
         for (name, value) in [("a", "100"), ("b", "50\n"), ("c", "max")] {
-            std::fs::create_dir(above.path().join(name)).unwrap();
-            std::fs::write(above.path().join(name).join("cpu.weight"), value).unwrap();
+            std::fs::create_dir(parent.path().join(name)).unwrap();
+            std::fs::write(parent.path().join(name).join("cpu.weight"), value).unwrap();
         }
-        sum_up(above.path(), "cpu.weight", |sum| sum * 2).unwrap();
-        assert_eq!(read_number(&above.path().join("cpu.weight")), Some(300));
-        assert!(sum_up(&above.path().join("none"), "cpu.weight", |sum| sum).is_err());
+        write_sum(parent.path(), "cpu.weight", |sum| sum * 2).unwrap();
+        assert_eq!(read_number(&parent.path().join("cpu.weight")), Some(300));
+        assert!(write_sum(&parent.path().join("none"), "cpu.weight", |sum| sum).is_err());
     }
 }

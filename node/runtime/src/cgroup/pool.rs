@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use fabric::model::Name;
 use nix::unistd::{Pid, SysconfVar, sysconf};
 
-use super::{Host, TENANT, groups_in, parents, read_field, read_number, sum_up, write};
+use super::{Host, TENANT_PREFIX, groups_in, parents, read_field, read_number, write, write_sum};
 
 /// What all machines use together, and how much they may.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct CpuUse {
 
 /// Bounds of what guarded tenants take beyond their guarantees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Loans {
+pub struct BurstLimits {
     /// Beside the host's own programs, all machines together weigh at most as much as this guarantee, in thousandths of a core.
     pub cpu_millis: Option<u64>,
     /// The memory that each tenant's machines may use together.
@@ -64,33 +64,33 @@ const TENANT_DIVISOR: u64 = 2;
 pub(super) struct Weights {
     pub file: &'static str,
     /// The weight of one core, and that which a service has by default.
-    pub usual: u64,
+    pub per_core: u64,
     /// The range that the kernel takes.
-    pub least: u64,
-    pub most: u64,
+    pub min: u64,
+    pub max: u64,
 }
 
 impl Weights {
     /// Sets the weight of the group above that of a machine. With a guarded machine, the weight of all is left to the
     /// daemon: a tenant could otherwise undo [`Loans`] by restarts.
-    pub fn weigh_above(self, group: &Path) -> io::Result<()> {
+    pub fn update_parent(self, group: &Path) -> io::Result<()> {
         match parents(group) {
-            (Some(tenant), _) => sum_up(tenant, self.file, |sum| sum.clamp(self.least, self.most)),
-            (None, all) => self.weigh_all(all, None),
+            (Some(tenant), _) => write_sum(tenant, self.file, |sum| sum.clamp(self.min, self.max)),
+            (None, all) => self.update_pool(all, None),
         }
     }
 
-    fn weigh_all(self, all: &Path, most_millis: Option<u64>) -> io::Result<()> {
-        let most = most_millis.map_or(self.most, |millis| (millis * self.usual / 1_000).clamp(self.least, self.most));
-        sum_up(all, self.file, |sum| weight_of_all(sum, self.usual, cores()).min(most))
+    fn update_pool(self, all: &Path, max_millis: Option<u64>) -> io::Result<()> {
+        let max = max_millis.map_or(self.max, |millis| (millis * self.per_core / 1_000).clamp(self.min, self.max));
+        write_sum(all, self.file, |sum| pool_weight(sum, self.per_core, cores()).min(max))
     }
 }
 
 impl Host {
     /// The directories of the group above all machines: for memory, processes, weights and CPU time.
-    fn above(&self, prefix: &str) -> [PathBuf; 4] {
+    fn pool_dirs(&self, prefix: &str) -> [PathBuf; 4] {
         match self {
-            Host::V1(mounts) => mounts.of_pool(),
+            Host::V1(mounts) => mounts.pool_mounts(),
             Host::V2(mount) => [mount.as_path(); 4],
         }
         .map(|mount| mount.join(prefix))
@@ -110,15 +110,15 @@ impl Host {
             Host::V2(_) => ["memory.current", "memory.max"],
         }
         .map(|file| group.join(file));
-        let (used, had) = (read_number(&used)?, read_number(&cap).unwrap_or(u64::MAX));
+        let (used, current) = (read_number(&used)?, read_number(&cap).unwrap_or(u64::MAX));
         // The kernel counts in pages.
-        set(&cap, bytes.max(had.min(used + used / 8)) & !0xffff);
+        set(&cap, bytes.max(current.min(used + used / 8)) & !0xffff);
         Some(used)
     }
 
     /// See [`crate::Runtime::pool`].
     pub fn pool(&self, prefix: &str, memory_bytes: u64) -> Option<Pool> {
-        let [memory, pids, cpu, times] = self.above(prefix);
+        let [memory, pids, cpu, times] = self.pool_dirs(prefix);
         let count = |group: &Path| read_number(&group.join("pids.current"));
         let memory_bytes = self.cap_memory(&memory, memory_bytes)?;
         let mut pool =
@@ -126,7 +126,7 @@ impl Host {
         set(&pids.join("pids.max"), pool.processes_max);
         for group in groups_in(&pids) {
             let Some(name) = group.file_name().and_then(|name| name.to_str()) else { continue };
-            let Some(Ok(tenant)) = name.strip_prefix(TENANT).map(str::parse) else { continue };
+            let Some(Ok(tenant)) = name.strip_prefix(TENANT_PREFIX).map(str::parse) else { continue };
             set(&group.join("pids.max"), pool.tenant_processes_max());
             pool.tenant_processes = pool.tenant_processes.max(count(&group).unwrap_or(0));
             pool.tenants.extend(self.cpu_use(&cpu.join(name), &times.join(name)).map(|cpu| (tenant, cpu)));
@@ -142,22 +142,22 @@ impl Host {
             Host::V1(_) => read_number(&times.join("cpuacct.usage"))? / 1_000,
             Host::V2(_) => read_field(&times.join("cpu.stat"), "usage_usec")?,
         };
-        let Weights { file, usual, .. } = self.weights();
-        Some(CpuUse { guaranteed_millis: read_number(&cpu.join(file))? * 1_000 / usual, used_micros })
+        let Weights { file, per_core, .. } = self.weights();
+        Some(CpuUse { guaranteed_millis: read_number(&cpu.join(file))? * 1_000 / per_core, used_micros })
     }
 
     /// See [`crate::Runtime::lend`]. Errors do not matter: a group may have gone with its last machine.
-    pub fn lend(&self, prefix: &str, loans: &Loans) {
-        let [memory, _, cpu, _] = self.above(prefix);
-        let _ = self.weights().weigh_all(&cpu, loans.cpu_millis);
-        for (tenant, bytes) in &loans.memory_bytes {
-            self.cap_memory(&memory.join(format!("{TENANT}{tenant}")), *bytes);
+    pub fn lend(&self, prefix: &str, limits: &BurstLimits) {
+        let [memory, _, cpu, _] = self.pool_dirs(prefix);
+        let _ = self.weights().update_pool(&cpu, limits.cpu_millis);
+        for (tenant, bytes) in &limits.memory_bytes {
+            self.cap_memory(&memory.join(format!("{TENANT_PREFIX}{tenant}")), *bytes);
         }
     }
 
     /// The processes and threads in the group of a machine.
     pub fn processes(&self, prefix: &str, name: &str) -> u64 {
-        read_number(&self.above(prefix)[1].join(name).join("pids.current")).unwrap_or(0)
+        read_number(&self.pool_dirs(prefix)[1].join(name).join("pids.current")).unwrap_or(0)
     }
 }
 
@@ -169,8 +169,8 @@ fn set(file: &Path, number: u64) {
 }
 
 /// Raises a tenant's cap of memory to `least`: a new machine does not wait for the daemon to make room for its guarantee.
-pub(super) fn raise_cap(cap: &Path, least: u64) -> io::Result<()> {
-    if read_number(cap).is_some_and(|had| had < least) { write(cap, least.to_string()) } else { Ok(()) }
+pub(super) fn raise_cap(cap: &Path, min: u64) -> io::Result<()> {
+    if read_number(cap).is_some_and(|current| current < min) { write(cap, min.to_string()) } else { Ok(()) }
 }
 
 fn idle_micros() -> Option<u64> {
@@ -187,19 +187,19 @@ fn idle_ticks(stat: &str, is_own: impl Fn(usize) -> bool) -> u64 {
 }
 
 /// Caps the processes of a machine, and those of its tenant before the first of them starts.
-pub(super) fn cap_processes(group: &Path, most: u32) -> io::Result<()> {
+pub(super) fn cap_processes(group: &Path, max: u32) -> io::Result<()> {
     if let (Some(tenant), all) = parents(group) {
-        let of_all = read_number(&all.join("pids.max")).unwrap_or_else(processes_max);
-        write(&tenant.join("pids.max"), (of_all / TENANT_DIVISOR).to_string())?;
+        let pool_max = read_number(&all.join("pids.max")).unwrap_or_else(processes_max);
+        write(&tenant.join("pids.max"), (pool_max / TENANT_DIVISOR).to_string())?;
     }
-    write(&group.join("pids.max"), most.to_string())
+    write(&group.join("pids.max"), max.to_string())
 }
 
 /// Processes that all machines may have: a quarter of the host's are left to the node and all else.
 fn processes_max() -> u64 {
-    let of_root = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NPROC).ok().map(|(most, _)| most);
-    let of_host = ["pid_max", "threads-max"].map(|name| read_number(&Path::new("/proc/sys/kernel").join(name)));
-    of_host.into_iter().chain([of_root]).flatten().min().unwrap_or(32_768) / 4 * 3
+    let rlimit = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NPROC).ok().map(|(max, _)| max);
+    let sysctls = ["pid_max", "threads-max"].map(|name| read_number(&Path::new("/proc/sys/kernel").join(name)));
+    sysctls.into_iter().chain([rlimit]).flatten().min().unwrap_or(32_768) / 4 * 3
 }
 
 /// Cores that this process may use.
@@ -213,40 +213,40 @@ fn cores() -> u64 {
 /// The weight is so high that machines get what they are guaranteed beside a busy service, but at least a tenth of the
 /// host is left to services, since the fabric itself is one. It is never below that of one service, since machines may
 /// use more than they are guaranteed.
-fn weight_of_all(sum: u64, usual: u64, cores: u64) -> u64 {
-    let host = usual * cores;
-    let left = host.saturating_sub(sum).max(host / 10).clamp(1, usual);
-    (sum.saturating_mul(usual) / left).max(usual)
+fn pool_weight(sum: u64, per_core: u64, cores: u64) -> u64 {
+    let host = per_core * cores;
+    let left = host.saturating_sub(sum).max(host / 10).clamp(1, per_core);
+    (sum.saturating_mul(per_core) / left).max(per_core)
 }
 
 #[cfg(test)]
 mod tests {
     use fabric::ids::MachineId;
 
-    use super::super::{machine_of, make, name};
+    use super::super::{create_group, machine_of, name};
     use super::*;
 
     #[test]
-    fn machines_get_what_they_are_guaranteed_beside_a_busy_service() {
+    fn guarantees_hold_beside_a_busy_service() {
         for (guaranteed, cores) in [(10, 1), (90, 1), (150, 2), (180, 2), (100, 8), (700, 8), (6_300, 64)] {
-            let weight = weight_of_all(guaranteed, 100, cores);
+            let weight = pool_weight(guaranteed, 100, cores);
             // In hundredths of a core, as the kernel divides them between the two.
             let share = 100 * cores * weight / (weight + 100);
             assert!(share >= guaranteed, "{guaranteed} of {cores} cores: {share}");
         }
-        assert_eq!(weight_of_all(150, 100, 2), 300);
-        assert_eq!(weight_of_all(1_536, 1_024, 2), 3_072, "shares of version 1 mean the same");
-        assert_eq!(weight_of_all(0, 100, 4), 100);
-        assert_eq!(weight_of_all(200, 100, 2), 1_000, "a host that is given away whole keeps a tenth");
+        assert_eq!(pool_weight(150, 100, 2), 300);
+        assert_eq!(pool_weight(1_536, 1_024, 2), 3_072, "shares of version 1 mean the same");
+        assert_eq!(pool_weight(0, 100, 4), 100);
+        assert_eq!(pool_weight(200, 100, 2), 1_000, "a host that is given away whole keeps a tenth");
     }
 
     #[test]
-    fn machines_of_a_guarded_tenant_share_a_group_with_half_of_all_processes() {
+    fn restricted_tenant_gets_half_of_the_process_limit() {
         let mount = tempfile::tempdir().unwrap();
         let (all, acme) = (mount.path().join("all"), "acme".parse().unwrap());
         let names = [name(MachineId([1; 16]), None), name(MachineId([2; 16]), Some(&acme))];
         // A machine may make groups of any name within its own.
-        names.iter().for_each(|name| make(&all.join(name).join("tenant-own")).unwrap());
+        names.iter().for_each(|name| create_group(&all.join(name).join("tenant-own")).unwrap());
         write(&all.join("pids.max"), "900").unwrap();
         names.iter().for_each(|name| cap_processes(&all.join(name), 1_024).unwrap());
         let caps = ["", "tenant-acme", &names[0], &names[1]].map(|name| read_number(&all.join(name).join("pids.max")));
@@ -256,18 +256,18 @@ mod tests {
     }
 
     #[test]
-    fn a_tenants_cap_follows_its_use_down_and_is_raised_for_a_guarantee() {
+    fn tenant_cap_follows_usage_and_rises_for_guarantees() {
         let mount = tempfile::tempdir().unwrap();
         let (host, tenant) = (Host::V2(mount.path().to_owned()), mount.path().join("all/tenant-acme"));
-        make(&tenant).unwrap();
-        let loans = Loans { cpu_millis: None, memory_bytes: [("acme".parse().unwrap(), 32 << 20)].into() };
+        create_group(&tenant).unwrap();
+        let limits = BurstLimits { cpu_millis: None, memory_bytes: [("acme".parse().unwrap(), 32 << 20)].into() };
         let cap = || read_number(&tenant.join("memory.max")).map(|bytes| bytes >> 20);
         for (used, wanted) in [(80, 90), (88, 90), (8, 32)] {
             write(&tenant.join("memory.current"), (used << 20).to_string()).unwrap();
-            host.lend("all", &loans);
+            host.lend("all", &limits);
             assert_eq!(cap(), Some(wanted));
         }
-        [64, 48].into_iter().for_each(|least| raise_cap(&tenant.join("memory.max"), least << 20).unwrap());
+        [64, 48].into_iter().for_each(|min| raise_cap(&tenant.join("memory.max"), min << 20).unwrap());
         assert_eq!(cap(), Some(64));
     }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use fabric::model::Resources;
 
 use super::pool::{Weights, cap_processes, raise_cap};
-use super::{Group, Usage, make, parents, read_field, read_number, read_pids, unmake, write};
+use super::{Group, Usage, create_group, parents, read_field, read_number, read_pids, remove_group, write};
 
 /// Where the controllers are mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,19 +57,19 @@ impl Mounts {
     }
 
     /// The mounts for memory, processes, weights and CPU time.
-    pub(super) fn of_pool(&self) -> [&Path; 4] {
+    pub(super) fn pool_mounts(&self) -> [&Path; 4] {
         [&self.memory, &self.pids, &self.cpu, &self.cpuacct]
     }
 
     pub(super) fn group(&self, prefix: &str, name: &str) -> V1 {
-        let below = |mount: &Path| mount.join(prefix).join(name);
+        let group_dir = |mount: &Path| mount.join(prefix).join(name);
         V1 {
-            dirs: self.all().iter().map(|mount| below(mount)).collect(),
-            cpu: below(&self.cpu),
-            cpuacct: below(&self.cpuacct),
-            memory: below(&self.memory),
-            pids: below(&self.pids),
-            freezer: below(&self.freezer),
+            dirs: self.all().iter().map(|mount| group_dir(mount)).collect(),
+            cpu: group_dir(&self.cpu),
+            cpuacct: group_dir(&self.cpuacct),
+            memory: group_dir(&self.memory),
+            pids: group_dir(&self.pids),
+            freezer: group_dir(&self.freezer),
         }
     }
 }
@@ -86,14 +86,14 @@ pub(super) struct V1 {
 }
 
 const PERIOD_MICROS: u64 = 100_000;
-pub(super) const WEIGHTS: Weights = Weights { file: "cpu.shares", usual: 1_024, least: 2, most: 262_144 };
+pub(super) const WEIGHTS: Weights = Weights { file: "cpu.shares", per_core: 1_024, min: 2, max: 262_144 };
 
 impl Group for V1 {
     fn create(&self, limits: &Resources) -> io::Result<()> {
-        self.dirs.iter().try_for_each(|dir| make(dir))?;
-        let shares = (u64::from(limits.cpu_millis) * WEIGHTS.usual / 1000).max(WEIGHTS.least);
+        self.dirs.iter().try_for_each(|dir| create_group(dir))?;
+        let shares = (u64::from(limits.cpu_millis) * WEIGHTS.per_core / 1000).max(WEIGHTS.min);
         write(&self.cpu.join("cpu.shares"), shares.to_string())?;
-        WEIGHTS.weigh_above(&self.cpu)?;
+        WEIGHTS.update_parent(&self.cpu)?;
         if let Some(cap) = limits.burst_cpu_millis {
             let quota = (u64::from(cap) * PERIOD_MICROS / 1000).max(1000);
             write(&self.cpu.join("cpu.cfs_period_us"), PERIOD_MICROS.to_string())?;
@@ -113,7 +113,7 @@ impl Group for V1 {
         cap_processes(&self.pids, limits.pids_max)
     }
 
-    fn fit_memory(&self, cap_bytes: u64) -> io::Result<()> {
+    fn resize_memory(&self, cap_bytes: u64) -> io::Result<()> {
         let (cap, with_swap) = (cap_bytes.to_string(), self.memory.join("memory.memsw.limit_in_bytes"));
         // The cap with swap must not be below the other one, so it is written before that one can grow, and again after
         // it has shrunk. The file is absent if the kernel does not account swap.
@@ -127,7 +127,7 @@ impl Group for V1 {
         self.dirs.iter().map(|dir| dir.join("tasks")).collect()
     }
 
-    fn birthplace(&self) -> Option<File> {
+    fn clone_dir(&self) -> Option<File> {
         None
     }
 
@@ -163,15 +163,15 @@ impl Group for V1 {
         read_field(&self.memory.join("memory.oom_control"), "oom_kill").unwrap_or(0)
     }
 
-    fn has_met_cap(&self) -> bool {
+    fn has_hit_cap(&self) -> bool {
         ["memory.failcnt", "memory.memsw.failcnt"].iter().any(|file| read_number(&self.memory.join(file)) > Some(0))
     }
 
     fn remove(&self) -> io::Result<()> {
-        self.dirs.iter().try_for_each(|dir| unmake(dir))?;
+        self.dirs.iter().try_for_each(|dir| remove_group(dir))?;
         // The parent group is gone with the last machine. If this fails, it weighs too much until the next machine
         // starts, which does little harm.
-        let _ = WEIGHTS.weigh_above(&self.cpu);
+        let _ = WEIGHTS.update_parent(&self.cpu);
         Ok(())
     }
 }

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use fabric::model::Resources;
 
 use super::pool::{Weights, cap_processes, raise_cap};
-use super::{Group, Usage, groups_in, make, parents, read_field, read_number, read_pids, sum_up, unmake, write};
+use super::{
+    Group, Usage, create_group, groups_in, parents, read_field, read_number, read_pids, remove_group, write, write_sum,
+};
 
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
@@ -54,42 +56,42 @@ fn delegate(group: &Path) -> io::Result<()> {
 
 /// `cpu.weight` (1 to 10,000, by default 100) for what version 1 calls shares (1024 per core).
 fn weight(cpu_millis: u32) -> u64 {
-    (u64::from(cpu_millis) * WEIGHTS.usual / 1000).clamp(WEIGHTS.least, WEIGHTS.most)
+    (u64::from(cpu_millis) * WEIGHTS.per_core / 1000).clamp(WEIGHTS.min, WEIGHTS.max)
 }
 
-pub(super) const WEIGHTS: Weights = Weights { file: "cpu.weight", usual: 100, least: 1, most: 10_000 };
+pub(super) const WEIGHTS: Weights = Weights { file: "cpu.weight", per_core: 100, min: 1, max: 10_000 };
 /// Maximum weight for BFQ, which has a file of its own.
 const BFQ_WEIGHT_MAX: u64 = 1_000;
 
 /// Only has an effect if the host shares its disks by weight, with BFQ or io.cost.
-fn weigh_disks(group: &Path, weight: u64) {
+fn set_io_weight(group: &Path, weight: u64) {
     let _ = write(&group.join("io.weight"), weight.to_string());
     let _ = write(&group.join("io.bfq.weight"), weight.min(BFQ_WEIGHT_MAX).to_string());
 }
 
 /// Gives the group of a tenant, which has its weight, what else its machines are guaranteed together.
 fn guarantee_tenant(group: &Path) -> io::Result<()> {
-    weigh_disks(group, read_number(&group.join(WEIGHTS.file)).unwrap_or(WEIGHTS.usual));
-    sum_up(group, "memory.low", |sum| sum)?;
+    set_io_weight(group, read_number(&group.join(WEIGHTS.file)).unwrap_or(WEIGHTS.per_core));
+    write_sum(group, "memory.low", |sum| sum)?;
     raise_cap(&group.join("memory.max"), read_number(&group.join("memory.low")).unwrap_or(0))
 }
 
 impl V2 {
     /// Makes the group and enables its controllers. Its directory comes first: while it exists, no other machine that
     /// ends can remove the groups above it, in which the controllers are enabled.
-    fn make(&self) -> io::Result<()> {
-        make(&self.dir)?;
+    fn init(&self) -> io::Result<()> {
+        create_group(&self.dir)?;
         let (tenant, all) = parents(&self.dir);
         [&self.mount, all].into_iter().chain(tenant).try_for_each(delegate)
     }
 
     /// Sets the guarantees of the groups above, since those of machines hold only as far as these have as much. They
     /// get no more memory than their sum: with `memory_recursiveprot`, the rest would protect the caches of machines.
-    fn guarantee_all(&self) -> io::Result<()> {
+    fn update_parents(&self) -> io::Result<()> {
         self.convert_floors();
         let (tenant, all) = parents(&self.dir);
-        let below = WEIGHTS.weigh_above(&self.dir).and(tenant.map_or(Ok(()), guarantee_tenant));
-        sum_up(all, "memory.low", |sum| sum).and(below)
+        let result = WEIGHTS.update_parent(&self.dir).and(tenant.map_or(Ok(()), guarantee_tenant));
+        write_sum(all, "memory.low", |sum| sum).and(result)
     }
 
     /// Machines that earlier versions have started have a floor in place of a guarantee. This gives them a guarantee,
@@ -111,15 +113,15 @@ impl V2 {
 
 impl Group for V2 {
     fn create(&self, limits: &Resources) -> io::Result<()> {
-        self.make()?;
+        self.init()?;
         write(&self.dir.join("cpu.weight"), weight(limits.cpu_millis).to_string())?;
-        weigh_disks(&self.dir, weight(limits.cpu_millis));
+        set_io_weight(&self.dir, weight(limits.cpu_millis));
         if let Some(cap) = limits.burst_cpu_millis {
             let quota = (u64::from(cap) * PERIOD_MICROS / 1000).max(1000);
             write(&self.dir.join("cpu.max"), format!("{quota} {PERIOD_MICROS}"))?;
         }
         write(&self.dir.join("memory.low"), limits.memory_bytes.to_string())?;
-        self.guarantee_all()?;
+        self.update_parents()?;
         if let Some(cap) = limits.burst_memory_bytes {
             write(&self.dir.join("memory.max"), cap.to_string())?;
             // The file is absent if the kernel does not account swap.
@@ -128,7 +130,7 @@ impl Group for V2 {
         cap_processes(&self.dir, limits.pids_max)
     }
 
-    fn fit_memory(&self, cap_bytes: u64) -> io::Result<()> {
+    fn resize_memory(&self, cap_bytes: u64) -> io::Result<()> {
         let (soft, cap) = (self.dir.join("memory.high"), cap_bytes.to_string());
         // Above `memory.high` the kernel only reclaims memory, and slows down processes that need more. Above
         // `memory.max` it would kill them.
@@ -145,7 +147,7 @@ impl Group for V2 {
         vec![self.dir.join("cgroup.procs")]
     }
 
-    fn birthplace(&self) -> Option<File> {
+    fn clone_dir(&self) -> Option<File> {
         File::open(&self.dir).ok()
     }
 
@@ -173,15 +175,15 @@ impl Group for V2 {
         read_field(&self.dir.join("memory.events"), "oom_kill").unwrap_or(0)
     }
 
-    fn has_met_cap(&self) -> bool {
+    fn has_hit_cap(&self) -> bool {
         read_field(&self.dir.join("memory.events"), "oom") > Some(0)
     }
 
     fn remove(&self) -> io::Result<()> {
-        unmake(&self.dir)?;
+        remove_group(&self.dir)?;
         // The parent group is gone with the last machine. If this fails, it has too much until the next machine starts,
         // which does little harm.
-        let _ = self.guarantee_all();
+        let _ = self.update_parents();
         Ok(())
     }
 
@@ -202,16 +204,16 @@ mod tests {
     }
 
     #[test]
-    fn machines_of_earlier_programs_keep_what_they_are_guaranteed() {
+    fn legacy_memory_floors_become_guarantees() {
         let mount = tempfile::tempdir().unwrap();
-        let place = |name: &str, file: &str| mount.path().join("all").join(name).join(file);
+        let path = |name: &str, file: &str| mount.path().join("all").join(name).join(file);
         for (name, low, min) in [("earlier", 0, 64), ("resized", 32, 64), ("later", 16, 0)] {
             std::fs::create_dir_all(mount.path().join("all").join(name)).unwrap();
-            write(&place(name, "memory.low"), low.to_string()).unwrap();
-            write(&place(name, "memory.min"), min.to_string()).unwrap();
+            write(&path(name, "memory.low"), low.to_string()).unwrap();
+            write(&path(name, "memory.min"), min.to_string()).unwrap();
         }
         group(mount.path(), "all", "later").convert_floors();
-        let number = |name: &str, file: &str| read_number(&place(name, file));
+        let number = |name: &str, file: &str| read_number(&path(name, file));
         assert_eq!(["earlier", "resized", "later"].map(|name| number(name, "memory.low")), [64, 32, 16].map(Some));
         assert_eq!(["earlier", "resized", "later"].map(|name| number(name, "memory.min")), [0; 3].map(Some));
     }

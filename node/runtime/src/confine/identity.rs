@@ -52,45 +52,45 @@ impl Identity {
     ///
     /// # Errors
     /// Names the missing entry, and what to do.
-    pub fn find(wish: &str, passwd: &str, group: &str) -> Result<Self, String> {
-        let (user, own_group) = wish.split_once(':').map_or((wish, None), |(user, group)| (user, Some(group)));
+    pub fn find(spec: &str, passwd: &str, group: &str) -> Result<Self, String> {
+        let (user, explicit_group) = spec.split_once(':').map_or((spec, None), |(user, group)| (user, Some(group)));
         let user = if user.is_empty() { "0" } else { user };
         let number = user.parse::<u32>().ok();
-        let is_it = |account: &Account<'_>| number.map_or(account.name == user, |number| account.uid == number);
-        let account = match (passwd.lines().filter_map(Account::read).find(is_it), number) {
+        let is_match = |account: &Account<'_>| number.map_or(account.name == user, |number| account.uid == number);
+        let account = match (passwd.lines().filter_map(Account::read).find(is_match), number) {
             (Some(account), _) => account,
             (None, Some(uid)) => Account { name: "", uid, gid: 0, home: "/" },
-            (None, None) => return Err(absent("user", user, "/etc/passwd")),
+            (None, None) => return Err(not_found("user", user, "/etc/passwd")),
         };
         let groups = || group.lines().filter_map(Group::read);
-        let (gid, further): (u32, Vec<u32>) = match own_group {
+        let (gid, extra): (u32, Vec<u32>) = match explicit_group {
             None => {
-                let has_it = |group: &Group<'_>| {
+                let is_member = |group: &Group<'_>| {
                     !account.name.is_empty() && group.members.split(',').any(|member| member == account.name)
                 };
-                (account.gid, groups().filter(has_it).map(|group| group.gid).collect())
+                (account.gid, groups().filter(is_member).map(|group| group.gid).collect())
             }
             Some(name) => {
-                let named = groups().find(|group| group.name == name).map(|group| group.gid);
-                let gid = name.parse().ok().or(named).ok_or_else(|| absent("group", name, "/etc/group"))?;
+                let by_name = groups().find(|group| group.name == name).map(|group| group.gid);
+                let gid = name.parse().ok().or(by_name).ok_or_else(|| not_found("group", name, "/etc/group"))?;
                 (gid, vec![])
             }
         };
         let mut all = vec![gid];
-        all.extend(further.into_iter().filter(|further| *further != gid));
+        all.extend(extra.into_iter().filter(|extra| *extra != gid));
         let home = if account.home.is_empty() { "/" } else { account.home };
         let identity = Identity { uid: account.uid, gid, groups: all, home: home.to_owned() };
         let ids = identity.groups.iter().copied().chain([identity.uid]);
         match ids.into_iter().find(|id| *id >= UIDS_PER_MACHINE) {
             Some(id) => {
-                Err(format!("user {wish}: the id {id} is too large: a machine has 0 to {}", UIDS_PER_MACHINE - 1))
+                Err(format!("user {spec}: the id {id} is too large: a machine has 0 to {}", UIDS_PER_MACHINE - 1))
             }
             None => Ok(identity),
         }
     }
 }
 
-fn absent(kind: &str, name: &str, file: &str) -> String {
+fn not_found(kind: &str, name: &str, file: &str) -> String {
     format!("the machine has no {kind} {name:?} in its {file}: name one that it has, or a number")
 }
 
@@ -101,12 +101,12 @@ mod tests {
     const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nbroken\nweb:x:33:34:Web:/srv/web:/bin/false\n";
     const GROUP: &str = "root:x:0:\nweb:x:34:\nssl:x:40:mail,web\nlog:x:41:web\n";
 
-    fn find(wish: &str) -> Result<Identity, String> {
-        Identity::find(wish, PASSWD, GROUP)
+    fn find(spec: &str) -> Result<Identity, String> {
+        Identity::find(spec, PASSWD, GROUP)
     }
 
-    fn ids(wish: &str) -> (u32, u32, Vec<u32>, String) {
-        let found = find(wish).unwrap();
+    fn ids(spec: &str) -> (u32, u32, Vec<u32>, String) {
+        let found = find(spec).unwrap();
         (found.uid, found.gid, found.groups, found.home)
     }
 
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_named() {
+    fn errors_name_the_unknown_user_or_group() {
         assert!(find("nobody").unwrap_err().contains("no user \"nobody\" in its /etc/passwd"));
         assert!(find("web:none").unwrap_err().contains("no group \"none\" in its /etc/group"));
         assert!(find("70000").unwrap_err().contains("0 to 65535"));

@@ -12,9 +12,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
+use crate::fd_passing;
 use crate::limits::CONTROL_LINE_BYTES_MAX;
-use crate::line::Request;
-use crate::passing;
+use crate::protocol::Request;
 use crate::record::SOCKET;
 
 /// Why a request to a supervisor has failed.
@@ -25,7 +25,7 @@ pub enum ClientError {
     /// The supervisor has refused it, for this reason.
     Refused(String),
     /// The supervisor is of an earlier version, which does not know the request.
-    Unknown,
+    Unsupported,
     /// No answer in time.
     Timeout,
 }
@@ -50,33 +50,35 @@ pub async fn dial(dir: &Path) -> io::Result<UnixStream> {
 ///
 /// # Errors
 /// See [`ClientError`].
-pub async fn ask(dir: &Path, request: Request, patience: Duration) -> Result<Option<OwnedFd>, ClientError> {
-    let talk = async {
+pub async fn send_request(dir: &Path, request: Request, limit: Duration) -> Result<Option<OwnedFd>, ClientError> {
+    let exchange = async {
         let mut stream = dial(dir).await?;
         stream.write_all(format!("{request}\n").as_bytes()).await?;
-        let (line, fd) = answer(&stream).await?;
+        let (line, fd) = read_response(&stream).await?;
         match line.split_once(' ') {
             _ if line == "ok" => Ok(fd),
-            Some(("unknown", _)) => Err(ClientError::Unknown),
+            Some(("unknown", _)) => Err(ClientError::Unsupported),
             // Supervisors up to version 0.3 have no code for this.
-            Some(("err", reason)) if reason.ends_with(" is unknown to this supervisor") => Err(ClientError::Unknown),
+            Some(("err", reason)) if reason.ends_with(" is unknown to this supervisor") => {
+                Err(ClientError::Unsupported)
+            }
             Some(("err", reason)) => Err(ClientError::Refused(reason.to_owned())),
             _ => Err(ClientError::Refused(format!("{line:?}"))),
         }
     };
-    timeout(patience, talk).await.unwrap_or(Err(ClientError::Timeout))
+    timeout(limit, exchange).await.unwrap_or(Err(ClientError::Timeout))
 }
 
 /// The next line from the supervisor, with the descriptor that came with it, if any.
 ///
 /// # Errors
 /// When the other side is gone.
-pub async fn answer(stream: &UnixStream) -> io::Result<(String, Option<OwnedFd>)> {
+pub async fn read_response(stream: &UnixStream) -> io::Result<(String, Option<OwnedFd>)> {
     let mut bytes = Vec::new();
     let mut passed = None;
     while bytes.last() != Some(&b'\n') && bytes.len() <= CONTROL_LINE_BYTES_MAX {
         stream.ready(Interest::READABLE).await?;
-        let received = stream.try_io(Interest::READABLE, || passing::receive(stream, CONTROL_LINE_BYTES_MAX));
+        let received = stream.try_io(Interest::READABLE, || fd_passing::receive(stream, CONTROL_LINE_BYTES_MAX));
         match received {
             Ok((chunk, _)) if chunk.is_empty() => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok((chunk, fd)) => {
@@ -92,19 +94,19 @@ pub async fn answer(stream: &UnixStream) -> io::Result<(String, Option<OwnedFd>)
 
 /// The status lines of a supervisor, each of a bounded length.
 #[derive(Debug)]
-pub struct Feed {
+pub struct StatusFeed {
     stream: UnixStream,
-    begun: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
-impl Feed {
+impl StatusFeed {
     /// Asks the supervisor at the other end for a feed.
     ///
     /// # Errors
     /// When it is gone.
-    pub async fn ask(mut stream: UnixStream) -> io::Result<Self> {
+    pub async fn subscribe(mut stream: UnixStream) -> io::Result<Self> {
         stream.write_all(format!("{}\n", Request::Watch).as_bytes()).await?;
-        Ok(Feed { stream, begun: Vec::new() })
+        Ok(StatusFeed { stream, buffer: Vec::new() })
     }
 
     /// Pid of the process at the other end.
@@ -115,11 +117,11 @@ impl Feed {
     /// The next line; none at the end, or when the other side does not keep the protocol.
     pub async fn next(&mut self) -> Option<String> {
         loop {
-            if let Some(end) = self.begun.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.begun.drain(..=end).collect();
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return Some(String::from_utf8_lossy(&line[..end]).into_owned());
             }
-            if self.begun.len() > CONTROL_LINE_BYTES_MAX || self.stream.read_buf(&mut self.begun).await.ok()? == 0 {
+            if self.buffer.len() > CONTROL_LINE_BYTES_MAX || self.stream.read_buf(&mut self.buffer).await.ok()? == 0 {
                 return None;
             }
         }

@@ -11,10 +11,10 @@ use std::io::{self, BufRead, BufReader};
 /// Most sockets that are looked at. A machine with more counts as in use.
 const SOCKETS_MAX: usize = 4_096;
 /// The kernel's number for a socket that waits for clients (`include/net/tcp_states.h`).
-const LISTENS: &str = "0A";
+const LISTEN_STATE: &str = "0A";
 /// Its numbers for connections on which the machine may still receive or send: established, about to be, closed by the
 /// machine with data under way, and closed by the client, which may wait for an answer.
-const OPEN: [&str; 4] = ["01", "03", "04", "08"];
+const OPEN_STATES: [&str; 4] = ["01", "03", "04", "08"];
 
 /// Whether clients have connections to the machine of this process open.
 ///
@@ -44,9 +44,9 @@ fn has_client(sockets: impl BufRead) -> io::Result<bool> {
         let mut fields = line.split_whitespace().skip(1);
         let (local, state) = (fields.next().unwrap_or_default(), fields.nth(1).unwrap_or_default());
         let port = local.rsplit(':').next().unwrap_or_default();
-        if state == LISTENS {
+        if state == LISTEN_STATE {
             ports.insert(port.to_owned());
-        } else if OPEN.contains(&state) && ports.contains(port) {
+        } else if OPEN_STATES.contains(&state) && ports.contains(port) {
             return Ok(true);
         }
     }
@@ -61,25 +61,25 @@ mod tests {
 
     const HEAD: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid\n";
 
-    fn found(sockets: &[&str]) -> bool {
+    fn in_use(sockets: &[&str]) -> bool {
         let lines: Vec<String> = sockets.iter().map(|socket| format!("   0: {socket} 00000000:00000000\n")).collect();
         has_client(format!("{HEAD}{}", lines.concat()).as_bytes()).unwrap()
     }
 
     #[test]
-    fn connections_of_clients_count_and_those_to_others_do_not() {
-        let (waits, to_other) = ("00000000:0050 00000000:0000 0A", "0100007F:9C40 0100007F:1538 01");
-        assert!(!found(&[]) && !found(&[waits, to_other]));
-        assert!(found(&[waits, to_other, "0100007F:0050 0100007F:9C41 01"]));
-        assert!(found(&[waits, "0100007F:0050 0100007F:9C41 08"]), "the client waits for its answer");
-        assert!(!found(&[waits, "0100007F:0050 0100007F:9C41 06"]), "it is over");
-        assert!(found(&[to_other; SOCKETS_MAX + 1]), "there are too many to look at");
+    fn only_inbound_connections_count() {
+        let (listening, outbound) = ("00000000:0050 00000000:0000 0A", "0100007F:9C40 0100007F:1538 01");
+        assert!(!in_use(&[]) && !in_use(&[listening, outbound]));
+        assert!(in_use(&[listening, outbound, "0100007F:0050 0100007F:9C41 01"]));
+        assert!(in_use(&[listening, "0100007F:0050 0100007F:9C41 08"]), "the client waits for its answer");
+        assert!(!in_use(&[listening, "0100007F:0050 0100007F:9C41 06"]), "it is over");
+        assert!(in_use(&[outbound; SOCKETS_MAX + 1]), "there are too many to look at");
     }
 
     #[test]
-    fn the_kernel_lists_them_as_expected() {
-        let door = TcpListener::bind("127.0.0.1:0").unwrap();
-        let _client = TcpStream::connect(door.local_addr().unwrap()).unwrap();
+    fn detects_a_real_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         assert!(are_open(std::process::id()).unwrap());
         assert!(are_open(u32::MAX).is_err());
     }

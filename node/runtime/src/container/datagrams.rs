@@ -12,10 +12,10 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 
 use super::ContainerRuntime;
-use super::answers::within;
+use super::replies::in_namespace;
 use crate::clients;
 use crate::limits::CONTROL_TIMEOUT;
-use crate::line::Request;
+use crate::protocol::Request;
 use crate::{Duplex, RuntimeError};
 
 /// Bytes of the largest datagram, with its length before it.
@@ -23,38 +23,40 @@ const FRAME_BYTES_MAX: usize = 2 + u16::MAX as usize;
 
 impl ContainerRuntime {
     /// Opens a stream of datagrams to a UDP port of a machine.
-    pub(super) async fn reach_datagrams(
+    pub(super) async fn connect_udp(
         &self,
         id: MachineId,
         port: u16,
         client: Option<SocketAddr>,
     ) -> Result<Box<dyn Duplex>, RuntimeError> {
         self.process(id).await?;
-        let mut watching = self.shared.watch(id)?;
-        let run = watching.borrow().line.pid;
-        let passed = self.ask(id, Request::Network, "connect", CONTROL_TIMEOUT).await?;
+        let mut updates = self.shared.watch(id)?;
+        let pid = updates.borrow().line.pid;
+        let passed = self.call(id, Request::Network, "connect", CONTROL_TIMEOUT).await?;
         let refused = |source| RuntimeError::Connect { id, port, source };
         let namespace = passed.ok_or_else(|| refused(io::ErrorKind::NotConnected.into()))?;
         let client = match client {
-            Some(client) if self.answering.load(id, run, &namespace).await => Some(client),
+            Some(client) if self.udp_rules.load(id, pid, &namespace).await => Some(client),
             _ => None,
         };
         let socket = match self.shared.guest(id).and_then(|(_, address)| address) {
-            Some(guest) => within(&namespace, || connected(SocketAddr::new(guest, port), None)).and_then(watched),
-            None => reach(&namespace, port, client),
+            Some(guest) => {
+                in_namespace(&namespace, || connected(SocketAddr::new(guest, port), None)).and_then(into_async)
+            }
+            None => connect_in(&namespace, port, client),
         };
         let socket = socket.map_err(refused)?;
         let (near, far) = tokio::io::duplex(FRAME_BYTES_MAX);
         tokio::spawn(async move {
             // A client that only listens does not notice that the machine has ended, and its socket would keep the
             // network of the machine.
-            let ended = async {
-                let _ = watching.wait_for(|seen| !seen.up || seen.line.pid != run).await;
+            let exited = async {
+                let _ = updates.wait_for(|status| !status.up || status.line.pid != pid).await;
             };
             tokio::select! {
                 biased;
-                () = ended => {}
-                _ = carry(far, socket) => {}
+                () = exited => {}
+                _ = relay(far, socket) => {}
             }
         });
         Ok(Box::new(near))
@@ -65,23 +67,23 @@ impl ContainerRuntime {
 ///
 /// # Errors
 /// [`io::ErrorKind::ConnectionRefused`] when no program listens there.
-fn reach(namespace: &OwnedFd, port: u16, client: Option<SocketAddr>) -> io::Result<tokio::net::UdpSocket> {
+fn connect_in(namespace: &OwnedFd, port: u16, client: Option<SocketAddr>) -> io::Result<tokio::net::UdpSocket> {
     let inside = || {
         let tables = ["udp", "udp6"].map(|name| fs::read_to_string(format!("/proc/thread-self/net/{name}")));
         let tables: String = tables.into_iter().flatten().collect();
         let bound = listening(&tables, port);
         // A program at `::` may take IPv6 alone. Then its port is free for IPv4.
         let is_free = || !bound.iter().any(IpAddr::is_ipv4) && UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok();
-        let heard = client.filter(|client| client.is_ipv6() || !is_free());
-        let shown = heard.and_then(|client| Some((client, source(client)?)));
-        let attempts = attempts(&bound, shown).into_iter();
-        let mut reached = attempts.filter_map(|(ip, client)| connected(SocketAddr::new(ip, port), client).ok());
-        reached.next().ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))
+        let accepted = client.filter(|client| client.is_ipv6() || !is_free());
+        let preserved = accepted.and_then(|client| Some((client, source(client)?)));
+        let attempts = attempts(&bound, preserved).into_iter();
+        let mut sockets = attempts.filter_map(|(ip, client)| connected(SocketAddr::new(ip, port), client).ok());
+        sockets.next().ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))
     };
-    watched(within(namespace, inside)?)
+    into_async(in_namespace(namespace, inside)?)
 }
 
-fn watched(socket: UdpSocket) -> io::Result<tokio::net::UdpSocket> {
+fn into_async(socket: UdpSocket) -> io::Result<tokio::net::UdpSocket> {
     socket.set_nonblocking(true)?;
     tokio::net::UdpSocket::from_std(socket)
 }
@@ -89,13 +91,13 @@ fn watched(socket: UdpSocket) -> io::Result<tokio::net::UdpSocket> {
 /// A socket with a program as its peer, which has the address of a client if one is given.
 fn connected(to: SocketAddr, client: Option<SocketAddr>) -> io::Result<UdpSocket> {
     let family = if to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
-    let end = socket(family, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
+    let fd = socket(family, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     if let Some(client) = client {
-        clients::bind_as(&end, client)?;
+        clients::bind_as(&fd, client)?;
     }
-    let end = UdpSocket::from(end);
-    end.connect(to)?;
-    Ok(end)
+    let fd = UdpSocket::from(fd);
+    fd.connect(to)?;
+    Ok(fd)
 }
 
 /// The address from which a program answers a client, unless it is bound to one. None if it has no way to the client: then
@@ -106,14 +108,14 @@ fn source(client: SocketAddr) -> Option<IpAddr> {
 
 /// Addresses at which to reach a program that is bound to these, each with the client's address if the program sees it there.
 /// `shown` is the client, with the address from which it expects answers.
-fn attempts(bound: &[IpAddr], shown: Option<(SocketAddr, IpAddr)>) -> Vec<(IpAddr, Option<SocketAddr>)> {
-    let by_client = shown.into_iter().flat_map(|(client, own)| {
-        let reached = bound.iter().filter_map(move |ip| match ip {
-            IpAddr::V4(ip) if ip.is_unspecified() => Some(own).filter(IpAddr::is_ipv4),
-            IpAddr::V6(ip) if ip.is_unspecified() => Some(own),
+fn attempts(bound: &[IpAddr], preserved: Option<(SocketAddr, IpAddr)>) -> Vec<(IpAddr, Option<SocketAddr>)> {
+    let by_client = preserved.into_iter().flat_map(|(client, local)| {
+        let targets = bound.iter().filter_map(move |ip| match ip {
+            IpAddr::V4(ip) if ip.is_unspecified() => Some(local).filter(IpAddr::is_ipv4),
+            IpAddr::V6(ip) if ip.is_unspecified() => Some(local),
             ip => Some(*ip).filter(|ip| ip.is_ipv4() == client.is_ipv4()),
         });
-        reached.map(move |ip| (ip, Some(client)))
+        targets.map(move |ip| (ip, Some(client)))
     });
     let (v4, v6) = (IpAddr::from(Ipv4Addr::LOCALHOST), IpAddr::from(Ipv6Addr::LOCALHOST));
     let mut plain: Vec<IpAddr> = Vec::new();
@@ -132,11 +134,11 @@ fn attempts(bound: &[IpAddr], shown: Option<(SocketAddr, IpAddr)>) -> Vec<(IpAdd
 /// The addresses to which programs are bound at a UDP port, by the kernel's tables (`/proc/net/udp`, `/proc/net/udp6`).
 fn listening(tables: &str, port: u16) -> Vec<IpAddr> {
     let bound = tables.lines().filter_map(|line| {
-        let mut words = line.split_whitespace().skip(1);
-        let (local, peer) = (words.next()?.split_once(':')?, words.next()?);
+        let mut fields = line.split_whitespace().skip(1);
+        let (local, peer) = (fields.next()?.split_once(':')?, fields.next()?);
         // A socket with a peer gets datagrams of that peer only.
-        let is_it = u16::from_str_radix(local.1, 16) == Ok(port) && peer.ends_with(":0000");
-        address(local.0).filter(|_| is_it)
+        let is_match = u16::from_str_radix(local.1, 16) == Ok(port) && peer.ends_with(":0000");
+        address(local.0).filter(|_| is_match)
     });
     bound.collect()
 }
@@ -157,12 +159,12 @@ fn address(digits: &str) -> Option<IpAddr> {
 
 /// Passes datagrams on, each behind its length on the stream, until either end breaks. The socket returns an error when
 /// the program no longer listens.
-async fn carry(stream: DuplexStream, socket: tokio::net::UdpSocket) -> io::Result<()> {
+async fn relay(stream: DuplexStream, socket: tokio::net::UdpSocket) -> io::Result<()> {
     let (reader, writer) = tokio::io::split(stream);
-    tokio::try_join!(inwards(reader, &socket), outwards(&socket, writer)).map(drop)
+    tokio::try_join!(to_machine(reader, &socket), to_client(&socket, writer)).map(drop)
 }
 
-async fn inwards(mut from: impl AsyncRead + Unpin, socket: &tokio::net::UdpSocket) -> io::Result<()> {
+async fn to_machine(mut from: impl AsyncRead + Unpin, socket: &tokio::net::UdpSocket) -> io::Result<()> {
     loop {
         let mut datagram = vec![0; from.read_u16().await?.into()];
         from.read_exact(&mut datagram).await?;
@@ -170,7 +172,7 @@ async fn inwards(mut from: impl AsyncRead + Unpin, socket: &tokio::net::UdpSocke
     }
 }
 
-async fn outwards(socket: &tokio::net::UdpSocket, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+async fn to_client(socket: &tokio::net::UdpSocket, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
     let mut frame: Vec<u8> = Vec::with_capacity(FRAME_BYTES_MAX);
     loop {
         frame.clear();
@@ -186,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_found_where_its_program_listens() {
+    fn attempts_follow_the_bound_addresses() {
         let table = "\
   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode ref pointer drops
    33: 00000000:0035 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 1580443 2 0 0
@@ -196,11 +198,11 @@ mod tests {
    37: 00000000000000000000000000000000:0038 00000000000000000000000000000000:0000 07 00000000:00000000 0 0
    38: 0000000000000000FFFF00000500090A:0039 00000000000000000000000000000000:0000 07 00000000:00000000 0 0
 ";
-        let found = |port, shown| {
-            let attempts = attempts(&listening(table, port), shown);
-            let words =
+        let found = |port, preserved| {
+            let attempts = attempts(&listening(table, port), preserved);
+            let labels =
                 attempts.iter().map(|(ip, client)| if client.is_some() { format!("{ip}!") } else { ip.to_string() });
-            words.collect::<Vec<_>>().join(" ")
+            labels.collect::<Vec<_>>().join(" ")
         };
         let all = ["127.0.0.1", "", "10.9.0.5", "::1 127.0.0.1 10.9.0.5", "10.9.0.5"];
         // The table is as little-endian hosts print it.

@@ -15,42 +15,42 @@ use tokio::time::timeout;
 use super::ContainerRuntime;
 use crate::clients;
 use crate::limits::{CLIENT_TIMEOUT, CONNECT_TIMEOUT, CONTROL_TIMEOUT};
-use crate::line::Request;
+use crate::protocol::Request;
 use crate::{Duplex, RuntimeError};
 
 /// Addresses at which a program may listen, in the order in which they are tried, each with the address of the client if the
 /// program can be shown it there. `own` are those of the machine in its networks.
 fn attempts(own: &[IpAddr], client: Option<SocketAddr>) -> Vec<(IpAddr, Option<SocketAddr>)> {
     // A program may listen on IPv6 alone, or at its own address in a network.
-    let near = [IpAddr::from(Ipv4Addr::LOCALHOST), IpAddr::from(Ipv6Addr::LOCALHOST)];
-    let shown = |ip: IpAddr| (ip, client.filter(|client| client.is_ipv4() == ip.is_ipv4()));
-    let mut attempts: Vec<_> = near.into_iter().chain(own.iter().copied()).map(shown).collect();
-    attempts.sort_by_key(|(_, shown)| shown.is_none());
+    let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST), IpAddr::from(Ipv6Addr::LOCALHOST)];
+    let with_client = |ip: IpAddr| (ip, client.filter(|client| client.is_ipv4() == ip.is_ipv4()));
+    let mut attempts: Vec<_> = loopback.into_iter().chain(own.iter().copied()).map(with_client).collect();
+    attempts.sort_by_key(|(_, with_client)| with_client.is_none());
     attempts
 }
 
 impl ContainerRuntime {
     /// Connects to a TCP port of a machine.
-    pub(super) async fn reach(
+    pub(super) async fn connect_tcp(
         &self,
         id: MachineId,
         port: u16,
         client: Option<SocketAddr>,
     ) -> Result<Box<dyn Duplex>, RuntimeError> {
         self.process(id).await?;
-        let client = client.filter(|_| !self.plain.has(id, port));
-        let mut first = None;
+        let client = client.filter(|_| !self.plain_ports.has(id, port));
+        let mut first_error = None;
         let attempts = match self.shared.guest(id) {
             Some((_, address)) => address.map(|ip| (ip, None)).into_iter().collect(),
-            None => attempts(&self.shared.seen(id)?.line.addresses, client),
+            None => attempts(&self.shared.last_status(id)?.line.addresses, client),
         };
         for (ip, client) in attempts {
             match self.dial(id, SocketAddr::new(ip, port), client).await? {
-                Ok(stream) => return Ok(Box::new(ProgramStream::new(stream))),
-                Err(error) => first = first.or(Some(error)),
+                Ok(stream) => return Ok(Box::new(MachineStream::new(stream))),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        let source = first.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into());
+        let source = first_error.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into());
         Err(RuntimeError::Connect { id, port, source })
     }
 
@@ -75,7 +75,7 @@ impl ContainerRuntime {
         }
         let plain = self.dial_as(id, to, None, CONNECT_TIMEOUT).await?;
         if failed == Some(io::ErrorKind::TimedOut) && plain.is_ok() {
-            self.plain.add(id, to.port());
+            self.plain_ports.add(id, to.port());
         }
         Ok(plain)
     }
@@ -85,9 +85,9 @@ impl ContainerRuntime {
         id: MachineId,
         to: SocketAddr,
         client: Option<SocketAddr>,
-        patience: Duration,
+        limit: Duration,
     ) -> Result<io::Result<TcpStream>, RuntimeError> {
-        let passed = self.ask(id, Request::Socket { v6: to.is_ipv6() }, "connect", CONTROL_TIMEOUT).await?;
+        let passed = self.call(id, Request::Socket { v6: to.is_ipv6() }, "connect", CONTROL_TIMEOUT).await?;
         let Some(socket) = passed else {
             return Err(RuntimeError::Supervisor { id, reason: "it passed no socket".into() });
         };
@@ -99,24 +99,24 @@ impl ContainerRuntime {
                 return Ok(Err(error));
             }
         }
-        let connected = timeout(patience, socket.connect(to)).await;
+        let connected = timeout(limit, socket.connect(to)).await;
         Ok(connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())))
     }
 }
 
 /// A connection to a program. If the program closes it before it has read everything, the kernel resets it. By then, all that
 /// the program has said is here, so the reset is only the end of that.
-struct ProgramStream(TcpStream);
+struct MachineStream(TcpStream);
 
-impl ProgramStream {
+impl MachineStream {
     fn new(stream: TcpStream) -> Self {
         // Nagle's algorithm would hold a request body until the head is acknowledged, which takes up to 40 ms.
         let _ = stream.set_nodelay(true);
-        ProgramStream(stream)
+        MachineStream(stream)
     }
 }
 
-impl AsyncRead for ProgramStream {
+impl AsyncRead for MachineStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match Pin::new(&mut self.0).poll_read(cx, buffer) {
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::ConnectionReset => Poll::Ready(Ok(())),
@@ -125,7 +125,7 @@ impl AsyncRead for ProgramStream {
     }
 }
 
-impl AsyncWrite for ProgramStream {
+impl AsyncWrite for MachineStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, bytes)
     }
@@ -155,13 +155,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_first_reached_where_they_see_their_client() {
+    fn addresses_that_preserve_the_client_are_tried_first() {
         let own: [IpAddr; 2] = ["10.9.0.5".parse().unwrap(), "fd09::5".parse().unwrap()];
         let tried = |client: Option<&str>| {
             let attempts = attempts(&own, client.map(|client| client.parse().unwrap()));
-            let words =
+            let labels =
                 attempts.iter().map(|(ip, client)| if client.is_some() { format!("{ip}!") } else { ip.to_string() });
-            words.collect::<Vec<_>>().join(" ")
+            labels.collect::<Vec<_>>().join(" ")
         };
         assert_eq!(tried(None), "127.0.0.1 ::1 10.9.0.5 fd09::5");
         assert_eq!(tried(Some("192.0.2.7:5000")), "127.0.0.1! 10.9.0.5! ::1 fd09::5");
@@ -169,23 +169,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_that_closes_with_unread_data_is_heard_to_its_end() {
+    async fn reset_after_a_response_reads_as_end_of_stream() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let mut stream = ProgramStream(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let mut stream = MachineStream(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
         stream.write_all(&[7; 1_000]).await.unwrap();
-        let (mut program, _) = listener.accept().await.unwrap();
-        program.read_u8().await.unwrap();
-        program.write_all(b"enough").await.unwrap();
-        drop(program);
-        let mut said = String::new();
-        stream.read_to_string(&mut said).await.unwrap();
-        assert_eq!(said, "enough");
+        let (mut server, _) = listener.accept().await.unwrap();
+        server.read_u8().await.unwrap();
+        server.write_all(b"enough").await.unwrap();
+        drop(server);
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert_eq!(response, "enough");
     }
 
     #[tokio::test]
     async fn connections_to_machines_set_tcp_nodelay() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let stream = ProgramStream::new(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let stream = MachineStream::new(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
         assert!(stream.0.nodelay().unwrap());
     }
 }

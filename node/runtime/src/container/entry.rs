@@ -14,17 +14,17 @@ use futures_util::{StreamExt, stream};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
-use super::client::{Feed, ask, dial};
+use super::client::{StatusFeed, dial, send_request};
 use super::{io_error, machine_dir};
 use crate::cgroup::{self, Group, Host, Usage};
 use crate::limits::{ADOPTIONS_MAX, CONTROL_TIMEOUT, KILL_TIMEOUT};
-use crate::line::{Request, StatusLine};
 use crate::process::Process;
-use crate::record::{ENDED, LAUNCH, LaunchRecord, PID, RUNS, UPPER};
+use crate::protocol::{Request, StatusLine};
+use crate::record::{FINAL_STATUS, LAUNCH, LaunchRecord, PID, RUNS, UPPER};
 use crate::{Limits, Observed, RuntimeError};
 
 /// The reason in the status of a machine that runs without a readable launch record.
-const UNRECORDED: &str =
+const NO_RECORD_REASON: &str =
     "its launch record is missing or damaged: it runs on, and is not started again once it has ended";
 
 /// The last status of a machine.
@@ -43,8 +43,8 @@ struct Entry {
     /// None when its record is damaged.
     launch: Option<LaunchRecord>,
     /// This daemon has written the record, so that it is on the disk for sure.
-    is_noted: bool,
-    seen: watch::Sender<LastStatus>,
+    is_saved: bool,
+    status: watch::Sender<LastStatus>,
 }
 
 /// Everything that the runtime's tasks share.
@@ -104,35 +104,37 @@ impl Shared {
         &self,
         id: MachineId,
         launch: (Option<LaunchRecord>, bool),
-        seen: LastStatus,
+        status: LastStatus,
     ) -> watch::Receiver<LastStatus> {
-        let sender = watch::Sender::new(seen);
+        let sender = watch::Sender::new(status);
         let receiver = sender.subscribe();
-        self.entries().insert(id, Entry { launch: launch.0, is_noted: launch.1, seen: sender });
+        self.entries().insert(id, Entry { launch: launch.0, is_saved: launch.1, status: sender });
         self.bump();
         receiver
     }
 
     /// Whether a machine's directory has this launch record on the disk, apart from fields that are for a single start.
-    pub fn has_noted(&self, dir: &Path, launch: &LaunchRecord) -> bool {
-        let is_noted = self.entries().get(&launch.id).is_some_and(|entry| entry.is_noted);
-        let is_it = || launch_in(dir).is_some_and(|there| there.lasting() == launch.lasting());
-        is_noted && dir == self.dir(launch.id) && is_it()
+    pub fn has_saved(&self, dir: &Path, launch: &LaunchRecord) -> bool {
+        let is_saved = self.entries().get(&launch.id).is_some_and(|entry| entry.is_saved);
+        let is_same = || read_launch(dir).is_some_and(|saved| saved.persistent() == launch.persistent());
+        is_saved && dir == self.dir(launch.id) && is_same()
     }
 
     /// Replaces the launch record of a machine that got other limits.
-    pub fn relaunched(&self, launch: LaunchRecord) {
+    pub fn set_launch(&self, launch: LaunchRecord) {
         if let Some(entry) = self.entries().get_mut(&launch.id) {
-            (entry.launch, entry.is_noted) = (Some(launch), true);
+            (entry.launch, entry.is_saved) = (Some(launch), true);
         }
         self.bump();
     }
 
     /// The same for one that goes on with another launch.
-    pub fn reloaded(&self, launch: LaunchRecord) {
+    pub fn apply_reload(&self, launch: LaunchRecord) {
         let deadline = launch.lease_deadline_ns.map(Duration::from_nanos);
-        self.update(launch.id, |seen| (seen.line.deadline, seen.line.frozen) = (deadline, crate::Frozen::default()));
-        self.relaunched(launch);
+        self.update(launch.id, |status| {
+            (status.line.deadline, status.line.frozen) = (deadline, crate::Frozen::default())
+        });
+        self.set_launch(launch);
     }
 
     /// The program of a virtual machine's monitor, and the address of its guest. None for other machines.
@@ -150,28 +152,28 @@ impl Shared {
 
     /// Follows the status of a machine.
     pub fn watch(&self, id: MachineId) -> Result<watch::Receiver<LastStatus>, RuntimeError> {
-        self.entries().get(&id).map(|entry| entry.seen.subscribe()).ok_or(RuntimeError::NotFound(id))
+        self.entries().get(&id).map(|entry| entry.status.subscribe()).ok_or(RuntimeError::NotFound(id))
     }
 
     /// The last status of a machine.
-    pub fn seen(&self, id: MachineId) -> Result<LastStatus, RuntimeError> {
-        self.entries().get(&id).map(|entry| entry.seen.borrow().clone()).ok_or(RuntimeError::NotFound(id))
+    pub fn last_status(&self, id: MachineId) -> Result<LastStatus, RuntimeError> {
+        self.entries().get(&id).map(|entry| entry.status.borrow().clone()).ok_or(RuntimeError::NotFound(id))
     }
 
     /// The epoch for which the machine was last prepared.
     pub fn epoch(&self, id: MachineId) -> Option<u64> {
-        self.launched(id).map(|(epoch, _)| epoch)
+        self.launch_counters(id).map(|(epoch, _)| epoch)
     }
 
     /// The same, with the number of requested restarts at that time.
-    fn launched(&self, id: MachineId) -> Option<(u64, u64)> {
+    fn launch_counters(&self, id: MachineId) -> Option<(u64, u64)> {
         self.entries().get(&id)?.launch.as_ref().map(|launch| (launch.epoch, launch.requested_restarts))
     }
 
     /// The name of a machine's control group. Without a launch record it is searched for.
     pub fn group_name(&self, id: MachineId) -> String {
-        let known = self.entries().get(&id).and_then(|entry| entry.launch.as_ref()).map(LaunchRecord::group_name);
-        known.unwrap_or_else(|| {
+        let recorded = self.entries().get(&id).and_then(|entry| entry.launch.as_ref()).map(LaunchRecord::group_name);
+        recorded.unwrap_or_else(|| {
             let machine = id.to_string();
             self.host
                 .names(&self.prefix)
@@ -188,9 +190,9 @@ impl Shared {
 
     /// An error that says what the machine is doing instead.
     pub fn wrong_state(&self, id: MachineId, hint: &str) -> RuntimeError {
-        match self.seen(id) {
-            Ok(seen) => {
-                let state = format!("{:?}", seen.line.shown_state()).to_lowercase();
+        match self.last_status(id) {
+            Ok(status) => {
+                let state = format!("{:?}", status.line.display_state()).to_lowercase();
                 RuntimeError::State { id, state, hint: hint.to_owned() }
             }
             Err(error) => error,
@@ -200,78 +202,78 @@ impl Shared {
     /// Changes the noted deadline as the supervisor has changed its own, without waking tasks that follow the status.
     pub fn set_deadline(&self, id: MachineId, change: impl FnOnce(Duration) -> Duration) {
         if let Some(entry) = self.entries().get(&id) {
-            entry.seen.send_if_modified(|seen| {
-                seen.line.deadline = seen.line.deadline.map(change);
+            entry.status.send_if_modified(|status| {
+                status.line.deadline = status.line.deadline.map(change);
                 false
             });
         }
     }
 
     /// Follows the status lines of a supervisor until it ends, then looks at what it left.
-    pub fn listen(self: &Arc<Self>, id: MachineId, mut feed: Feed) {
+    pub fn listen(self: &Arc<Self>, id: MachineId, mut feed: StatusFeed) {
         let shared = Arc::clone(self);
         tokio::spawn(async move {
             loop {
                 while let Some(line) = feed.next().await {
                     if let Ok(line) = line.parse::<StatusLine>() {
-                        shared.update(id, |seen| seen.line = line);
+                        shared.update(id, |status| status.line = line);
                     }
                 }
                 // The supervisor drops stalled connections, such as that of a paused daemon, so the end of the feed
                 // does not mean that it died.
-                let Some((again, line)) = shared.reach(id).await else { break };
-                shared.update(id, |seen| seen.line = line);
-                feed = again;
+                let Some((new_feed, line)) = shared.reconnect(id).await else { break };
+                shared.update(id, |status| status.line = line);
+                feed = new_feed;
             }
-            shared.ended(id).await;
+            shared.on_exit(id).await;
         });
     }
 
     fn update(&self, id: MachineId, change: impl FnOnce(&mut LastStatus)) {
         if let Some(entry) = self.entries().get(&id) {
-            entry.seen.send_modify(change);
+            entry.status.send_modify(change);
         }
         self.bump();
     }
 
     /// Notes that a supervisor could not be executed.
-    pub fn not_started(&self, id: MachineId, error: &std::io::Error) {
+    pub fn on_spawn_error(&self, id: MachineId, error: &std::io::Error) {
         let line = StatusLine::down(MachineState::Failed, Some(error.to_string()));
-        self.update(id, |seen| *seen = LastStatus { line, up: false, lost: false });
+        self.update(id, |status| *status = LastStatus { line, up: false, lost: false });
     }
 
     /// Notes that a supervisor is gone. If it left no last status, it was killed, and its machine with it.
-    async fn ended(&self, id: MachineId) {
-        self.end_supervisor(id);
+    async fn on_exit(&self, id: MachineId) {
+        self.kill_supervisor(id);
         let last = self.last_line(id);
-        if let Err(error) = self.bury(id).await {
+        if let Err(error) = self.reap(id).await {
             tracing::warn!(machine = ?id, %error, "remains of a machine");
         }
         use MachineState::{Exited, Failed, Stopped};
-        self.update(id, |seen| {
-            seen.up = false;
+        self.update(id, |status| {
+            status.up = false;
             if let Some(last) = last {
-                seen.line = last;
-            } else if !matches!(seen.line.state, Failed | Stopped | Exited) {
+                status.line = last;
+            } else if !matches!(status.line.state, Failed | Stopped | Exited) {
                 // It has not reported the machine's end either. If it had, there may only have been no room to write that down.
-                seen.line = died(seen.line.restarts);
-                seen.lost = true;
+                status.line = killed_status(status.line.restarts);
+                status.lost = true;
             }
         });
     }
 
     fn last_line(&self, id: MachineId) -> Option<StatusLine> {
-        fs::read_to_string(self.dir(id).join(ENDED)).ok()?.trim_end().parse().ok()
+        fs::read_to_string(self.dir(id).join(FINAL_STATUS)).ok()?.trim_end().parse().ok()
     }
 
     /// Kills and removes what a dead supervisor left. The machine's pid 1 has got its parent-death signal, but a frozen
     /// process dies only when it is thawed.
-    pub async fn bury(&self, id: MachineId) -> Result<(), RuntimeError> {
-        self.bury_group(&self.group_name(id)).await
+    pub async fn reap(&self, id: MachineId) -> Result<(), RuntimeError> {
+        self.reap_group(&self.group_name(id)).await
     }
 
     /// See [`Shared::bury`]; by the name of the control group.
-    pub async fn bury_group(&self, name: &str) -> Result<(), RuntimeError> {
+    pub async fn reap_group(&self, name: &str) -> Result<(), RuntimeError> {
         let group = self.host.group(&self.prefix, name);
         let remove = async {
             loop {
@@ -306,19 +308,19 @@ impl Shared {
 
     async fn adopt_one(self: &Arc<Self>, id: MachineId) {
         let mut launch = self.launch(id);
-        if let Some((feed, line)) = self.reach(id).await {
+        if let Some((feed, line)) = self.reconnect(id).await {
             if launch.is_none() {
                 // The supervisor has the record in memory, and writes it again.
-                let asked = ask(&self.dir(id), Request::Record, CONTROL_TIMEOUT).await;
+                let response = send_request(&self.dir(id), Request::RewriteRecord, CONTROL_TIMEOUT).await;
                 launch = self.launch(id);
-                tracing::warn!(machine = ?id, ?asked, mended = launch.is_some(), "its launch record is missing or damaged");
+                tracing::warn!(machine = ?id, ?response, mended = launch.is_some(), "its launch record is missing or damaged");
             }
             self.put(id, (launch, false), LastStatus { line, up: true, lost: false });
             self.listen(id, feed);
             return;
         }
-        self.end_supervisor(id);
-        if let Err(error) = self.bury(id).await {
+        self.kill_supervisor(id);
+        if let Err(error) = self.reap(id).await {
             tracing::warn!(machine = ?id, %error, "remains of a machine");
         }
         if launch.is_none() && super::usage::is_empty(&self.dir(id).join(UPPER)).unwrap_or(false) {
@@ -327,9 +329,9 @@ impl Shared {
             return;
         }
         let (line, lost) = match (&launch, self.last_line(id)) {
-            (None, _) => (StatusLine::down(MachineState::Failed, Some(self.damaged_words(id))), false),
+            (None, _) => (StatusLine::down(MachineState::Failed, Some(self.damaged_reason(id))), false),
             (_, Some(line)) => (line, false),
-            (_, None) if self.dir(id).join(PID).exists() => (died(0), true),
+            (_, None) if self.dir(id).join(PID).exists() => (killed_status(0), true),
             // The machine was prepared and never started.
             (_, None) => (StatusLine::down(MachineState::Stopped, None), false),
         };
@@ -337,10 +339,10 @@ impl Shared {
     }
 
     fn launch(&self, id: MachineId) -> Option<LaunchRecord> {
-        launch_in(&self.dir(id))
+        read_launch(&self.dir(id))
     }
 
-    fn damaged_words(&self, id: MachineId) -> String {
+    fn damaged_reason(&self, id: MachineId) -> String {
         format!(
             "its launch record is missing or damaged, so the age of its disk is unknown; the disk is kept in {}: machine \
              move takes it along as it is, machine delete gives it up",
@@ -350,29 +352,29 @@ impl Shared {
 
     /// Kills a supervisor that is alive and does not answer, so that it cannot wake up later beside its successor. If
     /// it is just exiting, it has done its work already.
-    fn end_supervisor(&self, id: MachineId) {
-        if let Some(process) = self.supervisor(id).filter(|process| process.lives()) {
-            let _ = nix::sys::signal::kill(process.nix(), nix::sys::signal::Signal::SIGKILL);
+    fn kill_supervisor(&self, id: MachineId) {
+        if let Some(process) = self.supervisor(id).filter(|process| process.is_alive()) {
+            let _ = nix::sys::signal::kill(process.nix_pid(), nix::sys::signal::Signal::SIGKILL);
         }
     }
 
     /// Kills the supervisor, which takes its machine with it, and all processes in the machine's control group. The
     /// task in [`Shared::listen`] cleans up afterwards.
     pub fn kill(&self, id: MachineId) {
-        self.end_supervisor(id);
+        self.kill_supervisor(id);
         self.group(id).kill();
     }
 
     /// See [`crate::Runtime::fence`].
     pub fn fence(&self, id: MachineId) -> Result<bool, RuntimeError> {
-        let LastStatus { line, up, .. } = self.seen(id)?;
-        let held = line.frozen.by_lease || line.frozen.by_order;
+        let LastStatus { line, up, .. } = self.last_status(id)?;
+        let held = line.frozen.by_lease || line.frozen.by_request;
         let group = self.group(id);
         // A machine that waits for its next start has no process that could be frozen. That is checked first: with version 1,
         // the question whether a group is frozen freezes it, and the next start would be caught in it. Otherwise the kernel's
         // answer counts and not the last status: the supervisor may have been stopped before it could report the freeze.
-        let still = || (held && group.processes().is_empty()) || group.is_frozen().unwrap_or(false);
-        if !up || still() {
+        let is_halted = || (held && group.processes().is_empty()) || group.is_frozen().unwrap_or(false);
+        if !up || is_halted() {
             return Ok(false);
         }
         self.kill(id);
@@ -384,11 +386,11 @@ impl Shared {
     }
 
     /// Connects to a supervisor that an earlier daemon started, and checks that it is that process.
-    async fn reach(&self, id: MachineId) -> Option<(Feed, StatusLine)> {
+    async fn reconnect(&self, id: MachineId) -> Option<(StatusFeed, StatusLine)> {
         let dir = self.dir(id);
-        let process = self.supervisor(id).filter(|process| process.lives())?;
+        let process = self.supervisor(id).filter(|process| process.is_alive())?;
         let reach = async {
-            let mut feed = Feed::ask(dial(&dir).await.ok()?).await.ok()?;
+            let mut feed = StatusFeed::subscribe(dial(&dir).await.ok()?).await.ok()?;
             if feed.peer_pid() != Some(process.pid) {
                 return None;
             }
@@ -400,7 +402,7 @@ impl Shared {
 
     /// Names of machines whose supervisors live.
     pub fn up(&self) -> Vec<String> {
-        self.entries().iter().filter(|(_, entry)| entry.seen.borrow().up).map(|(id, _)| id.to_string()).collect()
+        self.entries().iter().filter(|(_, entry)| entry.status.borrow().up).map(|(id, _)| id.to_string()).collect()
     }
 
     /// Every machine.
@@ -413,7 +415,7 @@ impl Shared {
         let status = self.status(id).ok()?;
         let entries = self.entries();
         let entry = entries.get(&id)?;
-        let LastStatus { line, lost, .. } = entry.seen.borrow().clone();
+        let LastStatus { line, lost, .. } = entry.status.borrow().clone();
         let launch = entry.launch.as_ref();
         Some(Observed {
             id,
@@ -433,14 +435,14 @@ impl Shared {
 
     /// The status of a machine with its use of CPU and memory now.
     pub fn status(&self, id: MachineId) -> Result<MachineStatus, RuntimeError> {
-        let LastStatus { line, up, .. } = self.seen(id)?;
-        let launched = self.launched(id);
-        let unrecorded = || (up && launched.is_none()).then(|| UNRECORDED.to_owned());
+        let LastStatus { line, up, .. } = self.last_status(id)?;
+        let launched = self.launch_counters(id);
+        let unrecorded = || (up && launched.is_none()).then(|| NO_RECORD_REASON.to_owned());
         let usage = if up { self.group(id).usage() } else { Usage::default() };
         Ok(MachineStatus {
             id,
             epoch: launched.map_or(0, |(epoch, _)| epoch),
-            state: line.shown_state(),
+            state: line.display_state(),
             pid: line.pid,
             started_ms: line.started_ms,
             restarts: line.restarts,
@@ -460,22 +462,22 @@ impl Shared {
     }
 
     /// The signal that stops a machine's program, and the machine's own grace period for that.
-    pub fn farewell(&self, id: MachineId) -> (i32, Option<Duration>) {
+    pub fn stop_settings(&self, id: MachineId) -> (i32, Option<Duration>) {
         let entries = self.entries();
         let launch = entries.get(&id).and_then(|entry| entry.launch.as_ref());
-        let own = launch.and_then(|launch| launch.spec.options.stop_timeout_ms);
-        (launch.map_or(libc::SIGTERM, LaunchRecord::stop_signal), own.map(Duration::from_millis))
+        let timeout_ms = launch.and_then(|launch| launch.spec.options.stop_timeout_ms);
+        (launch.map_or(libc::SIGTERM, LaunchRecord::stop_signal), timeout_ms.map(Duration::from_millis))
     }
 }
 
 /// The launch record in a machine's directory; none when it is missing or damaged.
-pub fn launch_in(dir: &Path) -> Option<LaunchRecord> {
+pub fn read_launch(dir: &Path) -> Option<LaunchRecord> {
     let record = fs::read(dir.join(LAUNCH)).ok()?;
     fabric::extension::decode::<LaunchRecord>(&record).ok()
 }
 
 /// A machine whose supervisor was killed.
-fn died(restarts: u32) -> StatusLine {
+fn killed_status(restarts: u32) -> StatusLine {
     let mut line = StatusLine::down(MachineState::Failed, Some(fabric::model::SUPERVISOR_KILLED.into()));
     line.exit_code = Some(128 + libc::SIGKILL);
     line.restarts = restarts;

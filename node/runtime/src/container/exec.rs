@@ -13,20 +13,20 @@ use tokio::process::{Child, Command};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::client::answer;
+use super::client::read_response;
 use crate::ExecStream;
 use crate::limits::{CONTROL_TIMEOUT, REASON_BYTES_MAX};
 use crate::process::Process;
-use crate::session::{Files, Program, Seat, Session, Terminal};
-use crate::supervisor::{ARGV0_COPY, ARGV0_EXEC, copying, inside};
+use crate::session::{CopySpec, ExecSpec, PtyMaster, Session, Terminal};
+use crate::supervisor::{ARGV0_COPY, ARGV0_EXEC, copy_helper, exec_helper};
 
 /// The command that starts a program inside the machine whose pid 1 is `process`.
-fn command(exe: &Path, process: Process, dir: &Path, program: &Program) -> Command {
+fn command(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> Command {
     let mut command = Command::new(exe);
     command.arg0(ARGV0_EXEC).arg(process.pid.to_string()).arg(process.start.to_string()).arg(dir);
     let window = program.terminal.map(|window| window.to_string()).unwrap_or_default();
     command.args([&program.user, &program.workdir, &window]).args(&program.argv);
-    command.envs(program.env.iter().map(|(key, value)| (format!("{}{key}", inside::ENV_PREFIX), value)));
+    command.envs(program.env.iter().map(|(key, value)| (format!("{}{key}", exec_helper::ENV_PREFIX), value)));
     command
 }
 
@@ -34,7 +34,7 @@ fn command(exe: &Path, process: Process, dir: &Path, program: &Program) -> Comma
 ///
 /// # Errors
 /// When this binary cannot be executed.
-pub fn start(exe: &Path, process: Process, dir: &Path, program: &Program) -> io::Result<ExecStream> {
+pub fn start(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> io::Result<ExecStream> {
     with_pipes(command(exe, process, dir, program))
 }
 
@@ -49,15 +49,15 @@ pub fn with_pipes(mut command: Command) -> io::Result<ExecStream> {
     let stdin = child.stdin.take().ok_or_else(missing)?;
     let stdout = child.stdout.take().ok_or_else(missing)?;
     let stderr = child.stderr.take().ok_or_else(missing)?;
-    let (mut tell, exit) = oneshot::channel();
+    let (mut exit_tx, exit) = oneshot::channel();
     tokio::spawn(async move {
         tokio::select! {
             biased;
             status = child.wait() => {
-                let _ = tell.send(status.ok().map_or(1, exit_code));
+                let _ = exit_tx.send(status.ok().map_or(1, exit_code));
             }
             // The client is gone: dropping the child kills it, and the program dies with it.
-            () = tell.closed() => {}
+            () = exit_tx.closed() => {}
         }
     });
     Ok(ExecStream { stdin: Box::new(stdin), stdout: Box::new(stdout), stderr: Box::new(stderr), exit })
@@ -67,8 +67,8 @@ pub fn with_pipes(mut command: Command) -> io::Result<ExecStream> {
 ///
 /// # Errors
 /// When the machine has ended or has no terminals, or this binary cannot be executed.
-pub async fn in_terminal(exe: &Path, process: Process, dir: &Path, program: &Program) -> io::Result<Session> {
-    let (keeper, theirs) = UnixStream::pair()?;
+pub async fn in_terminal(exe: &Path, process: Process, dir: &Path, program: &ExecSpec) -> io::Result<Session> {
+    let (control, theirs) = UnixStream::pair()?;
     let theirs: OwnedFd = theirs.into_std()?.into();
     let mut command = command(exe, process, dir, program);
     command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -76,40 +76,40 @@ pub async fn in_terminal(exe: &Path, process: Process, dir: &Path, program: &Pro
     // The command has the other end of the socket, which must not stay open in this process.
     drop(command);
     let mut errors = child.stderr.take().ok_or_else(|| io::Error::other("a pipe is missing"))?;
-    let exit = outlived(child);
-    let opened = timeout(CONTROL_TIMEOUT, answer(&keeper)).await;
-    let Ok(Ok((_, Some(end)))) = opened else {
-        let mut words = vec![];
-        let _ = timeout(CONTROL_TIMEOUT, (&mut errors).take(REASON_BYTES_MAX as u64).read_to_end(&mut words)).await;
-        return Err(io::Error::other(format!("no terminal: {}", String::from_utf8_lossy(&words).trim())));
+    let exit = wait_detached(child);
+    let opened = timeout(CONTROL_TIMEOUT, read_response(&control)).await;
+    let Ok(Ok((_, Some(master)))) = opened else {
+        let mut message = vec![];
+        let _ = timeout(CONTROL_TIMEOUT, (&mut errors).take(REASON_BYTES_MAX as u64).read_to_end(&mut message)).await;
+        return Err(io::Error::other(format!("no terminal: {}", String::from_utf8_lossy(&message).trim())));
     };
-    let seat = Seat::new(end)?;
+    let pty = PtyMaster::new(master)?;
     let program = ExecStream {
-        stdin: Box::new(seat.clone()),
-        stdout: Box::new(seat.clone()),
+        stdin: Box::new(pty.clone()),
+        stdout: Box::new(pty.clone()),
         // The program's own errors come by its terminal.
         stderr: Box::new(errors),
         exit,
     };
-    Ok(Session { program, terminal: Some(Terminal::new(seat, Some(keeper))), has_input: true })
+    Ok(Session { process: program, terminal: Some(Terminal::new(pty, Some(control))), has_input: true })
 }
 
 /// Begins to copy files out of a machine or into it, whether it runs or is down.
 ///
 /// # Errors
 /// When this binary cannot be executed.
-pub fn copy(exe: &Path, process: Option<Process>, dir: &Path, files: &Files) -> io::Result<Session> {
+pub fn copy(exe: &Path, process: Option<Process>, dir: &Path, files: &CopySpec) -> io::Result<Session> {
     let mut command = Command::new(exe);
     let process = process.map(|process| process.to_string()).unwrap_or_default();
-    command.arg0(ARGV0_COPY).arg(process).arg(dir).arg(copying::switches(files)).arg(&files.path);
-    Ok(Session { program: with_pipes(command)?, terminal: None, has_input: files.into })
+    command.arg0(ARGV0_COPY).arg(process).arg(dir).arg(copy_helper::encode_switches(files)).arg(&files.path);
+    Ok(Session { process: with_pipes(command)?, terminal: None, has_input: files.upload })
 }
 
 /// The exit code of a child that may outlive its client, and even the daemon.
-fn outlived(mut child: Child) -> oneshot::Receiver<i32> {
-    let (tell, exit) = oneshot::channel();
+fn wait_detached(mut child: Child) -> oneshot::Receiver<i32> {
+    let (exit_tx, exit) = oneshot::channel();
     tokio::spawn(async move {
-        let _ = tell.send(child.wait().await.ok().map_or(1, exit_code));
+        let _ = exit_tx.send(child.wait().await.ok().map_or(1, exit_code));
     });
     exit
 }

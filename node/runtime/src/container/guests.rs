@@ -6,21 +6,21 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use fabric::ids::MachineId;
-use fabric::model::{GUEST_ROLE, MONITOR_SOCKET, SCREEN_PROGRAM};
+use fabric::model::{GUEST_ROLE, MONITOR_SOCKET, SCREEN_COMMAND};
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, UnixAddr};
 use tokio::net::UnixStream;
 use tokio::time::Instant;
 
-use super::answers::within;
+use super::replies::in_namespace;
 use super::{ContainerRuntime, io_error};
 use crate::limits::CONTROL_TIMEOUT;
-use crate::line::Request;
+use crate::protocol::Request;
 use crate::record::START;
-use crate::session::{self, Files, Program};
-use crate::{Duplex, Launch, Monitor, RuntimeError, passing};
+use crate::session::{self, CopySpec, ExecSpec};
+use crate::{Duplex, Launch, Monitor, RuntimeError, fd_passing};
 
 /// Pause between two tries to reach a monitor that starts.
-const LOOK: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Packs `$1` by the guest's `tar`, as [`crate::files`] would; `$2` follows links.
 const PACK: &str = r#"cd "$(dirname "$1")" && exec tar c$2f - -- "$(basename "$1")""#;
 /// Unpacks into the directory `$1`, or else makes `$1` of the archive's first entry; `$2` ignores owners.
@@ -28,92 +28,97 @@ const UNPACK: &str = r#"[ -d "$1" ] && exec tar x$2f - -C "$1"
     new="$(mktemp -d "$1.XXXXXX")" && tar x$2f - -C "$new" && mv "$new/$(ls -A "$new")" "$1"; code=$?; rm -rf "$new"; exit $code"#;
 
 /// The session in the container that does in the guest what is asked for. `monitor` is this program there.
-pub fn session(id: MachineId, monitor: String, asked: &session::Request) -> Result<session::Request, RuntimeError> {
-    let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+pub fn session(id: MachineId, monitor: String, request: &session::Request) -> Result<session::Request, RuntimeError> {
+    let strings = |strings: &[&str]| strings.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
     let refuse = |hint: &str| Err(RuntimeError::State { id, state: "a virtual machine".into(), hint: hint.into() });
-    let program = match asked {
+    let program = match request {
         session::Request::Console => return Ok(session::Request::Console),
-        session::Request::Program(program) if program.argv == [SCREEN_PROGRAM] => {
-            let argv = words(&[&monitor, GUEST_ROLE, "screen"]);
-            return Ok(session::Request::Program(Program { argv, stdin: true, ..Program::default() }));
+        session::Request::Exec(program) if program.argv == [SCREEN_COMMAND] => {
+            let argv = strings(&[&monitor, GUEST_ROLE, "screen"]);
+            return Ok(session::Request::Exec(ExecSpec { argv, stdin: true, ..ExecSpec::default() }));
         }
-        session::Request::Program(program) if program.terminal.is_some() => {
+        session::Request::Exec(program) if program.terminal.is_some() => {
             return refuse("its guest agent has no terminals: use smartnode machine console, or ssh");
         }
-        session::Request::Program(program) if !program.user.is_empty() || !program.workdir.is_empty() => {
+        session::Request::Exec(program) if !program.user.is_empty() || !program.workdir.is_empty() => {
             return refuse("its guest agent knows neither --user nor --workdir: use su and cd");
         }
-        session::Request::Program(program) => program.clone(),
-        session::Request::Files(Files { path, into, follow, unpack, owners }) => {
+        session::Request::Exec(program) => program.clone(),
+        session::Request::CopyFiles(CopySpec { path, upload: into, follow, unpack, keep_owners: owners }) => {
             let (script, switch) = match into {
                 true if *unpack => (format!("mkdir -p \"$1\" || exit; {UNPACK}"), if *owners { "" } else { "o" }),
                 true => (UNPACK.to_owned(), if *owners { "" } else { "o" }),
                 false => (PACK.to_owned(), if *follow { "h" } else { "" }),
             };
-            Program { argv: words(&["/bin/sh", "-c", &script, "sh", path, switch]), stdin: *into, ..Program::default() }
+            ExecSpec {
+                argv: strings(&["/bin/sh", "-c", &script, "sh", path, switch]),
+                stdin: *into,
+                ..ExecSpec::default()
+            }
         }
     };
     // These would be variables of the monitor's own program, too.
     if program.env.iter().any(|(name, _)| name.starts_with("LD_") || name.starts_with("GLIBC_") || name == "--") {
         return refuse("variables of the loader do not reach its guest: use env NAME=VALUE PROGRAM");
     }
-    let mut argv = words(&[&monitor, GUEST_ROLE, "exec", if program.stdin { "input" } else { "none" }]);
+    let mut argv = strings(&[&monitor, GUEST_ROLE, "exec", if program.stdin { "input" } else { "none" }]);
     argv.extend(program.env.iter().map(|(name, _)| name.clone()).chain(["--".to_owned()]).chain(program.argv));
-    Ok(session::Request::Program(Program { argv, ..program }))
+    Ok(session::Request::Exec(ExecSpec { argv, ..program }))
 }
 
 impl ContainerRuntime {
     async fn namespace(&self, id: MachineId) -> Result<OwnedFd, RuntimeError> {
-        let passed = self.ask(id, Request::Network, "network", CONTROL_TIMEOUT).await?;
+        let passed = self.call(id, Request::Network, "network", CONTROL_TIMEOUT).await?;
         passed.ok_or_else(|| RuntimeError::Supervisor { id, reason: "it passed no network".into() })
     }
 
     /// Sends the monitor an order with a descriptor.
-    async fn order(&self, id: MachineId, order: &str, passed: OwnedFd) -> Result<Box<dyn Duplex>, RuntimeError> {
-        let (namespace, begun) = (self.namespace(id).await?, Instant::now());
+    async fn command(&self, id: MachineId, command: &str, passed: OwnedFd) -> Result<Box<dyn Duplex>, RuntimeError> {
+        let (namespace, started) = (self.namespace(id).await?, Instant::now());
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let send = || -> io::Result<UnixStream> {
-            let end = within(&namespace, || Ok(socket::socket(AddressFamily::Unix, SockType::Stream, flags, None)?))?;
-            socket::connect(end.as_raw_fd(), &UnixAddr::new_abstract(MONITOR_SOCKET)?)?;
-            passing::send(&end, format!("{order}\n").as_bytes(), Some(passed.as_fd()))?;
-            UnixStream::from_std(end.into())
+            let fd =
+                in_namespace(&namespace, || Ok(socket::socket(AddressFamily::Unix, SockType::Stream, flags, None)?))?;
+            socket::connect(fd.as_raw_fd(), &UnixAddr::new_abstract(MONITOR_SOCKET)?)?;
+            fd_passing::send(&fd, format!("{command}\n").as_bytes(), Some(passed.as_fd()))?;
+            UnixStream::from_std(fd.into())
         };
         loop {
             match send() {
                 Ok(stream) => return Ok(Box::new(stream)),
-                Err(_) if begun.elapsed() < CONTROL_TIMEOUT => tokio::time::sleep(LOOK).await,
+                Err(_) if started.elapsed() < CONTROL_TIMEOUT => tokio::time::sleep(RETRY_DELAY).await,
                 Err(error) => return Err(io_error("reach the monitor of a virtual machine")(error)),
             }
         }
     }
 
     /// See [`crate::Runtime::monitor`].
-    pub(super) async fn open_monitor(&self, id: MachineId, order: &str) -> Result<Monitor, RuntimeError> {
+    pub(super) async fn open_monitor(&self, id: MachineId, command: &str) -> Result<Monitor, RuntimeError> {
         self.process(id).await?;
         let pair = UnixStream::pair().and_then(|(ours, theirs)| Ok((ours, theirs.into_std()?)));
         let (memory, theirs) = pair.map_err(io_error("make a socket for a guest's memory"))?;
-        Ok(Monitor { control: self.order(id, order, theirs.into()).await?, memory: Box::new(memory) })
+        Ok(Monitor { control: self.command(id, command, theirs.into()).await?, memory: Box::new(memory) })
     }
 
     /// See [`crate::Runtime::go_on`].
     pub(super) async fn reload(
         &self,
         launch: &Launch,
-        order: Option<&str>,
+        command: Option<&str>,
     ) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
         let (id, dir) = (launch.id, self.shared.dir(launch.id));
         let namespace = self.namespace(id).await?;
         // This comes first: a daemon that finds the new launch takes the guest for running.
-        let plugged = self.plugs.plug(id, launch.epoch, namespace).await;
+        let plugged = self.plugs.attach(id, launch.epoch, namespace).await;
         plugged.map_err(|reason| RuntimeError::Start { id, reason })?;
         let record = self.write_launch(&dir, launch)?;
         let written = std::fs::write(dir.join(START), fabric::extension::encode(&record));
         written.map_err(io_error(format!("prepare {}", dir.display())))?;
-        let volumes = self.ask(id, Request::Reload, "a live move", CONTROL_TIMEOUT).await?;
-        self.shared.reloaded(record);
+        let volumes = self.call(id, Request::Reload, "a live move", CONTROL_TIMEOUT).await?;
+        self.shared.apply_reload(record);
         let volumes = volumes.ok_or_else(|| RuntimeError::Supervisor { id, reason: "it passed no volumes".into() })?;
-        match order {
-            Some(order) => self.order(id, order, volumes).await.map(Some),
+        match command {
+            Some(command) => self.command(id, command, volumes).await.map(Some),
             None => Ok(None),
         }
     }

@@ -13,7 +13,7 @@ const PROCESSES_MAX: usize = 64;
 const FILE_BYTES_MAX: u64 = 16 << 10;
 
 /// The meters of the machine in a group.
-pub fn of(group: &dyn Group) -> Meters {
+pub fn collect(group: &dyn Group) -> Meters {
     let (usage, mut processes) = (group.usage(), group.processes());
     processes.sort_unstable();
     let read = |pid: &u32, name: &str| {
@@ -39,11 +39,11 @@ fn disk_bytes(text: &str) -> u64 {
 /// Bytes that were received and sent, by `/proc/PID/net/dev`. Published ports lead to the loopback interface, which counts each
 /// byte in both directions.
 fn network_bytes(text: &str) -> u64 {
-    let of = |(name, counts): (&str, &str)| {
+    let total = |(name, counts): (&str, &str)| {
         let count = |at: usize| counts.split_whitespace().nth(at).and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
         count(0).saturating_add(if name.trim() == "lo" { 0 } else { count(8) })
     };
-    text.lines().filter_map(|line| line.split_once(':')).map(of).fold(0, u64::saturating_add)
+    text.lines().filter_map(|line| line.split_once(':')).map(total).fold(0, u64::saturating_add)
 }
 
 #[cfg(test)]
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_are_read_as_the_kernel_writes_them() {
+    fn parses_proc_io_and_net_counters() {
         assert_eq!(disk_bytes("rchar: 900\nread_bytes: 4096\nwrite_bytes: 512\ncancelled_write_bytes: 7\n"), 4_608);
         let interfaces = "Inter-|   Receive |  Transmit\n face |bytes packets|bytes\n    \
             lo:     100 1 0 0 0 0 0 0      100 1 0 0 0 0 0 0\n  eth0:20 1 0 0 0 0 0 0 3 1 0 0 0 0 0 0\n";

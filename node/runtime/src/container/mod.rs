@@ -4,18 +4,18 @@
 //! finds everything again. It starts supervisors, listens to each over a connection of its own, and cleans up after dead ones.
 #![expect(clippy::disallowed_methods, reason = "machines' directories hold mounts and sockets: no seam fits them")]
 
-mod answers;
 mod client;
 mod connections;
 mod datagrams;
 mod dial;
 mod entry;
 mod exec;
+mod fork_server;
 mod guests;
-mod kept;
 mod logs;
 mod meters;
-mod nursery;
+mod quarantine;
+mod replies;
 mod resize;
 mod roots;
 mod sessions;
@@ -38,21 +38,21 @@ use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use self::answers::{AnsweringMachines, PlainPorts};
-use self::client::{ClientError, ask};
+use self::client::{ClientError, send_request};
 use self::entry::Shared;
-pub(crate) use self::kept::give_to;
-use self::nursery::Nursery;
+use self::fork_server::ForkServer;
+pub(crate) use self::quarantine::shift_owners;
+use self::replies::{PlainPorts, UdpReplyRules};
 use super::cgroup::Host;
 use super::limits::{CONTROL_TIMEOUT, GRACE_MAX, KILL_TIMEOUT, START_TIMEOUT};
-use super::line::{Request, StatusLine};
-use super::log::{Part, Selection};
+use super::log::{LogChunk, Selection};
 use super::process::Process;
-use super::record::{self, ENDED, ERRORS, LAUNCH, LaunchRecord, SOCKETS, START, UNUSED, UPPER, WORK};
+use super::protocol::{Request, StatusLine};
+use super::record::{self, ERRORS, FINAL_STATUS, LAUNCH, LaunchRecord, SOCKETS, START, UNUSED, UPPER, WORK};
 use super::session::{self, Session};
 use super::{
-    AWAITING, Duplex, KeptDisk, Launch, Limits, LogLine, LogQuery, Meters, Moment, Monitor, Observed, Plugs, Runtime,
-    RuntimeError, SecretFiles, clients, tables,
+    DualTimestamp, Duplex, INCOMING_EPOCH, Launch, Limits, LogLine, LogQuery, MachineNetworks, Meters, Monitor,
+    Observed, QuarantinedDisk, Runtime, RuntimeError, SecretFiles, clients, tables,
 };
 
 /// The configuration of the container runtime.
@@ -65,7 +65,7 @@ pub struct ContainerConfig {
     /// The binary for supervisors. None means the running one, even if its file has been replaced.
     pub exe: Option<PathBuf>,
     /// Connects machines to their networks.
-    pub plugs: Arc<dyn Plugs>,
+    pub plugs: Arc<dyn MachineNetworks>,
 }
 
 /// Runs machines as containers.
@@ -73,10 +73,10 @@ pub struct ContainerConfig {
 pub struct ContainerRuntime {
     shared: Arc<Shared>,
     exe: PathBuf,
-    nursery: Arc<Nursery>,
-    plugs: Arc<dyn Plugs>,
-    plain: Arc<PlainPorts>,
-    answering: Arc<AnsweringMachines>,
+    fork_server: Arc<ForkServer>,
+    plugs: Arc<dyn MachineNetworks>,
+    plain_ports: Arc<PlainPorts>,
+    udp_rules: Arc<UdpReplyRules>,
 }
 
 /// Adds to an error what was being done.
@@ -93,52 +93,52 @@ impl ContainerRuntime {
     pub fn open(config: ContainerConfig) -> Result<Self, RuntimeError> {
         let data = std::path::absolute(&config.data).map_err(io_error("find the data directory"))?;
         let exe = config.exe.unwrap_or_else(|| "/proc/self/exe".into());
-        let make = |dir: &Path| {
-            let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-            made.map_err(io_error(format!("make {}", dir.display())))
+        let create = |dir: &Path| {
+            let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+            created.map_err(io_error(format!("make {}", dir.display())))
         };
-        make(&data)?;
+        create(&data)?;
         if let Some(missing) = super::preflight::preflight_in(&data, &exe).missing() {
             return Err(RuntimeError::Unsupported(missing));
         }
         let host = Host::detect().map_err(RuntimeError::Unsupported)?;
         let shared = Shared::new(data, format!("smartnode-{}", config.node.short()), host);
-        make(&shared.machines())?;
-        make(&shared.quarantine())?;
-        tables::make_room();
-        let (nursery, plain, answering) = (Arc::default(), Arc::default(), Arc::default());
-        Ok(ContainerRuntime { shared, exe, nursery, plugs: config.plugs, plain, answering })
+        create(&shared.machines())?;
+        create(&shared.quarantine())?;
+        tables::raise_host_limits();
+        let (fork_server, plain_ports, udp_rules) = (Arc::default(), Arc::default(), Arc::default());
+        Ok(ContainerRuntime { shared, exe, fork_server, plugs: config.plugs, plain_ports, udp_rules })
     }
 
     /// Makes `dir` a machine's directory, ready for this launch.
     fn write_launch(&self, dir: &Path, launch: &Launch) -> Result<LaunchRecord, RuntimeError> {
-        let start = |reason: &str| RuntimeError::Start { id: launch.id, reason: reason.into() };
+        let start_error = |reason: &str| RuntimeError::Start { id: launch.id, reason: reason.into() };
         if launch.command().is_empty() {
-            return Err(start(match launch.config.labels.contains_key(fabric::model::DISK_FORMAT_LABEL) {
+            return Err(start_error(match launch.config.labels.contains_key(fabric::model::DISK_FORMAT_LABEL) {
                 true => "its image is the disk of a virtual machine: use --kind vm",
                 false => "neither the machine nor its image names a program: give a command",
             }));
         }
         if launch.spec.exclusive && launch.lease_deadline.is_none() {
-            return Err(start("an exclusive machine needs a lease"));
+            return Err(start_error("an exclusive machine needs a lease"));
         }
-        let mut record = LaunchRecord::of(launch, &self.shared.prefix)
-            .ok_or_else(|| start("the image's directory has a name that is not UTF-8"))?;
+        let mut record = LaunchRecord::from_launch(launch, &self.shared.prefix)
+            .ok_or_else(|| start_error("the image's directory has a name that is not UTF-8"))?;
         if record.spec.options.init == Init::Systemd && matches!(self.shared.host, Host::V1(_)) {
             if launch.spec.options.init == Init::Systemd {
-                return Err(start(
+                return Err(start_error(
                     "systemd needs control groups version 2, and this host has version 1: choose another node",
                 ));
             }
             // The program may only have the same name as systemd.
             record.spec.options.init = Init::Program;
         }
-        let make = || -> io::Result<()> {
+        let create = || -> io::Result<()> {
             let directory = |dir: &Path, mode| fs::DirBuilder::new().recursive(true).mode(mode).create(dir);
             directory(dir, 0o700)?;
             // The end of the last run must not be taken for that of the next one.
-            let _ = fs::remove_file(dir.join(ENDED));
-            if !self.shared.has_noted(dir, &record) {
+            let _ = fs::remove_file(dir.join(FINAL_STATUS));
+            if !self.shared.has_saved(dir, &record) {
                 record::replace(dir, LAUNCH, &fabric::extension::encode(&record))?;
             }
             if !record.spec.options.kv.is_empty() {
@@ -147,18 +147,18 @@ impl ContainerRuntime {
             directory(&dir.join(UPPER), 0o755)?;
             directory(&dir.join(WORK), 0o700)
         };
-        make().map_err(io_error(format!("prepare {}", dir.display())))?;
+        create().map_err(io_error(format!("prepare {}", dir.display())))?;
         Ok(record)
     }
 
     /// The same for a machine that stays down until it is started.
     fn write_stopped(&self, dir: &Path, launch: &Launch) -> Result<(LaunchRecord, StatusLine), RuntimeError> {
         // A move may bring a disk on which a program has run already.
-        record::begin_use(dir).map_err(io_error(format!("prepare {}", dir.display())))?;
+        record::mark_used(dir).map_err(io_error(format!("prepare {}", dir.display())))?;
         let record = self.write_launch(dir, launch)?;
         let stopped = StatusLine::down(MachineState::Stopped, None);
         // Without this, the next daemon would conclude that the supervisor was killed.
-        let ended = dir.join(ENDED);
+        let ended = dir.join(FINAL_STATUS);
         fs::write(&ended, stopped.to_string()).map_err(io_error(format!("write {}", ended.display())))?;
         Ok((record, stopped))
     }
@@ -174,99 +174,106 @@ impl ContainerRuntime {
         // left-over. It has its deadline from the beginning, even before its supervisor reports one.
         let deadline = record.lease_deadline_ns.map(Duration::from_nanos);
         let line = StatusLine { deadline, ..StatusLine::down(MachineState::Preparing, None) };
-        let seen = self.shared.insert(record, line, true);
+        let status = self.shared.insert(record, line, true);
         match self.spawn_supervisor(id, secrets).await {
             Ok(feed) => Shared::listen(&self.shared, id, feed),
             Err(error) => {
-                self.shared.not_started(id, &error);
+                self.shared.on_spawn_error(id, &error);
                 return Err(io_error("start a supervisor")(error));
             }
         }
-        Ok(seen)
+        Ok(status)
     }
 
     /// Connects the machine to its networks. Its first run waits for that.
-    async fn plug(&self, launch: &Launch, mut seen: watch::Receiver<entry::LastStatus>) -> Result<(), RuntimeError> {
+    async fn attach_networks(
+        &self,
+        launch: &Launch,
+        mut status: watch::Receiver<entry::LastStatus>,
+    ) -> Result<(), RuntimeError> {
         let id = launch.id;
-        let there = |seen: &entry::LastStatus| {
-            !seen.up || seen.line.pid.is_some() || seen.line.state != MachineState::Preparing
+        let has_started = |status: &entry::LastStatus| {
+            !status.up || status.line.pid.is_some() || status.line.state != MachineState::Preparing
         };
-        if timeout(START_TIMEOUT, seen.wait_for(there)).await.is_err() {
+        if timeout(START_TIMEOUT, status.wait_for(has_started)).await.is_err() {
             return Err(RuntimeError::Timeout { id, what: "start", after: START_TIMEOUT });
         }
-        if seen.borrow().line.pid.is_none() {
+        if status.borrow().line.pid.is_none() {
             return Ok(()); // it has failed, and says why
         }
-        let passed = self.ask(id, Request::Network, "network", CONTROL_TIMEOUT).await?;
+        let passed = self.call(id, Request::Network, "network", CONTROL_TIMEOUT).await?;
         let Some(namespace) = passed else {
             return Err(RuntimeError::Supervisor { id, reason: "it passed no network".into() });
         };
         let failed = |reason| RuntimeError::Start { id, reason };
         if launch.spec.options.is_vm() {
             let namespace = namespace.try_clone().map_err(io_error("open the network of a machine"))?;
-            self.plugs.make_cards(namespace, &launch.spec.options.cards, record::uid_base(id)).await.map_err(failed)?;
+            self.plugs
+                .create_nics(namespace, &launch.spec.options.cards, record::uid_base(id))
+                .await
+                .map_err(failed)?;
         }
-        match launch.spec.options.is_vm() && launch.epoch == AWAITING {
-            true => self.plugs.expect(id, namespace).await.map_err(failed)?,
-            false => self.plugs.plug(id, launch.epoch, namespace).await.map_err(failed)?,
+        match launch.spec.options.is_vm() && launch.epoch == INCOMING_EPOCH {
+            true => self.plugs.prepare_incoming(id, namespace).await.map_err(failed)?,
+            false => self.plugs.attach(id, launch.epoch, namespace).await.map_err(failed)?,
         }
-        self.ask(id, Request::Go, "go", CONTROL_TIMEOUT).await.map(drop)
+        self.call(id, Request::NetworkReady, "go", CONTROL_TIMEOUT).await.map(drop)
     }
 
-    async fn spawn_supervisor(&self, id: MachineId, secrets: &SecretFiles) -> io::Result<client::Feed> {
+    async fn spawn_supervisor(&self, id: MachineId, secrets: &SecretFiles) -> io::Result<client::StatusFeed> {
         let dir = self.shared.dir(id);
         let (ours, theirs) = UnixStream::pair()?;
         let theirs: OwnedFd = theirs.into_std()?.into();
         let errors = fs::OpenOptions::new().append(true).create(true).mode(0o600).open(dir.join(ERRORS))?;
         // Subscribe before the fork: a supervisor that fails at once closes the socket, and the failed write would hide
         // the reason that it recorded.
-        let feed = client::Feed::ask(ours).await?;
-        self.nursery.fork(&self.exe, &dir, [theirs.as_fd(), secrets.pass()?.as_fd(), errors.as_fd()])?;
+        let feed = client::StatusFeed::subscribe(ours).await?;
+        self.fork_server.fork(&self.exe, &dir, [theirs.as_fd(), secrets.to_memfd()?.as_fd(), errors.as_fd()])?;
         // The other end must not stay open in this process.
         drop(theirs);
         Ok(feed)
     }
 
     /// Asks the supervisor; `what` names the request in errors.
-    async fn ask(
+    async fn call(
         &self,
         id: MachineId,
         request: Request,
         what: &'static str,
-        patience: Duration,
+        limit: Duration,
     ) -> Result<Option<OwnedFd>, RuntimeError> {
         self.shared.adopt().await?;
-        if !self.shared.seen(id)?.up {
+        if !self.shared.last_status(id)?.up {
             return Err(self.shared.wrong_state(id, "start it first"));
         }
-        ask(&self.shared.dir(id), request, patience).await.map_err(|error| match error {
+        send_request(&self.shared.dir(id), request, limit).await.map_err(|error| match error {
             ClientError::Refused(reason) => RuntimeError::Supervisor { id, reason },
-            ClientError::Unknown => RuntimeError::Outdated { id, what },
-            ClientError::Timeout => RuntimeError::Timeout { id, what, after: patience },
+            ClientError::Unsupported => RuntimeError::Outdated { id, what },
+            ClientError::Timeout => RuntimeError::Timeout { id, what, after: limit },
             ClientError::Gone(source) => RuntimeError::Io { what: format!("{what}: machine {id:?} has ended"), source },
         })
     }
 
     /// Stops the machine, and waits until nothing of it is left. Succeeds if the machine is down already.
-    async fn put_down(&self, id: MachineId, signal: i32, grace: Duration) -> Result<(), RuntimeError> {
+    async fn shut_down(&self, id: MachineId, signal: i32, grace: Duration) -> Result<(), RuntimeError> {
         self.shared.adopt().await?;
         let grace = grace.min(GRACE_MAX);
-        let mut watching = self.shared.watch(id)?;
-        if watching.borrow().up {
-            let patience = grace + KILL_TIMEOUT;
-            match self.ask(id, Request::Stop { signal, grace }, "stop", patience).await {
+        let mut updates = self.shared.watch(id)?;
+        if updates.borrow().up {
+            let limit = grace + KILL_TIMEOUT;
+            match self.call(id, Request::Stop { signal, grace }, "stop", limit).await {
                 Ok(root) => root.into_iter().for_each(|root| self.shared.hold_root(id, root)),
                 // The machine has ended in the meantime; its remains are waited for below.
                 Err(RuntimeError::Io { .. } | RuntimeError::State { .. }) => {}
                 Err(RuntimeError::Timeout { .. }) => self.kill_hung(id),
                 Err(error) => return Err(error),
             }
-            if timeout(KILL_TIMEOUT, watching.wait_for(|seen| !seen.up)).await.is_ok() {
+            if timeout(KILL_TIMEOUT, updates.wait_for(|status| !status.up)).await.is_ok() {
                 return Ok(());
             }
             self.kill_hung(id);
-            if timeout(KILL_TIMEOUT, watching.wait_for(|seen| !seen.up)).await.is_err() {
-                return Err(RuntimeError::Timeout { id, what: "stop", after: patience + KILL_TIMEOUT });
+            if timeout(KILL_TIMEOUT, updates.wait_for(|status| !status.up)).await.is_err() {
+                return Err(RuntimeError::Timeout { id, what: "stop", after: limit + KILL_TIMEOUT });
             }
         }
         Ok(())
@@ -280,28 +287,29 @@ impl ContainerRuntime {
 
     /// Waits for the supervisor of a machine that has ended by itself. The machine counts as up until its supervisor
     /// has cleaned up.
-    async fn wait_if_ending(&self, id: MachineId) -> Result<(), RuntimeError> {
+    async fn wait_if_exiting(&self, id: MachineId) -> Result<(), RuntimeError> {
         use MachineState::{Exited, Failed, Stopped};
-        let Ok(mut watching) = self.shared.watch(id) else { return Ok(()) };
-        if !matches!(watching.borrow().line.state, Exited | Failed | Stopped) {
+        let Ok(mut updates) = self.shared.watch(id) else { return Ok(()) };
+        if !matches!(updates.borrow().line.state, Exited | Failed | Stopped) {
             return Ok(());
         }
-        let gone = timeout(KILL_TIMEOUT, watching.wait_for(|seen| !seen.up)).await;
-        gone.map(drop).map_err(|_| RuntimeError::Timeout { id, what: "end", after: KILL_TIMEOUT })
+        let exited = timeout(KILL_TIMEOUT, updates.wait_for(|status| !status.up)).await;
+        exited.map(drop).map_err(|_| RuntimeError::Timeout { id, what: "end", after: KILL_TIMEOUT })
     }
 
     /// Waits until the supervisor's status shows a change that the supervisor has confirmed, which may take a moment.
-    async fn shown(&self, id: MachineId, is: impl Fn(&StatusLine) -> bool) {
-        if let Ok(mut watching) = self.shared.watch(id) {
-            let _late = timeout(CONTROL_TIMEOUT, watching.wait_for(|seen| !seen.up || is(&seen.line))).await;
+    async fn wait_for_status(&self, id: MachineId, check: impl Fn(&StatusLine) -> bool) {
+        if let Ok(mut updates) = self.shared.watch(id) {
+            let _timed_out =
+                timeout(CONTROL_TIMEOUT, updates.wait_for(|status| !status.up || check(&status.line))).await;
         }
     }
 
     async fn process(&self, id: MachineId) -> Result<Process, RuntimeError> {
         self.shared.adopt().await?;
-        let seen = self.shared.seen(id)?;
-        let pid = seen.line.pid.filter(|_| seen.up && seen.line.shown_state() == MachineState::Running);
-        pid.and_then(Process::of).ok_or_else(|| self.shared.wrong_state(id, "it must be running"))
+        let status = self.shared.last_status(id)?;
+        let pid = status.line.pid.filter(|_| status.up && status.line.display_state() == MachineState::Running);
+        pid.and_then(Process::from_pid).ok_or_else(|| self.shared.wrong_state(id, "it must be running"))
     }
 }
 
@@ -314,7 +322,7 @@ impl Runtime for ContainerRuntime {
 
     async fn prepare(&self, launch: &Launch) -> Result<(), RuntimeError> {
         self.shared.adopt().await?;
-        if self.shared.seen(launch.id).is_ok_and(|seen| seen.up) {
+        if self.shared.last_status(launch.id).is_ok_and(|status| status.up) {
             return Err(self.shared.wrong_state(launch.id, "stop it first"));
         }
         // On another thread, since other preparations for the machine may wait for the disk at the same time.
@@ -326,16 +334,16 @@ impl Runtime for ContainerRuntime {
         Ok(())
     }
 
-    async fn monitor(&self, id: MachineId, order: &str) -> Result<Monitor, RuntimeError> {
-        self.open_monitor(id, order).await
+    async fn monitor(&self, id: MachineId, command: &str) -> Result<Monitor, RuntimeError> {
+        self.open_monitor(id, command).await
     }
 
-    async fn go_on(&self, launch: &Launch, order: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
-        self.reload(launch, order).await
+    async fn resume(&self, launch: &Launch, command: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
+        self.reload(launch, command).await
     }
 
-    async fn expect(&self, id: MachineId) {
-        self.nursery.warm(&self.exe, &self.shared.dir(id));
+    async fn prepare_incoming(&self, id: MachineId) {
+        self.fork_server.warm(&self.exe, &self.shared.dir(id));
     }
 
     async fn persist(&self, id: MachineId) -> Result<(), RuntimeError> {
@@ -347,19 +355,19 @@ impl Runtime for ContainerRuntime {
     async fn start(&self, launch: &Launch) -> Result<(), RuntimeError> {
         let id = launch.id;
         self.shared.adopt().await?;
-        self.wait_if_ending(id).await?;
-        let mut watching = match self.shared.watch(id) {
-            Ok(watching) if watching.borrow().up => {
+        self.wait_if_exiting(id).await?;
+        let mut updates = match self.shared.watch(id) {
+            Ok(updates) if updates.borrow().up => {
                 if self.shared.epoch(id) != Some(launch.epoch) {
                     return Err(self.shared.wrong_state(id, "it runs at another epoch: stop it first"));
                 }
-                watching
+                updates
             }
             _ => {
-                self.shared.let_root_go(id);
+                self.shared.release_root(id);
                 // A crash may have left frozen processes in the machine's control group, and a process that joins a
                 // frozen group is frozen, too.
-                self.shared.bury(id).await?;
+                self.shared.reap(id).await?;
                 let dir = self.shared.dir(id);
                 let is_new = !dir.join(UPPER).exists();
                 let record = self.write_launch(&dir, launch)?;
@@ -368,27 +376,31 @@ impl Runtime for ContainerRuntime {
                 if is_new {
                     fs::write(dir.join(UNUSED), "").map_err(io_error(format!("prepare {}", dir.display())))?;
                 }
-                let seen = self.spawn(record, &launch.secrets).await?;
+                let status = self.spawn(record, &launch.secrets).await?;
                 if !launch.spec.networks.is_empty()
-                    && let Err(error) = self.plug(launch, seen.clone()).await
+                    && let Err(error) = self.attach_networks(launch, status.clone()).await
                 {
-                    self.put_down(id, libc::SIGKILL, Duration::ZERO).await?;
+                    self.shut_down(id, libc::SIGKILL, Duration::ZERO).await?;
                     return Err(error);
                 }
-                seen
+                status
             }
         };
-        let settled = |seen: &entry::LastStatus| !seen.up || seen.line.state != MachineState::Preparing;
-        let waited = timeout(START_TIMEOUT, watching.wait_for(settled)).await;
+        let settled = |status: &entry::LastStatus| !status.up || status.line.state != MachineState::Preparing;
+        let waited = timeout(START_TIMEOUT, updates.wait_for(settled)).await;
         let Ok(settled) = waited else {
             // The machine's pid 1 may still be copying files of the image into a new volume. If it were stopped, that
             // would start anew each time.
-            let fills = launch.spec.options.writes_to(None) && self.shared.seen(id)?.line.pid.is_some();
-            return if fills { Ok(()) } else { Err(RuntimeError::Timeout { id, what: "start", after: START_TIMEOUT }) };
+            let is_populating = launch.spec.options.writes_to(None) && self.shared.last_status(id)?.line.pid.is_some();
+            return if is_populating {
+                Ok(())
+            } else {
+                Err(RuntimeError::Timeout { id, what: "start", after: START_TIMEOUT })
+            };
         };
         let line = settled.map_err(|_| RuntimeError::NotFound(id))?.line.clone();
         match line.state {
-            MachineState::Failed if line.lease_over => Err(RuntimeError::LeaseOver(id)),
+            MachineState::Failed if line.lease_expired => Err(RuntimeError::LeaseExpired(id)),
             MachineState::Failed | MachineState::Preparing => {
                 let reason = line.reason.unwrap_or_else(|| "its supervisor ended without a word".into());
                 Err(RuntimeError::Start { id, reason })
@@ -399,33 +411,33 @@ impl Runtime for ContainerRuntime {
 
     async fn stop(&self, id: MachineId, grace: Duration) -> Result<(), RuntimeError> {
         self.shared.adopt().await?;
-        let (signal, own) = self.shared.farewell(id);
+        let (signal, own_grace) = self.shared.stop_settings(id);
         // No grace at all means that the machine is to end at once, so its own grace period does not count.
-        let grace = if grace.is_zero() { grace } else { own.unwrap_or(grace) };
-        self.put_down(id, signal, grace).await
+        let grace = if grace.is_zero() { grace } else { own_grace.unwrap_or(grace) };
+        self.shut_down(id, signal, grace).await
     }
 
     async fn destroy(&self, id: MachineId) -> Result<(), RuntimeError> {
-        match self.put_down(id, libc::SIGKILL, Duration::ZERO).await {
+        match self.shut_down(id, libc::SIGKILL, Duration::ZERO).await {
             Ok(()) | Err(RuntimeError::NotFound(_)) => {}
             Err(error) => return Err(error),
         }
-        self.shared.let_root_go(id);
-        self.shared.bury(id).await?;
-        let gone = self.shared.set_aside(id)?;
+        self.shared.release_root(id);
+        self.shared.reap(id).await?;
+        let trash = self.shared.move_to_trash(id)?;
         self.shared.forget(id);
         // The machine is destroyed as soon as its directory is renamed. The kernel may still be releasing its mounts,
         // which prevents the removal of the directory; then the next sweep removes it.
-        if let Some(gone) = gone
-            && let Err(error) = sweep::remove_tree(gone).await
+        if let Some(trash) = trash
+            && let Err(error) = sweep::remove_tree(trash).await
         {
             tracing::warn!(machine = %id, %error, "what is left of a destroyed machine goes with the next sweep");
         }
         Ok(())
     }
 
-    async fn quarantine(&self, id: MachineId, now: Moment) -> Result<(), RuntimeError> {
-        match self.put_down(id, libc::SIGKILL, Duration::ZERO).await {
+    async fn quarantine(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError> {
+        match self.shut_down(id, libc::SIGKILL, Duration::ZERO).await {
             Ok(()) => {}
             Err(RuntimeError::NotFound(_)) => return Ok(()),
             Err(error) => return Err(error),
@@ -434,47 +446,47 @@ impl Runtime for ContainerRuntime {
             // Otherwise each failed start would leave another disk in quarantine, without any data. Guests have theirs in volumes.
             return self.destroy(id).await;
         }
-        self.shared.let_root_go(id);
-        self.shared.bury(id).await?;
-        self.shared.keep_aside(id, now)?;
+        self.shared.release_root(id);
+        self.shared.reap(id).await?;
+        self.shared.move_to_quarantine(id, now)?;
         self.shared.forget(id);
         Ok(())
     }
 
-    async fn kept_disks(&self) -> Result<Vec<KeptDisk>, RuntimeError> {
-        Ok(self.shared.kept_disks())
+    async fn quarantined_disks(&self) -> Result<Vec<QuarantinedDisk>, RuntimeError> {
+        Ok(self.shared.quarantined_disks())
     }
 
-    async fn restore_disk(&self, disk: &str, launch: &Launch, now: Moment) -> Result<(), RuntimeError> {
+    async fn restore_disk(&self, disk: &str, launch: &Launch, now: DualTimestamp) -> Result<(), RuntimeError> {
         let id = launch.id;
         self.shared.adopt().await?;
-        if self.shared.seen(id).is_ok_and(|seen| seen.up) {
+        if self.shared.last_status(id).is_ok_and(|status| status.up) {
             return Err(self.shared.wrong_state(id, "stop it first"));
         }
-        self.shared.let_root_go(id);
-        self.shared.bury(id).await?;
-        let kept = self.shared.kept_disk(disk)?;
+        self.shared.release_root(id);
+        self.shared.reap(id).await?;
+        let restored = self.shared.quarantined_dir(disk)?;
         // All changes are made in quarantine, since the disk is the machine's as soon as it is in its place.
-        let (record, stopped) = self.write_stopped(&kept, launch)?;
-        self.shared.give_layer(&kept, record.uid_base()).await?;
-        self.shared.exchange(id, &kept, now)?;
+        let (record, stopped) = self.write_stopped(&restored, launch)?;
+        self.shared.shift_layer(&restored, record.uid_base()).await?;
+        self.shared.exchange(id, &restored, now)?;
         self.shared.insert(record, stopped, false);
-        self.shared.sync_places()
+        self.shared.sync_dirs()
     }
 
     async fn delete_disk(&self, disk: &str) -> Result<(), RuntimeError> {
-        self.shared.give_up(&self.shared.kept_disk(disk)?)
+        self.shared.discard(&self.shared.quarantined_dir(disk)?)
     }
 
     async fn resize(&self, id: MachineId, limits: Limits) -> Result<(), RuntimeError> {
-        self.give(id, limits).await
+        self.set_limits(id, limits).await
     }
 
     fn pool(&self, memory_bytes: u64) -> Option<crate::Pool> {
         self.shared.host.pool(&self.shared.prefix, memory_bytes)
     }
 
-    fn lend(&self, loans: &crate::Loans) {
+    fn lend(&self, loans: &crate::BurstLimits) {
         self.shared.host.lend(&self.shared.prefix, loans);
     }
 
@@ -482,30 +494,30 @@ impl Runtime for ContainerRuntime {
         self.shared.host.processes(&self.shared.prefix, &self.shared.group_name(id))
     }
 
-    async fn expose(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
-        self.place_at_end(id, score)
+    async fn set_oom_score(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
+        self.write_oom_score(id, score)
     }
 
     async fn freeze(&self, id: MachineId) -> Result<(), RuntimeError> {
-        self.ask(id, Request::Freeze, "freeze", CONTROL_TIMEOUT).await?;
-        self.shown(id, |line| line.frozen.by_order).await;
+        self.call(id, Request::Freeze, "freeze", CONTROL_TIMEOUT).await?;
+        self.wait_for_status(id, |line| line.frozen.by_request).await;
         Ok(())
     }
 
     async fn thaw(&self, id: MachineId) -> Result<(), RuntimeError> {
-        self.ask(id, Request::Thaw, "thaw", CONTROL_TIMEOUT).await?;
-        self.shown(id, |line| !line.frozen.by_order).await;
+        self.call(id, Request::Thaw, "thaw", CONTROL_TIMEOUT).await?;
+        self.wait_for_status(id, |line| !line.frozen.by_request).await;
         Ok(())
     }
 
     async fn renew(&self, id: MachineId, deadline: Duration, thaw: bool) -> Result<(), RuntimeError> {
-        self.ask(id, Request::Renew { deadline, thaw }, "renew", CONTROL_TIMEOUT).await?;
+        self.call(id, Request::Renew { deadline, thaw }, "renew", CONTROL_TIMEOUT).await?;
         self.shared.set_deadline(id, |held| held.max(deadline));
         Ok(())
     }
 
-    async fn shorten(&self, id: MachineId, deadline: Duration) -> Result<(), RuntimeError> {
-        self.ask(id, Request::Shorten { deadline }, "shorten", CONTROL_TIMEOUT).await?;
+    async fn shorten_lease(&self, id: MachineId, deadline: Duration) -> Result<(), RuntimeError> {
+        self.call(id, Request::Shorten { deadline }, "shorten", CONTROL_TIMEOUT).await?;
         self.shared.set_deadline(id, |held| held.min(deadline));
         Ok(())
     }
@@ -525,7 +537,7 @@ impl Runtime for ContainerRuntime {
         if up.is_empty() {
             return Vec::new();
         }
-        let read = move |name: String| name.parse().ok().map(|id| (id, meters::of(&*shared.group(id))));
+        let read = move |name: String| name.parse().ok().map(|id| (id, meters::collect(&*shared.group(id))));
         tokio::task::spawn_blocking(move || up.into_iter().filter_map(read).collect()).await.unwrap_or_default()
     }
 
@@ -537,30 +549,30 @@ impl Runtime for ContainerRuntime {
         self.begin_session(id, request).await
     }
 
-    async fn read_log(&self, id: MachineId, selection: Selection) -> Result<mpsc::Receiver<Part>, RuntimeError> {
+    async fn read_log(&self, id: MachineId, selection: Selection) -> Result<mpsc::Receiver<LogChunk>, RuntimeError> {
         self.shared.adopt().await?;
-        let seen = self.shared.watch(id)?;
-        let read = logs::read(self.shared.dir(id), selection, Some(seen));
+        let status = self.shared.watch(id)?;
+        let read = logs::read(self.shared.dir(id), selection, Some(status));
         read.map_err(io_error(format!("read the log of machine {id:?}")))
     }
 
-    async fn bring_log(&self, id: MachineId, from: &str, parts: mpsc::Receiver<Part>) -> Result<(), RuntimeError> {
-        let brought = logs::bring(&self.shared.dir(id), from, parts).await;
-        brought.map_err(io_error(format!("take the log of machine {id:?} from {from}")))
+    async fn import_log(&self, id: MachineId, from: &str, parts: mpsc::Receiver<LogChunk>) -> Result<(), RuntimeError> {
+        let imported = logs::import(&self.shared.dir(id), from, parts).await;
+        imported.map_err(io_error(format!("take the log of machine {id:?} from {from}")))
     }
 
     async fn logs(&self, id: MachineId, query: LogQuery) -> Result<mpsc::Receiver<LogLine>, RuntimeError> {
         self.shared.adopt().await?;
-        self.shared.seen(id)?;
+        self.shared.last_status(id)?;
         logs::lines(self.shared.dir(id), query).map_err(io_error(format!("read the log of machine {id:?}")))
     }
 
     async fn connect(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
-        self.reach(id, port, None).await
+        self.connect_tcp(id, port, None).await
     }
 
-    async fn datagrams(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
-        self.reach_datagrams(id, port, None).await
+    async fn connect_udp(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
+        self.connect_udp(id, port, None).await
     }
 
     async fn connect_client(
@@ -572,22 +584,22 @@ impl Runtime for ContainerRuntime {
     ) -> Result<Box<dyn Duplex>, RuntimeError> {
         self.shared.adopt().await?;
         // A machine that an earlier version has started is not prepared for this.
-        let is_prepared = self.shared.seen(id)?.line.shows_clients && self.shared.guest(id).is_none();
-        let client = client.filter(|_| is_prepared).and_then(clients::shown);
+        let is_prepared = self.shared.last_status(id)?.line.preserves_client_ip && self.shared.guest(id).is_none();
+        let client = client.filter(|_| is_prepared).and_then(clients::routable);
         match kind {
-            PortKind::Tcp | PortKind::Proxy => self.reach(id, port, client).await,
-            PortKind::Udp => self.reach_datagrams(id, port, client).await,
+            PortKind::Tcp | PortKind::Proxy => self.connect_tcp(id, port, client).await,
+            PortKind::Udp => self.connect_udp(id, port, client).await,
         }
     }
 
     async fn is_in_use(&self, id: MachineId) -> Option<bool> {
         // The connections of a guest are in its own kernel.
-        let pid = self.shared.seen(id).ok()?.line.pid.filter(|_| self.shared.guest(id).is_none())?;
+        let pid = self.shared.last_status(id).ok()?.line.pid.filter(|_| self.shared.guest(id).is_none())?;
         connections::are_open(pid).ok()
     }
 
     async fn network(&self, id: MachineId) -> Option<OwnedFd> {
-        self.ask(id, Request::Network, "network", CONTROL_TIMEOUT).await.ok().flatten()
+        self.call(id, Request::Network, "network", CONTROL_TIMEOUT).await.ok().flatten()
     }
 
     fn writable_layer(&self, id: MachineId) -> PathBuf {
@@ -600,7 +612,7 @@ impl Runtime for ContainerRuntime {
 
     async fn layer_bytes(&self, id: MachineId) -> Result<u64, RuntimeError> {
         let (upper, group) = (self.writable_layer(id), self.shared.group(id));
-        let count = move || Ok(usage::tree_bytes(&upper)?.saturating_add(usage::nameless_bytes(&group.processes())));
+        let count = move || Ok(usage::tree_bytes(&upper)?.saturating_add(usage::unlinked_bytes(&group.processes())));
         let counted = tokio::task::spawn_blocking(count).await;
         let counted = counted.unwrap_or_else(|panic| Err(io::Error::other(panic)));
         counted.map_err(io_error(format!("measure the disk of machine {id:?}")))
@@ -610,7 +622,7 @@ impl Runtime for ContainerRuntime {
         self.shared.changed.subscribe()
     }
 
-    async fn sweep(&self, now: Moment, keep: Duration) -> Result<(), RuntimeError> {
+    async fn sweep(&self, now: DualTimestamp, keep: Duration) -> Result<(), RuntimeError> {
         // Machines that an earlier daemon left running are no left-overs.
         self.shared.adopt().await?;
         self.shared.sweep(now, keep).await

@@ -13,26 +13,26 @@ use std::path::Path;
 use fabric::ids::MachineId;
 use fabric::model::Resources;
 
-use super::client::ask;
-use super::entry::launch_in;
+use super::client::send_request;
+use super::entry::read_launch;
 use super::{ContainerRuntime, io_error};
 use crate::cgroup::Group;
 use crate::limits::CONTROL_TIMEOUT;
-use crate::line::Request;
+use crate::protocol::Request;
 use crate::record::{self, LAUNCH, LaunchRecord};
 use crate::{Limits, RuntimeError};
 
 impl ContainerRuntime {
     /// See [`crate::Runtime::resize`].
-    pub(super) async fn give(&self, id: MachineId, limits: Limits) -> Result<(), RuntimeError> {
+    pub(super) async fn set_limits(&self, id: MachineId, limits: Limits) -> Result<(), RuntimeError> {
         self.shared.adopt().await?;
-        if !self.shared.seen(id)?.up {
+        if !self.shared.last_status(id)?.up {
             return Err(self.shared.wrong_state(id, "it has its new limits from its next start on"));
         }
         let (group, dir) = (self.shared.group(id), self.shared.dir(id));
         // The kernel may take a while to reclaim memory.
-        let given = tokio::task::spawn_blocking(move || give_in(&*group, &dir, limits)).await;
-        let record = match given.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
+        let applied = tokio::task::spawn_blocking(move || apply_limits(&*group, &dir, limits)).await;
+        let record = match applied.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
             Ok(record) => record,
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 let (state, hint) = ("using more memory than its new cap".into(), "free some, or restart it".into());
@@ -40,16 +40,16 @@ impl ContainerRuntime {
             }
             Err(error) => return Err(io_error(format!("give machine {id:?} other limits"))(error)),
         };
-        self.shared.relaunched(record);
-        let told = Request::Limits { resources: limits.resources, restart: limits.restart };
-        if let Err(error) = ask(&self.shared.dir(id), told, CONTROL_TIMEOUT).await {
+        self.shared.set_launch(record);
+        let request = Request::Limits { resources: limits.resources, restart: limits.restart };
+        if let Err(error) = send_request(&self.shared.dir(id), request, CONTROL_TIMEOUT).await {
             tracing::debug!(machine = ?id, ?error, "its supervisor goes by its old limits until its next start");
         }
         Ok(())
     }
 
     /// See [`crate::Runtime::expose`].
-    pub(super) fn place_at_end(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
+    pub(super) fn write_oom_score(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
         let group = self.shared.group(id);
         for pid in group.processes() {
             match fs::write(format!("/proc/{pid}/oom_score_adj"), score.to_string()) {
@@ -66,14 +66,14 @@ fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH)
 }
 
-fn give_in(group: &dyn Group, dir: &Path, limits: Limits) -> io::Result<LaunchRecord> {
+fn apply_limits(group: &dyn Group, dir: &Path, limits: Limits) -> io::Result<LaunchRecord> {
     let Limits { resources, restart } = limits;
     let cap = resources.burst_memory_bytes;
-    let fits = cap.map_or(Ok(()), |cap| group.fit_memory(cap));
+    let resized = cap.map_or(Ok(()), |cap| group.resize_memory(cap));
     // The other limits are set even if the memory cap was refused.
-    group.create(&Resources { burst_memory_bytes: cap.filter(|_| fits.is_ok()), ..resources })?;
-    fits?;
-    let mut record = launch_in(dir).ok_or_else(|| io::Error::other("its launch record is missing or damaged"))?;
+    group.create(&Resources { burst_memory_bytes: cap.filter(|_| resized.is_ok()), ..resources })?;
+    resized?;
+    let mut record = read_launch(dir).ok_or_else(|| io::Error::other("its launch record is missing or damaged"))?;
     (record.spec.resources, record.spec.restart) = (resources, restart);
     record::replace(dir, LAUNCH, &fabric::extension::encode(&record))?;
     Ok(record)

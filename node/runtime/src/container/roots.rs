@@ -10,7 +10,7 @@ use fabric::ids::MachineId;
 use super::entry::Shared;
 
 /// Time for which a root stays open.
-const HELD: Duration = Duration::from_secs(5);
+const HOLD_TIME: Duration = Duration::from_secs(5);
 
 impl Shared {
     /// Holds the root of a machine that was stopped.
@@ -18,13 +18,13 @@ impl Shared {
         close(self.roots.lock().unwrap_or_else(PoisonError::into_inner).insert(id, root));
         let shared = Arc::clone(self);
         tokio::spawn(async move {
-            tokio::time::sleep(HELD).await;
-            shared.let_root_go(id);
+            tokio::time::sleep(HOLD_TIME).await;
+            shared.release_root(id);
         });
     }
 
     /// Closes a machine's root before its directory is used again.
-    pub fn let_root_go(&self, id: MachineId) {
+    pub fn release_root(&self, id: MachineId) {
         close(self.roots.lock().unwrap_or_else(PoisonError::into_inner).remove(&id));
     }
 }

@@ -12,10 +12,10 @@ use fabric::removal;
 use super::entry::Shared;
 use super::io_error;
 use crate::limits::SWEEP_MAX;
-use crate::{Moment, RuntimeError};
+use crate::{DualTimestamp, RuntimeError};
 
 /// Prefix of directories below `machines/` that are being removed. No machine id begins like this.
-const GONE: &str = ".gone-";
+const TRASH_PREFIX: &str = ".gone-";
 
 fn unix_now() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
@@ -42,73 +42,75 @@ pub async fn remove_tree(dir: PathBuf) -> Result<(), RuntimeError> {
 
 impl Shared {
     /// Renames a machine's directory before its removal, so that an interrupted removal does not leave half a machine.
-    pub fn set_aside(&self, id: MachineId) -> Result<Option<PathBuf>, RuntimeError> {
-        let gone = self.machines().join(format!("{GONE}{id}-{}", unix_now().as_nanos()));
-        Ok(rename(&self.dir(id), &gone)?.then_some(gone))
+    pub fn move_to_trash(&self, id: MachineId) -> Result<Option<PathBuf>, RuntimeError> {
+        let trash = self.machines().join(format!("{TRASH_PREFIX}{id}-{}", unix_now().as_nanos()));
+        Ok(rename(&self.dir(id), &trash)?.then_some(trash))
     }
 
     /// Moves a machine's directory into quarantine.
-    pub fn keep_aside(&self, id: MachineId, now: Moment) -> Result<(), RuntimeError> {
-        rename(&self.dir(id), &self.place_aside(id, now)).map(drop)
+    pub fn move_to_quarantine(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError> {
+        rename(&self.dir(id), &self.quarantine_path(id, now)).map(drop)
     }
 
     /// The path in quarantine for a machine's directory from `now` on. Nothing is there yet.
-    pub fn place_aside(&self, id: MachineId, now: Moment) -> PathBuf {
+    pub fn quarantine_path(&self, id: MachineId, now: DualTimestamp) -> PathBuf {
         let epoch = self.epoch(id).unwrap_or(0);
         let base = format!("{id}-{epoch}-{}-{}", now.host.as_secs(), now.ledger.as_secs());
         let mut to = self.quarantine().join(&base);
-        let mut again = 1;
+        let mut suffix = 1;
         while to.exists() {
-            to = self.quarantine().join(format!("{base}.{again}"));
-            again += 1;
+            to = self.quarantine().join(format!("{base}.{suffix}"));
+            suffix += 1;
         }
         to
     }
 
     /// Removes a disk from quarantine. Its files are removed by the next sweep.
-    pub fn give_up(&self, kept: &Path) -> Result<(), RuntimeError> {
-        let name = kept.file_name().unwrap_or_default().to_string_lossy();
-        rename(kept, &self.machines().join(format!("{GONE}{name}"))).map(drop)
+    pub fn discard(&self, dir: &Path) -> Result<(), RuntimeError> {
+        let name = dir.file_name().unwrap_or_default().to_string_lossy();
+        rename(dir, &self.machines().join(format!("{TRASH_PREFIX}{name}"))).map(drop)
     }
 
     /// See `Runtime::sweep`.
-    pub async fn sweep(&self, now: Moment, keep: Duration) -> Result<(), RuntimeError> {
-        let mut first = Ok(());
-        let mut note = |what: &str, name: String, result: Result<(), RuntimeError>| match result {
+    pub async fn sweep(&self, now: DualTimestamp, retention: Duration) -> Result<(), RuntimeError> {
+        let mut outcome = Ok(());
+        let mut record = |what: &str, name: String, result: Result<(), RuntimeError>| match result {
             Ok(()) => tracing::info!(%name, "removed {what}"),
-            Err(error) if first.is_ok() => first = Err(error),
+            Err(error) if outcome.is_ok() => outcome = Err(error),
             Err(_) => {}
         };
-        let gone = below(&self.machines(), |name| name.starts_with(GONE));
-        let old = below(&self.quarantine(), |name| kept_since(name).is_some_and(|since| now.is_past(since, keep)));
-        let gone = gone.into_iter().map(|dir| ("what was left of a destroyed machine", dir));
-        let old = old.into_iter().map(|dir| ("a disk that was kept aside long enough", dir));
-        for (what, dir) in gone.chain(old).take(SWEEP_MAX) {
-            note(what, dir.display().to_string(), remove_tree(dir).await);
+        let trash = list_matching(&self.machines(), |name| name.starts_with(TRASH_PREFIX));
+        let expired = list_matching(&self.quarantine(), |name| {
+            quarantined_since(name).is_some_and(|since| now.has_elapsed(since, retention))
+        });
+        let trash = trash.into_iter().map(|dir| ("what was left of a destroyed machine", dir));
+        let expired = expired.into_iter().map(|dir| ("a disk that was kept aside long enough", dir));
+        for (what, dir) in trash.chain(expired).take(SWEEP_MAX) {
+            record(what, dir.display().to_string(), remove_tree(dir).await);
         }
         for name in self.host.names(&self.prefix) {
             // Checked for each group, since a machine may have been started meanwhile.
             if !self.up().iter().any(|machine| machine == crate::cgroup::machine_of(&name)) {
-                let buried = self.bury_group(&name).await;
-                note("the control group of no machine, with what ran in it", name, buried);
+                let reaped = self.reap_group(&name).await;
+                record("the control group of no machine, with what ran in it", name, reaped);
             }
         }
-        self.measure_kept().await;
-        first
+        self.measure_quarantined().await;
+        outcome
     }
 }
 
 /// The entries of a directory whose names are wanted.
-pub fn below(dir: &Path, wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
+pub fn list_matching(dir: &Path, filter: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter(|entry| entry.file_name().to_str().is_some_and(&wanted)).map(|entry| entry.path()).collect()
+    entries.filter(|entry| entry.file_name().to_str().is_some_and(&filter)).map(|entry| entry.path()).collect()
 }
 
 /// Start of a disk's quarantine, from its name `<id>-<epoch>-<host's clock>-<ledger's clock>[.n]`, in Unix seconds.
-pub fn kept_since(name: &str) -> Option<Moment> {
+pub fn quarantined_since(name: &str) -> Option<DualTimestamp> {
     let mut parts = name.split('.').next()?.rsplit('-').map(|part| part.parse().ok().map(Duration::from_secs));
     let (ledger, host) = (parts.next()??, parts.next()??);
-    Some(Moment { host, ledger })
+    Some(DualTimestamp { host, ledger })
 }
 
 #[cfg(test)]
@@ -116,24 +118,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_says_since_when() {
+    fn quarantine_start_is_parsed_from_the_name() {
         let id = MachineId([1; 16]);
-        let since = Moment { host: Duration::from_secs(1_600_000_000), ledger: Duration::from_secs(1_700_000_000) };
-        assert_eq!(kept_since(&format!("{id}-3-1600000000-1700000000")), Some(since));
-        assert_eq!(kept_since(&format!("{id}-3-1600000000-1700000000.1")), Some(since));
-        assert_eq!(kept_since("notes"), None);
+        let since =
+            DualTimestamp { host: Duration::from_secs(1_600_000_000), ledger: Duration::from_secs(1_700_000_000) };
+        assert_eq!(quarantined_since(&format!("{id}-3-1600000000-1700000000")), Some(since));
+        assert_eq!(quarantined_since(&format!("{id}-3-1600000000-1700000000.1")), Some(since));
+        assert_eq!(quarantined_since("notes"), None);
     }
 
     #[test]
-    fn a_disk_is_kept_until_both_clocks_have_counted_its_time() {
-        let moment = |host, ledger: u64| Moment {
+    fn quarantine_expires_only_by_both_clocks() {
+        let time = |host, ledger: u64| DualTimestamp {
             host: Duration::from_secs(host),
             ledger: Duration::from_secs(1_000_000 + ledger),
         };
-        let (since, keep) = (moment(100, 100), Duration::from_secs(7));
-        assert!(moment(108, 108).is_past(since, keep), "however far apart they are");
-        for early in [moment(107, 900), moment(900, 107), moment(0, 900)] {
-            assert!(!early.is_past(since, keep), "{early:?}");
+        let (since, keep) = (time(100, 100), Duration::from_secs(7));
+        assert!(time(108, 108).has_elapsed(since, keep), "however far apart they are");
+        for early in [time(107, 900), time(900, 107), time(0, 900)] {
+            assert!(!early.has_elapsed(since, keep), "{early:?}");
         }
     }
 }

@@ -29,12 +29,12 @@ pub const NAMES_BYTES_MAX: usize = 64 << 20;
 /// [`NAMES_BYTES_MAX`], or one that no path can name. Otherwise a program could fill the disk beyond these limits, and
 /// others would be stopped for it.
 pub fn tree_bytes(root: &Path) -> io::Result<u64> {
-    let Some(tree) = present(fs::File::open(root))? else { return Ok(0) };
-    let least = least_bytes(root);
+    let Some(tree) = if_found(fs::File::open(root))? else { return Ok(0) };
+    let min_bytes = min_file_bytes(root);
     let (mut bytes, mut left) = (0u64, LAYER_ENTRIES_MAX);
-    let (mut waiting, mut waiting_bytes, mut linked) = (vec![PathBuf::from(".")], 0, BTreeSet::new());
-    while let Some(path) = waiting.pop() {
-        waiting_bytes -= path.as_os_str().len().min(waiting_bytes);
+    let (mut pending, mut pending_bytes, mut linked) = (vec![PathBuf::from(".")], 0, BTreeSet::new());
+    while let Some(path) = pending.pop() {
+        pending_bytes -= path.as_os_str().len().min(pending_bytes);
         let dir = match open_in(&tree, &path) {
             Err(error) if error.kind() == io::ErrorKind::InvalidFilename => return Ok(u64::MAX),
             opened => opened?,
@@ -50,20 +50,20 @@ pub fn tree_bytes(root: &Path) -> io::Result<u64> {
                 return Ok(u64::MAX);
             }
             left -= 1;
-            let found = match statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+            let stat = match statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW) {
                 Err(Errno::NOENT) => continue,
-                found => found?,
+                stat => stat?,
             };
-            let is_dir = FileType::from_raw_mode(found.st_mode) == FileType::Directory;
-            if found.st_nlink < 2 || is_dir || linked.insert((found.st_dev, found.st_ino)) {
-                let blocks = u64::try_from(found.st_blocks).unwrap_or(0);
-                bytes = bytes.saturating_add(blocks.saturating_mul(BLOCK_BYTES).max(least));
+            let is_dir = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
+            if stat.st_nlink < 2 || is_dir || linked.insert((stat.st_dev, stat.st_ino)) {
+                let blocks = u64::try_from(stat.st_blocks).unwrap_or(0);
+                bytes = bytes.saturating_add(blocks.saturating_mul(BLOCK_BYTES).max(min_bytes));
             }
             if is_dir {
-                let below = path.join(OsStr::from_bytes(name));
-                waiting_bytes += below.as_os_str().len();
-                waiting.push(below);
-                if waiting_bytes > NAMES_BYTES_MAX {
+                let subdir = path.join(OsStr::from_bytes(name));
+                pending_bytes += subdir.as_os_str().len();
+                pending.push(subdir);
+                if pending_bytes > NAMES_BYTES_MAX {
                     return Ok(u64::MAX);
                 }
             }
@@ -84,7 +84,7 @@ fn open_in(tree: &fs::File, path: &Path) -> io::Result<Option<OwnedFd>> {
 
 /// Minimum number of bytes that a file counts for. It is 0 unless the file system runs out of files before it runs out
 /// of space, as ext4 may: then many empty files fill it.
-fn least_bytes(root: &Path) -> u64 {
+fn min_file_bytes(root: &Path) -> u64 {
     let Ok(fs) = nix::sys::statvfs::statvfs(root) else { return 0 };
     let share = |left: u64, all: u64| u128::from(left) * 1_000_000 / u128::from(all.max(1));
     let lacks_files =
@@ -93,14 +93,14 @@ fn least_bytes(root: &Path) -> u64 {
 }
 
 /// Bytes of deleted files that these processes still have open. They take space until they are closed.
-pub fn nameless_bytes(pids: &[u32]) -> u64 {
+pub fn unlinked_bytes(pids: &[u32]) -> u64 {
     let open = pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten());
-    let (mut bytes, mut seen) = (0u64, BTreeSet::new());
+    let (mut bytes, mut inodes) = (0u64, BTreeSet::new());
     for path in open.take(LAYER_ENTRIES_MAX).map(|entry| entry.path()) {
         let Ok(meta) = fs::metadata(&path) else { continue };
         // Files in memory take no space on a disk.
         let on_disk = || nix::sys::statfs::statfs(&path).is_ok_and(|found| found.filesystem_type() != TMPFS_MAGIC);
-        if meta.is_file() && meta.nlink() == 0 && on_disk() && seen.insert((meta.dev(), meta.ino())) {
+        if meta.is_file() && meta.nlink() == 0 && on_disk() && inodes.insert((meta.dev(), meta.ino())) {
             bytes = bytes.saturating_add(meta.blocks().saturating_mul(BLOCK_BYTES));
         }
     }
@@ -109,10 +109,10 @@ pub fn nameless_bytes(pids: &[u32]) -> u64 {
 
 /// Whether there is anything in a directory.
 pub fn is_empty(dir: &Path) -> io::Result<bool> {
-    Ok(present(fs::read_dir(dir))?.is_none_or(|mut listing| listing.next().is_none()))
+    Ok(if_found(fs::read_dir(dir))?.is_none_or(|mut listing| listing.next().is_none()))
 }
 
-fn present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -125,18 +125,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_without_a_name_takes_room_while_it_is_open() {
-        let here = [std::process::id()];
-        let before = nameless_bytes(&here);
+    fn open_unlinked_file_counts_as_usage() {
+        let pids = [std::process::id()];
+        let before = unlinked_bytes(&pids);
         // On the disk of the sources, since a temporary directory may be in memory.
         let mut file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         std::io::Write::write_all(&mut file, &vec![1; 1 << 20]).unwrap();
         file.sync_all().unwrap();
-        assert!(nameless_bytes(&here) >= before + (1 << 20));
+        assert!(unlinked_bytes(&pids) >= before + (1 << 20));
     }
 
     #[test]
-    fn a_layer_is_measured_by_what_it_takes() {
+    fn layer_size_is_its_actual_disk_usage() {
         let temporary = tempfile::tempdir().unwrap();
         let root = temporary.path().join("upper");
         assert_eq!(tree_bytes(&root).unwrap(), 0);

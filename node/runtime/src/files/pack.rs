@@ -14,13 +14,13 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tar::{Builder, EntryType, Header};
 
-use super::{Copied, DEPTH_MAX, Tree, about};
+use super::{CopyStats, DEPTH_MAX, Tree, with_path};
 
 /// Files with several names that are remembered; further ones are copied once for each name.
 const LINKS_MAX: usize = 65_536;
 
 /// Flags for reading a file. They do not block if it turns out to be a fifo or a device.
-const READING: OFlags =
+const READ_FLAGS: OFlags =
     OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::NONBLOCK).union(OFlags::NOCTTY).union(OFlags::CLOEXEC);
 
 /// Writes the file or directory at `path` as an archive. The first entry has the last component of the path as its name. If the
@@ -30,25 +30,25 @@ const READING: OFlags =
 ///
 /// # Errors
 /// Names what could not be read.
-pub fn pack(tree: &Tree, path: &str, follow: bool, to: impl Write) -> io::Result<Copied> {
-    pack_some(tree, path, follow, &|_| true, to)
+pub fn pack(tree: &Tree, path: &str, follow: bool, to: impl Write) -> io::Result<CopyStats> {
+    pack_filtered(tree, path, follow, &|_| true, to)
 }
 
 /// The same for a part of the files: `wanted` is asked for each, by its name in the archive, but not for directories.
 ///
 /// # Errors
 /// As of [`pack`].
-pub fn pack_some(
+pub fn pack_filtered(
     tree: &Tree,
     path: &str,
     follow: bool,
-    wanted: &dyn Fn(&Path) -> bool,
+    filter: &dyn Fn(&Path) -> bool,
     to: impl Write,
-) -> io::Result<Copied> {
-    let mut packer = Packer { archive: Builder::new(to), links: BTreeMap::new(), wanted, copied: Copied::default() };
-    let (shown, opened) = packer.first(tree, path, follow).map_err(|error| about(path, error))?;
+) -> io::Result<CopyStats> {
+    let mut packer = Packer { archive: Builder::new(to), links: BTreeMap::new(), filter, copied: CopyStats::default() };
+    let (tar_path, opened) = packer.add_root(tree, path, follow).map_err(|error| with_path(path, error))?;
     if let Some(directory) = opened {
-        packer.all_of(&directory, &shown, 0)?;
+        packer.add_children(&directory, &tar_path, 0)?;
     }
     packer.archive.finish()?;
     packer.archive.get_mut().flush()?;
@@ -60,8 +60,8 @@ struct Packer<'a, W: Write> {
     archive: Builder<W>,
     /// First names of files with several ones, by device and inode.
     links: BTreeMap<(u64, u64), PathBuf>,
-    wanted: &'a dyn Fn(&Path) -> bool,
-    copied: Copied,
+    filter: &'a dyn Fn(&Path) -> bool,
+    copied: CopyStats,
 }
 
 fn header_of(stat: &Stat, kind: EntryType) -> Header {
@@ -77,86 +77,88 @@ fn header_of(stat: &Stat, kind: EntryType) -> Header {
 
 impl<W: Write> Packer<'_, W> {
     /// Adds the first entry. Returns its name in the archive and, if it is a directory, the directory to go through.
-    fn first(&mut self, tree: &Tree, path: &str, follow: bool) -> io::Result<(PathBuf, Option<OwnedFd>)> {
-        let plain = path.trim_end_matches('/');
-        let is_content = plain.is_empty() || plain == "." || plain.ends_with("/.");
-        let name = if is_content { "." } else { plain.rsplit('/').next().unwrap_or(plain) };
-        let shown = PathBuf::from(name);
+    fn add_root(&mut self, tree: &Tree, path: &str, follow: bool) -> io::Result<(PathBuf, Option<OwnedFd>)> {
+        let trimmed = path.trim_end_matches('/');
+        let is_content = trimmed.is_empty() || trimmed == "." || trimmed.ends_with("/.");
+        let name = if is_content { "." } else { trimmed.rsplit('/').next().unwrap_or(trimmed) };
+        let tar_path = PathBuf::from(name);
         // A slash behind a link asks for the directory that it leads to.
-        let leads = follow || is_content || plain != path;
-        let last = if leads { OFlags::empty() } else { OFlags::NOFOLLOW };
-        match tree.open(path.as_bytes(), OFlags::RDONLY | OFlags::DIRECTORY | last, Mode::empty()) {
+        let follows = follow || is_content || trimmed != path;
+        let nofollow = if follows { OFlags::empty() } else { OFlags::NOFOLLOW };
+        match tree.open(path.as_bytes(), OFlags::RDONLY | OFlags::DIRECTORY | nofollow, Mode::empty()) {
             Ok(directory) => {
                 let mut header = header_of(&fstat(&directory)?, EntryType::Directory);
-                self.archive.append_data(&mut header, &shown, io::empty())?;
-                return Ok((shown, Some(directory)));
+                self.archive.append_data(&mut header, &tar_path, io::empty())?;
+                return Ok((tar_path, Some(directory)));
             }
-            Err(error) if leads && error.kind() != io::ErrorKind::NotADirectory => return Err(error),
+            Err(error) if follows && error.kind() != io::ErrorKind::NotADirectory => return Err(error),
             Err(_) => {}
         }
-        if leads {
-            let file = tree.open(path.as_bytes(), READING.difference(OFlags::NOFOLLOW), Mode::empty())?;
-            self.file(file, &shown)?;
+        if follows {
+            let file = tree.open(path.as_bytes(), READ_FLAGS.difference(OFlags::NOFOLLOW), Mode::empty())?;
+            self.file(file, &tar_path)?;
         } else {
-            let (above, name) = tree.above(path.as_bytes())?;
-            self.entry(above.as_fd(), name, &shown)?;
+            let (parent, name) = tree.parent(path.as_bytes())?;
+            self.add_entry(parent.as_fd(), name, &tar_path)?;
         }
-        Ok((shown, None))
+        Ok((tar_path, None))
     }
 
     /// Adds the content of a directory, whose name in the archive is `shown`.
-    fn all_of(&mut self, directory: &OwnedFd, shown: &Path, depth: usize) -> io::Result<()> {
+    fn add_children(&mut self, directory: &OwnedFd, tar_path: &Path, depth: usize) -> io::Result<()> {
         if depth > DEPTH_MAX {
-            return Err(about(shown, io::Error::other(format!("more than {DEPTH_MAX} nested directories"))));
+            return Err(with_path(tar_path, io::Error::other(format!("more than {DEPTH_MAX} nested directories"))));
         }
-        for entry in Dir::read_from(directory).map_err(|errno| about(shown, errno.into()))? {
-            let entry = entry.map_err(|errno| about(shown, errno.into()))?;
+        for entry in Dir::read_from(directory).map_err(|errno| with_path(tar_path, errno.into()))? {
+            let entry = entry.map_err(|errno| with_path(tar_path, errno.into()))?;
             let name = entry.file_name().to_bytes();
             if name == b"." || name == b".." {
                 continue;
             }
-            let below = shown.join(OsStr::from_bytes(name));
-            let opened = self.entry(directory.as_fd(), name, &below).map_err(|error| about(&below, error))?;
+            let child = tar_path.join(OsStr::from_bytes(name));
+            let opened = self.add_entry(directory.as_fd(), name, &child).map_err(|error| with_path(&child, error))?;
             if let Some(opened) = opened {
-                self.all_of(&opened, &below, depth + 1)?;
+                self.add_children(&opened, &child, depth + 1)?;
             }
         }
         Ok(())
     }
 
     /// Adds one entry. If it is a directory, returns it, to go through it next.
-    fn entry(&mut self, above: BorrowedFd<'_>, name: &[u8], shown: &Path) -> io::Result<Option<OwnedFd>> {
-        let stat = statat(above, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    fn add_entry(&mut self, parent: BorrowedFd<'_>, name: &[u8], tar_path: &Path) -> io::Result<Option<OwnedFd>> {
+        let stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::Directory => {
-                self.archive.append_data(&mut header_of(&stat, EntryType::Directory), shown, io::empty())?;
+                self.archive.append_data(&mut header_of(&stat, EntryType::Directory), tar_path, io::empty())?;
                 let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
                 let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-                return match openat2(above, name, flags, Mode::empty(), resolve) {
+                return match openat2(parent, name, flags, Mode::empty(), resolve) {
                     Err(Errno::XDEV) => Ok(None),
                     opened => Ok(Some(opened?)),
                 };
             }
-            _ if !(self.wanted)(shown) => return Ok(None),
+            _ if !(self.filter)(tar_path) => return Ok(None),
             FileType::RegularFile => {
                 let inode = (stat.st_dev, stat.st_ino);
                 if let Some(first) = self.links.get(&inode).filter(|_| stat.st_nlink > 1) {
-                    self.archive.append_link(&mut header_of(&stat, EntryType::Link), shown, first)?;
+                    self.archive.append_link(&mut header_of(&stat, EntryType::Link), tar_path, first)?;
                 } else {
                     if stat.st_nlink > 1 && self.links.len() < LINKS_MAX {
-                        self.links.insert(inode, shown.to_owned());
+                        self.links.insert(inode, tar_path.to_owned());
                     }
-                    return self.file(openat(above, name, READING, Mode::empty())?, shown).map(|()| None);
+                    return self.file(openat(parent, name, READ_FLAGS, Mode::empty())?, tar_path).map(|()| None);
                 }
             }
             FileType::Symlink => {
-                let target = readlinkat(above, name, Vec::new())?;
+                let target = readlinkat(parent, name, Vec::new())?;
                 let target = Path::new(OsStr::from_bytes(target.to_bytes()));
-                self.archive.append_link(&mut header_of(&stat, EntryType::Symlink), shown, target)?;
+                self.archive.append_link(&mut header_of(&stat, EntryType::Symlink), tar_path, target)?;
             }
-            FileType::Fifo => self.archive.append_data(&mut header_of(&stat, EntryType::Fifo), shown, io::empty())?,
+            FileType::Fifo => {
+                self.archive.append_data(&mut header_of(&stat, EntryType::Fifo), tar_path, io::empty())?
+            }
             _ => {
-                self.copied.left_out += 1;
+                self.copied.skipped += 1;
                 return Ok(None);
             }
         }
@@ -164,10 +166,10 @@ impl<W: Write> Packer<'_, W> {
         Ok(None)
     }
 
-    fn file(&mut self, file: OwnedFd, shown: &Path) -> io::Result<()> {
+    fn file(&mut self, file: OwnedFd, tar_path: &Path) -> io::Result<()> {
         let stat = fstat(&file)?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
-            self.copied.left_out += 1;
+            self.copied.skipped += 1;
             return Ok(());
         }
         let size = u64::try_from(stat.st_size).unwrap_or(0);
@@ -176,7 +178,7 @@ impl<W: Write> Packer<'_, W> {
         // The file may change while it is read, but its size is in the archive already: the content is cut or filled up
         // to that size.
         let content = File::from(file).take(size).chain(io::repeat(0)).take(size);
-        self.archive.append_data(&mut header, shown, content)?;
+        self.archive.append_data(&mut header, tar_path, content)?;
         self.copied.files += 1;
         self.copied.bytes += size;
         Ok(())

@@ -10,8 +10,8 @@ fn text(path: &Path) -> &str {
 }
 
 /// A directory `etc` with a file, one with two names, a link that leads elsewhere, and a script.
-fn sample(within: &Path) {
-    let etc = within.join("etc");
+fn sample(parent: &Path) {
+    let etc = parent.join("etc");
     fs::create_dir_all(etc.join("deep")).unwrap();
     fs::write(etc.join("deep/file"), "content").unwrap();
     fs::hard_link(etc.join("deep/file"), etc.join("other-name")).unwrap();
@@ -24,19 +24,19 @@ fn sample(within: &Path) {
 
 fn packed(path: &str, follow: bool) -> Vec<u8> {
     let mut archive = vec![];
-    pack(&Tree::here().unwrap(), path, follow, &mut archive).unwrap();
+    pack(&Tree::process_root().unwrap(), path, follow, &mut archive).unwrap();
     archive
 }
 
 #[test]
-fn a_directory_comes_over_with_links_modes_and_times() {
+fn copy_preserves_links_modes_and_times() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     sample(from.path());
     let archive = packed(text(&from.path().join("etc")), false);
-    let tree = Tree::below(to.path()).unwrap();
+    let tree = Tree::no_symlinks(to.path()).unwrap();
     for _ in 0..2 {
-        let copied = unpack(&tree, "", Manner::default(), &archive[..]).unwrap();
-        assert_eq!((copied.files, copied.bytes, copied.left_out), (5, 17, 0));
+        let copied = unpack(&tree, "", UnpackOptions::default(), &archive[..]).unwrap();
+        assert_eq!((copied.files, copied.bytes, copied.skipped), (5, 17, 0));
     }
     let (etc, source) = (to.path().join("etc"), from.path().join("etc"));
     assert_eq!(fs::read_to_string(etc.join("other-name")).unwrap(), "content");
@@ -49,26 +49,26 @@ fn a_directory_comes_over_with_links_modes_and_times() {
     assert!(etc.join("x".repeat(120)).exists());
 
     let content = packed(&format!("{}/.", text(&source)), false);
-    unpack(&tree, "new", Manner::default(), &content[..]).unwrap();
+    unpack(&tree, "new", UnpackOptions::default(), &content[..]).unwrap();
     assert_eq!(fs::read_to_string(to.path().join("new/script")).unwrap(), "#!/bin/sh\n");
 }
 
 #[test]
-fn an_empty_directory_becomes_the_one_whose_content_it_gets() {
+fn empty_target_directory_takes_the_source_metadata() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     sample(from.path());
     fs::set_permissions(from.path().join("etc"), fs::Permissions::from_mode(0o710)).unwrap();
     let archive = packed(&format!("{}/.", text(&from.path().join("etc"))), false);
-    let tree = Tree::below(to.path()).unwrap();
+    let tree = Tree::no_symlinks(to.path()).unwrap();
     let mode = |name: &str| fs::metadata(to.path().join(name)).unwrap().mode() & 0o777;
     for name in ["plain", "whole", "used"] {
         fs::create_dir(to.path().join(name)).unwrap();
         fs::set_permissions(to.path().join(name), fs::Permissions::from_mode(0o755)).unwrap();
     }
     fs::write(to.path().join("used/own"), "").unwrap();
-    let owners = Manner { owners: true, ..Manner::default() };
-    for (name, manner) in [("plain", Manner::default()), ("whole", owners), ("used", owners)] {
-        unpack(&tree, name, manner, &archive[..]).unwrap();
+    let owners = UnpackOptions { owners: true, ..UnpackOptions::default() };
+    for (name, options) in [("plain", UnpackOptions::default()), ("whole", owners), ("used", owners)] {
+        unpack(&tree, name, options, &archive[..]).unwrap();
         assert!(to.path().join(name).join("deep/file").exists());
     }
     assert_eq!(["plain", "whole", "used"].map(mode), [0o755, 0o710, 0o755]);
@@ -77,27 +77,27 @@ fn an_empty_directory_becomes_the_one_whose_content_it_gets() {
 }
 
 #[test]
-fn a_part_of_the_files_can_be_packed() {
+fn filter_selects_the_packed_files() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     sample(from.path());
     let (mut archive, path) = (vec![], format!("{}/.", text(&from.path().join("etc"))));
     let wanted = |name: &Path| name.ends_with("deep/file");
-    let copied = pack_some(&Tree::here().unwrap(), &path, false, &wanted, &mut archive).unwrap();
+    let copied = pack_filtered(&Tree::process_root().unwrap(), &path, false, &wanted, &mut archive).unwrap();
     assert_eq!((copied.files, copied.bytes), (1, 7));
-    unpack(&Tree::below(to.path()).unwrap(), "", Manner::default(), &archive[..]).unwrap();
+    unpack(&Tree::no_symlinks(to.path()).unwrap(), "", UnpackOptions::default(), &archive[..]).unwrap();
     assert!(to.path().join("deep/file").exists() && !to.path().join("script").exists());
 }
 
 #[test]
-fn links_are_copied_or_followed_and_lead_no_archive_elsewhere() {
+fn symlinks_are_copied_or_followed_but_never_escape() {
     let (from, to, victim) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     sample(from.path());
     symlink("etc", from.path().join("way")).unwrap();
-    let way = from.path().join("way");
-    let tree = Tree::below(to.path()).unwrap();
-    unpack(&tree, "", Manner::default(), &packed(text(&way), false)[..]).unwrap();
+    let link_path = from.path().join("way");
+    let tree = Tree::no_symlinks(to.path()).unwrap();
+    unpack(&tree, "", UnpackOptions::default(), &packed(text(&link_path), false)[..]).unwrap();
     assert_eq!(fs::read_link(to.path().join("way")).unwrap(), Path::new("etc"));
-    unpack(&tree, "followed", Manner::default(), &packed(text(&way), true)[..]).unwrap();
+    unpack(&tree, "followed", UnpackOptions::default(), &packed(text(&link_path), true)[..]).unwrap();
     assert!(to.path().join("followed/script").exists());
 
     // An archive from a machine may contain a link, and then a file below that link.
@@ -111,14 +111,14 @@ fn links_are_copied_or_followed_and_lead_no_archive_elsewhere() {
     file.set_mode(0o644);
     archive.append_data(&mut file, "out/evil", &b"bad"[..]).unwrap();
     let archive = archive.into_inner().unwrap();
-    let as_they_are = Manner { keep_names: true, ..Manner::default() };
-    let error = unpack(&tree, "", as_they_are, &archive[..]).unwrap_err();
+    let verbatim = UnpackOptions { keep_names: true, ..UnpackOptions::default() };
+    let error = unpack(&tree, "", verbatim, &archive[..]).unwrap_err();
     assert!(error.to_string().contains("out/evil: a symbolic link is in the way"), "{error}");
     assert_eq!(fs::read_dir(victim.path()).unwrap().count(), 0);
 }
 
 #[test]
-fn a_machines_links_mean_what_they_mean_inside() {
+fn machine_symlinks_resolve_within_its_root() {
     let machine = tempfile::tempdir().unwrap();
     fs::create_dir(machine.path().join("usr")).unwrap();
     fs::create_dir(machine.path().join("srv")).unwrap();
@@ -130,21 +130,23 @@ fn a_machines_links_mean_what_they_mean_inside() {
     let archive = packed(text(&source.path().join("file")), false);
     for (target, path) in [("/srv/absolute", "usr/file"), ("/srv/above/two", "usr/two"), ("/srv/../../three", "three")]
     {
-        unpack(&tree, target, Manner::default(), &archive[..]).unwrap();
+        unpack(&tree, target, UnpackOptions::default(), &archive[..]).unwrap();
         assert_eq!(fs::read_to_string(machine.path().join(path)).unwrap(), "x", "{target}");
     }
-    let missing = unpack(&tree, "/none/file", Manner::default(), &archive[..]).unwrap_err();
+    let missing = unpack(&tree, "/none/file", UnpackOptions::default(), &archive[..]).unwrap_err();
     assert!(missing.to_string().contains("/none/file: "), "{missing}");
     let missing = pack(&tree, "/none", false, io::sink()).unwrap_err();
     assert!(missing.to_string().starts_with("/none: "), "{missing}");
 }
 
 #[test]
-fn what_is_no_archive_is_refused() {
+fn invalid_or_empty_archive_is_rejected() {
     let to = tempfile::tempdir().unwrap();
-    let tree = Tree::below(to.path()).unwrap();
-    assert!(unpack(&tree, "", Manner::default(), &b"no archive at all"[..]).is_err());
-    assert!(unpack(&tree, "", Manner::default(), io::empty()).unwrap_err().to_string().contains("archive is empty"));
+    let tree = Tree::no_symlinks(to.path()).unwrap();
+    assert!(unpack(&tree, "", UnpackOptions::default(), &b"no archive at all"[..]).is_err());
+    assert!(
+        unpack(&tree, "", UnpackOptions::default(), io::empty()).unwrap_err().to_string().contains("archive is empty")
+    );
 }
 
 #[test]
@@ -155,6 +157,7 @@ fn a_huge_entry_name_is_refused_while_it_is_read() {
     header.set_size(64 << 20);
     header.set_cksum();
     let archive = io::Read::chain(&header.as_bytes()[..], io::repeat(b'a'));
-    let error = unpack(&Tree::below(directory.path()).unwrap(), "", Manner::default(), archive).unwrap_err();
+    let error =
+        unpack(&Tree::no_symlinks(directory.path()).unwrap(), "", UnpackOptions::default(), archive).unwrap_err();
     assert!(error.to_string().contains("the limit is 1048576"), "{error}");
 }

@@ -38,7 +38,7 @@ impl Tree {
     ///
     /// # Errors
     /// When there are too many open files.
-    pub fn here() -> io::Result<Self> {
+    pub fn process_root() -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Ok(Tree::rooted(rustix::fs::open("/", flags, Mode::empty())?))
     }
@@ -47,7 +47,7 @@ impl Tree {
     ///
     /// # Errors
     /// When it is no directory.
-    pub fn below(directory: &Path) -> io::Result<Self> {
+    pub fn no_symlinks(directory: &Path) -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let root = rustix::fs::open(directory, flags, Mode::empty())?;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
@@ -76,7 +76,7 @@ impl Tree {
     ///
     /// # Errors
     /// As those of [`Tree::open`].
-    pub(super) fn above<'p>(&self, path: &'p [u8]) -> io::Result<(OwnedFd, &'p [u8])> {
+    pub(super) fn parent<'p>(&self, path: &'p [u8]) -> io::Result<(OwnedFd, &'p [u8])> {
         let (above, name) = match path.iter().rposition(|byte| *byte == b'/') {
             // The root directory is above the first component of an absolute path.
             Some(at) => (&path[..at.max(1)], &path[at + 1..]),

@@ -14,7 +14,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tar::{Archive, Entry, EntryType, Header};
 
-use super::{Copied, Kind, Tree, about};
+use super::{CopyStats, Kind, Tree, with_path};
 
 /// Limit for the headers of one entry. The tar crate reads names, attributes and sparse maps of any size into memory.
 const HEADER_BYTES_MAX: usize = 1 << 20;
@@ -41,7 +41,7 @@ impl<R: Read> Read for HeaderLimit<'_, R> {
 
 /// Options for unpacking an archive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Manner {
+pub struct UnpackOptions {
     /// The target is a directory, and files get their names in the archive below it. Otherwise the first entry is
     /// placed as `cp -r` would place it.
     pub keep_names: bool,
@@ -55,10 +55,10 @@ pub struct Manner {
 ///
 /// # Errors
 /// Names the file that could not be written. All files before it are there.
-pub fn unpack(tree: &Tree, target: &str, manner: Manner, from: impl Read) -> io::Result<Copied> {
+pub fn unpack(tree: &Tree, target: &str, options: UnpackOptions, from: impl Read) -> io::Result<CopyStats> {
     let header_bytes = &Cell::new(Some(0));
     let mut archive = Archive::new(HeaderLimit { inner: from, header_bytes });
-    let mut unpacker = Unpacker { tree, manner, place: None, open: vec![], copied: Copied::default() };
+    let mut unpacker = Unpacker { tree, options, rule: None, open_dirs: vec![], copied: CopyStats::default() };
     for entry in archive.entries()? {
         let mut entry = entry?;
         header_bytes.set(None);
@@ -66,8 +66,8 @@ pub fn unpack(tree: &Tree, target: &str, manner: Manner, from: impl Read) -> io:
         io::copy(&mut entry, &mut io::sink())?;
         header_bytes.set(Some(0));
     }
-    unpacker.leave_for(b"")?;
-    if unpacker.place.is_none() && !manner.keep_names {
+    unpacker.finish_dirs(b"")?;
+    if unpacker.rule.is_none() && !options.keep_names {
         return Err(io::Error::other("the archive is empty"));
     }
     // An archive has further zeros behind its end. They are read, since its writer would wait for that.
@@ -90,7 +90,7 @@ fn parts(name: &[u8]) -> Option<Vec<&[u8]>> {
     (!parts.contains(&&b".."[..])).then_some(parts)
 }
 
-fn joined(top: &[u8], parts: &[&[u8]]) -> Vec<u8> {
+fn join_path(top: &[u8], parts: &[&[u8]]) -> Vec<u8> {
     let mut path = top.to_vec();
     for part in parts {
         if !path.is_empty() && !path.ends_with(b"/") {
@@ -103,22 +103,22 @@ fn joined(top: &[u8], parts: &[&[u8]]) -> Vec<u8> {
 
 impl PathRule {
     /// The rules of `cp -r` and `docker cp`. `first` is the name of the first entry, in parts: none for the content of a directory.
-    fn of(first: &[&[u8]], is_directory: bool, target: &str, there: Kind) -> io::Result<Self> {
-        let plain = target.trim_end_matches('/').strip_suffix("/.").unwrap_or(target.trim_end_matches('/'));
+    fn new(first: &[&[u8]], is_directory: bool, target: &str, existing: Kind) -> io::Result<Self> {
+        let trimmed = target.trim_end_matches('/').strip_suffix("/.").unwrap_or(target.trim_end_matches('/'));
         // The root directory.
-        let plain = if plain.is_empty() && !target.is_empty() { "/" } else { plain };
-        let refuse = |words: &str| Err(io::Error::other(format!("{target}: {words}")));
+        let trimmed = if trimmed.is_empty() && !target.is_empty() { "/" } else { trimmed };
+        let refuse = |message: &str| Err(io::Error::other(format!("{target}: {message}")));
         let replaced = first.len().min(1);
-        match there {
-            Kind::Directory => Ok(PathRule { top: joined(plain.as_bytes(), &first[..replaced]), replaced }),
+        match existing {
+            Kind::Directory => Ok(PathRule { top: join_path(trimmed.as_bytes(), &first[..replaced]), replaced }),
             Kind::File if is_directory => refuse("is a file: a directory cannot replace it"),
-            Kind::Nothing if !is_directory && plain != target => refuse("there is no such directory"),
-            Kind::File | Kind::Nothing => Ok(PathRule { top: plain.as_bytes().to_vec(), replaced }),
+            Kind::Nothing if !is_directory && trimmed != target => refuse("there is no such directory"),
+            Kind::File | Kind::Nothing => Ok(PathRule { top: trimmed.as_bytes().to_vec(), replaced }),
         }
     }
 
     fn path(&self, parts: &[&[u8]]) -> Vec<u8> {
-        joined(&self.top, &parts[self.replaced.min(parts.len())..])
+        join_path(&self.top, &parts[self.replaced.min(parts.len())..])
     }
 }
 
@@ -132,11 +132,11 @@ struct Meta {
 
 struct Unpacker<'a> {
     tree: &'a Tree,
-    manner: Manner,
-    place: Option<PathRule>,
+    options: UnpackOptions,
+    rule: Option<PathRule>,
     /// Directories that are being filled, each in the one before it. They get their modes and times when they are complete.
-    open: Vec<(Vec<u8>, Meta)>,
-    copied: Copied,
+    open_dirs: Vec<(Vec<u8>, Meta)>,
+    copied: CopyStats,
 }
 
 impl Unpacker<'_> {
@@ -146,48 +146,48 @@ impl Unpacker<'_> {
             return Ok(());
         }
         let name = entry.path_bytes().into_owned();
-        let shown = OsStr::from_bytes(&name);
-        let refused = || about(shown, io::Error::other("the name leads out of the archive"));
+        let display = OsStr::from_bytes(&name);
+        let refused = || with_path(display, io::Error::other("the name leads out of the archive"));
         let parts = parts(&name).ok_or_else(refused)?;
-        if self.place.is_none() {
-            self.place = Some(self.place_of(&parts, kind == EntryType::Directory, target)?);
+        if self.rule.is_none() {
+            self.rule = Some(self.path_rule(&parts, kind == EntryType::Directory, target)?);
         }
-        let Some(place) = &self.place else { return Ok(()) };
-        let path = place.path(&parts);
-        let linked = match entry.link_name_bytes() {
-            Some(to) if kind == EntryType::Link => place.path(&self::parts(&to).ok_or_else(refused)?),
+        let Some(rule) = &self.rule else { return Ok(()) };
+        let path = rule.path(&parts);
+        let link_target = match entry.link_name_bytes() {
+            Some(to) if kind == EntryType::Link => rule.path(&self::parts(&to).ok_or_else(refused)?),
             Some(to) => to.into_owned(),
             None => vec![],
         };
-        self.leave_for(&path)?;
-        self.put(kind, &path, &linked, entry).map_err(|error| about(OsStr::from_bytes(&path), error))
+        self.finish_dirs(&path)?;
+        self.put(kind, &path, &link_target, entry).map_err(|error| with_path(OsStr::from_bytes(&path), error))
     }
 
-    fn place_of(&self, first: &[&[u8]], is_directory: bool, target: &str) -> io::Result<PathRule> {
-        let there = self.tree.kind(target.as_bytes()).map_err(|error| about(target, error))?;
-        match self.manner.keep_names {
-            false => PathRule::of(first, is_directory, target, there),
-            true if there == Kind::Directory => Ok(PathRule { top: target.as_bytes().to_vec(), replaced: 0 }),
-            true => Err(about(target, io::Error::other("is not a directory"))),
+    fn path_rule(&self, first: &[&[u8]], is_directory: bool, target: &str) -> io::Result<PathRule> {
+        let existing = self.tree.kind(target.as_bytes()).map_err(|error| with_path(target, error))?;
+        match self.options.keep_names {
+            false => PathRule::new(first, is_directory, target, existing),
+            true if existing == Kind::Directory => Ok(PathRule { top: target.as_bytes().to_vec(), replaced: 0 }),
+            true => Err(with_path(target, io::Error::other("is not a directory"))),
         }
     }
 
     fn meta(&self, header: &Header) -> io::Result<Meta> {
-        let kept = if self.manner.set_ids { 0o7777 } else { 0o777 };
+        let mode_mask = if self.options.set_ids { 0o7777 } else { 0o777 };
         let id = |id: u64| u32::try_from(id).map_err(io::Error::other);
-        let owner = match self.manner.owners {
+        let owner = match self.options.owners {
             true => Some((Uid::from_raw(id(header.uid()?)?), Gid::from_raw(id(header.gid()?)?))),
             false => None,
         };
         let time = Timespec { tv_sec: i64::try_from(header.mtime().unwrap_or(0)).unwrap_or(0), tv_nsec: 0 };
-        Ok(Meta { mode: Mode::from_raw_mode(header.mode().unwrap_or(0o644) & kept), owner, time })
+        Ok(Meta { mode: Mode::from_raw_mode(header.mode().unwrap_or(0o644) & mode_mask), owner, time })
     }
 
     fn put<R: Read>(
         &mut self,
         kind: EntryType,
         path: &[u8],
-        linked: &[u8],
+        link_target: &[u8],
         entry: &mut Entry<'_, R>,
     ) -> io::Result<()> {
         let meta = self.meta(entry.header())?;
@@ -196,26 +196,26 @@ impl Unpacker<'_> {
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
                 let mut file = File::from(self.create(path)?);
                 self.copied.bytes += io::copy(entry, &mut file)?;
-                settle(&file.into(), &meta)?;
+                apply_meta(&file.into(), &meta)?;
             }
             EntryType::Symlink => {
-                let (above, name) = self.free(path)?;
-                symlinkat(linked, &above, name)?;
-                own(&above, name, &meta)?;
+                let (parent, name) = self.clear_path(path)?;
+                symlinkat(link_target, &parent, name)?;
+                set_owner(&parent, name, &meta)?;
             }
             EntryType::Link => {
-                let (from, of) = self.tree.above(linked)?;
-                let (above, name) = self.free(path)?;
-                linkat(&from, of, &above, name, AtFlags::empty())?;
+                let (from, source_name) = self.tree.parent(link_target)?;
+                let (parent, name) = self.clear_path(path)?;
+                linkat(&from, source_name, &parent, name, AtFlags::empty())?;
             }
             EntryType::Fifo => {
-                let (above, name) = self.free(path)?;
-                mknodat(&above, name, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
-                own(&above, name, &meta)?;
-                chmodat(&above, name, meta.mode, AtFlags::empty())?;
+                let (parent, name) = self.clear_path(path)?;
+                mknodat(&parent, name, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
+                set_owner(&parent, name, &meta)?;
+                chmodat(&parent, name, meta.mode, AtFlags::empty())?;
             }
             _ => {
-                self.copied.left_out += 1;
+                self.copied.skipped += 1;
                 return Ok(());
             }
         }
@@ -226,8 +226,8 @@ impl Unpacker<'_> {
     /// Whether an existing directory takes the place of the copied one, as with `cp -a DIR/. TO`: then it gets the owner,
     /// mode and time of that. A directory with files of its own stays as it is.
     fn stands_for_source(&self, path: &[u8]) -> io::Result<bool> {
-        let Manner { keep_names, owners, .. } = self.manner;
-        let is_top = self.place.as_ref().is_some_and(|place| place.replaced == 0 && place.top == path);
+        let UnpackOptions { keep_names, owners, .. } = self.options;
+        let is_top = self.rule.as_ref().is_some_and(|rule| rule.replaced == 0 && rule.top == path);
         if keep_names || !owners || !is_top {
             return Ok(false);
         }
@@ -245,33 +245,33 @@ impl Unpacker<'_> {
             Kind::Directory if self.stands_for_source(path)? => {
                 // It gets them at once, too: if the copy is interrupted, the next one finds files there.
                 let opened = self.tree.open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())?;
-                settle(&opened, &Meta { mode: meta.mode | Mode::RWXU, ..meta })?;
-                self.open.push((path.to_vec(), meta));
+                apply_meta(&opened, &Meta { mode: meta.mode | Mode::RWXU, ..meta })?;
+                self.open_dirs.push((path.to_vec(), meta));
                 Ok(())
             }
             Kind::Directory => Ok(()),
             Kind::File => Err(io::Error::other("is a file: a directory cannot replace it")),
             Kind::Nothing => {
-                let (above, name) = self.tree.above(path)?;
-                mkdirat(&above, name, Mode::RWXU)?;
-                self.open.push((path.to_vec(), meta));
+                let (parent, name) = self.tree.parent(path)?;
+                mkdirat(&parent, name, Mode::RWXU)?;
+                self.open_dirs.push((path.to_vec(), meta));
                 Ok(())
             }
         }
     }
 
     /// Completes the directories that do not contain `path`.
-    fn leave_for(&mut self, path: &[u8]) -> io::Result<()> {
+    fn finish_dirs(&mut self, path: &[u8]) -> io::Result<()> {
         // The target itself may be the root, or have no name.
         let is_top = |directory: &[u8]| directory.is_empty() || directory == b"/";
         let is_in = |directory: &[u8]| {
-            let below = path.strip_prefix(directory).filter(|rest| !rest.is_empty());
-            below.is_some_and(|rest| is_top(directory) || rest.starts_with(b"/"))
+            let relative = path.strip_prefix(directory).filter(|rest| !rest.is_empty());
+            relative.is_some_and(|rest| is_top(directory) || rest.starts_with(b"/"))
         };
-        while let Some((directory, meta)) = self.open.pop_if(|(directory, _)| !is_in(directory)) {
+        while let Some((directory, meta)) = self.open_dirs.pop_if(|(directory, _)| !is_in(directory)) {
             let opened = self.tree.open(&directory, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty());
-            let settled = opened.and_then(|opened| settle(&opened, &meta));
-            settled.map_err(|error| about(OsStr::from_bytes(&directory), error))?;
+            let applied = opened.and_then(|opened| apply_meta(&opened, &meta));
+            applied.map_err(|error| with_path(OsStr::from_bytes(&directory), error))?;
         }
         Ok(())
     }
@@ -289,26 +289,26 @@ impl Unpacker<'_> {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             // The file is being executed: a new one takes its place, and those processes keep the old one.
-            Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy => drop(self.free(path)?),
+            Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy => drop(self.clear_path(path)?),
             Err(error) => return Err(error),
         }
-        let (above, name) = self.tree.above(path)?;
+        let (parent, name) = self.tree.parent(path)?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        Ok(openat(&above, name, flags, Mode::RUSR | Mode::WUSR)?)
+        Ok(openat(&parent, name, flags, Mode::RUSR | Mode::WUSR)?)
     }
 
     /// The place for an entry that cannot overwrite a file. An existing file is removed; an existing directory is an error.
-    fn free<'p>(&self, path: &'p [u8]) -> io::Result<(OwnedFd, &'p [u8])> {
-        let (above, name) = self.tree.above(path)?;
-        match unlinkat(&above, name, AtFlags::empty()) {
-            Ok(()) | Err(Errno::NOENT) => Ok((above, name)),
+    fn clear_path<'p>(&self, path: &'p [u8]) -> io::Result<(OwnedFd, &'p [u8])> {
+        let (parent, name) = self.tree.parent(path)?;
+        match unlinkat(&parent, name, AtFlags::empty()) {
+            Ok(()) | Err(Errno::NOENT) => Ok((parent, name)),
             Err(errno) => Err(errno.into()),
         }
     }
 }
 
 /// Gives a file or directory its owner, mode and time. The owner comes first, since its change clears set-id bits.
-fn settle(file: &OwnedFd, meta: &Meta) -> io::Result<()> {
+fn apply_meta(file: &OwnedFd, meta: &Meta) -> io::Result<()> {
     if let Some((user, group)) = meta.owner {
         fchown(file, Some(user), Some(group))?;
     }
@@ -317,9 +317,9 @@ fn settle(file: &OwnedFd, meta: &Meta) -> io::Result<()> {
 }
 
 /// Gives a file its owner without opening it.
-fn own(above: &OwnedFd, name: &[u8], meta: &Meta) -> io::Result<()> {
+fn set_owner(parent: &OwnedFd, name: &[u8], meta: &Meta) -> io::Result<()> {
     match meta.owner {
-        Some((user, group)) => Ok(chownat(above, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?),
+        Some((user, group)) => Ok(chownat(parent, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?),
         None => Ok(()),
     }
 }
@@ -328,17 +328,17 @@ fn own(above: &OwnedFd, name: &[u8], meta: &Meta) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn place(first: &str, is_directory: bool, target: &str, there: Kind) -> Result<String, String> {
+    fn resolved(first: &str, is_directory: bool, target: &str, existing: Kind) -> Result<String, String> {
         let first = parts(first.as_bytes()).unwrap();
-        let place = PathRule::of(&first, is_directory, target, there).map_err(|error| error.to_string())?;
+        let rule = PathRule::new(&first, is_directory, target, existing).map_err(|error| error.to_string())?;
         // The path of a file within it.
         let within = [&first[..], &[&b"in"[..]][..]].concat();
-        Ok(String::from_utf8(place.path(&within)).unwrap())
+        Ok(String::from_utf8(rule.path(&within)).unwrap())
     }
 
     #[test]
-    fn a_copy_lies_where_docker_cp_would_put_it() {
-        for (first, is_directory, target, there, path) in [
+    fn destination_paths_match_docker_cp() {
+        for (first, is_directory, target, existing, path) in [
             ("a", false, "/b", Kind::Nothing, "/b/in"),
             ("a", false, "/b", Kind::File, "/b/in"),
             ("a", false, "/b", Kind::Directory, "/b/a/in"),
@@ -352,18 +352,18 @@ mod tests {
             ("a", true, "", Kind::Directory, "a/in"),
         ] {
             assert_eq!(
-                place(first, is_directory, target, there).as_deref(),
+                resolved(first, is_directory, target, existing).as_deref(),
                 Ok(path),
-                "{first} to {target:?}, {there:?}"
+                "{first} to {target:?}, {existing:?}"
             );
         }
-        assert!(place("a", false, "/b/", Kind::Nothing).unwrap_err().contains("no such directory"));
-        assert!(place("a", true, "/b", Kind::File).unwrap_err().contains("is a file"));
-        assert!(place(".", true, "/b", Kind::File).is_err());
+        assert!(resolved("a", false, "/b/", Kind::Nothing).unwrap_err().contains("no such directory"));
+        assert!(resolved("a", true, "/b", Kind::File).unwrap_err().contains("is a file"));
+        assert!(resolved(".", true, "/b", Kind::File).is_err());
     }
 
     #[test]
-    fn names_lead_nowhere_else() {
+    fn names_cannot_escape_the_target() {
         assert_eq!(parts(b"./a//b/"), Some(vec![&b"a"[..], b"b"]));
         assert_eq!(parts(b"/etc/passwd"), Some(vec![&b"etc"[..], b"passwd"]), "below the target as well");
         for bad in [&b".."[..], b"a/../../b", b"../a"] {

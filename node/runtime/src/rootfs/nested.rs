@@ -7,24 +7,24 @@ use std::os::fd::OwnedFd;
 
 use fabric::model::{MachineOptions, TmpfsMount, VolumeMount};
 
-use super::{doing, parts, volumes};
+use super::{io_context, system_mounts, volumes};
 
-enum Inner<'a> {
-    Memory(TmpfsMount),
+enum NestedMount<'a> {
+    Tmpfs(TmpfsMount),
     Volume(&'a VolumeMount, &'a OwnedFd),
 }
 
-impl Inner<'_> {
+impl NestedMount<'_> {
     fn path(&self) -> &str {
         match self {
-            Inner::Memory(mount) => &mount.path,
-            Inner::Volume(wish, _) => &wish.path,
+            NestedMount::Tmpfs(mount) => &mount.path,
+            NestedMount::Volume(spec, _) => &spec.path,
         }
     }
 }
 
 /// Names the mount that lacks a directory for another one.
-fn lacking(error: io::Error) -> io::Error {
+fn explain_read_only(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::ReadOnlyFilesystem => {
             io::Error::new(error.kind(), "it is inside of a volume that can only be read and lacks this directory")
@@ -35,22 +35,22 @@ fn lacking(error: io::Error) -> io::Error {
 
 /// Mounts them. Outer ones come first, since they would hide inner ones.
 pub(super) fn mount(options: &MachineOptions, volumes: &[(VolumeMount, OwnedFd)]) -> io::Result<()> {
-    let memory = parts::in_memory(options).map(Inner::Memory);
+    let tmpfs = system_mounts::tmpfs_mounts(options).map(NestedMount::Tmpfs);
     let mut all = Vec::new();
-    for inner in memory.chain(volumes.iter().map(|(wish, volume)| Inner::Volume(wish, volume))) {
-        let path = inner.path();
-        doing(path, fs::create_dir_all(path))?;
+    for entry in tmpfs.chain(volumes.iter().map(|(spec, volume)| NestedMount::Volume(spec, volume))) {
+        let path = entry.path();
+        io_context(path, fs::create_dir_all(path))?;
         // Opened before anything covers it: an inner volume begins with what the image has there, too.
-        let covered = doing(path, File::open(path))?;
-        all.push((doing(path, fs::canonicalize(path))?, covered, inner));
+        let image_dir = io_context(path, File::open(path))?;
+        all.push((io_context(path, fs::canonicalize(path))?, image_dir, entry));
     }
     all.sort_by(|(one, ..), (other, ..)| one.cmp(other));
-    for (_, covered, inner) in all {
-        let path = inner.path();
-        doing(path, fs::create_dir_all(path).map_err(lacking))?;
-        match &inner {
-            Inner::Memory(mount) => parts::mount_in_memory(mount)?,
-            Inner::Volume(wish, volume) => volumes::attach(wish, volume, &covered)?,
+    for (_, image_dir, entry) in all {
+        let path = entry.path();
+        io_context(path, fs::create_dir_all(path).map_err(explain_read_only))?;
+        match &entry {
+            NestedMount::Tmpfs(mount) => system_mounts::mount_tmpfs(mount)?,
+            NestedMount::Volume(spec, volume) => volumes::attach(spec, volume, &image_dir)?,
         }
     }
     Ok(())

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn symbolic_links_do_not_lead_out_of_the_volume() {
+    fn symlinks_cannot_escape_the_volume() {
         let (volume, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let root = rustix::fs::open(volume.path(), OFlags::PATH, Mode::empty()).unwrap();
         create(&root, "a/b").unwrap();

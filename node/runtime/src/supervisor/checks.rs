@@ -14,75 +14,75 @@ use nix::sys::signal::Signal;
 use nix::sys::wait::WaitStatus;
 use nix::unistd::{Pid, dup2_stderr, dup2_stdout, pipe2};
 
-use super::health::Tally;
-use super::{inside, net};
+use super::health::HealthTracker;
+use super::{exec_helper, net};
 use crate::limits::HEALTH_TEXT_BYTES_MAX;
 use crate::process::Process;
 use crate::record::LaunchRecord;
 use crate::sys;
 
 /// Pause between the start of a program and its first check.
-const FIRST: Duration = Duration::from_millis(200);
+const INITIAL_DELAY: Duration = Duration::from_millis(200);
 
 /// Time of the next check.
-pub enum Due {
+pub enum NextCheck {
     /// Now: see [`Checks::fork`].
     Now,
     /// Look again at this time.
     At(Duration),
     /// After the check under way has ended.
-    Told,
+    AfterExit,
 }
 
 /// A check under way.
-struct Running {
+struct RunningCheck {
     pid: Pid,
     /// Its output, until it closes that.
     output: Option<OwnedFd>,
     text: Vec<u8>,
     /// None once it was killed for taking too long.
-    until: Option<Duration>,
+    deadline: Option<Duration>,
 }
 
 /// The health checks of a machine.
-pub struct Checks {
+pub struct HealthChecker {
     check: HealthCheck,
     probe: Probe,
     /// None before the first run.
-    tally: Option<Tally>,
+    tracker: Option<HealthTracker>,
     next_at: Duration,
-    running: Option<Running>,
+    running: Option<RunningCheck>,
     /// The reason why the last one failed.
-    said: String,
+    last_error: String,
 }
 
-impl Checks {
+impl HealthChecker {
     /// The checks that a machine asks for; none when it asks for none.
-    pub fn of(check: &HealthCheck) -> Option<Self> {
+    pub fn new(check: &HealthCheck) -> Option<Self> {
         let probe = check.probe().ok().flatten()?;
-        let (tally, next_at, running, said) = (None, Duration::ZERO, None, String::new());
-        Some(Checks { check: check.clone(), probe, tally, next_at, running, said })
+        let (tracker, next_at, running, last_error) = (None, Duration::ZERO, None, String::new());
+        Some(HealthChecker { check: check.clone(), probe, tracker, next_at, running, last_error })
     }
 
     /// The result of the checks.
     pub fn health(&self) -> Health {
-        self.tally.as_ref().map_or(Health::Starting, |tally| tally.health)
+        self.tracker.as_ref().map_or(Health::Starting, |tracker| tracker.health)
     }
 
     /// Whether the program has to be restarted, since it is unhealthy.
-    pub fn replaces(&self, now: Duration) -> bool {
-        !self.check.report_only && self.tally.as_ref().is_some_and(|tally| tally.is_stuck(now))
+    pub fn needs_restart(&self, now: Duration) -> bool {
+        !self.check.report_only && self.tracker.as_ref().is_some_and(|tracker| tracker.is_stuck(now))
     }
 
     /// The reason for users why the program is unhealthy.
-    pub fn words(&self) -> String {
-        format!("its health check failed {} times: {}", self.check.retries, self.said)
+    pub fn failure_reason(&self) -> String {
+        format!("its health check failed {} times: {}", self.check.retries, self.last_error)
     }
 
     /// A run begins.
-    pub fn begin(&mut self, now: Duration) {
-        self.tally = Some(Tally::begin(&self.check, now));
-        self.next_at = now + FIRST;
+    pub fn start_run(&mut self, now: Duration) {
+        self.tracker = Some(HealthTracker::new(&self.check, now));
+        self.next_at = now + INITIAL_DELAY;
     }
 
     /// Stops checking a program that has ended, or is frozen and cannot answer. A check under way does not count.
@@ -90,21 +90,21 @@ impl Checks {
         if let Some(running) = self.running.take() {
             let _ = sys::signal(running.pid, libc::SIGKILL);
         }
-        self.next_at = self.next_at.max(now + FIRST);
+        self.next_at = self.next_at.max(now + INITIAL_DELAY);
     }
 
     /// The next step at `now`. Kills a check that takes too long.
-    pub fn due(&mut self, now: Duration) -> Due {
+    pub fn due(&mut self, now: Duration) -> NextCheck {
         let Some(running) = &mut self.running else {
-            return if self.next_at > now { Due::At(self.next_at) } else { Due::Now };
+            return if self.next_at > now { NextCheck::At(self.next_at) } else { NextCheck::Now };
         };
-        if running.until.is_none_or(|until| until > now) {
-            return running.until.map_or(Due::Told, Due::At);
+        if running.deadline.is_none_or(|deadline| deadline > now) {
+            return running.deadline.map_or(NextCheck::AfterExit, NextCheck::At);
         }
         let _ = sys::signal(running.pid, libc::SIGKILL);
         let timeout = human::duration(Duration::from_millis(self.check.timeout_ms));
-        (running.text, running.output, running.until) = (format!("no answer within {timeout}").into(), None, None);
-        Due::Told
+        (running.text, running.output, running.deadline) = (format!("no answer within {timeout}").into(), None, None);
+        NextCheck::AfterExit
     }
 
     /// Begins a check of the machine whose pid 1 is `machine`.
@@ -114,15 +114,15 @@ impl Checks {
     pub fn fork(&mut self, now: Duration, launch: &LaunchRecord, machine: Pid, network: &OwnedFd) -> io::Result<()> {
         let timeout = Duration::from_millis(self.check.timeout_ms);
         self.next_at = now + timeout;
-        let process = u32::try_from(machine.as_raw()).ok().and_then(Process::of);
+        let process = u32::try_from(machine.as_raw()).ok().and_then(Process::from_pid);
         let process = process.ok_or_else(|| io::Error::other("the machine has ended"))?;
-        let (output, says) = pipe2(OFlag::O_CLOEXEC)?;
+        let (output, pipe_tx) = pipe2(OFlag::O_CLOEXEC)?;
         fcntl(&output, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         let Some(pid) = sys::fork()? else {
-            let kept = sys::keep_only([&says, network]);
-            sys::exit_now(kept.map_or(1, |kept| look(&self.probe, launch, process, &kept, timeout)));
+            let fds = sys::keep_only([&pipe_tx, network]);
+            sys::exit_now(fds.map_or(1, |fds| run_probe(&self.probe, launch, process, &fds, timeout)));
         };
-        self.running = Some(Running { pid, output: Some(output), text: vec![], until: Some(now + timeout) });
+        self.running = Some(RunningCheck { pid, output: Some(output), text: vec![], deadline: Some(now + timeout) });
         Ok(())
     }
 
@@ -139,23 +139,23 @@ impl Checks {
     }
 
     /// Notes the end of a child. True if it was a check, which may have changed the result.
-    pub fn ended(&mut self, now: Duration, pid: Pid, status: WaitStatus) -> bool {
+    pub fn on_child_exit(&mut self, now: Duration, pid: Pid, status: WaitStatus) -> bool {
         let Some(mut running) = self.running.take_if(|running| running.pid == pid) else { return false };
         running.read();
         let code = sys::exit_code(status).unwrap_or(1);
         if code != 0 {
             let text = String::from_utf8_lossy(&running.text);
             let last = text.lines().map(str::trim).rfind(|line| !line.is_empty());
-            self.said = last.map_or_else(|| format!("exit code {code}"), str::to_owned);
+            self.last_error = last.map_or_else(|| format!("exit code {code}"), str::to_owned);
         }
-        if let Some(tally) = &mut self.tally {
-            self.next_at = tally.note(now, code == 0);
+        if let Some(tracker) = &mut self.tracker {
+            self.next_at = tracker.record(now, code == 0);
         }
         true
     }
 }
 
-impl Running {
+impl RunningCheck {
     fn read(&mut self) {
         let mut chunk = [0; 4_096];
         while let Some(output) = &self.output {
@@ -171,27 +171,27 @@ impl Running {
 }
 
 /// The child process of a check. Returns its exit code; its output is the reason of a failure.
-fn look(
+fn run_probe(
     probe: &Probe,
     launch: &LaunchRecord,
     machine: Process,
-    [says, network]: &[OwnedFd; 2],
-    patience: Duration,
+    [pipe_tx, network]: &[OwnedFd; 2],
+    timeout: Duration,
 ) -> i32 {
     let enter = || setns(network, CloneFlags::CLONE_NEWNET).map_err(io::Error::from);
     let prepare = || -> io::Result<()> {
         prctl::set_pdeathsig(Signal::SIGKILL)?;
-        dup2_stdout(says)?;
-        dup2_stderr(says)?;
+        dup2_stdout(pipe_tx)?;
+        dup2_stderr(pipe_tx)?;
         Ok(())
     };
     let guest = launch.spec.options.guest_address();
-    let found = prepare().and_then(|()| match probe {
-        Probe::Program(command) => inside::beside(machine, launch, command),
-        Probe::Tcp(port) => enter().and_then(|()| net::dial((guest, *port), patience)).map(|_| 0),
-        Probe::Http(port, path) => enter().and_then(|()| net::ask((guest, *port), path, patience)).map(|()| 0),
+    let result = prepare().and_then(|()| match probe {
+        Probe::Exec(command) => exec_helper::run_command(machine, launch, command),
+        Probe::Tcp(port) => enter().and_then(|()| net::dial((guest, *port), timeout)).map(|_| 0),
+        Probe::Http(port, path) => enter().and_then(|()| net::http_check((guest, *port), path, timeout)).map(|()| 0),
     });
-    found.unwrap_or_else(|error| {
+    result.unwrap_or_else(|error| {
         let _ = writeln!(io::stderr(), "{error}");
         1
     })

@@ -10,13 +10,13 @@ use nix::sys::socket::{
     AddressFamily, Backlog, MsgFlags, SockFlag, SockType, UnixAddr, accept4, bind, listen, recv, send, socket,
 };
 
+use crate::fd_passing;
 use crate::limits::{CONTROL_CONNECTIONS_MAX, CONTROL_LINE_BYTES_MAX};
-use crate::passing;
 use crate::record::SOCKET;
 
 /// The event for which a connection waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Waits {
+pub enum WaitingFor {
     /// Nothing.
     Nothing,
     /// The end of the machine.
@@ -29,21 +29,28 @@ pub enum Waits {
 #[derive(Debug)]
 pub struct Connection {
     socket: OwnedFd,
-    begun: Vec<u8>,
+    partial_line: Vec<u8>,
     /// It belongs to the daemon that started the supervisor.
-    pub begins: bool,
+    pub is_initial: bool,
     /// It gets every change of the status.
-    pub watches: bool,
+    pub is_watching: bool,
     /// Its unanswered request.
-    pub waits: Waits,
+    pub waiting_for: WaitingFor,
     /// To be closed: the peer is gone, too slow, or does not keep the protocol.
-    pub over: bool,
+    pub should_close: bool,
 }
 
 impl Connection {
     /// Wraps a socket.
     pub fn new(socket: OwnedFd) -> Self {
-        Connection { socket, begun: vec![], begins: false, watches: false, waits: Waits::Nothing, over: false }
+        Connection {
+            socket,
+            partial_line: vec![],
+            is_initial: false,
+            is_watching: false,
+            waiting_for: WaitingFor::Nothing,
+            should_close: false,
+        }
     }
 
     /// The descriptor to poll.
@@ -52,39 +59,39 @@ impl Connection {
     }
 
     /// Reads what has arrived. Returns the whole lines.
-    pub fn lines(&mut self) -> Vec<String> {
+    pub fn read_lines(&mut self) -> Vec<String> {
         let mut chunk = [0; CONTROL_LINE_BYTES_MAX];
         match recv(self.socket.as_raw_fd(), &mut chunk, MsgFlags::MSG_DONTWAIT) {
-            Ok(0) => self.over = true,
-            Ok(count) => self.begun.extend_from_slice(&chunk[..count]),
+            Ok(0) => self.should_close = true,
+            Ok(count) => self.partial_line.extend_from_slice(&chunk[..count]),
             Err(Errno::EAGAIN | Errno::EINTR) => {}
-            Err(_) => self.over = true,
+            Err(_) => self.should_close = true,
         }
         let mut lines = vec![];
-        while let Some(end) = self.begun.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = self.begun.drain(..=end).collect();
+        while let Some(end) = self.partial_line.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = self.partial_line.drain(..=end).collect();
             lines.push(String::from_utf8_lossy(&line[..end]).into_owned());
         }
-        if self.begun.len() > CONTROL_LINE_BYTES_MAX {
-            self.over = true;
+        if self.partial_line.len() > CONTROL_LINE_BYTES_MAX {
+            self.should_close = true;
         }
         lines
     }
 
     /// Sends a line. If the peer does not read, the connection is closed.
-    pub fn say(&mut self, line: &str) {
+    pub fn send_line(&mut self, line: &str) {
         let text = format!("{line}\n");
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
         if send(self.socket.as_raw_fd(), text.as_bytes(), flags) != Ok(text.len()) {
-            self.over = true;
+            self.should_close = true;
         }
     }
 
     /// Sends a line with a descriptor.
-    pub fn say_with(&mut self, line: &str, fd: &OwnedFd) {
+    pub fn send_with_fd(&mut self, line: &str, fd: &OwnedFd) {
         let text = format!("{line}\n");
-        if passing::send(&self.socket, text.as_bytes(), Some(fd.as_fd())) != Ok(text.len()) {
-            self.over = true;
+        if fd_passing::send(&self.socket, text.as_bytes(), Some(fd.as_fd())) != Ok(text.len()) {
+            self.should_close = true;
         }
     }
 }
@@ -103,9 +110,9 @@ impl Listener {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let listener = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
         // Its directory is 0700; the mode is a second barrier.
-        let before = nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o177));
+        let old_umask = nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o177));
         let bound = bind(listener.as_raw_fd(), &UnixAddr::new(SOCKET)?);
-        nix::sys::stat::umask(before);
+        nix::sys::stat::umask(old_umask);
         bound?;
         // Each connection to a published port asks for a socket here. If the queue were full, the machine would seem to be gone.
         listen(&listener, Backlog::MAXCONN)?;
@@ -140,7 +147,7 @@ impl Listener {
 pub fn socket_in(namespace: BorrowedFd<'_>, own: BorrowedFd<'_>, v6: bool) -> io::Result<OwnedFd> {
     let family = if v6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
     setns(namespace, CloneFlags::CLONE_NEWNET)?;
-    let made = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None);
+    let result = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None);
     setns(own, CloneFlags::CLONE_NEWNET).expect("the own network namespace is open");
-    Ok(made?)
+    Ok(result?)
 }

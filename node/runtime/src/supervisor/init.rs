@@ -20,13 +20,13 @@ use nix::sys::stat::Mode;
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::{Gid, Pid, Uid, dup2_stderr, dup2_stdin, dup2_stdout, read, setgroups, setresgid, setresuid, write};
 
-use super::program;
+use super::launcher;
 use crate::cgroup::Group;
 use crate::record::LaunchRecord;
 use crate::{SecretFiles, process, rootfs, sys, tables, terminal};
 
 /// From the supervisor: namespaces are mapped and the overlay is mounted.
-pub const GO: u8 = b'G';
+pub const PROCEED: u8 = b'G';
 /// From the supervisor: a signal for the program, in the next byte.
 pub const SIGNAL: u8 = b'S';
 /// From pid 1: the program runs.
@@ -36,7 +36,7 @@ pub const FAILED: u8 = b'F';
 /// From pid 1: the program ended; four bytes of exit code follow.
 pub const EXITED: u8 = b'X';
 /// From pid 1: the program takes its place. It runs once the socket is closed, unless [`FAILED`] comes before.
-pub const YIELDS: u8 = b'Y';
+pub const WILL_EXEC: u8 = b'Y';
 
 /// Name of pid 1, in place of the supervisor's own name and arguments, which contain a path of the host.
 const NAME: &CStr = c"init";
@@ -48,7 +48,7 @@ pub struct InitArguments<'a> {
     /// Files whose content is not in the launch record.
     pub secrets: &'a SecretFiles,
     /// The control group that it has to join. None if it was started in it.
-    pub joins: Option<&'a dyn Group>,
+    pub join_cgroup: Option<&'a dyn Group>,
     /// Sequenced packets to and from the supervisor.
     pub supervisor: OwnedFd,
     /// Standard input; none when that is empty.
@@ -67,56 +67,56 @@ impl InitArguments<'_> {
 }
 
 /// Runs pid 1. Never returns: the caller is a fork of the supervisor.
-pub fn main(given: &InitArguments<'_>) -> ! {
-    let code = match machine(given) {
+pub fn main(args: &InitArguments<'_>) -> ! {
+    let code = match run(args) {
         Ok(()) => 0,
         Err(error) => {
             let mut message = vec![FAILED];
             message.extend_from_slice(error.to_string().as_bytes());
-            let _ = write(&given.supervisor, &message);
+            let _ = write(&args.supervisor, &message);
             1
         }
     };
     sys::exit_now(code)
 }
 
-fn machine(given: &InitArguments<'_>) -> io::Result<()> {
+fn run(args: &InitArguments<'_>) -> io::Result<()> {
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     prctl::set_name(NAME)?;
-    if let Some(place) = process::own_arguments() {
-        sys::show_as(NAME.to_bytes(), place);
+    if let Some(range) = process::argv_range() {
+        sys::set_process_title(NAME.to_bytes(), range);
     }
     // Here the process still has the host's mounts and rights, while the supervisor mounts the root.
-    given.joins.map_or(Ok(()), |group| group.join())?;
+    args.join_cgroup.map_or(Ok(()), |group| group.join())?;
     let mut go = [0; 2];
-    if read(&given.supervisor, &mut go)? == 0 || go[0] != GO {
+    if read(&args.supervisor, &mut go)? == 0 || go[0] != PROCEED {
         return Err(io::Error::other("the supervisor is gone"));
     }
-    let options = &given.launch.spec.options;
-    rootfs::settings::set_early(&options.sysctls);
+    let options = &args.launch.spec.options;
+    rootfs::sysctl::set_early(&options.sysctls);
     // Only now, so that the new namespaces have the control group and the mounted root.
     let flags = nix::sched::CloneFlags::CLONE_NEWNS | nix::sched::CloneFlags::CLONE_NEWCGROUP;
     nix::sched::unshare(flags)?;
     let mut root = rootfs::open_root(options)?;
-    if let Some(terminal) = given.terminal() {
-        root.take_terminal(terminal)?;
+    if let Some(terminal) = args.terminal() {
+        root.add_console(terminal)?;
     }
     become_root()?;
     // The change of user ids has cleared it.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
-    tables::limit();
-    rootfs::enter(root, given.launch, given.secrets, given.launch.resolv_conf())?;
+    tables::set_machine_limits();
+    rootfs::enter(root, args.launch, args.secrets, args.launch.resolv_conf())?;
     sys::loopback_up()?;
-    if options.init.is_program() {
-        write(&given.supervisor, &[YIELDS])?;
-        return Err(become_program(given));
+    if options.init.is_main_process() {
+        write(&args.supervisor, &[WILL_EXEC])?;
+        return Err(exec_main_process(args));
     }
-    let program = start(given)?;
-    write(&given.supervisor, &[RUNNING])?;
-    let code = reap(given, program)?;
+    let child = start(args)?;
+    write(&args.supervisor, &[RUNNING])?;
+    let code = reap(args, child)?;
     let mut message = vec![EXITED];
     message.extend_from_slice(&code.to_le_bytes());
-    write(&given.supervisor, &message)?;
+    write(&args.supervisor, &message)?;
     Ok(())
 }
 
@@ -129,43 +129,43 @@ pub fn become_root() -> io::Result<()> {
 }
 
 /// Forks the program and waits until it executes.
-fn start(given: &InitArguments<'_>) -> io::Result<Pid> {
-    let (says, tells) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?;
-    let Some(program) = sys::fork()? else {
-        let error = become_program(given);
-        let _ = write(&tells, error.to_string().as_bytes());
+fn start(args: &InitArguments<'_>) -> io::Result<Pid> {
+    let (error_rx, error_tx) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?;
+    let Some(child) = sys::fork()? else {
+        let error = exec_main_process(args);
+        let _ = write(&error_tx, error.to_string().as_bytes());
         sys::exit_now(127);
     };
-    drop(tells);
+    drop(error_tx);
     // A successful exec closes the pipe; otherwise the reason of the failure comes through it.
     let mut reason = [0; 512];
-    match read(&says, &mut reason)? {
-        0 => Ok(program),
+    match read(&error_rx, &mut reason)? {
+        0 => Ok(child),
         count => Err(io::Error::other(String::from_utf8_lossy(&reason[..count]).into_owned())),
     }
 }
 
-fn become_program(given: &InitArguments<'_>) -> io::Error {
+fn exec_main_process(args: &InitArguments<'_>) -> io::Error {
     let prepare = || -> io::Result<()> {
         nix::unistd::setsid()?;
-        if let Some(terminal) = given.terminal() {
+        if let Some(terminal) = args.terminal() {
             return terminal::take_over(terminal);
         }
         // This is the machine's own /dev/null, so that the program holds no file of the host.
-        let nothing = nix::fcntl::open("/dev/null", OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?;
-        dup2_stdin(given.stdin.as_ref().unwrap_or(&nothing))?;
-        dup2_stdout(&given.stdout)?;
-        dup2_stderr(&given.stderr)?;
+        let dev_null = nix::fcntl::open("/dev/null", OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?;
+        dup2_stdin(args.stdin.as_ref().unwrap_or(&dev_null))?;
+        dup2_stdout(&args.stdout)?;
+        dup2_stderr(&args.stderr)?;
         Ok(())
     };
     match prepare() {
         Err(error) => error,
-        Ok(()) => program::execute(&given.launch.command, given.launch),
+        Ok(()) => launcher::execute(&args.launch.command, args.launch),
     }
 }
 
 /// Reaps all processes and passes signals on until the program has ended. Returns its exit code.
-fn reap(given: &InitArguments<'_>, program: Pid) -> io::Result<i32> {
+fn reap(args: &InitArguments<'_>, main_pid: Pid) -> io::Result<i32> {
     let mut mask = SigSet::empty();
     mask.add(Signal::SIGCHLD);
     // Blocked since the supervisor's start, so none is lost between fork and here.
@@ -173,28 +173,26 @@ fn reap(given: &InitArguments<'_>, program: Pid) -> io::Result<i32> {
     loop {
         while let Ok(status) = waitpid(None, Some(WaitPidFlag::WNOHANG)) {
             match (status.pid(), sys::exit_code(status)) {
-                (Some(pid), Some(code)) if pid == program => return Ok(code),
+                (Some(pid), Some(code)) if pid == main_pid => return Ok(code),
                 (None, _) => break,
                 _ => {}
             }
         }
-        let mut fds = [
-            PollFd::new(children.as_fd(), PollFlags::POLLIN),
-            PollFd::new(given.supervisor.as_fd(), PollFlags::POLLIN),
-        ];
+        let mut fds =
+            [PollFd::new(children.as_fd(), PollFlags::POLLIN), PollFd::new(args.supervisor.as_fd(), PollFlags::POLLIN)];
         match poll(&mut fds, PollTimeout::NONE) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
         }
-        let asked = fds[1].any().unwrap_or(false);
+        let has_message = fds[1].any().unwrap_or(false);
         while let Ok(Some(_)) = children.read_signal() {}
-        if asked {
+        if has_message {
             let mut message = [0; 2];
-            if read(&given.supervisor, &mut message)? == 0 {
+            if read(&args.supervisor, &mut message)? == 0 {
                 return Err(io::Error::other("the supervisor is gone"));
             }
             if message[0] == SIGNAL {
-                let _ = sys::signal(program, i32::from(message[1]));
+                let _ = sys::signal(main_pid, i32::from(message[1]));
             }
         }
     }

@@ -11,7 +11,7 @@ use nix::poll::{PollTimeout, poll};
 use super::clock::boottime;
 
 /// How long a supervisor waits for the lock of its machine's directory.
-const LOCK_PATIENCE: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Locks the machine's directory for this process. Waits a moment, since a dead supervisor, or the process that cleans
 /// up after it, may still have the lock.
@@ -19,12 +19,12 @@ const LOCK_PATIENCE: Duration = Duration::from_secs(2);
 /// # Errors
 /// When another supervisor keeps it.
 pub fn lock(file: File) -> io::Result<Flock<File>> {
-    let give_up = boottime() + LOCK_PATIENCE;
+    let deadline = boottime() + LOCK_TIMEOUT;
     let mut file = file;
     loop {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => return Ok(lock),
-            Err((back, Errno::EAGAIN)) if boottime() < give_up => file = back,
+            Err((returned, Errno::EAGAIN)) if boottime() < deadline => file = returned,
             Err(_) => return Err(io::Error::other("another supervisor has this machine")),
         }
         let _ = poll(&mut [], PollTimeout::from(5u8));

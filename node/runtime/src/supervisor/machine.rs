@@ -19,30 +19,30 @@ use std::os::fd::AsRawFd;
 
 use super::init;
 use crate::cgroup::Group;
-use crate::confine::volunteer_for_oom;
+use crate::confine::raise_oom_score;
 use crate::limits::UIDS_PER_MACHINE;
 use crate::record::LaunchRecord;
 use crate::{SecretFiles, rootfs, sys};
 
 /// Namespaces that each run gets anew.
-const OF_A_RUN: i32 = libc::CLONE_NEWPID | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC;
+const RUN_NAMESPACES: i32 = libc::CLONE_NEWPID | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC;
 /// Namespaces that the first run makes and later ones enter.
-const OF_THE_MACHINE: i32 = libc::CLONE_NEWUSER | libc::CLONE_NEWNET;
+const MACHINE_NAMESPACES: i32 = libc::CLONE_NEWUSER | libc::CLONE_NEWNET;
 
 /// The namespaces that a machine keeps across its restarts, so that it stays connected to its networks even while no
 /// daemon runs. A network namespace belongs to the user namespace in which it was made, so both are kept.
 #[derive(Debug)]
-pub struct KeptNamespaces {
+pub struct PersistentNamespaces {
     /// The users.
     pub user: OwnedFd,
     /// The network.
     pub network: OwnedFd,
 }
 
-impl KeptNamespaces {
-    fn of(pid: Pid) -> io::Result<Self> {
+impl PersistentNamespaces {
+    fn open(pid: Pid) -> io::Result<Self> {
         let network = File::open(format!("/proc/{pid}/ns/net"))?;
-        Ok(KeptNamespaces { user: rootfs::user_namespace(pid)?, network: network.into() })
+        Ok(PersistentNamespaces { user: rootfs::user_namespace(pid)?, network: network.into() })
     }
 
     fn enter(&self) -> io::Result<()> {
@@ -54,7 +54,7 @@ impl KeptNamespaces {
 
 /// Input and outputs of the machine, kept across its restarts.
 #[derive(Debug)]
-pub struct Output {
+pub struct MachineStdio {
     /// Standard input; none when that is empty.
     pub stdin: Option<OwnedFd>,
     /// Write end of the pipe for standard output.
@@ -73,7 +73,7 @@ pub enum Message {
     /// The program ended with this code.
     Exited(i32),
     /// The program takes the place of pid 1: it runs once the socket is closed, unless a failure comes before.
-    Yields,
+    WillExec,
 }
 
 /// A running pid 1. It must be reaped by the supervisor's loop.
@@ -85,7 +85,7 @@ pub struct Machine {
     pub oom_kills_before: u64,
     socket: OwnedFd,
     /// Pid 1 is the machine's program itself.
-    is_program: bool,
+    is_main_process: bool,
 }
 
 impl Machine {
@@ -97,27 +97,27 @@ impl Machine {
     pub fn launch(
         (launch, secrets): (&LaunchRecord, &SecretFiles),
         group: &dyn Group,
-        output: &Output,
-        kept: &mut Option<KeptNamespaces>,
+        stdio: &MachineStdio,
+        retained: &mut Option<PersistentNamespaces>,
     ) -> io::Result<Self> {
         let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
-        let birthplace = group.birthplace();
-        let forked = match kept {
-            None => sys::fork_into(OF_THE_MACHINE | OF_A_RUN, birthplace.as_ref().map(AsFd::as_fd)),
-            Some(kept) => fork_again(kept, birthplace.as_ref().map(AsFd::as_fd)),
+        let cgroup_fd = group.clone_dir();
+        let forked = match retained {
+            None => sys::fork_into(MACHINE_NAMESPACES | RUN_NAMESPACES, cgroup_fd.as_ref().map(AsFd::as_fd)),
+            Some(retained) => fork_for_restart(retained, cgroup_fd.as_ref().map(AsFd::as_fd)),
         };
         let Some(pid) = forked? else {
             // Without an input, the output stands in its place, and is not used.
-            let stdin = output.stdin.as_ref().unwrap_or(&output.stdout);
-            let kept = sys::keep_only([&theirs, stdin, &output.stdout, &output.stderr]);
-            let Ok([supervisor, stdin, stdout, stderr]) = kept else { sys::exit_now(1) };
-            let stdin = output.stdin.is_some().then_some(stdin);
-            let joins = birthplace.is_none().then_some(group);
-            init::main(&init::InitArguments { launch, secrets, joins, supervisor, stdin, stdout, stderr });
+            let stdin = stdio.stdin.as_ref().unwrap_or(&stdio.stdout);
+            let retained = sys::keep_only([&theirs, stdin, &stdio.stdout, &stdio.stderr]);
+            let Ok([supervisor, stdin, stdout, stderr]) = retained else { sys::exit_now(1) };
+            let stdin = stdio.stdin.is_some().then_some(stdin);
+            let join_cgroup = cgroup_fd.is_none().then_some(group);
+            init::main(&init::InitArguments { launch, secrets, join_cgroup, supervisor, stdin, stdout, stderr });
         };
-        let is_program = launch.spec.options.init.is_program();
-        let machine = Machine { pid, oom_kills_before: group.oom_kills(), socket: ours, is_program };
-        match machine.set_up(launch, kept) {
+        let is_main_process = launch.spec.options.init.is_main_process();
+        let machine = Machine { pid, oom_kills_before: group.oom_kills(), socket: ours, is_main_process };
+        match machine.set_up(launch, retained) {
             Ok(()) => Ok(machine),
             Err(error) => {
                 machine.kill();
@@ -127,9 +127,9 @@ impl Machine {
         }
     }
 
-    fn set_up(&self, launch: &LaunchRecord, kept: &mut Option<KeptNamespaces>) -> io::Result<()> {
-        volunteer_for_oom(self.pid);
-        if kept.is_some() {
+    fn set_up(&self, launch: &LaunchRecord, retained: &mut Option<PersistentNamespaces>) -> io::Result<()> {
+        raise_oom_score(self.pid);
+        if retained.is_some() {
             return Ok(());
         }
         let base = launch.uid_base();
@@ -138,13 +138,13 @@ impl Machine {
             std::fs::write(&path, format!("0 {base} {UIDS_PER_MACHINE}"))
                 .map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
         }
-        let namespaces = KeptNamespaces::of(self.pid)?;
+        let namespaces = PersistentNamespaces::open(self.pid)?;
         let image = CString::new(launch.rootfs.as_bytes())?;
         let disk = rootfs::volumes::mount_disk(&launch.spec.options, base)?;
         rootfs::mount_overlay(&image, launch.spec.options.engine_image.as_ref(), &namespaces.user, base, disk)?;
-        rootfs::make_devices(&launch.spec.options.devices)?;
+        rootfs::create_devices(&launch.spec.options.devices)?;
         rootfs::volumes::mount(&launch.spec.options, &namespaces.user)?;
-        *kept = Some(namespaces);
+        *retained = Some(namespaces);
         Ok(())
     }
 
@@ -152,8 +152,8 @@ impl Machine {
     ///
     /// # Errors
     /// When it has ended already.
-    pub fn let_go(&self) -> io::Result<()> {
-        write(&self.socket, &[init::GO])?;
+    pub fn proceed(&self) -> io::Result<()> {
+        write(&self.socket, &[init::PROCEED])?;
         Ok(())
     }
 
@@ -168,7 +168,7 @@ impl Machine {
         let count = recv(self.socket.as_raw_fd(), &mut bytes, MsgFlags::MSG_DONTWAIT).ok()?;
         match bytes[..count] {
             [init::RUNNING] => Some(Message::Running),
-            [init::YIELDS] => Some(Message::Yields),
+            [init::WILL_EXEC] => Some(Message::WillExec),
             [init::EXITED, a, b, c, d] => Some(Message::Exited(i32::from_le_bytes([a, b, c, d]))),
             [init::FAILED, ref text @ ..] => Some(Message::Failed(String::from_utf8_lossy(text).into_owned())),
             _ => None,
@@ -177,7 +177,7 @@ impl Machine {
 
     /// Sends a signal to the program, through pid 1 if that is another process.
     pub fn signal(&self, signal: i32) {
-        if self.is_program {
+        if self.is_main_process {
             let _ = sys::signal(self.pid, signal);
         } else {
             let _ = write(&self.socket, &[init::SIGNAL, u8::try_from(signal).unwrap_or(0)]);
@@ -193,22 +193,22 @@ impl Machine {
 /// Forks into the namespaces that were kept, and into new ones for the run; none in the child. A pid namespace belongs
 /// to the user namespace of the process that makes it. So a process in between enters the kept namespaces and forks
 /// there; it ends, and its child is the caller's.
-fn fork_again(kept: &KeptNamespaces, birthplace: Option<BorrowedFd<'_>>) -> io::Result<Option<Pid>> {
-    let (says, tells) = pipe2(OFlag::O_CLOEXEC)?;
-    let Some(between) = sys::fork_into(0, birthplace)? else {
-        let answer = match kept.enter().and_then(|()| sys::fork_beside(OF_A_RUN)) {
+fn fork_for_restart(retained: &PersistentNamespaces, cgroup_fd: Option<BorrowedFd<'_>>) -> io::Result<Option<Pid>> {
+    let (pipe_rx, pipe_tx) = pipe2(OFlag::O_CLOEXEC)?;
+    let Some(intermediate) = sys::fork_into(0, cgroup_fd)? else {
+        let reply = match retained.enter().and_then(|()| sys::fork_sibling(RUN_NAMESPACES)) {
             Ok(None) => return Ok(None),
             Ok(Some(pid)) => pid.as_raw(),
             Err(error) => -error.raw_os_error().unwrap_or(libc::EIO),
         };
-        let written = write(&tells, &answer.to_le_bytes());
+        let written = write(&pipe_tx, &reply.to_le_bytes());
         sys::exit_now(i32::from(written.is_err()));
     };
-    drop(tells);
-    let mut answer = [0; 4];
-    let read = read(&says, &mut answer);
-    let _ = waitpid(between, None);
-    match (read, i32::from_le_bytes(answer)) {
+    drop(pipe_tx);
+    let mut reply = [0; 4];
+    let read = read(&pipe_rx, &mut reply);
+    let _ = waitpid(intermediate, None);
+    match (read, i32::from_le_bytes(reply)) {
         (Ok(4), pid) if pid > 0 => Ok(Some(Pid::from_raw(pid))),
         (Ok(4), errno) => Err(io::Error::from_raw_os_error(-errno)),
         _ => Err(io::Error::other("it ended before it was in its namespaces")),

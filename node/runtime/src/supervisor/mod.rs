@@ -10,18 +10,18 @@
 mod checks;
 mod clock;
 mod control;
-pub mod copying;
+pub mod copy_helper;
+pub mod exec_helper;
+mod fork_server;
 mod health;
+mod history;
 mod init;
-pub mod inside;
+mod launcher;
 mod lock;
 mod logger;
 mod machine;
 pub(crate) mod net;
-mod nursery;
-mod past;
 mod probe;
-mod program;
 mod run;
 mod writer;
 
@@ -34,7 +34,7 @@ pub use run::supervise;
 /// argv[0] of a supervisor; the only argument is the machine's directory.
 pub const ARGV0: &str = "smartnode-supervisor";
 /// argv[0] of this binary when it is to fork supervisors.
-pub const ARGV0_NURSERY: &str = "smartnode-nursery";
+pub const ARGV0_FORK_SERVER: &str = "smartnode-nursery";
 /// argv[0] of this binary when it is to execute a program inside a machine.
 pub const ARGV0_EXEC: &str = "smartnode-exec";
 
@@ -49,9 +49,9 @@ pub const ARGV0_PROBE: &str = "smartnode-probe";
 /// Returns the exit code, or none when this is an ordinary run.
 pub fn dispatch(args: &[std::ffi::OsString]) -> Option<i32> {
     match args.first()?.to_str()? {
-        ARGV0_NURSERY => Some(nursery::main()),
-        ARGV0_EXEC => Some(inside::main(&args[1..])),
-        ARGV0_COPY => Some(copying::main(&args[1..])),
+        ARGV0_FORK_SERVER => Some(fork_server::main()),
+        ARGV0_EXEC => Some(exec_helper::main(&args[1..])),
+        ARGV0_COPY => Some(copy_helper::main(&args[1..])),
         ARGV0_PROBE => Some(probe::main(Path::new(args.get(1)?))),
         _ => None,
     }
@@ -69,7 +69,7 @@ pub fn supervisor_main(dir: &Path) -> i32 {
 }
 
 /// The end of a program in words: its exit code, or 128 + signal with the signal's name.
-pub fn ended_with(code: i32) -> String {
+pub fn describe_exit(code: i32) -> String {
     match Signal::try_from(code.saturating_sub(128)) {
         Ok(signal) => format!("its program ended with {code} ({signal})"),
         Err(_) => format!("its program ended with {code}"),
@@ -87,8 +87,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signal_is_told_by_its_name() {
-        assert_eq!(ended_with(139), "its program ended with 139 (SIGSEGV)");
-        assert_eq!([ended_with(3), ended_with(128)], ["its program ended with 3", "its program ended with 128"]);
+    fn exit_description_names_the_signal() {
+        assert_eq!(describe_exit(139), "its program ended with 139 (SIGSEGV)");
+        assert_eq!([describe_exit(3), describe_exit(128)], ["its program ended with 3", "its program ended with 128"]);
     }
 }

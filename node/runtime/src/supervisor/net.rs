@@ -37,23 +37,23 @@ pub fn prepare(namespace: BorrowedFd<'_>, own: BorrowedFd<'_>) -> (Vec<IpAddr>, 
     if let Err(errno) = setns(namespace, CloneFlags::CLONE_NEWNET) {
         return (vec![], Err(errno.into()));
     }
-    let (found, prepared) = (addresses(), clients::lead_back());
+    let (ips, prepared) = (addresses(), clients::add_return_routes());
     setns(own, CloneFlags::CLONE_NEWNET).expect("the own network namespace is open");
-    (found, prepared)
+    (ips, prepared)
 }
 
 /// Connects to a port of the calling process's network, at whichever address its program listens, or to that of a guest.
 ///
 /// # Errors
 /// Of the last address that was tried.
-pub fn dial((guest, port): (Option<IpAddr>, u16), patience: Duration) -> io::Result<TcpStream> {
+pub fn dial((guest, port): (Option<IpAddr>, u16), timeout: Duration) -> io::Result<TcpStream> {
     if let Some(guest) = guest {
-        return TcpStream::connect_timeout(&SocketAddr::new(guest, port), patience);
+        return TcpStream::connect_timeout(&SocketAddr::new(guest, port), timeout);
     }
-    let near = [IpAddr::from(Ipv4Addr::LOCALHOST), IpAddr::from(Ipv6Addr::LOCALHOST)];
+    let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST), IpAddr::from(Ipv6Addr::LOCALHOST)];
     let mut last: io::Result<TcpStream> = Err(io::ErrorKind::ConnectionRefused.into());
-    for ip in near.into_iter().chain(addresses()) {
-        last = TcpStream::connect_timeout(&SocketAddr::new(ip, port), patience);
+    for ip in loopback.into_iter().chain(addresses()) {
+        last = TcpStream::connect_timeout(&SocketAddr::new(ip, port), timeout);
         if last.is_ok() {
             break;
         }
@@ -65,15 +65,15 @@ pub fn dial((guest, port): (Option<IpAddr>, u16), patience: Duration) -> io::Res
 ///
 /// # Errors
 /// When there is no answer, or one whose status is not 200 to 399.
-pub fn ask(port: (Option<IpAddr>, u16), path: &str, patience: Duration) -> io::Result<()> {
-    let mut stream = dial(port, patience)?;
-    stream.set_read_timeout(Some(patience))?;
-    stream.set_write_timeout(Some(patience))?;
+pub fn http_check(target: (Option<IpAddr>, u16), path: &str, timeout: Duration) -> io::Result<()> {
+    let mut stream = dial(target, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
     let head = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nUser-Agent: smartnode\r\nConnection: close\r\n\r\n");
     stream.write_all(head.as_bytes())?;
     let mut line = String::new();
     BufReader::new(stream.take(STATUS_BYTES_MAX)).read_line(&mut line)?;
-    match status(&line) {
+    match parse_status(&line) {
         Some(200..=399) => Ok(()),
         Some(_) => Err(io::Error::other(line.trim_end().to_owned())),
         None => Err(io::Error::other("its answer is not HTTP")),
@@ -81,7 +81,7 @@ pub fn ask(port: (Option<IpAddr>, u16), path: &str, patience: Duration) -> io::R
 }
 
 /// The status in the first line of an answer.
-fn status(line: &str) -> Option<u16> {
+fn parse_status(line: &str) -> Option<u16> {
     line.strip_prefix("HTTP/")?.split(' ').nth(1)?.trim_end().parse().ok()
 }
 
@@ -90,9 +90,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_status_is_in_the_first_line() {
-        let read =
-            ["HTTP/1.1 204 No Content\r\n", "HTTP/1.0 500\r\n", "SSH-2.0-OpenSSH\r\n", "HTTP/1.1", ""].map(status);
-        assert_eq!(read, [Some(204), Some(500), None, None, None]);
+    fn http_status_line_is_parsed() {
+        let parsed = ["HTTP/1.1 204 No Content\r\n", "HTTP/1.0 500\r\n", "SSH-2.0-OpenSSH\r\n", "HTTP/1.1", ""]
+            .map(parse_status);
+        assert_eq!(parsed, [Some(204), Some(500), None, None, None]);
     }
 }

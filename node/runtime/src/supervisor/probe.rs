@@ -16,14 +16,14 @@ use crate::limits::{UID_BASE_FIRST, UIDS_PER_MACHINE};
 use crate::{rootfs, sys};
 
 /// Directory that is made for the test; no machine has such a name.
-const PLACE: &str = ".probe";
+const PROBE_DIR: &str = ".probe";
 
 /// Runs the test, and returns the exit code. The reason of a failure goes to standard error.
 pub fn main(dir: &Path) -> i32 {
-    let place = dir.join(format!("{PLACE}-{}", std::process::id()));
-    let result = fs::create_dir(&place).and_then(|()| apart(&place));
+    let probe_dir = dir.join(format!("{PROBE_DIR}-{}", std::process::id()));
+    let result = fs::create_dir(&probe_dir).and_then(|()| mount_in_child(&probe_dir));
     // Its mounts have ended with the child that made them.
-    let removed = fs::remove_dir_all(&place);
+    let removed = fs::remove_dir_all(&probe_dir);
     match result.and(removed) {
         Ok(()) => 0,
         Err(error) => {
@@ -33,35 +33,35 @@ pub fn main(dir: &Path) -> i32 {
     }
 }
 
-fn apart(place: &Path) -> io::Result<()> {
-    let (reads, writes) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?;
+fn mount_in_child(probe_dir: &Path) -> io::Result<()> {
+    let (pipe_rx, pipe_tx) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?;
     let Some(child) = sys::fork()? else {
-        let said = mount(place).map_or_else(|error| error.to_string(), |()| String::new());
-        let _ = nix::unistd::write(&writes, said.as_bytes());
+        let message = mount(probe_dir).map_or_else(|error| error.to_string(), |()| String::new());
+        let _ = nix::unistd::write(&pipe_tx, message.as_bytes());
         sys::exit_now(0);
     };
-    drop(writes);
-    let mut said = [0; 512];
-    let count = read(&reads, &mut said)?;
+    drop(pipe_tx);
+    let mut message = [0; 512];
+    let count = read(&pipe_rx, &mut message)?;
     waitpid(child, None)?;
     match count {
         0 => Ok(()),
-        count => Err(io::Error::other(String::from_utf8_lossy(&said[..count]).into_owned())),
+        count => Err(io::Error::other(String::from_utf8_lossy(&message[..count]).into_owned())),
     }
 }
 
-fn mount(place: &Path) -> io::Result<()> {
-    chdir(place)?;
-    rootfs::own_mounts()?;
+fn mount(probe_dir: &Path) -> io::Result<()> {
+    chdir(probe_dir)?;
+    rootfs::unshare_mounts()?;
     fs::create_dir("image")?;
-    let (reads, writes) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?;
+    let (pipe_rx, pipe_tx) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?;
     let Some(owner) = sys::fork_into(libc::CLONE_NEWUSER, None)? else {
         // This child only provides a user namespace, until the other end is closed.
-        drop(writes);
-        let _ = read(&reads, &mut [0]);
+        drop(pipe_tx);
+        let _ = read(&pipe_rx, &mut [0]);
         sys::exit_now(0);
     };
-    let mapped = || -> io::Result<()> {
+    let try_overlay = || -> io::Result<()> {
         for map in ["uid_map", "gid_map"] {
             fs::write(format!("/proc/{owner}/{map}"), format!("0 {UID_BASE_FIRST} {UIDS_PER_MACHINE}"))?;
         }
@@ -69,8 +69,8 @@ fn mount(place: &Path) -> io::Result<()> {
         // A file of the machine's root, as the first thing that it writes.
         fs::write("merged/file", "")
     };
-    let result = mapped();
-    drop(writes);
+    let result = try_overlay();
+    drop(pipe_tx);
     waitpid(owner, None)?;
     result
 }

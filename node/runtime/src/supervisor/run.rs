@@ -20,22 +20,22 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::WaitStatus;
 
-use super::checks::Checks;
+use super::checks::HealthChecker;
 use super::clock::{boottime, unix_ms};
-use super::control::{Connection, Listener, Waits, socket_in};
+use super::control::{Connection, Listener, WaitingFor, socket_in};
+use super::history::RunHistory;
 use super::lock::lock;
-use super::machine::{KeptNamespaces, Machine, Message, Output, reap};
+use super::machine::{Machine, MachineStdio, Message, PersistentNamespaces, reap};
 use super::net;
-use super::past::Past;
-use super::writer::Writer;
+use super::writer::LogWriter;
 use crate::Frozen;
 use crate::cgroup::{self, Group, Host};
-use crate::lease::{self, Act, Freeze, LEASE_OVER};
-use crate::limits::{BACKOFF_FIRST, FREEZE_RECHECK, FREEZE_TIMEOUT, KILL_TIMEOUT};
-use crate::line::{Request, StatusLine};
-use crate::policy::{self, Next};
+use crate::lease::{self, Freeze, LEASE_OVER, LeaseAction};
+use crate::limits::{BACKOFF_FIRST, FREEZE_POLL_INTERVAL, FREEZE_TIMEOUT, KILL_TIMEOUT};
+use crate::policy::{self, RestartDecision};
 use crate::process::Process;
-use crate::record::{self, ENDED, LAUNCH, LaunchRecord, PID, SOCKET, START, UNUSED};
+use crate::protocol::{Request, StatusLine};
+use crate::record::{self, FINAL_STATUS, LAUNCH, LaunchRecord, PID, SOCKET, START, UNUSED};
 use crate::{SecretFiles, rootfs, sys};
 
 /// Default grace period when the host shuts down, and the supervisor itself is asked to end.
@@ -52,8 +52,8 @@ pub fn supervise(dir: &Path) -> io::Result<()> {
     }
     nix::unistd::setsid()?;
     let mut daemon = Connection::new(sys::first_connection());
-    daemon.begins = true;
-    match Supervisor::begin(dir) {
+    daemon.is_initial = true;
+    match Supervisor::new(dir) {
         Ok((mut supervisor, lock)) => {
             supervisor.connections.push(daemon);
             supervisor.start();
@@ -63,7 +63,7 @@ pub fn supervise(dir: &Path) -> io::Result<()> {
             result
         }
         Err(error) => {
-            daemon.say(&StatusLine::down(MachineState::Failed, Some(error.to_string())).to_string());
+            daemon.send_line(&StatusLine::down(MachineState::Failed, Some(error.to_string())).to_string());
             Err(error)
         }
     }
@@ -74,13 +74,13 @@ struct Supervisor {
     /// Only in memory, since the launch record is written to the disk.
     secrets: SecretFiles,
     group: Box<dyn Group>,
-    output: Output,
-    writer: Writer,
-    kept: Option<KeptNamespaces>,
+    stdio: MachineStdio,
+    writer: LogWriter,
+    namespaces: Option<PersistentNamespaces>,
     /// The first run waits until the machine is connected to its networks.
-    unplugged: bool,
+    awaiting_network: bool,
     /// No program has run on its disk.
-    unused: bool,
+    disk_unused: bool,
     own_network: File,
     signals: SignalFd,
     timer: sys::BootTimer,
@@ -88,32 +88,32 @@ struct Supervisor {
     connections: Vec<Connection>,
     machine: Option<Machine>,
     /// The last message of pid 1 about its program, until pid 1 is reaped.
-    said: Option<Message>,
+    outcome: Option<Message>,
     /// The program takes the place of pid 1.
-    yields: bool,
+    exec_pending: bool,
     status: StatusLine,
     started_at: Duration,
     /// Since when the program runs.
-    runs_since: Duration,
-    checks: Option<Checks>,
-    past: Past,
+    running_since: Duration,
+    checks: Option<HealthChecker>,
+    history: RunHistory,
     freeze: Freeze,
-    wait: Duration,
+    backoff: Duration,
     restart_at: Duration,
     /// The machine was asked to stop: kill at this time.
     kill_at: Option<Duration>,
     /// The program is stuck and has to be restarted: kill at this time.
-    replace_at: Option<Duration>,
+    health_kill_at: Option<Duration>,
     killed: bool,
     /// Pid 1 has closed its end, and is to be reaped.
-    silent: bool,
+    init_closed: bool,
     /// Its host shuts down: the machine ends without having been asked to.
-    host_ends: bool,
-    told: String,
+    host_shutdown: bool,
+    last_status: String,
 }
 
 impl Supervisor {
-    fn begin(dir: &Path) -> io::Result<(Self, Flock<File>)> {
+    fn new(dir: &Path) -> io::Result<(Self, Flock<File>)> {
         nix::unistd::chdir(dir)?;
         let _ = nix::sys::prctl::set_name(c"smartnode-sup");
         let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(PID)?;
@@ -123,7 +123,7 @@ impl Supervisor {
         if launch.spec.exclusive && launch.lease_deadline_ns.is_none() {
             return Err(io::Error::other("an exclusive machine needs a lease"));
         }
-        let secrets = SecretFiles::take()?;
+        let secrets = SecretFiles::from_stdout()?;
         let host = Host::detect().map_err(io::Error::other)?;
         let group = host.group(&launch.prefix, &launch.group_name());
         let mut mask = SigSet::empty();
@@ -131,12 +131,12 @@ impl Supervisor {
             mask.add(signal);
         }
         mask.thread_block()?;
-        let (output, writer) = Writer::start(&*group, &launch)?;
-        rootfs::own_mounts()?;
+        let (output, writer) = LogWriter::start(&*group, &launch)?;
+        rootfs::unshare_mounts()?;
         group.create(&launch.spec.resources)?;
         let listener = Listener::bind()?;
-        let _ = fs::remove_file(ENDED);
-        let me = Process::of(std::process::id()).ok_or_else(|| io::Error::other("no /proc"))?;
+        let _ = fs::remove_file(FINAL_STATUS);
+        let me = Process::from_pid(std::process::id()).ok_or_else(|| io::Error::other("no /proc"))?;
         lock.set_len(0)?;
         (&*lock).write_all(me.to_string().as_bytes())?;
         let mut status = StatusLine::down(MachineState::Preparing, None);
@@ -144,33 +144,33 @@ impl Supervisor {
         status.ready = Some(false);
         let supervisor = Supervisor {
             group,
-            output,
+            stdio: output,
             writer,
-            kept: None,
-            unplugged: false,
-            unused,
+            namespaces: None,
+            awaiting_network: false,
+            disk_unused: unused,
             own_network: File::open("/proc/self/ns/net")?,
             signals: SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?,
             timer: sys::BootTimer::new()?,
             listener,
             connections: vec![],
             machine: None,
-            said: None,
-            yields: false,
+            outcome: None,
+            exec_pending: false,
             status,
             started_at: Duration::ZERO,
-            runs_since: Duration::ZERO,
-            checks: Checks::of(&launch.spec.options.health),
-            past: Past::load(unix_ms()),
-            freeze: Freeze::No,
-            wait: BACKOFF_FIRST,
+            running_since: Duration::ZERO,
+            checks: HealthChecker::new(&launch.spec.options.health),
+            history: RunHistory::load(unix_ms()),
+            freeze: Freeze::NotRequested,
+            backoff: BACKOFF_FIRST,
             restart_at: Duration::ZERO,
             kill_at: None,
-            replace_at: None,
+            health_kill_at: None,
             killed: false,
-            silent: false,
-            host_ends: false,
-            told: String::new(),
+            init_closed: false,
+            host_shutdown: false,
+            last_status: String::new(),
             launch,
             secrets,
         };
@@ -178,58 +178,59 @@ impl Supervisor {
     }
 
     fn run(&mut self) -> io::Result<()> {
-        while !self.is_over() {
-            let next = self.decide(boottime());
-            self.tell();
-            if self.is_over() {
+        while !self.is_finished() {
+            let next = self.tick(boottime());
+            self.notify_watchers();
+            if self.is_finished() {
                 break;
             }
             self.timer.arm(next)?;
-            self.wait()?;
+            self.poll_events()?;
         }
         Ok(())
     }
 
     /// Whether nothing runs, and nothing will be started.
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         use MachineState::{Exited, Failed, Stopped};
         self.machine.is_none() && matches!(self.status.state, Stopped | Exited | Failed)
     }
 
-    fn held(&self) -> bool {
-        self.status.frozen.by_lease || self.status.frozen.by_order
+    fn should_freeze(&self) -> bool {
+        self.status.frozen.by_lease || self.status.frozen.by_request
     }
 
     /// Does everything that is due. Returns the time of the next step.
-    fn decide(&mut self, now: Duration) -> Option<Duration> {
-        let mut next = self.decide_lease(now);
-        let mut also = |at: Duration| next = Some(next.map_or(at, |next: Duration| next.min(at)));
-        if let Some(at) = self.writer.again_at {
+    fn tick(&mut self, now: Duration) -> Option<Duration> {
+        let mut next = self.enforce_lease(now);
+        let mut wake_at = |at: Duration| next = Some(next.map_or(at, |next: Duration| next.min(at)));
+        if let Some(at) = self.writer.respawn_at {
             if at > now {
-                also(at);
+                wake_at(at);
             } else if let Err(error) = self.writer.fork(&*self.group) {
                 super::report(&error);
-                also(self.writer.died(now));
+                wake_at(self.writer.on_exit(now));
             }
         }
-        if self.freeze == Freeze::Asked {
-            also(now + FREEZE_RECHECK);
+        if self.freeze == Freeze::Requested {
+            wake_at(now + FREEZE_POLL_INTERVAL);
         }
-        let health_at = self.decide_health(now);
-        health_at.into_iter().chain(self.decide_ready(now)).for_each(&mut also);
-        if let Some(at) = self.kill_at.into_iter().chain(self.replace_at).min()
+        let health_at = self.poll_health(now);
+        health_at.into_iter().chain(self.update_readiness(now)).for_each(&mut wake_at);
+        if let Some(at) = self.kill_at.into_iter().chain(self.health_kill_at).min()
             && !self.killed
         {
             if at > now {
-                also(at);
+                wake_at(at);
             } else {
                 self.kill();
             }
         }
         let startable = self.status.deadline.is_none_or(|deadline| lease::may_start(now, deadline));
-        if self.status.state == MachineState::Restarting && self.machine.is_none() && !self.held() && startable {
+        if self.status.state == MachineState::Restarting && self.machine.is_none() && !self.should_freeze() && startable
+        {
             if self.restart_at > now {
-                also(self.restart_at);
+                wake_at(self.restart_at);
             } else {
                 self.status.restarts = self.status.restarts.saturating_add(1);
                 self.start();
@@ -238,8 +239,8 @@ impl Supervisor {
         next
     }
 
-    fn decide_lease(&mut self, now: Duration) -> Option<Duration> {
-        self.look_at_freezer(now);
+    fn enforce_lease(&mut self, now: Duration) -> Option<Duration> {
+        self.poll_freezer(now);
         let deadline = self.status.deadline?;
         let freeze = if self.machine.is_none() { Freeze::Confirmed } else { self.freeze };
         if !lease::may_start(now, deadline) {
@@ -247,13 +248,13 @@ impl Supervisor {
             self.status.frozen.by_lease = true;
         }
         match lease::decide(now, deadline, freeze) {
-            Act::Wait(until) => Some(until),
-            Act::Hold => None,
-            Act::Freeze => {
+            LeaseAction::Wait(until) => Some(until),
+            LeaseAction::Hold => None,
+            LeaseAction::Freeze => {
                 self.apply_freeze();
-                Some(now + FREEZE_RECHECK)
+                Some(now + FREEZE_POLL_INTERVAL)
             }
-            Act::Kill => {
+            LeaseAction::Kill => {
                 if !self.killed {
                     self.kill();
                     self.status.reason = Some("killed: it could not be frozen before its lease ended".into());
@@ -269,10 +270,10 @@ impl Supervisor {
         if self.machine.is_none() || self.killed {
             return;
         }
-        let result = match (self.held(), self.freeze) {
-            (true, Freeze::No) => self.group.set_frozen(true).map(|()| self.freeze = Freeze::Asked),
-            (false, Freeze::Asked | Freeze::Confirmed) => {
-                self.group.set_frozen(false).map(|()| self.freeze = Freeze::No)
+        let result = match (self.should_freeze(), self.freeze) {
+            (true, Freeze::NotRequested) => self.group.set_frozen(true).map(|()| self.freeze = Freeze::Requested),
+            (false, Freeze::Requested | Freeze::Confirmed) => {
+                self.group.set_frozen(false).map(|()| self.freeze = Freeze::NotRequested)
             }
             _ => Ok(()),
         };
@@ -281,61 +282,62 @@ impl Supervisor {
         }
     }
 
-    fn look_at_freezer(&mut self, now: Duration) {
-        if self.freeze == Freeze::Asked && self.group.is_frozen().unwrap_or(false) {
+    fn poll_freezer(&mut self, now: Duration) {
+        if self.freeze == Freeze::Requested && self.group.is_frozen().unwrap_or(false) {
             self.freeze = Freeze::Confirmed;
         }
-        let still = self.freeze == Freeze::Confirmed || self.machine.is_none();
+        let frozen = self.freeze == Freeze::Confirmed || self.machine.is_none();
         let mut undo = false;
         for connection in &mut self.connections {
-            let Waits::Freeze(until) = connection.waits else { continue };
-            if still {
-                connection.say("ok");
+            let WaitingFor::Freeze(until) = connection.waiting_for else { continue };
+            if frozen {
+                connection.send_line("ok");
             } else if now >= until {
-                connection.say("err the kernel did not freeze every process in time");
+                connection.send_line("err the kernel did not freeze every process in time");
                 undo = true;
             } else {
                 continue;
             }
-            connection.waits = Waits::Nothing;
+            connection.waiting_for = WaitingFor::Nothing;
         }
         if undo {
-            self.status.frozen.by_order = false;
+            self.status.frozen.by_request = false;
             self.apply_freeze();
         }
     }
 
     fn start(&mut self) {
-        self.remember();
-        self.said = None;
-        (self.killed, self.silent, self.yields, self.replace_at) = (false, false, false, None);
-        self.freeze = Freeze::No;
+        self.save_history();
+        self.outcome = None;
+        (self.killed, self.init_closed, self.exec_pending, self.health_kill_at) = (false, false, false, None);
+        self.freeze = Freeze::NotRequested;
         self.status.reason = None;
         self.started_at = boottime();
-        self.status.lease_over =
+        self.status.lease_expired =
             self.status.deadline.is_some_and(|deadline| !lease::may_start(self.started_at, deadline));
-        if self.status.lease_over {
+        if self.status.lease_expired {
             self.fail(LEASE_OVER.into());
             return;
         }
-        if self.unused
-            && let Err(error) = record::begin_use(Path::new("."))
+        if self.disk_unused
+            && let Err(error) = record::mark_used(Path::new("."))
         {
             return self.fail(error.to_string());
         }
-        self.unplugged = self.kept.is_none() && !self.launch.spec.networks.is_empty();
-        let lent = match self.launch.spec.options.init {
-            Init::Systemd => cgroup::lend(&*self.group, self.launch.uid_base()),
+        self.awaiting_network = self.namespaces.is_none() && !self.launch.spec.networks.is_empty();
+        let delegated = match self.launch.spec.options.init {
+            Init::Systemd => cgroup::delegate_to(&*self.group, self.launch.uid_base()),
             _ => Ok(()),
         };
         let launch = (&self.launch, &self.secrets);
-        let launched = lent.and_then(|()| Machine::launch(launch, &*self.group, &self.output, &mut self.kept));
+        let launched =
+            delegated.and_then(|()| Machine::launch(launch, &*self.group, &self.stdio, &mut self.namespaces));
         match launched {
             Ok(machine) => {
                 self.status.pid = u32::try_from(machine.pid.as_raw()).ok();
                 self.machine = Some(machine);
-                if !self.unplugged {
-                    self.let_go();
+                if !self.awaiting_network {
+                    self.proceed();
                 }
             }
             Err(error) => self.fail(error.to_string()),
@@ -343,25 +345,25 @@ impl Supervisor {
     }
 
     /// Lets pid 1 start the program. If pid 1 has ended, it is reaped later.
-    fn let_go(&mut self) {
-        self.unplugged = false;
+    fn proceed(&mut self) {
+        self.awaiting_network = false;
         // By now the network has all its interfaces.
-        if let Some(kept) = &self.kept {
-            let (addresses, prepared) = net::prepare(kept.network.as_fd(), self.own_network.as_fd());
-            (self.status.addresses, self.status.shows_clients) = (addresses, prepared.is_ok());
+        if let Some(namespaces) = &self.namespaces {
+            let (addresses, prepared) = net::prepare(namespaces.network.as_fd(), self.own_network.as_fd());
+            (self.status.addresses, self.status.preserves_client_ip) = (addresses, prepared.is_ok());
             if let Err(error) = prepared {
                 super::report(&io::Error::other(format!("programs see no addresses of clients: {error}")));
             }
         }
-        if let Some(Err(error)) = self.machine.as_ref().map(Machine::let_go) {
+        if let Some(Err(error)) = self.machine.as_ref().map(Machine::proceed) {
             super::report(&error);
         }
     }
 
     /// Stops a machine whose daemon has gone before it had its networks. The next daemon starts it anew.
-    fn give_up_plugging(&mut self) {
-        if self.unplugged && !self.connections.iter().any(|connection| connection.begins) {
-            self.unplugged = false;
+    fn abort_orphaned_start(&mut self) {
+        if self.awaiting_network && !self.connections.iter().any(|connection| connection.is_initial) {
+            self.awaiting_network = false;
             self.stop(libc::SIGKILL, Duration::ZERO);
         }
     }
@@ -377,23 +379,24 @@ impl Supervisor {
         if let Some(machine) = &self.machine {
             machine.kill();
             self.group.kill();
-            self.freeze = Freeze::No;
+            self.freeze = Freeze::NotRequested;
         }
     }
 
     /// Handles the end of pid 1. It was reaped, so nothing of the machine runs.
-    fn ended(&mut self, machine: &Machine, status: WaitStatus) {
+    fn on_exit(&mut self, machine: &Machine, status: WaitStatus) {
         // Done first, so that clients that learn of the end find the last lines in the log.
-        self.writer.settle();
+        self.writer.drain();
         while let Some(message) = machine.message() {
-            self.take(message);
+            self.handle_message(message);
         }
-        self.give_way();
-        let was_stuck = self.end_checks();
+        self.on_init_closed();
+        let was_stuck = self.reset_health();
         let started_ms = self.status.started_ms.unwrap_or(0);
         // A program that was killed may have run before pid 1 could report it.
-        self.unused &= self.unplugged || (started_ms == 0 && matches!(self.said, Some(Message::Failed(_))));
-        let code = match self.said.take() {
+        self.disk_unused &=
+            self.awaiting_network || (started_ms == 0 && matches!(self.outcome, Some(Message::Failed(_))));
+        let code = match self.outcome.take() {
             Some(Message::Exited(code)) => code,
             Some(Message::Failed(reason)) => {
                 self.fail(reason);
@@ -409,19 +412,19 @@ impl Supervisor {
         };
         // The next run starts thawed. A reason for which this run was frozen still holds the next one back.
         let _ = self.group.set_frozen(false);
-        self.freeze = Freeze::No;
+        self.freeze = Freeze::NotRequested;
         self.status.pid = None;
         self.status.started_ms = None;
         self.status.exit_code = Some(code);
         if code != 0 && self.group.oom_kills() > machine.oom_kills_before {
-            let cap = self.launch.spec.resources.burst_memory_bytes.filter(|_| self.group.has_met_cap());
+            let cap = self.launch.spec.resources.burst_memory_bytes.filter(|_| self.group.has_hit_cap());
             self.status.reason = Some(out_of_memory(code, cap));
         }
-        let why = self.status.reason.clone().unwrap_or_else(|| super::ended_with(code));
+        let why = self.status.reason.clone().unwrap_or_else(|| super::describe_exit(code));
         let run = PastRun { started_ms, ended_ms: unix_ms(), exit_code: code, reason: why.clone(), last_lines: vec![] };
-        self.past.add(run);
+        self.history.add(run);
         if self.kill_at.is_some() {
-            return self.put_down();
+            return self.mark_stopped();
         }
         if self.status.state == MachineState::Failed {
             return;
@@ -429,62 +432,62 @@ impl Supervisor {
         let now = boottime();
         let uptime = now.saturating_sub(self.started_at);
         // A program that was stuck has failed, whatever its exit code is.
-        let judged = if was_stuck { code.max(1) } else { code };
-        match policy::after(self.launch.spec.restart, judged, uptime, self.wait) {
-            Next::Restart { wait, next_wait } => {
+        let policy_code = if was_stuck { code.max(1) } else { code };
+        match policy::after_exit(self.launch.spec.restart, policy_code, uptime, self.backoff) {
+            RestartDecision::Restart { wait, next_wait } => {
                 self.status.state = MachineState::Restarting;
-                let (attempt, wait_words) = (self.status.restarts.saturating_add(1), human::duration(wait));
-                self.status.reason = Some(format!("{why}; attempt {attempt} after {wait_words}"));
-                self.wait = next_wait;
+                let (attempt, delay) = (self.status.restarts.saturating_add(1), human::duration(wait));
+                self.status.reason = Some(format!("{why}; attempt {attempt} after {delay}"));
+                self.backoff = next_wait;
                 self.restart_at = now + wait;
             }
             // The machine was killed because of its lease, which is not the program's own end.
-            Next::End if self.killed => self.status.state = MachineState::Failed,
-            Next::End => self.status.state = MachineState::Exited,
+            RestartDecision::Stop if self.killed => self.status.state = MachineState::Failed,
+            RestartDecision::Stop => self.status.state = MachineState::Exited,
         }
     }
 
-    fn take(&mut self, message: Message) {
+    fn handle_message(&mut self, message: Message) {
         match message {
             Message::Running => {
                 self.status.state = MachineState::Running;
                 self.status.started_ms = Some(unix_ms());
-                self.runs_since = boottime();
-                self.checks.iter_mut().for_each(|checks| checks.begin(self.runs_since));
+                self.running_since = boottime();
+                self.checks.iter_mut().for_each(|checks| checks.start_run(self.running_since));
             }
-            Message::Yields => self.yields = true,
-            Message::Failed(_) | Message::Exited(_) => self.said = Some(message),
+            Message::WillExec => self.exec_pending = true,
+            Message::Failed(_) | Message::Exited(_) => self.outcome = Some(message),
         }
     }
 
     /// Pid 1 sends no more messages. If the program was to take its place and has not failed, it runs.
-    fn give_way(&mut self) {
-        if std::mem::take(&mut self.yields) && self.said.is_none() {
-            self.take(Message::Running);
+    fn on_init_closed(&mut self) {
+        if std::mem::take(&mut self.exec_pending) && self.outcome.is_none() {
+            self.handle_message(Message::Running);
         }
     }
 
     /// Writes down how the last run ended, with its last lines of output, which are in the log by now.
-    fn remember(&mut self) {
-        if let Err(error) = self.past.settle(unix_ms()) {
+    fn save_history(&mut self) {
+        if let Err(error) = self.history.save(unix_ms()) {
             super::report(&error);
         }
     }
 
     /// Waits for the first of: a signal, the timer, pid 1, a request.
-    fn wait(&mut self) -> io::Result<()> {
-        let idle = self.own_network.as_fd();
-        let talks = self.machine.as_ref().filter(|_| !self.silent);
-        let of_machine = talks.map_or(idle, Machine::fd);
-        let of_check = self.checks.as_ref().and_then(Checks::output);
+    fn poll_events(&mut self) -> io::Result<()> {
+        let placeholder = self.own_network.as_fd();
+        let connected = self.machine.as_ref().filter(|_| !self.init_closed);
+        let machine_fd = connected.map_or(placeholder, Machine::fd);
+        let check_fd = self.checks.as_ref().and_then(HealthChecker::output);
         let readable = |fd| PollFd::new(fd, PollFlags::POLLIN);
         let mut fds = vec![
             readable(self.signals.as_fd()),
             readable(self.timer.fd()),
             readable(self.listener.fd()),
             // Without a machine that may send a message, any descriptor stands in its place, with no events.
-            PollFd::new(of_machine, if talks.is_some() { PollFlags::POLLIN } else { PollFlags::empty() }),
-            PollFd::new(of_check.unwrap_or(idle), of_check.map_or(PollFlags::empty(), |_| PollFlags::POLLIN)),
+            PollFd::new(machine_fd, if connected.is_some() { PollFlags::POLLIN } else { PollFlags::empty() }),
+            PollFd::new(check_fd.unwrap_or(placeholder), check_fd.map_or(PollFlags::empty(), |_| PollFlags::POLLIN)),
         ];
         fds.extend(self.connections.iter().map(|connection| readable(connection.fd())));
         match poll(&mut fds, PollTimeout::NONE) {
@@ -496,116 +499,116 @@ impl Supervisor {
         self.timer.clear();
         if ready[3] {
             match self.machine.as_ref().and_then(Machine::message) {
-                Some(message) => self.take(message),
+                Some(message) => self.handle_message(message),
                 None => {
-                    self.silent = true;
-                    self.give_way();
+                    self.init_closed = true;
+                    self.on_init_closed();
                 }
             }
         }
         if ready[4] {
-            self.checks.iter_mut().for_each(Checks::read);
+            self.checks.iter_mut().for_each(HealthChecker::read);
         }
         if ready[0] {
-            self.take_signals();
+            self.handle_signals();
         }
         for (at, _) in ready[5..].iter().enumerate().filter(|(_, ready)| **ready) {
-            for line in self.connections[at].lines() {
+            for line in self.connections[at].read_lines() {
                 self.serve(at, &line);
             }
         }
-        self.connections.retain(|connection| !connection.over);
-        self.give_up_plugging();
+        self.connections.retain(|connection| !connection.should_close);
+        self.abort_orphaned_start();
         if ready[2] {
             self.listener.accept(&mut self.connections);
         }
         Ok(())
     }
 
-    fn take_signals(&mut self) {
+    fn handle_signals(&mut self) {
         while let Ok(Some(info)) = self.signals.read_signal() {
             if info.ssi_signo == Signal::SIGTERM as u32 && self.kill_at.is_none() {
-                self.host_ends = true;
-                let own = self.launch.spec.options.stop_timeout_ms.map(Duration::from_millis);
-                self.stop(self.launch.stop_signal(), own.unwrap_or(SHUTDOWN_GRACE));
+                self.host_shutdown = true;
+                let configured = self.launch.spec.options.stop_timeout_ms.map(Duration::from_millis);
+                self.stop(self.launch.stop_signal(), configured.unwrap_or(SHUTDOWN_GRACE));
             }
         }
         while let Some((pid, status)) = reap() {
             if pid == self.writer.pid {
-                self.writer.died(boottime());
+                self.writer.on_exit(boottime());
             }
             let now = boottime();
-            if self.checks.as_mut().is_some_and(|checks| checks.ended(now, pid, status)) {
-                self.judge_health(now);
+            if self.checks.as_mut().is_some_and(|checks| checks.on_child_exit(now, pid, status)) {
+                self.on_check_result(now);
             }
             if self.machine.as_ref().is_some_and(|machine| machine.pid == pid)
                 && let Some(machine) = self.machine.take()
             {
-                self.ended(&machine, status);
+                self.on_exit(&machine, status);
             }
         }
     }
 
-    fn serve(&mut self, at: usize, line: &str) {
+    fn serve(&mut self, index: usize, line: &str) {
         let request = match line.parse::<Request>() {
             Ok(request) => request,
-            Err(bad) => return self.connections[at].say(&bad.to_string()),
+            Err(bad) => return self.connections[index].send_line(&bad.to_string()),
         };
         match request {
             Request::Status => {
                 let line = self.status.to_string();
-                self.connections[at].say(&line);
+                self.connections[index].send_line(&line);
             }
             Request::Watch => {
                 let line = self.status.to_string();
-                self.connections[at].watches = true;
-                self.connections[at].say(&line);
+                self.connections[index].is_watching = true;
+                self.connections[index].send_line(&line);
             }
             Request::Stop { signal, grace } => {
-                self.connections[at].waits = Waits::Stop;
-                self.host_ends = false;
+                self.connections[index].waiting_for = WaitingFor::Stop;
+                self.host_shutdown = false;
                 self.stop(signal, grace);
             }
             Request::Freeze => {
-                self.status.frozen.by_order = true;
+                self.status.frozen.by_request = true;
                 self.apply_freeze();
-                self.connections[at].waits = Waits::Freeze(boottime() + FREEZE_TIMEOUT);
+                self.connections[index].waiting_for = WaitingFor::Freeze(boottime() + FREEZE_TIMEOUT);
             }
             Request::Thaw => {
-                self.status.frozen.by_order = false;
-                self.decide_lease(boottime());
+                self.status.frozen.by_request = false;
+                self.enforce_lease(boottime());
                 self.apply_freeze();
-                self.connections[at].say("ok");
+                self.connections[index].send_line("ok");
             }
             Request::Renew { deadline, thaw } => {
-                let answer = self.renew(deadline, thaw);
-                self.connections[at].say(&answer);
+                let response = self.renew(deadline, thaw);
+                self.connections[index].send_line(&response);
             }
             Request::Shorten { deadline } => {
                 // The loop looks at the deadline next, and freezes if its time has come.
-                let held = self.status.deadline;
-                self.status.deadline = held.map(|held| held.min(deadline));
-                self.connections[at].say(if held.is_some() { "ok" } else { "err it is not exclusive" });
+                let current = self.status.deadline;
+                self.status.deadline = current.map(|current| current.min(deadline));
+                self.connections[index].send_line(if current.is_some() { "ok" } else { "err it is not exclusive" });
             }
-            Request::Record => {
+            Request::RewriteRecord => {
                 let written = record::replace(Path::new("."), LAUNCH, &fabric::extension::encode(&self.launch));
-                let answer = written.map_or_else(|error| format!("err {error}"), |()| "ok".into());
-                self.connections[at].say(&answer);
+                let response = written.map_or_else(|error| format!("err {error}"), |()| "ok".into());
+                self.connections[index].send_line(&response);
             }
             Request::Limits { resources, restart } => {
                 (self.launch.spec.resources, self.launch.spec.restart) = (resources, restart);
-                self.connections[at].say("ok");
+                self.connections[index].send_line("ok");
             }
-            Request::Socket { v6 } => self.give_socket(at, v6),
-            Request::Network => self.give_network(at),
-            Request::Console => self.give_console(at),
+            Request::Socket { v6 } => self.send_socket(index, v6),
+            Request::Network => self.send_network(index),
+            Request::Console => self.send_console(index),
             Request::Reload => {
                 let volumes = self.reload();
-                self.give(at, volumes);
+                self.send_fd(index, volumes);
             }
-            Request::Go => {
-                self.let_go();
-                self.connections[at].say("ok");
+            Request::NetworkReady => {
+                self.proceed();
+                self.connections[index].send_line("ok");
             }
         }
     }
@@ -614,10 +617,10 @@ impl Supervisor {
         let now = boottime();
         let Some(machine) = &self.machine else {
             self.kill_at = Some(now);
-            return self.put_down();
+            return self.mark_stopped();
         };
         // A frozen machine cannot hear a signal, and must not be thawed for it.
-        let grace = if self.held() { Duration::ZERO } else { grace };
+        let grace = if self.should_freeze() { Duration::ZERO } else { grace };
         if !grace.is_zero() {
             machine.signal(signal);
         }
@@ -626,16 +629,16 @@ impl Supervisor {
     }
 
     /// The machine has ended as requested. If its host was shut down, the restart policy decides whether it starts again.
-    fn put_down(&mut self) {
-        match self.host_ends {
+    fn mark_stopped(&mut self) {
+        match self.host_shutdown {
             true => self.fail(fabric::model::HOST_SHUT_DOWN.into()),
             false => self.status.state = MachineState::Stopped,
         }
     }
 
     fn renew(&mut self, deadline: Duration, thaw: bool) -> String {
-        let Some(held) = self.status.deadline else { return "err it is not exclusive".into() };
-        let deadline = held.max(deadline);
+        let Some(current) = self.status.deadline else { return "err it is not exclusive".into() };
+        let deadline = current.max(deadline);
         self.status.deadline = Some(deadline);
         if thaw && lease::may_start(boottime(), deadline) {
             self.status.frozen.by_lease = false;
@@ -644,50 +647,50 @@ impl Supervisor {
         "ok".into()
     }
 
-    fn give_socket(&mut self, at: usize, v6: bool) {
-        let made = match &self.kept {
-            Some(kept) if self.machine.is_some() && self.status.state == MachineState::Running => {
-                socket_in(kept.network.as_fd(), self.own_network.as_fd(), v6)
+    fn send_socket(&mut self, index: usize, v6: bool) {
+        let socket = match &self.namespaces {
+            Some(namespaces) if self.machine.is_some() && self.status.state == MachineState::Running => {
+                socket_in(namespaces.network.as_fd(), self.own_network.as_fd(), v6)
             }
             _ => Err(io::Error::other("it is not running")),
         };
-        self.give(at, made);
+        self.send_fd(index, socket);
     }
 
-    fn give_network(&mut self, at: usize) {
-        let network = self.kept.as_ref().map(|kept| kept.network.try_clone());
-        self.give(at, network.unwrap_or_else(|| Err(io::Error::other("it has not been started"))));
+    fn send_network(&mut self, index: usize) {
+        let network = self.namespaces.as_ref().map(|namespaces| namespaces.network.try_clone());
+        self.send_fd(index, network.unwrap_or_else(|| Err(io::Error::other("it has not been started"))));
     }
 
-    fn give_console(&mut self, at: usize) {
-        let console = self.writer.show();
-        self.give(at, console);
+    fn send_console(&mut self, index: usize) {
+        let console = self.writer.open_console();
+        self.send_fd(index, console);
     }
 
-    fn give(&mut self, at: usize, made: io::Result<OwnedFd>) {
-        match made {
-            Ok(passed) => self.connections[at].say_with("ok", &passed),
-            Err(error) => self.connections[at].say(&format!("err {error}")),
+    fn send_fd(&mut self, index: usize, result: io::Result<OwnedFd>) {
+        match result {
+            Ok(fd) => self.connections[index].send_with_fd("ok", &fd),
+            Err(error) => self.connections[index].send_line(&format!("err {error}")),
         }
     }
 
     /// Sends the status to connections that watch it, if it has changed. A renewed lease alone is no change.
-    fn tell(&mut self) {
+    fn notify_watchers(&mut self) {
         let line = StatusLine { deadline: None, ..self.status.clone() }.to_string();
-        if line == self.told {
+        if line == self.last_status {
             return;
         }
-        let whole = self.status.to_string();
-        self.connections.iter_mut().filter(|connection| connection.watches).for_each(|c| c.say(&whole));
-        self.told = line;
+        let full_line = self.status.to_string();
+        self.connections.iter_mut().filter(|connection| connection.is_watching).for_each(|c| c.send_line(&full_line));
+        self.last_status = line;
     }
 
     /// Leaves nothing but the disk, the log and the last status.
     fn finish(&mut self) {
-        let give_up = boottime() + KILL_TIMEOUT;
+        let deadline = boottime() + KILL_TIMEOUT;
         while let Err(error) = self.group.remove() {
             self.group.kill();
-            if boottime() > give_up {
+            if boottime() > deadline {
                 super::report(&error);
                 break;
             }
@@ -695,29 +698,29 @@ impl Supervisor {
             let _ = poll(&mut [], PollTimeout::from(2u8));
             while reap().is_some() {}
         }
-        self.remember();
-        self.writer.dismiss();
-        if self.unused
+        self.save_history();
+        self.writer.shut_down();
+        if self.disk_unused
             && let Err(error) = fs::copy(PID, UNUSED)
         {
             super::report(&error);
         }
         self.status.frozen = Frozen::default();
         let last = self.status.to_string();
-        let temporary = format!("{ENDED}.tmp");
-        if fs::write(&temporary, &last).and_then(|()| fs::rename(&temporary, ENDED)).is_err() {
+        let temporary = format!("{FINAL_STATUS}.tmp");
+        if fs::write(&temporary, &last).and_then(|()| fs::rename(&temporary, FINAL_STATUS)).is_err() {
             super::report(&io::Error::other("cannot write the last status"));
         }
         let _ = fs::remove_file(SOCKET);
-        let root = rootfs::hold(&self.launch.spec.options);
+        let root = rootfs::pin_root(&self.launch.spec.options);
         for connection in &mut self.connections {
-            if connection.waits == Waits::Stop {
+            if connection.waiting_for == WaitingFor::Stop {
                 match &root {
-                    Some(root) => connection.say_with("ok", root),
-                    None => connection.say("ok"),
+                    Some(root) => connection.send_with_fd("ok", root),
+                    None => connection.send_line("ok"),
                 }
-            } else if connection.watches {
-                connection.say(&last);
+            } else if connection.is_watching {
+                connection.send_line(&last);
             }
         }
     }
@@ -730,7 +733,7 @@ fn out_of_memory(code: i32, cap_bytes: Option<u64>) -> String {
         .map_or_else(|| "the most that its node can lend".into(), |bytes| format!("its cap of {} MiB", bytes >> 20));
     match code == 128 + libc::SIGKILL {
         true => format!("out of memory: killed at {cap}"),
-        false => format!("out of memory: a process was killed at {cap}, and {}", super::ended_with(code)),
+        false => format!("out of memory: a process was killed at {cap}, and {}", super::describe_exit(code)),
     }
 }
 
@@ -739,7 +742,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kill_for_want_of_memory_is_told_with_the_cap() {
+    fn oom_reason_includes_the_memory_cap() {
         assert_eq!(out_of_memory(137, Some(64 << 20)), "out of memory: killed at its cap of 64 MiB");
         assert_eq!(
             out_of_memory(1, None),

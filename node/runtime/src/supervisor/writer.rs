@@ -16,45 +16,45 @@ use nix::unistd::{Gid, Pid, Uid, fchown, pipe2};
 use super::clock::boottime;
 use super::lock::lock;
 use super::logger;
-use super::machine::Output;
+use super::machine::MachineStdio;
 use crate::cgroup::Group;
-use crate::limits::{KILL_TIMEOUT, LOG_BYTES_PER_SECOND_GUARDED, LOG_BYTES_PER_SECOND_MAX, LOG_SETTLE};
+use crate::limits::{KILL_TIMEOUT, LOG_BYTES_PER_SECOND_MAX, LOG_BYTES_PER_SECOND_RESTRICTED, LOG_FLUSH_TIMEOUT};
 use crate::record::{LaunchRecord, PID};
-use crate::terminal::{self, Window};
-use crate::{passing, sys};
+use crate::terminal::{self, WindowSize};
+use crate::{fd_passing, sys};
 
 /// Pause before a log writer that has died is replaced. The machine's output waits meanwhile.
-const WRITER_PAUSE: Duration = Duration::from_millis(100);
+const RESPAWN_DELAY: Duration = Duration::from_millis(100);
 
 /// The log writer. If it dies, another one takes over its ends, which stay open: a program that writes to a pipe
 /// without a reader is killed.
-pub struct Writer {
+pub struct LogWriter {
     /// The most that it takes from the machine.
     bytes_per_second: u64,
     /// Its pid.
     pub pid: Pid,
     /// The ends that it reads: the machine's two outputs, and the socket for messages from this process.
-    ends: [OwnedFd; 3],
+    fds: [OwnedFd; 3],
     /// This process's end of that socket: see [`logger`].
-    line: OwnedFd,
+    control: OwnedFd,
     /// The other end of the machine's standard input, if that is open.
     input: Option<OwnedFd>,
     /// Time at which a dead one is replaced.
-    pub again_at: Option<Duration>,
+    pub respawn_at: Option<Duration>,
 }
 
-impl Writer {
+impl LogWriter {
     /// Starts a log writer. Also returns the machine's ends.
-    pub fn start(group: &dyn Group, launch: &LaunchRecord) -> io::Result<(Output, Self)> {
-        let Wires { output, read: [stdout, stderr], input } = match launch.spec.options.tty {
-            true => Wires::of_terminal(launch.uid_base())?,
-            false => Wires::of_pipes(launch.uid_base(), launch.spec.options.stdin)?,
+    pub fn start(group: &dyn Group, launch: &LaunchRecord) -> io::Result<(MachineStdio, Self)> {
+        let StdioFds { output, read: [stdout, stderr], input } = match launch.spec.options.tty {
+            true => StdioFds::pty(launch.uid_base())?,
+            false => StdioFds::pipes(launch.uid_base(), launch.spec.options.stdin)?,
         };
-        let (line, heard) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
-        let (pid, ends) = (Pid::from_raw(0), [stdout, stderr, heard]);
+        let (control, child_end) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
+        let (pid, fds) = (Pid::from_raw(0), [stdout, stderr, child_end]);
         let bytes_per_second =
-            if launch.spec.options.guarded { LOG_BYTES_PER_SECOND_GUARDED } else { LOG_BYTES_PER_SECOND_MAX };
-        let mut writer = Writer { pid, ends, line, input, bytes_per_second, again_at: None };
+            if launch.spec.options.guarded { LOG_BYTES_PER_SECOND_RESTRICTED } else { LOG_BYTES_PER_SECOND_MAX };
+        let mut writer = LogWriter { pid, fds, control, input, bytes_per_second, respawn_at: None };
         writer.fork(group)?;
         Ok((output, writer))
     }
@@ -63,91 +63,92 @@ impl Writer {
     pub fn fork(&mut self, group: &dyn Group) -> io::Result<()> {
         let Some(pid) = sys::fork()? else {
             let _ = nix::sys::prctl::set_name(c"smartnode-log");
-            let ends = sys::keep_only(self.ends.each_ref());
-            let result = ends.and_then(|ends| logger::run(ends, self.bytes_per_second, || bury(group)));
+            let fds = sys::keep_only(self.fds.each_ref());
+            let result = fds.and_then(|fds| logger::run(fds, self.bytes_per_second, || kill_orphans(group)));
             sys::exit_now(i32::from(result.is_err()));
         };
-        (self.pid, self.again_at) = (pid, None);
+        (self.pid, self.respawn_at) = (pid, None);
         Ok(())
     }
 
     /// Notes that it has died. Returns the time at which it is replaced.
-    pub fn died(&mut self, now: Duration) -> Duration {
-        *self.again_at.insert(now + WRITER_PAUSE)
+    pub fn on_exit(&mut self, now: Duration) -> Duration {
+        *self.respawn_at.insert(now + RESPAWN_DELAY)
     }
 
     /// Waits until all output of a run is in the log, unless the disk is stuck. Must be called while nothing of the machine runs.
-    pub fn settle(&self) {
-        if self.again_at.is_some() {
+    pub fn drain(&self) {
+        if self.respawn_at.is_some() {
             return;
         }
         // Late answers to earlier requests.
-        while passing::receive(&self.line, 1).is_ok_and(|(answer, _)| !answer.is_empty()) {}
-        if passing::send(&self.line, &[logger::SETTLE], None).is_ok() {
-            let patience = PollTimeout::try_from(LOG_SETTLE).unwrap_or(PollTimeout::MAX);
-            let _ = poll(&mut [PollFd::new(self.line.as_fd(), PollFlags::POLLIN)], patience);
+        while fd_passing::receive(&self.control, 1).is_ok_and(|(reply, _)| !reply.is_empty()) {}
+        if fd_passing::send(&self.control, &[logger::DRAIN], None).is_ok() {
+            let timeout = PollTimeout::try_from(LOG_FLUSH_TIMEOUT).unwrap_or(PollTimeout::MAX);
+            let _ = poll(&mut [PollFd::new(self.control.as_fd(), PollFlags::POLLIN)], timeout);
         }
     }
 
     /// A console: see [`crate::line::Request::Console`].
-    pub fn show(&self) -> io::Result<OwnedFd> {
-        let (console, shown) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
-        passing::send(&shown, &[logger::SHOW], self.input.as_ref().map(AsFd::as_fd))?;
-        passing::send(&self.line, &[logger::SHOW], Some(shown.as_fd()))?;
+    pub fn open_console(&self) -> io::Result<OwnedFd> {
+        let (console, writer_end) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
+        fd_passing::send(&writer_end, &[logger::ADD_CONSOLE], self.input.as_ref().map(AsFd::as_fd))?;
+        fd_passing::send(&self.control, &[logger::ADD_CONSOLE], Some(writer_end.as_fd()))?;
         Ok(console)
     }
 
     /// Tells it that the machine has ended as it should.
-    pub fn dismiss(&self) {
-        let _ = passing::send(&self.line, &[logger::FAREWELL], None);
+    pub fn shut_down(&self) {
+        let _ = fd_passing::send(&self.control, &[logger::SHUTDOWN], None);
     }
 }
 
 /// All ends of the input and outputs of a machine's program.
-struct Wires {
-    output: Output,
+struct StdioFds {
+    output: MachineStdio,
     read: [OwnedFd; 2],
     input: Option<OwnedFd>,
 }
 
-impl Wires {
-    fn of_pipes(uid_base: u32, has_input: bool) -> io::Result<Self> {
-        let ((out_read, stdout), (err_read, stderr)) = (output(uid_base)?, output(uid_base)?);
+impl StdioFds {
+    fn pipes(uid_base: u32, has_input: bool) -> io::Result<Self> {
+        let ((out_read, stdout), (err_read, stderr)) = (output_pipe(uid_base)?, output_pipe(uid_base)?);
         let (stdin, input) = match has_input {
             true => {
                 let (read, write) = pipe2(OFlag::O_CLOEXEC)?;
-                share(&read, uid_base)?;
+                share_pipe(&read, uid_base)?;
                 (Some(read), Some(write))
             }
             false => (None, None),
         };
-        Ok(Wires { output: Output { stdin, stdout, stderr }, read: [out_read, err_read], input })
+        Ok(StdioFds { output: MachineStdio { stdin, stdout, stderr }, read: [out_read, err_read], input })
     }
 
     /// The terminal is one of this host's, so that it exists before the machine does, and outlives each run.
-    fn of_terminal(uid_base: u32) -> io::Result<Self> {
-        let (seat, terminal) = terminal::open(Window::default())?;
+    fn pty(uid_base: u32) -> io::Result<Self> {
+        let (master, terminal) = terminal::open(WindowSize::default())?;
         fchown(&terminal, Some(Uid::from_raw(uid_base)), Some(Gid::from_raw(uid_base)))?;
-        fcntl(&seat, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+        fcntl(&master, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         // A terminal has no separate standard error.
-        let (silent, _) = pipe2(OFlag::O_CLOEXEC)?;
-        let output = Output { stdin: Some(terminal.try_clone()?), stdout: terminal.try_clone()?, stderr: terminal };
-        Ok(Wires { output, read: [seat.try_clone()?, silent], input: Some(seat) })
+        let (empty, _) = pipe2(OFlag::O_CLOEXEC)?;
+        let output =
+            MachineStdio { stdin: Some(terminal.try_clone()?), stdout: terminal.try_clone()?, stderr: terminal };
+        Ok(StdioFds { output, read: [master.try_clone()?, empty], input: Some(master) })
     }
 }
 
 /// A pipe for an output of the machine. The log writer's end does not block: programs of the machine could read there,
 /// too, and leave nothing for it.
-fn output(uid_base: u32) -> io::Result<(OwnedFd, OwnedFd)> {
+fn output_pipe(uid_base: u32) -> io::Result<(OwnedFd, OwnedFd)> {
     let (read, write) = pipe2(OFlag::O_CLOEXEC)?;
-    share(&write, uid_base)?;
+    share_pipe(&write, uid_base)?;
     fcntl(&read, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     Ok((read, write))
 }
 
 /// Lets the programs of a machine open a pipe again by its name, as those do that write to `/dev/stdout`, even after a
 /// change of user. The pipe belongs to the machine's root. Files that are no pipes stay as they are.
-pub fn share(pipe: impl AsFd, uid_base: u32) -> io::Result<()> {
+pub fn share_pipe(pipe: impl AsFd, uid_base: u32) -> io::Result<()> {
     if fstat(&pipe)?.st_mode & libc::S_IFMT != libc::S_IFIFO {
         return Ok(());
     }
@@ -158,14 +159,14 @@ pub fn share(pipe: impl AsFd, uid_base: u32) -> io::Result<()> {
 
 /// Kills what a dead supervisor left. Most processes have died of the parent-death signal. A frozen one dies when it is
 /// thawed, which comes only after every one has its SIGKILL. Does nothing if another supervisor has the machine already.
-fn bury(group: &dyn Group) {
+fn kill_orphans(group: &dyn Group) {
     let Ok(file) = OpenOptions::new().write(true).open(PID) else { return };
     // The dead supervisor's end of the socket, which has woken this process, may be closed before the kernel releases its lock.
-    let Ok(_alone) = lock(file) else { return };
-    let give_up = boottime() + KILL_TIMEOUT;
+    let Ok(_lock) = lock(file) else { return };
+    let deadline = boottime() + KILL_TIMEOUT;
     while let Err(error) = group.remove() {
         group.kill();
-        if boottime() > give_up {
+        if boottime() > deadline {
             return super::report(&error);
         }
         let _ = poll(&mut [], PollTimeout::from(2u8));

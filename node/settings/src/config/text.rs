@@ -11,7 +11,7 @@ use fabric::human;
 use serde::de::DeserializeOwned;
 
 /// Letters in which an unknown key may differ from a known one to be taken for a typing error.
-const MISTYPED_MAX: usize = 2;
+const TYPO_DISTANCE_MAX: usize = 2;
 
 /// Reads a text of at most `bytes_max`.
 ///
@@ -21,24 +21,24 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > bytes_max {
-        let words = format!("it is larger than {}", human::bytes(bytes_max));
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, words));
+        let message = format!("it is larger than {}", human::bytes(bytes_max));
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
     decode(bytes)
 }
 
 fn decode(bytes: Vec<u8>) -> io::Result<String> {
-    let wrong = |words: String| Err(io::Error::new(io::ErrorKind::InvalidData, words));
+    let invalid = |message: String| Err(io::Error::new(io::ErrorKind::InvalidData, message));
     // UTF-16, as PowerShell writes it, with or without a byte order mark.
     if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) || bytes.contains(&0) {
-        return wrong("it is in UTF-16, or no text: save it as UTF-8".into());
+        return invalid("it is in UTF-16, or no text: save it as UTF-8".into());
     }
     match String::from_utf8(bytes) {
         Ok(text) => Ok(text.trim_start_matches('\u{feff}').to_owned()),
         Err(error) => {
             let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
             let line = before.split(|byte| *byte == b'\n').count();
-            wrong(format!("line {line} has a character that is not UTF-8: save it as UTF-8"))
+            invalid(format!("line {line} has a character that is not UTF-8: save it as UTF-8"))
         }
     }
 }
@@ -53,45 +53,47 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
 
 /// Improves the parser's error `words`. They show the offending line, and end with the line `message`; the parser names
 /// an unknown key only there.
-fn explain(message: &str, words: &str) -> String {
+fn explain(message: &str, rendered: &str) -> String {
     let mut quoted = message.split('`').skip(1).step_by(2);
     if let (true, Some(unknown)) = (message.starts_with("unknown field"), quoted.next()) {
         // Keys with a dash are other spellings of known ones.
         let keys: Vec<&str> = quoted.filter(|key| !key.contains('-')).collect();
-        let found = words.rsplit_once(", expected").map_or(words, |(found, _)| found);
+        let found = rendered.rsplit_once(", expected").map_or(rendered, |(found, _)| found);
         return match nearest(unknown, &keys) {
             Some(key) => format!("{found}: did you mean `{key}`?"),
             None => format!("{found}, expected one of `{}`", keys.join("`, `")),
         };
     }
-    let odd = |c: &char| matches!(c, '\u{a0}' | '\u{200b}'..='\u{200d}' | '\u{2018}'..='\u{201f}' | '\u{2060}');
-    match words.chars().find(odd) {
-        Some(odd) => {
-            let code = u32::from(odd);
-            format!("{words}\nthis line has the character U+{code:04X} of a word processor or web page: type it anew")
+    let special = |c: &char| matches!(c, '\u{a0}' | '\u{200b}'..='\u{200d}' | '\u{2018}'..='\u{201f}' | '\u{2060}');
+    match rendered.chars().find(special) {
+        Some(special) => {
+            let code = u32::from(special);
+            format!(
+                "{rendered}\nthis line has the character U+{code:04X} of a word processor or web page: type it anew"
+            )
         }
-        None => words.to_owned(),
+        None => rendered.to_owned(),
     }
 }
 
 fn nearest<'a>(typed: &str, keys: &[&'a str]) -> Option<&'a str> {
     let (distance, key) = keys.iter().map(|key| (distance(typed, key), *key)).min()?;
-    (distance <= MISTYPED_MAX && distance < typed.len()).then_some(key)
+    (distance <= TYPO_DISTANCE_MAX && distance < typed.len()).then_some(key)
 }
 
 /// How many letters have to be added, left out or changed to make one word of the other (Levenshtein).
-fn distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (at, letter) in one.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], at + 1);
-        for (column, candidate) in other.iter().enumerate() {
+fn distance(a: &str, b: &str) -> usize {
+    let b: Vec<char> = b.chars().collect();
+    let mut row: Vec<usize> = (0..=b.len()).collect();
+    for (index, letter) in a.chars().enumerate() {
+        let mut diagonal = std::mem::replace(&mut row[0], index + 1);
+        for (column, candidate) in b.iter().enumerate() {
             let changed = diagonal + usize::from(letter != *candidate);
             diagonal = row[column + 1];
             row[column + 1] = changed.min(diagonal + 1).min(row[column] + 1);
         }
     }
-    row[other.len()]
+    row[b.len()]
 }
 
 /// The home of the user who runs this program. Services have no `HOME`.
@@ -101,30 +103,31 @@ pub fn home() -> Option<PathBuf> {
 }
 
 /// The same path with `~` replaced by the user's home.
-fn at_home(path: PathBuf) -> PathBuf {
-    let below = path.strip_prefix("~").ok().and_then(|rest| Some(home()?.join(rest)));
-    below.unwrap_or(path)
+fn expand_tilde(path: PathBuf) -> PathBuf {
+    let expanded = path.strip_prefix("~").ok().and_then(|rest| Some(home()?.join(rest)));
+    expanded.unwrap_or(path)
 }
 
 /// A path that the file `named_in` names: `~` is the user's home, and a relative path begins at the file's directory.
-pub fn beside(named_in: &Path, path: PathBuf) -> PathBuf {
-    match named_in.parent() {
-        Some(directory) if !path.as_os_str().is_empty() => directory.join(at_home(path)),
+pub fn resolve_path(file: &Path, path: PathBuf) -> PathBuf {
+    match file.parent() {
+        Some(directory) if !path.as_os_str().is_empty() => directory.join(expand_tilde(path)),
         _ => path,
     }
 }
 
 /// Takes a path on the command line. A shell does not replace the `~` of `--ca=~/ca.pem`.
 pub fn path() -> MapValueParser<PathBufValueParser, fn(PathBuf) -> PathBuf> {
-    PathBufValueParser::new().map(at_home)
+    PathBufValueParser::new().map(expand_tilde)
 }
 
 /// A token without the quotes, line breaks and invisible characters that came with it from a mail, a chat or a script.
-pub fn pasted(text: &str) -> String {
-    let belongs = |c: &char| !c.is_whitespace() && !c.is_control() && !matches!(c, '"' | '\'' | '`');
-    let odd = |c: &char| matches!(c, '\u{200b}'..='\u{200d}' | '\u{2018}'..='\u{201f}' | '\u{2060}' | '\u{feff}');
+pub fn clean_pasted(text: &str) -> String {
+    let is_plain = |c: &char| !c.is_whitespace() && !c.is_control() && !matches!(c, '"' | '\'' | '`');
+    let is_special =
+        |c: &char| matches!(c, '\u{200b}'..='\u{200d}' | '\u{2018}'..='\u{201f}' | '\u{2060}' | '\u{feff}');
     let dash = |c: char| if matches!(c, '\u{2010}'..='\u{2015}') { '-' } else { c };
-    text.chars().filter(|c| belongs(c) && !odd(c)).map(dash).collect()
+    text.chars().filter(|c| is_plain(c) && !is_special(c)).map(dash).collect()
 }
 
 #[cfg(test)]
@@ -132,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_read_however_editors_save_it() {
+    fn bom_is_stripped_and_other_encodings_are_rejected() {
         for saved in [&b"a\tb\r\n"[..], b"\xef\xbb\xbfa\tb\r\n"] {
             assert_eq!(decode(saved.to_vec()).unwrap(), "a\tb\r\n");
         }
@@ -145,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_beyond_its_bound_is_refused() {
+    fn oversized_file_is_rejected() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "12345").unwrap();
         assert_eq!(read(file.path(), 5).unwrap(), "12345");
@@ -153,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistyped_word_is_taken_for_the_nearest_one_alone() {
+    fn only_close_typos_get_a_suggestion() {
         let keys = ["name", "listen", "admin_listen", "ca"];
         for (typed, key) in [("lissten", Some("listen")), ("Name", Some("name")), ("colour", None), ("x", None)] {
             assert_eq!(nearest(typed, &keys), key, "{typed}");
@@ -162,23 +165,23 @@ mod tests {
     }
 
     #[test]
-    fn quotes_of_a_word_processor_are_named() {
+    fn typographic_quotes_are_reported() {
         let error = parse::<toml::Table>("name = \u{201c}n1\u{201d}").unwrap_err();
         assert!(error.contains("line 1") && error.contains("U+201C"), "{error}");
     }
 
     #[test]
-    fn a_path_in_a_file_begins_at_the_file_or_at_home() {
-        let beside = |path: &str| beside(Path::new("/etc/lab/contexts.toml"), path.into());
-        assert_eq!((beside("ca.pem"), beside("/ca.pem")), ("/etc/lab/ca.pem".into(), "/ca.pem".into()));
-        assert_eq!(beside("~/ca.pem"), home().unwrap().join("ca.pem"));
-        assert_eq!((beside("~n1/ca.pem"), beside("")), ("/etc/lab/~n1/ca.pem".into(), "".into()));
+    fn paths_resolve_against_file_or_home() {
+        let resolve = |path: &str| resolve_path(Path::new("/etc/lab/contexts.toml"), path.into());
+        assert_eq!((resolve("ca.pem"), resolve("/ca.pem")), ("/etc/lab/ca.pem".into(), "/ca.pem".into()));
+        assert_eq!(resolve("~/ca.pem"), home().unwrap().join("ca.pem"));
+        assert_eq!((resolve("~n1/ca.pem"), resolve("")), ("/etc/lab/~n1/ca.pem".into(), "".into()));
     }
 
     #[test]
-    fn a_token_is_taken_as_it_was_pasted() {
+    fn pasted_tokens_are_cleaned() {
         for pasted_text in ["sn1-abcd", " \"sn1-ab\ncd\"\r\n", "\u{feff}'sn1-abcd'", "sn1\u{2013}ab\u{200b}cd\u{a0}"] {
-            assert_eq!(pasted(pasted_text), "sn1-abcd", "{pasted_text:?}");
+            assert_eq!(clean_pasted(pasted_text), "sn1-abcd", "{pasted_text:?}");
         }
     }
 }

@@ -65,16 +65,16 @@ pub struct HealthCheck {
 /// One text or a list: Docker has written commands in both forms.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Words {
+enum StringOrList {
     One(String),
     Many(Vec<String>),
 }
 
-impl From<Words> for Vec<String> {
-    fn from(words: Words) -> Self {
+impl From<StringOrList> for Vec<String> {
+    fn from(words: StringOrList) -> Self {
         match words {
-            Words::One(word) => vec![word],
-            Words::Many(words) => words,
+            StringOrList::One(word) => vec![word],
+            StringOrList::Many(words) => words,
         }
     }
 }
@@ -87,7 +87,7 @@ struct File {
     architecture: Option<String>,
     variant: Option<String>,
     os: Option<String>,
-    config: Option<Program>,
+    config: Option<ProcessConfig>,
     rootfs: Option<RootFs>,
 }
 
@@ -98,18 +98,18 @@ struct RootFs {
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase")]
-struct Program {
+struct ProcessConfig {
     user: Option<String>,
     exposed_ports: Set,
     env: Option<Vec<String>>,
-    entrypoint: Option<Words>,
-    cmd: Option<Words>,
+    entrypoint: Option<StringOrList>,
+    cmd: Option<StringOrList>,
     volumes: Set,
     working_dir: Option<String>,
     labels: Option<BTreeMap<String, String>>,
     stop_signal: Option<String>,
     healthcheck: Option<Health>,
-    shell: Option<Words>,
+    shell: Option<StringOrList>,
 }
 
 /// Durations are in nanoseconds.
@@ -143,7 +143,7 @@ fn keys(set: Set) -> Vec<String> {
 }
 
 /// Reads `NAME=value`. In Docker, a variable without a value is passed on from the host; there is nothing to pass on here.
-fn variable(text: String) -> Option<(String, String)> {
+fn parse_env_var(text: String) -> Option<(String, String)> {
     text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()))
 }
 
@@ -163,19 +163,19 @@ impl ImageConfig {
     /// When `json` is no image configuration.
     pub fn read(json: &[u8]) -> Result<Self, serde_json::Error> {
         let file: File = serde_json::from_slice(json)?;
-        let program = file.config.unwrap_or_default();
+        let process = file.config.unwrap_or_default();
         Ok(ImageConfig {
-            entrypoint: program.entrypoint.map(Vec::from).unwrap_or_default(),
-            cmd: program.cmd.map(Vec::from).unwrap_or_default(),
-            env: program.env.unwrap_or_default().into_iter().filter_map(variable).collect(),
-            workdir: program.working_dir.unwrap_or_default(),
-            user: program.user.unwrap_or_default(),
-            stop_signal: program.stop_signal.unwrap_or_default(),
-            exposed_ports: keys(program.exposed_ports),
-            volumes: keys(program.volumes),
-            health_check: program.healthcheck.map(HealthCheck::from),
-            shell: program.shell.map(Vec::from).unwrap_or_default(),
-            labels: program.labels.unwrap_or_default(),
+            entrypoint: process.entrypoint.map(Vec::from).unwrap_or_default(),
+            cmd: process.cmd.map(Vec::from).unwrap_or_default(),
+            env: process.env.unwrap_or_default().into_iter().filter_map(parse_env_var).collect(),
+            workdir: process.working_dir.unwrap_or_default(),
+            user: process.user.unwrap_or_default(),
+            stop_signal: process.stop_signal.unwrap_or_default(),
+            exposed_ports: keys(process.exposed_ports),
+            volumes: keys(process.volumes),
+            health_check: process.healthcheck.map(HealthCheck::from),
+            shell: process.shell.map(Vec::from).unwrap_or_default(),
+            labels: process.labels.unwrap_or_default(),
             architecture: file.architecture.unwrap_or_default(),
             variant: file.variant.unwrap_or_default(),
             os: file.os.unwrap_or_default(),
@@ -183,7 +183,7 @@ impl ImageConfig {
     }
 
     /// The configuration of an image of format 1, which names the processor as `uname -m` does.
-    pub fn of(manifest: &ImageManifest) -> Self {
+    pub fn from_manifest(manifest: &ImageManifest) -> Self {
         ImageConfig {
             cmd: manifest.command.clone(),
             env: manifest.env.clone(),
@@ -241,13 +241,13 @@ mod tests {
         "rootfs":{"type":"layers","diff_ids":["sha256:aa"]},"history":[{"created_by":"COPY"}]}"#;
 
     #[test]
-    fn everything_that_an_image_says_is_kept() {
+    fn all_config_fields_are_parsed() {
         let config = ImageConfig::read(NGINX.as_bytes()).unwrap();
         assert_eq!(config.command(), ["/docker-entrypoint.sh", "nginx", "-g", "daemon off;"]);
         assert_eq!(config.env[2], ("A".into(), "b=c".into()));
         assert_eq!(config.env.len(), 3);
-        let words = [&config.user, &config.workdir, &config.stop_signal, &config.architecture, &config.variant];
-        assert_eq!(words, ["101:101", "/srv", "SIGQUIT", "arm64", "v8"]);
+        let fields = [&config.user, &config.workdir, &config.stop_signal, &config.architecture, &config.variant];
+        assert_eq!(fields, ["101:101", "/srv", "SIGQUIT", "arm64", "v8"]);
         assert_eq!((config.exposed_ports, config.volumes), (vec!["80/tcp".into()], vec!["/data".into()]));
         let check = config.health_check.unwrap();
         assert_eq!((check.interval, check.timeout, check.retries), (Duration::from_secs(30), Duration::ZERO, 3));
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_null_or_a_single_text_is_read_as_docker_reads_it() {
+    fn missing_null_and_string_fields_parse_as_in_docker() {
         let bare = ImageConfig::read(b"{}").unwrap();
         assert_eq!(bare, ImageConfig::default());
         let nulls = br#"{"config":{"Entrypoint":null,"Cmd":"/bin/sh","Env":null,"Labels":null,"Volumes":null}}"#;
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn format_1_says_the_same_in_either_form() {
+    fn format_1_config_round_trips_through_json() {
         let manifest = ImageManifest {
             command: vec!["/bin/sh".into()],
             env: vec![("A".into(), "b".into())],
@@ -273,7 +273,7 @@ mod tests {
             architecture: "x86_64".into(),
             ..Default::default()
         };
-        let config = ImageConfig::of(&manifest);
+        let config = ImageConfig::from_manifest(&manifest);
         assert_eq!(ImageConfig::read(&config.to_json(&[])).unwrap(), config);
         assert_eq!(config.architecture, "amd64");
     }

@@ -9,20 +9,21 @@ use super::config::ImageConfig;
 use super::image::{ContentV1, Image, ImageV2};
 use super::store::{Store, StoreError};
 use crate::tree::entry::{
-    Layer, LayerEntryV1, LayerError, LayerKindV1, LayerPageV1, Tally, block_len, carries, check, shown,
+    Layer, LayerEntryV1, LayerError, LayerKindV1, LayerPageV1, LimitCounter, block_len, check, display_path,
+    is_portable_xattr,
 };
 
 /// Prefix of the attributes that overlay file systems interpret. Images must not have any: they are the lowest layer of an
 /// overlay.
-const OVERLAY: &[u8] = b"trusted.";
+const OVERLAY_XATTR_PREFIX: &[u8] = b"trusted.";
 
 /// Whether an extended attribute may be part of an image.
-pub fn is_kept(name: &[u8]) -> bool {
-    carries(name) && !name.starts_with(OVERLAY)
+pub fn is_allowed_xattr(name: &[u8]) -> bool {
+    is_portable_xattr(name) && !name.starts_with(OVERLAY_XATTR_PREFIX)
 }
 
 /// Length of the frame at the beginning of these bytes; none while it is incomplete.
-fn whole(bytes: &[u8]) -> Result<Option<usize>, WireError> {
+fn complete_frame_len(bytes: &[u8]) -> Result<Option<usize>, WireError> {
     let Some(head) = bytes.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     let length = wire::frame_bytes(head)?;
     Ok((length <= bytes.len()).then_some(length))
@@ -31,10 +32,10 @@ fn whole(bytes: &[u8]) -> Result<Option<usize>, WireError> {
 /// Refuses entries that only layers may have: deletions, and attributes of overlay file systems.
 fn check_image_entry(entry: &LayerEntryV1) -> Result<(), LayerError> {
     if entry.kind == LayerKindV1::Whiteout {
-        return Err(LayerError::Kind { path: shown(&entry.path), what: "an image deletes nothing" });
+        return Err(LayerError::Inconsistent { path: display_path(&entry.path), what: "an image deletes nothing" });
     }
-    match entry.xattrs.iter().find(|(name, _)| !is_kept(name)) {
-        Some((name, _)) => Err(LayerError::Xattr { path: shown(&entry.path), name: shown(name) }),
+    match entry.xattrs.iter().find(|(name, _)| !is_allowed_xattr(name)) {
+        Some((name, _)) => Err(LayerError::Xattr { path: display_path(&entry.path), name: display_path(name) }),
         None => Ok(()),
     }
 }
@@ -45,8 +46,8 @@ pub(super) fn chunks_of(entry: &LayerEntryV1) -> impl Iterator<Item = (Digest, u
         LayerKindV1::File { size, blocks } => (*size, &blocks[..]),
         _ => (0, &[][..]),
     };
-    let held = blocks.iter().enumerate().filter(|(_, digest)| **digest != Digest::default());
-    held.map(move |(index, digest)| (*digest, block_len(size, index as u32)))
+    let stored = blocks.iter().enumerate().filter(|(_, digest)| **digest != Digest::default());
+    stored.map(move |(index, digest)| (*digest, block_len(size, index as u32)))
 }
 
 impl Store {
@@ -68,7 +69,7 @@ impl Store {
     /// As those of [`Store::content`].
     pub fn config(&self, image: &Image) -> Result<ImageConfig, StoreError> {
         match image {
-            Image::V1(manifest) => Ok(ImageConfig::of(manifest)),
+            Image::V1(manifest) => Ok(ImageConfig::from_manifest(manifest)),
             Image::V2(image) => Ok(ImageConfig::read(&self.content(&image.config)?)?),
         }
     }
@@ -78,31 +79,31 @@ impl Store {
     pub(super) fn entries(
         &self,
         pages: &ContentV1,
-        mut take: impl FnMut(Vec<LayerEntryV1>),
+        mut visit: impl FnMut(Vec<LayerEntryV1>),
     ) -> Result<Digest, StoreError> {
-        let (mut waiting, mut hasher, mut tally) = (Vec::new(), blake3::Hasher::new(), Tally::default());
+        let (mut buffer, mut hasher, mut tally) = (Vec::new(), blake3::Hasher::new(), LimitCounter::default());
         for digest in &pages.chunks {
             let chunk = self.chunk(digest)?;
             hasher.update(&chunk);
-            waiting.extend(chunk);
+            buffer.extend(chunk);
             let mut at = 0;
-            while let Some(length) = whole(&waiting[at..])? {
-                let page: LayerPageV1 = wire::decode(&waiting[at..at + length])?;
+            while let Some(length) = complete_frame_len(&buffer[at..])? {
+                let page: LayerPageV1 = wire::decode(&buffer[at..at + length])?;
                 page.entries.iter().try_for_each(|entry| tally.add(entry))?;
-                take(page.entries);
+                visit(page.entries);
                 at += length;
             }
-            waiting.drain(..at);
+            buffer.drain(..at);
         }
-        match waiting.is_empty() {
+        match buffer.is_empty() {
             true => Ok(Digest(*hasher.finalize().as_bytes())),
             false => Err(LayerError::Digest.into()),
         }
     }
 
     /// Does the same for an image's tree and checks its digest.
-    fn entries_of(&self, image: &ImageV2, take: impl FnMut(Vec<LayerEntryV1>)) -> Result<(), StoreError> {
-        match self.entries(&image.pages, take)? == image.tree {
+    fn tree_entries(&self, image: &ImageV2, visit: impl FnMut(Vec<LayerEntryV1>)) -> Result<(), StoreError> {
+        match self.entries(&image.pages, visit)? == image.tree {
             true => Ok(()),
             false => Err(LayerError::Digest.into()),
         }
@@ -118,7 +119,7 @@ impl Store {
             Image::V2(image) => image,
         };
         let mut entries = Vec::new();
-        self.entries_of(image, |page| entries.extend(page))?;
+        self.tree_entries(image, |page| entries.extend(page))?;
         let tree = check(entries)?;
         tree.entries.iter().try_for_each(check_image_entry)?;
         Ok(tree)
@@ -129,28 +130,28 @@ impl Store {
     ///
     /// # Errors
     /// As those of [`Store::tree`].
-    pub fn pieces(&self, image: &Image) -> Result<BTreeMap<Digest, usize>, StoreError> {
-        self.further_pieces(image, &mut BTreeSet::new())
+    pub fn image_chunks(&self, image: &Image) -> Result<BTreeMap<Digest, usize>, StoreError> {
+        self.unvisited_chunks(image, &mut BTreeSet::new())
     }
 
     /// The same, but without the content of layers whose pages are in `seen`: versions of one image share most layers.
-    pub(super) fn further_pieces(
+    pub(super) fn unvisited_chunks(
         &self,
         image: &Image,
-        seen: &mut BTreeSet<Vec<Digest>>,
+        visited: &mut BTreeSet<Vec<Digest>>,
     ) -> Result<BTreeMap<Digest, usize>, StoreError> {
         let image = match image {
             Image::V1(manifest) => return Ok(manifest.chunks()),
             Image::V2(image) => image,
         };
-        let mut pieces: BTreeMap<Digest, usize> = image.contents().flat_map(ContentV1::pieces).collect();
-        let mut take = |page: Vec<LayerEntryV1>| pieces.extend(page.iter().flat_map(chunks_of));
-        self.entries_of(image, &mut take)?;
+        let mut chunks: BTreeMap<Digest, usize> = image.contents().flat_map(ContentV1::chunks_with_lengths).collect();
+        let mut visit = |page: Vec<LayerEntryV1>| chunks.extend(page.iter().flat_map(chunks_of));
+        self.tree_entries(image, &mut visit)?;
         for pages in image.layer_pages() {
-            if seen.insert(pages.chunks.clone()) {
-                self.entries(pages, &mut take)?;
+            if visited.insert(pages.chunks.clone()) {
+                self.entries(pages, &mut visit)?;
             }
         }
-        Ok(pieces)
+        Ok(chunks)
     }
 }

@@ -26,12 +26,12 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use super::config::ImageConfig;
-use super::flights::Flights;
-use super::holders::{self, Came, Job, PeerError, Piece};
+use super::holders::{self, ChunkRef, FetchEvent, Job, PeerError};
 use super::image::{ContentV1, Image};
+use super::keyed_locks::KeyedLocks;
 use super::limits::*;
 use super::session::Session;
-use super::store::{FILE_BYTES, Store, StoreError};
+use super::store::{FILE_OVERHEAD_BYTES, Store, StoreError};
 use crate::stream::blocking;
 
 /// The two halves of a stream to a peer.
@@ -60,7 +60,7 @@ pub trait Dial: Send + Sync {
 pub enum FetchError {
     /// No node is known to hold it.
     #[error("no node is known to hold image {0}")]
-    Nowhere(Digest),
+    NoHolder(Digest),
     /// Every node that should hold it failed; each with its latest error.
     #[error("image {digest} could not be fetched: {}", reasons(.failures))]
     Failed {
@@ -95,7 +95,7 @@ pub struct Progress {
 }
 
 /// A callback for progress.
-type Tell<'a> = &'a (dyn Fn(Progress) + Send + Sync);
+type ProgressCallback<'a> = &'a (dyn Fn(Progress) + Send + Sync);
 /// Peers that failed to send an image, with their errors.
 type Failures = BTreeMap<NodeId, PeerError>;
 
@@ -105,7 +105,7 @@ pub struct Fetcher {
     store: Store,
     dial: Arc<dyn Dial>,
     slots: Arc<Semaphore>,
-    flights: Arc<Flights<Digest>>,
+    locks: Arc<KeyedLocks<Digest>>,
 }
 
 impl std::fmt::Debug for Fetcher {
@@ -117,7 +117,7 @@ impl std::fmt::Debug for Fetcher {
 impl Fetcher {
     /// A fetcher that stores images in `store`.
     pub fn new(store: Store, dial: Arc<dyn Dial>) -> Self {
-        Fetcher { store, dial, slots: Arc::new(Semaphore::new(FETCHES_MAX)), flights: Arc::default() }
+        Fetcher { store, dial, slots: Arc::new(Semaphore::new(FETCHES_MAX)), locks: Arc::default() }
     }
 
     /// Ensures that this node holds the image: fetches it from `peers` unless it is here already. If it is being fetched,
@@ -125,32 +125,37 @@ impl Fetcher {
     ///
     /// # Errors
     /// See [`FetchError`].
-    pub async fn fetch(&self, digest: Digest, peers: &[NodeId], report: Tell<'_>) -> Result<Image, FetchError> {
-        let flight = self.flights.of(digest);
-        let _alone = flight.lock().await;
+    pub async fn fetch(
+        &self,
+        digest: Digest,
+        peers: &[NodeId],
+        report: ProgressCallback<'_>,
+    ) -> Result<Image, FetchError> {
+        let lock = self.locks.get(digest);
+        let _guard = lock.lock().await;
         let store_error = |source| FetchError::Store { digest, source };
-        match self.on_disk(move |store| store.whole(&digest)).await {
+        match self.on_disk(move |store| store.complete_image(&digest)).await {
             Ok(image) => return Ok(image),
             Err(StoreError::Missing(_) | StoreError::Damaged(_)) => {}
             Err(error) => return Err(store_error(error)),
         }
         let _slot = self.slots.acquire().await.expect("the semaphore is never closed");
         let mut failures = Failures::new();
-        for pause in ROUNDS {
+        for pause in RETRY_DELAYS {
             tokio::time::sleep(pause).await;
             // A peer that answered would give the same answer again. After a broken stream, or on a connection that a
             // restarted peer has forgotten, another try may help.
-            let again = |peer: &&NodeId| !failures.get(*peer).is_some_and(PeerError::is_final);
-            let peers: Vec<NodeId> = peers.iter().filter(again).copied().collect();
+            let retryable = |peer: &&NodeId| !failures.get(*peer).is_some_and(PeerError::is_final);
+            let peers: Vec<NodeId> = peers.iter().filter(retryable).copied().collect();
             if peers.is_empty() {
                 break;
             }
-            if let Some(image) = self.round(digest, &peers, &mut failures, report).await.map_err(store_error)? {
+            if let Some(image) = self.try_peers(digest, &peers, &mut failures, report).await.map_err(store_error)? {
                 return Ok(image);
             }
         }
         match failures.is_empty() {
-            true => Err(FetchError::Nowhere(digest)),
+            true => Err(FetchError::NoHolder(digest)),
             false => Err(FetchError::Failed { digest, failures }),
         }
     }
@@ -171,18 +176,18 @@ impl Fetcher {
             }
         }
         match failures.is_empty() {
-            true => Err(FetchError::Nowhere(digest)),
+            true => Err(FetchError::NoHolder(digest)),
             false => Err(FetchError::Failed { digest, failures }),
         }
     }
 
     /// Finds a peer that has the image, and fetches it from that peer and those after it. None when they failed.
-    async fn round(
+    async fn try_peers(
         &self,
         digest: Digest,
         peers: &[NodeId],
         failures: &mut Failures,
-        report: Tell<'_>,
+        report: ProgressCallback<'_>,
     ) -> Result<Option<Image>, StoreError> {
         // Most nodes lack the image and say so at once, so such an answer does not count as a try.
         let mut tried = 0;
@@ -193,8 +198,8 @@ impl Fetcher {
             match holders::open(&*self.dial, digest, *peer).await {
                 Ok((image, pipe)) => {
                     let others = peers.iter().skip(index + 1).take(PEERS_TRIED_MAX).copied().collect();
-                    let whole = self.bring(digest, &image, (*peer, pipe), others, failures, report).await?;
-                    return Ok(whole.then_some(image));
+                    let complete = self.download(digest, &image, (*peer, pipe), others, failures, report).await?;
+                    return Ok(complete.then_some(image));
                 }
                 Err(error) => {
                     tracing::debug!(?digest, ?peer, %error, "a peer did not give the image");
@@ -207,53 +212,55 @@ impl Fetcher {
     }
 
     /// Fetches the missing chunks of an image and stores it. False when the peers did not send all.
-    async fn bring(
+    async fn download(
         &self,
         digest: Digest,
         image: &Image,
         (peer, pipe): (NodeId, Pipe),
         mut others: Vec<NodeId>,
         failures: &mut Failures,
-        report: Tell<'_>,
+        report: ProgressCallback<'_>,
     ) -> Result<bool, StoreError> {
         let (mut first, mut session) = (Some((peer, pipe)), self.store.session());
         if let Image::V2(root) = image {
-            let described: BTreeMap<Digest, usize> = root.contents().flat_map(ContentV1::pieces).collect();
-            let (back, lacking) = with(session, move |session| Ok(lacking(session, described))).await?;
-            let job = Job::new(digest, self.dial.clone(), lacking, &others);
-            let (back, whole) = gather(job, first.take(), back, failures, &mut |_| ()).await?;
-            if !whole {
+            let metadata_chunks: BTreeMap<Digest, usize> =
+                root.contents().flat_map(ContentV1::chunks_with_lengths).collect();
+            let (resumed, needed) =
+                with_session(session, move |session| Ok(missing_chunks(session, metadata_chunks))).await?;
+            let job = Job::new(digest, self.dial.clone(), needed, &others);
+            let (resumed, complete) = download_chunks(job, first.take(), resumed, failures, &mut |_| ()).await?;
+            if !complete {
                 return Ok(false);
             }
-            session = back;
+            session = resumed;
             others.insert(0, peer);
         }
-        let known = image.clone();
-        let (session, (lacking, bytes_total)) = with(session, move |session| {
-            let pieces = session.store().pieces(&known)?;
-            let bytes: u64 = pieces.values().map(|length| *length as u64).sum();
-            Ok((lacking(session, pieces), bytes))
+        let owned_image = image.clone();
+        let (session, (needed, bytes_total)) = with_session(session, move |session| {
+            let chunks = session.store().image_chunks(&owned_image)?;
+            let bytes: u64 = chunks.values().map(|length| *length as u64).sum();
+            Ok((missing_chunks(session, chunks), bytes))
         })
         .await?;
-        let missing: u64 = lacking.iter().map(|(_, length)| *length as u64).sum();
+        let missing: u64 = needed.iter().map(|(_, length)| *length as u64).sum();
         // Unpacked, holes take no space whatever the size of their files, and files that later layers hide are absent.
-        let unpacked = match self.store.rootfs_path(&image.unpacked_as(&digest)).exists() {
+        let unpacked = match self.store.rootfs_path(&image.rootfs_name(&digest)).exists() {
             true => 0,
-            false => bytes_total.min(image.size_bytes()) + (image.entries() * FILE_BYTES) as u64,
+            false => bytes_total.min(image.size_bytes()) + (image.entries() * FILE_OVERHEAD_BYTES) as u64,
         };
-        self.store.has_room(missing + (lacking.len() * FILE_BYTES) as u64 + unpacked)?;
+        self.store.check_space(missing + (needed.len() * FILE_OVERHEAD_BYTES) as u64 + unpacked)?;
         let mut bytes_done = bytes_total - missing;
-        let mut tell = |bytes| {
+        let mut on_progress = |bytes| {
             bytes_done += bytes;
             report(Progress { bytes_done, bytes_total });
         };
-        let job = Job::new(digest, self.dial.clone(), lacking, &others);
-        let (session, whole) = gather(job, first, session, failures, &mut tell).await?;
-        if whole {
+        let job = Job::new(digest, self.dial.clone(), needed, &others);
+        let (session, complete) = download_chunks(job, first, session, failures, &mut on_progress).await?;
+        if complete {
             let finished = image.clone();
-            self.on_disk(move |_| session.keep(&finished)).await?;
+            self.on_disk(move |_| session.finish(&finished)).await?;
         }
-        Ok(whole)
+        Ok(complete)
     }
 
     async fn on_disk<T: Send + 'static>(
@@ -267,46 +274,46 @@ impl Fetcher {
 }
 
 /// Has several peers send chunks at once, and writes them. False when some are missing; those that arrived are kept.
-async fn gather(
+async fn download_chunks(
     job: Job,
     mut first: Option<(NodeId, Pipe)>,
     mut session: Session,
     failures: &mut Failures,
-    tell: &mut (dyn FnMut(u64) + Send),
+    on_progress: &mut (dyn FnMut(u64) + Send),
 ) -> Result<(Session, bool), StoreError> {
-    let (mut missing, bytes) = job.open();
-    let (to, mut came) = mpsc::channel(CAME_MAX);
+    let (mut missing, bytes) = job.pending();
+    let (sender, mut receiver) = mpsc::channel(RECEIVE_QUEUE_MAX);
     let (job, mut streams) = (Arc::new(job), JoinSet::new());
-    for _ in 0..(bytes / WANT_BYTES + 1).min(HOLDERS_AT_ONCE) {
-        streams.spawn(holders::bring(job.clone(), first.take(), to.clone()));
+    for _ in 0..(bytes / REQUEST_BYTES_MAX + 1).min(PARALLEL_PEERS_MAX) {
+        streams.spawn(holders::download(job.clone(), first.take(), sender.clone()));
     }
-    drop(to);
+    drop(sender);
     let mut batch = Vec::new();
-    while came.recv_many(&mut batch, CAME_MAX).await > 0 {
+    while receiver.recv_many(&mut batch, RECEIVE_QUEUE_MAX).await > 0 {
         let mut chunks = Vec::new();
         for item in batch.drain(..) {
             match item {
-                Came::Chunk(digest, content) => chunks.push((digest, content)),
-                Came::Failed(peer, error) => drop(failures.insert(peer, error)),
+                FetchEvent::Chunk(digest, content) => chunks.push((digest, content)),
+                FetchEvent::Failed(peer, error) => drop(failures.insert(peer, error)),
             }
         }
         missing -= chunks.len();
         let bytes: usize = chunks.iter().map(|(_, content)| content.len()).sum();
-        (session, _) = with(session, move |session| {
+        (session, _) = with_session(session, move |session| {
             chunks.into_iter().try_for_each(|(digest, content)| session.put_verified(digest, &content))
         })
         .await?;
         if bytes > 0 {
-            tell(bytes as u64);
+            on_progress(bytes as u64);
         }
     }
     // Commit even when incomplete: the next peer is then asked only for the missing chunks.
-    (session, _) = with(session, Session::commit).await?;
+    (session, _) = with_session(session, Session::commit).await?;
     Ok((session, missing == 0))
 }
 
 /// Works on a session on a blocking thread, and returns the session.
-async fn with<T: Send + 'static>(
+async fn with_session<T: Send + 'static>(
     mut session: Session,
     work: impl FnOnce(&mut Session) -> Result<T, StoreError> + Send + 'static,
 ) -> Result<(Session, T), StoreError> {
@@ -320,6 +327,6 @@ async fn with<T: Send + 'static>(
 }
 
 /// The chunks that are missing here. Those that are present cannot be removed while the session lives.
-fn lacking(session: &mut Session, pieces: BTreeMap<Digest, usize>) -> Vec<Piece> {
-    pieces.into_iter().filter(|(digest, length)| !session.has(digest, *length)).collect()
+fn missing_chunks(session: &mut Session, chunks: BTreeMap<Digest, usize>) -> Vec<ChunkRef> {
+    chunks.into_iter().filter(|(digest, length)| !session.has(digest, *length)).collect()
 }

@@ -12,11 +12,11 @@ use super::config::ImageConfig;
 use super::fetch::{Dial, Pipe};
 use super::image::{Image, ImageError};
 use super::limits::*;
-use super::manifest::{ImageAskV1, ImageWantV1};
-use crate::stream::{self, IDLE_MAX, StreamError, read_block, read_frame, write_record};
+use super::manifest::{ChunkRequestV1, ImageRequestV1};
+use crate::stream::{self, IDLE_TIMEOUT, StreamError, read_block, read_frame, write_record};
 
 /// A chunk and its length.
-pub type Piece = (Digest, usize);
+pub type ChunkRef = (Digest, usize);
 
 /// Why a peer did not send the image.
 #[derive(Debug, Error)]
@@ -26,7 +26,7 @@ pub enum PeerError {
     Stream(#[from] StreamError),
     /// The record that it sent belongs to another image.
     #[error("the peer sent another image than the one asked for")]
-    OtherImage,
+    WrongImage,
     /// The image is invalid.
     #[error(transparent)]
     Image(#[from] ImageError),
@@ -47,7 +47,7 @@ impl PeerError {
         match self {
             PeerError::Stream(StreamError::Refused(refusal)) => refusal.code != BUSY,
             PeerError::Stream(_) => false,
-            PeerError::OtherImage | PeerError::Image(_) | PeerError::Chunk(_) => true,
+            PeerError::WrongImage | PeerError::Image(_) | PeerError::Chunk(_) => true,
         }
     }
 }
@@ -59,13 +59,13 @@ impl PeerError {
 pub async fn open(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(Image, Pipe), PeerError> {
     let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial.open(peer)).await;
     let mut pipe = dialled.map_err(|_| StreamError::Idle(DIAL_TIMEOUT))??;
-    write_record(&mut pipe.writer, &ImageAskV1 { digest }).await?;
+    write_record(&mut pipe.writer, &ImageRequestV1 { digest }).await?;
     stream::flush(&mut pipe.writer).await?;
-    let frame = read_frame(&mut pipe.reader, IDLE_MAX).await?;
+    let frame = read_frame(&mut pipe.reader, IDLE_TIMEOUT).await?;
     let frame = frame.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
-    stream::unless_refused(&frame)?;
+    stream::check_not_refused(&frame)?;
     if Digest::of(&frame) != digest {
-        return Err(PeerError::OtherImage);
+        return Err(PeerError::WrongImage);
     }
     Ok((Image::read(&frame)?, pipe))
 }
@@ -77,10 +77,10 @@ pub async fn open(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(Imag
 pub async fn describe(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(Image, ImageConfig), PeerError> {
     let (image, mut pipe) = open(dial, digest, peer).await?;
     let config = match &image {
-        Image::V1(manifest) => ImageConfig::of(manifest),
+        Image::V1(manifest) => ImageConfig::from_manifest(manifest),
         Image::V2(root) => {
             let chunks = root.config.chunks.clone();
-            write_record(&mut pipe.writer, &ImageWantV1 { chunks }).await?;
+            write_record(&mut pipe.writer, &ChunkRequestV1 { chunks }).await?;
             stream::flush(&mut pipe.writer).await?;
             let mut json = Vec::new();
             for chunk in &root.config.chunks {
@@ -96,7 +96,7 @@ pub async fn describe(dial: &dyn Dial, digest: Digest, peer: NodeId) -> Result<(
 }
 
 /// A result of the streams.
-pub enum Came {
+pub enum FetchEvent {
     /// A chunk, with the digest that it should have.
     Chunk(Digest, Vec<u8>),
     /// A peer did not send all that it was asked for.
@@ -108,9 +108,9 @@ pub struct Job {
     digest: Digest,
     dial: Arc<dyn Dial>,
     /// Chunks that no stream has requested yet.
-    open: Mutex<Vec<Piece>>,
+    pending: Mutex<Vec<ChunkRef>>,
     /// Peers that may hold the image and have not been tried yet.
-    others: Mutex<VecDeque<NodeId>>,
+    untried_peers: Mutex<VecDeque<NodeId>>,
 }
 
 fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -120,62 +120,62 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Job {
     /// A job for chunks of this image, with these further peers.
-    pub fn new(digest: Digest, dial: Arc<dyn Dial>, chunks: Vec<Piece>, others: &[NodeId]) -> Self {
-        Job { digest, dial, open: Mutex::new(chunks), others: Mutex::new(others.iter().copied().collect()) }
+    pub fn new(digest: Digest, dial: Arc<dyn Dial>, chunks: Vec<ChunkRef>, others: &[NodeId]) -> Self {
+        Job { digest, dial, pending: Mutex::new(chunks), untried_peers: Mutex::new(others.iter().copied().collect()) }
     }
 
     /// Number and total bytes of the chunks that no stream has requested yet.
-    pub fn open(&self) -> (usize, usize) {
-        let open = lock(&self.open);
+    pub fn pending(&self) -> (usize, usize) {
+        let open = lock(&self.pending);
         (open.len(), open.iter().map(|(_, length)| length).sum())
     }
 
     /// The next chunks to request in one message.
-    fn take(&self) -> Vec<Piece> {
-        let mut open = lock(&self.open);
+    fn next_batch(&self) -> Vec<ChunkRef> {
+        let mut pending = lock(&self.pending);
         let mut bytes = 0;
-        let fits = |(_, length): &&Piece| {
+        let fits = |(_, length): &&ChunkRef| {
             bytes += length;
-            bytes <= WANT_BYTES
+            bytes <= REQUEST_BYTES_MAX
         };
-        let count = open.iter().rev().take(WANT_MAX).take_while(fits).count();
-        let rest = open.len() - count;
-        open.split_off(rest)
+        let count = pending.iter().rev().take(REQUEST_CHUNKS_MAX).take_while(fits).count();
+        let rest = pending.len() - count;
+        pending.split_off(rest)
     }
 
     fn next_peer(&self) -> Option<NodeId> {
-        if lock(&self.open).is_empty() { None } else { lock(&self.others).pop_front() }
+        if lock(&self.pending).is_empty() { None } else { lock(&self.untried_peers).pop_front() }
     }
 
     /// Fetches chunks over one stream until none is left. Chunks that the peer did not send go back to the list.
-    async fn bring_from(&self, pipe: &mut Pipe, to: &mpsc::Sender<Came>) -> Result<(), PeerError> {
-        let mut asked = VecDeque::new();
-        let brought = self.ask(pipe, to, &mut asked).await;
-        lock(&self.open).extend(asked);
-        brought
+    async fn download_from(&self, pipe: &mut Pipe, sender: &mpsc::Sender<FetchEvent>) -> Result<(), PeerError> {
+        let mut in_flight = VecDeque::new();
+        let result = self.request_chunks(pipe, sender, &mut in_flight).await;
+        lock(&self.pending).extend(in_flight);
+        result
     }
 
-    async fn ask(
+    async fn request_chunks(
         &self,
         pipe: &mut Pipe,
-        to: &mpsc::Sender<Came>,
-        asked: &mut VecDeque<Piece>,
+        sender: &mpsc::Sender<FetchEvent>,
+        in_flight: &mut VecDeque<ChunkRef>,
     ) -> Result<(), PeerError> {
         let mut batch = 0;
         loop {
             // The next chunks are requested early, so that the peer always has something to send.
-            let more = if asked.len() <= batch / 2 { self.take() } else { Vec::new() };
+            let more = if in_flight.len() <= batch / 2 { self.next_batch() } else { Vec::new() };
             if !more.is_empty() {
                 batch = more.len();
                 let chunks = more.iter().map(|(digest, _)| *digest).collect();
-                asked.extend(more);
-                write_record(&mut pipe.writer, &ImageWantV1 { chunks }).await?;
+                in_flight.extend(more);
+                write_record(&mut pipe.writer, &ChunkRequestV1 { chunks }).await?;
                 stream::flush(&mut pipe.writer).await?;
             }
-            let Some((digest, _)) = asked.front().copied() else { break };
+            let Some((digest, _)) = in_flight.front().copied() else { break };
             let content = read_block(&mut pipe.reader, &digest).await?.ok_or(PeerError::Chunk(digest))?;
-            asked.pop_front();
-            if to.send(Came::Chunk(digest, content)).await.is_err() {
+            in_flight.pop_front();
+            if sender.send(FetchEvent::Chunk(digest, content)).await.is_err() {
                 return Ok(());
             }
         }
@@ -186,7 +186,7 @@ impl Job {
 }
 
 /// Fetches chunks from one peer after the other, beginning with `first`, until no chunk or no peer is left.
-pub async fn bring(job: Arc<Job>, mut first: Option<(NodeId, Pipe)>, to: mpsc::Sender<Came>) {
+pub async fn download(job: Arc<Job>, mut first: Option<(NodeId, Pipe)>, sender: mpsc::Sender<FetchEvent>) {
     loop {
         let (peer, opened) = match first.take() {
             Some((peer, pipe)) => (peer, Ok(pipe)),
@@ -195,15 +195,15 @@ pub async fn bring(job: Arc<Job>, mut first: Option<(NodeId, Pipe)>, to: mpsc::S
                 (peer, open(&*job.dial, job.digest, peer).await.map(|(_, pipe)| pipe))
             }
         };
-        let brought = match opened {
-            Ok(mut pipe) => job.bring_from(&mut pipe, &to).await,
+        let result = match opened {
+            Ok(mut pipe) => job.download_from(&mut pipe, &sender).await,
             Err(error) => Err(error),
         };
-        match brought {
+        match result {
             Ok(()) => return,
             Err(error) => {
                 tracing::debug!(image = ?job.digest, ?peer, %error, "a peer did not give all that it was asked for");
-                if to.send(Came::Failed(peer, error)).await.is_err() {
+                if sender.send(FetchEvent::Failed(peer, error)).await.is_err() {
                     return;
                 }
             }

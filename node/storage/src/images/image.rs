@@ -13,7 +13,7 @@ use thiserror::Error;
 
 use super::limits::*;
 use super::manifest::{ImageManifestV1, ManifestError};
-use crate::tree::entry::{block_len, blocks_of};
+use crate::tree::entry::{block_count, block_len};
 use crate::tree::limits::TREE_ENTRIES_MAX;
 
 /// Bytes that are stored as chunks.
@@ -27,11 +27,11 @@ pub struct ContentV1 {
 
 /// The changes of a layer.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-pub struct KnownLayerV1 {
+pub struct CachedLayerV1 {
     /// The framed pages with its changes, in the layer's order.
     pub pages: ContentV1,
     /// Number of its entries that images do not include.
-    pub left_out: u32,
+    pub skipped: u32,
 }
 
 /// A layer of the original image, as its registry or archive has it.
@@ -42,7 +42,7 @@ pub struct SourceLayerV1 {
     /// Its size there, usually compressed.
     pub size: u64,
     /// Its changes, so that further images with this layer need not fetch it; none for a layer of an archive.
-    pub known: Option<KnownLayerV1>,
+    pub cached: Option<CachedLayerV1>,
 }
 
 /// The origin of an image: a registry or an archive.
@@ -52,7 +52,7 @@ pub struct OriginV1 {
     pub reference: String,
     /// The digest to which that name referred, as `sha256:...`: that of an index, if the image exists for several
     /// platforms.
-    pub named: String,
+    pub resolved_digest: String,
     /// Digest of the image's manifest; empty if it had none.
     pub manifest: String,
     /// Digest of its configuration.
@@ -60,7 +60,7 @@ pub struct OriginV1 {
     /// Its layers, lowest first.
     pub layers: Vec<SourceLayerV1>,
     /// Number of device nodes and sockets in its layers, which images do not include.
-    pub left_out: u32,
+    pub skipped: u32,
 }
 
 /// The root of an image of format 2.
@@ -144,7 +144,7 @@ impl Image {
     }
 
     /// Chunks that the record refers to: in format 1 all, in format 2 those that list the others.
-    pub fn named(&self) -> Vec<Digest> {
+    pub fn referenced_chunks(&self) -> Vec<Digest> {
         match self {
             Image::V1(manifest) => manifest.chunks().into_keys().collect(),
             Image::V2(image) => image.contents().flat_map(|content| &content.chunks).copied().collect(),
@@ -168,7 +168,7 @@ impl Image {
     }
 
     /// Name of the directory to which the image is unpacked; `digest` is the image's own.
-    pub fn unpacked_as(&self, digest: &Digest) -> Digest {
+    pub fn rootfs_name(&self, digest: &Digest) -> Digest {
         match self {
             Image::V1(_) => *digest,
             Image::V2(image) => image.tree,
@@ -198,19 +198,19 @@ impl From<ImageV2> for Image {
 
 impl ContentV1 {
     /// The chunks with their lengths.
-    pub fn pieces(&self) -> impl Iterator<Item = (Digest, usize)> + '_ {
+    pub fn chunks_with_lengths(&self) -> impl Iterator<Item = (Digest, usize)> + '_ {
         self.chunks.iter().enumerate().map(|(index, digest)| (*digest, block_len(self.size, index as u32)))
     }
 
-    fn is_covered(&self) -> bool {
-        self.chunks.len() as u64 == blocks_of(self.size)
+    fn chunks_match_size(&self) -> bool {
+        self.chunks.len() as u64 == block_count(self.size)
     }
 }
 
 impl OriginV1 {
     fn text_bytes(&self) -> usize {
         let layers: usize = self.layers.iter().map(|layer| layer.digest.len()).sum();
-        layers + self.reference.len() + self.named.len() + self.manifest.len() + self.config.len()
+        layers + self.reference.len() + self.resolved_digest.len() + self.manifest.len() + self.config.len()
     }
 }
 
@@ -218,7 +218,7 @@ impl ImageV2 {
     /// The pages with the changes of its layers.
     pub fn layer_pages(&self) -> impl Iterator<Item = &ContentV1> {
         let layers = self.origin.iter().flat_map(|origin| &origin.layers);
-        layers.filter_map(|layer| Some(&layer.known.as_ref()?.pages))
+        layers.filter_map(|layer| Some(&layer.cached.as_ref()?.pages))
     }
 
     /// All content that the record refers to. The pages among it refer to the rest.
@@ -239,9 +239,9 @@ impl ImageV2 {
             ("bytes of its origin", origin.map_or(0, |origin| origin.text_bytes() as u64), ORIGIN_BYTES_MAX as u64),
         ];
         if let Some((what, _, max)) = bounds.into_iter().find(|(_, have, max)| have > max) {
-            return Err(ManifestError::Bound { what, max });
+            return Err(ManifestError::Limit { what, max });
         }
-        match self.contents().all(ContentV1::is_covered) {
+        match self.contents().all(ContentV1::chunks_match_size) {
             true => Ok(()),
             false => Err(ManifestError::Entry { path: String::new(), what: "its chunks do not cover its size" }),
         }
@@ -254,9 +254,9 @@ mod tests {
     use proptest::prelude::*;
 
     fn largest() -> ImageV2 {
-        let content = |size: u64| ContentV1 { size, chunks: vec![Digest::default(); blocks_of(size) as usize] };
+        let content = |size: u64| ContentV1 { size, chunks: vec![Digest::default(); block_count(size) as usize] };
         let digest = "x".repeat(ORIGIN_BYTES_MAX / LAYERS_MAX - 1);
-        let known = KnownLayerV1 { pages: content(LAYER_PAGES_BYTES_MAX / LAYERS_MAX as u64), left_out: 1 };
+        let cached = CachedLayerV1 { pages: content(LAYER_PAGES_BYTES_MAX / LAYERS_MAX as u64), skipped: 1 };
         ImageV2 {
             tree: Digest::default(),
             pages: content(PAGES_BYTES_MAX),
@@ -264,14 +264,14 @@ mod tests {
             entries: TREE_ENTRIES_MAX as u32,
             size_bytes: CONTENT_BYTES_MAX,
             origin: Some(OriginV1 {
-                layers: vec![SourceLayerV1 { digest, size: 1, known: Some(known) }; LAYERS_MAX],
+                layers: vec![SourceLayerV1 { digest, size: 1, cached: Some(cached) }; LAYERS_MAX],
                 ..Default::default()
             }),
         }
     }
 
     #[test]
-    fn either_format_is_read_back_by_its_digest() {
+    fn both_formats_round_trip() {
         for image in [Image::from(ImageManifestV1::default()), Image::from(largest())] {
             let (digest, frame) = image.framed();
             assert_eq!(digest, Digest::of(&frame));
@@ -283,23 +283,23 @@ mod tests {
     }
 
     #[test]
-    fn a_root_that_claims_too_much_is_refused() {
+    fn record_beyond_the_limits_is_rejected() {
         assert_eq!(largest().check(), Ok(()));
         assert!(ImageV2 { size_bytes: CONTENT_BYTES_MAX + 1, ..largest() }.check().is_err());
         assert!(ImageV2 { entries: TREE_ENTRIES_MAX as u32 + 1, ..largest() }.check().is_err());
         assert!(ImageV2 { pages: ContentV1 { size: 1, chunks: vec![] }, ..largest() }.check().is_err());
-        let loose = ContentV1 { size: 0, chunks: vec![Digest::default()] };
-        assert!(ImageV2 { config: loose.clone(), ..largest() }.check().is_err());
-        for pages in [loose, ContentV1 { size: LAYER_PAGES_BYTES_MAX, chunks: vec![] }] {
+        let extra_chunk = ContentV1 { size: 0, chunks: vec![Digest::default()] };
+        assert!(ImageV2 { config: extra_chunk.clone(), ..largest() }.check().is_err());
+        for pages in [extra_chunk, ContentV1 { size: LAYER_PAGES_BYTES_MAX, chunks: vec![] }] {
             let mut image = largest();
-            image.origin.as_mut().unwrap().layers[0].known = Some(KnownLayerV1 { pages, left_out: 0 });
+            image.origin.as_mut().unwrap().layers[0].cached = Some(CachedLayerV1 { pages, skipped: 0 });
             assert!(image.check().is_err());
         }
     }
 
     proptest! {
         #[test]
-        fn no_record_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             prop_assert!(Image::read(&bytes).is_err());
         }
     }

@@ -10,10 +10,10 @@ use fabric::limits::FRAME_BYTES_MAX;
 use fabric::wire;
 
 use super::content::chunks_of;
-use super::image::{ContentV1, KnownLayerV1, SourceLayerV1};
+use super::image::{CachedLayerV1, ContentV1, SourceLayerV1};
 use super::session::Session;
 use super::store::{Store, StoreError};
-use crate::tree::entry::{Layer, LayerEntryV1, Tally, weight};
+use crate::tree::entry::{Layer, LayerEntryV1, LimitCounter, estimated_size};
 
 impl Session {
     /// Stores the changes of a layer. None when it exceeds the bounds of a tree, or one of its entries does not fit into a
@@ -22,8 +22,8 @@ impl Session {
     /// # Errors
     /// When the disk refuses.
     pub fn put_layer(&mut self, layer: &Layer) -> Result<Option<ContentV1>, StoreError> {
-        let mut tally = Tally::default();
-        let fits = |entry: &LayerEntryV1| weight(entry) <= FRAME_BYTES_MAX / 4 * 3 && tally.add(entry).is_ok();
+        let mut tally = LimitCounter::default();
+        let fits = |entry: &LayerEntryV1| estimated_size(entry) <= FRAME_BYTES_MAX / 4 * 3 && tally.add(entry).is_ok();
         match layer.entries.iter().all(fits) {
             true => self.put_all(layer.pages().map(|page| wire::encode(&page))).map(Some),
             false => Ok(None),
@@ -31,12 +31,13 @@ impl Session {
     }
 
     /// The changes of a layer, if all of its content is here. The content then stays as long as this session.
-    pub fn layer(&mut self, known: &KnownLayerV1) -> Option<Vec<LayerEntryV1>> {
+    pub fn layer(&mut self, cached: &CachedLayerV1) -> Option<Vec<LayerEntryV1>> {
         let (store, mut entries) = (self.store().clone(), Vec::new());
-        store.entries(&known.pages, |page| entries.extend(page)).ok()?;
+        store.entries(&cached.pages, |page| entries.extend(page)).ok()?;
         let mut has = |(chunk, length)| self.has(&chunk, length);
-        let is_whole = known.pages.pieces().all(&mut has) && entries.iter().flat_map(chunks_of).all(has);
-        is_whole.then_some(entries)
+        let is_complete =
+            cached.pages.chunks_with_lengths().all(&mut has) && entries.iter().flat_map(chunks_of).all(has);
+        is_complete.then_some(entries)
     }
 }
 
@@ -45,9 +46,9 @@ impl Store {
     ///
     /// # Errors
     /// When the disk refuses.
-    pub fn held_of(&self, some: Option<&BTreeSet<Digest>>) -> Result<BTreeSet<Digest>, StoreError> {
+    pub fn held_among(&self, only: Option<&BTreeSet<Digest>>) -> Result<BTreeSet<Digest>, StoreError> {
         let mut held = self.held()?;
-        held.retain(|digest| some.is_none_or(|some| some.contains(digest)));
+        held.retain(|digest| only.is_none_or(|only| only.contains(digest)));
         Ok(held)
     }
 
@@ -55,19 +56,19 @@ impl Store {
     ///
     /// # Errors
     /// When the disk refuses.
-    pub fn recall(
+    pub fn attach_cached_layers(
         &self,
         mut layers: Vec<SourceLayerV1>,
-        some: Option<&BTreeSet<Digest>>,
+        only: Option<&BTreeSet<Digest>>,
     ) -> Result<Vec<SourceLayerV1>, StoreError> {
-        for digest in self.held_of(some)? {
+        for digest in self.held_among(only)? {
             // A damaged image is skipped.
             let Ok(image) = self.image(&digest) else { continue };
-            let of_image = image.origin().into_iter().flat_map(|origin| &origin.layers);
-            let known: BTreeMap<&str, &KnownLayerV1> =
-                of_image.filter_map(|layer| Some((layer.digest.as_str(), layer.known.as_ref()?))).collect();
-            for layer in layers.iter_mut().filter(|layer| layer.known.is_none()) {
-                layer.known = known.get(layer.digest.as_str()).copied().cloned();
+            let image_layers = image.origin().into_iter().flat_map(|origin| &origin.layers);
+            let cached: BTreeMap<&str, &CachedLayerV1> =
+                image_layers.filter_map(|layer| Some((layer.digest.as_str(), layer.cached.as_ref()?))).collect();
+            for layer in layers.iter_mut().filter(|layer| layer.cached.is_none()) {
+                layer.cached = cached.get(layer.digest.as_str()).copied().cloned();
             }
         }
         Ok(layers)

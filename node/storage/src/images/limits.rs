@@ -27,7 +27,7 @@ pub const PACK_DEPTH_MAX: usize = 64;
 /// Symbolic links followed while resolving a path, as in the kernel.
 pub const LINKS_FOLLOWED_MAX: usize = 40;
 /// Largest program or library that is searched for the libraries it needs.
-pub const PROGRAM_BYTES_MAX: u64 = 512 << 20;
+pub const BINARY_BYTES_MAX: u64 = 512 << 20;
 /// Libraries that one program may name.
 pub const LIBRARIES_MAX: usize = 1_024;
 /// Largest library cache of the host.
@@ -37,25 +37,25 @@ pub const COMMIT_BYTES: usize = 32 << 20;
 /// Refusal code of a node that already serves the most images allowed.
 pub const BUSY: &str = "busy";
 /// Chunks requested in one message.
-pub const WANT_MAX: usize = 256;
+pub const REQUEST_CHUNKS_MAX: usize = 256;
 /// Bytes requested in one message; bounded so that several peers share the work.
-pub const WANT_BYTES: usize = 16 << 20;
+pub const REQUEST_BYTES_MAX: usize = 16 << 20;
 /// Chunks that the sending peer reads from disk ahead of the stream.
 pub const READ_AHEAD: usize = 4;
 /// Received chunks that wait to be written.
-pub const CAME_MAX: usize = 16;
+pub const RECEIVE_QUEUE_MAX: usize = 16;
 /// Images fetched at once.
 pub const FETCHES_MAX: usize = 4;
 /// Peers that send parts of one image at the same time.
-pub const HOLDERS_AT_ONCE: usize = 4;
+pub const PARALLEL_PEERS_MAX: usize = 4;
 /// Peers served at once; further ones are refused and try again later.
 pub const SERVED_MAX: usize = 16;
 /// Peers tried for one image.
 pub const PEERS_TRIED_MAX: usize = 8;
 /// Pauses before each round of trying peers.
-pub const ROUNDS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(300), Duration::from_millis(1500)];
+pub const RETRY_DELAYS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(300), Duration::from_millis(1500)];
 /// Time-out for connecting to a peer.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Images pulled from registries or imported from archives at once. A tenant gets half of the places that others leave
 /// free.
-pub const TAKEN_AT_ONCE: usize = 8;
+pub const IMPORTS_MAX: usize = 8;

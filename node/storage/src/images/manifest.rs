@@ -9,9 +9,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 
 use super::limits::*;
+use crate::tree::confined::{is_safe_path, parent};
 use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1};
 use crate::tree::limits::PATH_BYTES_MAX;
-use crate::tree::within::{is_path, parent};
 
 pub use kind::ImageKindV1;
 
@@ -69,19 +69,19 @@ pub type ImageManifest = ImageManifestV1;
 
 /// Asks a peer for an image.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ImageAskV1 {
+pub struct ImageRequestV1 {
     /// Its digest.
     pub digest: Digest,
 }
 
 /// Requests chunks from a peer.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct ImageWantV1 {
+pub struct ChunkRequestV1 {
     /// The chunks, in the order in which they should arrive.
     pub chunks: Vec<Digest>,
 }
 
-records!(ImageManifestV1 = (330, 1), ImageAskV1 = (337, 1), ImageWantV1 = (338, 1));
+records!(ImageManifestV1 = (330, 1), ImageRequestV1 = (337, 1), ChunkRequestV1 = (338, 1));
 
 /// Why a manifest is refused.
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -94,7 +94,7 @@ pub enum ManifestError {
     Orphan(String),
     /// A bound is exceeded.
     #[error("the image is too large: {what} over {max}")]
-    Bound {
+    Limit {
         /// The quantity that is too large.
         what: &'static str,
         /// The bound.
@@ -166,11 +166,11 @@ impl ImageManifestV1 {
         let mut last = "";
         for entry in &self.entries {
             let path = entry.path.as_str();
-            if path <= last || !is_path(path.as_bytes()) {
+            if path <= last || !is_safe_path(path.as_bytes()) {
                 return Err(ManifestError::Path(path.chars().take(200).collect()));
             }
-            let up = parent(path.as_bytes()).map(|up| &path[..up.len()]);
-            if up.is_some_and(|up| !dirs.contains_key(up)) {
+            let parent_dir = parent(path.as_bytes()).map(|parent_dir| &path[..parent_dir.len()]);
+            if parent_dir.is_some_and(|parent_dir| !dirs.contains_key(parent_dir)) {
                 return Err(ManifestError::Orphan(path.chars().take(200).collect()));
             }
             check_entry(entry)?;
@@ -187,9 +187,9 @@ impl ImageManifestV1 {
         for entry in &self.entries {
             text += entry.path.len();
             match &entry.kind {
-                ImageKindV1::File { size, chunks: named } => {
+                ImageKindV1::File { size, chunks: digests } => {
                     bytes = bytes.saturating_add(*size);
-                    chunks += named.len();
+                    chunks += digests.len();
                 }
                 ImageKindV1::Symlink { target } => text += target.len(),
                 ImageKindV1::Dir => {}
@@ -210,7 +210,7 @@ impl ImageManifestV1 {
             ("bytes of the architecture", self.architecture.len() as u64, 64),
         ];
         match bounds.into_iter().find(|(_, have, max)| have > max) {
-            Some((what, _, max)) => Err(ManifestError::Bound { what, max }),
+            Some((what, _, max)) => Err(ManifestError::Limit { what, max }),
             None => Ok(()),
         }
     }
@@ -283,13 +283,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_manifest_is_judged_without_panic(
+        fn checking_any_manifest_never_panics(
             paths in proptest::collection::vec("[a-c./]{0,6}", 0..6), size in any::<u64>(), chunks in 0usize..4,
         ) {
             let kind = ImageKindV1::File { size, chunks: vec![Digest::default(); chunks] };
-            let given = manifest(paths.iter().map(|path| (path.as_str(), kind.clone())).collect());
-            if given.check().is_ok() {
-                prop_assert!(given.chunks().values().all(|length| *length <= CHUNK_BYTES));
+            let input = manifest(paths.iter().map(|path| (path.as_str(), kind.clone())).collect());
+            if input.check().is_ok() {
+                prop_assert!(input.chunks().values().all(|length| *length <= CHUNK_BYTES));
             }
         }
     }

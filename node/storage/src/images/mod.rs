@@ -7,15 +7,15 @@
 
 pub mod config;
 mod content;
+pub mod dependencies;
 pub mod fetch;
-mod flights;
 mod holders;
 pub mod image;
-mod keys;
+mod keyed_locks;
 mod layers;
 pub mod limits;
 pub mod manifest;
-pub mod needs;
+mod node_data_guard;
 pub mod pack;
 mod serve;
 pub mod service;
@@ -27,13 +27,13 @@ mod unpack;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use content::is_kept;
+pub(crate) use content::is_allowed_xattr;
 pub use fetch::{Dial, FetchError, Fetcher, Pipe, Progress};
 pub use holders::PeerError;
 pub use image::{Image, ImageError};
 pub use manifest::{ImageManifest, ManifestError};
-pub use pack::{Given, Pack, PackError, Packed, from_host};
+pub use pack::{PackError, PackOptions, PackedImage, UploadedFile, from_host};
 pub use serve::Server;
 pub use session::Session;
-pub(crate) use store::FILE_BYTES;
+pub(crate) use store::FILE_OVERHEAD_BYTES;
 pub use store::{Store, StoreError};

@@ -20,10 +20,10 @@ use fabric::wire::{self, HEADER_BYTES};
 use thiserror::Error;
 
 use super::config::ImageConfig;
-use super::keys::Guard;
+use super::dependencies::{self, Dependencies};
 use super::limits::*;
 use super::manifest::{ImageEntryV1, ImageKindV1, ImageManifest, ManifestError};
-use super::needs::{self, Needs};
+use super::node_data_guard::NodeDataGuard;
 use super::session::Session;
 use super::store::{Store, StoreError};
 use crate::tree::limits::{TREE_ENTRIES_MAX, TREE_TEXT_BYTES_MAX};
@@ -47,7 +47,7 @@ pub enum PackError {
     },
     /// It contains data of a node, such as its key.
     #[error("{path:?} cannot be packed: it holds or is a part of a node's data, keys included ({found})")]
-    Keys {
+    NodeData {
         /// As asked for.
         path: String,
         /// The directory or file of the node.
@@ -79,26 +79,26 @@ pub enum PackError {
 
 /// The paths to pack, and the settings of the image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Pack {
+pub struct PackOptions {
     /// Absolute paths of programs, files and directories.
     pub paths: Vec<PathBuf>,
     /// Names of libraries to pack, too, as far as this host has them.
     pub libraries: Vec<String>,
     /// Files that are not this host's.
-    pub given: Vec<Given>,
+    pub uploads: Vec<UploadedFile>,
     /// Program and arguments for machines that set none; empty means the first path, if it is a program.
     pub command: Vec<String>,
     /// Environment of machines.
     pub env: Vec<(String, String)>,
     /// Data directories of nodes. They are not packed, and neither is any directory that contains one.
-    pub keep_out: Vec<PathBuf>,
+    pub data_dirs: Vec<PathBuf>,
     /// Report the result without writing anything.
-    pub rehearse: bool,
+    pub dry_run: bool,
 }
 
 /// A file of an image whose content a client has sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Given {
+pub struct UploadedFile {
     /// Its absolute path in the image.
     pub path: String,
     /// Its mode.
@@ -109,7 +109,7 @@ pub struct Given {
 
 /// A packed image.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Packed {
+pub struct PackedImage {
     /// Its digest.
     pub digest: Digest,
     /// Bytes of its files.
@@ -124,7 +124,7 @@ pub struct Packed {
 ///
 /// # Errors
 /// See [`PackError`].
-pub fn from_host(store: &Store, pack: &Pack) -> Result<Packed, PackError> {
+pub fn from_host(store: &Store, pack: &PackOptions) -> Result<PackedImage, PackError> {
     from_root(store, Path::new("/"), pack)
 }
 
@@ -132,25 +132,25 @@ pub fn from_host(store: &Store, pack: &Pack) -> Result<Packed, PackError> {
 ///
 /// # Errors
 /// See [`PackError`].
-pub fn from_root(store: &Store, root: &Path, pack: &Pack) -> Result<Packed, PackError> {
-    if (pack.paths.is_empty() && pack.given.is_empty()) || pack.paths.len() > IMAGE_PATHS_MAX {
+pub fn from_root(store: &Store, root: &Path, pack: &PackOptions) -> Result<PackedImage, PackError> {
+    if (pack.paths.is_empty() && pack.uploads.is_empty()) || pack.paths.len() > IMAGE_PATHS_MAX {
         return Err(PackError::Path { path: String::new(), reason: "name 1 to 256 paths" });
     }
     let mut packer = Packer::new(store, root, pack)?;
     let mut command = pack.command.clone();
     for path in &pack.paths {
-        let asked = path.to_str().filter(|path| path.starts_with('/'));
-        let Some(asked) = asked else {
+        let requested = path.to_str().filter(|path| path.starts_with('/'));
+        let Some(requested) = requested else {
             let path = path.display().to_string();
             return Err(PackError::Path { path, reason: "it must be an absolute path in UTF-8" });
         };
-        let program = packer.add_asked(asked).map_err(|error| error.asked_as(asked))?;
-        if program && command.is_empty() && pack.paths.first() == Some(path) {
-            command.push(asked.to_owned());
+        let is_executable = packer.add_requested(requested).map_err(|error| error.with_requested_path(requested))?;
+        if is_executable && command.is_empty() && pack.paths.first() == Some(path) {
+            command.push(requested.to_owned());
         }
     }
     packer.add_libraries(&pack.libraries)?;
-    pack.given.iter().try_for_each(|given| packer.add_given(given))?;
+    pack.uploads.iter().try_for_each(|upload| packer.add_upload(upload))?;
     packer.add_standard()?;
     let manifest = ImageManifest {
         entries: packer.entries.into_values().collect(),
@@ -161,18 +161,18 @@ pub fn from_root(store: &Store, root: &Path, pack: &Pack) -> Result<Packed, Pack
     };
     let size_bytes = manifest.size_bytes();
     let digest = match manifest.check() {
-        Err(ManifestError::Bound { .. }) => {
-            let config = ImageConfig::of(&manifest).to_json(&[]);
-            packer.session.keep_tree(&manifest.tree(), &config, None)?.0
+        Err(ManifestError::Limit { .. }) => {
+            let config = ImageConfig::from_manifest(&manifest).to_json(&[]);
+            packer.session.finish_tree(&manifest.tree(), &config, None)?.0
         }
-        _ => packer.session.keep(&manifest.clone().into())?,
+        _ => packer.session.finish(&manifest.clone().into())?,
     };
-    Ok(Packed { digest, size_bytes, manifest, skipped: packer.skipped })
+    Ok(PackedImage { digest, size_bytes, manifest, skipped: packer.skipped })
 }
 
 struct Packer<'a> {
     root: &'a Path,
-    nodes: Guard,
+    guard: NodeDataGuard,
     session: Session,
     /// Entries by path.
     entries: BTreeMap<String, ImageEntryV1>,
@@ -186,14 +186,14 @@ struct Packer<'a> {
     dynamic: bool,
 }
 
-fn failed(path: &str) -> impl FnOnce(io::Error) -> PackError + '_ {
+fn io_error(path: &str) -> impl FnOnce(io::Error) -> PackError + '_ {
     move |source| match source.kind() {
         io::ErrorKind::NotFound => PackError::Missing { path: path.to_owned() },
         _ => PackError::Io { path: path.to_owned(), source },
     }
 }
 
-fn joined(dir: &str, name: &str) -> String {
+fn join_path(dir: &str, name: &str) -> String {
     if dir.is_empty() { name.to_owned() } else { format!("{dir}/{name}") }
 }
 
@@ -202,20 +202,20 @@ fn is_virtual(path: &str) -> bool {
 }
 
 impl<'a> Packer<'a> {
-    fn new(store: &Store, root: &'a Path, pack: &Pack) -> Result<Self, PackError> {
+    fn new(store: &Store, root: &'a Path, pack: &PackOptions) -> Result<Self, PackError> {
         let cache = root.join("etc/ld.so.cache");
         let mut bytes = Vec::new();
         if let Ok(file) = File::open(&cache) {
-            file.take(LIBRARY_CACHE_BYTES_MAX).read_to_end(&mut bytes).map_err(failed("/etc/ld.so.cache"))?;
+            file.take(LIBRARY_CACHE_BYTES_MAX).read_to_end(&mut bytes).map_err(io_error("/etc/ld.so.cache"))?;
         }
         let mut libraries: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for (name, path) in needs::library_cache(&bytes) {
+        for (name, path) in dependencies::library_cache(&bytes) {
             libraries.entry(name.to_owned()).or_default().push(path.to_owned());
         }
         Ok(Packer {
             root,
-            nodes: Guard::new(&pack.keep_out),
-            session: if pack.rehearse { store.rehearsal() } else { store.session() },
+            guard: NodeDataGuard::new(&pack.data_dirs),
+            session: if pack.dry_run { store.dry_run_session() } else { store.session() },
             entries: BTreeMap::new(),
             size_bytes: 0,
             text_bytes: 0,
@@ -226,31 +226,31 @@ impl<'a> Packer<'a> {
         })
     }
 
-    fn host(&self, path: &str) -> PathBuf {
+    fn host_path(&self, path: &str) -> PathBuf {
         self.root.join(path)
     }
 
     /// Adds a path that the user named, with all it needs; returns whether it is a program.
-    fn add_asked(&mut self, asked: &str) -> Result<bool, PackError> {
-        let (real, meta) = self.trace(asked, true)?;
+    fn add_requested(&mut self, requested: &str) -> Result<bool, PackError> {
+        let (real, meta) = self.resolve(requested, true)?;
         if real.is_empty() {
-            return Err(PackError::Path { path: asked.to_owned(), reason: "name the directories that are needed" });
+            return Err(PackError::Path { path: requested.to_owned(), reason: "name the directories that are needed" });
         }
         if meta.is_dir() {
             // Refused early, before much of the directory is read in vain.
-            self.nodes.below(&self.host(&real)).map_err(kept_out)?;
+            self.guard.check_subtree(&self.host_path(&real)).map_err(node_data_error)?;
             self.add_dir(real)?;
         } else {
             self.add_file(&real, &meta, true)?;
         }
-        self.settle()?;
+        self.add_pending()?;
         Ok(meta.is_file() && meta.permissions().mode() & 0o111 != 0)
     }
 
     /// Adds the files that programs need, and those that these need in turn, until none is pending.
-    fn settle(&mut self) -> Result<(), PackError> {
+    fn add_pending(&mut self) -> Result<(), PackError> {
         while let Some((path, required)) = self.pending.pop_front() {
-            match self.trace(&path, true) {
+            match self.resolve(&path, true) {
                 Ok((real, meta)) if meta.is_file() => self.add_file(&real, &meta, required)?,
                 Ok(_) => {}
                 Err(PackError::Missing { .. }) if !required => {}
@@ -262,18 +262,18 @@ impl<'a> Packer<'a> {
 
     /// Resolves a path as the kernel does; with `record`, adds the links and directories on the way. Returns the final
     /// path.
-    fn trace(&mut self, asked: &str, record: bool) -> Result<(String, Metadata), PackError> {
-        let refuse = |reason| PackError::Path { path: asked.to_owned(), reason };
-        let mut todo: VecDeque<String> = asked.split('/').map(str::to_owned).collect();
-        let mut here = String::new();
-        let mut meta = fs::symlink_metadata(self.root).map_err(failed("/"))?;
+    fn resolve(&mut self, requested: &str, record: bool) -> Result<(String, Metadata), PackError> {
+        let refuse = |reason| PackError::Path { path: requested.to_owned(), reason };
+        let mut todo: VecDeque<String> = requested.split('/').map(str::to_owned).collect();
+        let mut current = String::new();
+        let mut meta = fs::symlink_metadata(self.root).map_err(io_error("/"))?;
         let mut links = 0;
         while let Some(name) = todo.pop_front() {
             match name.as_str() {
                 "" | "." => continue,
                 ".." => {
-                    here.truncate(here.rfind('/').unwrap_or(0));
-                    meta = fs::symlink_metadata(self.host(&here)).map_err(failed(asked))?;
+                    current.truncate(current.rfind('/').unwrap_or(0));
+                    meta = fs::symlink_metadata(self.host_path(&current)).map_err(io_error(requested))?;
                     continue;
                 }
                 _ => {}
@@ -281,11 +281,11 @@ impl<'a> Packer<'a> {
             if !meta.is_dir() {
                 return Err(refuse("a part of the path is no directory"));
             }
-            let next = joined(&here, &name);
+            let next = join_path(&current, &name);
             if is_virtual(&next) {
                 return Err(refuse("virtual file systems are the host's own"));
             }
-            let found = fs::symlink_metadata(self.host(&next)).map_err(failed(asked))?;
+            let found = fs::symlink_metadata(self.host_path(&next)).map_err(io_error(requested))?;
             if found.is_symlink() {
                 links += 1;
                 if links > LINKS_FOLLOWED_MAX {
@@ -293,26 +293,26 @@ impl<'a> Packer<'a> {
                 }
                 let target = self.add_link(&next, record)?;
                 if target.starts_with('/') {
-                    here.clear();
+                    current.clear();
                 }
                 target.rsplit('/').for_each(|part| todo.push_front(part.to_owned()));
-                meta = fs::symlink_metadata(self.host(&here)).map_err(failed(asked))?;
+                meta = fs::symlink_metadata(self.host_path(&current)).map_err(io_error(requested))?;
                 continue;
             }
             if record {
-                self.nodes.pass(&self.host(&next), &found).map_err(kept_out)?;
+                self.guard.check_entry(&self.host_path(&next), &found).map_err(node_data_error)?;
             }
             if found.is_dir() && record {
                 self.insert(&next, ImageKindV1::Dir, found.permissions().mode())?;
             }
-            (here, meta) = (next, found);
+            (current, meta) = (next, found);
         }
-        Ok((here, meta))
+        Ok((current, meta))
     }
 
     fn add_link(&mut self, path: &str, record: bool) -> Result<String, PackError> {
-        let target = fs::read_link(self.host(path)).map_err(failed(path))?;
-        let target = target.to_str().ok_or_else(|| not_text(path))?.to_owned();
+        let target = fs::read_link(self.host_path(path)).map_err(io_error(path))?;
+        let target = target.to_str().ok_or_else(|| not_utf8(path))?.to_owned();
         if record {
             self.insert(path, ImageKindV1::Symlink { target: target.clone() }, 0o777)?;
         }
@@ -332,7 +332,7 @@ impl<'a> Packer<'a> {
             ("bytes of paths", self.text_bytes as u64, TREE_TEXT_BYTES_MAX as u64),
         ];
         if let Some((what, _, max)) = bounds.into_iter().find(|(_, have, max)| have > max) {
-            return Err(ManifestError::Bound { what, max }.into());
+            return Err(ManifestError::Limit { what, max }.into());
         }
         // Set-id bits have no use in a machine, but would be dangerous on this host's disk.
         let entry = ImageEntryV1 { path: path.to_owned(), kind, mode: mode & 0o1777 };
@@ -347,13 +347,13 @@ impl<'a> Packer<'a> {
             if depth > PACK_DEPTH_MAX {
                 return Err(PackError::Path { path: dir, reason: "directories are nested too deep" });
             }
-            let host = self.host(&dir);
-            for child in fs::read_dir(&host).map_err(failed(&dir))? {
-                let child = child.map_err(failed(&dir))?;
+            let host = self.host_path(&dir);
+            for child in fs::read_dir(&host).map_err(io_error(&dir))? {
+                let child = child.map_err(io_error(&dir))?;
                 let name = child.file_name();
-                let path = joined(&dir, name.to_str().ok_or_else(|| not_text(&dir))?);
-                let meta = fs::symlink_metadata(child.path()).map_err(failed(&path))?;
-                self.nodes.pass(&child.path(), &meta).map_err(kept_out)?;
+                let path = join_path(&dir, name.to_str().ok_or_else(|| not_utf8(&dir))?);
+                let meta = fs::symlink_metadata(child.path()).map_err(io_error(&path))?;
+                self.guard.check_entry(&child.path(), &meta).map_err(node_data_error)?;
                 if is_virtual(&path) {
                     self.skipped += 1;
                 } else if meta.is_symlink() {
@@ -383,17 +383,17 @@ impl<'a> Packer<'a> {
         let (mut size, mut chunks, mut head) = (0u64, Vec::new(), Vec::new());
         loop {
             let mut chunk = Vec::new();
-            (&mut file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk).map_err(failed(path))?;
+            (&mut file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk).map_err(io_error(path))?;
             if chunk.is_empty() {
                 break;
             }
             // A key may have been copied or linked out of its directory.
             if size == 0 && is_record(&chunk) {
-                return Err(kept_out(self.host(path).display().to_string()));
+                return Err(node_data_error(self.host_path(path).display().to_string()));
             }
             size += chunk.len() as u64;
             if self.size_bytes + size > CONTENT_BYTES_MAX {
-                return Err(ManifestError::Bound { what: "bytes", max: CONTENT_BYTES_MAX }.into());
+                return Err(ManifestError::Limit { what: "bytes", max: CONTENT_BYTES_MAX }.into());
             }
             chunks.push(self.session.put(&chunk)?);
             if head.is_empty() {
@@ -402,7 +402,7 @@ impl<'a> Packer<'a> {
         }
         self.size_bytes += size;
         self.insert(path, ImageKindV1::File { size, chunks }, meta.permissions().mode())?;
-        self.add_needs(path, &head, size, required)
+        self.add_dependencies(path, &head, size, required)
     }
 
     /// Opens a path that was a file a moment ago. A process that may write to its directory may have replaced it by a link
@@ -410,25 +410,25 @@ impl<'a> Packer<'a> {
     fn add_libraries(&mut self, names: &[String]) -> Result<(), PackError> {
         let found = names.iter().filter_map(|name| self.libraries.get(name)).flatten();
         self.pending.extend(found.map(|path| (path.clone(), false)));
-        self.settle()
+        self.add_pending()
     }
 
-    fn add_given(&mut self, Given { path, mode, parts }: &Given) -> Result<(), PackError> {
+    fn add_upload(&mut self, UploadedFile { path, mode, parts }: &UploadedFile) -> Result<(), PackError> {
         let path = path.trim_start_matches('/');
         for (at, _) in path.match_indices('/') {
             self.insert(&path[..at], ImageKindV1::Dir, 0o755)?;
         }
-        let (mut size, mut chunks, mut waiting) = (0, Vec::new(), Vec::new());
+        let (mut size, mut chunks, mut buffer) = (0, Vec::new(), Vec::new());
         for part in parts {
-            File::open(part).and_then(|mut file| file.read_to_end(&mut waiting)).map_err(failed(path))?;
-            while waiting.len() >= CHUNK_BYTES {
-                chunks.push(self.session.put(waiting.drain(..CHUNK_BYTES).as_slice())?);
+            File::open(part).and_then(|mut file| file.read_to_end(&mut buffer)).map_err(io_error(path))?;
+            while buffer.len() >= CHUNK_BYTES {
+                chunks.push(self.session.put(buffer.drain(..CHUNK_BYTES).as_slice())?);
                 size += CHUNK_BYTES as u64;
             }
         }
-        if !waiting.is_empty() {
-            chunks.push(self.session.put(&waiting)?);
-            size += waiting.len() as u64;
+        if !buffer.is_empty() {
+            chunks.push(self.session.put(&buffer)?);
+            size += buffer.len() as u64;
         }
         self.size_bytes += size;
         self.insert(path, ImageKindV1::File { size, chunks }, *mode)
@@ -437,8 +437,8 @@ impl<'a> Packer<'a> {
     fn open(&self, path: &str) -> Result<File, PackError> {
         let mut options = File::options();
         options.read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
-        let file = options.open(self.host(path)).map_err(failed(path))?;
-        match file.metadata().map_err(failed(path))?.is_file() {
+        let file = options.open(self.host_path(path)).map_err(io_error(path))?;
+        match file.metadata().map_err(io_error(path))?.is_file() {
             true => Ok(file),
             false => Err(PackError::Path { path: path.to_owned(), reason: "it has changed meanwhile" }),
         }
@@ -447,41 +447,42 @@ impl<'a> Packer<'a> {
     /// Adds the interpreter that a file names. Any text could name any file here, so only executable files are added: the
     /// kernel runs no others.
     fn add_interpreter(&mut self, path: String, required: bool) {
-        let found = self.trace(&path, false);
+        let found = self.resolve(&path, false);
         if found.is_ok_and(|(_, meta)| !meta.is_file() || meta.permissions().mode() & 0o111 == 0) {
             return;
         }
         self.pending.push_back((path, required));
     }
 
-    fn add_needs(&mut self, path: &str, head: &[u8], size: u64, required: bool) -> Result<(), PackError> {
-        if let Some((interpreter, argument)) = needs::script(head) {
-            let program = argument.as_deref().filter(|_| interpreter.ends_with("/env")).and_then(needs::env_program);
-            if let Some(found) = program.and_then(|program| self.in_path(program)) {
+    fn add_dependencies(&mut self, path: &str, head: &[u8], size: u64, required: bool) -> Result<(), PackError> {
+        if let Some((interpreter, argument)) = dependencies::parse_shebang(head) {
+            let program =
+                argument.as_deref().filter(|_| interpreter.ends_with("/env")).and_then(dependencies::env_program);
+            if let Some(found) = program.and_then(|program| self.find_in_path(program)) {
                 self.pending.push_back((found, required));
             }
             self.add_interpreter(interpreter, required);
             return Ok(());
         }
-        if needs::abi(head).is_none() || size > PROGRAM_BYTES_MAX {
+        if dependencies::abi(head).is_none() || size > BINARY_BYTES_MAX {
             return Ok(());
         }
-        let whole = if size > head.len() as u64 {
+        let content = if size > head.len() as u64 {
             let file = self.open(path)?;
-            let mut whole = Vec::new();
-            file.take(PROGRAM_BYTES_MAX).read_to_end(&mut whole).map_err(failed(path))?;
-            Some(whole)
+            let mut content = Vec::new();
+            file.take(BINARY_BYTES_MAX).read_to_end(&mut content).map_err(io_error(path))?;
+            Some(content)
         } else {
             None
         };
-        let Some(needs) = needs::needs(whole.as_deref().unwrap_or(head)) else { return Ok(()) };
-        self.dynamic |= needs.interpreter.is_some() || !needs.libraries.is_empty();
-        if let Some(interpreter) = needs.interpreter.clone() {
+        let Some(deps) = dependencies::parse_elf(content.as_deref().unwrap_or(head)) else { return Ok(()) };
+        self.dynamic |= deps.interpreter.is_some() || !deps.libraries.is_empty();
+        if let Some(interpreter) = deps.interpreter.clone() {
             self.add_interpreter(interpreter, required);
         }
         let origin = format!("/{}", path.rsplit_once('/').map_or("", |(dir, _)| dir));
-        for library in &needs.libraries {
-            match self.find_library(library, &needs, &origin) {
+        for library in &deps.libraries {
+            match self.find_library(library, &deps, &origin) {
                 Some(found) => self.pending.push_back((found, required)),
                 None if required => {
                     let program = format!("/{path}");
@@ -494,41 +495,41 @@ impl<'a> Packer<'a> {
     }
 
     /// Finds a library where the loader would: in RUNPATH, the host's cache, and the default directories.
-    fn find_library(&mut self, name: &str, user: &Needs, origin: &str) -> Option<String> {
+    fn find_library(&mut self, name: &str, dependent: &Dependencies, origin: &str) -> Option<String> {
         if name.contains('/') {
-            return needs::expand(name, origin).filter(|path| self.fits(path, user));
+            return dependencies::expand(name, origin).filter(|path| self.matches_abi(path, dependent));
         }
-        let searched = user.search.iter().filter_map(|dir| needs::expand(dir, origin));
+        let searched = dependent.search_dirs.iter().filter_map(|dir| dependencies::expand(dir, origin));
         let mut candidates: Vec<String> = searched.map(|dir| format!("{dir}/{name}")).collect();
         candidates.extend(self.libraries.get(name).into_iter().flatten().cloned());
-        candidates.extend(needs::DEFAULT_DIRS.iter().map(|dir| format!("{dir}/{name}")));
-        candidates.into_iter().find(|path| self.fits(path, user))
+        candidates.extend(dependencies::DEFAULT_DIRS.iter().map(|dir| format!("{dir}/{name}")));
+        candidates.into_iter().find(|path| self.matches_abi(path, dependent))
     }
 
-    fn fits(&mut self, path: &str, user: &Needs) -> bool {
-        let Ok((real, meta)) = self.trace(path, false) else { return false };
+    fn matches_abi(&mut self, path: &str, dependent: &Dependencies) -> bool {
+        let Ok((real, meta)) = self.resolve(path, false) else { return false };
         let mut head = [0; 20];
         let read =
-            meta.is_file() && File::open(self.host(&real)).and_then(|mut file| file.read_exact(&mut head)).is_ok();
-        read && needs::abi(&head) == Some(user.abi)
+            meta.is_file() && File::open(self.host_path(&real)).and_then(|mut file| file.read_exact(&mut head)).is_ok();
+        read && dependencies::abi(&head) == Some(dependent.abi)
     }
 
     /// Finds a program where a shell would.
-    fn in_path(&mut self, program: &str) -> Option<String> {
+    fn find_in_path(&mut self, program: &str) -> Option<String> {
         if program.contains('/') {
             return program.starts_with('/').then(|| program.to_owned());
         }
         let dirs = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
         let mut found = dirs.iter().map(|dir| format!("{dir}/{program}"));
-        found.find(|path| self.trace(path, false).is_ok_and(|(_, meta)| meta.is_file()))
+        found.find(|path| self.resolve(path, false).is_ok_and(|(_, meta)| meta.is_file()))
     }
 
     /// Adds the directories and files that every root needs, except for those that were packed already.
     fn add_standard(&mut self) -> Result<(), PackError> {
-        if self.dynamic && self.host("etc/ld.so.cache").is_file() {
+        if self.dynamic && self.host_path("etc/ld.so.cache").is_file() {
             // With the cache, programs inside also find libraries in directories that only the cache lists.
             self.pending.push_back(("/etc/ld.so.cache".to_owned(), false));
-            self.settle()?;
+            self.add_pending()?;
         }
         for (path, mode) in [
             ("dev", 0o755),
@@ -550,7 +551,7 @@ impl<'a> Packer<'a> {
         ];
         let etc_is_dir = self.entries.get("etc").is_some_and(|entry| entry.kind == ImageKindV1::Dir);
         for (name, content) in files.into_iter().filter(|_| etc_is_dir) {
-            let path = joined("etc", name);
+            let path = join_path("etc", name);
             if !self.entries.contains_key(&path) {
                 let chunks = vec![self.session.put(content.as_bytes())?];
                 self.size_bytes += content.len() as u64;
@@ -566,20 +567,20 @@ fn is_record(head: &[u8]) -> bool {
     head.first_chunk::<HEADER_BYTES>().is_some_and(|head| wire::frame_bytes(head).is_ok())
 }
 
-fn kept_out(found: String) -> PackError {
-    PackError::Keys { path: String::new(), found }
+fn node_data_error(found: String) -> PackError {
+    PackError::NodeData { path: String::new(), found }
 }
 
 impl PackError {
     /// Reports the path that the user asked for instead of the one where the data was found.
-    fn asked_as(self, asked: &str) -> Self {
+    fn with_requested_path(self, requested: &str) -> Self {
         match self {
-            PackError::Keys { found, .. } => PackError::Keys { path: asked.to_owned(), found },
+            PackError::NodeData { found, .. } => PackError::NodeData { path: requested.to_owned(), found },
             error => error,
         }
     }
 }
 
-fn not_text(path: &str) -> PackError {
+fn not_utf8(path: &str) -> PackError {
     PackError::Path { path: path.to_owned(), reason: "a name is not UTF-8" }
 }

@@ -12,9 +12,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 
 use super::limits::*;
-use super::manifest::{ImageAskV1, ImageWantV1};
+use super::manifest::{ChunkRequestV1, ImageRequestV1};
 use super::store::Store;
-use crate::stream::{self, IDLE_MAX, StreamError, blocking, read_frame, read_record, write_block, write_record};
+use crate::stream::{self, IDLE_TIMEOUT, StreamError, blocking, read_frame, read_record, write_block, write_record};
 
 /// Sends images to peers.
 #[derive(Debug, Clone)]
@@ -40,8 +40,8 @@ impl Server {
         writer: &mut (impl AsyncWrite + Unpin),
         withheld: &BTreeSet<Digest>,
     ) -> Result<(), StreamError> {
-        let ask: ImageAskV1 = read_record(reader, IDLE_MAX).await?;
-        if withheld.contains(&ask.digest) {
+        let request: ImageRequestV1 = read_record(reader, IDLE_TIMEOUT).await?;
+        if withheld.contains(&request.digest) {
             return refuse(writer, Refusal::new("denied", "a worker gets this image only for a machine of its own"))
                 .await;
         }
@@ -49,18 +49,18 @@ impl Server {
             return refuse(writer, Refusal::new(BUSY, "this node serves many images now")).await;
         };
         let store = self.store.clone();
-        match blocking(move || store.record(&ask.digest)).await? {
+        match blocking(move || store.record(&request.digest)).await? {
             Ok(record) => stream::write_frame(writer, &record).await?,
             Err(error) => return refuse(writer, Refusal::new("image-not-here", error.to_string())).await,
         }
         stream::flush(writer).await?;
-        while let Some(frame) = read_frame(reader, IDLE_MAX * 3).await? {
-            let want: ImageWantV1 = stream::decode(&frame)?;
-            if want.chunks.len() > WANT_MAX {
+        while let Some(frame) = read_frame(reader, IDLE_TIMEOUT * 3).await? {
+            let chunk_request: ChunkRequestV1 = stream::decode(&frame)?;
+            if chunk_request.chunks.len() > REQUEST_CHUNKS_MAX {
                 return Err(WireError::Body.into());
             }
             let store = self.store.clone();
-            let chunks = futures::iter(want.chunks).map(move |digest| {
+            let chunks = futures::iter(chunk_request.chunks).map(move |digest| {
                 let store = store.clone();
                 blocking(move || store.chunk(&digest))
             });

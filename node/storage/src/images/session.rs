@@ -13,7 +13,7 @@ use fabric::wire;
 
 use super::image::{ContentV1, Image, ImageV2, OriginV1};
 use super::limits::COMMIT_BYTES;
-use super::store::{Store, StoreError, failed, make_dir, sync_file_system, sync_path};
+use super::store::{Store, StoreError, io_error, make_dir, sync_file_system, sync_path};
 use crate::tree::entry::{Layer, LayerKindV1};
 use crate::tree::limits::FLUSH_EACH_MAX;
 
@@ -23,8 +23,8 @@ use crate::tree::limits::FLUSH_EACH_MAX;
 pub struct Session {
     store: Store,
     pinned: BTreeSet<Digest>,
-    fresh: BTreeMap<Digest, PathBuf>,
-    fresh_bytes: usize,
+    staged: BTreeMap<Digest, PathBuf>,
+    staged_bytes: usize,
     /// False in a rehearsal.
     writes: bool,
 }
@@ -38,7 +38,7 @@ fn write_new(path: &Path, content: &[u8]) -> std::io::Result<fs::File> {
 
 impl Session {
     pub(super) fn new(store: Store, writes: bool) -> Self {
-        Session { store, pinned: BTreeSet::new(), fresh: BTreeMap::new(), fresh_bytes: 0, writes }
+        Session { store, pinned: BTreeSet::new(), staged: BTreeMap::new(), staged_bytes: 0, writes }
     }
 
     /// The store to which the image is added.
@@ -48,15 +48,15 @@ impl Session {
 
     fn pin(&mut self, digest: Digest) {
         if self.pinned.insert(digest) {
-            self.store.books().pin(digest);
+            self.store.pins().pin(digest);
         }
     }
 
     /// Whether the chunk is here with this length; from now on it is kept.
     pub fn has(&mut self, digest: &Digest, length: usize) -> bool {
         self.pin(*digest);
-        let there = fs::metadata(self.store.chunk_path(digest)).is_ok_and(|meta| meta.len() == length as u64);
-        there || self.fresh.contains_key(digest)
+        let exists = fs::metadata(self.store.chunk_path(digest)).is_ok_and(|meta| meta.len() == length as u64);
+        exists || self.staged.contains_key(digest)
     }
 
     /// Adds a chunk of at most `CHUNK_BYTES`.
@@ -78,15 +78,15 @@ impl Session {
         if !self.writes || self.has(&digest, content.len()) {
             return Ok(());
         }
-        let path = self.store.temporary();
+        let path = self.store.temp_path();
         if let Err(error) = write_new(&path, content) {
             // If this fails, the next opening removes the file.
             let _ = fs::remove_file(&path);
-            return Err(failed(&path)(error));
+            return Err(io_error(&path)(error));
         }
-        self.fresh.insert(digest, path);
-        self.fresh_bytes += content.len();
-        if self.fresh_bytes >= COMMIT_BYTES { self.commit() } else { Ok(()) }
+        self.staged.insert(digest, path);
+        self.staged_bytes += content.len();
+        if self.staged_bytes >= COMMIT_BYTES { self.commit() } else { Ok(()) }
     }
 
     /// Adds content that comes in parts of any size, cut into chunks.
@@ -94,18 +94,18 @@ impl Session {
     /// # Errors
     /// When the disk refuses.
     pub fn put_all(&mut self, parts: impl Iterator<Item = Vec<u8>>) -> Result<ContentV1, StoreError> {
-        let (mut content, mut waiting) = (ContentV1::default(), Vec::new());
+        let (mut content, mut buffer) = (ContentV1::default(), Vec::new());
         for part in parts {
             content.size += part.len() as u64;
-            waiting.extend(part);
-            while waiting.len() >= CHUNK_BYTES {
-                let rest = waiting.split_off(CHUNK_BYTES);
-                content.chunks.push(self.put(&waiting)?);
-                waiting = rest;
+            buffer.extend(part);
+            while buffer.len() >= CHUNK_BYTES {
+                let rest = buffer.split_off(CHUNK_BYTES);
+                content.chunks.push(self.put(&buffer)?);
+                buffer = rest;
             }
         }
-        if !waiting.is_empty() {
-            content.chunks.push(self.put(&waiting)?);
+        if !buffer.is_empty() {
+            content.chunks.push(self.put(&buffer)?);
         }
         Ok(content)
     }
@@ -115,26 +115,26 @@ impl Session {
     /// # Errors
     /// When the disk refuses.
     pub fn commit(&mut self) -> Result<(), StoreError> {
-        if self.fresh.is_empty() {
+        if self.staged.is_empty() {
             return Ok(());
         }
-        let each = self.fresh.len() <= FLUSH_EACH_MAX;
+        let sync_each = self.staged.len() <= FLUSH_EACH_MAX;
         let root = self.store.root().to_owned();
-        match each {
-            true => self.fresh.values().try_for_each(|path| sync_path(path))?,
+        match sync_each {
+            true => self.staged.values().try_for_each(|path| sync_path(path))?,
             false => sync_file_system(&root)?,
         }
         let mut shards = BTreeSet::from([root.join("chunks")]);
-        for (digest, path) in &self.fresh {
-            let named = self.store.chunk_path(digest);
-            let shard = named.parent().unwrap_or(&root);
+        for (digest, path) in &self.staged {
+            let final_path = self.store.chunk_path(digest);
+            let shard = final_path.parent().unwrap_or(&root);
             make_dir(shard)?;
-            fs::rename(path, &named).map_err(failed(&named))?;
+            fs::rename(path, &final_path).map_err(io_error(&final_path))?;
             shards.insert(shard.to_owned());
         }
-        self.fresh.clear();
-        self.fresh_bytes = 0;
-        match each {
+        self.staged.clear();
+        self.staged_bytes = 0;
+        match sync_each {
             true => shards.iter().try_for_each(|path| sync_path(path)),
             false => sync_file_system(&root),
         }
@@ -144,21 +144,21 @@ impl Session {
     ///
     /// # Errors
     /// When the image is invalid, needs a chunk that is not here, or the disk refuses.
-    pub fn keep(mut self, image: &Image) -> Result<Digest, StoreError> {
+    pub fn finish(mut self, image: &Image) -> Result<Digest, StoreError> {
         image.check()?;
         let (digest, frame) = image.framed();
         if !self.writes {
             return Ok(digest);
         }
         self.commit()?;
-        for (piece, length) in self.store.pieces(image)? {
-            if !self.has(&piece, length) {
-                return Err(StoreError::Missing(piece));
+        for (chunk, length) in self.store.image_chunks(image)? {
+            if !self.has(&chunk, length) {
+                return Err(StoreError::Missing(chunk));
             }
         }
-        let (temporary, path) = (self.store.temporary(), self.store.manifest_path(&digest));
-        write_new(&temporary, &frame).and_then(|file| file.sync_all()).map_err(failed(&temporary))?;
-        fs::rename(&temporary, &path).map_err(failed(&path))?;
+        let (temporary, path) = (self.store.temp_path(), self.store.manifest_path(&digest));
+        write_new(&temporary, &frame).and_then(|file| file.sync_all()).map_err(io_error(&temporary))?;
+        fs::rename(&temporary, &path).map_err(io_error(&path))?;
         path.parent().map_or(Ok(()), sync_path)?;
         Ok(digest)
     }
@@ -167,7 +167,7 @@ impl Session {
     ///
     /// # Errors
     /// As those of [`Session::keep`].
-    pub fn keep_tree(
+    pub fn finish_tree(
         mut self,
         tree: &Layer,
         config: &[u8],
@@ -188,20 +188,20 @@ impl Session {
             size_bytes: tree.entries.iter().map(|entry| size(&entry.kind)).sum(),
             origin,
         });
-        let digest = self.keep(&image)?;
+        let digest = self.finish(&image)?;
         Ok((digest, image))
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        for path in self.fresh.values() {
+        for path in self.staged.values() {
             // If this fails, the next opening removes the file.
             let _ = fs::remove_file(path);
         }
-        let mut books = self.store.books();
+        let mut pins = self.store.pins();
         for digest in &self.pinned {
-            books.release(digest);
+            pins.release(digest);
         }
     }
 }

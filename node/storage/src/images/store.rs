@@ -24,11 +24,11 @@ use thiserror::Error;
 use super::image::{Image, ImageError};
 use super::manifest::ManifestError;
 use super::session::Session;
-use crate::space::{space, to_spare};
+use crate::space::{space, usable_bytes};
 use crate::tree::entry::LayerError;
 
 /// Most disk space that a file takes in addition to its content: one block of common file systems.
-pub(crate) const FILE_BYTES: usize = 4096;
+pub(crate) const FILE_OVERHEAD_BYTES: usize = 4096;
 /// The store's subdirectories.
 pub const DIRECTORIES: [&str; 4] = ["chunks", "manifests", "rootfs", "tmp"];
 
@@ -45,7 +45,7 @@ pub enum StoreError {
     },
     /// Writing this much would leave the host too little space.
     #[error("the disk has no room for it: {} are needed, and {} can be used", human::bytes(*.needed), human::bytes(*.spare))]
-    NoRoom {
+    NoSpace {
         /// Bytes that are needed.
         needed: u64,
         /// Bytes that may be written.
@@ -80,20 +80,20 @@ impl From<ImageError> for StoreError {
     }
 }
 
-pub(super) fn failed(path: &Path) -> impl FnOnce(io::Error) -> StoreError + '_ {
+pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> StoreError + '_ {
     move |source| StoreError::Io { path: path.to_owned(), source }
 }
 
 /// Chunks that are in use and must not be removed.
 #[derive(Debug, Default)]
-pub(super) struct Books {
+pub(super) struct Pins {
     /// Chunks of images that are being packed or fetched, each with its number of users.
     pinned: BTreeMap<Digest, usize>,
     /// During a collection: all chunks that were pinned at any time since it began.
     recent: Option<BTreeSet<Digest>>,
 }
 
-impl Books {
+impl Pins {
     /// Keeps a chunk from being collected until every `pin` of it was released.
     pub(super) fn pin(&mut self, digest: Digest) {
         *self.pinned.entry(digest).or_default() += 1;
@@ -113,12 +113,12 @@ impl Books {
 #[derive(Debug)]
 struct Inner {
     root: PathBuf,
-    books: Mutex<Books>,
+    pins: Mutex<Pins>,
     /// Locked while an image is unpacked: parallel unpacking would compete for the same disk, and do the work twice for one
     /// image.
     unpacking: Mutex<()>,
     collecting: Mutex<()>,
-    temporary: AtomicU64,
+    next_temp_id: AtomicU64,
 }
 
 /// The images of this node. All methods block on the disk.
@@ -135,22 +135,24 @@ impl Store {
     pub fn open(root: &Path) -> Result<Self, StoreError> {
         let inner = Inner {
             root: root.to_owned(),
-            books: Mutex::default(),
+            pins: Mutex::default(),
             unpacking: Mutex::default(),
             collecting: Mutex::default(),
-            temporary: AtomicU64::new(0),
+            next_temp_id: AtomicU64::new(0),
         };
         let store = Store { inner: Arc::new(inner) };
         let tmp = root.join("tmp");
         if tmp.exists() {
-            remove_tree(&tmp).map_err(failed(&tmp))?;
+            remove_tree(&tmp).map_err(io_error(&tmp))?;
         }
         for name in DIRECTORIES {
             make_dir(&root.join(name))?;
         }
         // A damaged record does not tell which directories are needed: then they stay until a later collection.
         if let Ok(needed) = store.unpacked_names() {
-            names_in(&root.join("rootfs"))?.difference(&needed).try_for_each(|loose| store.discard_rootfs(loose))?;
+            digests_in(&root.join("rootfs"))?
+                .difference(&needed)
+                .try_for_each(|unused| store.discard_rootfs(unused))?;
         }
         Ok(store)
     }
@@ -160,18 +162,18 @@ impl Store {
         &self.inner.root
     }
 
-    pub(super) fn books(&self) -> MutexGuard<'_, Books> {
-        self.inner.books.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn pins(&self) -> MutexGuard<'_, Pins> {
+        self.inner.pins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks unpacking.
-    pub(super) fn unpacking(&self) -> MutexGuard<'_, ()> {
+    pub(super) fn lock_unpacking(&self) -> MutexGuard<'_, ()> {
         self.inner.unpacking.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// An unused path in `tmp/`.
-    pub(super) fn temporary(&self) -> PathBuf {
-        let number = self.inner.temporary.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn temp_path(&self) -> PathBuf {
+        let number = self.inner.next_temp_id.fetch_add(1, Ordering::Relaxed);
         self.inner.root.join("tmp").join(number.to_string())
     }
 
@@ -191,7 +193,7 @@ impl Store {
 
     /// Names of the unpacked directories that the held images use.
     fn unpacked_names(&self) -> Result<BTreeSet<Digest>, StoreError> {
-        self.held()?.iter().map(|digest| Ok(self.image(digest)?.unpacked_as(digest))).collect()
+        self.held()?.iter().map(|digest| Ok(self.image(digest)?.rootfs_name(digest))).collect()
     }
 
     /// Images that are complete on this node, for gossip.
@@ -199,7 +201,7 @@ impl Store {
     /// # Errors
     /// When the disk refuses.
     pub fn held(&self) -> Result<BTreeSet<Digest>, StoreError> {
-        names_in(&self.inner.root.join("manifests"))
+        digests_in(&self.inner.root.join("manifests"))
     }
 
     /// Whether the image is complete on this node.
@@ -211,9 +213,9 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NoRoom`].
-    pub fn has_room(&self, bytes: u64) -> Result<(), StoreError> {
-        match space(&self.inner.root).map(to_spare) {
-            Some(spare) if bytes > spare => Err(StoreError::NoRoom { needed: bytes, spare }),
+    pub fn check_space(&self, bytes: u64) -> Result<(), StoreError> {
+        match space(&self.inner.root).map(usable_bytes) {
+            Some(spare) if bytes > spare => Err(StoreError::NoSpace { needed: bytes, spare }),
             _ => Ok(()),
         }
     }
@@ -226,7 +228,7 @@ impl Store {
         let path = self.chunk_path(digest);
         let content = read_bounded(&path, CHUNK_BYTES, digest)?;
         if Digest::of(&content) != *digest {
-            fs::remove_file(&path).map_err(failed(&path))?;
+            fs::remove_file(&path).map_err(io_error(&path))?;
             return Err(StoreError::Damaged(*digest));
         }
         Ok(content)
@@ -258,12 +260,12 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Missing`] or [`StoreError::Damaged`].
-    pub fn whole(&self, digest: &Digest) -> Result<Image, StoreError> {
+    pub fn complete_image(&self, digest: &Digest) -> Result<Image, StoreError> {
         let image = self.image(digest)?;
-        let there = |chunk: &Digest, length: usize| {
+        let exists = |chunk: &Digest, length: usize| {
             fs::metadata(self.chunk_path(chunk)).is_ok_and(|meta| meta.len() == length as u64)
         };
-        match self.pieces(&image)?.into_iter().find(|(chunk, length)| !there(chunk, *length)) {
+        match self.image_chunks(&image)?.into_iter().find(|(chunk, length)| !exists(chunk, *length)) {
             Some((chunk, _)) => Err(StoreError::Missing(chunk)),
             None => Ok(image),
         }
@@ -275,7 +277,7 @@ impl Store {
     }
 
     /// Starts a rehearsal of adding an image: computes its digest and writes nothing.
-    pub fn rehearsal(&self) -> Session {
+    pub fn dry_run_session(&self) -> Session {
         Session::new(self.clone(), false)
     }
 
@@ -284,10 +286,10 @@ impl Store {
     ///
     /// # Errors
     /// When the disk refuses.
-    pub fn forget(&self, digest: &Digest) -> Result<(), StoreError> {
+    pub fn remove_record(&self, digest: &Digest) -> Result<(), StoreError> {
         let path = self.manifest_path(digest);
         match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(&path)(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(&path)(error)),
             _ => {}
         }
         sync_path(&self.inner.root.join("manifests"))
@@ -295,16 +297,16 @@ impl Store {
 
     /// Removes an unpacked directory unless another held image uses it.
     fn discard_rootfs(&self, name: &Digest) -> Result<(), StoreError> {
-        let _one = self.unpacking();
+        let _guard = self.lock_unpacking();
         if self.unpacked_names()?.contains(name) {
             return Ok(());
         }
-        let (path, away) = (self.rootfs_path(name), self.temporary());
-        match fs::rename(&path, &away) {
+        let (path, trash) = (self.rootfs_path(name), self.temp_path());
+        match fs::rename(&path, &trash) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            other => other.map_err(failed(&path))?,
+            other => other.map_err(io_error(&path))?,
         }
-        remove_tree(&away).map_err(failed(&away))
+        remove_tree(&trash).map_err(io_error(&trash))
     }
 
     /// Removes files that no held image needs: unpacked directories, and chunks that no session has pinned. Returns the
@@ -313,43 +315,43 @@ impl Store {
     /// # Errors
     /// When the disk refuses; or [`StoreError::Damaged`] if a record no longer tells what its image needs.
     pub fn collect(&self) -> Result<u64, StoreError> {
-        let (needed, unpacked) = (self.unpacked_names()?, names_in(&self.inner.root.join("rootfs"))?);
-        unpacked.difference(&needed).try_for_each(|loose| self.discard_rootfs(loose))?;
+        let (needed, unpacked) = (self.unpacked_names()?, digests_in(&self.inner.root.join("rootfs"))?);
+        unpacked.difference(&needed).try_for_each(|unused| self.discard_rootfs(unused))?;
         self.collect_chunks()
     }
 
     /// Removes chunks that no image refers to and no session has pinned.
     fn collect_chunks(&self) -> Result<u64, StoreError> {
-        let _one = self.inner.collecting.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.inner.collecting.lock().unwrap_or_else(PoisonError::into_inner);
         {
-            let mut books = self.books();
-            books.recent = Some(books.pinned.keys().copied().collect());
+            let mut pins = self.pins();
+            pins.recent = Some(pins.pinned.keys().copied().collect());
         }
         let result = self.collect_unpinned();
-        self.books().recent = None;
+        self.pins().recent = None;
         result
     }
 
     fn collect_unpinned(&self) -> Result<u64, StoreError> {
-        let (mut named, mut layers) = (BTreeSet::new(), BTreeSet::new());
+        let (mut referenced, mut layers) = (BTreeSet::new(), BTreeSet::new());
         for digest in self.held()? {
-            let pieces = self.image(&digest).and_then(|image| self.further_pieces(&image, &mut layers));
-            named.extend(pieces.map_err(|error| cannot_tell(digest, error))?.into_keys());
+            let chunks = self.image(&digest).and_then(|image| self.unvisited_chunks(&image, &mut layers));
+            referenced.extend(chunks.map_err(|error| as_damaged(digest, error))?.into_keys());
         }
         let mut freed = 0;
         let shards = self.inner.root.join("chunks");
-        for shard in fs::read_dir(&shards).map_err(failed(&shards))? {
-            let shard = shard.map_err(failed(&shards))?.path();
-            for digest in names_in(&shard)? {
+        for shard in fs::read_dir(&shards).map_err(io_error(&shards))? {
+            let shard = shard.map_err(io_error(&shards))?.path();
+            for digest in digests_in(&shard)? {
                 // Removed under the lock, so that no session can start to rely on the chunk meanwhile. An image may have
                 // been completed after `named` was read, but `recent` has its chunks.
-                let books = self.books();
-                if named.contains(&digest) || books.recent.as_ref().is_some_and(|recent| recent.contains(&digest)) {
+                let pins = self.pins();
+                if referenced.contains(&digest) || pins.recent.as_ref().is_some_and(|recent| recent.contains(&digest)) {
                     continue;
                 }
                 let path = self.chunk_path(&digest);
                 let length = fs::metadata(&path).map_or(0, |meta| meta.len());
-                fs::remove_file(&path).map_err(failed(&path))?;
+                fs::remove_file(&path).map_err(io_error(&path))?;
                 freed += length;
             }
         }
@@ -358,7 +360,7 @@ impl Store {
 }
 
 /// An image of format 2 with missing pages counts as damaged: without them it is unknown which chunks it needs.
-fn cannot_tell(image: Digest, error: StoreError) -> StoreError {
+fn as_damaged(image: Digest, error: StoreError) -> StoreError {
     match error {
         StoreError::Missing(_) | StoreError::Damaged(_) => StoreError::Damaged(image),
         error => error,
@@ -368,35 +370,35 @@ fn cannot_tell(image: Digest, error: StoreError) -> StoreError {
 fn read_bounded(path: &Path, max: usize, digest: &Digest) -> Result<Vec<u8>, StoreError> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(StoreError::Missing(*digest)),
-        other => other.map_err(failed(path))?,
+        other => other.map_err(io_error(path))?,
     };
     let mut content = Vec::new();
     match file.take(max as u64 + 1).read_to_end(&mut content) {
         // Unreadable data is treated like wrong data, and fetched anew.
         Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => Ok(Vec::new()),
-        read => read.map(|_| content).map_err(failed(path)),
+        read => read.map(|_| content).map_err(io_error(path)),
     }
 }
 
 /// The digests among the file names in a directory; other names are ignored.
-fn names_in(path: &Path) -> Result<BTreeSet<Digest>, StoreError> {
+fn digests_in(path: &Path) -> Result<BTreeSet<Digest>, StoreError> {
     let mut out = BTreeSet::new();
-    for item in fs::read_dir(path).map_err(failed(path))? {
-        let name = item.map_err(failed(path))?.file_name();
+    for item in fs::read_dir(path).map_err(io_error(path))? {
+        let name = item.map_err(io_error(path))?.file_name();
         out.extend(name.to_str().and_then(|name| name.parse::<Digest>().ok()));
     }
     Ok(out)
 }
 
 pub(super) fn make_dir(path: &Path) -> Result<(), StoreError> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed(path))
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_error(path))
 }
 
 pub(super) fn sync_path(path: &Path) -> Result<(), StoreError> {
-    File::open(path).and_then(|file| file.sync_all()).map_err(failed(path))
+    File::open(path).and_then(|file| file.sync_all()).map_err(io_error(path))
 }
 
 pub(super) fn sync_file_system(path: &Path) -> Result<(), StoreError> {
-    let dir = File::open(path).map_err(failed(path))?;
-    rustix::fs::syncfs(&dir).map_err(|errno| failed(path)(errno.into()))
+    let dir = File::open(path).map_err(io_error(path))?;
+    rustix::fs::syncfs(&dir).map_err(|errno| io_error(path)(errno.into()))
 }

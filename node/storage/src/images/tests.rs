@@ -25,8 +25,8 @@ fn store() -> (tempfile::TempDir, Store) {
     (dir, store)
 }
 
-fn pack(paths: &[&str]) -> Pack {
-    Pack { paths: paths.iter().map(PathBuf::from).collect(), ..Default::default() }
+fn pack(paths: &[&str]) -> PackOptions {
+    PackOptions { paths: paths.iter().map(PathBuf::from).collect(), ..Default::default() }
 }
 
 /// A host with merged /usr, a script and a directory.
@@ -75,7 +75,7 @@ fn a_directory_is_packed_with_links_and_interpreters() {
 }
 
 #[test]
-fn a_directory_that_format_1_cannot_hold_is_packed_all_the_same() {
+fn directory_too_large_for_format_1_uses_format_2() {
     let (host, (_dir, store)) = (host(), store());
     for number in 0..300 {
         symlink("far/".repeat(1000), host.path().join(format!("srv/app/link{number}"))).unwrap();
@@ -87,13 +87,13 @@ fn a_directory_that_format_1_cannot_hold_is_packed_all_the_same() {
     assert_eq!(store.config(&image).unwrap().command(), ["/srv/app/run"]);
     assert_eq!(store.tree(&image).unwrap(), packed.manifest.tree());
     assert!(store.rootfs(&packed.digest).unwrap().join("srv/app/deep/data").exists());
-    store.forget(&packed.digest).unwrap();
+    store.remove_record(&packed.digest).unwrap();
     assert!(store.collect().unwrap() > CHUNK_BYTES as u64);
     assert_eq!(walk(&store.root().join("rootfs")).len(), 0);
 }
 
 #[test]
-fn a_text_that_names_a_file_takes_only_programs_along() {
+fn shebang_pulls_in_only_executable_files() {
     let (host, (_dir, store)) = (host(), store());
     fs::create_dir_all(host.path().join("etc")).unwrap();
     fs::write(host.path().join("etc/secret"), "secret").unwrap();
@@ -104,7 +104,7 @@ fn a_text_that_names_a_file_takes_only_programs_along() {
 }
 
 #[test]
-fn keys_of_nodes_stay_out_of_images_by_whatever_path() {
+fn node_data_is_rejected_through_any_path() {
     let (host, (_dir, store)) = (host(), store());
     let root = host.path();
     let record = fabric::wire::encode(&fabric::rpc::Refusal::new("any", "record"));
@@ -117,7 +117,7 @@ fn keys_of_nodes_stay_out_of_images_by_whatever_path() {
     symlink("/var/lib/own", root.join("srv/link")).unwrap();
     fs::hard_link(root.join("var/lib/own/admin.token"), root.join("srv/app/innocent")).unwrap();
     fs::copy(root.join("srv/other/node.key"), root.join("usr/bin/copy")).unwrap();
-    let pack = |path: &str| Pack { keep_out: vec![root.join("var/lib/own")], ..pack(&[path]) };
+    let pack = |path: &str| PackOptions { data_dirs: vec![root.join("var/lib/own")], ..pack(&[path]) };
     for path in [
         "/var/lib/own",
         "/var/lib/own/admin.token",
@@ -134,21 +134,21 @@ fn keys_of_nodes_stay_out_of_images_by_whatever_path() {
         "/usr/bin",
     ] {
         let error = from_root(&store, root, &pack(path)).unwrap_err();
-        assert!(matches!(&error, PackError::Keys { path: named, .. } if named == path), "{path}: {error}");
+        assert!(matches!(&error, PackError::NodeData { path: reported, .. } if reported == path), "{path}: {error}");
     }
     assert!(store.held().unwrap().is_empty());
     assert!(from_root(&store, root, &pack("/usr/bin/sh")).is_ok());
 }
 
 #[test]
-fn a_rehearsal_names_the_image_and_writes_nothing() {
+fn dry_run_returns_the_digest_and_writes_nothing() {
     let (host, (dir, store)) = (host(), store());
     let files = || walk(dir.path());
     let before = files();
-    let would = from_root(&store, host.path(), &Pack { rehearse: true, ..pack(&["/srv/app"]) }).unwrap();
+    let preview = from_root(&store, host.path(), &PackOptions { dry_run: true, ..pack(&["/srv/app"]) }).unwrap();
     assert_eq!(files(), before);
     let packed = from_root(&store, host.path(), &pack(&["/srv/app"])).unwrap();
-    assert_eq!(would, packed);
+    assert_eq!(preview, packed);
 }
 
 /// All paths below a directory.
@@ -164,7 +164,7 @@ fn walk(directory: &Path) -> BTreeSet<PathBuf> {
 }
 
 #[test]
-fn what_cannot_be_packed_is_a_clear_error() {
+fn unpackable_paths_give_clear_errors() {
     let (host, (_dir, store)) = (host(), store());
     let refuse = |path: &str| from_root(&store, host.path(), &pack(&[path])).unwrap_err().to_string();
     assert_eq!(refuse("/usr/bin/absent"), "\"/usr/bin/absent\" does not exist on this host");
@@ -184,7 +184,7 @@ fn what_cannot_be_packed_is_a_clear_error() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn programs_of_this_host_run_from_their_image() {
+fn host_binaries_run_from_their_image() {
     let (_dir, store) = store();
     let packed = from_host(&store, &pack(&["/bin/sh", "/bin/ls"])).unwrap();
     assert_eq!(packed.manifest.command, ["/bin/sh"]);
@@ -196,7 +196,7 @@ fn programs_of_this_host_run_from_their_image() {
 }
 
 #[test]
-fn deleting_keeps_what_others_need_and_what_is_in_use() {
+fn gc_keeps_shared_and_pinned_chunks() {
     let (host, (_dir, store)) = (host(), store());
     let one = from_root(&store, host.path(), &pack(&["/srv/app"])).unwrap();
     let two = from_root(&store, host.path(), &pack(&["/usr/bin/dash"])).unwrap();
@@ -206,16 +206,16 @@ fn deleting_keeps_what_others_need_and_what_is_in_use() {
     let mut session = store.session();
     assert!(session.has(&data.0, data.1));
     assert_eq!(store.collect().unwrap(), 0, "both are held");
-    store.forget(&one.digest).unwrap();
+    store.remove_record(&one.digest).unwrap();
     assert!(store.collect().unwrap() >= CHUNK_BYTES as u64);
     assert!(store.chunk(&data.0).is_ok());
     drop(session);
     assert!(!store.rootfs_path(&one.digest).exists());
     assert_eq!(store.held().unwrap(), [two.digest].into());
     two.manifest.chunks().keys().for_each(|chunk| drop(store.chunk(chunk).unwrap()));
-    store.forget(&two.digest).unwrap();
+    store.remove_record(&two.digest).unwrap();
     assert!(store.collect().unwrap() > 0);
-    store.forget(&two.digest).unwrap();
+    store.remove_record(&two.digest).unwrap();
     assert_eq!(store.collect().unwrap(), 0);
     assert!(!store.has(&two.digest));
 }
@@ -238,7 +238,7 @@ fn a_damaged_chunk_is_found_and_removed() {
 }
 
 #[test]
-fn an_opening_removes_what_a_crash_left() {
+fn open_removes_crash_leftovers() {
     let (_host, (dir, store)) = (host(), store());
     let root = dir.path().join("images");
     drop(store);
@@ -276,61 +276,61 @@ impl Dial for Peers {
     }
 }
 
-fn noise(root: &Path, megabytes: usize) {
+fn write_random_file(root: &Path, megabytes: usize) {
     let mut data = vec![0; megabytes << 20];
     blake3::Hasher::new().finalize_xof().fill(&mut data);
     fs::write(root.join("srv/app/noise"), data).unwrap();
 }
 
 #[tokio::test]
-async fn an_image_comes_from_the_first_peer_that_can_give_it() {
+async fn fetch_uses_the_first_peer_with_the_image() {
     let host = host();
-    noise(host.path(), 6);
-    let ((_a, holder), (_b, empty), (_c, mine)) = (store(), store(), store());
+    write_random_file(host.path(), 6);
+    let ((_a, holder), (_b, empty), (_c, local)) = (store(), store(), store());
     let packed = from_root(&holder, host.path(), &pack(&["/srv/app"])).unwrap();
-    let [gone, without, with] = [1, 2, 3].map(|n| NodeId([n; 32]));
+    let [dead_peer, empty_peer, holder_peer] = [1, 2, 3].map(|n| NodeId([n; 32]));
     let peers = Arc::new(Peers {
-        stores: [(without, empty), (with, holder)].into(),
+        stores: [(empty_peer, empty), (holder_peer, holder)].into(),
         cut_after: Mutex::new(None),
         dialled: AtomicUsize::new(0),
     });
-    let fetcher = Fetcher::new(mine.clone(), peers.clone());
-    let error = fetcher.fetch(packed.digest, &[gone, without], &|_| ()).await.unwrap_err();
-    let words = error.to_string();
-    assert!(words.contains("connection refused") && words.contains("not on this node"), "both reasons: {words}");
+    let fetcher = Fetcher::new(local.clone(), peers.clone());
+    let error = fetcher.fetch(packed.digest, &[dead_peer, empty_peer], &|_| ()).await.unwrap_err();
+    let message = error.to_string();
+    assert!(message.contains("connection refused") && message.contains("not on this node"), "both reasons: {message}");
     assert_eq!(
         peers.dialled.swap(0, Ordering::Relaxed),
         4,
         "who does not answer is asked three times, who refuses once"
     );
-    assert!(matches!(fetcher.fetch(packed.digest, &[], &|_| ()).await, Err(FetchError::Nowhere(_))));
+    assert!(matches!(fetcher.fetch(packed.digest, &[], &|_| ()).await, Err(FetchError::NoHolder(_))));
 
     // The stream breaks half-way. The second try with the same peer fetches only the rest, and two callers share one fetch.
     *peers.cut_after.lock().unwrap() = Some(4 << 20);
-    let seen = Mutex::new(Vec::new());
-    let order = [with];
-    let report = |progress: Progress| seen.lock().unwrap().push(progress);
+    let updates = Mutex::new(Vec::new());
+    let order = [holder_peer];
+    let report = |progress: Progress| updates.lock().unwrap().push(progress);
     let (one, two) =
         tokio::join!(fetcher.fetch(packed.digest, &order, &report), fetcher.fetch(packed.digest, &order, &report));
     assert_eq!(one.unwrap(), packed.manifest.clone().into());
     assert_eq!(two.unwrap(), packed.manifest.clone().into());
     assert_eq!(peers.dialled.load(Ordering::Relaxed), 2);
-    let seen = seen.into_inner().unwrap();
-    assert!(seen.windows(2).all(|pair| pair[0].bytes_done < pair[1].bytes_done), "nothing was fetched twice");
-    assert_eq!(seen.last().unwrap().bytes_done, seen.last().unwrap().bytes_total);
-    let rootfs = mine.rootfs(&packed.digest).unwrap();
+    let updates = updates.into_inner().unwrap();
+    assert!(updates.windows(2).all(|pair| pair[0].bytes_done < pair[1].bytes_done), "nothing was fetched twice");
+    assert_eq!(updates.last().unwrap().bytes_done, updates.last().unwrap().bytes_total);
+    let rootfs = local.rootfs(&packed.digest).unwrap();
     assert_eq!(fs::metadata(rootfs.join("srv/app/noise")).unwrap().len(), 6 << 20);
-    assert_eq!(mine.held().unwrap(), BTreeSet::from([packed.digest]));
+    assert_eq!(local.held().unwrap(), BTreeSet::from([packed.digest]));
 
     // A chunk that was lost later is fetched again, and only that one.
     let (chunk, length) = packed.manifest.chunks().into_iter().next().unwrap();
     let name = chunk.to_string();
-    fs::remove_file(mine.root().join("chunks").join(&name[..2]).join(&name)).unwrap();
+    fs::remove_file(local.root().join("chunks").join(&name[..2]).join(&name)).unwrap();
     let fetched = Mutex::new(Vec::new());
     let report = |progress: Progress| fetched.lock().unwrap().push(progress.bytes_total - progress.bytes_done);
-    fetcher.fetch(packed.digest, &[with], &report).await.unwrap();
+    fetcher.fetch(packed.digest, &[holder_peer], &report).await.unwrap();
     assert_eq!(fetched.into_inner().unwrap(), [0]);
-    assert_eq!(mine.chunk(&chunk).unwrap().len(), length);
+    assert_eq!(local.chunk(&chunk).unwrap().len(), length);
 }
 
 /// An image of format 2 with a file of random bytes, a hole, a hard link, and everything else that needs no privileges.
@@ -354,19 +354,19 @@ fn tree(store: &Store, megabytes: usize) -> (Digest, Image) {
         entry("pipe", LayerKindV1::Fifo, 0o600),
         entry("same", LayerKindV1::Hardlink { of: b"closed/file".to_vec() }, 0o4711),
     ];
-    session.keep_tree(&Layer { entries }, b"{}", None).unwrap()
+    session.finish_tree(&Layer { entries }, b"{}", None).unwrap()
 }
 
 #[test]
-fn a_tree_is_unpacked_as_it_was_and_once_for_equal_images() {
+fn tree_unpacks_exactly_and_is_shared_by_equal_images() {
     let (_dir, store) = store();
     let (digest, image) = tree(&store, 1);
     let rootfs = store.rootfs(&digest).unwrap();
     assert_eq!(Scanner::default().scan(&rootfs, true).unwrap(), store.tree(&image).unwrap());
-    let other = store.session().keep_tree(&store.tree(&image).unwrap(), br#"{"os":"linux"}"#, None).unwrap();
+    let other = store.session().finish_tree(&store.tree(&image).unwrap(), br#"{"os":"linux"}"#, None).unwrap();
     assert_ne!(other.0, digest);
     assert_eq!(store.rootfs(&other.0).unwrap(), rootfs);
-    store.forget(&digest).unwrap();
+    store.remove_record(&digest).unwrap();
     store.collect().unwrap();
     assert!(rootfs.exists(), "another image needs it");
     drop(Store::open(store.root()).unwrap());
@@ -374,18 +374,18 @@ fn a_tree_is_unpacked_as_it_was_and_once_for_equal_images() {
 }
 
 #[test]
-fn an_image_without_all_of_its_pages_is_damaged_and_nothing_is_collected() {
+fn image_with_a_missing_page_blocks_gc() {
     let (_dir, store) = store();
     let (digest, image) = tree(&store, 1);
     let Image::V2(root) = &image else { panic!("another format") };
     let page = root.pages.chunks[0].to_string();
     fs::remove_file(store.root().join("chunks").join(&page[..2]).join(&page)).unwrap();
-    assert!(matches!(store.whole(&digest), Err(StoreError::Missing(_))));
+    assert!(matches!(store.complete_image(&digest), Err(StoreError::Missing(_))));
     assert!(matches!(store.collect(), Err(StoreError::Damaged(damaged)) if damaged == digest));
 }
 
 #[tokio::test]
-async fn holders_share_the_work_and_one_may_leave_it() {
+async fn parallel_fetch_survives_a_failing_peer() {
     let ((_a, one), (_b, two)) = (store(), store());
     let (digest, image) = tree(&one, 20);
     assert_eq!(tree(&two, 20).0, digest);
@@ -396,29 +396,30 @@ async fn holders_share_the_work_and_one_may_leave_it() {
         dialled: AtomicUsize::new(0),
     });
     for cut in [None, Some(600)] {
-        let (_c, mine) = store();
+        let (_c, local) = store();
         *peers.cut_after.lock().unwrap() = cut;
-        let fetched = Fetcher::new(mine.clone(), peers.clone()).fetch(digest, &[first, second], &|_| ()).await.unwrap();
+        let fetched =
+            Fetcher::new(local.clone(), peers.clone()).fetch(digest, &[first, second], &|_| ()).await.unwrap();
         assert_eq!(fetched, image);
-        assert_eq!(mine.tree(&image).unwrap().content_bytes(), 20 << 20);
-        mine.whole(&digest).unwrap();
+        assert_eq!(local.tree(&image).unwrap().content_bytes(), 20 << 20);
+        local.complete_image(&digest).unwrap();
     }
     assert!(peers.dialled.load(Ordering::Relaxed) >= 6, "one stream for the pages, and two for the rest");
 }
 
 #[tokio::test]
-async fn an_image_is_described_by_who_has_it_and_stays_there() {
-    let ((_a, holder), (_b, empty), (_c, mine)) = (store(), store(), store());
+async fn describe_queries_a_holder_and_stores_nothing() {
+    let ((_a, holder), (_b, empty), (_c, local)) = (store(), store(), store());
     let (digest, image) = tree(&holder, 1);
-    let [without, with] = [1, 2].map(|n| NodeId([n; 32]));
+    let [empty_peer, holder_peer] = [1, 2].map(|n| NodeId([n; 32]));
     let peers = Arc::new(Peers {
-        stores: [(without, empty), (with, holder)].into(),
+        stores: [(empty_peer, empty), (holder_peer, holder)].into(),
         cut_after: Mutex::new(None),
         dialled: AtomicUsize::new(0),
     });
-    let fetcher = Fetcher::new(mine.clone(), peers);
-    let (told, config) = fetcher.describe(digest, &[without, with]).await.unwrap();
-    assert_eq!((told, config), (image, config::ImageConfig::default()));
-    assert!(mine.held().unwrap().is_empty());
-    assert!(matches!(fetcher.describe(digest, &[without]).await, Err(FetchError::Failed { .. })));
+    let fetcher = Fetcher::new(local.clone(), peers);
+    let (described, config) = fetcher.describe(digest, &[empty_peer, holder_peer]).await.unwrap();
+    assert_eq!((described, config), (image, config::ImageConfig::default()));
+    assert!(local.held().unwrap().is_empty());
+    assert!(matches!(fetcher.describe(digest, &[empty_peer]).await, Err(FetchError::Failed { .. })));
 }

@@ -14,9 +14,9 @@ use fabric::ids::Digest;
 use fabric::limits::CHUNK_BYTES;
 use fabric::removal::remove_tree;
 
-use super::store::{FILE_BYTES, Store, StoreError, failed, sync_path};
-use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1, shown};
-use crate::tree::within::{Meta, Within};
+use super::store::{FILE_OVERHEAD_BYTES, Store, StoreError, io_error, sync_path};
+use crate::tree::confined::{ConfinedDir, Meta};
+use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1, display_path};
 use crate::tree::write;
 
 impl Store {
@@ -27,16 +27,16 @@ impl Store {
     /// When the image is missing or damaged, or the disk refuses.
     pub fn rootfs(&self, digest: &Digest) -> Result<PathBuf, StoreError> {
         let image = self.image(digest)?;
-        let path = self.rootfs_path(&image.unpacked_as(digest));
+        let path = self.rootfs_path(&image.rootfs_name(digest));
         // The lock is always needed: if the image was forgotten and has come back, its directory may just be being removed.
-        let _one = self.unpacking();
+        let _guard = self.lock_unpacking();
         if path.exists() {
             return Ok(path);
         }
         let tree = self.tree(&image)?;
-        self.has_room(tree.content_bytes() + (tree.entries.len() * FILE_BYTES) as u64)?;
-        let temporary = self.temporary();
-        let built = self.build(&tree, &temporary).and_then(|()| fs::rename(&temporary, &path).map_err(failed(&path)));
+        self.check_space(tree.content_bytes() + (tree.entries.len() * FILE_OVERHEAD_BYTES) as u64)?;
+        let temporary = self.temp_path();
+        let built = self.build(&tree, &temporary).and_then(|()| fs::rename(&temporary, &path).map_err(io_error(&path)));
         if let Err(error) = built {
             // If this fails, the next opening removes the files.
             let _ = remove_tree(&temporary);
@@ -48,54 +48,54 @@ impl Store {
 
     fn build(&self, tree: &Layer, at: &Path) -> Result<(), StoreError> {
         // Opened before anything is written: a descriptor that is opened later does not report earlier write errors.
-        let within =
-            fs::DirBuilder::new().mode(0o700).create(at).and_then(|()| Within::open(at)).map_err(failed(at))?;
+        let root_dir =
+            fs::DirBuilder::new().mode(0o700).create(at).and_then(|()| ConfinedDir::open(at)).map_err(io_error(at))?;
         for entry in tree.entries.iter().filter(|entry| !entry.path.is_empty()) {
             match &entry.kind {
-                LayerKindV1::File { size, blocks } => self.unpack_file(&within, entry, *size, blocks)?,
-                _ => write::make(&within, entry).map_err(failed_in(entry))?,
+                LayerKindV1::File { size, blocks } => self.unpack_file(&root_dir, entry, *size, blocks)?,
+                _ => write::create(&root_dir, entry).map_err(entry_error(entry))?,
             }
             // Directories get their attributes last: one without write permission could not be filled afterwards.
             if entry.kind != LayerKindV1::Dir {
-                dress(&within, entry).map_err(failed_in(entry))?;
+                apply_metadata(&root_dir, entry).map_err(entry_error(entry))?;
             }
         }
         let mut dirs = tree.entries.iter().rev().filter(|entry| entry.kind == LayerKindV1::Dir);
-        dirs.try_for_each(|entry| dress(&within, entry).map_err(failed_in(entry)))?;
-        let opened = |entry: &&LayerEntryV1| matches!(entry.kind, LayerKindV1::Dir | LayerKindV1::File { .. });
-        let paths = tree.entries.iter().filter(opened).map(|entry| entry.path.as_slice());
+        dirs.try_for_each(|entry| apply_metadata(&root_dir, entry).map_err(entry_error(entry)))?;
+        let needs_sync = |entry: &&LayerEntryV1| matches!(entry.kind, LayerKindV1::Dir | LayerKindV1::File { .. });
+        let paths = tree.entries.iter().filter(needs_sync).map(|entry| entry.path.as_slice());
         let root: &[u8] = b"";
-        within.persist(paths.filter(|path| !path.is_empty()).chain([root]), None).map_err(failed(at))
+        root_dir.persist(paths.filter(|path| !path.is_empty()).chain([root]), None).map_err(io_error(at))
     }
 
     fn unpack_file(
         &self,
-        within: &Within,
+        root_dir: &ConfinedDir,
         entry: &LayerEntryV1,
         size: u64,
         blocks: &[Digest],
     ) -> Result<(), StoreError> {
-        let file = within.create(&entry.path).map_err(failed_in(entry))?;
+        let file = root_dir.create(&entry.path).map_err(entry_error(entry))?;
         for (index, digest) in blocks.iter().enumerate().filter(|(_, digest)| **digest != Digest::default()) {
             let chunk = self.chunk(digest)?;
-            file.write_all_at(&chunk, index as u64 * CHUNK_BYTES as u64).map_err(failed_in(entry))?;
+            file.write_all_at(&chunk, index as u64 * CHUNK_BYTES as u64).map_err(entry_error(entry))?;
         }
         // A hole at the end is not written; the file is extended instead.
         match blocks.last() {
-            Some(last) if *last == Digest::default() => file.set_len(size).map_err(failed_in(entry)),
+            Some(last) if *last == Digest::default() => file.set_len(size).map_err(entry_error(entry)),
             _ => Ok(()),
         }
     }
 }
 
-fn failed_in(entry: &LayerEntryV1) -> impl FnOnce(io::Error) -> StoreError + '_ {
-    move |source| StoreError::Io { path: PathBuf::from(shown(&entry.path)), source }
+fn entry_error(entry: &LayerEntryV1) -> impl FnOnce(io::Error) -> StoreError + '_ {
+    move |source| StoreError::Io { path: PathBuf::from(display_path(&entry.path)), source }
 }
 
-fn dress(within: &Within, entry: &LayerEntryV1) -> io::Result<()> {
+fn apply_metadata(root_dir: &ConfinedDir, entry: &LayerEntryV1) -> io::Result<()> {
     let meta = write::meta(entry);
     // A node without root rights cannot change owners. It keeps images for others and runs no machines.
     let as_root = nix::unistd::geteuid().is_root();
     let meta = if as_root { meta } else { Meta { owner: None, xattrs: &[], ..meta } };
-    write::dress(within, entry, &meta)
+    write::set_metadata(root_dir, entry, &meta)
 }

@@ -11,25 +11,25 @@ use fabric::ids::Digest;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 
+use super::assemble::{ImportError, assemble};
+use super::compression::{Budget, decompress, fill, is_compressed};
+use super::digest::Digester;
 use super::disk;
-use super::feed::{Feed, feed};
-use super::layer::{self, LayerReadError, ReadLayer, plain};
+use super::feed::{FeedReader, feed};
+use super::layer::{self, LayerReadError, ReadLayer, normalize_path};
 use super::limits::*;
-use super::members::{Kind, Member, Members, is_archive};
-use super::packed::{Budget, fill, is_packed, unpack};
-use super::sum::Sum;
-use super::take::{TakeError, assemble};
+use super::members::{Kind, Member, TarReader, is_archive};
 use crate::images::image::Image;
 use crate::images::{Progress, Session, Store};
-use crate::registry::{Platform, Tell};
+use crate::registry::{Platform, ProgressFn};
 use crate::stream::blocking;
 use crate::tree::limits::PATH_BYTES_MAX;
 
-mod choice;
+mod select;
 
 /// Selects the image in an archive.
 #[derive(Debug, Clone, Default)]
-pub struct Import {
+pub struct ImportOptions {
     /// Its name in the archive, as `nginx:1.27`; needed if there are several images.
     pub name: Option<String>,
     /// Its platform; none means that of this node.
@@ -43,29 +43,29 @@ pub struct Import {
 pub async fn import(
     store: &Store,
     mut from: impl AsyncRead + Unpin,
-    ask: Import,
-    tell: Tell,
-) -> Result<(Digest, Image), TakeError> {
+    options: ImportOptions,
+    progress: ProgressFn,
+) -> Result<(Digest, Image), ImportError> {
     let ((feeder, feed), store) = (feed(), store.clone());
-    let reading = tokio::spawn(blocking(move || read(&store, feed, &ask)));
+    let reader = tokio::spawn(blocking(move || read(&store, feed, &options)));
     let mut bytes_done = 0;
-    let given = loop {
-        let mut piece = vec![0; PIECE_BYTES];
+    let input_result = loop {
+        let mut chunk = vec![0; READ_BUFFER_BYTES];
         // With a time-out, since other imports wait for this one's place.
-        let read = timeout(IMPORT_IDLE, from.read(&mut piece)).await;
+        let read = timeout(IMPORT_IDLE_TIMEOUT, from.read(&mut chunk)).await;
         match read.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(0) => {
                 feeder.end().await;
                 break Ok(());
             }
             Ok(count) => {
-                piece.truncate(count);
+                chunk.truncate(count);
                 bytes_done += count as u64;
                 // The reader has stopped early and returns the reason itself.
-                if feeder.put(piece).await.is_err() {
+                if feeder.put(chunk).await.is_err() {
                     break Ok(());
                 }
-                tell(Progress { bytes_done, bytes_total: 0 });
+                progress(Progress { bytes_done, bytes_total: 0 });
             }
             Err(error) => {
                 drop(feeder);
@@ -73,29 +73,29 @@ pub async fn import(
             }
         }
     };
-    let taken = reading.await.map_err(io::Error::other)??;
-    given?;
-    taken
+    let result = reader.await.map_err(io::Error::other)??;
+    input_result?;
+    result
 }
 
-fn read(store: &Store, from: Feed, ask: &Import) -> Result<(Digest, Image), TakeError> {
-    let outside = Budget::default();
-    let (mut rest, _) = unpack(from, &outside).map_err(|error| match error.kind() {
+fn read(store: &Store, from: FeedReader, options: &ImportOptions) -> Result<(Digest, Image), ImportError> {
+    let outer_budget = Budget::default();
+    let (mut rest, _) = decompress(from, &outer_budget).map_err(|error| match error.kind() {
         io::ErrorKind::Unsupported => {
-            TakeError::Unsupported { problem: error.to_string(), hint: "decompress the file first" }
+            ImportError::Unsupported { problem: error.to_string(), hint: "decompress the file first" }
         }
         _ => error.into(),
     })?;
     let mut head = vec![0; disk::HEAD_BYTES];
     let length = fill(&mut rest, &mut head)?;
     head.truncate(length);
-    let mut whole = Read::chain(&head[..], rest);
+    let mut input = Read::chain(&head[..], rest);
     if let Some(format) = disk::format(&head)? {
-        return disk::import(store, format, whole);
+        return disk::import(store, format, input);
     }
     if disk::is_appliance(&head) {
-        let image = disk::of_appliance(store, &mut whole)?;
-        io::copy(&mut whole, &mut io::sink())?;
+        let image = disk::import_appliance(store, &mut input)?;
+        io::copy(&mut input, &mut io::sink())?;
         return Ok(image);
     }
     // A block of zeros is a valid empty archive, but also the start of most file systems.
@@ -103,14 +103,14 @@ fn read(store: &Store, from: Feed, ask: &Import) -> Result<(Digest, Image), Take
         return Err(disk::unsupported(&head));
     }
     let (mut archive, mut session) = (Archive::default(), store.session());
-    let mut members = Members::new(&mut whole);
+    let mut members = TarReader::new(&mut input);
     while let Some(member) = members.advance()? {
-        archive.take(member, &mut members, &mut session)?;
+        archive.add_member(member, &mut members, &mut session)?;
     }
     // The sender is not finished until its last byte has been read.
-    io::copy(&mut whole, &mut io::sink())?;
+    io::copy(&mut input, &mut io::sink())?;
     session.commit()?;
-    let chosen = choice::choose(archive, ask)?;
+    let chosen = select::choose(archive, options)?;
     let image = assemble(store, chosen.layers, &chosen.config, chosen.origin);
     drop(session);
     image
@@ -132,54 +132,60 @@ struct Archive {
     links: BTreeMap<String, String>,
 }
 
-fn name(path: &[u8]) -> Result<String, TakeError> {
-    let path = plain(path).filter(|path| path.len() <= PATH_BYTES_MAX).and_then(|path| String::from_utf8(path).ok());
-    path.ok_or_else(|| TakeError::Document("the archive has a path that leads out of it, or is too long".to_owned()))
+fn member_path(path: &[u8]) -> Result<String, ImportError> {
+    let path =
+        normalize_path(path).filter(|path| path.len() <= PATH_BYTES_MAX).and_then(|path| String::from_utf8(path).ok());
+    path.ok_or_else(|| ImportError::Document("the archive has a path that leads out of it, or is too long".to_owned()))
 }
 
 impl Archive {
-    fn take(&mut self, member: Member, content: &mut impl Read, session: &mut Session) -> Result<(), TakeError> {
-        let path = name(&member.path)?;
+    fn add_member(
+        &mut self,
+        member: Member,
+        content: &mut impl Read,
+        session: &mut Session,
+    ) -> Result<(), ImportError> {
+        let path = member_path(&member.path)?;
         if self.documents.len() + self.layers.len() + self.links.len() > BLOBS_MAX {
-            return Err(TakeError::Document(format!("the archive has more than {BLOBS_MAX} parts")));
+            return Err(ImportError::Document(format!("the archive has more than {BLOBS_MAX} parts")));
         }
         match member.kind {
-            Kind::File => self.file(path, member.size, content, session)?,
+            Kind::File => self.add_file(path, member.size, content, session)?,
             Kind::Symlink => {
-                let up = path.rsplit_once('/').map_or("", |(up, _)| up);
-                let target = [up.as_bytes(), &member.target].join(&b'/');
-                self.links.insert(path, name(&target)?);
+                let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
+                let target = [parent.as_bytes(), &member.target].join(&b'/');
+                self.links.insert(path, member_path(&target)?);
             }
-            Kind::Hardlink => drop(self.links.insert(path, name(&member.target)?)),
+            Kind::Hardlink => drop(self.links.insert(path, member_path(&member.target)?)),
             Kind::Dir | Kind::Fifo | Kind::Other => {}
         }
         Ok(())
     }
 
-    fn file(
+    fn add_file(
         &mut self,
         path: String,
         size: u64,
         content: &mut impl Read,
         session: &mut Session,
-    ) -> Result<(), TakeError> {
+    ) -> Result<(), ImportError> {
         let mut head = [0; BLOCK_BYTES];
         let length = fill(content, &mut head)?;
         let head = &head[..length];
         let mut content = Read::chain(Cursor::new(head), content);
-        if is_packed(head) || is_archive(head) {
+        if is_compressed(head) || is_archive(head) {
             // In an OCI layout, blobs are named by their digests.
             let blob = path.strip_prefix("blobs/").map(|digest| digest.replacen('/', ":", 1));
-            let sum = blob.and_then(|digest| Sum::like(&digest)).unwrap_or_else(Sum::sha256);
-            let taken = match layer::read(content, sum, true, session, &self.budget) {
+            let sum = blob.and_then(|digest| Digester::for_digest(&digest)).unwrap_or_else(Digester::sha256);
+            let result = match layer::read(content, sum, true, session, &self.budget) {
                 Err(LayerReadError::Store(error)) => return Err(error.into()),
-                taken => taken,
+                result => result,
             };
-            self.layers.insert(path, (size, taken));
+            self.layers.insert(path, (size, result));
         } else if size <= DOCUMENT_BYTES_MAX as u64 {
             self.document_bytes += size as usize;
             if self.document_bytes > DOCUMENTS_BYTES_MAX {
-                return Err(TakeError::Document("the archive has too many documents".to_owned()));
+                return Err(ImportError::Document("the archive has too many documents".to_owned()));
             }
             let mut document = Vec::new();
             content.read_to_end(&mut document)?;

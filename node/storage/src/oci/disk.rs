@@ -10,9 +10,9 @@ use fabric::limits::CHUNK_BYTES;
 use fabric::model::{DISK_BYTES_LABEL, DISK_FILE, DISK_FORMAT_LABEL};
 use serde_json::json;
 
-use super::members::{Kind, Members};
-use super::packed::{fill, is_packed};
-use super::take::TakeError;
+use super::assemble::ImportError;
+use super::compression::{fill, is_compressed};
+use super::members::{Kind, TarReader};
 use crate::images::config::with_layers;
 use crate::images::image::Image;
 use crate::images::limits::CONTENT_BYTES_MAX;
@@ -24,43 +24,44 @@ pub const HEAD_BYTES: usize = 64 << 10;
 /// The largest disk: that of the largest volume, less its file system.
 const DISK_BYTES_MAX: u64 = 14 << 40;
 /// Where ISO 9660 describes its volume.
-const VOLUME: usize = 32_768;
+const ISO_DESCRIPTOR: usize = 32_768;
 
 /// A disk's format as QEMU names it, and its size as far as its beginning says that.
 pub type Format = (&'static str, Option<u64>);
 
-fn refuse<T>(words: impl Into<String>) -> Result<T, TakeError> {
-    Err(TakeError::Disk(words.into()))
+fn refuse<T>(message: impl Into<String>) -> Result<T, ImportError> {
+    Err(ImportError::Disk(message.into()))
 }
 
 /// The format of a disk with this beginning; none if it is no disk.
 ///
 /// # Errors
 /// For a disk that no machine could boot.
-pub fn format(head: &[u8]) -> Result<Option<Format>, TakeError> {
-    let eight = |at: usize| head.get(at..).and_then(<[u8]>::first_chunk::<8>).copied().unwrap_or_default();
-    let (big, little) = (|at| u64::from_be_bytes(eight(at)), |at| u64::from_le_bytes(eight(at)));
+pub fn format(head: &[u8]) -> Result<Option<Format>, ImportError> {
+    let bytes_at = |at: usize| head.get(at..).and_then(<[u8]>::first_chunk::<8>).copied().unwrap_or_default();
+    let (be_u64, le_u64) = (|at| u64::from_be_bytes(bytes_at(at)), |at| u64::from_le_bytes(bytes_at(at)));
     let has = |at: usize, bytes: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(bytes));
-    let names = |word: &[u8]| head.windows(word.len()).any(|there| there == word);
-    let part = "it is only a part of a disk, and names another file";
+    let contains = |word: &[u8]| head.windows(word.len()).any(|window| window == word);
+    let partial = "it is only a part of a disk, and names another file";
     let found = match () {
         () if has(0, b"QFI\xfb") => match head.get(7) {
-            Some(2 | 3) if big(8) != 0 || (head[7] == 3 && big(72) & 4 != 0) => return refuse(part),
-            Some(2 | 3) if big(32) >> 32 != 0 => return refuse("the disk is encrypted"),
-            Some(2 | 3) => ("qcow2", Some(big(24))),
+            Some(2 | 3) if be_u64(8) != 0 || (head[7] == 3 && be_u64(72) & 4 != 0) => return refuse(partial),
+            Some(2 | 3) if be_u64(32) >> 32 != 0 => return refuse("the disk is encrypted"),
+            Some(2 | 3) => ("qcow2", Some(be_u64(24))),
             _ => return refuse("this version of qcow is not known"),
         },
-        () if has(0, b"# Disk DescriptorFile") => return refuse(part),
-        () if has(0, b"KDMV") && names(b"parentFileNameHint") => return refuse(part),
+        () if has(0, b"# Disk DescriptorFile") => return refuse(partial),
+        () if has(0, b"KDMV") && contains(b"parentFileNameHint") => return refuse(partial),
         // With a capacity of 0, QEMU opens the files that the embedded descriptor names.
-        () if has(0, b"KDMV") && little(12) == 0 => return refuse(part),
-        () if has(0, b"KDMV") => ("vmdk", Some(little(12).saturating_mul(512))),
+        () if has(0, b"KDMV") && le_u64(12) == 0 => return refuse(partial),
+        () if has(0, b"KDMV") => ("vmdk", Some(le_u64(12).saturating_mul(512))),
         () if has(0, b"vhdxfile") => ("vhdx", Some(0)),
-        () if has(0, b"conectix") => ("vpc", Some(big(48))),
-        () if has(0x40, b"\x7f\x10\xda\xbe") => ("vdi", Some(little(0x170))),
+        () if has(0, b"conectix") => ("vpc", Some(be_u64(48))),
+        () if has(0x40, b"\x7f\x10\xda\xbe") => ("vdi", Some(le_u64(0x170))),
         () if has(257, b"ustar") => return Ok(None),
-        () if has(VOLUME + 1, b"CD001") => {
-            let label = String::from_utf8_lossy(head.get(VOLUME + 40..VOLUME + 72).unwrap_or_default()).to_lowercase();
+        () if has(ISO_DESCRIPTOR + 1, b"CD001") => {
+            let label = String::from_utf8_lossy(head.get(ISO_DESCRIPTOR + 40..ISO_DESCRIPTOR + 72).unwrap_or_default())
+                .to_lowercase();
             match ["arm64", "aarch64", "ppc64", "s390x", "riscv64"].iter().find(|other| label.contains(*other)) {
                 Some(other) => return refuse(format!("it is a CD for {other}, and virtual machines are x86-64")),
                 None => ("iso", Some(0)),
@@ -76,27 +77,28 @@ pub fn format(head: &[u8]) -> Result<Option<Format>, TakeError> {
 }
 
 /// Describes a file that is neither an archive nor a bootable disk.
-pub(super) fn unsupported(head: &[u8]) -> TakeError {
-    const DATA: &str = "import a whole disk with a partition table; copy data into a machine with smartnode machine cp";
+pub(super) fn unsupported(head: &[u8]) -> ImportError {
+    const DATA_HINT: &str =
+        "import a whole disk with a partition table; copy data into a machine with smartnode machine cp";
     let has = |offset: usize, magic: &[u8]| head.get(offset..).is_some_and(|rest| rest.starts_with(magic));
     let (kind, hint) = match () {
         () if head.is_empty() => ("empty", "download or export the image again"),
         () if has(0, b"PK\x03\x04") || has(0, b"7z\xbc\xaf") => ("a zip or 7z archive", "extract the image first"),
-        () if has(0, b"XFSB") => ("an XFS file system, not a bootable disk", DATA),
-        () if has(1_080, b"\x53\xef") => ("an ext2, ext3 or ext4 file system, not a bootable disk", DATA),
-        () if head.starts_with(&[0; 512]) => ("raw data without a boot sector", DATA),
+        () if has(0, b"XFSB") => ("an XFS file system, not a bootable disk", DATA_HINT),
+        () if has(1_080, b"\x53\xef") => ("an ext2, ext3 or ext4 file system, not a bootable disk", DATA_HINT),
+        () if head.starts_with(&[0; 512]) => ("raw data without a boot sector", DATA_HINT),
         () => (
             "neither an image archive nor a disk that boots",
             "use an OCI or docker save archive, or a qcow2, raw, VMDK, VHDX, VHD, VDI, OVA or ISO file",
         ),
     };
-    TakeError::Unsupported { problem: format!("the file is {kind}"), hint }
+    ImportError::Unsupported { problem: format!("the file is {kind}"), hint }
 }
 
 /// Whether a file with this beginning and length is known to exceed the limit for disks. Archives have other limits.
 pub fn is_too_large(head: &[u8], length: u64) -> bool {
     let is_tar = head.get(257..262) == Some(b"ustar");
-    length > CONTENT_BYTES_MAX && !is_tar && !is_packed(head)
+    length > CONTENT_BYTES_MAX && !is_tar && !is_compressed(head)
 }
 
 /// The problem of a disk file that exceeds the limit.
@@ -106,7 +108,7 @@ pub const TOO_LARGE_HINT: &str = "leave out unused space: qemu-img convert -c -O
 
 /// Whether this begins an OVA: a tar archive whose first file describes a virtual machine.
 pub fn is_appliance(head: &[u8]) -> bool {
-    let first = Members::new(head).advance().ok().flatten();
+    let first = TarReader::new(head).advance().ok().flatten();
     first.is_some_and(|member| member.path.to_ascii_lowercase().ends_with(b".ovf"))
 }
 
@@ -114,8 +116,8 @@ pub fn is_appliance(head: &[u8]) -> bool {
 ///
 /// # Errors
 /// When it has none, or several.
-pub fn of_appliance(store: &Store, from: impl Read) -> Result<(Digest, Image), TakeError> {
-    let (mut members, mut session, mut found) = (Members::new(from), store.session(), None);
+pub fn import_appliance(store: &Store, from: impl Read) -> Result<(Digest, Image), ImportError> {
+    let (mut members, mut session, mut found) = (TarReader::new(from), store.session(), None);
     while let Some(member) = members.advance()? {
         let mut head = vec![0; HEAD_BYTES];
         let length = fill(&mut members, &mut head)?;
@@ -124,25 +126,25 @@ pub fn of_appliance(store: &Store, from: impl Read) -> Result<(Digest, Image), T
             Some(_) if found.is_some() => {
                 return refuse("the appliance has several disks: unpack it with tar, and name one");
             }
-            Some(format) => found = Some((format, content(&mut session, Cursor::new(head).chain(&mut members))?)),
+            Some(format) => found = Some((format, store_chunks(&mut session, Cursor::new(head).chain(&mut members))?)),
             None => {}
         }
     }
     let Some((format, content)) = found else { return refuse("the appliance has no disk") };
-    keep(session, format, content)
+    create_image(session, format, content)
 }
 
 /// Imports a disk.
 ///
 /// # Errors
 /// When it is too large or cannot be read, or the store refuses.
-pub fn import(store: &Store, format: Format, from: impl Read) -> Result<(Digest, Image), TakeError> {
+pub fn import(store: &Store, format: Format, from: impl Read) -> Result<(Digest, Image), ImportError> {
     let mut session = store.session();
-    let content = content(&mut session, from)?;
-    keep(session, format, content)
+    let content = store_chunks(&mut session, from)?;
+    create_image(session, format, content)
 }
 
-fn content(session: &mut Session, mut from: impl Read) -> Result<(u64, Vec<Digest>), TakeError> {
+fn store_chunks(session: &mut Session, mut from: impl Read) -> Result<(u64, Vec<Digest>), ImportError> {
     let (mut size, mut blocks, mut chunk) = (0, Vec::new(), vec![0; CHUNK_BYTES]);
     loop {
         let length = fill(&mut from, &mut chunk)?;
@@ -151,7 +153,7 @@ fn content(session: &mut Session, mut from: impl Read) -> Result<(u64, Vec<Diges
         }
         size += length as u64;
         if size > CONTENT_BYTES_MAX {
-            return Err(TakeError::Unsupported { problem: TOO_LARGE.to_owned(), hint: TOO_LARGE_HINT });
+            return Err(ImportError::Unsupported { problem: TOO_LARGE.to_owned(), hint: TOO_LARGE_HINT });
         }
         blocks.push(session.put(&chunk[..length])?);
     }
@@ -174,11 +176,11 @@ fn chunk_reader(store: &Store, chunks: &[Digest]) -> impl FnMut(u64, &mut [u8]) 
     }
 }
 
-fn keep(
+fn create_image(
     mut session: Session,
     format: Format,
     (size, blocks): (u64, Vec<Digest>),
-) -> Result<(Digest, Image), TakeError> {
+) -> Result<(Digest, Image), ImportError> {
     session.commit()?;
     check_complete(format.0, size, &mut chunk_reader(session.store(), &blocks))?;
     let entry = |path: &str, kind, mode| LayerEntryV1 {
@@ -194,7 +196,7 @@ fn keep(
     let entries = vec![entry("", LayerKindV1::Dir, 0o755), entry(DISK_FILE, LayerKindV1::File { size, blocks }, 0o444)];
     let labels = json!({ DISK_FORMAT_LABEL: format.0, DISK_BYTES_LABEL: format.1.unwrap_or(size).to_string() });
     let config = with_layers(json!({ "architecture": "amd64", "os": "linux", "config": { "Labels": labels } }), &[]);
-    Ok(session.keep_tree(&Layer { entries }, config.to_string().as_bytes(), None)?)
+    Ok(session.finish_tree(&Layer { entries }, config.to_string().as_bytes(), None)?)
 }
 
 #[cfg(test)]
@@ -208,8 +210,8 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_told_by_its_beginning_however_short() {
-        let (qcow2, cd) = ((0, &b"QFI\xfb\0\0\0\x03"[..]), (VOLUME + 1, &b"CD001"[..]));
+    fn format_is_detected_from_any_header_length() {
+        let (qcow2, cd) = ((0, &b"QFI\xfb\0\0\0\x03"[..]), (ISO_DESCRIPTOR + 1, &b"CD001"[..]));
         for (parts, expected) in [
             (&[qcow2, (28, b"\x40")][..], Ok(Some(("qcow2", Some(1 << 30))))),
             (&[(510, b"\x55\xaa"), cd], Ok(Some(("iso", Some(0))))),
@@ -221,14 +223,14 @@ mod tests {
             (&[(0, b"KDMV"), (12, b"\x08")], Ok(Some(("vmdk", Some(4_096))))),
             (&[qcow2, (35, b"\x02")], Err("encrypted")),
             (&[qcow2, (25, b"\x01")], Err("14 TiB")),
-            (&[cd, (VOLUME + 40, b"Debian 12 ARM64")], Err("for arm64")),
+            (&[cd, (ISO_DESCRIPTOR + 40, b"Debian 12 ARM64")], Err("for arm64")),
         ] {
             let head = head(parts);
             match (format(&head), expected) {
-                (Err(error), Err(words)) => assert!(error.to_string().contains(words), "{error}"),
+                (Err(error), Err(message)) => assert!(error.to_string().contains(message), "{error}"),
                 (found, expected) => assert_eq!(found.map_err(|_| ""), expected),
             }
-            (0..600).chain(VOLUME..VOLUME + 80).for_each(|length| _ = format(&head[..length]));
+            (0..600).chain(ISO_DESCRIPTOR..ISO_DESCRIPTOR + 80).for_each(|length| _ = format(&head[..length]));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Reads OCI manifests and indexes, and accepts only those of images.
 
+use super::assemble::{ImportError, check_json};
 use super::manifest::{Descriptor, ImageIndex, ImageManifest};
-use super::take::{TakeError, check_json};
 use crate::images::image::SourceLayerV1;
 
 /// The media type of an image configuration.
@@ -23,20 +23,20 @@ impl Document {
     ///
     /// # Errors
     /// When it is neither, or describes something other than an image.
-    pub fn read(json: &[u8]) -> Result<Self, TakeError> {
+    pub fn read(json: &[u8]) -> Result<Self, ImportError> {
         check_json(json)?;
         if let Ok(index) = serde_json::from_slice(json) {
             return Ok(Document::Index(Box::new(index)));
         }
         let manifest: ImageManifest = serde_json::from_slice(json)
-            .map_err(|error| TakeError::Document(format!("its manifest cannot be read: {error}")))?;
+            .map_err(|error| ImportError::Document(format!("its manifest cannot be read: {error}")))?;
         let kind = &manifest.config.media_type;
         if kind != OCI_CONFIG && kind != DOCKER_CONFIG {
-            return Err(TakeError::Document(format!("it is no image: its configuration is of type {kind}")));
+            return Err(ImportError::Document(format!("it is no image: its configuration is of type {kind}")));
         }
         let is_encrypted = |layer: &&Descriptor| layer.media_type.ends_with("encrypted");
         if let Some(layer) = manifest.layers.iter().find(is_encrypted) {
-            return Err(TakeError::Document(format!("its layer {} is encrypted", layer.digest)));
+            return Err(ImportError::Document(format!("its layer {} is encrypted", layer.digest)));
         }
         Ok(Document::Image(Box::new(manifest)))
     }
@@ -44,12 +44,12 @@ impl Document {
 
 /// The layers of an image, lowest first. Alternative URLs of a layer are ignored.
 pub fn layers(manifest: &ImageManifest) -> Vec<SourceLayerV1> {
-    let layer = |layer: &Descriptor| SourceLayerV1 { digest: layer.digest.clone(), size: layer.size, known: None };
+    let layer = |layer: &Descriptor| SourceLayerV1 { digest: layer.digest.clone(), size: layer.size, cached: None };
     manifest.layers.iter().map(layer).collect()
 }
 
 /// The path of a blob in an OCI layout.
-pub fn blob(digest: &str) -> String {
+pub fn blob_path(digest: &str) -> String {
     format!("blobs/{}", digest.replacen(':', "/", 1))
 }
 
@@ -57,7 +57,7 @@ pub fn blob(digest: &str) -> String {
 mod tests {
     use super::*;
 
-    fn document(config: &str, layer: &str) -> Result<Document, TakeError> {
+    fn document(config: &str, layer: &str) -> Result<Document, ImportError> {
         let digest = format!("sha256:{}", "0".repeat(64));
         let json = format!(
             r#"{{"schemaVersion":2,"config":{{"mediaType":"{config}","size":1,"digest":"{digest}"}},
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn only_images_are_images() {
+    fn non_image_manifests_are_rejected() {
         let layer = "application/vnd.docker.image.rootfs.diff.tar.gzip";
         let Ok(Document::Image(manifest)) = document(DOCKER_CONFIG, layer) else { panic!("that is one") };
         assert_eq!(layers(&manifest)[0].size, 2);

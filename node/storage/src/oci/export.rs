@@ -12,11 +12,11 @@ use tar::{EntryType, Header};
 use thiserror::Error;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
-use super::document::blob;
-use super::feed::{Feeder, feed};
-use super::limits::{BLOCK_BYTES, PIECE_BYTES};
+use super::digest::{Digester, sha256};
+use super::document::blob_path;
+use super::feed::{FeedWriter, feed};
+use super::limits::{BLOCK_BYTES, READ_BUFFER_BYTES};
 use super::pax;
-use super::sum::{Sum, sha256};
 use crate::images::config::{ImageConfig, with_layers};
 use crate::images::image::Image;
 use crate::images::{Store, StoreError};
@@ -46,11 +46,11 @@ pub async fn export(
     to: &mut (impl AsyncWrite + Unpin + ?Sized),
 ) -> Result<(), ExportError> {
     let ((feeder, mut feed), store) = (feed(), store.clone());
-    let writing = tokio::spawn(blocking(move || write(&store, &digest, name, feeder)));
+    let writer = tokio::spawn(blocking(move || write(&store, &digest, name, feeder)));
     let sent = loop {
         match feed.next().await {
-            Ok(Some(piece)) => {
-                if let Err(error) = to.write_all(&piece).await {
+            Ok(Some(chunk)) => {
+                if let Err(error) = to.write_all(&chunk).await {
                     break Err(error);
                 }
             }
@@ -60,19 +60,19 @@ pub async fn export(
     };
     drop(feed);
     // The writer's own error explains why its stream ended early.
-    writing.await.map_err(io::Error::other)???;
+    writer.await.map_err(io::Error::other)???;
     Ok(sent?)
 }
 
 /// Counts the bytes written to it and computes their digest.
-struct Measure {
-    sum: Sum,
+struct DigestWriter {
+    sum: Digester,
     bytes: u64,
 }
 
-impl Write for Measure {
+impl Write for DigestWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.sum.add(bytes);
+        self.sum.update(bytes);
         self.bytes += bytes.len() as u64;
         Ok(bytes.len())
     }
@@ -87,18 +87,18 @@ fn descriptor(kind: &str, digest: &str, size: u64) -> Value {
     json!({ "mediaType": kind, "digest": digest, "size": size })
 }
 
-fn write(store: &Store, digest: &Digest, name: Option<Reference>, to: Feeder) -> Result<(), ExportError> {
+fn write(store: &Store, digest: &Digest, name: Option<Reference>, to: FeedWriter) -> Result<(), ExportError> {
     let image = store.image(digest)?;
     let tree = store.tree(&image)?;
-    let mut measure = Measure { sum: Sum::sha256(), bytes: 0 };
+    let mut measure = DigestWriter { sum: Digester::sha256(), bytes: 0 };
     write_layer(store, &tree, &mut measure)?;
-    let (layer, layer_bytes) = (measure.sum.text(), measure.bytes);
+    let (layer, layer_bytes) = (measure.sum.finish(), measure.bytes);
 
     let config = match &image {
-        Image::V1(manifest) => ImageConfig::of(manifest).to_json(std::slice::from_ref(&layer)),
+        Image::V1(manifest) => ImageConfig::from_manifest(manifest).to_json(std::slice::from_ref(&layer)),
         Image::V2(root) => {
-            let known: Value = serde_json::from_slice(&store.content(&root.config)?).map_err(io::Error::from)?;
-            with_layers(known, std::slice::from_ref(&layer)).to_string().into_bytes()
+            let original: Value = serde_json::from_slice(&store.content(&root.config)?).map_err(io::Error::from)?;
+            with_layers(original, std::slice::from_ref(&layer)).to_string().into_bytes()
         }
     };
     let config_digest = sha256(&config);
@@ -109,28 +109,29 @@ fn write(store: &Store, digest: &Digest, name: Option<Reference>, to: Feeder) ->
         "layers": [descriptor("layer.v1.tar", &layer, layer_bytes)],
     });
     let manifest = manifest.to_string().into_bytes();
-    let mut described = descriptor("manifest.v1+json", &sha256(&manifest), manifest.len() as u64);
-    let known = || image.origin().and_then(|origin| origin.reference.parse().ok());
+    let mut index_entry = descriptor("manifest.v1+json", &sha256(&manifest), manifest.len() as u64);
+    let original = || image.origin().and_then(|origin| origin.reference.parse().ok());
     // An image that was pulled by its digest has no tag.
-    let name: Option<Reference> = name.or_else(known).filter(|name: &Reference| name.digest().is_none());
+    let name: Option<Reference> = name.or_else(original).filter(|name: &Reference| name.digest().is_none());
     if let Some(name) = &name {
-        described["annotations"] = json!({
+        index_entry["annotations"] = json!({
             "io.containerd.image.name": name.to_string().trim_start_matches("http://"),
             "org.opencontainers.image.ref.name": name.version(),
         });
     }
-    let index = json!({ "schemaVersion": 2, "manifests": [described] });
+    let index = json!({ "schemaVersion": 2, "manifests": [index_entry] });
     let tags: Vec<String> = name.iter().map(|name| name.familiar().trim_start_matches("http://").to_owned()).collect();
-    let saved = json!([{ "Config": blob(&config_digest), "RepoTags": tags, "Layers": [blob(&layer)] }]);
+    let docker_manifest =
+        json!([{ "Config": blob_path(&config_digest), "RepoTags": tags, "Layers": [blob_path(&layer)] }]);
 
-    let mut out = BufWriter::with_capacity(PIECE_BYTES, to);
+    let mut out = BufWriter::with_capacity(READ_BUFFER_BYTES, to);
     write_file(&mut out, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
-    write_file(&mut out, &blob(&config_digest), &config)?;
-    out.write_all(header(blob(&layer).as_bytes(), EntryType::Regular, layer_bytes).as_bytes())?;
+    write_file(&mut out, &blob_path(&config_digest), &config)?;
+    out.write_all(header(blob_path(&layer).as_bytes(), EntryType::Regular, layer_bytes).as_bytes())?;
     write_layer(store, &tree, &mut out)?;
-    write_file(&mut out, &blob(&sha256(&manifest)), &manifest)?;
+    write_file(&mut out, &blob_path(&sha256(&manifest)), &manifest)?;
     write_file(&mut out, "index.json", index.to_string().as_bytes())?;
-    write_file(&mut out, "manifest.json", saved.to_string().as_bytes())?;
+    write_file(&mut out, "manifest.json", docker_manifest.to_string().as_bytes())?;
     out.write_all(&[0; 2 * BLOCK_BYTES])?;
     out.into_inner().map_err(io::IntoInnerError::into_error)?.end_blocking();
     Ok(())
@@ -165,7 +166,7 @@ fn write_file(out: &mut impl Write, path: &str, content: &[u8]) -> io::Result<()
 /// Writes the tree as a layer, padded to whole blocks.
 fn write_layer(store: &Store, tree: &Layer, out: &mut impl Write) -> Result<(), ExportError> {
     for entry in &tree.entries {
-        write_head(entry, out)?;
+        write_header(entry, out)?;
         let LayerKindV1::File { size, blocks } = &entry.kind else { continue };
         for (index, digest) in blocks.iter().enumerate() {
             match *digest == Digest::default() {
@@ -179,7 +180,7 @@ fn write_layer(store: &Store, tree: &Layer, out: &mut impl Write) -> Result<(), 
 }
 
 /// Writes the header of an entry, after an extended header for values that do not fit into it.
-fn write_head(entry: &LayerEntryV1, out: &mut impl Write) -> io::Result<()> {
+fn write_header(entry: &LayerEntryV1, out: &mut impl Write) -> io::Result<()> {
     const NAME_BYTES: usize = 100;
     let (kind, target, size) = match &entry.kind {
         LayerKindV1::Dir => (EntryType::Directory, &[][..], 0),
@@ -194,23 +195,23 @@ fn write_head(entry: &LayerEntryV1, out: &mut impl Write) -> io::Result<()> {
     let root: &[u8] = if entry.path.is_empty() { b"." } else { b"" };
     let path = [root, &entry.path, slash].concat();
     let is_short = |text: &[u8]| text.len() <= NAME_BYTES && text.is_ascii();
-    let mut more = Vec::new();
+    let mut pax_records = Vec::new();
     if !is_short(&path) {
-        more.extend(pax::record(b"path", &path));
+        pax_records.extend(pax::record(b"path", &path));
     }
     if !is_short(target) {
-        more.extend(pax::record(b"linkpath", target));
+        pax_records.extend(pax::record(b"linkpath", target));
     }
     if entry.mtime_ns > 0 || entry.mtime_s < 0 {
-        more.extend(pax::record(b"mtime", time(entry.mtime_s, entry.mtime_ns).as_bytes()));
+        pax_records.extend(pax::record(b"mtime", pax_time(entry.mtime_s, entry.mtime_ns).as_bytes()));
     }
     for (name, value) in &entry.xattrs {
-        more.extend(pax::record(&pax::xattr_key(name), value));
+        pax_records.extend(pax::record(&pax::xattr_key(name), value));
     }
-    if !more.is_empty() {
-        out.write_all(header(b"PaxHeaders/entry", EntryType::XHeader, more.len() as u64).as_bytes())?;
-        out.write_all(&more)?;
-        pad(out, more.len() as u64)?;
+    if !pax_records.is_empty() {
+        out.write_all(header(b"PaxHeaders/entry", EntryType::XHeader, pax_records.len() as u64).as_bytes())?;
+        out.write_all(&pax_records)?;
+        pad(out, pax_records.len() as u64)?;
     }
     let mut header = header(&path, kind, size);
     let link = &mut header.as_old_mut().linkname;
@@ -225,7 +226,7 @@ fn write_head(entry: &LayerEntryV1, out: &mut impl Write) -> io::Result<()> {
 }
 
 /// A time in the format of an extended header. Before the epoch, seconds and fraction are both negative.
-fn time(seconds: i64, nanos: u32) -> String {
+fn pax_time(seconds: i64, nanos: u32) -> String {
     match seconds < 0 && nanos > 0 {
         true => format!("-{}.{:09}", -(seconds + 1), 1_000_000_000 - nanos),
         false => format!("{seconds}.{nanos:09}"),

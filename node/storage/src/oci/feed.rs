@@ -5,58 +5,58 @@ use std::io::{self, Cursor, Read, Write};
 
 use tokio::sync::mpsc;
 
-use super::limits::PIECES_MAX;
+use super::limits::QUEUED_CHUNKS_MAX;
 
 /// The reader is gone. It has failed, and reports the reason itself.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Unread;
+pub struct ReaderGone;
 
 /// The writing end.
 #[derive(Debug)]
-pub struct Feeder {
+pub struct FeedWriter {
     /// An empty piece marks the end.
-    to: mpsc::Sender<Vec<u8>>,
+    sender: mpsc::Sender<Vec<u8>>,
 }
 
 /// The reading end; its reads block.
 #[derive(Debug)]
-pub struct Feed {
-    from: mpsc::Receiver<Vec<u8>>,
-    now: Cursor<Vec<u8>>,
+pub struct FeedReader {
+    receiver: mpsc::Receiver<Vec<u8>>,
+    current: Cursor<Vec<u8>>,
     ended: bool,
 }
 
 /// Creates a connected pair.
-pub fn feed() -> (Feeder, Feed) {
-    let (to, from) = mpsc::channel(PIECES_MAX);
-    (Feeder { to }, Feed { from, now: Cursor::default(), ended: false })
+pub fn feed() -> (FeedWriter, FeedReader) {
+    let (to, from) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    (FeedWriter { sender: to }, FeedReader { receiver: from, current: Cursor::default(), ended: false })
 }
 
-impl Feeder {
+impl FeedWriter {
     /// Writes bytes; waits while too many are unread.
     ///
     /// # Errors
     /// When the reader is gone.
-    pub async fn put(&self, bytes: Vec<u8>) -> Result<(), Unread> {
-        if bytes.is_empty() { Ok(()) } else { self.to.send(bytes).await.map_err(|_| Unread) }
+    pub async fn put(&self, bytes: Vec<u8>) -> Result<(), ReaderGone> {
+        if bytes.is_empty() { Ok(()) } else { self.sender.send(bytes).await.map_err(|_| ReaderGone) }
     }
 
     /// Marks the end of the stream.
     pub async fn end(self) {
         // A reader that is gone did not need the end.
-        let _ = self.to.send(Vec::new()).await;
+        let _ = self.sender.send(Vec::new()).await;
     }
 
     /// The same for blocking code.
     pub fn end_blocking(self) {
-        let _ = self.to.blocking_send(Vec::new());
+        let _ = self.sender.blocking_send(Vec::new());
     }
 }
 
-impl Write for Feeder {
+impl Write for FeedWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if !bytes.is_empty() {
-            self.to.blocking_send(bytes.to_vec()).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
+            self.sender.blocking_send(bytes.to_vec()).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
         }
         Ok(bytes.len())
     }
@@ -66,29 +66,29 @@ impl Write for Feeder {
     }
 }
 
-impl Feed {
+impl FeedReader {
     /// The next bytes; none at the end.
     ///
     /// # Errors
     /// When the stream was cut.
     pub async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let piece = self.from.recv().await.ok_or_else(cut)?;
-        Ok((!piece.is_empty()).then_some(piece))
+        let chunk = self.receiver.recv().await.ok_or_else(aborted)?;
+        Ok((!chunk.is_empty()).then_some(chunk))
     }
 }
 
-fn cut() -> io::Error {
+fn aborted() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "the stream was cut")
 }
 
-impl Read for Feed {
+impl Read for FeedReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while !self.ended && self.now.position() == self.now.get_ref().len() as u64 {
-            let piece = self.from.blocking_recv().ok_or_else(cut)?;
-            self.ended = piece.is_empty();
-            self.now = Cursor::new(piece);
+        while !self.ended && self.current.position() == self.current.get_ref().len() as u64 {
+            let chunk = self.receiver.blocking_recv().ok_or_else(aborted)?;
+            self.ended = chunk.is_empty();
+            self.current = Cursor::new(chunk);
         }
-        self.now.read(into)
+        self.current.read(into)
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cut_stream_is_an_error_and_an_ended_one_is_not() {
+    fn stream_without_an_end_marker_is_an_error() {
         for ends in [true, false] {
             let (mut feeder, mut feed) = feed();
             feeder.write_all(b"ab").unwrap();

@@ -4,10 +4,10 @@ use std::io::{Read, Write};
 
 use tar::{Builder, EntryType, Header};
 
-use super::flatten::Flat;
+use super::compression::Budget;
+use super::digest::Digester;
+use super::flatten::MergedTree;
 use super::layer::{self, ReadLayer};
-use super::packed::Budget;
-use super::sum::Sum;
 use crate::images::Store;
 use crate::tree::entry::{Layer, LayerEntryV1};
 
@@ -70,7 +70,7 @@ impl Tar {
         self
     }
 
-    pub fn done(self) -> Vec<u8> {
+    pub fn finish(self) -> Vec<u8> {
         self.0.into_inner().unwrap()
     }
 }
@@ -82,15 +82,15 @@ pub fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Reads a layer into a store.
-pub fn take(store: &Store, layer: impl Read) -> Result<ReadLayer, layer::LayerReadError> {
-    layer::read(layer, Sum::sha256(), true, &mut store.session(), &Budget::default())
+pub fn read_layer(store: &Store, layer: impl Read) -> Result<ReadLayer, layer::LayerReadError> {
+    layer::read(layer, Digester::sha256(), true, &mut store.session(), &Budget::default())
 }
 
 /// The tree that results from these layers.
 pub fn tree(store: &Store, layers: &[Vec<u8>]) -> Layer {
-    let mut flat = Flat::default();
+    let mut flat = MergedTree::default();
     for layer in layers {
-        flat.apply(take(store, &layer[..]).unwrap().changes).unwrap();
+        flat.apply(read_layer(store, &layer[..]).unwrap().changes).unwrap();
     }
     flat.finish().unwrap()
 }

@@ -10,9 +10,9 @@ use thiserror::Error;
 
 use super::limits::MEMBERS_MAX;
 use crate::images::limits::LINKS_FOLLOWED_MAX;
-use crate::tree::entry::{Layer, LayerEntryV1, LayerError, LayerKindV1, Tally, check, shown};
+use crate::tree::confined::parent;
+use crate::tree::entry::{Layer, LayerEntryV1, LayerError, LayerKindV1, LimitCounter, check, display_path};
 use crate::tree::limits::{PATH_BYTES_MAX, TREE_ENTRIES_MAX, TREE_TEXT_BYTES_MAX};
-use crate::tree::within::parent;
 
 /// File name that marks a directory as opaque: it hides the directory's entries from lower layers.
 pub const OPAQUE: &[u8] = b".wh..wh..opq";
@@ -40,13 +40,13 @@ pub enum Change {
 pub enum FlattenError {
     /// A path leads through something that is no directory.
     #[error("{0:?} lies below something that is no directory")]
-    NoDirectory(String),
+    NotADirectory(String),
     /// There are too many symbolic links on a path, perhaps in a circle.
     #[error("{0:?} lies behind too many symbolic links")]
     Loop(String),
     /// A hard link whose target is missing or a directory.
     #[error("{path:?} is a further name of {of:?}, which is no file")]
-    NoFile {
+    BadLinkTarget {
         /// The link.
         path: String,
         /// Its target.
@@ -58,7 +58,7 @@ pub enum FlattenError {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Name {
+struct Dentry {
     /// Index of the node with this name.
     node: usize,
     /// The last layer that added this entry or one below it.
@@ -67,17 +67,17 @@ struct Name {
 
 /// The tree to which layers are applied.
 #[derive(Debug)]
-pub struct Flat {
+pub struct MergedTree {
     /// All nodes ever added, without their paths.
     nodes: Vec<LayerEntryV1>,
     /// The names that exist now.
-    names: BTreeMap<Vec<u8>, Name>,
+    names: BTreeMap<Vec<u8>, Dentry>,
     /// Bytes of all names ever added. Bounded, since one path may create many directories.
-    text: usize,
+    name_bytes: usize,
     /// Number of the current layer.
     layer: u32,
     /// The last directory that a path was resolved to: the path and the result.
-    near: Option<(Vec<u8>, Vec<u8>)>,
+    last_dir: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 fn directory() -> LayerEntryV1 {
@@ -98,146 +98,146 @@ impl Change {
     }
 
     /// The inverse of [`Change::into_entry`].
-    pub fn of_entry(entry: LayerEntryV1) -> Self {
-        let is_mark = entry.path.rsplit(|byte| *byte == b'/').next() == Some(OPAQUE);
+    pub fn from_entry(entry: LayerEntryV1) -> Self {
+        let is_opaque = entry.path.rsplit(|byte| *byte == b'/').next() == Some(OPAQUE);
         match entry.kind {
             LayerKindV1::Hardlink { of } => Change::Link { path: entry.path, of },
-            LayerKindV1::Whiteout if is_mark => Change::Clear(entry.path),
+            LayerKindV1::Whiteout if is_opaque => Change::Clear(entry.path),
             LayerKindV1::Whiteout => Change::Remove(entry.path),
             _ => Change::Put(entry),
         }
     }
 }
 
-fn joined(dir: &[u8], name: &[u8]) -> Vec<u8> {
+fn join_path(dir: &[u8], name: &[u8]) -> Vec<u8> {
     if dir.is_empty() { name.to_vec() } else { [dir, name].join(&b'/') }
 }
 
-impl Default for Flat {
+impl Default for MergedTree {
     fn default() -> Self {
-        let names = BTreeMap::from([(Vec::new(), Name { node: 0, layer: 0 })]);
-        Flat { nodes: vec![directory()], names, text: 0, layer: 0, near: None }
+        let names = BTreeMap::from([(Vec::new(), Dentry { node: 0, layer: 0 })]);
+        MergedTree { nodes: vec![directory()], names, name_bytes: 0, layer: 0, last_dir: None }
     }
 }
 
-impl Flat {
+impl MergedTree {
     /// Applies the next layer.
     ///
     /// # Errors
     /// See [`FlattenError`].
     pub fn apply(&mut self, changes: Vec<Change>) -> Result<(), FlattenError> {
         self.layer += 1;
-        self.near = None;
+        self.last_dir = None;
         for change in changes {
             match change {
                 Change::Put(entry) => self.put(entry)?,
                 Change::Link { path, of } => self.link(&path, &of)?,
                 Change::Remove(path) => {
-                    if let Some(at) = self.place(&path, false)? {
+                    if let Some(at) = self.resolve(&path, false)? {
                         self.hide(&at);
                     }
                 }
                 Change::Clear(mark) => {
-                    if let Some(at) = self.place(&mark, false)? {
+                    if let Some(at) = self.resolve(&mark, false)? {
                         self.clear(parent(&at).unwrap_or_default(), self.layer);
                     }
                 }
             }
             if self.names.len() > TREE_ENTRIES_MAX {
-                return Err(LayerError::Bound { what: "entries", max: TREE_ENTRIES_MAX as u64 }.into());
+                return Err(LayerError::Limit { what: "entries", max: TREE_ENTRIES_MAX as u64 }.into());
             }
             // Removed entries stay in memory, and one member can create many parent directories.
             if self.nodes.len() > MEMBERS_MAX {
-                return Err(LayerError::Bound { what: "entries in all layers", max: MEMBERS_MAX as u64 }.into());
+                return Err(LayerError::Limit { what: "entries in all layers", max: MEMBERS_MAX as u64 }.into());
             }
-            if self.text > TREE_TEXT_BYTES_MAX {
-                return Err(LayerError::Bound { what: "bytes of names", max: TREE_TEXT_BYTES_MAX as u64 }.into());
+            if self.name_bytes > TREE_TEXT_BYTES_MAX {
+                return Err(LayerError::Limit { what: "bytes of names", max: TREE_TEXT_BYTES_MAX as u64 }.into());
             }
         }
         Ok(())
     }
 
-    fn kind(&self, name: Name) -> &LayerKindV1 {
+    fn kind(&self, name: Dentry) -> &LayerKindV1 {
         &self.nodes[name.node].kind
     }
 
     /// Resolves a path, without following a link in its last part. With `make`, missing directories on the way are created;
     /// otherwise the result is none if one is missing.
-    fn place(&mut self, path: &[u8], make: bool) -> Result<Option<Vec<u8>>, FlattenError> {
-        let Some(up) = parent(path) else { return Ok(Some(path.to_vec())) };
-        let name = &path[up.len() + 1..];
-        if let Some((_, dir)) = self.near.as_ref().filter(|(named, _)| make && named == up) {
-            return Ok(Some(joined(dir, name)));
+    fn resolve(&mut self, path: &[u8], create: bool) -> Result<Option<Vec<u8>>, FlattenError> {
+        let Some(parent_path) = parent(path) else { return Ok(Some(path.to_vec())) };
+        let name = &path[parent_path.len() + 1..];
+        if let Some((_, dir)) = self.last_dir.as_ref().filter(|(cached, _)| create && cached == parent_path) {
+            return Ok(Some(join_path(dir, name)));
         }
-        let (mut here, mut links) = (Vec::new(), 0);
-        let mut todo: Vec<Vec<u8>> = up.rsplit(|byte| *byte == b'/').map(<[u8]>::to_vec).collect();
+        let (mut current, mut links) = (Vec::new(), 0);
+        let mut todo: Vec<Vec<u8>> = parent_path.rsplit(|byte| *byte == b'/').map(<[u8]>::to_vec).collect();
         while let Some(part) = todo.pop() {
             match part.as_slice() {
                 b"" | b"." => continue,
                 b".." => {
-                    here.truncate(parent(&here).map_or(0, <[u8]>::len));
+                    current.truncate(parent(&current).map_or(0, <[u8]>::len));
                     continue;
                 }
                 _ => {}
             }
-            let next = joined(&here, &part);
+            let next = join_path(&current, &part);
             if next.len() > PATH_BYTES_MAX {
-                return Err(LayerError::Path(shown(&next)).into());
+                return Err(LayerError::Path(display_path(&next)).into());
             }
             let Some(found) = self.names.get(&next).copied() else {
-                if !make {
+                if !create {
                     return Ok(None);
                 }
                 self.add(next.clone(), directory());
-                here = next;
+                current = next;
                 continue;
             };
             match self.kind(found) {
                 LayerKindV1::Dir => {
-                    if make {
-                        self.names.insert(next.clone(), Name { layer: self.layer, ..found });
+                    if create {
+                        self.names.insert(next.clone(), Dentry { layer: self.layer, ..found });
                     }
-                    here = next;
+                    current = next;
                 }
                 LayerKindV1::Symlink { target } => {
                     links += 1;
                     if links > LINKS_FOLLOWED_MAX {
-                        return Err(FlattenError::Loop(shown(path)));
+                        return Err(FlattenError::Loop(display_path(path)));
                     }
                     if target.len() > PATH_BYTES_MAX {
                         return Err(
-                            LayerError::Bound { what: "bytes in a link target", max: PATH_BYTES_MAX as u64 }.into()
+                            LayerError::Limit { what: "bytes in a link target", max: PATH_BYTES_MAX as u64 }.into()
                         );
                     }
                     if target.starts_with(b"/") {
-                        here.clear();
+                        current.clear();
                     }
                     todo.extend(target.rsplit(|byte| *byte == b'/').map(<[u8]>::to_vec));
                 }
-                _ if make => return Err(FlattenError::NoDirectory(shown(path))),
+                _ if create => return Err(FlattenError::NotADirectory(display_path(path))),
                 _ => return Ok(None),
             }
         }
-        let place = joined(&here, name);
-        if make {
-            self.near = Some((up.to_vec(), here));
+        let resolved = join_path(&current, name);
+        if create {
+            self.last_dir = Some((parent_path.to_vec(), current));
         }
-        Ok(Some(place))
+        Ok(Some(resolved))
     }
 
     fn add(&mut self, path: Vec<u8>, node: LayerEntryV1) {
-        self.text += path.len();
-        self.names.insert(path, Name { node: self.nodes.len(), layer: self.layer });
+        self.name_bytes += path.len();
+        self.names.insert(path, Dentry { node: self.nodes.len(), layer: self.layer });
         self.nodes.push(node);
     }
 
     fn put(&mut self, mut entry: LayerEntryV1) -> Result<(), FlattenError> {
         let path = std::mem::take(&mut entry.path);
-        let Some(at) = self.place(&path, true)? else { return Ok(()) };
+        let Some(at) = self.resolve(&path, true)? else { return Ok(()) };
         match self.names.get(&at).copied() {
             Some(old) if entry.kind == LayerKindV1::Dir && *self.kind(old) == LayerKindV1::Dir => {
                 self.nodes[old.node] = entry;
-                self.names.insert(at, Name { layer: self.layer, ..old });
+                self.names.insert(at, Dentry { layer: self.layer, ..old });
                 return Ok(());
             }
             // The root exists already, and must stay a directory.
@@ -250,15 +250,15 @@ impl Flat {
     }
 
     fn link(&mut self, path: &[u8], of: &[u8]) -> Result<(), FlattenError> {
-        let file = self.place(of, false)?.and_then(|of| Some((self.names.get(&of).copied()?, of)));
+        let file = self.resolve(of, false)?.and_then(|of| Some((self.names.get(&of).copied()?, of)));
         let Some((name, from)) = file.filter(|(name, _)| *self.kind(*name) != LayerKindV1::Dir) else {
-            return Err(FlattenError::NoFile { path: shown(path), of: shown(of) });
+            return Err(FlattenError::BadLinkTarget { path: display_path(path), of: display_path(of) });
         };
-        match self.place(path, true)? {
+        match self.resolve(path, true)? {
             Some(at) if at != from && !at.is_empty() => {
                 self.remove(&at);
-                self.text += at.len();
-                self.names.insert(at, Name { layer: self.layer, ..name });
+                self.name_bytes += at.len();
+                self.names.insert(at, Dentry { layer: self.layer, ..name });
                 Ok(())
             }
             _ => Ok(()),
@@ -268,7 +268,7 @@ impl Flat {
     /// Removes a name and everything below it.
     fn remove(&mut self, path: &[u8]) {
         if let Some(old) = self.names.remove(path) {
-            self.near = None;
+            self.last_dir = None;
             if self.nodes[old.node].kind == LayerKindV1::Dir {
                 self.clear(path, u32::MAX);
             }
@@ -293,11 +293,11 @@ impl Flat {
             _ => (Bound::Included([dir, b"/"].concat()), Bound::Excluded([dir, b"0"].concat())),
         };
         let below = self.names.range((from, to)).filter(|(_, name)| name.layer < before);
-        let gone: Vec<Vec<u8>> = below.map(|(path, _)| path.clone()).collect();
-        for path in gone {
+        let hidden: Vec<Vec<u8>> = below.map(|(path, _)| path.clone()).collect();
+        for path in hidden {
             self.names.remove(&path);
         }
-        self.near = None;
+        self.last_dir = None;
     }
 
     /// The merged tree.
@@ -308,20 +308,20 @@ impl Flat {
         let mut uses = vec![0u32; self.nodes.len()];
         self.names.values().for_each(|name| uses[name.node] += 1);
         let mut nodes: Vec<Option<LayerEntryV1>> = self.nodes.into_iter().map(Some).collect();
-        let mut leaders: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
+        let mut first_paths: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
         // Nodes with several names are copied for each: the bounds are checked before all copies are in memory.
-        let (mut entries, mut tally) = (Vec::with_capacity(self.names.len()), Tally::default());
-        for (path, Name { node, .. }) in self.names {
+        let (mut entries, mut tally) = (Vec::with_capacity(self.names.len()), LimitCounter::default());
+        for (path, Dentry { node, .. }) in self.names {
             // Only nodes with several names are copied.
             let found = if uses[node] == 1 { nodes[node].take() } else { nodes[node].clone() };
             let Some(mut entry) = found else { continue };
             if uses[node] > 1 && matches!(entry.kind, LayerKindV1::File { .. }) {
-                match leaders.get(&node) {
-                    Some(leader) => {
-                        entry.kind = LayerKindV1::Hardlink { of: leader.clone() };
+                match first_paths.get(&node) {
+                    Some(first_path) => {
+                        entry.kind = LayerKindV1::Hardlink { of: first_path.clone() };
                         entry.xattrs.clear();
                     }
-                    None => drop(leaders.insert(node, path.clone())),
+                    None => drop(first_paths.insert(node, path.clone())),
                 }
             }
             entry.path = path;

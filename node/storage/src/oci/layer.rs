@@ -8,21 +8,21 @@ use fabric::ids::Digest;
 use fabric::limits::CHUNK_BYTES;
 use thiserror::Error;
 
+use super::compression::{Budget, decompress};
+use super::digest::{DigestReader, Digester};
 use super::flatten::{Change, OPAQUE};
-use super::members::{Kind, Member, Members};
-use super::packed::{Budget, unpack};
-use super::sum::{Sum, Summed};
-use crate::images::image::{KnownLayerV1, SourceLayerV1};
+use super::members::{Kind, Member, TarReader};
+use crate::images::image::{CachedLayerV1, SourceLayerV1};
 use crate::images::limits::COMMIT_BYTES;
-use crate::images::{FILE_BYTES, Session, StoreError, is_kept};
-use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1, block_len, blocks_of, shown};
+use crate::images::{FILE_OVERHEAD_BYTES, Session, StoreError, is_allowed_xattr};
+use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1, block_count, block_len, display_path};
 use crate::tree::limits::TREE_FILE_BYTES_MAX;
 use crate::zeros::is_zero;
 
 /// Prefix of names that mark deletions.
 const WHITEOUT: &[u8] = b".wh.";
 /// Prefix of special marks: that of opaque directories, and remains of the old file system aufs.
-const MARK: &[u8] = b".wh..wh.";
+const META_PREFIX: &[u8] = b".wh..wh.";
 /// Memory of an extended attribute without its name and value.
 const XATTR_OVERHEAD_BYTES: usize = 96;
 
@@ -36,9 +36,9 @@ pub struct ReadLayer {
     /// Digest of the unpacked layer, if requested.
     pub diff_id: Option<String>,
     /// Number of device nodes and similar entries, which images do not include.
-    pub left_out: u32,
+    pub skipped: u32,
     /// A reference to its stored changes: see [`ReadLayer::keep`].
-    pub known: Option<KnownLayerV1>,
+    pub cached: Option<CachedLayerV1>,
 }
 
 /// Why a layer could not be read.
@@ -52,7 +52,7 @@ pub enum LayerReadError {
     Escape(String),
     /// A single file is too large.
     #[error("{0:?} is larger than any file of an image may be")]
-    Large(String),
+    TooLarge(String),
     /// The store refused.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -69,42 +69,42 @@ impl ReadLayer {
     ///
     /// # Errors
     /// When the disk refuses.
-    pub fn keep(&mut self, session: &mut Session) -> Result<(), StoreError> {
+    pub fn cache(&mut self, session: &mut Session) -> Result<(), StoreError> {
         let entries = std::mem::take(&mut self.changes).into_iter().map(Change::into_entry).collect();
         let layer = Layer { entries };
-        self.known = session.put_layer(&layer)?.map(|pages| KnownLayerV1 { pages, left_out: self.left_out });
-        self.changes = layer.entries.into_iter().map(Change::of_entry).collect();
+        self.cached = session.put_layer(&layer)?.map(|pages| CachedLayerV1 { pages, skipped: self.skipped });
+        self.changes = layer.entries.into_iter().map(Change::from_entry).collect();
         Ok(())
     }
 }
 
 /// Recalls a layer that an image on this node has; the session keeps it from being removed. It counts against the budget
 /// like any other.
-pub fn known(source: SourceLayerV1, mut session: Session, budget: &Budget) -> Option<(ReadLayer, Session)> {
-    let (digest, known) = (source.digest, source.known?);
+pub fn cached(source: SourceLayerV1, mut session: Session, budget: &Budget) -> Option<(ReadLayer, Session)> {
+    let (digest, known) = (source.digest, source.cached?);
     let entries = session.layer(&known)?;
     for entry in &entries {
         charge(entry, budget).ok()?;
     }
-    let changes = entries.into_iter().map(Change::of_entry).collect();
-    Some((ReadLayer { changes, digest, diff_id: None, left_out: known.left_out, known: Some(known) }, session))
+    let changes = entries.into_iter().map(Change::from_entry).collect();
+    Some((ReadLayer { changes, digest, diff_id: None, skipped: known.skipped, cached: Some(known) }, session))
 }
 
 fn charge(entry: &LayerEntryV1, budget: &Budget) -> io::Result<()> {
     let (target, blocks) = match &entry.kind {
-        LayerKindV1::File { size, .. } => (0, blocks_of(*size)),
+        LayerKindV1::File { size, .. } => (0, block_count(*size)),
         LayerKindV1::Symlink { target } | LayerKindV1::Hardlink { of: target } => (target.len(), 0),
         _ => (0, 0),
     };
-    budget.member(entry.path.len() + target + bytes_of(&entry.xattrs), blocks)
+    budget.charge_member(entry.path.len() + target + xattr_bytes(&entry.xattrs), blocks)
 }
 
-fn bytes_of(xattrs: &[(Vec<u8>, Vec<u8>)]) -> usize {
+fn xattr_bytes(xattrs: &[(Vec<u8>, Vec<u8>)]) -> usize {
     xattrs.iter().map(|(name, value)| XATTR_OVERHEAD_BYTES + name.len() + value.len()).sum()
 }
 
 /// Normalises a path in an archive to a relative one; none if it leads out. The root becomes the empty path.
-pub fn plain(path: &[u8]) -> Option<Vec<u8>> {
+pub fn normalize_path(path: &[u8]) -> Option<Vec<u8>> {
     let mut parts: Vec<&[u8]> = Vec::new();
     for part in path.split(|byte| *byte == b'/') {
         match part {
@@ -122,45 +122,47 @@ pub fn plain(path: &[u8]) -> Option<Vec<u8>> {
 /// See [`LayerReadError`]. Chunks stored until then stay until the next collection.
 pub fn read(
     from: impl Read,
-    sum: Sum,
+    sum: Digester,
     with_diff_id: bool,
     session: &mut Session,
     budget: &Budget,
 ) -> Result<ReadLayer, LayerReadError> {
-    let mut whole = Summed::new(from, Some(sum));
-    let (mut taken, diff_id, is_packed) = {
-        let (unpacked, is_packed) = unpack(&mut whole, budget)?;
-        let mut unpacked = Summed::new(unpacked, (with_diff_id && is_packed).then(Sum::sha256));
-        let taken = Reading { session, block: Vec::new(), unchecked: COMMIT_BYTES }.changes(&mut unpacked, budget)?;
+    let mut input = DigestReader::new(from, Some(sum));
+    let (mut layer, diff_id, is_compressed) = {
+        let (unpacked, is_compressed) = decompress(&mut input, budget)?;
+        let mut unpacked = DigestReader::new(unpacked, (with_diff_id && is_compressed).then(Digester::sha256));
+        let layer =
+            LayerReader { session, block: Vec::new(), unchecked_bytes: COMMIT_BYTES }.changes(&mut unpacked, budget)?;
         // Data after the end of the archive counts only for the digests.
-        (taken, unpacked.finish()?, is_packed)
+        (layer, unpacked.finish()?, is_compressed)
     };
-    taken.digest = whole.finish()?.unwrap_or_default();
-    taken.diff_id = if is_packed { diff_id } else { Some(taken.digest.clone()) };
-    Ok(taken)
+    layer.digest = input.finish()?.unwrap_or_default();
+    layer.diff_id = if is_compressed { diff_id } else { Some(layer.digest.clone()) };
+    Ok(layer)
 }
 
-struct Reading<'a> {
+struct LayerReader<'a> {
     session: &'a mut Session,
     /// Reused for every block.
     block: Vec<u8>,
     /// Bytes written since the free disk space was last checked.
-    unchecked: usize,
+    unchecked_bytes: usize,
 }
 
-impl Reading<'_> {
+impl LayerReader<'_> {
     fn changes(mut self, from: impl Read, budget: &Budget) -> Result<ReadLayer, LayerReadError> {
-        let (mut members, mut taken) = (Members::new(from), ReadLayer::default());
+        let (mut members, mut layer) = (TarReader::new(from), ReadLayer::default());
         while let Some(member) = members.advance()? {
-            let blocks = if member.kind == Kind::File { blocks_of(member.size.min(TREE_FILE_BYTES_MAX)) } else { 0 };
-            budget.member(member.path.len() + member.target.len() + bytes_of(&member.xattrs), blocks)?;
-            let path = plain(&member.path).ok_or_else(|| LayerReadError::Escape(shown(&member.path)))?;
+            let blocks = if member.kind == Kind::File { block_count(member.size.min(TREE_FILE_BYTES_MAX)) } else { 0 };
+            budget.charge_member(member.path.len() + member.target.len() + xattr_bytes(&member.xattrs), blocks)?;
+            let path =
+                normalize_path(&member.path).ok_or_else(|| LayerReadError::Escape(display_path(&member.path)))?;
             match self.change(path, member, &mut members)? {
-                Some(change) => taken.changes.push(change),
-                None => taken.left_out += 1,
+                Some(change) => layer.changes.push(change),
+                None => layer.skipped += 1,
             }
         }
-        Ok(taken)
+        Ok(layer)
     }
 
     /// Converts a member of the archive; none for types that images do not include.
@@ -170,30 +172,33 @@ impl Reading<'_> {
         member: Member,
         content: &mut impl Read,
     ) -> Result<Option<Change>, LayerReadError> {
-        let up = path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-        let name = &path[up..];
+        let name_start = path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
+        let name = &path[name_start..];
         if name == OPAQUE {
             return Ok(Some(Change::Clear(path)));
         }
         if let Some(hidden) = name.strip_prefix(WHITEOUT) {
-            let is_deletion = !name.starts_with(MARK) && !hidden.is_empty();
-            return Ok(is_deletion.then(|| Change::Remove([&path[..up], hidden].concat())));
+            let is_deletion = !name.starts_with(META_PREFIX) && !hidden.is_empty();
+            return Ok(is_deletion.then(|| Change::Remove([&path[..name_start], hidden].concat())));
         }
         let kind = match member.kind {
             Kind::Dir => LayerKindV1::Dir,
-            Kind::File if member.size > TREE_FILE_BYTES_MAX => return Err(LayerReadError::Large(shown(&path))),
+            Kind::File if member.size > TREE_FILE_BYTES_MAX => {
+                return Err(LayerReadError::TooLarge(display_path(&path)));
+            }
             Kind::File => LayerKindV1::File { size: member.size, blocks: self.blocks(&member, content)? },
             Kind::Symlink => LayerKindV1::Symlink { target: member.target },
             Kind::Hardlink => {
-                let of = plain(&member.target).ok_or_else(|| LayerReadError::Escape(shown(&member.target)))?;
+                let of = normalize_path(&member.target)
+                    .ok_or_else(|| LayerReadError::Escape(display_path(&member.target)))?;
                 return Ok(Some(Change::Link { path, of }));
             }
             Kind::Fifo => LayerKindV1::Fifo,
             Kind::Other => return Ok(None),
         };
-        let opened = matches!(kind, LayerKindV1::Dir | LayerKindV1::File { .. });
+        let allows_xattrs = matches!(kind, LayerKindV1::Dir | LayerKindV1::File { .. });
         let mut xattrs = member.xattrs;
-        xattrs.retain(|(name, _)| opened && is_kept(name));
+        xattrs.retain(|(name, _)| allows_xattrs && is_allowed_xattr(name));
         xattrs.sort();
         xattrs.dedup_by(|later, earlier| later.0 == earlier.0);
         let mode = if matches!(kind, LayerKindV1::Symlink { .. }) { 0o777 } else { member.mode };
@@ -207,18 +212,18 @@ impl Reading<'_> {
         let mut spans = member.spans.iter().copied().filter(|(_, length)| *length > 0);
         let mut span = spans.next();
         let mut blocks = Vec::new();
-        for index in 0..blocks_of(member.size) {
+        for index in 0..block_count(member.size) {
             let (start, length) = (index * CHUNK_BYTES as u64, block_len(member.size, index as u32));
             let end = start + length as u64;
             self.block.clear();
             while let Some((at, left)) = span.filter(|(at, _)| *at < end) {
                 // The space between two ranges is filled with zeros.
                 self.block.resize((at - start) as usize, 0);
-                let now = left.min(end - at);
-                if content.by_ref().take(now).read_to_end(&mut self.block)? < now as usize {
+                let count = left.min(end - at);
+                if content.by_ref().take(count).read_to_end(&mut self.block)? < count as usize {
                     return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
                 }
-                span = if now < left { Some((at + now, left - now)) } else { spans.next() };
+                span = if count < left { Some((at + count, left - count)) } else { spans.next() };
             }
             let is_hole = is_zero(&self.block);
             if !is_hole {
@@ -230,10 +235,10 @@ impl Reading<'_> {
     }
 
     fn put(&mut self) -> Result<Digest, StoreError> {
-        self.unchecked += self.block.len() + FILE_BYTES;
-        if self.unchecked >= COMMIT_BYTES {
-            self.session.store().has_room(COMMIT_BYTES as u64)?;
-            self.unchecked = 0;
+        self.unchecked_bytes += self.block.len() + FILE_OVERHEAD_BYTES;
+        if self.unchecked_bytes >= COMMIT_BYTES {
+            self.session.store().check_space(COMMIT_BYTES as u64)?;
+            self.unchecked_bytes = 0;
         }
         self.session.put(&self.block)
     }

@@ -30,12 +30,12 @@ pub const BLOBS_MAX: usize = 10_000;
 /// Levels of indexes within indexes.
 pub const INDEX_DEPTH_MAX: usize = 4;
 /// Pieces of a stream that may wait for their reader.
-pub const PIECES_MAX: usize = 16;
+pub const QUEUED_CHUNKS_MAX: usize = 16;
 /// Bytes that are read from a client at once.
-pub const PIECE_BYTES: usize = 256 << 10;
+pub const READ_BUFFER_BYTES: usize = 256 << 10;
 /// Layers of one image that are fetched at once.
-pub const LAYERS_AT_ONCE: usize = 3;
+pub const PARALLEL_LAYERS_MAX: usize = 3;
 /// A pull that receives less than this in [`Patience::stall`](crate::registry::Patience) has stalled.
 pub const STALL_BYTES: u64 = 1 << 20;
 /// An import is aborted when the client sends nothing for this long.
-pub const IMPORT_IDLE: Duration = Duration::from_secs(5 * 60);
+pub const IMPORT_IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);

@@ -7,11 +7,11 @@ use std::io::{self, Read};
 
 use tar::{EntryType, Header};
 
+use super::compression::fill;
 use super::limits::*;
-use super::packed::fill;
 use super::pax::Pax;
 use super::sparse::{self, Span};
-use crate::tree::within::Xattrs;
+use crate::tree::confined::Xattrs;
 
 /// The type of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,17 +56,17 @@ pub struct Member {
 }
 
 /// An archive that is being read.
-pub struct Members<R> {
-    from: R,
+pub struct TarReader<R> {
+    input: R,
     /// Unread bytes of the current member's content.
-    left: u64,
+    remaining: u64,
     /// Bytes of padding after the content.
     padding: u64,
 }
 
 /// Values from extended headers, which precede the header of their member.
 #[derive(Default)]
-struct EarlierHeaders {
+struct ExtendedHeaders {
     path: Option<Vec<u8>>,
     target: Option<Vec<u8>>,
     pax: Pax,
@@ -100,7 +100,7 @@ pub fn number(field: &[u8]) -> io::Result<u64> {
 }
 
 /// Whether the header's checksum is right. Some tools have computed it over signed bytes.
-fn is_whole(header: &Header) -> io::Result<bool> {
+fn checksum_matches(header: &Header) -> io::Result<bool> {
     let bytes = header.as_bytes();
     let others = || bytes[..148].iter().chain(&bytes[156..]);
     let (unsigned, signed_sum) =
@@ -114,13 +114,13 @@ pub fn is_archive(head: &[u8]) -> bool {
     let Ok(bytes) = <&[u8; BLOCK_BYTES]>::try_from(head) else { return false };
     let mut header = Header::new_old();
     header.as_mut_bytes().copy_from_slice(bytes);
-    bytes.iter().all(|byte| *byte == 0) || is_whole(&header).unwrap_or(false)
+    bytes.iter().all(|byte| *byte == 0) || checksum_matches(&header).unwrap_or(false)
 }
 
-impl<R: Read> Members<R> {
+impl<R: Read> TarReader<R> {
     /// Reads the archive from its beginning.
     pub fn new(from: R) -> Self {
-        Members { from, left: 0, padding: 0 }
+        TarReader { input: from, remaining: 0, padding: 0 }
     }
 
     /// Reads the header of the next member; none at the end of the archive.
@@ -128,42 +128,46 @@ impl<R: Read> Members<R> {
     /// # Errors
     /// When the archive is damaged or cannot be read.
     pub fn advance(&mut self) -> io::Result<Option<Member>> {
-        let (mut said, mut open) = (EarlierHeaders::default(), false);
+        let (mut extended, mut expects_member) = (ExtendedHeaders::default(), false);
         loop {
-            let (left, padding) = (std::mem::take(&mut self.left), std::mem::take(&mut self.padding));
+            let (left, padding) = (std::mem::take(&mut self.remaining), std::mem::take(&mut self.padding));
             if self.skip(left)? < left {
                 return Err(damaged("it is cut short"));
             }
             // Some tools, such as `umoci insert`, omit the last padding.
             self.skip(padding)?;
             let Some(header) = self.header()? else {
-                return if open { Err(damaged("it ends before a member that it announces")) } else { Ok(None) };
+                return if expects_member {
+                    Err(damaged("it ends before a member that it announces"))
+                } else {
+                    Ok(None)
+                };
             };
             let size = number(&header.as_old().size)?;
-            open = true;
+            expects_member = true;
             match header.entry_type() {
-                EntryType::GNULongName => said.path = Some(until_zero(self.extension(size)?)),
-                EntryType::GNULongLink => said.target = Some(until_zero(self.extension(size)?)),
-                EntryType::XHeader => said.pax = Pax::read(&self.extension(size)?)?,
+                EntryType::GNULongName => extended.path = Some(truncate_at_nul(self.extension(size)?)),
+                EntryType::GNULongLink => extended.target = Some(truncate_at_nul(self.extension(size)?)),
+                EntryType::XHeader => extended.pax = Pax::read(&self.extension(size)?)?,
                 // Comments of the tool that made the archive, as from git.
                 EntryType::XGlobalHeader => {
-                    self.hold(size);
-                    open = !said.pax.is_empty() || said.path.is_some() || said.target.is_some();
+                    self.start_content(size);
+                    expects_member = !extended.pax.is_empty() || extended.path.is_some() || extended.target.is_some();
                 }
-                kind => return self.member(&header, kind, said, size).map(Some),
+                kind => return self.member(&header, kind, extended, size).map(Some),
             }
         }
     }
 
     /// Skips so many bytes or to the end of the stream; returns the number skipped.
     fn skip(&mut self, bytes: u64) -> io::Result<u64> {
-        io::copy(&mut (&mut self.from).take(bytes), &mut io::sink())
+        io::copy(&mut (&mut self.input).take(bytes), &mut io::sink())
     }
 
     /// The next header; none at the end.
     fn header(&mut self) -> io::Result<Option<Header>> {
         let mut header = Header::new_old();
-        match fill(&mut self.from, header.as_mut_bytes())? {
+        match fill(&mut self.input, header.as_mut_bytes())? {
             0 => return Ok(None),
             BLOCK_BYTES => {}
             _ => return Err(damaged("it is cut short")),
@@ -171,15 +175,15 @@ impl<R: Read> Members<R> {
         if header.as_bytes().iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        match is_whole(&header)? {
+        match checksum_matches(&header)? {
             true => Ok(Some(header)),
             false => Err(damaged("a header has another checksum")),
         }
     }
 
     /// Sets the size of the content that follows.
-    fn hold(&mut self, size: u64) {
-        self.left = size;
+    fn start_content(&mut self, size: u64) {
+        self.remaining = size;
         self.padding = size.wrapping_neg() % BLOCK_BYTES as u64;
     }
 
@@ -188,18 +192,18 @@ impl<R: Read> Members<R> {
         if size > EXTENSION_BYTES_MAX {
             return Err(damaged("a name or its attributes are too long"));
         }
-        self.hold(size);
+        self.start_content(size);
         let mut content = vec![0; size as usize];
         self.read_exact(&mut content)?;
         Ok(content)
     }
 
-    fn member(&mut self, header: &Header, kind: EntryType, said: EarlierHeaders, size: u64) -> io::Result<Member> {
-        let (old, pax) = (header.as_old(), said.pax);
-        let text = |said: Option<Vec<u8>>, key: &str| said.or_else(|| pax.get(key).map(<[u8]>::to_vec));
-        let path = text(said.path, "GNU.sparse.name").or_else(|| text(None, "path"));
+    fn member(&mut self, header: &Header, kind: EntryType, extended: ExtendedHeaders, size: u64) -> io::Result<Member> {
+        let (old, pax) = (header.as_old(), extended.pax);
+        let text = |extended: Option<Vec<u8>>, key: &str| extended.or_else(|| pax.get(key).map(<[u8]>::to_vec));
+        let path = text(extended.path, "GNU.sparse.name").or_else(|| text(None, "path"));
         let path = path.unwrap_or_else(|| header.path_bytes().into_owned());
-        let target = text(said.target, "linkpath");
+        let target = text(extended.target, "linkpath");
         let target = target.unwrap_or_else(|| header.link_name_bytes().unwrap_or_default().into_owned());
         let kind = match kind {
             // Old archives have no type for directories: these are files whose name ends in a slash.
@@ -218,12 +222,12 @@ impl<R: Read> Members<R> {
         };
         let padding = data.wrapping_neg() % BLOCK_BYTES as u64;
         let (size, spans) = match kind {
-            Kind::File if header.entry_type() == EntryType::GNUSparse => sparse::old(header, &mut self.from)?,
-            Kind::File if sparse::is_named(&pax) => sparse::named(&pax, &mut self.from, &mut data)?,
+            Kind::File if header.entry_type() == EntryType::GNUSparse => sparse::read_gnu_map(header, &mut self.input)?,
+            Kind::File if sparse::is_pax_sparse(&pax) => sparse::read_pax_map(&pax, &mut self.input, &mut data)?,
             _ => (data, vec![(0, data)]),
         };
         sparse::check(&spans, size, data)?;
-        (self.left, self.padding) = (data, padding);
+        (self.remaining, self.padding) = (data, padding);
         let id = |key, field| -> io::Result<u32> {
             let id = pax.number(key)?.map_or_else(|| number(field), Ok)?;
             u32::try_from(id).map_err(|_| damaged("an owner has no number that Linux knows"))
@@ -247,24 +251,24 @@ impl<R: Read> Members<R> {
     }
 }
 
-fn until_zero(mut text: Vec<u8>) -> Vec<u8> {
+fn truncate_at_nul(mut text: Vec<u8>) -> Vec<u8> {
     text.truncate(text.iter().position(|byte| *byte == 0).unwrap_or(text.len()));
     // The budget counts only the length.
     text.shrink_to_fit();
     text
 }
 
-impl<R: Read> Read for Members<R> {
+impl<R: Read> Read for TarReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let most = into.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
-        if most == 0 {
+        let limit = into.len().min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
+        if limit == 0 {
             return Ok(0);
         }
-        let read = self.from.read(&mut into[..most])?;
+        let read = self.input.read(&mut into[..limit])?;
         if read == 0 {
             return Err(damaged("it is cut short"));
         }
-        self.left -= read as u64;
+        self.remaining -= read as u64;
         Ok(read)
     }
 }
@@ -274,8 +278,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn all(archive: &[u8]) -> io::Result<Vec<(Member, Vec<u8>)>> {
-        let (mut members, mut out) = (Members::new(archive), Vec::new());
+    fn read_all(archive: &[u8]) -> io::Result<Vec<(Member, Vec<u8>)>> {
+        let (mut members, mut out) = (TarReader::new(archive), Vec::new());
         while let Some(member) = members.advance()? {
             let mut content = Vec::new();
             members.read_to_end(&mut content)?;
@@ -302,7 +306,7 @@ mod tests {
         let mut second = header(EntryType::Regular, 0);
         second.set_cksum();
         archive.append(&second, io::empty()).unwrap();
-        let found = all(&archive.into_inner().unwrap()).unwrap();
+        let found = read_all(&archive.into_inner().unwrap()).unwrap();
         let (first, second) = (&found[0], &found[1].0);
         assert_eq!((&first.0.path[..], &first.1[..], first.0.mode), (long.as_bytes(), &b"abc"[..], 0o4755));
         assert_eq!((&second.path[..], second.uid, second.mtime), (&b"p"[..], 4_000_000_000, (5, 500_000_000)));
@@ -310,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn sparse_files_say_where_their_data_belongs() {
+    fn sparse_files_report_their_data_ranges() {
         let map = format!("{:\0<512}", "2\n0\n1\n4096\n2\n");
         let mut archive = tar::Builder::new(Vec::new());
         let keys = [
@@ -331,20 +335,20 @@ mod tests {
         old.set_path("old").unwrap();
         old.set_cksum();
         archive.append(&old, &b"xyz"[..]).unwrap();
-        let found = all(&archive.into_inner().unwrap()).unwrap();
-        let told = |at: usize| {
+        let found = read_all(&archive.into_inner().unwrap()).unwrap();
+        let summary = |at: usize| {
             let (member, data) = &found[at];
             (member.path.clone(), member.size, member.spans.clone(), data.clone())
         };
-        assert_eq!(told(0), (b"disk".to_vec(), 8192, vec![(0, 1), (4096, 2)], b"abc".to_vec()));
-        assert_eq!(told(1), (b"old".to_vec(), 9000, vec![(4096, 3)], b"xyz".to_vec()));
+        assert_eq!(summary(0), (b"disk".to_vec(), 8192, vec![(0, 1), (4096, 2)], b"abc".to_vec()));
+        assert_eq!(summary(1), (b"old".to_vec(), 9000, vec![(4096, 3)], b"xyz".to_vec()));
     }
 
     #[test]
-    fn an_endless_name_is_refused_before_it_fills_memory() {
+    fn oversized_name_is_rejected_before_allocation() {
         let mut long = header(EntryType::GNULongName, 1 << 40);
         long.set_cksum();
-        let error = all(long.as_bytes()).unwrap_err().to_string();
+        let error = read_all(long.as_bytes()).unwrap_err().to_string();
         assert!(error.contains("too long"), "{error}");
     }
 
@@ -359,13 +363,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_archive_panics(cut in 0usize..2000, at in 0usize..1536, byte in any::<u8>()) {
+        fn damaged_archives_never_panic(cut in 0usize..2000, at in 0usize..1536, byte in any::<u8>()) {
             let mut archive = tar::Builder::new(Vec::new());
             archive.append_data(&mut header(EntryType::Regular, 3), "a", &b"abc"[..]).unwrap();
             let mut bytes = archive.into_inner().unwrap();
             bytes[at] = byte;
             bytes.truncate(cut);
-            let _ = all(&bytes);
+            let _ = read_all(&bytes);
         }
     }
 }

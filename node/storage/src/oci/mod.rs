@@ -4,6 +4,9 @@
 //! neither layers nor whiteouts.
 
 pub mod archive;
+pub mod assemble;
+pub mod compression;
+pub mod digest;
 pub mod disk;
 pub mod document;
 pub mod export;
@@ -13,11 +16,8 @@ pub mod layer;
 pub mod limits;
 pub mod manifest;
 pub mod members;
-pub mod packed;
 pub mod pax;
 pub mod sparse;
-pub mod sum;
-pub mod take;
 mod xz;
 
 #[cfg(test)]

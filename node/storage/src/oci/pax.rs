@@ -12,7 +12,7 @@ const XATTR: &[u8] = b"SCHILY.xattr.";
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Pax(Vec<(Vec<u8>, Vec<u8>)>);
 
-fn bad() -> io::Error {
+fn damaged() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "an extended header of the archive is damaged")
 }
 
@@ -29,10 +29,11 @@ impl Pax {
     pub fn read(mut text: &[u8]) -> io::Result<Self> {
         let mut records = Vec::new();
         while !text.is_empty() {
-            let space = text.iter().position(|byte| *byte == b' ').ok_or_else(bad)?;
-            let length: usize = decimal(&text[..space]).ok_or_else(bad)?;
-            let record = text.get(space + 1..length).and_then(|record| record.strip_suffix(b"\n")).ok_or_else(bad)?;
-            let equals = record.iter().position(|byte| *byte == b'=').ok_or_else(bad)?;
+            let space = text.iter().position(|byte| *byte == b' ').ok_or_else(damaged)?;
+            let length: usize = decimal(&text[..space]).ok_or_else(damaged)?;
+            let record =
+                text.get(space + 1..length).and_then(|record| record.strip_suffix(b"\n")).ok_or_else(damaged)?;
+            let equals = record.iter().position(|byte| *byte == b'=').ok_or_else(damaged)?;
             records.push((record[..equals].to_vec(), record[equals + 1..].to_vec()));
             text = &text[length..];
         }
@@ -54,7 +55,7 @@ impl Pax {
     /// # Errors
     /// When it is not a number.
     pub fn number(&self, key: &str) -> io::Result<Option<u64>> {
-        self.get(key).map(|value| decimal(value).ok_or_else(bad)).transpose()
+        self.get(key).map(|value| decimal(value).ok_or_else(damaged)).transpose()
     }
 
     /// The values of these keys as numbers, in order.
@@ -62,8 +63,8 @@ impl Pax {
     /// # Errors
     /// When one is not a number.
     pub fn numbers(&self, keys: [&str; 2]) -> io::Result<Vec<u64>> {
-        let named = self.0.iter().filter(|(name, _)| keys.iter().any(|key| name == key.as_bytes()));
-        named.map(|(_, value)| decimal(value).ok_or_else(bad)).collect()
+        let matching = self.0.iter().filter(|(name, _)| keys.iter().any(|key| name == key.as_bytes()));
+        matching.map(|(_, value)| decimal(value).ok_or_else(damaged)).collect()
     }
 
     /// The modification time, seconds and nanoseconds.
@@ -71,7 +72,7 @@ impl Pax {
     /// # Errors
     /// When it cannot be parsed.
     pub fn mtime(&self) -> io::Result<Option<(i64, u32)>> {
-        self.get("mtime").map(|text| time(text).ok_or_else(bad)).transpose()
+        self.get("mtime").map(|text| parse_time(text).ok_or_else(damaged)).transpose()
     }
 
     /// Extended attributes: names and values.
@@ -81,7 +82,7 @@ impl Pax {
 }
 
 /// Seconds since the epoch, as `1700000000.25`.
-fn time(text: &[u8]) -> Option<(i64, u32)> {
+fn parse_time(text: &[u8]) -> Option<(i64, u32)> {
     let text = std::str::from_utf8(text).ok()?;
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let seconds: i64 = whole.parse().ok()?;
@@ -126,23 +127,23 @@ mod tests {
     }
 
     #[test]
-    fn times_before_the_epoch_are_times() {
-        assert_eq!(time(b"-1.5"), Some((-2, 500_000_000)));
-        assert_eq!(time(b"-0.25"), Some((-1, 750_000_000)));
-        assert_eq!(time(b"7"), Some((7, 0)));
-        assert_eq!(time(b"7.x"), None);
+    fn parses_times_before_the_epoch() {
+        assert_eq!(parse_time(b"-1.5"), Some((-2, 500_000_000)));
+        assert_eq!(parse_time(b"-0.25"), Some((-1, 750_000_000)));
+        assert_eq!(parse_time(b"7"), Some((7, 0)));
+        assert_eq!(parse_time(b"7.x"), None);
     }
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(records in proptest::collection::vec(("[a-z.]{1,40}", any::<Vec<u8>>()), 0..5)) {
+        fn records_round_trip(records in proptest::collection::vec(("[a-z.]{1,40}", any::<Vec<u8>>()), 0..5)) {
             let text: Vec<u8> = records.iter().flat_map(|(key, value)| record(key.as_bytes(), value)).collect();
             let expected = records.into_iter().map(|(key, value)| (key.into_bytes(), value)).collect();
             prop_assert_eq!(Pax::read(&text).unwrap(), Pax(expected));
         }
 
         #[test]
-        fn no_header_panics(text in "[0-9 a=\n]{0,40}") {
+        fn arbitrary_headers_never_panic(text in "[0-9 a=\n]{0,40}") {
             let _ = Pax::read(text.as_bytes()).map(|pax| pax.mtime());
         }
     }

@@ -11,7 +11,7 @@ use super::pax::Pax;
 /// A range of a file with data: offset and length. Everything else reads as zeros.
 pub type Span = (u64, u64);
 
-fn bad(what: &str) -> io::Error {
+fn damaged(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the map of a sparse file is damaged: {what}"))
 }
 
@@ -22,7 +22,7 @@ fn add(spans: &mut Vec<Span>, headers: &[GnuSparseHeader]) -> io::Result<()> {
     }
     match spans.len() <= SPANS_MAX {
         true => Ok(()),
-        false => Err(bad("too many ranges")),
+        false => Err(damaged("too many ranges")),
     }
 }
 
@@ -30,8 +30,8 @@ fn add(spans: &mut Vec<Span>, headers: &[GnuSparseHeader]) -> io::Result<()> {
 ///
 /// # Errors
 /// When it is damaged.
-pub fn old(header: &Header, from: &mut impl Read) -> io::Result<(u64, Vec<Span>)> {
-    let gnu = header.as_gnu().ok_or_else(|| bad("its header is none of GNU tar"))?;
+pub fn read_gnu_map(header: &Header, from: &mut impl Read) -> io::Result<(u64, Vec<Span>)> {
+    let gnu = header.as_gnu().ok_or_else(|| damaged("its header is none of GNU tar"))?;
     let mut spans = Vec::new();
     add(&mut spans, &gnu.sparse)?;
     let mut more = gnu.is_extended();
@@ -47,12 +47,12 @@ pub fn old(header: &Header, from: &mut impl Read) -> io::Result<(u64, Vec<Span>)
 fn pairs(numbers: &[u64]) -> io::Result<Vec<Span>> {
     match numbers.len().is_multiple_of(2) && numbers.len() <= 2 * SPANS_MAX {
         true => Ok(numbers.chunks(2).map(|pair| (pair[0], pair[1])).collect()),
-        false => Err(bad("its ranges are not pairs")),
+        false => Err(damaged("its ranges are not pairs")),
     }
 }
 
 /// Whether an extended header marks its file as sparse.
-pub fn is_named(pax: &Pax) -> bool {
+pub fn is_pax_sparse(pax: &Pax) -> bool {
     ["GNU.sparse.major", "GNU.sparse.map", "GNU.sparse.numblocks"].iter().any(|key| pax.get(key).is_some())
 }
 
@@ -61,16 +61,16 @@ pub fn is_named(pax: &Pax) -> bool {
 ///
 /// # Errors
 /// When it is damaged.
-pub fn named(pax: &Pax, from: &mut impl Read, left: &mut u64) -> io::Result<(u64, Vec<Span>)> {
+pub fn read_pax_map(pax: &Pax, from: &mut impl Read, left: &mut u64) -> io::Result<(u64, Vec<Span>)> {
     let size = pax.number("GNU.sparse.realsize")?.or(pax.number("GNU.sparse.size")?);
-    let size = size.ok_or_else(|| bad("it has no size"))?;
+    let size = size.ok_or_else(|| damaged("it has no size"))?;
     if pax.get("GNU.sparse.major") == Some(&b"1"[..]) {
-        return Ok((size, in_front(from, left)?));
+        return Ok((size, read_inline_map(from, left)?));
     }
     let numbers = match pax.get("GNU.sparse.map") {
         Some(map) => {
-            let map = std::str::from_utf8(map).map_err(|_| bad("it is no text"))?;
-            let number = |text: &str| text.parse().map_err(|_| bad("it has no numbers"));
+            let map = std::str::from_utf8(map).map_err(|_| damaged("it is no text"))?;
+            let number = |text: &str| text.parse().map_err(|_| damaged("it has no numbers"));
             map.split(',').filter(|text| !text.is_empty()).map(number).collect::<io::Result<Vec<u64>>>()?
         }
         None => pax.numbers(["GNU.sparse.offset", "GNU.sparse.numbytes"])?,
@@ -79,24 +79,24 @@ pub fn named(pax: &Pax, from: &mut impl Read, left: &mut u64) -> io::Result<(u64
 }
 
 /// Reads a map that precedes the content: one number per line, their count first, padded to whole blocks.
-fn in_front(from: &mut impl Read, left: &mut u64) -> io::Result<Vec<Span>> {
+fn read_inline_map(from: &mut impl Read, left: &mut u64) -> io::Result<Vec<Span>> {
     let (mut numbers, mut number): (Vec<u64>, u64) = (Vec::new(), 0);
     loop {
         let mut block = [0; BLOCK_BYTES];
-        *left = left.checked_sub(BLOCK_BYTES as u64).ok_or_else(|| bad("it is cut short"))?;
+        *left = left.checked_sub(BLOCK_BYTES as u64).ok_or_else(|| damaged("it is cut short"))?;
         from.read_exact(&mut block)?;
         for byte in block {
             match byte {
                 b'\n' => numbers.push(std::mem::take(&mut number)),
                 b'0'..=b'9' => {
                     let next = number.checked_mul(10).and_then(|number| number.checked_add(u64::from(byte - b'0')));
-                    number = next.ok_or_else(|| bad("a number is too large"))?;
+                    number = next.ok_or_else(|| damaged("a number is too large"))?;
                 }
-                _ => return Err(bad("it has no numbers")),
+                _ => return Err(damaged("it has no numbers")),
             }
             let count = numbers.first().copied().unwrap_or(SPANS_MAX as u64);
             if count > SPANS_MAX as u64 {
-                return Err(bad("too many ranges"));
+                return Err(damaged("too many ranges"));
             }
             if numbers.len() as u64 == 1 + 2 * count {
                 return pairs(&numbers[1..]);
@@ -113,11 +113,11 @@ pub fn check(spans: &[Span], size: u64, data: u64) -> io::Result<()> {
     let (mut end, mut bytes) = (0u64, 0u64);
     for (offset, length) in spans {
         let next = offset.checked_add(*length).filter(|next| *offset >= end && *next <= size);
-        end = next.ok_or_else(|| bad("a range lies outside of the file or in another one"))?;
+        end = next.ok_or_else(|| damaged("a range lies outside of the file or in another one"))?;
         bytes += length;
     }
     match bytes == data {
         true => Ok(()),
-        false => Err(bad("its ranges have another size than the data")),
+        false => Err(damaged("its ranges have another size than the data")),
     }
 }

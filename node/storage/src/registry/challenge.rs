@@ -2,7 +2,7 @@
 
 use reqwest::Url;
 
-use super::reach::Reach;
+use super::policy::RegistryPolicy;
 
 /// The authentication that a registry requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,9 +50,9 @@ impl Challenge {
 
 /// Whether a registry may redirect its clients to an address within their reach: any address with TLS, but without TLS only
 /// its own host. So a registry cannot use a node to reach servers that only this node can reach, and no password leaves TLS.
-pub fn may_lead(reach: &Reach, from: &Url, to: &Url) -> bool {
+pub fn may_redirect(policy: &RegistryPolicy, from: &Url, to: &Url) -> bool {
     let is_same = from.scheme() == "http" && to.scheme() == "http" && from.host_str() == to.host_str();
-    (to.scheme() == "https" || is_same) && to.host_str().is_some_and(|host| reach.allows(host))
+    (to.scheme() == "https" || is_same) && to.host_str().is_some_and(|host| policy.allows(host))
 }
 
 #[cfg(test)]
@@ -61,7 +61,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_headers_of_registries_are_read() {
+    fn parses_basic_and_bearer_challenges() {
         let realm = r#"realm="https://auth.docker.io/token""#;
         let hub = format!(r#"Bearer {realm},service="registry.docker.io",scope="repository:a/b:pull,push""#);
         let Some(Challenge::Bearer { realm, service, scope }) = Challenge::read(&hub) else { panic!("{hub}") };
@@ -74,21 +74,25 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_leads_nobody_astray() {
-        let may = |from: &str, to: &str| may_lead(&Reach::Any, &from.parse().unwrap(), &to.parse().unwrap());
-        assert!(may("https://a.example/v2/", "https://b.example/token"));
-        assert!(may("http://a.example:5000/v2/", "http://a.example:5001/token"));
-        assert!(may("http://a.example/v2/", "https://b.example/blob"));
-        assert!(!may("http://a.example/v2/", "http://b.example/secret"));
-        assert!(!may("https://a.example/v2/", "http://a.example/token"));
-        assert!(!may("http://a.example/v2/", "ftp://a.example/"));
+    fn unsafe_redirects_are_rejected() {
+        let allowed =
+            |from: &str, to: &str| may_redirect(&RegistryPolicy::Any, &from.parse().unwrap(), &to.parse().unwrap());
+        assert!(allowed("https://a.example/v2/", "https://b.example/token"));
+        assert!(allowed("http://a.example:5000/v2/", "http://a.example:5001/token"));
+        assert!(allowed("http://a.example/v2/", "https://b.example/blob"));
+        assert!(!allowed("http://a.example/v2/", "http://b.example/secret"));
+        assert!(!allowed("https://a.example/v2/", "http://a.example/token"));
+        assert!(!allowed("http://a.example/v2/", "ftp://a.example/"));
         let (from, to) = ("https://a.example/v2/".parse().unwrap(), "https://127.0.0.1/token".parse().unwrap());
-        assert!(may_lead(&Reach::Any, &from, &to) && !may_lead(&Reach::Within(Default::default()), &from, &to));
+        assert!(
+            may_redirect(&RegistryPolicy::Any, &from, &to)
+                && !may_redirect(&RegistryPolicy::Restricted(Default::default()), &from, &to)
+        );
     }
 
     proptest! {
         #[test]
-        fn no_header_panics(text in "[Bb]?[a-z =\",]{0,40}") {
+        fn arbitrary_headers_never_panic(text in "[Bb]?[a-z =\",]{0,40}") {
             let _ = Challenge::read(&text);
         }
     }

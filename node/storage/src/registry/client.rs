@@ -10,27 +10,27 @@ use reqwest::{RequestBuilder, Response, StatusCode, Url, redirect};
 use serde::Deserialize;
 use tokio::sync::Mutex;
 
-use super::challenge::{Challenge, may_lead};
+use super::challenge::{Challenge, may_redirect};
 use super::credentials::Credentials;
 use super::error::RegistryError;
-use super::patience::Patience;
-use super::reach::Reach;
+use super::policy::RegistryPolicy;
 use super::reference::Reference;
-use crate::oci::feed::Feeder;
+use super::timeouts::Timeouts;
+use crate::oci::feed::FeedWriter;
 
 /// Redirects followed for one request.
 const REDIRECTS_MAX: usize = 5;
 /// Bytes of a token or of an error message.
-const ANSWER_BYTES_MAX: usize = 256 << 10;
+const RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// The header with the digest of a manifest.
 const DIGEST_HEADER: &str = "docker-content-digest";
 /// Media types of the manifests and indexes that this program reads.
-const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
+const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
 
 /// The authentication sent with a request.
 #[derive(Clone)]
-enum Pass {
+enum Auth {
     None,
     Basic,
     Bearer(String),
@@ -46,9 +46,9 @@ pub struct Registry {
     scope: Option<String>,
     credentials: Credentials,
     /// The authentication that was last accepted.
-    pass: Mutex<Pass>,
-    patience: Patience,
-    reach: Reach,
+    auth: Mutex<Auth>,
+    timeouts: Timeouts,
+    policy: RegistryPolicy,
 }
 
 /// A token; services use one name or the other.
@@ -60,37 +60,37 @@ struct Token {
 
 /// The errors in a registry's answer.
 #[derive(Deserialize)]
-struct Faults {
-    errors: Vec<FaultWords>,
+struct ErrorResponse {
+    errors: Vec<ErrorDetail>,
 }
 
 #[derive(Deserialize)]
-struct FaultWords {
+struct ErrorDetail {
     message: Option<String>,
     code: Option<String>,
 }
 
-fn is_here(host: &str) -> bool {
+fn is_localhost(host: &str) -> bool {
     host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
 }
 
-fn connect(address: &Url, patience: &Patience, reach: &Reach) -> Result<reqwest::Client, reqwest::Error> {
-    let within = reach.clone();
+fn connect(address: &Url, timeouts: &Timeouts, policy: &RegistryPolicy) -> Result<reqwest::Client, reqwest::Error> {
+    let redirect_policy = policy.clone();
     let follow = move |attempt: redirect::Attempt<'_>| {
-        let may = attempt.previous().last().is_some_and(|from| may_lead(&within, from, attempt.url()));
-        match may && attempt.previous().len() <= REDIRECTS_MAX {
+        let allowed = attempt.previous().last().is_some_and(|from| may_redirect(&redirect_policy, from, attempt.url()));
+        match allowed && attempt.previous().len() <= REDIRECTS_MAX {
             true => attempt.follow(),
             false => attempt.error("the registry leads to where its clients do not follow"),
         }
     };
-    connect_within(reach, address, patience, || redirect::Policy::custom(follow.clone()))
+    build_client(policy, address, timeouts, || redirect::Policy::custom(follow.clone()))
 }
 
 /// The text of a small page at an address that a tenant has named; none if it cannot be had.
-pub async fn page(address: &str, reach: &Reach, bytes_max: usize) -> Option<String> {
-    let address = Url::parse(address).ok().filter(|url| url.host_str().is_some_and(|host| reach.allows(host)))?;
-    let answer = connect(&address, &Patience::default(), reach).ok()?.get(address).send().await.ok()?;
-    String::from_utf8(read(answer.error_for_status().ok()?, bytes_max).await.ok()?).ok()
+pub async fn fetch_page(address: &str, policy: &RegistryPolicy, bytes_max: usize) -> Option<String> {
+    let address = Url::parse(address).ok().filter(|url| url.host_str().is_some_and(|host| policy.allows(host)))?;
+    let response = connect(&address, &Timeouts::default(), policy).ok()?.get(address).send().await.ok()?;
+    String::from_utf8(read(response.error_for_status().ok()?, bytes_max).await.ok()?).ok()
 }
 
 /// An HTTP client for one server.
@@ -99,16 +99,16 @@ pub async fn page(address: &str, reach: &Reach, bytes_max: usize) -> Option<Stri
 /// When this host has no certificate authorities, and the server's address requires TLS.
 pub fn connect_to(
     address: &Url,
-    patience: &Patience,
+    timeouts: &Timeouts,
     redirects: impl Fn() -> redirect::Policy,
 ) -> Result<reqwest::Client, reqwest::Error> {
-    connect_within(&Reach::Any, address, patience, redirects)
+    build_client(&RegistryPolicy::Any, address, timeouts, redirects)
 }
 
-fn connect_within(
-    reach: &Reach,
+fn build_client(
+    policy: &RegistryPolicy,
     address: &Url,
-    patience: &Patience,
+    timeouts: &Timeouts,
     redirects: impl Fn() -> redirect::Policy,
 ) -> Result<reqwest::Client, reqwest::Error> {
     // The TLS provider is set for the whole process; this fails harmlessly if there is one.
@@ -116,15 +116,15 @@ fn connect_within(
     let builder = || {
         let builder = reqwest::Client::builder()
             .user_agent(concat!("smartnode/", env!("CARGO_PKG_VERSION")))
-            .connect_timeout(patience.connect)
-            .read_timeout(patience.idle)
+            .connect_timeout(timeouts.connect)
+            .read_timeout(timeouts.idle)
             .redirect(redirects());
-        let builder = match reach {
-            Reach::Any => builder,
-            Reach::Within(_) => builder.dns_resolver(reach.clone()),
+        let builder = match policy {
+            RegistryPolicy::Any => builder,
+            RegistryPolicy::Restricted(_) => builder.dns_resolver(policy.clone()),
         };
         // A proxy cannot reach this host's own servers.
-        if address.host_str().is_some_and(is_here) { builder.no_proxy() } else { builder }
+        if address.host_str().is_some_and(is_localhost) { builder.no_proxy() } else { builder }
     };
     match builder().build() {
         // Without certificate authorities, the host can still use plain HTTP.
@@ -136,16 +136,16 @@ fn connect_within(
 /// Reads an answer of at most `max` bytes.
 async fn read(mut response: Response, max: usize) -> Result<Vec<u8>, RegistryError> {
     let mut bytes = Vec::new();
-    while let Some(piece) = response.chunk().await? {
-        if bytes.len() + piece.len() > max {
-            return Err(RegistryError::Large { max });
+    while let Some(chunk) = response.chunk().await? {
+        if bytes.len() + chunk.len() > max {
+            return Err(RegistryError::TooLarge { max });
         }
-        bytes.extend_from_slice(&piece);
+        bytes.extend_from_slice(&chunk);
     }
     Ok(bytes)
 }
 
-fn text(headers: &HeaderMap, name: impl reqwest::header::AsHeaderName) -> Option<&str> {
+fn header_str(headers: &HeaderMap, name: impl reqwest::header::AsHeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
@@ -157,62 +157,62 @@ impl Registry {
     pub fn new(
         reference: &Reference,
         credentials: &Credentials,
-        patience: Patience,
-        reach: Reach,
+        timeouts: Timeouts,
+        policy: RegistryPolicy,
     ) -> Result<Self, RegistryError> {
         let address = Url::parse(&reference.address()).map_err(|error| RegistryError::Address(error.to_string()))?;
-        let reach = if address.scheme() == "http" { reach.without_tls() } else { reach };
-        if !address.host_str().is_some_and(|host| reach.allows(host)) {
+        let policy = if address.scheme() == "http" { policy.without_tls() } else { policy };
+        if !address.host_str().is_some_and(|host| policy.allows(host)) {
             return Err(RegistryError::Address("it is not open to this tenant".into()));
         }
         Ok(Registry {
-            http: connect(&address, &patience, &reach).map_err(RegistryError::Tls)?,
+            http: connect(&address, &timeouts, &policy).map_err(RegistryError::Tls)?,
             address,
             reference: reference.clone(),
             scope: Some(format!("repository:{}:pull", reference.repository())),
             credentials: credentials.clone(),
-            pass: Mutex::new(Pass::None),
-            patience,
-            reach,
+            auth: Mutex::new(Auth::None),
+            timeouts,
+            policy,
         })
     }
 
-    fn with_pass(&self, request: RequestBuilder, pass: &Pass) -> RequestBuilder {
-        match (pass, &self.credentials) {
-            (Pass::Bearer(token), _) => request.bearer_auth(token),
-            (Pass::Basic, Credentials::Password { user, password }) => request.basic_auth(user, Some(password)),
+    fn with_auth(&self, request: RequestBuilder, auth: &Auth) -> RequestBuilder {
+        match (auth, &self.credentials) {
+            (Auth::Bearer(token), _) => request.bearer_auth(token),
+            (Auth::Basic, Credentials::Password { user, password }) => request.basic_auth(user, Some(password)),
             _ => request,
         }
     }
 
     /// Sends a request, and repeats it with authentication if the registry requests that.
     async fn send(&self, request: impl Fn(&reqwest::Client) -> RequestBuilder) -> Result<Response, RegistryError> {
-        let pass = self.pass.lock().await.clone();
-        let first = self.with_pass(request(&self.http), &pass).send().await?;
+        let auth = self.auth.lock().await.clone();
+        let first = self.with_auth(request(&self.http), &auth).send().await?;
         if first.status() != StatusCode::UNAUTHORIZED {
-            return self.judged(first).await;
+            return self.check_status(first).await;
         }
-        let asked = first.headers().get_all(WWW_AUTHENTICATE).iter();
+        let headers = first.headers().get_all(WWW_AUTHENTICATE).iter();
         let mut challenges: Vec<Challenge> =
-            asked.filter_map(|header| Challenge::read(header.to_str().ok()?)).collect();
+            headers.filter_map(|header| Challenge::read(header.to_str().ok()?)).collect();
         // A token is preferred if the registry accepts either.
         challenges.sort_by_key(|challenge| *challenge == Challenge::Basic);
-        let pass = match challenges.into_iter().next() {
-            Some(Challenge::Basic) if matches!(self.credentials, Credentials::Password { .. }) => Pass::Basic,
+        let auth = match challenges.into_iter().next() {
+            Some(Challenge::Basic) if matches!(self.credentials, Credentials::Password { .. }) => Auth::Basic,
             Some(Challenge::Bearer { realm, service, scope }) => {
-                Pass::Bearer(self.token(&realm, service, scope).await?)
+                Auth::Bearer(self.token(&realm, service, scope).await?)
             }
-            _ => return Err(self.no_login()),
+            _ => return Err(self.login_error()),
         };
-        let second = self.with_pass(request(&self.http), &pass).send().await?;
-        let answer = self.judged(second).await?;
-        *self.pass.lock().await = pass;
-        Ok(answer)
+        let second = self.with_auth(request(&self.http), &auth).send().await?;
+        let response = self.check_status(second).await?;
+        *self.auth.lock().await = auth;
+        Ok(response)
     }
 
-    fn no_login(&self) -> RegistryError {
+    fn login_error(&self) -> RegistryError {
         let (image, registry) = (self.reference.familiar(), self.reference.registry().to_owned());
-        RegistryError::Login { image, registry, had_one: self.credentials != Credentials::Anonymous }
+        RegistryError::Login { image, registry, had_credentials: self.credentials != Credentials::Anonymous }
     }
 
     /// Gets a token from the service that the registry names.
@@ -223,56 +223,58 @@ impl Registry {
         scope: Option<String>,
     ) -> Result<String, RegistryError> {
         let mut url = Url::parse(realm).map_err(|error| RegistryError::Address(error.to_string()))?;
-        if !may_lead(&self.reach, &self.address, &url) {
+        if !may_redirect(&self.policy, &self.address, &url) {
             return Err(RegistryError::Address(format!("{url} is no place for a password")));
         }
-        let named = [("scope", scope.or(self.scope.clone())), ("service", service)];
-        let mut asked: Vec<(&str, String)> = named.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+        let optional = [("scope", scope.or(self.scope.clone())), ("service", service)];
+        let mut params: Vec<(&str, String)> =
+            optional.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
         let request = match &self.credentials {
             Credentials::IdentityToken(token) => {
-                asked.push(("grant_type", "refresh_token".to_owned()));
-                asked.push(("client_id", "smartnode".to_owned()));
-                asked.push(("refresh_token", token.clone()));
+                params.push(("grant_type", "refresh_token".to_owned()));
+                params.push(("client_id", "smartnode".to_owned()));
+                params.push(("refresh_token", token.clone()));
                 // A form is encoded like the query of a URL.
                 let mut form = url.clone();
-                form.query_pairs_mut().clear().extend_pairs(&asked);
+                form.query_pairs_mut().clear().extend_pairs(&params);
                 let form = form.query().unwrap_or_default().to_owned();
                 self.http.post(url).header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form)
             }
             _ => {
-                url.query_pairs_mut().extend_pairs(&asked);
-                self.with_pass(self.http.get(url), &Pass::Basic)
+                url.query_pairs_mut().extend_pairs(&params);
+                self.with_auth(self.http.get(url), &Auth::Basic)
             }
         };
         let response = request.send().await?;
         if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&response.status()) {
-            return Err(self.no_login());
+            return Err(self.login_error());
         }
-        let answer = read(self.judged(response).await?, ANSWER_BYTES_MAX).await?;
-        let token: Token = serde_json::from_slice(&answer).map_err(|_| RegistryError::Answer("a token"))?;
-        token.token.or(token.access_token).ok_or(RegistryError::Answer("a token"))
+        let body = read(self.check_status(response).await?, RESPONSE_BYTES_MAX).await?;
+        let token: Token = serde_json::from_slice(&body).map_err(|_| RegistryError::BadResponse("a token"))?;
+        token.token.or(token.access_token).ok_or(RegistryError::BadResponse("a token"))
     }
 
     /// Returns a successful answer, or reads the error from another one.
-    async fn judged(&self, response: Response) -> Result<Response, RegistryError> {
+    async fn check_status(&self, response: Response) -> Result<Response, RegistryError> {
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
-        let wait = text(response.headers(), RETRY_AFTER).and_then(|text| text.trim().parse().ok());
+        let wait = header_str(response.headers(), RETRY_AFTER).and_then(|text| text.trim().parse().ok());
         // The beginning of an error page is enough.
-        let answer = read(response, ANSWER_BYTES_MAX).await.unwrap_or_default();
-        let told = serde_json::from_slice::<Faults>(&answer).ok().and_then(|faults| faults.errors.into_iter().next());
-        let told = told.and_then(|fault| fault.message.filter(|text| !text.is_empty()).or(fault.code));
+        let body = read(response, RESPONSE_BYTES_MAX).await.unwrap_or_default();
+        let message =
+            serde_json::from_slice::<ErrorResponse>(&body).ok().and_then(|parsed| parsed.errors.into_iter().next());
+        let message = message.and_then(|detail| detail.message.filter(|text| !text.is_empty()).or(detail.code));
         let registry = self.reference.registry().to_owned();
         Err(match status {
             StatusCode::NOT_FOUND => RegistryError::NotFound { image: self.reference.familiar(), registry },
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => self.no_login(),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => self.login_error(),
             _ => RegistryError::Status {
                 registry,
                 status: status.as_u16(),
-                told: told.map(|text| text.chars().take(300).collect()),
-                wait: wait.map(Duration::from_secs),
+                message: message.map(|text| text.chars().take(300).collect()),
+                retry_after: wait.map(Duration::from_secs),
             },
         })
     }
@@ -283,24 +285,24 @@ impl Registry {
     }
 
     /// Repeats a request as long as that may help.
-    async fn patiently<T, F: Future<Output = Result<T, RegistryError>>>(
+    async fn with_retries<T, F: Future<Output = Result<T, RegistryError>>>(
         &self,
-        ask: impl Fn() -> F,
+        request: impl Fn() -> F,
     ) -> Result<T, RegistryError> {
         let mut failed = 0;
         loop {
-            match ask().await {
+            match request().await {
                 Err(error) => {
                     failed += 1;
-                    self.wait(failed, error).await?;
+                    self.back_off(failed, error).await?;
                 }
                 done => return done,
             }
         }
     }
 
-    async fn wait(&self, failed: u32, error: RegistryError) -> Result<(), RegistryError> {
-        let Some(pause) = self.patience.pause(failed, error.fault()) else { return Err(error) };
+    async fn back_off(&self, failed: u32, error: RegistryError) -> Result<(), RegistryError> {
+        let Some(pause) = self.timeouts.backoff(failed, error.retry_class()) else { return Err(error) };
         tracing::debug!(registry = self.reference.registry(), %error, ?pause, "asking again");
         tokio::time::sleep(pause).await;
         Ok(())
@@ -312,9 +314,9 @@ impl Registry {
     /// See [`RegistryError`]. The digest is not checked here.
     pub async fn manifest(&self, version: &str, max: usize) -> Result<Vec<u8>, RegistryError> {
         let url = self.url("manifests", version)?;
-        self.patiently(|| async {
-            let answer = self.send(|http| http.get(url.clone()).header(ACCEPT, MANIFESTS)).await?;
-            read(answer, max).await
+        self.with_retries(|| async {
+            let response = self.send(|http| http.get(url.clone()).header(ACCEPT, MANIFEST_TYPES)).await?;
+            read(response, max).await
         })
         .await
     }
@@ -325,9 +327,9 @@ impl Registry {
     /// See [`RegistryError`].
     pub async fn digest(&self) -> Result<Option<String>, RegistryError> {
         let url = self.url("manifests", self.reference.version())?;
-        self.patiently(|| async {
-            let answer = self.send(|http| http.head(url.clone()).header(ACCEPT, MANIFESTS)).await?;
-            Ok(text(answer.headers(), DIGEST_HEADER).filter(|text| text.contains(':')).map(str::to_owned))
+        self.with_retries(|| async {
+            let response = self.send(|http| http.head(url.clone()).header(ACCEPT, MANIFEST_TYPES)).await?;
+            Ok(header_str(response.headers(), DIGEST_HEADER).filter(|text| text.contains(':')).map(str::to_owned))
         })
         .await
     }
@@ -336,9 +338,9 @@ impl Registry {
     ///
     /// # Errors
     /// See [`RegistryError`]; in particular [`RegistryError::Login`].
-    pub async fn greet(mut self) -> Result<(), RegistryError> {
+    pub async fn check_login(mut self) -> Result<(), RegistryError> {
         self.scope = None;
-        self.patiently(|| async { self.send(|http| http.get(self.address.clone())).await.map(drop) }).await
+        self.with_retries(|| async { self.send(|http| http.get(self.address.clone())).await.map(drop) }).await
     }
 
     /// Gets a small blob as a whole.
@@ -347,7 +349,7 @@ impl Registry {
     /// See [`RegistryError`]. The digest is not checked here.
     pub async fn blob(&self, digest: &str, max: usize) -> Result<Vec<u8>, RegistryError> {
         let url = self.url("blobs", digest)?;
-        self.patiently(|| async { read(self.send(|http| http.get(url.clone())).await?, max).await }).await
+        self.with_retries(|| async { read(self.send(|http| http.get(url.clone())).await?, max).await }).await
     }
 
     /// Streams a blob of `size` bytes to `to`. A broken stream is resumed where it ended.
@@ -358,55 +360,56 @@ impl Registry {
         &self,
         digest: &str,
         size: u64,
-        to: &Feeder,
-        tell: &(dyn Fn(u64) + Send + Sync),
+        to: &FeedWriter,
+        on_progress: &(dyn Fn(u64) + Send + Sync),
     ) -> Result<(), RegistryError> {
         let url = self.url("blobs", digest)?;
         let (mut done, mut failed) = (0, 0);
         while done < size {
             let before = done;
-            if let Err(error) = self.go_on(&url, size, &mut done, to, tell).await {
+            if let Err(error) = self.resume(&url, size, &mut done, to, on_progress).await {
                 failed = if done > before { 1 } else { failed + 1 };
-                self.wait(failed, error).await?;
+                self.back_off(failed, error).await?;
             }
         }
         Ok(())
     }
 
     /// Requests the missing rest, and passes it on.
-    async fn go_on(
+    async fn resume(
         &self,
         url: &Url,
         size: u64,
         done: &mut u64,
-        to: &Feeder,
-        tell: &(dyn Fn(u64) + Send + Sync),
+        to: &FeedWriter,
+        on_progress: &(dyn Fn(u64) + Send + Sync),
     ) -> Result<(), RegistryError> {
         let range = (*done > 0).then(|| format!("bytes={done}-"));
-        let asked = |http: &reqwest::Client| match &range {
+        let request = |http: &reqwest::Client| match &range {
             Some(range) => http.get(url.clone()).header(RANGE, range),
             None => http.get(url.clone()),
         };
-        let mut answer = self.send(asked).await?;
+        let mut response = self.send(request).await?;
         // A registry without support for ranges sends the blob from its beginning: the part that has arrived before is
         // skipped.
-        let mut skip = if answer.status() == StatusCode::PARTIAL_CONTENT { 0 } else { *done };
-        let begins = text(answer.headers(), CONTENT_RANGE).map(|range| range.starts_with(&format!("bytes {done}-")));
-        if skip == 0 && *done > 0 && begins != Some(true) {
-            return Err(RegistryError::Answer("the range that was asked for"));
+        let mut skip = if response.status() == StatusCode::PARTIAL_CONTENT { 0 } else { *done };
+        let range_matches =
+            header_str(response.headers(), CONTENT_RANGE).map(|range| range.starts_with(&format!("bytes {done}-")));
+        if skip == 0 && *done > 0 && range_matches != Some(true) {
+            return Err(RegistryError::BadResponse("the range that was asked for"));
         }
-        while let Some(piece) = answer.chunk().await? {
-            let known = skip.min(piece.len() as u64);
-            skip -= known;
-            let fresh = piece[known as usize..].to_vec();
+        while let Some(chunk) = response.chunk().await? {
+            let skipped = skip.min(chunk.len() as u64);
+            skip -= skipped;
+            let fresh = chunk[skipped as usize..].to_vec();
             let count = fresh.len() as u64;
             if *done + count > size {
                 return Err(RegistryError::Size { expected: size });
             }
-            to.put(fresh).await.map_err(|_| RegistryError::Unread)?;
+            to.put(fresh).await.map_err(|_| RegistryError::ReaderGone)?;
             *done += count;
-            tell(count);
+            on_progress(count);
         }
-        if *done < size { Err(RegistryError::Cut { done: *done, size }) } else { Ok(()) }
+        if *done < size { Err(RegistryError::Truncated { done: *done, size }) } else { Ok(()) }
     }
 }

@@ -57,19 +57,19 @@ pub enum CredentialsError {
         source: io::Error,
     },
     /// The file contains nothing usable, or the credential helper that it names fails.
-    #[error("{path:?} gives no credentials for {registry}: {why}")]
+    #[error("{path:?} gives no credentials for {registry}: {reason}")]
     Unusable {
         /// The path of Docker's settings.
         path: PathBuf,
         /// The registry.
         registry: String,
         /// Why.
-        why: String,
+        reason: String,
     },
 }
 
 /// The path of Docker's settings for the user who runs this program.
-fn settings() -> Result<PathBuf, CredentialsError> {
+fn config_path() -> Result<PathBuf, CredentialsError> {
     let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".docker"));
     let dir = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from).or_else(home);
     Ok(dir.ok_or(CredentialsError::NoHome)?.join("config.json"))
@@ -85,8 +85,8 @@ fn key(registry: &str) -> &str {
 ///
 /// # Errors
 /// See [`CredentialsError`]; missing credentials are no error.
-pub fn of(registry: &str) -> Result<Credentials, CredentialsError> {
-    match settings() {
+pub fn load(registry: &str) -> Result<Credentials, CredentialsError> {
+    match config_path() {
         Ok(file) => read(&file, registry),
         Err(_) => Ok(Credentials::Anonymous),
     }
@@ -109,7 +109,7 @@ fn read(path: &Path, registry: &str) -> Result<Credentials, CredentialsError> {
         }
         Err(error) => {
             let (path, registry) = (path.to_owned(), registry.to_owned());
-            Err(CredentialsError::Unusable { path, registry, why: error.to_string().trim().to_owned() })
+            Err(CredentialsError::Unusable { path, registry, reason: error.to_string().trim().to_owned() })
         }
     }
 }
@@ -118,8 +118,8 @@ fn read(path: &Path, registry: &str) -> Result<Credentials, CredentialsError> {
 ///
 /// # Errors
 /// See [`CredentialsError`].
-pub fn remember(registry: &str, user: &str, password: &str) -> Result<(), CredentialsError> {
-    write(&settings()?, registry, user, password)
+pub fn save(registry: &str, user: &str, password: &str) -> Result<(), CredentialsError> {
+    write(&config_path()?, registry, user, password)
 }
 
 /// Removes a registry's credentials from Docker's settings; false if there were none. Those in a credential helper are not
@@ -127,17 +127,17 @@ pub fn remember(registry: &str, user: &str, password: &str) -> Result<(), Creden
 ///
 /// # Errors
 /// See [`CredentialsError`].
-pub fn forget(registry: &str) -> Result<bool, CredentialsError> {
-    let path = settings()?;
+pub fn remove(registry: &str) -> Result<bool, CredentialsError> {
+    let path = config_path()?;
     if !path.exists() {
         return Ok(false);
     }
-    change(&path, |known| known.remove(key(registry)).is_some())
+    change(&path, |auths| auths.remove(key(registry)).is_some())
 }
 
 fn write(path: &Path, registry: &str, user: &str, password: &str) -> Result<(), CredentialsError> {
     let auth = base64(format!("{user}:{password}").as_bytes());
-    change(path, |known| drop(known.insert(key(registry).to_owned(), json!({ "auth": auth }))))
+    change(path, |auths| drop(auths.insert(key(registry).to_owned(), json!({ "auth": auth }))))
 }
 
 /// Changes the logins in Docker's settings, and nothing else.
@@ -148,14 +148,14 @@ fn change<T>(path: &Path, change: impl FnOnce(&mut Map<String, Value>) -> T) -> 
         other => other.map_err(failed)?,
     };
     let mut settings: Value = serde_json::from_slice(&text).map_err(|error| failed(error.into()))?;
-    let known = settings.as_object_mut().map(|settings| settings.entry("auths").or_insert_with(|| json!({})));
-    let Some(known) = known.and_then(Value::as_object_mut) else {
+    let auths = settings.as_object_mut().map(|settings| settings.entry("auths").or_insert_with(|| json!({})));
+    let Some(auths) = auths.and_then(Value::as_object_mut) else {
         return Err(failed(io::Error::new(
             io::ErrorKind::InvalidData,
             "it is no JSON object with an object \"auths\"",
         )));
     };
-    let changed = change(known);
+    let changed = change(auths);
     // The path may be a link to the user's real file, which is then replaced instead of the link.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let temporary = path.with_extension("json.new");
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_remembered_is_found_beside_what_was_there() {
+    fn saving_credentials_preserves_other_settings() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("docker/config.json");
         assert_eq!(read(&file, "ghcr.io").unwrap(), Credentials::Anonymous);
@@ -207,13 +207,13 @@ mod tests {
         assert!(fs::read_to_string(&file).unwrap().contains("psFormat"));
         let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(&file).unwrap().permissions());
         assert_eq!(mode & 0o777, 0o600);
-        assert!(change(&file, |known| known.remove("ghcr.io").is_some()).unwrap());
+        assert!(change(&file, |auths| auths.remove("ghcr.io").is_some()).unwrap());
         assert_eq!(read(&file, "ghcr.io").unwrap(), Credentials::Anonymous);
         assert_eq!(read(&file, "docker.io").unwrap(), password("hub", ""));
     }
 
     #[test]
-    fn damaged_settings_are_named_and_secrets_are_not() {
+    fn errors_name_the_file_and_debug_hides_secrets() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("config.json");
         fs::write(&file, "[]").unwrap();

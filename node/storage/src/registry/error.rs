@@ -5,7 +5,7 @@ use std::time::Duration;
 use fabric::human;
 use thiserror::Error;
 
-use super::patience::Fault;
+use super::timeouts::RetryClass;
 use crate::oci::limits::STALL_BYTES;
 
 /// Why a request to a registry failed.
@@ -21,14 +21,14 @@ pub enum RegistryError {
     #[error("the registry cannot be reached")]
     Http(#[from] reqwest::Error),
     /// The image requires a login or a different one, or it does not exist: registries do not tell which.
-    #[error("{registry} {} {image}, or has no such image", refusal(.had_one))]
+    #[error("{registry} {} {image}, or has no such image", login_phrase(.had_credentials))]
     Login {
         /// The image.
         image: String,
         /// Its registry.
         registry: String,
         /// Credentials were sent.
-        had_one: bool,
+        had_credentials: bool,
     },
     /// The image, or a part of it, does not exist.
     #[error("{registry} has no {image}")]
@@ -39,23 +39,23 @@ pub enum RegistryError {
         registry: String,
     },
     /// Another error status.
-    #[error("{registry} answered with status {status}{}{}", because(.told), until(.wait))]
+    #[error("{registry} answered with status {status}{}{}", message_suffix(.message), retry_suffix(.retry_after))]
     Status {
         /// The registry.
         registry: String,
         /// The HTTP status.
         status: u16,
         /// The registry's message.
-        told: Option<String>,
+        message: Option<String>,
         /// How long the registry asks to wait.
-        wait: Option<Duration>,
+        retry_after: Option<Duration>,
     },
     /// The answer is not what was requested.
     #[error("the registry did not answer with {0}")]
-    Answer(&'static str),
+    BadResponse(&'static str),
     /// The answer exceeds its bound.
     #[error("the registry answers with more than {}", human::bytes(*.max as u64))]
-    Large {
+    TooLarge {
         /// The bound, in bytes.
         max: usize,
     },
@@ -67,7 +67,7 @@ pub enum RegistryError {
     },
     /// The stream ended too early.
     #[error("the registry sent {} of {}", human::bytes(*.done), human::bytes(*.size))]
-    Cut {
+    Truncated {
         /// Bytes received.
         done: u64,
         /// The size in the manifest.
@@ -75,36 +75,38 @@ pub enum RegistryError {
     },
     /// The pull is so slow that it gives way to others.
     #[error("the registry sent less than {} in {}", human::bytes(STALL_BYTES), human::duration(*.within))]
-    Slow {
+    Stalled {
         /// The time in which so little was received.
         within: Duration,
     },
     /// The reader of the stream failed, and reports the reason itself.
     #[error("what the registry sent was not read to its end")]
-    Unread,
+    ReaderGone,
 }
 
-fn refusal(had_one: &bool) -> &'static str {
-    if *had_one { "refuses this login for" } else { "wants a login for" }
+fn login_phrase(had_credentials: &bool) -> &'static str {
+    if *had_credentials { "refuses this login for" } else { "wants a login for" }
 }
 
-fn because(told: &Option<String>) -> String {
-    told.as_ref().map(|told| format!(": {told}")).unwrap_or_default()
+fn message_suffix(message: &Option<String>) -> String {
+    message.as_ref().map(|message| format!(": {message}")).unwrap_or_default()
 }
 
-fn until(wait: &Option<Duration>) -> String {
-    wait.map(|wait| format!("; it asks to wait for {}", human::duration(wait))).unwrap_or_default()
+fn retry_suffix(retry_after: &Option<Duration>) -> String {
+    retry_after.map(|retry_after| format!("; it asks to wait for {}", human::duration(retry_after))).unwrap_or_default()
 }
 
 impl RegistryError {
     /// Whether another try may help.
-    pub(super) fn fault(&self) -> Fault {
+    pub(super) fn retry_class(&self) -> RetryClass {
         match self {
-            RegistryError::Http(error) if error.is_connect() => Fault::Unreached,
-            RegistryError::Http(error) if !error.is_redirect() && !error.is_builder() => Fault::Passing(None),
-            RegistryError::Cut { .. } => Fault::Passing(None),
-            RegistryError::Status { status: 408 | 429 | 500..=599, wait, .. } => Fault::Passing(*wait),
-            _ => Fault::Final,
+            RegistryError::Http(error) if error.is_connect() => RetryClass::Unreachable,
+            RegistryError::Http(error) if !error.is_redirect() && !error.is_builder() => RetryClass::Transient(None),
+            RegistryError::Truncated { .. } => RetryClass::Transient(None),
+            RegistryError::Status { status: 408 | 429 | 500..=599, retry_after, .. } => {
+                RetryClass::Transient(*retry_after)
+            }
+            _ => RetryClass::Permanent,
         }
     }
 }

@@ -17,14 +17,14 @@ pub struct Platform {
 
 impl Platform {
     /// The platform of this host.
-    pub fn here() -> Self {
+    pub fn host() -> Self {
         let architecture = goarch(std::env::consts::ARCH).to_owned();
         let variant = if architecture == "arm" { "v7" } else { "" };
         Platform { architecture, variant: variant.to_owned() }
     }
 
     /// How well an image for this architecture and variant suits: higher is better, none means that it does not run.
-    fn suits(&self, architecture: &str, variant: &str) -> Option<u32> {
+    fn score(&self, architecture: &str, variant: &str) -> Option<u32> {
         // The default variants of architectures.
         let number = |variant: &str| match (variant.trim_start_matches('v').parse::<u32>(), architecture) {
             (Ok(number), _) => number,
@@ -38,7 +38,7 @@ impl Platform {
 
     /// Whether an image for this architecture and variant runs on this platform.
     pub fn runs(&self, architecture: &str, variant: &str) -> bool {
-        self.suits(architecture, variant).is_some()
+        self.score(architecture, variant).is_some()
     }
 
     /// The best of several images, or else the platforms of all.
@@ -46,18 +46,18 @@ impl Platform {
     /// # Errors
     /// When none runs on this platform.
     pub fn choose<'a>(&self, images: &'a [Descriptor]) -> Result<&'a Descriptor, Vec<String>> {
-        let named = |image: &Descriptor| {
+        let platform_of = |image: &Descriptor| {
             let platform = image.platform.as_ref()?;
             let variant = platform.variant.clone().unwrap_or_default();
             (platform.os == "linux").then(|| (platform.architecture.clone(), variant))
         };
-        let suits = |image: &&Descriptor| named(image).and_then(|(name, variant)| self.suits(&name, &variant));
-        let best = images.iter().filter(|image| suits(image).is_some()).max_by_key(suits);
+        let score = |image: &&Descriptor| platform_of(image).and_then(|(name, variant)| self.score(&name, &variant));
+        let best = images.iter().filter(|image| score(image).is_some()).max_by_key(score);
         // An index with a single image need not name its platform.
         let only = images.first().filter(|image| images.len() == 1 && image.platform.is_none());
         best.or(only).ok_or_else(|| {
             let text = |(architecture, variant)| Platform { architecture, variant }.to_string();
-            images.iter().filter_map(named).map(text).collect()
+            images.iter().filter_map(platform_of).map(text).collect()
         })
     }
 }
@@ -122,10 +122,10 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_what_there_is() {
-        let there =
+    fn error_lists_the_available_platforms() {
+        let available =
             Platform::from_str("s390x").unwrap().choose(&images(&["linux/arm/v7", "windows/amd64"])).unwrap_err();
-        assert_eq!(there, ["linux/arm/v7"]);
+        assert_eq!(available, ["linux/arm/v7"]);
         assert!("".parse::<Platform>().is_err() && "linux/arm/v7/x".parse::<Platform>().is_err());
     }
 }

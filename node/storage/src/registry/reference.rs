@@ -23,12 +23,12 @@ pub struct Reference {
 
 /// Why a text is no valid name of an image.
 #[derive(Debug, Error, PartialEq, Eq)]
-#[error("{given:?} is no name of an image: {why}")]
+#[error("{input:?} is no name of an image: {reason}")]
 pub struct ReferenceError {
     /// The text.
-    pub given: String,
+    pub input: String,
     /// The mistake, and what is expected.
-    pub why: String,
+    pub reason: String,
 }
 
 impl FromStr for Reference {
@@ -43,11 +43,11 @@ impl FromStr for Reference {
             Ok(parsed) => Ok(Reference { parsed, plain_http }),
             Err(error) => {
                 let lower = name.to_lowercase();
-                let why = match lower != name && lower.parse::<Parts>().is_ok() {
+                let reason = match lower != name && lower.parse::<Parts>().is_ok() {
                     true => format!("names are written in lower case: {lower}"),
                     false => format!("{error}; expected [REGISTRY/]NAME[:TAG][@sha256:DIGEST], for example nginx:1.27"),
                 };
-                Err(ReferenceError { given: text.chars().take(200).collect(), why })
+                Err(ReferenceError { input: text.chars().take(200).collect(), reason })
             }
         }
     }
@@ -110,14 +110,14 @@ impl Reference {
     /// needed to find the image of `nginx:1.27` again. A digest in the name distinguishes it from those of similar
     /// references.
     pub fn ledger_name(&self) -> Name {
-        let mark = Digest::of(self.to_string().as_bytes()).short();
+        let suffix = Digest::of(self.to_string().as_bytes()).short();
         let last = self.repository().rsplit('/').next().unwrap_or_default();
         let version: String = self.version().trim_start_matches("sha256:").chars().take(12).collect();
-        let told = format!("{last}-{version}").to_lowercase();
-        let label: String = told.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
-        let most = NAME_BYTES_MAX - mark.len() - 1;
-        let label = label[..label.len().min(most)].trim_matches('-');
-        let name = format!("{label}-{mark}");
+        let base = format!("{last}-{version}").to_lowercase();
+        let label: String = base.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
+        let max_len = NAME_BYTES_MAX - suffix.len() - 1;
+        let label = label[..label.len().min(max_len)].trim_matches('-');
+        let name = format!("{label}-{suffix}");
         name.trim_start_matches('-').parse().expect("letters, digits and dashes that end in a digest are a name")
     }
 }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn names_mean_what_they_mean_to_docker() {
+    fn references_parse_as_in_docker() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let pinned = format!("ghcr.io/o/x@{digest}");
         for (text, full) in [
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_says_what_to_type() {
+    fn parse_error_suggests_the_correct_form() {
         let error = |text: &str| text.parse::<Reference>().unwrap_err().to_string();
         assert!(error("Nginx:1").contains("lower case: nginx:1"), "{}", error("Nginx:1"));
         for bad in ["", "a b", "x@sha256:12", "http://", "x:", "../x"] {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reference_has_a_name_of_its_own_in_the_ledger() {
+    fn ledger_names_are_unique_per_reference() {
         let name = |text: &str| parsed(text).ledger_name().to_string();
         assert!(name("nginx:1.27").starts_with("nginx-1-27-"), "{}", name("nginx:1.27"));
         assert_eq!(name("nginx"), name("docker.io/library/nginx:latest"));

@@ -10,12 +10,12 @@ use fabric::wire::{self, Record, WireError};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::limits::{BUSY_MAX, FLUSH_MAX, LACK_PAGE_MAX};
+use super::limits::{BUSY_TIMEOUT, FLUSH_TIMEOUT, MISSING_PAGE_MAX};
 use super::messages::*;
 use super::staging::{Staging, StagingError};
-use super::{Prepared, Progress, Report};
-use crate::stream::{self, IDLE_MAX, StreamError, blocking, read_block, read_frame, write_record};
-use crate::tree::entry::{Layer, LayerError, LayerKindV1, LayerPageV1, Tally, block_len, check};
+use super::{PreparedLayer, Progress, ProgressCallback};
+use crate::stream::{self, IDLE_TIMEOUT, StreamError, blocking, read_block, read_frame, write_record};
+use crate::tree::entry::{Layer, LayerError, LayerKindV1, LayerPageV1, LimitCounter, block_len, check};
 
 /// Why a layer could not be received. The blocks that arrived stay staged, so that another stream of the same move can
 /// resume.
@@ -31,12 +31,12 @@ pub enum ReceiveError {
     #[error("the layer cannot be stored")]
     Staging(#[from] StagingError),
     /// The layer would leave the node too little disk space.
-    #[error("the layer takes {} more, and there is room for {}", human::bytes(*.needed), human::bytes(*.room))]
-    NoRoom {
+    #[error("the layer takes {} more, and there is room for {}", human::bytes(*.needed), human::bytes(*.available))]
+    NoSpace {
         /// Bytes of content still to receive.
         needed: u64,
         /// Bytes that may be received.
-        room: u64,
+        available: u64,
     },
     /// The source ended the stream before the last pass.
     #[error("the source ended the stream before the last pass")]
@@ -60,7 +60,7 @@ impl From<WireError> for ReceiveError {
 /// # Errors
 /// When the stream breaks or the source sends another message.
 pub async fn accept(reader: &mut (impl AsyncRead + Unpin)) -> Result<(MoveId, MachineId), ReceiveError> {
-    let open: TransferOpenV1 = stream::read_record(reader, IDLE_MAX).await?;
+    let open: TransferOpenV1 = stream::read_record(reader, IDLE_TIMEOUT).await?;
     Ok((open.id, open.machine))
 }
 
@@ -83,13 +83,13 @@ pub async fn receive(
     (reader, writer): (&mut (impl AsyncRead + Unpin), &mut (impl AsyncWrite + Unpin)),
     root: &Path,
     id: MoveId,
-    mut room: impl FnMut(u64) -> Option<u64>,
-    report: Report,
-) -> Result<Prepared, ReceiveError> {
-    let result = run(reader, writer, (root, id), &mut room, report).await;
+    mut space: impl FnMut(u64) -> Option<u64>,
+    report: ProgressCallback,
+) -> Result<PreparedLayer, ReceiveError> {
+    let result = run(reader, writer, (root, id), &mut space, report).await;
     if let Err(error) = &result {
         let code = match error {
-            ReceiveError::NoRoom { .. } => "disk-full",
+            ReceiveError::NoSpace { .. } => "disk-full",
             ReceiveError::Staging(StagingError::Io { source, .. })
                 if source.kind() == std::io::ErrorKind::StorageFull =>
             {
@@ -99,13 +99,13 @@ pub async fn receive(
             _ => "transfer-failed",
         };
         // If the stream itself failed, the source does not get the message.
-        let _ = refuse(writer, Refusal::new(code, told(error))).await;
+        let _ = refuse(writer, Refusal::new(code, error_chain(error))).await;
     }
     result
 }
 
 /// The error with its causes, as text for the source.
-fn told(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ").chars().take(500).collect()
 }
@@ -114,33 +114,33 @@ async fn run(
     reader: &mut (impl AsyncRead + Unpin),
     writer: &mut (impl AsyncWrite + Unpin),
     (root, id): (&Path, MoveId),
-    room: &mut impl FnMut(u64) -> Option<u64>,
-    report: Report,
-) -> Result<Prepared, ReceiveError> {
-    let place = root.to_owned();
-    let mut staging = blocking(move || Staging::open(&place, id)).await??;
+    space: &mut impl FnMut(u64) -> Option<u64>,
+    report: ProgressCallback,
+) -> Result<PreparedLayer, ReceiveError> {
+    let root_dir = root.to_owned();
+    let mut staging = blocking(move || Staging::open(&root_dir, id)).await??;
     let mut received = 0;
     write_record(writer, &TransferReadyV1 { blocks_held: staging.blocks_held() }).await?;
     stream::flush(writer).await?;
     loop {
         let (layer, end) = read_layer(reader).await?;
         let wanted = layer.clone();
-        let lacking;
-        (staging, lacking) = blocking(move || {
-            let lacking = staging.begin(layer);
-            (staging, lacking)
+        let missing;
+        (staging, missing) = blocking(move || {
+            let missing = staging.begin(layer);
+            (staging, missing)
         })
         .await?;
-        let lacking = lacking?;
-        let needed = content(&wanted, &lacking);
-        fits(needed, room)?;
-        send_lacking(writer, &lacking).await?;
+        let missing = missing?;
+        let needed = missing_bytes(&wanted, &missing);
+        check_space(needed, space)?;
+        send_missing(writer, &missing).await?;
         let bytes;
-        (staging, bytes) = take_blocks(reader, staging, &wanted, &lacking, end, (room, &report)).await?;
+        (staging, bytes) = receive_blocks(reader, staging, &wanted, &missing, end, (space, &report)).await?;
         received += bytes;
         let prepared;
         (staging, prepared) = blocking(move || {
-            let prepared = if end.last { staging.prepare().map(Some) } else { staging.settle().map(|()| None) };
+            let prepared = if end.last { staging.prepare().map(Some) } else { staging.end_pass().map(|()| None) };
             (staging, prepared)
         })
         .await?;
@@ -150,7 +150,7 @@ async fn run(
         stream::flush(writer).await?;
         if let Some(digest) = prepared {
             stream::finish(writer).await?;
-            return Ok(Prepared { digest, sent_bytes: received, passes: Vec::new() });
+            return Ok(PreparedLayer { digest, sent_bytes: received, passes: Vec::new() });
         }
     }
 }
@@ -158,13 +158,13 @@ async fn run(
 /// Reads the pages of a manifest and checks them.
 async fn read_layer(reader: &mut (impl AsyncRead + Unpin)) -> Result<(Layer, LayerEndV1), ReceiveError> {
     let mut entries = Vec::new();
-    let mut tally = Tally::default();
+    let mut tally = LimitCounter::default();
     let mut hasher = blake3::Hasher::new();
     // The time-out is long, since the source reads the whole layer before it sends the first page.
-    let mut patience = BUSY_MAX;
+    let mut timeout = BUSY_TIMEOUT;
     loop {
-        let frame = read_frame(reader, patience).await?.ok_or(ReceiveError::Ended)?;
-        patience = FLUSH_MAX;
+        let frame = read_frame(reader, timeout).await?.ok_or(ReceiveError::Ended)?;
+        timeout = FLUSH_TIMEOUT;
         let (header, _) = wire::verify(&frame)?;
         if header.kind == LayerPageV1::TYPE {
             let page: LayerPageV1 = stream::decode(&frame)?;
@@ -183,52 +183,52 @@ async fn read_layer(reader: &mut (impl AsyncRead + Unpin)) -> Result<(Layer, Lay
 }
 
 /// Checks that so many bytes may still be received.
-fn fits(needed: u64, room: &mut impl FnMut(u64) -> Option<u64>) -> Result<(), ReceiveError> {
-    match room(needed) {
-        Some(room) if needed > room => Err(ReceiveError::NoRoom { needed, room }),
+fn check_space(needed: u64, space: &mut impl FnMut(u64) -> Option<u64>) -> Result<(), ReceiveError> {
+    match space(needed) {
+        Some(space) if needed > space => Err(ReceiveError::NoSpace { needed, available: space }),
         _ => Ok(()),
     }
 }
 
 /// Size of these blocks.
-fn content(layer: &Layer, lacking: &[(u32, u32)]) -> u64 {
+fn missing_bytes(layer: &Layer, missing: &[(u32, u32)]) -> u64 {
     let bytes = |(entry, block): &(u32, u32)| match &layer.entries[*entry as usize].kind {
         LayerKindV1::File { size, .. } => block_len(*size, *block) as u64,
         _ => 0,
     };
-    lacking.iter().map(bytes).sum()
+    missing.iter().map(bytes).sum()
 }
 
-async fn send_lacking(writer: &mut (impl AsyncWrite + Unpin), lacking: &[(u32, u32)]) -> Result<(), StreamError> {
-    let mut pages = lacking.chunks(LACK_PAGE_MAX).peekable();
+async fn send_missing(writer: &mut (impl AsyncWrite + Unpin), missing: &[(u32, u32)]) -> Result<(), StreamError> {
+    let mut pages = missing.chunks(MISSING_PAGE_MAX).peekable();
     if pages.peek().is_none() {
-        write_record(writer, &LackV1 { blocks: Vec::new(), more: false }).await?;
+        write_record(writer, &MissingBlocksV1 { blocks: Vec::new(), more: false }).await?;
     }
     while let Some(page) = pages.next() {
-        write_record(writer, &LackV1 { blocks: page.to_vec(), more: pages.peek().is_some() }).await?;
+        write_record(writer, &MissingBlocksV1 { blocks: page.to_vec(), more: pages.peek().is_some() }).await?;
     }
     stream::flush(writer).await
 }
 
 /// Receives, verifies and writes the missing blocks. Only one is in memory, apart from the stream's buffers.
-async fn take_blocks(
+async fn receive_blocks(
     reader: &mut (impl AsyncRead + Unpin),
     mut staging: Staging,
     wanted: &Layer,
-    lacking: &[(u32, u32)],
+    missing: &[(u32, u32)],
     end: LayerEndV1,
-    (room, report): (&mut impl FnMut(u64) -> Option<u64>, &Report),
+    (space, report): (&mut impl FnMut(u64) -> Option<u64>, &ProgressCallback),
 ) -> Result<(Staging, u64), ReceiveError> {
     let block_of = |(entry, block): &(u32, u32)| match &wanted.entries[*entry as usize].kind {
         LayerKindV1::File { size, blocks } => (blocks[*block as usize], block_len(*size, *block) as u64),
         _ => (Digest::default(), 0),
     };
-    let bytes_total: u64 = lacking.iter().map(|item| block_of(item).1).sum();
+    let bytes_total: u64 = missing.iter().map(|item| block_of(item).1).sum();
     let (mut bytes_done, mut received) = (0, 0);
-    for item in lacking {
+    for item in missing {
         let (entry, index) = *item;
         let (digest, length) = block_of(item);
-        fits(bytes_total - bytes_done, room)?;
+        check_space(bytes_total - bytes_done, space)?;
         if let Some(block) = read_block(reader, &digest).await? {
             received += block.len() as u64;
             let written;

@@ -14,11 +14,11 @@ use fabric::seams::Clock;
 use fabric::transport::{Stream, StreamReader, StreamWriter};
 
 use super::staging::StagingError;
-use super::{Prepared, ReceiveError, Report, SendError, Source, destination, staging};
+use super::{PreparedLayer, ProgressCallback, ReceiveError, SendError, Source, destination, staging};
 use crate::stream::blocking;
 
 /// A callback that gets the number of bytes still to receive, and returns how many are allowed; none if unknown.
-pub type AskRoom<'a> = &'a mut (dyn FnMut(u64) -> Option<u64> + Send);
+pub type SpaceCheck<'a> = &'a mut (dyn FnMut(u64) -> Option<u64> + Send);
 
 /// Transfers the writable layers of machines.
 #[async_trait]
@@ -30,15 +30,20 @@ pub trait Layers: fmt::Debug + Send + Sync {
     async fn send(
         &self,
         stream: Stream,
-        of: (MoveId, MachineId),
-        report: Report,
-    ) -> Result<Box<dyn Outgoing>, SendError>;
+        ids: (MoveId, MachineId),
+        report: ProgressCallback,
+    ) -> Result<Box<dyn LayerSender>, SendError>;
 
     /// Receives the layer of an accepted move until it is prepared: verified, complete and on disk.
     ///
     /// # Errors
     /// See [`ReceiveError`]; the source gets the reason.
-    async fn receive(&self, stream: &mut Stream, id: MoveId, room: AskRoom<'_>) -> Result<Prepared, ReceiveError>;
+    async fn receive(
+        &self,
+        stream: &mut Stream,
+        id: MoveId,
+        space: SpaceCheck<'_>,
+    ) -> Result<PreparedLayer, ReceiveError>;
 
     /// Whether the layer of a move is prepared on this node.
     ///
@@ -67,7 +72,7 @@ pub trait Layers: fmt::Debug + Send + Sync {
 
 /// A layer that is being sent.
 #[async_trait]
-pub trait Outgoing: Send {
+pub trait LayerSender: Send {
     /// Sends changes while the machine runs, until the rest is small or does not shrink. Returns the expected time for the
     /// rest.
     ///
@@ -79,14 +84,14 @@ pub trait Outgoing: Send {
     ///
     /// # Errors
     /// As [`Outgoing::sync`].
-    async fn again(&mut self) -> Result<Duration, SendError>;
+    async fn sync_once(&mut self) -> Result<Duration, SendError>;
 
     /// Bytes that the machine has written since the last pass, which would be sent while it is down; 0 if that is not known
     /// at once.
     ///
     /// # Errors
     /// As [`Outgoing::sync`].
-    async fn unsent(&mut self) -> Result<u64, SendError> {
+    async fn unsent_bytes(&mut self) -> Result<u64, SendError> {
         Ok(0)
     }
 
@@ -94,28 +99,28 @@ pub trait Outgoing: Send {
     ///
     /// # Errors
     /// As [`Outgoing::sync`].
-    async fn finish(self: Box<Self>) -> Result<Prepared, SendError>;
+    async fn finish(self: Box<Self>) -> Result<PreparedLayer, SendError>;
 
     /// The same for a machine that is up and writes nothing.
     ///
     /// # Errors
     /// As [`Outgoing::sync`].
-    async fn finish_paused(self: Box<Self>) -> Result<Prepared, SendError> {
+    async fn finish_paused(self: Box<Self>) -> Result<PreparedLayer, SendError> {
         self.finish().await
     }
 }
 
 #[async_trait]
-impl Outgoing for Source<StreamReader, StreamWriter> {
+impl LayerSender for Source<StreamReader, StreamWriter> {
     async fn sync(&mut self) -> Result<Duration, SendError> {
         Source::sync(self).await
     }
 
-    async fn again(&mut self) -> Result<Duration, SendError> {
-        Source::again(self).await
+    async fn sync_once(&mut self) -> Result<Duration, SendError> {
+        Source::sync_once(self).await
     }
 
-    async fn finish(self: Box<Self>) -> Result<Prepared, SendError> {
+    async fn finish(self: Box<Self>) -> Result<PreparedLayer, SendError> {
         Source::finish(*self).await
     }
 }
@@ -149,18 +154,23 @@ impl Layers for HostLayers {
     async fn send(
         &self,
         stream: Stream,
-        of: (MoveId, MachineId),
-        report: Report,
-    ) -> Result<Box<dyn Outgoing>, SendError> {
-        let upper = (self.path)(of.1);
+        ids: (MoveId, MachineId),
+        report: ProgressCallback,
+    ) -> Result<Box<dyn LayerSender>, SendError> {
+        let upper = (self.path)(ids.1);
         let halves = (stream.reader, stream.writer);
-        let source = Source::open(halves, of, upper, self.clock.clone(), report).await?;
+        let source = Source::open(halves, ids, upper, self.clock.clone(), report).await?;
         Ok(Box::new(source))
     }
 
-    async fn receive(&self, stream: &mut Stream, id: MoveId, room: AskRoom<'_>) -> Result<Prepared, ReceiveError> {
+    async fn receive(
+        &self,
+        stream: &mut Stream,
+        id: MoveId,
+        space: SpaceCheck<'_>,
+    ) -> Result<PreparedLayer, ReceiveError> {
         let halves = (&mut stream.reader, &mut stream.writer);
-        destination::receive(halves, &self.staging, id, room, Arc::new(|_| {})).await
+        destination::receive(halves, &self.staging, id, space, Arc::new(|_| {})).await
     }
 
     fn is_prepared(&self, id: MoveId) -> Result<bool, StagingError> {

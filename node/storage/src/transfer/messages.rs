@@ -33,7 +33,7 @@ pub struct TransferReadyV1 {
 
 /// Blocks that the destination does not have.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct LackV1 {
+pub struct MissingBlocksV1 {
     /// `(entry, block)`, ascending.
     pub blocks: Vec<(u32, u32)>,
     /// Another page follows.
@@ -53,6 +53,6 @@ records!(
     LayerEndV1 = (332, 1),
     TransferOpenV1 = (333, 1),
     TransferReadyV1 = (334, 1),
-    LackV1 = (335, 1),
+    MissingBlocksV1 = (335, 1),
     PassDoneV1 = (336, 1),
 );

@@ -31,7 +31,7 @@ use std::sync::Arc;
 use fabric::ids::Digest;
 
 pub use destination::{ReceiveError, accept, receive, refuse};
-pub use layers::{AskRoom, HostLayers, Layers, Outgoing};
+pub use layers::{HostLayers, LayerSender, Layers, SpaceCheck};
 pub use plan::PassReport;
 pub use source::{SendError, Source};
 pub use staging::{StagingError, abort, adopt, prepared, staged};
@@ -50,11 +50,11 @@ pub struct Progress {
 }
 
 /// A callback for progress; called often, so it must be quick.
-pub type Report = Arc<dyn Fn(Progress) + Send + Sync>;
+pub type ProgressCallback = Arc<dyn Fn(Progress) + Send + Sync>;
 
 /// A layer that the destination has prepared: verified, complete and on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Prepared {
+pub struct PreparedLayer {
     /// Digest of the layer's manifest, the same on both ends.
     pub digest: Digest,
     /// Bytes on the stream; at the source all of them, at the destination those of received blocks.

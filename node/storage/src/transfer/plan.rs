@@ -6,8 +6,8 @@ use std::time::Duration;
 use fabric::ids::Digest;
 
 use super::limits::{PASSES_MAX, SMALL_DELTA_BYTES};
+use crate::tree::confined::{ancestors, parent};
 use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1};
-use crate::tree::within::{ancestors, parent};
 
 /// Digest of a staged block with unknown content; no real block has it.
 pub const UNKNOWN: Digest = Digest([0xff; 32]);
@@ -17,7 +17,7 @@ fn by_path(layer: &Layer) -> BTreeMap<&[u8], &LayerEntryV1> {
 }
 
 /// Blocks of `want` that `have` lacks at the same position, as ascending pairs `(entry, block)`. Holes are never missing.
-pub fn lacking(have: &Layer, want: &Layer) -> Vec<(u32, u32)> {
+pub fn missing_blocks(have: &Layer, want: &Layer) -> Vec<(u32, u32)> {
     let have = by_path(have);
     let mut out = Vec::new();
     for (at, entry) in want.entries.iter().enumerate() {
@@ -36,7 +36,7 @@ pub fn lacking(have: &Layer, want: &Layer) -> Vec<(u32, u32)> {
 }
 
 /// Whether a staged entry can be kept, apart from its content and attributes.
-fn stays(have: &LayerKindV1, want: &LayerKindV1) -> bool {
+fn is_reusable(have: &LayerKindV1, want: &LayerKindV1) -> bool {
     match (have, want) {
         (LayerKindV1::File { .. }, LayerKindV1::File { .. }) => true,
         (have, want) => have == want,
@@ -47,20 +47,22 @@ fn stays(have: &LayerKindV1, want: &LayerKindV1) -> bool {
 pub fn removals(have: &Layer, want: &Layer) -> Vec<Vec<u8>> {
     let wanted = by_path(want);
     let mut out: Vec<Vec<u8>> = Vec::new();
-    let mut gone: BTreeSet<&[u8]> = BTreeSet::new();
+    let mut removed: BTreeSet<&[u8]> = BTreeSet::new();
     for entry in &have.entries {
         let path = entry.path.as_slice();
-        if ancestors(path).any(|up| gone.contains(up)) {
+        if ancestors(path).any(|dir| removed.contains(dir)) {
             continue;
         }
-        let keep = wanted.get(path).is_some_and(|want| stays(&entry.kind, &want.kind));
-        let leader_gone = match &entry.kind {
-            LayerKindV1::Hardlink { of } => gone.contains(of.as_slice()) || ancestors(of).any(|up| gone.contains(up)),
+        let keep = wanted.get(path).is_some_and(|want| is_reusable(&entry.kind, &want.kind));
+        let target_removed = match &entry.kind {
+            LayerKindV1::Hardlink { of } => {
+                removed.contains(of.as_slice()) || ancestors(of).any(|dir| removed.contains(dir))
+            }
             _ => false,
         };
-        if !keep || leader_gone {
+        if !keep || target_removed {
             out.push(path.to_vec());
-            gone.insert(path);
+            removed.insert(path);
         }
     }
     out
@@ -69,12 +71,12 @@ pub fn removals(have: &Layer, want: &Layer) -> Vec<Vec<u8>> {
 /// Paths to write when `have` becomes `want`: entries that differ or are removed and created again, and the directories
 /// that contain these, since their times change.
 pub fn changed(have: &Layer, want: &Layer) -> BTreeSet<Vec<u8>> {
-    let (had, wanted, removed) = (by_path(have), by_path(want), removals(have, want));
-    let above = |path: &[u8]| parent(path).unwrap_or_default().to_vec();
-    let made = wanted.keys().copied().filter(|path| !path.is_empty() && !had.contains_key(path));
-    let mut out: BTreeSet<Vec<u8>> = removed.iter().map(Vec::as_slice).chain(made).map(above).collect();
+    let (existing, wanted, removed) = (by_path(have), by_path(want), removals(have, want));
+    let parent_of = |path: &[u8]| parent(path).unwrap_or_default().to_vec();
+    let created = wanted.keys().copied().filter(|path| !path.is_empty() && !existing.contains_key(path));
+    let mut out: BTreeSet<Vec<u8>> = removed.iter().map(Vec::as_slice).chain(created).map(parent_of).collect();
     out.extend(removed);
-    let differs = |(path, entry): &(&&[u8], &&LayerEntryV1)| had.get(**path) != Some(*entry);
+    let differs = |(path, entry): &(&&[u8], &&LayerEntryV1)| existing.get(**path) != Some(*entry);
     out.extend(wanted.iter().filter(differs).map(|(path, _)| path.to_vec()));
     out.retain(|path| wanted.contains_key(path.as_slice()));
     out
@@ -90,33 +92,33 @@ pub struct PassReport {
     /// All bytes written to the stream.
     pub sent_bytes: u64,
     /// Its duration, including scan and flush.
-    pub took: Duration,
+    pub duration: Duration,
 }
 
 /// The step after a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Next {
+pub enum NextStep {
     /// Another pass while the machine runs.
-    Again,
+    Repeat,
     /// Freeze the machine and send the rest.
     Freeze,
 }
 
 /// Decides after each pass: freeze once the rest is small or has stopped shrinking, or after the most passes allowed.
-pub fn next(passes: &[PassReport]) -> Next {
-    let Some(last) = passes.last() else { return Next::Again };
+pub fn next_step(passes: &[PassReport]) -> NextStep {
+    let Some(last) = passes.last() else { return NextStep::Repeat };
     let shrinks = match passes.len().checked_sub(2).map(|at| passes[at].delta_bytes) {
         Some(before) => last.delta_bytes < before / 5 * 4,
         None => true,
     };
     let enough = last.delta_bytes <= SMALL_DELTA_BYTES || passes.len() >= PASSES_MAX as usize || !shrinks;
-    if enough { Next::Freeze } else { Next::Again }
+    if enough { NextStep::Freeze } else { NextStep::Repeat }
 }
 
 /// Expected duration of the last pass, for which the machine is frozen: that of the latest pass, assuming an equal amount
 /// of data.
 pub fn predicted_outage(passes: &[PassReport]) -> Option<Duration> {
-    passes.last().map(|last| last.took)
+    passes.last().map(|last| last.duration)
 }
 
 #[cfg(test)]
@@ -136,19 +138,19 @@ mod tests {
         Layer { entries }
     }
     fn report(pass: u32, delta_bytes: u64) -> PassReport {
-        PassReport { pass, delta_bytes, sent_bytes: delta_bytes, took: Duration::from_millis(u64::from(pass)) }
+        PassReport { pass, delta_bytes, sent_bytes: delta_bytes, duration: Duration::from_millis(u64::from(pass)) }
     }
 
     #[test]
-    fn only_changed_blocks_are_lacking() {
+    fn only_changed_blocks_are_missing() {
         let have = layer(vec![file("a", &[1, 2, 3]), file("b", &[1])]);
         let want = layer(vec![file("a", &[1, 9, 3, 4, 0]), file("c", &[1])]);
-        assert_eq!(lacking(&have, &want), [(0, 1), (0, 3), (1, 0)]);
-        assert_eq!(lacking(&want, &want), []);
+        assert_eq!(missing_blocks(&have, &want), [(0, 1), (0, 3), (1, 0)]);
+        assert_eq!(missing_blocks(&want, &want), []);
     }
 
     #[test]
-    fn what_changed_its_kind_goes_and_takes_its_names_along() {
+    fn type_change_removes_the_entry_and_its_hard_links() {
         let link = |path, of: &str| entry(path, LayerKindV1::Hardlink { of: of.into() });
         let have = layer(vec![
             entry("a", LayerKindV1::Dir),
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_written_to_the_disk_again() {
+    fn only_changed_paths_are_rewritten() {
         let link = |path, of: &str| entry(path, LayerKindV1::Hardlink { of: of.into() });
         let root = || entry("", LayerKindV1::Dir);
         let dir = |path| entry(path, LayerKindV1::Dir);
@@ -180,14 +182,14 @@ mod tests {
     }
 
     #[test]
-    fn freezing_waits_for_a_small_delta_but_not_for_ever() {
+    fn freezes_on_small_delta_no_progress_or_pass_limit() {
         const GIB: u64 = 1 << 30;
-        assert_eq!(next(&[]), Next::Again);
-        assert_eq!(next(&[report(1, GIB)]), Next::Again);
-        assert_eq!(next(&[report(1, 100)]), Next::Freeze);
-        assert_eq!(next(&[report(1, GIB), report(2, GIB / 2)]), Next::Again);
-        assert_eq!(next(&[report(1, GIB), report(2, GIB)]), Next::Freeze);
+        assert_eq!(next_step(&[]), NextStep::Repeat);
+        assert_eq!(next_step(&[report(1, GIB)]), NextStep::Repeat);
+        assert_eq!(next_step(&[report(1, 100)]), NextStep::Freeze);
+        assert_eq!(next_step(&[report(1, GIB), report(2, GIB / 2)]), NextStep::Repeat);
+        assert_eq!(next_step(&[report(1, GIB), report(2, GIB)]), NextStep::Freeze);
         let shrinking: Vec<_> = (1..=8).map(|n| report(n, GIB << (20 - n))).collect();
-        assert_eq!(next(&shrinking), Next::Freeze);
+        assert_eq!(next_step(&shrinking), NextStep::Freeze);
     }
 }

@@ -14,14 +14,14 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
-use super::limits::{BUSY_MAX, FLUSH_MAX, LACK_PAGE_MAX, READY_MAX};
+use super::limits::{BUSY_TIMEOUT, FLUSH_TIMEOUT, MISSING_PAGE_MAX, READY_TIMEOUT};
 use super::messages::*;
-use super::plan::{self, Next, PassReport};
-use super::{Prepared, Progress, Report};
+use super::plan::{self, NextStep, PassReport};
+use super::{PreparedLayer, Progress, ProgressCallback};
 use crate::stream::{self, StreamError, blocking, read_record, write_block, write_record};
-use crate::tree::entry::{Layer, LayerKindV1, block_len, shown};
+use crate::tree::confined::ConfinedDir;
+use crate::tree::entry::{Layer, LayerKindV1, block_len, display_path};
 use crate::tree::scan::{self, ScanError, Scanner};
-use crate::tree::within::Within;
 
 /// Blocks read from disk ahead of the stream.
 const READ_AHEAD: usize = 4;
@@ -43,7 +43,7 @@ pub enum SendError {
     ChangedWhileFrozen(String),
     /// The destination prepared a different layer.
     #[error("the destination prepared another layer than the one sent")]
-    OtherLayer,
+    WrongLayer,
 }
 
 impl SendError {
@@ -66,7 +66,7 @@ pub struct Source<R, W> {
     upper: PathBuf,
     scanner: Scanner,
     clock: Arc<dyn Clock>,
-    report: Report,
+    report: ProgressCallback,
     passes: Vec<PassReport>,
     sent_bytes: u64,
 }
@@ -81,11 +81,11 @@ impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Source<R, W> {
         (id, machine): (MoveId, MachineId),
         upper: PathBuf,
         clock: Arc<dyn Clock>,
-        report: Report,
+        report: ProgressCallback,
     ) -> Result<Self, SendError> {
         let sent_bytes = write_record(&mut writer, &TransferOpenV1 { id, machine }).await?;
         stream::flush(&mut writer).await?;
-        let _ready: TransferReadyV1 = read_record(&mut reader, READY_MAX).await?;
+        let _ready: TransferReadyV1 = read_record(&mut reader, READY_TIMEOUT).await?;
         Ok(Source { reader, writer, upper, scanner: Scanner::default(), clock, report, passes: Vec::new(), sent_bytes })
     }
 
@@ -105,7 +105,7 @@ impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Source<R, W> {
     /// # Errors
     /// See [`SendError`]; this stream cannot be used afterwards, but another one can resume.
     pub async fn sync(&mut self) -> Result<Duration, SendError> {
-        while plan::next(&self.passes) == Next::Again {
+        while plan::next_step(&self.passes) == NextStep::Repeat {
             self.pass(false).await?;
         }
         Ok(plan::predicted_outage(&self.passes).unwrap_or_default())
@@ -115,7 +115,7 @@ impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Source<R, W> {
     ///
     /// # Errors
     /// As [`Source::sync`].
-    pub async fn again(&mut self) -> Result<Duration, SendError> {
+    pub async fn sync_once(&mut self) -> Result<Duration, SendError> {
         self.pass(false).await?;
         Ok(plan::predicted_outage(&self.passes).unwrap_or_default())
     }
@@ -124,15 +124,15 @@ impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Source<R, W> {
     ///
     /// # Errors
     /// As [`Source::sync`].
-    pub async fn finish(mut self) -> Result<Prepared, SendError> {
+    pub async fn finish(mut self) -> Result<PreparedLayer, SendError> {
         let digest = self.pass(true).await?;
         // The destination has reported the layer as prepared, so it does not matter whether it notices the end.
         let _ = stream::finish(&mut self.writer).await;
-        Ok(Prepared { digest, sent_bytes: self.sent_bytes, passes: self.passes })
+        Ok(PreparedLayer { digest, sent_bytes: self.sent_bytes, passes: self.passes })
     }
 
     async fn pass(&mut self, last: bool) -> Result<Digest, SendError> {
-        let (began, before) = (self.clock.boottime(), self.sent_bytes);
+        let (started, before) = (self.clock.boottime(), self.sent_bytes);
         let pass = self.passes.len() as u32 + 1;
         let mut scanner = std::mem::take(&mut self.scanner);
         let upper = self.upper.clone();
@@ -149,28 +149,28 @@ impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Source<R, W> {
         let digest = layer.digest();
         self.sent_bytes += write_record(&mut self.writer, &LayerEndV1 { pass, last, digest }).await?;
         stream::flush(&mut self.writer).await?;
-        let lacking = self.lacking(&layer).await?;
-        let delta_bytes = lacking.iter().map(|item| u64::from(item.length)).sum();
-        if let Err(error) = self.send_blocks(pass, last, &layer, lacking, delta_bytes).await {
-            return Err(self.explained(error).await);
+        let missing = self.read_missing(&layer).await?;
+        let delta_bytes = missing.iter().map(|item| u64::from(item.length)).sum();
+        if let Err(error) = self.send_blocks(pass, last, &layer, missing, delta_bytes).await {
+            return Err(self.with_peer_reason(error).await);
         }
-        let patience = if last { FLUSH_MAX } else { BUSY_MAX };
-        let done: PassDoneV1 = read_record(&mut self.reader, patience).await?;
+        let timeout = if last { FLUSH_TIMEOUT } else { BUSY_TIMEOUT };
+        let done: PassDoneV1 = read_record(&mut self.reader, timeout).await?;
         if last && done.prepared != Some(digest) {
-            return Err(SendError::OtherLayer);
+            return Err(SendError::WrongLayer);
         }
-        let took = self.clock.boottime().saturating_sub(began);
-        self.passes.push(PassReport { pass, delta_bytes, sent_bytes: self.sent_bytes - before, took });
+        let duration = self.clock.boottime().saturating_sub(started);
+        self.passes.push(PassReport { pass, delta_bytes, sent_bytes: self.sent_bytes - before, duration });
         Ok(digest)
     }
 
     /// Reads which blocks the destination needs; they must exist in the layer and be in order.
-    async fn lacking(&mut self, layer: &Layer) -> Result<Vec<Lacking>, SendError> {
-        let mut out: Vec<Lacking> = Vec::new();
+    async fn read_missing(&mut self, layer: &Layer) -> Result<Vec<MissingBlock>, SendError> {
+        let mut out: Vec<MissingBlock> = Vec::new();
         let mut last = None;
         loop {
-            let page: LackV1 = read_record(&mut self.reader, FLUSH_MAX).await?;
-            if page.blocks.len() > LACK_PAGE_MAX || (page.more && page.blocks.is_empty()) {
+            let page: MissingBlocksV1 = read_record(&mut self.reader, FLUSH_TIMEOUT).await?;
+            if page.blocks.len() > MISSING_PAGE_MAX || (page.more && page.blocks.is_empty()) {
                 return Err(SendError::NoSuchBlock(u32::MAX, u32::MAX));
             }
             for (entry, block) in page.blocks {
@@ -183,7 +183,7 @@ impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Source<R, W> {
                     return Err(missing);
                 };
                 last = Some((entry, block));
-                out.push(Lacking { entry, block, digest: *digest, length: block_len(*size, block) as u32 });
+                out.push(MissingBlock { entry, block, digest: *digest, length: block_len(*size, block) as u32 });
             }
             if !page.more {
                 return Ok(out);
@@ -196,17 +196,17 @@ impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Source<R, W> {
         pass: u32,
         last: bool,
         layer: &Arc<Layer>,
-        lacking: Vec<Lacking>,
+        missing: Vec<MissingBlock>,
         bytes_total: u64,
     ) -> Result<(), SendError> {
         let (tx, mut blocks) = mpsc::channel(READ_AHEAD);
-        let (upper, described) = (self.upper.clone(), layer.clone());
-        let reader = tokio::spawn(blocking(move || read_ahead(&upper, &described, &lacking, &tx)));
+        let (upper, manifest) = (self.upper.clone(), layer.clone());
+        let reader = tokio::spawn(blocking(move || read_ahead(&upper, &manifest, &missing, &tx)));
         let mut bytes_done = 0;
         while let Some((entry, length, block)) = blocks.recv().await {
             let block: Option<Vec<u8>> = block?;
             if last && block.is_none() {
-                return Err(SendError::ChangedWhileFrozen(shown(&layer.entries[entry as usize].path)));
+                return Err(SendError::ChangedWhileFrozen(display_path(&layer.entries[entry as usize].path)));
             }
             self.sent_bytes += write_block(&mut self.writer, block.as_deref()).await?;
             bytes_done += u64::from(length);
@@ -217,7 +217,7 @@ impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Source<R, W> {
     }
 
     /// After a failed write, the destination's reason may still be readable on the stream.
-    async fn explained(&mut self, error: SendError) -> SendError {
+    async fn with_peer_reason(&mut self, error: SendError) -> SendError {
         let SendError::Stream(StreamError::Io(_)) = error else { return error };
         match read_record::<PassDoneV1>(&mut self.reader, Duration::from_secs(1)).await {
             Err(refused @ StreamError::Refused(_)) => refused.into(),
@@ -228,7 +228,7 @@ impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Source<R, W> {
 
 /// A block that the destination needs.
 #[derive(Debug, Clone, Copy)]
-struct Lacking {
+struct MissingBlock {
     entry: u32,
     block: u32,
     digest: Digest,
@@ -238,15 +238,15 @@ struct Lacking {
 type ReadAhead = mpsc::Sender<(u32, u32, std::io::Result<Option<Vec<u8>>>)>;
 
 /// Reads the blocks in order until all are read, one fails, or the receiver is gone.
-fn read_ahead(upper: &std::path::Path, layer: &Layer, lacking: &[Lacking], to: &ReadAhead) {
-    let within = match Within::open(upper) {
-        Ok(within) => within,
+fn read_ahead(upper: &std::path::Path, layer: &Layer, missing: &[MissingBlock], to: &ReadAhead) {
+    let root = match ConfinedDir::open(upper) {
+        Ok(root) => root,
         Err(error) => return drop(to.blocking_send((0, 0, Err(error)))),
     };
-    for Lacking { entry, block, digest, length } in lacking {
+    for MissingBlock { entry, block, digest, length } in missing {
         let item = &layer.entries[*entry as usize];
         let LayerKindV1::File { size, .. } = item.kind else { continue };
-        let read = scan::read_block(&within, &item.path, size, *block, digest);
+        let read = scan::read_block(&root, &item.path, size, *block, digest);
         let failed = read.is_err();
         if to.blocking_send((*entry, *length, read)).is_err() || failed {
             return;

@@ -17,11 +17,11 @@ use rustix::fs::FlockOperation;
 use thiserror::Error;
 
 use super::plan::{self, UNKNOWN};
-use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1, block_len, shown};
+use crate::tree::confined::ConfinedDir;
+use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1, block_len, display_path};
 use crate::tree::flush;
 use crate::tree::scan::{ScanError, Scanner};
-use crate::tree::within::Within;
-use crate::tree::write::{self, punch, write_sparsely};
+use crate::tree::write::{self, punch_hole, write_sparsely};
 
 /// Why staging a layer failed.
 #[derive(Debug, Error)]
@@ -51,11 +51,11 @@ pub enum StagingError {
     NotPrepared(MoveId),
 }
 
-fn failed(path: &[u8]) -> impl FnOnce(io::Error) -> StagingError + '_ {
-    move |source| StagingError::Io { path: shown(path), source }
+fn entry_error(path: &[u8]) -> impl FnOnce(io::Error) -> StagingError + '_ {
+    move |source| StagingError::Io { path: display_path(path), source }
 }
 
-fn failed_at(path: &Path) -> impl FnOnce(io::Error) -> StagingError + '_ {
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> StagingError + '_ {
     move |source| StagingError::Io { path: path.display().to_string(), source }
 }
 
@@ -63,30 +63,30 @@ fn failed_at(path: &Path) -> impl FnOnce(io::Error) -> StagingError + '_ {
 #[derive(Debug)]
 pub struct Staging {
     dir: PathBuf,
-    within: Within,
+    tree_dir: ConfinedDir,
     /// The staged layer; unknown blocks are [`UNKNOWN`].
     have: Layer,
     /// Paths whose content or attributes are not on disk yet.
-    loose: BTreeSet<Vec<u8>>,
+    dirty: BTreeSet<Vec<u8>>,
     /// The digest in the file `prepared`, if it exists.
-    noted: Option<Digest>,
+    prepared_digest: Option<Digest>,
     /// The staging directory, locked as long as this value lives.
-    place: File,
+    locked_dir: File,
 }
 
 /// Name of the file that marks a layer as complete and on disk.
 const PREPARED: &str = "prepared";
 
-fn place(root: &Path, id: MoveId) -> PathBuf {
+fn staging_dir(root: &Path, id: MoveId) -> PathBuf {
     root.join(id.to_string())
 }
 
 fn make_dir(path: &Path) -> Result<(), StagingError> {
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed_at(path))
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_error(path))
 }
 
 fn sync_dir(path: &Path) -> Result<(), StagingError> {
-    File::open(path).and_then(|dir| dir.sync_all()).map_err(failed_at(path))
+    File::open(path).and_then(|dir| dir.sync_all()).map_err(io_error(path))
 }
 
 impl Staging {
@@ -95,21 +95,21 @@ impl Staging {
     /// # Errors
     /// When another stream uses it, or the disk refuses.
     pub fn open(root: &Path, id: MoveId) -> Result<Self, StagingError> {
-        let dir = place(root, id);
+        let dir = staging_dir(root, id);
         let tree = dir.join("tree");
         make_dir(&tree)?;
-        let lock = File::open(&dir).map_err(failed_at(&dir))?;
+        let lock = File::open(&dir).map_err(io_error(&dir))?;
         match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(rustix::io::Errno::WOULDBLOCK) => return Err(StagingError::Busy(id)),
-            Err(error) => return Err(failed_at(&dir)(error.into())),
+            Err(error) => return Err(io_error(&dir)(error.into())),
         }
         // From here on the tree may change, so it no longer counts as prepared.
         remove_file(&dir.join(PREPARED))?;
         let have = Scanner::default().scan(&tree, true)?;
-        let within = Within::open(&tree).map_err(failed_at(&tree))?;
-        let loose = have.entries.iter().map(|entry| entry.path.clone()).collect();
-        Ok(Staging { dir, within, have, loose, noted: None, place: lock })
+        let tree_dir = ConfinedDir::open(&tree).map_err(io_error(&tree))?;
+        let dirty = have.entries.iter().map(|entry| entry.path.clone()).collect();
+        Ok(Staging { dir, tree_dir, have, dirty, prepared_digest: None, locked_dir: lock })
     }
 
     /// Blocks kept from an earlier stream.
@@ -126,37 +126,37 @@ impl Staging {
     /// # Errors
     /// When the disk refuses.
     pub fn begin(&mut self, want: Layer) -> Result<Vec<(u32, u32)>, StagingError> {
-        let lacking = plan::lacking(&self.have, &want);
+        let missing = plan::missing_blocks(&self.have, &want);
         let changed = plan::changed(&self.have, &want);
-        if self.noted.take_if(|noted| *noted != want.digest()).is_some() {
+        if self.prepared_digest.take_if(|prepared_digest| *prepared_digest != want.digest()).is_some() {
             remove_file(&self.dir.join(PREPARED))?;
         }
         for path in plan::removals(&self.have, &want) {
-            self.within.remove(&path).map_err(failed(&path))?;
+            self.tree_dir.remove(&path).map_err(entry_error(&path))?;
         }
         // Other entries are left alone, since touching them would change their times.
         for entry in want.entries.iter().filter(|entry| changed.contains(&entry.path)) {
             if !entry.path.is_empty() {
-                self.shape(entry).map_err(failed(&entry.path))?;
+                self.create_entry(entry).map_err(entry_error(&entry.path))?;
             }
         }
-        self.loose.extend(changed);
+        self.dirty.extend(changed);
         self.have = want;
-        for (entry, block) in &lacking {
+        for (entry, block) in &missing {
             if let LayerKindV1::File { blocks, .. } = &mut self.have.entries[*entry as usize].kind {
                 blocks[*block as usize] = UNKNOWN;
             }
         }
-        Ok(lacking)
+        Ok(missing)
     }
 
     /// Creates an entry if it is missing, and sets the size and the holes of a file.
-    fn shape(&self, entry: &LayerEntryV1) -> io::Result<()> {
+    fn create_entry(&self, entry: &LayerEntryV1) -> io::Result<()> {
         let path = entry.path.as_slice();
-        let there = self.within.stat(path)?.is_some();
+        let exists = self.tree_dir.stat(path)?.is_some();
         match &entry.kind {
-            LayerKindV1::File { size, blocks } if there => {
-                let file = self.within.write(path)?;
+            LayerKindV1::File { size, blocks } if exists => {
+                let file = self.tree_dir.write(path)?;
                 let old = rustix::fs::fstat(&file)?.st_size as u64;
                 if old != *size {
                     rustix::fs::ftruncate(&file, *size)?;
@@ -164,13 +164,13 @@ impl Staging {
                 for (index, digest) in blocks.iter().enumerate() {
                     let at = index as u64 * CHUNK_BYTES as u64;
                     if *digest == Digest::default() && at < old {
-                        punch(&file, at, block_len(*size, index as u32))?;
+                        punch_hole(&file, at, block_len(*size, index as u32))?;
                     }
                 }
                 Ok(())
             }
-            _ if there => Ok(()),
-            _ => write::make(&self.within, entry),
+            _ if exists => Ok(()),
+            _ => write::create(&self.tree_dir, entry),
         }
     }
 
@@ -186,8 +186,8 @@ impl Staging {
         if bytes.len() != block_len(*size, block) {
             return Err(missing());
         }
-        let file = self.within.write(&item.path).map_err(failed(&item.path))?;
-        write_sparsely(&file, u64::from(block) * CHUNK_BYTES as u64, bytes).map_err(failed(&item.path))?;
+        let file = self.tree_dir.write(&item.path).map_err(entry_error(&item.path))?;
+        write_sparsely(&file, u64::from(block) * CHUNK_BYTES as u64, bytes).map_err(entry_error(&item.path))?;
         *slot = digest;
         Ok(())
     }
@@ -197,7 +197,7 @@ impl Staging {
     ///
     /// # Errors
     /// When the disk refuses.
-    pub fn settle(&mut self) -> Result<(), StagingError> {
+    pub fn end_pass(&mut self) -> Result<(), StagingError> {
         match self.prepare() {
             Err(StagingError::Incomplete(_)) => self.flush(None),
             prepared => prepared.map(drop),
@@ -205,11 +205,11 @@ impl Staging {
     }
 
     /// Flushes the changed paths, and a file outside of the tree.
-    fn flush(&self, beside: Option<File>) -> Result<(), StagingError> {
-        let opened = |entry: &&LayerEntryV1| matches!(entry.kind, LayerKindV1::Dir | LayerKindV1::File { .. });
-        let loose = self.have.entries.iter().filter(opened).map(|entry| entry.path.as_slice());
-        let loose = loose.filter(|path| self.loose.contains(*path));
-        self.within.persist(loose, beside.map(Into::into)).map_err(failed_at(&self.dir))
+    fn flush(&self, extra: Option<File>) -> Result<(), StagingError> {
+        let needs_sync = |entry: &&LayerEntryV1| matches!(entry.kind, LayerKindV1::Dir | LayerKindV1::File { .. });
+        let dirty = self.have.entries.iter().filter(needs_sync).map(|entry| entry.path.as_slice());
+        let dirty = dirty.filter(|path| self.dirty.contains(*path));
+        self.tree_dir.persist(dirty, extra.map(Into::into)).map_err(io_error(&self.dir))
     }
 
     /// Ends the last pass: sets owners, modes, attributes and times, flushes everything, and only then marks the layer as
@@ -227,35 +227,35 @@ impl Staging {
             return Err(StagingError::Incomplete(missing));
         }
         let digest = self.have.digest();
-        if self.noted == Some(digest) {
+        if self.prepared_digest == Some(digest) {
             return Ok(digest);
         }
         // Children come before their directory, since creating a child changes the directory's time.
-        for entry in self.have.entries.iter().rev().filter(|entry| self.loose.contains(&entry.path)) {
-            write::dress(&self.within, entry, &write::meta(entry)).map_err(failed(&entry.path))?;
+        for entry in self.have.entries.iter().rev().filter(|entry| self.dirty.contains(&entry.path)) {
+            write::set_metadata(&self.tree_dir, entry, &write::meta(entry)).map_err(entry_error(&entry.path))?;
         }
         // The file's existence marks the layer as prepared, so it gets its name after everything was flushed.
         let temporary = self.dir.join("prepared.tmp");
-        let note = File::create(&temporary).and_then(|mut file| {
+        let marker = File::create(&temporary).and_then(|mut file| {
             file.write_all(digest.to_string().as_bytes())?;
             Ok(file)
         });
-        self.flush(Some(note.map_err(failed_at(&temporary))?))?;
-        std::fs::rename(&temporary, self.dir.join(PREPARED)).map_err(failed_at(&temporary))?;
-        let places = || -> io::Result<()> {
-            let above = self.dir.parent().map(File::open).transpose()?;
-            flush::all(above.into_iter().chain([self.place.try_clone()?]).map(Into::into).collect())
+        self.flush(Some(marker.map_err(io_error(&temporary))?))?;
+        std::fs::rename(&temporary, self.dir.join(PREPARED)).map_err(io_error(&temporary))?;
+        let sync_dirs = || -> io::Result<()> {
+            let parent = self.dir.parent().map(File::open).transpose()?;
+            flush::all(parent.into_iter().chain([self.locked_dir.try_clone()?]).map(Into::into).collect())
         };
-        places().map_err(failed_at(&self.dir))?;
-        self.loose.clear();
-        self.noted = Some(digest);
+        sync_dirs().map_err(io_error(&self.dir))?;
+        self.dirty.clear();
+        self.prepared_digest = Some(digest);
         Ok(digest)
     }
 }
 
 fn remove_file(path: &Path) -> Result<(), StagingError> {
     match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed_at(path)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(path)(error)),
         _ => Ok(()),
     }
 }
@@ -265,17 +265,17 @@ fn remove_file(path: &Path) -> Result<(), StagingError> {
 /// # Errors
 /// When the mark exists and cannot be read.
 pub fn prepared(root: &Path, id: MoveId) -> Result<Option<Digest>, StagingError> {
-    let note = place(root, id).join(PREPARED);
-    match std::fs::read_to_string(&note) {
+    let marker = staging_dir(root, id).join(PREPARED);
+    match std::fs::read_to_string(&marker) {
         Ok(text) => Ok(text.parse().ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed_at(&note)(error)),
+        Err(error) => Err(io_error(&marker)(error)),
     }
 }
 
 /// Whether a layer is staged for a move: no longer after a machine has adopted it.
 pub fn is_staged(root: &Path, id: MoveId) -> bool {
-    place(root, id).join("tree").exists()
+    staging_dir(root, id).join("tree").exists()
 }
 
 /// Makes the prepared layer the machine's `upper` directory by one rename. `upper` must be on the same file system, and be
@@ -287,17 +287,17 @@ pub fn is_staged(root: &Path, id: MoveId) -> bool {
 /// # Errors
 /// When no layer is prepared, or `upper` is not empty.
 pub fn adopt(root: &Path, id: MoveId, upper: &Path) -> Result<(), StagingError> {
-    let dir = place(root, id);
+    let dir = staging_dir(root, id);
     if prepared(root, id)?.is_none() {
         return Err(StagingError::NotPrepared(id));
     }
     let tree = dir.join("tree");
     // If the tree is missing, an earlier adoption renamed it and was interrupted before the clean-up.
     if tree.exists() || !upper.exists() {
-        std::fs::rename(&tree, upper).map_err(failed_at(upper))?;
+        std::fs::rename(&tree, upper).map_err(io_error(upper))?;
     }
     // If a power failure restores a part of this directory, it no longer counts as a layer.
-    fabric::removal::remove_tree(&dir).map_err(failed_at(&dir))
+    fabric::removal::remove_tree(&dir).map_err(io_error(&dir))
 }
 
 /// Removes the staged layer of a move, if there is one.
@@ -305,11 +305,11 @@ pub fn adopt(root: &Path, id: MoveId, upper: &Path) -> Result<(), StagingError> 
 /// # Errors
 /// When it cannot be removed.
 pub fn abort(root: &Path, id: MoveId) -> Result<(), StagingError> {
-    let dir = place(root, id);
+    let dir = staging_dir(root, id);
     if !dir.exists() {
         return Ok(());
     }
-    fabric::removal::remove_tree(&dir).map_err(failed_at(&dir))?;
+    fabric::removal::remove_tree(&dir).map_err(io_error(&dir))?;
     sync_dir(root)
 }
 
@@ -321,11 +321,11 @@ pub fn staged(root: &Path) -> Result<BTreeSet<MoveId>, StagingError> {
     let listing = match std::fs::read_dir(root) {
         Ok(listing) => listing,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        Err(error) => return Err(failed_at(root)(error)),
+        Err(error) => return Err(io_error(root)(error)),
     };
     let mut found = BTreeSet::new();
     for item in listing {
-        let name = item.map_err(failed_at(root))?.file_name();
+        let name = item.map_err(io_error(root))?.file_name();
         found.extend(name.to_str().and_then(|name| name.parse::<MoveId>().ok()));
     }
     Ok(found)

@@ -14,14 +14,14 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use super::messages::*;
 use super::*;
 use crate::stream;
+use crate::tree::confined::ConfinedDir;
 use crate::tree::entry::*;
 use crate::tree::scan::{self, Scanner};
-use crate::tree::within::Within;
 
 const ID: MoveId = MoveId([7; 16]);
 const MACHINE: MachineId = MachineId([8; 16]);
 
-fn quiet() -> Report {
+fn no_progress() -> ProgressCallback {
     Arc::new(|_| ())
 }
 
@@ -52,60 +52,60 @@ fn scan(path: &Path) -> Layer {
     Scanner::default().scan(path, true).unwrap()
 }
 
-struct Ends {
+struct Fixture {
     _dir: tempfile::TempDir,
     upper: std::path::PathBuf,
     staging: std::path::PathBuf,
     adopted: std::path::PathBuf,
 }
 
-fn ends() -> Ends {
+fn fixture() -> Fixture {
     let dir = tempfile::tempdir().unwrap();
     let [upper, staging, adopted] = ["upper", "staging", "adopted"].map(|name| dir.path().join(name));
     fs::create_dir(&upper).unwrap();
-    Ends { _dir: dir, upper, staging, adopted }
+    Fixture { _dir: dir, upper, staging, adopted }
 }
 
 async fn destination(
     stream: impl AsyncRead + AsyncWrite + Send + 'static,
     staging: std::path::PathBuf,
-) -> Result<Prepared, ReceiveError> {
+) -> Result<PreparedLayer, ReceiveError> {
     destination_with(|_| Some(1 << 30), stream, staging).await
 }
 
 async fn destination_with(
-    room: impl FnMut(u64) -> Option<u64> + Send,
+    space: impl FnMut(u64) -> Option<u64> + Send,
     stream: impl AsyncRead + AsyncWrite + Send + 'static,
     staging: std::path::PathBuf,
-) -> Result<Prepared, ReceiveError> {
+) -> Result<PreparedLayer, ReceiveError> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (id, _) = accept(&mut reader).await?;
-    receive((&mut reader, &mut writer), &staging, id, room, quiet()).await
+    receive((&mut reader, &mut writer), &staging, id, space, no_progress()).await
 }
 
 async fn open<S: AsyncRead + AsyncWrite + Send + Unpin>(
     stream: S,
     upper: &Path,
 ) -> Result<Source<tokio::io::ReadHalf<S>, tokio::io::WriteHalf<S>>, SendError> {
-    Source::open(tokio::io::split(stream), (ID, MACHINE), upper.to_owned(), Arc::new(KernelClock), quiet()).await
+    Source::open(tokio::io::split(stream), (ID, MACHINE), upper.to_owned(), Arc::new(KernelClock), no_progress()).await
 }
 
 #[tokio::test]
-async fn a_layer_arrives_as_it_was_and_only_once() {
-    let ends = ends();
+async fn layer_arrives_intact_without_resending_blocks() {
+    let ends = fixture();
     build(&ends.upper);
     let (near, far) = tokio::io::duplex(1 << 16);
-    let receiving = tokio::spawn(destination(far, ends.staging.clone()));
+    let receiver = tokio::spawn(destination(far, ends.staging.clone()));
     let mut source = open(near, &ends.upper).await.unwrap();
     source.sync().await.unwrap();
     let before = source.passes().len();
-    source.again().await.unwrap();
+    source.sync_once().await.unwrap();
     assert_eq!((source.passes().len(), source.passes()[before].delta_bytes), (before + 1, 0), "nothing has changed");
     // The machine continues to write until it is frozen.
     fs::File::options().write(true).open(ends.upper.join("big")).unwrap().write_all_at(b"new", 5).unwrap();
     fs::remove_file(ends.upper.join("etc-more")).unwrap();
     let sent = source.finish().await.unwrap();
-    let got = receiving.await.unwrap().unwrap();
+    let got = receiver.await.unwrap().unwrap();
     assert_eq!(sent.digest, got.digest);
     assert_eq!(sent.passes.last().unwrap().delta_bytes, CHUNK_BYTES as u64);
     // The content once (a hole and a hard link cost nothing), the changed block once more, and little else.
@@ -124,49 +124,49 @@ async fn a_layer_arrives_as_it_was_and_only_once() {
 }
 
 #[tokio::test]
-async fn a_layer_that_does_not_fit_is_refused_before_its_content_comes() {
-    let ends = ends();
+async fn oversized_layer_is_rejected_before_its_content() {
+    let ends = fixture();
     build(&ends.upper);
     let needed = scan(&ends.upper).content_bytes();
     let (near, far) = tokio::io::duplex(1 << 16);
-    let receiving = tokio::spawn(destination_with(move |_| Some(needed - 1), far, ends.staging.clone()));
+    let receiver = tokio::spawn(destination_with(move |_| Some(needed - 1), far, ends.staging.clone()));
     let mut source = open(near, &ends.upper).await.unwrap();
     let error = source.sync().await.unwrap_err();
     assert!(error.is_disk_full(), "{error:?}");
-    let refused = receiving.await.unwrap().unwrap_err();
-    assert!(matches!(refused, ReceiveError::NoRoom { needed: n, .. } if n == needed), "{refused}");
+    let refused = receiver.await.unwrap().unwrap_err();
+    assert!(matches!(refused, ReceiveError::NoSpace { needed: n, .. } if n == needed), "{refused}");
 }
 
 #[tokio::test]
-async fn a_layer_is_given_up_when_others_take_the_room_that_it_needs_yet() {
-    let ends = ends();
+async fn transfer_aborts_when_free_space_runs_out() {
+    let ends = fixture();
     build(&ends.upper);
     let (near, far) = tokio::io::duplex(1 << 16);
-    let (mut left, mut asked) = (u64::MAX, Vec::new());
-    let (tell, told) = std::sync::mpsc::channel();
-    let room = move |needed| {
-        asked.push(needed);
-        let _ = tell.send(needed);
+    let (mut left, mut requests) = (u64::MAX, Vec::new());
+    let (tx, rx) = std::sync::mpsc::channel();
+    let space = move |needed| {
+        requests.push(needed);
+        let _ = tx.send(needed);
         // While the first block is received, a machine writes to the disk: then one byte more is needed than allowed.
-        left = if asked.len() <= 2 { needed } else { left.min(needed) - 1 };
+        left = if requests.len() <= 2 { needed } else { left.min(needed) - 1 };
         Some(left)
     };
-    let receiving = tokio::spawn(destination_with(room, far, ends.staging.clone()));
+    let receiver = tokio::spawn(destination_with(space, far, ends.staging.clone()));
     let mut source = open(near, &ends.upper).await.unwrap();
     let error = source.sync().await.unwrap_err();
     assert!(error.is_disk_full(), "{error:?}");
-    assert!(matches!(receiving.await.unwrap().unwrap_err(), ReceiveError::NoRoom { .. }));
-    let asked: Vec<u64> = told.iter().collect();
+    assert!(matches!(receiver.await.unwrap().unwrap_err(), ReceiveError::NoSpace { .. }));
+    let requests: Vec<u64> = rx.iter().collect();
     let all = scan(&ends.upper).content_bytes();
     assert!(
-        asked.len() == 3 && asked[..2] == [all; 2] && asked[2] < all,
-        "what has come is asked for no more: {asked:?}"
+        requests.len() == 3 && requests[..2] == [all; 2] && requests[2] < all,
+        "what has come is asked for no more: {requests:?}"
     );
 }
 
 #[tokio::test]
-async fn every_kind_may_become_every_other_between_passes() {
-    let ends = ends();
+async fn entry_type_may_change_between_passes() {
+    let ends = fixture();
     let make = |kind: usize| {
         let at = ends.upper.join("x");
         let _ = fs::remove_dir_all(&at);
@@ -193,7 +193,7 @@ async fn every_kind_may_become_every_other_between_passes() {
                     make(to);
                 }
                 let layer = scan(&ends.upper);
-                let within = Within::open(&ends.upper).unwrap();
+                let within = ConfinedDir::open(&ends.upper).unwrap();
                 for (entry, block) in staging.begin(layer.clone()).unwrap() {
                     let item = &layer.entries[entry as usize];
                     let LayerKindV1::File { size, blocks } = &item.kind else { unreachable!() };
@@ -241,34 +241,34 @@ fn tampered(limit: usize, cut: bool) -> (tokio::io::DuplexStream, tokio::io::Dup
 }
 
 #[tokio::test]
-async fn a_cut_stream_resumes_with_what_is_there() {
-    let ends = ends();
+async fn interrupted_transfer_resumes_from_staged_blocks() {
+    let ends = fixture();
     fs::write(ends.upper.join("big"), noise(6 * CHUNK_BYTES, 2)).unwrap();
     let (near, far) = tampered(4 * CHUNK_BYTES, true);
-    let receiving = tokio::spawn(destination(far, ends.staging.clone()));
+    let receiver = tokio::spawn(destination(far, ends.staging.clone()));
     let error = open(near, &ends.upper).await.unwrap().finish().await.unwrap_err();
     assert!(matches!(error, SendError::Stream(_)), "{error:?}");
-    receiving.await.unwrap().unwrap_err();
+    receiver.await.unwrap().unwrap_err();
     assert_eq!(prepared(&ends.staging, ID).unwrap(), None);
     assert!(adopt(&ends.staging, ID, &ends.adopted).is_err());
 
     let (near, far) = tokio::io::duplex(1 << 16);
-    let receiving = tokio::spawn(destination(far, ends.staging.clone()));
+    let receiver = tokio::spawn(destination(far, ends.staging.clone()));
     let sent = open(near, &ends.upper).await.unwrap().finish().await.unwrap();
-    receiving.await.unwrap().unwrap();
+    receiver.await.unwrap().unwrap();
     assert!(sent.sent_bytes < 4 * CHUNK_BYTES as u64, "{}", sent.sent_bytes);
     adopt(&ends.staging, ID, &ends.adopted).unwrap();
     assert_eq!(scan(&ends.adopted), scan(&ends.upper));
 }
 
 #[tokio::test]
-async fn a_damaged_block_is_noticed_and_told() {
-    let ends = ends();
+async fn corrupt_block_fails_both_sides() {
+    let ends = fixture();
     fs::write(ends.upper.join("big"), noise(6 * CHUNK_BYTES, 3)).unwrap();
     let (near, far) = tampered(4 * CHUNK_BYTES, false);
-    let receiving = tokio::spawn(destination(far, ends.staging.clone()));
+    let receiver = tokio::spawn(destination(far, ends.staging.clone()));
     let sent = open(near, &ends.upper).await.unwrap().finish().await;
-    let error = receiving.await.unwrap().unwrap_err();
+    let error = receiver.await.unwrap().unwrap_err();
     assert!(matches!(error, ReceiveError::Stream(stream::StreamError::Corrupt { .. })), "{error:?}");
     sent.unwrap_err();
     assert_eq!(prepared(&ends.staging, ID).unwrap(), None);
@@ -276,13 +276,13 @@ async fn a_damaged_block_is_noticed_and_told() {
 
 #[tokio::test]
 async fn a_hostile_manifest_is_refused_before_it_touches_anything() {
-    let ends = ends();
+    let ends = fixture();
     let outside = ends.staging.join("evil");
     let (near, far) = tokio::io::duplex(1 << 16);
-    let receiving = tokio::spawn(destination(far, ends.staging.clone()));
+    let receiver = tokio::spawn(destination(far, ends.staging.clone()));
     let (mut reader, mut writer) = tokio::io::split(near);
     stream::write_record(&mut writer, &TransferOpenV1 { id: ID, machine: MACHINE }).await.unwrap();
-    let _ready: TransferReadyV1 = stream::read_record(&mut reader, stream::IDLE_MAX).await.unwrap();
+    let _ready: TransferReadyV1 = stream::read_record(&mut reader, stream::IDLE_TIMEOUT).await.unwrap();
     let entry = |path: &[u8], kind| LayerEntryV1 {
         path: path.to_vec(),
         kind,
@@ -300,15 +300,15 @@ async fn a_hostile_manifest_is_refused_before_it_touches_anything() {
     }
     let end = LayerEndV1 { pass: 1, last: true, digest: layer.digest() };
     stream::write_record(&mut writer, &end).await.unwrap();
-    let heard = stream::read_record::<LackV1>(&mut reader, stream::IDLE_MAX).await.unwrap_err();
-    assert!(matches!(heard, stream::StreamError::Refused(refusal) if refusal.code == "layer-refused"));
-    assert!(matches!(receiving.await.unwrap(), Err(ReceiveError::Layer(LayerError::Path(_)))));
+    let error = stream::read_record::<MissingBlocksV1>(&mut reader, stream::IDLE_TIMEOUT).await.unwrap_err();
+    assert!(matches!(error, stream::StreamError::Refused(refusal) if refusal.code == "layer-refused"));
+    assert!(matches!(receiver.await.unwrap(), Err(ReceiveError::Layer(LayerError::Path(_)))));
     assert!(!outside.exists());
 }
 
 #[tokio::test]
-async fn a_crash_leaves_only_what_is_listed_as_staged() {
-    let ends = ends();
+async fn crash_leftovers_are_listed_and_removable() {
+    let ends = fixture();
     let other = MoveId([9; 16]);
     drop(staging::Staging::open(&ends.staging, ID).unwrap());
     let held = staging::Staging::open(&ends.staging, other).unwrap();
@@ -325,8 +325,8 @@ async fn a_crash_leaves_only_what_is_listed_as_staged() {
 
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
-async fn overlay_marks_and_owners_travel() {
-    let ends = ends();
+async fn whiteouts_xattrs_and_owners_are_transferred() {
+    let ends = fixture();
     build(&ends.upper);
     let gone = ends.upper.join("gone");
     let device = rustix::fs::FileType::CharacterDevice;
@@ -338,30 +338,30 @@ async fn overlay_marks_and_owners_travel() {
     std::os::unix::fs::lchown(ends.upper.join("etc/small"), Some(100_123), Some(100_456)).unwrap();
     std::os::unix::fs::lchown(ends.upper.join("etc/deep/er/link"), Some(100_123), Some(100_456)).unwrap();
     let (near, far) = tokio::io::duplex(1 << 16);
-    let receiving = tokio::spawn(destination(far, ends.staging.clone()));
+    let receiver = tokio::spawn(destination(far, ends.staging.clone()));
     let sent = open(near, &ends.upper).await.unwrap().finish().await.unwrap();
-    receiving.await.unwrap().unwrap();
+    receiver.await.unwrap().unwrap();
     adopt(&ends.staging, ID, &ends.adopted).unwrap();
     let layer = scan(&ends.adopted);
     assert_eq!(layer.digest(), sent.digest);
     let find = |path: &[u8]| layer.entries.iter().find(|entry| entry.path == path).unwrap();
     assert_eq!(find(b"gone").kind, LayerKindV1::Whiteout);
-    let names: Vec<_> = find(b"etc").xattrs.iter().map(|(name, _)| shown(name)).collect();
+    let names: Vec<_> = find(b"etc").xattrs.iter().map(|(name, _)| display_path(name)).collect();
     assert_eq!(names, ["trusted.overlay.opaque", "user.note"]);
     assert_eq!(find(b"etc/small").uid, 100_123);
     assert_eq!(find(b"etc/deep/er/link").gid, 100_456);
 }
 
 #[test]
-fn a_settled_file_is_not_read_again_and_a_changed_one_is() {
-    let ends = ends();
+fn scanner_rereads_only_changed_files() {
+    let ends = fixture();
     for name in ["changes", "stays"] {
         fs::write(ends.upper.join(name), noise(10, 4)).unwrap();
     }
     let mut scanner = Scanner::new(0, std::time::Duration::ZERO);
     let first = scanner.scan(&ends.upper, false).unwrap();
     let kind = rustix::fs::statfs(&ends.upper).unwrap().f_type;
-    assert_eq!(scanner.remembered(), if kind == 0xEF53 { 2 } else { scanner.remembered() });
+    assert_eq!(scanner.cached_files(), if kind == 0xEF53 { 2 } else { scanner.cached_files() });
     assert_eq!(scanner.scan(&ends.upper, false).unwrap(), first);
     let file = fs::File::options().write(true).open(ends.upper.join("changes")).unwrap();
     file.write_all_at(b"x", 0).unwrap();
@@ -369,7 +369,7 @@ fn a_settled_file_is_not_read_again_and_a_changed_one_is() {
     assert_eq!(second, scan(&ends.upper));
     assert_ne!(second.digest(), first.digest());
     // By default, recently changed files are read again, and a small layer is not worth a flush.
-    let mut careful = Scanner::default();
-    careful.scan(&ends.upper, false).unwrap();
-    assert_eq!(careful.remembered(), 0);
+    let mut default_scanner = Scanner::default();
+    default_scanner.scan(&ends.upper, false).unwrap();
+    assert_eq!(default_scanner.cached_files(), 0);
 }

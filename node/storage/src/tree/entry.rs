@@ -12,8 +12,8 @@ use fabric::records;
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 
+use super::confined::{is_safe_path, parent};
 use super::limits::*;
-use super::within::{is_path, parent};
 
 pub use kind::LayerKindV1;
 
@@ -98,7 +98,7 @@ pub enum LayerError {
     Orphan(String),
     /// A bound is exceeded.
     #[error("the layer has too much: {what} over {max}")]
-    Bound {
+    Limit {
         /// The quantity that is too large.
         what: &'static str,
         /// The bound.
@@ -106,7 +106,7 @@ pub enum LayerError {
     },
     /// The data of an entry is inconsistent.
     #[error("{path:?} is inconsistent: {what}")]
-    Kind {
+    Inconsistent {
         /// The entry.
         path: String,
         /// The inconsistency.
@@ -126,12 +126,12 @@ pub enum LayerError {
 }
 
 /// A path as text for messages.
-pub fn shown(path: &[u8]) -> String {
+pub fn display_path(path: &[u8]) -> String {
     String::from_utf8_lossy(path).chars().take(200).collect()
 }
 
 /// Number of blocks of a file of `size` bytes.
-pub fn blocks_of(size: u64) -> u64 {
+pub fn block_count(size: u64) -> u64 {
     size.div_ceil(CHUNK_BYTES as u64)
 }
 
@@ -146,7 +146,7 @@ pub fn block_len(size: u64, index: u32) -> usize {
 /// Excluded are attributes of overlayfs that refer to the file systems of one host (`origin`, `uuid`, `impure`, `nlink`),
 /// and labels of security modules. A file with `metacopy` is refused by the scan, since its data is not in the layer at
 /// all.
-pub fn carries(name: &[u8]) -> bool {
+pub fn is_portable_xattr(name: &[u8]) -> bool {
     const OVERLAY: [&[u8]; 5] = [b"opaque", b"redirect", b"whiteout", b"whiteouts", b"protattr"];
     // Attributes in `user.overlay.` belong to the tenant: the mounts here ignore them.
     match name.strip_prefix(b"trusted.overlay.") {
@@ -160,7 +160,7 @@ pub fn carries(name: &[u8]) -> bool {
 }
 
 /// Estimated size of an entry in a page.
-pub fn weight(entry: &LayerEntryV1) -> usize {
+pub fn estimated_size(entry: &LayerEntryV1) -> usize {
     let kind = match &entry.kind {
         LayerKindV1::File { blocks, .. } => blocks.len() * 32,
         LayerKindV1::Symlink { target } => target.len(),
@@ -178,8 +178,8 @@ impl Layer {
         std::iter::from_fn(move || {
             let start = at;
             let mut bytes = 0;
-            while at < self.entries.len() && (at == start || bytes + weight(&self.entries[at]) <= PAGE_BYTES) {
-                bytes += weight(&self.entries[at]);
+            while at < self.entries.len() && (at == start || bytes + estimated_size(&self.entries[at]) <= PAGE_BYTES) {
+                bytes += estimated_size(&self.entries[at]);
                 at += 1;
             }
             (at > start).then(|| LayerPageV1 { entries: self.entries[start..at].to_vec() })
@@ -199,8 +199,8 @@ impl Layer {
     pub fn content_bytes(&self) -> u64 {
         let file = |entry: &LayerEntryV1| match &entry.kind {
             LayerKindV1::File { size, blocks } => {
-                let held = blocks.iter().enumerate().filter(|(_, digest)| **digest != Digest::default());
-                held.map(|(index, _)| block_len(*size, index as u32) as u64).sum()
+                let stored = blocks.iter().enumerate().filter(|(_, digest)| **digest != Digest::default());
+                stored.map(|(index, _)| block_len(*size, index as u32) as u64).sum()
             }
             _ => 0,
         };
@@ -210,13 +210,13 @@ impl Layer {
 
 /// Counts the quantities that are bounded for a whole layer, while it is built or received.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct LimitCounter {
     entries: usize,
     blocks: usize,
-    text: usize,
+    text_bytes: usize,
 }
 
-impl Tally {
+impl LimitCounter {
     /// Counts one entry.
     ///
     /// # Errors
@@ -225,17 +225,17 @@ impl Tally {
         let blocks = if let LayerKindV1::File { blocks, .. } = &entry.kind { blocks.len() } else { 0 };
         self.entries += 1;
         self.blocks += blocks;
-        self.text += weight(entry) - blocks * 32;
+        self.text_bytes += estimated_size(entry) - blocks * 32;
         let xattrs: usize = entry.xattrs.iter().map(|(name, value)| name.len() + value.len()).sum();
         let bounds = [
             ("entries", self.entries as u64, TREE_ENTRIES_MAX as u64),
             ("blocks", self.blocks as u64, TREE_BLOCKS_MAX as u64),
-            ("bytes of names", self.text as u64, TREE_TEXT_BYTES_MAX as u64),
+            ("bytes of names", self.text_bytes as u64, TREE_TEXT_BYTES_MAX as u64),
             ("attributes of one entry", entry.xattrs.len() as u64, XATTRS_MAX as u64),
             ("bytes of attributes of one entry", xattrs as u64, XATTR_BYTES_MAX as u64),
         ];
         match bounds.into_iter().find(|(_, have, max)| have > max) {
-            Some((what, _, max)) => Err(LayerError::Bound { what, max }),
+            Some((what, _, max)) => Err(LayerError::Limit { what, max }),
             None => Ok(()),
         }
     }
@@ -247,20 +247,20 @@ impl Tally {
 /// See [`LayerError`].
 pub fn check(entries: Vec<LayerEntryV1>) -> Result<Layer, LayerError> {
     let mut dirs: BTreeMap<&[u8], bool> = BTreeMap::new();
-    let mut tally = Tally::default();
+    let mut tally = LimitCounter::default();
     let mut last: Option<&[u8]> = None;
     for entry in &entries {
         tally.add(entry)?;
         let path = entry.path.as_slice();
         let in_order = match last {
             None => path.is_empty() && entry.kind == LayerKindV1::Dir,
-            Some(last) => last < path && is_path(path),
+            Some(last) => last < path && is_safe_path(path),
         };
         if !in_order {
-            return Err(LayerError::Path(shown(path)));
+            return Err(LayerError::Path(display_path(path)));
         }
         if last.is_some() && dirs.get(parent(path).unwrap_or_default()) != Some(&true) {
-            return Err(LayerError::Orphan(shown(path)));
+            return Err(LayerError::Orphan(display_path(path)));
         }
         check_kind(entry, &dirs)?;
         match entry.kind {
@@ -277,13 +277,13 @@ pub fn check(entries: Vec<LayerEntryV1>) -> Result<Layer, LayerError> {
 }
 
 /// Checks the data of one entry. `known` contains the directories (true) and files (false) before it.
-fn check_kind(entry: &LayerEntryV1, known: &BTreeMap<&[u8], bool>) -> Result<(), LayerError> {
-    let bad = |what| Err(LayerError::Kind { path: shown(&entry.path), what });
+fn check_kind(entry: &LayerEntryV1, earlier: &BTreeMap<&[u8], bool>) -> Result<(), LayerError> {
+    let bad = |what| Err(LayerError::Inconsistent { path: display_path(&entry.path), what });
     match &entry.kind {
         LayerKindV1::File { size, .. } if *size > TREE_FILE_BYTES_MAX => {
-            return Err(LayerError::Bound { what: "bytes of one file", max: TREE_FILE_BYTES_MAX });
+            return Err(LayerError::Limit { what: "bytes of one file", max: TREE_FILE_BYTES_MAX });
         }
-        LayerKindV1::File { size, blocks } if blocks.len() as u64 != blocks_of(*size) => {
+        LayerKindV1::File { size, blocks } if blocks.len() as u64 != block_count(*size) => {
             return bad("its blocks do not cover its size");
         }
         LayerKindV1::Symlink { target }
@@ -291,7 +291,7 @@ fn check_kind(entry: &LayerEntryV1, known: &BTreeMap<&[u8], bool>) -> Result<(),
         {
             return bad("its target is no path");
         }
-        LayerKindV1::Hardlink { of } if known.get(of.as_slice()) != Some(&false) => {
+        LayerKindV1::Hardlink { of } if earlier.get(of.as_slice()) != Some(&false) => {
             return bad("it is a name of no earlier file");
         }
         _ => {}
@@ -299,12 +299,12 @@ fn check_kind(entry: &LayerEntryV1, known: &BTreeMap<&[u8], bool>) -> Result<(),
     if entry.mtime_ns > 999_999_999 {
         return bad("its time has too many nanoseconds");
     }
-    let opened = matches!(entry.kind, LayerKindV1::Dir | LayerKindV1::File { .. });
-    if !opened && !entry.xattrs.is_empty() {
+    let allows_xattrs = matches!(entry.kind, LayerKindV1::Dir | LayerKindV1::File { .. });
+    if !allows_xattrs && !entry.xattrs.is_empty() {
         return bad("only files and directories carry attributes");
     }
-    match entry.xattrs.iter().find(|(name, _)| !carries(name) || name.len() > 255 || name.contains(&0)) {
-        Some((name, _)) => Err(LayerError::Xattr { path: shown(&entry.path), name: shown(name) }),
+    match entry.xattrs.iter().find(|(name, _)| !is_portable_xattr(name) || name.len() > 255 || name.contains(&0)) {
+        Some((name, _)) => Err(LayerError::Xattr { path: display_path(&entry.path), name: display_path(name) }),
         None => Ok(()),
     }
 }
@@ -347,12 +347,16 @@ mod tests {
     }
 
     #[test]
-    fn attributes_of_one_host_do_not_travel() {
-        assert!(carries(b"trusted.overlay.opaque") && carries(b"user.overlay.opaque") && carries(b"user.comment"));
-        for stays in
+    fn host_specific_xattrs_are_not_transferred() {
+        assert!(
+            is_portable_xattr(b"trusted.overlay.opaque")
+                && is_portable_xattr(b"user.overlay.opaque")
+                && is_portable_xattr(b"user.comment")
+        );
+        for local in
             [&b"trusted.overlay.origin"[..], b"security.selinux", b"trusted.secret", b"trusted.overlay.metacopy"]
         {
-            assert!(!carries(stays));
+            assert!(!is_portable_xattr(local));
         }
     }
 
@@ -368,14 +372,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_list_of_entries_is_judged_without_panic(
+        fn checking_any_entries_never_panics(
             paths in proptest::collection::vec("[a-c./]{0,6}", 0..6), size in any::<u64>(), blocks in 0usize..4,
         ) {
             let kind = LayerKindV1::File { size, blocks: vec![Digest::default(); blocks] };
             let mut entries: Vec<_> = paths.iter().map(|path| entry(path, kind.clone())).collect();
             entries.insert(0, entry("", LayerKindV1::Dir));
             if let Ok(layer) = check(entries) {
-                prop_assert!(layer.entries[1..].iter().all(|e| is_path(&e.path)));
+                prop_assert!(layer.entries[1..].iter().all(|e| is_safe_path(&e.path)));
             }
         }
     }

@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Files that are flushed at the same time.
-const AT_ONCE: usize = 8;
+const THREADS_MAX: usize = 8;
 
 /// Flushes all of these files and directories to the disk.
 ///
@@ -22,7 +22,7 @@ pub fn all(files: Vec<OwnedFd>) -> io::Result<()> {
     std::thread::scope(|scope| {
         // If the host cannot start more threads, this one does all the work.
         let helper = |_| std::thread::Builder::new().spawn_scoped(scope, work).ok();
-        let others: Vec<_> = (1..files.len().min(AT_ONCE)).filter_map(helper).collect();
+        let others: Vec<_> = (1..files.len().min(THREADS_MAX)).filter_map(helper).collect();
         let panicked = |_| Err(io::Error::other("a thread that writes to the disk has panicked"));
         others.into_iter().map(|other| other.join().unwrap_or_else(panicked)).fold(work(), io::Result::and)
     })

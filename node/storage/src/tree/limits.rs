@@ -23,10 +23,10 @@ pub const XATTR_BYTES_MAX: usize = 128 * 1024;
 /// A page of entries is ended when it is estimated at this many bytes.
 pub const PAGE_BYTES: usize = 512 * 1024;
 /// A file counts as unchanged only if its change time was at least this much older than the flush before it was read.
-pub const SETTLED: Duration = Duration::from_secs(30);
+pub const SETTLE_TIME: Duration = Duration::from_secs(30);
 /// Trees with less content than this are read completely in every scan: that costs less than the flush that a shortcut
 /// requires.
-pub const SHORTCUT_BYTES: u64 = 256 << 20;
+pub const SCAN_CACHE_BYTES_MIN: u64 = 256 << 20;
 /// Up to this many files are flushed one by one. For more, the whole file system is flushed, which on a busy host also
 /// waits for other programs' data.
 pub const FLUSH_EACH_MAX: usize = 64;

@@ -3,9 +3,9 @@
 //! What is absent: the files' content (blocks are referred to by digest; callers store and transfer them), and decisions
 //! about machines.
 
+pub mod confined;
 pub mod entry;
 pub mod flush;
 pub mod limits;
 pub mod scan;
-pub mod within;
 pub mod write;

@@ -19,9 +19,11 @@ use fabric::limits::CHUNK_BYTES;
 use rustix::fs::{AtFlags, FileType, SeekFrom, Stat};
 use thiserror::Error;
 
-use super::entry::{Layer, LayerEntryV1, LayerError, LayerKindV1, Tally, block_len, blocks_of, carries, shown};
+use super::confined::{ConfinedDir, Xattrs};
+use super::entry::{
+    Layer, LayerEntryV1, LayerError, LayerKindV1, LimitCounter, block_count, block_len, display_path, is_portable_xattr,
+};
 use super::limits::*;
-use super::within::{Within, Xattrs};
 use crate::zeros::is_zero;
 
 /// Why a layer cannot be scanned.
@@ -48,8 +50,8 @@ pub enum ScanError {
     },
 }
 
-fn failed(path: &[u8]) -> impl FnOnce(io::Error) -> ScanError + '_ {
-    move |source| ScanError::Io { path: shown(path), source }
+fn io_error(path: &[u8]) -> impl FnOnce(io::Error) -> ScanError + '_ {
+    move |source| ScanError::Io { path: display_path(path), source }
 }
 
 /// Whether the error means that the entry was removed or replaced during the scan.
@@ -62,11 +64,11 @@ fn vanished(error: &io::Error) -> bool {
 /// An inode's identity: device and number.
 type Inode = (u64, u64);
 /// A time stamp of the kernel.
-type Stamp = (i64, u64);
+type Ctime = (i64, u64);
 
 #[derive(Debug)]
 struct ScannedFile {
-    changed: Stamp,
+    ctime: Ctime,
     size: u64,
     blocks: Vec<Digest>,
 }
@@ -74,9 +76,9 @@ struct ScannedFile {
 /// Scans one layer repeatedly, and remembers the files that need not be read again.
 #[derive(Debug)]
 pub struct Scanner {
-    shortcut_bytes: u64,
-    settled: Duration,
-    known: BTreeMap<Inode, ScannedFile>,
+    cache_bytes_min: u64,
+    settle_time: Duration,
+    cache: BTreeMap<Inode, ScannedFile>,
     /// Sockets that the last scan left out: they are useless without the process that made them.
     pub skipped: usize,
 }
@@ -84,27 +86,27 @@ pub struct Scanner {
 struct ScannedEntry {
     entry: LayerEntryV1,
     inode: Inode,
-    changed: Stamp,
+    ctime: Ctime,
     links: u64,
 }
 
 impl Default for Scanner {
     fn default() -> Self {
-        Scanner::new(SHORTCUT_BYTES, SETTLED)
+        Scanner::new(SCAN_CACHE_BYTES_MIN, SETTLE_TIME)
     }
 }
 
 impl Scanner {
     /// A scanner that remembers files only in layers of at least `shortcut_bytes`, and only after they were unchanged for
     /// `settled`.
-    pub(crate) fn new(shortcut_bytes: u64, settled: Duration) -> Self {
-        Scanner { shortcut_bytes, settled, known: BTreeMap::new(), skipped: 0 }
+    pub(crate) fn new(cache_bytes_min: u64, settle_time: Duration) -> Self {
+        Scanner { cache_bytes_min, settle_time, cache: BTreeMap::new(), skipped: 0 }
     }
 
     /// Number of files that need not be read again unless they change.
     #[cfg(test)]
-    pub(crate) fn remembered(&self) -> usize {
-        self.known.len()
+    pub(crate) fn cached_files(&self) -> usize {
+        self.cache.len()
     }
 
     /// Scans the directory `root`. `last` means that no further scan follows, so that a flush would be of no use.
@@ -112,19 +114,19 @@ impl Scanner {
     /// # Errors
     /// See [`ScanError`].
     pub fn scan(&mut self, root: &Path, last: bool) -> Result<Layer, ScanError> {
-        let within = Within::open(root).map_err(failed(b""))?;
-        let mut found = self.walk(&within)?;
+        let root_dir = ConfinedDir::open(root).map_err(io_error(b""))?;
+        let mut found = self.walk(&root_dir)?;
         found.sort_by(|a, b| a.entry.path.cmp(&b.entry.path));
         // A directory that changes while it is read may return an entry twice.
         found.dedup_by(|b, a| a.entry.path == b.entry.path);
         let size = |item: &ScannedEntry| if let LayerKindV1::File { size, .. } = item.entry.kind { size } else { 0 };
-        let settled = match last || found.iter().map(size).sum::<u64>() < self.shortcut_bytes {
+        let cutoff = match last || found.iter().map(size).sum::<u64>() < self.cache_bytes_min {
             true => None,
-            false => settled_before(&within, self.settled).map_err(failed(b""))?,
+            false => flush_cutoff(&root_dir, self.settle_time).map_err(io_error(b""))?,
         };
         let mut names: BTreeMap<Inode, Vec<u8>> = BTreeMap::new();
-        let mut kept = BTreeMap::new();
-        let mut tally = Tally::default();
+        let mut next_cache = BTreeMap::new();
+        let mut tally = LimitCounter::default();
         let mut layer = Layer::default();
         for mut item in found {
             if let LayerKindV1::File { .. } = item.entry.kind {
@@ -132,7 +134,7 @@ impl Scanner {
                     item.entry.kind = LayerKindV1::Hardlink { of: of.clone() };
                     item.entry.xattrs.clear();
                 } else {
-                    match self.describe(&within, &mut item, settled, &mut kept) {
+                    match self.scan_file(&root_dir, &mut item, cutoff, &mut next_cache) {
                         Ok(()) => {}
                         Err(ScanError::Io { source, .. }) if vanished(&source) => continue,
                         Err(error) => return Err(error),
@@ -145,42 +147,42 @@ impl Scanner {
             tally.add(&item.entry)?;
             layer.entries.push(item.entry);
         }
-        self.known = kept;
+        self.cache = next_cache;
         Ok(layer)
     }
 
-    fn walk(&mut self, within: &Within) -> Result<Vec<ScannedEntry>, ScanError> {
+    fn walk(&mut self, root_dir: &ConfinedDir) -> Result<Vec<ScannedEntry>, ScanError> {
         self.skipped = 0;
         let mut todo: Vec<Vec<u8>> = vec![Vec::new()];
         let mut found = Vec::new();
         while let Some(path) = todo.pop() {
-            let dir = match within.dir(&path) {
+            let dir = match root_dir.dir(&path) {
                 Ok(dir) => dir,
                 Err(error) if vanished(&error) && !path.is_empty() => continue,
-                Err(error) => return Err(failed(&path)(error)),
+                Err(error) => return Err(io_error(&path)(error)),
             };
-            let stat = rustix::fs::fstat(&dir).map_err(io::Error::from).map_err(failed(&path))?;
+            let stat = rustix::fs::fstat(&dir).map_err(io::Error::from).map_err(io_error(&path))?;
             let mut item = describe_stat(&path, LayerKindV1::Dir, &stat);
             item.entry.xattrs = xattrs(dir.as_fd(), &path)?;
             found.push(item);
-            let children = rustix::fs::Dir::read_from(&dir).map_err(io::Error::from).map_err(failed(&path))?;
+            let children = rustix::fs::Dir::read_from(&dir).map_err(io::Error::from).map_err(io_error(&path))?;
             for child in children {
-                let child = child.map_err(io::Error::from).map_err(failed(&path))?;
+                let child = child.map_err(io::Error::from).map_err(io_error(&path))?;
                 let name = child.file_name().to_bytes();
                 if name == b"." || name == b".." {
                     continue;
                 }
                 let full = if path.is_empty() { name.to_vec() } else { [&path, name].join(&b'/') };
-                self.child(dir.as_fd(), name, full, &mut todo, &mut found)?;
+                self.scan_child(dir.as_fd(), name, full, &mut todo, &mut found)?;
                 if found.len() + todo.len() > TREE_ENTRIES_MAX {
-                    return Err(LayerError::Bound { what: "entries", max: TREE_ENTRIES_MAX as u64 }.into());
+                    return Err(LayerError::Limit { what: "entries", max: TREE_ENTRIES_MAX as u64 }.into());
                 }
             }
         }
         Ok(found)
     }
 
-    fn child(
+    fn scan_child(
         &mut self,
         dir: BorrowedFd<'_>,
         name: &[u8],
@@ -191,10 +193,10 @@ impl Scanner {
         let stat = match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from) {
             Ok(stat) => stat,
             Err(error) if vanished(&error) => return Ok(()),
-            Err(error) => return Err(failed(&full)(error)),
+            Err(error) => return Err(io_error(&full)(error)),
         };
         if full.len() > PATH_BYTES_MAX {
-            return Err(ScanError::Unmovable { path: shown(&full), what: "its path is too long" });
+            return Err(ScanError::Unmovable { path: display_path(&full), what: "its path is too long" });
         }
         let kind = match FileType::from_raw_mode(stat.st_mode) {
             FileType::Directory => {
@@ -212,7 +214,7 @@ impl Scanner {
                 self.skipped += 1;
                 return Ok(());
             }
-            _ => return Err(ScanError::Unmovable { path: shown(&full), what: "it is a device node" }),
+            _ => return Err(ScanError::Unmovable { path: display_path(&full), what: "it is a device node" }),
         };
         let whiteout = kind == LayerKindV1::Whiteout;
         let mut item = describe_stat(&full, kind, &stat);
@@ -225,31 +227,31 @@ impl Scanner {
     }
 
     /// Determines a file's size, blocks and attributes.
-    fn describe(
+    fn scan_file(
         &self,
-        within: &Within,
+        root_dir: &ConfinedDir,
         item: &mut ScannedEntry,
-        settled: Option<Stamp>,
-        kept: &mut BTreeMap<Inode, ScannedFile>,
+        cutoff: Option<Ctime>,
+        next_cache: &mut BTreeMap<Inode, ScannedFile>,
     ) -> Result<(), ScanError> {
         let path = item.entry.path.clone();
-        let file = within.read(&path).map_err(failed(&path))?;
-        let stat = rustix::fs::fstat(&file).map_err(io::Error::from).map_err(failed(&path))?;
-        let (size, changed) = (stat.st_size as u64, changed(&stat));
+        let file = root_dir.read(&path).map_err(io_error(&path))?;
+        let stat = rustix::fs::fstat(&file).map_err(io::Error::from).map_err(io_error(&path))?;
+        let (size, changed) = (stat.st_size as u64, ctime(&stat));
         if size > TREE_FILE_BYTES_MAX {
-            return Err(LayerError::Bound { what: "bytes of one file", max: TREE_FILE_BYTES_MAX }.into());
+            return Err(LayerError::Limit { what: "bytes of one file", max: TREE_FILE_BYTES_MAX }.into());
         }
         item.entry = describe_stat(&path, LayerKindV1::Dir, &stat).entry;
         item.entry.xattrs = xattrs(file.as_fd(), &path)?;
         let inode = (stat.st_dev, stat.st_ino);
-        let reused = self.known.get(&inode).filter(|known| known.changed == changed && known.size == size);
+        let reused = self.cache.get(&inode).filter(|cached| cached.ctime == changed && cached.size == size);
         let blocks = match reused {
-            Some(known) => known.blocks.clone(),
-            None => hash(&file, size).map_err(failed(&path))?,
+            Some(cached) => cached.blocks.clone(),
+            None => hash(&file, size).map_err(io_error(&path))?,
         };
-        let calm = settled.is_some_and(|before| changed <= before && changed == item.changed);
-        if reused.is_some() || calm {
-            kept.insert(inode, ScannedFile { changed, size, blocks: blocks.clone() });
+        let is_settled = cutoff.is_some_and(|before| changed <= before && changed == item.ctime);
+        if reused.is_some() || is_settled {
+            next_cache.insert(inode, ScannedFile { ctime: changed, size, blocks: blocks.clone() });
         }
         item.entry.kind = LayerKindV1::File { size, blocks };
         item.inode = inode;
@@ -257,7 +259,7 @@ impl Scanner {
     }
 }
 
-fn changed(stat: &Stat) -> Stamp {
+fn ctime(stat: &Stat) -> Ctime {
     (stat.st_ctime, stat.st_ctime_nsec)
 }
 
@@ -274,20 +276,20 @@ fn describe_stat(path: &[u8], kind: LayerKindV1, stat: &Stat) -> ScannedEntry {
     };
     #[allow(clippy::useless_conversion, reason = "st_nlink is u64 on x86-64 and u32 on ARM64")]
     let links = u64::from(stat.st_nlink);
-    ScannedEntry { entry, inode: (stat.st_dev, stat.st_ino), changed: changed(stat), links }
+    ScannedEntry { entry, inode: (stat.st_dev, stat.st_ino), ctime: ctime(stat), links }
 }
 
 /// Flushes the file system, and returns the change time up to which files count as unchanged; none if a flush does not
 /// protect mapped pages.
-fn settled_before(within: &Within, settled: Duration) -> io::Result<Option<Stamp>> {
-    const FLUSHED: [i64; 3] = [0xEF53, 0x5846_5342, 0x9123_683E]; // ext4, XFS, Btrfs
-    let kind = rustix::fs::fstatfs(within.fd())?.f_type;
-    if !FLUSHED.contains(&kind) {
+fn flush_cutoff(root_dir: &ConfinedDir, settle_time: Duration) -> io::Result<Option<Ctime>> {
+    const WRITEBACK_FS: [i64; 3] = [0xEF53, 0x5846_5342, 0x9123_683E]; // ext4, XFS, Btrfs
+    let kind = rustix::fs::fstatfs(root_dir.fd())?.f_type;
+    if !WRITEBACK_FS.contains(&kind) {
         return Ok(None);
     }
     let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_REALTIME)?;
-    within.sync()?;
-    Ok(Some((now.tv_sec() - settled.as_secs() as i64, now.tv_nsec() as u64)))
+    root_dir.sync()?;
+    Ok(Some((now.tv_sec() - settle_time.as_secs() as i64, now.tv_nsec() as u64)))
 }
 
 /// Names of a file's extended attributes; empty if the file system does not support them.
@@ -307,23 +309,26 @@ pub fn xattr_names(fd: BorrowedFd<'_>) -> io::Result<Vec<Vec<u8>>> {
 
 fn xattrs(fd: BorrowedFd<'_>, path: &[u8]) -> Result<Xattrs, ScanError> {
     let (mut out, mut value, mut bytes) = (Vec::new(), vec![0; 64 * 1024], 0);
-    for name in xattr_names(fd).map_err(failed(path))? {
+    for name in xattr_names(fd).map_err(io_error(path))? {
         if name == b"trusted.overlay.metacopy" {
-            return Err(ScanError::Unmovable { path: shown(path), what: "its content is not in the layer (metacopy)" });
+            return Err(ScanError::Unmovable {
+                path: display_path(path),
+                what: "its content is not in the layer (metacopy)",
+            });
         }
-        if !carries(&name) {
+        if !is_portable_xattr(&name) {
             continue;
         }
         let length = match rustix::fs::fgetxattr(fd, name.as_slice(), value.as_mut_slice()) {
             Ok(length) => length,
             Err(rustix::io::Errno::NODATA) => continue,
-            Err(error) => return Err(failed(path)(error.into())),
+            Err(error) => return Err(io_error(path)(error.into())),
         };
         // The bound is checked here, since later all attributes would already be in memory.
         bytes += name.len() + length;
         if bytes > XATTR_BYTES_MAX {
             let what = "bytes of attributes of one entry";
-            return Err(LayerError::Bound { what, max: XATTR_BYTES_MAX as u64 }.into());
+            return Err(LayerError::Limit { what, max: XATTR_BYTES_MAX as u64 }.into());
         }
         out.push((name, value[..length].to_vec()));
     }
@@ -332,7 +337,7 @@ fn xattrs(fd: BorrowedFd<'_>, path: &[u8]) -> Result<Xattrs, ScanError> {
 }
 
 fn hash(file: &File, size: u64) -> io::Result<Vec<Digest>> {
-    let count = blocks_of(size) as u32;
+    let count = block_count(size) as u32;
     let mut blocks = vec![Digest::default(); count as usize];
     let mut buffer = vec![0; CHUNK_BYTES.min(size as usize)];
     let mut index = 0;
@@ -377,8 +382,14 @@ fn fill(file: &File, index: u32, block: &mut [u8]) -> io::Result<()> {
 ///
 /// # Errors
 /// When it cannot be read, unless the file was removed.
-pub fn read_block(within: &Within, path: &[u8], size: u64, index: u32, digest: &Digest) -> io::Result<Option<Vec<u8>>> {
-    let file = match within.read(path) {
+pub fn read_block(
+    root_dir: &ConfinedDir,
+    path: &[u8],
+    size: u64,
+    index: u32,
+    digest: &Digest,
+) -> io::Result<Option<Vec<u8>>> {
+    let file = match root_dir.read(path) {
         Ok(file) => file,
         Err(error) if vanished(&error) || error.kind() == io::ErrorKind::InvalidInput => return Ok(None),
         Err(error) => return Err(error),

@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt;
 
 use rustix::fs::FallocateFlags;
 
+use super::confined::{ConfinedDir, Meta};
 use super::entry::{LayerEntryV1, LayerKindV1};
-use super::within::{Meta, Within};
 use crate::zeros::is_zero;
 
 /// Granularity of holes: a page, which is the block size of most file systems.
@@ -17,15 +17,15 @@ const HOLE_BYTES: usize = 4096;
 ///
 /// # Errors
 /// When the entry exists, or its directory is missing.
-pub fn make(within: &Within, entry: &LayerEntryV1) -> io::Result<()> {
+pub fn create(root: &ConfinedDir, entry: &LayerEntryV1) -> io::Result<()> {
     let path = entry.path.as_slice();
     match &entry.kind {
-        LayerKindV1::Dir => within.make_dir(path),
-        LayerKindV1::File { size, .. } => Ok(rustix::fs::ftruncate(within.create(path)?, *size)?),
-        LayerKindV1::Symlink { target } => within.symlink(path, target),
-        LayerKindV1::Hardlink { of } => within.link(of, path),
-        LayerKindV1::Fifo => within.fifo(path),
-        LayerKindV1::Whiteout => within.whiteout(path),
+        LayerKindV1::Dir => root.make_dir(path),
+        LayerKindV1::File { size, .. } => Ok(rustix::fs::ftruncate(root.create(path)?, *size)?),
+        LayerKindV1::Symlink { target } => root.symlink(path, target),
+        LayerKindV1::Hardlink { of } => root.link(of, path),
+        LayerKindV1::Fifo => root.fifo(path),
+        LayerKindV1::Whiteout => root.whiteout(path),
     }
 }
 
@@ -44,11 +44,11 @@ pub fn meta(entry: &LayerEntryV1) -> Meta<'_> {
 ///
 /// # Errors
 /// When the file system refuses; without root rights, it refuses other owners.
-pub fn dress(within: &Within, entry: &LayerEntryV1, meta: &Meta<'_>) -> io::Result<()> {
+pub fn set_metadata(root: &ConfinedDir, entry: &LayerEntryV1, meta: &Meta<'_>) -> io::Result<()> {
     match &entry.kind {
-        LayerKindV1::Dir | LayerKindV1::File { .. } => within.set_meta(&entry.path, meta),
-        LayerKindV1::Symlink { .. } => within.set_meta_unopened(&entry.path, meta, true),
-        LayerKindV1::Fifo => within.set_meta_unopened(&entry.path, meta, false),
+        LayerKindV1::Dir | LayerKindV1::File { .. } => root.set_meta(&entry.path, meta),
+        LayerKindV1::Symlink { .. } => root.set_meta_unopened(&entry.path, meta, true),
+        LayerKindV1::Fifo => root.set_meta_unopened(&entry.path, meta, false),
         LayerKindV1::Hardlink { .. } | LayerKindV1::Whiteout => Ok(()),
     }
 }
@@ -63,7 +63,7 @@ pub fn write_sparsely(file: &File, mut at: u64, mut bytes: &[u8]) -> io::Result<
         let alike = bytes.chunks(HOLE_BYTES).take_while(|hole| is_zero(hole) == zero);
         let (run, rest) = bytes.split_at(alike.map(<[u8]>::len).sum());
         if zero {
-            punch(file, at, run.len())?
+            punch_hole(file, at, run.len())?
         } else {
             file.write_all_at(run, at)?
         }
@@ -77,7 +77,7 @@ pub fn write_sparsely(file: &File, mut at: u64, mut bytes: &[u8]) -> io::Result<
 ///
 /// # Errors
 /// When the file system refuses.
-pub fn punch(file: &File, at: u64, length: usize) -> io::Result<()> {
+pub fn punch_hole(file: &File, at: u64, length: usize) -> io::Result<()> {
     let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     match rustix::fs::fallocate(file, flags, at, length as u64) {
         Err(rustix::io::Errno::OPNOTSUPP) => file.write_all_at(&vec![0; length], at),

@@ -5,25 +5,25 @@ use std::collections::BTreeMap;
 /// Bytes of a block: the size of a page, and of the blocks of most file systems.
 pub const BLOCK: u64 = 4096;
 /// Blocks in one section of a set: 128 MiB of a volume take 4 KiB of memory.
-const PART: u64 = 32_768;
-const WORDS: usize = PART as usize / 64;
+const SECTION: u64 = 32_768;
+const WORDS: usize = SECTION as usize / 64;
 
 /// A set of blocks. Its memory depends on the positions of the blocks, not on the size of the volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Blocks(BTreeMap<u64, Box<[u64; WORDS]>>);
+pub struct BlockSet(BTreeMap<u64, Box<[u64; WORDS]>>);
 
 /// A mask of `count` bits, beginning with `bit`; `count` is 1 to 64.
 fn mask(bit: u64, count: u64) -> u64 {
     (u64::MAX >> (64 - count)) << bit
 }
 
-impl Blocks {
+impl BlockSet {
     /// Adds `count` blocks, beginning with `first`; returns how many of them are new.
     pub fn insert(&mut self, first: u64, count: u64) -> u64 {
         let (mut at, end, mut new) = (first, first.saturating_add(count), 0);
         while at < end {
-            let words = self.0.entry(at / PART).or_insert_with(|| Box::new([0; WORDS]));
-            let (word, bit) = ((at % PART / 64) as usize, at % 64);
+            let words = self.0.entry(at / SECTION).or_insert_with(|| Box::new([0; WORDS]));
+            let (word, bit) = ((at % SECTION / 64) as usize, at % 64);
             let length = (64 - bit).min(end - at);
             let added = mask(bit, length) & !words[word];
             words[word] |= added;
@@ -34,9 +34,9 @@ impl Blocks {
     }
 
     /// Adds all blocks of another set.
-    pub fn add(&mut self, other: &Blocks) {
-        for (part, added) in &other.0 {
-            let words = self.0.entry(*part).or_insert_with(|| Box::new([0; WORDS]));
+    pub fn add(&mut self, other: &BlockSet) {
+        for (section, added) in &other.0 {
+            let words = self.0.entry(*section).or_insert_with(|| Box::new([0; WORDS]));
             words.iter_mut().zip(added.iter()).for_each(|(word, added)| *word |= added);
         }
     }
@@ -53,17 +53,17 @@ impl Blocks {
 
     /// A bitmap of the 256 blocks that begin with `first`, which must be a multiple of 256.
     pub fn bits(&self, first: u64) -> [u64; 4] {
-        let word = (first % PART / 64) as usize;
-        let words = self.0.get(&(first / PART)).and_then(|words| words[word..].first_chunk());
+        let word = (first % SECTION / 64) as usize;
+        let words = self.0.get(&(first / SECTION)).and_then(|words| words[word..].first_chunk());
         words.copied().unwrap_or_default()
     }
 
     /// Removes and returns the first `most` blocks, or somewhat more.
-    pub fn split(&mut self, most: u64) -> Blocks {
-        let mut taken = Blocks::default();
-        while taken.count() < most {
-            let Some((part, words)) = self.0.pop_first() else { break };
-            taken.0.insert(part, words);
+    pub fn split(&mut self, count: u64) -> BlockSet {
+        let mut taken = BlockSet::default();
+        while taken.count() < count {
+            let Some((section, words)) = self.0.pop_first() else { break };
+            taken.0.insert(section, words);
         }
         taken
     }
@@ -71,14 +71,14 @@ impl Blocks {
     /// The blocks as ascending runs of at most `longest` blocks, each with its first block and its length.
     pub fn runs(&self, longest: u64) -> Vec<(u64, u64)> {
         let mut runs: Vec<(u64, u64)> = Vec::new();
-        for (part, words) in &self.0 {
+        for (section, words) in &self.0 {
             for (at, word) in words.iter().enumerate() {
                 let mut rest = *word;
                 while rest != 0 {
                     let bit = u64::from(rest.trailing_zeros());
                     let count = u64::from((rest >> bit).trailing_ones());
                     rest &= !mask(bit, count);
-                    let first = part * PART + at as u64 * 64 + bit;
+                    let first = section * SECTION + at as u64 * 64 + bit;
                     match runs.last_mut() {
                         Some((start, length)) if *start + *length == first && *length + count <= longest => {
                             *length += count;
@@ -99,46 +99,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_are_one_run_up_to_its_longest() {
-        let mut blocks = Blocks::default();
+    fn adjacent_blocks_merge_into_limited_runs() {
+        let mut blocks = BlockSet::default();
         assert_eq!((blocks.insert(60, 10), blocks.insert(58, 4)), (10, 2));
-        blocks.insert(PART - 1, 2);
-        assert_eq!(blocks.runs(256), [(58, 12), (PART - 1, 2)]);
+        blocks.insert(SECTION - 1, 2);
+        assert_eq!(blocks.runs(256), [(58, 12), (SECTION - 1, 2)]);
         blocks.insert(1_000, 200);
         assert_eq!(blocks.runs(128).iter().map(|(_, count)| count).sum::<u64>(), blocks.count());
         assert!(blocks.runs(128).iter().all(|(_, count)| *count <= 128));
     }
 
     #[test]
-    fn a_piece_tells_its_blocks_by_bits() {
-        let mut blocks = Blocks::default();
-        blocks.insert(PART + 256 + 62, 4);
-        assert_eq!(blocks.bits(PART + 256), [3 << 62, 3, 0, 0]);
-        assert_eq!((blocks.bits(PART), blocks.bits(0)), ([0; 4], [0; 4]));
+    fn bits_returns_the_bitmap_of_a_chunk() {
+        let mut blocks = BlockSet::default();
+        blocks.insert(SECTION + 256 + 62, 4);
+        assert_eq!(blocks.bits(SECTION + 256), [3 << 62, 3, 0, 0]);
+        assert_eq!((blocks.bits(SECTION), blocks.bits(0)), ([0; 4], [0; 4]));
     }
 
     #[test]
-    fn a_part_is_taken_out_and_the_rest_stays() {
-        let mut blocks = Blocks::default();
+    fn split_removes_the_leading_blocks() {
+        let mut blocks = BlockSet::default();
         blocks.insert(0, 100);
-        blocks.insert(5 * PART, 7);
+        blocks.insert(5 * SECTION, 7);
         let first = blocks.split(50);
-        assert_eq!((first.count(), blocks.runs(256)), (100, vec![(5 * PART, 7)]));
+        assert_eq!((first.count(), blocks.runs(256)), (100, vec![(5 * SECTION, 7)]));
         assert_eq!((blocks.split(50).count(), blocks.is_empty()), (7, true));
     }
 
     proptest! {
         #[test]
-        fn a_set_holds_what_was_put_in(ranges in proptest::collection::vec((0u64..100_000, 1u64..300), 0..20)) {
-            let (mut blocks, mut known) = (Blocks::default(), std::collections::BTreeSet::new());
+        fn set_contains_exactly_the_inserted_blocks(ranges in proptest::collection::vec((0u64..100_000, 1u64..300), 0..20)) {
+            let (mut blocks, mut expected) = (BlockSet::default(), std::collections::BTreeSet::new());
             for (first, count) in ranges {
-                let mut more = Blocks::default();
+                let mut more = BlockSet::default();
                 more.insert(first, count);
                 blocks.add(&more);
-                known.extend(first..first + count);
+                expected.extend(first..first + count);
             }
             let found: Vec<u64> = blocks.runs(256).into_iter().flat_map(|(first, count)| first..first + count).collect();
-            prop_assert_eq!(found, known.into_iter().collect::<Vec<_>>());
+            prop_assert_eq!(found, expected.into_iter().collect::<Vec<_>>());
         }
     }
 }

@@ -14,36 +14,36 @@ use tokio::time::{Instant, sleep};
 use super::VolumeError;
 use super::blocks::BLOCK;
 use super::device::Device;
-use super::place::{IMAGE, VolumeDir, run};
+use super::dir::{IMAGE, VolumeDir, run_tool};
 use crate::stream::blocking;
 
 /// How long to wait for the device to be unmounted. There is a limit since another machine may use the volume for years.
-const ENDS: Duration = Duration::from_secs(3);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which the device is checked.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Exit codes of `e2fsck` after which a file system has no errors.
-const MENDED: [i32; 3] = [0, 1, 2];
+const FSCK_OK_CODES: [i32; 3] = [0, 1, 2];
 
 /// A description of the repairs; none if none were needed.
-pub type Mended = Option<String>;
+pub type RepairReport = Option<String>;
 
 /// Waits until a device is mounted nowhere. False when it is still in use.
-async fn is_free(device: &Arc<Device>) -> io::Result<bool> {
-    let end = Instant::now() + ENDS;
+async fn wait_unmounted(device: &Arc<Device>) -> io::Result<bool> {
+    let deadline = Instant::now() + UNMOUNT_TIMEOUT;
     loop {
         let claimed = device.clone();
         if blocking(move || claimed.claim()).await??.is_some() {
             return Ok(true);
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             return Ok(false);
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Mounts a file system outside of the directory tree. Returns a reason instead if it has to be checked before.
-fn open(device: &Device) -> io::Result<Result<OwnedFd, String>> {
+fn try_mount(device: &Device) -> io::Result<Result<OwnedFd, String>> {
     let errors = || Ok(Err("it has errors".to_owned()));
     if device.has_errors()? {
         return errors();
@@ -64,9 +64,9 @@ fn open(device: &Device) -> io::Result<Result<OwnedFd, String>> {
     }
 }
 
-async fn opened(device: &Arc<Device>) -> io::Result<Result<OwnedFd, String>> {
+async fn try_mount_async(device: &Arc<Device>) -> io::Result<Result<OwnedFd, String>> {
     let device = device.clone();
-    blocking(move || open(&device)).await?
+    blocking(move || try_mount(&device)).await?
 }
 
 /// Mounts a volume outside of the directory tree, after repairing it if need be. The machine then mounts the same file
@@ -74,27 +74,27 @@ async fn opened(device: &Arc<Device>) -> io::Result<Result<OwnedFd, String>> {
 ///
 /// # Errors
 /// [`VolumeError::Damaged`] when it cannot be repaired.
-pub async fn mount(device: &Arc<Device>) -> Result<(OwnedFd, Mended), VolumeError> {
-    let found = match opened(device).await? {
+pub async fn mount(device: &Arc<Device>) -> Result<(OwnedFd, RepairReport), VolumeError> {
+    let problem = match try_mount_async(device).await? {
         Ok(root) => return Ok((root, None)),
-        Err(found) => found,
+        Err(problem) => problem,
     };
-    let (alone, path) = (device.clone(), device.path.display().to_string());
-    if !is_free(device).await? {
+    let (owned, path) = (device.clone(), device.path.display().to_string());
+    if !wait_unmounted(device).await? {
         // Another machine uses it. It is checked after all of them have ended.
-        return Ok((blocking(move || alone.root()).await??, None));
+        return Ok((blocking(move || owned.root()).await??, None));
     }
-    tracing::warn!(device = path, reason = found, "the file system of a volume is checked");
-    let checked = blocking(move || run("e2fsck", &["-f", "-y"], &alone.path, &MENDED)).await?;
-    match (checked, opened(device).await?) {
+    tracing::warn!(device = path, reason = problem, "the file system of a volume is checked");
+    let checked = blocking(move || run_tool("e2fsck", &["-f", "-y"], &owned.path, &FSCK_OK_CODES)).await?;
+    match (checked, try_mount_async(device).await?) {
         (Err(error), _) if error.kind() == io::ErrorKind::NotFound => Err(error.into()),
-        (Ok(0), Ok(root)) => Ok((root, Some(format!("{found}; e2fsck has found no damage")))),
+        (Ok(0), Ok(root)) => Ok((root, Some(format!("{problem}; e2fsck has found no damage")))),
         (_, Ok(root)) => {
             let lost = "files that have lost their names are in its directory lost+found";
-            Ok((root, Some(format!("{found}; e2fsck has mended it, and {lost}"))))
+            Ok((root, Some(format!("{problem}; e2fsck has mended it, and {lost}"))))
         }
-        (Err(error), _) => Err(VolumeError::Damaged(format!("{found}, and e2fsck cannot mend it: {error}"))),
-        (Ok(_), Err(left)) => Err(VolumeError::Damaged(format!("{found}, and after e2fsck {left}"))),
+        (Err(error), _) => Err(VolumeError::Damaged(format!("{problem}, and e2fsck cannot mend it: {error}"))),
+        (Ok(_), Err(remaining)) => Err(VolumeError::Damaged(format!("{problem}, and after e2fsck {remaining}"))),
     }
 }
 
@@ -102,25 +102,25 @@ pub async fn mount(device: &Arc<Device>) -> Result<(OwnedFd, Mended), VolumeErro
 ///
 /// # Errors
 /// When the disk or the kernel refuses, or the file system cannot be repaired.
-pub async fn grow(place: &VolumeDir, size: u64) -> Result<(bool, Mended), VolumeError> {
-    let of = place.clone();
+pub async fn grow(dir: &VolumeDir, size: u64) -> Result<(bool, RepairReport), VolumeError> {
+    let owned_dir = dir.clone();
     let device = blocking(move || {
-        of.lengthen(size)?;
-        let device = Device::of(&of.file(IMAGE))?;
-        device.lengthen()?;
+        owned_dir.extend_image(size)?;
+        let device = Device::attach(&owned_dir.file(IMAGE))?;
+        device.update_capacity()?;
         Ok::<_, io::Error>(Arc::new(device))
     });
     let device = device.await??;
-    let (root, mended) = mount(&device).await?;
-    let grown = device.clone();
+    let (root, repairs) = mount(&device).await?;
+    let owned_device = device.clone();
     // Resizing by the kernel survives a power failure. `resize2fs` may leave errors then, which the next check repairs.
-    match blocking(move || grown.grow(root, size / BLOCK)).await? {
+    match blocking(move || owned_device.grow(root, size / BLOCK)).await? {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-        done => return done.map(|()| (true, mended)).map_err(Into::into),
+        done => return done.map(|()| (true, repairs)).map_err(Into::into),
     }
-    if !is_free(&device).await? {
-        return Ok((false, mended));
+    if !wait_unmounted(&device).await? {
+        return Ok((false, repairs));
     }
-    blocking(move || run("resize2fs", &["-f"], &device.path, &[0])).await??;
-    Ok((true, mended))
+    blocking(move || run_tool("resize2fs", &["-f"], &device.path, &[0])).await??;
+    Ok((true, repairs))
 }

@@ -14,9 +14,9 @@ use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::blocks::BLOCK;
-use super::image::{Image, PIECE, digest};
+use super::dir::{CHECKSUMS, IMAGE, VolumeDir};
+use super::image::{CHUNK_BLOCKS, Image, digest};
 use super::messages::{Stamp, StampV1};
-use super::place::{CHECKSUMS, IMAGE, VolumeDir};
 use crate::zeros::is_zero;
 
 type Checksum = [u8; 8];
@@ -69,7 +69,7 @@ fn offset(block: u64) -> u64 {
 
 /// The number of blocks in a chunk; 0 beyond the end of the image.
 fn blocks_in(image: &Image, chunk: u64) -> io::Result<u64> {
-    Ok(PIECE.min(image.blocks()?.saturating_sub(chunk.saturating_mul(PIECE))))
+    Ok(CHUNK_BLOCKS.min(image.blocks()?.saturating_sub(chunk.saturating_mul(CHUNK_BLOCKS))))
 }
 
 /// The checksum file of one copy.
@@ -81,8 +81,8 @@ pub struct Checksums {
 
 impl Checksums {
     /// Opens the checksums of the copy at `stamp`, if there are any.
-    pub fn find(place: &VolumeDir, stamp: Stamp) -> Option<Self> {
-        let file = OpenOptions::new().read(true).write(true).open(place.file(CHECKSUMS)).ok()?;
+    pub fn find(dir: &VolumeDir, stamp: Stamp) -> Option<Self> {
+        let file = OpenOptions::new().read(true).write(true).open(dir.file(CHECKSUMS)).ok()?;
         let mut frame = wire::encode(&ChecksumHeaderV1::default());
         file.read_exact_at(&mut frame, 0).ok()?;
         let header: ChecksumHeaderV1 = wire::decode(&frame).ok()?;
@@ -91,14 +91,14 @@ impl Checksums {
     }
 
     /// Like [`Checksums::find`], but falls back to a new file. `stamp` is `None` for an incomplete copy.
-    pub fn open(place: &VolumeDir, stamp: Option<Stamp>) -> io::Result<Self> {
-        if let Some(found) = stamp.and_then(|stamp| Self::find(place, stamp)) {
+    pub fn open(dir: &VolumeDir, stamp: Option<Stamp>) -> io::Result<Self> {
+        if let Some(found) = stamp.and_then(|stamp| Self::find(dir, stamp)) {
             return Ok(found);
         }
-        place.remove(CHECKSUMS)?;
-        let path = place.file(CHECKSUMS);
+        dir.remove(CHECKSUMS)?;
+        let path = dir.file(CHECKSUMS);
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
-        let is_complete = fs::metadata(place.file(IMAGE))?.len() == 0;
+        let is_complete = fs::metadata(dir.file(IMAGE))?.len() == 0;
         let header = ChecksumHeaderV1 { current: stamp, previous: None, is_complete };
         file.write_all_at(&wire::encode(&header), 0)?;
         Ok(Checksums { file, header })
@@ -120,7 +120,7 @@ impl Checksums {
     }
 
     fn stored(&self, chunk: u64, count: u64) -> io::Result<Vec<Checksum>> {
-        let (mut sums, start) = (vec![UNKNOWN; count as usize], offset(chunk * PIECE));
+        let (mut sums, start) = (vec![UNKNOWN; count as usize], offset(chunk * CHUNK_BLOCKS));
         let bytes = sums.as_flattened_mut();
         let length = self.file.metadata()?.len().saturating_sub(start).min(bytes.len() as u64);
         self.file.read_exact_at(&mut bytes[..length as usize], start)?;
@@ -136,8 +136,8 @@ impl Checksums {
         if count == 0 || !self.stored(chunk, count)?.contains(&UNKNOWN) {
             return Ok(());
         }
-        let bytes = image.read(chunk * PIECE, count)?;
-        if digest(&bytes) == expected { self.record(chunk * PIECE, count as u32, Some(&bytes)) } else { Ok(()) }
+        let bytes = image.read(chunk * CHUNK_BLOCKS, count)?;
+        if digest(&bytes) == expected { self.record(chunk * CHUNK_BLOCKS, count as u32, Some(&bytes)) } else { Ok(()) }
     }
 
     fn integrity(&self, image: &Image, chunk: u64) -> io::Result<Integrity> {
@@ -145,7 +145,7 @@ impl Checksums {
         if count == 0 {
             return Ok(Integrity::Unknown);
         }
-        let (first, stored) = (chunk * PIECE, self.stored(chunk, count)?);
+        let (first, stored) = (chunk * CHUNK_BLOCKS, self.stored(chunk, count)?);
         if is_zero(stored.as_flattened()) {
             if !self.header.is_complete {
                 return Ok(Integrity::Unknown);
@@ -186,9 +186,9 @@ impl Checksums {
 
     /// Reads the whole copy, and returns the byte offset of its first corrupt chunk.
     pub fn first_corrupt(&self, image: &Image) -> io::Result<Option<u64>> {
-        for chunk in 0..image.blocks()?.div_ceil(PIECE) {
+        for chunk in 0..image.blocks()?.div_ceil(CHUNK_BLOCKS) {
             if self.integrity(image, chunk)? == Integrity::Corrupt {
-                return Ok(Some(chunk * PIECE * BLOCK));
+                return Ok(Some(chunk * CHUNK_BLOCKS * BLOCK));
             }
         }
         Ok(None)
@@ -207,18 +207,18 @@ mod tests {
 
     fn empty_copy() -> (tempfile::TempDir, VolumeDir, File, Image) {
         let directory = tempfile::tempdir().unwrap();
-        let place = VolumeDir(directory.path().to_owned());
-        let (file, image) = (File::create(place.file(IMAGE)).unwrap(), Image::open(&place.file(IMAGE)).unwrap());
-        (directory, place, file, image)
+        let dir = VolumeDir(directory.path().to_owned());
+        let (file, image) = (File::create(dir.file(IMAGE)).unwrap(), Image::open(&dir.file(IMAGE)).unwrap());
+        (directory, dir, file, image)
     }
 
     #[test]
     fn lost_and_stray_blocks_are_detected() {
-        let (_directory, place, file, image) = empty_copy();
-        let sums = Checksums::open(&place, None).unwrap();
+        let (_directory, dir, file, image) = empty_copy();
+        let sums = Checksums::open(&dir, None).unwrap();
         file.set_len(4 << 20).unwrap();
         file.write_all_at(&DATA, 1 << 20).unwrap();
-        sums.record(PIECE, 1, Some(&DATA)).unwrap();
+        sums.record(CHUNK_BLOCKS, 1, Some(&DATA)).unwrap();
         assert_eq!(sums.first_corrupt(&image).unwrap(), None);
         file.write_all_at(b"x", 3 << 20).unwrap();
         assert_eq!(sums.first_corrupt(&image).unwrap(), Some(3 << 20));
@@ -229,18 +229,18 @@ mod tests {
 
     #[test]
     fn checksums_expire_with_their_checkpoint() {
-        let (_directory, place, ..) = empty_copy();
-        let mut sums = Checksums::open(&place, None).unwrap();
+        let (_directory, dir, ..) = empty_copy();
+        let mut sums = Checksums::open(&dir, None).unwrap();
         (1..=3).for_each(|nonce| sums.advance(stamp(nonce)).unwrap());
-        let found = [1, 2, 3, 4].map(|nonce| Checksums::find(&place, stamp(nonce)).is_some());
+        let found = [1, 2, 3, 4].map(|nonce| Checksums::find(&dir, stamp(nonce)).is_some());
         assert_eq!(found, [false, true, true, false]);
     }
 
     #[test]
-    fn an_old_copy_gains_checksums_only_where_it_matches_the_primary() {
-        let (_directory, place, file, image) = empty_copy();
+    fn old_copy_backfills_only_matching_checksums() {
+        let (_directory, dir, file, image) = empty_copy();
         file.write_all_at(&DATA, 0).unwrap();
-        let sums = Checksums::open(&place, Some(stamp(1))).unwrap();
+        let sums = Checksums::open(&dir, Some(stamp(1))).unwrap();
         let check = |digest| {
             let request =
                 CheckChunksV1 { matching: vec![(0, digest), (u64::MAX, digest)], differing: vec![0, u64::MAX] };

@@ -10,8 +10,8 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use fabric::wire;
 
+use super::dir::VolumeDir;
 use super::messages::{DecideV1, Stamp};
-use super::place::VolumeDir;
 
 const DECISION: &str = "decision";
 
@@ -19,14 +19,14 @@ const DECISION: &str = "decision";
 ///
 /// # Errors
 /// When the disk fails. Either all rounds are committed then, or none.
-pub fn record(places: &[VolumeDir], decision: &DecideV1) -> io::Result<()> {
-    let Some((first, others)) = places.split_first() else { return Ok(()) };
+pub fn record(dirs: &[VolumeDir], decision: &DecideV1) -> io::Result<()> {
+    let Some((first, others)) = dirs.split_first() else { return Ok(()) };
     // An old file is never overwritten: a former member may still need it.
-    places.iter().try_for_each(remove)?;
+    dirs.iter().try_for_each(remove)?;
     let path = first.file(DECISION);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
-    others.iter().try_for_each(|place| fs::hard_link(&path, place.file(DECISION)))?;
-    places.iter().try_for_each(|place| File::open(&place.0)?.sync_all())?;
+    others.iter().try_for_each(|dir| fs::hard_link(&path, dir.file(DECISION)))?;
+    dirs.iter().try_for_each(|dir| File::open(&dir.0)?.sync_all())?;
     file.write_all(&wire::encode(decision))?;
     file.sync_all()
 }
@@ -35,8 +35,8 @@ pub fn record(places: &[VolumeDir], decision: &DecideV1) -> io::Result<()> {
 ///
 /// # Errors
 /// When the disk fails.
-pub fn commits(place: &VolumeDir, stamp: Stamp) -> io::Result<bool> {
-    let mut file = match File::open(place.file(DECISION)) {
+pub fn is_committed(dir: &VolumeDir, stamp: Stamp) -> io::Result<bool> {
+    let mut file = match File::open(dir.file(DECISION)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         opened => opened?,
     };
@@ -52,8 +52,8 @@ pub fn commits(place: &VolumeDir, stamp: Stamp) -> io::Result<bool> {
 ///
 /// # Errors
 /// When the disk fails.
-pub fn remove(place: &VolumeDir) -> io::Result<()> {
-    match fs::remove_file(place.file(DECISION)) {
+pub fn remove(dir: &VolumeDir) -> io::Result<()> {
+    match fs::remove_file(dir.file(DECISION)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }

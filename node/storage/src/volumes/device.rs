@@ -77,20 +77,20 @@ struct LoopConfig {
 }
 
 /// Sends a request to a device or file system; `argument` is read or filled by the kernel.
-pub fn ask<T>(of: impl AsFd, request: u32, argument: Option<&mut T>) -> io::Result<u32> {
+pub fn ioctl<T>(fd: impl AsFd, request: u32, argument: Option<&mut T>) -> io::Result<u32> {
     let argument = argument.map_or(std::ptr::null_mut(), std::ptr::from_mut);
     // SAFETY: each caller passes the argument that its request takes, with the kernel's layout, and it outlives the call.
-    let answer = unsafe { libc::ioctl(of.as_fd().as_raw_fd(), request as _, argument) };
-    u32::try_from(answer).map_err(|_| io::Error::last_os_error())
+    let result = unsafe { libc::ioctl(fd.as_fd().as_raw_fd(), request as _, argument) };
+    u32::try_from(result).map_err(|_| io::Error::last_os_error())
 }
 
 /// The mark by which a file's device is recognised. It includes the inode: by path alone, nodes in different containers of
 /// one host would mistake each other's volumes for their own.
-fn mark(image: &Path, inode: u64) -> [u8; 64] {
-    let mut mark = [0; 64];
+fn tag(image: &Path, inode: u64) -> [u8; 64] {
+    let mut tag = [0; 64];
     let name = format!("smartnode-{}", Digest::of(&[image.as_os_str().as_bytes(), &inode.to_le_bytes()].concat()));
-    mark[..50].copy_from_slice(&name.as_bytes()[..50]);
-    mark
+    tag[..50].copy_from_slice(&name.as_bytes()[..50]);
+    tag
 }
 
 /// A loop device for the file of a volume. It exists at least as long as this value.
@@ -108,21 +108,21 @@ impl Device {
     ///
     /// # Errors
     /// When the host has no loop devices, or none is free.
-    pub fn of(image: &Path) -> io::Result<Self> {
+    pub fn attach(image: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).open(image)?;
         let meta = file.metadata()?;
-        if let Some(device) = Self::present(image, &meta)? {
+        if let Some(device) = Self::find_attached(image, &meta)? {
             return Ok(device);
         }
         let control = OpenOptions::new().read(true).write(true).open("/dev/loop-control")?;
         for _ in 0..TRIES {
-            let number = ask::<u8>(&control, LOOP_CTL_GET_FREE, None)?;
+            let number = ioctl::<u8>(&control, LOOP_CTL_GET_FREE, None)?;
             let device = Self::open(number, true)?;
             let flags = LO_FLAGS_AUTOCLEAR | LO_FLAGS_DIRECT_IO;
-            let info = LoopInfo { flags, file_name: mark(image, meta.ino()), ..NO_INFO };
+            let info = LoopInfo { flags, file_name: tag(image, meta.ino()), ..NO_INFO };
             let file = file.as_raw_fd().unsigned_abs();
             let mut config = LoopConfig { file, block_size: 0, info, reserved: [0; 8] };
-            match ask(&device.file, LOOP_CONFIGURE, Some(&mut config)) {
+            match ioctl(&device.file, LOOP_CONFIGURE, Some(&mut config)) {
                 Ok(_) => return Ok(device),
                 // Another program has taken the device meanwhile.
                 Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {}
@@ -139,11 +139,11 @@ impl Device {
     pub fn find(image: &Path) -> io::Result<Option<Self>> {
         match fs::metadata(image) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            found => Self::present(image, &found?),
+            found => Self::find_attached(image, &found?),
         }
     }
 
-    fn present(image: &Path, meta: &Metadata) -> io::Result<Option<Self>> {
+    fn find_attached(image: &Path, meta: &Metadata) -> io::Result<Option<Self>> {
         for entry in fs::read_dir("/sys/block")? {
             let entry = entry?;
             let name = entry.file_name();
@@ -161,8 +161,9 @@ impl Device {
         let mut info = NO_INFO;
         // The device may have been released meanwhile. The file is recognised by its mark or by its inode, since its
         // path or its file system's number may have changed.
-        let known = ask(&self.file, LOOP_GET_STATUS64, Some(&mut info)).is_ok();
-        known && (info.file_name == mark(image, meta.ino()) || (info.inode, info.device) == (meta.ino(), meta.dev()))
+        let has_status = ioctl(&self.file, LOOP_GET_STATUS64, Some(&mut info)).is_ok();
+        has_status
+            && (info.file_name == tag(image, meta.ino()) || (info.inode, info.device) == (meta.ino(), meta.dev()))
     }
 
     /// Whether the device with this number may still write to the file. Unlike [`Device::is_mounted`], this covers the
@@ -180,17 +181,17 @@ impl Device {
         Ok(fs::read_dir("/sys/block")?.flatten().filter_map(file).map(|path| path.trim_end().into()).collect())
     }
 
-    fn open(number: u32, writes: bool) -> io::Result<Self> {
+    fn open(number: u32, writable: bool) -> io::Result<Self> {
         let path = PathBuf::from(format!("/dev/loop{number}"));
         if !path.exists() {
             // Needed on hosts without devtmpfs.
-            let rights = Mode::S_IRUSR | Mode::S_IWUSR;
-            match mknod(path.as_path(), SFlag::S_IFBLK, rights, makedev(MAJOR.into(), number.into())) {
+            let mode = Mode::S_IRUSR | Mode::S_IWUSR;
+            match mknod(path.as_path(), SFlag::S_IFBLK, mode, makedev(MAJOR.into(), number.into())) {
                 Ok(()) | Err(nix::errno::Errno::EEXIST) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(Device { file: OpenOptions::new().read(true).write(writes).open(&path)?, path, number })
+        Ok(Device { file: OpenOptions::new().read(true).write(writable).open(&path)?, path, number })
     }
 
     /// Whether its file system is mounted anywhere.
@@ -232,9 +233,9 @@ impl Device {
     /// `PermissionDenied` when the node lacks `CAP_SYS_RESOURCE`: then the file system has to be extended while it is not
     /// mounted.
     pub fn grow(&self, root: impl AsFd, blocks: u64) -> io::Result<()> {
-        self.lengthen()?;
+        self.update_capacity()?;
         let mut blocks = blocks;
-        ask(&root, EXT4_IOC_RESIZE_FS, Some(&mut blocks))?;
+        ioctl(&root, EXT4_IOC_RESIZE_FS, Some(&mut blocks))?;
         rustix::fs::syncfs(root)?;
         self.file.sync_all()
     }
@@ -243,8 +244,8 @@ impl Device {
     ///
     /// # Errors
     /// When the kernel refuses.
-    pub fn lengthen(&self) -> io::Result<()> {
-        ask::<u8>(&self.file, LOOP_SET_CAPACITY, None).map(drop)
+    pub fn update_capacity(&self) -> io::Result<()> {
+        ioctl::<u8>(&self.file, LOOP_SET_CAPACITY, None).map(drop)
     }
 
     /// Whether the file system is marked as having errors, by the kernel or by its last check.
@@ -253,7 +254,7 @@ impl Device {
     /// When it cannot be read.
     pub fn has_errors(&self) -> io::Result<bool> {
         let mut block = [0; superblock::BYTES];
-        self.file.read_exact_at(&mut block, superblock::AT)?;
+        self.file.read_exact_at(&mut block, superblock::OFFSET)?;
         Ok(Superblock::read(&block).is_some_and(|found| found.has_errors))
     }
 }
@@ -263,9 +264,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_have_the_kernel_s_layout() {
+    fn ioctl_structs_match_the_kernel_layout() {
         assert_eq!((size_of::<LoopInfo>(), size_of::<LoopConfig>()), (232, 304));
-        let mark = mark(Path::new("/var/lib/smartnode/volumes/x/image"), 7);
+        let mark = tag(Path::new("/var/lib/smartnode/volumes/x/image"), 7);
         assert!(mark.starts_with(b"smartnode-") && mark[49] != 0 && mark[50] == 0);
     }
 }

@@ -9,10 +9,10 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
-use super::blocks::{BLOCK, Blocks};
+use super::blocks::{BLOCK, BlockSet};
+use super::dir::{DIRTY, IMAGE, VolumeDir};
 use super::history::History;
 use super::messages::Stamp;
-use super::place::{DIRTY, IMAGE, VolumeDir};
 
 const FORMAT: u64 = 1;
 const HEADER_BYTES: u64 = 48;
@@ -51,7 +51,7 @@ fn boot_id() -> io::Result<u64> {
 #[derive(Debug)]
 pub struct DirtyLog {
     /// The volume's directory.
-    pub place: VolumeDir,
+    pub dir: VolumeDir,
     /// Minor number of the volume's loop device.
     pub device: u32,
     /// The number of trace events that had been read at the last save, or [`DETACHED`].
@@ -63,13 +63,13 @@ pub struct DirtyLog {
     checksum: u64,
     unsaved: Vec<u64>,
     /// Blocks that have an entry after the last checkpoint.
-    logged: Blocks,
+    logged: BlockSet,
 }
 
 impl DirtyLog {
-    fn empty(place: &VolumeDir, file: File) -> io::Result<Self> {
+    fn empty(dir: &VolumeDir, file: File) -> io::Result<Self> {
         Ok(DirtyLog {
-            place: place.clone(),
+            dir: dir.clone(),
             device: 0,
             cursor: DETACHED,
             file,
@@ -78,36 +78,36 @@ impl DirtyLog {
             compacted_bytes: 0,
             checksum: 0,
             unsaved: Vec::new(),
-            logged: Blocks::default(),
+            logged: BlockSet::default(),
         })
     }
 
     /// Replaces the volume's log with an empty one.
-    pub fn create(place: &VolumeDir) -> io::Result<Self> {
-        place.remove(DIRTY)?;
-        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(place.file(DIRTY))?;
-        Self::empty(place, file)
+    pub fn create(dir: &VolumeDir) -> io::Result<Self> {
+        dir.remove(DIRTY)?;
+        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(dir.file(DIRTY))?;
+        Self::empty(dir, file)
     }
 
     /// Opens the volume's log, if it has one from this boot.
-    pub fn open(place: &VolumeDir) -> Option<Self> {
-        let file = OpenOptions::new().read(true).write(true).open(place.file(DIRTY)).ok()?;
+    pub fn open(dir: &VolumeDir) -> Option<Self> {
+        let file = OpenOptions::new().read(true).write(true).open(dir.file(DIRTY)).ok()?;
         let header = read_words(&file, 0, HEADER_BYTES).ok()?;
         let [FORMAT, boot_id, device, cursor, saved_bytes, checksum] = header[..] else { return None };
-        let log = Self::empty(place, file).ok().filter(|log| log.boot_id == boot_id && saved_bytes <= BYTES_MAX)?;
+        let log = Self::empty(dir, file).ok().filter(|log| log.boot_id == boot_id && saved_bytes <= BYTES_MAX)?;
         Some(DirtyLog { device: device.try_into().ok()?, cursor, saved_bytes, checksum, ..log })
     }
 
     /// Logs a write.
-    pub fn written(&mut self, first: u64, count: u64) {
+    pub fn log_write(&mut self, first: u64, count: u64) {
         if self.logged.insert(first, count) > 0 {
             self.unsaved.extend([WRITTEN, first, count, 0]);
         }
     }
 
     /// Logs a write to each of these blocks.
-    pub fn written_all(&mut self, blocks: &Blocks) {
-        blocks.runs(u64::MAX).into_iter().for_each(|(first, count)| self.written(first, count));
+    pub fn log_writes(&mut self, blocks: &BlockSet) {
+        blocks.runs(u64::MAX).into_iter().for_each(|(first, count)| self.log_write(first, count));
     }
 
     /// Logs that trace events were lost.
@@ -117,7 +117,7 @@ impl DirtyLog {
 
     /// Logs a checkpoint.
     pub fn checkpoint(&mut self, stamp: Stamp) {
-        self.logged = Blocks::default();
+        self.logged = BlockSet::default();
         self.unsaved.extend([CHECKPOINT, stamp.epoch, stamp.at_ms, stamp.nonce]);
     }
 
@@ -148,20 +148,20 @@ impl DirtyLog {
         if words.iter().copied().fold(0, mix) != self.checksum {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch"));
         }
-        let end = fs::metadata(self.place.file(IMAGE))?.len() / BLOCK;
-        let (mut history, mut written) = (History::default(), Blocks::default());
+        let end = fs::metadata(self.dir.file(IMAGE))?.len() / BLOCK;
+        let (mut history, mut written) = (History::default(), BlockSet::default());
         for entry in words.as_chunks().0 {
             match *entry {
                 // A larger file may have reused the device number before the log was detached.
                 [WRITTEN, first, count, _] => _ = written.insert(first, count.min(end.saturating_sub(first))),
                 [CHECKPOINT, epoch, at_ms, nonce] => {
-                    history.note(Some(&std::mem::take(&mut written)));
+                    history.record(Some(&std::mem::take(&mut written)));
                     history.begin(Stamp { epoch, at_ms, nonce });
                 }
-                _ => history.note(None),
+                _ => history.record(None),
             }
         }
-        history.note(Some(&written));
+        history.record(Some(&written));
         Ok(history)
     }
 
@@ -173,7 +173,7 @@ impl DirtyLog {
         self.save(self.cursor)?;
         for (stamp, blocks) in self.replay()?.checkpoints() {
             self.checkpoint(*stamp);
-            self.written_all(blocks);
+            self.log_writes(blocks);
         }
         (self.saved_bytes, self.checksum) = (0, 0);
         self.write_header()?;
@@ -193,23 +193,23 @@ mod tests {
 
     fn new_log() -> (tempfile::TempDir, DirtyLog) {
         let directory = tempfile::tempdir().unwrap();
-        let place = VolumeDir(directory.path().to_owned());
-        File::create(place.file(IMAGE)).unwrap().set_len(1_000 * BLOCK).unwrap();
-        (directory, DirtyLog::create(&place).unwrap())
+        let dir = VolumeDir(directory.path().to_owned());
+        File::create(dir.file(IMAGE)).unwrap().set_len(1_000 * BLOCK).unwrap();
+        (directory, DirtyLog::create(&dir).unwrap())
     }
 
     fn saved_since(log: &DirtyLog, nonce: u64) -> Option<Vec<(u64, u64)>> {
-        Some(DirtyLog::open(&log.place)?.replay().ok()?.since(stamp(nonce))?.runs(u64::MAX))
+        Some(DirtyLog::open(&log.dir)?.replay().ok()?.since(stamp(nonce))?.runs(u64::MAX))
     }
 
     #[test]
     fn history_is_restored_unless_the_trace_overflowed() {
         let (_directory, mut log) = new_log();
         log.checkpoint(stamp(1));
-        log.written(5, 2);
+        log.log_write(5, 2);
         log.checkpoint(stamp(2));
-        log.written(5, 1);
-        log.written(999, 50);
+        log.log_write(5, 1);
+        log.log_write(999, 50);
         log.save(7).unwrap();
         assert_eq!(saved_since(&log, 1).unwrap(), [(5, 2), (999, 1)]);
         assert_eq!(saved_since(&log, 2).unwrap(), [(5, 1), (999, 1)]);
@@ -223,7 +223,7 @@ mod tests {
         let (_directory, mut log) = new_log();
         for nonce in 0..5_000 {
             log.checkpoint(stamp(nonce));
-            log.written(nonce % 1_000, 1);
+            log.log_write(nonce % 1_000, 1);
         }
         log.save(1).unwrap();
         log.compact().unwrap();
@@ -236,7 +236,7 @@ mod tests {
         for offset in [0, 8, 32, 40, HEADER_BYTES + 40] {
             let (_directory, mut log) = new_log();
             log.checkpoint(stamp(1));
-            log.written(5, 2);
+            log.log_write(5, 2);
             log.save(1).unwrap();
             log.file.write_all_at(&[0x55; 8], offset).unwrap();
             assert_eq!(saved_since(&log, 1), None, "offset {offset}");

@@ -28,31 +28,31 @@ const PROTECTED: [&str; 14] = [
 ];
 
 /// The path without links, even if its last parts do not exist.
-fn real(path: &Path) -> PathBuf {
+fn resolve(path: &Path) -> PathBuf {
     match (path.canonicalize(), path.parent(), path.file_name()) {
         (Ok(found), ..) => found,
-        (Err(_), Some(above), Some(name)) => real(above).join(name),
+        (Err(_), Some(parent), Some(name)) => resolve(parent).join(name),
         _ => path.to_owned(),
     }
 }
 
 /// The protected place that a folder would open. Both paths have no links.
-fn opens<'a>(folder: &Path, protected: &'a [PathBuf]) -> Option<&'a PathBuf> {
-    protected.iter().find(|place| place.starts_with(folder) || folder.starts_with(place))
+fn exposed_path<'a>(folder: &Path, protected: &'a [PathBuf]) -> Option<&'a PathBuf> {
+    protected.iter().find(|other| other.starts_with(folder) || folder.starts_with(other))
 }
 
-fn check(path: &str, own: &[PathBuf]) -> Result<String, Refusal> {
-    let refuse = |code: &str, words: String| Err(Refusal::new(code, words).field("host_path", path));
+fn check(path: &str, node_paths: &[PathBuf]) -> Result<String, Refusal> {
+    let refuse = |code: &str, message: String| Err(Refusal::new(code, message).field("host_path", path));
     let folder = match Path::new(path).canonicalize() {
         Ok(folder) if folder.is_dir() => folder,
         Ok(_) => return refuse(codes::INVALID, format!("{path} is not a directory")),
         Err(error) => return refuse(codes::NOT_FOUND, format!("cannot open {path}: {error}")),
     };
     let protected: Vec<PathBuf> =
-        PROTECTED.iter().map(Path::new).chain(own.iter().map(PathBuf::as_path)).map(real).collect();
-    if let Some(place) = opens(&folder, &protected) {
-        let words = format!("{path} would let machines take over the host, by {}", place.display());
-        return refuse(codes::INVALID, words).map_err(|refusal| refusal.hint("use a folder with nothing but data"));
+        PROTECTED.iter().map(Path::new).chain(node_paths.iter().map(PathBuf::as_path)).map(resolve).collect();
+    if let Some(exposed) = exposed_path(&folder, &protected) {
+        let message = format!("{path} would let machines take over the host, by {}", exposed.display());
+        return refuse(codes::INVALID, message).map_err(|refusal| refusal.hint("use a folder with nothing but data"));
     }
     match folder.into_os_string().into_string() {
         Ok(folder) => Ok(folder),
@@ -64,22 +64,22 @@ fn check(path: &str, own: &[PathBuf]) -> Result<String, Refusal> {
 ///
 /// # Errors
 /// When it is not a directory, or would open the host to machines.
-pub(super) async fn checked(path: &str, own: &[PathBuf]) -> Result<String, Refusal> {
-    let (path, own) = (path.to_owned(), own.to_owned());
+pub(super) async fn validate(path: &str, node_paths: &[PathBuf]) -> Result<String, Refusal> {
+    let (path, node_paths) = (path.to_owned(), node_paths.to_owned());
     // A folder on a server that is gone may take long.
-    let checked = blocking(move || check(&path, &own)).await;
+    let checked = blocking(move || check(&path, &node_paths)).await;
     checked.unwrap_or_else(|error| Err(VolumeError::Disk(error).into()))
 }
 
 /// The percentage of a volume's space that is in use, while a machine has it mounted. `image` is the volume's file.
 pub async fn percent_used(image: PathBuf) -> Option<u64> {
-    let looked = blocking(move || {
+    let usage = blocking(move || {
         let device = Device::find(&image).ok()?.filter(Device::is_mounted)?;
-        let found = rustix::fs::fstatvfs(device.root().ok()?).ok()?;
-        let used = found.f_blocks.saturating_sub(found.f_bfree);
-        (used * 100).checked_div(used + found.f_bavail)
+        let stats = rustix::fs::fstatvfs(device.root().ok()?).ok()?;
+        let used = stats.f_blocks.saturating_sub(stats.f_bfree);
+        (used * 100).checked_div(used + stats.f_bavail)
     });
-    looked.await.ok()?
+    usage.await.ok()?
 }
 
 #[cfg(test)]
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_folder_opens_nothing_of_the_host() {
+    async fn folders_that_expose_the_host_are_rejected() {
         let home = tempfile::tempdir().unwrap();
         let base = home.path().canonicalize().unwrap();
         let at = |name: &str| base.join(name).display().to_string();
@@ -99,8 +99,8 @@ mod tests {
         for (to, name) in [("media", "link"), ("/etc", "settings"), ("node", "hidden")] {
             std::os::unix::fs::symlink(to, at(name)).unwrap();
         }
-        let own = [base.join("node"), base.join("sockets/admin.sock")];
-        assert_eq!(checked(&at("link/films"), &own).await, Ok(at("media/films")));
+        let node_paths = [base.join("node"), base.join("sockets/admin.sock")];
+        assert_eq!(validate(&at("link/films"), &node_paths).await, Ok(at("media/films")));
         for (path, code) in [
             ("/", codes::INVALID),
             ("/proc/self", codes::INVALID),
@@ -110,7 +110,7 @@ mod tests {
             (&*at(""), codes::INVALID),
             (&*at("none"), codes::NOT_FOUND),
         ] {
-            assert_eq!(checked(path, &own).await.unwrap_err().code, code, "{path}");
+            assert_eq!(validate(path, &node_paths).await.unwrap_err().code, code, "{path}");
         }
     }
 }

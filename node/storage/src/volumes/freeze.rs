@@ -14,7 +14,7 @@ use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 
 use super::boottime;
-use super::device::ask;
+use super::device::ioctl;
 
 // linux/fs.h
 const FIFREEZE: u32 = 0xC004_5877;
@@ -23,12 +23,12 @@ const FITHAW: u32 = 0xC004_5878;
 /// Thaws a file system if it is frozen.
 pub fn thaw(root: impl AsFd) {
     // Fails if it is not frozen.
-    let _ = ask::<u8>(root, FITHAW, None);
+    let _ = ioctl::<u8>(root, FITHAW, None);
 }
 
 /// A frozen file system. Dropping this thaws it.
 #[derive(Debug)]
-pub struct Frozen {
+pub struct FreezeGuard {
     /// Time since boot when it was frozen.
     pub since: Duration,
     root: OwnedFd,
@@ -36,12 +36,12 @@ pub struct Frozen {
     socket: UnixStream,
 }
 
-impl Frozen {
+impl FreezeGuard {
     /// Flushes the file system and pauses all writers, for at most `limit`.
     ///
     /// # Errors
     /// When the kernel refuses; then no writer is paused.
-    pub fn begin(root: OwnedFd, limit: Duration) -> io::Result<Self> {
+    pub fn freeze(root: OwnedFd, limit: Duration) -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         let limit_ms = c_int::try_from(limit.as_millis()).unwrap_or(c_int::MAX);
         // SAFETY: the child calls only what is safe after a fork of a program with threads: the kernel, and nothing that allocates.
@@ -51,7 +51,7 @@ impl Frozen {
             ..0 => return Err(io::Error::last_os_error()),
             _ => drop(theirs),
         }
-        let mut frozen = Frozen { since: boottime(), root, watcher: Some(Pid::from_raw(pid)), socket: ours };
+        let mut frozen = FreezeGuard { since: boottime(), root, watcher: Some(Pid::from_raw(pid)), socket: ours };
         let mut errno = [0; 4];
         frozen.socket.read_exact(&mut errno)?;
         match i32::from_ne_bytes(errno) {
@@ -74,16 +74,16 @@ impl Frozen {
     fn release(&mut self) -> bool {
         let Some(watcher) = self.watcher.take() else { return false };
         let mut in_time = [0];
-        let told = self.socket.write_all(&[1]).and_then(|()| self.socket.read_exact(&mut in_time));
+        let reply = self.socket.write_all(&[1]).and_then(|()| self.socket.read_exact(&mut in_time));
         let _ = waitpid(watcher, None);
-        if told.is_err() {
+        if reply.is_err() {
             thaw(&self.root);
         }
-        told.is_ok() && in_time == [1]
+        reply.is_ok() && in_time == [1]
     }
 }
 
-impl Drop for Frozen {
+impl Drop for FreezeGuard {
     fn drop(&mut self) {
         self.release();
     }
@@ -108,14 +108,14 @@ fn watch(root: RawFd, socket: RawFd, limit_ms: c_int) -> ! {
         let frozen = libc::ioctl(root, FIFREEZE as _, 0);
         let errno = if frozen < 0 { *libc::__errno_location() } else { 0 };
         libc::write(socket, (&raw const errno).cast(), 4);
-        let mut waits = libc::pollfd { fd: socket, events: libc::POLLIN, revents: 0 };
-        let mut word = 0u8;
-        let told = errno != 0 || libc::poll(&raw mut waits, 1, limit_ms) > 0;
+        let mut poll_fd = libc::pollfd { fd: socket, events: libc::POLLIN, revents: 0 };
+        let mut byte = 0u8;
+        let woken = errno != 0 || libc::poll(&raw mut poll_fd, 1, limit_ms) > 0;
         if errno == 0 {
             libc::ioctl(root, FITHAW as _, 0);
         }
         // Only a received byte counts as the request, not the end of the daemon.
-        let in_time = u8::from(told && libc::read(socket, (&raw mut word).cast(), 1) == 1);
+        let in_time = u8::from(woken && libc::read(socket, (&raw mut byte).cast(), 1) == 1);
         libc::write(socket, (&raw const in_time).cast(), 1);
         libc::_exit(0)
     }

@@ -12,47 +12,50 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use fabric::ids::{Digest, NodeId, VolumeId};
-use fabric::model::{Beginning, VOLUME_DAMAGE_LEVEL, VolumeRecord};
+use fabric::model::{EpochOrigin, VOLUME_DAMAGE_LEVEL, VolumeRecord};
 use fabric::rpc::Refusal;
 use fabric::wire::{self, Record};
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use super::blocks::BLOCK;
-use super::changes::{SharedTracer, hold};
+use super::changes::{SharedTracer, lock_tracer};
 use super::checksums::CheckChunksV1;
-use super::comparing::{Compared, CopyCheck, Progress, SURE};
 use super::damage::{self, Damage};
 use super::device::Device;
+use super::dir::{DIRTY, IMAGE, VolumeDir};
 use super::freeze::thaw;
-use super::home::Live;
-use super::image::PIECE;
-use super::incoming::{Incoming, finish, recover};
+use super::image::CHUNK_BLOCKS;
+use super::incoming::{IncomingCopy, recover, replay};
+use super::journal;
 use super::messages::*;
-use super::pace::Pace;
-use super::place::{DIRTY, IMAGE, VolumeDir};
-use super::round;
+use super::primary::LiveVolume;
+use super::scrub::{CopyCheck, RECHECK_CHUNKS, ScrubProgress, ScrubResult};
+use super::throttle::ScrubThrottle;
 use super::trace::Tracer;
-use super::{About, Aside, Attached, Held, Kept, Round, VolumeError, Volumes, boottime, check, folder, kept};
+use super::{
+    AttachedVolume, LocalVolume, RetainedVolume, RetentionInfo, SyncResult, VolumeError, VolumeIdentity, Volumes,
+    boottime, check, folder, retained,
+};
 use crate::images::Pipe;
 use crate::stream::{self, StreamError, blocking, read_block, read_frame, write_record};
-use crate::transfer::AskRoom;
+use crate::transfer::SpaceCheck;
 
 mod integrity;
 mod sets;
 
 /// Time-out for a message from the home, which may be busy with other copies.
-const ROUND_MAX: Duration = Duration::from_secs(900);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(900);
 /// Interval at which the kernel's reports of writes are read: its buffer holds some ten thousand.
-const LISTEN: Duration = Duration::from_millis(250);
+const TRACE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The problem of a file system whose errors can be repaired.
-const ERRORS: &str = "its file system has errors: it is checked when its machine is started anew";
+const FS_ERRORS_MESSAGE: &str = "its file system has errors: it is checked when its machine is started anew";
 /// Pieces that a home may ask about at once.
-const LOOKED_MAX: usize = 256;
+const REQUEST_CHUNKS_MAX: usize = 256;
 /// The kernel does not report when a file system is unmounted: this is checked at this interval, for at most `REST_MAX`.
-const GLANCE: Duration = Duration::from_millis(1);
-const REST_MAX: Duration = Duration::from_secs(10);
+const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before the leftovers of an ended copy are removed.
-const TIDIES: Duration = Duration::from_secs(5);
+const CLEANUP_DELAY: Duration = Duration::from_secs(5);
 /// Most blocks of a volume: 16 TiB.
 const BLOCKS_MAX: u64 = 1 << 32;
 
@@ -63,25 +66,25 @@ pub struct HostVolumes {
     name: String,
     /// Opened for the first copy; none if the kernel does not report writes.
     tracer: OnceLock<Option<SharedTracer>>,
-    known: Mutex<BTreeMap<VolumeId, Arc<VolumeState>>>,
+    states: Mutex<BTreeMap<VolumeId, Arc<VolumeState>>>,
     /// Limits the disk time for comparing copies.
-    pace: Arc<Mutex<Pace>>,
+    throttle: Arc<Mutex<ScrubThrottle>>,
     /// Files and folders of this node. No volume may be a folder that has one of them.
-    own: Vec<PathBuf>,
+    node_paths: Vec<PathBuf>,
     handles_damage: AtomicBool,
 }
 
 /// The state of one volume.
 #[derive(Default)]
 struct VolumeState {
-    live: Arc<tokio::sync::Mutex<Live>>,
-    hurry: watch::Sender<usize>,
+    live: Arc<tokio::sync::Mutex<LiveVolume>>,
+    preempt: watch::Sender<usize>,
     /// Progress of comparing its copies.
-    progress: tokio::sync::Mutex<BTreeMap<NodeId, Progress>>,
+    progress: tokio::sync::Mutex<BTreeMap<NodeId, ScrubProgress>>,
     /// Repairs of its file system that were not reported yet.
-    mended: Mutex<Option<String>>,
+    repairs: Mutex<Option<String>>,
     /// Why its file system cannot be repaired, and the file's modification time then.
-    beyond: Mutex<Option<(SystemTime, String)>>,
+    unrepairable: Mutex<Option<(SystemTime, String)>>,
     /// The last epoch for which the copy was read and checked.
     verified_epoch: AtomicU64,
     /// Progress of comparing an unverified primary with a copy.
@@ -90,58 +93,58 @@ struct VolumeState {
 
 impl VolumeState {
     /// Records repairs, to be reported with the next use of the volume.
-    fn note(&self, mended: Option<String>) {
-        let mut known = self.mended.lock().unwrap_or_else(PoisonError::into_inner);
-        *known = mended.or(known.take());
+    fn record_repairs(&self, repairs: Option<String>) {
+        let mut pending = self.repairs.lock().unwrap_or_else(PoisonError::into_inner);
+        *pending = repairs.or(pending.take());
     }
 }
 
 /// The last time when the volume's file was written to.
-fn written(place: &VolumeDir) -> io::Result<SystemTime> {
-    fs::metadata(place.file(IMAGE))?.modified()
+fn image_mtime(dir: &VolumeDir) -> io::Result<SystemTime> {
+    fs::metadata(dir.file(IMAGE))?.modified()
 }
 
 /// A description of the volume's content on this node.
-fn held(place: &VolumeDir) -> io::Result<Held> {
-    let (note, damage) = (place.note()?, place.damage()?.or(damage::find(place)?.map(|damage| damage.reason)));
-    let (length, found) = place.superblock().unwrap_or_default();
-    let has_errors = note.epoch != 0 && note.stamp.is_none() && found.is_some_and(|found| found.has_errors);
-    let errors = has_errors.then(|| ERRORS.to_owned());
-    let (problem, size_bytes) = (damage.or(errors), found.map(|found| found.used_of(length)));
-    Ok(Held { epoch: note.epoch, stamp: note.stamp, bytes: place.bytes(), size_bytes, problem })
+fn local_status(dir: &VolumeDir) -> io::Result<LocalVolume> {
+    let (meta, damage) = (dir.meta()?, dir.damage()?.or(damage::find(dir)?.map(|damage| damage.reason)));
+    let (length, found) = dir.superblock().unwrap_or_default();
+    let has_errors = meta.epoch != 0 && meta.stamp.is_none() && found.is_some_and(|found| found.has_errors);
+    let errors = has_errors.then(|| FS_ERRORS_MESSAGE.to_owned());
+    let (problem, size_bytes) = (damage.or(errors), found.map(|found| found.effective_size(length)));
+    Ok(LocalVolume { epoch: meta.epoch, stamp: meta.stamp, bytes: dir.disk_usage(), size_bytes, problem })
 }
 
 /// Interrupts work that waits for copies, so that it releases the volume. Ends when this is dropped.
-struct Hurried<'a>(&'a VolumeState);
+struct PreemptGuard<'a>(&'a VolumeState);
 
-impl<'a> Hurried<'a> {
-    fn new(known: &'a VolumeState) -> Self {
-        known.hurry.send_modify(|waiting| *waiting += 1);
-        Hurried(known)
+impl<'a> PreemptGuard<'a> {
+    fn new(state: &'a VolumeState) -> Self {
+        state.preempt.send_modify(|waiting| *waiting += 1);
+        PreemptGuard(state)
     }
 }
 
-impl Drop for Hurried<'_> {
+impl Drop for PreemptGuard<'_> {
     fn drop(&mut self) {
-        self.0.hurry.send_modify(|waiting| *waiting -= 1);
+        self.0.preempt.send_modify(|waiting| *waiting -= 1);
     }
 }
 
 /// Reads the kernel's reports as long as they may be needed: by volumes with copies, and by those that are moved, cloned or
 /// backed up.
-async fn listen(tracer: Weak<Mutex<Tracer>>) {
+async fn poll_tracer(tracer: Weak<Mutex<Tracer>>) {
     loop {
-        tokio::time::sleep(LISTEN).await;
+        tokio::time::sleep(TRACE_POLL_INTERVAL).await;
         let Some(tracer) = tracer.upgrade() else { return };
-        if let Err(error) = blocking(move || hold(&tracer).attend()).await {
+        if let Err(error) = blocking(move || lock_tracer(&tracer).poll()).await {
             return tracing::debug!(%error, "nobody listens to what is written");
         }
     }
 }
 
 /// Whether a machine has the volume mounted.
-fn is_in_use(place: &VolumeDir) -> io::Result<bool> {
-    Ok(Device::find(&place.file(IMAGE))?.is_some_and(|device| device.is_mounted()))
+fn is_in_use(dir: &VolumeDir) -> io::Result<bool> {
+    Ok(Device::find(&dir.file(IMAGE))?.is_some_and(|device| device.is_mounted()))
 }
 
 impl HostVolumes {
@@ -149,17 +152,18 @@ impl HostVolumes {
     /// frozen are thawed.
     pub fn new(root: PathBuf, name: String) -> Self {
         let root = std::path::absolute(&root).unwrap_or(root);
-        let own = root.parent().map(PathBuf::from).into_iter().collect();
-        let (tracer, known, pace) = (OnceLock::new(), Mutex::default(), Arc::default());
-        let volumes = HostVolumes { root, name, tracer, known, pace, own, handles_damage: AtomicBool::new(false) };
+        let node_paths = root.parent().map(PathBuf::from).into_iter().collect();
+        let (tracer, states, throttle) = (OnceLock::new(), Mutex::default(), Arc::default());
+        let volumes =
+            HostVolumes { root, name, tracer, states, throttle, node_paths, handles_damage: AtomicBool::new(false) };
         for volume in volumes.list().unwrap_or_default() {
-            let image = volumes.place(volume).file(IMAGE);
+            let image = volumes.dir(volume).file(IMAGE);
             let used = Device::find(&image).ok().flatten().filter(|device| device.is_mounted());
             if let Some(Ok(root)) = used.map(|device| device.root()) {
                 thaw(root);
             }
         }
-        if volumes.places().iter().any(|place| place.file(DIRTY).exists()) {
+        if volumes.dirs().iter().any(|dir| dir.file(DIRTY).exists()) {
             // The kernel's buffer has been filling since the previous daemon exited.
             volumes.tracer();
         }
@@ -167,12 +171,12 @@ impl HostVolumes {
     }
 
     /// Keeps a further file or folder of the node out of reach.
-    pub fn keeping_out(mut self, path: PathBuf) -> Self {
-        self.own.push(path);
+    pub fn with_protected_path(mut self, path: PathBuf) -> Self {
+        self.node_paths.push(path);
         self
     }
 
-    fn place(&self, volume: VolumeId) -> VolumeDir {
+    fn dir(&self, volume: VolumeId) -> VolumeDir {
         VolumeDir(self.root.join(volume.to_string()))
     }
 
@@ -185,20 +189,20 @@ impl HostVolumes {
         Ok(names.iter().filter_map(|name| name.to_str()?.parse().ok()).collect())
     }
 
-    fn places(&self) -> Vec<VolumeDir> {
-        self.list().unwrap_or_default().into_iter().map(|volume| self.place(volume)).collect()
+    fn dirs(&self) -> Vec<VolumeDir> {
+        self.list().unwrap_or_default().into_iter().map(|volume| self.dir(volume)).collect()
     }
 
     fn tracer(&self) -> Option<SharedTracer> {
-        let open = || match Tracer::open(&self.name, &self.root, &self.places()) {
+        let open = || match Tracer::open(&self.name, &self.root, &self.dirs()) {
             Ok(tracer) => {
                 let tracer = Arc::new(Mutex::new(tracer));
-                tokio::spawn(listen(Arc::downgrade(&tracer)));
+                tokio::spawn(poll_tracer(Arc::downgrade(&tracer)));
                 Some(tracer)
             }
             Err(error) => {
                 tracing::warn!(%error, "the kernel does not tell what is written: each round of copies reads whole volumes");
-                self.places().iter().for_each(|place| drop(place.remove(DIRTY)));
+                self.dirs().iter().for_each(|dir| drop(dir.remove(DIRTY)));
                 None
             }
         };
@@ -207,39 +211,39 @@ impl HostVolumes {
 
     /// Acts as if the kernel reported no writes.
     #[cfg(test)]
-    pub(super) fn read_all(&self, asked: bool) {
-        if asked {
+    pub(super) fn disable_tracing(&self, disable: bool) {
+        if disable {
             let _ = self.tracer.set(None);
         }
     }
 
-    fn known(&self, volume: VolumeId) -> Arc<VolumeState> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).entry(volume).or_default().clone()
+    fn state(&self, volume: VolumeId) -> Arc<VolumeState> {
+        self.states.lock().unwrap_or_else(PoisonError::into_inner).entry(volume).or_default().clone()
     }
 
     /// Works with a volume's files. Other work is excluded until the returned guard is dropped. Does not wait for copies.
-    async fn with<T: Send + 'static>(
+    async fn with_volume<T: Send + 'static>(
         &self,
         volume: VolumeId,
-        work: impl FnOnce(&VolumeDir, &mut Live) -> Result<T, VolumeError> + Send + 'static,
-    ) -> Result<(T, OwnedMutexGuard<Live>), VolumeError> {
-        let known = self.known(volume);
-        let hurried = Hurried::new(&known);
-        let live = known.live.clone().lock_owned().await;
-        drop(hurried);
-        self.on(volume, live, work).await
+        work: impl FnOnce(&VolumeDir, &mut LiveVolume) -> Result<T, VolumeError> + Send + 'static,
+    ) -> Result<(T, OwnedMutexGuard<LiveVolume>), VolumeError> {
+        let state = self.state(volume);
+        let preempt = PreemptGuard::new(&state);
+        let live = state.live.clone().lock_owned().await;
+        drop(preempt);
+        self.run_locked(volume, live, work).await
     }
 
-    async fn on<T: Send + 'static>(
+    async fn run_locked<T: Send + 'static>(
         &self,
         volume: VolumeId,
-        mut live: OwnedMutexGuard<Live>,
-        work: impl FnOnce(&VolumeDir, &mut Live) -> Result<T, VolumeError> + Send + 'static,
-    ) -> Result<(T, OwnedMutexGuard<Live>), VolumeError> {
-        let place = self.place(volume);
-        drop(live.working.clone().lock_owned().await);
+        mut live: OwnedMutexGuard<LiveVolume>,
+        work: impl FnOnce(&VolumeDir, &mut LiveVolume) -> Result<T, VolumeError> + Send + 'static,
+    ) -> Result<(T, OwnedMutexGuard<LiveVolume>), VolumeError> {
+        let dir = self.dir(volume);
+        drop(live.device_lock.clone().lock_owned().await);
         blocking(move || {
-            let done = work(&place, &mut live)?;
+            let done = work(&dir, &mut live)?;
             Ok((done, live))
         })
         .await?
@@ -247,65 +251,70 @@ impl HostVolumes {
 
     /// Begins an epoch of the volume with the content on this node. With `used`, the moment of that content is kept only in
     /// the memory of this daemon.
-    async fn begin_as(&self, volume: VolumeId, begins: (u64, Beginning, u64), used: bool) -> Result<(), VolumeError> {
-        let (epoch, _, size) = begins;
-        let begun = self.with(volume, move |place, live| {
-            let is_its = place.note()?.epoch == epoch;
-            if !is_its || !(place.has_size(size)? || is_in_use(place)?) {
+    async fn start_epoch(
+        &self,
+        volume: VolumeId,
+        params: (u64, EpochOrigin, u64),
+        for_use: bool,
+    ) -> Result<(), VolumeError> {
+        let (epoch, _, size) = params;
+        let started = self.with_volume(volume, move |dir, live| {
+            let is_current = dir.meta()?.epoch == epoch;
+            if !is_current || !(dir.has_size(size)? || is_in_use(dir)?) {
                 live.close();
-                finish(place)?;
-                live.begun = place.begin_as(begins, used)?;
+                replay(dir)?;
+                live.unwritten = dir.begin_epoch(params, for_use)?;
             }
-            Ok((place.has_size(size)?, live.came))
+            Ok((dir.has_size(size)?, live.received_generation))
         });
-        let ((is_large, came), live) = begun.await?;
-        if !is_large {
-            self.fit(volume, size).await;
+        let ((is_large_enough, received), live) = started.await?;
+        if !is_large_enough {
+            self.try_grow(volume, size).await;
         }
         drop(live);
-        self.forget_round(volume, came);
+        self.schedule_cleanup(volume, received);
         Ok(())
     }
 
     /// Frees the disk space that is left of a copy received in this turn, unless another one has begun. This is delayed,
     /// since a machine may now be waiting for the volume and the disk.
-    fn forget_round(&self, volume: VolumeId, came: u64) {
-        let (live, place) = (self.known(volume).live.clone(), self.place(volume));
+    fn schedule_cleanup(&self, volume: VolumeId, received: u64) {
+        let (live, dir) = (self.state(volume).live.clone(), self.dir(volume));
         tokio::spawn(async move {
-            tokio::time::sleep(TIDIES).await;
+            tokio::time::sleep(CLEANUP_DELAY).await;
             let live = live.lock_owned().await;
-            if live.came == came {
-                let _ = blocking(move || (round::forget(&place), live)).await;
+            if live.received_generation == received {
+                let _ = blocking(move || (journal::remove(&dir), live)).await;
             }
         });
     }
 
     /// Removes an incomplete copy for which the disk has no room, unless other work on the volume has begun since.
-    async fn make_room(&self, volume: VolumeId, turn: u64) -> Result<(), VolumeError> {
-        let made = self.with(volume, move |place, live| {
-            if live.turn != turn {
+    async fn discard_partial_copy(&self, volume: VolumeId, generation: u64) -> Result<(), VolumeError> {
+        let removed = self.with_volume(volume, move |dir, live| {
+            if live.generation != generation {
                 return Ok(());
             }
-            recover(place)?;
-            if place.note()?.epoch == 0 {
-                fs::remove_dir_all(&place.0)?;
+            recover(dir)?;
+            if dir.meta()?.epoch == 0 {
+                fs::remove_dir_all(&dir.0)?;
             }
             Ok(())
         });
-        made.await.map(drop)
+        removed.await.map(drop)
     }
 }
 
 impl HostVolumes {
     /// Extends a file system to its requested size if possible. The caller excludes other work on the volume.
-    async fn fit(&self, volume: VolumeId, size: u64) {
+    async fn try_grow(&self, volume: VolumeId, size: u64) {
         let resized = async {
             self.prepare_resize(volume).await?;
-            check::grow(&self.place(volume), size).await
+            check::grow(&self.dir(volume), size).await
         };
         match resized.await {
-            Ok((grown, mended)) => {
-                self.known(volume).note(mended);
+            Ok((grown, repairs)) => {
+                self.state(volume).record_repairs(repairs);
                 tracing::debug!(volume = %volume.short(), grown, "a volume is to grow");
             }
             // The size is unchanged, and extending it will be tried again.
@@ -318,21 +327,21 @@ impl HostVolumes {
 
     /// Mounts the file system for a machine, unless it is known to be beyond repair.
     async fn mount(&self, volume: VolumeId, device: &Arc<Device>) -> Result<OwnedFd, VolumeError> {
-        let (known, place) = (self.known(volume), self.place(volume));
-        let beyond = || known.beyond.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((at, words)) = beyond().clone()
-            && written(&place)? == at
+        let (state, dir) = (self.state(volume), self.dir(volume));
+        let unrepairable = || state.unrepairable.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((at, reason)) = unrepairable().clone()
+            && image_mtime(&dir)? == at
         {
-            return Err(VolumeError::Damaged(words));
+            return Err(VolumeError::Damaged(reason));
         }
         match check::mount(device).await {
-            Ok((root, mended)) => {
-                known.note(mended);
+            Ok((root, repairs)) => {
+                state.record_repairs(repairs);
                 Ok(root)
             }
-            Err(VolumeError::Damaged(words)) => {
-                *beyond() = Some((written(&place)?, words.clone()));
-                Err(VolumeError::Damaged(words))
+            Err(VolumeError::Damaged(reason)) => {
+                *unrepairable() = Some((image_mtime(&dir)?, reason.clone()));
+                Err(VolumeError::Damaged(reason))
             }
             Err(error) => Err(error),
         }
@@ -341,39 +350,39 @@ impl HostVolumes {
 
 /// A copy that is being received.
 struct ReceivingCopy {
-    copy: Incoming,
+    copy: IncomingCopy,
     /// The turn of the volume in which it began; it changes when other work begins.
-    turn: u64,
-    live: Arc<tokio::sync::Mutex<Live>>,
-    pace: Arc<Mutex<Pace>>,
+    generation: u64,
+    live: Arc<tokio::sync::Mutex<LiveVolume>>,
+    throttle: Arc<Mutex<ScrubThrottle>>,
 }
 
 impl ReceivingCopy {
     /// Sends the digests of some pieces, if the disk has time for that.
-    async fn look(self, pieces: Vec<u64>, home: &mut Pipe) -> Result<Self, VolumeError> {
-        let pace = self.pace.clone();
-        let pace = || pace.lock().unwrap_or_else(PoisonError::into_inner);
-        let begun = boottime();
-        let is_due = pieces.len() <= SURE || pace().is_due(begun);
-        let wanted = if is_due { pieces } else { Vec::new() };
-        let (coming, digests) = self.on(move |copy| copy.look(&wanted)).await?;
+    async fn send_digests(self, chunks: Vec<u64>, primary: &mut Pipe) -> Result<Self, VolumeError> {
+        let throttle = self.throttle.clone();
+        let throttle = || throttle.lock().unwrap_or_else(PoisonError::into_inner);
+        let started = boottime();
+        let is_due = chunks.len() <= RECHECK_CHUNKS || throttle().is_due(started);
+        let wanted = if is_due { chunks } else { Vec::new() };
+        let (receiving, digests) = self.with_copy(move |copy| copy.digests(&wanted)).await?;
         if is_due {
             let now = boottime();
-            pace().took(now.saturating_sub(begun), now);
+            throttle().record(now.saturating_sub(started), now);
         }
-        write_record(&mut home.writer, &LookedV1 { digests }).await?;
-        stream::flush(&mut home.writer).await?;
-        Ok(coming)
+        write_record(&mut primary.writer, &DigestResponseV1 { digests }).await?;
+        stream::flush(&mut primary.writer).await?;
+        Ok(receiving)
     }
 
     /// Works with the copy's files, unless other work on the volume has begun.
-    async fn on<T: Send + 'static>(
+    async fn with_copy<T: Send + 'static>(
         mut self,
-        work: impl FnOnce(&mut Incoming) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&mut IncomingCopy) -> io::Result<T> + Send + 'static,
     ) -> Result<(Self, T), VolumeError> {
         let live = self.live.clone().lock_owned().await;
-        if live.turn != self.turn {
-            return Err(VolumeError::Outrun);
+        if live.generation != self.generation {
+            return Err(VolumeError::Preempted);
         }
         let done = blocking(move || {
             let done = work(&mut self.copy);
@@ -384,112 +393,124 @@ impl ReceivingCopy {
     }
 
     /// Handles a message of the home.
-    async fn hear(self, frame: &[u8], home: &mut Pipe, room: AskRoom<'_>) -> Result<Self, VolumeError> {
-        stream::unless_refused(frame)?;
+    async fn handle(self, frame: &[u8], primary: &mut Pipe, space: SpaceCheck<'_>) -> Result<Self, VolumeError> {
+        stream::check_not_refused(frame)?;
         let kind = wire::verify(frame).map_err(StreamError::from)?.0.kind;
-        if kind == CompareV1::TYPE {
-            let compared: CompareV1 = stream::decode(frame)?;
-            let (coming, pieces) = self.on(move |copy| copy.differing(&compared)).await?;
-            write_record(&mut home.writer, &DiffersV1 { pieces }).await?;
-            stream::flush(&mut home.writer).await?;
-            return Ok(coming);
+        if kind == CompareRequestV1::TYPE {
+            let compared: CompareRequestV1 = stream::decode(frame)?;
+            let (receiving, chunks) = self.with_copy(move |copy| copy.differing(&compared)).await?;
+            write_record(&mut primary.writer, &CompareResponseV1 { chunks }).await?;
+            stream::flush(&mut primary.writer).await?;
+            return Ok(receiving);
         }
         if kind == CommitV1::TYPE {
             let commit: CommitV1 = stream::decode(frame)?;
-            let (coming, ()) = self.on(move |copy| copy.commit(&commit)).await?;
-            write_record(&mut home.writer, &TakenV1 { stamp: commit.stamp }).await?;
-            stream::flush(&mut home.writer).await?;
+            let (receiving, ()) = self.with_copy(move |copy| copy.commit(&commit)).await?;
+            write_record(&mut primary.writer, &CommitAckV1 { stamp: commit.stamp }).await?;
+            stream::flush(&mut primary.writer).await?;
             // The home continues meanwhile.
-            return Ok(coming.on(Incoming::settle).await?.0);
+            return Ok(receiving.with_copy(IncomingCopy::apply).await?.0);
         }
         if kind == CheckChunksV1::TYPE {
-            return self.check(stream::decode(frame)?, home).await;
+            return self.check(stream::decode(frame)?, primary).await;
         }
-        if kind == LookV1::TYPE {
-            let LookV1 { pieces } = stream::decode(frame)?;
-            let count = pieces.len();
-            return if count > LOOKED_MAX {
-                Err(StreamError::Large(count as u32).into())
+        if kind == DigestRequestV1::TYPE {
+            let DigestRequestV1 { chunks } = stream::decode(frame)?;
+            let count = chunks.len();
+            return if count > REQUEST_CHUNKS_MAX {
+                Err(StreamError::TooLarge(count as u32).into())
             } else {
-                self.look(pieces, home).await
+                self.send_digests(chunks, primary).await
             };
         }
-        let part: PartV1 = stream::decode(frame)?;
+        let part: BlockRunV1 = stream::decode(frame)?;
         let length = u64::from(part.count) * BLOCK;
-        if !(1..=PIECE).contains(&u64::from(part.count)) || part.first >= BLOCKS_MAX {
-            return Err(StreamError::Large(part.count).into());
+        if !(1..=CHUNK_BLOCKS).contains(&u64::from(part.count)) || part.first >= BLOCKS_MAX {
+            return Err(StreamError::TooLarge(part.count).into());
         }
         let mut bytes = None;
         if part.digest != Digest::default() {
-            let needed = length + self.copy.owed();
-            if room(needed).is_some_and(|room| room < needed) {
-                return Err(VolumeError::NoRoom);
+            let needed = length + self.copy.reserved_bytes();
+            if space(needed).is_some_and(|space| space < needed) {
+                return Err(VolumeError::NoSpace);
             }
-            bytes = read_block(&mut home.reader, &part.digest).await?;
+            bytes = read_block(&mut primary.reader, &part.digest).await?;
             if bytes.as_ref().is_none_or(|bytes| bytes.len() as u64 != length) {
                 return Err(StreamError::Corrupt { digest: part.digest }.into());
             }
         }
-        Ok(self.on(move |copy| copy.put(&part, bytes.as_deref())).await?.0)
+        Ok(self.with_copy(move |copy| copy.put(&part, bytes.as_deref())).await?.0)
     }
 }
 
 #[async_trait]
 impl Volumes for HostVolumes {
-    async fn held(&self) -> Result<BTreeMap<VolumeId, Held>, VolumeError> {
-        let places: Vec<_> = self.list()?.into_iter().map(|volume| (volume, self.place(volume))).collect();
-        let held = |(volume, place): (VolumeId, VolumeDir)| match held(&place) {
+    async fn list_local(&self) -> Result<BTreeMap<VolumeId, LocalVolume>, VolumeError> {
+        let dirs: Vec<_> = self.list()?.into_iter().map(|volume| (volume, self.dir(volume))).collect();
+        let held = |(volume, dir): (VolumeId, VolumeDir)| match local_status(&dir) {
             Ok(held) => Some((volume, held)),
             Err(error) => {
                 tracing::warn!(volume = %volume.short(), %error, "a volume cannot be read: it is left as it is");
                 None
             }
         };
-        Ok(blocking(move || places.into_iter().filter_map(held).collect()).await?)
+        Ok(blocking(move || dirs.into_iter().filter_map(held).collect()).await?)
     }
 
-    async fn begin(&self, volume: VolumeId, epoch: u64, begins: Beginning, size: u64) -> Result<(), VolumeError> {
-        self.begin_as(volume, (epoch, begins, size), false).await
+    async fn begin_epoch(
+        &self,
+        volume: VolumeId,
+        epoch: u64,
+        origin: EpochOrigin,
+        size: u64,
+    ) -> Result<(), VolumeError> {
+        self.start_epoch(volume, (epoch, origin, size), false).await
     }
 
-    async fn begin_use(&self, volume: VolumeId, epoch: u64, begins: Beginning, size: u64) -> Result<(), VolumeError> {
-        self.begin_as(volume, (epoch, begins, size), true).await
+    async fn begin_epoch_in_use(
+        &self,
+        volume: VolumeId,
+        epoch: u64,
+        origin: EpochOrigin,
+        size: u64,
+    ) -> Result<(), VolumeError> {
+        self.start_epoch(volume, (epoch, origin, size), true).await
     }
 
-    async fn attach(&self, volume: VolumeId, copied: bool) -> Result<Attached, VolumeError> {
-        let (tracer, can_verify) = (copied.then(|| self.tracer()), self.handles_damage());
-        let attached = self.with(volume, move |place, live| {
+    async fn attach(&self, volume: VolumeId, has_copies: bool) -> Result<AttachedVolume, VolumeError> {
+        let (tracer, can_verify) = (has_copies.then(|| self.tracer()), self.handles_damage());
+        let attached = self.with_volume(volume, move |dir, live| {
             if let Some(tracer) = &tracer {
-                let log = fs::File::open(place.file(DIRTY));
-                integrity::start_tracing(place, live, tracer.as_ref(), can_verify)?;
+                let log = fs::File::open(dir.file(DIRTY));
+                integrity::start_tracing(dir, live, tracer.as_ref(), can_verify)?;
                 // If the disk fails and is mounted again, the log must not claim that the volume was unused.
                 log.iter().try_for_each(fs::File::sync_data)?;
             } else if live.watch.is_none() {
-                place.remove(DIRTY)?;
+                dir.remove(DIRTY)?;
             }
-            live.begun = None;
-            let (device, note) = (live.open(place)?, place.note()?);
-            if note.stamp.is_some() {
-                place.set_note(VolumeNote { stamp: None, ..note })?;
+            live.unwritten = None;
+            let (device, meta) = (live.open(dir)?, dir.meta()?);
+            if meta.stamp.is_some() {
+                dir.set_meta(VolumeMeta { stamp: None, ..meta })?;
             }
             Ok(device)
         });
         let (device, live) = attached.await?;
         // The machine mounts the same file system, so the work of mounting is done only once.
         let root = self.mount(volume, &device).await?;
-        let mended = self.known(volume).mended.lock().unwrap_or_else(PoisonError::into_inner).take();
-        Ok(Attached { device: device.path.clone(), mended, held: Box::new((root, live)) })
+        let repairs = self.state(volume).repairs.lock().unwrap_or_else(PoisonError::into_inner).take();
+        Ok(AttachedVolume { device: device.path.clone(), repairs, guard: Box::new((root, live)) })
     }
 
     async fn join(&self, volume: VolumeId, node: NodeId, copy: Pipe) -> Result<(), VolumeError> {
-        let (known, tracer, can_verify) = (self.known(volume), self.tracer(), self.handles_damage());
-        let live = known.live.clone().lock_owned().await;
+        let (state, tracer, can_verify) = (self.state(volume), self.tracer(), self.handles_damage());
+        let live = state.live.clone().lock_owned().await;
         self.check_undamaged(volume).await?;
-        let watched = self.on(volume, live, move |place, live| {
-            Ok(integrity::start_tracing(place, live, tracer.as_ref(), can_verify)?)
+        let watched = self.run_locked(volume, live, move |dir, live| {
+            Ok(integrity::start_tracing(dir, live, tracer.as_ref(), can_verify)?)
         });
         let ((), mut live) = watched.await?;
-        let mut joined = live.join(node, copy, &mut known.hurry.subscribe()).await;
+        let mut joined = live.join(node, copy, &mut state.preempt.subscribe()).await;
         if joined.is_ok() {
             joined = self.verify_primary(volume, &mut live, node).await;
         }
@@ -500,36 +521,36 @@ impl Volumes for HostVolumes {
         joined
     }
 
-    async fn round_set(&self, set: &super::SetRound<'_>) -> Result<Vec<Round>, VolumeError> {
+    async fn sync_set(&self, set: &super::SetSync<'_>) -> Result<Vec<SyncResult>, VolumeError> {
         self.send_set(set).await
     }
 
-    async fn compare(&self, volume: VolumeId) -> Result<Compared, VolumeError> {
-        let known = self.known(volume);
-        let mut progress = known.progress.lock().await;
-        let pace = || self.pace.lock().unwrap_or_else(PoisonError::into_inner);
-        if !progress.values().any(Progress::is_urgent) && !pace().is_due(boottime()) {
-            return Ok(Compared::default());
+    async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
+        let state = self.state(volume);
+        let mut progress = state.progress.lock().await;
+        let throttle = || self.throttle.lock().unwrap_or_else(PoisonError::into_inner);
+        if !progress.values().any(ScrubProgress::is_urgent) && !throttle().is_due(boottime()) {
+            return Ok(ScrubResult::default());
         }
-        let mut live = known.live.clone().lock_owned().await;
-        let begun = boottime();
-        let compared = live.compare(&mut progress, self.handles_damage(), &mut known.hurry.subscribe()).await;
+        let mut live = state.live.clone().lock_owned().await;
+        let started = boottime();
+        let result = live.compare(&mut progress, self.handles_damage(), &mut state.preempt.subscribe()).await;
         let now = boottime();
-        pace().took(now.saturating_sub(begun), now);
-        let compared = compared?;
-        if compared.own > 0 && self.handles_damage() {
-            self.mark_corrupt(volume, compared.own).await?;
+        throttle().record(now.saturating_sub(started), now);
+        let result = result?;
+        if result.primary_bytes > 0 && self.handles_damage() {
+            self.mark_corrupt(volume, result.primary_bytes).await?;
         }
-        Ok(compared)
+        Ok(result)
     }
 
     async fn check_copy(&self, volume: VolumeId, node: NodeId, first_chunk: u64) -> Result<CopyCheck, VolumeError> {
         if !self.handles_damage() {
             return Ok(CopyCheck::Finished);
         }
-        let known = self.known(volume);
-        let mut live = known.live.lock().await;
-        live.check_copy(node, first_chunk, &mut known.hurry.subscribe()).await
+        let state = self.state(volume);
+        let mut live = state.live.lock().await;
+        live.check_copy(node, first_chunk, &mut state.preempt.subscribe()).await
     }
 
     fn set_feature_level(&self, level: u32) {
@@ -545,145 +566,146 @@ impl Volumes for HostVolumes {
     }
 
     async fn accept_damage(&self, volume: VolumeId) -> Result<(), VolumeError> {
-        let accepted = self.with(volume, move |place, live| {
+        let accepted = self.with_volume(volume, move |dir, live| {
             live.close();
-            Ok(damage::clear(place)?)
+            Ok(damage::clear(dir)?)
         });
         accepted.await.map(drop)
     }
 
-    async fn ailing(&self, volume: VolumeId) -> Option<String> {
-        let place = self.place(volume);
-        let looked = blocking(move || {
-            let (_, found) = place.superblock().ok()?;
+    async fn fs_error(&self, volume: VolumeId) -> Option<String> {
+        let dir = self.dir(volume);
+        let problem = blocking(move || {
+            let (_, found) = dir.superblock().ok()?;
             match found {
-                Some(found) if found.has_errors => Some(ERRORS.to_owned()),
+                Some(found) if found.has_errors => Some(FS_ERRORS_MESSAGE.to_owned()),
                 // While it is mounted, the kernel may be writing the superblock.
-                Some(found) if !found.is_whole && !is_in_use(&place).ok()? => Some(ERRORS.to_owned()),
-                Some(_) => place.truncation(),
+                Some(found) if !found.is_checksum_ok && !is_in_use(&dir).ok()? => Some(FS_ERRORS_MESSAGE.to_owned()),
+                Some(_) => dir.truncation(),
                 None => Some("there is no file system in its file".to_owned()),
             }
         });
-        looked.await.ok()?
+        problem.await.ok()?
     }
 
-    async fn unsent(&self, volume: VolumeId) -> Result<u64, VolumeError> {
-        self.known(volume).live.clone().lock_owned().await.unsent().await
+    async fn unsent_bytes(&self, volume: VolumeId) -> Result<u64, VolumeError> {
+        self.state(volume).live.clone().lock_owned().await.unsent_bytes().await
     }
 
-    async fn rest(&self, volume: VolumeId) {
-        let Some(device) = self.known(volume).live.clone().lock_owned().await.device.clone() else { return };
+    async fn wait_unmounted(&self, volume: VolumeId) {
+        let Some(device) = self.state(volume).live.clone().lock_owned().await.device.clone() else { return };
         let unmounted = async {
             while matches!(device.claim(), Ok(None)) {
-                tokio::time::sleep(GLANCE).await;
+                tokio::time::sleep(UNMOUNT_POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(REST_MAX, unmounted).await.is_err() {
+        if tokio::time::timeout(UNMOUNT_TIMEOUT, unmounted).await.is_err() {
             tracing::warn!(volume = %volume.short(), "its machine is down, and it is mounted still");
         }
     }
 
-    async fn pass_on(&self, volume: VolumeId, stamp: Stamp) -> Result<(), VolumeError> {
-        let passed = self.with(volume, move |place, _| match place.note()?.epoch == stamp.epoch {
-            true => Ok(place.set_note(VolumeNote { epoch: stamp.epoch, stamp: Some(stamp) })?),
+    async fn demote_to_copy(&self, volume: VolumeId, stamp: Stamp) -> Result<(), VolumeError> {
+        let saved = self.with_volume(volume, move |dir, _| match dir.meta()?.epoch == stamp.epoch {
+            true => Ok(dir.set_meta(VolumeMeta { epoch: stamp.epoch, stamp: Some(stamp) })?),
             false => Ok(()),
         });
-        passed.await.map(drop)
+        saved.await.map(drop)
     }
 
     async fn leave(&self, volume: VolumeId, node: NodeId) {
-        let pipe = self.known(volume).live.clone().lock_owned().await.leave(node);
+        let pipe = self.state(volume).live.clone().lock_owned().await.leave(node);
         if let Some(mut pipe) = pipe {
             let _ = stream::finish(&mut pipe.writer).await;
         }
     }
 
-    async fn receive(&self, volume: VolumeId, mut home: Pipe, room: AskRoom<'_>) -> Result<(), VolumeError> {
-        let opened = self.with(volume, move |place, live| {
-            if is_in_use(place)? {
+    async fn receive(&self, volume: VolumeId, mut primary: Pipe, space: SpaceCheck<'_>) -> Result<(), VolumeError> {
+        let opened = self.with_volume(volume, move |dir, live| {
+            if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
             }
             live.close();
-            live.came = live.turn;
-            Ok((Incoming::open(place.clone())?, live.turn))
+            live.received_generation = live.generation;
+            Ok((IncomingCopy::open(dir.clone())?, live.generation))
         });
-        let ((copy, turn), live) = opened.await?;
+        let ((copy, generation), live) = opened.await?;
         drop(live);
-        write_record(&mut home.writer, &HaveV1 { stamp: copy.stamp() }).await?;
-        stream::flush(&mut home.writer).await?;
-        let mut coming = ReceivingCopy { copy, turn, live: self.known(volume).live.clone(), pace: self.pace.clone() };
-        while let Some(frame) = read_frame(&mut home.reader, ROUND_MAX).await? {
-            coming = match self.dispatch(coming, &frame, &mut home, &mut *room).await {
+        write_record(&mut primary.writer, &CopyHelloV1 { stamp: copy.stamp() }).await?;
+        stream::flush(&mut primary.writer).await?;
+        let mut receiving =
+            ReceivingCopy { copy, generation, live: self.state(volume).live.clone(), throttle: self.throttle.clone() };
+        while let Some(frame) = read_frame(&mut primary.reader, SYNC_TIMEOUT).await? {
+            receiving = match self.dispatch(receiving, &frame, &mut primary, &mut *space).await {
                 Err(error) if error.is_disk_full() => {
                     // The home gets the reason even if freeing the space fails.
-                    let _ = self.make_room(volume, turn).await;
-                    write_record(&mut home.writer, &Refusal::from(&error)).await?;
-                    stream::finish(&mut home.writer).await?;
+                    let _ = self.discard_partial_copy(volume, generation).await;
+                    write_record(&mut primary.writer, &Refusal::from(&error)).await?;
+                    stream::finish(&mut primary.writer).await?;
                     return Err(error);
                 }
-                heard => heard?,
+                result => result?,
             };
         }
-        drop(coming);
-        self.forget_round(volume, turn);
+        drop(receiving);
+        self.schedule_cleanup(volume, generation);
         Ok(())
     }
 
-    async fn own(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
-        let owned = self.with(volume, move |place, live| {
+    async fn promote_clone(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
+        let owned = self.with_volume(volume, move |dir, live| {
             live.close();
-            Ok(place.set_note(VolumeNote { epoch, stamp: None })?)
+            Ok(dir.set_meta(VolumeMeta { epoch, stamp: None })?)
         });
         owned.await.map(drop)
     }
 
     async fn grow(&self, volume: VolumeId, size: u64) -> Result<(), VolumeError> {
-        let grown = self.with(volume, move |place, live| {
-            let is_large = place.has_size(size)?;
-            if !is_large && !is_in_use(place)? {
+        let grown = self.with_volume(volume, move |dir, live| {
+            let is_large_enough = dir.has_size(size)?;
+            if !is_large_enough && !is_in_use(dir)? {
                 live.close();
             }
-            Ok(is_large)
+            Ok(is_large_enough)
         });
-        let (is_large, live) = grown.await?;
-        if !is_large {
-            self.fit(volume, size).await;
+        let (is_large_enough, live) = grown.await?;
+        if !is_large_enough {
+            self.try_grow(volume, size).await;
         }
         drop(live);
         Ok(())
     }
 
-    async fn set_aside(&self, volume: VolumeId) -> Result<(), VolumeError> {
-        let aside = self.with(volume, move |place, live| {
-            if is_in_use(place)? {
+    async fn quarantine(&self, volume: VolumeId) -> Result<(), VolumeError> {
+        let quarantined = self.with_volume(volume, move |dir, live| {
+            if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
             }
             live.close();
-            Ok(place.set_aside()?)
+            Ok(dir.quarantine()?)
         });
-        aside.await.map(drop)
+        quarantined.await.map(drop)
     }
 
-    async fn tidy(&self, before_ms: u64) {
-        let places = self.places();
-        let tidied = blocking(move || places.iter().try_for_each(|place| place.tidy(before_ms))).await;
-        if let Err(error) | Ok(Err(error)) = tidied {
+    async fn prune_quarantined(&self, before_ms: u64) {
+        let dirs = self.dirs();
+        let pruned = blocking(move || dirs.iter().try_for_each(|dir| dir.prune_quarantined(before_ms))).await;
+        if let Err(error) | Ok(Err(error)) = pruned {
             tracing::warn!(%error, "a damaged file system that was set aside stays");
         }
     }
 
     async fn size(&self, volume: VolumeId) -> Option<u64> {
-        let place = self.place(volume);
-        blocking(move || place.size()).await.ok()?.ok()?
+        let dir = self.dir(volume);
+        blocking(move || dir.size()).await.ok()?.ok()?
     }
 
     async fn remove(&self, volume: VolumeId) -> Result<(), VolumeError> {
-        let removed = self.with(volume, move |place, live| {
-            if is_in_use(place)? {
+        let removed = self.with_volume(volume, move |dir, live| {
+            if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
             }
             live.close();
-            match fs::remove_dir_all(&place.0) {
+            match fs::remove_dir_all(&dir.0) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
                 _ => Ok(()),
             }
@@ -691,74 +713,79 @@ impl Volumes for HostVolumes {
         removed.await.map(drop)
     }
 
-    async fn describe(&self, volume: VolumeId, about: About) -> Result<(), VolumeError> {
-        let described = self.with(volume, move |place, _| Ok(kept::describe(place, &about)?));
+    async fn save_identity(&self, volume: VolumeId, identity: VolumeIdentity) -> Result<(), VolumeError> {
+        let described = self.with_volume(volume, move |dir, _| Ok(retained::save_identity(dir, &identity)?));
         described.await.map(drop)
     }
 
     async fn save_record(&self, record: VolumeRecord) -> Result<(), VolumeError> {
-        self.with(record.id, move |dir, _| Ok(kept::save_record(dir, &record)?)).await.map(drop)
+        self.with_volume(record.id, move |dir, _| Ok(retained::save_record(dir, &record)?)).await.map(drop)
     }
 
-    async fn kept_record(&self, id: VolumeId) -> Option<VolumeRecord> {
+    async fn retained_record(&self, id: VolumeId) -> Option<VolumeRecord> {
         let root = self.root.clone();
-        blocking(move || kept::saved_record(&root, id)).await.ok()?
+        blocking(move || retained::saved_record(&root, id)).await.ok()?
     }
 
-    async fn kept(&self) -> Result<Vec<Kept>, VolumeError> {
+    async fn list_retained(&self) -> Result<Vec<RetainedVolume>, VolumeError> {
         let root = self.root.clone();
-        Ok(blocking(move || kept::list(&root)).await??)
+        Ok(blocking(move || retained::list(&root)).await??)
     }
 
-    async fn keep(&self, volume: VolumeId, aside: Aside, copied: bool) -> Result<bool, VolumeError> {
-        let kept = self.with(volume, move |place, live| {
+    async fn retain(&self, volume: VolumeId, retention: RetentionInfo, for_copy: bool) -> Result<bool, VolumeError> {
+        let retained = self.with_volume(volume, move |dir, live| {
             // A content that other nodes have as well is updated in place.
-            if copied && !kept::is_last(place)? {
+            if for_copy && !retained::has_unsynced_writes(dir)? {
                 return Ok(false);
             }
-            if is_in_use(place)? {
+            if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
             }
             live.close();
-            let is_kept = kept::keep(place, volume, &aside)?;
-            if is_kept
-                && copied
-                && let Err(error) = kept::seed(place, volume, aside.id)
+            let is_retained = retained::retain(dir, volume, &retention)?;
+            if is_retained
+                && for_copy
+                && let Err(error) = retained::seed(dir, volume, retention.id)
             {
                 tracing::debug!(volume = %volume.short(), %error, "a copy begins with nothing");
             }
-            Ok(is_kept)
+            Ok(is_retained)
         });
-        kept.await.map(|(is_kept, _)| is_kept)
+        retained.await.map(|(is_retained, _)| is_retained)
     }
 
-    async fn restore(&self, kept: VolumeId, at: (VolumeId, u64), aside: Aside) -> Result<(), VolumeError> {
-        let restored = self.with(at.0, move |place, live| {
-            if is_in_use(place)? {
+    async fn restore(
+        &self,
+        id: VolumeId,
+        target: (VolumeId, u64),
+        retention: RetentionInfo,
+    ) -> Result<(), VolumeError> {
+        let restored = self.with_volume(target.0, move |dir, live| {
+            if is_in_use(dir)? {
                 return Err(VolumeError::InUse);
             }
             live.close();
-            kept::restore(kept, place, at, &aside)
+            retained::restore(id, dir, target, &retention)
         });
         restored.await.map(drop)
     }
 
-    async fn remove_kept(&self, kept: VolumeId) -> Result<(), VolumeError> {
+    async fn remove_retained(&self, id: VolumeId) -> Result<(), VolumeError> {
         let root = self.root.clone();
-        blocking(move || kept::remove(&root, kept)).await?
+        blocking(move || retained::remove(&root, id)).await?
     }
 
-    async fn adopt(&self, data_dir: PathBuf, aside: Aside) -> Result<usize, VolumeError> {
+    async fn adopt(&self, data_dir: PathBuf, retention: RetentionInfo) -> Result<usize, VolumeError> {
         let root = self.root.clone();
-        blocking(move || kept::adopt(&root, &data_dir, &aside)).await?
+        blocking(move || retained::adopt(&root, &data_dir, &retention)).await?
     }
 
-    async fn folder(&self, path: &str) -> Result<String, Refusal> {
-        folder::checked(path, &self.own).await
+    async fn resolve_folder(&self, path: &str) -> Result<String, Refusal> {
+        folder::validate(path, &self.node_paths).await
     }
 
-    fn file(&self, volume: VolumeId) -> Option<PathBuf> {
-        Some(self.place(volume).file(IMAGE))
+    fn image_path(&self, volume: VolumeId) -> Option<PathBuf> {
+        Some(self.dir(volume).file(IMAGE))
     }
 }
 
@@ -771,14 +798,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nobody_begins_with_a_volume_on_which_a_round_that_was_called_off_still_works() {
+    async fn operations_wait_for_a_cancelled_sync_to_finish() {
         let (directory, volume) = (tempfile::tempdir().unwrap(), VolumeId([7; 16]));
         let volumes = HostVolumes::new(directory.path().join("volumes"), "test".into());
-        let working = volumes.known(volume).live.lock().await.working.clone();
-        let round = working.lock_owned().await;
+        let device_lock = volumes.state(volume).live.lock().await.device_lock.clone();
+        let sync_guard = device_lock.lock_owned().await;
         let mut removing = pin!(volumes.remove(volume));
         assert!(timeout(Duration::from_millis(20), &mut removing).await.is_err(), "its device is in use");
-        drop(round);
+        drop(sync_guard);
         removing.await.unwrap();
     }
 }

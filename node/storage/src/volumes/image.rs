@@ -13,8 +13,8 @@ use rustix::io::Errno;
 use super::blocks::BLOCK;
 
 /// Blocks in a piece, for which one digest is computed; also the most blocks in one part of a stream: 1 MiB.
-pub const PIECE: u64 = 256;
-const PIECE_BYTES: u64 = PIECE * BLOCK;
+pub const CHUNK_BLOCKS: u64 = 256;
+const CHUNK_BYTES: u64 = CHUNK_BLOCKS * BLOCK;
 
 /// A volume's file, open for reading.
 #[derive(Debug)]
@@ -83,16 +83,16 @@ impl Image {
     /// When the disk fails.
     pub fn digests(&self, first: u64, count: u64) -> io::Result<Vec<Digest>> {
         let blocks = self.blocks()?;
-        (first..(first + count).min(blocks.div_ceil(PIECE))).map(|piece| self.piece(piece, blocks)).collect()
+        (first..(first + count).min(blocks.div_ceil(CHUNK_BLOCKS))).map(|chunk| self.chunk(chunk, blocks)).collect()
     }
 
     /// The digests of these pieces; the default digest for zeros, and for pieces after the end.
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn pieces(&self, pieces: &[u64]) -> io::Result<Vec<Digest>> {
+    pub fn chunks(&self, pieces: &[u64]) -> io::Result<Vec<Digest>> {
         let blocks = self.blocks()?;
-        pieces.iter().map(|piece| self.piece(*piece, blocks)).collect()
+        pieces.iter().map(|chunk| self.chunk(*chunk, blocks)).collect()
     }
 
     /// The number of chunks from `first` up to `end` to compare in one request. Holes need no reading, so a sparse range
@@ -101,16 +101,16 @@ impl Image {
         const CHUNKS_MAX: u64 = 1_024;
         const DATA_CHUNKS_MAX: usize = 64;
         let end = end.min(first + CHUNKS_MAX);
-        let mut with_data = (first..end).filter(|chunk| !self.is_hole(chunk * PIECE_BYTES, (chunk + 1) * PIECE_BYTES));
+        let mut with_data = (first..end).filter(|chunk| !self.is_hole(chunk * CHUNK_BYTES, (chunk + 1) * CHUNK_BYTES));
         with_data.nth(DATA_CHUNKS_MAX).unwrap_or(end) - first
     }
 
-    fn piece(&self, piece: u64, blocks: u64) -> io::Result<Digest> {
-        let start = piece.saturating_mul(PIECE_BYTES);
-        if start >= blocks * BLOCK || self.is_hole(start, start + PIECE_BYTES) {
+    fn chunk(&self, piece: u64, blocks: u64) -> io::Result<Digest> {
+        let start = piece.saturating_mul(CHUNK_BYTES);
+        if start >= blocks * BLOCK || self.is_hole(start, start + CHUNK_BYTES) {
             return Ok(Digest::default());
         }
-        Ok(digest(&self.read(piece * PIECE, PIECE.min(blocks - piece * PIECE))?))
+        Ok(digest(&self.read(piece * CHUNK_BLOCKS, CHUNK_BLOCKS.min(blocks - piece * CHUNK_BLOCKS))?))
     }
 }
 
@@ -125,29 +125,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_are_told_by_what_they_hold() {
+    fn chunk_digests_depend_only_on_content() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("image");
         let file = File::create(&path).unwrap();
-        file.set_len(3 * PIECE_BYTES + BLOCK).unwrap();
-        file.write_all_at(b"data", PIECE_BYTES + 5).unwrap();
-        file.write_all_at(&[0; 4096], 2 * PIECE_BYTES).unwrap();
+        file.set_len(3 * CHUNK_BYTES + BLOCK).unwrap();
+        file.write_all_at(b"data", CHUNK_BYTES + 5).unwrap();
+        file.write_all_at(&[0; 4096], 2 * CHUNK_BYTES).unwrap();
         let image = Image::open(&path).unwrap();
-        assert_eq!(image.blocks().unwrap(), 3 * PIECE + 1);
+        assert_eq!(image.blocks().unwrap(), 3 * CHUNK_BLOCKS + 1);
         let digests = image.digests(0, 100).unwrap();
         let zeros = Digest::default();
         assert_eq!((digests.len(), digests[0], digests[2], digests[3]), (4, zeros, zeros, zeros));
-        assert_eq!(digests[1], Digest::of(&image.read(PIECE, PIECE).unwrap()));
-        assert_eq!(&image.read(PIECE, 1).unwrap()[..10], b"\0\0\0\0\0data\0");
-        assert!(image.read(3 * PIECE, 2).is_err(), "beyond its end");
-        assert_eq!(image.pieces(&[1, u64::MAX, 0]).unwrap(), [digests[1], zeros, zeros]);
+        assert_eq!(digests[1], Digest::of(&image.read(CHUNK_BLOCKS, CHUNK_BLOCKS).unwrap()));
+        assert_eq!(&image.read(CHUNK_BLOCKS, 1).unwrap()[..10], b"\0\0\0\0\0data\0");
+        assert!(image.read(3 * CHUNK_BLOCKS, 2).is_err(), "beyond its end");
+        assert_eq!(image.chunks(&[1, u64::MAX, 0]).unwrap(), [digests[1], zeros, zeros]);
     }
 
     #[test]
     fn holes_extend_a_comparison_batch() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        file.as_file().set_len(2_000 * PIECE_BYTES).unwrap();
-        (0..70).for_each(|chunk| file.as_file().write_all_at(b"data", chunk * PIECE_BYTES).unwrap());
+        file.as_file().set_len(2_000 * CHUNK_BYTES).unwrap();
+        (0..70).for_each(|chunk| file.as_file().write_all_at(b"data", chunk * CHUNK_BYTES).unwrap());
         let image = Image::open(file.path()).unwrap();
         assert_eq!([0, 64, 1_088].map(|first| image.batch_length(first, 2_000)), [64, 1_024, 912]);
     }

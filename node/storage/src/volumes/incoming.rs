@@ -14,49 +14,49 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use fabric::ids::Digest;
 
-use super::blocks::{BLOCK, Blocks};
+use super::blocks::{BLOCK, BlockSet};
 use super::checksums::{CheckChunksV1, CheckedChunksV1, Checksums};
 use super::damage::prepare_for_copy;
 use super::decision;
-use super::image::{Image, PIECE};
-use super::messages::{CommitV1, CompareV1, PartV1, Stamp, VolumeNote};
-use super::place::{COMMIT, IMAGE, VolumeDir};
-use super::round::{self, Round, write};
+use super::dir::{COMMIT, IMAGE, VolumeDir};
+use super::image::{CHUNK_BLOCKS, Image};
+use super::journal::{self, Journal, write};
+use super::messages::{BlockRunV1, CommitV1, CompareRequestV1, Stamp, VolumeMeta};
 
 /// Received blocks that may have become useless, in addition to as many useful ones: 1 GiB. A volume that is written to
 /// constantly sends the same blocks repeatedly before there is a new moment.
-const VAIN_MAX: u64 = 262_144;
+const WASTED_BLOCKS_MAX: u64 = 262_144;
 
 /// A copy that is being received.
 #[derive(Debug)]
-pub struct Incoming {
-    place: VolumeDir,
-    note: VolumeNote,
+pub struct IncomingCopy {
+    dir: VolumeDir,
+    meta: VolumeMeta,
     image: File,
     /// The same file, opened for reading.
-    reading: Image,
+    reader: Image,
     checksums: Checksums,
     /// The blocks received since the last moment of a complete copy.
-    round: Option<Round>,
+    journal: Option<Journal>,
     /// The moment whose blocks are complete, but not in the image yet.
     sealed: Option<CommitV1>,
     /// The set of blocks in `round`.
-    staged: Blocks,
+    staged: BlockSet,
     /// Number of received blocks, counting those that were sent again.
-    came: u64,
+    received: u64,
     /// The limit of `came`, after which it is compared with the number of useful blocks.
-    allowed: u64,
+    received_max: u64,
     /// Further disk space that the image needs once it gets the received blocks, in bytes.
-    owed: u64,
+    reserved_bytes: u64,
 }
 
 /// As [`finish`], and removes the file of received blocks.
 ///
 /// # Errors
 /// As those of [`finish`].
-pub fn recover(place: &VolumeDir) -> io::Result<()> {
-    finish(place)?;
-    round::forget(place)
+pub fn recover(dir: &VolumeDir) -> io::Result<()> {
+    replay(dir)?;
+    journal::remove(dir)
 }
 
 /// Completes an interrupted update of a complete copy. Afterwards the remains of the round have no meaning. A damaged copy
@@ -64,107 +64,107 @@ pub fn recover(place: &VolumeDir) -> io::Result<()> {
 ///
 /// # Errors
 /// When the disk fails: then the content must not be used.
-pub fn finish(place: &VolumeDir) -> io::Result<()> {
-    if place.damage()?.is_some() {
+pub fn replay(dir: &VolumeDir) -> io::Result<()> {
+    if dir.damage()?.is_some() {
         return Ok(());
     }
-    let commit = match place.read::<CommitV1>(COMMIT)? {
+    let commit = match dir.read::<CommitV1>(COMMIT)? {
         Some(commit) => Some(commit),
-        None => round::sealed(place, place.note()?.stamp)?,
+        None => journal::sealed(dir, dir.meta()?.stamp)?,
     };
     if let Some(commit) = commit {
-        let image = OpenOptions::new().write(true).open(place.file(IMAGE))?;
-        take(place, image, &mut Checksums::open(place, place.note()?.stamp)?, &commit)?;
-        forget_commit(place)?;
+        let image = OpenOptions::new().write(true).open(dir.file(IMAGE))?;
+        apply_journal(dir, image, &mut Checksums::open(dir, dir.meta()?.stamp)?, &commit)?;
+        remove_commit(dir)?;
     }
     Ok(())
 }
 
-fn forget_commit(place: &VolumeDir) -> io::Result<()> {
-    match fs::remove_file(place.file(COMMIT)) {
+fn remove_commit(dir: &VolumeDir) -> io::Result<()> {
+    match fs::remove_file(dir.file(COMMIT)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
 /// Applies a complete round to an image.
-fn take(place: &VolumeDir, image: File, checksums: &mut Checksums, commit: &CommitV1) -> io::Result<()> {
-    round::apply(place, &image, commit, |first, count, bytes| checksums.record(first, count, bytes))?;
+fn apply_journal(dir: &VolumeDir, image: File, checksums: &mut Checksums, commit: &CommitV1) -> io::Result<()> {
+    journal::apply(dir, &image, commit, |first, count, bytes| checksums.record(first, count, bytes))?;
     checksums.advance(commit.stamp)?;
-    place.set_note_of(VolumeNote { epoch: commit.stamp.epoch, stamp: Some(commit.stamp) }, image)
+    dir.flush_with_meta(VolumeMeta { epoch: commit.stamp.epoch, stamp: Some(commit.stamp) }, image)
 }
 
-impl Incoming {
+impl IncomingCopy {
     /// Opens the copy in a volume's directory; creates an empty one if there is none. A damaged copy counts as incomplete,
     /// and is compared completely.
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn open(place: VolumeDir) -> io::Result<Self> {
-        place.make_dir()?;
-        let damage = place.damage()?;
+    pub fn open(dir: VolumeDir) -> io::Result<Self> {
+        dir.make_dir()?;
+        let damage = dir.damage()?;
         if let Some(damage) = &damage {
-            tracing::warn!(volume = %place.0.display(), damage, "the copy of a volume is damaged, and is made anew");
+            tracing::warn!(volume = %dir.0.display(), damage, "the copy of a volume is damaged, and is made anew");
         }
-        if damage.is_some() || !place.file(IMAGE).try_exists()? {
+        if damage.is_some() || !dir.file(IMAGE).try_exists()? {
             // An old note would describe the new content wrongly.
-            place.set_note(VolumeNote::default())?;
-            forget_commit(&place)?;
-            round::forget(&place)?;
+            dir.set_meta(VolumeMeta::default())?;
+            remove_commit(&dir)?;
+            journal::remove(&dir)?;
         }
-        recover(&place)?;
-        prepare_for_copy(&place)?;
-        let path = place.file(IMAGE);
+        recover(&dir)?;
+        prepare_for_copy(&dir)?;
+        let path = dir.file(IMAGE);
         let image = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path)?;
-        let (note, reading) = (VolumeNote { stamp: place.is_at()?, ..place.note()? }, Image::open(&path)?);
-        let (round, sealed, staged) = (None, None, Blocks::default());
-        let checksums = Checksums::open(&place, note.stamp)?;
-        Ok(Incoming {
-            place,
-            note,
+        let (meta, reader) = (VolumeMeta { stamp: dir.checkpoint()?, ..dir.meta()? }, Image::open(&path)?);
+        let (journal, sealed, staged) = (None, None, BlockSet::default());
+        let checksums = Checksums::open(&dir, meta.stamp)?;
+        Ok(IncomingCopy {
+            dir,
+            meta,
             image,
-            reading,
+            reader,
             checksums,
-            round,
+            journal,
             sealed,
             staged,
-            came: 0,
-            allowed: VAIN_MAX,
-            owed: 0,
+            received: 0,
+            received_max: WASTED_BLOCKS_MAX,
+            reserved_bytes: 0,
         })
     }
 
     /// The moment of which this is a complete copy.
     pub fn stamp(&self) -> Option<Stamp> {
-        self.note.stamp
+        self.meta.stamp
     }
 
     /// Disk space that must be free before further blocks are accepted, in bytes: a complete round that does not fit into
     /// the image would fill the disk permanently.
-    pub fn owed(&self) -> u64 {
-        self.owed
+    pub fn reserved_bytes(&self) -> u64 {
+        self.reserved_bytes
     }
 
     /// Whether a block of this piece was received since the last moment.
-    fn is_staged(&self, piece: u64) -> bool {
-        self.staged.bits(piece * PIECE) != [0; 4]
+    fn is_staged(&self, chunk: u64) -> bool {
+        self.staged.bits(chunk * CHUNK_BLOCKS) != [0; 4]
     }
 
     /// Returns those of the compared pieces that differ here.
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn differing(&self, compared: &CompareV1) -> io::Result<Vec<u64>> {
-        let own = self.reading.digests(compared.first, compared.digests.len() as u64)?;
-        for (chunk, (own, expected)) in (compared.first..).zip(own.iter().zip(&compared.digests)) {
-            if own == expected {
-                self.checksums.backfill(&self.reading, chunk, *expected)?;
+    pub fn differing(&self, compared: &CompareRequestV1) -> io::Result<Vec<u64>> {
+        let local = self.reader.digests(compared.first, compared.digests.len() as u64)?;
+        for (chunk, (local, expected)) in (compared.first..).zip(local.iter().zip(&compared.digests)) {
+            if local == expected {
+                self.checksums.backfill(&self.reader, chunk, *expected)?;
             }
         }
         let zeros = Digest::default();
         let numbered = compared.digests.iter().enumerate().map(|(at, digest)| (compared.first + at as u64, at, digest));
-        let differ =
-            numbered.filter(|(piece, at, digest)| own.get(*at).unwrap_or(&zeros) != *digest || self.is_staged(*piece));
+        let differ = numbered
+            .filter(|(piece, at, digest)| local.get(*at).unwrap_or(&zeros) != *digest || self.is_staged(*piece));
         Ok(differ.map(|(piece, ..)| piece).collect())
     }
 
@@ -172,11 +172,11 @@ impl Incoming {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn look(&self, pieces: &[u64]) -> io::Result<Vec<Digest>> {
-        if self.note.stamp.is_none() || !self.staged.is_empty() {
+    pub fn digests(&self, chunks: &[u64]) -> io::Result<Vec<Digest>> {
+        if self.meta.stamp.is_none() || !self.staged.is_empty() {
             return Ok(Vec::new());
         }
-        self.reading.pieces(pieces)
+        self.reader.chunks(chunks)
     }
 
     /// Checks chunks against their checksums.
@@ -184,7 +184,7 @@ impl Incoming {
     /// # Errors
     /// When the disk fails.
     pub fn check(&self, request: &CheckChunksV1) -> io::Result<CheckedChunksV1> {
-        self.checksums.check(&self.reading, request)
+        self.checksums.check(&self.reader, request)
     }
 
     /// Stores some blocks; without `bytes` they are zeros.
@@ -192,23 +192,23 @@ impl Incoming {
     /// # Errors
     /// When the disk fails, or when the blocks received since the last moment take too much space: then the copy has to
     /// start again from that moment.
-    pub fn put(&mut self, part: &PartV1, bytes: Option<&[u8]>) -> io::Result<()> {
-        let Some(since) = self.note.stamp else {
+    pub fn put(&mut self, part: &BlockRunV1, bytes: Option<&[u8]>) -> io::Result<()> {
+        let Some(since) = self.meta.stamp else {
             self.mark_incomplete()?;
             self.checksums.record(part.first, part.count, bytes)?;
             return write(&self.image, part.first, part.count, bytes);
         };
-        self.round(since)?.add(part, bytes)?;
+        self.journal(since)?.add(part, bytes)?;
         let (first, end) = (part.first, part.first + u64::from(part.count));
         let new = self.staged.insert(first, end - first);
-        if bytes.is_some() && self.reading.has_hole(first * BLOCK, end * BLOCK) {
-            self.owed += new * BLOCK;
+        if bytes.is_some() && self.reader.has_hole(first * BLOCK, end * BLOCK) {
+            self.reserved_bytes += new * BLOCK;
         }
-        self.came += u64::from(part.count);
-        if self.came > self.allowed {
-            self.allowed = VAIN_MAX + 2 * self.staged.count();
+        self.received += u64::from(part.count);
+        if self.received > self.received_max {
+            self.received_max = WASTED_BLOCKS_MAX + 2 * self.staged.count();
         }
-        if self.came > self.allowed {
+        if self.received > self.received_max {
             return Err(io::Error::other("a volume changes faster than it can be copied"));
         }
         Ok(())
@@ -216,9 +216,9 @@ impl Incoming {
 
     /// Ensures that no failover uses content that is not of a known checkpoint.
     fn mark_incomplete(&mut self) -> io::Result<()> {
-        if self.note.epoch != 0 {
-            self.note = VolumeNote::default();
-            self.place.set_note(self.note)?;
+        if self.meta.epoch != 0 {
+            self.meta = VolumeMeta::default();
+            self.dir.set_meta(self.meta)?;
         }
         Ok(())
     }
@@ -229,11 +229,11 @@ impl Incoming {
     /// # Errors
     /// When the disk fails.
     pub fn prepare(&mut self, commit: &CommitV1) -> io::Result<()> {
-        let Some(since) = self.note.stamp else { return self.mark_incomplete() };
-        if let Some(damage) = self.place.damage()? {
+        let Some(since) = self.meta.stamp else { return self.mark_incomplete() };
+        if let Some(damage) = self.dir.damage()? {
             return Err(io::Error::other(format!("the copy is damaged: {damage}")));
         }
-        self.round(since)?.prepare(commit)
+        self.journal(since)?.prepare(commit)
     }
 
     /// As [`Incoming::commit`], for a prepared checkpoint.
@@ -241,20 +241,20 @@ impl Incoming {
     /// # Errors
     /// When the set was not committed, or the disk fails.
     pub fn commit_prepared(&mut self, commit: &CommitV1) -> io::Result<()> {
-        if !decision::commits(&self.place, commit.stamp)? {
+        if !decision::is_committed(&self.dir, commit.stamp)? {
             return Err(io::Error::other("the update of another volume of the placement group was aborted"));
         }
-        if self.note.stamp.is_none() {
+        if self.meta.stamp.is_none() {
             return self.commit(commit);
         }
         self.sealed = Some(*commit);
         Ok(())
     }
 
-    fn round(&mut self, since: Stamp) -> io::Result<&mut Round> {
-        match &mut self.round {
-            Some(round) => Ok(round),
-            none => Ok(none.insert(Round::begin(&self.place, since)?)),
+    fn journal(&mut self, since: Stamp) -> io::Result<&mut Journal> {
+        match &mut self.journal {
+            Some(journal) => Ok(journal),
+            none => Ok(none.insert(Journal::begin(&self.dir, since)?)),
         }
     }
 
@@ -264,32 +264,33 @@ impl Incoming {
     /// # Errors
     /// When the disk fails: then the copy has either the old moment or the new one.
     pub fn commit(&mut self, commit: &CommitV1) -> io::Result<()> {
-        if let Some(since) = self.note.stamp {
-            if self.place.damage()?.is_some() {
+        if let Some(since) = self.meta.stamp {
+            if self.dir.damage()?.is_some() {
                 return Err(io::Error::other("the copy was damaged meanwhile"));
             }
-            self.round(since)?.seal(commit)?;
+            self.journal(since)?.seal(commit)?;
             self.sealed = Some(*commit);
             return Ok(());
         }
         if self.image.metadata()?.len() < commit.size_bytes {
             self.image.set_len(commit.size_bytes)?;
         }
-        self.note = VolumeNote { epoch: commit.stamp.epoch, stamp: Some(commit.stamp) };
+        self.meta = VolumeMeta { epoch: commit.stamp.epoch, stamp: Some(commit.stamp) };
         self.checksums.advance(commit.stamp)?;
-        self.place.set_note_of(self.note, self.image.try_clone()?)
+        self.dir.flush_with_meta(self.meta, self.image.try_clone()?)
     }
 
     /// Puts the blocks of a complete moment into the image.
     ///
     /// # Errors
     /// When the disk fails: then this is done when the copy is needed.
-    pub fn settle(&mut self) -> io::Result<()> {
+    pub fn apply(&mut self) -> io::Result<()> {
         let Some(commit) = self.sealed.take() else { return Ok(()) };
-        take(&self.place, self.image.try_clone()?, &mut self.checksums, &commit)?;
-        (self.staged, self.came, self.allowed, self.owed) = (Blocks::default(), 0, VAIN_MAX, 0);
-        self.note = self.place.note()?;
-        self.round.as_mut().map_or(Ok(()), |round| round.next(commit.stamp))
+        apply_journal(&self.dir, self.image.try_clone()?, &mut self.checksums, &commit)?;
+        (self.staged, self.received, self.received_max, self.reserved_bytes) =
+            (BlockSet::default(), 0, WASTED_BLOCKS_MAX, 0);
+        self.meta = self.dir.meta()?;
+        self.journal.as_mut().map_or(Ok(()), |journal| journal.restart(commit.stamp))
     }
 }
 
@@ -302,28 +303,28 @@ mod tests {
         Stamp { epoch: 3, at_ms: nonce * 1_000, nonce }
     }
 
-    fn part(first: u64, bytes: Option<&[u8]>) -> PartV1 {
-        PartV1 { first, count: 1, digest: bytes.map_or_else(Digest::default, Digest::of) }
+    fn part(first: u64, bytes: Option<&[u8]>) -> BlockRunV1 {
+        BlockRunV1 { first, count: 1, digest: bytes.map_or_else(Digest::default, Digest::of) }
     }
 
     /// A complete copy of a volume with a file system of 1 MiB.
-    fn complete(place: &VolumeDir) -> Incoming {
-        let mut copy = Incoming::open(place.clone()).unwrap();
+    fn complete(dir: &VolumeDir) -> IncomingCopy {
+        let mut copy = IncomingCopy::open(dir.clone()).unwrap();
         let head = superblock::fake(1 << 20);
         copy.put(&part(0, Some(&head)), Some(&head)).unwrap();
         copy.commit(&CommitV1 { stamp: stamp(1), size_bytes: 1 << 20 }).unwrap();
         copy
     }
 
-    fn byte(place: &VolumeDir, block: u64) -> u8 {
-        Image::open(&place.file(IMAGE)).unwrap().read(block, 1).unwrap()[0]
+    fn byte(dir: &VolumeDir, block: u64) -> u8 {
+        Image::open(&dir.file(IMAGE)).unwrap().read(block, 1).unwrap()[0]
     }
 
     #[test]
-    fn a_complete_copy_changes_from_one_moment_to_the_next() {
+    fn complete_copy_advances_between_checkpoints() {
         let directory = tempfile::tempdir().unwrap();
-        let place = VolumeDir(directory.path().join("v"));
-        let mut copy = Incoming::open(place.clone()).unwrap();
+        let dir = VolumeDir(directory.path().join("v"));
+        let mut copy = IncomingCopy::open(dir.clone()).unwrap();
         assert_eq!(copy.stamp(), None);
         let block = |byte: u8| vec![byte; BLOCK as usize];
         let head = superblock::fake(2 << 20);
@@ -331,106 +332,106 @@ mod tests {
         copy.put(&part(1, Some(&block(1))), Some(&block(1))).unwrap();
         copy.put(&part(300, Some(&block(2))), Some(&block(2))).unwrap();
         copy.commit(&CommitV1 { stamp: stamp(1), size_bytes: 2 << 20 }).unwrap();
-        assert_eq!((copy.stamp(), byte(&place, 1)), (Some(stamp(1)), 1));
+        assert_eq!((copy.stamp(), byte(&dir, 1)), (Some(stamp(1)), 1));
 
         // Later blocks are kept in a separate file, and discarded if no moment completes them.
         copy.put(&part(1, Some(&block(9))), Some(&block(9))).unwrap();
-        let same = CompareV1 { first: 0, digests: copy.reading.digests(0, 2).unwrap() };
+        let same = CompareRequestV1 { first: 0, digests: copy.reader.digests(0, 2).unwrap() };
         assert_eq!(copy.differing(&same).unwrap(), [0], "its present content is not told by what is in its place");
         drop(copy);
-        let mut copy = Incoming::open(place.clone()).unwrap();
-        assert_eq!((copy.stamp(), byte(&place, 1)), (Some(stamp(1)), 1));
+        let mut copy = IncomingCopy::open(dir.clone()).unwrap();
+        assert_eq!((copy.stamp(), byte(&dir, 1)), (Some(stamp(1)), 1));
         assert_eq!(copy.differing(&same).unwrap(), Vec::<u64>::new());
 
         copy.put(&part(1, None), None).unwrap();
         copy.commit(&CommitV1 { stamp: stamp(2), size_bytes: 2 << 20 }).unwrap();
-        copy.settle().unwrap();
-        assert_eq!((copy.stamp(), byte(&place, 1), byte(&place, 300)), (Some(stamp(2)), 0, 2));
+        copy.apply().unwrap();
+        assert_eq!((copy.stamp(), byte(&dir, 1), byte(&dir, 300)), (Some(stamp(2)), 0, 2));
 
         // The next round may contain no changes.
         copy.commit(&CommitV1 { stamp: stamp(3), size_bytes: 2 << 20 }).unwrap();
         drop(copy);
-        assert_eq!((Incoming::open(place.clone()).unwrap().stamp(), byte(&place, 300)), (Some(stamp(3)), 2));
+        assert_eq!((IncomingCopy::open(dir.clone()).unwrap().stamp(), byte(&dir, 300)), (Some(stamp(3)), 2));
     }
 
     #[test]
-    fn what_comes_again_and_again_does_not_fill_the_disk() {
+    fn repeated_blocks_do_not_fill_the_disk() {
         let directory = tempfile::tempdir().unwrap();
         let mut copy = complete(&VolumeDir(directory.path().join("v")));
-        let again = PartV1 { first: 0, count: PIECE as u32, digest: Digest::default() };
-        let times = VAIN_MAX / PIECE + 2;
-        assert!((0..times).all(|_| copy.put(&again, None).is_ok()) && copy.put(&again, None).is_err());
+        let repeated = BlockRunV1 { first: 0, count: CHUNK_BLOCKS as u32, digest: Digest::default() };
+        let times = WASTED_BLOCKS_MAX / CHUNK_BLOCKS + 2;
+        assert!((0..times).all(|_| copy.put(&repeated, None).is_ok()) && copy.put(&repeated, None).is_err());
     }
 
     #[test]
-    fn room_is_kept_for_what_waits_beside_a_copy() {
+    fn space_is_reserved_for_journaled_blocks() {
         let directory = tempfile::tempdir().unwrap();
         let mut copy = complete(&VolumeDir(directory.path().join("v")));
         let bytes = vec![7; BLOCK as usize];
         // The volume has grown, and its machine writes to the new part repeatedly.
         (0..2).for_each(|_| copy.put(&part(300, Some(&bytes)), Some(&bytes)).unwrap());
-        assert_eq!(copy.owed(), BLOCK);
+        assert_eq!(copy.reserved_bytes(), BLOCK);
         copy.commit(&CommitV1 { stamp: stamp(2), size_bytes: 2 << 20 }).unwrap();
-        copy.settle().unwrap();
-        assert_eq!(copy.owed(), 0);
+        copy.apply().unwrap();
+        assert_eq!(copy.reserved_bytes(), 0);
     }
 
     #[test]
-    fn a_round_that_was_complete_is_finished_after_a_power_cut() {
+    fn sealed_journal_is_replayed_after_a_power_cut() {
         let directory = tempfile::tempdir().unwrap();
-        let place = VolumeDir(directory.path().join("v"));
-        let mut copy = complete(&place);
+        let dir = VolumeDir(directory.path().join("v"));
+        let mut copy = complete(&dir);
         let (head, bytes) = (superblock::fake(1 << 20), vec![7; BLOCK as usize]);
         copy.put(&part(0, Some(&head)), Some(&head)).unwrap();
         copy.put(&part(3, Some(&bytes)), Some(&bytes)).unwrap();
         copy.commit(&CommitV1 { stamp: stamp(2), size_bytes: 1 << 20 }).unwrap();
         drop(copy);
-        assert_eq!(byte(&place, 3), 0, "the image is as it was");
+        assert_eq!(byte(&dir, 3), 0, "the image is as it was");
         // The power failed while the superblock was being written.
-        let image = OpenOptions::new().write(true).open(place.file(IMAGE)).unwrap();
+        let image = OpenOptions::new().write(true).open(dir.file(IMAGE)).unwrap();
         write(&image, 0, 1, Some(&bytes)).unwrap();
-        assert_eq!(Incoming::open(place.clone()).unwrap().stamp(), Some(stamp(2)));
-        assert_eq!(byte(&place, 3), 7);
+        assert_eq!(IncomingCopy::open(dir.clone()).unwrap().stamp(), Some(stamp(2)));
+        assert_eq!(byte(&dir, 3), 7);
 
         // The same with the files of version 0.3.
-        let round = [&5u64.to_le_bytes()[..], &1u64.to_le_bytes(), &bytes].concat();
-        fs::write(place.file("round"), round).unwrap();
-        place.write(COMMIT, &CommitV1 { stamp: stamp(3), size_bytes: 1 << 20 }).unwrap();
-        assert_eq!(Incoming::open(place.clone()).unwrap().stamp(), Some(stamp(3)));
-        assert_eq!((byte(&place, 5), place.file(COMMIT).exists()), (7, false));
+        let journal = [&5u64.to_le_bytes()[..], &1u64.to_le_bytes(), &bytes].concat();
+        fs::write(dir.file("round"), journal).unwrap();
+        dir.write(COMMIT, &CommitV1 { stamp: stamp(3), size_bytes: 1 << 20 }).unwrap();
+        assert_eq!(IncomingCopy::open(dir.clone()).unwrap().stamp(), Some(stamp(3)));
+        assert_eq!((byte(&dir, 5), dir.file(COMMIT).exists()), (7, false));
     }
 
     #[test]
-    fn a_copy_that_was_cut_off_is_no_copy_and_is_compared_anew() {
+    fn damaged_copy_counts_as_incomplete() {
         let directory = tempfile::tempdir().unwrap();
-        let place = VolumeDir(directory.path().join("v"));
+        let dir = VolumeDir(directory.path().join("v"));
         for damage in ["cut off", "without its note", "cut off while a round was put into it"] {
-            drop(complete(&place));
+            drop(complete(&dir));
             if damage.contains("note") {
-                fs::write(place.file("note"), b"SMRT").unwrap();
+                fs::write(dir.file("note"), b"SMRT").unwrap();
             } else {
-                OpenOptions::new().write(true).open(place.file(IMAGE)).unwrap().set_len(16 << 10).unwrap();
+                OpenOptions::new().write(true).open(dir.file(IMAGE)).unwrap().set_len(16 << 10).unwrap();
             }
             if damage.contains("round") {
-                place.write(COMMIT, &CommitV1 { stamp: stamp(2), size_bytes: 1 << 20 }).unwrap();
+                dir.write(COMMIT, &CommitV1 { stamp: stamp(2), size_bytes: 1 << 20 }).unwrap();
             }
-            recover(&place).unwrap();
-            assert_eq!(place.note().unwrap(), VolumeNote::default(), "{damage}");
-            let copy = Incoming::open(place.clone()).unwrap();
+            recover(&dir).unwrap();
+            assert_eq!(dir.meta().unwrap(), VolumeMeta::default(), "{damage}");
+            let copy = IncomingCopy::open(dir.clone()).unwrap();
             assert_eq!(copy.stamp(), None, "{damage}");
-            let length = fs::metadata(place.file(IMAGE)).unwrap().len();
+            let length = fs::metadata(dir.file(IMAGE)).unwrap().len();
             assert_eq!(length == 16 << 10, !damage.contains("note"), "{damage}: nothing is filled with zeros");
         }
     }
 
     #[test]
-    fn a_content_that_is_being_replaced_is_of_no_epoch() {
+    fn content_being_replaced_has_no_epoch() {
         let directory = tempfile::tempdir().unwrap();
-        let place = VolumeDir(directory.path().join("v"));
-        place.make_dir().unwrap();
-        place.set_note(VolumeNote { epoch: 5, stamp: None }).unwrap();
-        let mut copy = Incoming::open(place.clone()).unwrap();
+        let dir = VolumeDir(directory.path().join("v"));
+        dir.make_dir().unwrap();
+        dir.set_meta(VolumeMeta { epoch: 5, stamp: None }).unwrap();
+        let mut copy = IncomingCopy::open(dir.clone()).unwrap();
         copy.put(&part(0, None), None).unwrap();
-        assert_eq!(place.note().unwrap(), VolumeNote::default());
+        assert_eq!(dir.meta().unwrap(), VolumeMeta::default());
     }
 }

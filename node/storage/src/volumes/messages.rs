@@ -19,25 +19,25 @@ pub type Stamp = StampV1;
 
 /// The note in a volume's directory.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct VolumeNoteV1 {
+pub struct VolumeMetaV1 {
     /// The epoch of the content; 0 if it is incomplete.
     pub epoch: u64,
     /// The moment to which the content is equal; none while it is written to.
     pub stamp: Option<StampV1>,
 }
 /// The current version of the record.
-pub type VolumeNote = VolumeNoteV1;
+pub type VolumeMeta = VolumeMetaV1;
 
 /// The copy's first message: the content that it has.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HaveV1 {
+pub struct CopyHelloV1 {
     /// The moment of that content; none if it is incomplete.
     pub stamp: Option<StampV1>,
 }
 
 /// The home's digests of some pieces.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct CompareV1 {
+pub struct CompareRequestV1 {
     /// Number of the first piece.
     pub first: u64,
     /// The digest of each piece; the default digest for zeros.
@@ -46,14 +46,14 @@ pub struct CompareV1 {
 
 /// The copy's answer: the pieces that differ.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct DiffersV1 {
+pub struct CompareResponseV1 {
     /// The numbers of the pieces.
-    pub pieces: Vec<u64>,
+    pub chunks: Vec<u64>,
 }
 
 /// Consecutive blocks. Their content follows, unless they are zeros.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PartV1 {
+pub struct BlockRunV1 {
     /// Number of the first block.
     pub first: u64,
     /// Number of blocks.
@@ -97,35 +97,35 @@ pub struct DecideV1 {
 
 /// The copy confirms the moment: its content is complete and on disk.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TakenV1 {
+pub struct CommitAckV1 {
     /// The moment.
     pub stamp: StampV1,
 }
 
 /// The home requests digests of the copy's content.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct LookV1 {
+pub struct DigestRequestV1 {
     /// The numbers of the pieces.
-    pub pieces: Vec<u64>,
+    pub chunks: Vec<u64>,
 }
 
 /// The copy's answer.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct LookedV1 {
+pub struct DigestResponseV1 {
     /// The digest of each piece; the default digest for zeros. Empty while its disk has no time for that.
     pub digests: Vec<Digest>,
 }
 
 records!(
-    VolumeNoteV1 = (480, 1),
-    HaveV1 = (481, 1),
-    CompareV1 = (482, 1),
-    DiffersV1 = (483, 1),
-    PartV1 = (484, 1),
+    VolumeMetaV1 = (480, 1),
+    CopyHelloV1 = (481, 1),
+    CompareRequestV1 = (482, 1),
+    CompareResponseV1 = (483, 1),
+    BlockRunV1 = (484, 1),
     CommitV1 = (485, 1),
-    TakenV1 = (486, 1),
-    LookV1 = (521, 1),
-    LookedV1 = (522, 1),
+    CommitAckV1 = (486, 1),
+    DigestRequestV1 = (521, 1),
+    DigestResponseV1 = (522, 1),
     PrepareV1 = (595, 1),
     DecideV1 = (596, 1),
 );

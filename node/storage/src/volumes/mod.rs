@@ -17,51 +17,53 @@ use async_trait::async_trait;
 use fabric::codes;
 use fabric::human::with_causes;
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{Beginning, VolumeRecord};
+use fabric::model::{EpochOrigin, VolumeRecord};
 use fabric::rpc::Refusal;
 use thiserror::Error;
 
 use crate::images::Pipe;
 use crate::stream::StreamError;
-use crate::transfer::AskRoom;
+use crate::transfer::SpaceCheck;
 
 mod blocks;
 mod changes;
 mod check;
 mod checksums;
-mod comparing;
 mod damage;
 mod decision;
 mod device;
+mod dir;
 mod dirty;
 mod folder;
 mod freeze;
 mod history;
-mod home;
 mod host;
 mod image;
 mod incoming;
-mod kept;
+mod journal;
 mod messages;
-mod pace;
-mod place;
-mod round;
+mod primary;
+mod retained;
+mod scrub;
 mod set;
 pub(crate) mod superblock;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod trace;
 
-pub(crate) use blocks::{BLOCK, Blocks};
-pub use comparing::{Compared, CopyCheck};
+pub(crate) use blocks::{BLOCK, BlockSet};
 pub use damage::Damage;
 pub use folder::percent_used;
 pub use host::HostVolumes;
-pub(crate) use image::{Image, PIECE, digest};
-pub use kept::{About, AboutV1, Aside, AsideV1, Kept, KeptV1, in_data_dir};
-pub use messages::{CommitV1, DecideV1, HaveV1, PrepareV1, Stamp, StampV1, TakenV1};
-pub(crate) use messages::{CompareV1, DiffersV1, PartV1};
-pub use set::{PendingCommit, SET_VOLUMES_MAX, SetMember, SetRound, commit_set, member_failed};
+pub(crate) use image::{CHUNK_BLOCKS, Image, digest};
+pub(crate) use messages::{BlockRunV1, CompareRequestV1, CompareResponseV1};
+pub use messages::{CommitAckV1, CommitV1, CopyHelloV1, DecideV1, PrepareV1, Stamp, StampV1};
+pub use retained::{
+    RetainedVolume, RetainedVolumeV1, RetentionInfo, RetentionInfoV1, VolumeIdentity, VolumeIdentityV1, in_data_dir,
+};
+pub use scrub::{CopyCheck, ScrubResult};
+pub use set::{PendingCommit, SET_VOLUMES_MAX, SetMember, SetSync, commit_set, member_failed};
 
 /// Why an operation on a volume failed.
 #[derive(Debug, Error)]
@@ -82,35 +84,35 @@ pub enum VolumeError {
     #[error("the stream of a copy is of no more use")]
     Stream(#[from] StreamError),
     /// The content on this node is not the requested one.
-    #[error("the content that is here is not the one that the volume goes on with (epoch {here}, not {epoch})")]
-    NotHere {
+    #[error("the content that is here is not the one that the volume goes on with (epoch {local}, not {epoch})")]
+    WrongEpoch {
         /// The requested epoch.
         epoch: u64,
         /// The epoch of the content that is here; 0 if there is no complete one.
-        here: u64,
+        local: u64,
     },
     /// The content is damaged beyond repair.
     #[error("the content is damaged: {0}")]
     Damaged(String),
     /// The copy would leave the node too little disk space.
     #[error("the disk has no room for more of the volume")]
-    NoRoom,
+    NoSpace,
     /// A machine of this node has it mounted.
     #[error("a machine of this node uses the volume")]
     InUse,
     /// The content is no longer set aside.
     #[error("there is no such content here any more")]
-    NotKept,
+    NotRetained,
     /// Other work on the volume has begun meanwhile.
     #[error("another one works with the volume now")]
-    Outrun,
+    Preempted,
 }
 
 impl VolumeError {
     /// Whether the reason is a lack of disk space.
     fn is_disk_full(&self) -> bool {
         match self {
-            VolumeError::NoRoom => true,
+            VolumeError::NoSpace => true,
             VolumeError::Io { source: error, .. } | VolumeError::Disk(error) => {
                 error.kind() == io::ErrorKind::StorageFull
             }
@@ -123,9 +125,9 @@ impl From<&VolumeError> for Refusal {
     fn from(error: &VolumeError) -> Self {
         let code = match error {
             VolumeError::Stream(StreamError::Refused(refusal)) => return refusal.clone(),
-            VolumeError::NotHere { .. } | VolumeError::Damaged(_) => "damaged",
-            VolumeError::InUse | VolumeError::Outrun => "in-use",
-            VolumeError::NotKept => "not-found",
+            VolumeError::WrongEpoch { .. } | VolumeError::Damaged(_) => "damaged",
+            VolumeError::InUse | VolumeError::Preempted => "in-use",
+            VolumeError::NotRetained => "not-found",
             error if error.is_disk_full() => "disk-full",
             _ => "volume",
         };
@@ -140,7 +142,7 @@ impl From<VolumeError> for Refusal {
 }
 
 /// Makes an id for a copy that is not on another node: it is on this one, or outside of the cluster.
-pub fn on_no_node(id: [u8; 16]) -> NodeId {
+pub fn pseudo_node_id(id: [u8; 16]) -> NodeId {
     let mut copy = NodeId::default();
     copy.0[..16].copy_from_slice(&id);
     copy
@@ -152,13 +154,13 @@ fn boottime() -> Duration {
 }
 
 /// Whether a copy is on another node. Ids of nodes are hashes, which differ from those made by [`on_no_node`].
-fn is_on_a_node(copy: &NodeId) -> bool {
+fn is_real_node(copy: &NodeId) -> bool {
     copy.0[16..] != [0; 16]
 }
 
 /// A volume's content on a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Held {
+pub struct LocalVolume {
     /// Its epoch; 0 if the content is incomplete.
     pub epoch: u64,
     /// The moment to which it is equal; none while it is written to.
@@ -173,17 +175,17 @@ pub struct Held {
 
 /// The result of a round for the copies that take part.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Round {
+pub struct SyncResult {
     /// Copies that are complete, as of the round's moment.
     pub copies: Vec<NodeId>,
     /// Copies that are not, each with the bytes that it may lack.
-    pub behind: BTreeMap<NodeId, u64>,
+    pub lagging: BTreeMap<NodeId, u64>,
     /// Those of them that have no complete content of an earlier moment either.
-    pub bare: Vec<NodeId>,
+    pub incomplete: Vec<NodeId>,
     /// Copies that have failed, with the reasons.
-    pub left: BTreeMap<NodeId, Refusal>,
+    pub failed: BTreeMap<NodeId, Refusal>,
     /// The bytes that each of the failed copies may lack.
-    pub lacked: BTreeMap<NodeId, u64>,
+    pub failed_lag: BTreeMap<NodeId, u64>,
     /// Copies that are behind because they receive data too slowly.
     pub slow: Vec<NodeId>,
     /// Bytes of the volume that were written since the last round.
@@ -195,13 +197,13 @@ pub struct Round {
 }
 
 /// A volume that is ready for a machine.
-pub struct Attached {
+pub struct AttachedVolume {
     /// The device to mount.
     pub device: PathBuf,
     /// A description of the repairs, if its file system had errors.
-    pub mended: Option<String>,
+    pub repairs: Option<String>,
     /// Excludes other work on the volume until it is dropped, which must be after mounting it.
-    pub held: Box<dyn Send>,
+    pub guard: Box<dyn Send>,
 }
 
 /// The interface to volumes: stores them on a host, and copies their content between hosts.
@@ -213,29 +215,41 @@ pub trait Volumes: Send + Sync {
     ///
     /// # Errors
     /// When the disk cannot be read.
-    async fn held(&self) -> Result<BTreeMap<VolumeId, Held>, VolumeError>;
+    async fn list_local(&self) -> Result<BTreeMap<VolumeId, LocalVolume>, VolumeError>;
 
     /// Begins an epoch of the volume with the content on this node. If the epoch begins with nothing, and no content of an
     /// earlier epoch is here, creates an empty file system of this size.
     ///
     /// # Errors
     /// [`VolumeError::NotHere`] when another content is here.
-    async fn begin(&self, volume: VolumeId, epoch: u64, begins: Beginning, size: u64) -> Result<(), VolumeError>;
+    async fn begin_epoch(
+        &self,
+        volume: VolumeId,
+        epoch: u64,
+        origin: EpochOrigin,
+        size: u64,
+    ) -> Result<(), VolumeError>;
 
     /// The same for a volume that a machine gets next. This is recorded on disk at once, so that [`Volumes::attach`] need
     /// not do it.
     ///
     /// # Errors
     /// As those of [`Volumes::begin`].
-    async fn begin_use(&self, volume: VolumeId, epoch: u64, begins: Beginning, size: u64) -> Result<(), VolumeError> {
-        self.begin(volume, epoch, begins, size).await
+    async fn begin_epoch_in_use(
+        &self,
+        volume: VolumeId,
+        epoch: u64,
+        origin: EpochOrigin,
+        size: u64,
+    ) -> Result<(), VolumeError> {
+        self.begin_epoch(volume, epoch, origin, size).await
     }
 
     /// Prepares a volume for a machine; `copied` tells whether it has copies.
     ///
     /// # Errors
     /// When the volume is not here, or the host has no device for it.
-    async fn attach(&self, volume: VolumeId, copied: bool) -> Result<Attached, VolumeError>;
+    async fn attach(&self, volume: VolumeId, has_copies: bool) -> Result<AttachedVolume, VolumeError>;
 
     /// Adds a copy to further rounds; the pipe leads to the other node's [`Volumes::receive`].
     ///
@@ -248,7 +262,7 @@ pub trait Volumes: Send + Sync {
     ///
     /// # Errors
     /// When a volume cannot be read; [`VolumeError::Outrun`] when urgent work needs one, or the request is outdated.
-    async fn round_set(&self, set: &SetRound<'_>) -> Result<Vec<Round>, VolumeError>;
+    async fn sync_set(&self, set: &SetSync<'_>) -> Result<Vec<SyncResult>, VolumeError>;
 
     /// Has the joined copy on `node` verify a batch of chunks, from `first_chunk` on, against its checksums.
     ///
@@ -264,9 +278,9 @@ pub trait Volumes: Send + Sync {
     ///
     /// # Errors
     /// When the volume cannot be read.
-    async fn compare(&self, volume: VolumeId) -> Result<Compared, VolumeError> {
+    async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
         let _ = volume;
-        Ok(Compared::default())
+        Ok(ScrubResult::default())
     }
 
     /// Sets the cluster's feature level, which decides the messages that copies understand.
@@ -294,7 +308,7 @@ pub trait Volumes: Send + Sync {
     }
 
     /// A description of the problem if the volume's file system has errors: then its copies should not be updated.
-    async fn ailing(&self, volume: VolumeId) -> Option<String> {
+    async fn fs_error(&self, volume: VolumeId) -> Option<String> {
         let _ = volume;
         None
     }
@@ -303,13 +317,13 @@ pub trait Volumes: Send + Sync {
     ///
     /// # Errors
     /// When the volume cannot be read.
-    async fn unsent(&self, volume: VolumeId) -> Result<u64, VolumeError> {
+    async fn unsent_bytes(&self, volume: VolumeId) -> Result<u64, VolumeError> {
         let _ = volume;
         Ok(0)
     }
 
     /// Returns once the kernel has unmounted the volume of a machine that is down: until then it may still write to it.
-    async fn rest(&self, volume: VolumeId) {
+    async fn wait_unmounted(&self, volume: VolumeId) {
         let _ = volume;
     }
 
@@ -318,7 +332,7 @@ pub trait Volumes: Send + Sync {
     ///
     /// # Errors
     /// When the disk refuses.
-    async fn pass_on(&self, _: VolumeId, _: Stamp) -> Result<(), VolumeError> {
+    async fn demote_to_copy(&self, _: VolumeId, _: Stamp) -> Result<(), VolumeError> {
         Ok(())
     }
 
@@ -329,13 +343,13 @@ pub trait Volumes: Send + Sync {
     ///
     /// # Errors
     /// When the stream breaks or the disk refuses: a copy that was complete stays so.
-    async fn receive(&self, volume: VolumeId, home: Pipe, room: AskRoom<'_>) -> Result<(), VolumeError>;
+    async fn receive(&self, volume: VolumeId, primary: Pipe, space: SpaceCheck<'_>) -> Result<(), VolumeError>;
 
     /// Uses the content received as a copy of another volume as that of this volume, in this epoch.
     ///
     /// # Errors
     /// When the disk refuses.
-    async fn own(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError>;
+    async fn promote_clone(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError>;
 
     /// Extends a volume: at once or, if the host cannot do that, before the next machine uses it.
     ///
@@ -353,12 +367,12 @@ pub trait Volumes: Send + Sync {
     ///
     /// # Errors
     /// When the disk refuses, or a machine uses the volume.
-    async fn set_aside(&self, volume: VolumeId) -> Result<(), VolumeError> {
+    async fn quarantine(&self, volume: VolumeId) -> Result<(), VolumeError> {
         self.remove(volume).await
     }
 
     /// Removes damaged contents that were set aside before this time, in Unix milliseconds.
-    async fn tidy(&self, before_ms: u64) {
+    async fn prune_quarantined(&self, before_ms: u64) {
         let _ = before_ms;
     }
 
@@ -372,7 +386,7 @@ pub trait Volumes: Send + Sync {
     ///
     /// # Errors
     /// When the disk refuses.
-    async fn describe(&self, volume: VolumeId, about: About) -> Result<(), VolumeError>;
+    async fn save_identity(&self, volume: VolumeId, identity: VolumeIdentity) -> Result<(), VolumeError>;
 
     /// Saves a deleted volume's record beside its content, for an undelete. Call it before [`Volumes::keep`].
     ///
@@ -383,7 +397,7 @@ pub trait Volumes: Send + Sync {
     }
 
     /// The record that was saved with retained content.
-    async fn kept_record(&self, _kept: VolumeId) -> Option<VolumeRecord> {
+    async fn retained_record(&self, _id: VolumeId) -> Option<VolumeRecord> {
         None
     }
 
@@ -391,7 +405,7 @@ pub trait Volumes: Send + Sync {
     ///
     /// # Errors
     /// When the disk cannot be read.
-    async fn kept(&self) -> Result<Vec<Kept>, VolumeError>;
+    async fn list_retained(&self) -> Result<Vec<RetainedVolume>, VolumeError>;
 
     /// Sets the volume's content on this node aside if it is complete, and returns whether it was; an incomplete content is
     /// removed. `copied` tells that a copy is about to be received: then a content is only set aside if no other node has
@@ -399,27 +413,28 @@ pub trait Volumes: Send + Sync {
     ///
     /// # Errors
     /// When the disk refuses, or a machine uses the volume.
-    async fn keep(&self, volume: VolumeId, aside: Aside, copied: bool) -> Result<bool, VolumeError>;
+    async fn retain(&self, volume: VolumeId, retention: RetentionInfo, for_copy: bool) -> Result<bool, VolumeError>;
 
     /// Replaces the content of a volume by one that is set aside, for this epoch. The present content is set aside instead.
     ///
     /// # Errors
     /// [`VolumeError::NotKept`]; when the disk refuses, or a machine uses the volume.
-    async fn restore(&self, kept: VolumeId, at: (VolumeId, u64), aside: Aside) -> Result<(), VolumeError>;
+    async fn restore(&self, id: VolumeId, target: (VolumeId, u64), retention: RetentionInfo)
+    -> Result<(), VolumeError>;
 
     /// Removes a content that is set aside.
     ///
     /// # Errors
     /// [`VolumeError::NotKept`]; when the disk refuses.
-    async fn remove_kept(&self, kept: VolumeId) -> Result<(), VolumeError>;
+    async fn remove_retained(&self, id: VolumeId) -> Result<(), VolumeError>;
 
     /// Takes over the volumes in the data directory of a node that has ended, as contents that are set aside. Returns their
     /// number.
     ///
     /// # Errors
     /// When the directory is on another file system, or in use.
-    async fn adopt(&self, data_dir: PathBuf, aside: Aside) -> Result<usize, VolumeError> {
-        let _ = (data_dir, aside);
+    async fn adopt(&self, data_dir: PathBuf, retention: RetentionInfo) -> Result<usize, VolumeError> {
+        let _ = (data_dir, retention);
         Ok(0)
     }
 
@@ -427,13 +442,13 @@ pub trait Volumes: Send + Sync {
     ///
     /// # Errors
     /// When there is no such folder, or it would open the host to machines.
-    async fn folder(&self, path: &str) -> Result<String, Refusal> {
+    async fn resolve_folder(&self, path: &str) -> Result<String, Refusal> {
         Err(Refusal::new(codes::NOT_FOUND, format!("this node has no folders: {path}")))
     }
 
     /// The file with the volume's content, which can be read while a machine writes to it; none if the content is not in a
     /// file.
-    fn file(&self, volume: VolumeId) -> Option<PathBuf> {
+    fn image_path(&self, volume: VolumeId) -> Option<PathBuf> {
         let _ = volume;
         None
     }

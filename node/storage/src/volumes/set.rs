@@ -10,7 +10,7 @@ use fabric::rpc::Refusal;
 use fabric::wire;
 
 use super::VolumeError;
-use super::messages::{CommitV1, DecideV1, PrepareV1, PreparedV1, Stamp, TakenV1};
+use super::messages::{CommitAckV1, CommitV1, DecideV1, PrepareV1, PreparedV1, Stamp};
 use crate::images::Pipe;
 use crate::stream::{flush, read_record, write_frame};
 
@@ -33,7 +33,7 @@ pub struct SetMember {
 }
 
 /// A request to bring the copies of several volumes to one instant.
-pub struct SetRound<'a> {
+pub struct SetSync<'a> {
     /// The volumes, each one once.
     pub members: Vec<SetMember>,
     /// Whether the receivers support the two-phase commit. Without it, a failure can commit a part of the set.
@@ -45,7 +45,7 @@ pub struct SetRound<'a> {
     pub is_current: &'a (dyn Fn() -> bool + Sync),
 }
 
-impl SetRound<'_> {
+impl SetSync<'_> {
     /// The nodes that receive any member, in ascending order.
     pub fn nodes(&self) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> = self.members.iter().flat_map(|member| member.copies.iter().copied()).collect();
@@ -107,7 +107,7 @@ async fn exchange(
         flush(&mut member.pipe.writer).await?;
     }
     for member in members {
-        read_record::<TakenV1>(&mut member.pipe.reader, PHASE_TIMEOUT).await?;
+        read_record::<CommitAckV1>(&mut member.pipe.reader, PHASE_TIMEOUT).await?;
     }
     Ok(())
 }
@@ -126,7 +126,7 @@ mod tests {
             required: required.to_vec(),
         };
         let members = vec![member(0, &[node]), member(1, &[node]), member(2, &[])];
-        let mut set = SetRound { members, atomic: true, pass_time: None, is_current: &|| true };
+        let mut set = SetSync { members, atomic: true, pass_time: None, is_current: &|| true };
         assert_eq!(set.committable(node, &|_| true), [0, 1, 2]);
         assert_eq!(set.committable(node, &|index| index != 2), [0, 1], "a new member does not delay the others");
         assert!(set.committable(node, &|index| index != 1).is_empty());

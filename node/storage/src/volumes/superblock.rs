@@ -1,7 +1,7 @@
 //! Reads the superblock of an ext4 file system: its size, and whether it has errors. Pure.
 
 /// Offset of the superblock in the file system.
-pub const AT: u64 = 1024;
+pub const OFFSET: u64 = 1024;
 /// Size of the superblock.
 pub const BYTES: usize = 1024;
 
@@ -21,20 +21,21 @@ pub struct Superblock {
     pub has_errors: bool,
     /// Its checksum is right. While the file system is mounted, a wrong one may only mean that the kernel is writing the
     /// superblock.
-    pub is_whole: bool,
+    pub is_checksum_ok: bool,
 }
 
 /// Size of a group of blocks, and of the smallest useful part of one, in bytes: a shorter remainder at the end of a device
 /// is not used.
-const GROUP: u64 = 128 << 20;
-const PART: u64 = 8 << 20;
+const GROUP_BYTES: u64 = 128 << 20;
+const LAST_GROUP_BYTES_MIN: u64 = 8 << 20;
 
 impl Superblock {
     /// The part of a file of this length that the file system uses. It counts as the whole file if only such a remainder is
     /// unused.
-    pub fn used_of(&self, length: u64) -> u64 {
-        let is_all = self.bytes.is_multiple_of(GROUP) && (self.bytes..self.bytes + PART).contains(&length);
-        if is_all { length } else { self.bytes }
+    pub fn effective_size(&self, length: u64) -> u64 {
+        let fills_file =
+            self.bytes.is_multiple_of(GROUP_BYTES) && (self.bytes..self.bytes + LAST_GROUP_BYTES_MIN).contains(&length);
+        if fills_file { length } else { self.bytes }
     }
 
     /// Parses the superblock; none if this is no ext4 file system.
@@ -42,11 +43,11 @@ impl Superblock {
         let half = |at: usize| u16::from_le_bytes([block[at], block[at + 1]]);
         let word = |at: usize| u32::from(half(at)) | (u32::from(half(at + 2)) << 16);
         let blocks = u64::from(word(0x4)) | (u64::from(word(0x150)) << 32);
-        let is_whole = word(0x64) & HAS_CHECKSUMS == 0 || word(CHECKSUM_AT) == crc32c(&block[..CHECKSUM_AT]);
+        let is_checksum_ok = word(0x64) & HAS_CHECKSUMS == 0 || word(CHECKSUM_AT) == crc32c(&block[..CHECKSUM_AT]);
         (half(0x38) == MAGIC).then(|| Superblock {
             bytes: blocks << (10 + word(0x18).min(6)),
             has_errors: half(0x3A) & HAS_ERRORS != 0,
-            is_whole,
+            is_checksum_ok,
         })
     }
 }
@@ -62,7 +63,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
 #[cfg(test)]
 pub fn fake(bytes: u64) -> Vec<u8> {
     let mut block = vec![0; 4096];
-    let at = AT as usize;
+    let at = OFFSET as usize;
     block[at + 0x4..at + 0x8].copy_from_slice(&((bytes / 4096) as u32).to_le_bytes());
     block[at + 0x18] = 2;
     block[at + 0x38..at + 0x3A].copy_from_slice(&MAGIC.to_le_bytes());
@@ -74,28 +75,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sum_is_that_of_the_kernel() {
+    fn crc32c_matches_the_kernel() {
         // RFC 3720, B.4; the values there are inverted at the end.
         assert_eq!(!crc32c(&[0; 32]), 0x8A91_36AA);
         assert_eq!(!crc32c(b"123456789"), 0xE306_9283);
     }
 
     #[test]
-    fn length_errors_and_damage_are_told() {
+    fn size_errors_and_bad_checksum_are_parsed() {
         let block = fake(64 << 20);
-        let mut block: [u8; BYTES] = block[AT as usize..2 * BYTES].try_into().unwrap();
-        let good = Superblock { bytes: 64 << 20, has_errors: false, is_whole: true };
+        let mut block: [u8; BYTES] = block[OFFSET as usize..2 * BYTES].try_into().unwrap();
+        let good = Superblock { bytes: 64 << 20, has_errors: false, is_checksum_ok: true };
         assert_eq!(Superblock::read(&block), Some(good));
         block[0x3A] = 2;
         assert_eq!(Superblock::read(&block), Some(Superblock { has_errors: true, ..good }));
         block[0x65] = 4;
         let sum = crc32c(&block[..CHECKSUM_AT]);
-        assert!(!Superblock::read(&block).unwrap().is_whole);
+        assert!(!Superblock::read(&block).unwrap().is_checksum_ok);
         block[CHECKSUM_AT..].copy_from_slice(&sum.to_le_bytes());
-        assert!(Superblock::read(&block).unwrap().is_whole);
+        assert!(Superblock::read(&block).unwrap().is_checksum_ok);
         assert_eq!(Superblock::read(&[0; BYTES]), None);
-        assert_eq!((good.used_of(68 << 20), good.used_of(64 << 20)), (64 << 20, 64 << 20));
+        assert_eq!((good.effective_size(68 << 20), good.effective_size(64 << 20)), (64 << 20, 64 << 20));
         let large = Superblock { bytes: 256 << 20, ..good };
-        assert_eq!((large.used_of(258 << 20), large.used_of(300 << 20)), (258 << 20, 256 << 20));
+        assert_eq!((large.effective_size(258 << 20), large.effective_size(300 << 20)), (258 << 20, 256 << 20));
     }
 }

@@ -11,8 +11,8 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use tokio::time::timeout;
 
+use super::dir::IMAGE;
 use super::image::Image;
-use super::place::IMAGE;
 use super::*;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
@@ -22,7 +22,7 @@ const SIZE: u64 = 256 << 20;
 struct Mounted(PathBuf);
 
 impl Mounted {
-    async fn of(volumes: &HostVolumes, volume: VolumeId, at: PathBuf) -> Self {
+    async fn new(volumes: &HostVolumes, volume: VolumeId, at: PathBuf) -> Self {
         let attached = volumes.attach(volume, true).await.unwrap();
         fs::create_dir(&at).unwrap();
         mount(Some(&attached.device), &at, Some("ext4"), MsFlags::empty(), None::<&str>).unwrap();
@@ -64,110 +64,110 @@ fn pipes() -> (Pipe, Pipe) {
 }
 
 /// A copy without disk space reports that, and stays empty.
-async fn find_no_room(home: &HostVolumes, other: &HostVolumes) {
+async fn assert_full_copy_fails(primary: &HostVolumes, other: &HostVolumes) {
     let (near, far) = pipes();
     let sending = async {
-        home.join(VOLUME, COPY, near).await.unwrap();
-        home.round(VOLUME, stamp(0)).await.unwrap()
+        primary.join(VOLUME, COPY, near).await.unwrap();
+        primary.sync_one(VOLUME, stamp(0)).await.unwrap()
     };
-    let mut room = |_: u64| -> Option<u64> { Some(0) };
-    let (round, received) = tokio::join!(sending, other.receive(VOLUME, far, &mut room));
-    assert!(matches!(received, Err(VolumeError::NoRoom)), "{received:?}");
-    assert_eq!(round.left[&COPY].code, "disk-full", "{round:?}");
-    assert!(other.held().await.unwrap().is_empty());
+    let mut space = |_: u64| -> Option<u64> { Some(0) };
+    let (result, received) = tokio::join!(sending, other.receive(VOLUME, far, &mut space));
+    assert!(matches!(received, Err(VolumeError::NoSpace)), "{received:?}");
+    assert_eq!(result.failed[&COPY].code, "disk-full", "{result:?}");
+    assert!(other.list_local().await.unwrap().is_empty());
 }
 
 /// Runs one round with a copy that joins and leaves.
-async fn copy(home: &HostVolumes, other: &HostVolumes, nonce: &mut u64) {
+async fn copy(primary: &HostVolumes, other: &HostVolumes, nonce: &mut u64) {
     let (near, far) = pipes();
     let sending = async {
-        home.join(VOLUME, COPY, near).await.unwrap();
+        primary.join(VOLUME, COPY, near).await.unwrap();
         loop {
             *nonce += 1;
-            let round = home.round(VOLUME, stamp(*nonce)).await.unwrap();
-            if round.copies == [COPY] {
-                return home.leave(VOLUME, COPY).await;
+            let result = primary.sync_one(VOLUME, stamp(*nonce)).await.unwrap();
+            if result.copies == [COPY] {
+                return primary.leave(VOLUME, COPY).await;
             }
-            assert!(round.behind.contains_key(&COPY), "the copy has left");
+            assert!(result.lagging.contains_key(&COPY), "the copy has left");
         }
     };
-    let mut room = |_: u64| -> Option<u64> { None };
-    let ((), received) = tokio::join!(sending, other.receive(VOLUME, far, &mut room));
+    let mut space = |_: u64| -> Option<u64> { None };
+    let ((), received) = tokio::join!(sending, other.receive(VOLUME, far, &mut space));
     received.unwrap();
 }
 
 /// Uses a private mount namespace: others that are created meanwhile would inherit the volume's mount, and could write to
 /// it after its last copy.
-fn be_alone() {
+fn unshare_mounts() {
     unshare(CloneFlags::CLONE_NEWNS).unwrap();
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
 }
 
-async fn equals_its_volume(traced: bool) {
-    be_alone();
+async fn assert_copy_is_identical(traced: bool) {
+    unshare_mounts();
     let directory = tempfile::tempdir().unwrap();
-    let [home, other] = ["home", "other"].map(|name| {
+    let [primary, other] = ["home", "other"].map(|name| {
         let volumes = HostVolumes::new(directory.path().join(name), format!("smartnode-{name}-{}", std::process::id()));
-        volumes.read_all(!traced);
+        volumes.disable_tracing(!traced);
         volumes
     });
     // A larger volume uses the device before, and writes to blocks that this volume does not have: its journal is in the
     // middle.
     let larger = VolumeId([8; 16]);
-    home.begin(larger, 1, Beginning::Empty, 4 * SIZE).await.unwrap();
-    let mounted = Mounted::of(&home, larger, directory.path().join("before")).await;
+    primary.begin_epoch(larger, 1, EpochOrigin::Empty, 4 * SIZE).await.unwrap();
+    let mounted = Mounted::new(&primary, larger, directory.path().join("before")).await;
     File::create(mounted.0.join("file")).unwrap().sync_all().unwrap();
     drop(mounted);
-    home.remove(larger).await.unwrap();
-    home.begin(VOLUME, 1, Beginning::Empty, SIZE).await.unwrap();
-    let mounted = Mounted::of(&home, VOLUME, directory.path().join("at-home")).await;
-    find_no_room(&home, &other).await;
+    primary.remove(larger).await.unwrap();
+    primary.begin_epoch(VOLUME, 1, EpochOrigin::Empty, SIZE).await.unwrap();
+    let mounted = Mounted::new(&primary, VOLUME, directory.path().join("at-home")).await;
+    assert_full_copy_fails(&primary, &other).await;
     let stop = std::sync::Arc::new(AtomicBool::new(false));
     let (at, until) = (mounted.0.clone(), stop.clone());
     let writer = std::thread::spawn(move || write(&at, &until));
     let mut nonce = 0;
     for _ in 0..6 {
-        copy(&home, &other, &mut nonce).await;
+        copy(&primary, &other, &mut nonce).await;
     }
     stop.store(true, Ordering::Relaxed);
     writer.join().unwrap();
     fs::write(mounted.0.join("last"), "word").unwrap();
     drop(mounted);
-    copy(&home, &other, &mut nonce).await;
+    copy(&primary, &other, &mut nonce).await;
 
     let digests = |root: &str| {
         let image = directory.path().join(root).join(VOLUME.to_string()).join(IMAGE);
         Image::open(&image).unwrap().digests(0, SIZE).unwrap()
     };
     assert!(digests("home") == digests("other"), "a block was missed");
-    let held = other.held().await.unwrap()[&VOLUME].clone();
+    let held = other.list_local().await.unwrap()[&VOLUME].clone();
     assert_eq!((held.epoch, held.stamp), (1, Some(stamp(nonce))));
 
     // The home is lost, and the copy takes its place.
-    let refused = other.begin(VOLUME, 4, Beginning::Epoch(3), SIZE).await.unwrap_err();
-    assert!(matches!(refused, VolumeError::NotHere { epoch: 4, here: 1 }), "{refused}");
-    other.begin(VOLUME, 2, Beginning::Epoch(1), 2 * SIZE).await.unwrap();
-    let mounted = Mounted::of(&other, VOLUME, directory.path().join("elsewhere")).await;
+    let refused = other.begin_epoch(VOLUME, 4, EpochOrigin::Epoch(3), SIZE).await.unwrap_err();
+    assert!(matches!(refused, VolumeError::WrongEpoch { epoch: 4, local: 1 }), "{refused}");
+    other.begin_epoch(VOLUME, 2, EpochOrigin::Epoch(1), 2 * SIZE).await.unwrap();
+    let mounted = Mounted::new(&other, VOLUME, directory.path().join("elsewhere")).await;
     assert_eq!(fs::read(mounted.0.join("last")).unwrap(), b"word");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
-async fn a_copy_of_a_volume_in_use_equals_it_byte_for_byte() {
-    equals_its_volume(true).await;
+async fn copy_of_a_busy_volume_is_identical() {
+    assert_copy_is_identical(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
-async fn so_does_one_without_the_kernel_s_word() {
-    equals_its_volume(false).await;
+async fn copy_is_identical_without_kernel_tracing() {
+    assert_copy_is_identical(false).await;
 }
 
 /// The volumes of a node; one of them contains a word and is not in use.
-async fn with_a_word(root: &Path, name: &str) -> HostVolumes {
+async fn node_with_volume(root: &Path, name: &str) -> HostVolumes {
     let volumes = HostVolumes::new(root.join(name), format!("smartnode-{name}-{}", std::process::id()));
-    volumes.begin(VOLUME, 1, Beginning::Empty, SIZE).await.unwrap();
-    let mounted = Mounted::of(&volumes, VOLUME, root.join(format!("{name}-first"))).await;
+    volumes.begin_epoch(VOLUME, 1, EpochOrigin::Empty, SIZE).await.unwrap();
+    let mounted = Mounted::new(&volumes, VOLUME, root.join(format!("{name}-first"))).await;
     fs::write(mounted.0.join("kept"), "word").unwrap();
     volumes
 }
@@ -179,12 +179,12 @@ fn image(root: &Path, name: &str) -> File {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
-async fn a_volume_grows_only_after_the_last_mount_of_it_has_gone() {
-    be_alone();
+async fn volume_grows_only_after_its_last_unmount() {
+    unshare_mounts();
     let directory = tempfile::tempdir().unwrap();
-    let volumes = with_a_word(directory.path(), "grows").await;
+    let volumes = node_with_volume(directory.path(), "grows").await;
     for step in 2..5 {
-        let mounted = Mounted::of(&volumes, VOLUME, directory.path().join(format!("{step}"))).await;
+        let mounted = Mounted::new(&volumes, VOLUME, directory.path().join(format!("{step}"))).await;
         fs::write(mounted.0.join(format!("{step}")), "more").unwrap();
         // This keeps the mount alive, as a process that was forked meanwhile does.
         let held = File::open(&mounted.0).unwrap();
@@ -195,28 +195,28 @@ async fn a_volume_grows_only_after_the_last_mount_of_it_has_gone() {
             drop(held);
             growing.await.unwrap();
         }
-        assert_eq!(volumes.held().await.unwrap()[&VOLUME].size_bytes, Some(step * SIZE));
-        assert_eq!(volumes.ailing(VOLUME).await, None);
+        assert_eq!(volumes.list_local().await.unwrap()[&VOLUME].size_bytes, Some(step * SIZE));
+        assert_eq!(volumes.fs_error(VOLUME).await, None);
     }
     let attached = volumes.attach(VOLUME, false).await.unwrap();
-    assert_eq!(attached.mended, None, "its superblock is as it was written");
+    assert_eq!(attached.repairs, None, "its superblock is as it was written");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
-async fn a_file_system_that_cannot_be_mounted_is_checked_once_and_given_to_its_machine() {
-    be_alone();
+async fn unmountable_file_system_is_repaired_before_attach() {
+    unshare_mounts();
     let directory = tempfile::tempdir().unwrap();
-    let volumes = with_a_word(directory.path(), "checked").await;
-    volumes.begin(VOLUME, 1, Beginning::Epoch(1), SIZE).await.unwrap();
+    let volumes = node_with_volume(directory.path(), "checked").await;
+    volumes.begin_epoch(VOLUME, 1, EpochOrigin::Epoch(1), SIZE).await.unwrap();
     // Changes the time of the last mount without updating the checksum.
-    image(directory.path(), "checked").write_all_at(&[1, 2, 3, 4], superblock::AT + 0x2C).unwrap();
-    assert!(volumes.ailing(VOLUME).await.is_some(), "its copies stay as they are");
+    image(directory.path(), "checked").write_all_at(&[1, 2, 3, 4], superblock::OFFSET + 0x2C).unwrap();
+    assert!(volumes.fs_error(VOLUME).await.is_some(), "its copies stay as they are");
     let attached = volumes.attach(VOLUME, false).await.unwrap();
-    assert!(attached.mended.as_ref().unwrap().contains("e2fsck"), "{:?}", attached.mended);
+    assert!(attached.repairs.as_ref().unwrap().contains("e2fsck"), "{:?}", attached.repairs);
     drop(attached);
-    assert_eq!(volumes.ailing(VOLUME).await, None);
-    let mounted = Mounted::of(&volumes, VOLUME, directory.path().join("again")).await;
+    assert_eq!(volumes.fs_error(VOLUME).await, None);
+    let mounted = Mounted::new(&volumes, VOLUME, directory.path().join("again")).await;
     assert_eq!(fs::read(mounted.0.join("kept")).unwrap(), b"word");
     drop(mounted);
 
@@ -227,69 +227,68 @@ async fn a_file_system_that_cannot_be_mounted_is_checked_once_and_given_to_its_m
         let refused = volumes.attach(VOLUME, false).await.err().unwrap();
         assert!(matches!(refused, VolumeError::Damaged(_)), "{refused}");
     }
-    volumes.set_aside(VOLUME).await.unwrap();
-    let refused = volumes.begin(VOLUME, 1, Beginning::Epoch(1), SIZE).await.unwrap_err();
-    assert!(matches!(refused, VolumeError::NotHere { here: 0, .. }), "{refused}");
+    volumes.quarantine(VOLUME).await.unwrap();
+    let refused = volumes.begin_epoch(VOLUME, 1, EpochOrigin::Epoch(1), SIZE).await.unwrap_err();
+    assert!(matches!(refused, VolumeError::WrongEpoch { local: 0, .. }), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
-async fn bits_that_a_copy_s_disk_has_changed_are_found_and_mended() {
-    be_alone();
+async fn scrub_finds_and_repairs_corruption_in_a_copy() {
+    unshare_mounts();
     let directory = tempfile::tempdir().unwrap();
-    let home = with_a_word(directory.path(), "compares").await;
+    let primary = node_with_volume(directory.path(), "compares").await;
     let other = HostVolumes::new(directory.path().join("flips"), format!("smartnode-flips-{}", std::process::id()));
     let (near, far) = pipes();
     let comparing = async {
-        home.join(VOLUME, COPY, near).await.unwrap();
+        primary.join(VOLUME, COPY, near).await.unwrap();
         let mut nonce = 0;
-        while home.round(VOLUME, stamp(nonce)).await.unwrap().copies.is_empty() {
+        while primary.sync_one(VOLUME, stamp(nonce)).await.unwrap().copies.is_empty() {
             nonce += 1;
         }
         let flipped = image(directory.path(), "flips");
         flipped.write_all_at(b"x", 40 << 20).unwrap();
         flipped.sync_all().unwrap();
-        assert_eq!(home.compare(VOLUME).await.unwrap(), Compared::default(), "it may have been written just then");
-        let found = home.compare(VOLUME).await.unwrap();
+        assert_eq!(primary.scrub(VOLUME).await.unwrap(), ScrubResult::default(), "it may have been written just then");
+        let found = primary.scrub(VOLUME).await.unwrap();
         assert_eq!(found.damaged, [(COPY, 1 << 20)].into());
-        assert_eq!(home.round(VOLUME, stamp(nonce + 1)).await.unwrap().copies, [COPY]);
-        home.leave(VOLUME, COPY).await;
+        assert_eq!(primary.sync_one(VOLUME, stamp(nonce + 1)).await.unwrap().copies, [COPY]);
+        primary.leave(VOLUME, COPY).await;
     };
-    let mut room = |_: u64| -> Option<u64> { None };
-    let ((), received) = tokio::join!(comparing, other.receive(VOLUME, far, &mut room));
+    let mut space = |_: u64| -> Option<u64> { None };
+    let ((), received) = tokio::join!(comparing, other.receive(VOLUME, far, &mut space));
     received.unwrap();
     let mut byte = [7];
     image(directory.path(), "flips").read_exact_at(&mut byte, 40 << 20).unwrap();
     assert_eq!(byte, [0]);
-    assert_eq!(other.held().await.unwrap()[&VOLUME].stamp.map(|stamp| stamp.epoch), Some(1));
+    assert_eq!(other.list_local().await.unwrap()[&VOLUME].stamp.map(|stamp| stamp.epoch), Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
 async fn a_paused_first_copy_resumes_and_commits_only_when_complete() {
-    be_alone();
+    unshare_mounts();
     let directory = tempfile::tempdir().unwrap();
-    let home = with_a_word(directory.path(), "pauses").await;
-    let mounted = Mounted::of(&home, VOLUME, directory.path().join("mounted")).await;
+    let primary = node_with_volume(directory.path(), "pauses").await;
+    let mounted = Mounted::new(&primary, VOLUME, directory.path().join("mounted")).await;
     fs::write(mounted.0.join("bulk"), vec![7; 12 << 20]).unwrap();
     drop(mounted);
     let other = HostVolumes::new(directory.path().join("slow"), format!("smartnode-slow-{}", std::process::id()));
     let (near, far) = pipes();
     let sending = async {
-        home.join(VOLUME, COPY, near).await.unwrap();
-        for rounds in 1..100 {
-            let members =
-                vec![SetMember { volume: VOLUME, stamp: stamp(rounds), copies: vec![COPY], required: vec![] }];
-            let set = SetRound { members, atomic: true, pass_time: Some(Duration::ZERO), is_current: &|| true };
-            if home.round_set(&set).await.unwrap()[0].copies == [COPY] {
-                assert!(rounds > 3, "the transfer did not pause");
-                return home.leave(VOLUME, COPY).await;
+        primary.join(VOLUME, COPY, near).await.unwrap();
+        for syncs in 1..100 {
+            let members = vec![SetMember { volume: VOLUME, stamp: stamp(syncs), copies: vec![COPY], required: vec![] }];
+            let set = SetSync { members, atomic: true, pass_time: Some(Duration::ZERO), is_current: &|| true };
+            if primary.sync_set(&set).await.unwrap()[0].copies == [COPY] {
+                assert!(syncs > 3, "the transfer did not pause");
+                return primary.leave(VOLUME, COPY).await;
             }
         }
         panic!("the copy was never committed");
     };
-    let mut room = |_: u64| -> Option<u64> { None };
-    tokio::join!(sending, other.receive(VOLUME, far, &mut room)).1.unwrap();
+    let mut space = |_: u64| -> Option<u64> { None };
+    tokio::join!(sending, other.receive(VOLUME, far, &mut space)).1.unwrap();
     let path = |name| directory.path().join(name).join(VOLUME.to_string()).join(IMAGE);
     let digests = |name| Image::open(&path(name)).unwrap().digests(0, SIZE >> 20).unwrap();
     assert_eq!(digests("pauses"), digests("slow"));

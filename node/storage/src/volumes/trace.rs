@@ -19,10 +19,10 @@ use fabric::ids::Digest;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, mkdirat, openat, unlinkat};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
-use super::blocks::{BLOCK, Blocks};
+use super::blocks::{BLOCK, BlockSet};
 use super::device::{Device, MAJOR};
+use super::dir::VolumeDir;
 use super::dirty::DirtyLog;
-use super::place::VolumeDir;
 
 mod logging;
 
@@ -37,7 +37,7 @@ const SECTORS: u64 = BLOCK / 512;
 /// The known writes to one device.
 #[derive(Debug, Default)]
 struct DeviceWrites {
-    blocks: Blocks,
+    blocks: BlockSet,
     /// Some writes may be missing.
     lost: bool,
     log: Option<DirtyLog>,
@@ -49,14 +49,14 @@ struct DeviceWrites {
 #[derive(Debug)]
 pub struct Tracer {
     /// The root of tracefs, which contains the instances.
-    place: OwnedFd,
+    tracefs: OwnedFd,
     name: String,
     instance: OwnedFd,
     events: Option<File>,
     /// The kernel's counters for each processor.
-    counts: Vec<File>,
+    cpu_stats: Vec<File>,
     /// The beginning of a line that was not read completely yet.
-    rest: Vec<u8>,
+    partial_line: Vec<u8>,
     devices: BTreeMap<u32, DeviceWrites>,
     /// The number of events read from the instance, by any daemon; `None` if the kernel does not count them.
     cursor: Option<u64>,
@@ -89,8 +89,8 @@ impl Line {
         if major.parse() != Ok(MAJOR) || rest.starts_with('R') {
             return Some(Line::Other);
         }
-        let mut place = rest.split_once(") ")?.1.split_whitespace();
-        let (first, plus, sectors) = (place.next()?, place.next()?, place.next()?);
+        let mut fields = rest.split_once(") ")?.1.split_whitespace();
+        let (first, plus, sectors) = (fields.next()?, fields.next()?, fields.next()?);
         let sectors: u64 = sectors.parse().ok()?;
         if plus != "+" || sectors == 0 {
             // A flush writes no blocks.
@@ -102,10 +102,10 @@ impl Line {
 
 /// How often to retry reading events that the kernel has counted, but does not return yet: that happens when a processor
 /// was interrupted while it recorded an event, and has recorded another one since.
-const LOOKS: usize = 10;
+const DRAIN_ATTEMPTS: usize = 10;
 
 /// Number of events in a processor's buffer, and of those that were read before.
-fn counted(text: &str) -> Option<(u64, u64)> {
+fn parse_stats(text: &str) -> Option<(u64, u64)> {
     let number = |name: &str| text.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok();
     Some((number("entries:")?, number("read events:")?))
 }
@@ -113,8 +113,8 @@ fn counted(text: &str) -> Option<(u64, u64)> {
 /// Waits until every processor has passed a point after this call: then an event that was being recorded is complete.
 fn barrier(command: libc::c_int) -> io::Result<libc::c_long> {
     // SAFETY: no pointers.
-    let answer = unsafe { libc::syscall(libc::SYS_membarrier, command, 0, 0) };
-    if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(answer) }
+    let result = unsafe { libc::syscall(libc::SYS_membarrier, command, 0, 0) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
@@ -126,10 +126,10 @@ fn prefix(root: &Path) -> String {
 
 /// Removes instances of other stopped daemons, unless one of their volumes is still in use. The kernel refuses to remove
 /// those of running daemons.
-fn tidy(place: &OwnedFd, own: &str) -> io::Result<()> {
+fn remove_stale_instances(tracefs: &OwnedFd, own: &str) -> io::Result<()> {
     let files = Device::backing_files()?;
     let in_use: Vec<String> = files.iter().filter_map(|image| image.ancestors().nth(2)).map(prefix).collect();
-    let instances = openat(place, "instances", DIRECTORY, Mode::empty())?;
+    let instances = openat(tracefs, "instances", DIRECTORY, Mode::empty())?;
     for entry in Dir::read_from(&instances)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy();
@@ -142,26 +142,26 @@ fn tidy(place: &OwnedFd, own: &str) -> io::Result<()> {
 }
 
 /// Opens the counters of all processors.
-fn counts(instance: &OwnedFd) -> io::Result<Vec<File>> {
-    let mut counts = Vec::new();
+fn cpu_stats(instance: &OwnedFd) -> io::Result<Vec<File>> {
+    let mut cpu_stats = Vec::new();
     for entry in Dir::read_from(openat(instance, "per_cpu", DIRECTORY, Mode::empty())?)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if name.starts_with("cpu") {
             let flags = OFlags::RDONLY | OFlags::CLOEXEC;
-            counts.push(openat(instance, format!("per_cpu/{name}/stats"), flags, Mode::empty())?.into());
+            cpu_stats.push(openat(instance, format!("per_cpu/{name}/stats"), flags, Mode::empty())?.into());
         }
     }
-    Ok(counts)
+    Ok(cpu_stats)
 }
 
 /// Creates a node's instance, and opens it with its events.
-fn hold(place: &OwnedFd, name: &str) -> io::Result<(OwnedFd, File)> {
+fn open_instance(tracefs: &OwnedFd, name: &str) -> io::Result<(OwnedFd, File)> {
     let path = format!("instances/{name}");
-    match mkdirat(place, &path, Mode::from_raw_mode(0o700)) {
+    match mkdirat(tracefs, &path, Mode::from_raw_mode(0o700)) {
         Ok(()) | Err(rustix::io::Errno::EXIST) => {}
         Err(error) => return Err(error.into()),
     }
-    let instance = openat(place, &path, DIRECTORY, Mode::empty())?;
+    let instance = openat(tracefs, &path, DIRECTORY, Mode::empty())?;
     let pipe = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let events = openat(&instance, "trace_pipe", pipe, Mode::empty())?;
     Ok((instance, File::from(events)))
@@ -182,26 +182,37 @@ impl Tracer {
         }
         let context = fsopen("tracefs", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_create(&context)?;
-        let place = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+        let tracefs = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
         let name = prefix(root) + name;
-        tidy(&place, &name)?;
+        remove_stale_instances(&tracefs, &name)?;
         // Another node that is starting may remove the instance as a leftover before it is open.
-        let (instance, events) = hold(&place, &name).or_else(|_| hold(&place, &name))?;
-        let counts = counts(&instance)?;
-        let (rest, devices) = (Vec::new(), BTreeMap::new());
-        let mut tracer = Tracer { place, name, instance, events: Some(events), counts, rest, devices, cursor: None };
+        let (instance, events) = open_instance(&tracefs, &name).or_else(|_| open_instance(&tracefs, &name))?;
+        let counts = cpu_stats(&instance)?;
+        let (partial_line, devices) = (Vec::new(), BTreeMap::new());
+        let mut tracer = Tracer {
+            tracefs,
+            name,
+            instance,
+            events: Some(events),
+            cpu_stats: counts,
+            partial_line,
+            devices,
+            cursor: None,
+        };
         let was_recording = tracer.is_recording()?;
         tracer.resume_logs(volumes, was_recording)?;
         if was_recording {
             return Ok(tracer);
         }
-        let buffer_kib = BUFFER_KIB.max(TOTAL_BUFFER_KIB / tracer.counts.len().max(1));
+        let buffer_kib = BUFFER_KIB.max(TOTAL_BUFFER_KIB / tracer.cpu_stats.len().max(1));
         tracer.set("buffer_size_kb", &buffer_kib.to_string())?;
         // Events of reads are numerous and useless, but some kernels cannot filter them out.
         let (first, end) = (MAJOR << 20, (MAJOR + 1) << 20);
-        let of_loops = format!("dev >= {first} && dev < {end}");
+        let loop_filter = format!("dev >= {first} && dev < {end}");
         let filter = format!("{EVENT}/filter");
-        tracer.set(&filter, &format!("{of_loops} && !(rwbs ~ \"R*\")")).or_else(|_| tracer.set(&filter, &of_loops))?;
+        tracer
+            .set(&filter, &format!("{loop_filter} && !(rwbs ~ \"R*\")"))
+            .or_else(|_| tracer.set(&filter, &loop_filter))?;
         tracer.set(&format!("{EVENT}/enable"), "1")?;
         Ok(tracer)
     }
@@ -220,28 +231,28 @@ impl Tracer {
     /// Starts to record writes to a device.
     pub fn watch(&mut self, device: u32) {
         // Earlier writes belong to another volume that used this device, which may have had blocks that this one lacks.
-        self.hear();
+        self.drain();
         self.close_detached_logs();
         let log = self.devices.remove(&device).and_then(|writes| writes.log);
         self.devices.insert(device, DeviceWrites { log, ..DeviceWrites::default() });
     }
 
     /// Stops recording them once the device is detached.
-    pub fn forget(&mut self, device: u32) {
+    pub fn unwatch(&mut self, device: u32) {
         self.devices.entry(device).and_modify(|writes| writes.is_released = true);
     }
 
     /// Reads the events so far, if any device is watched. Must be called regularly, so that the kernel's buffer does not
     /// overflow.
-    pub fn attend(&mut self) {
+    pub fn poll(&mut self) {
         if !self.devices.is_empty() {
-            self.listen();
+            self.read_and_log();
             self.close_detached_logs();
             self.compact_logs();
         }
     }
 
-    fn listen(&mut self) {
+    fn read_and_log(&mut self) {
         self.read_events();
         self.save_logs();
     }
@@ -251,32 +262,32 @@ impl Tracer {
         while let Some(events) = &mut self.events {
             match events.read(&mut bytes) {
                 Ok(0) => return,
-                Ok(count) => self.rest.extend_from_slice(&bytes[..count]),
+                Ok(count) => self.partial_line.extend_from_slice(&bytes[..count]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
                     tracing::warn!(%error, "the kernel does not tell which blocks of volumes are written");
-                    return self.lose();
+                    return self.mark_lost();
                 }
             }
-            let end = self.rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-            let lines: Vec<u8> = self.rest.drain(..end).collect();
+            let end = self.partial_line.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+            let lines: Vec<u8> = self.partial_line.drain(..end).collect();
             for line in String::from_utf8_lossy(&lines).lines() {
                 match Line::read(line) {
                     Line::Other => {}
-                    Line::Lost => self.lose(),
+                    Line::Lost => self.mark_lost(),
                     Line::Written { device, first, sectors } => {
                         let Some(written) = self.devices.get_mut(&device) else { continue };
                         let (start, end) = (first / SECTORS, first.saturating_add(sectors).div_ceil(SECTORS));
                         written.blocks.insert(start, end - start);
-                        written.log.iter_mut().for_each(|log| log.written(start, end - start));
+                        written.log.iter_mut().for_each(|log| log.log_write(start, end - start));
                     }
                 }
             }
         }
     }
 
-    fn lose(&mut self) {
+    fn mark_lost(&mut self) {
         for written in self.devices.values_mut() {
             written.lost = true;
             written.log.iter_mut().for_each(DirtyLog::overflow);
@@ -284,37 +295,37 @@ impl Tracer {
     }
 
     /// For each processor, the numbers of recorded and of read events; none when the kernel does not count them.
-    fn counted(&self) -> Option<Vec<(u64, u64)>> {
+    fn event_counts(&self) -> Option<Vec<(u64, u64)>> {
         let mut text = [0; 4096];
-        let counts = self.counts.iter().map(|file| {
+        let parsed = self.cpu_stats.iter().map(|file| {
             let length = file.read_at(&mut text, 0).ok()?;
-            counted(std::str::from_utf8(&text[..length]).ok()?)
+            parse_stats(std::str::from_utf8(&text[..length]).ok()?)
         });
-        counts.collect()
+        parsed.collect()
     }
 
     /// Reads the events of all writes that ended before this call.
-    fn hear(&mut self) {
-        let told = self.counted();
-        for _ in 0..LOOKS {
-            self.listen();
-            let (Some(told), Some(now)) = (&told, self.counted()) else { break };
-            if told.iter().zip(now).all(|((left, taken), (_, now))| now >= left + taken) {
+    fn drain(&mut self) {
+        let before = self.event_counts();
+        for _ in 0..DRAIN_ATTEMPTS {
+            self.read_and_log();
+            let (Some(before), Some(now)) = (&before, self.event_counts()) else { break };
+            if before.iter().zip(now).all(|((buffered, consumed), (_, now))| now >= buffered + consumed) {
                 return;
             }
         }
         // This is reliable as well, but takes milliseconds, during which writers may be paused.
         if let Err(error) = barrier(MEMBARRIER_CMD_GLOBAL) {
             tracing::warn!(%error, "writes that are just being told may be missed");
-            self.lose();
+            self.mark_lost();
         }
-        self.listen();
+        self.read_and_log();
     }
 
     /// The blocks of a device that were written since the last call; none when any block may have been. Includes every
     /// write that ended before this call.
-    pub fn take(&mut self, device: u32) -> Option<Blocks> {
-        self.hear();
+    pub fn take(&mut self, device: u32) -> Option<BlockSet> {
+        self.drain();
         let Some(written) = self.devices.get_mut(&device) else {
             // Another volume that used the device before has stopped watching it only now. From here on it is watched
             // again.
@@ -335,8 +346,8 @@ impl Drop for Tracer {
         // Otherwise the kernel would go on recording events that are never read.
         let _ = self.set(&format!("{EVENT}/enable"), "0");
         self.events = None;
-        self.counts.clear();
-        let _ = unlinkat(&self.place, format!("instances/{}", self.name), AtFlags::REMOVEDIR);
+        self.cpu_stats.clear();
+        let _ = unlinkat(&self.tracefs, format!("instances/{}", self.name), AtFlags::REMOVEDIR);
     }
 }
 
@@ -345,13 +356,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_s_count_is_read() {
+    fn parses_per_cpu_stats() {
         let stats = "entries: 802\noverrun: 0\ncommit overrun: 0\nbytes: 9\ndropped events: 0\nread events: 1604\n";
-        assert_eq!((counted(stats), counted("entries: 1\n")), (Some((802, 1604)), None));
+        assert_eq!((parse_stats(stats), parse_stats("entries: 1\n")), (Some((802, 1604)), None));
     }
 
     #[test]
-    fn a_write_is_read_in_the_words_of_every_kernel() {
+    fn parses_write_events_of_all_kernel_formats() {
         let written = |device, first, sectors| Line::Written { device, first, sectors };
         let lines = [
             (

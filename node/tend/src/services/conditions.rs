@@ -22,21 +22,21 @@ pub enum Condition {
 
 impl Condition {
     /// Why the machine does not do its work, if that is certain.
-    pub fn trouble(&self) -> Option<&str> {
+    pub fn problem(&self) -> Option<&str> {
         match self {
-            Condition::Broken(why) | Condition::Unhealthy(why) => Some(why),
+            Condition::Broken(reason) | Condition::Unhealthy(reason) => Some(reason),
             Condition::Ready | Condition::Starting | Condition::Unknown => None,
         }
     }
 }
 
 /// Judges a machine. `status` is none if its owner has reported nothing about it, or has not answered.
-pub fn judge(record: &MachineRecord, status: Option<&MachineStatus>) -> Condition {
-    let waits = || record.waiting.clone().unwrap_or_else(|| "it does not start".to_owned());
-    match (record.ended, &record.placement) {
+pub fn condition_of(record: &MachineRecord, status: Option<&MachineStatus>) -> Condition {
+    let wait_reason = || record.wait_reason.clone().unwrap_or_else(|| "it does not start".to_owned());
+    match (record.exit_code, &record.placement) {
         (Some(0), _) => return Condition::Ready,
         (Some(code), _) => return Condition::Broken(format!("its program ended with {code}")),
-        (None, _) if record.failures >= STARTS_MAX => return Condition::Broken(waits()),
+        (None, _) if record.failures >= STARTS_MAX => return Condition::Broken(wait_reason()),
         (None, None) => return Condition::Starting,
         (None, Some(_)) => {}
     }
@@ -48,11 +48,13 @@ pub fn judge(record: &MachineRecord, status: Option<&MachineStatus>) -> Conditio
     let code = status
         .exit_code
         .map_or_else(|| "it does not stay up".to_owned(), |code| format!("its program ended with {code}"));
-    let why = || status.reason.clone().unwrap_or(code);
+    let reason = || status.reason.clone().unwrap_or(code);
     match status.state {
         MachineState::Running if status.details.ready != Some(false) => Condition::Ready,
-        MachineState::Running if status.details.health == Some(Health::Unhealthy) => Condition::Unhealthy(why()),
-        MachineState::Running | MachineState::Restarting if status.restarts >= STARTS_MAX => Condition::Broken(why()),
+        MachineState::Running if status.details.health == Some(Health::Unhealthy) => Condition::Unhealthy(reason()),
+        MachineState::Running | MachineState::Restarting if status.restarts >= STARTS_MAX => {
+            Condition::Broken(reason())
+        }
         // It is frozen for a moment, while it moves or its node is cut off.
         MachineState::Frozen => Condition::Unknown,
         _ => Condition::Starting,
@@ -69,34 +71,34 @@ mod tests {
     #[test]
     fn a_machine_is_ready_once_it_stays_up_and_broken_when_it_does_not() {
         let record = fixtures::machine(1, Some(fixtures::placed(NodeId([1; 32]), 1)));
-        let judged = |state, ready, restarts| {
+        let evaluate = |state, ready, restarts| {
             let mut status = fixtures::status(record.id, state);
             (status.details.ready, status.restarts, status.exit_code) = (ready, restarts, Some(3));
-            judge(&record, Some(&status))
+            condition_of(&record, Some(&status))
         };
         let broken = Condition::Broken("its program ended with 3".into());
-        assert_eq!(judged(MachineState::Running, Some(true), 9), Condition::Ready);
-        assert_eq!(judged(MachineState::Running, Some(false), 1), Condition::Starting);
-        assert_eq!(judged(MachineState::Running, Some(false), 3), broken);
-        assert_eq!(judged(MachineState::Restarting, Some(false), 3), broken);
-        assert_eq!(judged(MachineState::Preparing, None, 0), Condition::Starting);
-        assert_eq!(judge(&record, None), Condition::Unknown);
-        let mut sick = fixtures::status(record.id, MachineState::Running);
-        (sick.details.ready, sick.details.health) = (Some(false), Some(Health::Unhealthy));
-        sick.reason = Some("no answer".into());
-        let condition = judge(&record, Some(&sick));
-        assert_eq!((condition.trouble(), &condition), (Some("no answer"), &Condition::Unhealthy("no answer".into())));
+        assert_eq!(evaluate(MachineState::Running, Some(true), 9), Condition::Ready);
+        assert_eq!(evaluate(MachineState::Running, Some(false), 1), Condition::Starting);
+        assert_eq!(evaluate(MachineState::Running, Some(false), 3), broken);
+        assert_eq!(evaluate(MachineState::Restarting, Some(false), 3), broken);
+        assert_eq!(evaluate(MachineState::Preparing, None, 0), Condition::Starting);
+        assert_eq!(condition_of(&record, None), Condition::Unknown);
+        let mut unhealthy = fixtures::status(record.id, MachineState::Running);
+        (unhealthy.details.ready, unhealthy.details.health) = (Some(false), Some(Health::Unhealthy));
+        unhealthy.reason = Some("no answer".into());
+        let condition = condition_of(&record, Some(&unhealthy));
+        assert_eq!((condition.problem(), &condition), (Some("no answer"), &Condition::Unhealthy("no answer".into())));
     }
 
     #[test]
-    fn what_the_ledger_knows_needs_no_owner() {
+    fn condition_follows_ledger_record_without_status() {
         let mut record = fixtures::machine(1, None);
-        assert_eq!(judge(&record, None), Condition::Starting);
-        (record.failures, record.waiting) = (3, Some("no such program".into()));
-        assert_eq!(judge(&record, None), Condition::Broken("no such program".into()));
-        record.ended = Some(0);
-        assert_eq!(judge(&record, None), Condition::Ready);
-        record.ended = Some(1);
-        assert_eq!(judge(&record, None), Condition::Broken("its program ended with 1".into()));
+        assert_eq!(condition_of(&record, None), Condition::Starting);
+        (record.failures, record.wait_reason) = (3, Some("no such program".into()));
+        assert_eq!(condition_of(&record, None), Condition::Broken("no such program".into()));
+        record.exit_code = Some(0);
+        assert_eq!(condition_of(&record, None), Condition::Ready);
+        record.exit_code = Some(1);
+        assert_eq!(condition_of(&record, None), Condition::Broken("its program ended with 1".into()));
     }
 }

@@ -6,50 +6,51 @@ use fabric::human;
 use fabric::model::{Job, JobRun};
 use raft_store::command::ServiceStep;
 
-use super::{Facts, StayingMachine};
+use super::{ActiveMachine, Facts};
 
 /// The machine of the last run stays for so long, so that its log can be read.
-const KEPT_MS: u64 = 3_600_000;
+const RETENTION_MS: u64 = 3_600_000;
 
 pub fn decide(facts: &Facts<'_>, job: &Job) -> Vec<ServiceStep> {
     let service = facts.service;
-    let staying = facts.staying();
+    let active = facts.active();
     let open: Vec<&JobRun> = service.runs.iter().filter(|run| run.ended_ms.is_none()).collect();
     let mut numbers = facts.free_numbers();
     let mut steps = Vec::new();
     for run in &open {
-        let machine = staying.iter().find(|machine| machine.member.run == run.number);
-        steps.extend(go_on(facts, job, run, machine, &mut numbers));
+        let machine = active.iter().find(|machine| machine.member.run == run.number);
+        steps.extend(advance_run(facts, job, run, machine, &mut numbers));
     }
     // Only the last run keeps its machine: a new run may need the volume or the address of the one before.
     let last = service.runs.iter().rfind(|run| run.tries > 0 || run.ended_ms.is_none());
-    let is_kept = |machine: &&StayingMachine<'_>| {
+    let is_retained = |machine: &&ActiveMachine<'_>| {
         let run = service.runs.iter().find(|run| run.number == machine.member.run);
         run.is_some_and(|run| match run.ended_ms {
             None => true,
-            Some(ended) => last.is_some_and(|last| last.number == run.number) && ended + KEPT_MS > facts.now_ms,
+            Some(ended) => last.is_some_and(|last| last.number == run.number) && ended + RETENTION_MS > facts.now_ms,
         })
     };
-    let over = staying.iter().filter(|machine| !is_kept(machine));
-    steps.extend(over.map(|machine| ServiceStep::Remove { machine: machine.id }));
+    let expired = active.iter().filter(|machine| !is_retained(machine));
+    steps.extend(expired.map(|machine| ServiceStep::Remove { machine: machine.id }));
     if let Some(due_ms) = facts.due_ms.filter(|due| *due <= facts.now_ms) {
-        steps.push(ServiceStep::Begin { due_ms, skipped: !open.is_empty() && !job.overlap });
+        steps.push(ServiceStep::StartRun { due_ms, skipped: !open.is_empty() && !job.overlap });
     }
     steps
 }
 
 /// The next steps of a run that is not over.
-fn go_on(
+fn advance_run(
     facts: &Facts<'_>,
     job: &Job,
     run: &JobRun,
-    machine: Option<&StayingMachine<'_>>,
+    machine: Option<&ActiveMachine<'_>>,
     numbers: &mut impl Iterator<Item = u32>,
 ) -> Vec<ServiceStep> {
-    let last_lines = machine.map(|machine| machine.known.last_lines.clone()).unwrap_or_default();
-    let end = |failure| ServiceStep::End { run: run.number, failure, last_lines };
-    let remove = |machine: &StayingMachine<'_>| ServiceStep::Remove { machine: machine.id };
-    if let Some(deadline) = job.deadline_ms.filter(|deadline| run.begun_ms.saturating_add(*deadline) <= facts.now_ms) {
+    let last_lines = machine.map(|machine| machine.facts.last_lines.clone()).unwrap_or_default();
+    let end = |failure| ServiceStep::EndRun { run: run.number, failure, last_lines };
+    let remove = |machine: &ActiveMachine<'_>| ServiceStep::Remove { machine: machine.id };
+    if let Some(deadline) = job.deadline_ms.filter(|deadline| run.started_ms.saturating_add(*deadline) <= facts.now_ms)
+    {
         let failure = format!("it took longer than {}", human::duration(Duration::from_millis(deadline)));
         return machine.map(remove).into_iter().chain([end(Some(failure))]).collect();
     }
@@ -66,9 +67,9 @@ fn go_on(
             }
         };
     };
-    match machine.known.condition.trouble() {
-        _ if machine.known.record.ended == Some(0) => vec![end(None)],
-        Some(why) if is_last => vec![end(Some(why.to_owned()))],
+    match machine.facts.condition.problem() {
+        _ if machine.facts.record.exit_code == Some(0) => vec![end(None)],
+        Some(reason) if is_last => vec![end(Some(reason.to_owned()))],
         Some(_) => vec![ServiceStep::Retry { run: run.number, machine: machine.id }],
         None => Vec::new(),
     }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use fabric::ids::MachineId;
 use fabric::model::{Desired, MachineRecord, MachineStatus, Metric, ServiceRecord};
 
-use super::scaling::Burden;
+use super::scaling::LoadSample;
 
 /// A service's metric, added up over its machines.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct MetricTotal {
     /// Sum over the machines that report it, in thousandths.
     pub sum: u64,
     /// Number of machines that report it.
@@ -18,7 +18,7 @@ pub struct Told {
     pub unknown: Vec<String>,
 }
 
-impl Told {
+impl MetricTotal {
     /// Adds up what owners observe. Machines that are leaving do not count, since they finish their own work; nor do
     /// machines without a node, which have none.
     pub fn of<'a>(
@@ -27,27 +27,27 @@ impl Told {
         statuses: &BTreeMap<MachineId, MachineStatus>,
     ) -> Self {
         let counts = |machine: &&MachineRecord| {
-            let stays = service.members.get(&machine.id).is_some_and(|member| member.leaving_ms.is_none());
+            let stays = service.members.get(&machine.id).is_some_and(|member| member.drain_start_ms.is_none());
             stays && machine.desired == Desired::Running && machine.placement.is_some()
         };
-        let mut told = Told::default();
+        let mut total = MetricTotal::default();
         for machine in machines.filter(counts) {
-            let why = match statuses.get(&machine.id).map(|status| &status.details.metric) {
+            let reason = match statuses.get(&machine.id).map(|status| &status.details.metric) {
                 Some(Some(Ok(value))) => {
-                    (told.sum, told.machines) = (told.sum.saturating_add(*value), told.machines + 1);
+                    (total.sum, total.machines) = (total.sum.saturating_add(*value), total.machines + 1);
                     continue;
                 }
-                Some(Some(Err(why))) => why.as_str(),
+                Some(Some(Err(reason))) => reason.as_str(),
                 Some(None) | None => "its node does not tell",
             };
-            told.unknown.push(format!("{}: {why}", machine.name));
+            total.unknown.push(format!("{}: {reason}", machine.name));
         }
-        told
+        total
     }
 
     /// The metric as a load, from which the number of machines follows.
-    pub fn burden(&self, metric: &Metric) -> Burden {
-        Burden { whole: self.sum, each: metric.target_millis, is_part: !self.unknown.is_empty() }
+    pub fn load_sample(&self, metric: &Metric) -> LoadSample {
+        LoadSample { total: self.sum, target: metric.target_millis, is_partial: !self.unknown.is_empty() }
     }
 }
 
@@ -60,13 +60,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn machines_that_are_to_stay_count_and_silence_is_told() {
+    fn sums_active_machines_and_lists_missing_values() {
         let mut service = fixtures::service(ServiceSpec::new(fixtures::machine(1, None).spec));
         let placed = fixtures::placed(NodeId([1; 32]), 1);
         let machines = [1, 2, 3, 4, 5].map(|n| fixtures::machine(n, (n != 5).then_some(placed)));
         for machine in &machines {
             let leaving_ms = (machine.id == machines[3].id).then_some(1);
-            let member = ServiceMember { number: 1, template: 1, node: None, run: 0, leaving_ms };
+            let member = ServiceMember { number: 1, template: 1, node: None, run: 0, drain_start_ms: leaving_ms };
             service.members.insert(machine.id, member);
         }
         let status = |n: usize, metric| {
@@ -75,8 +75,8 @@ mod tests {
             (status.id, status)
         };
         let statuses = [status(0, Ok(5_000)), status(1, Err("it serves no queue_length".into())), status(3, Ok(9_000))];
-        let told = Told::of(&service, machines.iter(), &statuses.into());
+        let total = MetricTotal::of(&service, machines.iter(), &statuses.into());
         let unknown = ["m2: it serves no queue_length", "m3: its node does not tell"].map(str::to_owned).to_vec();
-        assert_eq!(told, Told { sum: 5_000, machines: 1, unknown });
+        assert_eq!(total, MetricTotal { sum: 5_000, machines: 1, unknown });
     }
 }

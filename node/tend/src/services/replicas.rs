@@ -6,67 +6,67 @@ use fabric::ids::NodeId;
 use fabric::model::{RolloutState, UpdateOrder};
 use raft_store::command::ServiceStep;
 
-use super::{Facts, StayingMachine};
+use super::{ActiveMachine, Facts};
 
 pub fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let service = facts.service;
-    let wanted = service.replicas() as usize;
-    let mut steps = facts.ended();
-    let staying = facts.staying();
+    let desired = service.replicas() as usize;
+    let mut steps = facts.remove_drained();
+    let active = facts.active();
     if service.rollout.state == RolloutState::Paused {
         // Existing machines stay as they are; missing ones are made from the last template that worked.
-        let template = service.proven.unwrap_or(service.template);
-        steps.extend(add(facts, template, wanted.saturating_sub(staying.len())));
-        steps.extend(give_up(facts, &staying, staying.len().saturating_sub(wanted)));
+        let template = service.last_good.unwrap_or(service.template);
+        steps.extend(add(facts, template, desired.saturating_sub(active.len())));
+        steps.extend(scale_down(facts, &active, active.len().saturating_sub(desired)));
         return steps;
     }
-    let (current, mut old): (Vec<StayingMachine<'_>>, Vec<StayingMachine<'_>>) =
-        staying.into_iter().partition(|machine| machine.member.template == service.template);
+    let (current, mut old): (Vec<ActiveMachine<'_>>, Vec<ActiveMachine<'_>>) =
+        active.into_iter().partition(|machine| machine.member.template == service.template);
     if let Some(failure) = facts.failure(&current) {
-        steps.push(ServiceStep::Settle { failure: Some(failure) });
+        steps.push(ServiceStep::FinishUpdate { failure: Some(failure) });
         return steps;
     }
     if service.rollout.state == RolloutState::RollingBack {
         // Broken machines must not take the room of those that worked.
-        let broken = old.extract_if(.., |machine| machine.known.condition.trouble().is_some());
+        let broken = old.extract_if(.., |machine| machine.facts.condition.problem().is_some());
         steps.extend(broken.map(|machine| ServiceStep::Remove { machine: machine.id }));
     }
     let settled = current.iter().filter(|machine| facts.is_settled(machine)).count();
-    if facts.rolls() && old.is_empty() && current.len() == wanted && settled == wanted {
-        steps.push(ServiceStep::Settle { failure: None });
+    if facts.is_rolling() && old.is_empty() && current.len() == desired && settled == desired {
+        steps.push(ServiceStep::FinishUpdate { failure: None });
         return steps;
     }
-    let settled = current.iter().filter(|machine| facts.replaces(machine)).count();
+    let settled = current.iter().filter(|machine| facts.can_replace(machine)).count();
     let parallelism = service.spec.update.parallelism as usize;
-    let lacking = wanted.saturating_sub(current.len());
-    let (new, leave) = match facts.order() {
+    let lacking = desired.saturating_sub(current.len());
+    let (to_add, to_remove) = match facts.order() {
         // Old machines stay until as many new ones have settled.
         UpdateOrder::StartFirst => {
-            let room = (wanted + parallelism).saturating_sub(facts.there());
+            let slots = (desired + parallelism).saturating_sub(facts.occupied());
             let pending = current.len() - settled;
-            let at_once = if old.is_empty() { lacking } else { parallelism.saturating_sub(pending) };
-            let missing = wanted.saturating_sub(facts.there());
-            (lacking.min(at_once.max(missing)).min(room), (settled + old.len()).saturating_sub(wanted))
+            let batch = if old.is_empty() { lacking } else { parallelism.saturating_sub(pending) };
+            let missing = desired.saturating_sub(facts.occupied());
+            (lacking.min(batch.max(missing)).min(slots), (settled + old.len()).saturating_sub(desired))
         }
         // Machines that are being deleted count as well, since they may still run.
         UpdateOrder::StopFirst => {
-            let room = wanted.saturating_sub(service.members.len());
-            let well = settled + old.len();
-            let replaced = parallelism.saturating_sub(wanted.saturating_sub(well));
-            (lacking.min(room), well.saturating_sub(wanted).max(if lacking > 0 { replaced } else { 0 }))
+            let slots = desired.saturating_sub(service.members.len());
+            let available = settled + old.len();
+            let replaced = parallelism.saturating_sub(desired.saturating_sub(available));
+            (lacking.min(slots), available.saturating_sub(desired).max(if lacking > 0 { replaced } else { 0 }))
         }
     };
-    steps.extend(add(facts, service.template, new));
+    steps.extend(add(facts, service.template, to_add));
     match old.is_empty() {
-        true => steps.extend(give_up(facts, &current, current.len().saturating_sub(wanted))),
+        true => steps.extend(scale_down(facts, &current, current.len().saturating_sub(desired))),
         false => {
             // If no other machine serves, a drain time only delays the next one.
-            let is_gap = lacking > 0 && leave >= settled + old.len();
+            let is_gap = lacking > 0 && to_remove >= settled + old.len();
             // Surplus machines need no replacement, so they may go even if they are blocked.
-            let surplus = (settled + old.len()).saturating_sub(wanted);
-            let leave = if surplus > 0 && !facts.blocked.is_empty() { surplus } else { leave };
+            let surplus = (settled + old.len()).saturating_sub(desired);
+            let to_remove = if surplus > 0 && !facts.blocked.is_empty() { surplus } else { to_remove };
             old.retain(|machine| surplus > 0 || !facts.blocked.contains(&machine.id));
-            steps.extend(give_up(facts, &old, leave).into_iter().map(|step| match step {
+            steps.extend(scale_down(facts, &old, to_remove).into_iter().map(|step| match step {
                 ServiceStep::Retire { machine } if is_gap => ServiceStep::Remove { machine },
                 step => step,
             }));
@@ -81,27 +81,27 @@ fn add(facts: &Facts<'_>, template: u64, count: usize) -> impl Iterator<Item = S
 
 /// Removes `count` machines: first those that do not serve, then those in the fullest zones and nodes, so that the
 /// others stay spread.
-fn give_up(facts: &Facts<'_>, from: &[StayingMachine<'_>], count: usize) -> Vec<ServiceStep> {
-    let node_of = |machine: &StayingMachine<'_>| machine.known.record.placement.map(|placement| placement.node);
-    let zone_of = |node: Option<NodeId>| node.and_then(|node| facts.nodes.get(&node)).map(|place| place.zone.as_str());
+fn scale_down(facts: &Facts<'_>, from: &[ActiveMachine<'_>], count: usize) -> Vec<ServiceStep> {
+    let node_of = |machine: &ActiveMachine<'_>| machine.facts.record.placement.map(|placement| placement.node);
+    let zone_of = |node: Option<NodeId>| node.and_then(|node| facts.nodes.get(&node)).map(|info| info.zone.as_str());
     let (mut nodes, mut zones) = (BTreeMap::new(), BTreeMap::new());
-    for machine in facts.staying() {
+    for machine in facts.active() {
         *nodes.entry(node_of(&machine)).or_insert(0_usize) += 1;
         *zones.entry(zone_of(node_of(&machine))).or_insert(0_usize) += 1;
     }
-    let mut left = from.to_vec();
+    let mut remaining = from.to_vec();
     let mut steps = Vec::new();
-    while steps.len() < count && !left.is_empty() {
-        let worst = (0..left.len()).max_by_key(|at| {
-            let (machine, node) = (&left[*at], node_of(&left[*at]));
-            let beside = (zones.get(&zone_of(node)).copied(), nodes.get(&node).copied());
-            (!machine.serves(), beside, machine.member.number)
+    while steps.len() < count && !remaining.is_empty() {
+        let worst = (0..remaining.len()).max_by_key(|index| {
+            let (machine, node) = (&remaining[*index], node_of(&remaining[*index]));
+            let density = (zones.get(&zone_of(node)).copied(), nodes.get(&node).copied());
+            (!machine.serves(), density, machine.member.number)
         });
-        let machine = left.swap_remove(worst.unwrap_or(0));
+        let machine = remaining.swap_remove(worst.unwrap_or(0));
         let node = node_of(&machine);
-        nodes.entry(node).and_modify(|beside| *beside -= 1);
-        zones.entry(zone_of(node)).and_modify(|beside| *beside -= 1);
-        steps.push(machine.farewell());
+        nodes.entry(node).and_modify(|density| *density -= 1);
+        zones.entry(zone_of(node)).and_modify(|density| *density -= 1);
+        steps.push(machine.removal_step());
     }
     steps
 }

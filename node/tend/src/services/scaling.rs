@@ -11,48 +11,48 @@ const TOLERANCE_PERCENT: u128 = 10;
 
 /// One kind of load of a service, such as requests, in any unit.
 #[derive(Debug, Clone, Copy)]
-pub struct Burden {
+pub struct LoadSample {
     /// Load of all machines together.
-    pub whole: u64,
+    pub total: u64,
     /// Target for each machine, on average.
-    pub each: u64,
+    pub target: u64,
     /// Whether some machines have not reported their part.
-    pub is_part: bool,
+    pub is_partial: bool,
 }
 
-impl Burden {
+impl LoadSample {
     /// The number of machines that this load needs, given the present number. It does not shrink while a part of the
     /// load is unknown: that part may keep all of them busy.
     fn needed(&self, machines: u32) -> u32 {
-        let (whole, each) = (u128::from(self.whole), u128::from(self.each.max(1)));
-        let aim = each * u128::from(machines);
-        if whole.abs_diff(aim) * 100 <= aim * TOLERANCE_PERCENT {
+        let (total, target) = (u128::from(self.total), u128::from(self.target.max(1)));
+        let capacity = target * u128::from(machines);
+        if total.abs_diff(capacity) * 100 <= capacity * TOLERANCE_PERCENT {
             return machines;
         }
-        let needed = u32::try_from(whole.div_ceil(each)).unwrap_or(u32::MAX);
-        if self.is_part { needed.max(machines) } else { needed }
+        let needed = u32::try_from(total.div_ceil(target)).unwrap_or(u32::MAX);
+        if self.is_partial { needed.max(machines) } else { needed }
     }
 }
 
 /// Numbers of machines that were needed lately. Only those that are larger than all later ones are kept.
 #[derive(Debug, Clone, Default)]
-pub struct Load {
+pub struct Autoscaler {
     since: Option<Duration>,
     needed: VecDeque<(Duration, u32)>,
 }
 
-impl Load {
+impl Autoscaler {
     /// Notes the load of the present `machines`, and returns their new number if it is to change. The burden that needs
     /// most machines decides. `calm` is the time since the last change.
-    pub fn follow(
+    pub fn update(
         &mut self,
         scaling: &Scaling,
         now: Duration,
-        calm: Duration,
-        (machines, burdens): (u32, &[Burden]),
+        since_change: Duration,
+        (machines, samples): (u32, &[LoadSample]),
     ) -> Option<u32> {
         let since = *self.since.get_or_insert(now);
-        let needed = burdens.iter().map(|burden| burden.needed(machines)).max().unwrap_or(machines);
+        let needed = samples.iter().map(|sample| sample.needed(machines)).max().unwrap_or(machines);
         let needed = needed.clamp(scaling.min, scaling.max.max(scaling.min));
         while self.needed.back().is_some_and(|(_, before)| *before <= needed) {
             self.needed.pop_back();
@@ -64,11 +64,11 @@ impl Load {
             self.needed.pop_front();
         }
         if needed > machines {
-            return (calm >= Duration::from_millis(scaling.grow_after_ms)).then_some(needed);
+            return (since_change >= Duration::from_millis(scaling.grow_after_ms)).then_some(needed);
         }
-        let most = self.needed.front().map_or(needed, |(_, most)| *most);
-        let is_known = now.saturating_sub(since) >= window && calm >= window;
-        (most < machines && is_known).then_some(most)
+        let peak = self.needed.front().map_or(needed, |(_, peak)| *peak);
+        let window_elapsed = now.saturating_sub(since) >= window && since_change >= window;
+        (peak < machines && window_elapsed).then_some(peak)
     }
 }
 
@@ -82,24 +82,26 @@ mod tests {
         Scaling::between(2, 10, 60)
     }
 
-    fn burden(whole: u64, each: u64) -> Burden {
-        Burden { whole, each, is_part: false }
+    fn sample(total: u64, target: u64) -> LoadSample {
+        LoadSample { total, target, is_partial: false }
     }
 
     /// The numbers that follow from a load, which is given as seconds and percent of one machine's cores.
-    fn followed(first: u32, loads: &[(u64, u64)]) -> String {
-        let loads: Vec<_> = loads.iter().map(|(seconds, percent)| (*seconds, vec![burden(*percent, 60)])).collect();
-        followed_all(first, &loads)
+    fn simulate_cpu(first: u32, loads: &[(u64, u64)]) -> String {
+        let loads: Vec<_> = loads.iter().map(|(seconds, percent)| (*seconds, vec![sample(*percent, 60)])).collect();
+        simulate(first, &loads)
     }
 
-    fn followed_all(first: u32, loads: &[(u64, Vec<Burden>)]) -> String {
-        let (mut load, mut machines, mut changed) = (Load::default(), first, 0);
+    fn simulate(first: u32, loads: &[(u64, Vec<LoadSample>)]) -> String {
+        let (mut scaler, mut machines, mut changed) = (Autoscaler::default(), first, 0);
         let (mut now, mut numbers) = (1_000, String::new());
-        for (seconds, burdens) in loads {
+        for (seconds, samples) in loads {
             for _ in 0..seconds / 5 {
                 now += 5;
-                let calm = Duration::from_secs(now - changed);
-                if let Some(number) = load.follow(&scaling(), Duration::from_secs(now), calm, (machines, burdens)) {
+                let since_change = Duration::from_secs(now - changed);
+                if let Some(number) =
+                    scaler.update(&scaling(), Duration::from_secs(now), since_change, (machines, samples))
+                {
                     (machines, changed) = (number, now);
                     numbers.push_str(&format!("{number} "));
                 }
@@ -109,52 +111,52 @@ mod tests {
     }
 
     #[test]
-    fn it_grows_with_the_load_and_shrinks_after_a_calm() {
-        assert_eq!(followed(2, &[(MINUTE, 120)]), "", "just as aimed at");
-        assert_eq!(followed(2, &[(MINUTE, 300)]), "5 ");
-        assert_eq!(followed(2, &[(MINUTE, 5_000)]), "10 ", "no more than allowed");
-        assert_eq!(followed(5, &[(4 * MINUTE, 100)]), "", "not yet");
-        assert_eq!(followed(5, &[(6 * MINUTE, 100)]), "2 ", "no fewer than allowed");
+    fn scales_up_with_load_and_down_after_window() {
+        assert_eq!(simulate_cpu(2, &[(MINUTE, 120)]), "", "just as aimed at");
+        assert_eq!(simulate_cpu(2, &[(MINUTE, 300)]), "5 ");
+        assert_eq!(simulate_cpu(2, &[(MINUTE, 5_000)]), "10 ", "no more than allowed");
+        assert_eq!(simulate_cpu(5, &[(4 * MINUTE, 100)]), "", "not yet");
+        assert_eq!(simulate_cpu(5, &[(6 * MINUTE, 100)]), "2 ", "no fewer than allowed");
     }
 
     #[test]
-    fn what_takes_most_machines_decides() {
-        assert_eq!(followed_all(2, &[(MINUTE, vec![burden(120, 60), burden(900, 200), burden(0, 1)])]), "5 ");
-        assert_eq!(followed_all(5, &[(6 * MINUTE, vec![burden(0, 60), burden(500, 200)])]), "3 ");
+    fn highest_demand_decides() {
+        assert_eq!(simulate(2, &[(MINUTE, vec![sample(120, 60), sample(900, 200), sample(0, 1)])]), "5 ");
+        assert_eq!(simulate(5, &[(6 * MINUTE, vec![sample(0, 60), sample(500, 200)])]), "3 ");
     }
 
     #[test]
-    fn what_is_unknown_lets_it_grow_and_not_shrink() {
-        let part = |whole| vec![burden(0, 60), Burden { is_part: true, ..burden(whole, 100) }];
-        assert_eq!(followed_all(5, &[(60 * MINUTE, part(10))]), "");
-        assert_eq!(followed_all(5, &[(MINUTE, part(800))]), "8 ");
-        let known = vec![burden(0, 60), burden(10, 100)];
-        assert_eq!(followed_all(5, &[(60 * MINUTE, part(10)), (4 * MINUTE, known.clone())]), "", "not yet");
-        assert_eq!(followed_all(5, &[(60 * MINUTE, part(10)), (6 * MINUTE, known)]), "2 ");
+    fn partial_load_scales_up_but_not_down() {
+        let partial = |total| vec![sample(0, 60), LoadSample { is_partial: true, ..sample(total, 100) }];
+        assert_eq!(simulate(5, &[(60 * MINUTE, partial(10))]), "");
+        assert_eq!(simulate(5, &[(MINUTE, partial(800))]), "8 ");
+        let complete = vec![sample(0, 60), sample(10, 100)];
+        assert_eq!(simulate(5, &[(60 * MINUTE, partial(10)), (4 * MINUTE, complete.clone())]), "", "not yet");
+        assert_eq!(simulate(5, &[(60 * MINUTE, partial(10)), (6 * MINUTE, complete)]), "2 ");
     }
 
     #[test]
-    fn a_load_that_comes_and_goes_changes_nothing() {
+    fn fluctuating_load_does_not_scale() {
         let waves = [(2 * MINUTE, 100), (MINUTE, 290)].repeat(10);
-        assert_eq!(followed(5, &waves), "");
+        assert_eq!(simulate_cpu(5, &waves), "");
     }
 
     #[test]
-    fn where_nothing_is_to_be_done_there_may_be_none() {
-        let (mut load, scaling) = (Load::default(), Scaling::between(0, 10, 60));
-        let mut after = |seconds, whole| {
+    fn idle_service_scales_to_zero() {
+        let (mut scaler, scaling) = (Autoscaler::default(), Scaling::between(0, 10, 60));
+        let mut after = |seconds, total| {
             let now = Duration::from_secs(seconds);
-            load.follow(&scaling, now, now, (1, &[burden(whole, 1)]))
+            scaler.update(&scaling, now, now, (1, &[sample(total, 1)]))
         };
         assert_eq!([after(1, 1), after(2 * MINUTE, 0), after(5 * MINUTE, 0)], [None; 3], "not yet");
         assert_eq!(after(8 * MINUTE, 0), Some(0));
     }
 
     #[test]
-    fn a_small_difference_is_none() {
+    fn deviation_within_tolerance_is_ignored() {
         for (used, number) in [(54, 4), (66, 4), (67, 5), (53, 4), (40, 3)] {
-            assert_eq!(burden(4 * used, 60).needed(4), number, "{used}");
+            assert_eq!(sample(4 * used, 60).needed(4), number, "{used}");
         }
-        assert_eq!(burden(u64::MAX, 0).needed(u32::MAX), u32::MAX);
+        assert_eq!(sample(u64::MAX, 0).needed(u32::MAX), u32::MAX);
     }
 }

@@ -20,41 +20,41 @@ use fabric::seams::Disk;
 use fabric::{records, wire};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_kv::ask::{AnswerV1, AskV1};
-use smartnode_kv::{NOT_READY, Replica, Surroundings, name_of};
+use smartnode_kv::request::{KvRequestV1, KvResponseV1};
+use smartnode_kv::{NOT_READY, Replica, ReplicaEnv, parse_store_id};
 use smartnode_machines::hosting::Hosting;
-use smartnode_member::asks;
 use smartnode_member::cluster::Cluster;
-use smartnode_member::room::Room;
+use smartnode_member::disk_space::DiskSpaceState;
+use smartnode_member::rpc;
 use tokio::sync::watch;
 
 use crate::context::{Context, Starting, started};
 
 /// Asks a voter to read or write a store.
-pub const ASK: Kind = 341;
+pub const STORE_REQUEST: Kind = 341;
 /// Stores of deleted tenants are removed this often.
-const REMOVED_EVERY: Duration = Duration::from_secs(3600);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The request of [`ASK`]; the answer is an `AnswerV1`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct StoreAskV1 {
+pub struct StoreRequestV1 {
     /// The tenant that owns the store.
     pub tenant: Name,
     /// Its name.
     pub name: Name,
     /// The request to the store.
-    pub ask: AskV1,
+    pub request: KvRequestV1,
 }
 
-records!(StoreAskV1 = (508, 1));
+records!(StoreRequestV1 = (508, 1));
 
 /// The cluster as replicas see it.
-struct NodeSurroundings {
+struct NodeEnvironment {
     cluster: Cluster,
-    room: watch::Sender<Room>,
+    disk_space: watch::Sender<DiskSpaceState>,
 }
 
-impl Surroundings for NodeSurroundings {
+impl ReplicaEnv for NodeEnvironment {
     fn node(&self) -> NodeId {
         self.cluster.me
     }
@@ -65,25 +65,25 @@ impl Surroundings for NodeSurroundings {
     fn confirmed_ms(&self) -> u64 {
         self.cluster.ledger.time().as_millis() as u64
     }
-    fn holders(&self) -> Vec<NodeId> {
+    fn replica_nodes(&self) -> Vec<NodeId> {
         self.cluster.ledger.status().voters
     }
     fn is_alive(&self, node: NodeId) -> bool {
         // A daemon that has just started also asks nodes that it has not met yet.
         !self.cluster.has_settled() || self.cluster.membership.active().contains_key(&node)
     }
-    fn has_room(&self) -> bool {
-        !self.room.borrow().full
+    fn has_disk_space(&self) -> bool {
+        !self.disk_space.borrow().full
     }
-    fn is_known(&self, store: &str) -> bool {
-        self.cluster.ledger.read(|state| is_known(state, store))
+    fn store_exists(&self, store: &str) -> bool {
+        self.cluster.ledger.read(|state| tenant_exists(state, store))
     }
 }
 
 /// This node's replica. Its file is created at the first request.
 pub fn replica(cluster: &Cluster, hosting: &Hosting, disk: &Arc<dyn Disk>) -> Replica {
-    let around = NodeSurroundings { cluster: cluster.clone(), room: hosting.room.clone() };
-    Replica::new(Arc::new(around), Arc::new(cluster.transport.clone()), disk.clone())
+    let env = NodeEnvironment { cluster: cluster.clone(), disk_space: hosting.disk_space.clone() };
+    Replica::new(Arc::new(env), Arc::new(cluster.transport.clone()), disk.clone())
 }
 
 /// The name of a store among replicas. The tenant's creation time is part of it, so that a later tenant of the same
@@ -93,8 +93,8 @@ fn full_name(state: &State, tenant: &Name, name: &str) -> Option<String> {
 }
 
 /// Whether the tenant of a store is there still.
-fn is_known(state: &State, store: &str) -> bool {
-    let name = name_of(store);
+fn tenant_exists(state: &State, store: &str) -> bool {
+    let name = parse_store_id(store);
     name.is_some_and(|(tenant, name)| full_name(state, &tenant, name.as_str()).as_deref() == Some(store))
 }
 
@@ -103,59 +103,69 @@ pub fn register(router: &mut Router, starting: &Starting) {
     let here = starting.clone();
     smartnode_kv::register(router, move || Ok(started(&here)?.kv.clone()));
     let here = starting.clone();
-    router.on(ASK, move |peer, body| serve(here.clone(), peer, body));
+    router.on(STORE_REQUEST, move |peer, body| serve(here.clone(), peer, body));
 }
 
 /// Whether this node has a replica.
-fn is_holder(cluster: &Cluster) -> bool {
+fn has_replica(cluster: &Cluster) -> bool {
     cluster.ledger.status().voters.contains(&cluster.me)
 }
 
 async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let context = started(&starting)?;
-    let StoreAskV1 { tenant, name, ask } = asks::read(&body)?;
-    let uses_it = |state: &State| {
+    let StoreRequestV1 { tenant, name, request } = rpc::read(&body)?;
+    let uses_store = |state: &State| {
         let mut machines = state.machines_on(peer.id);
         machines.any(|machine| machine.tenant == tenant && machine.spec.options.kv == name.as_str())
     };
-    if peer.role == Role::Worker && !context.cluster.ledger.read(uses_it) {
-        let words = format!("no machine of this worker uses the key-value store {name} of tenant {tenant}");
-        return Err(Refusal::new("denied", words).hint("ask a node that was admitted as voter"));
+    if peer.role == Role::Worker && !context.cluster.ledger.read(uses_store) {
+        let message = format!("no machine of this worker uses the key-value store {name} of tenant {tenant}");
+        return Err(Refusal::new("denied", message).hint("ask a node that was admitted as voter"));
     }
-    if !is_holder(&context.cluster) {
+    if !has_replica(&context.cluster) {
         return Err(Refusal::new(NOT_READY, "this node does not vote, and has no key-value stores"));
     }
-    Ok(wire::encode(&here(&context, &tenant, &name, ask).await?))
+    Ok(wire::encode(&execute_local(&context, &tenant, &name, request).await?))
 }
 
 /// Answers from this node's replica.
-async fn here(context: &Context, tenant: &Name, name: &Name, ask: AskV1) -> Result<AnswerV1, Refusal> {
+async fn execute_local(
+    context: &Context,
+    tenant: &Name,
+    name: &Name,
+    request: KvRequestV1,
+) -> Result<KvResponseV1, Refusal> {
     let store = context.cluster.ledger.read(|state| full_name(state, tenant, name.as_str()));
     let store = store.ok_or_else(|| Refusal::new("not-found", format!("there is no tenant {tenant}")))?;
-    context.kv.answer(&store, ask).await
+    context.kv.handle(&store, request).await
 }
 
 /// Answers a request to a store of a tenant, from this node's replica or by a voter.
 ///
 /// # Errors
 /// When the request breaks a rule, or no replica can answer.
-pub async fn ask(context: &Context, tenant: &Name, name: &Name, ask: AskV1) -> Result<AnswerV1, Refusal> {
+pub async fn request(
+    context: &Context,
+    tenant: &Name,
+    name: &Name,
+    request: KvRequestV1,
+) -> Result<KvResponseV1, Refusal> {
     let mut reason = None;
-    if is_holder(&context.cluster) {
-        match here(context, tenant, name, ask.clone()).await {
+    if has_replica(&context.cluster) {
+        match execute_local(context, tenant, name, request.clone()).await {
             Err(refusal) if refusal.code == NOT_READY => reason = Some(refusal),
-            answered => return answered,
+            result => return result,
         }
     }
-    let question = wire::encode(&StoreAskV1 { tenant: tenant.clone(), name: name.clone(), ask });
-    let answered = context.cluster.ask_voters(ASK, question).await;
+    let body = wire::encode(&StoreRequestV1 { tenant: tenant.clone(), name: name.clone(), request });
+    let result = context.cluster.call_voters(STORE_REQUEST, body).await;
     // If no other node can answer either, the reason of this node's replica says more.
-    answered.map_err(|refusal| reason.filter(|_| refusal.code == "unreachable").unwrap_or(refusal))
+    result.map_err(|refusal| reason.filter(|_| refusal.code == "unreachable").unwrap_or(refusal))
 }
 
 /// Runs the tasks of the stores until the node stops.
 pub async fn run(context: Arc<Context>) {
-    let work = async { tokio::join!(context.kv.run(), sockets::run(context.clone()), remove_unknown(&context)) };
+    let work = async { tokio::join!(context.kv.run(), sockets::run(context.clone()), remove_orphans(&context)) };
     tokio::select! {
         biased;
         () = context.cluster.shutdown.cancelled() => {}
@@ -164,11 +174,11 @@ pub async fn run(context: Arc<Context>) {
 }
 
 /// Removes the stores of deleted tenants, after a linearizable read of the ledger.
-async fn remove_unknown(context: &Context) {
+async fn remove_orphans(context: &Context) {
     loop {
-        tokio::time::sleep(REMOVED_EVERY).await;
-        if context.kv.has_unknown() && context.cluster.ledger.linearizable().await.is_ok() {
-            context.kv.remove_unknown();
+        tokio::time::sleep(CLEANUP_INTERVAL).await;
+        if context.kv.has_orphans() && context.cluster.ledger.linearizable().await.is_ok() {
+            context.kv.remove_orphans();
         }
     }
 }
@@ -180,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_tenant_of_the_same_name_has_other_stores() {
+    fn recreated_tenant_gets_new_stores() {
         let tenant = |created_ms| TenantRecord {
             name: "acme".parse().unwrap(),
             parent: None,
@@ -191,9 +201,9 @@ mod tests {
         let mut state = State::default();
         state.tenants.insert("acme".parse().unwrap(), tenant(5));
         let store = full_name(&state, &"acme".parse().unwrap(), "shop").unwrap();
-        assert!(store == "acme.5/shop" && is_known(&state, &store));
+        assert!(store == "acme.5/shop" && tenant_exists(&state, &store));
         state.tenants.insert("acme".parse().unwrap(), tenant(6));
-        assert!(!is_known(&state, &store));
-        assert!(["", "acme", "acme/shop", "other.6/shop"].iter().all(|wrong| !is_known(&state, wrong)));
+        assert!(!tenant_exists(&state, &store));
+        assert!(["", "acme", "acme/shop", "other.6/shop"].iter().all(|wrong| !tenant_exists(&state, wrong)));
     }
 }

@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use fabric::ids::MachineId;
 use fabric::model::{KV_SOCKET, Name};
-use smartnode_kv::http::{Answering, serve};
+use smartnode_kv::http::{KvHandler, serve};
 use tokio::net::UnixListener;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::ask;
+use super::request;
 use crate::context::Context;
 
 /// Tenant and name of a store.
@@ -44,10 +44,10 @@ fn wanted(context: &Context) -> BTreeMap<MachineId, Store> {
     })
 }
 
-fn answering(context: Arc<Context>, (tenant, name): Store) -> Answering {
-    Arc::new(move |question| {
+fn handler(context: Arc<Context>, (tenant, name): Store) -> KvHandler {
+    Arc::new(move |message| {
         let (context, tenant, name) = (context.clone(), tenant.clone(), name.clone());
-        Box::pin(async move { ask(&context, &tenant, &name, question).await })
+        Box::pin(async move { request(&context, &tenant, &name, message).await })
     })
 }
 
@@ -56,19 +56,19 @@ fn open(context: &Arc<Context>, dir: &Path, store: Store) -> io::Result<Socket> 
     // The socket of an earlier daemon leads nowhere.
     let _ = fs::remove_file(&path);
     // A socket's address holds only 107 bytes, so a descriptor stands for the directory's path.
-    let place = fs::File::open(dir)?;
-    let listener = UnixListener::bind(format!("/proc/self/fd/{}/{KV_SOCKET}", place.as_raw_fd()))?;
+    let dir_file = fs::File::open(dir)?;
+    let listener = UnixListener::bind(format!("/proc/self/fd/{}/{KV_SOCKET}", dir_file.as_raw_fd()))?;
     // Only the machine sees directory and socket. Its programs have no rights on this host, so everybody gets access.
     fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     let inode = fs::metadata(&path)?.ino();
-    let serving = tokio::spawn(serve(listener, answering(context.clone(), store.clone())));
+    let serving = tokio::spawn(serve(listener, handler(context.clone(), store.clone())));
     Ok(Socket { store, path, inode, _serving: AbortOnDropHandle::new(serving) })
 }
 
 impl Socket {
     /// Whether it is the one that its machine sees: the directory may have been replaced by another one.
-    fn is_there(&self) -> bool {
+    fn is_current(&self) -> bool {
         fs::metadata(&self.path).is_ok_and(|meta| meta.ino() == self.inode)
     }
 }
@@ -79,7 +79,7 @@ pub async fn run(context: Arc<Context>) {
     let mut sockets: BTreeMap<MachineId, Socket> = BTreeMap::new();
     loop {
         let wanted = wanted(&context);
-        sockets.retain(|id, socket| wanted.get(id) == Some(&socket.store) && socket.is_there());
+        sockets.retain(|id, socket| wanted.get(id) == Some(&socket.store) && socket.is_current());
         for (id, store) in wanted {
             if sockets.contains_key(&id) {
                 continue;

@@ -12,38 +12,38 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::ids::{MachineId, NodeId};
 use fabric::limits::NODES_MAX;
-use fabric::model::{Card, DEFAULT_NETWORK, GATEWAY_PORT, Subnet, Vni};
+use fabric::model::{DEFAULT_NETWORK, GATEWAY_PORT, GuestNic, Subnet, Vni};
 use fabric::transport::data::PathState;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{Port, Service, Way};
+use netvirt::switch::{EgressPolicy, Port, Service};
 use netvirt::tap::Tap;
-use raft_store::feed::Mine;
+use raft_store::feed::FeedView;
 use raft_store::ledger::Ledger;
 use smartnode_machines::context::Networks;
-use smartnode_member::asks::{NetworkAnswerV1, NetworkPathV1};
 use smartnode_member::cluster::NodeAddresses;
-use smartnode_runtime::{Plugs, Runtime};
+use smartnode_member::rpc::{NetworkPathV1, NetworkResponseV1};
+use smartnode_runtime::{MachineNetworks, Runtime};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::guests::Guests;
-use super::plan::{NetworkPlan, wanted};
-use super::ready::Newcomers;
+use super::guests::GuestListener;
+use super::plan::{NetworkPlan, desired};
+use super::ready::WarmupTracker;
 use super::{Switch, Switches};
 
 /// Without news the node looks again this often.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the host's rules are set again: without them, its machines could reach the host.
-const GUARD: Duration = Duration::from_secs(5);
+const FIREWALL_INTERVAL: Duration = Duration::from_secs(5);
 /// Nodes whose further addresses are remembered, including nodes that are gone.
-const TELLERS_MAX: usize = 2 * NODES_MAX;
+const CACHED_NODES_MAX: usize = 2 * NODES_MAX;
 /// How often each network is checked for machines that are not plugged in as they should be.
-const CHECK: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a machine that starts waits until its networks are there.
-const PATIENCE: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The overlay networks of a node. Clones share them.
 #[derive(Clone)]
@@ -56,27 +56,27 @@ struct Inner {
     /// The open networks. Every change holds this lock.
     open: Mutex<BTreeMap<Vni, OpenNetwork>>,
     /// The newest view that has been applied to the host.
-    view: watch::Sender<Arc<Mine>>,
+    view: watch::Sender<Arc<FeedView>>,
     /// Why networks are not as they should be, since the last look.
     failures: std::sync::Mutex<BTreeMap<Vni, String>>,
-    guests: Guests,
+    guests: GuestListener,
 }
 
 struct OpenNetwork {
     switch: Arc<dyn Switch>,
     /// The plan of this network by the newest view. Its rules are in place.
-    wanted: NetworkPlan,
+    plan: NetworkPlan,
     /// Why its machines have no way to the outside: none before it was tried, an empty text when they have one.
-    shut_in: Option<String>,
+    egress_error: Option<String>,
     /// The services to which it leads, or why it leads to none.
-    serves: Result<Vec<Service>, String>,
+    services: Result<Vec<Service>, String>,
     /// The subnets of other networks that it routes; none before they were set.
     routes: Option<Vec<Subnet>>,
     /// When its machines were last seen to be plugged in.
     checked_at: Option<Instant>,
     /// Accepts connections of its machines to this node, if some of them may open any.
     accepting: Option<JoinSet<()>>,
-    _carrying: AbortOnDropHandle<()>,
+    _forwarder: AbortOnDropHandle<()>,
 }
 
 impl std::fmt::Debug for Overlay {
@@ -88,7 +88,7 @@ impl std::fmt::Debug for Overlay {
 impl Overlay {
     /// Without networks yet.
     pub fn new(me: NodeId, plane: Plane, switches: Box<dyn Switches>) -> Self {
-        let (open, view, guests) = (Mutex::default(), watch::Sender::default(), Guests::default());
+        let (open, view, guests) = (Mutex::default(), watch::Sender::default(), GuestListener::default());
         let failures = std::sync::Mutex::default();
         Overlay(Arc::new(Inner { me, plane, switches, open, view, failures, guests }))
     }
@@ -99,9 +99,10 @@ impl Overlay {
 
     /// Why a machine cannot be in a network now.
     fn not_ready(&self, network: &str, vni: Vni) -> String {
-        let why = self.0.switches.lack().map(str::to_owned).or_else(|| self.failures().get(&vni).cloned());
-        let why = why.map_or_else(String::new, |why| format!(": {why}"));
-        format!("network {network} is not ready on this node{why}")
+        let reason =
+            self.0.switches.missing_requirement().map(str::to_owned).or_else(|| self.failures().get(&vni).cloned());
+        let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
+        format!("network {network} is not ready on this node{reason}")
     }
 
     /// Carries frames between nodes.
@@ -110,15 +111,15 @@ impl Overlay {
     }
 
     /// Connections of programs in machines to this node.
-    pub fn guests(&self) -> &Guests {
+    pub fn guests(&self) -> &GuestListener {
         &self.0.guests
     }
 
     /// Waits until the host agrees with the ledger at this index, since machines are plugged in by that view. Gives up
     /// after some seconds.
-    pub async fn knows(&self, index: u64) {
+    pub async fn wait_for_index(&self, index: u64) {
         let mut view = self.0.view.subscribe();
-        let _late = timeout(PATIENCE, view.wait_for(|view| view.at.1 >= index)).await;
+        let _timed_out = timeout(READY_TIMEOUT, view.wait_for(|view| view.at.1 >= index)).await;
     }
 
     /// Makes the port of a VPN client whose packets this node carries.
@@ -128,18 +129,18 @@ impl Overlay {
     pub async fn admit(&self, vni: Vni, client: MachineId) -> Result<(Port, Tap), Option<String>> {
         let open = self.0.open.lock().await;
         let opened = open.get(&vni).ok_or_else(|| self.failures().get(&vni).cloned())?;
-        let port = opened.wanted.ports().into_iter().find(|port| port.machine == client).ok_or(None)?;
+        let port = opened.plan.ports().into_iter().find(|port| port.machine == client).ok_or(None)?;
         let tap = opened.switch.admit(&port).await?;
         Ok((port, tap))
     }
 
     /// The state of a network on this node: dropped frames by reason, and the paths to its other nodes.
-    pub async fn report(&self, vni: Vni) -> NetworkAnswerV1 {
-        let opened = self.0.open.lock().await.get(&vni).map(|opened| (opened.switch.clone(), opened.trouble()));
-        let Some((switch, trouble)) = opened else { return NetworkAnswerV1::default() };
-        let trouble = match trouble {
-            None => switch.obstacle().await,
-            trouble => trouble,
+    pub async fn report(&self, vni: Vni) -> NetworkResponseV1 {
+        let opened = self.0.open.lock().await.get(&vni).map(|opened| (opened.switch.clone(), opened.problem()));
+        let Some((switch, problem)) = opened else { return NetworkResponseV1::default() };
+        let problem = match problem {
+            None => switch.egress_obstacle().await,
+            problem => problem,
         };
         let mut drops: BTreeMap<String, u64> = BTreeMap::new();
         let by_plane = self.0.plane.drops(Some(vni));
@@ -155,8 +156,8 @@ impl Overlay {
             sent: state.map_or(0, |state| state.sent),
             lost: state.map_or(0, |state| state.lost),
         };
-        let paths = self.0.plane.ways(vni).into_iter().map(path).collect();
-        NetworkAnswerV1 { drops: drops.into_iter().collect(), paths, trouble }
+        let paths = self.0.plane.path_states(vni).into_iter().map(path).collect();
+        NetworkResponseV1 { drops: drops.into_iter().collect(), paths, egress_problem: problem }
     }
 
     /// Follows the ledger until the node stops. `nodes` returns the addresses of nodes, and `runtime` knows the
@@ -169,32 +170,33 @@ impl Overlay {
         is_unready: impl Fn(NodeId, MachineId) -> bool,
         shutdown: CancellationToken,
     ) {
-        let mut news = ledger.changed();
-        let (mut swept, mut told, mut kept_from) = (false, BTreeMap::new(), None::<(Instant, BTreeSet<IpAddr>)>);
-        let (mut warned, mut newcomers) = (Vec::new(), Newcomers::default());
+        let mut changes = ledger.changed();
+        let (mut swept, mut reported, mut blocked) = (false, BTreeMap::new(), None::<(Instant, BTreeSet<IpAddr>)>);
+        let (mut warned, mut newcomers) = (Vec::new(), WarmupTracker::default());
         loop {
             let mut failures = Vec::new();
             // The rules are set before machines are let out, and again from time to time, since other programs may have
             // removed them. The last addresses that a node told count even when it is silent: it may still be there.
             let now = nodes();
-            if told.len() > TELLERS_MAX {
-                told.clear();
+            if reported.len() > CACHED_NODES_MAX {
+                reported.clear();
             }
-            told.extend(now.told);
-            let wanted: BTreeSet<IpAddr> = now.known.into_iter().chain(told.values().flatten().copied()).collect();
-            if kept_from.as_ref().is_none_or(|(at, from)| *from != wanted || at.elapsed() > GUARD) {
-                match self.0.switches.keep_from(&wanted).await {
-                    Ok(()) => kept_from = Some((Instant::now(), wanted)),
+            reported.extend(now.gossiped);
+            let wanted: BTreeSet<IpAddr> =
+                now.trusted.into_iter().chain(reported.values().flatten().copied()).collect();
+            if blocked.as_ref().is_none_or(|(at, from)| *from != wanted || at.elapsed() > FIREWALL_INTERVAL) {
+                match self.0.switches.block_addresses(&wanted).await {
+                    Ok(()) => blocked = Some((Instant::now(), wanted)),
                     Err(failure) => failures.push(failure),
                 }
             }
-            let mut view = ledger.mine();
-            newcomers.prefer_others(&mut view.networks, Instant::now(), &is_unready);
+            let mut view = ledger.local_view();
+            newcomers.exclude_unready(&mut view.networks, Instant::now(), &is_unready);
             // Before the node knows its own record, it does not know which networks of an earlier daemon are still
             // needed.
-            let known = view.node.is_some();
-            let failed = self.follow(Arc::new(view), &*runtime, known && !swept).await;
-            swept |= known && failed.is_empty();
+            let has_record = view.node.is_some();
+            let failed = self.reconcile(Arc::new(view), &*runtime, has_record && !swept).await;
+            swept |= has_record && failed.is_empty();
             failures.extend(failed);
             // Each failure is logged once, though its step is tried again every few seconds.
             for failure in failures.iter().filter(|failure| !warned.contains(*failure)) {
@@ -204,100 +206,109 @@ impl Overlay {
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,
-                _ = news.changed() => {}
-                () = sleep(LOOK) => {}
+                _ = changes.changed() => {}
+                () = sleep(POLL_INTERVAL) => {}
             }
         }
     }
 
     /// Makes all networks agree with a view. Returns what failed, in words.
-    async fn follow(&self, view: Arc<Mine>, runtime: &dyn Runtime, sweep: bool) -> Vec<String> {
-        let wanted = wanted(&view, self.0.me);
+    async fn reconcile(&self, view: Arc<FeedView>, runtime: &dyn Runtime, sweep: bool) -> Vec<String> {
+        let wanted = desired(&view, self.0.me);
         let mut open = self.0.open.lock().await;
         let mut failures = Vec::new();
         if sweep {
             let networks: BTreeSet<Vni> = wanted.keys().copied().collect();
             failures.extend(self.0.switches.retain(&networks).await.err());
         }
-        let mut why = BTreeMap::new();
-        let gone: Vec<Vni> = open.keys().filter(|vni| !wanted.contains_key(vni)).copied().collect();
-        for vni in gone {
+        let mut errors = BTreeMap::new();
+        let obsolete: Vec<Vni> = open.keys().filter(|vni| !wanted.contains_key(vni)).copied().collect();
+        for vni in obsolete {
             self.0.plane.remove(vni);
             match open[&vni].switch.close().await {
                 Ok(()) => drop(open.remove(&vni)),
                 Err(failure) => {
-                    open.entry(vni).and_modify(OpenNetwork::distrust);
+                    open.entry(vni).and_modify(OpenNetwork::invalidate);
                     failures.push(failure);
                 }
             }
         }
         for (vni, wanted) in wanted {
-            let followed = self.follow_one(&mut open, vni, wanted, view.at.1).await;
-            let whole = match open.get_mut(&vni).filter(|_| followed.is_ok()) {
+            let result = self.reconcile_one(&mut open, vni, wanted, view.at.1).await;
+            let checked = match open.get_mut(&vni).filter(|_| result.is_ok()) {
                 Some(opened) => opened.check(vni, &view, runtime).await,
                 None => Ok(()),
             };
-            let failed: Vec<String> = followed.err().into_iter().chain(whole.err()).collect();
-            why.extend(failed.first().map(|failure| (vni, failure.clone())));
+            let failed: Vec<String> = result.err().into_iter().chain(checked.err()).collect();
+            errors.extend(failed.first().map(|failure| (vni, failure.clone())));
             failures.extend(failed);
         }
-        *self.failures() = why;
+        *self.failures() = errors;
         drop(open);
         self.0.view.send_replace(view);
         failures
     }
 
-    async fn follow_one(
+    async fn reconcile_one(
         &self,
         open: &mut BTreeMap<Vni, OpenNetwork>,
         vni: Vni,
         wanted: NetworkPlan,
         revision: u64,
     ) -> Result<(), String> {
-        if open.get(&vni).is_none_or(|opened| opened.wanted.network != wanted.network) {
+        if open.get(&vni).is_none_or(|opened| opened.plan.network != wanted.network) {
             // The device of the old network is in use until nothing refers to it any more.
             self.0.plane.remove(vni);
             open.remove(&vni);
             let switch = self.0.switches.open(&wanted.network, &wanted.ports()).await?;
-            let (carried, plane) = (switch.clone(), self.0.plane.clone());
-            let carrying = tokio::spawn(async move { carried.carry(plane, vni).await });
-            let wanted = NetworkPlan::nobody(wanted.network.clone());
-            let _carrying = AbortOnDropHandle::new(carrying);
-            let (shut_in, checked_at, accepting, serves) = (None, None, None, Err(String::new()));
+            let (task_switch, plane) = (switch.clone(), self.0.plane.clone());
+            let task = tokio::spawn(async move { task_switch.forward(plane, vni).await });
+            let wanted = NetworkPlan::empty(wanted.network.clone());
+            let _forwarder = AbortOnDropHandle::new(task);
+            let (egress_error, checked_at, accepting, services) = (None, None, None, Err(String::new()));
             open.insert(
                 vni,
-                OpenNetwork { switch, wanted, shut_in, serves, routes: None, checked_at, accepting, _carrying },
+                OpenNetwork {
+                    switch,
+                    plan: wanted,
+                    egress_error,
+                    services,
+                    routes: None,
+                    checked_at,
+                    accepting,
+                    _forwarder,
+                },
             );
         }
         let Some(opened) = open.get_mut(&vni) else { return Ok(()) };
-        if opened.shut_in.as_deref() != Some("") || opened.wanted.way != wanted.way {
-            opened.lead_outside(vni, &wanted.way).await;
+        if opened.egress_error.as_deref() != Some("") || opened.plan.egress != wanted.egress {
+            opened.set_egress(vni, &wanted.egress).await;
         }
-        let kept: BTreeSet<MachineId> = wanted.guarded.iter().map(|guarded| guarded.port.machine).collect();
+        let retained: BTreeSet<MachineId> = wanted.local_ports.iter().map(|guarded| guarded.port.machine).collect();
         let changed = async {
-            for port in opened.wanted.ports().iter().filter(|port| !kept.contains(&port.machine)) {
+            for port in opened.plan.ports().iter().filter(|port| !retained.contains(&port.machine)) {
                 opened.switch.detach(port.machine).await?;
             }
-            let judged = (&opened.wanted.guarded, &opened.wanted.tagged) == (&wanted.guarded, &wanted.tagged);
-            if judged { Ok(()) } else { opened.switch.guard(&wanted.guarded, &wanted.tagged).await }
+            let unchanged = (&opened.plan.local_ports, &opened.plan.tagged) == (&wanted.local_ports, &wanted.tagged);
+            if unchanged { Ok(()) } else { opened.switch.set_firewall(&wanted.local_ports, &wanted.tagged).await }
         };
         // If this fails, another program may have removed the network's rules: it is opened anew then.
-        changed.await.inspect_err(|_: &String| opened.distrust())?;
+        changed.await.inspect_err(|_: &String| opened.invalidate())?;
         let bridge: Arc<dyn Bridge> = opened.switch.clone();
-        let directed = self.0.plane.set(&wanted.serving(), bridge, revision, wanted.endpoints.clone());
-        directed.map_err(|refused| refused.to_string())?;
+        let result = self.0.plane.set(&wanted.full_network(), bridge, revision, wanted.endpoints.clone());
+        result.map_err(|refused| refused.to_string())?;
         if opened.routes.as_ref() != Some(&wanted.routes.subnets) {
             opened.switch.route(&wanted.routes.subnets).await?;
             opened.routes = Some(wanted.routes.subnets.clone());
         }
-        let leads = opened.serve(vni, &wanted.services).await;
-        opened.switch.name(if leads { wanted.names.clone() } else { wanted.names_of_machines() });
-        opened.wanted = wanted;
-        if !opened.wanted.asks {
+        let is_balanced = opened.set_services(vni, &wanted.services).await;
+        opened.switch.set_names(if is_balanced { wanted.names.clone() } else { wanted.fallback_names() });
+        opened.plan = wanted;
+        if !opened.plan.serves_api {
             opened.accepting = None;
         } else if opened.accepting.is_none() {
             opened.accepting =
-                Some(self.0.guests.accept(&opened.wanted.names.tenant, opened.switch.listen(GATEWAY_PORT)?));
+                Some(self.0.guests.accept(&opened.plan.names.tenant, opened.switch.listen(GATEWAY_PORT)?));
         }
         Ok(())
     }
@@ -305,49 +316,49 @@ impl Overlay {
 
 impl OpenNetwork {
     /// Has the network opened anew at the next look.
-    fn distrust(&mut self) {
-        self.wanted.network.mtu = 0;
+    fn invalidate(&mut self) {
+        self.plan.network.mtu = 0;
     }
 
     /// Why part of it does not work, if that is known.
-    fn trouble(&self) -> Option<String> {
-        let shut_in = self.shut_in.as_ref().filter(|why| !why.is_empty());
-        let serves = self.serves.as_ref().err().filter(|why| !why.is_empty());
-        let outside = shut_in.map(|why| format!("no way to the outside: {why}"));
-        outside.or_else(|| serves.map(|why| format!("services have no addresses of their own: {why}")))
+    fn problem(&self) -> Option<String> {
+        let egress_error = self.egress_error.as_ref().filter(|reason| !reason.is_empty());
+        let service_error = self.services.as_ref().err().filter(|reason| !reason.is_empty());
+        let egress = egress_error.map(|reason| format!("no way to the outside: {reason}"));
+        egress.or_else(|| service_error.map(|reason| format!("services have no addresses of their own: {reason}")))
     }
 
     /// Leads the addresses of services to their machines. Returns false when this host cannot: then the names of services
     /// have to stand for machines.
-    async fn serve(&mut self, vni: Vni, services: &[Service]) -> bool {
-        if self.serves.as_deref() != Ok(services) {
-            let served = self.switch.serve(services).await.map(|()| services.to_vec());
-            if let Err(why) = &served
-                && self.serves.as_ref().err() != Some(why)
+    async fn set_services(&mut self, vni: Vni, services: &[Service]) -> bool {
+        if self.services.as_deref() != Ok(services) {
+            let result = self.switch.set_services(services).await.map(|()| services.to_vec());
+            if let Err(why) = &result
+                && self.services.as_ref().err() != Some(why)
             {
                 tracing::warn!(network = %vni, reason = %why, "a network does not lead to services; it is tried again");
             }
-            self.serves = served;
+            self.services = result;
         }
-        self.serves.is_ok()
+        self.services.is_ok()
     }
 
-    async fn lead_outside(&mut self, vni: Vni, way: &Way) {
-        let why = self.switch.lead_outside(way).await.err().unwrap_or_default();
-        if !why.is_empty() && self.shut_in.as_ref() != Some(&why) {
+    async fn set_egress(&mut self, vni: Vni, egress: &EgressPolicy) {
+        let why = self.switch.set_egress(egress).await.err().unwrap_or_default();
+        if !why.is_empty() && self.egress_error.as_ref() != Some(&why) {
             tracing::warn!(network = %vni, reason = %why, "a network has no way to the outside; it is tried again");
         }
-        self.shut_in = Some(why);
+        self.egress_error = Some(why);
     }
 
     /// Plugs in running machines that are not plugged in, or only in part: another program has removed the network or
     /// its rules.
-    async fn check(&mut self, vni: Vni, view: &Mine, runtime: &dyn Runtime) -> Result<(), String> {
-        if self.checked_at.is_some_and(|at| at.elapsed() < CHECK) {
+    async fn check(&mut self, vni: Vni, view: &FeedView, runtime: &dyn Runtime) -> Result<(), String> {
+        if self.checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
             return Ok(());
         }
-        let lacking = self.switch.lacking(&self.wanted.ports()).await.inspect_err(|_| self.distrust())?;
-        for port in lacking {
+        let detached = self.switch.detached_ports(&self.plan.ports()).await.inspect_err(|_| self.invalidate())?;
+        for port in detached {
             let record = view.machines.iter().find(|record| record.id == port.machine);
             let number = record.and_then(|it| it.interfaces.iter().position(|interface| interface.vni == vni));
             // A machine that does not run is plugged in when it starts.
@@ -357,30 +368,30 @@ impl OpenNetwork {
             }
         }
         if self.checked_at.replace(Instant::now()).is_some() {
-            self.lead_outside(vni, &self.wanted.way.clone()).await;
+            self.set_egress(vni, &self.plan.egress.clone()).await;
         }
         Ok(())
     }
 }
 
 #[async_trait]
-impl Plugs for Overlay {
-    async fn plug(&self, machine: MachineId, epoch: u64, namespace: OwnedFd) -> Result<(), String> {
+impl MachineNetworks for Overlay {
+    async fn attach(&self, machine: MachineId, epoch: u64, namespace: OwnedFd) -> Result<(), String> {
         let mut view = self.0.view.subscribe();
-        let placed = |view: &Arc<Mine>| {
+        let placed = |view: &Arc<FeedView>| {
             let record = view.machines.iter().find(|record| record.id == machine);
             record.is_some_and(|record| record.placement.is_some_and(|placement| placement.epoch >= epoch))
         };
-        let waited = timeout(PATIENCE, view.wait_for(placed)).await;
-        let Ok(Ok(view)) = waited.map(|known| known.map(|view| view.clone())) else {
+        let waited = timeout(READY_TIMEOUT, view.wait_for(placed)).await;
+        let Ok(Ok(view)) = waited.map(|entry| entry.map(|view| view.clone())) else {
             return Err("this node does not know of its networks yet".into());
         };
         let record = view.machines.iter().find(|record| record.id == machine);
         // A machine that has asked for no network of its own rather runs without a network than not at all. It is
         // plugged in as soon as this host can have networks, and its status says what is missing.
-        let unasked = record
+        let default_only = record
             .is_some_and(|record| record.spec.networks.iter().all(|place| place.network.as_str() == DEFAULT_NETWORK));
-        if unasked && self.0.switches.lack().is_some() {
+        if default_only && self.0.switches.missing_requirement().is_some() {
             return Ok(());
         }
         let has_moved = record.is_some_and(|record| {
@@ -389,21 +400,21 @@ impl Plugs for Overlay {
         let open = self.0.open.lock().await;
         for (number, interface) in record.iter().flat_map(|record| &record.interfaces).enumerate() {
             let opened = open.get(&interface.vni);
-            let port = opened.and_then(|opened| opened.wanted.ports().into_iter().find(|port| port.machine == machine));
+            let port = opened.and_then(|opened| opened.plan.ports().into_iter().find(|port| port.machine == machine));
             let (Some(opened), Some(port)) = (opened, port) else {
-                let known = view.networks.iter().find(|known| known.network.vni == interface.vni);
-                let name = known.map_or_else(|| interface.vni.to_string(), |known| known.network.name.to_string());
+                let entry = view.networks.iter().find(|entry| entry.network.vni == interface.vni);
+                let name = entry.map_or_else(|| interface.vni.to_string(), |entry| entry.network.name.to_string());
                 return Err(self.not_ready(&name, interface.vni));
             };
             let namespace = namespace.try_clone().map_err(|error| error.to_string())?;
             let name = format!("eth{number}");
-            let welcomed = async { if has_moved { opened.switch.welcome(&port).await } else { Ok(()) } };
-            tokio::try_join!(biased; opened.switch.attach(&port, namespace, &name, number == 0), welcomed)?;
+            let adopted = async { if has_moved { opened.switch.adopt_connections(&port).await } else { Ok(()) } };
+            tokio::try_join!(biased; opened.switch.attach(&port, namespace, &name, number == 0), adopted)?;
         }
         Ok(())
     }
 
-    async fn expect(&self, machine: MachineId, namespace: OwnedFd) -> Result<(), String> {
+    async fn prepare_incoming(&self, machine: MachineId, namespace: OwnedFd) -> Result<(), String> {
         let view = self.0.view.borrow().clone();
         let open = self.0.open.lock().await;
         let record = view.machines.iter().find(|record| record.id == machine);
@@ -411,19 +422,19 @@ impl Plugs for Overlay {
             let Some(opened) = open.get(&interface.vni) else { continue };
             let port = Port { machine, mac: interface.mac(machine), addresses: interface.addresses.clone() };
             let namespace = namespace.try_clone().map_err(|error| error.to_string())?;
-            opened.switch.expect(&port, namespace, &format!("eth{number}")).await?;
+            opened.switch.prepare_attach(&port, namespace, &format!("eth{number}")).await?;
         }
         Ok(())
     }
 
-    async fn make_cards(&self, namespace: OwnedFd, cards: &[Card], owner: u32) -> Result<(), String> {
-        self.0.switches.make_cards(namespace, cards, owner).await
+    async fn create_nics(&self, namespace: OwnedFd, nics: &[GuestNic], owner: u32) -> Result<(), String> {
+        self.0.switches.create_nics(namespace, nics, owner).await
     }
 }
 
 #[async_trait]
 impl Networks for Overlay {
-    async fn knows(&self, revision: u64) {
-        Overlay::knows(self, revision).await;
+    async fn wait_synced(&self, revision: u64) {
+        Overlay::wait_for_index(self, revision).await;
     }
 }

@@ -10,66 +10,66 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 /// Connections that are served at once for one network. A further one is closed.
-const PLACES: usize = 64;
+const CONNECTIONS_MAX: usize = 64;
 /// Connections of all networks that wait to be served.
-const WAITING: usize = 256;
+const QUEUE_MAX: usize = 256;
 /// A gateway that cannot accept tries again after this.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A connection of a program in a machine, with its place.
 #[derive(Debug)]
-pub struct Guest {
+pub struct GuestConnection {
     /// The connection.
     pub stream: TcpStream,
     /// The tenant of its network.
     pub tenant: String,
     /// Its place among those of its network, free for others once this is dropped.
-    pub place: OwnedSemaphorePermit,
+    pub permit: OwnedSemaphorePermit,
 }
 
 /// The connections of all networks.
 #[derive(Debug)]
-pub struct Guests {
-    arrive: mpsc::Sender<Guest>,
-    arrived: Mutex<Option<mpsc::Receiver<Guest>>>,
+pub struct GuestListener {
+    sender: mpsc::Sender<GuestConnection>,
+    receiver: Mutex<Option<mpsc::Receiver<GuestConnection>>>,
 }
 
-impl Default for Guests {
+impl Default for GuestListener {
     fn default() -> Self {
-        let (arrive, arrived) = mpsc::channel(WAITING);
-        Guests { arrive, arrived: Mutex::new(Some(arrived)) }
+        let (sender, receiver) = mpsc::channel(QUEUE_MAX);
+        GuestListener { sender, receiver: Mutex::new(Some(receiver)) }
     }
 }
 
-impl Guests {
+impl GuestListener {
     /// The connections that arrive from now on; none after the first call.
-    pub fn arrivals(&self) -> Option<mpsc::Receiver<Guest>> {
-        self.arrived.lock().unwrap_or_else(PoisonError::into_inner).take()
+    pub fn take_receiver(&self) -> Option<mpsc::Receiver<GuestConnection>> {
+        self.receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     /// Accepts the connections of one network, until the returned set is dropped.
     pub fn accept(&self, tenant: &str, listeners: Vec<TcpListener>) -> JoinSet<()> {
-        let (mut accepting, places) = (JoinSet::new(), Arc::new(Semaphore::new(PLACES)));
+        let (mut accepting, permits) = (JoinSet::new(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
         for listener in listeners {
-            accepting.spawn(accept(listener, tenant.to_owned(), places.clone(), self.arrive.clone()));
+            accepting.spawn(accept(listener, tenant.to_owned(), permits.clone(), self.sender.clone()));
         }
         accepting
     }
 }
 
-async fn accept(listener: TcpListener, tenant: String, places: Arc<Semaphore>, arrive: mpsc::Sender<Guest>) {
+async fn accept(listener: TcpListener, tenant: String, permits: Arc<Semaphore>, sender: mpsc::Sender<GuestConnection>) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                if let Ok(place) = places.clone().try_acquire_owned() {
+                if let Ok(permit) = permits.clone().try_acquire_owned() {
                     let _ = stream.set_nodelay(true);
                     // If there is no room in the queue, this closes the connection.
-                    let _ = arrive.try_send(Guest { stream, tenant: tenant.clone(), place });
+                    let _ = sender.try_send(GuestConnection { stream, tenant: tenant.clone(), permit });
                 }
             }
             Err(error) => {
                 tracing::debug!(%error, "a network's gateway cannot accept a connection");
-                sleep(PAUSE).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -80,25 +80,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_network_has_places_of_its_own() {
-        let guests = Guests::default();
-        let mut arrived = guests.arrivals().unwrap();
-        assert!(guests.arrivals().is_none());
+    async fn connections_are_limited_per_network() {
+        let guests = GuestListener::default();
+        let mut receiver = guests.take_receiver().unwrap();
+        assert!(guests.take_receiver().is_none());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let accepting = guests.accept("default", vec![listener]);
         let (mut clients, mut served) = (Vec::new(), Vec::new());
-        for _ in 0..PLACES {
+        for _ in 0..CONNECTIONS_MAX {
             clients.push(TcpStream::connect(address).await.unwrap());
-            served.push(arrived.recv().await.unwrap());
+            served.push(receiver.recv().await.unwrap());
         }
         assert!(served.iter().all(|guest| guest.stream.nodelay().unwrap()));
-        let further = TcpStream::connect(address).await.unwrap();
-        further.readable().await.unwrap();
-        assert!(!matches!(further.try_read(&mut [0]), Ok(1..)), "it is closed");
+        let excess = TcpStream::connect(address).await.unwrap();
+        excess.readable().await.unwrap();
+        assert!(!matches!(excess.try_read(&mut [0]), Ok(1..)), "it is closed");
         served.pop();
         clients.push(TcpStream::connect(address).await.unwrap());
-        assert!(arrived.recv().await.is_some());
+        assert!(receiver.recv().await.is_some());
         drop(accepting);
     }
 }

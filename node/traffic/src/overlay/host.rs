@@ -10,11 +10,13 @@ use fabric::human::with_causes;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Subnet, Vni};
 use netvirt::directory::Network;
-use netvirt::names::Names;
-use netvirt::names::server::Server;
+use netvirt::dns::DnsZone;
+use netvirt::dns::server::Server;
 use netvirt::netns::Netns;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{self, Guarded, Outside, Port, Service, SwitchError, Tagged, Way};
+use netvirt::switch::{
+    self, EgressGateway, EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service, SwitchError,
+};
 use netvirt::tap::Tap;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
@@ -29,40 +31,40 @@ const DENIED: &str = "denied";
 #[derive(Debug)]
 pub struct HostSwitches {
     prefix: String,
-    ways: Arc<Ways>,
+    egress: Arc<SharedEgress>,
 }
 
 /// The host as the way of its networks to the outside.
 #[derive(Debug)]
-struct Ways {
+struct SharedEgress {
     node: NodeId,
     /// Made with the first network, and ended with the last.
-    outside: Mutex<Option<Arc<Outside>>>,
+    uplink: Mutex<Option<Arc<EgressGateway>>>,
     /// Addresses of nodes, which machines must not reach. Locked before `outside`.
     nodes: Mutex<BTreeSet<IpAddr>>,
 }
 
-impl Ways {
-    async fn lead(&self, switch: &switch::Switch, way: &Way) -> Result<(), SwitchError> {
+impl SharedEgress {
+    async fn enable(&self, switch: &switch::Switch, config: &EgressPolicy) -> Result<(), SwitchError> {
         let nodes = self.nodes.lock().await;
-        let mut known = self.outside.lock().await;
-        let outside = match &*known {
-            Some(outside) => outside.clone(),
-            None => known.insert(Arc::new(Outside::open(self.node, &nodes).await?)).clone(),
+        let mut current = self.uplink.lock().await;
+        let uplink = match &*current {
+            Some(uplink) => uplink.clone(),
+            None => current.insert(Arc::new(EgressGateway::open(self.node, &nodes).await?)).clone(),
         };
-        outside.lead(switch, way).await
+        uplink.connect(switch, config).await
     }
 
     /// Ends a network's way to the outside. Without `others` that still have one, also removes what the host keeps for
     /// them all.
-    async fn end(&self, vni: Vni, others: bool) -> Result<(), SwitchError> {
-        let mut outside = self.outside.lock().await;
-        if let Some(outside) = &*outside {
-            outside.end(vni).await?;
+    async fn disable(&self, vni: Vni, others: bool) -> Result<(), SwitchError> {
+        let mut uplink = self.uplink.lock().await;
+        if let Some(uplink) = &*uplink {
+            uplink.disconnect(vni).await?;
         }
         if !others {
-            Outside::close(self.node).await?;
-            *outside = None;
+            EgressGateway::close(self.node).await?;
+            *uplink = None;
         }
         Ok(())
     }
@@ -71,8 +73,8 @@ impl Ways {
 impl HostSwitches {
     /// The switches of one node: several nodes may share a host.
     pub fn new(node: NodeId) -> Self {
-        let ways = Ways { node, outside: Mutex::default(), nodes: Mutex::default() };
-        HostSwitches { prefix: switch::prefix(node), ways: Arc::new(ways) }
+        let egress = SharedEgress { node, uplink: Mutex::default(), nodes: Mutex::default() };
+        HostSwitches { prefix: switch::prefix(node), egress: Arc::new(egress) }
     }
 
     fn name(&self, vni: Vni) -> String {
@@ -88,46 +90,51 @@ impl Switches for HostSwitches {
         }
         let name = self.name(network.vni);
         let switch = switch::Switch::open(&name, network, ports).await.map_err(|error| with_causes(&error))?;
-        let names = switch.names().map_err(|error| with_causes(&error))?;
+        let names = switch.start_dns().map_err(|error| with_causes(&error))?;
         Ok(Arc::new(HostSwitch {
             prefix: self.prefix.clone(),
             name,
             vni: network.vni,
             switch,
             names,
-            ways: self.ways.clone(),
+            egress: self.egress.clone(),
         }))
     }
 
     async fn retain(&self, networks: &BTreeSet<Vni>) -> Result<(), String> {
-        let kept: BTreeSet<String> = networks.iter().map(|vni| self.name(*vni)).collect();
+        let retained: BTreeSet<String> = networks.iter().map(|vni| self.name(*vni)).collect();
         let names = Netns::names(&self.prefix).map_err(|error| with_causes(&error))?;
-        let (mut result, were_some) = (Ok(()), !names.is_empty());
-        for name in names.into_iter().filter(|name| !kept.contains(name)) {
+        let (mut result, had_any) = (Ok(()), !names.is_empty());
+        for name in names.into_iter().filter(|name| !retained.contains(name)) {
             if let Err(error) = Netns::remove(&name) {
                 result = Err(format!("removing the network namespace {name}: {error}"));
             }
         }
-        if were_some && networks.is_empty() {
-            Outside::close(self.ways.node).await.map_err(|error| with_causes(&error))?;
+        if had_any && networks.is_empty() {
+            EgressGateway::close(self.egress.node).await.map_err(|error| with_causes(&error))?;
         }
         result
     }
 
-    fn lack(&self) -> Option<&'static str> {
-        switch::lack()
+    fn missing_requirement(&self) -> Option<&'static str> {
+        switch::missing_requirement()
     }
 
-    async fn make_cards(&self, namespace: OwnedFd, cards: &[fabric::model::Card], owner: u32) -> Result<(), String> {
-        netvirt::switch::make_cards(&Netns::from(namespace), cards, owner).await.map_err(|error| with_causes(&error))
+    async fn create_nics(
+        &self,
+        namespace: OwnedFd,
+        nics: &[fabric::model::GuestNic],
+        owner: u32,
+    ) -> Result<(), String> {
+        netvirt::switch::create_nics(&Netns::from(namespace), nics, owner).await.map_err(|error| with_causes(&error))
     }
 
-    async fn keep_from(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), String> {
+    async fn block_addresses(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), String> {
         // Held while the rules change, so that no network gets outdated ones.
-        let mut known = self.ways.nodes.lock().await;
-        known.clone_from(nodes);
-        match self.ways.outside.lock().await.as_ref() {
-            Some(outside) => outside.guard(nodes).await.map_err(|error| with_causes(&error)),
+        let mut current = self.egress.nodes.lock().await;
+        current.clone_from(nodes);
+        match self.egress.uplink.lock().await.as_ref() {
+            Some(uplink) => uplink.apply_rules(nodes).await.map_err(|error| with_causes(&error)),
             None => Ok(()),
         }
     }
@@ -140,12 +147,12 @@ struct HostSwitch {
     vni: Vni,
     switch: switch::Switch,
     names: Server,
-    ways: Arc<Ways>,
+    egress: Arc<SharedEgress>,
 }
 
 impl Bridge for HostSwitch {
-    fn deliver(&self, pieces: &[&[u8]]) {
-        self.switch.deliver(pieces);
+    fn deliver(&self, chunks: &[&[u8]]) {
+        self.switch.deliver(chunks);
     }
 }
 
@@ -156,43 +163,43 @@ impl Switch for HostSwitch {
         self.switch.attach(port, &namespace, interface, is_default).await.map_err(|error| with_causes(&error))
     }
 
-    async fn expect(&self, port: &Port, namespace: OwnedFd, interface: &str) -> Result<(), String> {
-        self.switch.expect(port, &Netns::from(namespace), interface).await.map_err(|error| with_causes(&error))
+    async fn prepare_attach(&self, port: &Port, namespace: OwnedFd, interface: &str) -> Result<(), String> {
+        self.switch.prepare_attach(port, &Netns::from(namespace), interface).await.map_err(|error| with_causes(&error))
     }
 
-    async fn welcome(&self, port: &Port) -> Result<(), String> {
-        self.switch.welcome(port).await.map_err(|error| with_causes(&error))
+    async fn adopt_connections(&self, port: &Port) -> Result<(), String> {
+        self.switch.allow_migrated(port).await.map_err(|error| with_causes(&error))
     }
 
     async fn detach(&self, machine: MachineId) -> Result<(), String> {
         self.switch.detach(machine).await.map_err(|error| with_causes(&error))
     }
 
-    async fn lacking(&self, ports: &[Port]) -> Result<Vec<Port>, String> {
-        self.switch.lacking(ports).await.map_err(|error| with_causes(&error))
+    async fn detached_ports(&self, ports: &[Port]) -> Result<Vec<Port>, String> {
+        self.switch.broken_ports(ports).await.map_err(|error| with_causes(&error))
     }
 
-    async fn guard(&self, guarded: &[Guarded], tagged: &Tagged) -> Result<(), String> {
-        self.switch.guard(guarded, tagged).await.map_err(|error| with_causes(&error))
+    async fn set_firewall(&self, guarded: &[MachineFirewall], tagged: &LabelsByAddress) -> Result<(), String> {
+        self.switch.set_firewall(guarded, tagged).await.map_err(|error| with_causes(&error))
     }
 
-    async fn serve(&self, services: &[Service]) -> Result<(), String> {
-        self.switch.serve(services).await.map_err(|error| with_causes(&error))
+    async fn set_services(&self, services: &[Service]) -> Result<(), String> {
+        self.switch.set_services(services).await.map_err(|error| with_causes(&error))
     }
 
     async fn route(&self, subnets: &[Subnet]) -> Result<(), String> {
-        self.switch.route(subnets).await.map_err(|error| with_causes(&error))
+        self.switch.set_routes(subnets).await.map_err(|error| with_causes(&error))
     }
 
     async fn admit(&self, port: &Port) -> Result<Tap, String> {
-        self.switch.admit(port).await.map_err(|error| with_causes(&error))
+        self.switch.add_vpn_port(port).await.map_err(|error| with_causes(&error))
     }
 
-    async fn lead_outside(&self, way: &Way) -> Result<(), String> {
-        self.ways.lead(&self.switch, way).await.map_err(|error| with_causes(&error))
+    async fn set_egress(&self, config: &EgressPolicy) -> Result<(), String> {
+        self.egress.enable(&self.switch, config).await.map_err(|error| with_causes(&error))
     }
 
-    fn name(&self, names: Names) {
+    fn set_names(&self, names: DnsZone) {
         self.names.set(names);
     }
 
@@ -200,26 +207,26 @@ impl Switch for HostSwitch {
         self.switch.listen(port).map_err(|error| with_causes(&error))
     }
 
-    async fn carry(&self, plane: Plane, vni: Vni) {
-        let Err(error) = plane.carry(vni, &self.switch.tap()).await;
+    async fn forward(&self, plane: Plane, vni: Vni) {
+        let Err(error) = plane.forward_from_tap(vni, &self.switch.tap()).await;
         tracing::warn!(%error, network = %vni, "what machines here send to others is not carried any more");
     }
 
     async fn dropped(&self) -> Vec<(String, u64)> {
-        let (by_port, by_rule) = tokio::join!(self.switch.dropped(), self.switch.denied());
+        let (by_port, by_rule) = tokio::join!(self.switch.drop_counts(), self.switch.denied_packets());
         let by_port = by_port.unwrap_or_default().into_iter().map(|(reason, count)| (reason.name().to_owned(), count));
         by_port.chain(by_rule.ok().map(|count| (DENIED.to_owned(), count))).collect()
     }
 
-    async fn obstacle(&self) -> Option<String> {
-        let outside = self.ways.outside.lock().await.clone()?;
-        outside.obstacle().await
+    async fn egress_obstacle(&self) -> Option<String> {
+        let uplink = self.egress.uplink.lock().await.clone()?;
+        uplink.diagnose().await
     }
 
     async fn close(&self) -> Result<(), String> {
         Netns::remove(&self.name).map_err(|error| format!("removing the network namespace {}: {error}", self.name))?;
         // If the names cannot be read, there may be other networks: they keep their way out.
         let others = Netns::names(&self.prefix).map_or(true, |names| !names.is_empty());
-        self.ways.end(self.vni, others).await.map_err(|error| with_causes(&error))
+        self.egress.disable(self.vni, others).await.map_err(|error| with_causes(&error))
     }
 }

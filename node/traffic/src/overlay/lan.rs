@@ -7,10 +7,10 @@ use fabric::human::with_causes;
 use fabric::ids::MachineId;
 use fabric::model::Vni;
 use netvirt::directory::Network;
-use netvirt::names::Names;
+use netvirt::dns::DnsZone;
 use netvirt::netns::Netns;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{Guarded, Port, Service, Tagged, Way, attach_to_lan};
+use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service, attach_to_lan};
 
 use super::Switch;
 
@@ -30,24 +30,24 @@ impl Switch for Lan {
     async fn detach(&self, _: MachineId) -> Result<(), String> {
         Ok(())
     }
-    async fn lacking(&self, _: &[Port]) -> Result<Vec<Port>, String> {
+    async fn detached_ports(&self, _: &[Port]) -> Result<Vec<Port>, String> {
         Ok(Vec::new())
     }
-    async fn guard(&self, _: &[Guarded], _: &Tagged) -> Result<(), String> {
+    async fn set_firewall(&self, _: &[MachineFirewall], _: &LabelsByAddress) -> Result<(), String> {
         Ok(())
     }
-    async fn serve(&self, _: &[Service]) -> Result<(), String> {
+    async fn set_services(&self, _: &[Service]) -> Result<(), String> {
         Ok(())
     }
-    async fn lead_outside(&self, _: &Way) -> Result<(), String> {
+    async fn set_egress(&self, _: &EgressPolicy) -> Result<(), String> {
         Ok(())
     }
-    fn name(&self, _: Names) {}
-    async fn carry(&self, _: Plane, _: Vni) {}
+    fn set_names(&self, _: DnsZone) {}
+    async fn forward(&self, _: Plane, _: Vni) {}
     async fn dropped(&self) -> Vec<(String, u64)> {
         Vec::new()
     }
-    async fn obstacle(&self) -> Option<String> {
+    async fn egress_obstacle(&self) -> Option<String> {
         None
     }
     async fn close(&self) -> Result<(), String> {

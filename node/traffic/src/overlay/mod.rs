@@ -17,11 +17,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use fabric::ids::MachineId;
-use fabric::model::{Card, Subnet, Vni};
+use fabric::model::{GuestNic, Subnet, Vni};
 use netvirt::directory::Network;
-use netvirt::names::Names;
+use netvirt::dns::DnsZone;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{Guarded, Port, Service, Tagged, Way};
+use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service};
 use netvirt::tap::Tap;
 use tokio::net::TcpListener;
 
@@ -44,7 +44,7 @@ pub trait Switches: Send + Sync {
     async fn retain(&self, networks: &BTreeSet<Vni>) -> Result<(), String>;
 
     /// The requirement of networks that this host lacks; none when it has them all.
-    fn lack(&self) -> Option<&'static str> {
+    fn missing_requirement(&self) -> Option<&'static str> {
         None
     }
 
@@ -52,7 +52,7 @@ pub trait Switches: Send + Sync {
     ///
     /// # Errors
     /// In the user's words.
-    async fn make_cards(&self, _namespace: OwnedFd, _cards: &[Card], _owner: u32) -> Result<(), String> {
+    async fn create_nics(&self, _namespace: OwnedFd, _nics: &[GuestNic], _owner: u32) -> Result<(), String> {
         Ok(())
     }
 
@@ -60,7 +60,7 @@ pub trait Switches: Send + Sync {
     ///
     /// # Errors
     /// In the user's words; the addresses of before stay out of reach.
-    async fn keep_from(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), String>;
+    async fn block_addresses(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), String>;
 }
 
 /// One network on this host.
@@ -76,7 +76,7 @@ pub trait Switch: Bridge {
     ///
     /// # Errors
     /// In the user's words; attaching does the rest.
-    async fn expect(&self, _port: &Port, _namespace: OwnedFd, _interface: &str) -> Result<(), String> {
+    async fn prepare_attach(&self, _port: &Port, _namespace: OwnedFd, _interface: &str) -> Result<(), String> {
         Ok(())
     }
 
@@ -84,7 +84,7 @@ pub trait Switch: Bridge {
     ///
     /// # Errors
     /// In the user's words.
-    async fn welcome(&self, _port: &Port) -> Result<(), String> {
+    async fn adopt_connections(&self, _port: &Port) -> Result<(), String> {
         Ok(())
     }
 
@@ -98,20 +98,20 @@ pub trait Switch: Bridge {
     ///
     /// # Errors
     /// In the user's words: the network has to be opened anew.
-    async fn lacking(&self, ports: &[Port]) -> Result<Vec<Port>, String>;
+    async fn detached_ports(&self, ports: &[Port]) -> Result<Vec<Port>, String>;
 
     /// Replaces the firewall rules of all machines here.
     ///
     /// # Errors
     /// In the user's words; the rules of before stay in force.
-    async fn guard(&self, guarded: &[Guarded], tagged: &Tagged) -> Result<(), String>;
+    async fn set_firewall(&self, guarded: &[MachineFirewall], tagged: &LabelsByAddress) -> Result<(), String>;
 
     /// Leads the addresses of these services to their machines, and no others. Connections go on when that changes, unless
     /// their machine has gone.
     ///
     /// # Errors
     /// In the user's words; another try does the rest.
-    async fn serve(&self, services: &[Service]) -> Result<(), String>;
+    async fn set_services(&self, services: &[Service]) -> Result<(), String>;
 
     /// Passes packets for these subnets of other networks to the plane, and no others.
     ///
@@ -133,10 +133,10 @@ pub trait Switch: Bridge {
     ///
     /// # Errors
     /// In the user's words; its machines reach each other all the same, and another try does the rest.
-    async fn lead_outside(&self, way: &Way) -> Result<(), String>;
+    async fn set_egress(&self, egress: &EgressPolicy) -> Result<(), String>;
 
     /// Sets the names that machines can look up in it.
-    fn name(&self, names: Names);
+    fn set_names(&self, names: DnsZone);
 
     /// Listens at its gateways for connections of its machines to this node. A simulated network has no sockets.
     ///
@@ -147,13 +147,13 @@ pub trait Switch: Bridge {
     }
 
     /// Carries frames from the machines here to other nodes, until the switch is gone.
-    async fn carry(&self, plane: Plane, vni: Vni);
+    async fn forward(&self, plane: Plane, vni: Vni);
 
     /// Counts of frames that were dropped on their way into the network here, or by its rules, by reason.
     async fn dropped(&self) -> Vec<(String, u64)>;
 
     /// A setting of this host that may keep its machines from the outside, with a remedy.
-    async fn obstacle(&self) -> Option<String>;
+    async fn egress_obstacle(&self) -> Option<String>;
 
     /// Ends the network here, with all ports.
     ///

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use fabric::ids::{MachineId, NodeId};
 pub use fabric::model::MTU;
 use fabric::model::{Labels, Mac, MachineRecord, SERVICE_LABEL, Vni};
-use netvirt::directory::{Distant, Endpoint, Network, Routes, Tenant};
-use netvirt::names::{Known, Names, TASKS};
-use netvirt::switch::{Guarded, Port, Service, ServiceMachine, Tagged, Way};
-use raft_store::feed::{Mine, Neighbour, NetworkView, Served};
+use netvirt::directory::{Endpoint, Network, RoutedEndpoint, Routes, Tenant};
+use netvirt::dns::{DnsZone, HostTable, TASKS};
+use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service, ServiceMachine};
+use raft_store::feed::{FeedView, Neighbour, NetworkService, NetworkView};
 use smartnode_settings::ALIASES_LABEL;
 
 /// The names that a machine shares with others, in lower case.
@@ -26,45 +26,47 @@ pub struct NetworkPlan {
     /// All machines in it, on whatever node.
     pub endpoints: Vec<Endpoint>,
     /// This node's machines and VPN clients in it, with the rules that hold for them.
-    pub guarded: Vec<Guarded>,
+    pub local_ports: Vec<MachineFirewall>,
     /// Labels of the machines in it by address, for rules that name labels.
-    pub tagged: Tagged,
+    pub tagged: LabelsByAddress,
     /// The services that have addresses of their own in it.
     pub services: Vec<Service>,
     /// Its routes to other networks.
     pub routes: Routes,
     /// The names that machines can look up in it.
-    pub names: Names,
+    pub names: DnsZone,
     /// Some of this node's machines may use the API.
-    pub asks: bool,
+    pub serves_api: bool,
     /// How far its machines get outside.
-    pub way: Way,
+    pub egress: EgressPolicy,
 }
 
 impl NetworkPlan {
-    fn of(view: &NetworkView, me: NodeId, here: &BTreeMap<MachineId, &MachineRecord>) -> Self {
-        let mut plan = Self::alone(view, me, here);
-        plan.network.lan.clone_from(&view.further.lan);
+    fn of(view: &NetworkView, me: NodeId, local: &BTreeMap<MachineId, &MachineRecord>) -> Self {
+        let mut plan = Self::without_routes(view, me, local);
+        plan.network.lan.clone_from(&view.extras.lan);
         for other in &view.routed {
-            let theirs = Self::alone(other, me, &BTreeMap::new());
-            let (vni, is_own) = (other.network.vni, other.network.tenant == view.network.tenant);
+            let peer = Self::without_routes(other, me, &BTreeMap::new());
+            let (vni, same_tenant) = (other.network.vni, other.network.tenant == view.network.tenant);
             plan.routes.subnets.extend(&other.network.subnets);
-            for Endpoint { addresses, mac, node, epoch, .. } in theirs.endpoints {
-                plan.routes.endpoints.extend(addresses.into_iter().map(|ip| (ip, Distant { vni, mac, node, epoch })));
+            for Endpoint { addresses, mac, node, epoch, .. } in peer.endpoints {
+                plan.routes
+                    .endpoints
+                    .extend(addresses.into_iter().map(|ip| (ip, RoutedEndpoint { vni, mac, node, epoch })));
             }
-            plan.services.extend(theirs.services);
+            plan.services.extend(peer.services);
             // Another tenant must not choose names here, nor labels that open this network's firewall.
-            if is_own {
-                plan.tagged.extend(theirs.tagged);
-                theirs.names.here.into_iter().for_each(|(name, ips)| _ = plan.names.here.entry(name).or_insert(ips));
+            if same_tenant {
+                plan.tagged.extend(peer.tagged);
+                peer.names.hosts.into_iter().for_each(|(name, ips)| _ = plan.names.hosts.entry(name).or_insert(ips));
             }
         }
         plan
     }
 
     /// The plan without routes.
-    fn alone(view: &NetworkView, me: NodeId, here: &BTreeMap<MachineId, &MachineRecord>) -> Self {
-        let NetworkView { network, neighbours, services, further, .. } = view;
+    fn without_routes(view: &NetworkView, me: NodeId, local: &BTreeMap<MachineId, &MachineRecord>) -> Self {
+        let NetworkView { network, neighbours, services, extras: extension, .. } = view;
         let vni = network.vni;
         let endpoint = |neighbour: &Neighbour| Endpoint {
             machine: neighbour.machine,
@@ -75,63 +77,69 @@ impl NetworkPlan {
             previous: neighbour.previous,
         };
         let endpoints: Vec<Endpoint> = neighbours.iter().map(endpoint).collect();
-        let guarded =
+        let local_ports =
             endpoints.iter().filter(|it| it.node == me).map(|Endpoint { machine, mac, addresses, .. }| {
-                let own = here.get(machine).into_iter().flat_map(|machine| &machine.spec.firewall);
+                let own = local.get(machine).into_iter().flat_map(|machine| &machine.spec.firewall);
                 let port = Port { machine: *machine, mac: *mac, addresses: addresses.clone() };
-                Guarded { port, rules: own.chain(&network.firewall).cloned().collect() }
+                MachineFirewall { port, rules: own.chain(&network.firewall).cloned().collect() }
             });
-        let floating = further.floating.iter().map(|(name, it)| (name.clone(), it.addresses.clone()));
+        let floating = extension.floating.iter().map(|(name, it)| (name.clone(), it.addresses.clone()));
         let labels = |n: &Neighbour| {
             let labels = n.labels.clone();
             let own = Mac::of(n.machine, vni).link_local().into();
             n.addresses.iter().copied().chain([own]).map(move |address| (address, labels.clone())).collect::<Vec<_>>()
         };
-        let owned = |n: &Neighbour| {
+        let machine_names = |n: &Neighbour| {
             let name = n.name.to_string();
             n.addresses.iter().map(move |address| (*address, name.clone())).collect::<Vec<_>>()
         };
-        let served = |service: &Served| {
+        let service_names = |service: &NetworkService| {
             let name = service.name.to_string();
             service.addresses.iter().map(move |address| (*address, name.clone())).collect::<Vec<_>>()
         };
         NetworkPlan {
             network: Network::new(
                 vni,
-                Tenant::named(network.tenant.as_str()),
+                Tenant::from_name(network.tenant.as_str()),
                 network.subnets.clone(),
                 network.mtu.unwrap_or(MTU),
             ),
-            guarded: guarded.collect(),
+            local_ports: local_ports.collect(),
             tagged: neighbours.iter().flat_map(labels).collect(),
-            services: with_machines(services, neighbours).into_iter().chain(floats(view)).collect(),
+            services: with_machines(services, neighbours).into_iter().chain(floating_services(view)).collect(),
             routes: Routes::default(),
-            names: Names {
+            names: DnsZone {
                 tenant: network.tenant.to_string(),
                 subnets: network.subnets.clone(),
-                here: floating.chain(known(services, neighbours)).collect(),
-                owners: neighbours.iter().flat_map(owned).chain(services.iter().flat_map(served)).collect(),
-                beside: BTreeMap::new(),
+                hosts: floating.chain(records(services, neighbours)).collect(),
+                owners: neighbours
+                    .iter()
+                    .flat_map(machine_names)
+                    .chain(services.iter().flat_map(service_names))
+                    .collect(),
+                other_networks: BTreeMap::new(),
             },
-            asks: endpoints.iter().any(|it| here.get(&it.machine).is_some_and(|machine| machine.spec.options.api)),
-            way: Way::default(),
+            serves_api: endpoints
+                .iter()
+                .any(|it| local.get(&it.machine).is_some_and(|machine| machine.spec.options.api)),
+            egress: EgressPolicy::default(),
             endpoints,
         }
     }
 
     /// A network without machines.
-    pub fn nobody(network: Network) -> Self {
-        let (endpoints, guarded, tagged, services, routes, names, way) = Default::default();
-        NetworkPlan { network, endpoints, guarded, tagged, services, routes, names, asks: false, way }
+    pub fn empty(network: Network) -> Self {
+        let (endpoints, local_ports, tagged, services, routes, names, egress) = Default::default();
+        NetworkPlan { network, endpoints, local_ports, tagged, services, routes, names, serves_api: false, egress }
     }
 
     /// The ports of this node's machines.
     pub fn ports(&self) -> Vec<Port> {
-        self.guarded.iter().map(|guarded| guarded.port.clone()).collect()
+        self.local_ports.iter().map(|guarded| guarded.port.clone()).collect()
     }
 
     /// The network with the addresses of its services, and its routes.
-    pub fn serving(&self) -> Network {
+    pub fn full_network(&self) -> Network {
         let mut network = self.network.clone();
         network.services = self.services.iter().flat_map(|service| &service.addresses).copied().collect();
         network.routes.clone_from(&self.routes);
@@ -139,14 +147,14 @@ impl NetworkPlan {
     }
 
     /// The names for a host that cannot lead to services: names of services stand for their machines.
-    pub fn names_of_machines(&self) -> Names {
-        let (mut names, served) = (self.names.clone(), self.serving().services);
-        for (name, addresses) in &mut names.here {
-            if addresses.iter().any(|address| served.contains(address)) {
-                *addresses = self.names.here.get(&format!("{TASKS}.{name}")).cloned().unwrap_or_default();
+    pub fn fallback_names(&self) -> DnsZone {
+        let (mut names, service_ips) = (self.names.clone(), self.full_network().services);
+        for (name, addresses) in &mut names.hosts {
+            if addresses.iter().any(|address| service_ips.contains(address)) {
+                *addresses = self.names.hosts.get(&format!("{TASKS}.{name}")).cloned().unwrap_or_default();
             }
         }
-        names.here.retain(|_, addresses| !addresses.is_empty());
+        names.hosts.retain(|_, addresses| !addresses.is_empty());
         names
     }
 }
@@ -157,33 +165,33 @@ fn service_of(neighbour: &Neighbour) -> Option<String> {
 }
 
 /// The services with their machines in the network. Those that do not run, or are not ready, get no new connections.
-fn with_machines(services: &[Served], neighbours: &[Neighbour]) -> Vec<Service> {
+fn with_machines(services: &[NetworkService], neighbours: &[Neighbour]) -> Vec<Service> {
     let mut machines: BTreeMap<String, Vec<ServiceMachine>> =
         services.iter().map(|service| (service.name.to_string(), Vec::new())).collect();
     for neighbour in neighbours {
         if let Some(machines) = service_of(neighbour).and_then(|service| machines.get_mut(&service)) {
-            let (machine, addresses, is_open) = (neighbour.machine, neighbour.addresses.clone(), neighbour.runs);
-            machines.push(ServiceMachine { machine, addresses, is_open });
+            let (machine, addresses, is_open) = (neighbour.machine, neighbour.addresses.clone(), neighbour.is_running);
+            machines.push(ServiceMachine { machine, addresses, is_accepting: is_open });
         }
     }
-    let of = |service: &Served| Service {
+    let build = |service: &NetworkService| Service {
         addresses: service.addresses.clone(),
         machines: machines.remove(service.name.as_str()).unwrap_or_default(),
     };
-    services.iter().map(of).collect()
+    services.iter().map(build).collect()
 }
 
 /// Floating addresses as services of one machine each: the first that runs. Connections to the others end, so that no two of them
 /// serve at once.
-fn floats(view: &NetworkView) -> impl Iterator<Item = Service> {
-    view.further.floating.iter().map(|(_, floating)| {
-        let running = |name: &fabric::model::Name| view.neighbours.iter().find(|it| it.name == *name && it.runs);
+fn floating_services(view: &NetworkView) -> impl Iterator<Item = Service> {
+    view.extras.floating.iter().map(|(_, floating)| {
+        let running = |name: &fabric::model::Name| view.neighbours.iter().find(|it| it.name == *name && it.is_running);
         let first = floating.machines.iter().find_map(running);
         let machine = first.map(|it| {
             let mut id = it.machine;
-            let both = fabric::ids::Digest::of(format!("{id} {:?}", floating.addresses).as_bytes());
-            id.0.copy_from_slice(&both.0[..16]);
-            ServiceMachine { machine: id, addresses: it.addresses.clone(), is_open: true }
+            let digest = fabric::ids::Digest::of(format!("{id} {:?}", floating.addresses).as_bytes());
+            id.0.copy_from_slice(&digest.0[..16]);
+            ServiceMachine { machine: id, addresses: it.addresses.clone(), is_accepting: true }
         });
         Service { addresses: floating.addresses.clone(), machines: machine.into_iter().collect() }
     })
@@ -191,58 +199,62 @@ fn floats(view: &NetworkView) -> impl Iterator<Item = Service> {
 
 /// The addresses of names. The names of a service lead to its own address, and without one to those of its machines that
 /// run. A machine's own name takes precedence over a service's.
-fn known(services: &[Served], neighbours: &[Neighbour]) -> Known {
-    let (mut known, mut names_of) = (Known::new(), BTreeMap::new());
+fn records(services: &[NetworkService], neighbours: &[Neighbour]) -> HostTable {
+    let (mut records, mut names_of) = (HostTable::new(), BTreeMap::new());
     for service in services {
         let names: BTreeSet<String> = shared_names(&service.labels).collect();
         for name in &names {
-            known.entry(name.clone()).or_default().extend(&service.addresses);
+            records.entry(name.clone()).or_default().extend(&service.addresses);
         }
         names_of.insert(service.name.to_string(), names);
     }
-    for neighbour in neighbours.iter().filter(|neighbour| neighbour.runs) {
-        let of_service = service_of(neighbour).and_then(|service| names_of.get(&service));
+    for neighbour in neighbours.iter().filter(|neighbour| neighbour.is_running) {
+        let service_names = service_of(neighbour).and_then(|service| names_of.get(&service));
         for name in shared_names(&neighbour.labels).collect::<BTreeSet<_>>() {
-            known.entry(format!("{TASKS}.{name}")).or_default().extend(&neighbour.addresses);
-            if of_service.is_none_or(|names| !names.contains(&name)) {
-                known.entry(name).or_default().extend(&neighbour.addresses);
+            records.entry(format!("{TASKS}.{name}")).or_default().extend(&neighbour.addresses);
+            if service_names.is_none_or(|names| !names.contains(&name)) {
+                records.entry(name).or_default().extend(&neighbour.addresses);
             }
         }
     }
-    known.extend(neighbours.iter().map(|neighbour| (neighbour.name.to_string(), neighbour.addresses.clone())));
-    known
+    records.extend(neighbours.iter().map(|neighbour| (neighbour.name.to_string(), neighbour.addresses.clone())));
+    records
 }
 
 /// The networks in which `me` owns machines, or carries VPN clients.
-pub fn wanted(view: &Mine, me: NodeId) -> BTreeMap<Vni, NetworkPlan> {
+pub fn desired(view: &FeedView, me: NodeId) -> BTreeMap<Vni, NetworkPlan> {
     let owned = |machine: &&MachineRecord| machine.placement.is_some_and(|placement| placement.node == me);
-    let here: BTreeMap<_, _> = view.machines.iter().filter(owned).map(|machine| (machine.id, machine)).collect();
-    let all = view.networks.iter().map(|network| (network.network.vni, NetworkPlan::of(network, me, &here)));
+    let local: BTreeMap<_, _> = view.machines.iter().filter(owned).map(|machine| (machine.id, machine)).collect();
+    let plans = view.networks.iter().map(|network| (network.network.vni, NetworkPlan::of(network, me, &local)));
     // A virtual machine stands while it is plugged in at its destination, so its networks are opened before.
-    let is_coming = |it: &&MachineRecord| {
+    let is_incoming = |it: &&MachineRecord| {
         it.spec.options.is_vm() && it.placement.and_then(|placement| placement.moving).is_some_and(|to| to.to == me)
     };
-    let coming: BTreeSet<Vni> =
-        view.machines.iter().filter(is_coming).flat_map(|it| &it.interfaces).map(|it| it.vni).collect();
-    let mut all: BTreeMap<Vni, NetworkPlan> =
-        all.filter(|(vni, wanted)| !wanted.guarded.is_empty() || coming.contains(vni)).collect();
+    let incoming: BTreeSet<Vni> =
+        view.machines.iter().filter(is_incoming).flat_map(|it| &it.interfaces).map(|it| it.vni).collect();
+    let mut plans: BTreeMap<Vni, NetworkPlan> =
+        plans.filter(|(vni, wanted)| !wanted.local_ports.is_empty() || incoming.contains(vni)).collect();
     for bounds in view.bounds.values() {
-        let mut own: Vec<_> = all.values_mut().filter(|plan| plan.names.tenant == bounds.tenant.as_str()).collect();
+        let mut own: Vec<_> = plans.values_mut().filter(|plan| plan.names.tenant == bounds.tenant.as_str()).collect();
         let traffic_bytes = bounds.traffic_bytes.and_then(|bytes| bytes.checked_div(own.len() as u64));
-        let way = Way { reach: bounds.is_guarded.then(|| bounds.reach.clone()), traffic_bytes };
-        own.iter_mut().for_each(|plan| plan.way = way.clone());
+        let egress =
+            EgressPolicy { allowed_ranges: bounds.is_restricted.then(|| bounds.allowed_ranges.clone()), traffic_bytes };
+        own.iter_mut().for_each(|plan| plan.egress = egress.clone());
     }
     // A machine in several networks can look up the names of all of them, in whichever it asks.
-    for machine in here.values().filter(|machine| machine.interfaces.len() > 1) {
+    for machine in local.values().filter(|machine| machine.interfaces.len() > 1) {
         for interface in &machine.interfaces {
             let others = machine.interfaces.iter().filter(|other| other.vni != interface.vni);
-            let beside: Known =
-                others.filter_map(|other| all.get(&other.vni)).flat_map(|it| it.names.here.clone()).collect();
-            let Some(wanted) = all.get_mut(&interface.vni) else { continue };
-            wanted.names.beside.extend(interface.addresses.iter().map(|address| (*address, beside.clone())));
+            let other_names: HostTable =
+                others.filter_map(|other| plans.get(&other.vni)).flat_map(|it| it.names.hosts.clone()).collect();
+            let Some(wanted) = plans.get_mut(&interface.vni) else { continue };
+            wanted
+                .names
+                .other_networks
+                .extend(interface.addresses.iter().map(|address| (*address, other_names.clone())));
         }
     }
-    all
+    plans
 }
 
 #[cfg(test)]
@@ -262,7 +274,7 @@ mod tests {
             node: NodeId([1; 32]),
             epoch: 1,
             previous: None,
-            runs,
+            is_running: runs,
         }
     }
 
@@ -275,12 +287,13 @@ mod tests {
             subnets: vec!["10.0.0.0/24".parse().unwrap()],
             mtu: None,
             firewall: vec![],
-            assigned: vec![0],
+            last_assigned: vec![0],
             created_ms: 0,
             revision: 1,
         };
         let labels = neighbour(0, &[("service", "web"), ("aliases", "www")], true).labels;
-        let services = vec![Served { name: "web".parse().unwrap(), labels, addresses: vec![[10, 0, 0, 200].into()] }];
+        let services =
+            vec![NetworkService { name: "web".parse().unwrap(), labels, addresses: vec![[10, 0, 0, 200].into()] }];
         NetworkPlan::of(
             &NetworkView { neighbours, services, ..NetworkView::empty(network) },
             NodeId([2; 32]),
@@ -289,28 +302,28 @@ mod tests {
     }
 
     #[test]
-    fn the_names_of_a_service_lead_to_its_own_address_and_others_to_machines() {
+    fn service_names_resolve_to_service_address() {
         let web = [("service", "Web"), ("aliases", "www,old")];
         let db = neighbour(4, &[("service", "db")], true);
         let plan = plan(vec![neighbour(2, &web, true), neighbour(3, &web, false), db]);
-        let found = |names: &Names, name: &str| -> Vec<String> {
-            names.here.get(name).into_iter().flatten().map(IpAddr::to_string).collect()
+        let resolve = |names: &DnsZone, name: &str| -> Vec<String> {
+            names.hosts.get(name).into_iter().flatten().map(IpAddr::to_string).collect()
         };
         let names = ["web", "www", "old", "tasks.web", "db", "tasks.db", "m3"];
         let expected = ["10.0.0.200", "10.0.0.200", "10.0.0.2", "10.0.0.2", "10.0.0.4", "10.0.0.4", "10.0.0.3"];
-        assert_eq!(names.map(|name| found(&plan.names, name)), expected.map(|ip| vec![ip.to_owned()]));
+        assert_eq!(names.map(|name| resolve(&plan.names, name)), expected.map(|ip| vec![ip.to_owned()]));
         let own = IpAddr::from([10, 0, 0, 200]);
         assert_eq!(plan.names.owners[&own], "web");
-        assert!(plan.serving().services.contains(&own));
-        let machines = plan.services[0].machines.iter().map(|it| (it.machine.0[0], it.is_open));
+        assert!(plan.full_network().services.contains(&own));
+        let machines = plan.services[0].machines.iter().map(|it| (it.machine.0[0], it.is_accepting));
         assert_eq!(machines.collect::<Vec<_>>(), [(2, true), (3, false)]);
-        assert_eq!(found(&plan.names_of_machines(), "web"), ["10.0.0.2"], "where the host cannot lead there");
+        assert_eq!(resolve(&plan.fallback_names(), "web"), ["10.0.0.2"], "where the host cannot lead there");
     }
 
     #[test]
     fn a_service_has_its_address_while_it_has_no_machines() {
         let plan = plan(vec![]);
-        assert_eq!((plan.names.here.len(), plan.services[0].machines.len()), (2, 0));
-        assert!(plan.names_of_machines().here.is_empty());
+        assert_eq!((plan.names.hosts.len(), plan.services[0].machines.len()), (2, 0));
+        assert!(plan.fallback_names().hosts.is_empty());
     }
 }

@@ -2,7 +2,7 @@
 
 use fabric::rpc::{Peer, Refusal};
 use fabric::wire;
-use smartnode_member::asks::{NetworkAskV1, operator, read};
+use smartnode_member::rpc::{NetworkRequestV1, read, require_voter};
 
 use crate::context::{Starting, started};
 
@@ -11,8 +11,8 @@ use crate::context::{Starting, started};
 /// # Errors
 /// For a worker, which must not see networks of other nodes.
 pub async fn network(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    operator(peer)?;
+    require_voter(peer)?;
     let context = started(&starting)?;
-    let ask: NetworkAskV1 = read(&body)?;
-    Ok(wire::encode(&context.overlay.report(ask.vni).await))
+    let request: NetworkRequestV1 = read(&body)?;
+    Ok(wire::encode(&context.overlay.report(request.vni).await))
 }

@@ -10,166 +10,177 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use fabric::events::{Events, Happening};
+use fabric::events::{Events, NewEvent};
 use fabric::human::with_causes;
 use fabric::ids::MachineId;
 use fabric::model::{Name, PortKind};
 use fabric::transport::Class;
 use fabric::wire;
-use smartnode_machines::hosting::{Hosting, Opening};
-use smartnode_member::asks::{CLIENTS_LEVEL, CONNECT, ConnectAskV1, ConnectAskV2, DATAGRAMS};
+use smartnode_machines::hosting::{Hosting, PortProgress};
 use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc::{CLIENTS_LEVEL, CONNECT, ConnectRequestV1, ConnectRequestV2, DATAGRAMS};
 use smartnode_runtime::{Duplex, Runtime};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{Connect, Door, Doors, Open, Ports, Target, doors, in_turn};
+use super::{Connect, ListenAddr, OpenPort, PortRoutes, Ports, Target, port_routes, round_robin};
 
 /// A port that could not be opened is tried again after so long.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long another node may take to connect to its machine.
-const REACH: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a port that will soon be free is tried again.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// First pause before a connection is tried again that no machine behind a port has accepted: one may be about to
 /// start.
-const AGAIN_SOON: Duration = Duration::from_millis(10);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 /// Later pauses grow: they are the time that the connection has waited, divided by this.
-const PATIENCE_PART: u32 = 4;
+const BACKOFF_DIVISOR: u32 = 4;
 
 /// How long a port that was closed may still be in use.
-const CLOSES: Duration = Duration::from_secs(1);
+const CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 /// Keeps the published ports open until the node stops, except those that are reserved for the daemon.
-pub async fn run(cluster: Cluster, hosting: Hosting, (ports, kept): (Arc<dyn Ports>, BTreeSet<u16>), events: Events) {
-    let known = watch::Sender::new(Doors::new());
-    let ways = Ways {
+pub async fn run(
+    cluster: Cluster,
+    hosting: Hosting,
+    (ports, reserved): (Arc<dyn Ports>, BTreeSet<u16>),
+    events: Events,
+) {
+    let current = watch::Sender::new(PortRoutes::new());
+    let forwarder = Forwarder {
         cluster: cluster.clone(),
         runtime: hosting.runtime.clone(),
-        doors: known.subscribe(),
+        routes: current.subscribe(),
         turn: AtomicUsize::new(0),
     };
-    let ways = Arc::new(ways);
-    let mut open: BTreeMap<Door, Open> = BTreeMap::new();
-    let mut news = cluster.ledger.changed();
+    let forwarder = Arc::new(forwarder);
+    let mut open: BTreeMap<ListenAddr, OpenPort> = BTreeMap::new();
+    let mut changes = cluster.ledger.changed();
     // Ports that another part of this daemon may still use, with the time of the change: as a port that was published
     // at other addresses, or as the front door's.
     let mut closing = BTreeMap::new();
     loop {
-        let at = *news.borrow_and_update();
-        let wanted = doors(&cluster.ledger.published());
-        closing.retain(|_, at: &mut Instant| at.elapsed() < CLOSES);
-        let gone = open.keys().filter(|door| !wanted.contains_key(door));
-        closing.extend(gone.map(|door| (door.1.port(), Instant::now())));
-        closing.extend(new_ports(&wanted, &known.borrow()).map(|port| (port, Instant::now())));
-        open.retain(|door, _| wanted.contains_key(door));
-        let (mut closed, mut look, mut opening) = (BTreeMap::new(), LOOK, BTreeSet::new());
-        for (door, targets) in &wanted {
-            if open.contains_key(door) {
+        let at = *changes.borrow_and_update();
+        let wanted = port_routes(&cluster.ledger.published_ports());
+        closing.retain(|_, at: &mut Instant| at.elapsed() < CLOSE_GRACE);
+        let removed = open.keys().filter(|listen| !wanted.contains_key(listen));
+        closing.extend(removed.map(|listen| (listen.1.port(), Instant::now())));
+        closing.extend(new_ports(&wanted, &current.borrow()).map(|port| (port, Instant::now())));
+        open.retain(|listen, _| wanted.contains_key(listen));
+        let (mut closed, mut delay, mut opening) = (BTreeMap::new(), POLL_INTERVAL, BTreeSet::new());
+        for (listen, targets) in &wanted {
+            if open.contains_key(listen) {
                 continue;
             }
-            let (kind, port) = (door.0, door.1.port());
-            if kept.contains(&port) {
-                note(&mut closed, &cluster.name, (kind, targets), &format!("port {port} is this node's own"));
+            let (kind, port) = (listen.0, listen.1.port());
+            if reserved.contains(&port) {
+                record_closed(&mut closed, &cluster.name, (kind, targets), &format!("port {port} is this node's own"));
                 continue;
             }
-            match ports.open(*door, ways.to(*door)) {
-                Ok(port) => drop(open.insert(*door, port)),
+            match ports.open(*listen, forwarder.connector(*listen)) {
+                Ok(port) => drop(open.insert(*listen, port)),
                 Err(_) if closing.contains_key(&port) => {
-                    look = AGAIN;
+                    delay = RETRY_DELAY;
                     opening.extend(targets.iter().map(|target| target.machine));
                 }
-                Err(error) => note(&mut closed, &cluster.name, (kind, targets), &with_causes(&error)),
+                Err(error) => record_closed(&mut closed, &cluster.name, (kind, targets), &with_causes(&error)),
             }
         }
-        tell(&cluster, &hosting, &events, closed);
-        hosting.opening.send_replace(Opening { at, machines: opening });
-        known.send_if_modified(|doors| std::mem::replace(doors, wanted) != *doors);
+        report_closed(&cluster, &hosting, &events, closed);
+        hosting.port_progress.send_replace(PortProgress { index: at, machines: opening });
+        current.send_if_modified(|routes| std::mem::replace(routes, wanted) != *routes);
         tokio::select! {
             biased;
             () = cluster.shutdown.cancelled() => return,
-            _ = news.changed() => {}
-            () = sleep(look) => {}
+            _ = changes.changed() => {}
+            () = sleep(delay) => {}
         }
     }
 }
 
 /// Ports that were not published before.
-fn new_ports<'a>(wanted: &'a Doors, known: &'a Doors) -> impl Iterator<Item = u16> + 'a {
-    wanted.keys().filter(|door| !known.contains_key(door)).map(|door| door.1.port())
+fn new_ports<'a>(wanted: &'a PortRoutes, current: &'a PortRoutes) -> impl Iterator<Item = u16> + 'a {
+    wanted.keys().filter(|listen| !current.contains_key(listen)).map(|listen| listen.1.port())
 }
 
 /// Notes why a port is closed on this node.
-fn note(closed: &mut BTreeMap<MachineId, String>, me: &Name, (kind, targets): (PortKind, &[Target]), why: &str) {
-    let by = if kind == PortKind::Udp { "UDP " } else { "" };
+fn record_closed(
+    closed: &mut BTreeMap<MachineId, String>,
+    me: &Name,
+    (kind, targets): (PortKind, &[Target]),
+    reason: &str,
+) {
+    let protocol = if kind == PortKind::Udp { "UDP " } else { "" };
     for target in targets {
-        let told = closed.entry(target.machine).or_insert_with(|| format!("not reachable from outside through {me}"));
-        told.push_str(&format!("; {by}{why}"));
+        let message =
+            closed.entry(target.machine).or_insert_with(|| format!("not reachable from outside through {me}"));
+        message.push_str(&format!("; {protocol}{reason}"));
     }
 }
 
 /// Reports changes of the ports that could not be opened: by an event, and in the machines' status.
-fn tell(cluster: &Cluster, hosting: &Hosting, events: &Events, closed: BTreeMap<MachineId, String>) {
-    let known = hosting.unpublished.borrow().clone();
-    if closed == known {
+fn report_closed(cluster: &Cluster, hosting: &Hosting, events: &Events, closed: BTreeMap<MachineId, String>) {
+    let current = hosting.port_errors.borrow().clone();
+    if closed == current {
         return;
     }
-    for (id, why) in closed.iter().filter(|(id, why)| known.get(*id) != Some(*why)) {
+    for (id, reason) in closed.iter().filter(|(id, reason)| current.get(*id) != Some(*reason)) {
         let name = cluster.ledger.read(|state| state.machines.get(id).map(|record| record.name.to_string()));
         let name = name.unwrap_or_else(|| id.short());
-        let message = format!("{name} is {why}");
+        let message = format!("{name} is {reason}");
         tracing::warn!("{message}");
-        events.record(Happening { kind: "port-taken", subject: name, message, data: vec![] });
+        events.record(NewEvent { kind: "port-taken", subject: name, message, data: vec![] });
     }
-    hosting.unpublished.send_replace(closed);
+    hosting.port_errors.send_replace(closed);
 }
 
 /// The ways from this node's ports to the machines behind them.
-struct Ways {
+struct Forwarder {
     cluster: Cluster,
     runtime: Arc<dyn Runtime>,
-    doors: watch::Receiver<Doors>,
+    routes: watch::Receiver<PortRoutes>,
     /// Counts connections, so that machines behind a port take turns.
     turn: AtomicUsize,
 }
 
-impl Ways {
-    fn to(self: &Arc<Self>, door: Door) -> Connect {
-        let ways = self.clone();
+impl Forwarder {
+    fn connector(self: &Arc<Self>, listen: ListenAddr) -> Connect {
+        let forwarder = self.clone();
         Arc::new(move |client| {
-            let ways = ways.clone();
-            Box::pin(async move { ways.connect(door, client).await })
+            let forwarder = forwarder.clone();
+            Box::pin(async move { forwarder.connect(listen, client).await })
         })
     }
 
     /// Connects to a machine that accepts the connection. Tries until one does: the caller limits the time.
-    async fn connect(&self, door: Door, client: SocketAddr) -> io::Result<Box<dyn Duplex>> {
-        let mut doors = self.doors.clone();
+    async fn connect(&self, listen: ListenAddr, client: SocketAddr) -> io::Result<Box<dyn Duplex>> {
+        let mut routes = self.routes.clone();
         let mut waits_since = Instant::now();
         loop {
-            let targets = doors.borrow_and_update().get(&door).cloned();
+            let targets = routes.borrow_and_update().get(&listen).cloned();
             let turn = self.turn.fetch_add(1, Ordering::Relaxed);
             let active = self.cluster.membership.active();
             let is_up = |node| node == self.cluster.me || active.contains_key(&node);
             let supplements = self.cluster.gossip.supplements();
             let is_ready = |node, machine| !supplements.is_unready(node, machine);
-            let asked = in_turn(targets.as_deref().unwrap_or_default(), turn, is_up, is_ready);
+            let candidates = round_robin(targets.as_deref().unwrap_or_default(), turn, is_up, is_ready);
             let attempt = async {
-                let taken = self.first_to_take(&asked, client, door.1).await;
-                if taken.is_none() {
-                    sleep((waits_since.elapsed() / PATIENCE_PART).clamp(AGAIN_SOON, AGAIN)).await;
+                let stream = self.connect_first(&candidates, client, listen.1).await;
+                if stream.is_none() {
+                    sleep((waits_since.elapsed() / BACKOFF_DIVISOR).clamp(RETRY_DELAY_MIN, RETRY_DELAY)).await;
                 }
-                taken
+                stream
             };
             tokio::select! {
                 biased;
-                taken = attempt => if let Some(taken) = taken {
-                    return Ok(taken);
+                stream = attempt => if let Some(stream) = stream {
+                    return Ok(stream);
                 },
                 // A node that is asked may be gone, and not answer for long. News about the machines end the attempt.
-                news = doors.wait_for(|doors| doors.get(&door) != targets.as_ref()) => {
-                    news.map_err(|_| io::Error::from(io::ErrorKind::ConnectionAborted))?;
+                changed = routes.wait_for(|routes| routes.get(&listen) != targets.as_ref()) => {
+                    changed.map_err(|_| io::Error::from(io::ErrorKind::ConnectionAborted))?;
                     waits_since = Instant::now();
                 }
             }
@@ -177,51 +188,59 @@ impl Ways {
     }
 
     /// Connects a client to the first machine that accepts.
-    async fn first_to_take(&self, targets: &[Target], client: SocketAddr, door: SocketAddr) -> Option<Box<dyn Duplex>> {
+    async fn connect_first(
+        &self,
+        targets: &[Target],
+        client: SocketAddr,
+        listen: SocketAddr,
+    ) -> Option<Box<dyn Duplex>> {
         for target in targets {
-            let taken = async {
+            let stream = async {
                 // Programs that speak the PROXY protocol often trust it from a loopback address alone.
-                let is_told = target.kind == PortKind::Proxy;
-                let mut taken = self.reach(target, Some(client).filter(|_| !is_told)).await?;
-                if is_told {
-                    taken.write_all(told(client, door).as_bytes()).await.map_err(|error| with_causes(&error))?;
+                let is_proxy = target.kind == PortKind::Proxy;
+                let mut stream = self.connect_target(target, Some(client).filter(|_| !is_proxy)).await?;
+                if is_proxy {
+                    stream
+                        .write_all(proxy_header(client, listen).as_bytes())
+                        .await
+                        .map_err(|error| with_causes(&error))?;
                 }
-                Ok::<_, String>(taken)
+                Ok::<_, String>(stream)
             };
-            match taken.await {
-                Ok(taken) => return Some(taken),
-                Err(why) => tracing::debug!(machine = %target.machine.short(), why, "does not take a connection"),
+            match stream.await {
+                Ok(stream) => return Some(stream),
+                Err(reason) => tracing::debug!(machine = %target.machine.short(), reason, "does not take a connection"),
             }
         }
         None
     }
 
-    async fn reach(&self, target: &Target, client: Option<SocketAddr>) -> Result<Box<dyn Duplex>, String> {
+    async fn connect_target(&self, target: &Target, client: Option<SocketAddr>) -> Result<Box<dyn Duplex>, String> {
         let Target { machine, node: Some(node), port, kind } = *target else { return Err("it has no place".into()) };
         if node == self.cluster.me {
-            let taken = self.runtime.connect_client(machine, kind, port, client).await;
-            return taken.map_err(|error| with_causes(&error));
+            let stream = self.runtime.connect_client(machine, kind, port, client).await;
+            return stream.map_err(|error| with_causes(&error));
         }
-        let ask = if kind == PortKind::Udp { DATAGRAMS } else { CONNECT };
+        let rpc = if kind == PortKind::Udp { DATAGRAMS } else { CONNECT };
         let can_read = self.cluster.ledger.read(|state| state.settings.feature_level >= CLIENTS_LEVEL);
         let header = match client.filter(|_| can_read) {
-            Some(client) => wire::encode(&ConnectAskV2 { machine, port, client }),
-            None => wire::encode(&ConnectAskV1 { machine, port }),
+            Some(client) => wire::encode(&ConnectRequestV2 { machine, port, client }),
+            None => wire::encode(&ConnectRequestV1 { machine, port }),
         };
-        let opened = self.cluster.transport.open(node, Class::Published, ask, header, REACH).await;
+        let opened = self.cluster.transport.open(node, Class::Published, rpc, header, CONNECT_TIMEOUT).await;
         Ok(Box::new(opened.map_err(|error| with_causes(&error))?))
     }
 }
 
 /// The first line of a connection, with the client's address and the published one (PROXY protocol, version 1).
-fn told(client: SocketAddr, door: SocketAddr) -> String {
-    let (from, to) = (client.ip().to_canonical(), door.ip().to_canonical());
+fn proxy_header(client: SocketAddr, listen: SocketAddr) -> String {
+    let (from, to) = (client.ip().to_canonical(), listen.ip().to_canonical());
     let (family, any): (_, IpAddr) = match from {
         IpAddr::V4(_) => ("TCP4", Ipv4Addr::UNSPECIFIED.into()),
         IpAddr::V6(_) => ("TCP6", Ipv6Addr::UNSPECIFIED.into()),
     };
     let to = if to.is_ipv4() == from.is_ipv4() { to } else { any };
-    format!("PROXY {family} {from} {to} {} {}\r\n", client.port(), door.port())
+    format!("PROXY {family} {from} {to} {} {}\r\n", client.port(), listen.port())
 }
 
 #[cfg(test)]
@@ -229,8 +248,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_says_whose_it_is() {
-        let line = |client: &str| told(client.parse().unwrap(), "[::]:80".parse().unwrap());
+    fn proxy_header_contains_client_address() {
+        let line = |client: &str| proxy_header(client.parse().unwrap(), "[::]:80".parse().unwrap());
         assert_eq!(line("[::ffff:192.0.2.7]:5000"), "PROXY TCP4 192.0.2.7 0.0.0.0 5000 80\r\n");
         assert_eq!(line("[2001:db8::7]:5000"), "PROXY TCP6 2001:db8::7 :: 5000 80\r\n");
     }

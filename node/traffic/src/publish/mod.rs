@@ -3,8 +3,8 @@
 //! The ledger says which ports there are and where they lead ([`doors`], pure); [`driver`] listens and connects.
 //! [`taken`] tells clients about ports that another program uses.
 
+pub mod conflicts;
 pub mod driver;
-pub mod taken;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,15 +15,15 @@ use std::sync::Arc;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::PortKind;
 use fabric::rpc::BoxFuture;
-use netvirt::datagrams::Datagrams;
 use netvirt::proxy::{Proxy, ProxyError};
-use raft_store::feed::Published;
+use netvirt::udp_proxy::UdpProxy;
+use raft_store::feed::PublishedPort;
 use smartnode_runtime::Duplex;
 
 /// Protocol and address to listen at. Hosts have no ports of their own for the PROXY protocol, so TCP stands for it.
-pub type Door = (PortKind, SocketAddr);
+pub type ListenAddr = (PortKind, SocketAddr);
 /// An open port: dropping it closes it.
-pub type Open = Box<dyn Any + Send>;
+pub type OpenPort = Box<dyn Any + Send>;
 /// Connects the client with this address to a machine behind a port, for a connection or for its datagrams. The caller
 /// limits how long that may take.
 pub type Connect = Arc<dyn Fn(SocketAddr) -> BoxFuture<io::Result<Box<dyn Duplex>>> + Send + Sync>;
@@ -34,7 +34,7 @@ pub trait Ports: Send + Sync {
     ///
     /// # Errors
     /// When another program uses the port, or this node may not open it.
-    fn open(&self, door: Door, connect: Connect) -> Result<Open, ProxyError>;
+    fn open(&self, addr: ListenAddr, connect: Connect) -> Result<OpenPort, ProxyError>;
 }
 
 /// The ports of the real host.
@@ -42,11 +42,11 @@ pub trait Ports: Send + Sync {
 pub struct HostPorts;
 
 impl Ports for HostPorts {
-    fn open(&self, (kind, listen): Door, connect: Connect) -> Result<Open, ProxyError> {
+    fn open(&self, (kind, listen): ListenAddr, connect: Connect) -> Result<OpenPort, ProxyError> {
         let connect = move |client| connect(client);
         match kind {
             PortKind::Tcp | PortKind::Proxy => Ok(Box::new(Proxy::start(listen, connect)?)),
-            PortKind::Udp => Ok(Box::new(Datagrams::start(listen, connect)?)),
+            PortKind::Udp => Ok(Box::new(UdpProxy::start(listen, connect)?)),
         }
     }
 }
@@ -65,28 +65,31 @@ pub struct Target {
 }
 
 /// The ports that are to be open, and the machines behind each.
-pub type Doors = BTreeMap<Door, Vec<Target>>;
+pub type PortRoutes = BTreeMap<ListenAddr, Vec<Target>>;
 
 /// The ports to listen at, for what machines publish. Machines of one service may share a port. If one of them
 /// publishes it at every address, the others count as published there, too: nothing can listen at a single address
 /// beside that.
-pub fn doors(published: &[Published]) -> Doors {
-    let at = |one: &Published| one.port.ip.filter(|ip| !ip.is_unspecified());
-    let number = |one: &Published| (one.kind.on_hosts(), one.port.host_port);
-    let everywhere: BTreeSet<(PortKind, u16)> = published.iter().filter(|one| at(one).is_none()).map(number).collect();
-    let mut doors = Doors::new();
-    for one in published {
-        let (kind, port) = number(one);
-        let ip = at(one).filter(|_| !everywhere.contains(&(kind, port))).unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
-        let target = Target { machine: one.machine, node: one.node, port: one.port.machine_port, kind: one.kind };
-        doors.entry((kind, SocketAddr::new(ip, port))).or_default().push(target);
+pub fn port_routes(published: &[PublishedPort]) -> PortRoutes {
+    let ip_of = |entry: &PublishedPort| entry.port.ip.filter(|ip| !ip.is_unspecified());
+    let number = |entry: &PublishedPort| (entry.kind.host_protocol(), entry.port.host_port);
+    let wildcard: BTreeSet<(PortKind, u16)> =
+        published.iter().filter(|entry| ip_of(entry).is_none()).map(number).collect();
+    let mut routes = PortRoutes::new();
+    for entry in published {
+        let (kind, port) = number(entry);
+        let ip =
+            ip_of(entry).filter(|_| !wildcard.contains(&(kind, port))).unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
+        let target =
+            Target { machine: entry.machine, node: entry.node, port: entry.port.machine_port, kind: entry.kind };
+        routes.entry((kind, SocketAddr::new(ip, port))).or_default().push(target);
     }
-    doors
+    routes
 }
 
 /// The machines that are asked for a connection, one after the other. Each comes first in its turn. Those that are not
 /// ready come after the others, and those whose node does not answer come last.
-pub fn in_turn(
+pub fn round_robin(
     targets: &[Target],
     turn: usize,
     is_up: impl Fn(NodeId) -> bool,
@@ -109,42 +112,43 @@ mod tests {
 
     use super::*;
 
-    fn published(machine: u8, ip: Option<&str>, host_port: u16, node: Option<u8>) -> Published {
+    fn published(machine: u8, ip: Option<&str>, host_port: u16, node: Option<u8>) -> PublishedPort {
         let port = Publish { ip: ip.map(|ip| ip.parse().unwrap()), host_port, machine_port: 80 };
         let (machine, node) = (MachineId([machine; 16]), node.map(|node| NodeId([node; 32])));
-        Published { port, machine, node, kind: PortKind::Tcp }
+        PublishedPort { port, machine, node, kind: PortKind::Tcp }
     }
 
-    fn behind(doors: &Doors, kind: PortKind, door: &str) -> Vec<u8> {
-        doors.get(&(kind, door.parse().unwrap())).into_iter().flatten().map(|target| target.machine.0[0]).collect()
+    fn machines_at(routes: &PortRoutes, kind: PortKind, addr: &str) -> Vec<u8> {
+        routes.get(&(kind, addr.parse().unwrap())).into_iter().flatten().map(|target| target.machine.0[0]).collect()
     }
 
     #[test]
-    fn machines_of_a_service_are_behind_one_door() {
-        let doors = doors(&[
+    fn service_machines_share_one_listener() {
+        let routes = port_routes(&[
             published(1, None, 8080, Some(1)),
             published(2, Some("127.0.0.1"), 8080, None),
             published(3, Some("127.0.0.1"), 9090, Some(1)),
             published(4, Some("0.0.0.0"), 7070, Some(1)),
-            Published { kind: PortKind::Udp, ..published(5, Some("127.0.0.1"), 8080, Some(1)) },
+            PublishedPort { kind: PortKind::Udp, ..published(5, Some("127.0.0.1"), 8080, Some(1)) },
         ]);
-        let doors_of = ["[::]:8080", "127.0.0.1:9090", "[::]:7070"].map(|door| behind(&doors, PortKind::Tcp, door));
-        assert_eq!((doors.len(), doors_of), (4, [vec![1, 2], vec![3], vec![4]]));
-        assert_eq!(behind(&doors, PortKind::Udp, "127.0.0.1:8080"), [5]);
+        let machines =
+            ["[::]:8080", "127.0.0.1:9090", "[::]:7070"].map(|addr| machines_at(&routes, PortKind::Tcp, addr));
+        assert_eq!((routes.len(), machines), (4, [vec![1, 2], vec![3], vec![4]]));
+        assert_eq!(machines_at(&routes, PortKind::Udp, "127.0.0.1:8080"), [5]);
     }
 
     #[test]
-    fn each_comes_first_in_its_turn_and_who_is_out_of_reach_last() {
+    fn round_robin_puts_unreachable_machines_last() {
         let published = [(1, Some(1)), (2, Some(2)), (3, None), (4, Some(3))];
-        let doors = doors(&published.map(|(machine, node)| self::published(machine, None, 80, node)));
-        let targets = &doors[&(PortKind::Tcp, "[::]:80".parse().unwrap())];
+        let routes = port_routes(&published.map(|(machine, node)| self::published(machine, None, 80, node)));
+        let targets = &routes[&(PortKind::Tcp, "[::]:80".parse().unwrap())];
         let order = |turn, unready: u8| {
             let is_ready = |_, machine: MachineId| machine.0[0] != unready;
-            let order = in_turn(targets, turn, |node| node != NodeId([2; 32]), is_ready);
+            let order = round_robin(targets, turn, |node| node != NodeId([2; 32]), is_ready);
             order.iter().map(|target| target.machine.0[0]).collect::<Vec<_>>()
         };
         assert_eq!([0, 1, 2, 3].map(|turn| order(turn, 0)), [[1, 4, 2], [4, 1, 2], [4, 1, 2], [1, 4, 2]]);
         assert_eq!([0, 1].map(|turn| order(turn, 1)), [[4, 1, 2]; 2], "those that are ready come first");
-        assert!(in_turn(&[], 7, |_| true, |_, _| true).is_empty());
+        assert!(round_robin(&[], 7, |_| true, |_, _| true).is_empty());
     }
 }

@@ -89,16 +89,16 @@ const PROGRAMS: [(&str, &str); 13] = [
 ];
 
 #[tokio::test]
-async fn programs_get_what_the_standards_say() {
+async fn web_apis_conform_to_standards() {
     check(&PROGRAMS).await;
 }
 
 /// The first header of this name, and the decompressed content.
-async fn unpacked(engine: &Engine, path: &str) -> (Option<String>, String) {
-    let answer = engine.fetch(ask(path)).await.unwrap();
-    let at = answer.headers.iter().position(|name| name == "content-encoding");
-    let coding = at.and_then(|at| answer.headers.get(at + 1).cloned());
-    let mut bytes = whole(answer).await.unwrap();
+async fn fetch_decoded(engine: &Engine, path: &str) -> (Option<String>, String) {
+    let response = engine.fetch(request(path)).await.unwrap();
+    let at = response.headers.iter().position(|name| name == "content-encoding");
+    let coding = at.and_then(|at| response.headers.get(at + 1).cloned());
+    let mut bytes = read_body(response).await.unwrap();
     if coding.is_some() {
         let mut coder = compress::coder("gzip", true).unwrap();
         bytes = [coder.step(Some(&bytes)).unwrap(), coder.step(None).unwrap()].concat();
@@ -107,7 +107,7 @@ async fn unpacked(engine: &Engine, path: &str) -> (Option<String>, String) {
 }
 
 #[tokio::test]
-async fn an_answer_is_in_the_encoding_that_it_names() {
+async fn response_body_matches_its_content_encoding() {
     let body = r#"const { pathname } = new URL(request.url); const headers = { "content-encoding": "gzip" };
         if (pathname === "/text") return new Response("hello", { headers });
         if (pathname === "/stream") return new Response(new Response("hello").body, { headers });
@@ -117,14 +117,14 @@ async fn an_answer_is_in_the_encoding_that_it_names() {
         return new Response(packed, { headers, encodeBody: pathname === "/manual" ? "manual" : "automatic" });"#;
     let (engine, _) = app(body, Limits::default()).await;
     for path in ["/text", "/stream", "/done", "/manual"] {
-        assert_eq!(unpacked(&engine, path).await, (Some("gzip".to_owned()), "hello".to_owned()), "{path}");
+        assert_eq!(fetch_decoded(&engine, path).await, (Some("gzip".to_owned()), "hello".to_owned()), "{path}");
     }
-    assert_eq!(unpacked(&engine, "/brotli").await, (None, "hello".to_owned()));
-    assert!(matches!(engine.fetch(ask("/error")).await, Err(Fault::App(_))));
+    assert_eq!(fetch_decoded(&engine, "/brotli").await, (None, "hello".to_owned()));
+    assert!(matches!(engine.fetch(request("/error")).await, Err(Fault::App(_))));
 }
 
 #[tokio::test]
-async fn only_what_nothing_can_settle_is_given_up() {
+async fn request_fails_only_if_its_promise_is_unreachable() {
     let body = "const { pathname } = new URL(request.url);
         if (pathname === '/free') { globalThis.held('freed'); return new Response('done'); }
         const cycle = {}; const waited = new Promise((held) => { Object.assign(pathname === '/held' ? globalThis : cycle, { held }); });
@@ -142,7 +142,7 @@ async fn only_what_nothing_can_settle_is_given_up() {
 }
 
 #[tokio::test]
-async fn values_follow_a_request_through_what_it_waits_for() {
+async fn async_local_storage_survives_awaits() {
     // As the bundler writes await.
     let source = "import { AsyncLocalStorage } from 'node:async_hooks';
         const storage = new AsyncLocalStorage();
@@ -159,9 +159,9 @@ async fn values_follow_a_request_through_what_it_waits_for() {
     let engine = Engine::start(Arc::new(bundle), settings).await.unwrap();
     let (one, two) = tokio::join!(text(&engine, "/one"), text(&engine, "/two"));
     assert_eq!((one.as_deref(), two.as_deref()), (Ok("/one"), Ok("/two")));
-    assert!(matches!(engine.fetch(ask("/loop")).await, Err(Fault::Cpu { .. })));
+    assert!(matches!(engine.fetch(request("/loop")).await, Err(Fault::Cpu { .. })));
     assert_eq!(text(&engine, "/none").await.as_deref(), Ok("undefined"), "an interrupted request leaves nothing");
 
-    let words = refused(&[("main.js", source)]).await;
+    let words = start_error(&[("main.js", source)]).await;
     assert!(words.contains("npm install --save-dev esbuild"), "{words}");
 }

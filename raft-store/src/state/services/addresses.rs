@@ -15,7 +15,7 @@ use fabric::ids::Digest;
 use fabric::model::{Name, NetworkRecord, ServiceRecord, Subnet, Vni};
 
 use super::State;
-use crate::state::networks::{Members, last_number};
+use crate::state::networks::{NetworkMembers, last_offset};
 
 /// Since this feature level, services have addresses.
 const LEVEL: u32 = 4;
@@ -42,8 +42,8 @@ impl State {
         if self.settings.feature_level < LEVEL || service.spec.job.is_some() {
             return service;
         }
-        let places = service.spec.machine.networks.iter().filter(|place| place.addresses.is_empty());
-        let networks = places.filter_map(|place| self.network_by_name(&service.tenant, &place.network));
+        let attachments = service.spec.machine.networks.iter().filter(|attachment| attachment.addresses.is_empty());
+        let networks = attachments.filter_map(|attachment| self.network_by_name(&service.tenant, &attachment.network));
         let new = networks.filter(|network| !service.options.addresses.contains_key(&network.vni));
         let reserved: Vec<_> =
             new.filter_map(|network| Some((network.vni, self.free_addresses(network, &service)?))).collect();
@@ -53,8 +53,8 @@ impl State {
 
     /// A free address in each subnet of a network; none when one of them has no room.
     fn free_addresses(&self, network: &NetworkRecord, service: &ServiceRecord) -> Option<Vec<IpAddr>> {
-        let nobody = Members::default();
-        let members = self.index.members.get(&network.vni).unwrap_or(&nobody);
+        let empty = NetworkMembers::default();
+        let members = self.index.members.get(&network.vni).unwrap_or(&empty);
         let spec = &service.spec;
         let machines = match spec.scaling {
             _ if spec.every_node => self.nodes.len() as u64,
@@ -64,21 +64,24 @@ impl State {
         // The service's machines come first: those that it lacks, and those that replace others.
         let needed = (machines + u64::from(spec.update.parallelism)).saturating_sub(service.members.len() as u64);
         // Some machines may not have been made yet that are to have an address of the user's choice.
-        let places = self.services_of(&service.tenant).flat_map(|other| &other.spec.machine.networks);
-        let chosen = places.filter(|place| place.network == network.name).flat_map(|place| &place.addresses);
+        let attachments = self.services_of(&service.tenant).flat_map(|other| &other.spec.machine.networks);
+        let chosen = attachments
+            .filter(|attachment| attachment.network == network.name)
+            .flat_map(|attachment| &attachment.addresses);
         let reserved = self.reserved_in(network).into_iter().map(|(address, _)| address);
         let chosen: BTreeSet<IpAddr> = chosen.copied().chain(reserved).collect();
         let free = |subnet: &Subnet| {
             let taken = members.services.range(subnet.base()..=subnet.last()).count() as u64;
-            let has_room = taken < ADDRESSES_MAX.min(last_number(subnet) / SHARE + 1) && members.room(subnet) > needed;
-            let found = members.free_after(subnet, first_choice(subnet, &service.name) - 1, &chosen);
-            found.filter(|_| has_room).map(|(_, address)| address)
+            let has_space =
+                taken < ADDRESSES_MAX.min(last_offset(subnet) / SHARE + 1) && members.free_count(subnet) > needed;
+            let found = members.free_after(subnet, preferred_offset(subnet, &service.name) - 1, &chosen);
+            found.filter(|_| has_space).map(|(_, address)| address)
         };
         network.subnets.iter().map(free).collect()
     }
 
     /// Frees the addresses of all services in a network that is being deleted. It has no machines any more.
-    pub(in crate::state) fn give_back_addresses(&mut self, network: Vni) {
+    pub(in crate::state) fn release_service_addresses(&mut self, network: Vni) {
         let Some(members) = self.index.members.remove(&network) else { return };
         for key in members.services.into_values() {
             if let Some(service) = self.services.get_mut(&key) {
@@ -96,7 +99,7 @@ impl State {
                 let Some(network) = network else {
                     return Err(format!("service {name} has addresses in network {vni}, which its tenant lacks"));
                 };
-                let fits = |(subnet, address): (&Subnet, &IpAddr)| subnet.may_be_assigned(*address);
+                let fits = |(subnet, address): (&Subnet, &IpAddr)| subnet.is_assignable(*address);
                 if network.subnets.len() != addresses.len() || !network.subnets.iter().zip(addresses).all(fits) {
                     return Err(format!("service {name} has addresses of another network: {addresses:?}"));
                 }
@@ -117,9 +120,9 @@ impl State {
 }
 
 /// The number of the address in a subnet that a service gets if it is free.
-fn first_choice(subnet: &Subnet, service: &Name) -> u64 {
+fn preferred_offset(subnet: &Subnet, service: &Name) -> u64 {
     let Digest(hash) = Digest::of(service.as_str().as_bytes());
-    let drawn = hash.iter().take(8).fold(0u64, |number, byte| number << 8 | u64::from(*byte));
-    let half = last_number(subnet) / 2 + 1;
-    half + drawn % half
+    let seed = hash.iter().take(8).fold(0u64, |number, byte| number << 8 | u64::from(*byte));
+    let half = last_offset(subnet) / 2 + 1;
+    half + seed % half
 }

@@ -115,7 +115,7 @@ impl State {
         for mount in spec.machine.options.mounts().filter(|it| replicas > 0 && counted.insert(it.source.clone())) {
             if mount.volume().is_some() {
                 missing += u64::from(!exists(&mount.source));
-            } else if mount.is_own() && !spec.every_node {
+            } else if mount.is_per_replica() && !spec.every_node {
                 let existing = (1..=replicas).take_while(|n| exists(&mount.source.replace('#', &n.to_string())));
                 missing += u64::from(replicas) - existing.count() as u64;
             }

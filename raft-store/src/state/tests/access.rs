@@ -11,41 +11,41 @@ fn world() -> World {
     world
 }
 
-fn create(order: ApiTokenOrder) -> Command {
-    access(AccessAsk::CreateToken(order))
+fn create(spec: ApiTokenSpec) -> Command {
+    access(AccessCommand::CreateToken(spec))
 }
 
-fn of_member(n: u8, member: &str) -> ApiTokenOrder {
-    ApiTokenOrder { role: None, member: Some(name(member)), ..api_token(n, Some("acme"), AccessRole::Viewer) }
+fn member_token(n: u8, member: &str) -> ApiTokenSpec {
+    ApiTokenSpec { role: None, member: Some(name(member)), ..api_token(n, Some("acme"), AccessRole::Viewer) }
 }
 
 #[test]
-fn a_member_s_tokens_have_the_member_s_role_and_end_with_the_member() {
+fn member_tokens_follow_the_members_role_and_removal() {
     let mut world = world();
-    assert_eq!(world.no(create(of_member(1, "anna"))), codes::NOT_FOUND);
+    assert_eq!(world.err(create(member_token(1, "anna"))), codes::NOT_FOUND);
     world.ok(put_member("acme", "anna", AccessRole::Viewer));
-    world.ok(create(of_member(1, "anna")));
+    world.ok(create(member_token(1, "anna")));
     world.ok(create(api_token(2, Some("acme"), AccessRole::Admin)));
     let role = |world: &World| world.state.role_of(&world.state.api_tokens[&TokenId([1; 8])]);
     assert_eq!(role(&world), Some(AccessRole::Viewer));
     world.ok(put_member("acme", "anna", AccessRole::Member));
     assert_eq!(role(&world), Some(AccessRole::Member), "another role holds at once");
-    let remove = || access(AccessAsk::RemoveMember { tenant: name("acme"), name: name("anna") });
+    let remove = || access(AccessCommand::RemoveMember { tenant: name("acme"), name: name("anna") });
     world.ok(remove());
     assert_eq!(world.state.api_tokens.keys().copied().collect::<Vec<_>>(), [TokenId([2; 8])]);
-    assert_eq!(world.no(remove()), codes::NOT_FOUND);
+    assert_eq!(world.err(remove()), codes::NOT_FOUND);
 }
 
 #[test]
-fn a_token_ends_with_its_time_its_revocation_or_its_tenant() {
+fn token_is_removed_by_expiry_revocation_or_tenant_deletion() {
     let mut world = world();
     world.ok(create(api_token(1, Some("sub"), AccessRole::Member)));
-    assert_eq!(world.no(create(api_token(1, Some("sub"), AccessRole::Member))), codes::EXISTS);
+    assert_eq!(world.err(create(api_token(1, Some("sub"), AccessRole::Member))), codes::EXISTS);
     world.ok(create(api_token(2, None, AccessRole::Auditor)));
     let token = &world.state.api_tokens[&TokenId([1; 8])];
-    assert_eq!((token.expires_ms - token.created_ms, token.made_by.as_str()), (3_600_000, "root@n1"));
-    world.ok(access(AccessAsk::RevokeToken { id: TokenId([2; 8]) }));
-    assert_eq!(world.no(access(AccessAsk::RevokeToken { id: TokenId([2; 8]) })), codes::NOT_FOUND);
+    assert_eq!((token.expires_ms - token.created_ms, token.created_by.as_str()), (3_600_000, "root@n1"));
+    world.ok(access(AccessCommand::RevokeToken { id: TokenId([2; 8]) }));
+    assert_eq!(world.err(access(AccessCommand::RevokeToken { id: TokenId([2; 8]) })), codes::NOT_FOUND);
     world.ok(put_member("sub", "anna", AccessRole::Admin));
     world.ok(Command::DeleteTenant { name: name("sub"), expected_revision: None });
     assert!(world.state.api_tokens.is_empty() && world.state.members.is_empty());
@@ -60,47 +60,47 @@ fn a_token_ends_with_its_time_its_revocation_or_its_tenant() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_tokens_and_members_are_rejected() {
     let mut world = world();
     world.ok(put_member("acme", "anna", AccessRole::Viewer));
     let viewer = || api_token(1, Some("acme"), AccessRole::Viewer);
-    let far: Vec<Subnet> = vec!["10.0.0.0/24".parse().unwrap(); 17];
-    for (order, code) in [
+    let too_many: Vec<Subnet> = vec!["10.0.0.0/24".parse().unwrap(); 17];
+    for (spec, code) in [
         (api_token(1, None, AccessRole::Viewer), codes::INVALID),
         (api_token(1, Some("acme"), AccessRole::Operator), codes::INVALID),
         (api_token(1, Some("nobody"), AccessRole::Viewer), codes::NOT_FOUND),
-        (ApiTokenOrder { role: Some(AccessRole::Viewer), ..of_member(1, "anna") }, codes::INVALID),
-        (ApiTokenOrder { role: None, ..viewer() }, codes::INVALID),
-        (ApiTokenOrder { ttl_ms: 367 * 24 * 3_600_000, ..viewer() }, codes::INVALID),
-        (ApiTokenOrder { ttl_ms: 0, ..viewer() }, codes::INVALID),
-        (ApiTokenOrder { services: vec![name("none")], ..viewer() }, codes::NOT_FOUND),
-        (ApiTokenOrder { from: far, ..viewer() }, codes::INVALID),
+        (ApiTokenSpec { role: Some(AccessRole::Viewer), ..member_token(1, "anna") }, codes::INVALID),
+        (ApiTokenSpec { role: None, ..viewer() }, codes::INVALID),
+        (ApiTokenSpec { ttl_ms: 367 * 24 * 3_600_000, ..viewer() }, codes::INVALID),
+        (ApiTokenSpec { ttl_ms: 0, ..viewer() }, codes::INVALID),
+        (ApiTokenSpec { services: vec![name("none")], ..viewer() }, codes::NOT_FOUND),
+        (ApiTokenSpec { from: too_many, ..viewer() }, codes::INVALID),
     ] {
-        assert_eq!(world.no(create(order.clone())), code, "{order:?}");
+        assert_eq!(world.err(create(spec.clone())), code, "{spec:?}");
     }
-    assert_eq!(world.no(put_member("acme", "anna", AccessRole::Operator)), codes::INVALID);
-    assert_eq!(world.no(put_member("nobody", "anna", AccessRole::Viewer)), codes::NOT_FOUND);
+    assert_eq!(world.err(put_member("acme", "anna", AccessRole::Operator)), codes::INVALID);
+    assert_eq!(world.err(put_member("nobody", "anna", AccessRole::Viewer)), codes::NOT_FOUND);
 }
 
 #[test]
-fn a_tenant_gives_rights_to_itself_and_below_alone() {
+fn tenant_grants_access_only_within_its_subtree() {
     let mut world = world();
     for (n, tenant) in [(1, Some("sub")), (2, Some("other")), (3, None)] {
         let role = if tenant.is_some() { AccessRole::Viewer } else { AccessRole::Operator };
         world.ok(create(api_token(n, tenant, role)));
     }
     let actor = Actor { node: node_id(1), subject: "token acme/1".into(), tenant: Some(name("acme")) };
-    let mut ask = |command| world.ask_as(actor.clone(), None, command).map(drop).map_err(|refusal| refusal.code);
+    let mut send = |command| world.apply_as(actor.clone(), None, command).map(drop).map_err(|refusal| refusal.code);
     let denied = Err(codes::DENIED.to_owned());
-    assert_eq!(ask(create(api_token(4, Some("sub"), AccessRole::Admin))), Ok(()));
-    assert_eq!(ask(create(api_token(5, Some("other"), AccessRole::Viewer))), denied);
-    assert_eq!(ask(create(api_token(5, None, AccessRole::Operator))), denied);
-    assert_eq!(ask(put_member("acme", "anna", AccessRole::Admin)), Ok(()));
-    assert_eq!(ask(put_member("other", "anna", AccessRole::Admin)), denied);
-    assert_eq!(ask(access(AccessAsk::RevokeToken { id: TokenId([1; 8]) })), Ok(()));
+    assert_eq!(send(create(api_token(4, Some("sub"), AccessRole::Admin))), Ok(()));
+    assert_eq!(send(create(api_token(5, Some("other"), AccessRole::Viewer))), denied);
+    assert_eq!(send(create(api_token(5, None, AccessRole::Operator))), denied);
+    assert_eq!(send(put_member("acme", "anna", AccessRole::Admin)), Ok(()));
+    assert_eq!(send(put_member("other", "anna", AccessRole::Admin)), denied);
+    assert_eq!(send(access(AccessCommand::RevokeToken { id: TokenId([1; 8]) })), Ok(()));
     // Tokens of others look as if they did not exist.
     for n in [2, 3, 9] {
-        let revoked = ask(access(AccessAsk::RevokeToken { id: TokenId([n; 8]) }));
+        let revoked = send(access(AccessCommand::RevokeToken { id: TokenId([n; 8]) }));
         assert_eq!(revoked, Err(codes::NOT_FOUND.to_owned()), "{n}");
     }
 }

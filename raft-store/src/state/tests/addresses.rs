@@ -17,24 +17,24 @@ fn world(level: u32) -> World {
     world
 }
 
-fn joining(replicas: u32, networks: &[&str], addresses: &[&str]) -> ServiceSpec {
+fn spec_in(replicas: u32, networks: &[&str], addresses: &[&str]) -> ServiceSpec {
     let mut spec = service_spec(replicas);
-    let place =
+    let attach =
         |network: &&str| Attachment { network: name(network), addresses: addresses.iter().map(|it| ip(it)).collect() };
-    spec.machine.networks = networks.iter().map(place).collect();
+    spec.machine.networks = networks.iter().map(attach).collect();
     spec
 }
 
 fn create(service: &str, spec: ServiceSpec) -> Command {
-    ask_service(service, ServiceAsk::Create(Box::new(ServiceOrder { spec, pull: false })))
+    service_command(service, ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false })))
 }
 
 fn update(service: &str, spec: ServiceSpec) -> Command {
-    change_service(service, ServiceChange::Spec(Box::new(ServiceOrder { spec, pull: false })))
+    change_service(service, ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false })))
 }
 
 fn delete(service: &str) -> Command {
-    ask_service(service, ServiceAsk::Delete { expected_revision: None })
+    service_command(service, ServiceCommand::Delete { expected_revision: None })
 }
 
 fn addresses(world: &World, service: &str) -> Vec<IpAddr> {
@@ -43,30 +43,30 @@ fn addresses(world: &World, service: &str) -> Vec<IpAddr> {
 }
 
 #[test]
-fn a_service_has_its_own_address_as_long_as_it_exists() {
+fn service_keeps_its_address_until_deleted() {
     let mut world = world(4);
-    world.ok(create("web", joining(1, &["lan"], &[])));
+    world.ok(create("web", spec_in(1, &["lan"], &[])));
     let own = addresses(&world, "web");
     let half = ["10.0.0.128/25", "fd00::8000:0:0:0/65"].map(|half| half.parse::<Subnet>().unwrap());
     assert!(own.len() == 2 && half.iter().zip(&own).all(|(half, own)| half.contains(*own)), "{own:?}");
-    world.ok(tend("web", 0, vec![ServiceStep::Add { number: 1, template: 1, node: None, run: 0 }]));
-    world.ok(update("web", joining(3, &["lan"], &[])));
+    world.ok(reconcile("web", 0, vec![ServiceStep::Add { number: 1, template: 1, node: None, run: 0 }]));
+    world.ok(update("web", spec_in(3, &["lan"], &[])));
     assert_eq!(addresses(&world, "web"), own);
 
-    let machine = MachineSpec { networks: joining(1, &["lan"], &[&own[0].to_string()]).machine.networks, ..spec(GIB) };
-    let refused = world.ask(super::create(1, machine)).unwrap_err();
+    let machine = MachineSpec { networks: spec_in(1, &["lan"], &[&own[0].to_string()]).machine.networks, ..spec(GIB) };
+    let refused = world.apply(super::create(1, machine)).unwrap_err();
     assert_eq!((refused.code.as_str(), refused.message.contains("is service web's")), (codes::EXISTS, true));
 
     world.ok(delete("web"));
     assert_eq!(world.state.service_at(Vni::new(1).unwrap(), own[0]), None);
-    world.ok(create("web", joining(1, &["lan"], &[])));
+    world.ok(create("web", spec_in(1, &["lan"], &[])));
     assert_eq!(addresses(&world, "web"), own, "clients of the former one may still use it");
 }
 
 #[test]
-fn a_service_of_an_earlier_version_gets_its_address_by_an_update() {
+fn older_service_gets_an_address_on_update() {
     let mut world = world(3);
-    let spec = joining(1, &["lan"], &[]);
+    let spec = spec_in(1, &["lan"], &[]);
     world.ok(create("web", spec.clone()));
     world.ok(Command::SetFeatureLevel { level: 4 });
     world.ok(update("web", spec.clone()));
@@ -76,49 +76,49 @@ fn a_service_of_an_earlier_version_gets_its_address_by_an_update() {
 }
 
 #[test]
-fn the_addresses_of_a_service_end_with_their_network() {
+fn deleting_a_network_releases_service_addresses() {
     let mut world = world(4);
     world.ok(network("wan", &["10.1.0.0/24"]));
-    world.ok(create("web", joining(1, &["lan", "wan"], &[])));
+    world.ok(create("web", spec_in(1, &["lan", "wan"], &[])));
     assert_eq!(addresses(&world, "web").len(), 3);
     let delete = Command::DeleteNetwork { tenant: name("default"), name: name("wan"), expected_revision: None };
-    assert_eq!(world.no(delete.clone()), codes::IN_USE);
-    world.ok(update("web", joining(1, &["lan"], &[])));
+    assert_eq!(world.err(delete.clone()), codes::IN_USE);
+    world.ok(update("web", spec_in(1, &["lan"], &[])));
     assert_eq!(addresses(&world, "web").len(), 3, "it may return there");
     world.ok(delete);
     assert_eq!(addresses(&world, "web").len(), 2);
 }
 
 #[test]
-fn machines_come_first_where_addresses_are_few() {
+fn machines_take_priority_in_small_subnets() {
     let mut world = world(4);
     world.ok(network("tiny", &["10.1.0.0/30"]));
     world.ok(network("small", &["10.2.0.0/28"]));
-    world.ok(create("alone", joining(1, &["tiny"], &[])));
+    world.ok(create("alone", spec_in(1, &["tiny"], &[])));
     assert!(addresses(&world, "alone").is_empty(), "its machine needs the only one");
     for service in ["a", "b", "c"] {
-        world.ok(create(service, joining(1, &["small"], &[])));
+        world.ok(create(service, spec_in(1, &["small"], &[])));
     }
     assert_eq!(["a", "b", "c"].map(|service| addresses(&world, service).len()), [1, 1, 0], "of thirteen");
     // Where the user has chosen the machine's address, the name leads there.
-    world.ok(create("chosen", joining(1, &["lan"], &["10.0.0.200"])));
+    world.ok(create("chosen", spec_in(1, &["lan"], &["10.0.0.200"])));
     assert!(addresses(&world, "chosen").is_empty());
     let job = Job { schedule: Some("0 3 * * *".into()), ..Job::default() };
-    let mut spec = ServiceSpec { job: Some(job), ..joining(1, &["lan"], &[]) };
+    let mut spec = ServiceSpec { job: Some(job), ..spec_in(1, &["lan"], &[]) };
     spec.machine.restart = Restart::Never;
     world.ok(create("backup", spec));
     assert!(addresses(&world, "backup").is_empty(), "nobody connects to a job");
 }
 
 #[test]
-fn no_service_gets_an_address_that_a_machine_is_to_have() {
+fn service_address_avoids_user_chosen_machine_addresses() {
     let mut world = world(4);
     let all: Vec<String> = (128..255).map(|last| format!("10.0.0.{last}")).collect();
     // Their machines have not been made yet.
     for (number, address) in all.iter().enumerate() {
-        world.ok(create(&format!("s{number}"), joining(1, &["lan"], &[address])));
+        world.ok(create(&format!("s{number}"), spec_in(1, &["lan"], &[address])));
     }
-    world.ok(create("web", joining(1, &["lan"], &[])));
+    world.ok(create("web", spec_in(1, &["lan"], &[])));
     let own = addresses(&world, "web")[0];
     assert!(own < ip("10.0.0.128"), "{own}");
 }

@@ -17,89 +17,89 @@ fn actor(subject: &str) -> Actor {
 }
 
 #[test]
-fn a_repeated_key_gets_the_recorded_answer() {
+fn repeated_key_returns_the_stored_response() {
     let mut world = World::new();
-    let first = world.ask_as(actor("a"), KEY, create(1, "web")).unwrap();
+    let first = world.apply_as(actor("a"), KEY, create(1, "web")).unwrap();
     // A retry through another node has another id.
-    assert_eq!(world.ask_as(actor("a"), KEY, create(2, "web")), Ok(first));
+    assert_eq!(world.apply_as(actor("a"), KEY, create(2, "web")), Ok(first));
     assert_eq!(world.state.machines.len(), 1);
-    let other = world.ask_as(actor("a"), KEY, create(2, "db")).unwrap_err();
+    let other = world.apply_as(actor("a"), KEY, create(2, "db")).unwrap_err();
     assert_eq!(other.code, codes::KEY_REUSED);
     // The same key of another client is a different key.
     let tenant = Actor { tenant: Some(name("default")), ..actor("a") };
-    assert_eq!(world.ask_as(tenant, KEY, create(2, "web")).unwrap_err().code, codes::EXISTS);
+    assert_eq!(world.apply_as(tenant, KEY, create(2, "web")).unwrap_err().code, codes::EXISTS);
 }
 
 #[test]
-fn operators_are_one_client_and_a_worker_is_another() {
+fn operators_share_a_key_scope_but_workers_do_not() {
     let mut world = World::new();
     let root = |n: u8| Actor { subject: format!("root@n{n}"), ..Actor::fabric(node_id(n)) };
-    let first = world.ask_as(root(1), KEY, create(1, "web")).unwrap();
-    assert_eq!(world.ask_as(root(2), KEY, create(2, "web")), Ok(first), "the first node died before it answered");
+    let first = world.apply_as(root(1), KEY, create(1, "web")).unwrap();
+    assert_eq!(world.apply_as(root(2), KEY, create(2, "web")), Ok(first), "the first node died before it answered");
     assert_eq!(world.state.machines.len(), 1);
     let forged = Actor { node: node_id(4), ..root(1) };
-    assert_eq!(world.ask_as(forged, KEY, create(3, "web")).unwrap_err().code, codes::DENIED);
+    assert_eq!(world.apply_as(forged, KEY, create(3, "web")).unwrap_err().code, codes::DENIED);
 }
 
 #[test]
-fn what_a_voter_has_had_done_stays_done_when_it_is_removed() {
+fn retry_from_a_removed_voter_returns_the_stored_response() {
     let mut world = World::new();
     let root = |n: u8| Actor { subject: format!("root@n{n}"), ..Actor::fabric(node_id(n)) };
-    let first = world.ask_as(root(2), KEY, create(1, "web")).unwrap();
+    let first = world.apply_as(root(2), KEY, create(1, "web")).unwrap();
     world.ok(remove(2, true));
-    assert_eq!(world.ask_as(root(2), KEY, create(2, "web")), Ok(first), "the answer was lost, and it asks again");
+    assert_eq!(world.apply_as(root(2), KEY, create(2, "web")), Ok(first), "the answer was lost, and it asks again");
     let other = Some(IdempotencyKey([6; 16]));
-    assert_eq!(world.ask_as(root(2), other, create(2, "db")).unwrap_err().code, codes::DENIED);
-    let elsewhere = world.ask_as(root(1), other, create(2, "db")).unwrap_err();
+    assert_eq!(world.apply_as(root(2), other, create(2, "db")).unwrap_err().code, codes::DENIED);
+    let elsewhere = world.apply_as(root(1), other, create(2, "db")).unwrap_err();
     assert_eq!(elsewhere.code, codes::DENIED, "what was refused is not done later");
 }
 
 #[test]
-fn a_refusal_is_remembered_too() {
+fn rejections_are_stored_too() {
     let mut world = World::new();
     world.ok(create(1, "web"));
-    assert_eq!(world.ask_as(actor("a"), KEY, create(2, "web")).unwrap_err().code, codes::EXISTS);
-    world.ok(desire(1, Desired::Deleted));
-    let again = world.ask_as(actor("a"), KEY, create(2, "web")).unwrap_err();
+    assert_eq!(world.apply_as(actor("a"), KEY, create(2, "web")).unwrap_err().code, codes::EXISTS);
+    world.ok(set_desired(1, Desired::Deleted));
+    let again = world.apply_as(actor("a"), KEY, create(2, "web")).unwrap_err();
     assert_eq!(again.code, codes::EXISTS, "the client was told so");
 }
 
 #[test]
-fn answers_are_kept_for_a_day() {
+fn idempotency_records_expire_after_a_day() {
     let mut world = World::new();
-    world.ask_as(actor("a"), KEY, create(1, "web")).unwrap();
+    world.apply_as(actor("a"), KEY, create(1, "web")).unwrap();
     world.at_ms += 24 * 3_600_000 - 1;
-    assert!(world.ask_as(actor("a"), KEY, create(2, "web")).is_ok());
+    assert!(world.apply_as(actor("a"), KEY, create(2, "web")).is_ok());
     world.at_ms += 1;
-    assert_eq!(world.ask_as(actor("a"), KEY, create(2, "web")).unwrap_err().code, codes::EXISTS);
-    assert_eq!(world.state.answers().count(), 1);
+    assert_eq!(world.apply_as(actor("a"), KEY, create(2, "web")).unwrap_err().code, codes::EXISTS);
+    assert_eq!(world.state.idempotency_records().count(), 1);
 }
 
 #[test]
-fn answers_are_bounded() {
+fn idempotency_records_are_bounded() {
     let mut state = World::new().state;
     let record = |n: u64| IdempotencyRecord {
         key: IdempotencyKey([[n.to_le_bytes(); 2].concat().try_into().unwrap()][0]),
         request: [0; 8],
         at_ms: 1_000_000,
         index: n,
-        answer: Answer::Done(Outcome::Removed),
+        response: CommandResponse::Done(Outcome::Removed),
     };
     for n in 0..fabric::limits::IDEMPOTENCY_RECORDS_MAX as u64 {
-        state.keep_answer(record(n));
+        state.push_idempotency_record(record(n));
     }
     let mut world = World { state, index: 100, term: 1, at_ms: 1_000_000 };
     world.index += 1;
     let envelope = Envelope { actor: actor("a"), idempotency: KEY, at_ms: 1_000_000, command: create(1, "web") };
     world.state.apply(EntryContext::of(world.index, 1, &envelope), &envelope).unwrap();
-    assert_eq!(world.state.answers().count(), fabric::limits::IDEMPOTENCY_RECORDS_MAX);
-    assert_eq!(world.state.answers().next().unwrap().index, 1, "the oldest went");
+    assert_eq!(world.state.idempotency_records().count(), fabric::limits::IDEMPOTENCY_RECORDS_MAX);
+    assert_eq!(world.state.idempotency_records().next().unwrap().index, 1, "the oldest went");
 }
 
 #[test]
 fn a_copy_of_the_records_gives_the_same_snapshot() {
     let mut world = World::new();
-    world.ask_as(actor("a"), KEY, create(1, "web")).unwrap();
+    world.apply_as(actor("a"), KEY, create(1, "web")).unwrap();
     let frames = |state: &State| crate::snapshot::to_records(state, crate::snapshot::CaKeys::With).collect::<Vec<_>>();
     let copy = world.state.records();
     assert_eq!(frames(&copy), frames(&world.state));
@@ -107,9 +107,9 @@ fn a_copy_of_the_records_gives_the_same_snapshot() {
 }
 
 #[test]
-fn the_audit_is_a_chain() {
+fn audit_log_is_hash_chained() {
     let mut world = World::new();
-    world.no(remove(9, false));
+    world.err(remove(9, false));
     let audit = &world.state.audit;
     for pair in audit.iter().zip(audit.iter().skip(1)) {
         assert_eq!(pair.0.hash(), pair.1.prev);
@@ -121,14 +121,14 @@ fn the_audit_is_a_chain() {
 }
 
 #[test]
-fn the_audit_names_what_it_is_about_even_when_that_is_gone() {
+fn audit_entry_names_a_deleted_object() {
     let mut world = World::new();
     world.ok(create(1, "web"));
-    world.ok(desire(1, Desired::Deleted));
-    world.no(desire(1, Desired::Running));
-    let told =
-        |entry: &AuditEntry| (entry.verb.clone(), entry.tenant.clone(), entry.about.clone(), entry.result.clone());
-    let last: Vec<_> = world.state.audit.iter().rev().take(3).map(|entry| told(entry)).collect();
+    world.ok(set_desired(1, Desired::Deleted));
+    world.err(set_desired(1, Desired::Running));
+    let summary =
+        |entry: &AuditEntry| (entry.verb.clone(), entry.tenant.clone(), entry.target.clone(), entry.result.clone());
+    let last: Vec<_> = world.state.audit.iter().rev().take(3).map(|entry| summary(entry)).collect();
     let default = Some(name("default"));
     assert_eq!(last[2], ("create-machine".into(), default.clone(), "web".into(), "ok".into()));
     assert_eq!(last[1], ("delete-machine".into(), default, "web".into(), "ok".into()));
@@ -136,7 +136,7 @@ fn the_audit_names_what_it_is_about_even_when_that_is_gone() {
 }
 
 #[test]
-fn the_audit_is_read_from_any_index_that_is_kept() {
+fn audit_log_is_readable_from_any_retained_index() {
     let mut world = World::new();
     world.ok(create(1, "web"));
     let last = world.index;

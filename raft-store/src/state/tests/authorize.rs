@@ -6,14 +6,14 @@ fn tenant_actor(tenant: &str, n: u8) -> Actor {
 }
 
 #[test]
-fn a_stranger_may_nothing() {
+fn unknown_node_is_denied() {
     let mut world = World::new();
-    assert_eq!(world.no_from(9, admit(1, 5)), codes::DENIED);
-    assert_eq!(world.no_from(9, cordon(2)), codes::DENIED);
+    assert_eq!(world.err_from(9, admit(1, 5)), codes::DENIED);
+    assert_eq!(world.err_from(9, cordon(2)), codes::DENIED);
 }
 
 #[test]
-fn a_worker_speaks_for_itself_alone() {
+fn worker_may_act_only_for_itself() {
     let mut world = World::new();
     world.run(1, spec(GIB), 4);
     world.run(2, spec(GIB), 2);
@@ -32,29 +32,29 @@ fn a_worker_speaks_for_itself_alone() {
         Command::Place { items: vec![item(2, 1, &[4])] },
         takeover(2, 1, 2, &[4], 1),
         move_begin(2, 1, 2, 4),
-        desire(1, Desired::Deleted),
+        set_desired(1, Desired::Deleted),
         Command::RevokeToken { id: TokenId([1; 8]) },
         put_image("default", "evil", 1),
         Command::AddCa { ca: ca(5) },
         Command::SetFeatureLevel { level: 1 },
     ];
     for command in foreign {
-        assert_eq!(world.no_from(4, command.clone()), codes::DENIED, "{command:?}");
+        assert_eq!(world.err_from(4, command.clone()), codes::DENIED, "{command:?}");
     }
     // A tenant's token does not give it more rights.
-    let result = world.ask_as(tenant_actor("default", 4), None, put_image("default", "x", 1));
+    let result = world.apply_as(tenant_actor("default", 4), None, put_image("default", "x", 1));
     assert_eq!(result.unwrap_err().code, codes::DENIED);
 }
 
 #[test]
-fn a_tenants_token_speaks_for_its_tree() {
+fn tenant_token_is_limited_to_its_subtree() {
     let mut world = World::new();
     for (tenant, parent) in [("top", None), ("sub", Some("top")), ("other", None)] {
         let parent = parent.map(name);
         world.ok(Command::CreateTenant { name: name(tenant), parent, quota: Quota::default() });
     }
     world.create(1, spec(GIB));
-    let mut ask = |command| world.ask_as(tenant_actor("top", 1), None, command).map_err(|refusal| refusal.code);
+    let mut send = |command| world.apply_as(tenant_actor("top", 1), None, command).map_err(|refusal| refusal.code);
     let denied = Err(codes::DENIED.to_owned());
     let under = |parent: Option<&str>| Command::CreateTenant {
         name: name("new"),
@@ -62,22 +62,22 @@ fn a_tenants_token_speaks_for_its_tree() {
         quota: Quota::default(),
     };
     let quota = |tenant| Command::SetQuota { name: name(tenant), quota: Quota::default(), expected_revision: None };
-    assert!(ask(put_image("top", "i", 1)).is_ok());
-    assert!(ask(put_image("sub", "shell", 1)).is_ok());
-    assert_eq!(ask(put_image("other", "i", 1)), denied);
-    assert_eq!(ask(under(None)), denied);
-    assert_eq!(ask(under(Some("other"))), denied);
-    assert!(ask(under(Some("sub"))).is_ok());
-    assert!(ask(quota("sub")).is_ok());
-    assert_eq!(ask(quota("top")), denied, "its own limits are its parent's business");
-    let limit = |tenant| SettingAsk::Quota { tenant: name(tenant), limits: vec![], expected_revision: None };
-    assert_eq!(ask(setting(limit("sub"))), Err(codes::FEATURE_LEVEL.to_owned()), "it may ask for that");
-    assert_eq!(ask(setting(limit("top"))), denied);
-    assert_eq!(ask(setting(SettingAsk::Balance { after_ms: None })), denied);
-    assert_eq!(ask(cordon(2)), denied);
+    assert!(send(put_image("top", "i", 1)).is_ok());
+    assert!(send(put_image("sub", "shell", 1)).is_ok());
+    assert_eq!(send(put_image("other", "i", 1)), denied);
+    assert_eq!(send(under(None)), denied);
+    assert_eq!(send(under(Some("other"))), denied);
+    assert!(send(under(Some("sub"))).is_ok());
+    assert!(send(quota("sub")).is_ok());
+    assert_eq!(send(quota("top")), denied, "its own limits are its parent's business");
+    let limit = |tenant| SettingCommand::Quota { tenant: name(tenant), limits: vec![], expected_revision: None };
+    assert_eq!(send(setting(limit("sub"))), Err(codes::FEATURE_LEVEL.to_owned()), "it may ask for that");
+    assert_eq!(send(setting(limit("top"))), denied);
+    assert_eq!(send(setting(SettingCommand::Balance { after_ms: None })), denied);
+    assert_eq!(send(cordon(2)), denied);
     let backups =
         VolumeCommand::Schedule { tenant: name("top"), name: name("data"), plan: None, expected_revision: None };
-    assert_eq!(ask(Command::Volume(Box::new(backups))), denied, "they leave the cluster");
+    assert_eq!(send(Command::Volume(Box::new(backups))), denied, "they leave the cluster");
     let create = |tenant| Command::CreateMachine {
         id: machine_id(2),
         tenant: name(tenant),
@@ -85,28 +85,28 @@ fn a_tenants_token_speaks_for_its_tree() {
         spec: Box::new(spec(GIB)),
         desired: Desired::Running,
     };
-    assert_eq!(ask(create("default")), denied);
-    assert!(ask(create("sub")).is_ok());
-    assert!(ask(desire(2, Desired::Stopped)).is_ok());
+    assert_eq!(send(create("default")), denied);
+    assert!(send(create("sub")).is_ok());
+    assert!(send(set_desired(2, Desired::Stopped)).is_ok());
     // Machines of other tenants look as if they did not exist.
-    assert_eq!(ask(desire(1, Desired::Stopped)), Err(codes::NOT_FOUND.to_owned()));
-    assert_eq!(ask(desire(9, Desired::Stopped)), Err(codes::NOT_FOUND.to_owned()));
+    assert_eq!(send(set_desired(1, Desired::Stopped)), Err(codes::NOT_FOUND.to_owned()));
+    assert_eq!(send(set_desired(9, Desired::Stopped)), Err(codes::NOT_FOUND.to_owned()));
 }
 
 #[test]
-fn a_tenant_makes_tenants_below_itself_with_a_limit_for_volumes() {
+fn tenant_creates_subtenants_with_a_volume_limit() {
     let mut world = World::new();
     world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
     for tenant in ["top", "other"] {
         world.ok(Command::CreateTenant { name: name(tenant), parent: None, quota: Quota::default() });
     }
-    let mut ask = |parent: Option<&str>| {
+    let mut send = |parent: Option<&str>| {
         let (name, parent, quota) = (name("sub"), parent.map(name), Quota::default());
         let limited = VolumeCommand::LimitTenant { name, parent, quota, volume_bytes: GIB };
-        let asked = world.ask_as(tenant_actor("top", 1), None, Command::Volume(Box::new(limited)));
-        asked.map(drop).map_err(|refusal| refusal.code)
+        let result = world.apply_as(tenant_actor("top", 1), None, Command::Volume(Box::new(limited)));
+        result.map(drop).map_err(|refusal| refusal.code)
     };
-    assert_eq!(ask(None), Err(codes::DENIED.to_owned()));
-    assert_eq!(ask(Some("other")), Err(codes::DENIED.to_owned()));
-    assert_eq!(ask(Some("top")), Ok(()));
+    assert_eq!(send(None), Err(codes::DENIED.to_owned()));
+    assert_eq!(send(Some("other")), Err(codes::DENIED.to_owned()));
+    assert_eq!(send(Some("top")), Ok(()));
 }

@@ -1,17 +1,19 @@
 use super::*;
 
-fn volume<'a>(world: &'a World, named: &str) -> &'a VolumeRecord {
-    world.state.volume_by_name(&name("default"), &name(named)).unwrap()
+fn volume<'a>(world: &'a World, volume_name: &str) -> &'a VolumeRecord {
+    world.state.volume_by_name(&name("default"), &name(volume_name)).unwrap()
 }
 
-fn primaries(world: &World) -> [(NodeId, Beginning, bool); 2] {
-    ["data", "wal"].map(|named| volume(world, named).home.unwrap()).map(|home| (home.node, home.begins, home.lost))
+fn primaries(world: &World) -> [(NodeId, EpochOrigin, bool); 2] {
+    ["data", "wal"]
+        .map(|volume_name| volume(world, volume_name).primary.unwrap())
+        .map(|primary| (primary.node, primary.origin, primary.lost))
 }
 
 /// Sends a report of a volume's primary.
-fn report(world: &mut World, node: u8, named: &str, command: impl FnOnce(VolumeId, u64) -> VolumeCommand) {
-    let record = volume(world, named);
-    let command = command(record.id, record.home.unwrap().epoch);
+fn report(world: &mut World, node: u8, volume_name: &str, command: impl FnOnce(VolumeId, u64) -> VolumeCommand) {
+    let record = volume(world, volume_name);
+    let command = command(record.id, record.primary.unwrap().epoch);
     world.ok_from(node, Command::Volume(Box::new(command)));
 }
 
@@ -21,8 +23,12 @@ fn database(level: u32, copied: &[&str]) -> World {
     world.ok(Command::SetFeatureLevel { level });
     let options = MachineOptions { volumes: vec!["data:/data".into(), "wal:/wal".into()], ..MachineOptions::default() };
     world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
-    for named in copied {
-        report(&mut world, 2, named, |volume, epoch| VolumeCommand::Settle { volume, epoch, copies: vec![node_id(3)] });
+    for volume_name in copied {
+        report(&mut world, 2, volume_name, |volume, epoch| VolumeCommand::ReportCopies {
+            volume,
+            epoch,
+            copies: vec![node_id(3)],
+        });
     }
     world
 }
@@ -32,10 +38,10 @@ fn damage(world: &mut World, is_mountable: bool) {
     report(world, 2, "data", |volume, epoch| VolumeCommand::Damaged { volume, epoch, reason, is_mountable });
 }
 
-fn lose(world: &mut World, node: u8, here: bool) {
+fn lose(world: &mut World, node: u8, keep_on_node: bool) {
     report(world, node, "data", |volume, epoch| VolumeCommand::Lost { volume, epoch });
     let (machine, epoch) = (machine_id(1), world.machine(1).epoch);
-    world.ok_from(node, Command::Failed { machine, epoch, reason: "damaged".into(), back_off_ms: 0, here });
+    world.ok_from(node, Command::Failed { machine, epoch, reason: "damaged".into(), back_off_ms: 0, keep_on_node });
 }
 
 fn repair(accept_damage: bool, to: u8) -> Command {
@@ -46,17 +52,17 @@ fn repair(accept_damage: bool, to: u8) -> Command {
 #[test]
 fn repair_moves_the_whole_group_to_its_copies() {
     let mut world = database(5, &["data", "wal"]);
-    assert_eq!(world.no(repair(false, 3)), codes::IN_USE);
+    assert_eq!(world.err(repair(false, 3)), codes::IN_USE);
     damage(&mut world, true);
-    assert_eq!(world.state.astray(node_id(2)).count(), 0, "nothing is rolled back without a request");
-    assert_eq!(world.state.only_on(node_id(3)).count(), 1, "the copy is the last good one");
-    assert_eq!(world.no(repair(false, 1)), codes::NO_NODE);
+    assert_eq!(world.state.stranded_machines(node_id(2)).count(), 0, "nothing is rolled back without a request");
+    assert_eq!(world.state.last_copies_on(node_id(3)).count(), 1, "the copy is the last good one");
+    assert_eq!(world.err(repair(false, 1)), codes::NO_NODE);
     world.ok(repair(false, 3));
-    assert_eq!(primaries(&world), [(node_id(2), Beginning::Empty, true); 2]);
-    assert_eq!(world.state.astray(node_id(2)).count(), 1);
+    assert_eq!(primaries(&world), [(node_id(2), EpochOrigin::Empty, true); 2]);
+    assert_eq!(world.state.stranded_machines(node_id(2)).count(), 1);
     world.ok(move_begin(1, 1, 1, 3));
     world.ok_from(2, move_switch(1, 1, 1));
-    assert_eq!(primaries(&world), [(node_id(3), Beginning::Epoch(1), false); 2]);
+    assert_eq!(primaries(&world), [(node_id(3), EpochOrigin::Epoch(1), false); 2]);
     assert_eq!(volume(&world, "data").damage(), None);
 }
 
@@ -65,7 +71,7 @@ fn volumes_without_a_placed_machine_resume_at_once() {
     let mut world = database(5, &["data", "wal"]);
     lose(&mut world, 2, false);
     world.ok(repair(false, 3));
-    assert_eq!(primaries(&world), [(node_id(3), Beginning::Epoch(1), false); 2]);
+    assert_eq!(primaries(&world), [(node_id(3), EpochOrigin::Epoch(1), false); 2]);
 }
 
 #[test]
@@ -75,16 +81,16 @@ fn group_returns_to_its_former_primary_if_the_copy_is_damaged() {
     lose(&mut world, 3, false);
     assert!(matches!(world.place(1, &[1, 3]), PlaceResult::Refused { .. }));
     world.place(1, &[1, 3, 2]);
-    assert_eq!(primaries(&world), [(node_id(2), Beginning::Epoch(1), false); 2]);
+    assert_eq!(primaries(&world), [(node_id(2), EpochOrigin::Epoch(1), false); 2]);
 }
 
 #[test]
 fn partly_copied_group_resumes_only_on_request() {
     let mut world = database(5, &["data"]);
     lose(&mut world, 2, true);
-    assert_eq!(world.state.astray(node_id(2)).count(), 0);
+    assert_eq!(world.state.stranded_machines(node_id(2)).count(), 0);
     world.ok(repair(false, 3));
-    assert_eq!(world.state.astray(node_id(2)).count(), 1);
+    assert_eq!(world.state.stranded_machines(node_id(2)).count(), 1);
 }
 
 #[test]
@@ -93,10 +99,10 @@ fn only_mountable_damage_can_be_accepted() {
     damage(&mut world, true);
     world.ok(repair(false, 3));
     world.ok(repair(true, 3));
-    assert_eq!(primaries(&world), [(node_id(2), Beginning::Empty, false); 2]);
+    assert_eq!(primaries(&world), [(node_id(2), EpochOrigin::Empty, false); 2]);
     damage(&mut world, false);
     assert_eq!(volume(&world, "data").repair(), None);
-    assert_eq!(world.no(repair(true, 3)), codes::IN_USE);
+    assert_eq!(world.err(repair(true, 3)), codes::IN_USE);
 }
 
 #[test]
@@ -109,17 +115,23 @@ fn loss_affects_one_volume_below_level_5() {
 #[test]
 fn volumes_of_a_deleted_machine_are_repaired_together() {
     let mut world = database(5, &["data", "wal"]);
-    for named in ["data", "wal"] {
-        let (tenant, name, copies) = (name("default"), name(named), Some(1));
-        let change =
-            VolumeCommand::Change { tenant, name, size_bytes: None, copies, every_ms: None, expected_revision: None };
+    for volume_name in ["data", "wal"] {
+        let (tenant, name, copies) = (name("default"), name(volume_name), Some(1));
+        let change = VolumeCommand::Change {
+            tenant,
+            name,
+            size_bytes: None,
+            copies,
+            sync_interval_ms: None,
+            expected_revision: None,
+        };
         world.ok(Command::Volume(Box::new(change)));
     }
     let (machine, epoch) = (machine_id(1), world.machine(1).epoch);
-    world.ok(Command::SetDesired { machine, desired: Desired::Deleted, over: None, expected_revision: None });
+    world.ok(Command::SetDesired { machine, desired: Desired::Deleted, exited_run: None, expected_revision: None });
     world.ok_from(2, Command::Forget { machine, epoch });
     assert!(world.state.users_of(volume(&world, "data")).is_empty());
     damage(&mut world, true);
     world.ok(repair(false, 3));
-    assert_eq!(primaries(&world), [(node_id(3), Beginning::Epoch(1), false); 2]);
+    assert_eq!(primaries(&world), [(node_id(3), EpochOrigin::Epoch(1), false); 2]);
 }

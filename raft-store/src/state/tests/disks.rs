@@ -1,7 +1,7 @@
 use super::*;
 
 /// A machine that is to wait for its disk runs on node 2.
-fn waiting() -> World {
+fn world_with_waiting_machine() -> World {
     let mut world = World::new();
     world.ok(Command::SetFeatureLevel { level: 3 });
     let options = MachineOptions { on_loss: OnLoss::Wait, ..MachineOptions::default() };
@@ -13,65 +13,67 @@ fn use_disk(own: bool) -> Command {
     Command::UseDisk { machine: machine_id(1), own, expected_revision: None }
 }
 
-fn left(world: &World) -> Option<(String, u64)> {
+fn abandoned(world: &World) -> Option<(String, u64)> {
     let left = world.machine(1).spec.options.history.left_disk.clone();
     left.map(|left| (left.node, left.epoch))
 }
 
-fn told(world: &World) -> &str {
+fn last_audit_result(world: &World) -> &str {
     &world.state.audit.back().unwrap().result
 }
 
 #[test]
 fn a_machine_that_waits_for_its_disk_stays_with_its_dead_node() {
-    let mut world = waiting();
-    assert_eq!(world.no(use_disk(false)), "not-waiting", "it runs");
+    let mut world = world_with_waiting_machine();
+    assert_eq!(world.err(use_disk(false)), "not-waiting", "it runs");
     let refused = world.takeover(1, 2, &[3], 1).unwrap();
     assert!(matches!(refused, PlaceResult::Refused { refusal, .. } if refusal.code == DISK_AWAY));
     let waits = "waits for n2, which has its disk; to start it without: smartnode disk abandon m1";
-    assert_eq!((world.machine(1).waiting.as_deref(), told(&world)), (Some(waits), DISK_AWAY));
+    assert_eq!((world.machine(1).wait_reason.as_deref(), last_audit_result(&world)), (Some(waits), DISK_AWAY));
     assert!(world.state.waits_for_disk(world.machine(1)));
     assert_eq!(world.placement(1).node, node_id(2));
     world.ok_from(2, Command::Confirm { machine: machine_id(1), epoch: 1 });
-    assert_eq!((world.machine(1).waiting.clone(), left(&world)), (None, None), "its node is back");
+    assert_eq!((world.machine(1).wait_reason.clone(), abandoned(&world)), (None, None), "its node is back");
     // The disk of a node that is removed for good is lost with it.
     world.ok(remove(2, true));
     world.takeover(1, 2, &[3], 1).unwrap();
-    assert!(world.machine(1).waiting.as_ref().unwrap().contains("was removed from the cluster; to start it without"));
+    assert!(
+        world.machine(1).wait_reason.as_ref().unwrap().contains("was removed from the cluster; to start it without")
+    );
 }
 
 #[test]
-fn an_abandoned_disk_is_left_behind_unless_its_node_is_back_first() {
-    let mut world = waiting();
+fn abandoning_a_disk_is_undone_if_its_node_returns_first() {
+    let mut world = world_with_waiting_machine();
     world.takeover(1, 2, &[3], 1).unwrap();
     world.ok(use_disk(false));
     world.ok_from(2, Command::Confirm { machine: machine_id(1), epoch: 1 });
-    assert_eq!(left(&world), None);
+    assert_eq!(abandoned(&world), None);
     let again = world.takeover(1, 2, &[3], 1).unwrap();
     assert!(matches!(again, PlaceResult::Refused { .. }), "it was said of that one time");
     world.ok(use_disk(false));
     assert!(matches!(world.takeover(1, 2, &[3], 1), Ok(PlaceResult::Placed { .. })));
-    assert_eq!(told(&world), "ok: starts on n3 without its disk, which is on n2");
+    assert_eq!(last_audit_result(&world), "ok: starts on n3 without its disk, which is on n2");
     world.ok_from(3, Command::Confirm { machine: machine_id(1), epoch: 2 });
-    assert_eq!(left(&world), Some(("n2".into(), 1)), "whoever looks later learns it, too");
+    assert_eq!(abandoned(&world), Some(("n2".into(), 1)), "whoever looks later learns it, too");
     assert!(matches!(world.takeover(1, 3, &[1], 1), Ok(PlaceResult::Refused { .. })), "it waits for its new one");
     world.ok(use_disk(true));
-    assert_eq!(left(&world), None);
+    assert_eq!(abandoned(&world), None);
 }
 
 #[test]
-fn a_takeover_tells_of_a_disk_that_was_in_use() {
+fn takeover_records_only_a_disk_that_was_in_use() {
     let mut world = World::new();
     world.run(1, spec(GIB), 2);
     world.takeover(1, 2, &[3], 1).unwrap();
-    assert_eq!((told(&world), left(&world)), ("ok", None), "earlier programs apply it alike");
+    assert_eq!((last_audit_result(&world), abandoned(&world)), ("ok", None), "earlier programs apply it alike");
     world.ok(Command::SetFeatureLevel { level: 3 });
     world.takeover(1, 3, &[1], 1).unwrap();
-    assert_eq!((told(&world), left(&world)), ("ok", None), "nobody has said that it ever ran there");
+    assert_eq!((last_audit_result(&world), abandoned(&world)), ("ok", None), "nobody has said that it ever ran there");
     world.ok_from(1, Command::Confirm { machine: machine_id(1), epoch: 3 });
     world.takeover(1, 1, &[2], 1).unwrap();
-    assert_eq!(told(&world), "ok: starts on n2 without its disk, which is on n1");
-    assert_eq!(left(&world), Some(("n1".into(), 3)));
+    assert_eq!(last_audit_result(&world), "ok: starts on n2 without its disk, which is on n1");
+    assert_eq!(abandoned(&world), Some(("n1".into(), 3)));
 }
 
 #[test]
@@ -82,25 +84,25 @@ fn a_disk_that_is_a_volume_is_not_left_behind() {
     let options = MachineOptions { on_loss: OnLoss::Wait, volumes, ..MachineOptions::default() };
     world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
     let volume = world.state.volume_by_name(&name("default"), &name("disk")).unwrap().id;
-    let settle = VolumeCommand::Settle { volume, epoch: 1, copies: vec![node_id(3)] };
+    let settle = VolumeCommand::ReportCopies { volume, epoch: 1, copies: vec![node_id(3)] };
     world.ok_from(2, Command::Volume(Box::new(settle)));
     assert!(matches!(world.takeover(1, 2, &[3], 1), Ok(PlaceResult::Placed { .. })));
-    assert_eq!((told(&world), left(&world)), ("ok", None));
+    assert_eq!((last_audit_result(&world), abandoned(&world)), ("ok", None));
 }
 
 #[test]
-fn what_is_deleted_on_a_dead_node_is_gone_when_that_is_judged() {
+fn deleted_machine_on_a_dead_node_is_removed_after_lease_check() {
     let mut world = World::new();
     world.run(1, MachineSpec { exclusive: true, ..spec(GIB) }, 2);
-    assert_eq!(world.no(forget_lost(1, 1, 2, 1)), codes::FEATURE_LEVEL);
+    assert_eq!(world.err(forget_lost(1, 1, 2, 1)), codes::FEATURE_LEVEL);
     world.ok(Command::SetFeatureLevel { level: 3 });
-    assert_eq!(world.no(forget_lost(1, 1, 2, 1)), codes::NOT_DELETED);
-    world.ok(desire(1, Desired::Deleted));
-    assert_eq!(world.no(create(1, spec(GIB))), codes::EXISTS, "its name is taken until then");
-    assert_eq!(world.no(forget_lost(1, 1, 3, 1)), codes::DENIED, "not the owner");
-    assert_eq!(world.no(forget_lost(1, 1, 2, 9)), codes::OTHER_TERM);
+    assert_eq!(world.err(forget_lost(1, 1, 2, 1)), codes::NOT_DELETED);
+    world.ok(set_desired(1, Desired::Deleted));
+    assert_eq!(world.err(create(1, spec(GIB))), codes::EXISTS, "its name is taken until then");
+    assert_eq!(world.err(forget_lost(1, 1, 3, 1)), codes::DENIED, "not the owner");
+    assert_eq!(world.err(forget_lost(1, 1, 2, 9)), codes::OTHER_TERM);
     world.ok(Command::PlanAbsence { node: node_id(2), for_ms: 60_000 });
-    assert_eq!(world.no(forget_lost(1, 1, 2, 1)), codes::ABSENT);
+    assert_eq!(world.err(forget_lost(1, 1, 2, 1)), codes::ABSENT);
     world.ok(Command::EndAbsence { node: node_id(2) });
     assert_eq!(world.ok(forget_lost(1, 1, 2, 1)), Outcome::Removed);
     assert_eq!(world.ok(forget_lost(1, 1, 2, 1)), Outcome::Removed, "again");

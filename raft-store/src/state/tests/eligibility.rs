@@ -16,21 +16,24 @@ fn mounting(mounts: &[&str]) -> MachineSpec {
 }
 
 fn dedicate(node: u8) -> Command {
-    wall(WallAsk::Dedicate { node: node_id(node), tenant: Some(name("default")) })
+    tenant_policy(TenantPolicyCommand::Dedicate { node: node_id(node), tenant: Some(name("default")) })
 }
 
 fn copy_to_n3(world: &mut World, volume: &str) {
     let volume = world.state.volume_by_name(&name("default"), &name(volume)).unwrap().id;
-    world.ok_from(2, Command::Volume(Box::new(VolumeCommand::Settle { volume, epoch: 1, copies: vec![node_id(3)] })));
+    world.ok_from(
+        2,
+        Command::Volume(Box::new(VolumeCommand::ReportCopies { volume, epoch: 1, copies: vec![node_id(3)] })),
+    );
 }
 
 /// The service `db` with one machine and the volume `v` on n2.
 fn with_service(level: u32) -> World {
     let mut world = world(level);
-    let order = ServiceOrder { spec: ServiceSpec::new(mounting(&["v:/v"])), pull: false };
-    world.ok(ask_service("db", ServiceAsk::Create(Box::new(order))));
+    let request = ServiceSpecUpdate { spec: ServiceSpec::new(mounting(&["v:/v"])), pull: false };
+    world.ok(service_command("db", ServiceCommand::Create(Box::new(request))));
     let add = ServiceStep::Add { number: 1, template: 1, node: None, run: 0 };
-    world.ok(tend("db", 0, vec![add, ServiceStep::Place { number: 1, candidates: vec![node_id(2)] }]));
+    world.ok(reconcile("db", 0, vec![add, ServiceStep::Place { number: 1, candidates: vec![node_id(2)] }]));
     let machine = world.state.machine_by_name(&name("default"), &name("db-1")).unwrap().id;
     world.ok_from(2, Command::Confirm { machine, epoch: 1 });
     world
@@ -38,7 +41,10 @@ fn with_service(level: u32) -> World {
 
 fn resize(memory_bytes: u64) -> Command {
     let machine = MachineSpec { resources: spec(memory_bytes).resources, ..mounting(&["v:/v"]) };
-    change_service("db", ServiceChange::Spec(Box::new(ServiceOrder { spec: ServiceSpec::new(machine), pull: false })))
+    change_service(
+        "db",
+        ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec: ServiceSpec::new(machine), pull: false })),
+    )
 }
 
 #[test]
@@ -61,7 +67,7 @@ fn an_update_without_an_eligible_node_is_refused_from_level_5() {
         old.ok(close.clone());
         old.ok(resize(2 * GIB));
         new.ok(close);
-        let refusal = new.ask(resize(2 * GIB)).unwrap_err();
+        let refusal = new.apply(resize(2 * GIB)).unwrap_err();
         assert!(refusal.message.contains(reason), "{refusal}");
         copy_to_n3(&mut new, "v");
         new.ok(resize(2 * GIB));
@@ -72,7 +78,7 @@ fn an_update_without_an_eligible_node_is_refused_from_level_5() {
 fn a_replacement_may_reuse_the_old_machines_capacity() {
     let mut world = with_service(5);
     let capacity = node(2).capacity.memory_bytes;
-    assert_eq!(world.no(resize(capacity + GIB)), "no-node");
+    assert_eq!(world.err(resize(capacity + GIB)), "no-node");
     world.ok(resize(capacity));
 }
 
@@ -83,6 +89,6 @@ fn a_blocked_failover_names_the_volume_without_a_copy_from_level_5() {
         world.run(1, mounting(&["a:/a", "nc:/nc"]), 2);
         copy_to_n3(&mut world, "a");
         world.takeover(1, 2, &[3], 1).unwrap();
-        assert_eq!(world.machine(1).waiting, Some(format!("waits for n2, which has {ending}")));
+        assert_eq!(world.machine(1).wait_reason, Some(format!("waits for n2, which has {ending}")));
     }
 }

@@ -6,19 +6,19 @@ fn database() -> World {
     world.ok(Command::SetFeatureLevel { level: 4 });
     let options = MachineOptions { volumes: vec!["data:/data".into(), "wal:/wal".into()], ..Default::default() };
     world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
-    assert!(world.ask(snapshot("before")).is_err(), "older nodes cannot apply the command");
+    assert!(world.apply(snapshot("before")).is_err(), "older nodes cannot apply the command");
     world.ok(Command::SetFeatureLevel { level: 5 });
     world
 }
 
-fn group(named: &str, action: GroupAction) -> Command {
-    let command = GroupCommand { tenant: name("default"), name: name(named), action };
+fn group(volume_name: &str, action: GroupAction) -> Command {
+    let command = GroupCommand { tenant: name("default"), name: name(volume_name), action };
     Command::Volume(Box::new(VolumeCommand::Group(Box::new(command))))
 }
 
-fn snapshot(named: &str) -> Command {
+fn snapshot(volume_name: &str) -> Command {
     let sources = vec![(name("data"), VolumeId([1; 16])), (name("wal"), VolumeId([2; 16]))];
-    group(named, GroupAction::Snapshot { sources, copies: 0, every_ms: 10_000 })
+    group(volume_name, GroupAction::Snapshot { sources, copies: 0, sync_interval_ms: 10_000 })
 }
 
 fn restore() -> Command {
@@ -26,13 +26,13 @@ fn restore() -> Command {
 }
 
 fn settle(id: u8) -> Command {
-    Command::Volume(Box::new(VolumeCommand::Settle { volume: VolumeId([id; 16]), epoch: 1, copies: vec![] }))
+    Command::Volume(Box::new(VolumeCommand::ReportCopies { volume: VolumeId([id; 16]), epoch: 1, copies: vec![] }))
 }
 
 #[test]
 fn all_snapshots_are_created_or_none() {
     let mut world = database();
-    assert_eq!(world.no(snapshot(&"x".repeat(60))), codes::INVALID, "the second name is too long");
+    assert_eq!(world.err(snapshot(&"x".repeat(60))), codes::INVALID, "the second name is too long");
     assert_eq!(world.state.volumes.len(), 2);
     world.ok(snapshot("before"));
     assert_eq!(world.state.volumes.len(), 4);
@@ -42,16 +42,17 @@ fn all_snapshots_are_created_or_none() {
 fn all_volumes_are_restored_or_none() {
     let mut world = database();
     let sources = |world: &World| {
-        ["data", "wal"].map(|it| world.state.volume_by_name(&name("default"), &name(it)).unwrap().home.unwrap().begins)
+        ["data", "wal"]
+            .map(|it| world.state.volume_by_name(&name("default"), &name(it)).unwrap().primary.unwrap().origin)
     };
     world.ok(snapshot("before"));
-    world.ok(desire(1, Desired::Stopped));
+    world.ok(set_desired(1, Desired::Stopped));
     world.ok_from(2, settle(1));
-    assert_eq!(world.no(restore()), codes::IN_USE, "the second snapshot is not ready");
-    assert_eq!(sources(&world), [Beginning::Empty; 2]);
+    assert_eq!(world.err(restore()), codes::IN_USE, "the second snapshot is not ready");
+    assert_eq!(sources(&world), [EpochOrigin::Empty; 2]);
     world.ok_from(2, settle(2));
     world.ok(restore());
-    assert_eq!(sources(&world), [1, 2].map(|id| Beginning::Volume(VolumeId([id; 16]))));
+    assert_eq!(sources(&world), [1, 2].map(|id| EpochOrigin::Volume(VolumeId([id; 16]))));
 }
 
 #[test]
@@ -60,5 +61,5 @@ fn an_incomplete_group_snapshot_is_not_restored() {
     world.ok(snapshot("before"));
     let delete = VolumeCommand::Delete { tenant: name("default"), name: name("before-wal"), expected_revision: None };
     world.ok(Command::Volume(Box::new(delete)));
-    assert_eq!(world.no(restore()), codes::NOT_FOUND);
+    assert_eq!(world.err(restore()), codes::NOT_FOUND);
 }

@@ -10,10 +10,10 @@ fn at_level(level: u32) -> World {
     world
 }
 
-fn order(api: bool) -> Box<ServiceOrder> {
+fn service_request(api: bool) -> Box<ServiceSpecUpdate> {
     let mut spec = service_spec(1);
     spec.machine.options.api = api;
-    Box::new(ServiceOrder { spec, pull: false })
+    Box::new(ServiceSpecUpdate { spec, pull: false })
 }
 
 fn web(world: &World) -> &ServiceRecord {
@@ -21,13 +21,13 @@ fn web(world: &World) -> &ServiceRecord {
 }
 
 fn apply_step(world: &mut World, step: ServiceStep) {
-    world.ok(tend("web", web(world).steps, vec![step]));
+    world.ok(reconcile("web", web(world).steps, vec![step]));
 }
 
 fn start_web(world: &mut World) {
-    world.ok(ask_service("web", ServiceAsk::Create(order(true))));
+    world.ok(service_command("web", ServiceCommand::Create(service_request(true))));
     apply_step(world, ServiceStep::Add { number: 1, template: 1, node: None, run: 0 });
-    apply_step(world, ServiceStep::Settle { failure: None });
+    apply_step(world, ServiceStep::FinishUpdate { failure: None });
 }
 
 fn change(world: &mut World, change: ServiceChange) {
@@ -43,22 +43,22 @@ fn add_tenant(world: &mut World, tenant: &str, parent: Option<&str>) {
 }
 
 #[test]
-fn every_way_to_enable_api_access_again_issues_a_new_token() {
+fn reenabling_api_access_always_issues_a_new_token() {
     let cases: [fn(&mut World); 4] = [
-        |world| change(world, ServiceChange::Spec(order(true))),
+        |world| change(world, ServiceChange::Spec(service_request(true))),
         |world| change(world, ServiceChange::RollBack(None)),
-        |world| apply_step(world, ServiceStep::Settle { failure: Some("exited with code 1".into()) }),
+        |world| apply_step(world, ServiceStep::FinishUpdate { failure: Some("exited with code 1".into()) }),
         |world| {
-            world.ok(ask_service("web", ServiceAsk::Delete { expected_revision: None }));
-            world.ok(ask_service("web", ServiceAsk::Create(order(true))));
+            world.ok(service_command("web", ServiceCommand::Delete { expected_revision: None }));
+            world.ok(service_command("web", ServiceCommand::Create(service_request(true))));
         },
     ];
     for enable in cases {
         let mut world = at_level(5);
         start_web(&mut world);
         let revoked = web(&world).options.token_generation;
-        change(&mut world, ServiceChange::Spec(order(false)));
-        assert_eq!(world.no(change_service("web", ServiceChange::RotateToken)), codes::INVALID);
+        change(&mut world, ServiceChange::Spec(service_request(false)));
+        assert_eq!(world.err(change_service("web", ServiceChange::RotateToken)), codes::INVALID);
         enable(&mut world);
         let service = web(&world);
         assert!(service.spec.machine.options.api && service.options.token_generation > revoked);
@@ -67,15 +67,15 @@ fn every_way_to_enable_api_access_again_issues_a_new_token() {
 }
 
 #[test]
-fn tokens_of_earlier_versions_last_until_they_are_rotated() {
+fn legacy_tokens_stay_valid_until_rotated() {
     let mut world = at_level(4);
     start_web(&mut world);
-    world.no(change_service("web", ServiceChange::RotateToken));
+    world.err(change_service("web", ServiceChange::RotateToken));
     world.ok(Command::SetFeatureLevel { level: 5 });
-    let mut update = order(true);
+    let mut update = service_request(true);
     update.spec.machine.command.push("v2".into());
     change(&mut world, ServiceChange::Spec(update));
-    apply_step(&mut world, ServiceStep::Settle { failure: None });
+    apply_step(&mut world, ServiceStep::FinishUpdate { failure: None });
     assert_eq!(web(&world).options.token_generation, None);
 
     change(&mut world, ServiceChange::RotateToken);
@@ -99,9 +99,9 @@ fn a_login_applies_if_its_author_has_authority_over_the_domain() {
         for (tenant, parent) in [("acme", None), ("rival", None), ("wiki", Some("acme")), ("shop", Some("acme"))] {
             add_tenant(&mut world, tenant, parent);
         }
-        world.ok(claim("acme", "example.org", Proof::Granted));
+        world.ok(claim("acme", "example.org", OwnershipProof::Granted));
         let actor = if by_operator { Actor { tenant: None, ..member_of(tenant) } } else { member_of(tenant) };
-        world.ask_as(actor, None, put(tenant, HOST, Policy::Door)).unwrap();
+        world.apply_as(actor, None, put(tenant, HOST, Policy::IngressLogin)).unwrap();
         assert_eq!(world.state.domain_login(&name("wiki"), HOST).is_some(), applies, "{tenant}");
         assert_eq!(world.state.domain_login(&name("wiki"), "example.org"), None);
     }
@@ -114,9 +114,9 @@ fn a_new_tenant_gets_no_stored_response_of_a_deleted_one() {
     for _ in 0..2 {
         world.at_ms += 1;
         add_tenant(&mut world, "acme", None);
-        let first = world.ask_as(member_of("acme"), key, set_secret("acme", "db", 0));
+        let first = world.apply_as(member_of("acme"), key, set_secret("acme", "db", 0));
         assert_eq!(first, Ok(Outcome::Done { revision: world.index }));
-        assert_eq!(world.ask_as(member_of("acme"), key, set_secret("acme", "db", 0)), first);
+        assert_eq!(world.apply_as(member_of("acme"), key, set_secret("acme", "db", 0)), first);
         world.ok(Command::DeleteTenant { name: name("acme"), expected_revision: None });
     }
 }

@@ -2,41 +2,41 @@
 
 mod access;
 mod addresses;
+mod alerts;
 mod audit;
 mod authorize;
 mod certificates;
 mod cluster;
+mod connectivity;
 mod damage;
 mod deployments;
 mod disks;
 mod eligibility;
+mod external;
 mod group_snapshots;
 mod groups;
-mod homes;
 mod isolation;
 mod limits;
+mod machine_updates;
 mod machines;
-mod moving;
+mod migration;
 mod networks;
 mod node_control;
 mod nodes;
 mod origins;
-mod outside;
-mod placing;
+mod placement;
 mod policies;
+mod primaries;
 mod random;
-mod reach;
 mod restores;
 mod rotation;
 mod secrets;
 mod services;
 mod settings;
 mod sinks;
+mod tenant_policy;
 mod tenants;
-mod troubles;
-mod updating;
 mod volumes;
-mod walls;
 
 use std::net::IpAddr;
 
@@ -54,7 +54,7 @@ pub fn key(n: u8) -> [u8; 32] {
 }
 
 pub fn node_id(n: u8) -> NodeId {
-    NodeId::of_public_key(&key(n))
+    NodeId::from_public_key(&key(n))
 }
 
 pub fn name(text: &str) -> Name {
@@ -129,7 +129,7 @@ impl World {
     }
 
     /// Applies a command of `actor` and checks every invariant.
-    pub fn ask_as(
+    pub fn apply_as(
         &mut self,
         actor: Actor,
         idempotency: Option<IdempotencyKey>,
@@ -144,15 +144,15 @@ impl World {
         limits::assert_within_limits(&before, &self.state);
         for tenant in self.state.tenants.values() {
             let [used, uses] = [&before, &self.state].map(|state| state.usage(&tenant.name));
-            let over = super::tenants::exceeded(&tenant.quota, &used, &uses);
-            assert!(over.is_none(), "I4: tenant {} gets more than its quota allows: {uses:?}", tenant.name);
+            let excess = super::tenants::exceeded(&tenant.quota, &used, &uses);
+            assert!(excess.is_none(), "I4: tenant {} gets more than its quota allows: {uses:?}", tenant.name);
         }
         for (key, service) in self.state.services.iter().filter(|(_, service)| service.spec.machine.options.api) {
-            let least = match before.services.get(key).filter(|old| old.spec.machine.options.api) {
+            let minimum = match before.services.get(key).filter(|old| old.spec.machine.options.api) {
                 Some(old) => old.options.token_generation,
                 None => self.state.next_token_generation(),
             };
-            assert!(service.options.token_generation >= least, "{key:?} has a revoked token");
+            assert!(service.options.token_generation >= minimum, "{key:?} has a revoked token");
         }
         if let Err(refusal) = &result {
             assert!(!refusal.code.is_empty() && !refusal.message.is_empty());
@@ -161,29 +161,29 @@ impl World {
         result
     }
 
-    pub fn ask(&mut self, command: Command) -> Result<Outcome, Refusal> {
-        self.ask_as(Actor::fabric(node_id(1)), None, command)
+    pub fn apply(&mut self, command: Command) -> Result<Outcome, Refusal> {
+        self.apply_as(Actor::fabric(node_id(1)), None, command)
     }
 
-    pub fn ask_from(&mut self, n: u8, command: Command) -> Result<Outcome, Refusal> {
-        self.ask_as(Actor::fabric(node_id(n)), None, command)
+    pub fn apply_from(&mut self, n: u8, command: Command) -> Result<Outcome, Refusal> {
+        self.apply_as(Actor::fabric(node_id(n)), None, command)
     }
 
     pub fn ok(&mut self, command: Command) -> Outcome {
-        self.ask(command).unwrap()
+        self.apply(command).unwrap()
     }
 
     pub fn ok_from(&mut self, n: u8, command: Command) -> Outcome {
-        self.ask_from(n, command).unwrap()
+        self.apply_from(n, command).unwrap()
     }
 
     /// The code of the expected refusal.
-    pub fn no(&mut self, command: Command) -> String {
-        self.ask(command).unwrap_err().code
+    pub fn err(&mut self, command: Command) -> String {
+        self.apply(command).unwrap_err().code
     }
 
-    pub fn no_from(&mut self, n: u8, command: Command) -> String {
-        self.ask_from(n, command).unwrap_err().code
+    pub fn err_from(&mut self, n: u8, command: Command) -> String {
+        self.apply_from(n, command).unwrap_err().code
     }
 
     /// Creates machine `n` as `m<n>`.
@@ -208,10 +208,10 @@ impl World {
         }
     }
 
-    pub fn takeover(&mut self, n: u8, from: u8, candidates: &[u8], judged_term: u64) -> Result<PlaceResult, Refusal> {
+    pub fn takeover(&mut self, n: u8, from: u8, candidates: &[u8], leader_term: u64) -> Result<PlaceResult, Refusal> {
         let epoch = self.machine(n).epoch;
-        let command = takeover(n, epoch, from, candidates, judged_term);
-        self.ask(command).map(|outcome| match outcome {
+        let command = takeover(n, epoch, from, candidates, leader_term);
+        self.apply(command).map(|outcome| match outcome {
             Outcome::Placed { items } => items.into_iter().next().unwrap(),
             other => panic!("{other:?}"),
         })
@@ -232,8 +232,8 @@ fn without_history(state: &State) -> State {
     state.audit.clear();
     state.idempotency.clear();
     state.idempotency_order.clear();
-    let Settings { feature_level, vni, later, .. } = state.settings;
-    state.settings = Settings { feature_level, vni, later, ..Settings::default() };
+    let Settings { feature_level, vni, extension, .. } = state.settings;
+    state.settings = Settings { feature_level, vni, extension, ..Settings::default() };
     state
 }
 
@@ -262,9 +262,10 @@ pub fn put_image(tenant: &str, image: &str, content: u8) -> Command {
 }
 
 pub fn put_pulled(tenant: &str, image: &str, content: u8, reference: &str) -> Command {
-    let (digest, reference, named) = (Digest([content; 32]), reference.to_owned(), format!("sha256:{content}"));
-    let image_of = PulledImage { digest, size_bytes: 1000, reference, named };
-    Command::PutPulledImage { tenant: name(tenant), name: name(image), image: Box::new(image_of) }
+    let (digest, reference, resolved_digest) =
+        (Digest([content; 32]), reference.to_owned(), format!("sha256:{content}"));
+    let pulled = PulledImage { digest, size_bytes: 1000, reference, resolved_digest };
+    Command::PutPulledImage { tenant: name(tenant), name: name(image), image: Box::new(pulled) }
 }
 
 pub fn item(n: u8, expected_epoch: u64, candidates: &[u8]) -> PlaceItem {
@@ -272,19 +273,19 @@ pub fn item(n: u8, expected_epoch: u64, candidates: &[u8]) -> PlaceItem {
     PlaceItem { machine: machine_id(n), expected_epoch, candidates, reason: None }
 }
 
-pub fn takeover(n: u8, epoch: u64, from: u8, candidates: &[u8], judged_term: u64) -> Command {
+pub fn takeover(n: u8, epoch: u64, from: u8, candidates: &[u8], leader_term: u64) -> Command {
     Command::Takeover {
         machine: machine_id(n),
         epoch,
         from: node_id(from),
         candidates: candidates.iter().map(|n| node_id(*n)).collect(),
-        judged_term,
+        leader_term,
         reason: "its owner died".into(),
     }
 }
 
-pub fn forget_lost(n: u8, epoch: u64, from: u8, judged_term: u64) -> Command {
-    Command::ForgetLost { machine: machine_id(n), epoch, from: node_id(from), judged_term }
+pub fn forget_lost(n: u8, epoch: u64, from: u8, leader_term: u64) -> Command {
+    Command::ForgetLost { machine: machine_id(n), epoch, from: node_id(from), leader_term }
 }
 
 /// Creates machine `n` with the name `m<n>`.
@@ -304,22 +305,22 @@ pub fn service_spec(replicas: u32) -> ServiceSpec {
     ServiceSpec { replicas, ..ServiceSpec::new(spec(64 << 20)) }
 }
 
-pub fn ask_service(service: &str, ask: ServiceAsk) -> Command {
-    Command::Service { tenant: name("default"), name: name(service), ask: Box::new(ask) }
+pub fn service_command(service: &str, command: ServiceCommand) -> Command {
+    Command::Service { tenant: name("default"), name: name(service), command: Box::new(command) }
 }
 
 pub fn create_service(service: &str, replicas: u32) -> Command {
-    let order = ServiceOrder { spec: service_spec(replicas), pull: false };
-    ask_service(service, ServiceAsk::Create(Box::new(order)))
+    let request = ServiceSpecUpdate { spec: service_spec(replicas), pull: false };
+    service_command(service, ServiceCommand::Create(Box::new(request)))
 }
 
 pub fn change_service(service: &str, change: ServiceChange) -> Command {
-    ask_service(service, ServiceAsk::Change { change, expected_revision: None })
+    service_command(service, ServiceCommand::Change { change, expected_revision: None })
 }
 
 /// Steps for a service that has had `after` steps before.
-pub fn tend(service: &str, after: u64, steps: Vec<ServiceStep>) -> Command {
-    ask_service(service, ServiceAsk::Tend(ServiceSteps { after, steps }))
+pub fn reconcile(service: &str, after: u64, steps: Vec<ServiceStep>) -> Command {
+    service_command(service, ServiceCommand::Reconcile(ServiceSteps { after, steps }))
 }
 
 /// A certificate with invalid content, which these tests never parse.
@@ -327,20 +328,22 @@ pub fn certificate(n: u8) -> Certificate {
     Certificate { chain: n.to_string(), key: Some(n.to_string()), not_before_ms: 0, not_after_ms: u64::from(n) }
 }
 
-pub fn certify(tenant: &str, domain: &str, ask: CertificateAsk) -> Command {
+pub fn certificate_command(tenant: &str, domain: &str, command: CertificateCommand) -> Command {
     let (tenant, domain) = (name(tenant), domain.to_owned());
-    Command::Door { ask: Box::new(DoorAsk::Certificate { tenant, domain, ask, expected_revision: None }) }
+    Command::Ingress {
+        command: Box::new(IngressCommand::Certificate { tenant, domain, command, expected_revision: None }),
+    }
 }
 
 pub fn account(directory: &str) -> Command {
     let account = AcmeAccount { directory: directory.into(), credentials: Some("{}".into()) };
-    Command::Door { ask: Box::new(DoorAsk::Account(account)) }
+    Command::Ingress { command: Box::new(IngressCommand::Account(account)) }
 }
 
 /// A secret that is encrypted with this key. Its value is invalid, and these tests never decrypt it.
 pub fn set_secret(tenant: &str, secret: &str, key: u64) -> Command {
     let (tenant, name, sealed) = (name(tenant), name(secret), vec![7; 40]);
-    Command::Secret(Box::new(SecretAsk::Set { tenant, name, key, sealed, expected_revision: None }))
+    Command::Secret(Box::new(SecretCommand::Set { tenant, name, key, sealed, expected_revision: None }))
 }
 
 pub fn secret_key(number: u64) -> SecretKey {
@@ -350,48 +353,58 @@ pub fn secret_key(number: u64) -> SecretKey {
 /// A plan for daily backups.
 pub fn backup_plan(to: &str) -> BackupPlan {
     BackupPlan {
-        to: to.into(),
-        every_ms: 86_400_000,
+        target: to.into(),
+        interval_ms: 86_400_000,
         keep: 7,
         sealed: vec![1, 2],
         last_ms: None,
-        tried_ms: 0,
+        last_attempt_ms: 0,
         problem: None,
     }
 }
 
-pub fn setting(ask: SettingAsk) -> Command {
-    Command::Setting(Box::new(ask))
+pub fn setting(command: SettingCommand) -> Command {
+    Command::Setting(Box::new(command))
 }
 
 /// A problem of a machine of the tenant `default`, which begins or ends.
-pub fn trouble(of: &str, begins: bool) -> Command {
-    let key =
-        TroubleKey { tenant: Some(name("default")), kind: "machine".into(), name: of.into(), code: "node-down".into() };
-    let news = vec![TroubleNews { key, reason: "its node n2 is down".into(), since_ms: 7 }];
-    Command::Trouble(Box::new(if begins { TroubleAsk::Begin(news) } else { TroubleAsk::End(news) }))
+pub fn alert_command(machine: &str, raise: bool) -> Command {
+    let key = AlertKey {
+        tenant: Some(name("default")),
+        kind: "machine".into(),
+        name: machine.into(),
+        code: "node-down".into(),
+    };
+    let updates = vec![AlertUpdate { key, reason: "its node n2 is down".into(), since_ms: 7 }];
+    Command::Alert(Box::new(if raise { AlertCommand::Raise(updates) } else { AlertCommand::Resolve(updates) }))
 }
 
-pub fn access(ask: AccessAsk) -> Command {
-    Command::Access(Box::new(ask))
+pub fn access(command: AccessCommand) -> Command {
+    Command::Access(Box::new(command))
 }
 
-pub fn policy(ask: PolicyAsk) -> Command {
-    Command::Policy(Box::new(ask))
+pub fn policy(command: PolicyCommand) -> Command {
+    Command::Policy(Box::new(command))
 }
 
 pub fn put_sink(tenant: Option<&str>, topic: Topic) -> Command {
-    let (shown, format) = ("https://sink.example".to_owned(), "slack".to_owned());
-    let sink =
-        Sink { shown, sealed: vec![1], format, topics: vec![topic], kinds: vec!["a-*".into()], takes_commands: false };
-    policy(PolicyAsk::Put {
+    let (display_url, format) = ("https://sink.example".to_owned(), "slack".to_owned());
+    let sink = Sink {
+        display_url,
+        sealed: vec![1],
+        format,
+        topics: vec![topic],
+        kinds: vec!["a-*".into()],
+        accepts_commands: false,
+    };
+    policy(PolicyCommand::Put {
         key: PolicyKey::new(PolicyKind::Sink, tenant.map(name).as_ref(), "chat"),
         policy: Policy::Sink(sink),
     })
 }
 
 pub fn usage(batch: u64, tenant: &str, hour: u64) -> Command {
-    let (source, tenant, kind) = ("m-1".to_owned(), name(tenant), fabric::model::Billed::Machine);
+    let (source, tenant, kind) = ("m-1".to_owned(), name(tenant), fabric::model::BilledKind::Machine);
     let record = fabric::model::UsageRecord {
         source,
         hour,
@@ -401,53 +414,62 @@ pub fn usage(batch: u64, tenant: &str, hour: u64) -> Command {
         name: "web".into(),
         amounts: [1; 9],
     };
-    policy(PolicyAsk::Usage { batch, records: vec![record] })
+    policy(PolicyCommand::Usage { batch, records: vec![record] })
 }
 
-pub fn deploy(project: &str, ask: DeployAsk) -> Command {
-    let key = DeploymentKey { tenant: name("default"), kind: Deployed::Project, name: project.to_owned() };
-    Command::Deploy(Box::new(Deploy { key, ask }))
+pub fn deploy(project: &str, action: DeployAction) -> Command {
+    let key = DeploymentKey { tenant: name("default"), kind: DeploymentKind::Project, name: project.to_owned() };
+    Command::Deploy(Box::new(DeployCommand { key, action }))
 }
 
-pub fn turn(order: u8, number: u64) -> Turn {
-    Turn { order: fabric::ids::OperationId([order; 16]), number }
+pub fn fencing_token(request: u8, number: u64) -> FencingToken {
+    FencingToken { request: fabric::ids::OperationId([request; 16]), number }
 }
 
 /// Begins order `n`, which brings about version `n`.
-pub fn begin_order(n: u8, revision: u64) -> NewOrder {
-    let (id, kind, rest) = (turn(n, 1).order, "up".to_owned(), b"taskwishes".to_vec());
-    NewOrder { id, kind, version: n.into(), removes: false, rest, bytes: 10, task_bytes: 4, revision }
+pub fn new_request(n: u8, revision: u64) -> NewDeploymentRequest {
+    let (id, kind, content_tail) = (fencing_token(n, 1).request, "up".to_owned(), b"taskwishes".to_vec());
+    NewDeploymentRequest {
+        id,
+        kind,
+        version: n.into(),
+        removes: false,
+        content_tail,
+        content_bytes: 10,
+        task_bytes: 4,
+        revision,
+    }
 }
 
-pub fn step(turn: Turn, command: Command) -> DeployAsk {
+pub fn step(token: FencingToken, command: Command) -> DeployAction {
     let envelope = Envelope { actor: Actor::fabric(node_id(1)), idempotency: None, at_ms: 0, command };
-    DeployAsk::Step { turn, frame: fabric::extension::encode(&envelope) }
+    DeployAction::Step { token, frame: fabric::extension::encode(&envelope) }
 }
 
-pub fn wall(ask: WallAsk) -> Command {
-    Command::Wall(Box::new(ask))
+pub fn tenant_policy(command: TenantPolicyCommand) -> Command {
+    Command::Wall(Box::new(command))
 }
 
 pub fn change_tenant(tenant: &str, change: TenantChange) -> Command {
-    wall(WallAsk::Change { tenant: name(tenant), change, expected_revision: None })
+    tenant_policy(TenantPolicyCommand::Change { tenant: name(tenant), change, expected_revision: None })
 }
 
-pub fn give_ports(tenant: &str, ports: &str) -> Command {
+pub fn grant_ports(tenant: &str, ports: &str) -> Command {
     let ports = ports.split_whitespace().map(|ports| ports.parse().unwrap()).collect();
     change_tenant(tenant, TenantChange { ports: Some(ports), ..TenantChange::default() })
 }
 
-pub fn claim(tenant: &str, host: &str, proof: Proof) -> Command {
-    wall(WallAsk::Claim { tenant: name(tenant), host: host.to_owned(), proof })
+pub fn claim(tenant: &str, host: &str, proof: OwnershipProof) -> Command {
+    tenant_policy(TenantPolicyCommand::Claim { tenant: name(tenant), host: host.to_owned(), proof })
 }
 
 pub fn put_member(tenant: &str, member: &str, role: AccessRole) -> Command {
-    access(AccessAsk::PutMember { tenant: name(tenant), name: name(member), role })
+    access(AccessCommand::PutMember { tenant: name(tenant), name: name(member), role })
 }
 
 /// An order for token `n`, which lives an hour.
-pub fn api_token(n: u8, tenant: Option<&str>, role: AccessRole) -> ApiTokenOrder {
-    ApiTokenOrder {
+pub fn api_token(n: u8, tenant: Option<&str>, role: AccessRole) -> ApiTokenSpec {
+    ApiTokenSpec {
         id: TokenId([n; 8]),
         secret_hash: Digest([n; 32]),
         tenant: tenant.map(name),
@@ -457,12 +479,12 @@ pub fn api_token(n: u8, tenant: Option<&str>, role: AccessRole) -> ApiTokenOrder
         services: vec![],
         from: vec![],
         ttl_ms: 3_600_000,
-        made_by: "root@n1".into(),
+        created_by: "root@n1".into(),
     }
 }
 
-pub fn desire(n: u8, desired: Desired) -> Command {
-    Command::SetDesired { machine: machine_id(n), desired, over: None, expected_revision: None }
+pub fn set_desired(n: u8, desired: Desired) -> Command {
+    Command::SetDesired { machine: machine_id(n), desired, exited_run: None, expected_revision: None }
 }
 
 pub fn remove(n: u8, force: bool) -> Command {
@@ -490,8 +512,8 @@ pub fn move_abort(n: u8, from_epoch: u64, id: u8) -> Command {
 }
 
 /// Sets a policy of a tenant.
-pub fn put(tenant: &str, called: &str, it: Policy) -> Command {
-    policy(PolicyAsk::Put { key: PolicyKey::new(it.kind(), Some(&name(tenant)), called), policy: it })
+pub fn put(tenant: &str, policy_name: &str, value: Policy) -> Command {
+    policy(PolicyCommand::Put { key: PolicyKey::new(value.kind(), Some(&name(tenant)), policy_name), policy: value })
 }
 
 /// A VPN client whose key is this byte, with the first two nodes as gateways.

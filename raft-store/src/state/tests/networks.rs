@@ -24,7 +24,7 @@ fn delete(tenant: &str, text: &str) -> Command {
     Command::DeleteNetwork { tenant: name(tenant), name: name(text), expected_revision: None }
 }
 
-fn place(text: &str, addresses: &[&str]) -> Attachment {
+fn attach(text: &str, addresses: &[&str]) -> Attachment {
     Attachment { network: name(text), addresses: addresses.iter().map(|text| ip(text)).collect() }
 }
 
@@ -43,89 +43,89 @@ fn addresses(world: &World, n: u8) -> Vec<IpAddr> {
 }
 
 #[test]
-fn machines_get_addresses_in_turn() {
+fn addresses_are_allocated_round_robin() {
     let mut world = World::new();
     world.ok(network("default", "lan", &["10.0.0.0/29", "fd00::/64"]));
     for n in 1..=3 {
-        world.ok(machine(n, "default", vec![place("lan", &[])]));
+        world.ok(machine(n, "default", vec![attach("lan", &[])]));
     }
     let first = |world: &World, n| addresses(world, n)[0];
     assert_eq!([1, 2, 3].map(|n| first(&world, n)), ["10.0.0.2", "10.0.0.3", "10.0.0.4"].map(ip));
     let own = Mac::of(machine_id(1), Vni::new(1).unwrap()).address_in("fd00::".parse().unwrap());
     assert_eq!(addresses(&world, 1)[1], IpAddr::V6(own), "the one that its system makes for itself");
-    world.ok(desire(1, Desired::Deleted));
-    world.ok(machine(4, "default", vec![place("lan", &[])]));
+    world.ok(set_desired(1, Desired::Deleted));
+    world.ok(machine(4, "default", vec![attach("lan", &[])]));
     assert_eq!(first(&world, 4), ip("10.0.0.5"), "what has become free rests as long as there are others");
-    world.ok(machine(5, "default", vec![place("lan", &[])]));
-    world.ok(machine(6, "default", vec![place("lan", &[])]));
+    world.ok(machine(5, "default", vec![attach("lan", &[])]));
+    world.ok(machine(6, "default", vec![attach("lan", &[])]));
     assert_eq!([5, 6].map(|n| first(&world, n)), ["10.0.0.6", "10.0.0.2"].map(ip));
-    assert_eq!(world.no(machine(7, "default", vec![place("lan", &[])])), codes::LIMIT);
-    world.ok(desire(3, Desired::Deleted));
-    world.ok(machine(7, "default", vec![place("lan", &[])]));
+    assert_eq!(world.err(machine(7, "default", vec![attach("lan", &[])])), codes::LIMIT);
+    world.ok(set_desired(3, Desired::Deleted));
+    world.ok(machine(7, "default", vec![attach("lan", &[])]));
     assert_eq!(first(&world, 7), ip("10.0.0.4"));
 }
 
 #[test]
-fn an_address_that_is_asked_for_is_given_once() {
+fn requested_address_is_assigned_only_once() {
     let mut world = World::new();
     world.ok(network("default", "lan", &["10.0.0.0/24", "fd00::/64"]));
     world.ok(network("default", "wan", &["10.0.1.0/24"]));
-    world.ok(machine(1, "default", vec![place("wan", &[]), place("lan", &["fd00::7", "10.0.0.7"])]));
+    world.ok(machine(1, "default", vec![attach("wan", &[]), attach("lan", &["fd00::7", "10.0.0.7"])]));
     assert_eq!(addresses(&world, 1), ["10.0.1.2", "10.0.0.7", "fd00::7"].map(ip));
-    assert_eq!(world.no(machine(2, "default", vec![place("lan", &["10.0.0.7"])])), codes::EXISTS);
+    assert_eq!(world.err(machine(2, "default", vec![attach("lan", &["10.0.0.7"])])), codes::EXISTS);
     for foreign in ["10.0.0.0", "10.0.0.1", "10.0.0.255", "10.0.1.7", "fd00::1", "fd01::7"] {
-        let refused = world.ask(machine(2, "default", vec![place("lan", &[foreign])])).unwrap_err();
+        let refused = world.apply(machine(2, "default", vec![attach("lan", &[foreign])])).unwrap_err();
         assert_eq!(refused.code, codes::INVALID, "{foreign}");
     }
-    assert_eq!(world.no(machine(2, "default", vec![place("nowhere", &[])])), codes::NOT_FOUND);
-    assert_eq!(world.no(machine(2, "default", vec![place("lan", &[]), place("lan", &[])])), codes::INVALID);
-    world.ok(machine(2, "default", vec![place("lan", &["10.0.0.2"])]));
-    world.ok(machine(3, "default", vec![place("lan", &[])]));
+    assert_eq!(world.err(machine(2, "default", vec![attach("nowhere", &[])])), codes::NOT_FOUND);
+    assert_eq!(world.err(machine(2, "default", vec![attach("lan", &[]), attach("lan", &[])])), codes::INVALID);
+    world.ok(machine(2, "default", vec![attach("lan", &["10.0.0.2"])]));
+    world.ok(machine(3, "default", vec![attach("lan", &[])]));
     assert_eq!(addresses(&world, 3)[0], ip("10.0.0.3"));
 }
 
 /// No address is lost with a dead node: addresses belong to the machine, on whichever node it runs.
 #[test]
-fn a_machine_keeps_its_addresses_until_its_record_goes() {
+fn machine_keeps_its_addresses_until_removed() {
     let mut world = World::new();
     world.ok(network("default", "lan", &["10.0.0.0/24"]));
-    world.run(1, MachineSpec { networks: vec![place("lan", &[])], ..spec(GIB) }, 1);
+    world.run(1, MachineSpec { networks: vec![attach("lan", &[])], ..spec(GIB) }, 1);
     world.takeover(1, 1, &[2], 1).unwrap();
     assert_eq!((world.placement(1).node, addresses(&world, 1)), (node_id(2), vec![ip("10.0.0.2")]));
-    world.ok(desire(1, Desired::Deleted));
-    assert_eq!(world.no(delete("default", "lan")), codes::IN_USE, "its owner has not destroyed it yet");
+    world.ok(set_desired(1, Desired::Deleted));
+    assert_eq!(world.err(delete("default", "lan")), codes::IN_USE, "its owner has not destroyed it yet");
     let epoch = world.machine(1).epoch;
     world.ok_from(2, Command::Forget { machine: machine_id(1), epoch });
     world.ok(delete("default", "lan"));
 }
 
 #[test]
-fn subnets_overlap_between_tenants_alone() {
+fn subnets_may_overlap_only_across_tenants() {
     let mut world = World::new();
     let tenant = |text| Command::CreateTenant { name: name(text), parent: None, quota: Quota::default() };
     world.ok(tenant("other"));
     world.ok(network("default", "lan", &["10.0.0.0/24"]));
     for inside in ["10.0.0.0/24", "10.0.0.128/25", "10.0.0.0/16"] {
-        assert_eq!(world.no(network("default", "two", &[inside])), codes::OVERLAP, "{inside}");
+        assert_eq!(world.err(network("default", "two", &[inside])), codes::OVERLAP, "{inside}");
     }
     world.ok(network("other", "lan", &["10.0.0.0/24"]));
     world.ok(put_image("other", "shell", 1));
-    world.ok(machine(1, "default", vec![place("lan", &["10.0.0.9"])]));
-    world.ok(machine(2, "other", vec![place("lan", &["10.0.0.9"])]));
-    let refused = world.ask(network("other", "two", &["127.0.0.0/8"])).unwrap_err();
+    world.ok(machine(1, "default", vec![attach("lan", &["10.0.0.9"])]));
+    world.ok(machine(2, "other", vec![attach("lan", &["10.0.0.9"])]));
+    let refused = world.apply(network("other", "two", &["127.0.0.0/8"])).unwrap_err();
     assert_eq!(refused.code, codes::INVALID);
     let address = Some("192.168.7.1:7420".to_owned());
     world.ok(patch(3, NodePatch { address, ..NodePatch::default() }));
-    let refused = world.ask(network("other", "two", &["192.168.0.0/16"])).unwrap_err();
+    let refused = world.apply(network("other", "two", &["192.168.0.0/16"])).unwrap_err();
     assert_eq!(
         (refused.code.as_str(), refused.message.as_str()),
         (codes::OVERLAP, "192.168.0.0/16 overlaps the address of node n3")
     );
-    assert_eq!(world.no(Command::DeleteTenant { name: name("other"), expected_revision: None }), codes::IN_USE);
+    assert_eq!(world.err(Command::DeleteTenant { name: name("other"), expected_revision: None }), codes::IN_USE);
 }
 
 #[test]
-fn numbers_are_given_out_in_turn() {
+fn vnis_are_allocated_round_robin() {
     let mut world = World::new();
     let vni = |world: &World, text| world.state.network_by_name(&name("default"), &name(text)).unwrap().vni.get();
     world.ok(network("default", "a", &["10.0.0.0/24"]));
@@ -136,11 +136,11 @@ fn numbers_are_given_out_in_turn() {
     world.ok(network("default", "b", &["10.0.1.0/24"]));
     world.ok(network("default", "c", &["10.0.2.0/24"]));
     assert_eq!((vni(&world, "b"), vni(&world, "c")), (1, 3), "2 is taken");
-    assert_eq!(world.no(network("default", "c", &["10.0.3.0/24"])), codes::EXISTS);
+    assert_eq!(world.err(network("default", "c", &["10.0.3.0/24"])), codes::EXISTS);
     for n in 3..NETWORKS_PER_TENANT_MAX {
         world.ok(network("default", &format!("n{n}"), &[&format!("10.{}.{}.0/24", 1 + n / 256, n % 256)]));
     }
-    assert_eq!(world.no(network("default", "more", &["10.99.0.0/24"])), codes::LIMIT);
+    assert_eq!(world.err(network("default", "more", &["10.99.0.0/24"])), codes::LIMIT);
 }
 
 #[test]
@@ -149,28 +149,28 @@ fn rules_are_replaced_as_a_whole() {
     let rules = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<_>>();
     world.ok(network("default", "lan", &["10.0.0.0/24"]));
     world.create(1, spec(GIB));
-    let of_network = |texts: &[&str], expected_revision| Command::SetNetworkFirewall {
+    let set_on_network = |texts: &[&str], expected_revision| Command::SetNetworkFirewall {
         tenant: name("default"),
         name: name("lan"),
         rules: rules(texts),
         expected_revision,
     };
-    let of_machine = |texts: &[&str]| Command::SetMachineFirewall {
+    let set_on_machine = |texts: &[&str]| Command::SetMachineFirewall {
         machine: machine_id(1),
         rules: rules(texts),
         expected_revision: None,
     };
-    let Outcome::Done { revision } = world.ok(of_network(&["deny in any"], None)) else { panic!("it is done") };
+    let Outcome::Done { revision } = world.ok(set_on_network(&["deny in any"], None)) else { panic!("it is done") };
     assert_eq!(
-        world.ok(of_network(&["deny in any"], Some(revision))),
+        world.ok(set_on_network(&["deny in any"], Some(revision))),
         Outcome::Done { revision },
         "nothing has changed"
     );
-    assert_eq!(world.no(of_network(&[], Some(revision - 1))), codes::REVISION);
-    world.ok(of_machine(&["allow in tcp 80 from any"]));
+    assert_eq!(world.err(set_on_network(&[], Some(revision - 1))), codes::REVISION);
+    world.ok(set_on_machine(&["allow in tcp 80 from any"]));
     assert_eq!(world.machine(1).spec.firewall, rules(&["allow in tcp 80 from any"]));
-    assert_eq!(world.no(of_machine(&["deny in any"; 65])), codes::INVALID);
+    assert_eq!(world.err(set_on_machine(&["deny in any"; 65])), codes::INVALID);
     let other = Actor { tenant: Some(name("nobody")), ..Actor::fabric(node_id(1)) };
-    assert_eq!(world.ask_as(other.clone(), None, of_machine(&[])).unwrap_err().code, codes::NOT_FOUND);
-    assert_eq!(world.ask_as(other, None, of_network(&[], None)).unwrap_err().code, codes::DENIED);
+    assert_eq!(world.apply_as(other.clone(), None, set_on_machine(&[])).unwrap_err().code, codes::NOT_FOUND);
+    assert_eq!(world.apply_as(other, None, set_on_network(&[], None)).unwrap_err().code, codes::DENIED);
 }

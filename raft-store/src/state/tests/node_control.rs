@@ -16,11 +16,16 @@ fn drain(on: bool) -> Command {
 }
 
 fn dedicate(node: u8, tenant: Option<&str>) -> Command {
-    wall(WallAsk::Dedicate { node: node_id(node), tenant: tenant.map(name) })
+    tenant_policy(TenantPolicyCommand::Dedicate { node: node_id(node), tenant: tenant.map(name) })
 }
 
 fn require(tenant: &str, required: bool) -> Command {
-    wall(WallAsk::RequireDedicated { required, tenant: name(tenant), change: Box::default(), expected_revision: None })
+    tenant_policy(TenantPolicyCommand::RequireDedicated {
+        required,
+        tenant: name(tenant),
+        change: Box::default(),
+        expected_revision: None,
+    })
 }
 
 #[test]
@@ -32,9 +37,9 @@ fn a_worker_undoes_only_its_own_cordon() {
     world.ok(cordon(WORKER));
     // Repeating the operator's cordon must not make it the worker's.
     world.ok_from(WORKER, cordon(WORKER));
-    assert_eq!(world.no_from(WORKER, drain(false)), codes::DENIED);
+    assert_eq!(world.err_from(WORKER, drain(false)), codes::DENIED);
     let end_drain = patch(WORKER, NodePatch { draining: Some(false), ..NodePatch::default() });
-    assert_eq!(world.no_from(WORKER, end_drain), codes::DENIED);
+    assert_eq!(world.err_from(WORKER, end_drain), codes::DENIED);
     world.ok(drain(false));
 }
 
@@ -45,7 +50,7 @@ fn cordons_are_protected_from_level_5_including_older_ones() {
     world.ok_from(WORKER, drain(false));
     world.ok(cordon(WORKER));
     world.ok(Command::SetFeatureLevel { level: 5 });
-    assert_eq!(world.no_from(WORKER, drain(false)), codes::DENIED);
+    assert_eq!(world.err_from(WORKER, drain(false)), codes::DENIED);
 }
 
 #[test]
@@ -58,9 +63,9 @@ fn a_daemon_cannot_override_an_operators_zone_or_labels() {
     for node in [2, WORKER] {
         let (mut world, daemon) = (world(5), Actor::fabric(node_id(node)));
         for set in [zone, label] {
-            world.ask_as(daemon.clone(), None, patch(node, set("a"))).unwrap();
+            world.apply_as(daemon.clone(), None, patch(node, set("a"))).unwrap();
             world.ok(patch(node, set("a")));
-            assert_eq!(world.ask_as(daemon.clone(), None, patch(node, set("b"))).unwrap_err().code, codes::DENIED);
+            assert_eq!(world.apply_as(daemon.clone(), None, patch(node, set("b"))).unwrap_err().code, codes::DENIED);
             world.ok(patch(node, set("c")));
         }
         world.ok(remove(node, true));
@@ -69,7 +74,7 @@ fn a_daemon_cannot_override_an_operators_zone_or_labels() {
 
 #[test]
 fn a_tenant_that_requires_dedicated_nodes_gets_no_shared_node() {
-    assert_eq!(world(4).no(require("default", true)), codes::FEATURE_LEVEL);
+    assert_eq!(world(4).err(require("default", true)), codes::FEATURE_LEVEL);
     let mut world = world(5);
     world.ok(dedicate(3, Some("default")));
     assert!(world.state.last_dedicated_warning(node_id(3)).unwrap().ends_with("on shared nodes"));
@@ -79,7 +84,7 @@ fn a_tenant_that_requires_dedicated_nodes_gets_no_shared_node() {
     world.create(1, spec(GIB));
     assert!(matches!(world.place(1, &[2]), PlaceResult::Refused { .. }));
     let token = Actor { node: node_id(1), subject: "token".into(), tenant: Some(name("default")) };
-    assert_eq!(world.ask_as(token, None, require("default", false)).unwrap_err().code, codes::DENIED);
+    assert_eq!(world.apply_as(token, None, require("default", false)).unwrap_err().code, codes::DENIED);
     world.ok(require("default", false));
     assert!(matches!(world.place(1, &[2]), PlaceResult::Placed { .. }));
 
@@ -98,7 +103,7 @@ fn a_misplaced_machine_is_reported_and_cannot_grow_from_level_5() {
         world.ok(dedicate(2, Some("acme")));
         assert_eq!(world.state.describe_misplaced(node_id(2)).unwrap(), "1 machine of tenant default");
         world.ok(update(1, spec(GIB / 2), world.machine(1).revision));
-        assert_eq!(world.ask(update(1, spec(GIB), world.machine(1).revision)).is_ok(), level == 4);
+        assert_eq!(world.apply(update(1, spec(GIB), world.machine(1).revision)).is_ok(), level == 4);
     }
 }
 
@@ -108,7 +113,7 @@ fn dedications_are_audited_with_their_tenants_from_level_5() {
         let mut world = world(level);
         [Some("acme"), Some("default"), None].map(|tenant| {
             world.ok(dedicate(3, tenant));
-            world.state.audit.back().unwrap().about.clone()
+            world.state.audit.back().unwrap().target.clone()
         })
     };
     assert_eq!(audited(4), ["n3"; 3]);

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn a_token_gives_the_role_and_a_use_is_burned_once() {
+fn join_token_sets_the_role_and_counts_one_use() {
     let mut world = World::new();
     assert_eq!(world.state.nodes[&node_id(4)].role, Role::Worker);
     let before = world.state.tokens[&TokenId([1; 8])].admitted.len();
@@ -15,7 +15,7 @@ fn a_token_gives_the_role_and_a_use_is_burned_once() {
 }
 
 #[test]
-fn bad_tokens_are_told_apart() {
+fn wrong_used_up_and_expired_tokens_have_distinct_errors() {
     let mut world = World::new();
     world.ok(Command::CreateToken {
         id: TokenId([5; 8]),
@@ -24,24 +24,24 @@ fn bad_tokens_are_told_apart() {
         uses: 1,
         ttl_ms: 60_000,
     });
-    assert_eq!(world.no(admit(6, 5)), codes::TOKEN_WRONG);
+    assert_eq!(world.err(admit(6, 5)), codes::TOKEN_WRONG);
     let mut wrong = admit(5, 5);
     if let Command::AdmitNode { secret_hash, .. } = &mut wrong {
         *secret_hash = Digest([6; 32]);
     }
-    assert_eq!(world.no(wrong), codes::TOKEN_WRONG);
+    assert_eq!(world.err(wrong), codes::TOKEN_WRONG);
     world.ok(admit(5, 5));
-    assert_eq!(world.no(admit(5, 6)), codes::TOKEN_USED_UP);
+    assert_eq!(world.err(admit(5, 6)), codes::TOKEN_USED_UP);
     world.at_ms += 60_000;
-    assert_eq!(world.no(admit(5, 6)), codes::TOKEN_EXPIRED);
+    assert_eq!(world.err(admit(5, 6)), codes::TOKEN_EXPIRED);
     world.ok(admit(5, 5));
 }
 
 #[test]
-fn a_joiner_must_be_sound() {
+fn invalid_node_records_are_rejected() {
     let mut world = World::new();
-    type Breaker = fn(&mut NodeRecord);
-    let cases: [(&str, &str, Breaker); 6] = [
+    type Corruption = fn(&mut NodeRecord);
+    let cases: [(&str, &str, Corruption); 6] = [
         ("name", codes::EXISTS, |n| n.name = name("n2")),
         ("id", codes::INVALID, |n| n.id = node_id(9)),
         ("zone", codes::INVALID, |n| n.zone = "bad zone".into()),
@@ -49,18 +49,18 @@ fn a_joiner_must_be_sound() {
         ("labels", "invalid", |n| drop(n.labels.insert("bad key".into(), String::new()))),
         ("capacity", codes::INVALID, |n| n.capacity.memory_bytes = u64::MAX),
     ];
-    for (field, code, break_it) in cases {
+    for (field, code, corrupt) in cases {
         let mut record = node(5);
-        break_it(&mut record);
+        corrupt(&mut record);
         let command =
             Command::AdmitNode { token: TokenId([1; 8]), secret_hash: Digest([1; 32]), node: Box::new(record) };
-        let refusal = world.ask(command).unwrap_err();
+        let refusal = world.apply(command).unwrap_err();
         assert_eq!((refusal.field.as_deref(), &*refusal.code), (Some(field), code));
     }
 }
 
 #[test]
-fn updates_change_what_they_name_and_mind_the_revision() {
+fn node_update_patches_fields_and_checks_the_revision() {
     let mut world = World::new();
     let labels = LabelPatch { set: [("disk".into(), "ssd".into())].into(), remove: vec![] };
     world.ok(patch(2, NodePatch { zone: Some("a".into()), labels, ..NodePatch::default() }));
@@ -69,30 +69,30 @@ fn updates_change_what_they_name_and_mind_the_revision() {
     let revision = node.revision;
     assert_eq!(world.ok(patch(2, NodePatch::default())), Outcome::Done { revision }, "no change, no revision");
     let stale = Command::UpdateNode { node: node_id(2), patch: Box::default(), expected_revision: Some(revision - 1) };
-    assert_eq!(world.no(stale), codes::REVISION);
-    assert_eq!(world.no(patch(9, NodePatch::default())), codes::NOT_FOUND);
-    let far = NodePatch { address: Some("nowhere".into()), ..NodePatch::default() };
-    assert_eq!(world.no(patch(2, far)), codes::INVALID);
+    assert_eq!(world.err(stale), codes::REVISION);
+    assert_eq!(world.err(patch(9, NodePatch::default())), codes::NOT_FOUND);
+    let bad_address = NodePatch { address: Some("nowhere".into()), ..NodePatch::default() };
+    assert_eq!(world.err(patch(2, bad_address)), codes::INVALID);
 }
 
 #[test]
-fn a_node_cannot_declare_less_than_it_promised() {
+fn capacity_cannot_drop_below_guarantees() {
     let mut world = World::new();
     world.run(1, spec(4 * GIB), 2);
     let declare = |memory_bytes| {
         let capacity = Some(Capacity { cpu_millis: 4000, memory_bytes, disk_bytes: 0 });
         patch(2, NodePatch { capacity, ..NodePatch::default() })
     };
-    let refusal = world.ask(declare(3 * GIB)).unwrap_err();
+    let refusal = world.apply(declare(3 * GIB)).unwrap_err();
     assert_eq!(refusal.message, "0.1 CPU and 4 GiB are guaranteed to machines on node n2");
     world.ok(declare(4 * GIB));
-    assert_eq!(world.state.free(node_id(2)).memory_bytes, 0);
+    assert_eq!(world.state.free_capacity(node_id(2)).memory_bytes, 0);
 }
 
 #[test]
-fn an_absence_has_an_end() {
+fn planned_absence_is_bounded_and_expires() {
     let mut world = World::new();
-    assert_eq!(world.no(Command::PlanAbsence { node: node_id(2), for_ms: 3_600_001 }), codes::INVALID);
+    assert_eq!(world.err(Command::PlanAbsence { node: node_id(2), for_ms: 3_600_001 }), codes::INVALID);
     world.ok(Command::PlanAbsence { node: node_id(2), for_ms: 60_000 });
     assert!(world.state.is_absent(node_id(2)));
     assert_eq!(world.state.absences[&node_id(2)].for_ms, 60_000);
@@ -110,31 +110,31 @@ fn a_node_with_machines_is_removed_by_force_only() {
     world.run(1, spec(GIB), 2);
     world.run(2, spec(GIB), 2);
     world.run(3, spec(GIB), 3);
-    world.ok(desire(2, Desired::Deleted));
+    world.ok(set_desired(2, Desired::Deleted));
     world.ok(move_begin(3, 1, 1, 2));
     world.ok(Command::PlanAbsence { node: node_id(2), for_ms: 60_000 });
-    let refusal = world.ask(remove(2, false)).unwrap_err();
+    let refusal = world.apply(remove(2, false)).unwrap_err();
     assert_eq!(refusal.message, "node n2 has 3 machines");
     world.ok(remove(2, true));
     assert_eq!(world.placement(1).node, node_id(2), "its lease may still run: only a takeover moves it");
     assert!(world.state.absences.contains_key(&node_id(2)), "which waits for as long as it is away by plan");
     assert!(!world.state.machines.contains_key(&machine_id(2)), "nobody is left to destroy it");
     assert_eq!(world.placement(3).moving, None);
-    assert_eq!(world.no(move_switch(3, 1, 1)), codes::DENIED);
-    assert_eq!(world.no_from(3, move_switch(3, 1, 1)), codes::NO_MOVE);
+    assert_eq!(world.err(move_switch(3, 1, 1)), codes::DENIED);
+    assert_eq!(world.err_from(3, move_switch(3, 1, 1)), codes::NO_MOVE);
     assert_eq!(world.ok(remove(2, false)), Outcome::Removed, "idempotent");
-    assert_eq!(world.no(admit(1, 2)), codes::NODE_REMOVED);
-    assert_eq!(world.no_from(2, cordon(2)), codes::DENIED);
+    assert_eq!(world.err(admit(1, 2)), codes::NODE_REMOVED);
+    assert_eq!(world.err_from(2, cordon(2)), codes::DENIED);
     assert!(matches!(world.takeover(1, 2, &[3], 1), Ok(PlaceResult::Placed { .. })));
 }
 
 #[test]
-fn somebody_must_be_able_to_vote() {
+fn last_voter_cannot_be_removed() {
     let mut world = World::new();
     world.ok(remove(2, false));
     world.ok(remove(3, false));
-    assert_eq!(world.no(remove(1, true)), codes::LAST_VOTER);
+    assert_eq!(world.err(remove(1, true)), codes::LAST_VOTER);
     world.ok(remove(4, false));
     let wrong = Command::RemoveNode { node: node_id(1), tombstone: tombstone(2), force: true, expected_revision: None };
-    assert_eq!(world.no(wrong), codes::INVALID);
+    assert_eq!(world.err(wrong), codes::INVALID);
 }

@@ -15,31 +15,31 @@ fn world() -> World {
 
 fn budget(tenant: &str) -> Command {
     let key = PolicyKey::new(PolicyKind::Budget, Some(&name(tenant)), "");
-    policy(PolicyAsk::Put { key, policy: Policy::Budget { micros: 1, stops: true } })
+    policy(PolicyCommand::Put { key, policy: Policy::Budget { micros: 1, stops: true } })
 }
 
 /// Notes a mark at the only policy of a kind.
-fn mark(world: &mut World, kind: PolicyKind, mark: u64) {
+fn set_watermark(world: &mut World, kind: PolicyKind, mark: u64) {
     let record = world.state.policies_of(kind).next().unwrap().clone();
-    world.ok(policy(PolicyAsk::Note(vec![Standing {
+    world.ok(policy(PolicyCommand::UpdateStatus(vec![PolicyStatus {
         key: record.key.clone(),
         revision: record.revision,
-        mark,
-        trouble: None,
+        watermark: mark,
+        problem: None,
     }])));
 }
 
 #[test]
-fn a_tenant_changes_its_own_policies_and_no_budget_from_above() {
+fn tenant_manages_own_policies_but_not_imposed_budgets() {
     let mut world = world();
     let may = |world: &mut World, tenant: &str, command: Command| {
-        world.ask_as(Actor { tenant: Some(name(tenant)), ..Actor::fabric(node_id(1)) }, None, command).is_ok()
+        world.apply_as(Actor { tenant: Some(name(tenant)), ..Actor::fabric(node_id(1)) }, None, command).is_ok()
     };
     assert!(may(&mut world, "acme", put_sink(Some("sub"), Topic::Alarms)) && may(&mut world, "sub", budget("sub")));
     for denied in [
         put_sink(None, Topic::Alarms),
         put_sink(Some("other"), Topic::Alarms),
-        policy(PolicyAsk::Note(vec![])),
+        policy(PolicyCommand::UpdateStatus(vec![])),
         usage(1, "other", 0),
     ] {
         assert!(!may(&mut world, "acme", denied));
@@ -47,7 +47,7 @@ fn a_tenant_changes_its_own_policies_and_no_budget_from_above() {
     assert!(may(&mut world, "acme", budget("sub")) && !may(&mut world, "sub", budget("sub")));
     world.ok(budget("acme"));
     assert!(!may(&mut world, "acme", budget("acme")));
-    mark(&mut world, PolicyKind::Budget, 100);
+    set_watermark(&mut world, PolicyKind::Budget, 100);
     let is_stopped = |world: &World, tenant| world.state.bounds_of(&name(tenant)).is_some_and(|it| it.is_over_budget);
     assert!(is_stopped(&world, "sub") && !is_stopped(&world, "other"));
     world.ok(budget("acme"));
@@ -55,7 +55,7 @@ fn a_tenant_changes_its_own_policies_and_no_budget_from_above() {
 }
 
 #[test]
-fn the_audit_waits_for_a_sink_and_has_no_entry_about_its_cursor() {
+fn audit_log_is_retained_for_sinks_and_omits_cursor_updates() {
     let mut world = world();
     world.ok(put_sink(None, Topic::Events));
     let (cursor, entry) = (world.state.settings.index, world.state.audit.back().unwrap().clone());
@@ -72,10 +72,10 @@ fn the_audit_waits_for_a_sink_and_has_no_entry_about_its_cursor() {
     let mut world = self::world();
     world.ok(put_sink(None, Topic::Events));
     let count = world.state.settings.audit_count;
-    mark(&mut world, PolicyKind::Sink, 99);
+    set_watermark(&mut world, PolicyKind::Sink, 99);
     world.ok(put_sink(None, Topic::Audit));
     let sink = world.state.policies_of(PolicyKind::Sink).next().unwrap();
-    assert_eq!((world.state.settings.audit_count, sink.mark), (count + 1, 99), "a sink that is replaced goes on");
+    assert_eq!((world.state.settings.audit_count, sink.watermark), (count + 1, 99), "a sink that is replaced goes on");
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn usage_counts_once_and_a_new_tenant_inherits_none() {
             .map(|(key, sum)| (key.tenant.clone(), sum[0]))
             .collect::<Vec<_>>()
     };
-    assert_eq!((lines(&world), world.state.metering.waiting.len()), (vec![("other".to_owned(), 2)], 0));
+    assert_eq!((lines(&world), world.state.metering.undelivered.len()), (vec![("other".to_owned(), 2)], 0));
     world.ok(Command::DeleteTenant { name: name("other"), expected_revision: None });
     world.at_ms += 2 * HOUR_MS;
     world.ok(Command::CreateTenant { name: name("other"), parent: None, quota: Quota::default() });
@@ -107,7 +107,7 @@ fn usage_counts_once_and_a_new_tenant_inherits_none() {
 }
 
 #[test]
-fn the_newest_months_stay_however_far_a_clock_jumps() {
+fn newest_months_survive_a_clock_jump() {
     let mut world = world();
     for batch in 1..=20 {
         world.at_ms += if batch == 20 { 90_000 } else { 32 } * 24 * HOUR_MS;

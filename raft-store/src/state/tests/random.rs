@@ -49,11 +49,11 @@ fn network_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         4 => (tenant(), network(), subnets(), rules())
             .prop_map(|(tenant, name, subnets, firewall)| CreateNetwork { tenant, name, subnets, mtu: None, firewall }),
-        2 => (tenant(), attachment(), small()).prop_map(|(tenant, place, n)| {
-            put(tenant.as_str(), &format!("c{n}"), client(place.network.as_str(), n, place.addresses))
+        2 => (tenant(), attachment(), small()).prop_map(|(tenant, attached, n)| {
+            put(tenant.as_str(), &format!("c{n}"), client(attached.network.as_str(), n, attached.addresses))
         }),
         1 => (tenant(), attachment()).prop_map(|(tenant, Attachment { network, addresses })| {
-            put(tenant.as_str(), "db", crate::command::Policy::Floating(Floating { network, addresses, machines: vec![name("m1")] }))
+            put(tenant.as_str(), "db", crate::command::Policy::Floating(FloatingAddress { network, addresses, machines: vec![name("m1")] }))
         }),
         2 => (tenant(), network(), proptest::collection::vec((tenant(), network()), 0..3))
             .prop_map(|(tenant, name, to)| put(tenant.as_str(), name.as_str(), crate::command::Policy::Routes(to))),
@@ -81,19 +81,19 @@ fn mounts() -> impl Strategy<Value = Vec<String>> {
 
 /// Volumes whose content no node keeps.
 fn mount_command() -> impl Strategy<Value = VolumeCommand> {
-    (small(), tenant(), volume(), small(), any::<bool>()).prop_map(|(n, tenant, name, node, is_far)| {
-        let outside = match is_far {
-            true => Outside::Nfs("nas:/media".into()),
-            false => Outside::HostPath { node: node_id(node), path: "/srv".into() },
+    (small(), tenant(), volume(), small(), any::<bool>()).prop_map(|(n, tenant, name, node, is_nfs)| {
+        let external = match is_nfs {
+            true => ExternalSource::Nfs("nas:/media".into()),
+            false => ExternalSource::HostPath { node: node_id(node), path: "/srv".into() },
         };
-        VolumeCommand::Mount(Box::new(MountVolume { id: VolumeId([n; 16]), tenant, name, outside }))
+        VolumeCommand::Mount(Box::new(MountVolume { id: VolumeId([n; 16]), tenant, name, external }))
     })
 }
 
 fn volume_command() -> impl Strategy<Value = Command> {
     use crate::command::VolumeCommandV1::*;
     let of = || proptest::option::weighted(0.4, volume());
-    let asked = prop_oneof![
+    let commands = prop_oneof![
         3 => (small(), tenant(), volume(), of(), any::<bool>(), 0u32..3).prop_map(
             |(n, tenant, name, of, snapshot, copies)| Create {
                 id: VolumeId([n; 16]),
@@ -101,8 +101,8 @@ fn volume_command() -> impl Strategy<Value = Command> {
                 name,
                 size_bytes: GIB,
                 copies,
-                every_ms: 10_000,
-                of,
+                sync_interval_ms: 10_000,
+                source: of,
                 snapshot
             }
         ),
@@ -111,14 +111,14 @@ fn volume_command() -> impl Strategy<Value = Command> {
             name,
             size_bytes: None,
             copies: Some(copies),
-            every_ms: None,
+            sync_interval_ms: None,
             expected_revision
         }),
         1 => (tenant(), volume(), volume())
             .prop_map(|(tenant, name, from)| Restore { tenant, name, from, expected_revision: None }),
         1 => (tenant(), volume(), revision())
             .prop_map(|(tenant, name, expected_revision)| Delete { tenant, name, expected_revision }),
-        4 => (small(), epoch(), candidates()).prop_map(|(n, epoch, copies)| Settle {
+        4 => (small(), epoch(), candidates()).prop_map(|(n, epoch, copies)| ReportCopies {
             volume: VolumeId([n; 16]),
             epoch,
             copies: copies.into_iter().map(node_id).collect()
@@ -134,17 +134,17 @@ fn volume_command() -> impl Strategy<Value = Command> {
         6 => damage_command(),
         3 => group_command(),
         2 => (small(), epoch(), small())
-            .prop_map(|(n, epoch, to)| Rehome { volume: VolumeId([n; 16]), epoch, to: node_id(to) }),
-        2 => (small(), tenant(), volume(), small()).prop_map(|(n, tenant, name, node)| RestoreKept(Box::new(
-            crate::command::RestoreKept {
+            .prop_map(|(n, epoch, to)| SetPrimary { volume: VolumeId([n; 16]), epoch, to: node_id(to) }),
+        2 => (small(), tenant(), volume(), small()).prop_map(|(n, tenant, name, node)| RestoreRetained(Box::new(
+            crate::command::RestoreRetained {
                 tenant,
                 name,
                 node: node_id(node),
-                kept: VolumeId([n + 100; 16]),
+                retained_id: VolumeId([n + 100; 16]),
                 size_bytes: GIB,
                 id: VolumeId([n; 16]),
                 copies: 0,
-                every_ms: 10_000,
+                sync_interval_ms: 10_000,
                 expected_revision: None
             }
         ))),
@@ -155,10 +155,10 @@ fn volume_command() -> impl Strategy<Value = Command> {
             name,
             size_bytes: GIB,
             copies: 0,
-            every_ms: 10_000
+            sync_interval_ms: 10_000
         }),
     ];
-    asked.prop_map(|command| Command::Volume(Box::new(command)))
+    commands.prop_map(|command| Command::Volume(Box::new(command)))
 }
 
 fn damage_command() -> impl Strategy<Value = crate::command::VolumeCommandV1> {
@@ -178,7 +178,7 @@ fn group_command() -> impl Strategy<Value = crate::command::VolumeCommandV1> {
     use crate::command::{GroupAction, GroupCommand, VolumeCommand};
     let sources = proptest::collection::vec((volume(), small().prop_map(|n| VolumeId([n; 16]))), 0..3);
     let action = prop_oneof![
-        sources.prop_map(|sources| GroupAction::Snapshot { sources, copies: 0, every_ms: 10_000 }),
+        sources.prop_map(|sources| GroupAction::Snapshot { sources, copies: 0, sync_interval_ms: 10_000 }),
         volume().prop_map(|from| GroupAction::Restore { from, expected_revision: None }),
     ];
     (tenant(), volume(), action)
@@ -281,16 +281,16 @@ fn cluster_command() -> impl Strategy<Value = Command> {
             expected_revision
         }),
         (tenant(), small()).prop_map(|(tenant, n)| {
-            let ask = match n {
-                0 => CertificateAsk::Delete,
-                1 => CertificateAsk::Order { thumbprint: "t".into(), for_ms: 9 },
-                _ => CertificateAsk::Give(Box::new(certificate(n))),
+            let command = match n {
+                0 => CertificateCommand::Delete,
+                1 => CertificateCommand::Order { thumbprint: "t".into(), timeout_ms: 9 },
+                _ => CertificateCommand::Upload(Box::new(certificate(n))),
             };
-            certify(tenant.as_str(), "a.example", ask)
+            certificate_command(tenant.as_str(), "a.example", command)
         }),
         (tenant(), 0u64..3, 0u8..3).prop_map(|(tenant, key, what)| match what {
-            0 => Secret(Box::new(SecretAsk::Rotate(secret_key(key)))),
-            1 => Secret(Box::new(SecretAsk::Delete { tenant, name: name("db"), expected_revision: None })),
+            0 => Secret(Box::new(SecretCommand::Rotate(secret_key(key)))),
+            1 => Secret(Box::new(SecretCommand::Delete { tenant, name: name("db"), expected_revision: None })),
             _ => set_secret(tenant.as_str(), "db", key),
         }),
         (0u32..6).prop_map(|level| SetFeatureLevel { level }),
@@ -301,35 +301,35 @@ fn cluster_command() -> impl Strategy<Value = Command> {
 
 fn setting_command() -> impl Strategy<Value = Command> {
     let machines = proptest::collection::vec(small(), 0..3);
-    let asked = prop_oneof![
-        proptest::option::of(0u64..3_000).prop_map(|after_ms| SettingAsk::Balance { after_ms }),
-        machines.prop_map(|machines| SettingAsk::Rebalance {
+    let commands = prop_oneof![
+        proptest::option::of(0u64..3_000).prop_map(|after_ms| SettingCommand::Balance { after_ms }),
+        machines.prop_map(|machines| SettingCommand::Rebalance {
             machines: machines.into_iter().map(machine_id).collect(),
             reason: "so it is".into()
         }),
-        (tenant(), quota(), revision()).prop_map(|(tenant, quota, expected_revision)| SettingAsk::Quota {
+        (tenant(), quota(), revision()).prop_map(|(tenant, quota, expected_revision)| SettingCommand::Quota {
             tenant,
             limits: vec![Limit::MemoryBytes(quota.memory_bytes), Limit::Machines(quota.machines)],
             expected_revision
         }),
-        any::<bool>().prop_map(|is_on| SettingAsk::BackUp { plan: is_on.then(|| Box::new(backup_plan("s3://b"))) }),
-        (0u64..2_000_000).prop_map(|time_ms| SettingAsk::CorrectTime { time_ms }),
-        proptest::option::of(0u64..9).prop_map(|made_ms| SettingAsk::BackedUp { made_ms, problem: None }),
+        any::<bool>().prop_map(|is_on| SettingCommand::BackUp { plan: is_on.then(|| Box::new(backup_plan("s3://b"))) }),
+        (0u64..2_000_000).prop_map(|time_ms| SettingCommand::CorrectTime { time_ms }),
+        proptest::option::of(0u64..9).prop_map(|created_ms| SettingCommand::BackedUp { created_ms, problem: None }),
     ];
-    let troubles = (small(), any::<bool>()).prop_map(|(n, begins)| trouble(&format!("m{n}"), begins));
-    prop_oneof![3 => asked.prop_map(setting), 1 => troubles]
+    let alerts = (small(), any::<bool>()).prop_map(|(n, raise)| alert_command(&format!("m{n}"), raise));
+    prop_oneof![3 => commands.prop_map(setting), 1 => alerts]
 }
 
 fn policy_command() -> impl Strategy<Value = Command> {
     let key = |tenant: Option<Name>| PolicyKey::new(PolicyKind::Sink, tenant.as_ref(), "chat");
     prop_oneof![
         proptest::option::of(tenant()).prop_map(|tenant| put_sink(tenant.as_ref().map(Name::as_str), Topic::Usage)),
-        proptest::option::of(tenant()).prop_map(move |tenant| policy(PolicyAsk::Delete(key(tenant)))),
+        proptest::option::of(tenant()).prop_map(move |tenant| policy(PolicyCommand::Delete(key(tenant)))),
         (proptest::option::of(tenant()), any::<u64>()).prop_map(move |(tenant, count)| {
             // One of these revisions is the sink's.
             let event = SinkEvent::Dropped { count, reason: "rejected".into() };
             let report = |revision| SinkReport { key: key(tenant.clone()), revision, event: event.clone() };
-            policy(PolicyAsk::Report((0..200).map(report).collect()))
+            policy(PolicyCommand::Report((0..200).map(report).collect()))
         }),
         (small(), tenant(), any::<u64>()).prop_map(|(batch, tenant, hour)| usage(batch.into(), tenant.as_str(), hour)),
     ]
@@ -338,49 +338,55 @@ fn policy_command() -> impl Strategy<Value = Command> {
 fn access_command() -> impl Strategy<Value = Command> {
     let role = || proptest::sample::select(AccessRole::ALL.to_vec());
     let member = || prop_oneof![Just("anna"), Just("ben")].prop_map(name);
-    let asked = prop_oneof![
-        3 => (tenant(), member(), role()).prop_map(|(tenant, name, role)| AccessAsk::PutMember { tenant, name, role }),
-        1 => (tenant(), member()).prop_map(|(tenant, name)| AccessAsk::RemoveMember { tenant, name }),
+    let commands = prop_oneof![
+        3 => (tenant(), member(), role()).prop_map(|(tenant, name, role)| AccessCommand::PutMember { tenant, name, role }),
+        1 => (tenant(), member()).prop_map(|(tenant, name)| AccessCommand::RemoveMember { tenant, name }),
         3 => (small(), proptest::option::of(tenant()), proptest::option::of(member()), role()).prop_map(
             |(n, tenant, member, role)| {
                 let role = if member.is_none() { Some(role) } else { None };
-                AccessAsk::CreateToken(ApiTokenOrder { tenant, member, role, ..api_token(n, None, AccessRole::Viewer) })
+                AccessCommand::CreateToken(ApiTokenSpec { tenant, member, role, ..api_token(n, None, AccessRole::Viewer) })
             }
         ),
-        1 => small().prop_map(|n| AccessAsk::RevokeToken { id: TokenId([n; 8]) }),
+        1 => small().prop_map(|n| AccessCommand::RevokeToken { id: TokenId([n; 8]) }),
     ];
-    asked.prop_map(access)
+    commands.prop_map(access)
 }
 
 fn deploy_command() -> impl Strategy<Value = Command> {
-    let turns = || (small(), 1..3_u64).prop_map(|(order, number)| turn(order, number));
-    let asked = prop_oneof![
-        3 => (small(), 0..40_u64).prop_map(|(n, revision)| DeployAsk::Begin(begin_order(n, revision.saturating_sub(20)))),
-        1 => turns().prop_map(DeployAsk::Claim),
-        2 => (turns(), small()).prop_map(|(turn, n)| step(turn, create_service("web", n.into()))),
-        1 => turns().prop_map(|turn| DeployAsk::End { turn, ending: Ending::default() }),
-        1 => turns().prop_map(|turn| DeployAsk::Cancel { order: turn.order }),
+    let tokens = || (small(), 1..3_u64).prop_map(|(request, number)| fencing_token(request, number));
+    let commands = prop_oneof![
+        3 => (small(), 0..40_u64).prop_map(|(n, revision)| DeployAction::Begin(new_request(n, revision.saturating_sub(20)))),
+        1 => tokens().prop_map(DeployAction::Claim),
+        2 => (tokens(), small()).prop_map(|(token, n)| step(token, create_service("web", n.into()))),
+        1 => tokens().prop_map(|token| DeployAction::End { token, result: DeploymentResult::default() }),
+        1 => tokens().prop_map(|token| DeployAction::Cancel { request: token.request }),
     ];
-    (prop_oneof![Just("shop"), Just("blog")], asked).prop_map(|(project, ask)| deploy(project, ask))
+    (prop_oneof![Just("shop"), Just("blog")], commands).prop_map(|(project, action)| deploy(project, action))
 }
 
-fn wall_command() -> impl Strategy<Value = Command> {
+fn tenant_policy_command() -> impl Strategy<Value = Command> {
     let host = || prop_oneof![Just("example"), Just("a.example")];
     prop_oneof![
         (tenant(), prop_oneof![Just(""), Just("80-81"), Just("81-9000")])
-            .prop_map(|(of, ports)| give_ports(of.as_str(), ports)),
-        (tenant(), 0..Bound::COUNTED, 0..3_u64).prop_map(|(of, at, most)| {
+            .prop_map(|(owner, ports)| grant_ports(owner.as_str(), ports)),
+        (tenant(), 0..Bound::LEDGER_BOUND_COUNT, 0..3_u64).prop_map(|(owner, index, limit)| {
             change_tenant(
-                of.as_str(),
-                TenantChange { limits: vec![(Bound::ALL[at].0, Some(most))], ..Default::default() },
+                owner.as_str(),
+                TenantChange { limits: vec![(Bound::ALL[index].0, Some(limit))], ..Default::default() },
             )
         }),
-        (tenant(), host()).prop_map(|(of, host)| claim(of.as_str(), host, Proof::Dns)),
-        (tenant(), host()).prop_map(|(tenant, host)| wall(WallAsk::Release { tenant, host: host.into() })),
+        (tenant(), host()).prop_map(|(owner, host)| claim(owner.as_str(), host, OwnershipProof::Dns)),
+        (tenant(), host())
+            .prop_map(|(tenant, host)| tenant_policy(TenantPolicyCommand::Release { tenant, host: host.into() })),
         (small(), proptest::option::of(tenant()))
-            .prop_map(|(n, tenant)| wall(WallAsk::Dedicate { node: node_id(n), tenant })),
+            .prop_map(|(n, tenant)| tenant_policy(TenantPolicyCommand::Dedicate { node: node_id(n), tenant })),
         (tenant(), any::<bool>()).prop_map(|(tenant, required)| {
-            wall(WallAsk::RequireDedicated { required, tenant, change: Box::default(), expected_revision: None })
+            tenant_policy(TenantPolicyCommand::RequireDedicated {
+                required,
+                tenant,
+                change: Box::default(),
+                expected_revision: None,
+            })
         }),
     ]
 }
@@ -397,7 +403,7 @@ fn machine_command() -> impl Strategy<Value = Command> {
             desired
         }),
         2 => (m(), desired(), proptest::option::of(0..3_u64), revision()).prop_map(
-            |(machine, desired, over, expected_revision)| SetDesired { machine, desired, over, expected_revision }
+            |(machine, desired, exited_run, expected_revision)| SetDesired { machine, desired, exited_run, expected_revision }
         ),
         1 => (m(), small(), revision()).prop_map(|(machine, n, expected_revision)| UpdateLabels {
             machine,
@@ -412,12 +418,12 @@ fn machine_command() -> impl Strategy<Value = Command> {
         3 => (m(), epoch()).prop_map(|(machine, epoch)| Confirm { machine, epoch }),
         2 => (m(), epoch(), 0u64..3, 0i32..2)
             .prop_map(|(machine, epoch, restarts, code)| Ended { machine, epoch, restarts, code }),
-        2 => (m(), epoch(), any::<u64>(), any::<bool>()).prop_map(|(machine, epoch, back_off_ms, here)| Failed {
+        2 => (m(), epoch(), any::<u64>(), any::<bool>()).prop_map(|(machine, epoch, back_off_ms, keep_on_node)| Failed {
             machine,
             epoch,
             reason: "it broke".into(),
             back_off_ms: back_off_ms % 2_000_000,
-            here,
+            keep_on_node,
         }),
         1 => (m(), epoch()).prop_map(|(machine, epoch)| Release { machine, epoch }),
         4 => (small(), epoch(), small(), candidates(), 1u64..3)
@@ -429,15 +435,15 @@ fn machine_command() -> impl Strategy<Value = Command> {
         1 => (m(), any::<bool>(), revision())
             .prop_map(|(machine, own, expected_revision)| UseDisk { machine, own, expected_revision }),
         1 => (small(), epoch(), small(), 1u64..3).prop_map(|(n, epoch, from, term)| forget_lost(n, epoch, from, term)),
-        4 => (m(), any_spec(), any::<[bool; 3]>(), 0u64..40).prop_map(|(machine, spec, how, revision)| {
-            let [restart, pull, keep_disk] = how;
+        4 => (m(), any_spec(), any::<[bool; 3]>(), 0u64..40).prop_map(|(machine, spec, flags, revision)| {
+            let [restart, pull, keep_disk] = flags;
             let update = Box::new(MachineUpdate { spec: *spec, restart, pull, keep_disk });
             UpdateMachine { machine, update, revision }
         }),
     ]
 }
 
-fn service_command() -> impl Strategy<Value = Command> {
+fn any_service_command() -> impl Strategy<Value = Command> {
     let machine = || small().prop_map(machine_id);
     let failure = proptest::option::of(Just("it broke".to_owned()));
     let step = prop_oneof![
@@ -446,7 +452,7 @@ fn service_command() -> impl Strategy<Value = Command> {
         ),
         2 => machine().prop_map(|machine| ServiceStep::Retire { machine }),
         2 => machine().prop_map(|machine| ServiceStep::Remove { machine }),
-        1 => failure.prop_map(|failure| ServiceStep::Settle { failure }),
+        1 => failure.prop_map(|failure| ServiceStep::FinishUpdate { failure }),
         1 => (0u32..4).prop_map(|replicas| ServiceStep::Scale { replicas }),
     ];
     prop_oneof![
@@ -455,10 +461,10 @@ fn service_command() -> impl Strategy<Value = Command> {
             |(replicas, networks, is_new)| {
                 let mut spec = service_spec(replicas);
                 spec.machine.networks = networks;
-                let order = Box::new(ServiceOrder { spec, pull: false });
+                let request = Box::new(ServiceSpecUpdate { spec, pull: false });
                 match is_new {
-                    true => ask_service("web", ServiceAsk::Create(order)),
-                    false => change_service("web", ServiceChange::Spec(order)),
+                    true => service_command("web", ServiceCommand::Create(request)),
+                    false => change_service("web", ServiceChange::Spec(request)),
                 }
             }
         ),
@@ -466,17 +472,17 @@ fn service_command() -> impl Strategy<Value = Command> {
             let mut spec = service_spec(replicas);
             spec.machine.command.push(argument.to_string());
             spec.machine.options.api = argument > 0;
-            change_service("web", ServiceChange::Spec(Box::new(ServiceOrder { spec, pull })))
+            change_service("web", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull })))
         }),
         1 => proptest::option::of(0u64..4).prop_map(|to| change_service("web", ServiceChange::RollBack(to))),
         1 => Just(change_service("web", ServiceChange::Resume)),
         1 => Just(change_service("web", ServiceChange::RotateToken)),
-        6 => proptest::collection::vec(step, 1..4).prop_map(|steps| tend("web", 0, steps)),
+        6 => proptest::collection::vec(step, 1..4).prop_map(|steps| reconcile("web", 0, steps)),
     ]
 }
 
 /// Fills in epochs and owners from the state, so that more commands pass the first check.
-fn informed(state: &State, mut command: Command, actor: &mut Actor) -> Command {
+fn make_plausible(state: &State, mut command: Command, actor: &mut Actor) -> Command {
     use crate::command::CommandV1::*;
     match &mut command {
         Confirm { machine, epoch }
@@ -499,10 +505,10 @@ fn informed(state: &State, mut command: Command, actor: &mut Actor) -> Command {
         UpdateMachine { machine, revision, .. } => {
             *revision = state.machines.get(machine).map_or(*revision, |m| m.revision);
         }
-        Service { tenant, name, ask } => {
-            if let (ServiceAsk::Tend(decided), Some(service)) = (&mut **ask, state.service(tenant, name)) {
-                decided.after = service.steps;
-                for step in &mut decided.steps {
+        Service { tenant, name, command: request } => {
+            if let (ServiceCommand::Reconcile(plan), Some(service)) = (&mut **request, state.service(tenant, name)) {
+                plan.after = service.steps;
+                for step in &mut plan.steps {
                     if let ServiceStep::Retire { machine } | ServiceStep::Remove { machine } = step
                         && let Some(member) = service.members.keys().nth(usize::from(machine.0[0]))
                     {
@@ -512,14 +518,14 @@ fn informed(state: &State, mut command: Command, actor: &mut Actor) -> Command {
             }
         }
         Volume(command) => {
-            if let VolumeCommandV1::Settle { volume, epoch, .. }
+            if let VolumeCommandV1::ReportCopies { volume, epoch, .. }
             | VolumeCommandV1::Damaged { volume, epoch, .. }
             | VolumeCommandV1::Lost { volume, epoch }
-            | VolumeCommandV1::Rehome { volume, epoch, .. } = &mut **command
-                && let Some(known) = state.volumes.values().find(|known| known.home.is_some())
-                && let Some(home) = known.home
+            | VolumeCommandV1::SetPrimary { volume, epoch, .. } = &mut **command
+                && let Some(record) = state.volumes.values().find(|record| record.primary.is_some())
+                && let Some(primary) = record.primary
             {
-                (*volume, *epoch, actor.node) = (known.id, home.epoch, home.node);
+                (*volume, *epoch, actor.node) = (record.id, primary.epoch, primary.node);
             }
         }
         Place { items } => {
@@ -533,28 +539,28 @@ fn informed(state: &State, mut command: Command, actor: &mut Actor) -> Command {
 }
 
 #[derive(Debug, Clone)]
-struct Ask {
+struct RandomEntry {
     command: Command,
     node: u8,
     tenant: Option<Name>,
     key: Option<u8>,
-    informed: bool,
+    is_plausible: bool,
     pause_ms: u64,
 }
 
-fn ask() -> impl Strategy<Value = Ask> {
+fn any_entry() -> impl Strategy<Value = RandomEntry> {
     (
         prop_oneof![
             2 => cluster_command().boxed(),
             5 => machine_command().boxed(),
             2 => network_command().boxed(),
             2 => volume_command().boxed(),
-            2 => service_command().boxed(),
+            2 => any_service_command().boxed(),
             1 => setting_command().boxed(),
             1 => access_command().boxed(),
             1 => policy_command().boxed(),
             1 => deploy_command().boxed(),
-            1 => wall_command().boxed(),
+            1 => tenant_policy_command().boxed(),
         ],
         prop_oneof![6 => Just(1u8), 2 => small()],
         proptest::option::weighted(0.1, tenant()),
@@ -562,12 +568,12 @@ fn ask() -> impl Strategy<Value = Ask> {
         proptest::bool::weighted(0.8),
         prop_oneof![4 => Just(0u64), 1 => 0u64..40_000],
     )
-        .prop_map(|(command, node, tenant, key, informed, pause_ms)| Ask {
+        .prop_map(|(command, node, tenant, key, is_plausible, pause_ms)| RandomEntry {
             command,
             node,
             tenant,
             key,
-            informed,
+            is_plausible,
             pause_ms,
         })
 }
@@ -576,23 +582,23 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, max_shrink_iters: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_history_keeps_the_rules(level in 3..6_u32, asks in proptest::collection::vec(ask(), 1..60)) {
+    fn random_histories_preserve_invariants(level in 3..6_u32, inputs in proptest::collection::vec(any_entry(), 1..60)) {
         let mut world = World::new();
         if level >= 4 {
             // Only there do several machines write to one volume.
             world.ok(Command::SetFeatureLevel { level });
         }
         let mut twin = world.state.clone();
-        for ask in asks {
-            world.at_ms += ask.pause_ms;
-            let mut actor = Actor { node: node_id(ask.node), subject: "someone".into(), tenant: ask.tenant };
-            let command = if ask.informed { informed(&world.state, ask.command, &mut actor) } else { ask.command };
-            let key = ask.key.map(|n| IdempotencyKey([n; 16]));
+        for input in inputs {
+            world.at_ms += input.pause_ms;
+            let mut actor = Actor { node: node_id(input.node), subject: "someone".into(), tenant: input.tenant };
+            let command = if input.is_plausible { make_plausible(&world.state, input.command, &mut actor) } else { input.command };
+            let key = input.key.map(|n| IdempotencyKey([n; 16]));
             let envelope = Envelope { actor, idempotency: key, at_ms: world.at_ms, command };
             let entry = EntryContext::of(world.index + 1, world.term, &envelope);
             // `ask_as` checks the invariants, and that a refusal changes nothing.
-            let answer = world.ask_as(envelope.actor.clone(), envelope.idempotency, envelope.command.clone());
-            prop_assert_eq!(answer, twin.apply(entry, &envelope));
+            let response = world.apply_as(envelope.actor.clone(), envelope.idempotency, envelope.command.clone());
+            prop_assert_eq!(response, twin.apply(entry, &envelope));
         }
         prop_assert_eq!(world.state.digest(), twin.digest());
         let read = from_records(to_records(&world.state, CaKeys::With)).unwrap();

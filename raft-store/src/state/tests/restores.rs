@@ -15,32 +15,38 @@ fn mounting(mounts: &[&str]) -> MachineSpec {
     MachineSpec { options: MachineOptions { volumes, ..MachineOptions::default() }, ..spec(GIB) }
 }
 
-fn home(world: &World) -> VolumeHome {
-    world.state.volumes[&DATA].home.unwrap()
+fn primary(world: &World) -> VolumePrimary {
+    world.state.volumes[&DATA].primary.unwrap()
 }
 
 fn settle(volume: VolumeId, epoch: u64, copies: &[u8]) -> Command {
-    command(VolumeCommand::Settle { volume, epoch, copies: copies.iter().copied().map(node_id).collect() })
+    command(VolumeCommand::ReportCopies { volume, epoch, copies: copies.iter().copied().map(node_id).collect() })
 }
 
 /// Node 2 has the volume `data` and its snapshot `before`. Node 3 has a copy of `data`.
 fn protected(level: u32) -> World {
     let mut world = World::new();
     world.ok(Command::SetFeatureLevel { level });
-    let (tenant, size_bytes, every_ms) = (name("default"), GIB, 5_000);
-    let import =
-        VolumeCommand::Import { id: DATA, tenant: tenant.clone(), name: name("data"), size_bytes, copies: 1, every_ms };
+    let (tenant, size_bytes, sync_interval_ms) = (name("default"), GIB, 5_000);
+    let import = VolumeCommand::Import {
+        id: DATA,
+        tenant: tenant.clone(),
+        name: name("data"),
+        size_bytes,
+        copies: 1,
+        sync_interval_ms,
+    };
     world.ok_from(2, command(import));
     world.ok_from(2, settle(DATA, 1, &[3]));
-    let (of, name) = (Some(name("data")), name("before"));
+    let (source, name) = (Some(name("data")), name("before"));
     world.ok(command(VolumeCommand::Create {
         id: SNAPSHOT,
         tenant,
         name,
         size_bytes,
         copies: 0,
-        every_ms,
-        of,
+        sync_interval_ms,
+        source,
         snapshot: true,
     }));
     world.ok_from(2, settle(SNAPSHOT, 1, &[]));
@@ -56,16 +62,16 @@ fn delete() -> Command {
     command(VolumeCommand::Delete { tenant: name("default"), name: name("data"), expected_revision: None })
 }
 
-fn retained(copies: u32) -> RestoreKept {
-    RestoreKept {
+fn retained(copies: u32) -> RestoreRetained {
+    RestoreRetained {
         tenant: name("default"),
         name: name("data"),
         node: node_id(2),
-        kept: VolumeId([77; 16]),
+        retained_id: VolumeId([77; 16]),
         size_bytes: GIB,
         id: DATA,
         copies,
-        every_ms: 5_000,
+        sync_interval_ms: 5_000,
         expected_revision: None,
     }
 }
@@ -83,14 +89,14 @@ fn undelete(copies: u32) -> Command {
 
 #[test]
 fn a_copy_survives_the_loss_of_the_primary_during_a_restore() {
-    for request in [restore(), command(VolumeCommand::RestoreKept(Box::new(retained(0))))] {
+    for request in [restore(), command(VolumeCommand::RestoreRetained(Box::new(retained(0))))] {
         let mut world = protected(5);
         world.ok(request);
         world.ok(remove(2, true));
         assert!(!world.state.is_lost(&world.state.volumes[&DATA]));
         world.create(1, mounting(&["data:/srv"]));
         assert!(matches!(world.place(1, &[1, 3]), PlaceResult::Placed { node, .. } if node == node_id(3)));
-        assert_eq!((home(&world).epoch, home(&world).begins), (3, Beginning::Epoch(1)));
+        assert_eq!((primary(&world).epoch, primary(&world).origin), (3, EpochOrigin::Epoch(1)));
     }
 }
 
@@ -115,7 +121,7 @@ fn a_copy_retains_a_deleted_volume_if_the_primary_cannot() {
         let mut world = protected(5);
         world.ok(delete());
         world.ok_from(node, request);
-        assert_eq!(world.state.volumes[&DATA].home.map(|home| home.node), successor);
+        assert_eq!(world.state.volumes[&DATA].primary.map(|primary| primary.node), successor);
         world.ok_from(3, command(VolumeCommand::PassRetention { volume: DATA }));
         assert!(!world.state.volumes.contains_key(&DATA));
     }
@@ -124,22 +130,22 @@ fn a_copy_retains_a_deleted_volume_if_the_primary_cannot() {
 #[test]
 fn a_former_primary_retains_a_volume_deleted_during_a_failover() {
     let mut world = protected(5);
-    world.ok(command(VolumeCommand::Rehome { volume: DATA, epoch: 1, to: node_id(3) }));
+    world.ok(command(VolumeCommand::SetPrimary { volume: DATA, epoch: 1, to: node_id(3) }));
     world.ok(delete());
     world.ok_from(3, command(VolumeCommand::Forget { volume: DATA }));
-    assert_eq!(home(&world).node, node_id(2));
+    assert_eq!(primary(&world).node, node_id(2));
 }
 
 #[test]
 fn an_undelete_restores_the_schedule_the_snapshots_and_the_copies_that_fit() {
     let mut world = protected(5);
-    assert_eq!(world.no(undelete(1)), codes::EXISTS);
+    assert_eq!(world.err(undelete(1)), codes::EXISTS);
     world.ok(delete());
     world.ok(undelete(4));
-    let (volume, epoch) = (&world.state.volumes[&DATA], home(&world).epoch);
+    let (volume, epoch) = (&world.state.volumes[&DATA], primary(&world).epoch);
     assert_eq!(volume.copies_wanted as usize, world.state.nodes.len() - 1);
     assert!(volume.backup.is_some() && volume.copies.is_empty() && epoch > 1);
-    assert_eq!(world.no_from(3, command(VolumeCommand::Forget { volume: DATA })), codes::IN_USE);
+    assert_eq!(world.err_from(3, command(VolumeCommand::Forget { volume: DATA })), codes::IN_USE);
     world.ok_from(2, settle(DATA, epoch, &[]));
     world.ok(restore());
 }
@@ -152,7 +158,7 @@ fn new_volumes_inherit_the_copies_of_the_disk() {
         let mut world = protected(level);
         world.create(1, mounting(&[first, "wal:/wal"]));
         let wal = world.state.volume_by_name(&name("default"), &name("wal")).unwrap();
-        assert_eq!((wal.copies_wanted, wal.every_ms), expected);
+        assert_eq!((wal.copies_wanted, wal.interval_ms), expected);
     }
 }
 

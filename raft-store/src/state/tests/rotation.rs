@@ -24,11 +24,11 @@ fn confirm(revision: u64, nodes: &[u8]) -> Command {
 
 #[test]
 fn the_old_ca_is_retired_only_after_every_node_has_the_new_one() {
-    assert_eq!(World::new().no(CaCommand::Rotate(ca(7)).into()), codes::FEATURE_LEVEL);
+    assert_eq!(World::new().err(CaCommand::Rotate(ca(7)).into()), codes::FEATURE_LEVEL);
     let mut world = world();
-    let (old, founded_ms) = (current(&world), world.state.founded_ms());
-    assert_eq!(world.no(retire(&old, true)), "conflict");
-    assert_eq!(world.no_from(4, CaCommand::Rotate(ca(7)).into()), codes::DENIED);
+    let (old, founded_ms) = (current(&world), world.state.cluster_created_ms());
+    assert_eq!(world.err(retire(&old, true)), "conflict");
+    assert_eq!(world.err_from(4, CaCommand::Rotate(ca(7)).into()), codes::DENIED);
     world.at_ms += 1_000;
     world.ok(CaCommand::Rotate(ca(7)).into());
     world.ok(CaCommand::Rotate(ca(8)).into());
@@ -38,15 +38,15 @@ fn the_old_ca_is_retired_only_after_every_node_has_the_new_one() {
     world.ok(admit(1, 5));
     assert_eq!(from_records(to_records(&world.state, CaKeys::With)).as_ref(), Ok(&world.state));
 
-    assert_eq!(world.no(remove(4, true)), "other-key");
+    assert_eq!(world.err(remove(4, true)), "other-key");
     let tombstone = Tombstone { ca: Digest::of(&new.cert_der), ..tombstone(4) };
     world.ok(Command::RemoveNode { node: node_id(4), tombstone, force: true, expected_revision: None });
-    assert_eq!(world.no(retire(&old, false)), codes::IN_USE);
+    assert_eq!(world.err(retire(&old, false)), codes::IN_USE);
     world.ok(confirm(new.revision, &[5]));
-    assert_eq!(world.no(retire(&new, false)), "conflict");
+    assert_eq!(world.err(retire(&new, false)), "conflict");
     world.ok(retire(&old, false));
-    assert_eq!((world.state.cas.len(), world.state.founded_ms()), (1, founded_ms));
-    assert_eq!(world.no(admit(1, 6)), codes::TOKEN_WRONG);
+    assert_eq!((world.state.cas.len(), world.state.cluster_created_ms()), (1, founded_ms));
+    assert_eq!(world.err(admit(1, 6)), codes::TOKEN_WRONG);
     world.ok(confirm(new.revision, &[1]));
     assert_eq!(world.state.nodes_pending_ca().count(), 4, "a late confirmation does not count for the retirement");
 }
@@ -70,22 +70,22 @@ fn writes(state: &State, ca: &CaRecord) -> [Command; 5] {
     let (tenant, expected_revision) = (|| name("default"), None);
     let mut sink = put_sink(None, Topic::Alarms);
     if let Command::Policy(request) = &mut sink
-        && let PolicyAsk::Put { policy: Policy::Sink(sink), .. } = &mut **request
+        && let PolicyCommand::Put { policy: Policy::Sink(sink), .. } = &mut **request
     {
         sink.sealed = address;
     }
     let (issuer, client_id, scopes, groups_claim, grants) = Default::default();
     let provider =
         Policy::Provider(Provider { issuer, client_id, sealed: client_secret, scopes, groups_claim, grants });
-    let secret = SecretAsk::Set { tenant: tenant(), name: name("db"), key: 1, sealed: secret, expected_revision };
+    let secret = SecretCommand::Set { tenant: tenant(), name: name("db"), key: 1, sealed: secret, expected_revision };
     let volume =
         VolumeCommand::Schedule { tenant: tenant(), name: name("data"), plan: plan(volume), expected_revision };
     [
         Command::Secret(Box::new(secret)),
         sink,
-        policy(PolicyAsk::Put { key: PolicyKey::new(PolicyKind::Provider, None, ""), policy: provider }),
+        policy(PolicyCommand::Put { key: PolicyKey::new(PolicyKind::Provider, None, ""), policy: provider }),
         Command::Volume(Box::new(volume)),
-        setting(SettingAsk::BackUp { plan: plan(cluster) }),
+        setting(SettingCommand::BackUp { plan: plan(cluster) }),
     ]
 }
 
@@ -95,7 +95,7 @@ fn readable(state: &State, ca: &CaRecord) -> usize {
         &state.policies_of(PolicyKind::Sink).next().unwrap().sink().unwrap().sealed,
         &state.provider().unwrap().sealed,
         &state.volumes[&VOLUME].backup.as_ref().unwrap().sealed,
-        &state.settings.later.backup.as_ref().unwrap().sealed,
+        &state.settings.extension.backup.as_ref().unwrap().sealed,
     ];
     scopes(state).iter().zip(stored).filter(|(scope, sealed)| scope.decrypt(ca, sealed) == Some(vec![42])).count()
 }
@@ -103,15 +103,15 @@ fn readable(state: &State, ca: &CaRecord) -> usize {
 #[test]
 fn every_encrypted_value_moves_to_the_new_key() {
     let mut world = world();
-    world.ok(Command::Secret(Box::new(SecretAsk::Rotate(secret_key(1)))));
+    world.ok(Command::Secret(Box::new(SecretCommand::Rotate(secret_key(1)))));
     world.ok(Command::Volume(Box::new(VolumeCommand::Create {
         id: VOLUME,
         tenant: name("default"),
         name: name("data"),
         size_bytes: 1 << 30,
         copies: 1,
-        every_ms: 10_000,
-        of: None,
+        sync_interval_ms: 10_000,
+        source: None,
         snapshot: false,
     })));
     for number in [7, 8] {
@@ -124,7 +124,7 @@ fn every_encrypted_value_moves_to_the_new_key() {
             assert_eq!((readable(&world.state, &old), readable(&world.state, &current(&world))), (0, 5));
         }
         for write in writes(&world.state, &old) {
-            assert_eq!(world.no(write), "other-key");
+            assert_eq!(world.err(write), "other-key");
         }
     }
 }

@@ -8,12 +8,12 @@ fn world() -> World {
     world
 }
 
-fn ask(ask: SecretAsk) -> Command {
+fn secret_command(ask: SecretCommand) -> Command {
     Command::Secret(Box::new(ask))
 }
 
 fn delete() -> Command {
-    ask(SecretAsk::Delete { tenant: name("default"), name: name("db"), expected_revision: None })
+    secret_command(SecretCommand::Delete { tenant: name("default"), name: name("db"), expected_revision: None })
 }
 
 fn using(text: &str) -> MachineSpec {
@@ -21,8 +21,8 @@ fn using(text: &str) -> MachineSpec {
     MachineSpec { options: MachineOptions { secrets, ..MachineOptions::default() }, ..spec(64 << 20) }
 }
 
-fn order(text: &str) -> Box<ServiceOrder> {
-    Box::new(ServiceOrder { spec: ServiceSpec::new(using(text)), pull: false })
+fn service_request(text: &str) -> Box<ServiceSpecUpdate> {
+    Box::new(ServiceSpecUpdate { spec: ServiceSpec::new(using(text)), pull: false })
 }
 
 fn versions(world: &World) -> Vec<u64> {
@@ -31,63 +31,63 @@ fn versions(world: &World) -> Vec<u64> {
 }
 
 #[test]
-fn a_machine_keeps_the_value_that_was_meant() {
+fn machine_keeps_its_pinned_secret_version() {
     let mut world = world();
-    assert_eq!(world.no(create(1, using("other"))), codes::NOT_FOUND);
+    assert_eq!(world.err(create(1, using("other"))), codes::NOT_FOUND);
     world.create(1, using("db"));
-    let named = |world: &World| world.machine(1).spec.options.secrets["/run/secrets/db:ro"].clone();
-    assert_eq!(named(&world), "db@1");
+    let pinned = |world: &World| world.machine(1).spec.options.secrets["/run/secrets/db:ro"].clone();
+    assert_eq!(pinned(&world), "db@1");
     world.ok(set_secret("default", "db", 0));
     world.ok(set_secret("default", "db", 0));
-    assert_eq!((named(&world), versions(&world)), ("db@1".into(), vec![1, 3]), "nobody has named the second one");
+    assert_eq!((pinned(&world), versions(&world)), ("db@1".into(), vec![1, 3]), "nobody has named the second one");
     let revision = world.machine(1).revision;
-    assert_eq!(world.no(update(1, using("db@2"), revision)), codes::NOT_FOUND);
+    assert_eq!(world.err(update(1, using("db@2"), revision)), codes::NOT_FOUND);
     world.ok(update(1, using("db"), revision));
-    assert_eq!(named(&world), "db@3");
-    assert_eq!(world.no(delete()), codes::IN_USE);
-    world.ok(desire(1, Desired::Deleted));
+    assert_eq!(pinned(&world), "db@3");
+    assert_eq!(world.err(delete()), codes::IN_USE);
+    world.ok(set_desired(1, Desired::Deleted));
     world.ok(delete());
-    assert_eq!(world.no(delete()), codes::NOT_FOUND);
+    assert_eq!(world.err(delete()), codes::NOT_FOUND);
 }
 
 #[test]
-fn a_service_returns_to_its_secrets_as_long_as_they_are_there() {
+fn rollback_restores_secrets_unless_deleted() {
     let mut world = world();
-    world.ok(ask_service("web", ServiceAsk::Create(order("db"))));
+    world.ok(service_command("web", ServiceCommand::Create(service_request("db"))));
     world.ok(set_secret("default", "db", 0));
-    world.ok(change_service("web", ServiceChange::Spec(order("db"))));
+    world.ok(change_service("web", ServiceChange::Spec(service_request("db"))));
     world.ok(set_secret("default", "db", 0));
     assert_eq!(versions(&world), [1, 2, 3], "the service may return to the first one");
     world.ok(change_service("web", ServiceChange::RollBack(None)));
     let service = world.state.service(&name("default"), &name("web")).unwrap();
     assert_eq!(service.spec.machine.options.secrets["/run/secrets/db:ro"], "db@1");
-    assert_eq!(world.no(delete()), codes::IN_USE);
+    assert_eq!(world.err(delete()), codes::IN_USE);
 
-    let without = Box::new(ServiceOrder { spec: service_spec(1), pull: false });
+    let without = Box::new(ServiceSpecUpdate { spec: service_spec(1), pull: false });
     world.ok(change_service("web", ServiceChange::Spec(without)));
     world.ok(delete());
-    assert_eq!(world.no(change_service("web", ServiceChange::RollBack(None))), codes::NOT_FOUND);
+    assert_eq!(world.err(change_service("web", ServiceChange::RollBack(None))), codes::NOT_FOUND);
 }
 
 #[test]
-fn a_key_goes_when_nothing_needs_it_any_more() {
+fn unused_secret_key_is_removed() {
     let mut world = world();
-    let rotate = |number| ask(SecretAsk::Rotate(secret_key(number)));
-    assert_eq!(world.no(rotate(2)), "other-key", "they have no gaps");
+    let rotate = |number| secret_command(SecretCommand::Rotate(secret_key(number)));
+    assert_eq!(world.err(rotate(2)), "other-key", "they have no gaps");
     world.ok(rotate(1));
-    assert_eq!(world.no(set_secret("default", "db", 0)), "other-key");
+    assert_eq!(world.err(set_secret("default", "db", 0)), "other-key");
     world.ok(set_secret("default", "new", 1));
     world.ok(rotate(2));
-    let again = |version| {
+    let reseal = |version| {
         let value = Resealed { tenant: name("default"), name: name("new"), version, sealed: vec![9; 40] };
-        ask(SecretAsk::Reseal { key: 2, values: vec![value] })
+        secret_command(SecretCommand::Reseal { key: 2, values: vec![value] })
     };
-    world.ok(again(7));
+    world.ok(reseal(7));
     assert_eq!(world.state.secret_keys.keys().copied().collect::<Vec<_>>(), [1, 2]);
-    world.ok(again(1));
+    world.ok(reseal(1));
     assert_eq!(world.state.secret_keys.keys().copied().collect::<Vec<_>>(), [2]);
 
     let token = Actor { node: node_id(1), subject: "token".into(), tenant: Some(name("default")) };
-    assert_eq!(world.ask_as(token.clone(), None, rotate(3)).unwrap_err().code, codes::DENIED);
-    world.ask_as(token, None, set_secret("default", "db", 2)).unwrap();
+    assert_eq!(world.apply_as(token.clone(), None, rotate(3)).unwrap_err().code, codes::DENIED);
+    world.apply_as(token, None, set_secret("default", "db", 2)).unwrap();
 }

@@ -17,9 +17,9 @@ fn add(number: u32, template: u64) -> ServiceStep {
 }
 
 /// Sends steps as a caretaker that knows the present state.
-fn tended(world: &mut World, steps: Vec<ServiceStep>) -> Result<Outcome, Refusal> {
+fn apply_steps(world: &mut World, steps: Vec<ServiceStep>) -> Result<Outcome, Refusal> {
     let after = web(world).steps;
-    world.ask(tend("web", after, steps))
+    world.apply(reconcile("web", after, steps))
 }
 
 /// The service's machine with this number.
@@ -27,7 +27,7 @@ fn member(world: &World, number: u32) -> MachineId {
     *web(world).members.iter().find(|(_, member)| member.number == number).unwrap().0
 }
 
-fn called(world: &World) -> Vec<String> {
+fn machine_names(world: &World) -> Vec<String> {
     let names = web(world).members.keys().map(|id| world.state.machines[id].name.to_string());
     let mut names: Vec<String> = names.collect();
     names.sort();
@@ -35,146 +35,157 @@ fn called(world: &World) -> Vec<String> {
 }
 
 /// A change of the command that the service's machines run.
-fn renewed(world: &World, argument: &str) -> Command {
+fn change_command(world: &World, argument: &str) -> Command {
     let mut spec = web(world).spec.clone();
     spec.machine.command = vec!["/bin/sh".into(), argument.into()];
-    change_service("web", ServiceChange::Spec(Box::new(ServiceOrder { spec, pull: false })))
+    change_service("web", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false })))
 }
 
 #[test]
-fn of_two_caretakers_one_gets_its_way() {
+fn only_one_of_two_concurrent_plans_applies() {
     let mut world = world(2);
-    world.ok(tend("web", 0, vec![add(1, 1), add(2, 1)]));
-    assert_eq!(world.no(tend("web", 0, vec![add(3, 1), add(4, 1)])), codes::REVISION);
-    assert_eq!(called(&world), ["web-1", "web-2"]);
+    world.ok(reconcile("web", 0, vec![add(1, 1), add(2, 1)]));
+    assert_eq!(world.err(reconcile("web", 0, vec![add(3, 1), add(4, 1)])), codes::REVISION);
+    assert_eq!(machine_names(&world), ["web-1", "web-2"]);
     let machine = &world.state.machines[&member(&world, 1)];
     assert_eq!((machine.desired, machine.spec.service()), (Desired::Running, Some("web")));
     assert_eq!(world.state.service_of(machine.id).map(|service| service.name.as_str()), Some("web"));
 }
 
 #[test]
-fn whatever_a_caretaker_believes_there_are_no_more_than_allowed() {
+fn ledger_enforces_the_replica_limit() {
     let mut world = world(2);
-    tended(&mut world, (1..=5).map(|number| add(number, 1)).collect()).unwrap();
-    assert_eq!(called(&world).len(), 3, "one more while they are replaced");
+    apply_steps(&mut world, (1..=5).map(|number| add(number, 1)).collect()).unwrap();
+    assert_eq!(machine_names(&world).len(), 3, "one more while they are replaced");
     let service = web(&world);
-    assert!(service.waiting.as_ref().is_some_and(|why| why.contains("as many")) && service.not_before_ms > world.at_ms);
+    assert!(
+        service.wait_reason.as_ref().is_some_and(|why| why.contains("as many")) && service.not_before_ms > world.at_ms
+    );
     let last = member(&world, 3);
-    tended(&mut world, vec![ServiceStep::Remove { machine: last }]).unwrap();
-    assert_eq!((called(&world).len(), &web(&world).waiting), (2, &None), "it had no node, and is gone at once");
+    apply_steps(&mut world, vec![ServiceStep::Remove { machine: last }]).unwrap();
+    assert_eq!(
+        (machine_names(&world).len(), &web(&world).wait_reason),
+        (2, &None),
+        "it had no node, and is gone at once"
+    );
 }
 
 #[test]
-fn a_machine_that_finishes_its_requests_holds_up_no_other() {
+fn draining_machine_does_not_block_its_replacement() {
     let mut world = world(2);
-    tended(&mut world, vec![add(1, 1), add(2, 1), add(3, 1)]).unwrap();
+    apply_steps(&mut world, vec![add(1, 1), add(2, 1), add(3, 1)]).unwrap();
     let machine = member(&world, 1);
-    tended(&mut world, vec![ServiceStep::Retire { machine }, add(4, 1)]).unwrap();
-    assert_eq!(called(&world).len(), 3, "nodes of the last release count it");
+    apply_steps(&mut world, vec![ServiceStep::Retire { machine }, add(4, 1)]).unwrap();
+    assert_eq!(machine_names(&world).len(), 3, "nodes of the last release count it");
     world.ok(Command::SetFeatureLevel { level: 4 });
-    tended(&mut world, vec![add(4, 1), add(5, 1)]).unwrap();
-    assert_eq!(called(&world), ["web-1", "web-2", "web-3", "web-4"]);
+    apply_steps(&mut world, vec![add(4, 1), add(5, 1)]).unwrap();
+    assert_eq!(machine_names(&world), ["web-1", "web-2", "web-3", "web-4"]);
 }
 
 #[test]
-fn a_label_makes_no_machine_part_of_a_service() {
+fn service_label_alone_does_not_make_a_member() {
     let mut world = world(1);
     let labels = Labels::from([(SERVICE_LABEL.to_owned(), "web".to_owned())]);
     world.create(1, MachineSpec { labels, ..spec(GIB) });
     assert!(world.state.service_of(machine_id(1)).is_none());
-    tended(&mut world, vec![add(1, 1), ServiceStep::Remove { machine: machine_id(1) }]).unwrap();
+    apply_steps(&mut world, vec![add(1, 1), ServiceStep::Remove { machine: machine_id(1) }]).unwrap();
     assert_eq!(world.machine(1).desired, Desired::Running, "it is its owner's");
-    world.ok(desire(1, Desired::Stopped));
+    world.ok(set_desired(1, Desired::Stopped));
     let own = member(&world, 1);
-    let stop = Command::SetDesired { machine: own, desired: Desired::Stopped, over: None, expected_revision: None };
-    let refusal = world.ask(stop).unwrap_err();
+    let stop =
+        Command::SetDesired { machine: own, desired: Desired::Stopped, exited_run: None, expected_revision: None };
+    let refusal = world.apply(stop).unwrap_err();
     assert!(refusal.message.contains("belongs to service web"), "{refusal}");
 }
 
 #[test]
-fn a_name_is_a_service_s_or_a_machine_s() {
+fn service_and_machine_cannot_share_a_name() {
     let mut world = world(2);
-    let called = |n: u8, own: &str, service: Option<&str>| {
+    let create_named = |n: u8, own: &str, service: Option<&str>| {
         let labels = service.map(|service| (SERVICE_LABEL.to_owned(), service.to_owned())).into_iter().collect();
         let (tenant, name, spec) = (name("default"), name(own), Box::new(MachineSpec { labels, ..spec(GIB) }));
         Command::CreateMachine { id: machine_id(n), tenant, name, spec, desired: Desired::Running }
     };
-    assert_eq!(world.no(called(1, "web", None)), codes::EXISTS);
-    world.ok(called(1, "web", Some("web")));
-    world.ok(called(2, "db", None));
-    assert_eq!(world.no(create_service("db", 1)), codes::EXISTS);
-    world.ok(called(3, "api", Some("api")));
+    assert_eq!(world.err(create_named(1, "web", None)), codes::EXISTS);
+    world.ok(create_named(1, "web", Some("web")));
+    world.ok(create_named(2, "db", None));
+    assert_eq!(world.err(create_service("db", 1)), codes::EXISTS);
+    world.ok(create_named(3, "api", Some("api")));
     world.ok(create_service("api", 1));
 
     // Machines of services have names, too. The numbers of new machines avoid names of services.
     world.ok(create_service("web-2", 1));
-    tended(&mut world, vec![add(1, 1), add(2, 1)]).unwrap();
-    assert!(web(&world).waiting.as_ref().is_some_and(|why| why.contains("has a service web-2")), "{:?}", web(&world));
+    apply_steps(&mut world, vec![add(1, 1), add(2, 1)]).unwrap();
+    assert!(
+        web(&world).wait_reason.as_ref().is_some_and(|why| why.contains("has a service web-2")),
+        "{:?}",
+        web(&world)
+    );
     assert!(world.state.taken_numbers(web(&world)).into_iter().eq([1, 2]));
-    assert_eq!(world.no(create_service("web-1", 1)), codes::EXISTS);
+    assert_eq!(world.err(create_service("web-1", 1)), codes::EXISTS);
 
     // The name of a machine that is being deleted does not count, since it becomes free in a moment.
     assert!(matches!(world.place(2, &[1]), PlaceResult::Placed { .. }));
-    world.ok(desire(2, Desired::Deleted));
+    world.ok(set_desired(2, Desired::Deleted));
     world.ok(create_service("db", 1));
 }
 
 #[test]
-fn ports_and_names_lead_away_from_a_machine_that_goes() {
+fn retired_machine_is_removed_from_published_ports() {
     let mut world = World::new();
     world.ok(Command::SetFeatureLevel { level: 3 });
     let mut spec = service_spec(2);
     spec.machine.publish = vec![Publish { ip: None, host_port: 8080, machine_port: 80 }];
-    let ask = ServiceAsk::Create(Box::new(ServiceOrder { spec, pull: false }));
-    world.ok(Command::Service { tenant: name("default"), name: name("web"), ask: Box::new(ask) });
-    tended(&mut world, vec![add(1, 1), add(2, 1)]).unwrap();
-    assert_eq!(crate::feed::published(&world.state).len(), 2);
+    let command = ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false }));
+    world.ok(Command::Service { tenant: name("default"), name: name("web"), command: Box::new(command) });
+    apply_steps(&mut world, vec![add(1, 1), add(2, 1)]).unwrap();
+    assert_eq!(crate::feed::published_ports(&world.state).len(), 2);
     let machine = member(&world, 1);
-    tended(&mut world, vec![ServiceStep::Retire { machine }]).unwrap();
-    let left = crate::feed::published(&world.state);
+    apply_steps(&mut world, vec![ServiceStep::Retire { machine }]).unwrap();
+    let left = crate::feed::published_ports(&world.state);
     assert!(left.len() == 1 && left[0].machine != machine && world.state.is_leaving(machine));
     assert_eq!(world.state.machines[&machine].desired, Desired::Running, "it ends what it has begun");
 }
 
 #[test]
-fn what_does_not_get_ready_gives_way_to_what_was_well() {
+fn failed_update_rolls_back_to_the_last_good_template() {
     let mut world = world(1);
-    tended(&mut world, vec![add(1, 1)]).unwrap();
-    tended(&mut world, vec![ServiceStep::Settle { failure: None }]).unwrap();
-    assert_eq!((web(&world).rollout.state, web(&world).proven), (RolloutState::Done, Some(1)));
-    let update = renewed(&world, "bad");
+    apply_steps(&mut world, vec![add(1, 1)]).unwrap();
+    apply_steps(&mut world, vec![ServiceStep::FinishUpdate { failure: None }]).unwrap();
+    assert_eq!((web(&world).rollout.state, web(&world).last_good), (RolloutState::Done, Some(1)));
+    let update = change_command(&world, "bad");
     world.ok(update);
     let service = web(&world);
     assert_eq!((service.template, service.rollout.state), (2, RolloutState::Running));
     let revision = service.revision;
-    tended(&mut world, vec![ServiceStep::Settle { failure: Some("it ended with 3".into()) }]).unwrap();
+    apply_steps(&mut world, vec![ServiceStep::FinishUpdate { failure: Some("it ended with 3".into()) }]).unwrap();
     let service = web(&world);
     assert_eq!((service.template, service.rollout.state), (1, RolloutState::RollingBack));
     assert!(service.revision > revision && service.spec.machine.command.len() == 1);
-    tended(&mut world, vec![ServiceStep::Settle { failure: None }]).unwrap();
+    apply_steps(&mut world, vec![ServiceStep::FinishUpdate { failure: None }]).unwrap();
     let rollout = &web(&world).rollout;
     assert_eq!((rollout.state, rollout.reason.as_deref()), (RolloutState::RolledBack, Some("it ended with 3")));
     // A user who sets another spec has seen the failure.
     let mut spec = web(&world).spec.clone();
     spec.replicas = 2;
-    world.ok(change_service("web", ServiceChange::Spec(Box::new(ServiceOrder { spec, pull: false }))));
+    world.ok(change_service("web", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false }))));
     assert_eq!((web(&world).rollout.state, &web(&world).rollout.reason), (RolloutState::Done, &None));
     // A user may try the failed template again.
     world.ok(change_service("web", ServiceChange::RollBack(Some(2))));
     assert_eq!((web(&world).template, web(&world).rollout.state), (2, RolloutState::Running));
-    assert_eq!(world.no(change_service("web", ServiceChange::RollBack(Some(9)))), codes::NOT_FOUND);
+    assert_eq!(world.err(change_service("web", ServiceChange::RollBack(Some(9)))), codes::NOT_FOUND);
 }
 
 #[test]
-fn a_change_of_the_number_replaces_nothing_and_makes_decisions_void() {
+fn scaling_keeps_the_template_and_invalidates_plans() {
     let mut world = world(1);
     let mut spec = web(&world).spec.clone();
     spec.replicas = 3;
-    world.ok(change_service("web", ServiceChange::Spec(Box::new(ServiceOrder { spec, pull: false }))));
+    world.ok(change_service("web", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false }))));
     assert_eq!((web(&world).template, web(&world).replicas()), (1, 3));
-    assert_eq!(world.no(tend("web", 0, vec![add(1, 1)])), codes::REVISION);
+    assert_eq!(world.err(reconcile("web", 0, vec![add(1, 1)])), codes::REVISION);
     let revision = web(&world).revision;
-    let same = ServiceOrder { spec: web(&world).spec.clone(), pull: false };
+    let same = ServiceSpecUpdate { spec: web(&world).spec.clone(), pull: false };
     assert_eq!(
         world.ok(change_service("web", ServiceChange::Spec(Box::new(same)))),
         Outcome::Done { revision },
@@ -183,49 +194,49 @@ fn a_change_of_the_number_replaces_nothing_and_makes_decisions_void() {
 }
 
 #[test]
-fn a_run_begins_once_for_its_time() {
+fn job_run_starts_once_per_scheduled_time() {
     let mut world = World::new();
     world.ok(Command::SetFeatureLevel { level: 3 });
     let mut spec = service_spec(1);
     spec.machine.restart = Restart::Never;
     spec.job = Some(Job { schedule: Some("0 3 * * *".into()), ..Job::default() });
-    let ask = ServiceAsk::Create(Box::new(ServiceOrder { spec, pull: false }));
-    world.ok(Command::Service { tenant: name("default"), name: name("web"), ask: Box::new(ask) });
-    let begin = |due_ms| ServiceStep::Begin { due_ms, skipped: false };
-    tended(&mut world, vec![begin(5)]).unwrap();
-    tended(&mut world, vec![begin(5)]).unwrap();
+    let command = ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false }));
+    world.ok(Command::Service { tenant: name("default"), name: name("web"), command: Box::new(command) });
+    let begin = |due_ms| ServiceStep::StartRun { due_ms, skipped: false };
+    apply_steps(&mut world, vec![begin(5)]).unwrap();
+    apply_steps(&mut world, vec![begin(5)]).unwrap();
     assert_eq!(web(&world).runs.len(), 1);
     let run = |number| ServiceStep::Add { number, template: 1, node: None, run: 1 };
-    tended(&mut world, vec![run(1), run(2)]).unwrap();
-    assert_eq!((called(&world), web(&world).runs[0].tries), (vec!["web-1".to_owned()], 1), "one machine a run");
-    assert_eq!(world.no(change_service("web", ServiceChange::Run)), codes::IN_USE);
-    let end = ServiceStep::End { run: 1, failure: None, last_lines: vec!["done".into(); 30] };
-    tended(&mut world, vec![end]).unwrap();
+    apply_steps(&mut world, vec![run(1), run(2)]).unwrap();
+    assert_eq!((machine_names(&world), web(&world).runs[0].tries), (vec!["web-1".to_owned()], 1), "one machine a run");
+    assert_eq!(world.err(change_service("web", ServiceChange::Run)), codes::IN_USE);
+    let end = ServiceStep::EndRun { run: 1, failure: None, last_lines: vec!["done".into(); 30] };
+    apply_steps(&mut world, vec![end]).unwrap();
     let run = &web(&world).runs[0];
     assert!(run.ended_ms.is_some() && run.failure.is_none() && run.last_lines.len() == 20);
 }
 
 #[test]
-fn a_service_ends_with_its_machines_and_keeps_its_image_till_then() {
+fn service_pins_its_image_until_deleted_with_its_machines() {
     let mut world = world(1);
-    tended(&mut world, vec![add(1, 1)]).unwrap();
+    apply_steps(&mut world, vec![add(1, 1)]).unwrap();
     let machine = member(&world, 1);
     let (tenant, image) = (name("default"), name("shell"));
     let delete_image = Command::DeleteImage { tenant: tenant.clone(), name: image, expected_revision: None };
-    assert_eq!(world.no(delete_image.clone()), codes::IN_USE);
-    tended(&mut world, vec![ServiceStep::Remove { machine }]).unwrap();
-    assert_eq!(world.no(delete_image), codes::IN_USE);
-    assert_eq!(world.no(create_service("web", 1)), codes::EXISTS);
-    tended(&mut world, vec![add(1, 1)]).unwrap();
-    let ask = Box::new(ServiceAsk::Delete { expected_revision: None });
-    world.ok(Command::Service { tenant, name: name("web"), ask });
+    assert_eq!(world.err(delete_image.clone()), codes::IN_USE);
+    apply_steps(&mut world, vec![ServiceStep::Remove { machine }]).unwrap();
+    assert_eq!(world.err(delete_image), codes::IN_USE);
+    assert_eq!(world.err(create_service("web", 1)), codes::EXISTS);
+    apply_steps(&mut world, vec![add(1, 1)]).unwrap();
+    let command = Box::new(ServiceCommand::Delete { expected_revision: None });
+    world.ok(Command::Service { tenant, name: name("web"), command });
     assert!(world.state.services.is_empty() && world.state.machines.is_empty());
 }
 
 #[test]
-fn machines_whose_places_were_chosen_at_the_same_moment_are_spread() {
+fn concurrently_placed_replicas_are_spread() {
     let mut world = world(3);
-    tended(&mut world, (1..=3).map(|number| add(number, 1)).collect()).unwrap();
+    apply_steps(&mut world, (1..=3).map(|number| add(number, 1)).collect()).unwrap();
     // Each was proposed by a node that did not know of the others.
     let candidates: Vec<NodeId> = (1..=3).map(node_id).collect();
     let item = |number| crate::command::PlaceItem {
@@ -242,15 +253,15 @@ fn machines_whose_places_were_chosen_at_the_same_moment_are_spread() {
 }
 
 #[test]
-fn a_machine_can_have_its_place_by_the_entry_that_makes_it() {
+fn one_entry_can_create_and_place_a_machine() {
     let mut world = world(3);
     let place = |number, nodes: &[u8]| {
         let candidates = nodes.iter().copied().map(node_id).collect();
         ServiceStep::Place { number, candidates }
     };
-    tended(&mut world, vec![add(1, 1), place(1, &[9, 2]), add(2, 1), place(2, &[9]), place(7, &[1])]).unwrap();
+    apply_steps(&mut world, vec![add(1, 1), place(1, &[9, 2]), add(2, 1), place(2, &[9]), place(7, &[1])]).unwrap();
     let owner = |number| world.state.machines[&member(&world, number)].placement.map(|placement| placement.node);
     assert_eq!((owner(1), owner(2)), (Some(node_id(2)), None), "nobody knows node 9");
     let waiting: Vec<_> = world.state.unplaced().map(|machine| machine.name.as_str()).collect();
-    assert_eq!((waiting, &web(&world).waiting), (vec!["web-2"], &None), "its caretaker sees to that");
+    assert_eq!((waiting, &web(&world).wait_reason), (vec!["web-2"], &None), "its caretaker sees to that");
 }

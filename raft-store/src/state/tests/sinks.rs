@@ -13,23 +13,27 @@ fn sink(world: &World) -> &PolicyRecord {
 }
 
 fn report(world: &World, event: SinkEvent) -> Command {
-    policy(PolicyAsk::Report(vec![SinkReport { key: sink(world).key.clone(), revision: sink(world).revision, event }]))
+    policy(PolicyCommand::Report(vec![SinkReport {
+        key: sink(world).key.clone(),
+        revision: sink(world).revision,
+        event,
+    }]))
 }
 
 #[test]
 fn drops_add_up_until_the_sink_is_replaced() {
     let mut world = world(SINK_HEALTH_LEVEL - 1);
     let dropped = report(&world, SinkEvent::Dropped { count: 2, reason: "too old".into() });
-    assert_eq!(world.no(dropped.clone()), crate::codes::FEATURE_LEVEL);
+    assert_eq!(world.err(dropped.clone()), crate::codes::FEATURE_LEVEL);
     world.ok(Command::SetFeatureLevel { level: SINK_HEALTH_LEVEL });
-    assert_eq!(world.no_from(4, dropped.clone()), crate::codes::DENIED);
+    assert_eq!(world.err_from(4, dropped.clone()), crate::codes::DENIED);
     world.ok(dropped.clone());
     world.ok_from(2, dropped.clone());
     world.ok(report(&world, SinkEvent::TestDropped("unroutable".into())));
     world.ok(report(&world, SinkEvent::LogError(Some("refused".into()))));
     assert_eq!(from_records(to_records(&world.state, CaKeys::With)).unwrap().policies, world.state.policies);
 
-    world.ok(policy(PolicyAsk::Test(sink(&world).key.clone())));
+    world.ok(policy(PolicyCommand::Test(sink(&world).key.clone())));
     let health = &sink(&world).health;
     assert_eq!((health.dropped, &health.test_error, &health.log_error), (4, &None, &None));
     world.ok(put_sink(None, Topic::Usage));
@@ -54,7 +58,7 @@ fn usage_that_overflows_the_backlog_counts_as_dropped() {
         world.ok(put_sink(Some("default"), Topic::Usage));
         world.ok(put_sink(Some("other"), Topic::Usage));
         world.ok(usage(1, "default", 0));
-        let waiting = &mut world.state.metering.waiting;
+        let waiting = &mut world.state.metering.undelivered;
         let records = vec![waiting[0].records[0].clone(); 49_999];
         waiting.push_back(Arc::new(ClosedUsageV1 { index: world.index, records }));
         world.ok(usage(2, "default", 0));

@@ -27,35 +27,35 @@ fn create(n: u8, tenant: &str, memory_bytes: u64) -> Command {
 fn tenants_form_a_bounded_tree() {
     let mut world = World::new();
     world.ok(tenant("t1", None));
-    assert_eq!(world.no(tenant("t1", None)), codes::EXISTS);
-    assert_eq!(world.no(tenant("t2", Some("nobody"))), codes::NOT_FOUND);
+    assert_eq!(world.err(tenant("t1", None)), codes::EXISTS);
+    assert_eq!(world.err(tenant("t2", Some("nobody"))), codes::NOT_FOUND);
     for level in 2..=8 {
         world.ok(tenant(&format!("t{level}"), Some(&format!("t{}", level - 1))));
     }
-    assert_eq!(world.no(tenant("t9", Some("t8"))), codes::LIMIT);
+    assert_eq!(world.err(tenant("t9", Some("t8"))), codes::LIMIT);
     assert!(world.state.is_within(&name("t8"), &name("t1")));
     assert!(!world.state.is_within(&name("t1"), &name("t8")));
-    assert_eq!(world.no(delete("t1")), codes::IN_USE);
+    assert_eq!(world.err(delete("t1")), codes::IN_USE);
     world.ok(delete("t8"));
     world.ok(delete("t7"));
-    assert_eq!(world.no(delete("t7")), codes::NOT_FOUND);
+    assert_eq!(world.err(delete("t7")), codes::NOT_FOUND);
 }
 
 #[test]
-fn a_tenant_that_owns_something_stays() {
+fn tenant_with_resources_cannot_be_deleted() {
     let mut world = World::new();
     world.ok(tenant("t", None));
     world.ok(put_image("t", "shell", 1));
     world.ok(create(1, "t", GIB));
-    let refusal = world.ask(delete("t")).unwrap_err();
+    let refusal = world.apply(delete("t")).unwrap_err();
     assert_eq!(refusal.message, "tenant t owns 1 machine, 1 image, 0 networks and 0 tenants");
-    world.ok(desire(1, Desired::Deleted));
+    world.ok(set_desired(1, Desired::Deleted));
     world.ok(Command::DeleteImage { tenant: name("t"), name: name("shell"), expected_revision: None });
     world.ok(delete("t"));
 }
 
 #[test]
-fn quotas_hold_for_the_tenant_and_all_above_it() {
+fn quotas_of_all_ancestors_apply() {
     let mut world = World::new();
     world.ok(tenant("top", None));
     world.ok(tenant("sub", Some("top")));
@@ -63,35 +63,36 @@ fn quotas_hold_for_the_tenant_and_all_above_it() {
     world.ok(put_image("top", "shell", 1));
     world.ok(quota("top", Quota { memory_bytes: Some(3 * GIB), ..Quota::default() }));
     world.ok(create(1, "sub", 2 * GIB));
-    let refusal = world.ask(create(2, "sub", 2 * GIB)).unwrap_err();
+    let refusal = world.apply(create(2, "sub", 2 * GIB)).unwrap_err();
     assert_eq!(refusal.message, "the quota of tenant top is exceeded: 4 GiB of 3 GiB memory");
     world.ok(create(2, "top", GIB));
-    assert_eq!(world.no(create(3, "top", GIB)), codes::QUOTA);
-    assert_eq!(world.no(quota("top", Quota { machines: Some(1), ..Quota::default() })), codes::IN_USE);
-    assert_eq!(world.no(quota("sub", Quota { cpu_millis: Some(99), ..Quota::default() })), codes::IN_USE);
-    world.ok(desire(1, Desired::Deleted));
+    assert_eq!(world.err(create(3, "top", GIB)), codes::QUOTA);
+    assert_eq!(world.err(quota("top", Quota { machines: Some(1), ..Quota::default() })), codes::IN_USE);
+    assert_eq!(world.err(quota("sub", Quota { cpu_millis: Some(99), ..Quota::default() })), codes::IN_USE);
+    world.ok(set_desired(1, Desired::Deleted));
     assert_eq!(world.state.usage(&name("top")).memory_bytes, GIB);
     world.ok(quota("top", Quota { machines: Some(1), ..Quota::default() }));
-    assert_eq!(world.no(create(3, "sub", GIB)), codes::QUOTA);
+    assert_eq!(world.err(create(3, "sub", GIB)), codes::QUOTA);
 }
 
 #[test]
-fn a_quota_that_is_lowered_stops_nothing_and_refuses_what_is_new() {
+fn lowered_quota_rejects_growth_but_stops_nothing() {
     let mut world = World::new();
     world.ok(Command::SetFeatureLevel { level: 3 });
-    let limit =
-        |limits: Vec<Limit>| setting(SettingAsk::Quota { tenant: name("default"), limits, expected_revision: None });
+    let limit = |limits: Vec<Limit>| {
+        setting(SettingCommand::Quota { tenant: name("default"), limits, expected_revision: None })
+    };
     world.run(1, spec(2 * GIB), 1);
     world.run(2, spec(2 * GIB), 2);
     world.ok(limit(vec![Limit::MemoryBytes(Some(GIB)), Limit::Machines(Some(9)), Limit::VolumeBytes(Some(GIB))]));
     assert_eq!(world.state.usage(&name("default")).memory_bytes, 4 * GIB);
-    let refusal = world.ask(create(3, "default", GIB)).unwrap_err();
+    let refusal = world.apply(create(3, "default", GIB)).unwrap_err();
     assert_eq!(refusal.message, "the quota of tenant default is exceeded: 5 GiB of 1 GiB memory");
     // A machine that needs no more than before can be updated, although the quota is exceeded.
     let revision = world.machine(1).revision;
     world.ok(update(1, spec(GIB), revision));
     let revision = world.machine(2).revision;
-    assert_eq!(world.no(update(2, spec(3 * GIB), revision)), codes::QUOTA);
+    assert_eq!(world.err(update(2, spec(3 * GIB), revision)), codes::QUOTA);
     let set = world.ok(limit(vec![Limit::MemoryBytes(None)]));
     assert_eq!(world.ok(limit(vec![Limit::MemoryBytes(None)])), set, "nothing has changed");
     let quota = world.state.tenants[&name("default")].quota;
@@ -100,19 +101,22 @@ fn a_quota_that_is_lowered_stops_nothing_and_refuses_what_is_new() {
 }
 
 #[test]
-fn a_changed_tenant_is_noticed() {
+fn stale_tenant_revision_is_rejected() {
     let mut world = World::new();
     world.ok(tenant("t", None));
     let revision = world.state.tenants[&name("t")].revision;
     let quota = Quota { machines: Some(5), ..Quota::default() };
     let set = |expected| Command::SetQuota { name: name("t"), quota, expected_revision: Some(expected) };
     world.ok(set(revision));
-    assert_eq!(world.no(set(revision)), codes::REVISION);
-    assert_eq!(world.no(Command::DeleteTenant { name: name("t"), expected_revision: Some(revision) }), codes::REVISION);
+    assert_eq!(world.err(set(revision)), codes::REVISION);
+    assert_eq!(
+        world.err(Command::DeleteTenant { name: name("t"), expected_revision: Some(revision) }),
+        codes::REVISION
+    );
 }
 
 #[test]
-fn images_are_replaced_and_kept_while_named() {
+fn image_in_use_can_be_replaced_but_not_deleted() {
     let mut world = World::new();
     world.create(1, spec(GIB));
     world.ok(put_image("default", "shell", 2));
@@ -120,12 +124,12 @@ fn images_are_replaced_and_kept_while_named() {
     let revision = world.state.images[&(name("default"), name("shell"))].revision;
     assert_eq!(world.ok(put_image("default", "shell", 2)), Outcome::Done { revision });
     let delete = Command::DeleteImage { tenant: name("default"), name: name("shell"), expected_revision: None };
-    let refusal = world.ask(delete.clone()).unwrap_err();
+    let refusal = world.apply(delete.clone()).unwrap_err();
     assert_eq!((&*refusal.code, &*refusal.message), (codes::IN_USE, "image shell is used by 1 machine"));
-    world.ok(desire(1, Desired::Deleted));
+    world.ok(set_desired(1, Desired::Deleted));
     world.ok(delete.clone());
-    assert_eq!(world.no(delete), codes::NOT_FOUND);
-    assert_eq!(world.no(put_image("nobody", "shell", 1)), codes::NOT_FOUND);
+    assert_eq!(world.err(delete), codes::NOT_FOUND);
+    assert_eq!(world.err(put_image("nobody", "shell", 1)), codes::NOT_FOUND);
     for image in ["b", "a", "c"] {
         world.ok(put_image("default", image, 1));
     }
@@ -134,10 +138,10 @@ fn images_are_replaced_and_kept_while_named() {
 }
 
 #[test]
-fn an_image_tells_where_it_came_from_until_its_name_has_another_content() {
+fn image_source_is_kept_until_replaced() {
     let mut world = World::new();
     let pulled = put_pulled("default", "nginx", 1, "docker.io/library/nginx:1.27");
-    assert_eq!(world.no(pulled.clone()), codes::FEATURE_LEVEL);
+    assert_eq!(world.err(pulled.clone()), codes::FEATURE_LEVEL);
     world.ok(Command::SetFeatureLevel { level: 3 });
     world.ok(pulled.clone());
     let source = |world: &World| {
@@ -148,7 +152,7 @@ fn an_image_tells_where_it_came_from_until_its_name_has_another_content() {
     assert_eq!((&*first.1, &*first.2), ("docker.io/library/nginx:1.27", "sha256:1"));
     world.ok(pulled);
     assert_eq!(source(&world), first, "nothing has changed");
-    assert_eq!(world.no(put_pulled("default", "nginx", 2, &"x".repeat(2_000))), codes::INVALID);
+    assert_eq!(world.err(put_pulled("default", "nginx", 2, &"x".repeat(2_000))), codes::INVALID);
     world.ok(put_image("default", "nginx", 1));
     assert_eq!(source(&world).1, "");
 }

@@ -1,51 +1,51 @@
 use super::*;
 
-fn with(mounts: &[&str]) -> MachineSpec {
+fn mounting(mounts: &[&str]) -> MachineSpec {
     let volumes = mounts.iter().map(|mount| (*mount).to_owned()).collect();
     MachineSpec { options: MachineOptions { volumes, ..MachineOptions::default() }, ..spec(GIB) }
 }
 
 /// A machine that writes to the volume `data` runs on node 2.
-fn writing() -> World {
+fn writer_world() -> World {
     let mut world = World::new();
     world.ok(Command::SetFeatureLevel { level: 3 });
-    world.run(1, with(&["data:/srv"]), 2);
+    world.run(1, mounting(&["data:/srv"]), 2);
     world
 }
 
-fn volume<'a>(world: &'a World, named: &str) -> &'a VolumeRecord {
-    world.state.volume_by_name(&name("default"), &name(named)).unwrap()
+fn volume<'a>(world: &'a World, volume_name: &str) -> &'a VolumeRecord {
+    world.state.volume_by_name(&name("default"), &name(volume_name)).unwrap()
 }
 
-fn home(world: &World) -> (NodeId, u64, Beginning, bool) {
-    let home = volume(world, "data").home.unwrap();
-    (home.node, home.epoch, home.begins, home.settled)
+fn primary(world: &World) -> (NodeId, u64, EpochOrigin, bool) {
+    let primary = volume(world, "data").primary.unwrap();
+    (primary.node, primary.epoch, primary.origin, primary.settled)
 }
 
-fn about(command: VolumeCommand) -> Command {
+fn volume_command(command: VolumeCommand) -> Command {
     Command::Volume(Box::new(command))
 }
 
 fn settle(world: &World, copies: &[u8]) -> Command {
-    let (volume, epoch) = (volume(world, "data").id, volume(world, "data").home.unwrap().epoch);
-    about(VolumeCommand::Settle { volume, epoch, copies: copies.iter().map(|n| node_id(*n)).collect() })
+    let (volume, epoch) = (volume(world, "data").id, volume(world, "data").primary.unwrap().epoch);
+    volume_command(VolumeCommand::ReportCopies { volume, epoch, copies: copies.iter().map(|n| node_id(*n)).collect() })
 }
 
-fn create_of(named: &str, of: Option<&str>, copies: u32) -> Command {
-    about(VolumeCommand::Create {
-        id: VolumeId([named.len() as u8; 16]),
+fn create_volume(volume_name: &str, source: Option<&str>, copies: u32) -> Command {
+    volume_command(VolumeCommand::Create {
+        id: VolumeId([volume_name.len() as u8; 16]),
         tenant: name("default"),
-        name: name(named),
+        name: name(volume_name),
         size_bytes: GIB,
         copies,
-        every_ms: 10_000,
-        of: of.map(name),
-        snapshot: of.is_some(),
+        sync_interval_ms: 10_000,
+        source: source.map(name),
+        snapshot: source.is_some(),
     })
 }
 
-fn delete(named: &str) -> Command {
-    about(VolumeCommand::Delete { tenant: name("default"), name: name(named), expected_revision: None })
+fn delete(volume_name: &str) -> Command {
+    volume_command(VolumeCommand::Delete { tenant: name("default"), name: name(volume_name), expected_revision: None })
 }
 
 fn refusal(result: PlaceResult) -> String {
@@ -56,232 +56,252 @@ fn refusal(result: PlaceResult) -> String {
 }
 
 #[test]
-fn a_volume_is_made_when_a_machine_names_it_and_has_one_writer() {
-    let mut world = writing();
+fn volume_is_created_on_first_mount_and_has_one_writer() {
+    let mut world = writer_world();
     assert!(world.machine(1).spec.exclusive, "it writes under its node's lease");
-    assert_eq!(home(&world), (node_id(2), 1, Beginning::Empty, true));
-    assert_eq!(world.no(create(2, with(&["data:/srv"]))), codes::IN_USE);
-    world.create(2, with(&["data:/srv:ro"]));
+    assert_eq!(primary(&world), (node_id(2), 1, EpochOrigin::Empty, true));
+    assert_eq!(world.err(create(2, mounting(&["data:/srv"]))), codes::IN_USE);
+    world.create(2, mounting(&["data:/srv:ro"]));
     assert!(refusal(world.place(2, &[1, 3])).contains("waits for n2, which has its volume data"));
     assert!(matches!(world.place(2, &[3, 2]), PlaceResult::Placed { node, .. } if node == node_id(2)));
-    assert_eq!(world.no(delete("data")), codes::IN_USE);
+    assert_eq!(world.err(delete("data")), codes::IN_USE);
 }
 
 #[test]
-fn a_dead_node_s_machine_goes_to_a_good_copy_or_waits() {
-    let mut world = writing();
+fn takeover_goes_to_a_good_copy_or_waits() {
+    let mut world = writer_world();
     let waits = refusal(world.takeover(1, 2, &[1, 3], 1).unwrap());
     assert!(waits.contains("waits for n2, which has its volume data"), "{waits}");
-    let told = settle(&world, &[3]);
-    assert_eq!(world.no_from(3, told.clone()), codes::STALE_EPOCH, "its home alone tells of it");
-    world.ok_from(2, told.clone());
+    let report = settle(&world, &[3]);
+    assert_eq!(world.err_from(3, report.clone()), codes::STALE_EPOCH, "its home alone tells of it");
+    world.ok_from(2, report.clone());
     assert!(matches!(world.takeover(1, 2, &[1, 3], 1), Ok(PlaceResult::Placed { node, .. }) if node == node_id(3)));
-    assert_eq!(home(&world), (node_id(3), 2, Beginning::Epoch(1), false));
-    assert_eq!(world.no_from(2, told), codes::STALE_EPOCH, "the former home is back");
+    assert_eq!(primary(&world), (node_id(3), 2, EpochOrigin::Epoch(1), false));
+    assert_eq!(world.err_from(2, report), codes::STALE_EPOCH, "the former home is back");
     world.ok_from(3, Command::Confirm { machine: machine_id(1), epoch: 2 });
-    assert!(home(&world).3 && volume(&world, "data").copies.is_empty(), "copies of the epoch before count no more");
+    assert!(primary(&world).3 && volume(&world, "data").copies.is_empty(), "copies of the epoch before count no more");
 }
 
 #[test]
-fn a_machine_s_volumes_are_near_where_all_of_them_have_copies() {
-    let mut world = writing();
-    world.run(4, with(&["data:/srv:ro", "more:/more", "new:/new"]), 2);
-    assert!(world.state.copied_to(world.machine(4)).is_empty());
+fn copy_nodes_are_those_with_copies_of_all_volumes() {
+    let mut world = writer_world();
+    world.run(4, mounting(&["data:/srv:ro", "more:/more", "new:/new"]), 2);
+    assert!(world.state.copy_nodes(world.machine(4)).is_empty());
     let more = volume(&world, "more").id;
-    let told = settle(&world, &[1, 3]);
-    world.ok_from(2, told);
-    assert_eq!(world.state.copied_to(world.machine(4)), [node_id(1), node_id(3)].into());
-    world.ok_from(2, about(VolumeCommand::Settle { volume: more, epoch: 1, copies: vec![node_id(3)] }));
-    assert_eq!(world.state.copied_to(world.machine(4)), [node_id(3)].into());
+    let report = settle(&world, &[1, 3]);
+    world.ok_from(2, report);
+    assert_eq!(world.state.copy_nodes(world.machine(4)), [node_id(1), node_id(3)].into());
+    world.ok_from(2, volume_command(VolumeCommand::ReportCopies { volume: more, epoch: 1, copies: vec![node_id(3)] }));
+    assert_eq!(world.state.copy_nodes(world.machine(4)), [node_id(3)].into());
 }
 
 /// Node 2 reports that it has lost the volume and that the machine did not start there.
-fn lose(world: &mut World, here: bool) {
+fn lose(world: &mut World, keep_on_node: bool) {
     let (machine, reason, volume) = (machine_id(1), "its volume is gone".to_owned(), volume(world, "data").id);
-    world.ok_from(2, about(VolumeCommand::Lost { volume, epoch: 1 }));
-    world.ok_from(2, Command::Failed { machine, epoch: 1, reason, back_off_ms: 0, here });
+    world.ok_from(2, volume_command(VolumeCommand::Lost { volume, epoch: 1 }));
+    world.ok_from(2, Command::Failed { machine, epoch: 1, reason, back_off_ms: 0, keep_on_node });
 }
 
 #[test]
-fn a_machine_moves_to_a_copy_of_what_its_node_has_lost() {
-    let mut world = writing();
+fn machine_moves_to_a_copy_of_its_lost_volume() {
+    let mut world = writer_world();
     lose(&mut world, true);
-    assert!(world.state.astray(node_id(2)).next().is_none(), "nobody else has it, and it may come back");
-    assert_eq!(world.no(move_begin(1, 1, 1, 3)), codes::IN_USE);
+    assert!(world.state.stranded_machines(node_id(2)).next().is_none(), "nobody else has it, and it may come back");
+    assert_eq!(world.err(move_begin(1, 1, 1, 3)), codes::IN_USE);
 
-    let told = settle(&world, &[3]);
-    world.ok_from(2, told);
-    assert!(world.state.astray(node_id(2)).next().is_none(), "it is back: otherwise there would be no copy");
+    let report = settle(&world, &[3]);
+    world.ok_from(2, report);
+    assert!(world.state.stranded_machines(node_id(2)).next().is_none(), "it is back: otherwise there would be no copy");
     lose(&mut world, true);
-    assert_eq!(world.state.astray(node_id(2)).count(), 1);
-    assert_eq!(world.no(move_begin(1, 1, 1, 1)), codes::IN_USE, "no copy is there");
+    assert_eq!(world.state.stranded_machines(node_id(2)).count(), 1);
+    assert_eq!(world.err(move_begin(1, 1, 1, 1)), codes::IN_USE, "no copy is there");
     world.ok(move_begin(1, 1, 1, 3));
     world.ok_from(2, move_switch(1, 1, 1));
-    assert_eq!(home(&world), (node_id(3), 2, Beginning::Epoch(1), false));
+    assert_eq!(primary(&world), (node_id(3), 2, EpochOrigin::Epoch(1), false));
     let (volume, as_of_ms) = (volume(&world, "data").id, world.at_ms - 3_500);
-    world.ok_from(3, about(VolumeCommand::Resume { volume, epoch: 2, as_of_ms }));
+    world.ok_from(3, volume_command(VolumeCommand::Resume { volume, epoch: 2, as_of_ms }));
     assert_eq!(world.state.audit.back().unwrap().result, "ok: as it was 4 s before");
 }
 
 #[test]
-fn a_volume_that_its_node_finds_again_is_as_good_as_before() {
-    let mut world = writing();
+fn lost_volume_that_reappears_is_usable_again() {
+    let mut world = writer_world();
     lose(&mut world, true);
-    assert_eq!(world.no(create_of("trial", Some("data"), 0)), codes::IN_USE, "there is nothing to copy");
+    assert_eq!(world.err(create_volume("trial", Some("data"), 0)), codes::IN_USE, "there is nothing to copy");
     // The disk had only not been mounted.
     world.ok_from(2, Command::Confirm { machine: machine_id(1), epoch: 1 });
-    assert!(!volume(&world, "data").home.unwrap().lost);
-    world.ok(create_of("trial", Some("data"), 0));
+    assert!(!volume(&world, "data").primary.unwrap().lost);
+    world.ok(create_volume("trial", Some("data"), 0));
     let trial = volume(&world, "trial").id;
-    world.ok_from(2, about(VolumeCommand::Settle { volume: trial, epoch: 1, copies: vec![] }));
+    world.ok_from(2, volume_command(VolumeCommand::ReportCopies { volume: trial, epoch: 1, copies: vec![] }));
     world.ok(move_begin(1, 1, 1, 3));
 }
 
 #[test]
-fn a_machine_whose_disk_is_lost_too_is_placed_where_a_copy_is() {
-    let mut world = writing();
-    let told = settle(&world, &[3]);
-    world.ok_from(2, told);
+fn machine_with_a_lost_disk_is_placed_at_a_copy() {
+    let mut world = writer_world();
+    let report = settle(&world, &[3]);
+    world.ok_from(2, report);
     lose(&mut world, false);
     assert!(matches!(world.place(1, &[1, 2, 3]), PlaceResult::Placed { node, .. } if node == node_id(3)));
 }
 
 #[test]
-fn a_volume_travels_with_its_machine_and_comes_back_with_it() {
-    let mut world = writing();
-    world.run(2, with(&["data:/srv:ro"]), 2);
-    assert_eq!(world.no(move_begin(1, 1, 1, 3)), codes::IN_USE, "another one reads it there");
-    world.ok(desire(2, Desired::Stopped));
+fn volume_follows_a_move_and_its_reversal() {
+    let mut world = writer_world();
+    world.run(2, mounting(&["data:/srv:ro"]), 2);
+    assert_eq!(world.err(move_begin(1, 1, 1, 3)), codes::IN_USE, "another one reads it there");
+    world.ok(set_desired(2, Desired::Stopped));
     world.ok(move_begin(1, 1, 1, 3));
     world.ok_from(2, move_switch(1, 1, 1));
-    assert_eq!(home(&world), (node_id(3), 2, Beginning::Epoch(1), false));
+    assert_eq!(primary(&world), (node_id(3), 2, EpochOrigin::Epoch(1), false));
     let failed = |epoch| Command::Failed {
         machine: machine_id(1),
         epoch,
         reason: "no image".into(),
         back_off_ms: 1,
-        here: false,
+        keep_on_node: false,
     };
     world.ok_from(3, failed(2));
-    assert_eq!(home(&world), (node_id(2), 3, Beginning::Epoch(1), false), "as it was when it left");
+    assert_eq!(primary(&world), (node_id(2), 3, EpochOrigin::Epoch(1), false), "as it was when it left");
 }
 
 #[test]
-fn a_volume_that_a_machine_gets_later_is_settled_by_its_node_alone() {
-    let mut world = writing();
-    world.create(3, with(&[]));
+fn volume_added_later_is_not_settled_by_confirm() {
+    let mut world = writer_world();
+    world.create(3, mounting(&[]));
     world.place(3, &[2]);
     world.at_ms += 1;
     let revision = world.machine(3).revision;
-    world.ok(update(3, with(&["more:/srv"]), revision));
+    world.ok(update(3, mounting(&["more:/srv"]), revision));
     // The node sent this before it knew of the volume.
     world.ok_from(2, Command::Confirm { machine: machine_id(3), epoch: 1 });
-    let is_settled = |world: &World| volume(world, "more").home.unwrap().settled;
+    let is_settled = |world: &World| volume(world, "more").primary.unwrap().settled;
     assert!(!is_settled(&world));
     let more = volume(&world, "more").id;
-    world.ok_from(2, about(VolumeCommand::Settle { volume: more, epoch: 1, copies: vec![] }));
+    world.ok_from(2, volume_command(VolumeCommand::ReportCopies { volume: more, epoch: 1, copies: vec![] }));
     assert!(is_settled(&world));
 }
 
 #[test]
-fn a_snapshot_is_made_where_its_volume_is_and_given_back_to_it() {
-    let mut world = writing();
-    world.ok(create_of("before", Some("data"), 0));
-    let made = volume(&world, "before").clone();
+fn snapshot_is_created_on_the_primary_and_restored() {
+    let mut world = writer_world();
+    world.ok(create_volume("before", Some("data"), 0));
+    let created = volume(&world, "before").clone();
     let source = volume(&world, "data").id;
-    assert_eq!((made.snapshot_of, made.home.unwrap().begins), (Some(source), Beginning::Volume(source)));
-    assert_eq!(world.no(create(3, with(&["before:/srv"]))), codes::IN_USE, "it is only to be read");
+    assert_eq!((created.snapshot_of, created.primary.unwrap().origin), (Some(source), EpochOrigin::Volume(source)));
+    assert_eq!(world.err(create(3, mounting(&["before:/srv"]))), codes::IN_USE, "it is only to be read");
     let restore = || {
         let (tenant, name, from) = (name("default"), name("data"), name("before"));
-        about(VolumeCommand::Restore { tenant, name, from, expected_revision: None })
+        volume_command(VolumeCommand::Restore { tenant, name, from, expected_revision: None })
     };
-    assert_eq!(world.no(restore()), codes::IN_USE, "its machine runs");
-    let refusal = world.ask(move_begin(1, 1, 1, 3)).unwrap_err();
+    assert_eq!(world.err(restore()), codes::IN_USE, "its machine runs");
+    let refusal = world.apply(move_begin(1, 1, 1, 3)).unwrap_err();
     assert_eq!(refusal.message, "before is being made from volume data");
-    world.ok(desire(1, Desired::Stopped));
-    assert_eq!(world.no(restore()), codes::IN_USE, "the snapshot is not there yet");
-    world.ok_from(2, about(VolumeCommand::Settle { volume: made.id, epoch: 1, copies: vec![] }));
+    world.ok(set_desired(1, Desired::Stopped));
+    assert_eq!(world.err(restore()), codes::IN_USE, "the snapshot is not there yet");
+    world.ok_from(2, volume_command(VolumeCommand::ReportCopies { volume: created.id, epoch: 1, copies: vec![] }));
     world.ok(restore());
-    assert_eq!(home(&world), (node_id(2), 2, Beginning::Volume(made.id), false));
-    assert_eq!(world.no(delete("before")), codes::IN_USE, "it is read still");
-    let told = settle(&world, &[]);
-    world.ok_from(2, told);
+    assert_eq!(primary(&world), (node_id(2), 2, EpochOrigin::Volume(created.id), false));
+    assert_eq!(world.err(delete("before")), codes::IN_USE, "it is read still");
+    let report = settle(&world, &[]);
+    world.ok_from(2, report);
     world.ok(delete("before"));
 }
 
 #[test]
-fn volumes_with_their_copies_stay_within_the_quota_of_their_tenant() {
-    let mut world = writing();
+fn volume_quota_includes_copies() {
+    let mut world = writer_world();
     let (limited, quota) = (name("limited"), Quota::default());
     let limit = VolumeCommand::LimitTenant { name: limited.clone(), parent: None, quota, volume_bytes: 5 * GIB };
-    world.ok(about(limit));
+    world.ok(volume_command(limit));
     let make = |n: u8, copies| {
         let (id, tenant, name) = (VolumeId([n; 16]), limited.clone(), name(&format!("v{n}")));
-        let (size_bytes, every_ms) = (2 * GIB, 10_000);
-        about(VolumeCommand::Create { id, tenant, name, size_bytes, copies, every_ms, of: None, snapshot: false })
+        let (size_bytes, sync_interval_ms) = (2 * GIB, 10_000);
+        volume_command(VolumeCommand::Create {
+            id,
+            tenant,
+            name,
+            size_bytes,
+            copies,
+            sync_interval_ms,
+            source: None,
+            snapshot: false,
+        })
     };
     let change = |size_bytes, copies| {
         let (tenant, name) = (limited.clone(), name("v1"));
-        about(VolumeCommand::Change { tenant, name, size_bytes, copies, every_ms: None, expected_revision: None })
+        volume_command(VolumeCommand::Change {
+            tenant,
+            name,
+            size_bytes,
+            copies,
+            sync_interval_ms: None,
+            expected_revision: None,
+        })
     };
     world.ok(make(1, 0));
-    let refusal = world.ask(make(2, 1)).unwrap_err();
+    let refusal = world.apply(make(2, 1)).unwrap_err();
     assert_eq!(refusal.message, "the quota of tenant limited is exceeded: 6 GiB of 5 GiB volumes");
-    assert_eq!(world.no(change(Some(6 * GIB), None)), codes::QUOTA);
+    assert_eq!(world.err(change(Some(6 * GIB), None)), codes::QUOTA);
     world.ok(change(None, Some(1)));
-    assert_eq!(world.no(make(2, 0)), codes::QUOTA);
+    assert_eq!(world.err(make(2, 0)), codes::QUOTA);
     // The command changes other limits and leaves this one unchanged.
     let quota = Quota { machines: Some(2), ..Quota::default() };
     world.ok(Command::SetQuota { name: limited.clone(), quota, expected_revision: None });
-    assert_eq!(world.no(make(2, 0)), codes::QUOTA);
-    world.ok(about(VolumeCommand::Delete { tenant: limited.clone(), name: name("v1"), expected_revision: None }));
+    assert_eq!(world.err(make(2, 0)), codes::QUOTA);
+    world.ok(volume_command(VolumeCommand::Delete {
+        tenant: limited.clone(),
+        name: name("v1"),
+        expected_revision: None,
+    }));
     world.ok(make(2, 1));
 }
 
 #[test]
-fn a_deleted_volume_is_remembered_until_no_node_has_any_of_it() {
-    let mut world = writing();
-    let told = settle(&world, &[3]);
-    world.ok_from(2, told);
-    world.ok(desire(1, Desired::Deleted));
+fn deleted_volume_record_stays_until_all_nodes_release_it() {
+    let mut world = writer_world();
+    let report = settle(&world, &[3]);
+    world.ok_from(2, report);
+    world.ok(set_desired(1, Desired::Deleted));
     world.ok_from(2, Command::Forget { machine: machine_id(1), epoch: 1 });
     let id = volume(&world, "data").id;
     world.ok(delete("data"));
-    world.ok(create_of("data", None, 0));
+    world.ok(create_volume("data", None, 0));
     assert_eq!(world.state.volumes.len(), 2, "its name is free");
     for node in [2, 3] {
         assert!(world.state.volumes[&id].deleted);
-        world.ok_from(node, about(VolumeCommand::Forget { volume: id }));
+        world.ok_from(node, volume_command(VolumeCommand::Forget { volume: id }));
     }
     assert!(!world.state.volumes.contains_key(&id));
-    assert_eq!(world.no(create_of("several", None, 4)), codes::CAPACITY, "more copies than other nodes");
-    assert_eq!(world.no(Command::DeleteTenant { name: name("default"), expected_revision: None }), codes::IN_USE);
+    assert_eq!(world.err(create_volume("several", None, 4)), codes::CAPACITY, "more copies than other nodes");
+    assert_eq!(world.err(Command::DeleteTenant { name: name("default"), expected_revision: None }), codes::IN_USE);
 }
 
 #[test]
-fn a_volume_comes_out_of_a_backup_and_its_home_tells_of_the_next_ones() {
-    let mut world = writing();
-    let import = |n: u8, named: &str| {
-        let (id, tenant, name) = (VolumeId([n; 16]), name("default"), name(named));
-        about(VolumeCommand::Import { id, tenant, name, size_bytes: GIB, copies: 0, every_ms: 10_000 })
+fn imported_volume_records_backups_reported_by_its_primary() {
+    let mut world = writer_world();
+    let import = |n: u8, volume_name: &str| {
+        let (id, tenant, name) = (VolumeId([n; 16]), name("default"), name(volume_name));
+        volume_command(VolumeCommand::Import { id, tenant, name, size_bytes: GIB, copies: 0, sync_interval_ms: 10_000 })
     };
-    assert_eq!(world.no_from(3, import(8, "data")), codes::EXISTS);
+    assert_eq!(world.err_from(3, import(8, "data")), codes::EXISTS);
     world.ok_from(3, import(8, "restored"));
-    let made = volume(&world, "restored").clone();
-    assert_eq!((made.home.unwrap().node, made.home.unwrap().settled), (node_id(3), true));
+    let created = volume(&world, "restored").clone();
+    assert_eq!((created.primary.unwrap().node, created.primary.unwrap().settled), (node_id(3), true));
 
     let plan = backup_plan;
     let schedule = |plan: Option<BackupPlan>| {
         let (tenant, name, plan) = (name("default"), name("restored"), plan.map(Box::new));
-        about(VolumeCommand::Schedule { tenant, name, plan, expected_revision: None })
+        volume_command(VolumeCommand::Schedule { tenant, name, plan, expected_revision: None })
     };
-    let backed_up = |made_ms, problem: Option<&str>| {
+    let backed_up = |created_ms, problem: Option<&str>| {
         let problem = problem.map(str::to_owned);
-        about(VolumeCommand::BackedUp { volume: VolumeId([8; 16]), epoch: 1, made_ms, problem })
+        volume_command(VolumeCommand::BackedUp { volume: VolumeId([8; 16]), epoch: 1, created_ms, problem })
     };
     let last = |world: &World| volume(world, "restored").backup.clone().map(|plan| (plan.last_ms, plan.problem));
     world.ok(schedule(Some(plan("/mnt"))));
-    assert_eq!(world.no_from(2, backed_up(Some(50), None)), codes::STALE_EPOCH, "its home alone tells of it");
+    assert_eq!(world.err_from(2, backed_up(Some(50), None)), codes::STALE_EPOCH, "its home alone tells of it");
     world.ok_from(3, backed_up(Some(50), None));
     world.ok_from(3, backed_up(None, Some("it is full")));
     assert_eq!(last(&world), Some((Some(50), Some("it is full".into()))));
@@ -296,8 +316,8 @@ fn a_volume_comes_out_of_a_backup_and_its_home_tells_of_the_next_ones() {
 
 /// `World` compares the index with a rebuilt one after each command.
 #[test]
-fn a_deleted_volume_stops_counting_for_the_parent_of_its_deleted_tenant() {
-    let (mut world, tenant, parent) = (writing(), name("acme"), name("default"));
+fn deleted_tenants_volume_stops_counting_for_its_parent() {
+    let (mut world, tenant, parent) = (writer_world(), name("acme"), name("default"));
     let usage = world.state.tally(&parent);
     let create = Command::CreateTenant { name: tenant.clone(), parent: Some(parent.clone()), quota: Quota::default() };
     world.ok(create.clone());
@@ -308,5 +328,5 @@ fn a_deleted_volume_stops_counting_for_the_parent_of_its_deleted_tenant() {
     world.ok(Command::DeleteTenant { name: tenant, expected_revision: None });
     assert_eq!(world.state.tally(&parent), usage);
     world.ok(create);
-    world.ok_from(2, about(VolumeCommand::Forget { volume: id }));
+    world.ok_from(2, volume_command(VolumeCommand::Forget { volume: id }));
 }

@@ -1,44 +1,50 @@
 //! Backups of volumes: their schedules and results, and volumes that are restored from a backup.
 
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{BackupPlan, Beginning, Name, VolumeHome, VolumeRecord, check_backup, check_volume};
+use fabric::model::{BackupPlan, EpochOrigin, Name, VolumePrimary, VolumeRecord, check_backup, check_volume};
 use fabric::rpc::Refusal;
 
 use super::super::{State, clip};
-use super::space;
+use super::total_bytes;
 use crate::command::{Outcome, VolumeCommand};
 
 /// Most bytes that are kept of a backup's problem.
 const PROBLEM_BYTES_MAX: usize = 500;
 
 /// A new schedule. It keeps the time of the last backup only if the destination is the same.
-pub(in crate::state) fn begun(plan: &BackupPlan, known: Option<&BackupPlan>) -> Result<BackupPlan, Refusal> {
+pub(in crate::state) fn new_schedule(plan: &BackupPlan, current: Option<&BackupPlan>) -> Result<BackupPlan, Refusal> {
     check_backup(plan)?;
-    let last_ms = known.filter(|known| known.to == plan.to).and_then(|known| known.last_ms);
-    Ok(BackupPlan { last_ms, tried_ms: 0, problem: None, ..plan.clone() })
+    let last_ms = current.filter(|current| current.target == plan.target).and_then(|current| current.last_ms);
+    Ok(BackupPlan { last_ms, last_attempt_ms: 0, problem: None, ..plan.clone() })
 }
 
 /// Notes the result of a scheduled backup.
-pub(in crate::state) fn note(plan: &mut BackupPlan, now_ms: u64, made_ms: Option<u64>, problem: Option<&str>) {
-    plan.last_ms = made_ms.or(plan.last_ms);
-    plan.tried_ms = now_ms;
+pub(in crate::state) fn record_result(
+    plan: &mut BackupPlan,
+    now_ms: u64,
+    created_ms: Option<u64>,
+    problem: Option<&str>,
+) {
+    plan.last_ms = created_ms.or(plan.last_ms);
+    plan.last_attempt_ms = now_ms;
     plan.problem = problem.map(|problem| clip(problem, PROBLEM_BYTES_MAX));
 }
 
 impl State {
     /// A node has received the whole content of a new volume, and becomes its home.
     pub(super) fn import_volume(&mut self, actor: NodeId, command: &VolumeCommand) -> Result<Outcome, Refusal> {
-        let VolumeCommand::Import { id, tenant, name, size_bytes, copies, every_ms } = command else {
+        let VolumeCommand::Import { id, tenant, name, size_bytes, copies, sync_interval_ms } = command else {
             return Err(Refusal::internal("another command imports no volume"));
         };
-        self.check_new(*id, (tenant, name), *copies)?;
-        check_volume(*size_bytes, *copies, *every_ms)?;
-        self.check_space(tenant, 0, space(*size_bytes, *copies))?;
-        let (begins, since_ms) = (Beginning::Empty, self.now_ms());
-        let home = VolumeHome { node: actor, epoch: 1, begins, from: None, settled: true, lost: false, since_ms };
+        self.check_new_volume(*id, (tenant, name), *copies)?;
+        check_volume(*size_bytes, *copies, *sync_interval_ms)?;
+        self.check_volume_quota(tenant, 0, total_bytes(*size_bytes, *copies))?;
+        let (begins, since_ms) = (EpochOrigin::Empty, self.now_ms());
+        let primary =
+            VolumePrimary { node: actor, epoch: 1, origin: begins, from: None, settled: true, lost: false, since_ms };
         let key = (*id, tenant.clone(), name.clone());
-        let volume = VolumeRecord::new(key, *size_bytes, (*copies, *every_ms), since_ms);
-        self.put_volume(VolumeRecord { home: Some(home), ..volume });
+        let volume = VolumeRecord::new(key, *size_bytes, (*copies, *sync_interval_ms), since_ms);
+        self.put_volume(VolumeRecord { primary: Some(primary), ..volume });
         Ok(Outcome::Done { revision: self.revision() })
     }
 
@@ -49,24 +55,24 @@ impl State {
         expected: Option<u64>,
     ) -> Result<Outcome, Refusal> {
         let volume = self.volume_named(tenant, name, expected)?;
-        let plan = plan.map(|plan| begun(plan, volume.backup.as_deref())).transpose()?;
+        let plan = plan.map(|plan| new_schedule(plan, volume.backup.as_deref())).transpose()?;
         let mut changed = VolumeRecord { backup: plan.map(Box::new), ..volume.clone() };
         changed.options.backup_group = false;
         self.put_volume(changed);
         Ok(Outcome::Done { revision: self.revision() })
     }
 
-    pub(super) fn note_backup(
+    pub(super) fn record_backup(
         &mut self,
         actor: NodeId,
         (id, epoch): (VolumeId, u64),
-        made_ms: Option<u64>,
+        created_ms: Option<u64>,
         problem: Option<&str>,
     ) -> Result<Outcome, Refusal> {
-        let mut volume = self.volume_at_home(actor, id, epoch)?.clone();
+        let mut volume = self.volume_on_primary(actor, id, epoch)?.clone();
         // The schedule may have been removed meanwhile.
         let Some(plan) = &mut volume.backup else { return Ok(Outcome::Done { revision: volume.revision }) };
-        note(plan, self.now_ms(), made_ms, problem);
+        record_result(plan, self.now_ms(), created_ms, problem);
         self.put_volume(volume);
         Ok(Outcome::Done { revision: self.revision() })
     }

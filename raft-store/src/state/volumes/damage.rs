@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{Name, VOLUME_DAMAGE_LEVEL, VolumeDamage, VolumeHome, VolumeRecord, VolumeRepair};
+use fabric::model::{Name, VOLUME_DAMAGE_LEVEL, VolumeDamage, VolumePrimary, VolumeRecord, VolumeRepair};
 use fabric::rpc::Refusal;
 
 use super::super::{State, clip};
-use super::{good_copies, next_home, refused, restore};
+use super::{good_copies, next_primary, restore, volume_error};
 use crate::codes;
 use crate::command::Outcome;
 use crate::limits::REASON_BYTES_MAX;
@@ -29,13 +29,13 @@ pub struct ResumePlan<'a> {
 impl State {
     /// The nodes other than the primary from whose content a volume can resume.
     pub fn standby_nodes(&self, volume: &VolumeRecord) -> BTreeSet<NodeId> {
-        let Some(home) = volume.home else { return BTreeSet::new() };
-        good_copies(volume, home).filter(|node| *node != home.node && self.nodes.contains_key(node)).collect()
+        let Some(primary) = volume.primary else { return BTreeSet::new() };
+        good_copies(volume, primary).filter(|node| *node != primary.node && self.nodes.contains_key(node)).collect()
     }
 
     /// The other volumes of the placement group that have the same primary.
-    pub fn volumes_beside<'a>(&'a self, volume: &VolumeRecord) -> Vec<&'a VolumeRecord> {
-        let primary = |volume: &VolumeRecord| volume.home.map(|home| home.node);
+    pub fn sibling_volumes<'a>(&'a self, volume: &VolumeRecord) -> Vec<&'a VolumeRecord> {
+        let primary = |volume: &VolumeRecord| volume.primary.map(|it| it.node);
         let all = self.with_former_peers(volume.id, |member| {
             let group = self.users_of(member).first().map(|user| self.group(user)).unwrap_or_default();
             group.into_iter().flat_map(|machine| self.mounts_of(machine)).map(|(_, other)| other).collect()
@@ -46,7 +46,7 @@ impl State {
     /// Plans to resume a volume from a copy.
     pub fn resume_plan(&self, volume: &VolumeRecord) -> ResumePlan<'_> {
         let mut plan = ResumePlan { nodes: self.standby_nodes(volume), ..ResumePlan::default() };
-        for other in self.volumes_beside(volume) {
+        for other in self.sibling_volumes(volume) {
             let common = &plan.nodes & &self.standby_nodes(other);
             if !common.is_empty() {
                 plan.nodes = common;
@@ -70,16 +70,16 @@ impl State {
             volumes.extend(self.resume_plan(volume).rolled_back.into_iter().cloned());
         }
         for volume in &mut volumes {
-            let Some(home) = &mut volume.home else { continue };
-            volume.copies.retain(|copy| copy.node != home.node);
-            (home.lost, home.from) = (true, home.from.filter(|from| *from != home.node));
+            let Some(primary) = &mut volume.primary else { continue };
+            volume.copies.retain(|copy| copy.node != primary.node);
+            (primary.lost, primary.from) = (true, primary.from.filter(|from| *from != primary.node));
         }
         volumes
     }
 
     /// Call when a volume changes its primary. Starts that failed on lost content must not delay the start from a copy.
     pub(super) fn end_back_offs(&mut self, volume: &VolumeRecord) {
-        if self.settings.feature_level < VOLUME_DAMAGE_LEVEL || !volume.home.is_some_and(|home| home.lost) {
+        if self.settings.feature_level < VOLUME_DAMAGE_LEVEL || !volume.primary.is_some_and(|primary| primary.lost) {
             return;
         }
         let delayed = self.users_of(volume).into_iter().filter(|user| user.not_before_ms > self.now_ms());
@@ -107,7 +107,7 @@ impl State {
         reason: Option<&str>,
         is_mountable: bool,
     ) -> Result<Outcome, Refusal> {
-        let mut volume = self.volume_at_home(actor, id, epoch)?.clone();
+        let mut volume = self.volume_on_primary(actor, id, epoch)?.clone();
         // An acceptance covers only the damage that the user has seen.
         let repair = volume.repair().filter(|repair| *repair == VolumeRepair::FromCopy);
         volume.options.damage =
@@ -125,11 +125,15 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let mut volume = self.volume_named(tenant, name, expected_revision)?.clone();
         let Some(damage) = volume.damage_or_loss() else {
-            return Err(refused(codes::IN_USE, name, format!("volume {name} is not damaged")));
+            return Err(volume_error(codes::IN_USE, name, format!("volume {name} is not damaged")));
         };
         if accept_damage && !damage.is_mountable {
-            return Err(refused(codes::IN_USE, name, format!("volume {name} cannot be mounted: {}", damage.reason))
-                .hint(format!("resume from a copy: smartnode volume repair {name}")));
+            return Err(volume_error(
+                codes::IN_USE,
+                name,
+                format!("volume {name} cannot be mounted: {}", damage.reason),
+            )
+            .hint(format!("resume from a copy: smartnode volume repair {name}")));
         }
         let repair = if accept_damage { VolumeRepair::AcceptDamage } else { VolumeRepair::FromCopy };
         volume.options.damage = Some(VolumeDamage { repair: Some(repair), ..damage });
@@ -140,32 +144,36 @@ impl State {
     /// Undoes [`State::abandoned`]. The primary reports any volume that is really lost again.
     fn reinstated(&self, volume: &VolumeRecord) -> Vec<VolumeRecord> {
         let reinstate = |volume: &VolumeRecord| VolumeRecord {
-            home: volume.home.map(|home| VolumeHome { lost: false, ..home }),
+            primary: volume.primary.map(|primary| VolumePrimary { lost: false, ..primary }),
             ..volume.clone()
         };
-        std::iter::once(volume).chain(self.volumes_beside(volume)).map(reinstate).collect()
+        std::iter::once(volume).chain(self.sibling_volumes(volume)).map(reinstate).collect()
     }
 
     fn resumed_from_copy(&self, volume: &VolumeRecord, to: Option<NodeId>) -> Result<Vec<VolumeRecord>, Refusal> {
         let name = &volume.name;
         let Some(to) = to.filter(|to| self.resume_plan(volume).nodes.contains(to)) else {
-            return Err(refused(codes::NO_NODE, name, format!("no reachable node has a good copy of volume {name}"))
-                .hint("start a node that has a copy, restore a snapshot or backup, or use --accept-damage"));
+            return Err(volume_error(
+                codes::NO_NODE,
+                name,
+                format!("no reachable node has a good copy of volume {name}"),
+            )
+            .hint("start a node that has a copy, restore a snapshot or backup, or use --accept-damage"));
         };
         let mut volumes = self.abandoned(volume);
-        volumes.iter().try_for_each(|volume| self.check_unread(volume))?;
+        volumes.iter().try_for_each(|volume| self.check_not_clone_source(volume))?;
         let Some(holder) = volumes.iter().find_map(|volume| self.held_by(volume)) else {
             for volume in &mut volumes {
-                volume.home = Some(next_home(restore::failover_home(volume), to, self.now_ms()));
+                volume.primary = Some(next_primary(restore::failover_primary(volume), to, self.now_ms()));
             }
             return Ok(volumes);
         };
         // The primary moves the machines, and the volumes follow them.
-        for machine in self.moved_with(holder).machines() {
-            self.check_folders(machine, to)?;
+        for machine in self.migration_group(holder).machines() {
+            self.check_host_dirs(machine, to)?;
             if machine.spec.pinned.is_some() {
                 let message = format!("machine {} is pinned and cannot move to the copy", machine.name);
-                return Err(refused(codes::PINNED, name, message)
+                return Err(volume_error(codes::PINNED, name, message)
                     .hint(format!("smartnode machine update {} --node none", machine.name)));
             }
         }

@@ -4,11 +4,11 @@
 //! the primary cannot retain the content, another node with a copy takes its role.
 
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{Beginning, Name, VolumeHome, VolumeRecord, check_backup, check_volume};
+use fabric::model::{EpochOrigin, Name, VolumePrimary, VolumeRecord, check_backup, check_volume};
 use fabric::rpc::Refusal;
 
 use super::super::State;
-use super::{holders, refused, space, without};
+use super::{holders, total_bytes, volume_error, without_node};
 use crate::codes;
 use crate::command::{Outcome, UNDELETE_LEVEL, Undelete};
 
@@ -28,14 +28,14 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let volume = self.volume_named(tenant, name, expected)?;
         if let Some(user) = self.users_of(volume).first() {
-            return Err(refused(codes::IN_USE, name, format!("machine {} uses the volume {name}", user.name))
-                .hint(self.how_to_delete(user)));
+            return Err(volume_error(codes::IN_USE, name, format!("machine {} uses the volume {name}", user.name))
+                .hint(self.delete_hint(user)));
         }
-        self.check_unread(volume)?;
-        let mut gone = VolumeRecord { deleted: true, home: self.last_home(volume), ..volume.clone() };
-        let lost: Vec<NodeId> = holders(&gone).filter(|node| !self.nodes.contains_key(node)).collect();
-        lost.into_iter().for_each(|node| gone = without(gone.clone(), node));
-        self.keep_volume(gone);
+        self.check_not_clone_source(volume)?;
+        let mut deleted = VolumeRecord { deleted: true, primary: self.retaining_primary(volume), ..volume.clone() };
+        let lost: Vec<NodeId> = holders(&deleted).filter(|node| !self.nodes.contains_key(node)).collect();
+        lost.into_iter().for_each(|node| deleted = without_node(deleted.clone(), node));
+        self.store_volume(deleted);
         Ok(Outcome::Removed)
     }
 
@@ -48,25 +48,25 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let Some(volume) = self.volumes.get(&id) else { return Ok(Outcome::Removed) };
         if !volume.deleted {
-            return Err(refused(codes::IN_USE, &volume.name, format!("volume {} is not deleted", volume.name)));
+            return Err(volume_error(codes::IN_USE, &volume.name, format!("volume {} is not deleted", volume.name)));
         }
         let remaining = self.without_holder(volume, node, retention);
         if remaining != *volume {
-            self.keep_volume(remaining);
+            self.store_volume(remaining);
         }
         Ok(Outcome::Removed)
     }
 
     /// Removes a node from a volume's record, and picks the next node to retain a deleted volume if one is needed.
     pub(super) fn without_holder(&self, volume: &VolumeRecord, node: NodeId, retention: Retention) -> VolumeRecord {
-        let mut remaining = without(volume.clone(), node);
-        if let (Some(home), None) = (volume.home, remaining.home)
+        let mut remaining = without_node(volume.clone(), node);
+        if let (Some(primary), None) = (volume.primary, remaining.primary)
             && self.settings.feature_level >= UNDELETE_LEVEL
         {
             // A former primary may have newer writes than any copy, so it always retains its content.
-            let former = home.from.filter(|former| *former != node);
+            let former = primary.from.filter(|former| *former != node);
             let copy = remaining.copies.first().filter(|_| retention == Retention::Failed).map(|copy| copy.node);
-            remaining.home = former.or(copy).map(|node| VolumeHome { node, from: None, lost: false, ..home });
+            remaining.primary = former.or(copy).map(|node| VolumePrimary { node, from: None, lost: false, ..primary });
         }
         remaining
     }
@@ -79,29 +79,35 @@ impl State {
         // The deleted record still exists while one of its nodes is down.
         let is_taken = self.volumes.get(&content.id).is_some_and(|old| !old.deleted || old.tenant != *tenant);
         self.check_available((tenant, name), is_taken)?;
-        check_volume(size_bytes, content.copies, content.every_ms)?;
+        check_volume(size_bytes, content.copies, content.sync_interval_ms)?;
         backup.as_deref().map(check_backup).transpose()?;
-        self.check_space(tenant, 0, size_bytes)?;
+        self.check_volume_quota(tenant, 0, size_bytes)?;
         // A smaller quota or cluster must not make the data unrecoverable.
         let fits = |copies: &u32| {
-            self.check_copies(*copies).is_ok() && self.check_space(tenant, 0, space(size_bytes, *copies)).is_ok()
+            self.check_copies(*copies).is_ok()
+                && self.check_volume_quota(tenant, 0, total_bytes(size_bytes, *copies)).is_ok()
         };
         let copies = (1..=content.copies).rev().find(fits).unwrap_or(0);
-        let home = VolumeHome {
+        let primary = VolumePrimary {
             node: content.node,
             // An entry raises an epoch by at most one, so this exceeds the epoch of any leftover copy.
             epoch: self.revision(),
-            begins: Beginning::Volume(content.kept),
+            origin: EpochOrigin::Volume(content.retained_id),
             from: None,
             settled: false,
             lost: false,
             since_ms: self.now_ms(),
         };
         let key = (content.id, tenant.clone(), name.clone());
-        let mut volume = VolumeRecord::new(key, size_bytes, (copies, content.every_ms), request.created_ms);
+        let mut volume = VolumeRecord::new(key, size_bytes, (copies, content.sync_interval_ms), request.created_ms);
         volume.options.backup_group = request.backup_group;
         volume.options.snapshot_group.clone_from(&request.snapshot_group);
-        self.put_volume(VolumeRecord { home: Some(home), snapshot_of: *snapshot_of, backup: backup.clone(), ..volume });
+        self.put_volume(VolumeRecord {
+            primary: Some(primary),
+            snapshot_of: *snapshot_of,
+            backup: backup.clone(),
+            ..volume
+        });
         Ok(Outcome::Done { revision: self.revision() })
     }
 }

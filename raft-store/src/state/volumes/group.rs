@@ -5,7 +5,7 @@ use fabric::model::{Name, VolumeRecord};
 use fabric::rpc::Refusal;
 
 use super::super::State;
-use super::refused;
+use super::volume_error;
 use crate::codes;
 use crate::command::{GroupAction, GroupCommand, Outcome, VolumeCommand};
 
@@ -18,8 +18,8 @@ impl State {
         let GroupCommand { tenant, name, action } = command;
         let mut next = self.clone();
         match action {
-            GroupAction::Snapshot { sources, copies, every_ms } => {
-                next.snapshot_group(command, sources, *copies, *every_ms)?;
+            GroupAction::Snapshot { sources, copies, sync_interval_ms } => {
+                next.snapshot_group(command, sources, *copies, *sync_interval_ms)?;
             }
             GroupAction::Restore { from, expected_revision } => {
                 self.volume_named(tenant, name, *expected_revision)?;
@@ -28,7 +28,7 @@ impl State {
                 }
             }
             GroupAction::Schedule { plan, expected_revision } => {
-                self.check_kept(self.volume_named(tenant, name, None)?)?;
+                self.check_not_external(self.volume_named(tenant, name, None)?)?;
                 next.schedule_backups((tenant, name), Some(plan), *expected_revision)?;
                 let mut volume = next.volume_named(tenant, name, None)?.clone();
                 volume.options.backup_group = true;
@@ -49,14 +49,14 @@ impl State {
             return Err(Refusal::new(codes::LIMIT, message));
         }
         for volume in volumes {
-            self.check_kept(volume)?;
+            self.check_not_external(volume)?;
             let (name, first) = (&volume.name, volumes[0]);
-            let message = match self.copied_at(volume)? {
+            let message = match self.clone_primary(volume)? {
                 None => format!("volume {name} has no data yet"),
-                Some(primary) if first.home.is_some_and(|home| home.node == primary.node) => continue,
+                Some(primary) if first.primary.is_some_and(|other| other.node == primary.node) => continue,
                 Some(_) => format!("volumes {} and {name} are on different nodes", first.name),
             };
-            return Err(refused(codes::IN_USE, name, message).hint("start all machines of the group, then retry"));
+            return Err(volume_error(codes::IN_USE, name, message).hint("start all machines of the group, then retry"));
         }
         Ok(())
     }
@@ -66,7 +66,7 @@ impl State {
         command: &GroupCommand,
         sources: &[(Name, VolumeId)],
         copies: u32,
-        every_ms: u64,
+        sync_interval_ms: u64,
     ) -> Result<(), Refusal> {
         let tenant = &command.tenant;
         let volumes = sources.iter().map(|(source, _)| self.volume_named(tenant, source, None));
@@ -83,8 +83,8 @@ impl State {
                 name: name.clone(),
                 size_bytes: 0,
                 copies,
-                every_ms,
-                of: Some(source.clone()),
+                sync_interval_ms,
+                source: Some(source.clone()),
                 snapshot: true,
             })?;
             let mut snapshot = self.volume_named(tenant, &name, None)?.clone();
@@ -101,7 +101,7 @@ impl State {
     pub fn group_restores(&self, tenant: &Name, name: &Name, from: &Name) -> Result<Vec<(Name, Name)>, Refusal> {
         let (volume, snapshot) = (self.volume_named(tenant, name, None)?, self.volume_named(tenant, from, None)?);
         if snapshot.snapshot_of != Some(volume.id) || snapshot.options.snapshot_group.is_empty() {
-            return Err(refused(codes::INVALID, name, format!("{from} is not a group snapshot of volume {name}")));
+            return Err(volume_error(codes::INVALID, name, format!("{from} is not a group snapshot of volume {name}")));
         }
         let existing = |id: VolumeId| self.volumes.get(&id).filter(|volume| !volume.deleted);
         let pair = |id: &VolumeId| {
@@ -110,7 +110,7 @@ impl State {
         };
         snapshot.options.snapshot_group.iter().map(pair).collect::<Option<_>>().ok_or_else(|| {
             let message = format!("group snapshot {from} is incomplete: one of its snapshots or volumes was deleted");
-            refused(codes::NOT_FOUND, name, message)
+            volume_error(codes::NOT_FOUND, name, message)
                 .hint(format!("to restore only {name}: smartnode snapshot restore {from} --group=false"))
         })
     }

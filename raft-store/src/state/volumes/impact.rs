@@ -30,7 +30,9 @@ impl State {
             }
             if holders.is_subset(removed) {
                 impact.lost_volumes.insert(name);
-            } else if volume.snapshot_of.is_none() && volume.home.is_some_and(|home| removed.contains(&home.node)) {
+            } else if volume.snapshot_of.is_none()
+                && volume.primary.is_some_and(|primary| removed.contains(&primary.node))
+            {
                 impact.reverted_volumes.insert(name);
             }
         }
@@ -48,8 +50,8 @@ impl State {
             let waits = member.spec.options.on_loss == OnLoss::Wait && !runs_once(member);
             waits || member.spec.pinned.is_some_and(|node| removed.contains(&node))
         };
-        let group = self.placed_with(machine);
+        let group = self.scheduling_group(machine);
         let mut remaining = self.nodes.keys().filter(|node| !removed.contains(node));
-        !group.machines().iter().any(is_bound) && remaining.any(|node| group.lacks(*node, |_| true).is_none())
+        !group.machines().iter().any(is_bound) && remaining.any(|node| group.missing_volume(*node, |_| true).is_none())
     }
 }

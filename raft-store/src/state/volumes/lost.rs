@@ -4,10 +4,10 @@
 //! node with a copy and takes its disk along.
 
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{Desired, MachineRecord, VolumeHome, VolumeRecord, VolumeRepair};
+use fabric::model::{Desired, MachineRecord, VolumePrimary, VolumeRecord, VolumeRepair};
 use fabric::rpc::Refusal;
 
-use super::super::{Company, State, unsettled};
+use super::super::{PlacementGroup, State, unsettled_move};
 use super::good_copies;
 use crate::codes;
 use crate::command::{Command, Outcome, VolumeCommand};
@@ -15,16 +15,16 @@ use crate::command::{Command, Outcome, VolumeCommand};
 impl State {
     /// The home of a volume reports that it no longer has the content.
     pub(super) fn lose_content(&mut self, actor: NodeId, id: VolumeId, epoch: u64) -> Result<Outcome, Refusal> {
-        let volumes = self.abandoned(self.volume_at_home(actor, id, epoch)?);
+        let volumes = self.abandoned(self.volume_on_primary(actor, id, epoch)?);
         Ok(self.put_changed(volumes))
     }
 
     /// Why a machine that cannot get this volume waits, in words that follow its name.
-    pub(in crate::state) fn whereabouts(&self, volume: &VolumeRecord, home: VolumeHome) -> String {
+    pub(in crate::state) fn volume_wait_reason(&self, volume: &VolumeRecord, primary: VolumePrimary) -> String {
         let name = &volume.name;
-        let holder = if home.lost { good_copies(volume, home).next() } else { Some(home.node) };
+        let holder = if primary.lost { good_copies(volume, primary).next() } else { Some(primary.node) };
         let Some(holder) = holder else {
-            let owner = self.name_of(home.node);
+            let owner = self.name_of(primary.node);
             return format!("the content of its volume {name} is gone from {owner}, and no other node has a copy");
         };
         match self.nodes.get(&holder) {
@@ -36,44 +36,47 @@ impl State {
     /// Refuses to move machines whose owner has lost a volume to a node without a copy of it.
     pub(super) fn check_copy(
         &self,
-        (machine, company): (&MachineRecord, &Company<'_>),
+        (machine, group): (&MachineRecord, &PlacementGroup<'_>),
         volume: &VolumeRecord,
         to: NodeId,
     ) -> Result<(), Refusal> {
-        if company.has_copy(volume, to) {
+        if group.has_copy(volume, to) {
             return Ok(());
         }
         let (to, name) = (self.name_of(to), &volume.name);
-        let words = format!("{to} has no copy of its volume {name}, whose content is gone from the machine's node");
-        Err(Refusal::new(codes::IN_USE, words)
+        let message = format!("{to} has no copy of its volume {name}, whose content is gone from the machine's node");
+        Err(Refusal::new(codes::IN_USE, message)
             .field("machine", &machine.name)
             .hint(format!("smartnode volume inspect {name}")))
     }
 
     /// The machines of a node that do not start there because their volumes are on other nodes: the node has lost them,
     /// or another machine has taken them along. A requested repair also moves running and stopped machines.
-    pub fn astray(&self, node: NodeId) -> impl Iterator<Item = &MachineRecord> + '_ {
+    pub fn stranded_machines(&self, node: NodeId) -> impl Iterator<Item = &MachineRecord> + '_ {
         let is_requested = |volume: &VolumeRecord| volume.repair() == Some(VolumeRepair::FromCopy);
         let has_repairs = self.volumes_on(node).any(is_requested);
         self.machines_on(node).filter(move |machine| {
-            let rests = machine.placement.is_some_and(|at| at.moving.is_none() && unsettled(&at).is_none());
+            let is_settled = machine.placement.is_some_and(|at| at.moving.is_none() && unsettled_move(&at).is_none());
             let lost = || {
                 let volumes = self.mounts_of(machine).map(|(_, volume)| volume);
-                volumes.filter(|volume| volume.home.is_some_and(|home| home.lost))
+                volumes.filter(|volume| volume.primary.is_some_and(|primary| primary.lost))
             };
             let is_repaired = has_repairs && machine.desired != Desired::Deleted && lost().any(is_requested);
-            let waits = machine.desired == Desired::Running && machine.waiting.is_some();
+            let waits = machine.desired == Desired::Running && machine.wait_reason.is_some();
             let leaves = is_repaired || (waits && !lost().any(|volume| self.needs_manual_repair(volume)));
-            leaves && rests && machine.spec.pinned != Some(node) && self.alone(machine).lacks(node, |_| false).is_some()
+            leaves
+                && is_settled
+                && machine.spec.pinned != Some(node)
+                && self.solo_group(machine).missing_volume(node, |_| false).is_some()
         })
     }
 
     /// Describes for people how old the copy was with which a volume just continued, in words that follow the name of
     /// its node.
-    pub(in crate::state) fn resumed(&self, command: &Command) -> Option<String> {
+    pub(in crate::state) fn resume_details(&self, command: &Command) -> Option<String> {
         let Command::Volume(command) = command else { return None };
         let VolumeCommand::Resume { volume, as_of_ms, .. } = **command else { return None };
-        let since_ms = self.volumes.get(&volume)?.home?.since_ms;
+        let since_ms = self.volumes.get(&volume)?.primary?.since_ms;
         Some(format!("as it was {} s before", since_ms.saturating_sub(as_of_ms).div_ceil(1000)))
     }
 }

@@ -3,11 +3,11 @@
 //! Until the primary reports the restored content as complete, the copies of the previous epoch stay valid. A failover
 //! to one of them cancels the restore. No writes are lost, since machines do not start during a restore.
 
-use fabric::model::{Beginning, Desired, Name, VolumeCopy, VolumeHome, VolumeRecord};
+use fabric::model::{Desired, EpochOrigin, Name, VolumeCopy, VolumePrimary, VolumeRecord};
 use fabric::rpc::Refusal;
 
 use super::super::State;
-use super::refused;
+use super::volume_error;
 use crate::codes;
 use crate::command::Outcome;
 
@@ -15,16 +15,18 @@ use crate::command::Outcome;
 const FALLBACK_LEVEL: u32 = 5;
 
 /// The primary record from which the next one is derived. An unfinished restore falls back to its copies' epoch.
-pub(super) fn failover_home(volume: &VolumeRecord) -> Option<VolumeHome> {
-    let home = volume.home?;
-    let fallback = volume.copies.first().filter(|_| !home.settled && matches!(home.begins, Beginning::Volume(_)));
-    Some(fallback.map_or(home, |copy| VolumeHome { begins: Beginning::Epoch(copy.epoch), ..home }))
+pub(super) fn failover_primary(volume: &VolumeRecord) -> Option<VolumePrimary> {
+    let primary = volume.primary?;
+    let fallback =
+        volume.copies.first().filter(|_| !primary.settled && matches!(primary.origin, EpochOrigin::Volume(_)));
+    Some(fallback.map_or(primary, |copy| VolumePrimary { origin: EpochOrigin::Epoch(copy.epoch), ..primary }))
 }
 
 impl State {
     /// The copies that stay valid while the volume's content is replaced.
     pub(super) fn fallback_copies(&self, volume: &VolumeRecord) -> Vec<VolumeCopy> {
-        let applies = self.settings.feature_level >= FALLBACK_LEVEL && volume.home.is_some_and(|home| home.settled);
+        let applies =
+            self.settings.feature_level >= FALLBACK_LEVEL && volume.primary.is_some_and(|primary| primary.settled);
         if applies { volume.copies.clone() } else { Vec::new() }
     }
 
@@ -38,10 +40,10 @@ impl State {
         (tenant, name): (&Name, &Name),
         from: &Name,
         expected: Option<u64>,
-    ) -> Result<(VolumeHome, VolumeHome), Refusal> {
+    ) -> Result<(VolumePrimary, VolumePrimary), Refusal> {
         let volume = self.volume_named(tenant, name, expected)?;
         let snapshot = self.volume_named(tenant, from, None)?;
-        let refuse = |code, words: String, hint: String| Err(refused(code, name, words).hint(hint));
+        let refuse = |code, message: String, hint: String| Err(volume_error(code, name, message).hint(hint));
         if snapshot.snapshot_of != Some(volume.id) {
             return refuse(
                 codes::INVALID,
@@ -53,11 +55,11 @@ impl State {
             let hint = format!("stop it first: smartnode machine stop {}", user.name);
             return refuse(codes::IN_USE, format!("machine {} uses the volume {name}", user.name), hint);
         }
-        let (home, there) = (volume.home, self.copied_at(snapshot)?);
-        let (Some(home), Some(there)) = (home.filter(|home| home.settled), there) else {
+        let (primary, source) = (volume.primary, self.clone_primary(snapshot)?);
+        let (Some(primary), Some(source)) = (primary.filter(|primary| primary.settled), source) else {
             return refuse(codes::IN_USE, format!("volume {name} has not settled"), "try again in a moment".into());
         };
-        Ok((home, there))
+        Ok((primary, source))
     }
 
     pub(super) fn restore_volume(
@@ -66,16 +68,16 @@ impl State {
         from: &Name,
         expected: Option<u64>,
     ) -> Result<Outcome, Refusal> {
-        let (home, source) = self.check_restore((tenant, name), from, expected)?;
-        if home.node != source.node {
-            let (one, other) = (self.name_of(home.node), self.name_of(source.node));
+        let (primary, source) = self.check_restore((tenant, name), from, expected)?;
+        if primary.node != source.node {
+            let (one, other) = (self.name_of(primary.node), self.name_of(source.node));
             let message = format!("volume {name} is on {one}, and its snapshot on {other}");
-            return Err(refused(codes::IN_USE, name, message)
+            return Err(volume_error(codes::IN_USE, name, message)
                 .hint(format!("use a clone of it there: smartnode volume clone {from} NEW")));
         }
         let volume = self.volume_named(tenant, name, None)?;
-        let home = VolumeHome { epoch: home.epoch + 1, ..source };
-        let restored = VolumeRecord { home: Some(home), copies: self.fallback_copies(volume), ..volume.clone() };
+        let primary = VolumePrimary { epoch: primary.epoch + 1, ..source };
+        let restored = VolumeRecord { primary: Some(primary), copies: self.fallback_copies(volume), ..volume.clone() };
         self.put_volume(restored);
         Ok(Outcome::Done { revision: self.revision() })
     }

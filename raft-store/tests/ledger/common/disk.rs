@@ -35,7 +35,7 @@ enum Op {
 #[derive(Default, Clone)]
 struct File {
     /// The data that survives a power cut.
-    platter: Vec<u8>,
+    durable: Vec<u8>,
     /// The data that the running node reads.
     cached: Vec<u8>,
     /// Writes that are only in `cached`.
@@ -45,7 +45,7 @@ struct File {
 impl File {
     fn sync(&mut self) {
         for op in std::mem::take(&mut self.pending) {
-            op.apply(&mut self.platter);
+            op.apply(&mut self.durable);
         }
     }
 
@@ -61,22 +61,22 @@ impl File {
             Loss::Torn => pending = self.torn(pending, rng),
         }
         for op in pending {
-            op.apply(&mut self.platter);
+            op.apply(&mut self.durable);
         }
-        self.cached = self.platter.clone();
+        self.cached = self.durable.clone();
     }
 
     /// Lengths are metadata, of which a prefix survives in order. Of the data, any sectors survive.
     fn torn(&mut self, pending: Vec<Op>, rng: &mut SmallRng) -> Vec<Op> {
         let (lengths, writes): (Vec<Op>, Vec<Op>) = pending.into_iter().partition(|op| matches!(op, Op::Length(_)));
-        let kept = rng.random_range(0..=lengths.len());
-        for length in lengths.into_iter().take(kept) {
-            length.apply(&mut self.platter);
+        let surviving = rng.random_range(0..=lengths.len());
+        for length in lengths.into_iter().take(surviving) {
+            length.apply(&mut self.durable);
         }
         let mut sectors: Vec<Op> = writes.iter().flat_map(Op::sectors).collect();
         sectors.shuffle(rng);
         let keep = rng.random::<f64>();
-        let end = self.platter.len();
+        let end = self.durable.len();
         sectors.retain(|op| {
             matches!(op, Op::Write(at, data) if *at as usize + data.len() <= end) && rng.random_bool(keep)
         });
@@ -117,7 +117,7 @@ struct Inner {
     boot: u64,
     cut_in: Option<(u64, Loss)>,
     /// Syncs are acknowledged without being carried out.
-    lies: bool,
+    ignores_syncs: bool,
     full: bool,
     writes: u64,
     syncs: u64,
@@ -164,7 +164,7 @@ impl MemoryDisk {
             rng: SmallRng::seed_from_u64(seed),
             boot: 0,
             cut_in: None,
-            lies: false,
+            ignores_syncs: false,
             full: false,
             writes: 0,
             syncs: 0,
@@ -183,7 +183,7 @@ impl MemoryDisk {
         inner.cut_in = None;
         for file in inner.files.values_mut() {
             file.pending.clear();
-            file.cached = file.platter.clone();
+            file.cached = file.durable.clone();
         }
         MemoryDisk { inner: self.inner.clone(), boot: inner.boot }
     }
@@ -199,8 +199,8 @@ impl MemoryDisk {
     }
 
     /// From now on syncs are acknowledged without being carried out.
-    pub fn lie(&self) {
-        self.inner().lies = true;
+    pub fn ignore_syncs(&self) {
+        self.inner().ignores_syncs = true;
     }
 
     /// From now on the disk is full, or no longer full.
@@ -222,7 +222,7 @@ impl MemoryDisk {
         let mut inner = self.inner();
         let Some(file) = inner.files.get_mut(name) else { return false };
         let mut found = false;
-        for bytes in [&mut file.platter, &mut file.cached] {
+        for bytes in [&mut file.durable, &mut file.cached] {
             let mut at = 0;
             while let Some(hit) = bytes[at..].windows(from.len()).position(|window| window == from) {
                 let start = at + hit;
@@ -244,7 +244,7 @@ impl MemoryDisk {
         let mut inner = self.inner();
         let file = inner.files.get_mut(name).unwrap();
         file.pending.clear();
-        (file.platter, file.cached) = (bytes.clone(), bytes);
+        (file.durable, file.cached) = (bytes.clone(), bytes);
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut Inner) -> io::Result<T>) -> io::Result<T> {
@@ -269,7 +269,7 @@ impl Disk for MemoryDisk {
     fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
         self.writing(|inner| {
             let content = content.to_vec();
-            let file = File { platter: content.clone(), cached: content, pending: Vec::new() };
+            let file = File { durable: content.clone(), cached: content, pending: Vec::new() };
             inner.files.insert(name.to_owned(), file);
             Ok(())
         })
@@ -348,7 +348,7 @@ impl redb::StorageBackend for Storage {
     fn sync_data(&self) -> io::Result<()> {
         self.disk.writing(|inner| {
             inner.syncs += 1;
-            if !inner.lies {
+            if !inner.ignores_syncs {
                 self.file(inner)?.sync();
             }
             Ok(())

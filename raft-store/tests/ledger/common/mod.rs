@@ -18,7 +18,7 @@ use fabric::seams::{Clock, Entropy, Seams};
 use fabric::testing;
 use raft_store::command::{Actor, Ca, Command, PlaceItem};
 use raft_store::ledger::{
-    Ledger, LedgerConfig, LedgerError, LedgerStatus, Part, Registration, StartError, Surroundings,
+    GossipHints, Ledger, LedgerConfig, LedgerError, LedgerRole, LedgerStatus, Registration, StartError,
 };
 use raft_store::limits::FEATURE_LEVEL;
 use raft_store::state::State;
@@ -37,10 +37,10 @@ pub async fn poll_pause() {
 }
 
 /// Waits until `look` returns a value.
-pub async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let deadline = tokio::time::Instant::now() + testing::deadline();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = check() {
             return found;
         }
         assert!(tokio::time::Instant::now() < deadline, "timed out: {what}");
@@ -81,7 +81,7 @@ impl Net {
     }
 
     /// Cuts one direction.
-    pub fn cut_one_way(&self, from: NodeId, to: NodeId) {
+    pub fn cut_direction(&self, from: NodeId, to: NodeId) {
         self.cut.lock().unwrap().insert((from, to));
     }
 
@@ -115,12 +115,12 @@ impl Rpc for Link {
             let role = self.net.roles.lock().unwrap().get(&self.me).copied().unwrap_or(Role::Voter);
             // A handler continues after its caller has given up, as on a real network.
             let peer = Peer { id: self.me, role };
-            let answer = tokio::spawn(async move { router.serve(peer, kind, body).await }).await;
+            let response = tokio::spawn(async move { router.serve(peer, kind, body).await }).await;
             // The answer needs a connection, too.
             if muted() || self.net.route(to, self.me).is_none() {
                 return std::future::pending().await;
             }
-            answer.map_err(|_| lost())?.map_err(CallError::Refused)
+            response.map_err(|_| lost())?.map_err(CallError::Refused)
         };
         tokio::time::timeout(timeout, serve).await.unwrap_or_else(|_| Err(lost()))
     }
@@ -128,26 +128,26 @@ impl Rpc for Link {
 
 /// Entropy from a seed.
 #[derive(Debug)]
-struct Seeded(Mutex<SmallRng>);
+struct SeededEntropy(Mutex<SmallRng>);
 
-impl Entropy for Seeded {
+impl Entropy for SeededEntropy {
     fn fill(&self, out: &mut [u8]) {
         self.0.lock().unwrap().fill_bytes(out);
     }
 }
 
-struct TestSurroundings {
+struct TestEnvironment {
     net: Arc<Net>,
 }
 
-impl Surroundings for TestSurroundings {
+impl GossipHints for TestEnvironment {
     fn alive(&self) -> BTreeSet<NodeId> {
         self.net.routers.lock().unwrap().keys().copied().collect()
     }
     fn ledger_nodes(&self) -> Vec<NodeId> {
         self.alive().into_iter().collect()
     }
-    fn heard_of(&self) -> BTreeSet<NodeId> {
+    fn possible_replicas(&self) -> BTreeSet<NodeId> {
         self.alive()
     }
     fn feature_level(&self, _: NodeId) -> Option<u32> {
@@ -163,14 +163,14 @@ pub struct Host {
     pub role: Role,
     pub seed: u64,
     /// How far its wall clock is behind, from its next start on.
-    pub behind: Duration,
+    pub clock_lag: Duration,
 }
 
 /// A wall clock that is wrong.
 #[derive(Debug)]
-struct Behind(Duration);
+struct LaggingClock(Duration);
 
-impl Clock for Behind {
+impl Clock for LaggingClock {
     fn boottime(&self) -> Duration {
         KernelClock.boottime()
     }
@@ -195,7 +195,7 @@ pub fn record(number: u8, role: Role) -> NodeRecord {
     NodeRecord {
         capacity: Capacity { cpu_millis: 64_000, memory_bytes: 64 << 30, disk_bytes: 1 << 40 },
         address: format!("10.0.0.{number}:7420"),
-        ..NodeRecord::new((NodeId::of_public_key(&public_key), public_key), name(&format!("n{number}")), role)
+        ..NodeRecord::new((NodeId::from_public_key(&public_key), public_key), name(&format!("n{number}")), role)
     }
 }
 
@@ -204,7 +204,7 @@ fn key_of(number: u8) -> [u8; 32] {
 }
 
 pub fn id_of(number: u8) -> NodeId {
-    NodeId::of_public_key(&key_of(number))
+    NodeId::from_public_key(&key_of(number))
 }
 
 pub fn init_command(number: u8) -> Command {
@@ -252,10 +252,10 @@ pub fn place(machine: MachineId, expected_epoch: u64, on: NodeId) -> Command {
 impl Cluster {
     /// `count` hosts (numbered from 1) that are running and know each other, without a cluster yet.
     pub async fn new(count: u8) -> Self {
-        Cluster::of_roles(&vec![Role::Voter; count.into()]).await
+        Cluster::with_roles(&vec![Role::Voter; count.into()]).await
     }
 
-    async fn of_roles(roles: &[Role]) -> Self {
+    async fn with_roles(roles: &[Role]) -> Self {
         let mut cluster = Cluster { net: Arc::default(), hosts: Vec::new() };
         for (number, role) in (1..).zip(roles) {
             let seed = u64::from(number);
@@ -266,7 +266,7 @@ impl Cluster {
                 ledger: None,
                 role: *role,
                 seed,
-                behind: Duration::ZERO,
+                clock_lag: Duration::ZERO,
             });
         }
         for at in 0..cluster.hosts.len() {
@@ -276,7 +276,7 @@ impl Cluster {
     }
 
     /// The same with a cluster: the first host has created it, and all others were admitted.
-    pub async fn made(count: u8) -> Self {
+    pub async fn bootstrap(count: u8) -> Self {
         let cluster = Cluster::new(count).await;
         cluster.init().await;
         for number in 2..=count {
@@ -287,19 +287,19 @@ impl Cluster {
 
     /// Three voters and a worker (the last host), which never becomes a member of the Raft group.
     pub async fn with_worker() -> Self {
-        let cluster = Cluster::of_roles(&[Role::Voter, Role::Voter, Role::Voter, Role::Worker]).await;
+        let cluster = Cluster::with_roles(&[Role::Voter, Role::Voter, Role::Voter, Role::Worker]).await;
         cluster.init().await;
         for number in 2..=3 {
             cluster.admit(number, Role::Voter).await;
         }
         cluster.admit(4, Role::Worker).await;
-        cluster.voters(3).await;
+        cluster.wait_for_voters(3).await;
         cluster
     }
 
     /// Two voters, and a witness (the last host) that is not admitted yet.
-    pub async fn of_two() -> Self {
-        let cluster = Cluster::of_roles(&[Role::Voter, Role::Voter, Role::Worker]).await;
+    pub async fn with_two_voters() -> Self {
+        let cluster = Cluster::with_roles(&[Role::Voter, Role::Voter, Role::Worker]).await;
         cluster.init().await;
         cluster.admit(2, Role::Voter).await;
         eventually("the level is raised", || {
@@ -346,8 +346,8 @@ impl Cluster {
         host.disk = host.disk.reboot();
         host.seed += 1_000;
         let seams = Seams {
-            clock: Arc::new(Behind(host.behind)),
-            entropy: Arc::new(Seeded(Mutex::new(SmallRng::seed_from_u64(host.seed)))),
+            clock: Arc::new(LaggingClock(host.clock_lag)),
+            entropy: Arc::new(SeededEntropy(Mutex::new(SmallRng::seed_from_u64(host.seed)))),
             disk: Arc::new(host.disk.clone()),
             udp: Arc::new(HostUdp),
         };
@@ -358,11 +358,11 @@ impl Cluster {
             node: host.id,
             address: format!("10.0.0.{}:7420", at + 1),
             role: host.role,
-            begun: false,
-            follows: FEATURE_LEVEL,
+            must_exist: false,
+            max_feature_level: FEATURE_LEVEL,
         };
         let rpc = Arc::new(Link { net: net.clone(), me: host.id });
-        let started = registration.start(config, seams, rpc, Arc::new(TestSurroundings { net: net.clone() })).await;
+        let started = registration.start(config, seams, rpc, Arc::new(TestEnvironment { net: net.clone() })).await;
         match started {
             Ok(ledger) => {
                 host.ledger = Some(ledger);
@@ -386,10 +386,10 @@ impl Cluster {
 
     /// The leader, which considers itself the leader and has the answers of a majority.
     pub async fn leader(&self) -> usize {
-        eventually("somebody leads", || self.leads()).await
+        eventually("somebody leads", || self.current_leader()).await
     }
 
-    fn leads(&self) -> Option<usize> {
+    fn current_leader(&self) -> Option<usize> {
         let mut best = None;
         for (at, host) in self.hosts.iter().enumerate() {
             let Some(ledger) = &host.ledger else { continue };
@@ -402,12 +402,12 @@ impl Cluster {
     }
 
     /// Waits until there are `count` voters, according to the leader.
-    pub async fn voters(&self, count: usize) {
+    pub async fn wait_for_voters(&self, count: usize) {
         eventually(&format!("{count} voters"), || {
             let mut up = self.hosts.iter().filter_map(|host| host.ledger.as_ref()).map(Ledger::status);
             let settled = |status: &LedgerStatus| !status.changing && status.voters.len() == count;
-            up.all(|status| status.part == Part::Spare || settled(&status)).then_some(())?;
-            let status = self.hosts[self.leads()?].ledger.as_ref()?.status();
+            up.all(|status| status.role == LedgerRole::Spare || settled(&status)).then_some(())?;
+            let status = self.hosts[self.current_leader()?].ledger.as_ref()?.status();
             settled(&status).then_some(())
         })
         .await;
@@ -418,7 +418,7 @@ impl Cluster {
         ledger.write(Actor::fabric(ledger.node()), None, command).await.map(|applied| applied.index)
     }
 
-    pub fn read<T>(&self, at: usize, look: impl FnOnce(&State) -> T) -> T {
-        self.ledger(at).read(look)
+    pub fn read<T>(&self, at: usize, query: impl FnOnce(&State) -> T) -> T {
+        self.ledger(at).read(query)
     }
 }

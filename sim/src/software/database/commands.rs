@@ -2,10 +2,12 @@
 
 use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
 use fabric::model::{
-    Desired, MachineRecord, MachineSpec, Name, Quota, Resources, ServiceChange, ServiceOrder, ServiceSpec,
+    Desired, MachineRecord, MachineSpec, Name, Quota, Resources, ServiceChange, ServiceSpec, ServiceSpecUpdate,
     UpdatePolicy, VolumeRecord,
 };
-use raft_store::command::{Command, GroupAction, GroupCommand, NodePatch, ServiceAsk, VolumeCommand, WallAsk};
+use raft_store::command::{
+    Command, GroupAction, GroupCommand, NodePatch, ServiceCommand, TenantPolicyCommand, VolumeCommand,
+};
 use raft_store::state::State;
 
 /// The name of the tenant, its image, and its machine or service.
@@ -39,16 +41,16 @@ pub fn machines(state: &State) -> impl Iterator<Item = &MachineRecord> {
     state.machines.values().filter(|machine| machine.tenant.as_str() == TENANT)
 }
 
-fn service_command(request: ServiceAsk) -> Command {
-    Command::Service { tenant: name(TENANT), name: name(TENANT), ask: Box::new(request) }
+fn service_command(request: ServiceCommand) -> Command {
+    Command::Service { tenant: name(TENANT), name: name(TENANT), command: Box::new(request) }
 }
 
 fn change_service(state: &State, edit: impl FnOnce(&mut ServiceSpec)) -> Option<Command> {
     let current = &state.service(&name(TENANT), &name(TENANT))?.spec;
     let mut spec = current.clone();
     edit(&mut spec);
-    let change = (spec != *current).then(|| ServiceChange::Spec(Box::new(ServiceOrder { spec, pull: false })))?;
-    Some(service_command(ServiceAsk::Change { change, expected_revision: None }))
+    let change = (spec != *current).then(|| ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false })))?;
+    Some(service_command(ServiceCommand::Change { change, expected_revision: None }))
 }
 
 /// Creates the next missing part of the deployment.
@@ -68,8 +70,8 @@ pub fn deploy(state: &State, layout: Layout) -> Option<Command> {
             name: name(volume),
             size_bytes: 16 << 20,
             copies: layout.copies,
-            every_ms,
-            of: None,
+            sync_interval_ms: every_ms,
+            source: None,
             snapshot: false,
         })));
     }
@@ -82,7 +84,7 @@ pub fn deploy(state: &State, layout: Layout) -> Option<Command> {
     if layout.is_service {
         let update = UpdatePolicy { monitor_ms: 500, drain_ms: 0, ..UpdatePolicy::default() };
         let spec = ServiceSpec { replicas: 1, update, ..ServiceSpec::new(spec) };
-        return Some(service_command(ServiceAsk::Create(Box::new(ServiceOrder { spec, pull: false }))));
+        return Some(service_command(ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false }))));
     }
     let (id, spec) = (MachineId(id(TENANT)), Box::new(spec));
     Some(Command::CreateMachine { id, tenant, name: name(TENANT), spec, desired: Desired::Running })
@@ -93,7 +95,7 @@ pub fn set_desired(state: &State, desired: Desired) -> Option<Command> {
     let Some(machine) = state.machine_by_name(&name(TENANT), &name(TENANT)) else {
         return change_service(state, |spec| spec.replicas = u32::from(desired == Desired::Running));
     };
-    let command = Command::SetDesired { machine: machine.id, desired, over: None, expected_revision: None };
+    let command = Command::SetDesired { machine: machine.id, desired, exited_run: None, expected_revision: None };
     (machine.desired != desired).then_some(command)
 }
 
@@ -111,7 +113,10 @@ fn group_command(name: Name, action: GroupAction) -> Command {
 pub fn snapshot(number: u32) -> Command {
     let sources =
         VOLUMES.iter().map(|(volume, _)| (name(volume), VolumeId(id(&format!("{volume}{number}"))))).collect();
-    group_command(name(&format!("{SNAPSHOT}{number}")), GroupAction::Snapshot { sources, copies: 0, every_ms: 10_000 })
+    group_command(
+        name(&format!("{SNAPSHOT}{number}")),
+        GroupAction::Snapshot { sources, copies: 0, sync_interval_ms: 10_000 },
+    )
 }
 
 pub fn restore(number: u32) -> Command {
@@ -123,7 +128,7 @@ pub fn restore(number: u32) -> Command {
 pub fn repair(state: &State) -> Option<Command> {
     let needs_repair = |volume: &&VolumeRecord| volume.damage().is_some() && volume.repair().is_none();
     let volume = volumes(state).into_iter().find(needs_repair)?;
-    let is_unfinished = |it: &&VolumeRecord| it.snapshot_of.is_some() && it.home.is_some_and(|home| !home.settled);
+    let is_unfinished = |it: &&VolumeRecord| it.snapshot_of.is_some() && it.primary.is_some_and(|home| !home.settled);
     if let Some(snapshot) = state.volumes.values().filter(|it| !it.deleted).find(is_unfinished) {
         let (tenant, name) = (snapshot.tenant.clone(), snapshot.name.clone());
         return Some(Command::Volume(Box::new(VolumeCommand::Delete { tenant, name, expected_revision: None })));
@@ -143,7 +148,7 @@ pub fn cordon(node: NodeId) -> Command {
 }
 
 pub fn dedicate(node: NodeId, tenant: Option<&str>) -> Command {
-    Command::Wall(Box::new(WallAsk::Dedicate { node, tenant: tenant.map(name) }))
+    Command::Wall(Box::new(TenantPolicyCommand::Dedicate { node, tenant: tenant.map(name) }))
 }
 
 pub fn end_dedication(state: &State) -> Option<Command> {

@@ -20,13 +20,13 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use self::commands::{Layout, TENANT};
-use crate::actor::{Blow, Boot, Harm, HostId, Stroke};
-use crate::kernel::Running;
+use crate::actor::{Boot, FaultTrigger, HostId, TargetedFault, TargetedFaultKind};
+use crate::kernel::RunningMachine;
 use crate::random;
 use crate::software::budget::Budget;
-use crate::software::history::is_whole;
+use crate::software::history::is_full_replica;
 use crate::software::roster::Roster;
-use crate::volumes::Vaults;
+use crate::volumes::VolumeStore;
 
 /// The feature level of atomic copies.
 const LEVEL: u32 = 5;
@@ -86,12 +86,12 @@ pub fn owns(tenant: &Name) -> bool {
 struct Workload {
     rng: StdRng,
     layout: Layout,
-    vaults: Vaults,
+    volume_store: VolumeStore,
     budget: Budget,
     steps: VecDeque<Step>,
     episodes: u32,
     next_episode_us: u64,
-    blows: BTreeMap<NodeId, Blow>,
+    triggers: BTreeMap<NodeId, FaultTrigger>,
     machines: BTreeSet<MachineId>,
     /// The highest ledger index that any node has applied.
     index: u64,
@@ -101,7 +101,7 @@ struct Workload {
 fn is_steady(state: &State) -> bool {
     let is_moving = commands::machines(state).any(|machine| machine.placement.is_some_and(|at| at.moving.is_some()));
     let mut volumes = commands::volumes(state).into_iter();
-    !is_moving && volumes.all(|it| !it.copies.is_empty() && it.home.is_some_and(|home| home.settled && !home.lost))
+    !is_moving && volumes.all(|it| !it.copies.is_empty() && it.primary.is_some_and(|home| home.settled && !home.lost))
 }
 
 impl Workload {
@@ -134,21 +134,25 @@ impl Workload {
     fn perform(&mut self, step: Step, state: &State) -> Option<Command> {
         let volume = *commands::volumes(state).choose(&mut self.rng)?;
         let mut choose = |target| match target {
-            Target::Primary => volume.home.map(|home| home.node),
+            Target::Primary => volume.primary.map(|home| home.node),
             Target::Copy => volume.copies.choose(&mut self.rng).map(|copy| copy.node),
             Target::Any => state.nodes.keys().copied().choose(&mut self.rng),
         };
         match step {
             Step::Isolate => {
-                let blow = self.blows.get(&choose(Target::Primary)?)?;
+                let trigger = self.triggers.get(&choose(Target::Primary)?)?;
                 let length_us = self.rng.random_range(OUTAGE_US);
-                blow.fall(Stroke { harm: Harm::CutOff, situation: "primary-isolated", length_us });
+                trigger.request(TargetedFault {
+                    kind: TargetedFaultKind::Isolate,
+                    situation: "primary-isolated",
+                    length_us,
+                });
                 None
             }
             Step::Damage(target) => {
                 // Damage between the verification of a copy and its first use would be undetectable.
                 let node = choose(target).filter(|node| is_steady(state) && state.good_nodes(volume).contains(node))?;
-                self.vaults.inject_damage(state, volume, node, self.rng.random_bool(0.3));
+                self.volume_store.inject_damage(state, volume, node, self.rng.random_bool(0.3));
                 None
             }
             Step::Cordon(target) => Some(commands::cordon(choose(target)?)),
@@ -168,12 +172,22 @@ pub struct Database(Arc<Mutex<Workload>>);
 
 impl Database {
     /// The workload of the run with this seed.
-    pub fn new(seed: u64, vaults: Vaults, budget: Budget) -> Self {
+    pub fn new(seed: u64, volume_store: VolumeStore, budget: Budget) -> Self {
         let mut rng = random::stream(seed, "database", &[]);
         let layout = Layout { is_service: rng.random(), copies: rng.random_range(1..=2) };
-        let (steps, blows, machines) = Default::default();
-        let workload =
-            Workload { rng, layout, vaults, budget, steps, episodes: 0, next_episode_us: 0, blows, machines, index: 0 };
+        let (steps, triggers, machines) = Default::default();
+        let workload = Workload {
+            rng,
+            layout,
+            volume_store,
+            budget,
+            steps,
+            episodes: 0,
+            next_episode_us: 0,
+            triggers,
+            machines,
+            index: 0,
+        };
         Database(Arc::new(Mutex::new(workload)))
     }
 
@@ -182,8 +196,8 @@ impl Database {
     }
 
     /// Runs on one node until its daemon exits.
-    pub async fn work(&self, boot: &Boot, ledger: &Ledger, roster: &Roster) {
-        self.lock().blows.insert(ledger.node(), boot.blow.clone());
+    pub async fn run(&self, boot: &Boot, ledger: &Ledger, roster: &Roster) {
+        self.lock().triggers.insert(ledger.node(), boot.fault_trigger.clone());
         tokio::join!(self.observe(boot, ledger), self.operate(boot, ledger, roster));
     }
 
@@ -192,13 +206,13 @@ impl Database {
         let mut changes = ledger.changed();
         while changes.changed().await.is_ok() {
             let mut workload = self.lock();
-            if ledger.read(|state| state.settings.index) <= workload.index || !is_whole(ledger) {
+            if ledger.read(|state| state.settings.index) <= workload.index || !is_full_replica(ledger) {
                 continue;
             }
             let violation = ledger.read(|state| {
                 workload.index = state.settings.index;
                 workload.machines.extend(commands::machines(state).map(|machine| machine.id));
-                workload.vaults.observe(state, &commands::volumes(state))
+                workload.volume_store.observe(state, &commands::volumes(state))
             });
             violation.into_iter().for_each(|violation| boot.recorder.violation(&violation));
         }
@@ -215,15 +229,15 @@ impl Database {
             let result = ledger.write(Actor::fabric(ledger.node()), None, command).await.map(|applied| applied.index);
             boot.recorder.event(format_args!("database {verb}: {result:?}"));
             if result.is_ok() {
-                roster.reached(&format!("database-{verb}"));
+                roster.cover(&format!("database-{verb}"));
             }
         }
     }
 
     /// Lets the database write, if it is among the running machines. Describes a violation of write order.
-    pub fn write(&self, running: &[(HostId, Running)], roster: &Roster) -> Option<String> {
+    pub fn write(&self, running: &[(HostId, RunningMachine)], roster: &Roster) -> Option<String> {
         let workload = self.lock();
         let (host, _) = running.iter().find(|(_, machine)| workload.machines.contains(&machine.id))?;
-        workload.vaults.write(roster.node(*host)?)
+        workload.volume_store.write(roster.node(*host)?)
     }
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 use smartnode_tests::browser::Browser;
 use smartnode_tests::machines::{IDLE, IMAGE, owner};
 use smartnode_tests::tenants::{Tenant, words};
-use smartnode_tests::{Cluster, Reply, poll, smartnode};
+use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
 fn deploy_the_shop(cluster: &Cluster, browser: &Browser) {
     let file = cluster.path("compose.yaml");
@@ -20,77 +20,77 @@ fn deploy_the_shop(cluster: &Cluster, browser: &Browser) {
     );
     std::fs::write(&file, text).unwrap();
     browser.drop_file(&file);
-    browser.sees("Create service shop-web");
-    browser.picture("deploy");
-    browser.press("Make ");
-    browser.sees("Done.");
-    browser.go("do/volume-change/shop-data");
+    browser.wait_text("Create service shop-web");
+    browser.screenshot("deploy");
+    browser.click("Make ");
+    browser.wait_text("Done.");
+    browser.navigate("do/volume-change/shop-data");
     browser.fill("Copies", "2");
-    browser.press("Change now");
-    browser.sees("has accepted");
-    browser.go("volumes/shop-data");
+    browser.click("Change now");
+    browser.wait_text("has accepted");
+    browser.navigate("volumes/shop-data");
     browser.until("document.body.innerText.match(/\\d+ s old/g).length == 2");
 }
 
 fn watch_an_update(browser: &Browser) {
-    browser.go("do/service-change/shop-web");
+    browser.navigate("do/service-change/shop-web");
     browser.fill("Variables", "RELEASE=2");
-    browser.press("Replace 3 machines");
-    browser.press("Watch it");
-    browser.sees("2 of 3 replaced");
-    browser.picture("update");
-    browser.misses("replaced, for");
-    browser.sees("3 of 3 ready");
+    browser.click("Replace 3 machines");
+    browser.click("Watch it");
+    browser.wait_text("2 of 3 replaced");
+    browser.screenshot("update");
+    browser.wait_no_text("replaced, for");
+    browser.wait_text("3 of 3 ready");
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_page_tells_the_truth_through_an_update_a_death_and_a_partition() {
-    let mut cluster = Cluster::of(3, "truth");
-    cluster.pack(0);
+fn console_reflects_update_node_death_and_partition() {
+    let mut cluster = Cluster::new(3, "truth");
+    cluster.pack_image(0);
     let first = cluster.console(0);
     deploy_the_shop(&cluster, &first);
     watch_an_update(&first);
     drop(first);
 
     let victim = owner(&cluster.inspect(0, "shop-db-1").unwrap()).unwrap();
-    let here = cluster.other_than(&[victim]);
-    let (browser, name) = (cluster.console(here), format!("n{}", victim + 1));
-    browser.go("machines");
-    browser.sees("shop-db-1");
+    let survivor = cluster.other_than(&[victim]);
+    let (browser, name) = (cluster.console(survivor), format!("n{}", victim + 1));
+    browser.navigate("machines");
+    browser.wait_text("shop-db-1");
     cluster.kill_host(victim);
-    browser.sees("not reached");
+    browser.wait_text("not reached");
     let healed = format!(
         "[...document.querySelectorAll('tbody tr')].filter((row) => /running/.test(row.innerText) && !/{name}/.test(row.innerText))"
     );
     browser.until(&format!("{healed}.length == 4"));
-    browser.go("overview");
-    let is_told = format!("/Node {name}/.test(document.querySelector('.troubles')?.innerText)");
-    browser.until(&is_told);
-    browser.sees(&format!("Without the part of {name}"));
-    browser.picture("overview");
+    browser.navigate("overview");
+    let has_alert = format!("/Node {name}/.test(document.querySelector('.troubles')?.innerText)");
+    browser.until(&has_alert);
+    browser.wait_text(&format!("Without the part of {name}"));
+    browser.screenshot("overview");
 
     cluster.start(victim);
-    browser.until(&format!("!{is_told}"));
-    cluster.wait_tolerance(here);
-    cluster.isolate(here);
-    browser.sees("is cut off from 2 of 3 nodes");
-    browser.sees("The last known state");
+    browser.until(&format!("!{has_alert}"));
+    cluster.wait_tolerance(survivor);
+    cluster.isolate(survivor);
+    browser.wait_text("is cut off from 2 of 3 nodes");
+    browser.wait_text("The last known state");
     browser.call(
         "Emulation.setEmulatedMedia",
         json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] }),
     );
-    browser.picture("partition");
-    browser.go("do/machine-restart/shop-db-1");
-    browser.sees("reaches 1 of 3 voters, and a change needs 2.");
+    browser.screenshot("partition");
+    browser.navigate("do/machine-restart/shop-db-1");
+    browser.wait_text("reaches 1 of 3 voters, and a change needs 2.");
     cluster.heal();
-    browser.misses("cut off");
+    browser.wait_no_text("cut off");
 
-    cluster.kill_daemon(here);
-    browser.sees(&format!("n{} does not answer", here + 1));
-    browser.sees(&format!("{name} at {}", cluster.lab.host(victim).address));
-    cluster.start(here);
-    browser.sees("This session is over");
+    cluster.kill_daemon(survivor);
+    browser.wait_text(&format!("n{} does not answer", survivor + 1));
+    browser.wait_text(&format!("{name} at {}", cluster.lab.host(victim).address));
+    cluster.start(survivor);
+    browser.wait_text("This session is over");
 }
 
 /// Forms with what is typed into them, in an order in which each is possible.
@@ -129,9 +129,9 @@ const FORMS: &[(&str, &[(&str, &str)])] = &[
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn forms_do_their_work_and_the_commands_beside_them_are_taken_too() {
-    let cluster = Cluster::with_door(2, "forms");
-    cluster.pack(0);
+fn forms_and_their_cli_equivalents_work() {
+    let cluster = Cluster::with_ingress(2, "forms");
+    cluster.pack_image(0);
     cluster.create(0, "solo", &["-v", "data:/data"], IDLE);
     cluster.cli(0, &["service", "create", "web", "--image", IMAGE, "--wait", "--", "/bin/sh", "-c", IDLE]).ok();
     let app = cluster.path("hello").display().to_string();
@@ -140,18 +140,18 @@ fn forms_do_their_work_and_the_commands_beside_them_are_taken_too() {
     std::fs::write(format!("{app}/main.js"), "export default { fetch: () => new Response('2') };").unwrap();
     cluster.cli(0, &["app", "deploy", &app, "--preview"]).ok();
     let browser = cluster.console(0);
-    for (form, typed) in FORMS {
-        browser.go(&format!("do/{form}"));
-        for (label, text) in *typed {
+    for (form, inputs) in FORMS {
+        browser.navigate(&format!("do/{form}"));
+        for (label, text) in *inputs {
             browser.fill(label, text);
         }
         browser.until("!!document.querySelector('.preview button.main:not([aria-disabled])')");
-        let command = browser.ask("document.querySelector('.preview code').innerText");
+        let command = browser.eval("document.querySelector('.preview code').innerText");
         let script = format!("smartnode() {{ \"$0\" --dry-run \"$@\"; }}; {}", command.as_str().unwrap());
         let mut shell = cluster.command_on(0, "/bin/bash");
         shell.env("SMARTNODE_ADMIN", format!("unix:{}", cluster.lab.host(0).admin_socket().display()));
-        let said = Reply::of(&shell.args(["-c", &script]).arg(smartnode()).output().unwrap());
-        assert_eq!(said.code, 0, "{command}: {said:?}");
+        let output = CommandOutput::from_output(&shell.args(["-c", &script]).arg(smartnode()).output().unwrap());
+        assert_eq!(output.code, 0, "{command}: {output:?}");
         browser.until("!document.querySelector('.preview button.main:not([aria-disabled])').click()");
         browser.until("/Done[.]|has accepted it|only time that it is shown/.test(document.body.innerText)");
         if *form == "machine-stop/solo" {
@@ -161,16 +161,16 @@ fn forms_do_their_work_and_the_commands_beside_them_are_taken_too() {
     assert_eq!(cluster.cli(0, &words("volume list -o name")).ok().stdout, "data\n");
     browser.resize(360, 740);
     for page in ["overview", "volumes/data", "nodes", "nodes/n1", "events", "do/machine-create"] {
-        browser.go(page);
-        browser.misses("Asking…");
+        browser.navigate(page);
+        browser.wait_no_text("Asking…");
         browser.until("((main) => main.scrollWidth <= main.clientWidth)(document.querySelector('main'))");
     }
 }
 
 /// A command that ends with the test.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
@@ -178,7 +178,7 @@ impl Drop for Running {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_laptop_opens_the_console_of_its_tenant_and_a_worker_serves_none() {
+fn remote_tenant_opens_console_and_worker_serves_none() {
     let mut cluster = Cluster::hosts(2, "laptop");
     let address = format!("{}:7421", cluster.lab.host(0).address);
     cluster.lab.start_daemon(0, &["init", "--admin-listen", &address]).unwrap();
@@ -186,16 +186,16 @@ fn a_laptop_opens_the_console_of_its_tenant_and_a_worker_serves_none() {
     let acme = Tenant::create(&cluster, "acme", "");
     acme.start("crashing", "", "echo no config; exit 3");
     let (admin, ca) = (format!("https://{address}"), cluster.lab.host(0).data_dir.join("ca.pem").display().to_string());
-    let mut ui = Running(
+    let mut ui = ChildGuard(
         acme.command(&["--admin", &admin, "--ca", &ca, "ui", "--print"]).stdout(Stdio::piped()).spawn().unwrap(),
     );
     let link = BufReader::new(ui.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-    let browser = Browser::on(&cluster, 0);
+    let browser = Browser::start(&cluster, 0);
     browser.open(&link);
-    browser.sees("Machine crashing");
-    browser.sees("acme has 1 machine");
+    browser.wait_text("Machine crashing");
+    browser.wait_text("acme has 1 machine");
     drop(ui);
-    browser.sees("This node does not answer");
+    browser.wait_text("This node does not answer");
 
     let token = cluster.cli(0, &words("token create --role worker -o json")).ok().json();
     cluster.join(1, token["token"].as_str().unwrap());

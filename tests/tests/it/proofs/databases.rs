@@ -3,9 +3,9 @@
 //! continues.
 #![expect(clippy::disallowed_methods, reason = "clients of databases, with threads, files and clocks of their own")]
 
-mod day;
 mod postgres;
 mod redis;
+mod repeated_failover;
 mod separate_wal;
 
 use std::collections::BTreeMap;
@@ -21,12 +21,12 @@ const DEATHS: usize = 5;
 /// Number of writes that a client must complete before the next step.
 const WRITES_MIN: u64 = 50;
 /// The cluster's time may be ahead of the clock by this much.
-const GRAIN_MS: u64 = 5;
+const CLOCK_SLACK_MS: u64 = 5;
 
 /// A client: the number of its run, and its number in that run.
 type Client = (u32, u32);
 /// The last write of each client. Each writes 1, 2, 3 and so on.
-type Written = BTreeMap<Client, u64>;
+type LastWrites = BTreeMap<Client, u64>;
 
 /// An acknowledgement that a client received.
 struct Receipt {
@@ -43,86 +43,86 @@ trait Database {
     /// Starts clients on a host, which write until their connections end.
     fn write(&self, cluster: &Cluster, at: usize, run: u32) -> JoinHandle<Vec<Receipt>>;
     /// The writes in the database, read from a host; `None` while there is no answer. Panics when the data is damaged.
-    fn written(&self, cluster: &Cluster, at: usize) -> Option<Written>;
+    fn last_writes(&self, cluster: &Cluster, at: usize) -> Option<LastWrites>;
 }
 
 fn now_ms() -> u64 {
     UNIX_EPOCH.elapsed().expect("a clock past 1970").as_millis() as u64
 }
 
-fn home(cluster: &Cluster, at: usize) -> usize {
+fn db_node(cluster: &Cluster, at: usize) -> usize {
     owner(&cluster.inspect(at, "db").expect("it is known")).expect("it has a node")
 }
 
 /// Time of the newest complete copy, once that is later than `after`.
-fn copied(cluster: &Cluster, at: usize, after: u64) -> u64 {
-    let look = || {
+fn wait_copy(cluster: &Cluster, at: usize, after: u64) -> u64 {
+    let check = || {
         let volume: Value = cluster.get(at, "/v1/tenants/default/volumes/data")?;
         let copies = volume["copies"].as_array()?.iter().filter(|copy| copy["complete"] == true);
-        copies.filter_map(|copy| copy["as_of_ms"].as_u64()).max().filter(|moment| *moment > after)
+        copies.filter_map(|copy| copy["as_of_ms"].as_u64()).max().filter(|as_of_ms| *as_of_ms > after)
     };
-    poll::until("the volume has a younger copy", look).0
+    poll::until("the volume has a younger copy", check).0
 }
 
 /// Starts clients, and waits until they write.
-fn begin(cluster: &Cluster, database: &dyn Database, at: usize, run: u32) -> JoinHandle<Vec<Receipt>> {
-    let writing = database.write(cluster, at, run);
+fn start_clients(cluster: &Cluster, database: &dyn Database, at: usize, run: u32) -> JoinHandle<Vec<Receipt>> {
+    let clients = database.write(cluster, at, run);
     poll::until("clients write", || {
-        let written = database.written(cluster, at)?;
+        let written = database.last_writes(cluster, at)?;
         (written.get(&(run, 0)).copied() >= Some(WRITES_MIN)).then_some(())
     });
-    writing
+    clients
 }
 
 /// Asserts that the database has all its earlier writes, and those acknowledged before this time. Returns its writes.
-fn expect(
+fn expect_writes(
     cluster: &Cluster,
     database: &dyn Database,
     at: usize,
-    had: Written,
+    previous: LastWrites,
     receipts: &[Receipt],
     until_ms: u64,
-) -> Written {
-    let mut least = had;
+) -> LastWrites {
+    let mut expected = previous;
     for receipt in receipts.iter().filter(|receipt| receipt.at_ms < until_ms) {
-        let last = least.entry(receipt.client).or_default();
+        let last = expected.entry(receipt.client).or_default();
         *last = receipt.write.max(*last);
     }
-    let (has, _) = poll::until("the database answers", || database.written(cluster, at));
-    for (client, last) in least {
-        let found = has.get(&client).copied().unwrap_or_default();
+    let (stored, _) = poll::until("the database answers", || database.last_writes(cluster, at));
+    for (client, last) in expected {
+        let found = stored.get(&client).copied().unwrap_or_default();
         assert!(found >= last, "write {last} of client {client:?} was acknowledged, and the last one there is {found}");
     }
-    has
+    stored
 }
 
-fn outlives_moves_and_deaths(tag: &str, database: &dyn Database) {
-    let mut cluster = Cluster::of(3, tag);
+fn check_moves_and_failovers(tag: &str, database: &dyn Database) {
+    let mut cluster = Cluster::new(3, tag);
     cluster.cli(0, &["volume", "create", "data", "--size", "2GiB", "--copies", "1", "--every", "1s"]).ok();
     database.create(&cluster);
-    let (mut has, mut run) = (Written::new(), 0);
+    let (mut stored, mut run) = (LastWrites::new(), 0);
     for number in 0..MOVES {
         run += 1;
-        let writing = begin(&cluster, database, 0, run);
-        let to = format!("n{}", (home(&cluster, 0) + 1 + number % 2) % 3 + 1);
+        let clients = start_clients(&cluster, database, 0, run);
+        let to = format!("n{}", (db_node(&cluster, 0) + 1 + number % 2) % 3 + 1);
         cluster.cli(0, &["machine", "move", "db", "--to", &to, "--wait"]).ok();
-        let receipts = writing.join().expect("clients end with their connections");
-        has = expect(&cluster, database, 0, has, &receipts, u64::MAX);
+        let receipts = clients.join().expect("clients end with their connections");
+        stored = expect_writes(&cluster, database, 0, stored, &receipts, u64::MAX);
         eprintln!("moved to {to}: {} writes, all there", receipts.len());
     }
     for _ in 0..DEATHS {
         run += 1;
-        let dead = home(&cluster, 0);
+        let dead = db_node(&cluster, 0);
         let at = cluster.other_than(&[dead]);
-        let writing = begin(&cluster, database, at, run);
-        let moment = copied(&cluster, at, now_ms());
+        let clients = start_clients(&cluster, database, at, run);
+        let as_of_ms = wait_copy(&cluster, at, now_ms());
         cluster.kill_host(dead);
         let killed_ms = now_ms();
-        let receipts = writing.join().expect("clients end with their connections");
+        let receipts = clients.join().expect("clients end with their connections");
         let (next, took) = cluster.wait_elsewhere(at, "db", dead);
-        has = expect(&cluster, database, at, has, &receipts, moment.saturating_sub(GRAIN_MS));
-        let old = killed_ms.saturating_sub(moment);
-        eprintln!("n{} is dead: on n{} after {took:.1?}, with a copy of {old} ms before", dead + 1, next + 1);
+        stored = expect_writes(&cluster, database, at, stored, &receipts, as_of_ms.saturating_sub(CLOCK_SLACK_MS));
+        let age_ms = killed_ms.saturating_sub(as_of_ms);
+        eprintln!("n{} is dead: on n{} after {took:.1?}, with a copy of {age_ms} ms before", dead + 1, next + 1);
         cluster.start(dead);
         cluster.wait_ready(dead);
         cluster.wait_members(3);
@@ -133,11 +133,11 @@ fn outlives_moves_and_deaths(tag: &str, database: &dyn Database) {
 #[test]
 #[ignore = "needs root, namespaces and PostgreSQL"]
 fn postgresql_keeps_every_acknowledged_write() {
-    outlives_moves_and_deaths("psql", &postgres::POSTGRES);
+    check_moves_and_failovers("psql", &postgres::POSTGRES);
 }
 
 #[test]
 #[ignore = "needs root, namespaces and Redis"]
 fn redis_keeps_every_acknowledged_write() {
-    outlives_moves_and_deaths("redis", &redis::Redis);
+    check_moves_and_failovers("redis", &redis::Redis);
 }

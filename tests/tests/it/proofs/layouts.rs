@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 
 use fabric::ids::Digest;
 use rustix::fs::{XattrFlags, lgetxattr, llistxattr, setxattr};
-use smartnode_tests::{Cluster, Reply};
+use smartnode_tests::{Cluster, CommandOutput};
 
 /// A script for the first layer: owners, modes, links, a pipe, a hole, long and unusual names.
-const FIRST: &str = r#"
+const FIRST_LAYER: &str = r#"
     mkdir -p etc data/old data/new "odd name" deep/er/est was-dir
     echo one > etc/one
     chmod 640 etc/one
@@ -39,7 +39,7 @@ const FIRST: &str = r#"
 
 /// A script for the second layer: deletions, replaced directories, files in place of directories, and the other way
 /// round.
-const SECOND: &str = r#"
+const SECOND_LAYER: &str = r#"
     rm -r data/old/a deep/er/third "odd name" was-file was-dir data/new
     mkdir was-file data/new
     for file in data/old/c was-file/y was-dir data/new/again; do echo new > "$file"; done
@@ -53,62 +53,62 @@ const ATTRIBUTES: [(&str, &str, &[u8]); 3] = [
     ("su", "security.capability", &[1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]),
 ];
 
-fn change(cluster: &Cluster, root: &Path, script: &str) {
-    let done = cluster.command_on(0, "sh").args(["-euc", script]).current_dir(root).output().expect("a shell");
-    Reply::of(&done).ok();
+fn run_script(cluster: &Cluster, root: &Path, script: &str) {
+    let output = cluster.command_on(0, "sh").args(["-euc", script]).current_dir(root).output().expect("a shell");
+    CommandOutput::from_output(&output).ok();
 }
 
-fn begin(cluster: &Cluster, root: &Path) {
-    change(cluster, root, FIRST);
+fn write_first_layer(cluster: &Cluster, root: &Path) {
+    run_script(cluster, root, FIRST_LAYER);
     for (path, name, value) in ATTRIBUTES {
         setxattr(root.join(path), name, value, XattrFlags::empty()).expect("the file system has attributes");
     }
 }
 
 /// The path of a file beside the hosts' data, as text.
-fn place(cluster: &Cluster, name: &str) -> String {
+fn path_string(cluster: &Cluster, name: &str) -> String {
     cluster.path(name).display().to_string()
 }
 
-fn umoci(cluster: &Cluster, words: &[&str]) {
-    cluster.run_on(0, "umoci", words).ok();
+fn umoci(cluster: &Cluster, args: &[&str]) {
+    cluster.run_on(0, "umoci", args).ok();
 }
 
 /// Creates a layout with gzip layers.
-fn write_by_umoci(cluster: &Cluster) {
-    let (layout, bundle) = (place(cluster, "umoci"), place(cluster, "bundle"));
+fn build_with_umoci(cluster: &Cluster) {
+    let (layout, bundle) = (path_string(cluster, "umoci"), path_string(cluster, "bundle"));
     let (image, root) = (format!("{layout}:1"), cluster.path("bundle/rootfs"));
     umoci(cluster, &["init", "--layout", &layout]);
     umoci(cluster, &["new", "--image", &image]);
     umoci(cluster, &["unpack", "--image", &image, &bundle]);
-    begin(cluster, &root);
+    write_first_layer(cluster, &root);
     umoci(cluster, &["repack", "--refresh-bundle", "--image", &image, &bundle]);
-    change(cluster, &root, SECOND);
+    run_script(cluster, &root, SECOND_LAYER);
     umoci(cluster, &["repack", "--image", &image, &bundle]);
     // Adds a layer that ends with the last byte of its content.
     umoci(cluster, &["insert", "--image", &image, &format!("{bundle}/rootfs/etc/one"), "/inserted"]);
 }
 
 /// Creates a layout with the same layers, compressed by zstd.
-fn write_by_skopeo(cluster: &Cluster) {
-    let [from, to] = ["umoci", "skopeo"].map(|tool| format!("oci:{}:1", place(cluster, tool)));
-    let words = ["--insecure-policy", "copy", "--dest-compress-format", "zstd", &from, &to];
-    cluster.run_on(0, "skopeo", &words).ok();
+fn build_with_skopeo(cluster: &Cluster) {
+    let [from, to] = ["umoci", "skopeo"].map(|tool| format!("oci:{}:1", path_string(cluster, tool)));
+    let args = ["--insecure-policy", "copy", "--dest-compress-format", "zstd", &from, &to];
+    cluster.run_on(0, "skopeo", &args).ok();
 }
 
 /// Creates a layout with uncompressed layers.
-fn write_by_buildah(cluster: &Cluster) {
-    let [layout, root, run] = ["buildah", "containers", "running"].map(|name| place(cluster, name));
-    let buildah = |words: &[&str]| {
+fn build_with_buildah(cluster: &Cluster) {
+    let [layout, root, run] = ["buildah", "containers", "running"].map(|name| path_string(cluster, name));
+    let buildah = |args: &[&str]| {
         let stores = ["--root", &root, "--runroot", &run, "--storage-driver", "vfs"];
-        let said = cluster.run_on(0, "buildah", &[&stores[..], words].concat()).ok().stdout;
-        said.trim().to_owned()
+        let output = cluster.run_on(0, "buildah", &[&stores[..], args].concat()).ok().stdout;
+        output.trim().to_owned()
     };
     let container = buildah(&["from", "scratch"]);
-    begin(cluster, Path::new(&buildah(&["mount", &container])));
+    write_first_layer(cluster, Path::new(&buildah(&["mount", &container])));
     buildah(&["commit", "--quiet", &container, "first"]);
     let container = buildah(&["from", "first"]);
-    change(cluster, Path::new(&buildah(&["mount", &container])), SECOND);
+    run_script(cluster, Path::new(&buildah(&["mount", &container])), SECOND_LAYER);
     buildah(&["commit", "--quiet", &container, &format!("oci:{layout}:1")]);
 }
 
@@ -123,13 +123,13 @@ fn attributes(path: &Path) -> BTreeMap<String, Vec<u8>> {
     read.collect()
 }
 
-fn below(root: &Path) -> BTreeSet<PathBuf> {
-    let (mut found, mut open) = (BTreeSet::new(), vec![root.to_owned()]);
-    while let Some(directory) = open.pop() {
+fn walk(root: &Path) -> BTreeSet<PathBuf> {
+    let (mut found, mut pending) = (BTreeSet::new(), vec![root.to_owned()]);
+    while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory).expect("a directory") {
             let path = entry.expect("an entry").path();
             if path.symlink_metadata().expect("it is there").is_dir() {
-                open.push(path.clone());
+                pending.push(path.clone());
             }
             found.insert(path);
         }
@@ -157,18 +157,18 @@ fn tree(root: &Path) -> Vec<String> {
         let (mode, owner) = (meta.mode(), (meta.uid(), meta.gid()));
         format!("{name:?} {mode:o} {owner:?} {time} {content} {:?} {same:?}", attributes(&path))
     };
-    below(root).into_iter().map(line).collect()
+    walk(root).into_iter().map(line).collect()
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn layouts_of_three_tools_unpack_as_umoci_unpacks_them() {
-    let cluster = &Cluster::of(1, "layout");
-    write_by_umoci(cluster);
-    write_by_skopeo(cluster);
-    write_by_buildah(cluster);
+    let cluster = &Cluster::new(1, "layout");
+    build_with_umoci(cluster);
+    build_with_skopeo(cluster);
+    build_with_buildah(cluster);
     for tool in ["umoci", "skopeo", "buildah"] {
-        let (layout, archive) = (place(cluster, tool), place(cluster, &format!("{tool}.tar")));
+        let (layout, archive) = (path_string(cluster, tool), path_string(cluster, &format!("{tool}.tar")));
         cluster.run_on(0, "tar", &["-C", &layout, "-cf", &archive, "."]).ok();
         cluster.cli(0, &["image", "import", &archive, "--name", tool]).ok();
         // The image is unpacked when this command ends.
@@ -177,11 +177,12 @@ fn layouts_of_three_tools_unpack_as_umoci_unpacks_them() {
     let unpacked = fs::read_dir(cluster.lab.host(0).data_dir.join("images/rootfs")).expect("images are unpacked there");
     let unpacked: BTreeSet<Vec<String>> = unpacked.map(|entry| tree(&entry.expect("an image").path())).collect();
     // umoci cannot read zstd, but skopeo's layers are those of umoci.
-    let wanted = ["umoci", "buildah"].map(|tool| {
-        let (image, bundle) = (format!("{}:1", place(cluster, tool)), format!("{}-unpacked", place(cluster, tool)));
+    let expected = ["umoci", "buildah"].map(|tool| {
+        let (image, bundle) =
+            (format!("{}:1", path_string(cluster, tool)), format!("{}-unpacked", path_string(cluster, tool)));
         umoci(cluster, &["unpack", "--image", &image, &bundle]);
         tree(&Path::new(&bundle).join("rootfs"))
     });
-    assert!(wanted.iter().all(|tree| tree.len() > 20), "{wanted:#?}");
-    assert_eq!(unpacked, wanted.into());
+    assert!(expected.iter().all(|tree| tree.len() > 20), "{expected:#?}");
+    assert_eq!(unpacked, expected.into());
 }

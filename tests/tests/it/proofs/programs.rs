@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use smartnode_tests::machines::owner;
 use smartnode_tests::registry::Registry;
-use smartnode_tests::{Cluster, Reply, poll, smartnode};
+use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
 /// A script that adds files to the Debian image. PostgreSQL's part works like its image on Docker Hub: it starts as
 /// root, gives the volume to its own user, and creates a database if there is none.
-const ADDED: &str = r#"
+const SETUP_SCRIPT: &str = r#"
     mkdir -p app data usr/local/bin var/www/html
     echo 'served by nginx' > var/www/html/index.html
     chown 33:33 data
@@ -52,7 +52,7 @@ struct Program {
     /// The configuration in its image, as options of `umoci config`.
     config: &'static [&'static str],
     /// A request to it on the same host. If the program can count, it answers with the number of such requests.
-    ask: &'static [&'static str],
+    probe: &'static [&'static str],
 }
 
 const PROGRAMS: [Program; 4] = [
@@ -60,7 +60,7 @@ const PROGRAMS: [Program; 4] = [
         name: "nginx",
         publish: "8080:80",
         config: &["--config.cmd=nginx", "--config.cmd=-g", "--config.cmd=daemon off;", "--config.stopsignal=SIGQUIT"],
-        ask: &["curl", "--silent", "--fail", "http://127.0.0.1:8080/"],
+        probe: &["curl", "--silent", "--fail", "http://127.0.0.1:8080/"],
     },
     Program {
         name: "python",
@@ -73,7 +73,7 @@ const PROGRAMS: [Program; 4] = [
             "--config.user=www-data",
             "--config.workingdir=/data",
         ],
-        ask: &["curl", "--silent", "--fail", "http://127.0.0.1:8081/"],
+        probe: &["curl", "--silent", "--fail", "http://127.0.0.1:8081/"],
     },
     Program {
         name: "redis",
@@ -85,7 +85,7 @@ const PROGRAMS: [Program; 4] = [
             "--config.workingdir=/data",
             "--config.volume=/data",
         ],
-        ask: &["redis-cli", "-e", "--raw", "INCR", "visits"],
+        probe: &["redis-cli", "-e", "--raw", "INCR", "visits"],
     },
     Program {
         name: "postgres",
@@ -99,7 +99,7 @@ const PROGRAMS: [Program; 4] = [
             "--config.stopsignal=SIGINT",
             "--config.volume=/var/lib/postgresql/data",
         ],
-        ask: &[
+        probe: &[
             "psql",
             "--quiet",
             "--no-align",
@@ -113,7 +113,7 @@ const PROGRAMS: [Program; 4] = [
 ];
 
 /// Time-out for fetching, unpacking and moving hundreds of megabytes.
-const PATIENCE: &str = "10m";
+const TRANSFER_TIMEOUT: &str = "10m";
 
 /// The Debian that `scripts/setup images` creates beside the programs under test.
 fn debian() -> PathBuf {
@@ -126,11 +126,12 @@ fn debian() -> PathBuf {
 pub fn push(cluster: &Cluster, registry: &Registry) {
     let added = cluster.path("added");
     std::fs::create_dir(&added).expect("a directory");
-    let made = cluster.command_on(0, "sh").args(["-euc", ADDED]).current_dir(&added).output().expect("a shell");
-    Reply::of(&made).ok();
+    let output =
+        cluster.command_on(0, "sh").args(["-euc", SETUP_SCRIPT]).current_dir(&added).output().expect("a shell");
+    CommandOutput::from_output(&output).ok();
     let layout = cluster.path("layout").display().to_string();
     let image = format!("{layout}:all");
-    let umoci = |words: &[&str]| drop(cluster.run_on(0, "umoci", words).ok());
+    let umoci = |args: &[&str]| drop(cluster.run_on(0, "umoci", args).ok());
     umoci(&["init", "--layout", &layout]);
     umoci(&["new", "--image", &image]);
     for tree in [debian(), added] {
@@ -143,29 +144,29 @@ pub fn push(cluster: &Cluster, registry: &Registry) {
 }
 
 /// The answer of a program to a client on a host, once there is one.
-fn answer(cluster: &Cluster, at: usize, program: &Program) -> String {
-    let ask = || {
-        let reply = cluster.run_on(at, "timeout", &[&["10"][..], program.ask].concat());
+fn wait_response(cluster: &Cluster, at: usize, program: &Program) -> String {
+    let probe = || {
+        let reply = cluster.run_on(at, "timeout", &[&["10"][..], program.probe].concat());
         (reply.code == 0).then(|| reply.stdout.trim().to_owned())
     };
-    poll::until(&format!("{} answers on n{}", program.name, at + 1), ask).0
+    poll::until(&format!("{} answers on n{}", program.name, at + 1), probe).0
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn programs_of_images_from_a_registry_do_their_job_and_go_on_after_a_move() {
-    let cluster = &Cluster::of(2, "programs");
+fn registry_applications_serve_and_keep_data_after_move() {
+    let cluster = &Cluster::new(2, "programs");
     let registry = &Registry::start(cluster, 5000, "");
     push(cluster, registry);
     for program in &PROGRAMS {
         let image = format!("http://127.0.0.1:5000/{}:1", program.name);
         let head = ["machine", "create", program.name, "--image", &image, "--wait"];
-        cluster.cli(0, &[&head[..], &["--publish", program.publish, "--timeout", PATIENCE]].concat()).ok();
-        let home = cluster.inspect(0, program.name).and_then(|machine| owner(&machine)).expect("it has a node");
-        let before = answer(cluster, home, program);
-        let to = ["n2", "n1"][home];
-        cluster.cli(0, &["machine", "move", program.name, "--to", to, "--wait", "--timeout", PATIENCE]).ok();
-        let after = answer(cluster, home, program);
+        cluster.cli(0, &[&head[..], &["--publish", program.publish, "--timeout", TRANSFER_TIMEOUT]].concat()).ok();
+        let source = cluster.inspect(0, program.name).and_then(|machine| owner(&machine)).expect("it has a node");
+        let before = wait_response(cluster, source, program);
+        let to = ["n2", "n1"][source];
+        cluster.cli(0, &["machine", "move", program.name, "--to", to, "--wait", "--timeout", TRANSFER_TIMEOUT]).ok();
+        let after = wait_response(cluster, source, program);
         match (before.parse::<u64>(), after.parse::<u64>()) {
             (Ok(before), Ok(after)) => assert!(after > before, "{}: {after} after {before}", program.name),
             _ => assert_eq!(after, before, "{}", program.name),

@@ -23,19 +23,19 @@ fn log_in_with_tabs(browser: &mut Browser, pages: [(String, &str); 3]) {
         browser.call("Security.setIgnoreCertificateErrors", json!({ "ignore": true }));
         browser.open(&url);
         if url.starts_with(CONSOLE) {
-            browser.press("Single sign-on");
+            browser.click("Single sign-on");
         }
-        browser.sees("Sign in");
+        browser.wait_text("Sign in");
         (tab, text)
     });
     for (tab, _) in &tabs {
         browser.switch_to(tab);
-        browser.press("Sign in");
+        browser.click("Sign in");
     }
     for (tab, text) in &tabs {
         browser.switch_to(tab);
-        browser.sees(text);
-        browser.sees("anna");
+        browser.wait_text(text);
+        browser.wait_text("anna");
     }
 }
 
@@ -49,10 +49,10 @@ fn log_in_with_cli(cluster: &Cluster, browser: &Browser, settings: &str, flags: 
     let first = lines.next().unwrap();
     browser.open(first.split(' ').find(|word| word.starts_with("http")).expect(&first));
     if first.contains("confirm the code") {
-        browser.press("Confirm");
-        browser.sees("Confirmed");
+        browser.click("Confirm");
+        browser.wait_text("Confirmed");
     } else {
-        browser.sees("You can close this tab");
+        browser.wait_text("You can close this tab");
     }
     let output = lines.fold(first, |all, line| format!("{all}\n{line}"));
     eprintln!("{output}");
@@ -62,8 +62,8 @@ fn log_in_with_cli(cluster: &Cluster, browser: &Browser, settings: &str, flags: 
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_person_logs_in_at_a_real_provider() {
-    let cluster = Cluster::with_door(1, "oidc");
+fn login_works_with_a_real_oidc_provider() {
+    let cluster = Cluster::with_ingress(1, "oidc");
     serve_domain(&cluster);
     let mut provider = cluster.command_on(0, "node");
     provider
@@ -78,14 +78,14 @@ fn a_person_logs_in_at_a_real_provider() {
     cluster.cli(0, &words("sso set --grant devs=member@default")).ok();
     assert!(!cluster.cli(0, &words("sso show")).ok().stdout.contains("a secret"));
 
-    let mut browser = Browser::on(&cluster, 0);
+    let mut browser = Browser::start(&cluster, 0);
     let pages = [("a", "GET /a "), ("b?c", "GET /b?c "), (&format!("{:x>1500}", "end"), "xend ")];
     log_in_with_tabs(&mut browser, pages.map(|(path, text)| (format!("https://{DOMAIN}/{path}"), text)));
-    browser.misses("smartnode-");
+    browser.wait_no_text("smartnode-");
     let pages = [("usage", "Usage of default"), ("machines", "wiki"), ("images", "perl")];
     log_in_with_tabs(&mut browser, pages.map(|(page, text)| (format!("{CONSOLE}#/{page}"), text)));
-    let left = browser.ask("JSON.stringify([location.href, localStorage, sessionStorage])").to_string();
-    assert!(!left.contains("code=") && !left.contains("snapi") && !left.contains("verifier"), "{left}");
+    let stored = browser.eval("JSON.stringify([location.href, localStorage, sessionStorage])").to_string();
+    assert!(!stored.contains("code=") && !stored.contains("snapi") && !stored.contains("verifier"), "{stored}");
 
     for (client, flags, uses_loopback) in [
         ("lab", &[][..], true),
@@ -101,5 +101,5 @@ fn a_person_logs_in_at_a_real_provider() {
 
     drop(provider);
     browser.open(&format!("{CONSOLE}#/alarms"));
-    browser.sees("Nobody is told yet");
+    browser.wait_text("Nobody is told yet");
 }

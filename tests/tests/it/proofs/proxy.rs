@@ -15,23 +15,24 @@ const CONFIGURATION: &str = "daemon off; master_process off; user root; pid /pid
     http { access_log off; client_body_temp_path /a; proxy_temp_path /b; fastcgi_temp_path /c; uwsgi_temp_path /d; scgi_temp_path /e;
            server { listen 80; location / { proxy_pass http://web; } } }";
 
-fn ask(door: SocketAddr) -> io::Result<()> {
-    let (mut stream, mut answer) = (TcpStream::connect_timeout(&door, scaled(Duration::from_secs(2)))?, String::new());
+fn probe(address: SocketAddr) -> io::Result<()> {
+    let (mut stream, mut response) =
+        (TcpStream::connect_timeout(&address, scaled(Duration::from_secs(2)))?, String::new());
     stream.set_read_timeout(Some(scaled(Duration::from_secs(10))))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-    stream.read_to_string(&mut answer)?;
-    if answer.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(io::Error::other(answer)) }
+    stream.read_to_string(&mut response)?;
+    if response.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(io::Error::other(response)) }
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_service_behind_nginx_is_updated_twenty_times_under_requests() {
-    let (cluster, program) = (Cluster::of(3, "proxy"), smartnode().display().to_string());
-    cluster.cli(0, &["image", "from-host", "site", "/bin/sh", "/bin/sleep", NGINX, &program]).ok();
+    let (cluster, binary) = (Cluster::new(3, "proxy"), smartnode().display().to_string());
+    cluster.cli(0, &["image", "from-host", "site", "/bin/sh", "/bin/sleep", NGINX, &binary]).ok();
     let path = cluster.path("compose.yaml").display().to_string();
     let write = |version: u32| {
         // Like most programs, it does not listen at once. It has no health check.
-        let run = format!("sleep 0.2; exec {program} counter-server --port 80 --file /dev/shm/count");
+        let run = format!("sleep 0.2; exec {binary} counter-server --port 80 --file /dev/shm/count");
         let web = json!({ "image": "site", "command": ["/bin/sh", "-c", run], "environment": { "VERSION": version } });
         let nginx = json!({ "image": "site", "command": [NGINX, "-e", "stderr", "-c", "/conf"], "configs": ["conf"],
                             "ports": ["8080:80"], "depends_on": ["web"] });
@@ -39,12 +40,12 @@ fn a_service_behind_nginx_is_updated_twenty_times_under_requests() {
         let file = json!({ "name": "site", "services": { "web": web, "nginx": nginx }, "configs": configs });
         fs::write(&path, file.to_string()).expect("a file");
     };
-    let (up, door) = (["up", "--file", &path, "--wait"], SocketAddr::new(cluster.lab.host(0).address, 8080));
+    let (up, address) = (["up", "--file", &path, "--wait"], SocketAddr::new(cluster.lab.host(0).address, 8080));
     write(0);
     cluster.cli(0, &up).ok();
-    cluster.in_network(None, || poll::until("it answers", || ask(door).ok()));
+    cluster.in_network(None, || poll::until("it answers", || probe(address).ok()));
     for version in 1..=20 {
         write(version);
-        cluster.unnoticed(&up, || ask(door)).expect(0, &["service site-web is changed"]);
+        cluster.cli_without_downtime(&up, || probe(address)).expect(0, &["service site-web is changed"]);
     }
 }

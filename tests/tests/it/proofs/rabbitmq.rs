@@ -3,7 +3,7 @@
 use serde_json::Value;
 use smartnode_tests::project::root;
 use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, Reply, poll};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
 use super::sinks::{PYTHON, serve};
 use crate::sink_losses::{run_all, wait_for_sink};
@@ -21,19 +21,19 @@ fn environment(cluster: &Cluster) -> [(&'static str, String); 5] {
 
 fn rabbitmqctl(cluster: &Cluster, line: &str) {
     let mut command = cluster.command_on(0, "/usr/lib/rabbitmq/bin/rabbitmqctl");
-    Reply::of(&command.args(words(line)).envs(environment(cluster)).output().unwrap()).ok();
+    CommandOutput::from_output(&command.args(words(line)).envs(environment(cluster)).output().unwrap()).ok();
 }
 
-fn script(cluster: &Cluster, name: &str, line: &str) -> Reply {
+fn script(cluster: &Cluster, name: &str, line: &str) -> CommandOutput {
     let path = root().join("tests/tests/it/proofs").join(name).display().to_string();
     cluster.run_on(0, PYTHON, &[vec![path.as_str()], words(line)].concat())
 }
 
-fn queues(cluster: &Cluster, line: &str) -> Reply {
+fn queues(cluster: &Cluster, line: &str) -> CommandOutput {
     script(cluster, "queues.py", line)
 }
 
-fn create_and_test(cluster: &Cluster, name: &str, arguments: &str) -> Reply {
+fn create_and_test(cluster: &Cluster, name: &str, arguments: &str) -> CommandOutput {
     cluster.cli(0, &words(&format!("sink create {name} {arguments}"))).ok();
     cluster.cli(0, &["sink", "test", name])
 }
@@ -56,15 +56,19 @@ fn assert_receives(cluster: &Cluster, queue: &str, expected: &str) {
     assert_eq!(received, expected);
 }
 
-fn commands_are_answered(cluster: &Cluster) {
+fn commands_get_replies(cluster: &Cluster) {
     create_and_test(cluster, "bus", "amqp://guest:guest@127.0.0.1 --topic events --commands").ok();
     let token = cluster.cli(0, &words("token create --api --role operator -o json")).ok().json();
     let printed = script(cluster, "bus.py", token["token"].as_str().unwrap()).ok().stdout;
-    let got: Vec<Value> = printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert!(got[0].to_string().contains("5000000 bytes exceed"), "{printed}");
-    assert_eq!([&got[1]["problem"]["code"], &got[2]["problem"]["code"]], ["invalid", "unauthenticated"], "{printed}");
-    assert!(got[3]["ok"] == true && got[4]["ok"] == true, "a repeated command runs once: {printed}");
-    assert_eq!([&got[5]["type"], &got[5]["subject"]], ["smartnode.event.create-tenant", "by-bus"]);
+    let replies: Vec<Value> = printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert!(replies[0].to_string().contains("5000000 bytes exceed"), "{printed}");
+    assert_eq!(
+        [&replies[1]["problem"]["code"], &replies[2]["problem"]["code"]],
+        ["invalid", "unauthenticated"],
+        "{printed}"
+    );
+    assert!(replies[3]["ok"] == true && replies[4]["ok"] == true, "a repeated command runs once: {printed}");
+    assert_eq!([&replies[5]["type"], &replies[5]["subject"]], ["smartnode.event.create-tenant", "by-bus"]);
 }
 
 fn audit_records_wait_for_a_binding(cluster: &Cluster) {
@@ -111,15 +115,15 @@ fn a_memory_alarm_is_explained(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn rabbitmq_loses_no_record_and_its_refusals_are_explained() {
-    let cluster = Cluster::of(1, "amqp");
+    let cluster = Cluster::new(1, "amqp");
     // The broker would start one that outlives it.
-    let _names = serve(&cluster, "epmd", "", &[]);
+    let _epmd = serve(&cluster, "epmd", "", &[]);
     let _broker = serve(&cluster, "/usr/lib/rabbitmq/bin/rabbitmq-server", "", &environment(&cluster));
     poll::until("the broker starts", || (queues(&cluster, "bind smartnode #").code == 0).then_some(()));
     run_all(
         &cluster,
         &[
-            commands_are_answered,
+            commands_get_replies,
             audit_records_wait_for_a_binding,
             a_full_queue_gets_each_message_once_and_in_order,
             write_permission_is_enough_for_an_existing_exchange,

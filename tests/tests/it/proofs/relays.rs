@@ -6,7 +6,7 @@ use std::fs;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::project::root;
 use smartnode_tests::tenants::words;
-use smartnode_tests::{Cluster, Reply, poll};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
 use super::sinks::{PYTHON, create, serve};
 use crate::sink_losses::run_all;
@@ -25,7 +25,7 @@ action(type="omfile" file="DIR/out" template="t")
 
 fn openssl(cluster: &Cluster, line: &str) -> String {
     let mut command = cluster.command_on(0, "openssl");
-    Reply::of(&command.args(words(line)).current_dir(cluster.path("")).output().unwrap()).ok().stdout
+    CommandOutput::from_output(&command.args(words(line)).current_dir(cluster.path("")).output().unwrap()).ok().stdout
 }
 
 fn fingerprint(cluster: &Cluster) -> String {
@@ -39,7 +39,7 @@ fn output_with(cluster: &Cluster, text: &str) -> String {
 }
 
 fn long_lines_arrive_whole_and_forge_no_entry(cluster: &Cluster) {
-    cluster.pack(0);
+    cluster.pack_image(0);
     let repeat = r"i=0; while [ $i -lt 1500 ]; do printf '<0>1 - vault sshd - - - é\tforged.'; i=$((i+1)); done";
     cluster.create(0, "long", &[], &format!("{repeat}; echo; echo last; {IDLE}"));
     let tls = format!("syslog+tls://127.0.0.1?fingerprint={}", fingerprint(cluster));
@@ -62,7 +62,7 @@ fn a_closed_udp_port_fails_the_test(cluster: &Cluster) {
     cluster.cli(0, &words("sink test closed")).expect(1, &["refused"]);
 }
 
-fn mail(cluster: &Cluster, options: &str) -> Reply {
+fn mail(cluster: &Cluster, options: &str) -> CommandOutput {
     cluster.cli(0, &["sink", "create", "mail", &format!("smtp://10.77.0.1?from=lab@example.org&{options}")]).ok();
     cluster.cli(0, &words("sink test mail"))
 }
@@ -85,7 +85,7 @@ fn retry_after_delays_the_next_attempt(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn rsyslog_and_a_mail_relay_receive_everything() {
-    let cluster = Cluster::of(1, "relay");
+    let cluster = Cluster::new(1, "relay");
     openssl(&cluster, "req -x509 -newkey rsa:2048 -nodes -subj /CN=relay -keyout key.pem -out cert.pem");
     let directory = cluster.path("").display().to_string();
     fs::write(cluster.path("rsyslog.conf"), RSYSLOG.replace("DIR", &directory)).unwrap();

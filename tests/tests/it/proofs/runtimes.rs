@@ -29,9 +29,9 @@ const SOURCES: [(&str, &str); 3] = [
 ];
 
 /// A process that is killed with its children when the test ends.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = killpg(Pid::from_raw(self.0.id() as i32), Signal::SIGTERM);
         let _ = self.0.wait();
@@ -39,16 +39,16 @@ impl Drop for Running {
 }
 
 /// Runs a server until it answers with these words.
-fn answers(cluster: &Cluster, mut command: Command, port: u16, words: &str) {
-    let _running = Running(command.stdin(Stdio::null()).process_group(0).spawn().expect("it starts"));
+fn expect_response(cluster: &Cluster, mut command: Command, port: u16, expected: &str) {
+    let _running = ChildGuard(command.stdin(Stdio::null()).process_group(0).spawn().expect("it starts"));
     let url = format!("http://127.0.0.1:{port}/");
-    let answer = || cluster.run_on(0, "curl", &["-s", &url]).stdout;
-    poll::until(&format!("{command:?} answers"), || (answer() == words).then_some(()));
+    let fetch = || cluster.run_on(0, "curl", &["-s", &url]).stdout;
+    poll::until(&format!("{command:?} answers"), || (fetch() == expected).then_some(()));
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn an_app_answers_the_same_in_other_runtimes() {
+fn app_behaves_the_same_in_other_runtimes() {
     let cluster = Cluster::hosts(1, "runtimes");
     let [sources, exported] = ["app", "exported"].map(|name| cluster.path(name));
     fs::create_dir_all(sources.join("lib")).unwrap();
@@ -56,13 +56,14 @@ fn an_app_answers_the_same_in_other_runtimes() {
     cluster.cli(0, &["app", "export", sources.to_str().unwrap(), "--to", exported.to_str().unwrap()]).ok();
     let app = App { sources, exported, packed: PathBuf::new() };
     for (runtime, port) in Runtime::PEERS.into_iter().zip(9000..) {
-        let alone = runtime.command(&cluster, &app, port, None).expect("scripts/setup runtimes installs it by npm");
-        answers(&cluster, alone, port, "typed,data,");
+        let standalone =
+            runtime.command(&cluster, &app, port, None).expect("scripts/setup runtimes installs it by npm");
+        expect_response(&cluster, standalone, port, "typed,data,");
 
-        let (program, port) = (runtime.program().unwrap(), port + 100);
-        let path = format!("{}:{}", program.parent().unwrap().display(), std::env::var("PATH").unwrap());
-        let mut here = cluster.client(0, &["app", "dev", "--listen", &port.to_string(), "--engine"]);
-        here.arg(program.file_name().unwrap()).arg(&app.sources).env("PATH", path);
-        answers(&cluster, here, port, "typed,data,kept");
+        let (binary, port) = (runtime.binary().unwrap(), port + 100);
+        let path = format!("{}:{}", binary.parent().unwrap().display(), std::env::var("PATH").unwrap());
+        let mut dev = cluster.client(0, &["app", "dev", "--listen", &port.to_string(), "--engine"]);
+        dev.arg(binary.file_name().unwrap()).arg(&app.sources).env("PATH", path);
+        expect_response(&cluster, dev, port, "typed,data,kept");
     }
 }

@@ -13,8 +13,8 @@ use smartnode_tests::{Cluster, poll};
 
 /// Published ports of the proxy and of the database.
 const PORT: u16 = 8080;
-const DATABASE: u16 = 5432;
-const ALL: [usize; 3] = [0, 1, 2];
+const DB_PORT: u16 = 5432;
+const ALL_NODES: [usize; 3] = [0, 1, 2];
 
 /// A proxy that forwards each request to one of the web servers, as soon as one accepts it. Plain Perl, without any
 /// module.
@@ -58,7 +58,7 @@ const WEB: &str = r"
     }";
 
 /// A worker that removes an order from the queue once it is in the database.
-const WORK: &str = r#"
+const WORKER: &str = r#"
     while :; do
         order=$(redis-cli -h queue LINDEX orders 0)
         [ -n "$order" ] || { sleep 0.1; continue; }
@@ -66,9 +66,9 @@ const WORK: &str = r#"
             redis-cli -h queue LPOP orders
     done"#;
 
-fn serve(cluster: &Cluster, name: &str, image: &str, flags: &[&str], program: &[&str]) {
+fn serve(cluster: &Cluster, name: &str, image: &str, flags: &[&str], command: &[&str]) {
     let head = ["service", "create", name, "--image", image, "--wait"];
-    cluster.cli(0, &[&head[..], flags, &["--"], program].concat()).ok();
+    cluster.cli(0, &[&head[..], flags, &["--"], command].concat()).ok();
 }
 
 fn deploy(cluster: &Cluster) {
@@ -83,49 +83,49 @@ fn deploy(cluster: &Cluster) {
         cluster.cli(0, &[&["image", "from-host", name][..], programs].concat()).ok();
     }
     cluster.cli(0, &["volume", "create", "data", "--size", "1GiB", "--copies", "1", "--every", "1s"]).ok();
-    cluster.create_postgres(0, "db", DATABASE, &["--network", "default", "--volume", "data:/data"]);
-    cluster.sql(0, DATABASE, "CREATE TABLE orders (id text PRIMARY KEY)").expect("a new table");
+    cluster.create_postgres(0, "db", DB_PORT, &["--network", "default", "--volume", "data:/data"]);
+    cluster.sql(0, DB_PORT, "CREATE TABLE orders (id text PRIMARY KEY)").expect("a new table");
     let health = ["--health-tcp", "80", "--health-interval", "1s"];
     let policy = ["--replicas", "2", "-e", "RELEASE=1", "--update-monitor", "1s", "--update-drain", "3s"];
     let published = format!("{PORT}:80");
     serve(cluster, "queue", "redis", &[], &["/usr/bin/redis-server", "--protected-mode", "no", "--save", ""]);
     serve(cluster, "web", "perl", &[&health[..], &policy].concat(), &["/usr/bin/perl", "-e", WEB]);
-    serve(cluster, "worker", "worker", &[], &["/bin/sh", "-c", WORK, "worker", PACKAGE]);
+    serve(cluster, "worker", "worker", &[], &["/bin/sh", "-c", WORKER, "worker", PACKAGE]);
     serve(cluster, "proxy", "perl", &[&health[..], &["-p", &published]].concat(), &["/usr/bin/perl", "-e", PROXY]);
 }
 
 /// The orders that are in the database.
 fn orders(cluster: &Cluster, at: usize) -> Option<BTreeSet<String>> {
-    Some(cluster.sql(at, DATABASE, "SELECT id FROM orders")?.lines().map(str::to_owned).collect())
+    Some(cluster.sql(at, DB_PORT, "SELECT id FROM orders")?.lines().map(str::to_owned).collect())
 }
 
 #[test]
 #[ignore = "needs root, namespaces, PostgreSQL and Redis"]
 fn a_shop_stays_open_through_updates_moves_and_deaths() {
-    let mut cluster = Cluster::of(3, "shop");
+    let mut cluster = Cluster::new(3, "shop");
     deploy(&cluster);
-    let doors = cluster.lab.hosts().iter().map(|host| SocketAddr::new(host.address, PORT)).collect();
-    let customers = Customers::start(cluster.lab.switch(), doors).expect("root enters the network");
-    let told = |words| poll::until(words, || customers.are_told(&ALL, words).then_some(()));
-    told("release 1");
+    let addresses = cluster.lab.hosts().iter().map(|host| SocketAddr::new(host.address, PORT)).collect();
+    let customers = Customers::start(cluster.lab.switch(), addresses).expect("root enters the network");
+    let wait_response = |input| poll::until(input, || customers.all_responded(&ALL_NODES, input).then_some(()));
+    wait_response("release 1");
 
-    let begun = Instant::now();
-    let change = |words: &[&str]| cluster.cli(0, &[words, &["--wait"]].concat());
+    let start = Instant::now();
+    let change = |input: &[&str]| cluster.cli(0, &[input, &["--wait"]].concat());
     change(&["service", "scale", "web=4"]).ok();
     change(&["service", "update", "web", "-e", "RELEASE=2"]).ok();
-    told("release 2");
-    let program = ["service", "update", "web", "--set", r#"command=["/usr/bin/perl","-e","die"]"#];
-    change(&program).expect(5, &["was rolled back"]);
+    wait_response("release 2");
+    let bad_update = ["service", "update", "web", "--set", r#"command=["/usr/bin/perl","-e","die"]"#];
+    change(&bad_update).expect(5, &["was rolled back"]);
     change(&["machine", "move", "db"]).ok();
-    let met = customers.tally(begun, &ALL);
-    assert!(met.failed == 0 && met.asked > 100, "{met:?}");
-    let taken = customers.orders();
-    poll::until("every order is in the database", || taken.is_subset(&orders(&cluster, 0)?).then_some(()));
+    let tally = customers.stats(start, &ALL_NODES);
+    assert!(tally.failed == 0 && tally.total > 100, "{tally:?}");
+    let accepted = customers.orders();
+    poll::until("every order is in the database", || accepted.is_subset(&orders(&cluster, 0)?).then_some(()));
     // The death of a node loses the writes after the last copy.
-    cluster.saved(0, "data");
+    cluster.wait_synced(0, "data");
 
     customers.expect_outage();
-    for dead in ALL {
+    for dead in ALL_NODES {
         let at = cluster.other_than(&[dead]);
         poll::until("the database has a copy", || {
             let volume: Value = cluster.get(at, "/v1/tenants/default/volumes/data")?;
@@ -134,14 +134,14 @@ fn a_shop_stays_open_through_updates_moves_and_deaths() {
         cluster.kill_host(dead);
         let before = customers.orders();
         poll::until("a new order gets into the database", || {
-            let there = orders(&cluster, at)?;
-            customers.orders().difference(&before).any(|order| there.contains(order)).then_some(())
+            let stored = orders(&cluster, at)?;
+            customers.orders().difference(&before).any(|order| stored.contains(order)).then_some(())
         });
         cluster.start(dead);
         cluster.wait_ready(dead);
         cluster.wait_members(3);
         cluster.wait_tolerance(at);
     }
-    let lost: Vec<String> = taken.difference(&orders(&cluster, 0).expect("it answers")).cloned().collect();
+    let lost: Vec<String> = accepted.difference(&orders(&cluster, 0).expect("it answers")).cloned().collect();
     assert!(lost.is_empty(), "orders that were in the database before: {lost:?}");
 }

@@ -29,26 +29,26 @@ pub fn create(cluster: &Cluster, name: &str, rest: &str) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn alarms_come_by_mail_and_logs_reach_rsyslog() {
-    let cluster = Cluster::of(1, "mail");
-    let own = |name: &str| cluster.path(name).display().to_string();
+    let cluster = Cluster::new(1, "mail");
+    let path = |name: &str| cluster.path(name).display().to_string();
     let configuration = format!(
         r#"module(load="imtcp") input(type="imtcp" port="514") module(load="imudp") input(type="imudp" port="514")
            template(name="t" type="string" string="%inputname% %syslogseverity-text% %app-name% %msgid% %msg%\n")
            action(type="omfile" file="{}" template="t")"#,
-        own("out")
+        path("out")
     );
-    fs::write(own("rsyslog.conf"), configuration).unwrap();
+    fs::write(path("rsyslog.conf"), configuration).unwrap();
     let _servers = [
-        serve(&cluster, "/usr/sbin/rsyslogd", &format!("-n -f {} -i {}", own("rsyslog.conf"), own("pid")), &[]),
+        serve(&cluster, "/usr/sbin/rsyslogd", &format!("-n -f {} -i {}", path("rsyslog.conf"), path("pid")), &[]),
         serve(&cluster, PYTHON, "-u -m aiosmtpd -n -l 127.0.0.1:25", &[]),
     ];
     create(&cluster, "mail", "smtp://127.0.0.1?from=lab@example.org&to=anna+lab@example.org");
     create(&cluster, "tcp", "syslog://127.0.0.1 --topic logs");
     create(&cluster, "udp", "syslog+udp://127.0.0.1");
-    cluster.pack(0);
+    cluster.pack_image(0);
     cluster.create(0, "talks", &[], &format!("echo 'Größe ]\"'; {IDLE}"));
     cluster.cli(0, &words("machine create bad --image base --restart always -- /bin/ls /nowhere")).ok();
-    let out = || fs::read_to_string(own("out")).unwrap();
+    let out = || fs::read_to_string(path("out")).unwrap();
     for line in [
         "To: anna+lab@example.org",
         "Subject: [smartnode] default: not well: machine bad",

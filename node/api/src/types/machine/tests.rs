@@ -3,12 +3,12 @@ use serde_json::json;
 use super::*;
 
 #[test]
-fn ports_of_both_protocols_are_one_list() {
+fn tcp_and_udp_ports_share_one_list() {
     let tcp = json!({ "host_port": 53, "machine_port": 53 });
     let udp = json!({ "host_port": 53, "machine_port": 53, "protocol": "udp" });
-    let asked = json!({ "name": "dns", "spec": { "image": "dns", "publish": [udp, tcp] } });
-    let asked: CreateMachine = serde_json::from_value(asked).unwrap();
-    let spec = asked.into_domain(None).unwrap().spec;
+    let request = json!({ "name": "dns", "spec": { "image": "dns", "publish": [udp, tcp] } });
+    let request: CreateMachine = serde_json::from_value(request).unwrap();
+    let spec = request.into_domain(None).unwrap().spec;
     assert_eq!(spec.ports().map(|(kind, _)| kind).collect::<Vec<_>>(), [PortKind::Tcp, PortKind::Udp]);
     assert_eq!(json!(spec_of(spec, None).publish), json!([tcp, udp]));
 }

@@ -10,7 +10,7 @@ use fabric::ids::MachineId;
 use fabric::model::{Desired, MachineRecord, VolumeRecord};
 use fabric::rpc::Refusal;
 use smartnode_runtime::ExecStream;
-use smartnode_runtime::session::{Program, Request};
+use smartnode_runtime::session::{ExecSpec, Request};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -18,11 +18,11 @@ use tokio_util::sync::CancellationToken;
 use crate::context::Context;
 
 /// How long a command may take.
-const TIME_MAX: Duration = Duration::from_secs(1_800);
+const HOOK_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// How long the output of a command is read after its end.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Most bytes of the output in an error.
-const TOLD_BYTES: usize = 300;
+const OUTPUT_TAIL_BYTES: usize = 300;
 /// Bytes that are read at once.
 const READ_BYTES: usize = 4_096;
 /// Most arguments of a command, and most bytes of all of them.
@@ -53,16 +53,16 @@ impl Hooks {
     pub fn check(&self) -> Result<(), Refusal> {
         for (field, command) in [("before", &self.before), ("after", &self.after)] {
             let bytes: usize = command.iter().map(String::len).sum();
-            let is_good = command.first().is_none_or(|program| !program.is_empty())
+            let is_valid = command.first().is_none_or(|binary| !binary.is_empty())
                 && command.iter().all(|argument| !argument.contains('\0'))
                 && command.len() <= ARGUMENTS_MAX
                 && bytes <= COMMAND_BYTES_MAX;
-            if !is_good {
-                let words = format!(
+            if !is_valid {
+                let message = format!(
                     "invalid command {field} the backup: expected a program with at most {ARGUMENTS_MAX} arguments and \
                      {COMMAND_BYTES_MAX} bytes"
                 );
-                return Err(Refusal::new("invalid", words).field(field, bytes));
+                return Err(Refusal::new("invalid", message).field(field, bytes));
             }
         }
         Ok(())
@@ -81,30 +81,31 @@ impl Hooks {
         // If no machine writes to the volume, its content does not change, and the commands are not needed.
         let machine = if self.is_empty() { None } else { writer_of(context, volume) };
         let Some(machine) = machine else { return Ok((work.await?, None)) };
-        let begun = tokio::select! {
+        let prepared = tokio::select! {
             biased;
             () = cancelled.cancelled() => Err(Refusal::new("cancelled", "the backup was called off")),
-            ended = run(context, machine, &self.before) => {
-                ended.map_err(|why| told("there is no backup: the command before it", &why))
+            hook_result = run(context, machine, &self.before) => {
+                hook_result.map_err(|why| hook_error("there is no backup: the command before it", &why))
             }
         };
-        let done = match begun {
+        let result = match prepared {
             Ok(()) => work.await,
             Err(refusal) => Err(refusal),
         };
-        let ended = run(context, machine, &self.after).await.err().map(|why| told("the command after it", &why));
-        match (done, ended) {
-            (Ok(done), ended) => Ok((done, ended)),
+        let hook_result =
+            run(context, machine, &self.after).await.err().map(|why| hook_error("the command after it", &why));
+        match (result, hook_result) {
+            (Ok(result), hook_result) => Ok((result, hook_result)),
             (Err(refusal), None) => Err(refusal),
-            (Err(refusal), Some(ended)) => {
-                let message = format!("{}; {}", refusal.message, ended.message);
+            (Err(refusal), Some(hook_result)) => {
+                let message = format!("{}; {}", refusal.message, hook_result.message);
                 Err(Refusal { message, ..refusal })
             }
         }
     }
 }
 
-fn told(what: &str, why: &str) -> Refusal {
+fn hook_error(what: &str, why: &str) -> Refusal {
     Refusal::new("command-failed", format!("{what} {why}"))
 }
 
@@ -122,11 +123,11 @@ fn writer_of(context: &Context, volume: &VolumeRecord) -> Option<MachineId> {
 }
 
 /// Reads the output of a program, and keeps its end.
-async fn listen(mut from: impl AsyncRead + Unpin, said: &mut Vec<u8>) {
+async fn read_tail(mut reader: impl AsyncRead + Unpin, output: &mut Vec<u8>) {
     let mut bytes = [0; READ_BYTES];
-    while let Ok(count @ 1..) = from.read(&mut bytes).await {
-        said.extend_from_slice(&bytes[..count]);
-        said.drain(..said.len().saturating_sub(TOLD_BYTES));
+    while let Ok(count @ 1..) = reader.read(&mut bytes).await {
+        output.extend_from_slice(&bytes[..count]);
+        output.drain(..output.len().saturating_sub(OUTPUT_TAIL_BYTES));
     }
 }
 
@@ -135,44 +136,44 @@ async fn run(context: &Context, machine: MachineId, command: &[String]) -> Resul
     if command.is_empty() {
         return Ok(());
     }
-    let program = Program { argv: command.to_vec(), ..Program::default() };
-    let session = context.hosting.runtime.open_session(machine, &Request::Program(program)).await;
+    let process = ExecSpec { argv: command.to_vec(), ..ExecSpec::default() };
+    let session = context.hosting.runtime.open_session(machine, &Request::Exec(process)).await;
     let session = session.map_err(|error| format!("cannot run: {}", Refusal::from(error).message))?;
-    finish(session.program, TIME_MAX).await
+    wait_for_exit(session.process, HOOK_TIMEOUT).await
 }
 
 /// Waits for a program, and ends it when it takes too long.
-async fn finish(program: ExecStream, time: Duration) -> Result<(), String> {
-    let ExecStream { stdin, stdout, stderr, mut exit } = program;
+async fn wait_for_exit(process: ExecStream, limit: Duration) -> Result<(), String> {
+    let ExecStream { stdin, stdout, stderr, mut exit } = process;
     drop(stdin);
-    let (mut out, mut err, mut is_over) = (Vec::new(), Vec::new(), false);
+    let (mut out, mut err, mut at_eof) = (Vec::new(), Vec::new(), false);
     let code = {
-        let listening = async { tokio::join!(listen(stdout, &mut out), listen(stderr, &mut err)) };
-        tokio::pin!(listening);
-        let ended = async {
+        let reading = async { tokio::join!(read_tail(stdout, &mut out), read_tail(stderr, &mut err)) };
+        tokio::pin!(reading);
+        let exited = async {
             tokio::select! {
                 biased;
                 code = &mut exit => return code,
-                _ = &mut listening => is_over = true,
+                _ = &mut reading => at_eof = true,
             }
             (&mut exit).await
         };
-        let code = timeout(time, ended).await;
+        let code = timeout(limit, exited).await;
         // Processes that it has started may keep its outputs open.
-        if !is_over && matches!(code, Ok(Ok(1..))) {
-            let _ = timeout(LAST_WORDS, listening).await;
+        if !at_eof && matches!(code, Ok(Ok(1..))) {
+            let _ = timeout(DRAIN_TIMEOUT, reading).await;
         }
         code
     };
-    let said = if err.is_empty() { out } else { err };
-    let said = String::from_utf8_lossy(&said);
-    let said = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
-    let said = if said.is_empty() { said } else { format!(": {said}") };
+    let output = if err.is_empty() { out } else { err };
+    let output = String::from_utf8_lossy(&output);
+    let output = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
+    let output = if output.is_empty() { output } else { format!(": {output}") };
     match code {
         Ok(Ok(0)) => Ok(()),
-        Ok(Ok(code)) => Err(format!("failed with exit code {code}{said}")),
+        Ok(Ok(code)) => Err(format!("failed with exit code {code}{output}")),
         Ok(Err(_)) => Err("did not tell how it ended: its machine ended under it".to_owned()),
-        Err(_) => Err(format!("took longer than {}, and was ended{said}", fabric::human::duration(time))),
+        Err(_) => Err(format!("took longer than {}, and was ended{output}", fabric::human::duration(limit))),
     }
 }
 
@@ -185,48 +186,48 @@ mod tests {
     use super::*;
 
     /// Runs a program with this output and exit code; without a code, it does not end, and keeps its output open.
-    async fn finished(stdout: &str, stderr: &str, code: Option<i32>) -> Result<(), String> {
-        let (ended, exit) = oneshot::channel();
+    async fn run_mock(stdout: &str, stderr: &str, code: Option<i32>) -> Result<(), String> {
+        let (exit_tx, exit) = oneshot::channel();
         let (near, _far) = tokio::io::duplex(64);
         let text = |text: &str| Box::new(Cursor::new(text.as_bytes().to_vec()));
-        let program = ExecStream {
+        let process = ExecStream {
             stdin: Box::new(tokio::io::sink()),
             stdout: if code.is_some() { text(stdout) } else { Box::new(near) },
             stderr: text(stderr),
             exit,
         };
-        let mut held = Some(ended);
+        let mut pending = Some(exit_tx);
         if let Some(code) = code {
-            held.take().unwrap().send(code).unwrap();
+            pending.take().unwrap().send(code).unwrap();
         }
-        finish(program, TIME_MAX).await
+        wait_for_exit(process, HOOK_TIMEOUT).await
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_command_that_fails_is_told_with_its_last_words() {
-        assert_eq!(finished("done", "", Some(0)).await, Ok(()));
+    async fn hook_failure_includes_the_last_output() {
+        assert_eq!(run_mock("done", "", Some(0)).await, Ok(()));
         assert_eq!(
-            finished("", "psql: no\n server\n", Some(2)).await.unwrap_err(),
+            run_mock("", "psql: no\n server\n", Some(2)).await.unwrap_err(),
             "failed with exit code 2: psql: no; server"
         );
-        assert_eq!(finished("all is full", "", Some(1)).await.unwrap_err(), "failed with exit code 1: all is full");
-        let long = finished("", &"x".repeat(9_000), Some(1)).await.unwrap_err();
+        assert_eq!(run_mock("all is full", "", Some(1)).await.unwrap_err(), "failed with exit code 1: all is full");
+        let long = run_mock("", &"x".repeat(9_000), Some(1)).await.unwrap_err();
         assert!(long.len() < 400, "{long}");
-        let stuck = finished("", "waits", None).await.unwrap_err();
+        let stuck = run_mock("", "waits", None).await.unwrap_err();
         assert_eq!(stuck, "took longer than 30m 0s, and was ended: waits");
     }
 
     #[tokio::test]
-    async fn outputs_may_end_before_the_code_is_told() {
-        let (ended, exit) = oneshot::channel();
-        tokio::spawn(async move { ended.send(3) });
-        let program = ExecStream {
+    async fn outputs_may_close_before_the_exit_code_arrives() {
+        let (exit_tx, exit) = oneshot::channel();
+        tokio::spawn(async move { exit_tx.send(3) });
+        let process = ExecStream {
             stdin: Box::new(tokio::io::sink()),
             stdout: Box::new(tokio::io::empty()),
             stderr: Box::new(Cursor::new(b"it is full".to_vec())),
             exit,
         };
-        assert_eq!(finish(program, TIME_MAX).await.unwrap_err(), "failed with exit code 3: it is full");
+        assert_eq!(wait_for_exit(process, HOOK_TIMEOUT).await.unwrap_err(), "failed with exit code 3: it is full");
     }
 
     #[test]

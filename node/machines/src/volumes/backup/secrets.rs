@@ -10,39 +10,39 @@ use fabric::seams::Entropy;
 use fabric::{records, wire};
 use raft_store::state::encryption::BACKUPS_CONTEXT;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api::types::BackupPlace;
-use smartnode_member::asks;
+use smartnode_api::types::BackupTarget;
 use smartnode_member::cluster::Cluster;
-use smartnode_storage::vault::seal;
+use smartnode_member::rpc;
+use smartnode_storage::repository::seal;
 
 use super::hooks::Hooks;
 use crate::context::{Starting, started};
-use crate::secrets::keys::derived;
+use crate::secrets::keys::derive_keys;
 
 /// Ask a node that has the CA's key for the place of a volume's backups.
 pub const OPEN: Kind = 349;
 
 /// [`OPEN`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PlaceAskV1 {
+pub struct TargetRequestV1 {
     /// A volume of the requesting node.
     pub volume: VolumeId,
 }
 
 /// The answer to [`OPEN`].
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
-pub struct PlaceAnswerV1 {
+pub struct TargetResponseV1 {
     /// The API's JSON: new versions can add fields to it.
     pub json: Vec<u8>,
 }
 
-records!(PlaceAskV1 = (492, 1), PlaceAnswerV1 = (493, 1));
+records!(TargetRequestV1 = (492, 1), TargetResponseV1 = (493, 1));
 
 /// The secret part of a schedule.
 #[derive(Default)]
-pub struct Kept {
+pub struct ScheduleSecrets {
     /// Where backups go, with credentials and keys.
-    pub place: BackupPlace,
+    pub target: BackupTarget,
     /// Commands before and after each.
     pub hooks: Hooks,
     /// Whether a backup of the cluster includes the content of images.
@@ -54,55 +54,60 @@ pub struct Kept {
 #[serde(untagged)]
 enum Sealed {
     More {
-        place: BackupPlace,
+        place: BackupTarget,
         #[serde(default)]
         hooks: Hooks,
         #[serde(default)]
         images: bool,
     },
     /// The only form that version 0.3 knows.
-    Plain(BackupPlace),
+    Plain(BackupTarget),
 }
 
 fn keys(cluster: &Cluster) -> Vec<[u8; 32]> {
-    cluster.ledger.read(|state| derived(state, BACKUPS_CONTEXT, &[]))
+    cluster.ledger.read(|state| derive_keys(state, BACKUPS_CONTEXT, &[]))
 }
 
 /// Encrypts what a schedule needs for the ledger; `about` is the id of its volume or cluster.
 ///
 /// # Errors
 /// On a node without the CA's key.
-pub fn seal(cluster: &Cluster, about: &str, kept: Kept, entropy: &dyn Entropy) -> Result<Vec<u8>, Refusal> {
-    let sealed = match kept {
-        Kept { place, hooks, images: false } if hooks.is_empty() => Sealed::Plain(place),
-        Kept { place, hooks, images } => Sealed::More { place, hooks, images },
+pub fn seal(
+    cluster: &Cluster,
+    label: &str,
+    secrets: ScheduleSecrets,
+    entropy: &dyn Entropy,
+) -> Result<Vec<u8>, Refusal> {
+    let sealed = match secrets {
+        ScheduleSecrets { target: place, hooks, images: false } if hooks.is_empty() => Sealed::Plain(place),
+        ScheduleSecrets { target: place, hooks, images } => Sealed::More { place, hooks, images },
     };
     let json = serde_json::to_vec(&sealed).map_err(|error| Refusal::internal(error.to_string()))?;
     let key = keys(cluster).into_iter().next().ok_or_else(|| {
         Refusal::new("denied", "this node does not have the key with which the ledger keeps credentials")
             .hint("send the request to a voter: smartnode status names them")
     })?;
-    Ok(seal::seal(&key, about, json, entropy))
+    Ok(seal::seal(&key, label, json, entropy))
 }
 
 /// Decrypts what a schedule needs; none if this node lacks the CA's key.
-fn open_here(cluster: &Cluster, about: &str, plan: &BackupPlan) -> Result<Option<Vec<u8>>, Refusal> {
+fn open_local(cluster: &Cluster, label: &str, plan: &BackupPlan) -> Result<Option<Vec<u8>>, Refusal> {
     let keys = keys(cluster);
     if keys.is_empty() {
         return Ok(None);
     }
-    let opened = keys.iter().find_map(|key| seal::open(key, about, plan.sealed.clone()));
+    let opened = keys.iter().find_map(|key| seal::open(key, label, plan.sealed.clone()));
     opened.map(Some).ok_or_else(|| {
         Refusal::new("backup", "the credentials of the schedule were kept with a key that the cluster has no more")
             .hint("schedule the backups anew with --every")
     })
 }
 
-fn read(json: &[u8]) -> Result<Kept, Refusal> {
+fn parse(json: &[u8]) -> Result<ScheduleSecrets, Refusal> {
     let unknown = |_| Refusal::new("backup", "the schedule was made by another version of smartnode");
     Ok(match serde_json::from_slice(json).map_err(unknown)? {
-        Sealed::More { place, hooks, images } => Kept { place, hooks, images },
-        Sealed::Plain(place) => Kept { place, ..Kept::default() },
+        Sealed::More { place, hooks, images } => ScheduleSecrets { target: place, hooks, images },
+        Sealed::Plain(place) => ScheduleSecrets { target: place, ..ScheduleSecrets::default() },
     })
 }
 
@@ -115,21 +120,26 @@ fn plan_of(volume: &VolumeRecord) -> Result<&BackupPlan, Refusal> {
 ///
 /// # Errors
 /// When no voter can be asked for it.
-pub async fn open(cluster: &Cluster, volume: &VolumeRecord) -> Result<Kept, Refusal> {
-    let json = match open_here(cluster, &volume.id.to_string(), plan_of(volume)?)? {
+pub async fn open(cluster: &Cluster, volume: &VolumeRecord) -> Result<ScheduleSecrets, Refusal> {
+    let json = match open_local(cluster, &volume.id.to_string(), plan_of(volume)?)? {
         Some(json) => json,
-        None => cluster.ask_voters::<PlaceAnswerV1>(OPEN, wire::encode(&PlaceAskV1 { volume: volume.id })).await?.json,
+        None => {
+            cluster
+                .call_voters::<TargetResponseV1>(OPEN, wire::encode(&TargetRequestV1 { volume: volume.id }))
+                .await?
+                .json
+        }
     };
-    read(&json)
+    parse(&json)
 }
 
 /// The secrets of the cluster's own scheduled backups, on a voter.
 ///
 /// # Errors
 /// On any other node.
-pub fn open_own(cluster: &Cluster, plan: &BackupPlan) -> Result<Kept, Refusal> {
-    let json = open_here(cluster, &cluster.id.to_string(), plan)?;
-    read(&json.ok_or_else(|| Refusal::new("not-ready", "this node has no key of the CA"))?)
+pub fn open_cluster(cluster: &Cluster, plan: &BackupPlan) -> Result<ScheduleSecrets, Refusal> {
+    let json = open_local(cluster, &cluster.id.to_string(), plan)?;
+    parse(&json.ok_or_else(|| Refusal::new("not-ready", "this node has no key of the CA"))?)
 }
 
 /// Serves [`OPEN`], only for the volume's home.
@@ -138,13 +148,13 @@ pub fn open_own(cluster: &Cluster, plan: &BackupPlan) -> Result<Kept, Refusal> {
 /// For any other node.
 pub async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let context = started(&starting)?;
-    let PlaceAskV1 { volume } = asks::read(&body)?;
-    let not_ready = |words: &str| Refusal::new("not-ready", words);
+    let TargetRequestV1 { volume } = rpc::read(&body)?;
+    let not_ready = |message: &str| Refusal::new("not-ready", message);
     let volume = context.cluster.ledger.read(|state| state.volumes.get(&volume).cloned());
     let volume = volume.ok_or_else(|| not_ready("this node does not know the volume yet"))?;
-    if volume.home.is_none_or(|home| home.node != peer.id) {
+    if volume.primary.is_none_or(|home| home.node != peer.id) {
         return Err(Refusal::new("denied", "only the node that has a volume is told where its backups go"));
     }
-    let json = open_here(&context.cluster, &volume.id.to_string(), plan_of(&volume)?)?;
-    Ok(wire::encode(&PlaceAnswerV1 { json: json.ok_or_else(|| not_ready("this node has no key of the CA"))? }))
+    let json = open_local(&context.cluster, &volume.id.to_string(), plan_of(&volume)?)?;
+    Ok(wire::encode(&TargetResponseV1 { json: json.ok_or_else(|| not_ready("this node has no key of the CA"))? }))
 }

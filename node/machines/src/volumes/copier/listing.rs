@@ -11,7 +11,7 @@ use fabric::model::VOLUME_COPIES_MAX;
 
 /// The copies of one member after a round.
 #[derive(Debug, Clone)]
-pub struct Holdings {
+pub struct MemberCopies {
     /// The configured number of copies.
     pub wanted: usize,
     /// Listed nodes that still have their copy.
@@ -20,29 +20,29 @@ pub struct Holdings {
     pub committed: BTreeSet<NodeId>,
 }
 
-impl Holdings {
+impl MemberCopies {
     fn has(&self, node: &NodeId) -> bool {
         self.listed.contains(node) || self.committed.contains(node)
     }
 }
 
 /// The lists to publish, in order, each with the index of its member. `chosen` are the preferred nodes, best first.
-pub fn steps(members: &[Holdings], chosen: &[NodeId]) -> Vec<(usize, BTreeSet<NodeId>)> {
+pub fn steps(members: &[MemberCopies], chosen: &[NodeId]) -> Vec<(usize, BTreeSet<NodeId>)> {
     let rank = |node: &NodeId| {
-        let held = members.iter().filter(|member| member.has(node)).count();
+        let coverage = members.iter().filter(|member| member.has(node)).count();
         let is_current = members.iter().any(|member| member.committed.contains(node));
-        (Reverse(held), !is_current, chosen.iter().position(|other| other == node).unwrap_or(usize::MAX))
+        (Reverse(coverage), !is_current, chosen.iter().position(|other| other == node).unwrap_or(usize::MAX))
     };
     let (mut additions, mut removals) = (Vec::new(), Vec::new());
     for (index, member) in members.iter().enumerate() {
         let mut nodes: Vec<NodeId> = member.listed.union(&member.committed).copied().collect();
         nodes.sort_by_key(rank);
-        let (kept, surplus) = nodes.split_at(member.wanted.min(nodes.len()));
+        let (selected, surplus) = nodes.split_at(member.wanted.min(nodes.len()));
         if members.len() > 1 {
-            let both = kept.iter().chain(surplus.iter().filter(|node| member.listed.contains(node)));
+            let both = selected.iter().chain(surplus.iter().filter(|node| member.listed.contains(node)));
             additions.push((index, both.take(VOLUME_COPIES_MAX as usize).copied().collect()));
         }
-        removals.push((index, kept.iter().copied().collect()));
+        removals.push((index, selected.iter().copied().collect()));
     }
     [additions, removals].concat()
 }
@@ -55,12 +55,12 @@ mod tests {
         numbers.iter().map(|number| NodeId([*number; 32])).collect()
     }
 
-    fn member(wanted: usize, listed: &[u8], committed: &[u8]) -> Holdings {
-        Holdings { wanted, listed: nodes(listed), committed: nodes(committed) }
+    fn member(wanted: usize, listed: &[u8], committed: &[u8]) -> MemberCopies {
+        MemberCopies { wanted, listed: nodes(listed), committed: nodes(committed) }
     }
 
     /// The final lists. Asserts that some node is listed for all members after every step.
-    fn publish(members: &[Holdings], chosen: &[u8]) -> Vec<Vec<u8>> {
+    fn publish(members: &[MemberCopies], chosen: &[u8]) -> Vec<Vec<u8>> {
         let mut ledger: Vec<_> = members.iter().map(|member| member.listed.clone()).collect();
         for (index, list) in steps(members, &nodes::<Vec<_>>(chosen)) {
             ledger[index] = list;

@@ -11,8 +11,8 @@ fn id(number: u8) -> NodeId {
 }
 
 /// A machine with this much memory, of the 8 GiB of a node.
-fn weight(number: u8, on: u8, gib: u64) -> Weight {
-    Weight {
+fn load(number: u8, on: u8, gib: u64) -> MachineLoad {
+    MachineLoad {
         machine: MachineId([number; 16]),
         node: id(on),
         cpu_millis: 100,
@@ -26,7 +26,7 @@ fn weight(number: u8, on: u8, gib: u64) -> Weight {
 }
 
 /// Nodes with what these machines leave free on them.
-fn inventory(nodes: impl IntoIterator<Item = Candidate>, machines: &[Weight]) -> Inventory {
+fn inventory(nodes: impl IntoIterator<Item = Candidate>, machines: &[MachineLoad]) -> Inventory {
     let with_free = nodes.into_iter().map(|mut node| {
         for machine in machines.iter().filter(|machine| machine.node == node.id) {
             node.free.cpu_millis = node.free.cpu_millis.saturating_sub(machine.guaranteed.cpu_millis);
@@ -42,85 +42,92 @@ fn nodes(count: u8) -> Vec<Candidate> {
 }
 
 /// The machines where a plan brings them.
-fn after(machines: &[Weight], steps: &[Step]) -> Vec<Weight> {
-    let to = |machine: &Weight| steps.iter().find(|step| step.machine == machine.machine).map(|step| step.to);
-    machines.iter().map(|machine| Weight { node: to(machine).unwrap_or(machine.node), ..machine.clone() }).collect()
+fn apply_plan(machines: &[MachineLoad], steps: &[PlannedMove]) -> Vec<MachineLoad> {
+    let to = |machine: &MachineLoad| steps.iter().find(|step| step.machine == machine.machine).map(|step| step.to);
+    machines
+        .iter()
+        .map(|machine| MachineLoad { node: to(machine).unwrap_or(machine.node), ..machine.clone() })
+        .collect()
 }
 
-fn moved(steps: &[Step]) -> Vec<(u8, u8, u8)> {
+fn moved(steps: &[PlannedMove]) -> Vec<(u8, u8, u8)> {
     steps.iter().map(|step| (step.machine.0[0], step.from.0[0], step.to.0[0])).collect()
 }
 
 #[test]
 fn machines_that_share_a_volume_move_as_one() {
-    let all = together([weight(1, 1, 2), weight(2, 1, 1)].into_iter()).unwrap();
+    let all = combine([load(1, 1, 2), load(2, 1, 1)].into_iter()).unwrap();
     assert_eq!((all.machine, all.guaranteed.memory_bytes), (MachineId([1; 16]), 3 * GIB));
-    let machines = [all, weight(3, 1, 5), weight(4, 2, 1)];
+    let machines = [all, load(3, 1, 5), load(4, 2, 1)];
     let steps = balance(&inventory(nodes(2), &machines), &machines);
     assert_eq!(moved(&steps), [(1, 1, 2)], "5 and 4 of 8 GiB, in place of 8 and 1");
-    assert_eq!(together(std::iter::empty()), None);
+    assert_eq!(combine(std::iter::empty()), None);
 }
 
 #[test]
-fn one_move_is_enough_where_one_will_do() {
-    let machines = [weight(1, 1, 1), weight(2, 1, 2), weight(3, 1, 3), weight(4, 2, 1)];
+fn plan_uses_a_single_move_if_sufficient() {
+    let machines = [load(1, 1, 1), load(2, 1, 2), load(3, 1, 3), load(4, 2, 1)];
     let steps = balance(&inventory(nodes(2), &machines), &machines);
     assert_eq!(moved(&steps), [(2, 1, 2)], "4 and 3 of 8 GiB, in place of 6 and 1");
 }
 
 #[test]
 fn nodes_that_are_nearly_even_are_left_alone() {
-    let machines = [weight(1, 1, 1), weight(2, 1, 1), weight(3, 1, 1), weight(4, 2, 2)];
+    let machines = [load(1, 1, 1), load(2, 1, 1), load(3, 1, 1), load(4, 2, 2)];
     assert_eq!(balance(&inventory(nodes(2), &machines), &machines), []);
     assert_eq!(balance(&Inventory::new(), &machines), []);
     assert_eq!(balance(&inventory(nodes(2), &[]), &[]), []);
 }
 
 #[test]
-fn pinned_and_exclusive_machines_stay_where_others_can_go() {
-    let exclusive = |machine: Weight| Weight { exclusive: true, ..machine };
-    let fixed = |machine: Weight| Weight { fixed: true, ..machine };
-    let machines = [exclusive(weight(1, 1, 2)), weight(2, 1, 1), fixed(weight(3, 1, 2))];
+fn pinned_machines_stay_and_exclusive_ones_move_last() {
+    let exclusive = |machine: MachineLoad| MachineLoad { exclusive: true, ..machine };
+    let fixed = |machine: MachineLoad| MachineLoad { fixed: true, ..machine };
+    let machines = [exclusive(load(1, 1, 2)), load(2, 1, 1), fixed(load(3, 1, 2))];
     let steps = balance(&inventory(nodes(2), &machines), &machines);
     assert_eq!(moved(&steps)[0], (2, 1, 2), "though another one would help more");
-    let machines = [exclusive(weight(1, 1, 2)), fixed(weight(3, 1, 3))];
+    let machines = [exclusive(load(1, 1, 2)), fixed(load(3, 1, 3))];
     assert_eq!(moved(&balance(&inventory(nodes(2), &machines), &machines)), [(1, 1, 2)], "there is no other");
 }
 
 #[test]
-fn machines_of_a_service_do_not_come_together() {
-    let serves = |machine: Weight| Weight { service: Some(("t".parse().unwrap(), "web".into())), ..machine };
-    let machines = [serves(weight(1, 1, 3)), weight(2, 1, 3), serves(weight(3, 2, 1))];
+fn service_machines_stay_spread() {
+    let in_service =
+        |machine: MachineLoad| MachineLoad { service: Some(("t".parse().unwrap(), "web".into())), ..machine };
+    let machines = [in_service(load(1, 1, 3)), load(2, 1, 3), in_service(load(3, 2, 1))];
     let zoned = nodes(2).into_iter().map(|node| Candidate { zone: node.name.to_string(), ..node });
     let steps = balance(&inventory(zoned, &machines), &machines);
     assert_eq!(moved(&steps), [(2, 1, 2)]);
 }
 
 #[test]
-fn nodes_that_are_uneven_for_a_moment_are_no_reason_to_move() {
-    let (mut uneven, after) = (Uneven::default(), Duration::from_secs(300));
-    let mut look = |is_uneven, at| uneven.lasts(is_uneven, Duration::from_secs(at), after);
-    assert_eq!([(true, 10), (true, 300), (false, 305), (true, 320)].map(|(is, at)| look(is, at)), [false; 4]);
-    assert!(!look(true, 619) && look(true, 620) && look(true, 680), "they still are after the first moves");
-    assert!(!look(false, 740));
+fn brief_imbalance_does_not_trigger_moves() {
+    let (mut timer, after) = (ImbalanceTimer::default(), Duration::from_secs(300));
+    let mut observe = |is_uneven, at| timer.observe(is_uneven, Duration::from_secs(at), after);
+    assert_eq!(
+        [(true, 10), (true, 300), (false, 305), (true, 320)].map(|(uneven, at)| observe(uneven, at)),
+        [false; 4]
+    );
+    assert!(!observe(true, 619) && observe(true, 620) && observe(true, 680), "they still are after the first moves");
+    assert!(!observe(false, 740));
 }
 
 #[test]
-fn what_a_machine_uses_counts_where_it_is_more_than_it_is_guaranteed() {
+fn load_is_the_larger_of_usage_and_guarantee() {
     let record = fixtures::machine(1, Some(fixtures::placed(id(1), 1)));
     let mut status = fixtures::status(record.id, MachineState::Running);
     (status.started_ms, status.cpu_micros, status.memory_bytes) = (Some(1_000), 4_000_000, 3 * GIB);
-    let of = |record: &MachineRecord, status| Weight::of(record, status, 3_000).unwrap();
-    let found = of(&record, Some(&status));
-    assert_eq!((found.cpu_millis, found.memory_bytes, found.fixed), (2_000, 3 * GIB, false));
-    assert!(of(&record, None).fixed, "its owner does not answer");
+    let load_of = |record: &MachineRecord, status| MachineLoad::of(record, status, 3_000).unwrap();
+    let actual = load_of(&record, Some(&status));
+    assert_eq!((actual.cpu_millis, actual.memory_bytes, actual.fixed), (2_000, 3 * GIB, false));
+    assert!(load_of(&record, None).fixed, "its owner does not answer");
     let placement = record.placement.map(|placement| fabric::model::Placement { confirmed: false, ..placement });
-    assert!(of(&MachineRecord { placement, ..record.clone() }, Some(&status)).fixed);
-    assert_eq!(Weight::of(&MachineRecord { placement: None, ..record }, None, 0), None);
+    assert!(load_of(&MachineRecord { placement, ..record.clone() }, Some(&status)).fixed);
+    assert_eq!(MachineLoad::of(&MachineRecord { placement: None, ..record }, None, 0), None);
 }
 
 /// Up to six nodes of several sizes, some of which take no part, and machines on them.
-fn clusters() -> impl Strategy<Value = (Vec<Candidate>, Vec<Weight>)> {
+fn clusters() -> impl Strategy<Value = (Vec<Candidate>, Vec<MachineLoad>)> {
     let node = (1u64..16, any::<bool>(), prop::bool::weighted(0.2), prop::bool::weighted(0.1));
     let machine = (0u8..6, 1u64..4, prop::bool::weighted(0.2), prop::bool::weighted(0.2), 0u8..4);
     (prop::collection::vec(node, 1..6), prop::collection::vec(machine, 0..40)).prop_map(|(nodes, machines)| {
@@ -131,8 +138,8 @@ fn clusters() -> impl Strategy<Value = (Vec<Candidate>, Vec<Weight>)> {
                 (node.declared.memory_bytes, node.free.memory_bytes) = (gib * 4 * GIB, gib * 4 * GIB);
                 Candidate {
                     zone: if in_zone { "a".into() } else { String::new() },
-                    closed: closed.then_some(crate::schedule::Closed::NoInbound),
-                    full,
+                    unschedulable: closed.then_some(crate::schedule::Unschedulable::NoInbound),
+                    disk_full: full,
                     ..node
                 }
             })
@@ -140,9 +147,9 @@ fn clusters() -> impl Strategy<Value = (Vec<Candidate>, Vec<Weight>)> {
         let machines = (1..).zip(machines).map(|(number, (on, gib, exclusive, fixed, service))| {
             let service = (service > 1).then(|| ("t".parse().unwrap(), service.to_string()));
             let on = on % nodes.len() as u8 + 1;
-            Weight { exclusive, fixed, service, ..weight(number, on, gib) }
+            MachineLoad { exclusive, fixed, service, ..load(number, on, gib) }
         });
-        let machines: Vec<Weight> = machines.collect();
+        let machines: Vec<MachineLoad> = machines.collect();
         (nodes, machines)
     })
 }
@@ -151,7 +158,7 @@ proptest! {
     /// In any cluster, no node gets fuller than the fullest or emptier than the emptiest was, fixed machines stay, and
     /// machines that move have room. Plan after plan, it ends.
     #[test]
-    fn a_plan_makes_nothing_worse_and_ends((nodes, machines) in clusters()) {
+    fn balancing_never_worsens_loads_and_terminates((nodes, machines) in clusters()) {
         let mut machines = machines;
         let mut rounds = 0;
         loop {
@@ -166,12 +173,12 @@ proptest! {
             let mut fixed = machines.iter().filter(|machine| machine.fixed);
             prop_assert!(fixed.all(|machine| steps.iter().all(|step| step.machine != machine.machine)));
             for (to, node) in &all {
-                let coming = steps.iter().filter(|step| step.to == *to);
-                let sizes = coming.filter_map(|step| machines.iter().find(|machine| machine.machine == step.machine));
+                let incoming = steps.iter().filter(|step| step.to == *to);
+                let sizes = incoming.filter_map(|step| machines.iter().find(|machine| machine.machine == step.machine));
                 let bytes: u64 = sizes.map(|machine| machine.guaranteed.memory_bytes).sum();
-                prop_assert!(bytes <= node.free.memory_bytes && (bytes == 0 || !(node.closed.is_some() || node.full)));
+                prop_assert!(bytes <= node.free.memory_bytes && (bytes == 0 || !(node.unschedulable.is_some() || node.disk_full)));
             }
-            let next = after(&machines, &steps);
+            let next = apply_plan(&machines, &steps);
             let (before, now) = (loads(&all, &machines), loads(&all, &next));
             prop_assert!(now.values().max() <= before.values().max() && now.values().min() >= before.values().min());
             machines = next;
@@ -180,11 +187,11 @@ proptest! {
 
     /// Loads that go up and down a little move nothing.
     #[test]
-    fn a_small_difference_is_no_reason_to_move((nodes, machines) in clusters()) {
+    fn small_load_gap_causes_no_moves((nodes, machines) in clusters()) {
         let all = inventory(nodes, &machines);
         let loads = loads(&all, &machines);
-        let apart = loads.values().max().unwrap_or(&0) - loads.values().min().unwrap_or(&0);
-        if apart <= BEGIN {
+        let gap = loads.values().max().unwrap_or(&0) - loads.values().min().unwrap_or(&0);
+        if gap <= START_GAP {
             prop_assert_eq!(balance(&all, &machines), []);
         }
     }

@@ -6,33 +6,33 @@ use std::time::Duration;
 use fabric::model::{Health, MachineState, Restart};
 
 use super::Supervisor;
-use crate::limits::SETTLED;
-use crate::supervisor::checks::{Checks, Due};
+use crate::limits::READY_UPTIME;
+use crate::supervisor::checks::{HealthChecker, NextCheck};
 use crate::supervisor::report;
 
 /// Default grace period of a program that is stuck.
-const REPLACE_GRACE: Duration = Duration::from_secs(10);
+const UNHEALTHY_GRACE: Duration = Duration::from_secs(10);
 
 impl Supervisor {
     /// Begins a health check that is due. Returns the time of the next step.
-    pub(super) fn decide_health(&mut self, now: Duration) -> Option<Duration> {
-        let is_ending = self.kill_at.or(self.replace_at).is_some();
-        let answers = self.status.state == MachineState::Running && !self.held() && !is_ending;
+    pub(super) fn poll_health(&mut self, now: Duration) -> Option<Duration> {
+        let is_stopping = self.kill_at.or(self.health_kill_at).is_some();
+        let checkable = self.status.state == MachineState::Running && !self.should_freeze() && !is_stopping;
         let checks = self.checks.as_mut()?;
-        let (Some(machine), Some(kept), true) = (&self.machine, &self.kept, answers) else {
+        let (Some(machine), Some(namespaces), true) = (&self.machine, &self.namespaces, checkable) else {
             checks.pause(now);
             return None;
         };
         match checks.due(now) {
-            Due::At(at) => Some(at),
-            Due::Told => None,
-            Due::Now => {
-                if let Err(error) = checks.fork(now, &self.launch, machine.pid, &kept.network) {
+            NextCheck::At(at) => Some(at),
+            NextCheck::AfterExit => None,
+            NextCheck::Now => {
+                if let Err(error) = checks.fork(now, &self.launch, machine.pid, &namespaces.network) {
                     report(&error);
                 }
                 match checks.due(now) {
-                    Due::At(at) => Some(at),
-                    Due::Now | Due::Told => None,
+                    NextCheck::At(at) => Some(at),
+                    NextCheck::Now | NextCheck::AfterExit => None,
                 }
             }
         }
@@ -40,36 +40,38 @@ impl Supervisor {
 
     /// Decides whether the machine is ready: its checks pass or, without checks, it has run for a moment. Returns when
     /// to look again.
-    pub(super) fn decide_ready(&mut self, now: Duration) -> Option<Duration> {
-        let runs = self.status.state == MachineState::Running && !self.held();
-        let health = self.checks.as_ref().map(Checks::health);
-        let settled_at = self.runs_since + SETTLED;
+    pub(super) fn update_readiness(&mut self, now: Duration) -> Option<Duration> {
+        let running = self.status.state == MachineState::Running && !self.should_freeze();
+        let health = self.checks.as_ref().map(HealthChecker::health);
+        let ready_at = self.running_since + READY_UPTIME;
         self.status.health = health;
-        self.status.ready = Some(runs && health.map_or(now >= settled_at, |health| health == Health::Healthy));
-        (runs && health.is_none() && now < settled_at).then_some(settled_at)
+        self.status.ready = Some(running && health.map_or(now >= ready_at, |health| health == Health::Healthy));
+        (running && health.is_none() && now < ready_at).then_some(ready_at)
     }
 
     /// Handles the end of a health check. An unhealthy program is stopped to be started again, if its restart policy allows that.
-    pub(super) fn judge_health(&mut self, now: Duration) {
+    pub(super) fn on_check_result(&mut self, now: Duration) {
         let Some(checks) = self.checks.as_ref().filter(|_| self.status.state == MachineState::Running) else { return };
         if checks.health() != Health::Unhealthy {
             self.status.reason = None;
             return;
         }
-        self.status.reason = Some(checks.words());
-        let Some(machine) = self.machine.as_ref().filter(|_| checks.replaces(now) && self.replace_at.is_none()) else {
+        self.status.reason = Some(checks.failure_reason());
+        let Some(machine) =
+            self.machine.as_ref().filter(|_| checks.needs_restart(now) && self.health_kill_at.is_none())
+        else {
             return;
         };
         if self.launch.spec.restart != Restart::Never {
             machine.signal(self.launch.stop_signal());
-            let own = self.launch.spec.options.stop_timeout_ms.map(Duration::from_millis);
-            self.replace_at = Some(now + own.unwrap_or(REPLACE_GRACE));
+            let configured = self.launch.spec.options.stop_timeout_ms.map(Duration::from_millis);
+            self.health_kill_at = Some(now + configured.unwrap_or(UNHEALTHY_GRACE));
         }
     }
 
     /// Handles the end of the program. True if it was stopped because it was stuck.
-    pub(super) fn end_checks(&mut self) -> bool {
-        let was_stuck = self.replace_at.take().is_some();
+    pub(super) fn reset_health(&mut self) -> bool {
+        let was_stuck = self.health_kill_at.take().is_some();
         if !was_stuck && !self.killed && self.status.health == Some(Health::Unhealthy) {
             // The program has ended by itself, so its failed checks are not the reason.
             self.status.reason = None;

@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use super::Supervisor;
 use crate::record::{LaunchRecord, START, VOLUMES};
-use crate::supervisor::checks::Checks;
+use crate::supervisor::checks::HealthChecker;
 use crate::supervisor::clock::boottime;
 use crate::{Frozen, lease, rootfs, sys};
 
@@ -15,18 +15,18 @@ impl Supervisor {
     /// Returns a copy of the volumes' mounts, out of which no path leads.
     pub(super) fn reload(&mut self) -> io::Result<OwnedFd> {
         let launch: LaunchRecord = fabric::extension::decode(&fs::read(START)?).map_err(io::Error::other)?;
-        let kept = self.kept.as_ref().filter(|_| self.machine.is_some() && launch.spec.options.is_vm());
-        let kept = kept.ok_or_else(|| io::Error::other("it is not running"))?;
+        let namespaces = self.namespaces.as_ref().filter(|_| self.machine.is_some() && launch.spec.options.is_vm());
+        let namespaces = namespaces.ok_or_else(|| io::Error::other("it is not running"))?;
         let (now, deadline) = (boottime(), launch.lease_deadline_ns.map(Duration::from_nanos));
         if launch.spec.exclusive && !deadline.is_some_and(|deadline| lease::may_start(now, deadline)) {
             return Err(io::Error::other(lease::LEASE_OVER));
         }
         if self.launch.spec.options.volumes.is_empty() {
-            rootfs::volumes::mount(&launch.spec.options, &kept.user)?;
+            rootfs::volumes::mount(&launch.spec.options, &namespaces.user)?;
         }
         self.checks.iter_mut().for_each(|checks| checks.pause(now));
-        self.checks = Checks::of(&launch.spec.options.health);
-        self.checks.iter_mut().for_each(|checks| checks.begin(now));
+        self.checks = HealthChecker::new(&launch.spec.options.health);
+        self.checks.iter_mut().for_each(|checks| checks.start_run(now));
         (self.launch, self.status.deadline, self.status.frozen) = (launch, deadline, Frozen::default());
         self.apply_freeze();
         sys::clone_mount(&CString::new(VOLUMES)?, true)

@@ -6,21 +6,21 @@ use serde_json::{Value, json};
 use tar::EntryType;
 
 use super::*;
-use crate::oci::document::blob;
+use crate::oci::digest::sha256;
+use crate::oci::document::blob_path;
 use crate::oci::fixtures::{Tar, entry, gzip, store};
-use crate::oci::sum::sha256;
 
-async fn take(store: &Store, archive: &[u8], name: Option<&str>) -> Result<(Digest, Image), TakeError> {
-    let ask = Import { name: name.map(str::to_owned), platform: Some("amd64".parse().unwrap()) };
-    import(store, archive, ask, Arc::new(|_| ())).await
+async fn import_bytes(store: &Store, archive: &[u8], name: Option<&str>) -> Result<(Digest, Image), ImportError> {
+    let options = ImportOptions { name: name.map(str::to_owned), platform: Some("amd64".parse().unwrap()) };
+    import(store, archive, options, Arc::new(|_| ())).await
 }
 
 async fn error(store: &Store, archive: &[u8], name: Option<&str>) -> String {
-    fabric::human::with_causes(&take(store, archive, name).await.unwrap_err())
+    fabric::human::with_causes(&import_bytes(store, archive, name).await.unwrap_err())
 }
 
 fn layer(content: &str) -> Vec<u8> {
-    Tar::new().file("f", content.as_bytes()).done()
+    Tar::new().file("f", content.as_bytes()).finish()
 }
 
 fn config(layers: &[&[u8]]) -> String {
@@ -31,9 +31,9 @@ fn config(layers: &[&[u8]]) -> String {
 
 /// An archive in the format that `docker save` used for many years: layers in directories, a link where two images share a
 /// layer, and the list at the end.
-fn saved() -> Tar {
-    let (below, above) = (layer("below"), layer("above"));
-    let (one, two) = (config(&[&below]), config(&[&below, &above]));
+fn docker_save() -> Tar {
+    let (lower, upper) = (layer("below"), layer("above"));
+    let (one, two) = (config(&[&lower]), config(&[&lower, &upper]));
     let list = json!([
         { "Config": "one.json", "RepoTags": ["app:1"], "Layers": ["a/layer.tar"] },
         { "Config": "two.json", "RepoTags": ["app:2", "other:x"], "Layers": ["b/layer.tar", "c/layer.tar"] },
@@ -41,9 +41,9 @@ fn saved() -> Tar {
     Tar::new()
         .dir("a/")
         .file("a/VERSION", b"1.0")
-        .file("a/layer.tar", &below)
+        .file("a/layer.tar", &lower)
         .link("b/layer.tar", EntryType::Symlink, "../a/layer.tar")
-        .file("c/layer.tar", &above)
+        .file("c/layer.tar", &upper)
         .file("one.json", one.as_bytes())
         .file("two.json", two.as_bytes())
         .file("manifest.json", list.to_string().as_bytes())
@@ -56,19 +56,19 @@ fn content(store: &Store, image: &Image) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn an_image_of_docker_save_is_found_by_its_name() {
+async fn docker_save_image_is_selected_by_name() {
     let (_dir, store) = store();
-    for archive in [saved().done(), gzip(&saved().done())] {
+    for archive in [docker_save().finish(), gzip(&docker_save().finish())] {
         for (name, expected) in [("app:1", "below"), ("docker.io/library/app:2", "above"), ("other:x", "above")] {
-            let (digest, image) = take(&store, &archive, Some(name)).await.unwrap();
+            let (digest, image) = import_bytes(&store, &archive, Some(name)).await.unwrap();
             assert_eq!(content(&store, &image), expected.as_bytes());
             assert!(image.origin().unwrap().reference.ends_with(name));
             assert!(store.has(&digest));
         }
     }
-    let several = error(&store, &saved().done(), None).await;
+    let several = error(&store, &docker_save().finish(), None).await;
     assert!(several.contains("name one of them: app:1, app:2, other:x"), "{several}");
-    assert!(error(&store, &saved().done(), Some("app:3")).await.contains("only app:1, app:2"));
+    assert!(error(&store, &docker_save().finish(), Some("app:3")).await.contains("only app:1, app:2"));
 }
 
 /// An OCI layout with these layers; `change` may corrupt blobs.
@@ -78,7 +78,7 @@ fn layout(layers: &[Vec<u8>], change: impl Fn(&mut Vec<u8>)) -> Vec<u8> {
         let digest = sha256(content);
         let mut stored = content.to_vec();
         change(&mut stored);
-        archive = std::mem::replace(&mut archive, Tar::new()).file(&blob(&digest), &stored);
+        archive = std::mem::replace(&mut archive, Tar::new()).file(&blob_path(&digest), &stored);
         json!({ "mediaType": format!("application/vnd.oci.image.{kind}"), "digest": digest, "size": content.len() })
     };
     let layers: Vec<Value> = layers.iter().map(|layer| add("layer.v1.tar", layer)).collect();
@@ -87,45 +87,45 @@ fn layout(layers: &[Vec<u8>], change: impl Fn(&mut Vec<u8>)) -> Vec<u8> {
     let mut image = add("manifest.v1+json", manifest.as_bytes());
     image["annotations"] = json!({ "org.opencontainers.image.ref.name": "1.0" });
     let index = json!({ "schemaVersion": 2, "manifests": [image] }).to_string();
-    archive.file("index.json", index.as_bytes()).done()
+    archive.file("index.json", index.as_bytes()).finish()
 }
 
 #[tokio::test]
 async fn a_layout_is_verified_by_its_digests() {
     let (_dir, store) = store();
     let layers = [layer("below"), gzip(&layer("above"))];
-    let (_, image) = take(&store, &layout(&layers, |_| ()), None).await.unwrap();
+    let (_, image) = import_bytes(&store, &layout(&layers, |_| ()), None).await.unwrap();
     assert_eq!(content(&store, &image), b"above");
     let origin = image.origin().unwrap();
     assert_eq!(origin.layers.iter().map(|layer| layer.digest.clone()).collect::<Vec<_>>(), layers.map(|l| sha256(&l)));
 
     let held = store.held().unwrap();
-    let spoil = |begin: &'static str| {
+    let corrupt = |prefix: &'static str| {
         move |blob: &mut Vec<u8>| {
-            if blob.starts_with(begin.as_bytes()) {
+            if blob.starts_with(prefix.as_bytes()) {
                 blob.push(b' ');
             }
         }
     };
-    for (begin, expected) in [("f", "a layer"), ("{\"os", "the configuration"), ("{\"config", "a manifest")] {
-        let error = error(&store, &layout(&[layer("x")], spoil(begin)), None).await;
+    for (prefix, expected) in [("f", "a layer"), ("{\"os", "the configuration"), ("{\"config", "a manifest")] {
+        let error = error(&store, &layout(&[layer("x")], corrupt(prefix)), None).await;
         assert!(error.contains(&format!("{expected} has other content")), "{error}");
     }
     assert_eq!(store.held().unwrap(), held, "nothing of them stays");
 }
 
 #[tokio::test]
-async fn what_is_no_archive_of_an_image_says_so() {
+async fn invalid_archives_give_clear_errors() {
     let (_dir, store) = store();
     assert!(error(&store, b"what is this?", None).await.contains("neither an image archive"));
     assert_eq!(error(&store, b"", None).await, "the file is empty");
     assert!(error(&store, b"BZh9", None).await.starts_with("unsupported compression bzip2"));
     assert!(error(&store, &layer("x"), None).await.contains("lacks index.json and manifest.json"));
-    assert!(error(&store, &saved().done()[..5000], Some("app:1")).await.contains("cut short"));
-    let escape = Tar::new().file("../../x", b"x").done();
+    assert!(error(&store, &docker_save().finish()[..5000], Some("app:1")).await.contains("cut short"));
+    let escape = Tar::new().file("../../x", b"x").finish();
     assert!(error(&store, &escape, None).await.contains("leads out"));
-    let without = json!([{ "Config": "c.json", "Layers": ["none"] }]).to_string();
-    let archive = Tar::new().file("c.json", config(&[]).as_bytes()).file("manifest.json", without.as_bytes()).done();
+    let dangling = json!([{ "Config": "c.json", "Layers": ["none"] }]).to_string();
+    let archive = Tar::new().file("c.json", config(&[]).as_bytes()).file("manifest.json", dangling.as_bytes()).finish();
     assert!(error(&store, &archive, None).await.contains("lacks the layer none"));
 }
 
@@ -133,7 +133,7 @@ async fn what_is_no_archive_of_an_image_says_so() {
 async fn dense_json_is_refused_before_it_is_parsed() {
     let (_dir, store) = store();
     let list = json!([{ "Config": "c", "Layers": vec![""; 100_000] }]).to_string();
-    let message = error(&store, &Tar::new().file("manifest.json", list.as_bytes()).done(), None).await;
+    let message = error(&store, &Tar::new().file("manifest.json", list.as_bytes()).finish(), None).await;
     assert!(message.contains("too many JSON values"), "{message}");
 }
 
@@ -142,29 +142,29 @@ fn repeated_layers_and_empty_attributes_use_up_the_budget() {
     let (_dir, store) = store();
     let nearly_spent = || {
         let budget = Budget::default();
-        budget.member(MEMBERS_TEXT_BYTES_MAX - 2, 0).unwrap();
+        budget.charge_member(MEMBERS_TEXT_BYTES_MAX - 2, 0).unwrap();
         budget
     };
     let read =
-        |tar: Vec<u8>, budget: &Budget| layer::read(&tar[..], Sum::sha256(), false, &mut store.session(), budget);
+        |tar: Vec<u8>, budget: &Budget| layer::read(&tar[..], Digester::sha256(), false, &mut store.session(), budget);
     let budget = nearly_spent();
     let first = read(layer("x"), &budget).unwrap();
     first.repeat(&budget).unwrap();
     first.repeat(&budget).unwrap_err();
-    read(Tar::new().pax(&[("SCHILY.xattr.", b"")]).file("f", b"").done(), &nearly_spent()).unwrap_err();
+    read(Tar::new().pax(&[("SCHILY.xattr.", b"")]).file("f", b"").finish(), &nearly_spent()).unwrap_err();
 }
 
 #[test]
 fn the_padding_of_a_long_link_is_not_kept_in_memory() {
     let tar =
-        Tar::new().member("long", EntryType::GNULongLink, 0, &[0; 9_000]).link("l", EntryType::Symlink, "x").done();
-    assert_eq!(Members::new(&tar[..]).advance().unwrap().unwrap().target.capacity(), 0);
+        Tar::new().member("long", EntryType::GNULongLink, 0, &[0; 9_000]).link("l", EntryType::Symlink, "x").finish();
+    assert_eq!(TarReader::new(&tar[..]).advance().unwrap().unwrap().target.capacity(), 0);
 }
 
 #[tokio::test]
 async fn an_overlong_link_is_not_followed() {
     let (_dir, store) = store();
     let tar = Tar::new().pax(&[("linkpath", &[b'/'; 9_000])]).link("l", EntryType::Symlink, "x").file("l/f", b"");
-    let message = error(&store, &layout(&[tar.done()], |_| ()), None).await;
+    let message = error(&store, &layout(&[tar.finish()], |_| ()), None).await;
     assert!(message.contains("bytes in a link target"), "{message}");
 }

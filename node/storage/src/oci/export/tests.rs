@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use super::*;
 use crate::images::image::OriginV1;
-use crate::oci::archive::{Import, import};
-use crate::oci::fixtures::{Tar, store, take};
-use crate::oci::take::assemble;
+use crate::oci::archive::{ImportOptions, import};
+use crate::oci::assemble::assemble;
+use crate::oci::fixtures::{Tar, read_layer, store};
 
 /// An image with every type of entry, some with names and numbers that do not fit into a plain header.
-fn everything(store: &Store) -> (Digest, Image) {
-    let (long, far) = ("l".repeat(150), "t/".repeat(80));
+fn sample_image(store: &Store) -> (Digest, Image) {
+    let (long, long_target) = ("l".repeat(150), "t/".repeat(80));
     let layer = Tar::new()
         .dir("./")
         .file("etc/config", b"content")
@@ -24,51 +24,51 @@ fn everything(store: &Store) -> (Digest, Image) {
             ("path", "ä".as_bytes()),
         ])
         .file("x", b"x")
-        .pax(&[("path", long.as_bytes()), ("linkpath", far.as_bytes())])
+        .pax(&[("path", long.as_bytes()), ("linkpath", long_target.as_bytes())])
         .link("l", EntryType::Symlink, "t")
         .member("pipe", EntryType::Fifo, 0o600, b"")
-        .done();
+        .finish();
     let mut session = store.session();
-    let budget = crate::oci::packed::Budget::default();
-    let taken = crate::oci::layer::read(&layer[..], Sum::sha256(), false, &mut session, &budget).unwrap();
+    let budget = crate::oci::compression::Budget::default();
+    let loaded = crate::oci::layer::read(&layer[..], Digester::sha256(), false, &mut session, &budget).unwrap();
     session.commit().unwrap();
     let config =
         br#"{"os":"linux","architecture":"amd64","config":{"Cmd":["x"],"OnBuild":["later"]},"history":[{},{}]}"#;
     let origin = OriginV1 { reference: "docker.io/library/app:1".into(), ..Default::default() };
-    assemble(store, vec![taken], config, origin).unwrap()
+    assemble(store, vec![loaded], config, origin).unwrap()
 }
 
-async fn written(store: &Store, digest: Digest) -> Vec<u8> {
+async fn export_bytes(store: &Store, digest: Digest) -> Vec<u8> {
     let mut archive = Vec::new();
     export(store, digest, None, &mut archive).await.unwrap();
     archive
 }
 
 #[tokio::test]
-async fn an_exported_image_comes_back_as_it_was() {
-    let ((_a, here), (_b, there)) = (store(), store());
-    let (digest, image) = everything(&here);
-    let archive = written(&here, digest).await;
-    let ask = Import { name: Some("app:1".into()), platform: Some("amd64".parse().unwrap()) };
-    let (again, taken) = import(&there, &archive[..], ask, Arc::new(|_| ())).await.unwrap();
-    assert_eq!(there.tree(&taken).unwrap(), here.tree(&image).unwrap());
-    assert_eq!(taken.origin().unwrap().reference, "docker.io/library/app:1");
-    let Image::V2(root) = &taken else { panic!("another format") };
-    let config: Value = serde_json::from_slice(&there.content(&root.config).unwrap()).unwrap();
+async fn export_then_import_round_trips() {
+    let ((_a, source), (_b, target)) = (store(), store());
+    let (digest, image) = sample_image(&source);
+    let archive = export_bytes(&source, digest).await;
+    let options = ImportOptions { name: Some("app:1".into()), platform: Some("amd64".parse().unwrap()) };
+    let (new_digest, imported) = import(&target, &archive[..], options, Arc::new(|_| ())).await.unwrap();
+    assert_eq!(target.tree(&imported).unwrap(), source.tree(&image).unwrap());
+    assert_eq!(imported.origin().unwrap().reference, "docker.io/library/app:1");
+    let Image::V2(root) = &imported else { panic!("another format") };
+    let config: Value = serde_json::from_slice(&target.content(&root.config).unwrap()).unwrap();
     assert_eq!(config["config"]["OnBuild"][0], "later", "what this program does not use is kept");
     assert_eq!(
         (config["history"].as_array().unwrap().len(), config["rootfs"]["diff_ids"].as_array().unwrap().len()),
         (1, 1)
     );
     // Equal images yield equal bytes on every node.
-    assert!(written(&there, again).await == archive);
+    assert!(export_bytes(&target, new_digest).await == archive);
 }
 
 #[tokio::test]
-async fn docker_finds_its_own_list_in_it() {
+async fn export_includes_a_docker_manifest() {
     let (_dir, store) = store();
-    let (digest, _) = everything(&store);
-    let archive = written(&store, digest).await;
+    let (digest, _) = sample_image(&store);
+    let archive = export_bytes(&store, digest).await;
     let mut found = std::collections::BTreeMap::new();
     for member in tar::Archive::new(&archive[..]).entries().unwrap() {
         let mut member = member.unwrap();
@@ -82,11 +82,11 @@ async fn docker_finds_its_own_list_in_it() {
     assert!(found.contains_key(list[0]["Config"].as_str().unwrap()));
     // The layer is a plain archive that any tool can read.
     assert_eq!(tar::Archive::new(&layer[..]).entries().unwrap().filter(Result::is_ok).count(), 9);
-    assert!(take(&store, &layer[..]).is_ok());
+    assert!(read_layer(&store, &layer[..]).is_ok());
 }
 
 #[tokio::test]
-async fn an_image_that_is_not_here_or_damaged_is_told() {
+async fn exporting_a_missing_image_fails() {
     let (_dir, store) = store();
     let error = export(&store, Digest::default(), None, &mut Vec::new()).await.unwrap_err();
     assert!(matches!(error, ExportError::Store(StoreError::Missing(_))), "{error}");

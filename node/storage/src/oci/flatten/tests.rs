@@ -4,7 +4,7 @@ use fabric::ids::Digest;
 use proptest::prelude::*;
 
 use super::*;
-use crate::tree::within::is_path;
+use crate::tree::confined::is_safe_path;
 
 fn put(path: &str, kind: LayerKindV1) -> Change {
     Change::Put(LayerEntryV1 { path: path.into(), kind, ..directory() })
@@ -32,35 +32,38 @@ fn remove(path: &str) -> Change {
 }
 
 fn clear(dir: &str) -> Change {
-    Change::Clear(joined(dir.as_bytes(), b".wh..wh..opq"))
+    Change::Clear(join_path(dir.as_bytes(), b".wh..wh..opq"))
 }
 
-fn flat(layers: Vec<Vec<Change>>) -> Result<Layer, FlattenError> {
-    let mut flat = Flat::default();
+fn merge(layers: Vec<Vec<Change>>) -> Result<Layer, FlattenError> {
+    let mut flat = MergedTree::default();
     layers.into_iter().try_for_each(|layer| flat.apply(layer))?;
     Ok(flat.finish()?)
 }
 
 /// Each path with a summary: `/` for a directory, a number for a file's content, `->` and `=` for links.
-fn told(layers: Vec<Vec<Change>>) -> Vec<String> {
-    let tree = flat(layers).unwrap();
-    let word = |entry: &LayerEntryV1| match &entry.kind {
+fn summary(layers: Vec<Vec<Change>>) -> Vec<String> {
+    let tree = merge(layers).unwrap();
+    let suffix = |entry: &LayerEntryV1| match &entry.kind {
         LayerKindV1::Dir => "/".to_owned(),
         LayerKindV1::File { blocks, .. } => format!(" {}", blocks[0].0[0]),
-        LayerKindV1::Symlink { target } => format!(" -> {}", shown(target)),
-        LayerKindV1::Hardlink { of } => format!(" = {}", shown(of)),
+        LayerKindV1::Symlink { target } => format!(" -> {}", display_path(target)),
+        LayerKindV1::Hardlink { of } => format!(" = {}", display_path(of)),
         other => format!(" {other:?}"),
     };
-    tree.entries[1..].iter().map(|entry| format!("{}{}", shown(&entry.path), word(entry))).collect()
+    tree.entries[1..].iter().map(|entry| format!("{}{}", display_path(&entry.path), suffix(entry))).collect()
 }
 
 #[test]
-fn a_whiteout_hides_lower_layers_and_nothing_of_its_own() {
+fn whiteout_hides_only_lower_layers() {
     let lower = vec![dir("d"), file("d/a", 1), file("d/b", 1), file("e", 1), file("f/g", 1)];
-    assert_eq!(told(vec![lower.clone(), vec![remove("d/a"), remove("f"), remove("none/x")]]), ["d/", "d/b 1", "e 1"]);
+    assert_eq!(
+        summary(vec![lower.clone(), vec![remove("d/a"), remove("f"), remove("none/x")]]),
+        ["d/", "d/b 1", "e 1"]
+    );
     // In either order within one layer.
     for upper in [vec![remove("d"), file("d/a", 2)], vec![file("d/a", 2), remove("d")]] {
-        assert_eq!(told(vec![lower.clone(), upper]), ["d/", "d/a 2", "e 1", "f/", "f/g 1"]);
+        assert_eq!(summary(vec![lower.clone(), upper]), ["d/", "d/a 2", "e 1", "f/", "f/g 1"]);
     }
 }
 
@@ -68,48 +71,48 @@ fn a_whiteout_hides_lower_layers_and_nothing_of_its_own() {
 fn an_opaque_directory_shows_its_own_layer_only() {
     let lower = vec![file("d/a", 1), file("d/sub/b", 1), file("d-2", 1)];
     for upper in [vec![clear("d"), file("d/sub/c", 2)], vec![dir("d"), file("d/sub/c", 2), clear("d")]] {
-        assert_eq!(told(vec![lower.clone(), upper]), ["d/", "d-2 1", "d/sub/", "d/sub/c 2"]);
+        assert_eq!(summary(vec![lower.clone(), upper]), ["d/", "d-2 1", "d/sub/", "d/sub/c 2"]);
     }
-    assert_eq!(told(vec![lower, vec![clear(""), file("x", 2)]]), ["x 2"]);
+    assert_eq!(summary(vec![lower, vec![clear(""), file("x", 2)]]), ["x 2"]);
 }
 
 #[test]
-fn later_layers_replace_links_files_and_directories_by_each_other() {
+fn upper_layer_replaces_entries_of_any_type() {
     let lower = vec![dir("d"), file("d/a", 1), symlink("l", "d"), file("f", 1)];
     let upper = vec![file("d", 2), dir("l"), file("l/b", 2), dir("f"), file("f/c", 2)];
-    assert_eq!(told(vec![lower.clone(), upper]), ["d 2", "f/", "f/c 2", "l/", "l/b 2"]);
+    assert_eq!(summary(vec![lower.clone(), upper]), ["d 2", "f/", "f/c 2", "l/", "l/b 2"]);
     // An existing directory keeps its content and gets the new mode.
     let Change::Put(entry) = dir("d") else { unreachable!() };
-    let tree = flat(vec![lower, vec![Change::Put(LayerEntryV1 { mode: 0o700, ..entry })]]).unwrap();
+    let tree = merge(vec![lower, vec![Change::Put(LayerEntryV1 { mode: 0o700, ..entry })]]).unwrap();
     assert_eq!((tree.entries[1].mode, tree.entries.len()), (0o700, 5));
 }
 
 #[test]
-fn a_path_without_entries_for_its_directories_follows_links() {
+fn implicit_parent_directories_follow_symlinks() {
     let lower =
         vec![file("usr/lib/a", 1), symlink("lib", "usr/lib"), symlink("out", "../../usr"), symlink("abs", "/usr")];
     let upper = vec![file("lib/b", 2), file("out/c", 2), file("abs/lib/a", 2), remove("lib/none")];
-    let found = told(vec![lower, upper]).join(", ");
+    let found = summary(vec![lower, upper]).join(", ");
     let links = "abs -> /usr, lib -> usr/lib, out -> ../../usr";
     assert_eq!(found, format!("{links}, usr/, usr/c 2, usr/lib/, usr/lib/a 2, usr/lib/b 2"));
     // A path through a dangling link creates the link's target.
-    assert_eq!(told(vec![vec![symlink("l", "x/y"), file("l/a", 1)]]), ["l -> x/y", "x/", "x/y/", "x/y/a 1"]);
+    assert_eq!(summary(vec![vec![symlink("l", "x/y"), file("l/a", 1)]]), ["l -> x/y", "x/", "x/y/", "x/y/a 1"]);
 }
 
 #[test]
-fn hard_links_name_a_file_and_not_what_replaces_it() {
+fn hard_links_keep_the_original_after_replacement() {
     let lower = vec![file("b", 1), link("a", "b"), link("c", "a")];
-    assert_eq!(told(vec![lower.clone()]), ["a 1", "b = a", "c = a"]);
-    assert_eq!(told(vec![lower.clone(), vec![file("a", 2), link("d", "c")]]), ["a 2", "b 1", "c = b", "d = b"]);
-    assert_eq!(told(vec![vec![symlink("s", "x"), link("t", "s"), link("s", "s")]]), ["s -> x", "t -> x"]);
+    assert_eq!(summary(vec![lower.clone()]), ["a 1", "b = a", "c = a"]);
+    assert_eq!(summary(vec![lower.clone(), vec![file("a", 2), link("d", "c")]]), ["a 2", "b 1", "c = b", "d = b"]);
+    assert_eq!(summary(vec![vec![symlink("s", "x"), link("t", "s"), link("s", "s")]]), ["s -> x", "t -> x"]);
     for bad in [link("z", "none"), link("z", "")] {
-        assert!(matches!(flat(vec![lower.clone(), vec![bad]]), Err(FlattenError::NoFile { .. })));
+        assert!(matches!(merge(vec![lower.clone(), vec![bad]]), Err(FlattenError::BadLinkTarget { .. })));
     }
 }
 
 #[test]
-fn what_does_not_fit_is_named() {
-    let error = |layer| flat(vec![layer]).unwrap_err().to_string();
+fn invalid_paths_give_clear_errors() {
+    let error = |layer| merge(vec![layer]).unwrap_err().to_string();
     assert!(error(vec![file("f", 1), file("f/a", 1)]).contains("\"f/a\" lies below"));
     assert!(error(vec![symlink("l", "m"), symlink("m", "l"), file("l/a", 1)]).contains("too many symbolic links"));
     assert!(error(vec![file("", 1)]).contains("bad path"));
@@ -130,11 +133,11 @@ fn any_change() -> impl Strategy<Value = Change> {
 
 proptest! {
     #[test]
-    fn whatever_layers_say_the_tree_is_one(
+    fn any_layers_merge_into_a_valid_tree(
         layers in proptest::collection::vec(proptest::collection::vec(any_change(), 0..12), 1..4),
     ) {
-        match flat(layers) {
-            Ok(tree) => prop_assert!(tree.entries[1..].iter().all(|entry| is_path(&entry.path))),
+        match merge(layers) {
+            Ok(tree) => prop_assert!(tree.entries[1..].iter().all(|entry| is_safe_path(&entry.path))),
             Err(FlattenError::Tree(error)) => prop_assert!(false, "{error}"),
             Err(_) => {}
         }
@@ -142,9 +145,9 @@ proptest! {
 }
 
 #[test]
-fn a_change_comes_back_from_its_entry() {
+fn change_round_trips_through_its_entry() {
     let odd = remove("d/x.wh..wh..opq");
     for change in [file("d/a", 1), dir("d"), symlink("l", "d"), link("d/b", "d/a"), remove("d"), clear("d"), odd] {
-        assert_eq!(Change::of_entry(change.clone().into_entry()), change);
+        assert_eq!(Change::from_entry(change.clone().into_entry()), change);
     }
 }

@@ -4,11 +4,11 @@ use fabric::limits::CHUNK_BYTES;
 use tar::EntryType;
 
 use super::*;
-use crate::oci::fixtures::{Tar, entry, gzip, store, take, tree};
-use crate::oci::sum::sha256;
+use crate::oci::digest::sha256;
+use crate::oci::fixtures::{Tar, entry, gzip, read_layer, store, tree};
 
 #[test]
-fn a_file_keeps_what_it_carries() {
+fn file_metadata_is_preserved() {
     let (_dir, store) = store();
     let capability = b"\x01\0\0\x02\0\x04\0\0\0\0\n\0\0\0\0\0\0\0\0\0";
     let layer = Tar::new()
@@ -19,7 +19,7 @@ fn a_file_keeps_what_it_carries() {
         .link("etc/same", EntryType::Link, "/etc/tool")
         .link("etc/soft", EntryType::Symlink, "tool")
         .member("etc/pipe", EntryType::Fifo, 0o600, b"")
-        .done();
+        .finish();
     let tree = tree(&store, &[layer]);
     let tool = entry(&tree, "etc/tool");
     // The entry that comes first by path becomes the file and the other its link, whatever their order in the layer.
@@ -32,18 +32,18 @@ fn a_file_keeps_what_it_carries() {
 }
 
 #[test]
-fn content_goes_into_chunks_and_zeros_nowhere() {
+fn content_is_chunked_and_zeros_become_holes() {
     let (_dir, store) = store();
     let mut content = vec![0; 3 * CHUNK_BYTES + 5];
     content[CHUNK_BYTES + 1] = 7;
     let mut session = store.session();
-    let layer = gzip(&Tar::new().file("disk", &content).file("empty", b"").done());
-    let taken = read(&layer[..], Sum::sha256(), true, &mut session, &Budget::default()).unwrap();
-    assert_eq!(taken.digest, sha256(&layer));
-    assert_eq!(taken.diff_id, Some(sha256(&Tar::new().file("disk", &content).file("empty", b"").done())));
+    let layer = gzip(&Tar::new().file("disk", &content).file("empty", b"").finish());
+    let loaded = read(&layer[..], Digester::sha256(), true, &mut session, &Budget::default()).unwrap();
+    assert_eq!(loaded.digest, sha256(&layer));
+    assert_eq!(loaded.diff_id, Some(sha256(&Tar::new().file("disk", &content).file("empty", b"").finish())));
     session.commit().unwrap();
-    let Change::Put(LayerEntryV1 { kind: LayerKindV1::File { size, blocks }, .. }) = &taken.changes[0] else {
-        panic!("{:?}", taken.changes)
+    let Change::Put(LayerEntryV1 { kind: LayerKindV1::File { size, blocks }, .. }) = &loaded.changes[0] else {
+        panic!("{:?}", loaded.changes)
     };
     let hole = Digest::default();
     assert_eq!((*size, &blocks[..]), (content.len() as u64, &[hole, blocks[1], hole, hole][..]));
@@ -51,7 +51,7 @@ fn content_goes_into_chunks_and_zeros_nowhere() {
 }
 
 #[test]
-fn marks_become_changes_and_devices_are_counted() {
+fn whiteouts_become_changes_and_devices_are_skipped() {
     let (_dir, store) = store();
     let layer = Tar::new()
         .file("a/.wh.gone", b"")
@@ -59,58 +59,58 @@ fn marks_become_changes_and_devices_are_counted() {
         .file("./.wh..wh.plnk", b"")
         .member("dev/null", EntryType::Char, 0o666, b"")
         .file("/absolute", b"")
-        .done();
-    let taken = take(&store, &layer[..]).unwrap();
+        .finish();
+    let loaded = read_layer(&store, &layer[..]).unwrap();
     let (removed, cleared) = (Change::Remove(b"a/gone".to_vec()), Change::Clear(b"a/.wh..wh..opq".to_vec()));
-    assert_eq!(taken.changes[..2], [removed, cleared]);
-    assert!(matches!(&taken.changes[2], Change::Put(entry) if entry.path == b"absolute"));
-    assert_eq!(taken.left_out, 2);
+    assert_eq!(loaded.changes[..2], [removed, cleared]);
+    assert!(matches!(&loaded.changes[2], Change::Put(entry) if entry.path == b"absolute"));
+    assert_eq!(loaded.skipped, 2);
 }
 
 #[test]
 fn paths_that_leave_the_image_are_refused() {
     let (_dir, store) = store();
-    assert_eq!(plain(b"./a//b/../c/"), Some(b"a/c".to_vec()));
+    assert_eq!(normalize_path(b"./a//b/../c/"), Some(b"a/c".to_vec()));
     for bad in [Tar::new().file("a/../../b", b"x"), Tar::new().link("a", EntryType::Link, "../../etc/shadow")] {
-        let error = take(&store, &bad.done()[..]).unwrap_err();
+        let error = read_layer(&store, &bad.finish()[..]).unwrap_err();
         assert!(matches!(error, LayerReadError::Escape(_)), "{error}");
     }
 }
 
 #[test]
-fn a_cut_layer_is_an_error_at_every_length() {
+fn truncated_layer_fails_at_every_length() {
     let (_dir, store) = store();
-    let layer = Tar::new().file("a", &[7; 700]).done();
+    let layer = Tar::new().file("a", &[7; 700]).finish();
     let content_end = 512 + 700;
     for length in (1..content_end).step_by(97) {
-        assert!(take(&store, &layer[..length]).is_err(), "{length}");
+        assert!(read_layer(&store, &layer[..length]).is_err(), "{length}");
     }
     // The padding after the last member and the end mark carry no data, and some tools omit them.
     for length in [content_end, content_end + 1, layer.len() - 1024] {
-        assert_eq!(take(&store, &layer[..length]).unwrap().changes.len(), 1, "{length}");
+        assert_eq!(read_layer(&store, &layer[..length]).unwrap().changes.len(), 1, "{length}");
     }
     let packed = gzip(&layer);
     for length in (2..packed.len()).step_by(5) {
-        assert!(take(&store, &packed[..length]).is_err(), "{length} packed");
+        assert!(read_layer(&store, &packed[..length]).is_err(), "{length} packed");
     }
 }
 
 /// A layer with these members; those that end in a slash are directories.
 fn layer_of(paths: &[&str]) -> Vec<u8> {
     let add = |layer: Tar, path: &&str| if path.ends_with('/') { layer.dir(path) } else { layer.file(path, b"") };
-    paths.iter().fold(Tar::new(), add).done()
+    paths.iter().fold(Tar::new(), add).finish()
 }
 
 /// The examples from `layer.md` of the OCI image specification.
 #[test]
-fn the_examples_of_the_specification_give_the_trees_that_it_names() {
+fn oci_spec_examples_yield_the_expected_trees() {
     let (_dir, store) = store();
-    let gives = |base: &[&str], next: &[&str], wanted: &[&str]| {
+    let assert_tree = |base: &[&str], next: &[&str], expected: &[&str]| {
         let tree = tree(&store, &[layer_of(base), layer_of(next)]);
-        let found: Vec<String> = tree.entries[1..].iter().map(|entry| shown(&entry.path)).collect();
-        assert_eq!(found, wanted, "{next:?}");
+        let found: Vec<String> = tree.entries[1..].iter().map(|entry| display_path(&entry.path)).collect();
+        assert_eq!(found, expected, "{next:?}");
     };
-    gives(
+    assert_tree(
         &["./", "./etc/", "./etc/my-app-config", "./bin/", "./bin/my-app-binary", "./bin/my-app-tools"],
         &["./etc/my-app.d/", "./etc/my-app.d/default.cfg", "./bin/my-app-tools", "./etc/.wh.my-app-config"],
         &["bin", "bin/my-app-binary", "bin/my-app-tools", "etc", "etc/my-app.d", "etc/my-app.d/default.cfg"],
@@ -120,12 +120,12 @@ fn the_examples_of_the_specification_give_the_trees_that_it_names() {
         ["a/", "a/.wh..wh..opq", "a/b/", "a/b/c/", "a/b/c/foo"],
         ["a/", "a/b/", "a/b/c/", "a/b/c/foo", "a/.wh..wh..opq"],
     ] {
-        gives(&base, &next, &["a", "a/b", "a/b/c", "a/b/c/foo"]);
+        assert_tree(&base, &next, &["a", "a/b", "a/b/c", "a/b/c/foo"]);
     }
     let tools = ["bin/", "bin/my-app-binary", "bin/my-app-tools", "bin/tools/", "bin/tools/my-app-tool-one"];
     let base = [&["etc/", "etc/my-app-config"][..], &tools].concat();
     for next in [&["bin/", "bin/.wh..wh..opq"][..], &["bin/.wh.my-app-binary", "bin/.wh.my-app-tools", "bin/.wh.tools"]]
     {
-        gives(&base, next, &["bin", "etc", "etc/my-app-config"]);
+        assert_tree(&base, next, &["bin", "etc", "etc/my-app-config"]);
     }
 }

@@ -17,43 +17,43 @@ use crate::oci::fixtures::{Tar, entry, gzip, store};
 const USER: &str = "Basic bWU6c2VjcmV0"; // me:secret
 
 /// A misbehaviour of the registry, in place of one answer.
-enum Trick {
+enum InjectedFault {
     /// Sends so many bytes of a larger file, then closes the connection.
-    Cut(usize),
+    Truncate(usize),
     /// Sends nothing until the client gives up.
     Stall,
     /// Sends another answer, including headers.
-    Answer(&'static str, Vec<u8>),
+    Respond(&'static str, Vec<u8>),
 }
 
-struct Fake {
+struct FakeRegistry {
     /// Files by path.
     files: BTreeMap<String, Vec<u8>>,
     /// The next misbehaviours, each for a request whose path contains the text.
-    tricks: Mutex<VecDeque<(&'static str, Trick)>>,
+    faults: Mutex<VecDeque<(&'static str, InjectedFault)>>,
     /// Paths and ranges of the received requests.
-    seen: Mutex<Vec<String>>,
+    requests: Mutex<Vec<String>>,
     needs_login: bool,
-    knows_ranges: bool,
+    supports_ranges: bool,
     address: String,
 }
 
-fn blob(fake: &mut Fake, content: &[u8]) -> (String, usize) {
+fn blob(fake: &mut FakeRegistry, content: &[u8]) -> (String, usize) {
     let digest = sha256(content);
     fake.files.insert(format!("/v2/app/blobs/{digest}"), content.to_vec());
     (digest, content.len())
 }
 
 /// A registry with the image `app:1` for two platforms, whose second layer replaces a file.
-async fn registry(change: impl FnOnce(&mut Fake)) -> Arc<Fake> {
+async fn registry(change: impl FnOnce(&mut FakeRegistry)) -> Arc<FakeRegistry> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let (files, tricks, seen) = Default::default();
-    let mut fake = Fake { files, tricks, seen, needs_login: false, knows_ranges: true, address };
+    let (files, faults, requests) = Default::default();
+    let mut fake = FakeRegistry { files, faults, requests, needs_login: false, supports_ranges: true, address };
     let mut noise = vec![0; 300_000];
     blake3::Hasher::new().finalize_xof().fill(&mut noise);
-    let below = gzip(&Tar::new().dir("etc").file("etc/app", b"old").file("noise", &noise).done());
-    let above = zstd::encode_all(&Tar::new().file("etc/app", b"new").done()[..], 1).unwrap();
+    let below = gzip(&Tar::new().dir("etc").file("etc/app", b"old").file("noise", &noise).finish());
+    let above = zstd::encode_all(&Tar::new().file("etc/app", b"new").finish()[..], 1).unwrap();
     let layers: Vec<_> = [below, above].iter().map(|layer| blob(&mut fake, layer)).collect();
     let layers: Vec<_> = layers
         .into_iter()
@@ -80,13 +80,13 @@ async fn registry(change: impl FnOnce(&mut Fake)) -> Arc<Fake> {
     let serving = fake.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(answer(serving.clone(), stream));
+            tokio::spawn(handle(serving.clone(), stream));
         }
     });
     fake
 }
 
-async fn answer(fake: Arc<Fake>, mut stream: TcpStream) -> io::Result<()> {
+async fn handle(fake: Arc<FakeRegistry>, mut stream: TcpStream) -> io::Result<()> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await?);
@@ -97,14 +97,14 @@ async fn answer(fake: Arc<Fake>, mut stream: TcpStream) -> io::Result<()> {
         let mut lines = head.lines().filter_map(|line| line.split_once(": "));
         lines.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_owned())
     };
-    let range = header("range").filter(|_| fake.knows_ranges);
-    fake.seen.lock().unwrap().push(format!("{path} {}", header("range").unwrap_or_default()));
-    let trick = {
-        let mut tricks = fake.tricks.lock().unwrap();
+    let range = header("range").filter(|_| fake.supports_ranges);
+    fake.requests.lock().unwrap().push(format!("{path} {}", header("range").unwrap_or_default()));
+    let fault = {
+        let mut faults = fake.faults.lock().unwrap();
         let size = fake.files.get(&path).map_or(0, Vec::len);
-        let suits = |trick: &Trick| !matches!(trick, Trick::Cut(bytes) if *bytes >= size);
-        let found = tricks.iter().position(|(part, trick)| path.contains(part) && suits(trick));
-        found.and_then(|at| tricks.remove(at)).map(|(_, trick)| trick)
+        let applies = |fault: &InjectedFault| !matches!(fault, InjectedFault::Truncate(bytes) if *bytes >= size);
+        let found = faults.iter().position(|(part, fault)| path.contains(part) && applies(fault));
+        found.and_then(|at| faults.remove(at)).map(|(_, fault)| fault)
     };
     let (mut status, mut body, mut cut) = ("200 OK".to_owned(), Vec::new(), usize::MAX);
     if path.starts_with("/token") {
@@ -119,10 +119,10 @@ async fn answer(fake: Arc<Fake>, mut stream: TcpStream) -> io::Result<()> {
             Some(file) => body = file.clone(),
             None => status = "404 No".to_owned(),
         }
-        match trick {
-            Some(Trick::Cut(bytes)) => cut = bytes,
-            Some(Trick::Stall) => return stream.read_u8().await.map(|_| ()),
-            Some(Trick::Answer(other, content)) => (status, body) = (other.to_owned(), content),
+        match fault {
+            Some(InjectedFault::Truncate(bytes)) => cut = bytes,
+            Some(InjectedFault::Stall) => return stream.read_u8().await.map(|_| ()),
+            Some(InjectedFault::Respond(other, content)) => (status, body) = (other.to_owned(), content),
             None => {}
         }
     }
@@ -140,33 +140,38 @@ async fn answer(fake: Arc<Fake>, mut stream: TcpStream) -> io::Result<()> {
     stream.shutdown().await
 }
 
-fn ask(fake: &Fake, name: &str, login: bool) -> Pull {
+fn request(fake: &FakeRegistry, name: &str, login: bool) -> PullRequest {
     let login = Credentials::Password { user: "me".into(), password: if login { "secret" } else { "wrong" }.into() };
-    Pull {
+    PullRequest {
         reference: format!("http://{}/{name}", fake.address).parse().unwrap(),
         credentials: if fake.needs_login { login } else { Credentials::Anonymous },
         platform: Some("arm64".parse().unwrap()),
-        reach: Reach::Any,
-        own: None,
+        policy: RegistryPolicy::Any,
+        reusable: None,
     }
 }
 
-fn patience() -> Patience {
+fn timeouts() -> Timeouts {
     let (first_pause, longest_pause) = (Duration::from_millis(1), Duration::from_secs(2));
-    Patience { idle: Duration::from_secs(5), first_pause, longest_pause, ..Patience::default() }
+    Timeouts {
+        idle: Duration::from_secs(5),
+        initial_backoff: first_pause,
+        max_backoff: longest_pause,
+        ..Timeouts::default()
+    }
 }
 
-async fn taken(store: &Store, ask: &Pull) -> Result<(Digest, Image), TakeError> {
-    pull(store, ask, patience(), Arc::new(|_| ())).await
+async fn run_pull(store: &Store, request: &PullRequest) -> Result<(Digest, Image), ImportError> {
+    pull(store, request, timeouts(), Arc::new(|_| ())).await
 }
 
 #[tokio::test]
 async fn an_image_is_pulled_once_for_all_its_names() {
     let ((_dir, store), fake) = (store(), registry(|fake| fake.needs_login = true).await);
     let last = Arc::new(Mutex::new(None));
-    let told = last.clone();
-    let tell: Tell = Arc::new(move |progress| *told.lock().unwrap() = Some(progress));
-    let (digest, image) = pull(&store, &ask(&fake, "app:1", true), patience(), tell).await.unwrap();
+    let recorder = last.clone();
+    let on_progress: ProgressFn = Arc::new(move |progress| *recorder.lock().unwrap() = Some(progress));
+    let (digest, image) = pull(&store, &request(&fake, "app:1", true), timeouts(), on_progress).await.unwrap();
     let progress = last.lock().unwrap().unwrap();
     assert!(progress.bytes_done == progress.bytes_total && progress.bytes_total > 300_000);
     assert_eq!(store.held().unwrap(), [digest].into());
@@ -178,24 +183,25 @@ async fn an_image_is_pulled_once_for_all_its_names() {
     assert_eq!(crate::images::config::ImageConfig::read(&config).unwrap().cmd, ["arm64"]);
     let origin = image.origin().unwrap();
     assert_eq!((origin.reference.clone(), origin.layers.len()), (format!("http://{}/app:1", fake.address), 2));
-    let newest = newest(&ask(&fake, "app", true)).await.unwrap();
-    assert_eq!(newest, origin.named);
+    let newest = resolve_digest(&request(&fake, "app", true)).await.unwrap();
+    assert_eq!(newest, origin.resolved_digest);
 
-    fake.seen.lock().unwrap().clear();
-    let (_, again) = taken(&store, &ask(&fake, "app", true)).await.unwrap();
-    assert!(!fake.seen.lock().unwrap().iter().any(|path| path.contains("blobs")), "nothing is fetched twice");
-    assert_eq!(again.unpacked_as(&digest), image.unpacked_as(&digest));
+    fake.requests.lock().unwrap().clear();
+    let (_, again) = run_pull(&store, &request(&fake, "app", true)).await.unwrap();
+    assert!(!fake.requests.lock().unwrap().iter().any(|path| path.contains("blobs")), "nothing is fetched twice");
+    assert_eq!(again.rootfs_name(&digest), image.rootfs_name(&digest));
 
     // Although the image is here, it does not run on another processor.
-    let pinned = ask(&fake, &format!("app@{}", origin.manifest), true);
-    let error = taken(&store, &Pull { platform: Some("amd64".parse().unwrap()), ..pinned }).await.unwrap_err();
+    let pinned = request(&fake, &format!("app@{}", origin.manifest), true);
+    let error =
+        run_pull(&store, &PullRequest { platform: Some("amd64".parse().unwrap()), ..pinned }).await.unwrap_err();
     assert!(error.to_string().contains("no image for linux/amd64, only for linux/arm64"), "{error}");
 }
 
 /// Adds the next version of the image, `app:2`, in which another layer replaces the second one.
-fn with_next_version(fake: &mut Fake) {
-    let (digest, size) = blob(fake, &gzip(&Tar::new().file("etc/app", b"newer").done()));
-    let read = |fake: &Fake, version: &str| -> serde_json::Value {
+fn with_next_version(fake: &mut FakeRegistry) {
+    let (digest, size) = blob(fake, &gzip(&Tar::new().file("etc/app", b"newer").finish()));
+    let read = |fake: &FakeRegistry, version: &str| -> serde_json::Value {
         serde_json::from_slice(&fake.files[&format!("/v2/app/manifests/{version}")]).unwrap()
     };
     let index = read(fake, "1");
@@ -221,17 +227,17 @@ impl Dial for Peer {
 }
 
 #[tokio::test]
-async fn a_further_version_of_an_image_is_fetched_without_the_layers_that_it_shares() {
+async fn shared_layers_are_not_fetched_again() {
     let ((_one, puller), (_two, other), fake) = (store(), store(), registry(with_next_version).await);
-    let (digest, _) = taken(&puller, &ask(&fake, "app:1", false)).await.unwrap();
+    let (digest, _) = run_pull(&puller, &request(&fake, "app:1", false)).await.unwrap();
     let fetcher = Fetcher::new(other.clone(), Arc::new(Peer(puller.clone())));
     fetcher.fetch(digest, &[NodeId([1; 32])], &|_| ()).await.unwrap();
     let mut versions = Vec::new();
     for store in [puller, other] {
         store.collect().unwrap();
-        fake.seen.lock().unwrap().clear();
-        let (digest, image) = taken(&store, &ask(&fake, "app:2", false)).await.unwrap();
-        let fetched = fake.seen.lock().unwrap().iter().filter(|path| path.contains("/blobs/")).count();
+        fake.requests.lock().unwrap().clear();
+        let (digest, image) = run_pull(&store, &request(&fake, "app:2", false)).await.unwrap();
+        let fetched = fake.requests.lock().unwrap().iter().filter(|path| path.contains("/blobs/")).count();
         assert_eq!(fetched, 2, "its configuration and one layer");
         let tree = store.tree(&image).unwrap();
         assert_eq!(tree.entries.len(), 4);
@@ -242,7 +248,7 @@ async fn a_further_version_of_an_image_is_fetched_without_the_layers_that_it_sha
         versions.push(digest);
 
         // Layers are removed with the last image that has them.
-        store.held().unwrap().iter().for_each(|digest| store.forget(digest).unwrap());
+        store.held().unwrap().iter().for_each(|digest| store.remove_record(digest).unwrap());
         assert!(store.collect().unwrap() > 300_000);
         let shards = store.root().join("chunks").read_dir().unwrap();
         assert_eq!(shards.flat_map(|shard| shard.unwrap().path().read_dir().unwrap()).count(), 0);
@@ -251,65 +257,77 @@ async fn a_further_version_of_an_image_is_fetched_without_the_layers_that_it_sha
 }
 
 #[tokio::test]
-async fn what_only_others_have_is_fetched_although_it_is_here() {
+async fn layers_of_other_tenants_are_not_reused() {
     let ((_dir, store), fake) = (store(), registry(with_next_version).await);
-    let (first, _) = taken(&store, &ask(&fake, "app:1", false)).await.unwrap();
+    let (first, _) = run_pull(&store, &request(&fake, "app:1", false)).await.unwrap();
     let (nothing, own) = (BTreeSet::new(), BTreeSet::from([first]));
     // An image has a configuration and two layers. Its next version shares one of these.
     for (name, own, fetched) in [("app:1", &nothing, 3), ("app:1", &own, 0), ("app:2", &nothing, 3), ("app:2", &own, 2)]
     {
-        fake.seen.lock().unwrap().clear();
-        let pull = Pull { own: Some(own.clone()), ..ask(&fake, name, false) };
-        taken(&store, &pull).await.unwrap();
-        let blobs = fake.seen.lock().unwrap().iter().filter(|path| path.contains("/blobs/")).count();
+        fake.requests.lock().unwrap().clear();
+        let pull = PullRequest { reusable: Some(own.clone()), ..request(&fake, name, false) };
+        run_pull(&store, &pull).await.unwrap();
+        let blobs = fake.requests.lock().unwrap().iter().filter(|path| path.contains("/blobs/")).count();
         assert_eq!(blobs, fetched, "{name} for a tenant with {own:?}");
     }
 }
 
 #[tokio::test]
-async fn a_broken_stream_goes_on_where_it_was() {
-    for knows_ranges in [true, false] {
-        let tricks =
-            || [("/blobs/", Trick::Cut(200_000)), ("/blobs/", Trick::Cut(250_000)), ("/1", Trick::Cut(3))].into();
-        let change = |fake: &mut Fake| (fake.knows_ranges, fake.tricks) = (knows_ranges, Mutex::new(tricks()));
+async fn broken_stream_resumes_at_its_offset() {
+    for supports_ranges in [true, false] {
+        let faults = || {
+            [
+                ("/blobs/", InjectedFault::Truncate(200_000)),
+                ("/blobs/", InjectedFault::Truncate(250_000)),
+                ("/1", InjectedFault::Truncate(3)),
+            ]
+            .into()
+        };
+        let change =
+            |fake: &mut FakeRegistry| (fake.supports_ranges, fake.faults) = (supports_ranges, Mutex::new(faults()));
         let ((_dir, store), fake) = (store(), registry(change).await);
-        let (_, image) = taken(&store, &ask(&fake, "app:1", false)).await.unwrap();
+        let (_, image) = run_pull(&store, &request(&fake, "app:1", false)).await.unwrap();
         assert_eq!(store.tree(&image).unwrap().entries.len(), 4);
-        assert!(fake.seen.lock().unwrap().iter().any(|path| path.contains("bytes=")), "a range was asked for");
+        assert!(fake.requests.lock().unwrap().iter().any(|path| path.contains("bytes=")), "a range was asked for");
     }
 }
 
 #[tokio::test]
-async fn a_registry_that_stalls_or_is_busy_is_asked_again() {
+async fn stalled_or_busy_registry_is_retried() {
     let busy = "429 Busy\r\nRetry-After: 0";
-    let tricks =
-        [("/1", Trick::Stall), ("/blobs/", Trick::Answer(busy, vec![])), ("/1", Trick::Answer("502 No", vec![]))];
-    let fake = registry(|fake| fake.tricks = Mutex::new(tricks.into())).await;
+    let faults = [
+        ("/1", InjectedFault::Stall),
+        ("/blobs/", InjectedFault::Respond(busy, vec![])),
+        ("/1", InjectedFault::Respond("502 No", vec![])),
+    ];
+    let fake = registry(|fake| fake.faults = Mutex::new(faults.into())).await;
     let (_dir, store) = store();
-    let patience = Patience { idle: Duration::from_millis(500), ..patience() };
-    pull(&store, &ask(&fake, "app:1", false), patience, Arc::new(|_| ())).await.unwrap();
-    let hour = Trick::Answer("429 Busy\r\nRetry-After: 3600", br#"{"errors":[{"message":"log in"}]}"#.to_vec());
-    fake.tricks.lock().unwrap().push_back(("/1", hour));
-    let error = taken(&store, &ask(&fake, "app:1", false)).await.unwrap_err().to_string();
+    let patience = Timeouts { idle: Duration::from_millis(500), ..timeouts() };
+    pull(&store, &request(&fake, "app:1", false), patience, Arc::new(|_| ())).await.unwrap();
+    let hour =
+        InjectedFault::Respond("429 Busy\r\nRetry-After: 3600", br#"{"errors":[{"message":"log in"}]}"#.to_vec());
+    fake.faults.lock().unwrap().push_back(("/1", hour));
+    let error = run_pull(&store, &request(&fake, "app:1", false)).await.unwrap_err().to_string();
     assert!(error.contains("log in") && error.contains("wait for 1h"), "{error}");
 
-    fake.tricks.lock().unwrap().push_back(("/1", Trick::Stall));
-    let patience = Patience { stall: Duration::from_millis(200), ..patience };
-    let error = pull(&store, &ask(&fake, "app:1", false), patience, Arc::new(|_| ())).await.unwrap_err().to_string();
+    fake.faults.lock().unwrap().push_back(("/1", InjectedFault::Stall));
+    let patience = Timeouts { stall: Duration::from_millis(200), ..patience };
+    let error =
+        pull(&store, &request(&fake, "app:1", false), patience, Arc::new(|_| ())).await.unwrap_err().to_string();
     assert!(error.contains("less than 1 MiB in 200ms"), "{error}");
 }
 
 #[tokio::test]
-async fn whoever_lies_is_found_out_and_nothing_stays() {
+async fn forged_content_is_rejected_and_not_stored() {
     let (_dir, store) = store();
-    let forged = gzip(&Tar::new().file("etc/app", b"evil").done());
-    let tricks = |part, content: &[u8]| VecDeque::from([(part, Trick::Answer("200 OK", content.to_vec()))]);
+    let forged = gzip(&Tar::new().file("etc/app", b"evil").finish());
+    let faults = |part, content: &[u8]| VecDeque::from([(part, InjectedFault::Respond("200 OK", content.to_vec()))]);
     for (part, content, expected) in [
         ("/manifests/sha256", &b"{}"[..], "the manifest has other content"),
         ("/blobs/", &b"{\"os\":\"linux\"}"[..], "the configuration has other content"),
     ] {
-        let fake = registry(|fake| fake.tricks = Mutex::new(tricks(part, content))).await;
-        let error = taken(&store, &ask(&fake, "app:1", false)).await.unwrap_err().to_string();
+        let fake = registry(|fake| fake.faults = Mutex::new(faults(part, content))).await;
+        let error = run_pull(&store, &request(&fake, "app:1", false)).await.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
     // Documents begin with a brace, layers do not.
@@ -321,9 +339,9 @@ async fn whoever_lies_is_found_out_and_nothing_stays() {
         })
     };
     let fake = with_layers(|layer, forged| *layer = forged.to_vec()).await;
-    taken(&store, &ask(&fake, "app:1", false)).await.unwrap_err();
+    run_pull(&store, &request(&fake, "app:1", false)).await.unwrap_err();
     let fake = with_layers(|layer, _| layer.push(0)).await;
-    let error = taken(&store, &ask(&fake, "app:1", false)).await.unwrap_err().to_string();
+    let error = run_pull(&store, &request(&fake, "app:1", false)).await.unwrap_err().to_string();
     assert!(error.contains("more than"), "{error}");
     assert!(store.held().unwrap().is_empty());
     store.collect().unwrap();
@@ -331,31 +349,31 @@ async fn whoever_lies_is_found_out_and_nothing_stays() {
 }
 
 #[tokio::test]
-async fn what_is_not_to_be_had_is_told_with_its_reason() {
+async fn unavailable_images_give_clear_errors() {
     let (_dir, store) = store();
     let fake = registry(|fake| fake.needs_login = true).await;
     let store = &store;
-    let error = |ask: Pull| async move { taken(store, &ask).await.unwrap_err().to_string() };
-    assert!(error(ask(&fake, "app:1", false)).await.contains("refuses this login"));
-    let stranger = Pull { credentials: Credentials::Anonymous, ..ask(&fake, "app:1", true) };
-    assert!(error(stranger).await.contains("wants a login"));
-    assert!(error(ask(&fake, "app:2", true)).await.contains("has no"));
-    let other = Pull { platform: Some("s390x".parse().unwrap()), ..ask(&fake, "app:1", true) };
+    let error = |options: PullRequest| async move { run_pull(store, &options).await.unwrap_err().to_string() };
+    assert!(error(request(&fake, "app:1", false)).await.contains("refuses this login"));
+    let anonymous = PullRequest { credentials: Credentials::Anonymous, ..request(&fake, "app:1", true) };
+    assert!(error(anonymous).await.contains("wants a login"));
+    assert!(error(request(&fake, "app:2", true)).await.contains("has no"));
+    let other = PullRequest { platform: Some("s390x".parse().unwrap()), ..request(&fake, "app:1", true) };
     assert!(error(other).await.contains("linux/amd64, linux/arm64"));
 }
 
 #[tokio::test]
-async fn a_page_in_place_of_an_answer_is_told_in_a_few_words() {
+async fn html_error_page_gives_a_short_message() {
     let (_dir, store) = store();
     let page = |times| b"<html>Bad Gateway</html>".repeat(times);
-    for (status, page, words) in [
+    for (status, page, expected) in [
         ("200 OK", page(1), "its manifest cannot be read"),
         ("200 OK", page(1_000_000), "the registry answers with more than"),
         ("400 Bad Request", page(1_000_000), "answered with status 400"),
     ] {
-        let tricks = [("/1", Trick::Answer(status, page))];
-        let fake = registry(|fake| fake.tricks = Mutex::new(tricks.into())).await;
-        let error = taken(&store, &ask(&fake, "app:1", false)).await.unwrap_err().to_string();
-        assert!(error.contains(words) && error.len() < 200, "{error}");
+        let faults = [("/1", InjectedFault::Respond(status, page))];
+        let fake = registry(|fake| fake.faults = Mutex::new(faults.into())).await;
+        let error = run_pull(&store, &request(&fake, "app:1", false)).await.unwrap_err().to_string();
+        assert!(error.contains(expected) && error.len() < 200, "{error}");
     }
 }

@@ -3,14 +3,14 @@
 use std::io;
 
 use super::super::device::Device;
+use super::super::dir::{DIRTY, IMAGE, VolumeDir};
 use super::super::dirty::{DETACHED, DirtyLog};
 use super::super::history::History;
 use super::super::messages::Stamp;
-use super::super::place::{DIRTY, IMAGE, VolumeDir};
 use super::{DeviceWrites, Tracer};
 
 fn is_attached(log: &DirtyLog) -> bool {
-    Device::is_attached(log.device, &log.place.file(IMAGE))
+    Device::is_attached(log.device, &log.dir.file(IMAGE))
 }
 
 impl DeviceWrites {
@@ -18,8 +18,8 @@ impl DeviceWrites {
     fn update_log(&mut self, update: impl FnOnce(&mut DirtyLog) -> io::Result<()>) {
         let Some(log) = &mut self.log else { return };
         if let Err(error) = update(log) {
-            tracing::warn!(volume = %log.place.0.display(), %error, "failed to write the dirty log");
-            let _ = log.place.remove(DIRTY);
+            tracing::warn!(volume = %log.dir.0.display(), %error, "failed to write the dirty log");
+            let _ = log.dir.remove(DIRTY);
             self.log = None;
         }
     }
@@ -27,7 +27,7 @@ impl DeviceWrites {
     /// Logs the writes since the last query.
     fn log_pending(&mut self) {
         let Some(log) = &mut self.log else { return };
-        log.written_all(&self.blocks);
+        log.log_writes(&self.blocks);
         if self.lost {
             log.overflow();
         }
@@ -36,7 +36,7 @@ impl DeviceWrites {
 
 impl Tracer {
     fn read_cursor(&self) -> Option<u64> {
-        Some(self.counted()?.iter().map(|(_, read)| read).sum())
+        Some(self.event_counts()?.iter().map(|(_, read)| read).sum())
     }
 
     /// Continues the logs of the previous daemon, and removes those that have missed events.
@@ -45,12 +45,12 @@ impl Tracer {
         for log in volumes.iter().filter_map(DirtyLog::open).filter(|log| log.cursor != DETACHED) {
             let is_current = was_recording && Some(log.cursor) == self.cursor;
             // If the device is gone, anything may have modified the image since.
-            if is_current && (is_attached(&log) || log.place.mark_unverified().is_ok()) {
+            if is_current && (is_attached(&log) || log.dir.mark_unverified().is_ok()) {
                 let device = log.device;
                 let writes = DeviceWrites { log: Some(log), is_released: true, ..DeviceWrites::default() };
                 self.devices.insert(device, writes);
             } else {
-                log.place.remove(DIRTY)?;
+                log.dir.remove(DIRTY)?;
             }
         }
         self.close_detached_logs();
@@ -58,13 +58,13 @@ impl Tracer {
     }
 
     /// Starts to log a watched device. Returns the history in the volume's existing log, if that is valid.
-    pub fn open_log(&mut self, place: &VolumeDir, device: &Device) -> History {
+    pub fn open_log(&mut self, dir: &VolumeDir, device: &Device) -> History {
         let is_valid = |log: &DirtyLog| match log.cursor {
             DETACHED => !device.is_mounted(),
             cursor => Some(cursor) == self.cursor && log.device == device.number,
         };
-        let existing = DirtyLog::open(place).filter(is_valid).and_then(|log| Some((log.replay().ok()?, Some(log))));
-        let (history, mut log) = existing.unwrap_or_else(|| (History::default(), DirtyLog::create(place).ok()));
+        let existing = DirtyLog::open(dir).filter(is_valid).and_then(|log| Some((log.replay().ok()?, Some(log))));
+        let (history, mut log) = existing.unwrap_or_else(|| (History::default(), DirtyLog::create(dir).ok()));
         log.iter_mut().for_each(|log| log.device = device.number);
         let writes = self.devices.entry(device.number).or_insert(DeviceWrites { lost: true, ..Default::default() });
         writes.log = log;
@@ -99,7 +99,7 @@ impl Tracer {
         let done = self.devices.iter().filter(|(_, writes)| is_done(writes));
         let done: Vec<u32> = done.map(|(device, _)| *device).collect();
         if !done.is_empty() {
-            self.hear();
+            self.drain();
         }
         for mut writes in done.iter().filter_map(|device| self.devices.remove(device)) {
             writes.update_log(|log| log.save(DETACHED));

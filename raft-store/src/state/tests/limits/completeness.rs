@@ -53,26 +53,26 @@ fn variants(command: &Command) -> Vec<String> {
     let mut add = |kind: &str, value: &dyn Debug| found.push(format!("{kind}::{}", identifier(&format!("{value:?}"))));
     add("Command", command);
     match command {
-        Command::Access(ask) => add("AccessAsk", ask),
-        Command::Deploy(deploy) => add("DeployAsk", &deploy.ask),
-        Command::Policy(ask) => add("PolicyAsk", ask),
-        Command::Secret(ask) => add("SecretAsk", ask),
-        Command::Wall(ask) => add("WallAsk", ask),
-        Command::Door { ask } => {
-            add("DoorAsk", ask);
-            if let DoorAsk::Certificate { ask, .. } = &**ask {
-                add("CertificateAsk", ask);
+        Command::Access(inner) => add("AccessAsk", inner),
+        Command::Deploy(deploy) => add("DeployAsk", &deploy.action),
+        Command::Policy(inner) => add("PolicyAsk", inner),
+        Command::Secret(inner) => add("SecretAsk", inner),
+        Command::Wall(inner) => add("WallAsk", inner),
+        Command::Ingress { command: inner } => {
+            add("DoorAsk", inner);
+            if let IngressCommand::Certificate { command: inner, .. } = &**inner {
+                add("CertificateAsk", inner);
             }
         }
-        Command::Service { ask, .. } => {
-            add("ServiceAsk", ask);
-            if let ServiceAsk::Tend(decided) = &**ask {
-                decided.steps.iter().for_each(|step| add("ServiceStep", step));
+        Command::Service { command: inner, .. } => {
+            add("ServiceAsk", inner);
+            if let ServiceCommand::Reconcile(plan) = &**inner {
+                plan.steps.iter().for_each(|step| add("ServiceStep", step));
             }
         }
-        Command::Volume(ask) => {
-            add("VolumeCommand", ask);
-            if let VolumeCommand::Group(group) = &**ask {
+        Command::Volume(inner) => {
+            add("VolumeCommand", inner);
+            if let VolumeCommand::Group(group) = &**inner {
                 add("GroupAction", &group.action);
             }
         }
@@ -82,43 +82,43 @@ fn variants(command: &Command) -> Vec<String> {
 }
 
 #[test]
-fn every_command_is_a_way_or_adds_nothing() {
-    let mut known: BTreeSet<String> = ways::all(&world()).iter().flat_map(|way| variants(&way.command)).collect();
-    known.extend(REPORTS.map(str::to_owned));
+fn every_command_has_a_case_or_adds_nothing() {
+    let mut covered: BTreeSet<String> = cases::all(&world()).iter().flat_map(|case| variants(&case.command)).collect();
+    covered.extend(REPORTS.map(str::to_owned));
     let (source, mut declared) = (source("src/command.rs") + &source("src/command"), BTreeSet::new());
     for (kind, names) in NO_GROWTH {
-        known.extend(names.split(' ').map(|name| format!("{kind}::{name}")));
+        covered.extend(names.split(' ').map(|name| format!("{kind}::{name}")));
         declared.extend(members(&source, &format!("enum {kind}V1")).iter().map(|name| format!("{kind}::{name}")));
     }
-    let unlisted: Vec<_> = declared.symmetric_difference(&known).collect();
+    let unlisted: Vec<_> = declared.symmetric_difference(&covered).collect();
     assert!(unlisted.is_empty(), "add these to ways.rs or to NO_GROWTH: {unlisted:?}");
 }
 
 #[test]
-fn every_limit_has_a_way() {
-    let (ways, model, resources) =
-        (ways::all(&world()), source("../fabric/src/model"), source("src/state/resources.rs"));
+fn every_limit_has_a_case() {
+    let (cases, model, resources) =
+        (cases::all(&world()), source("../fabric/src/model"), source("src/state/resources.rs"));
     let (bounds, resources) = (members(&model, "enum BoundV1"), members(&resources, "enum Resource"));
-    assert_eq!(bounds[..Bound::COUNTED], resources[..Bound::COUNTED]);
+    assert_eq!(bounds[..Bound::LEDGER_BOUND_COUNT], resources[..Bound::LEDGER_BOUND_COUNT]);
     let on_nodes = ["MachineDiskBytes", "NodeDiskBytes", "Requests", "TrafficBytes"];
-    assert_eq!(bounds[Bound::COUNTED..], on_nodes, "a limit that nodes enforce needs a cluster test");
+    assert_eq!(bounds[Bound::LEDGER_BOUND_COUNT..], on_nodes, "a limit that nodes enforce needs a cluster test");
     for limit in resources.into_iter().chain(members(&model, "enum LimitV1")) {
         assert!(caps().iter().any(|cap| cap.resource() == limit), "{limit} is not limited");
         let is_reported = ["Alerts", "UsageLines"].contains(&limit);
-        assert!(is_reported || ways.iter().any(|way| way.increases(limit)), "no way increases {limit}");
+        assert!(is_reported || cases.iter().any(|case| case.increases(limit)), "no way increases {limit}");
     }
 }
 
 #[test]
 fn every_table_is_counted_or_cannot_be_filled_by_tenants() {
-    let of_operators = "settings cas nodes absences placed tombstones former_nodes tokens accounts secret_keys";
+    let operator_only = "settings cas nodes absences placed tombstones former_nodes tokens accounts secret_keys";
     // One record per tenant; tested in `shares`; rings that drop their oldest record; derived data.
     let others = "walls metering audit idempotency idempotency_order index";
     let (state, counting) = (source("src/state/mod.rs"), source("src/state/tally.rs"));
     let counted: Vec<_> =
         counting.lines().filter(|it| it.contains(": |it| ")).map(|it| identifier(it.trim())).collect();
     for table in members(&state, "struct State") {
-        let is_exempt = of_operators.split(' ').chain(others.split(' ')).any(|exempt| exempt == table);
+        let is_exempt = operator_only.split(' ').chain(others.split(' ')).any(|exempt| exempt == table);
         assert!(is_exempt || counted.contains(&table), "count the table {table} in tally.rs");
     }
 }

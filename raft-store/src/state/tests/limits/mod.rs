@@ -1,8 +1,8 @@
 //! Crosses every quota, limit and share with every way to create a resource.
 
+mod cases;
 mod completeness;
 mod shares;
-mod ways;
 
 use std::fmt::Debug;
 
@@ -20,8 +20,8 @@ fn world() -> World {
         world.ok(Command::CreateTenant { name: name(tenant), parent: parent.map(name), quota: Quota::default() });
     }
     world.ok(put_image("default", "shell", 1));
-    world.ok(ways::new_network("lan", &["10.1.0.0/24", "fd00:1::/64"]));
-    world.run(1, ways::large_machine("old"), 2);
+    world.ok(cases::new_network("lan", &["10.1.0.0/24", "fd00:1::/64"]));
+    world.run(1, cases::large_machine("old"), 2);
     world
 }
 
@@ -33,7 +33,7 @@ fn token() -> Actor {
 fn apply_as(state: &mut State, actor: Actor, command: Command) -> Result<(), String> {
     let envelope = Envelope { actor, idempotency: None, at_ms: state.settings.at_ms, command };
     state.apply(EntryContext::of(state.settings.index + 1, 1, &envelope), &envelope).map_err(|it| it.message)?;
-    state.services.values().find_map(|service| service.waiting.clone()).map_or(Ok(()), Err)
+    state.services.values().find_map(|service| service.wait_reason.clone()).map_or(Ok(()), Err)
 }
 
 fn as_operator(state: &mut State, command: Command) -> Result<(), String> {
@@ -58,7 +58,7 @@ enum Cap {
 
 fn caps() -> Vec<Cap> {
     let quotas = [Limit::CpuMillis(None), Limit::MemoryBytes(None), Limit::Machines(None), Limit::VolumeBytes(None)];
-    let limits = Bound::ALL.into_iter().take(Bound::COUNTED).map(|(bound, ..)| Cap::Limit(bound));
+    let limits = Bound::ALL.into_iter().take(Bound::LEDGER_BOUND_COUNT).map(|(bound, ..)| Cap::Limit(bound));
     limits.chain(quotas.map(Cap::Quota)).chain(SHARED_TABLES.map(Cap::Share)).collect()
 }
 
@@ -107,15 +107,15 @@ fn fill(state: &mut State, table: SharedTable, total: u64) {
 }
 
 /// Checks one cell of the table. `start` and `end` are the states around the way's command when nothing limits it.
-fn check_cell(way: &ways::Way, cap: Cap, tenant: &str, start: &State, end: &State) -> Result<(), String> {
+fn check_cell(case: &cases::GrowthCase, cap: Cap, tenant: &str, start: &State, end: &State) -> Result<(), String> {
     let (before, after, resource) = (cap.used(start, tenant), cap.used(end, tenant), cap.resource());
-    if way.increases(&resource) != (after > before) {
+    if case.increases(&resource) != (after > before) {
         return Err(format!("the use goes from {before} to {after}"));
     }
     let run = |limit: u64| {
         let mut state = start.clone();
         cap.set(&mut state, tenant, limit);
-        (apply(&mut state, way.command.clone()), cap.used(&state, tenant))
+        (apply(&mut state, case.command.clone()), cap.used(&state, tenant))
     };
     let is_share = matches!(cap, Cap::Share(_));
     if after <= before {
@@ -125,8 +125,8 @@ fn check_cell(way: &ways::Way, cap: Cap, tenant: &str, start: &State, end: &Stat
     run(after).0.map_err(|message| format!("refused at the limit: {message}"))?;
     // The status of a service takes a few bytes that are never refused.
     let limit = if resource == "LedgerBytes" { after - (after - before).div_ceil(4) } else { after - 1 };
-    let is_on_behalf = matches!(way.command, Command::Service { .. }) || resource == "Certificates";
-    let uses_reserve = is_share && !is_on_behalf && start.authorize(&token(), &way.command).is_err();
+    let is_on_behalf = matches!(case.command, Command::Service { .. }) || resource == "Certificates";
+    let uses_reserve = is_share && !is_on_behalf && start.authorize(&token(), &case.command).is_err();
     match run(limit) {
         (result, _) if uses_reserve => result,
         (Err(message), used) if used <= limit && message.contains(&format!("tenant {tenant} ")) => Ok(()),
@@ -134,24 +134,25 @@ fn check_cell(way: &ways::Way, cap: Cap, tenant: &str, start: &State, end: &Stat
     }
 }
 
-fn check_way(mut start: State, way: &ways::Way) -> Result<(), String> {
-    way.setup.iter().try_for_each(|command| apply(&mut start, command.clone()))?;
+fn check_case(mut start: State, case: &cases::GrowthCase) -> Result<(), String> {
+    case.setup.iter().try_for_each(|command| apply(&mut start, command.clone()))?;
     let mut end = start.clone();
-    apply(&mut end, way.command.clone())?;
+    apply(&mut end, case.command.clone())?;
     end.check_invariants()?;
     for cap in caps() {
         for tenant in ["top", "default"].into_iter().filter(|it| *it == "top" || !matches!(cap, Cap::Share(_))) {
-            check_cell(way, cap, tenant, &start, &end).map_err(|error| format!("{cap:?} of {tenant}: {error}"))?;
+            check_cell(case, cap, tenant, &start, &end).map_err(|error| format!("{cap:?} of {tenant}: {error}"))?;
         }
     }
     Ok(())
 }
 
 #[test]
-fn every_limit_holds_on_every_way() {
+fn every_limit_holds_in_every_case() {
     let world = world();
-    let failure = |way: &ways::Way| check_way(world.state.clone(), way).err().map(|it| format!("{}: {it}", way.name));
-    let failures: Vec<String> = ways::all(&world).iter().filter_map(failure).collect();
+    let failure =
+        |case: &cases::GrowthCase| check_case(world.state.clone(), case).err().map(|it| format!("{}: {it}", case.name));
+    let failures: Vec<String> = cases::all(&world).iter().filter_map(failure).collect();
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
@@ -160,7 +161,7 @@ fn every_limit_holds_on_every_way() {
 pub fn assert_within_limits(before: &State, after: &State) {
     let bounds = Bound::ALL.iter().filter(|(bound, ..)| !matches!(bound, Bound::LedgerBytes | Bound::Projects));
     for (bound, ..) in bounds.filter(|_| before.has_shares()) {
-        for tenant in after.walls.keys() {
+        for tenant in after.tenant_policies.keys() {
             let (had, has) = (before.tally(tenant).used(*bound), after.tally(tenant).used(*bound));
             let limit = after.limit_of(tenant, *bound, false);
             assert!(limit.is_none() || has <= had.max(limit), "{tenant} has {has:?} of {limit:?} {bound:?}");
@@ -173,53 +174,53 @@ fn a_service_is_refused_if_its_first_volume_does_not_fit() {
     let state = &mut world().state;
     Cap::Limit(Bound::VolumeCount).set(state, "top", 1);
     let refusal = Err("the quota of tenant top is exceeded: 2 of 1 volume_count".to_owned());
-    assert_eq!(apply(state, ways::new_service(ways::replicated(2))), refusal);
-    apply(state, ways::new_service(ways::replicated(0))).unwrap();
-    assert_eq!(apply(state, ways::new_spec(ways::replicated(2))), refusal);
+    assert_eq!(apply(state, cases::new_service(cases::replicated(2))), refusal);
+    apply(state, cases::new_service(cases::replicated(0))).unwrap();
+    assert_eq!(apply(state, cases::new_spec(cases::replicated(2))), refusal);
 }
 
 #[test]
-fn default_limits_apply_to_a_tokens_replicas_in_an_unguarded_tenant() {
-    let mut unguarded = world().state;
-    unguarded.walls.clear();
+fn default_limits_apply_to_token_replicas_in_unrestricted_tenants() {
+    let mut unrestricted = world().state;
+    unrestricted.tenant_policies.clear();
     let mut spec = service_spec(40);
     spec.machine.resources.pids_max = 32_768;
     for (actor, machines) in [(token(), 31), (Actor::fabric(node_id(1)), 40)] {
-        let state = &mut unguarded.clone();
-        apply_as(state, actor, ways::new_service(spec.clone())).unwrap();
-        let _ = apply(state, tend("web", 0, ways::add_replicas(40, 1)));
+        let state = &mut unrestricted.clone();
+        apply_as(state, actor, cases::new_service(spec.clone())).unwrap();
+        let _ = apply(state, reconcile("web", 0, cases::add_replicas(40, 1)));
         assert_eq!(state.machines.len(), 1 + machines);
         state.check_invariants().unwrap();
     }
 }
 
 /// Three replicas that a cluster at feature level 4 has created above the limit, as version 0.4 does.
-fn overshot() -> State {
+fn over_limit_state() -> State {
     let mut state = world().state;
     state.settings.feature_level = 4;
     Cap::Limit(Bound::Processes).set(&mut state, "top", 2_048);
-    apply(&mut state, ways::new_service(ways::replicated(3))).unwrap();
+    apply(&mut state, cases::new_service(cases::replicated(3))).unwrap();
     let place = ServiceStep::Place { number: 1, candidates: vec![node_id(1)] };
-    apply(&mut state, tend("web", 0, [ways::add_replicas(3, 1), vec![place]].concat())).unwrap();
+    apply(&mut state, reconcile("web", 0, [cases::add_replicas(3, 1), vec![place]].concat())).unwrap();
     state.settings.feature_level = 5;
     state
 }
 
 #[test]
-fn a_tenant_above_a_limit_loses_no_machine_to_an_update_and_can_scale_down() {
-    let (state, mut changed) = (&mut overshot(), ways::replicated(3));
+fn tenant_over_its_limit_keeps_machines_and_can_scale_down() {
+    let (state, mut changed) = (&mut over_limit_state(), cases::replicated(3));
     changed.machine.command = vec!["/other".into()];
-    let message = apply(state, ways::new_spec(changed)).unwrap_err();
+    let message = apply(state, cases::new_spec(changed)).unwrap_err();
     assert!(message.starts_with("cannot replace web-1") && message.ends_with("4096 of 2048 processes"), "{message}");
     Cap::Limit(Bound::LedgerBytes).set(state, "top", 0);
-    apply(state, ways::new_spec(ways::replicated(1))).unwrap();
+    apply(state, cases::new_spec(cases::replicated(1))).unwrap();
 }
 
 #[test]
 fn demand_includes_all_replicas_and_excludes_replaced_machines() {
-    let state = overshot();
+    let state = over_limit_state();
     let check = |service, replicas, removed: &[Name]| {
-        let services = [(name(service), ways::replicated(replicas))];
+        let services = [(name(service), cases::replicated(replicas))];
         state.check_demand(&name("default"), None, &services, removed).map_err(|refusal| refusal.message)
     };
     assert_eq!([check("web", 3, &[]), check("api", 1, &[name("web")])], [Ok(()), Ok(())]);

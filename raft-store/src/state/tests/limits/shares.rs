@@ -2,12 +2,12 @@
 
 use fabric::limits::ACCESS_MAX;
 
-use super::ways::order_certificate;
+use super::cases::order_certificate;
 use super::*;
 
 fn new_token(n: u64, tenant: Option<&str>) -> Command {
     let role = if tenant.is_some() { AccessRole::Viewer } else { AccessRole::Operator };
-    access(AccessAsk::CreateToken(ApiTokenOrder { id: TokenId(n.to_be_bytes()), ..api_token(0, tenant, role) }))
+    access(AccessCommand::CreateToken(ApiTokenSpec { id: TokenId(n.to_be_bytes()), ..api_token(0, tenant, role) }))
 }
 
 /// Sends commands until one is refused. Returns the number accepted and the message.
@@ -62,7 +62,8 @@ fn operators_can_use_the_reserve() {
 #[test]
 fn a_removal_ignores_limits_but_adds_no_record_beyond_the_share() {
     let state = &mut world().state;
-    let down = |project, n| deploy(project, DeployAsk::Begin(NewOrder { removes: true, ..begin_order(n, 0) }));
+    let down =
+        |project, n| deploy(project, DeployAction::Begin(NewDeploymentRequest { removes: true, ..new_request(n, 0) }));
     Cap::Limit(Bound::Projects).set(state, "top", 0);
     apply(state, down("a", 1)).unwrap();
     state.index.totals[Resource::Deployments] = 9_000;
@@ -72,7 +73,7 @@ fn a_removal_ignores_limits_but_adds_no_record_beyond_the_share() {
 #[test]
 fn one_tenants_alerts_leave_space_for_others() {
     let state = &mut world().state;
-    apply(state, trouble("db", true)).unwrap();
+    apply(state, alert_command("db", true)).unwrap();
     let mut fits = state.alert_filter();
     let admitted = ["default", "top", "other"].map(|it| (0..1_000).filter(|_| fits(Some(&name(it)))).count());
     assert_eq!((admitted, fits(None)), ([449, 0, 225], true));
@@ -93,12 +94,12 @@ fn usage_beyond_the_share_is_billed_on_one_line() {
 #[test]
 fn deleting_many_sub_tenants_does_not_evict_those_of_others() {
     let state = &mut world().state;
-    let heir = |n: u64| (name(&format!("t{n}")), (name(if n == 0 { "other" } else { "top" }), n));
-    state.metering.heirs.extend((0..10_000).map(heir));
+    let payer = |n: u64| (name(&format!("t{n}")), (name(if n == 0 { "other" } else { "top" }), n));
+    state.metering.payers.extend((0..10_000).map(payer));
     let parent = Some(name("top"));
     apply(state, Command::CreateTenant { name: name("sub"), parent, quota: Quota::default() }).unwrap();
     apply(state, Command::DeleteTenant { name: name("sub"), expected_revision: None }).unwrap();
-    assert_eq!(["t0", "t1", "sub"].map(|it| state.metering.heirs.contains_key(&name(it))), [true, false, true]);
+    assert_eq!(["t0", "t1", "sub"].map(|it| state.metering.payers.contains_key(&name(it))), [true, false, true]);
 }
 
 #[test]
@@ -106,20 +107,21 @@ fn acme_orders_are_shared_and_deferred() {
     let state = &mut world().state;
     let (accepted, reason) = exhaust(state, |n| order_certificate(alternating(n), "a.example"));
     assert_eq!((accepted, &*reason), (135, "tenant top has used its share of ACME orders: 135 of 135 in 3 hours"));
-    apply(state, certify("top", "a.example", CertificateAsk::Delete)).unwrap();
+    apply(state, certificate_command("top", "a.example", CertificateCommand::Delete)).unwrap();
     assert_eq!(apply(state, order_certificate("top", "a.example")), Err(reason.clone()));
 
-    let defer =
-        |tenant, domain| certify(tenant, domain, CertificateAsk::Fail { reason: reason.clone(), back_off_ms: 9 });
+    let defer = |tenant, domain| {
+        certificate_command(tenant, domain, CertificateCommand::Fail { reason: reason.clone(), back_off_ms: 9 })
+    };
     apply(state, defer("top", "a.example")).unwrap();
     let record = state.certificate_for(&name("top"), "a.example").unwrap();
-    assert_eq!((record.trouble.as_ref(), record.not_before_ms), (Some(&reason), state.now_ms() + 9));
+    assert_eq!((record.last_error.as_ref(), record.not_before_ms), (Some(&reason), state.now_ms() + 9));
     assert!(apply(state, defer("other", "b.example")).is_err(), "this tenant has orders left");
     Cap::Limit(Bound::Certificates).set(state, "top", 0);
     assert!(apply(state, defer("top", "c.example")).unwrap_err().ends_with("3 of 0 certificates"));
 
     assert_eq!(exhaust(state, |_| order_certificate("other", "b.example")).0, 67);
-    state.walls.remove(&name("other"));
+    state.tenant_policies.remove(&name("other"));
     apply(state, order_certificate("other", "b.example")).expect("an unguarded tenant without tokens is exempt");
 
     state.settings.at_ms += 3 * HOUR_MS;

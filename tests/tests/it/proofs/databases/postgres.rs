@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 
 use smartnode_tests::Cluster;
 
-use super::{Client, Database, Receipt, Written};
+use super::{Client, Database, LastWrites, Receipt};
 
 pub const PORT: u16 = 5432;
 /// Each transaction changes an account, and records that as its client's next write.
@@ -16,7 +16,7 @@ const TRANSACTION: &str = "\\set write :write + 1\n\\set account random(1, 10000
 const TABLE: &str =
     "CREATE TABLE written (run int, client int, write int, delta int, PRIMARY KEY (run, client, write))";
 /// One line for each client with its writes, and whether the accounts have exactly the sum of all writes.
-const WRITTEN: &str = "SELECT run, client, count(*), max(write), \
+const WRITES_QUERY: &str = "SELECT run, client, count(*), max(write), \
      (SELECT sum(abalance) FROM pgbench_accounts) = (SELECT sum(delta) FROM written) FROM written GROUP BY run, client";
 
 /// PostgreSQL with pgbench's tables.
@@ -77,7 +77,7 @@ impl Database for Postgres {
         })
     }
 
-    fn written(&self, cluster: &Cluster, at: usize) -> Option<Written> {
-        Some(cluster.sql(at, PORT, WRITTEN)?.lines().map(client).collect())
+    fn last_writes(&self, cluster: &Cluster, at: usize) -> Option<LastWrites> {
+        Some(cluster.sql(at, PORT, WRITES_QUERY)?.lines().map(client).collect())
     }
 }

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use fabric::testing::deadline;
 use smartnode_tests::{Cluster, poll};
 
-use super::{Database, Receipt, Written, now_ms};
+use super::{Database, LastWrites, Receipt, now_ms};
 
 const PORT: u16 = 6379;
 
@@ -17,13 +17,13 @@ pub struct Redis;
 
 /// Counts in the database until the connection ends.
 fn count(stream: TcpStream, run: u32) -> Vec<Receipt> {
-    let (mut answers, mut receipts) = (BufReader::new(&stream), Vec::new());
+    let (mut reader, mut receipts) = (BufReader::new(&stream), Vec::new());
     loop {
-        let mut answer = String::new();
-        let asked = (&stream).write_all(format!("HINCRBY written {run} 1\r\n").as_bytes());
-        let got = asked.and_then(|()| answers.read_line(&mut answer));
-        let count = answer.strip_prefix(':').and_then(|number| number.trim_end().parse().ok());
-        let (Ok(1..), Some(write)) = (got, count) else { return receipts };
+        let mut response = String::new();
+        let sent = (&stream).write_all(format!("HINCRBY written {run} 1\r\n").as_bytes());
+        let read = sent.and_then(|()| reader.read_line(&mut response));
+        let count = response.strip_prefix(':').and_then(|number| number.trim_end().parse().ok());
+        let (Ok(1..), Some(write)) = (read, count) else { return receipts };
         receipts.push(Receipt { client: (run, 0), write, at_ms: now_ms() });
     }
 }
@@ -34,7 +34,7 @@ impl Database for Redis {
         let head = ["machine", "create", "db", "--image", "redis", "--network", "none", "--volume", "data:/data"];
         let serve = ["--", "/usr/bin/redis-server", "--dir", "/data", "--appendonly", "yes", "--appendfsync", "always"];
         cluster.cli(0, &[&head[..], &["--publish", "6379:6379", "--wait"], &serve].concat()).ok();
-        poll::until("Redis answers", || self.written(cluster, 0));
+        poll::until("Redis answers", || self.last_writes(cluster, 0));
     }
 
     fn write(&self, cluster: &Cluster, at: usize, run: u32) -> JoinHandle<Vec<Receipt>> {
@@ -53,7 +53,7 @@ impl Database for Redis {
         })
     }
 
-    fn written(&self, cluster: &Cluster, at: usize) -> Option<Written> {
+    fn last_writes(&self, cluster: &Cluster, at: usize) -> Option<LastWrites> {
         // A port without a machine behind it accepts the connection, but does not answer for a while.
         let reply = cluster.run_on(at, "timeout", &["5", "redis-cli", "-e", "--raw", "HGETALL", "written"]);
         let numbers: Vec<u64> = reply.stdout.lines().filter_map(|line| line.parse().ok()).collect();

@@ -5,7 +5,7 @@ use smartnode_tests::postgres::PACKAGE;
 use smartnode_tests::{Cluster, poll};
 
 use super::postgres::{PORT, Postgres};
-use super::{Database, GRAIN_MS, Written, begin, copied, expect, home, now_ms};
+use super::{CLOCK_SLACK_MS, Database, LastWrites, db_node, expect_writes, now_ms, start_clients, wait_copy};
 
 const FAILOVERS: u32 = 20;
 
@@ -23,7 +23,7 @@ fn expect_no_corruption(cluster: &Cluster, at: usize) {
 #[test]
 #[ignore = "needs root, namespaces and PostgreSQL"]
 fn postgresql_with_a_wal_volume_survives_20_failovers() {
-    let mut cluster = Cluster::of(3, "wal");
+    let mut cluster = Cluster::new(3, "wal");
     // If the volumes were copied separately, the data would usually refer to a checkpoint that the WAL lacks.
     for (name, every) in [("data", "1s"), ("wal", "7s")] {
         cluster.cli(0, &["volume", "create", name, "--size", "256MiB", "--copies", "1", "--every", every]).ok();
@@ -31,16 +31,16 @@ fn postgresql_with_a_wal_volume_survives_20_failovers() {
     let database = Postgres { flags: &["--volume", "wal:/wal"], transactions_per_second: 100 };
     database.create(&cluster);
     cluster.exec(0, "db", &["/bin/sh", "-c", "test -L /data/db/pg_wal"]).ok();
-    let mut written = Written::new();
+    let mut written = LastWrites::new();
     for run in 1..=FAILOVERS {
-        let primary = home(&cluster, 0);
+        let primary = db_node(&cluster, 0);
         let at = cluster.other_than(&[primary]);
-        cluster.copied(at, "wal", 0);
-        let clients = begin(&cluster, &database, at, run);
+        cluster.wait_copy(at, "wal", 0);
+        let clients = start_clients(&cluster, &database, at, run);
         let mut copied_ms = 0;
         for _ in 0..=run % 2 {
             poll::until("a checkpoint completes", || checkpoint(&cluster, at).then_some(()));
-            copied_ms = copied(&cluster, at, now_ms());
+            copied_ms = wait_copy(&cluster, at, now_ms());
         }
         // Further checkpoints vary the point of the copy cycle at which the host dies.
         for _ in 0..run % 5 * 3 {
@@ -52,7 +52,7 @@ fn postgresql_with_a_wal_volume_survives_20_failovers() {
         cluster.start(primary);
         let logs = || format!("PostgreSQL did not recover: {:?}", cluster.cli(at, &["machine", "logs", "db"]));
         poll::until_or(|| cluster.sql(at, PORT, "SELECT 1"), logs);
-        written = expect(&cluster, &database, at, written, &receipts, copied_ms.saturating_sub(GRAIN_MS));
+        written = expect_writes(&cluster, &database, at, written, &receipts, copied_ms.saturating_sub(CLOCK_SLACK_MS));
         expect_no_corruption(&cluster, at);
         eprintln!("failover {run}: n{} to n{}, no corruption", primary + 1, next + 1);
         cluster.wait_ready(primary);

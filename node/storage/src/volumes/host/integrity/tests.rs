@@ -3,12 +3,12 @@ use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 
-use fabric::model::{Beginning, VOLUME_DAMAGE_LEVEL};
+use fabric::model::{EpochOrigin, VOLUME_DAMAGE_LEVEL};
 use rustix::fs::{Mode, OFlags, openat};
 
 use super::*;
 use crate::volumes::device::Device;
-use crate::volumes::place::IMAGE;
+use crate::volumes::dir::IMAGE;
 use crate::volumes::{Stamp, Volumes};
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
@@ -32,7 +32,7 @@ fn start(directory: &tempfile::TempDir, name: &str) -> HostVolumes {
 }
 
 fn image(node: &HostVolumes) -> File {
-    File::options().read(true).write(true).open(node.place(VOLUME).file(IMAGE)).unwrap()
+    File::options().read(true).write(true).open(node.dir(VOLUME).file(IMAGE)).unwrap()
 }
 
 fn flip(node: &HostVolumes) {
@@ -41,12 +41,12 @@ fn flip(node: &HostVolumes) {
 }
 
 fn is_flipped(node: &HostVolumes) -> bool {
-    fs::read(node.place(VOLUME).file(IMAGE)).unwrap()[UNUSED as usize] != 0
+    fs::read(node.dir(VOLUME).file(IMAGE)).unwrap()[UNUSED as usize] != 0
 }
 
 async fn mount(node: &HostVolumes) -> OwnedFd {
     let _attached = node.attach(VOLUME, true).await.unwrap();
-    Device::of(&node.place(VOLUME).file(IMAGE)).unwrap().root().unwrap()
+    Device::attach(&node.dir(VOLUME).file(IMAGE)).unwrap().root().unwrap()
 }
 
 fn open(root: &OwnedFd, name: &str) -> File {
@@ -57,12 +57,12 @@ impl Pair {
     async fn synced() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut pair = Pair { primary: start(&directory, "a"), copy: start(&directory, "b"), nonce: 0, directory };
-        pair.primary.begin(VOLUME, 1, Beginning::Empty, SIZE).await.unwrap();
+        pair.primary.begin_epoch(VOLUME, 1, EpochOrigin::Empty, SIZE).await.unwrap();
         pair.sync(0).await.unwrap();
         pair
     }
 
-    fn restart(self, meanwhile: impl FnOnce()) -> Self {
+    fn restart(self, while_down: impl FnOnce()) -> Self {
         let mut tracer = self.primary.tracer().unwrap();
         drop(self.primary);
         // Background tasks hold the tracer a little longer.
@@ -70,7 +70,7 @@ impl Pair {
             tracer = shared;
             std::thread::yield_now();
         }
-        meanwhile();
+        while_down();
         Pair { primary: start(&self.directory, "a"), ..self }
     }
 
@@ -83,24 +83,26 @@ impl Pair {
             self.primary.join(VOLUME, COPY, near).await?;
             loop {
                 self.nonce += 1;
-                if self.primary.round(VOLUME, Stamp { epoch: 1, at_ms: 0, nonce: self.nonce }).await?.copies == [COPY] {
+                if self.primary.sync_one(VOLUME, Stamp { epoch: 1, at_ms: 0, nonce: self.nonce }).await?.copies
+                    == [COPY]
+                {
                     break;
                 }
             }
             for _ in 0..scrub_steps {
-                self.primary.compare(VOLUME).await?;
+                self.primary.scrub(VOLUME).await?;
             }
             self.primary.leave(VOLUME, COPY).await;
-            self.primary.with(VOLUME, |_, _| Ok(())).await.map(drop)
+            self.primary.with_volume(VOLUME, |_, _| Ok(())).await.map(drop)
         };
-        let mut room = |_: u64| -> Option<u64> { None };
-        tokio::join!(sending, self.copy.receive(VOLUME, far, &mut room)).0
+        let mut space = |_: u64| -> Option<u64> { None };
+        tokio::join!(sending, self.copy.receive(VOLUME, far, &mut space)).0
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
-async fn restart_sends_the_writes_of_the_downtime_but_no_flipped_block() {
+async fn restart_syncs_downtime_writes_but_not_corruption() {
     let mut pair = Pair::synced().await;
     let root = mount(&pair.primary).await;
     pair.sync(0).await.unwrap();
@@ -113,7 +115,7 @@ async fn restart_sends_the_writes_of_the_downtime_but_no_flipped_block() {
     assert!(!is_flipped(&pair.copy));
 
     pair.copy.verify(VOLUME, 2).await.unwrap();
-    pair.copy.begin(VOLUME, 2, Beginning::Epoch(1), SIZE).await.unwrap();
+    pair.copy.begin_epoch(VOLUME, 2, EpochOrigin::Epoch(1), SIZE).await.unwrap();
     let resumed = mount(&pair.copy).await;
     for name in ["before", "during"] {
         let mut text = String::new();
@@ -124,10 +126,10 @@ async fn restart_sends_the_writes_of_the_downtime_but_no_flipped_block() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
-async fn image_modified_at_rest_is_sent_only_after_the_damage_is_accepted() {
+async fn externally_modified_image_syncs_only_once_accepted() {
     let mut pair = Pair::synced().await;
     let touch = |pair: &Pair| {
-        let later = written(&pair.primary.place(VOLUME)).unwrap() + std::time::Duration::from_secs(3_600);
+        let later = image_mtime(&pair.primary.dir(VOLUME)).unwrap() + std::time::Duration::from_secs(3_600);
         image(&pair.primary).set_modified(later).unwrap();
     };
     touch(&pair);

@@ -4,13 +4,13 @@ use std::fs::OpenOptions;
 use std::sync::Arc;
 
 use fabric::ids::Digest;
-use fabric::model::Beginning;
+use fabric::model::EpochOrigin;
 use tempfile::TempDir;
 
 use super::*;
-use crate::stream::{IDLE_MAX, write_block};
-use crate::volumes::messages::{CommitV1, HaveV1, PartV1, PreparedV1};
-use crate::volumes::place::IMAGE;
+use crate::stream::{IDLE_TIMEOUT, write_block};
+use crate::volumes::dir::IMAGE;
+use crate::volumes::messages::{BlockRunV1, CommitV1, CopyHelloV1, PreparedV1};
 use crate::volumes::{BLOCK, Image, PendingCommit, Volumes, commit_set, superblock};
 
 const MEMBERS: [VolumeId; 2] = [VolumeId([1; 16]), VolumeId([2; 16])];
@@ -30,18 +30,18 @@ async fn connect(node: Arc<HostVolumes>, volume: VolumeId) -> Pipe {
         Pipe { reader: Box::new(reader), writer: Box::new(writer) }
     });
     tokio::spawn(async move { node.receive(volume, far, &mut |_| None).await });
-    read_record::<HaveV1>(&mut near.reader, IDLE_MAX).await.unwrap();
+    read_record::<CopyHelloV1>(&mut near.reader, IDLE_TIMEOUT).await.unwrap();
     near
 }
 
 async fn send_block(pipe: &mut Pipe, first: u64, bytes: &[u8]) {
-    write_record(&mut pipe.writer, &PartV1 { first, count: 1, digest: Digest::of(bytes) }).await.unwrap();
+    write_record(&mut pipe.writer, &BlockRunV1 { first, count: 1, digest: Digest::of(bytes) }).await.unwrap();
     write_block(&mut pipe.writer, Some(bytes)).await.unwrap();
 }
 
 async fn is_acknowledged(pipe: &mut Pipe, message: &impl Record) -> bool {
     write_record(&mut pipe.writer, message).await.unwrap();
-    read_record::<TakenV1>(&mut pipe.reader, IDLE_MAX).await.is_ok()
+    read_record::<CommitAckV1>(&mut pipe.reader, IDLE_TIMEOUT).await.is_ok()
 }
 
 fn start(directory: &TempDir) -> Arc<HostVolumes> {
@@ -69,8 +69,8 @@ async fn prepared(count: usize) -> (TempDir, Arc<HostVolumes>, Vec<Pipe>) {
 
 /// Starts the next epoch from the copy, and returns its content.
 async fn fail_over(node: &HostVolumes, volume: VolumeId) -> u8 {
-    node.begin(volume, 2, Beginning::Epoch(1), SIZE).await.unwrap();
-    Image::open(&node.place(volume).file(IMAGE)).unwrap().read(1, 1).unwrap()[0]
+    node.begin_epoch(volume, 2, EpochOrigin::Epoch(1), SIZE).await.unwrap();
+    Image::open(&node.dir(volume).file(IMAGE)).unwrap().read(1, 1).unwrap()[0]
 }
 
 async fn contents(node: &HostVolumes) -> [u8; 2] {
@@ -98,7 +98,7 @@ async fn a_crash_after_one_member_was_applied_commits_all() {
 async fn a_torn_decision_commits_no_member() {
     let (directory, node, _pipes) = prepared(2).await;
     node.decide(second_decision()).await.unwrap();
-    OpenOptions::new().write(true).open(node.place(MEMBERS[0]).file("decision")).unwrap().set_len(30).unwrap();
+    OpenOptions::new().write(true).open(node.dir(MEMBERS[0]).file("decision")).unwrap().set_len(30).unwrap();
     assert_eq!(contents(&start(&directory)).await, [1, 1]);
 }
 

@@ -1,0 +1,49 @@
+//! Reports keys that the cluster ignores or refuses, each at its place in the files.
+
+use crate::forms::{Shape, Support};
+use crate::problem::{Diagnostic, Level};
+use crate::yaml::{Node, Value};
+
+/// Adds a remark for each unsupported key below a value.
+pub fn check_support(shape: &Shape, node: &Node, path: &str, diagnostics: &mut Vec<Diagnostic>) {
+    match (shape, &node.value) {
+        (Shape::Short(_, shape), _) => check_support(shape, node, path, diagnostics),
+        (Shape::Either(shape, _), Value::Map(_)) => check_support(shape, node, path, diagnostics),
+        (Shape::Keys(keys) | Shape::WithDriver(keys), Value::Map(_)) => {
+            for (name, shape, support) in *keys {
+                let Some(node) = node.get(name).filter(|node| has_effect(node)) else { continue };
+                let path = if path.is_empty() { (*name).to_owned() } else { format!("{path}.{name}") };
+                report(support, node, &path, diagnostics);
+                if matches!(support, Support::Supported) {
+                    check_support(shape, node, &path, diagnostics);
+                }
+            }
+        }
+        (Shape::Named(shape), Value::Map(map)) => {
+            map.iter().for_each(|(name, node)| check_support(shape, node, &format!("{path}.{name}"), diagnostics));
+        }
+        (Shape::List(items), Value::List(list)) => {
+            list.iter().for_each(|node| check_support(&items.item, node, path, diagnostics));
+        }
+        _ => {}
+    }
+}
+
+fn report(support: &Support, node: &Node, path: &str, diagnostics: &mut Vec<Diagnostic>) {
+    let (level, message) = match support {
+        Support::Supported | Support::Ignored => return,
+        Support::Warn(why) => (Level::Warning, format!("has no effect in the cluster: {why}")),
+        Support::Rejected(why) => (Level::Refused, format!("is not possible in the cluster: {why}")),
+    };
+    diagnostics.push(Diagnostic::at(level, &node.location, path, message));
+}
+
+/// Whether a value asks for something: `false` and empty lists do not.
+fn has_effect(node: &Node) -> bool {
+    match &node.value {
+        Value::Null | Value::Flag(false) => false,
+        Value::List(list) => !list.is_empty(),
+        Value::Map(map) => !map.is_empty(),
+        _ => true,
+    }
+}

@@ -1,0 +1,61 @@
+//! Size and copies of volumes: `x-size` and `x-copies`, and `size` among the options of a volume's driver.
+
+use std::ops::RangeInclusive;
+
+use serde::Serialize;
+
+use super::is_default;
+use crate::forms::values;
+use crate::problem::{Diagnostic, Level};
+use crate::yaml::Node;
+
+/// Smallest and largest volume, in bytes.
+const SIZES: RangeInclusive<u64> = 16 << 20..=15 << 40;
+/// Most copies of a volume.
+const COPIES_MAX: u64 = 4;
+
+/// Size and copies of a volume, as far as the files say.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct VolumeOptions {
+    /// Bytes of its file system.
+    #[serde(skip_serializing_if = "is_default")]
+    pub size_bytes: Option<u64>,
+    /// Copies on other nodes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub copies: Option<u64>,
+}
+
+impl VolumeOptions {
+    /// Reads the keys of a volume, a mount or a service, whose own path is `path`.
+    pub fn parse(node: &Node, path: &str, diagnostics: &mut Vec<Diagnostic>) -> Self {
+        let mut read = |found: Option<&Node>, key: &str, rule: &str, value: fn(&str) -> Option<u64>| {
+            let found = found?;
+            let value = found.text().and_then(value);
+            if value.is_none() {
+                let path = format!("{path}.{key}");
+                diagnostics.push(Diagnostic::at(Level::Refused, &found.location, path, format!("expected {rule}")));
+            }
+            value
+        };
+        let size =
+            |text: &str| values::size(text).and_then(|bytes| u64::try_from(bytes).ok()).filter(|b| SIZES.contains(b));
+        let copies = |text: &str| text.parse::<u64>().ok().filter(|copies| *copies <= COPIES_MAX);
+        let size_rule = "a size from 16MiB to 15TiB, such as 40GiB";
+        let option = node.get("driver_opts").and_then(|options| options.get("size"));
+        let option = read(option, "driver_opts.size", size_rule, size);
+        VolumeOptions {
+            size_bytes: read(node.get("x-size"), "x-size", size_rule, size).or(option),
+            copies: read(node.get("x-copies"), "x-copies", "a number of copies from 0 to 4", copies),
+        }
+    }
+
+    /// Takes from `other` what is not said here.
+    pub fn or(self, other: Self) -> Self {
+        VolumeOptions { size_bytes: self.size_bytes.or(other.size_bytes), copies: self.copies.or(other.copies) }
+    }
+
+    /// What is enough for both.
+    pub fn max_each(self, other: Self) -> Self {
+        VolumeOptions { size_bytes: self.size_bytes.max(other.size_bytes), copies: self.copies.max(other.copies) }
+    }
+}

@@ -1,0 +1,114 @@
+//! Reads compose files of other projects: those of the reference parser, and public ones. They lie beside the
+//! repository.
+#![expect(clippy::disallowed_methods, reason = "this test reads files")]
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use smartnode_compose::files::FileKind;
+use smartnode_compose::plan::plan;
+use smartnode_compose::{Files, LoadOptions, Project, Result, find, load};
+
+struct Disk;
+
+impl Files for Disk {
+    fn find(&self, path: &str) -> Option<FileKind> {
+        let kind = std::fs::metadata(path).ok()?.file_type();
+        Some(if kind.is_file() {
+            FileKind::File
+        } else if kind.is_dir() {
+            FileKind::Folder
+        } else {
+            FileKind::Special
+        })
+    }
+
+    fn read(&self, path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![];
+        std::fs::File::open(path)?.take(bytes_max as u64 + 1).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+}
+
+fn resolved(file: &Path) -> Result<Project> {
+    let text = |path: &Path| path.to_str().unwrap().to_owned();
+    let options = LoadOptions {
+        files: vec![text(file)],
+        cwd: text(file.parent().unwrap()),
+        environment: [("HOME".to_owned(), "/nobody".to_owned())].into(),
+        ..LoadOptions::default()
+    };
+    load(&Disk, find(&Disk, options)?)
+}
+
+/// The YAML files below a folder, sorted.
+fn yaml_files(folder: &Path) -> Vec<PathBuf> {
+    let (mut found, mut pending) = (vec![], vec![folder.to_owned()]);
+    while let Some(folder) = pending.pop() {
+        for entry in std::fs::read_dir(folder).unwrap().flatten() {
+            match entry.path() {
+                path if path.is_dir() => pending.push(path),
+                path if path.extension().is_some_and(|kind| kind == "yaml") => found.push(path),
+                _ => {}
+            }
+        }
+    }
+    assert!(!found.is_empty(), "{} has no compose files", folder.display());
+    found.sort();
+    found
+}
+
+fn corpus_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/compose")
+}
+
+#[test]
+fn reference_parser_files_resolve_or_fail_as_expected() {
+    let refused = [
+        ("compose-depends-on-cycle.yaml", "in a circle"),
+        // The services of this file depend on each other in spite of its name, and have no profiles.
+        ("compose-depends-on-profile-no-cycle.yaml", "in a circle"),
+        ("compose-depends-on-self.yaml", "in a circle"),
+        ("compose-include-cycle.yaml", "in a circle"),
+        ("testdata/empty.yaml", "says nothing"),
+        ("extends/base.yaml", "neither an image nor a build"),
+        ("include/dir/compose.yaml", "there is no file"),
+        ("remote/cycle/compose-cycle.yaml", "not on this host"),
+        ("remote/cycle/compose.yaml", "not on this host"),
+        ("remote/nested/compose.yaml", "not on this host"),
+    ];
+    for file in yaml_files(&corpus_dir().join("spec/testdata")) {
+        let cause = refused.iter().find(|(end, _)| file.ends_with(end)).map(|(_, cause)| cause);
+        match (resolved(&file), cause) {
+            (Ok(_), None) => {}
+            (Ok(_), Some(cause)) => panic!("{} was to be refused: {cause}", file.display()),
+            (Err(problem), cause) => {
+                assert!(cause.is_some_and(|cause| problem.message.contains(cause)), "{}: {problem}", file.display());
+            }
+        }
+    }
+}
+
+#[test]
+fn public_files_are_planned_or_fail_as_expected() {
+    let refused = [
+        ("elasticsearch-logstash-kibana", "there is no file"),
+        ("nginx-flask-mongo", "there is no file"),
+        ("portainer", "socket of Docker"),
+        ("traefik-golang", "socket of Docker"),
+    ];
+    let files = yaml_files(&corpus_dir());
+    for file in files.iter().filter(|file| !file.components().any(|part| part.as_os_str() == "spec")) {
+        let project = resolved(file).unwrap_or_else(|problem| panic!("{}: {problem}", file.display()));
+        let plan = plan(&Disk, &project).unwrap();
+        assert_eq!(plan.services.len(), project.services().count());
+        let error: Vec<String> = plan.errors().map(ToString::to_string).collect();
+        let folder = file.parent().unwrap();
+        match refused.iter().find(|(name, _)| folder.ends_with(name)) {
+            Some((_, cause)) => {
+                assert!(error.iter().all(|error| error.contains(cause)) && !error.is_empty(), "{error:?}")
+            }
+            None => assert!(error.is_empty(), "{}: {error:?}", file.display()),
+        }
+    }
+}

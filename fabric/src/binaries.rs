@@ -1,0 +1,44 @@
+//! Paths of the host's programs that a node runs: `nft`, `modprobe`, `systemctl`.
+//!
+//! Some hosts keep them in directories for root only, which a shell opened by a plain `su` does not search.
+
+use std::env;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+
+/// Directories for root, which are searched after those of `PATH`.
+const SBIN_DIRS: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
+
+/// The path of a program. One that is not found keeps its bare name, so that starting it fails with `NotFound`.
+pub fn find(name: &str) -> PathBuf {
+    let search_path = env::var_os("PATH").unwrap_or_default();
+    locate(name, &search_path, Path::is_file).unwrap_or_else(|| name.into())
+}
+
+fn locate(name: &str, search_path: &OsStr, exists: impl Fn(&Path) -> bool) -> Option<PathBuf> {
+    let directories = env::split_paths(search_path).chain(SBIN_DIRS.map(PathBuf::from));
+    // An empty entry stands for the working directory, where any user may have put a program.
+    let absolute = directories.filter(|directory| directory.is_absolute());
+    absolute.map(|directory| directory.join(name)).find(|program| exists(program))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sbin_binaries_are_found_when_not_on_path() {
+        let on_debian = |path: &Path| ["/usr/sbin/nft", "/usr/bin/ip", "/opt/nft"].map(Path::new).contains(&path);
+        let find = |name, search_path: &str| locate(name, OsStr::new(search_path), on_debian);
+        assert_eq!(find("nft", "/usr/local/bin:/usr/bin:/bin"), Some("/usr/sbin/nft".into()));
+        assert_eq!(find("nft", ""), Some("/usr/sbin/nft".into()));
+        assert_eq!(find("nft", "/opt:/usr/sbin"), Some("/opt/nft".into()), "what the operator named goes first");
+        assert_eq!(find("ip", "/usr/bin"), Some("/usr/bin/ip".into()));
+        assert_eq!(find("modprobe", "/usr/bin"), None);
+    }
+
+    #[test]
+    fn missing_binary_keeps_its_bare_name() {
+        assert_eq!(find("no-such-program"), Path::new("no-such-program"));
+    }
+}

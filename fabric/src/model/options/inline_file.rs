@@ -1,0 +1,132 @@
+//! Files whose contents are in a machine's spec, such as configuration and keys. They are kept in memory, never on a
+//! node's disk. Pure.
+
+use std::collections::BTreeMap;
+
+use super::TmpfsMount;
+use crate::model::check::Invalid;
+
+/// Most bytes of all files of a machine. Its spec goes through the ledger, whose commands have 256 KiB, and there is more
+/// in it than files.
+const FILES_BYTES_MAX: usize = 160 * 1024;
+/// The same for programs that only know feature level 3 or earlier.
+const FILES_BYTES_MAX_LEVEL_3: usize = 64 * 1024;
+/// Most files of a machine.
+const FILES_MAX: usize = 64;
+/// Number of user ids in a machine.
+const UID_COUNT: u32 = 65_536;
+
+/// Path, rights and owner of a file: `/etc/app.conf` or `/run/secrets/key:ro,mode=400,uid=1000,gid=1000`. With `hex`,
+/// its content is given in hexadecimal digits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InlineFile {
+    /// Absolute path.
+    pub path: String,
+    /// The file is read-only. Otherwise changes last until the next start of the machine.
+    pub read_only: bool,
+    /// Access rights.
+    pub mode: u32,
+    /// Its owner.
+    pub uid: u32,
+    /// Its group.
+    pub gid: u32,
+    /// The content is given in hexadecimal digits.
+    pub hex: bool,
+}
+
+impl InlineFile {
+    /// Parses the description of a file; none when the text is malformed.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (path, options) = text.split_once(':').unwrap_or((text, ""));
+        // All kinds of mounts accept the same paths.
+        TmpfsMount::parse(path)?;
+        let mut file = InlineFile { path: path.to_owned(), read_only: false, mode: 0o444, uid: 0, gid: 0, hex: false };
+        let id = |text: &str| text.parse::<u32>().ok().filter(|id| *id < UID_COUNT);
+        for option in options.split(',').filter(|option| !option.is_empty()) {
+            match option.split_once('=') {
+                None if option == "ro" => file.read_only = true,
+                None if option == "hex" => file.hex = true,
+                Some(("mode", mode)) => {
+                    file.mode = u32::from_str_radix(mode, 8).ok().filter(|mode| *mode <= 0o777)?;
+                }
+                Some(("uid", uid)) => file.uid = id(uid)?,
+                Some(("gid", gid)) => file.gid = id(gid)?,
+                _ => return None,
+            }
+        }
+        Some(file)
+    }
+
+    /// The bytes of the file; none when `hex` is set and the text has other characters.
+    pub fn content(&self, text: &str) -> Option<Vec<u8>> {
+        if !self.hex {
+            return Some(text.as_bytes().to_vec());
+        }
+        let digit = |digit: &u8| char::from(*digit).to_digit(16);
+        let byte = |pair: &[u8]| match pair {
+            [high, low] => u8::try_from(digit(high)? * 16 + digit(low)?).ok(),
+            _ => None,
+        };
+        text.as_bytes().chunks(2).map(byte).collect()
+    }
+}
+
+/// Bytes of files, with their descriptions.
+fn total_bytes(files: &BTreeMap<String, String>) -> usize {
+    files.iter().map(|(path, text)| path.len() + text.len()).sum()
+}
+
+/// Whether these files are more than nodes accept that only know feature level 3.
+pub(super) fn exceeds_level_3_limit(files: &BTreeMap<String, String>) -> bool {
+    total_bytes(files) > FILES_BYTES_MAX_LEVEL_3
+}
+
+/// Checks the files of a machine.
+///
+/// # Errors
+/// Names the first one that breaks a rule.
+pub fn check_files(files: &BTreeMap<String, String>) -> Result<(), Invalid> {
+    let invalid = |value: String, rule: String| Err(Invalid { field: "files", value, rule });
+    let bytes = total_bytes(files);
+    if files.len() > FILES_MAX || bytes > FILES_BYTES_MAX {
+        let rule =
+            format!("at most {FILES_MAX} files with {} KiB: put larger ones into a volume", FILES_BYTES_MAX >> 10);
+        return invalid(format!("{} files with {bytes} bytes", files.len()), rule);
+    }
+    let is_valid =
+        |(path, text): &(&String, &String)| InlineFile::parse(path).is_some_and(|file| file.content(text).is_some());
+    match files.iter().find(|file| !is_valid(file)) {
+        Some((path, _)) => {
+            invalid(format!("{path:?}"), "PATH[:OPTIONS], with options such as ro, mode=400, uid=1000".to_owned())
+        }
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_path_owner_and_content() {
+        let plain = InlineFile::parse("/etc/app.conf").unwrap();
+        assert_eq!((plain.mode, plain.read_only, plain.content("a\n")), (0o444, false, Some(b"a\n".to_vec())));
+        let key = InlineFile::parse("/run/secrets/key:ro,mode=400,uid=1000,hex").unwrap();
+        assert_eq!(
+            (key.path.as_str(), key.mode, key.uid, key.gid, key.read_only),
+            ("/run/secrets/key", 0o400, 1000, 0, true)
+        );
+        assert_eq!((key.content("00fF"), key.content("0"), key.content("xx")), (Some(vec![0, 255]), None, None));
+        for bad in ["", "etc/a", "/", "/a/../b", "/a:rw", "/a:mode=9", "/a:uid=70000", "/a:mode=4755"] {
+            assert_eq!(InlineFile::parse(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn oversized_or_malformed_files_are_rejected() {
+        let files = |path: &str, text: &str| check_files(&[(path.to_owned(), text.to_owned())].into());
+        assert_eq!(files("/a", "text"), Ok(()));
+        assert!(files("/a", &"x".repeat(FILES_BYTES_MAX)).unwrap_err().rule.contains("160 KiB"));
+        assert!(files("/a:hex", "text").unwrap_err().value.contains("/a:hex"));
+    }
+}

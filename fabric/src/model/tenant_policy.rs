@@ -1,0 +1,284 @@
+//! What keeps tenants apart where they share something: limits, ports that were given, and addresses that are closed.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::str::FromStr;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::{Name, Publish, Subnet};
+
+/// Something of which a tenant may have only so much. Logs hold the numbers of the variants.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[rkyv(derive(PartialEq, Eq, PartialOrd, Ord))]
+pub enum BoundV1 {
+    /// Services and jobs, with machines or without.
+    Services,
+    /// Networks.
+    Networks,
+    /// Addresses of machines in networks.
+    Addresses,
+    /// Domains that it owns.
+    Domains,
+    /// Certificates, and orders of them.
+    Certificates,
+    /// Secrets.
+    Secrets,
+    /// Images.
+    Images,
+    /// Bytes of its images.
+    ImageBytes,
+    /// Volumes and snapshots.
+    VolumeCount,
+    /// Projects and apps.
+    Projects,
+    /// Tenants below it.
+    Tenants,
+    /// The sum of the processes that its machines may have.
+    Processes,
+    /// Bytes of its records in the ledger.
+    LedgerBytes,
+    /// Bytes of the disk of one machine.
+    MachineDiskBytes,
+    /// Its share of each node's disk, which counts when that is nearly full.
+    NodeDiskBytes,
+    /// Requests of its tokens at each node in a second.
+    Requests,
+    /// Bytes in a second between its machines on a node and the outside, in each direction.
+    TrafficBytes,
+}
+/// Current version of a bound.
+pub type Bound = BoundV1;
+
+impl BoundV1 {
+    /// All bounds in their order, each with its name and its usual limit. Replicas of the ledger must agree about these, so
+    /// another limit needs another feature level.
+    pub const ALL: [(Bound, &'static str, Option<u64>); 17] = [
+        (Bound::Services, "services", Some(200)),
+        (Bound::Networks, "networks", Some(32)),
+        (Bound::Addresses, "addresses", Some(4_000)),
+        (Bound::Domains, "domains", Some(100)),
+        (Bound::Certificates, "certificates", Some(100)),
+        (Bound::Secrets, "secrets", Some(500)),
+        (Bound::Images, "images", Some(500)),
+        (Bound::ImageBytes, "image_bytes", Some(50 << 30)),
+        (Bound::VolumeCount, "volume_count", Some(500)),
+        (Bound::Projects, "projects", Some(200)),
+        (Bound::Tenants, "tenants", Some(20)),
+        (Bound::Processes, "processes", Some(1 << 20)),
+        (Bound::LedgerBytes, "ledger_bytes", Some(16 << 20)),
+        (Bound::MachineDiskBytes, "machine_disk_bytes", Some(10 << 30)),
+        (Bound::NodeDiskBytes, "node_disk_bytes", Some(50 << 30)),
+        (Bound::Requests, "requests", Some(200)),
+        (Bound::TrafficBytes, "traffic_bytes", None),
+    ];
+    /// So many of them come first and are sums of what the ledger has. Each node keeps the others by itself.
+    pub const LEDGER_BOUND_COUNT: usize = 13;
+
+    /// The bound with a name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().find(|(_, candidate, _)| *candidate == name).map(|(bound, ..)| *bound)
+    }
+
+    /// Its name in the API.
+    pub fn name(self) -> &'static str {
+        Self::ALL[self as usize].1
+    }
+
+    /// The limit of guarded tenants and of tokens, unless an operator sets another one.
+    pub fn default_limit(self) -> Option<u64> {
+        Self::ALL[self as usize].2
+    }
+
+    /// Whether it counts bytes.
+    pub fn is_in_bytes(self) -> bool {
+        self.name().ends_with("_bytes")
+    }
+}
+
+/// Ports that an operator has given to a tenant, for TCP and UDP: `8080`, `8000-8099`, `192.0.2.7:443`.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PortGrantV1 {
+    /// The only address at which they are given; none gives them at all addresses together.
+    pub ip: Option<IpAddr>,
+    /// The first port.
+    pub first: u16,
+    /// The last one.
+    pub last: u16,
+}
+/// Current version of such ports.
+pub type PortGrant = PortGrantV1;
+
+impl PortGrantV1 {
+    /// The one port that a machine publishes.
+    pub fn of(port: &Publish) -> Self {
+        PortGrant { ip: port.ip, first: port.host_port, last: port.host_port }
+    }
+
+    /// Whether it could have been parsed. Programs of a host trust what answers at its loopback addresses.
+    pub fn is_valid(&self) -> bool {
+        let is_special = |ip: IpAddr| ip.to_canonical().is_loopback() || ip.is_unspecified();
+        0 < self.first && self.first <= self.last && !self.ip.is_some_and(is_special)
+    }
+
+    /// Whether a machine may publish a port by it.
+    pub fn covers(&self, port: &Publish) -> bool {
+        self.ip == port.ip.filter(|ip| !ip.is_unspecified()) && (self.first..=self.last).contains(&port.host_port)
+    }
+
+    /// Whether both have a port at the same address.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        super::check::addresses_overlap(self.ip, other.ip) && self.first <= other.last && other.first <= self.last
+    }
+}
+
+impl FromStr for PortGrantV1 {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let read = || {
+            let (ip, ports) = match text.trim().rsplit_once(':') {
+                Some((ip, ports)) => (Some(ip.trim_matches(['[', ']']).parse().ok()?), ports),
+                None => (None, text.trim()),
+            };
+            let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
+            Some(PortGrant { ip, first: first.parse().ok()?, last: last.parse().ok()? })
+        };
+        read()
+            .filter(PortGrant::is_valid)
+            .ok_or("ports such as 8080, 8000-8099 or 192.0.2.7:443, at no loopback address")
+    }
+}
+
+impl fmt::Display for PortGrantV1 {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.ip {
+            Some(IpAddr::V4(ip)) => write!(f, "{ip}:")?,
+            Some(IpAddr::V6(ip)) => write!(f, "[{ip}]:")?,
+            None => {}
+        }
+        if self.first == self.last { write!(f, "{}", self.first) } else { write!(f, "{}-{}", self.first, self.last) }
+    }
+}
+
+/// Ranges that are not routed on the internet (RFC 6890).
+const PRIVATE: [&str; 9] = [
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "172.16.0.0/12",
+    "192.0.0.0/24",
+    "192.168.0.0/16",
+    "198.18.0.0/15",
+    "240.0.0.0/4",
+    "fc00::/7",
+    "fec0::/10",
+];
+
+/// The addresses beside the nodes that a tenant does not reach, by its machines or through a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EgressFilter {
+    /// Closed ranges.
+    pub blocked: Vec<Subnet>,
+    /// Ranges that an operator has opened, whether they are among those or not.
+    pub allowed: Vec<Subnet>,
+    /// Addresses that stay closed even within an opened range.
+    pub forbidden: Vec<IpAddr>,
+}
+
+impl EgressFilter {
+    /// Closes the private ranges and the operator's `own` ones.
+    pub fn new(extra: impl IntoIterator<Item = Subnet>, allowed: Vec<Subnet>) -> Self {
+        let blocked = PRIVATE.iter().filter_map(|range| range.parse().ok()).chain(extra).collect();
+        EgressFilter { blocked, allowed, forbidden: Vec::new() }
+    }
+
+    /// The same with nothing open but what was opened.
+    pub fn deny_by_default(&self) -> Self {
+        EgressFilter {
+            blocked: ["0.0.0.0/0", "::/0"].iter().filter_map(|all| all.parse().ok()).collect(),
+            ..self.clone()
+        }
+    }
+
+    /// Whether an address is open.
+    pub fn allows(&self, address: IpAddr) -> bool {
+        let address = match address.to_canonical() {
+            // Translators lead these to the IPv4 address at their end (RFC 6052).
+            IpAddr::V6(v6) if v6.segments()[..6] == [0x64, 0xff9b, 0, 0, 0, 0] => {
+                Ipv4Addr::from(v6.to_bits() as u32).into()
+            }
+            address => address,
+        };
+        let is_in = |ranges: &[Subnet]| ranges.iter().any(|range| range.contains(address));
+        !self.forbidden.contains(&address) && (is_in(&self.allowed) || !is_in(&self.blocked))
+    }
+}
+
+/// What a node needs to know of a tenant whose machines it runs.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct TenantBoundsV1 {
+    /// The tenant.
+    pub tenant: Name,
+    /// The tenant at the top of its tree. All below it have its share of what a node runs short of.
+    pub root: Name,
+    /// It, or a tenant above it, is guarded.
+    pub is_restricted: bool,
+    /// Ranges that are opened for it.
+    pub allowed_ranges: Vec<Subnet>,
+    /// See [`BoundV1::MachineDiskBytes`].
+    pub machine_disk_bytes: Option<u64>,
+    /// See [`BoundV1::NodeDiskBytes`]; that of `top`.
+    pub node_disk_bytes: Option<u64>,
+    /// See [`BoundV1::TrafficBytes`].
+    pub traffic_bytes: Option<u64>,
+    /// A budget that stops machines is used up.
+    pub is_over_budget: bool,
+}
+/// Current version of these bounds.
+pub type TenantBounds = TenantBoundsV1;
+
+crate::records!(TenantBoundsV1 = (571, 1));
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bounds_table_matches_variant_order() {
+        assert!(
+            Bound::ALL
+                .iter()
+                .enumerate()
+                .all(|(at, (bound, name, _))| *bound as usize == at && Bound::from_name(name) == Some(*bound))
+        );
+        assert_eq!(Bound::LEDGER_BOUND_COUNT, Bound::MachineDiskBytes as usize);
+    }
+
+    #[test]
+    fn port_grants_cover_wildcard_or_single_address() {
+        let grant = |text: &str| text.parse::<PortGrant>();
+        for text in ["80", "8000-8099", "192.0.2.7:443", "[2001:db8::1]:1-9"] {
+            assert_eq!(grant(text).unwrap().to_string(), text);
+        }
+        for text in ["", "0", "9-1", "70000", "127.0.0.1:80", "[::ffff:127.0.0.1]:80", "0.0.0.0:80", "web:80"] {
+            assert!(grant(text).is_err(), "{text}");
+        }
+        let port = |ip: Option<&str>| Publish { ip: ip.map(|ip| ip.parse().unwrap()), host_port: 80, machine_port: 1 };
+        let (all, one) = (grant("1-99").unwrap(), grant("192.0.2.7:80").unwrap());
+        assert!(all.covers(&port(None)) && all.covers(&port(Some("0.0.0.0"))) && !all.covers(&port(Some("127.0.0.1"))));
+        assert!(one.covers(&port(Some("192.0.2.7"))) && !one.covers(&port(None)));
+        assert!(all.overlaps(&one) && !one.overlaps(&grant("192.0.2.8:80").unwrap()));
+    }
+
+    #[test]
+    fn private_ranges_are_blocked_unless_allowed() {
+        let filter = EgressFilter::new(["203.0.113.0/24".parse().unwrap()], vec!["10.1.0.0/16".parse().unwrap()]);
+        assert_eq!(filter.blocked.len(), PRIVATE.len() + 1);
+        let allows = |filter: &EgressFilter, address: &str| filter.allows(address.parse().unwrap());
+        for blocked in ["10.2.0.1", "192.168.1.1", "::ffff:172.16.0.1", "64:ff9b::a02:1", "fd00::1", "203.0.113.9"] {
+            assert!(!allows(&filter, blocked), "{blocked}");
+        }
+        assert!(allows(&filter, "10.1.2.3") && allows(&filter, "198.51.100.1") && allows(&filter, "2001:db8::1"));
+        assert!(allows(&filter.deny_by_default(), "10.1.2.3") && !allows(&filter.deny_by_default(), "198.51.100.1"));
+    }
+}

@@ -1,0 +1,221 @@
+//! What the spec of a virtual machine may say, and what it means. Pure.
+
+use std::net::IpAddr;
+
+use super::check::rule::{Invalid, arguments, at_most, invalid};
+use super::guest::{GuestNic, Hypervisor, MachineKind};
+use super::{MachineOptions, MachineSpec};
+use crate::human;
+
+/// Memory that QEMU may use beyond the guest's: some 40 MiB with KVM, 150 MiB for emulation, and buffers for a move.
+const OVERHEAD_BYTES: u64 = 320 << 20;
+/// The host's page tables and KVM's each take up to 1/512 of the guest's memory, and both count towards the cgroup's limit.
+const PAGE_TABLE_DIVISOR: u64 = 256;
+const OVERHEAD_BYTES_PER_CPU: u64 = 8 << 20;
+const CPU_V2: &str = "x86-64-v2";
+const CPU_V3: &str = "x86-64-v3";
+const MEMORY_BYTES_MIN: u64 = 128 << 20;
+const CPUS_MAX: u32 = 255;
+const DISKS_MAX: usize = 12;
+/// The SATA controller has six ports, and one is for a CD.
+const SATA_DISKS_MAX: usize = 5;
+const SSH_KEYS_MAX: usize = 32;
+const SEED_BYTES_MAX: usize = 32 << 10;
+
+impl Hypervisor {
+    /// Ends `processor` on hosts without x86-64-v3. The released gossip record has no field for that.
+    pub const V2_ONLY_SUFFIX: &str = " (x86-64-v2)";
+}
+
+impl MachineOptions {
+    /// The values of `cpu_model`.
+    pub const CPU_MODELS: [&str; 2] = [CPU_V2, CPU_V3];
+
+    /// Whether the guest's CPU model is x86-64-v3.
+    pub fn needs_cpu_v3(&self) -> bool {
+        self.cpu_model == CPU_V3
+    }
+
+    /// Whether they are those of a virtual machine.
+    pub fn is_vm(&self) -> bool {
+        self.kind == MachineKind::Vm
+    }
+
+    /// What a host lacks to run the machine, in words that follow its name.
+    pub fn unmet_requirement(&self, hypervisor: Option<&Hypervisor>) -> Option<&'static str> {
+        match hypervisor {
+            _ if !self.is_vm() => None,
+            None => Some(
+                "runs no virtual machines (it needs x86-64 and QEMU 7.2 or later: apt install qemu-system-x86 qemu-utils)",
+            ),
+            Some(it) if self.uefi && !it.has_uefi => Some("has no firmware for UEFI (apt install ovmf)"),
+            Some(it) if self.host_cpu && !it.has_kvm => Some("has no KVM, which --host-cpu needs"),
+            Some(it) if self.needs_cpu_v3() && it.has_kvm && it.processor.ends_with(Hypervisor::V2_ONLY_SUFFIX) => {
+                Some("has a CPU without x86-64-v3")
+            }
+            Some(_) => None,
+        }
+    }
+
+    /// The address at which its node reaches a virtual machine that it has started.
+    pub fn guest_address(&self) -> Option<IpAddr> {
+        self.cards.iter().find_map(GuestNic::v4).map(|address| address.ip)
+    }
+}
+
+impl MachineSpec {
+    /// The memory that a guest sees: its cap or else its guarantee, in whole MiB.
+    pub fn guest_memory_bytes(&self) -> u64 {
+        self.resources.burst_memory_bytes.unwrap_or(self.resources.memory_bytes) >> 20 << 20
+    }
+
+    /// The most memory that a guest may use together with its QEMU.
+    pub fn guest_cap_bytes(&self) -> u64 {
+        let (memory, cpus) = (self.guest_memory_bytes(), u64::from(self.guest_cpus()));
+        memory.saturating_add(OVERHEAD_BYTES + memory / PAGE_TABLE_DIVISOR + cpus * OVERHEAD_BYTES_PER_CPU)
+    }
+
+    /// The processors that a guest sees: its cap or else its guarantee, rounded up.
+    pub fn guest_cpus(&self) -> u32 {
+        self.resources.burst_cpu_millis.unwrap_or(self.resources.cpu_millis).div_ceil(1000).clamp(1, CPUS_MAX)
+    }
+}
+
+/// Checks that a spec has only fields of its kind.
+pub(crate) fn check_kind(spec: &MachineSpec) -> Result<(), Invalid> {
+    let options = &spec.options;
+    let first_set = |fields: &[(&'static str, bool)]| fields.iter().find(|(_, is_set)| *is_set).map(|(name, _)| *name);
+    if !options.cards.is_empty() {
+        return Err(invalid("cards", options.cards.len(), "the node fills them in"));
+    }
+    if !options.is_vm() {
+        let seed = [("ssh_keys", !options.ssh_keys.is_empty()), ("cloud_init", !options.cloud_init.is_empty())];
+        let field =
+            first_set(&[("uefi", options.uefi), ("host_cpu", options.host_cpu), ("no_virtio", options.no_virtio)])
+                .or(first_set(&seed));
+        let field = field.or(first_set(&[("cpu_model", !options.cpu_model.is_empty()), ("windows", options.windows)]));
+        return field.map_or(Ok(()), |field| Err(invalid(field, "given", "only virtual machines have it (--kind vm)")));
+    }
+    let container_field = first_set(&[
+        ("command", !spec.command.is_empty()),
+        ("env", !spec.env.is_empty() || !options.unset_env.is_empty()),
+        ("entrypoint", options.entrypoint.is_some() || options.engine),
+        ("workdir", !options.workdir.is_empty()),
+        ("user", !options.user.is_empty()),
+        ("init", !options.init.is_default()),
+        ("stop_signal", !options.stop_signal.is_empty()),
+        ("shm_bytes", options.shm_bytes.is_some()),
+        ("ulimits", !options.ulimits.is_empty()),
+        ("sysctls", !options.sysctls.is_empty()),
+        ("hosts", !options.hosts.is_empty()),
+        ("read_only", options.read_only),
+        ("tmpfs", !options.tmpfs.is_empty()),
+        ("cap_add", !options.cap_add.is_empty()),
+        ("cap_drop", !options.cap_drop.is_empty()),
+        ("devices", !options.devices.is_empty()),
+        ("files", !options.files.is_empty()),
+        ("secrets", !options.secrets.is_empty()),
+        ("kv", !options.kv.is_empty()),
+        ("api", options.api),
+    ]);
+    if let Some(field) = container_field {
+        return Err(invalid(field, "given", "only containers have it: a virtual machine is set up by cloud-init"));
+    }
+    check_hardware(spec)?;
+    arguments("ssh_keys", &options.ssh_keys, SSH_KEYS_MAX, SEED_BYTES_MAX)?;
+    if options.ssh_keys.iter().any(|key| !key.contains(' ') || key.contains(char::is_control) || key.starts_with('-')) {
+        return Err(invalid("ssh_keys", "other text", "public keys, each as a line of authorized_keys"));
+    }
+    at_most("cloud_init", options.cloud_init.len(), SEED_BYTES_MAX, "bytes")
+}
+
+fn check_hardware(spec: &MachineSpec) -> Result<(), Invalid> {
+    let options = &spec.options;
+    if spec.guest_memory_bytes() < MEMORY_BYTES_MIN {
+        let rule = "at least 128 MiB for a virtual machine";
+        return Err(invalid("memory_bytes", human::bytes(spec.guest_memory_bytes()), rule));
+    }
+    if !options.cpu_model.is_empty()
+        && (options.host_cpu || !MachineOptions::CPU_MODELS.contains(&options.cpu_model.as_str()))
+    {
+        return Err(invalid("cpu_model", &options.cpu_model, "x86-64-v2 or x86-64-v3, and only without host_cpu"));
+    }
+    if options.has_subpaths() {
+        return Err(invalid(
+            "volumes",
+            options.volumes.join(", "),
+            "whole volumes: only containers can mount a subpath",
+        ));
+    }
+    if options.disk().is_none() {
+        return Err(invalid("volumes", options.volumes.join(", "), "a virtual machine needs one as its disk: NAME:/"));
+    }
+    if spec.networks.is_empty() && (spec.ports().next().is_some() || !options.domains.is_empty()) {
+        return Err(invalid("networks", "none", "a virtual machine needs a network to be reached"));
+    }
+    at_most("volumes", options.volumes.len(), if options.no_virtio { SATA_DISKS_MAX } else { DISKS_MAX }, "disks")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn vm() -> MachineSpec {
+        let mut spec = MachineSpec::new("debian".parse().unwrap());
+        (spec.options.kind, spec.options.volumes) = (MachineKind::Vm, vec!["disk:/".into()]);
+        spec.resources.memory_bytes = 1 << 30;
+        spec
+    }
+
+    #[test]
+    fn each_kind_refuses_the_fields_of_the_other() {
+        type Breaker = fn(&mut MachineSpec);
+        let cases: [(&str, Breaker); 10] = [
+            ("cpu_model", |spec| spec.options.cpu_model = "max,+vmx".into()),
+            ("cpu_model", |spec| (spec.options.cpu_model, spec.options.host_cpu) = (CPU_V3.into(), true)),
+            ("windows", |spec| (spec.options.kind, spec.options.windows) = (MachineKind::Container, true)),
+            ("command", |spec| spec.command = vec!["sh".into()]),
+            ("devices", |spec| spec.options.devices = vec!["/dev/kvm".into()]),
+            ("memory_bytes", |spec| spec.resources.memory_bytes = 64 << 20),
+            ("volumes", |spec| spec.options.volumes.clear()),
+            ("ssh_keys", |spec| spec.options.ssh_keys = vec!["-----BEGIN OPENSSH PRIVATE KEY-----".into()]),
+            ("cloud_init", |spec| spec.options.cloud_init = "#".repeat(40_000)),
+            ("uefi", |spec| (spec.options.kind, spec.options.uefi) = (MachineKind::Container, true)),
+        ];
+        assert_eq!((check_kind(&vm()), vm().options.needs_level()), (Ok(()), 4));
+        for (field, break_it) in cases {
+            let mut broken = vm();
+            break_it(&mut broken);
+            assert_eq!(check_kind(&broken).unwrap_err().field, field);
+        }
+    }
+
+    #[test]
+    fn qemu_allowance_grows_with_memory_and_cpus() {
+        for (memory_gib, cpus, allowance_mib) in [(1, 1, 332), (256, 32, 1600)] {
+            let mut spec = vm();
+            (spec.resources.memory_bytes, spec.resources.cpu_millis) = (memory_gib << 30, cpus * 1000);
+            assert_eq!((spec.guest_cap_bytes() - spec.guest_memory_bytes()) >> 20, allowance_mib);
+        }
+    }
+
+    #[test]
+    fn v3_needs_level_5_and_a_capable_host() {
+        let options = MachineOptions { cpu_model: CPU_V3.into(), ..vm().options };
+        assert_eq!((options.needs_level(), MachineOptions { windows: true, ..vm().options }.needs_level()), (5, 5));
+        for (has_kvm, processor, fits) in
+            [(true, "Xeon", true), (true, "Xeon (x86-64-v2)", false), (false, "Xeon (x86-64-v2)", true)]
+        {
+            let host = Hypervisor { has_kvm, processor: processor.into(), ..Hypervisor::default() };
+            assert_eq!(options.unmet_requirement(Some(&host)).is_none(), fits);
+        }
+    }
+
+    #[test]
+    fn guest_size_follows_burst_limits() {
+        let mut spec = vm();
+        assert_eq!((spec.guest_cpus(), spec.guest_memory_bytes()), (1, 1 << 30));
+        (spec.resources.burst_cpu_millis, spec.resources.burst_memory_bytes) = (Some(2_500), Some((2 << 30) + 7));
+        assert_eq!((spec.guest_cpus(), spec.guest_memory_bytes()), (3, 2 << 30));
+    }
+}

@@ -1,0 +1,181 @@
+//! Volumes whose content no node keeps: a folder of a host, or an export of an NFS server.
+
+#![expect(missing_docs, reason = "rkyv's derive makes undocumented structs of an enum's variants")]
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::Ipv6Addr;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::ids::NodeId;
+use crate::model::check::Invalid;
+use crate::model::check::rule::invalid;
+
+/// Longest path of a folder or an export, in bytes.
+const PATH_BYTES_MAX: usize = 1_024;
+/// Longest name of a server, in bytes.
+const SERVER_BYTES_MAX: usize = 255;
+
+/// Where the content of such a volume is.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ExternalSourceV1 {
+    /// In a folder of a node's host.
+    HostPath {
+        /// The node.
+        node: NodeId,
+        /// Absolute path on its host, without links.
+        path: String,
+    },
+    /// On an NFS server: `SERVER:/PATH`.
+    Nfs(String),
+}
+/// Current version of such a place.
+pub type ExternalSource = ExternalSourceV1;
+
+/// Fields that records of volumes have gained since their first format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct VolumeOptions {
+    /// Where the content is, if no node keeps it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outside: Option<ExternalSource>,
+    /// All snapshots that were taken at the same instant as this one, including itself.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub snapshot_group: Vec<crate::ids::VolumeId>,
+    /// The other volumes to which a deleted machine wrote together with this one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub written_with: Vec<crate::ids::VolumeId>,
+    /// The backup schedule covers all volumes of the placement group.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub backup_group: bool,
+    /// The last damage report, which may belong to an earlier epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub damage: Option<super::damage::VolumeDamage>,
+    /// Fields of later versions of the program.
+    #[serde(flatten)]
+    pub unknown: BTreeMap<String, serde_json::Value>,
+}
+
+/// Splits `SERVER:/PATH` into the server and the path.
+pub fn split_nfs_export(export: &str) -> Option<(&str, &str)> {
+    let at = export.find(":/")?;
+    Some((&export[..at], &export[at + 1..]))
+}
+
+/// Whether a path is absolute, without `.` and `..`.
+fn is_normalized(path: &str) -> bool {
+    let has_dots = path.split('/').any(|part| part == "." || part == "..");
+    path.starts_with('/') && path.len() <= PATH_BYTES_MAX && !path.chars().any(char::is_control) && !has_dots
+}
+
+/// Checks the place of a volume that no node keeps.
+///
+/// # Errors
+/// When a path or the name of the server is malformed.
+pub fn check_external_source(source: &ExternalSource) -> Result<(), Invalid> {
+    match source {
+        ExternalSource::HostPath { path, .. } if !is_normalized(path) => {
+            Err(invalid("host_path", format!("{path:?}"), "an absolute path without . and .., of at most 1024 bytes"))
+        }
+        ExternalSource::HostPath { .. } => Ok(()),
+        ExternalSource::Nfs(export) => {
+            let is_host = |text: &str| {
+                let inner = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+                let is_name = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+                inner.map_or(is_name && !text.is_empty(), |inner| inner.parse::<Ipv6Addr>().is_ok())
+            };
+            let is_valid = |(server, path): (&str, &str)| {
+                server.len() <= SERVER_BYTES_MAX && is_host(server) && is_normalized(path)
+            };
+            match split_nfs_export(export).is_some_and(is_valid) {
+                true => Ok(()),
+                false => Err(invalid("nfs", format!("{export:?}"), "SERVER:/PATH, such as nas:/media")),
+            }
+        }
+    }
+}
+
+/// What the runtime mounts as a volume. Its text takes the place of the volume's name in a machine's options.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MountSource {
+    /// The device of a volume that this node keeps.
+    Device(String),
+    /// A folder of this host.
+    Folder(String),
+    /// An export of an NFS server, which is given by its address: `10.0.0.7:/media`.
+    Nfs(String),
+}
+
+impl MountSource {
+    /// Parses the text of a source; none for the name of a volume.
+    pub fn parse(source: &str) -> Option<Self> {
+        let unescape = |text: &str| text.replace("%3A", ":").replace("%25", "%");
+        match source.split_once('=') {
+            _ if source.starts_with("/dev/") => Some(MountSource::Device(source.to_owned())),
+            Some(("folder", path)) => Some(MountSource::Folder(unescape(path))),
+            Some(("nfs", export)) => Some(MountSource::Nfs(unescape(export))),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for MountSource {
+    /// Colons separate the parts of a mount, so others are written as in URLs.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let escaped = |text: &str| text.replace('%', "%25").replace(':', "%3A");
+        match self {
+            MountSource::Device(path) => f.write_str(path),
+            MountSource::Folder(path) => write!(f, "folder={}", escaped(path)),
+            MountSource::Nfs(export) => write!(f, "nfs={}", escaped(export)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::VolumeMount;
+
+    #[test]
+    fn external_sources_are_validated() {
+        let folder = |path: &str| {
+            check_external_source(&ExternalSource::HostPath { node: NodeId([1; 32]), path: path.to_owned() })
+        };
+        assert_eq!(folder("/srv/my media:1"), Ok(()));
+        for bad in ["", "srv", "/srv/../etc", "/srv/.", "/srv\n", &format!("/{}", "x".repeat(1_024))] {
+            assert_eq!(folder(bad).unwrap_err().field, "host_path", "{bad:?}");
+        }
+        let export = |text: &str| check_external_source(&ExternalSource::Nfs(text.to_owned()));
+        for good in ["nas:/media", "10.0.0.7:/", "[fd00::1]:/a b", "nas.example.org:/x:/y"] {
+            assert_eq!(export(good), Ok(()), "{good}");
+        }
+        for bad in ["nas", ":/media", "nas:media", "[nas]:/media", "n/as:/media", "nas:/a/../b", "fd00::1:/media"] {
+            assert_eq!(export(bad).unwrap_err().field, "nfs", "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn mount_source_with_colons_round_trips() {
+        for from in [
+            MountSource::Device("/dev/loop3".into()),
+            MountSource::Folder("/srv/50%3A of: it".into()),
+            MountSource::Nfs("[fd00::1]:/media".into()),
+        ] {
+            let mount = VolumeMount { source: from.to_string(), ..VolumeMount::parse("data:/srv:ro").unwrap() };
+            let parsed = VolumeMount::parse(&mount.to_string()).unwrap();
+            assert_eq!((MountSource::parse(&parsed.source), parsed.volume()), (Some(from), None));
+        }
+        assert_eq!([MountSource::parse("data"), MountSource::parse("/srv")], [None, None]);
+    }
+
+    #[test]
+    fn default_options_are_omitted_from_json() {
+        assert_eq!(serde_json::to_string(&VolumeOptions::default()).unwrap(), "{}");
+        let source = ExternalSource::HostPath { node: NodeId([1; 32]), path: "/srv".into() };
+        let options = VolumeOptions { outside: Some(source), ..VolumeOptions::default() };
+        let text = serde_json::to_string(&options).unwrap();
+        assert_eq!(serde_json::from_str::<VolumeOptions>(&text).unwrap(), options);
+    }
+}

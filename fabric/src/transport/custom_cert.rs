@@ -1,0 +1,117 @@
+//! A certificate that an operator gives to the admin port, for clients that trust public CAs and know nothing of the
+//! cluster.
+
+use std::fmt;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use rustls::client::verify_server_name;
+use rustls::crypto::ring::default_provider;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use thiserror::Error;
+
+use super::tls::NodeCertificate;
+
+/// Why a given certificate is of no use.
+#[derive(Debug, Error)]
+pub enum CustomCertError {
+    /// The text has none.
+    #[error("there is no certificate in it")]
+    NoCertificate,
+    /// The text is damaged.
+    #[error("the PEM cannot be read")]
+    Pem(#[from] pem::Error),
+    /// They do not belong together, or are of an unknown kind.
+    #[error("certificate and key cannot be used together")]
+    Key(#[from] rustls::Error),
+}
+
+/// A certificate with its key. It can be replaced while the port serves.
+pub struct CustomCertificate(RwLock<Arc<CertifiedKey>>);
+
+impl fmt::Debug for CustomCertificate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("GivenCertificate")
+    }
+}
+
+impl CustomCertificate {
+    /// Reads a certificate, followed by those of its issuers, and its key, all as PEM.
+    ///
+    /// # Errors
+    /// See [`GivenError`].
+    pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Self, CustomCertError> {
+        let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>()?;
+        if chain.is_empty() {
+            return Err(CustomCertError::NoCertificate);
+        }
+        let key = CertifiedKey::from_der(chain, PrivateKeyDer::from_pem_slice(key)?, &default_provider())?;
+        Ok(CustomCertificate(RwLock::new(Arc::new(key))))
+    }
+
+    fn current(&self) -> Arc<CertifiedKey> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Presents another certificate from now on.
+    pub fn replace(&self, new: &Self) {
+        let new = new.current();
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = new;
+    }
+
+    /// Whether the certificate is for a host: a name, or an IP address.
+    pub fn covers_host(&self, host: &str) -> bool {
+        let (key, Ok(name)) = (self.current(), ServerName::try_from(host)) else { return false };
+        let parsed = key.cert.first().and_then(|certificate| ParsedCertificate::try_from(certificate).ok());
+        parsed.is_some_and(|parsed| verify_server_name(&parsed, &name).is_ok())
+    }
+}
+
+/// Chooses the certificate of the admin port. Clients that know the cluster's CA name no host and get the node's own; all
+/// others get the one that was given.
+#[derive(Debug)]
+pub(super) struct AdminCertificates {
+    pub(super) node: Arc<NodeCertificate>,
+    pub(super) custom: Option<Arc<CustomCertificate>>,
+}
+
+impl ResolvesServerCert for AdminCertificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        match (&self.custom, hello.server_name()) {
+            (Some(custom), Some(_)) => Some(custom.current()),
+            _ => Some(self.node.current()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn self_signed(name: &str) -> (String, String) {
+        let self_signed = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
+        (self_signed.cert.pem(), self_signed.signing_key.serialize_pem())
+    }
+
+    #[test]
+    fn replacing_a_certificate_changes_covered_hosts() {
+        let ((chain, key), (next, next_key)) = (self_signed("a.example.org"), self_signed("*.example.net"));
+        let custom = CustomCertificate::from_pem(chain.as_bytes(), key.as_bytes()).unwrap();
+        assert!(
+            custom.covers_host("A.example.org") && !custom.covers_host("b.example.net") && !custom.covers_host("[::1]")
+        );
+        custom.replace(&CustomCertificate::from_pem(next.as_bytes(), next_key.as_bytes()).unwrap());
+        assert!(custom.covers_host("b.example.net") && !custom.covers_host("a.example.org"));
+    }
+
+    #[test]
+    fn mismatched_or_malformed_pem_is_rejected() {
+        let ((chain, key), (_, other)) = (self_signed("a.example.org"), self_signed("a.example.org"));
+        let read = |chain: &str, key: &str| CustomCertificate::from_pem(chain.as_bytes(), key.as_bytes());
+        assert!(matches!(read(&chain, &other), Err(CustomCertError::Key(_))));
+        assert!(matches!(read("", &key), Err(CustomCertError::NoCertificate)));
+        assert!(matches!(read(&chain, "none"), Err(CustomCertError::Pem(_))));
+    }
+}

@@ -1,0 +1,44 @@
+//! Number of handshakes under way, in total and for each address, so that a flood from one address does not keep out
+//! others.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crate::limits::{HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX};
+
+/// Handshakes under way, by the address from which they come.
+#[derive(Debug, Default)]
+pub(super) struct HandshakeLimiter(Mutex<BTreeMap<IpAddr, usize>>);
+
+/// One handshake; it counts until this is dropped.
+pub(super) struct HandshakePermit {
+    limiter: Arc<HandshakeLimiter>,
+    from: IpAddr,
+}
+
+impl HandshakeLimiter {
+    pub(super) fn try_acquire(self: &Arc<Self>, from: IpAddr) -> Option<HandshakePermit> {
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = counts.get(&from).copied().unwrap_or(0);
+        if count >= HANDSHAKES_PER_ADDRESS_MAX || counts.values().sum::<usize>() >= HANDSHAKES_MAX {
+            return None;
+        }
+        counts.insert(from, count + 1);
+        Some(HandshakePermit { limiter: self.clone(), from })
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).values().sum::<usize>() >= HANDSHAKES_MAX / 2
+    }
+}
+
+impl Drop for HandshakePermit {
+    fn drop(&mut self) {
+        let mut counts = self.limiter.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match counts.get_mut(&self.from) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(counts.remove(&self.from)),
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Incoming requests and messages of peers: reads them within limits of time and memory, passes them to their handlers,
+//! and answers. `request` describes their format.
+
+use std::sync::Arc;
+
+use quinn::{ReadExactError, RecvStream, SendStream};
+use thiserror::Error;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
+
+use super::fault;
+use super::link::Link;
+use super::protocols::Class;
+use super::request::{PERMIT_BYTES, TAG_REQUEST, TAG_STREAM, Tag, expect_end, respond};
+use super::shared::Shared;
+use super::stream::{StreamRequest, StreamRouter};
+use crate::limits::*;
+use crate::rpc::{Kind, Refusal};
+
+/// Why an incoming stream was not read.
+#[derive(Debug, Error)]
+enum BadStream {
+    #[error("it ended early")]
+    Truncated,
+    #[error("it did not arrive in time")]
+    Timeout,
+    #[error("{0} bytes, at most {1} are allowed")]
+    TooLarge(usize, usize),
+    #[error("its first byte is {0}")]
+    UnknownTag(u8),
+    #[error("bytes follow it")]
+    Trailing,
+}
+
+impl From<ReadExactError> for BadStream {
+    fn from(_: ReadExactError) -> Self {
+        BadStream::Truncated
+    }
+}
+
+/// A request that has arrived.
+pub(super) struct InboundRequest {
+    pub(super) tag: Tag,
+    pub(super) kind: Kind,
+    pub(super) body: Vec<u8>,
+    _memory: MemoryPermits,
+}
+
+/// Memory for a body: a share of the connection's memory, if the connection is known, and one of the node's.
+type MemoryPermits = (Option<OwnedSemaphorePermit>, OwnedSemaphorePermit);
+
+async fn reserve_memory(shared: &Shared, link: Option<&Link>, bytes: usize) -> Option<MemoryPermits> {
+    let permits = bytes.div_ceil(PERMIT_BYTES) as u32;
+    let link_permit = match link {
+        Some(link) => Some(link.memory.clone().acquire_many_owned(permits).await.ok()?),
+        None => None,
+    };
+    Some((link_permit, shared.memory.clone().acquire_many_owned(permits).await.ok()?))
+}
+
+/// Reads a request of at most `bytes_max`. A refusal has a reason in words.
+async fn read_request(
+    shared: &Shared,
+    link: Option<&Link>,
+    recv: &mut RecvStream,
+    bytes_max: usize,
+) -> Result<InboundRequest, BadStream> {
+    let mut head = [0; 7];
+    recv.read_exact(&mut head).await?;
+    let tag = match head[0] {
+        TAG_REQUEST => Tag::Request,
+        TAG_STREAM => Tag::Stream,
+        other => return Err(BadStream::UnknownTag(other)),
+    };
+    let bytes_max = if tag == Tag::Stream { bytes_max.min(STREAM_HEADER_BYTES_MAX) } else { bytes_max };
+    let length = u32::from_le_bytes([head[3], head[4], head[5], head[6]]) as usize;
+    let (body, _memory) = read_body(shared, link, recv, length, bytes_max).await?;
+    if tag == Tag::Request {
+        expect_end(recv).await.map_err(|()| BadStream::Trailing)?;
+    }
+    Ok(InboundRequest { tag, kind: Kind::from_le_bytes([head[1], head[2]]), body, _memory })
+}
+
+async fn read_body(
+    shared: &Shared,
+    link: Option<&Link>,
+    recv: &mut RecvStream,
+    length: usize,
+    bytes_max: usize,
+) -> Result<(Vec<u8>, MemoryPermits), BadStream> {
+    if length > bytes_max {
+        return Err(BadStream::TooLarge(length, bytes_max));
+    }
+    let memory = reserve_memory(shared, link, length).await.ok_or(BadStream::Timeout)?;
+    let mut body = vec![0; length];
+    recv.read_exact(&mut body).await?;
+    Ok((body, memory))
+}
+
+/// Reads a request within the deadline, and refuses a malformed one.
+pub(super) async fn accept(
+    shared: &Shared,
+    link: Option<&Link>,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
+    bytes_max: usize,
+) -> Option<InboundRequest> {
+    let read = timeout(REQUEST_READ_TIMEOUT, read_request(shared, link, recv, bytes_max)).await;
+    let error = match read.unwrap_or(Err(BadStream::Timeout)) {
+        Ok(inbound) => return Some(inbound),
+        Err(error) => error,
+    };
+    let code = if matches!(error, BadStream::TooLarge(..)) { "request-too-large" } else { "request-garbled" };
+    let refusal = Refusal::new(code, format!("the request cannot be read: {error}"));
+    respond(send, Err(&refusal), RESPONSE_WRITE_TIMEOUT).await;
+    let _ = recv.stop(fault::RESET_UNFINISHED);
+    None
+}
+
+/// Serves one bidirectional stream of a peer.
+pub(super) async fn serve(shared: Arc<Shared>, link: Arc<Link>, mut send: SendStream, mut recv: RecvStream) {
+    let Some(inbound) = accept(&shared, Some(&link), &mut send, &mut recv, FRAME_BYTES_MAX).await else { return };
+    match inbound.tag {
+        Tag::Request => {
+            let InboundRequest { kind, body, _memory, .. } = inbound;
+            let result = shared.router.serve(link.peer, kind, body).await;
+            respond(&mut send, result.as_deref(), RESPONSE_WRITE_TIMEOUT).await;
+        }
+        Tag::Stream => {
+            let request = StreamRequest::new(&link, inbound.kind, inbound.body, send, recv);
+            match stream_permit(&link) {
+                Ok(_permit) => StreamRouter::serve(&shared.streams, request).await,
+                Err(refusal) => request.refuse(refusal).await,
+            }
+        }
+    }
+}
+
+/// A slot for a stream of the peer; free again when dropped.
+fn stream_permit(link: &Link) -> Result<OwnedSemaphorePermit, Refusal> {
+    if link.class == Class::Control {
+        return Err(Refusal::new("wrong-connection", "streams do not share the connection of Raft and membership")
+            .hint("do all nodes run one version?"));
+    }
+    link.streams.clone().try_acquire_owned().map_err(|_| {
+        let message = "this node serves as many streams of the asking node as it may";
+        Refusal::new("busy", message).hint("end some of them (logs --follow, exec, forward), or ask another node")
+    })
+}
+
+/// Receives a one-way message of a peer. A message that is too large or too slow is dropped.
+pub(super) async fn receive_message(shared: Arc<Shared>, link: Arc<Link>, mut recv: RecvStream) {
+    let read = async {
+        let mut head = [0; 6];
+        recv.read_exact(&mut head).await?;
+        let length = u32::from_le_bytes([head[2], head[3], head[4], head[5]]) as usize;
+        let body = read_body(&shared, Some(&link), &mut recv, length, GOSSIP_MESSAGE_BYTES_MAX).await?;
+        Ok((Kind::from_le_bytes([head[0], head[1]]), body))
+    };
+    match timeout(REQUEST_READ_TIMEOUT, read).await.unwrap_or(Err(BadStream::Timeout)) {
+        Ok((kind, (body, _memory))) => shared.streams.handle_message(link.peer, kind, body).await,
+        Err(bad) => tracing::debug!(peer = ?link.peer.id, %bad, "a message was dropped"),
+    }
+}

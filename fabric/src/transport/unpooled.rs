@@ -1,0 +1,49 @@
+//! Requests to the node that answers at a certain address, outside the pool's connections.
+//!
+//! When the disk of a host was copied, two daemons have the same identity, and the pool has room for only one of them.
+//! The requests that detect this therefore make a connection of their own, by the protocol for renewals, send a single
+//! request, and leave all open connections as they are. An expired certificate is accepted, because a node that was
+//! away for long checks for copies before it asks for a new certificate.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use quinn::Connection;
+use tokio::time::{Instant, timeout_at};
+
+use super::dial::{handshake, identify_allow_expired};
+use super::fault;
+use super::protocols::Alpn;
+use super::request::{self, call_error};
+use super::shared::Shared;
+use crate::ids::NodeId;
+use crate::rpc::{CallError, Kind, Refusal};
+
+/// Sends one request to the node `to` at an address.
+pub(super) async fn call(
+    shared: &Shared,
+    (to, address): (NodeId, SocketAddr),
+    kind: Kind,
+    body: &[u8],
+    time_limit: Duration,
+) -> Result<Vec<u8>, CallError> {
+    let deadline = Instant::now() + time_limit;
+    let unreachable = |cause: String| CallError::Unreachable { node: to, cause };
+    let dialled = timeout_at(deadline, handshake(shared, to, Alpn::Renew, address)).await;
+    let connection = dialled.map_err(|_| unreachable("no answer".into()))?.map_err(unreachable)?;
+    let result = request::call(&connection, kind, body, deadline).await;
+    connection.close(fault::CLOSE_SHUTDOWN, b"done");
+    result.map_err(|error| call_error(to, time_limit, error))
+}
+
+/// Serves one such request.
+pub(super) async fn serve(
+    shared: &Shared,
+    connection: &Connection,
+    kind: Kind,
+    body: Vec<u8>,
+) -> Result<Vec<u8>, Refusal> {
+    let peer = identify_allow_expired(shared, connection)?;
+    let router = shared.unpooled_router.get().ok_or_else(|| Refusal::new("not-ready", "this node is starting"))?;
+    router.serve(peer, kind, body).await
+}

@@ -1,0 +1,222 @@
+//! This host's resolvers: finds them and asks them, so that a silent resolver delays a machine only briefly.
+//!
+//! When a resolver is late, the next one is asked as well, and the first answer counts. A resolver that was silent is asked
+//! last for a few seconds. When all were silent, they get little time, so that a program which looks up many names does not
+//! wait long for each.
+#![expect(clippy::disallowed_methods, reason = "the host's own resolvers, and its file that names them")]
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use domain::base::Message;
+use domain::base::iana::Rcode;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use nix::net::if_::if_nametoindex;
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::{Instant, timeout_at};
+
+use super::DnsTransport;
+use super::server::{read_message, write_message};
+use crate::limits::{RESOLVE_TIMEOUT, RESOLVERS_MAX};
+
+/// The port of name servers.
+pub(super) const PORT: u16 = 53;
+/// The file that names this host's resolvers (`resolv.conf(5)`).
+const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// How long a silent resolver is asked last.
+const DEMOTION_PERIOD: Duration = Duration::from_secs(5);
+/// Time-out while all resolvers are known to be silent: enough for an answer from their cache.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// This host's resolvers, with those that were silent lately.
+#[derive(Debug, Default)]
+pub(super) struct Resolvers {
+    /// Resolvers that did not answer, and since when.
+    unresponsive: Mutex<BTreeMap<SocketAddr, Instant>>,
+}
+
+impl Resolvers {
+    /// Forwards a question to the resolvers; none when no resolver answers.
+    pub(super) async fn query(&self, question: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
+        let (resolvers, time_limit) =
+            self.in_order(nameservers(&std::fs::read_to_string(RESOLV_CONF).unwrap_or_default()));
+        self.query_all(resolvers, time_limit, question, transport).await
+    }
+
+    fn unresponsive(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Instant>> {
+        self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The resolvers in the order in which to ask them, and the time-out for all together.
+    fn in_order(&self, mut resolvers: Vec<SocketAddr>) -> (Vec<SocketAddr>, Duration) {
+        let mut unresponsive = self.unresponsive();
+        unresponsive.retain(|_, since| since.elapsed() < DEMOTION_PERIOD);
+        resolvers.sort_by_key(|resolver| unresponsive.contains_key(resolver));
+        let all_unresponsive = resolvers.first().is_some_and(|first| unresponsive.contains_key(first));
+        (resolvers, if all_unresponsive { SHORT_TIMEOUT } else { RESOLVE_TIMEOUT })
+    }
+
+    async fn query_all(
+        &self,
+        resolvers: Vec<SocketAddr>,
+        time_limit: Duration,
+        question: &[u8],
+        transport: DnsTransport,
+    ) -> Option<Vec<u8>> {
+        let (deadline, stagger) = (Instant::now() + time_limit, time_limit / 4);
+        let (mut remaining, mut started, mut pending) =
+            (resolvers.into_iter(), BTreeMap::new(), FuturesUnordered::new());
+        let mut best = None;
+        while Instant::now() < deadline {
+            match remaining.next() {
+                Some(next) => {
+                    started.insert(next, Instant::now());
+                    pending.push(async move { (next, query_one(next, question, transport).await) });
+                }
+                None if pending.is_empty() => break,
+                None => {}
+            }
+            let until = if remaining.len() == 0 { deadline } else { deadline.min(Instant::now() + stagger) };
+            let Ok(Some((from, answer))) = timeout_at(until, pending.next()).await else { continue };
+            started.remove(&from);
+            match answer {
+                Ok(answer) => {
+                    self.unresponsive().remove(&from);
+                    if !is_refusal(&answer) {
+                        best = Some(answer);
+                        break;
+                    }
+                    best.get_or_insert(answer);
+                }
+                Err(error) => tracing::debug!(%error, resolver = %from, "a resolver of this host does not answer"),
+            }
+        }
+        for (resolver, since) in started {
+            if since.elapsed() >= stagger {
+                // The first time is kept, not renewed: so the resolver soon gets the full time-out again.
+                self.unresponsive().entry(resolver).or_insert(since);
+            }
+        }
+        best
+    }
+}
+
+/// Whether an answer is a refusal, so that another resolver may know better.
+fn is_refusal(answer: &[u8]) -> bool {
+    let rcode = Message::from_octets(answer).map(|answer| answer.header().rcode());
+    rcode.is_ok_and(|rcode| [Rcode::SERVFAIL, Rcode::REFUSED, Rcode::NOTIMP].contains(&rcode))
+}
+
+async fn query_one(resolver: SocketAddr, question: &[u8], transport: DnsTransport) -> io::Result<Vec<u8>> {
+    match transport {
+        DnsTransport::Udp => query_udp(resolver, question).await,
+        DnsTransport::Tcp => {
+            let mut stream = TcpStream::connect(resolver).await?;
+            let _ = stream.set_nodelay(true);
+            write_message(&mut stream, question).await?;
+            read_message(&mut stream).await
+        }
+    }
+}
+
+async fn query_udp(resolver: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+    let any: IpAddr = if resolver.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(resolver).await?;
+    socket.send(question).await?;
+    let mut answer = vec![0; usize::from(u16::MAX)];
+    loop {
+        let length = socket.recv(&mut answer).await?;
+        let is_match = |query| Message::from_octets(&answer[..length]).is_ok_and(|answer| answer.is_answer(&query));
+        if Message::from_octets(question).is_ok_and(is_match) {
+            answer.truncate(length);
+            return Ok(answer);
+        }
+    }
+}
+
+/// The resolvers that a `resolv.conf(5)` names; this host itself if it names none, as the man page says.
+fn nameservers(text: &str) -> Vec<SocketAddr> {
+    let named = text.lines().filter_map(|line| {
+        let mut words = line.split_whitespace();
+        address(words.next().filter(|word| *word == "nameserver").and(words.next())?)
+    });
+    let named: Vec<SocketAddr> = named.take(RESOLVERS_MAX).collect();
+    if named.is_empty() { vec![(Ipv4Addr::LOCALHOST, PORT).into()] } else { named }
+}
+
+/// An address, with an optional interface after a `%`.
+fn address(text: &str) -> Option<SocketAddr> {
+    let Some((address, zone)) = text.split_once('%') else { return Some(SocketAddr::new(text.parse().ok()?, PORT)) };
+    let number = zone.parse::<u32>().or_else(|_| if_nametoindex(zone)).ok()?;
+    Some(SocketAddrV6::new(address.parse().ok()?, PORT, 0, number).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A question for the address of `a`.
+    const QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x01a\0\0\x01\0\x01";
+    const TEST_TIMEOUT: Duration = Duration::from_millis(200);
+
+    async fn socket() -> (UdpSocket, SocketAddr) {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let address = socket.local_addr().unwrap();
+        (socket, address)
+    }
+
+    /// Answers one question with this response code.
+    async fn respond(socket: &UdpSocket, code: u8) {
+        let mut question = [0; 512];
+        let (length, from) = socket.recv_from(&mut question).await.unwrap();
+        question[2] |= 0x80;
+        question[3] = code;
+        socket.send_to(&question[..length], from).await.unwrap();
+    }
+
+    #[test]
+    fn parses_resolv_conf_like_the_system() {
+        let text = "# mine\n;nameserver 192.0.2.9\nsearch example.com\noptions ndots:2 timeout:1\nnameserver 192.0.2.1\n \
+                    nameserver\t2001:db8::1 # two\nnameserver nonsense\nnameserver fe80::1%7\nnameserver 192.0.2.4\n";
+        let zoned = SocketAddrV6::new("fe80::1".parse().unwrap(), 53, 0, 7);
+        let expected: [SocketAddr; 3] =
+            ["192.0.2.1:53".parse().unwrap(), "[2001:db8::1]:53".parse().unwrap(), zoned.into()];
+        assert_eq!(nameservers(text), expected);
+        assert_eq!(nameservers("search example.com\n"), [SocketAddr::from((Ipv4Addr::LOCALHOST, PORT))]);
+        assert_eq!(address("fe80::1%no-such-interface"), None);
+    }
+
+    #[tokio::test]
+    async fn unresponsive_resolver_is_bypassed_and_demoted() {
+        let (resolvers, (_silent, first), (socket, second)) = (Resolvers::default(), socket().await, socket().await);
+        let pending = resolvers.query_all(
+            vec![first, second],
+            fabric::testing::scaled(10 * TEST_TIMEOUT),
+            QUESTION,
+            DnsTransport::Udp,
+        );
+        let (answer, ()) = tokio::join!(pending, respond(&socket, 0));
+        assert_eq!(answer.unwrap().len(), QUESTION.len());
+        assert_eq!(resolvers.in_order(vec![first, second]), (vec![second, first], RESOLVE_TIMEOUT));
+
+        assert_eq!(resolvers.query_all(vec![second], TEST_TIMEOUT, QUESTION, DnsTransport::Udp).await, None);
+        assert_eq!(resolvers.in_order(vec![first, second]), (vec![first, second], SHORT_TIMEOUT));
+    }
+
+    #[tokio::test]
+    async fn refusal_is_the_fallback_and_closed_port_fails_fast() {
+        let (resolvers, (socket, first), (gone, second)) = (Resolvers::default(), socket().await, socket().await);
+        drop(gone);
+        let long = Duration::from_secs(10);
+        let pending = resolvers.query_all(vec![first, second], long, QUESTION, DnsTransport::Udp);
+        let (answer, ()) = tokio::join!(pending, respond(&socket, 2));
+        assert!(is_refusal(&answer.unwrap()));
+        assert_eq!(resolvers.query_all(vec![second], long, QUESTION, DnsTransport::Udp).await, None);
+        assert_eq!(resolvers.in_order(vec![first]), (vec![first], RESOLVE_TIMEOUT));
+    }
+}

@@ -1,0 +1,161 @@
+//! A name server at a network's gateways. Questions for outside names go to this host's resolvers unchanged.
+#![expect(clippy::disallowed_methods, reason = "sockets inside a network's namespace")]
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use fabric::shares::{Share, Shares};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::resolvers::{PORT, Resolvers};
+use super::{DnsTransport, DnsZone, Resolution, servfail};
+use crate::limits::{
+    ACCEPT_RETRY_DELAY, DNS_CLIENT_QUERIES_MAX, DNS_QUERIES_MAX, DNS_QUERY_BYTES_MAX, RESOLVE_TIMEOUT,
+};
+use crate::netns::Netns;
+
+/// The name server of one network. Dropping it ends it.
+#[derive(Debug)]
+pub struct Server {
+    names: watch::Sender<Arc<DnsZone>>,
+    _tasks: JoinSet<()>,
+}
+
+struct Shared {
+    names: watch::Receiver<Arc<DnsZone>>,
+    rotation: AtomicUsize,
+    resolvers: Resolvers,
+}
+
+impl Server {
+    /// Listens at these addresses of a network namespace.
+    ///
+    /// # Errors
+    /// When another program listens there, or the namespace has no such address.
+    pub fn start(namespace: &Netns, addresses: &[IpAddr]) -> io::Result<Self> {
+        let names = watch::Sender::default();
+        let resolvers = Resolvers::default();
+        let shared = Arc::new(Shared { names: names.subscribe(), rotation: AtomicUsize::new(0), resolvers });
+        let mut tasks = JoinSet::new();
+        for address in addresses {
+            let listen = || {
+                let (udp, tcp) =
+                    (std::net::UdpSocket::bind((*address, PORT))?, std::net::TcpListener::bind((*address, PORT))?);
+                udp.set_nonblocking(true)?;
+                tcp.set_nonblocking(true)?;
+                Ok((UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?))
+            };
+            let (udp, tcp) = namespace.within(listen)?;
+            tasks.spawn(serve_udp(udp, shared.clone()));
+            tasks.spawn(serve_tcp(tcp, shared.clone()));
+        }
+        Ok(Server { names, _tasks: tasks })
+    }
+
+    /// Replaces the names that it knows.
+    pub fn set(&self, names: DnsZone) {
+        self.names.send_if_modified(|current| {
+            let changed = **current != names;
+            if changed {
+                *current = Arc::new(names);
+            }
+            changed
+        });
+    }
+}
+
+impl Shared {
+    async fn answer(&self, client: IpAddr, question: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
+        let (names, rotation) = (self.names.borrow().clone(), self.rotation.fetch_add(1, Ordering::Relaxed));
+        match names.answer(client, question, transport, rotation)? {
+            Resolution::Local(answer) => Some(answer),
+            // If no resolver answers, the client gets a failure: without any answer it would retry for half a minute.
+            Resolution::Upstream => self.resolvers.query(question, transport).await.or_else(|| servfail(question)),
+        }
+    }
+}
+
+/// Limits the questions answered at once, in all and for each machine: one that floods takes nothing from the others.
+fn client_slots() -> Arc<Shares<IpAddr>> {
+    Shares::new(DNS_QUERIES_MAX, DNS_CLIENT_QUERIES_MAX)
+}
+
+/// Serves datagrams. At the limit of concurrent questions a datagram is dropped: clients ask again.
+async fn serve_udp(socket: UdpSocket, shared: Arc<Shared>) {
+    let (socket, mut queries, askers) = (Arc::new(socket), JoinSet::new(), client_slots());
+    let mut buffer = vec![0; DNS_QUERY_BYTES_MAX];
+    loop {
+        let (length, from) = tokio::select! {
+            biased;
+            Some(_) = queries.join_next() => continue,
+            received = socket.recv_from(&mut buffer) => match received {
+                Ok(received) => received,
+                // The socket reports here that an earlier answer was not accepted.
+                Err(_) => continue,
+            },
+        };
+        let Some(slot) = askers.take(&from.ip()) else { continue };
+        let (socket, shared, question) = (socket.clone(), shared.clone(), buffer[..length].to_vec());
+        queries.spawn(async move {
+            let _slot = slot;
+            if let Some(answer) = shared.answer(from.ip(), &question, DnsTransport::Udp).await {
+                let _ = socket.send_to(&answer, from).await;
+            }
+        });
+    }
+}
+
+/// Serves TCP connections. At the limit of concurrent connections a new one is closed.
+async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
+    let (mut clients, askers) = (JoinSet::new(), client_slots());
+    loop {
+        tokio::select! {
+            biased;
+            Some(_) = clients.join_next() => {}
+            received = listener.accept() => match received {
+                Ok((stream, from)) => {
+                    let Some(slot) = askers.take(&from.ip()) else { continue };
+                    let _ = stream.set_nodelay(true);
+                    clients.spawn(serve_connection(stream, slot, shared.clone()));
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "a name server cannot accept a connection");
+                    sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            },
+        }
+    }
+}
+
+/// Answers the questions of one connection, one after the other.
+async fn serve_connection(mut stream: TcpStream, slot: Share<IpAddr>, shared: Arc<Shared>) {
+    let serve = async {
+        loop {
+            let question = read_message(&mut stream).await?;
+            let Some(answer) = shared.answer(*slot.owner(), &question, DnsTransport::Tcp).await else {
+                return Ok::<_, io::Error>(());
+            };
+            write_message(&mut stream, &answer).await?;
+        }
+    };
+    // Either side may close the connection at any time. It has a time-out, since no client has more than a few questions.
+    let _result = timeout(RESOLVE_TIMEOUT * 4, serve).await;
+}
+
+/// On a TCP connection each message follows its length (RFC 1035, 4.2.2).
+pub(super) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut message = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+pub(super) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
+    stream.write_all(&[&length.to_be_bytes(), message].concat()).await
+}

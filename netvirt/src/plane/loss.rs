@@ -1,0 +1,51 @@
+//! Decides whether a path loses so many packets that TCP segments should travel one by one.
+//!
+//! A frame of 43 pieces is damaged when one of them is lost: at a loss of 0.1 % that happens to four in a hundred. Segments
+//! with their own headers cost more work each, but none of them depends on another.
+
+/// Lost packets in 100,000: above `LOSSY` segments travel alone, and below `SOUND` together again.
+const LOSSY_THRESHOLD: u64 = 50;
+const RECOVERY_THRESHOLD: u64 = 20;
+/// Fewest packets for a decision: fewer say nothing about so small a share.
+const PACKETS_MIN: u64 = 20_000;
+
+/// The loss of a path.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LossTracker {
+    /// Counts at the last decision.
+    sent: u64,
+    lost: u64,
+    lossy: bool,
+}
+
+impl LossTracker {
+    /// Takes the packets sent and lost since the connection began; returns whether segments should travel alone.
+    pub fn update(&mut self, sent: u64, lost: u64) -> bool {
+        let (packets, newly_lost) = (sent.saturating_sub(self.sent), lost.saturating_sub(self.lost));
+        if sent < self.sent {
+            *self = LossTracker { sent, lost, lossy: false }; // another connection
+        } else if packets >= PACKETS_MIN {
+            let loss_rate = newly_lost * 100_000 / packets;
+            let lossy = loss_rate > if self.lossy { RECOVERY_THRESHOLD } else { LOSSY_THRESHOLD };
+            *self = LossTracker { sent, lost, lossy };
+        }
+        self.lossy
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lossy_state_has_hysteresis() {
+        let mut health = LossTracker::default();
+        assert!(!health.update(10_000, 100), "too few to say");
+        assert!(health.update(30_000, 100));
+        assert!(health.update(60_000, 110), "0.03 % is too much still");
+        assert!(!health.update(90_000, 112));
+        assert!(!health.update(120_000, 124), "0.04 % is not enough yet");
+        assert!(health.update(150_000, 150));
+        assert!(!health.update(100, 50), "a new connection");
+    }
+}

@@ -1,0 +1,466 @@
+//! Connects networks to the outside: a pair of interfaces joins each network to this host, and its machines appear outside
+//! under the host's address (RFC 3022). So no node depends on another one for its connection to the outside.
+//!
+//! ```text
+//! machine ---- br0 (the gateway) ---- out ======== sn-... ---- the host's own ways
+//! ```
+//!
+//! Packets from a network may only leave the host again. They reach neither the host itself, nor a node of the cluster, nor
+//! another network, nor link-local addresses, where clouds serve hosts their secrets. Nobody outside can open a connection
+//! to a machine; published ports are for that. A host that did not forward packets before forwards only these.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use fabric::binaries;
+use fabric::ids::NodeId;
+use fabric::model::{EgressFilter, Subnet, Vni};
+use tokio::time::Instant;
+
+use super::links::Links;
+use super::{
+    Switch, SwitchError, disable_dad, host_firewall, kernel_error, nft, read_sysctl, rules, run_nft, set_ipv6_conf,
+    write_sysctl,
+};
+use crate::netns::Netns;
+
+/// The interface in a network's namespace that leads to the host.
+const OUT: &str = "out";
+/// Prefix of the names of the host's interfaces to networks, for all nodes on this host.
+pub(super) const VETH_PREFIX: &str = "sn-";
+/// Prefix of the names of nodes' tables.
+const TABLE_PREFIX: &str = "smartnode-";
+/// MTU between network and host, as on most routes to the outside.
+const MTU: u16 = 1_500;
+/// Address ranges of the interface pairs: a reserved range that nobody uses (RFC 1112, 4), and a random private prefix (RFC
+/// 4193).
+const PAIRS_V4: u32 = 0xf000_0000;
+const PAIRS_V6: u128 = 0xfd73_6d61_7274 << 80;
+/// Link-local and other addresses at which clouds serve hosts their secrets: machines must not reach them.
+const METADATA_V4: &str = "{ 169.254.0.0/16, 168.63.129.16, 100.100.100.200 }";
+const METADATA_V6: &str = "{ fd00:ec2::254, fd20:ce::254, fd00:c1::a9fe:a9fe }";
+/// Connections to the outside that one network may have at once on a node. The host's own connections share the same table,
+/// and the kernel searches all connections of a network whenever it opens one.
+const FLOWS_MAX: u32 = 4_096;
+/// A daemon that has just started does not know all nodes yet: for this time, nodes that the former daemon knew stay
+/// unreachable for machines.
+const STARTUP_GRACE: Duration = Duration::from_secs(600);
+/// Interval of the checks of other programs' firewalls: they may start after this node and then drop its packets.
+const FIREWALL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of pairs that the ranges have addresses for: 28 bits, four addresses each.
+const PAIRS_MAX: u32 = 1 << 26;
+
+/// Rules in a network's namespace: only answers may come in.
+const NAMESPACE_RULES: &str = "table inet outside {
+  chain input { type filter hook input priority filter; policy accept; }
+  chain forward { type filter hook forward priority filter; policy accept; }
+  chain leaves { type nat hook postrouting priority srcnat; policy accept; }
+}
+flush table inet outside
+add rule inet outside input iifname != \"out\" accept
+add rule inet outside input icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+add rule inet outside input ct state established,related accept
+add rule inet outside input drop
+add rule inet outside leaves oifname \"out\" masquerade
+";
+
+/// How far the machines of a network get outside.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EgressPolicy {
+    /// For a guarded tenant the ranges that are opened for it: private ones and those of this host are closed.
+    pub allowed_ranges: Option<Vec<Subnet>>,
+    /// Bytes in a second, in each direction.
+    pub traffic_bytes: Option<u64>,
+}
+
+impl EgressPolicy {
+    /// All rules in a network's namespace. `refuse` is what happens to a packet for a closed address.
+    fn rules(&self, host_ranges: Vec<Subnet>, deny: &str) -> String {
+        let mut rules = Vec::new();
+        for (side, rate) in self
+            .traffic_bytes
+            .iter()
+            .flat_map(|rate| ["iifname", "oifname"].map(|side| (side, (*rate).clamp(1, 1 << 32))))
+        {
+            // A packet that is larger than the burst would never pass.
+            rules.push(format!("{side} \"out\" limit rate over {rate} bytes/second burst 131072 bytes drop"));
+        }
+        let EgressFilter { blocked, allowed, .. } =
+            self.allowed_ranges.clone().map(|ranges| EgressFilter::new(host_ranges, ranges)).unwrap_or_default();
+        for (range, verdict) in
+            allowed.iter().map(|range| (range, "accept")).chain(blocked.iter().map(|range| (range, deny)))
+        {
+            let family = if range.base().is_ipv4() { "ip" } else { "ip6" };
+            rules.push(format!("oifname \"out\" ct state new {family} daddr {range} {verdict}"));
+        }
+        rules.extend(["iifname != \"out\" accept", "ct state established,related accept", "drop"].map(str::to_owned));
+        rules
+            .iter()
+            .fold(NAMESPACE_RULES.to_owned(), |text, rule| text + "add rule inet outside forward " + rule + "\n")
+    }
+}
+
+/// The subnets in which this host has addresses: the operator's own network, whether it is private or not.
+pub fn host_subnets() -> Vec<Subnet> {
+    let ip = |address: nix::sys::socket::SockaddrStorage| {
+        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+        v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
+    };
+    let interfaces =
+        nix::ifaddrs::getifaddrs().into_iter().flatten().filter(|it| !it.interface_name.starts_with(VETH_PREFIX));
+    let subnets = interfaces.filter_map(|interface| {
+        let bits = match ip(interface.netmask?)? {
+            IpAddr::V4(mask) => mask.to_bits().count_ones(),
+            IpAddr::V6(mask) => mask.to_bits().count_ones(),
+        };
+        Some(Subnet::containing(ip(interface.address?)?, bits as u8))
+    });
+    subnets.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Prefixes of the bridges to which Docker, podman, CNI, libvirt, LXC, LXD and Incus attach their guests. Their guests'
+/// packets pass, since these programs may start after the first network, on a host that forwards already.
+const FOREIGN_BRIDGES: [&str; 9] = ["docker", "br-", "podman", "cni", "nerdctl", "virbr", "lxcbr", "lxdbr", "incusbr"];
+
+/// This host as the gateway of a node's networks to the outside.
+#[derive(Debug)]
+pub struct EgressGateway {
+    host: Netns,
+    links: Links,
+    /// Name of the table with the node's rules.
+    table: String,
+    /// Prefix of the names of the host's interfaces to the node's networks.
+    prefix: String,
+    /// IP versions that the host forwards only for networks.
+    restricted: Vec<Family>,
+    started_at: Instant,
+    /// When other programs' firewalls were last checked.
+    last_check: Mutex<Option<Instant>>,
+}
+
+fn table(node: NodeId) -> String {
+    format!("{TABLE_PREFIX}{}", node.short())
+}
+
+fn veth_prefix(node: NodeId) -> String {
+    let [a, b, c, ..] = node.0;
+    format!("{VETH_PREFIX}{a:02x}{b:02x}{c:02x}")
+}
+
+/// The host's network namespace: that of this process.
+fn host_namespace() -> Result<Netns, SwitchError> {
+    Netns::of_process(std::process::id()).map_err(kernel_error("opening this host's network namespace"))
+}
+
+impl EgressGateway {
+    /// Prepares the host for the networks of a node. Machines cannot reach the addresses in `nodes`.
+    ///
+    /// # Errors
+    /// See [`SwitchError`]; finished steps stay, and do no harm.
+    pub async fn open(node: NodeId, nodes: &BTreeSet<IpAddr>) -> Result<Self, SwitchError> {
+        let host = host_namespace()?;
+        let (links, table, prefix) = (Links::connect(&host)?, table(node), veth_prefix(node));
+        let (restricted, started_at, last_check) = (Vec::new(), Instant::now(), Mutex::default());
+        let mut egress = EgressGateway { host, links, table, prefix, restricted, started_at, last_check };
+        for family in [Family::V4, Family::V6] {
+            let is_off = egress
+                .host
+                .within(|| family.is_forwarding_off())
+                .map_err(kernel_error("looking whether this host forwards"))?;
+            // Another node or an earlier daemon has already turned forwarding on.
+            if is_off || nft(&egress.host, &format!("list table {}\n", family.table())).await.is_ok() {
+                egress.restricted.push(family);
+            }
+        }
+        egress.apply_rules(nodes).await?;
+        Ok(egress)
+    }
+
+    /// Sets all rules of the host, or restores them if somebody removed them. Machines cannot reach the addresses in
+    /// `nodes`.
+    ///
+    /// # Errors
+    /// When the rules could not be set: the former ones stay in force.
+    pub async fn apply_rules(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), SwitchError> {
+        let restrictions: String = self.restricted.iter().map(|family| family.restriction_rules()).collect();
+        let flush = self.started_at.elapsed() > STARTUP_GRACE;
+        nft(&self.host, &(restrictions + &host_rules(&self.table, &self.prefix, nodes, flush))).await?;
+        let forward = |family: &Family| if family.is_forwarding_off()? { family.enable_forwarding() } else { Ok(()) };
+        let enable_all = || self.restricted.iter().try_for_each(forward);
+        self.host.within(enable_all).map_err(kernel_error("having this host forward packets"))?;
+        self.open_host_firewalls().await;
+        Ok(())
+    }
+
+    /// Adds the rules that let networks pass other programs' firewalls, at most once per interval. [`Outside::obstacle`]
+    /// reports where that fails.
+    async fn open_host_firewalls(&self) {
+        if !self.is_due() {
+            return;
+        }
+        if let Err(error) = host_firewall::open(&self.host, &self.prefix, &self.table).await {
+            tracing::debug!(%error, "another firewall may drop what networks send");
+        }
+    }
+
+    /// Whether the check of other programs' firewalls is due; if so, the next interval begins.
+    fn is_due(&self) -> bool {
+        let mut last_check = self.last_check.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = last_check.is_none_or(|at| at.elapsed() > FIREWALL_CHECK_INTERVAL);
+        if is_due {
+            *last_check = Some(Instant::now());
+        }
+        is_due
+    }
+
+    /// Disconnects a network from the outside.
+    ///
+    /// # Errors
+    /// See [`SwitchError`].
+    pub async fn disconnect(&self, vni: Vni) -> Result<(), SwitchError> {
+        self.links.remove(&self.veth_name(vni)).await
+    }
+
+    /// A possible reason why machines do not reach the outside although their network is connected: another program's rules
+    /// that drop forwarded packets. With a remedy.
+    pub async fn diagnose(&self) -> Option<String> {
+        let ruleset = run_nft(&self.host, &["--json", "list", "ruleset"], "").await.ok()?;
+        let chain = host_firewall::blocking_chains(&ruleset).into_iter().next()?;
+        let remedy = host_firewall::remedy(&chain);
+        Some(format!("{chain} of this host drops what is forwarded. If machines do not reach the outside: {remedy}"))
+    }
+
+    /// Connects a network to the outside; an existing connection is kept.
+    ///
+    /// # Errors
+    /// See [`SwitchError`]; another try completes it.
+    pub async fn connect(&self, switch: &Switch, policy: &EgressPolicy) -> Result<(), SwitchError> {
+        let (inside, end) = (&switch.links, self.veth_name(switch.network.vni));
+        // Not every kernel can answer a packet that it refuses.
+        if nft(&switch.namespace, &policy.rules(host_subnets(), "reject with icmpx admin-prohibited")).await.is_err() {
+            nft(&switch.namespace, &policy.rules(host_subnets(), "drop")).await?;
+        }
+        if self.links.index(&end).await?.is_none() || inside.index(OUT).await?.is_none() {
+            // Half of a pair is left when a daemon ended half-way, or when the other half's namespace is being removed.
+            self.links.remove(&end).await?;
+            inside.remove(OUT).await?;
+            inside.create_veth(OUT, &end, &self.host).await?;
+        }
+        let number = self.links.index(&end).await?.ok_or_else(|| SwitchError::Missing { name: end.clone() })?;
+        let prepare = |name: &str| {
+            disable_dad(name)?;
+            match read_sysctl(&format!("ipv6/conf/{name}/disable_ipv6")) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+                disabled => Ok(disabled? == "0"),
+            }
+        };
+        let with_v6 = self.host.within(|| prepare(&end)).map_err(kernel_error(format!("settings of {end}")))?;
+        let ([host_ips, network_ips], bits) =
+            (pair_addresses(number), |ip: &IpAddr| if ip.is_ipv4() { 30 } else { 126 });
+        let with_prefix =
+            |ips: [IpAddr; 2]| ips.into_iter().filter(|ip| with_v6 || ip.is_ipv4()).map(|ip| (ip, bits(&ip)));
+        self.links.bring_up(&end, MTU, with_prefix(host_ips)).await?;
+        switch.namespace.within(enable_routing).map_err(kernel_error("settings of a network's way out"))?;
+        inside.bring_up(OUT, MTU, with_prefix(network_ips)).await?;
+        inside.add_default_routes(OUT, with_prefix(host_ips).map(|(ip, _)| ip)).await
+    }
+
+    fn veth_name(&self, vni: Vni) -> String {
+        format!("{}{:06x}", self.prefix, vni.get())
+    }
+
+    /// Removes the node's rules after the last of its networks. The host goes on forwarding, still only for networks: other
+    /// programs may rely on that by now.
+    ///
+    /// # Errors
+    /// See [`SwitchError`].
+    pub async fn close(node: NodeId) -> Result<(), SwitchError> {
+        let (host, table, prefix) = (host_namespace()?, table(node), veth_prefix(node));
+        // The interfaces go first: without the rules, no packet may come through them.
+        let links = Links::connect(&host)?;
+        for end in links.names().await?.into_iter().filter(|name| name.starts_with(&prefix)) {
+            links.remove(&end).await?;
+        }
+        nft(&host, &format!("table inet {table} {{ }}\ndelete table inet {table}\n")).await?;
+        let close = || {
+            host_firewall::close(&table);
+            Ok(())
+        };
+        host.within(close).map_err(kernel_error("leaving the firewalls of others"))
+    }
+
+    /// Removes the node's rules, for callers that end the node without a runtime.
+    pub fn remove(node: NodeId) {
+        let mut command = Command::new(binaries::find("nft"));
+        command.args(["delete", "table", "inet", &table(node)]).stdout(Stdio::null()).stderr(Stdio::null());
+        // Fails if the table was never made.
+        let _ = command.status();
+        host_firewall::close(&table(node));
+    }
+}
+
+/// Addresses of a pair, IPv4 and IPv6: first the host's, then the network's. They derive from the interface's index, which
+/// is unique on a host, across all its nodes.
+fn pair_addresses(number: u32) -> [[IpAddr; 2]; 2] {
+    let first = 4 * (number % PAIRS_MAX);
+    [1, 2].map(|end| {
+        let (v4, v6) = (PAIRS_V4 + first + end, PAIRS_V6 + u128::from(first + end));
+        [Ipv4Addr::from(v4).into(), Ipv6Addr::from(v6).into()]
+    })
+}
+
+/// Configures a network's namespace to route its machines' packets to the outside.
+fn enable_routing() -> io::Result<()> {
+    write_sysctl("ipv4/ip_forward", "1")?;
+    set_ipv6_conf("all", "forwarding", "1")?;
+    disable_dad(OUT)?;
+    set_ipv6_conf(OUT, "disable_ipv6", "0")
+}
+
+/// The host's rules. With `forget`, only the addresses in `nodes` stay unreachable for machines.
+fn host_rules(table: &str, prefix: &str, nodes: &BTreeSet<IpAddr>, flush: bool) -> String {
+    let mut text = format!(
+        "table inet {table} {{
+  set nodes4 {{ type ipv4_addr; }}
+  set nodes6 {{ type ipv6_addr; }}
+  set flows {{ type ifname; size 65535; flags dynamic; }}
+  chain input {{ type filter hook input priority filter; policy accept; }}
+  chain forward {{ type filter hook forward priority filter; policy accept; }}
+  chain leaves {{ type nat hook postrouting priority srcnat; policy accept; }}
+}}
+flush table inet {table}
+"
+    );
+    for (set, is_v4) in [("nodes4", true), ("nodes6", false)] {
+        if flush {
+            let _ = writeln!(text, "flush set inet {table} {set}");
+        }
+        let addresses: Vec<&IpAddr> = nodes.iter().filter(|ip| ip.is_ipv4() == is_v4).collect();
+        if !addresses.is_empty() {
+            let _ = writeln!(text, "add element inet {table} {set} {}", rules::set(addresses));
+        }
+    }
+    let (from, to) = (format!("iifname \"{prefix}*\""), format!("oifname \"{prefix}*\""));
+    let rules = [
+        format!("input {from} icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept"),
+        format!("input {from} drop"),
+        format!("forward {from} oifname \"{VETH_PREFIX}*\" drop"),
+        // Packets that connection tracking gave up on would leave with the source address that the tenant chose.
+        format!("forward {from} ip saddr != {}/4 drop", Ipv4Addr::from(PAIRS_V4)),
+        format!("forward {from} ip6 saddr != {}/48 drop", Ipv6Addr::from(PAIRS_V6)),
+        format!("forward {from} ip daddr {METADATA_V4} drop"),
+        format!("forward {from} ip6 daddr {METADATA_V6} drop"),
+        format!("forward {from} ip daddr @nodes4 drop"),
+        format!("forward {from} ip6 daddr @nodes6 drop"),
+        // Ports that the host redirects elsewhere, as Docker and Kubernetes do, count as the host's own.
+        format!("forward {from} ct original ip daddr @nodes4 drop"),
+        format!("forward {from} ct original ip6 daddr @nodes6 drop"),
+        format!("forward {from} ct state new add @flows {{ iifname ct count over {FLOWS_MAX} }} drop"),
+        format!("forward {from} tcp flags syn tcp option maxseg size set rt mtu"),
+        format!("forward {to} ct state established,related accept"),
+        format!("forward {to} drop"),
+        format!("leaves ip saddr {}/4 oifname != \"{VETH_PREFIX}*\" masquerade", Ipv4Addr::from(PAIRS_V4)),
+        format!("leaves ip6 saddr {}/48 oifname != \"{VETH_PREFIX}*\" masquerade", Ipv6Addr::from(PAIRS_V6)),
+    ];
+    for rule in rules {
+        let _ = writeln!(text, "add rule inet {table} {rule}");
+    }
+    text
+}
+
+/// An IP version.
+#[derive(Debug, Clone, Copy)]
+enum Family {
+    V4,
+    V6,
+}
+
+impl Family {
+    fn sysctl(self) -> &'static str {
+        match self {
+            Family::V4 => "ipv4/ip_forward",
+            Family::V6 => "ipv6/conf/all/forwarding",
+        }
+    }
+
+    /// Whether the host has this IP version and does not forward it.
+    fn is_forwarding_off(self) -> io::Result<bool> {
+        match read_sysctl(self.sysctl()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            value => Ok(value? == "0"),
+        }
+    }
+
+    fn table(self) -> &'static str {
+        match self {
+            Family::V4 => "ip smartnode-closed",
+            Family::V6 => "ip6 smartnode-closed",
+        }
+    }
+
+    /// Rules that keep the host from becoming a router for anything but networks, [`GUESTS`], and packets with translated
+    /// targets (DNAT). Packets within a bridge of the host pass: they are not routed, but `br_netfilter` brings them here.
+    fn restriction_rules(self) -> String {
+        let table = self.table();
+        let guests: String = FOREIGN_BRIDGES
+            .iter()
+            .map(|guest| format!("add rule {table} forward iifname \"{guest}*\" accept\n"))
+            .collect();
+        format!(
+            "table {table} {{ chain forward {{ type filter hook forward priority filter; policy accept; }}; }}
+flush table {table}
+add rule {table} forward iifname \"{VETH_PREFIX}*\" accept
+add rule {table} forward oifname \"{VETH_PREFIX}*\" accept
+add rule {table} forward ct state established,related accept
+add rule {table} forward ct status dnat accept
+add rule {table} forward meta iifkind \"bridge\" meta oifkind \"bridge\" accept
+{guests}add rule {table} forward drop
+"
+        )
+    }
+
+    fn enable_forwarding(self) -> io::Result<()> {
+        if let Family::V6 = self {
+            // A host that forwards ignores router advertisements unless it is told otherwise (`ip-sysctl.rst`,
+            // `accept_ra`), and would lose its own routes.
+            for interface in super::interfaces()? {
+                let accepts = format!("ipv6/conf/{interface}/accept_ra");
+                if read_sysctl(&accepts)? == "1" {
+                    write_sysctl(&accepts, "2")?;
+                }
+            }
+        }
+        write_sysctl(self.sysctl(), "1")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_veth_pair_has_unique_addresses() {
+        let texts = |number| pair_addresses(number).map(|ips| ips.map(|ip| ip.to_string()));
+        assert_eq!(texts(1), [["240.0.0.5", "fd73:6d61:7274::5"], ["240.0.0.6", "fd73:6d61:7274::6"]]);
+        assert_eq!(texts(PAIRS_MAX - 1)[1][0], "255.255.255.254");
+        let name = format!("{VETH_PREFIX}{:06x}{:06x}", 0xff_ffff, Vni::MAX);
+        assert_eq!(name.len(), 15, "the longest name that an interface may have");
+    }
+
+    #[test]
+    fn node_addresses_are_blocked() {
+        let nodes = ["10.0.0.1", "10.0.0.2", "2001:db8::1"].map(|ip| ip.parse().unwrap()).into();
+        let text = host_rules("t", "sn-aa", &nodes, false);
+        assert!(!text.contains("flush set"), "{text}");
+        assert!(host_rules("t", "sn-aa", &nodes, true).contains("flush set inet t nodes6\n"));
+        for line in ["add element inet t nodes4 { 10.0.0.1, 10.0.0.2 }", "add element inet t nodes6 { 2001:db8::1 }"] {
+            assert!(text.lines().any(|it| it == line), "{line}\n{text}");
+        }
+        assert!(!host_rules("t", "sn-aa", &BTreeSet::new(), true).contains("add element"), "an empty set is none");
+    }
+}

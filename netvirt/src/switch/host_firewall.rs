@@ -1,0 +1,279 @@
+//! Other programs' firewalls on this host that drop forwarded packets, as Docker's and ufw's do.
+//!
+//! In iptables' own tables, two rules let this node's networks pass. They are restored as long as there are networks, since
+//! such a firewall is rebuilt at each boot, and removed with the last network. Nothing else in a foreign table is changed:
+//! the two rules are recognised by their comment, which is the name of the node's own table. Any other firewall that drops
+//! the packets is reported with a remedy.
+
+use std::process::{Command, Stdio};
+
+use fabric::binaries;
+use serde_json::Value;
+
+use super::egress::VETH_PREFIX;
+use super::{SwitchError, kernel_error, nft, run_nft};
+use crate::netns::Netns;
+
+/// The `nft` families in which iptables has a table `filter`.
+const FAMILIES: [&str; 2] = ["ip", "ip6"];
+/// The chain for operators' own rules: Docker evaluates it before its own rules and never empties it.
+const DOCKER_USER: &str = "DOCKER-USER";
+/// Rules that let a node's networks pass: one for each direction.
+const RULE_COUNT: usize = 2;
+/// The iptables of before nftables, whose rules `nft` does not show: its programs, and the kernel's lists of tables in use.
+const LEGACY: [(&str, &str); 2] =
+    [("iptables-legacy", "/proc/net/ip_tables_names"), ("ip6tables-legacy", "/proc/net/ip6_tables_names")];
+
+fn read(listing: &[u8]) -> Value {
+    serde_json::from_slice(listing).unwrap_or_default()
+}
+
+/// The items of one kind in a listing by `nft --json`.
+fn items<'a>(listing: &'a Value, kind: &'static str) -> impl Iterator<Item = &'a Value> {
+    listing["nftables"].as_array().into_iter().flatten().filter_map(move |item| item.get(kind))
+}
+
+fn text<'a>(item: &'a Value, name: &str) -> &'a str {
+    item[name].as_str().unwrap_or_default()
+}
+
+fn table(item: &Value) -> String {
+    format!("{} {}", text(item, "family"), text(item, "table"))
+}
+
+/// Whether a rule drops every packet that reaches it.
+fn drops_all(rule: &Value) -> bool {
+    let statements = rule["expr"].as_array().into_iter().flatten();
+    let mut statements = statements.filter(|it| it.get("counter").is_none() && it.get("log").is_none());
+    let drops = statements.next().is_some_and(|it| it.get("drop").is_some() || it.get("reject").is_some());
+    drops && statements.next().is_none()
+}
+
+/// Chains at a hook (`forward`, `input`) that drop all packets that no rule accepts, from `nft --json list ruleset`. Chains
+/// are left out if their table has a rule about `known`: then the administrator has already allowed for it.
+pub fn default_deny_chains(ruleset: &[u8], hook: &str, exemption: &str) -> Vec<String> {
+    let ruleset = read(ruleset);
+    let rules = |name: &str| items(&ruleset, "rule").filter(|rule| table(rule) == name).collect::<Vec<_>>();
+    let denies = |chain: &&Value| {
+        // Chains of the bridge family do not apply to routed packets.
+        if chain["hook"] != hook || !["ip", "ip6", "inet"].contains(&text(chain, "family")) {
+            return false;
+        }
+        let rules = rules(&table(chain));
+        let last = rules.iter().rfind(|rule| rule["chain"] == chain["name"]);
+        (chain["policy"] == "drop" || last.is_some_and(|rule| drops_all(rule)))
+            && !rules.iter().any(|rule| rule.to_string().contains(exemption))
+    };
+    let chains = items(&ruleset, "chain").filter(denies);
+    chains.map(|chain| format!("{} {}", table(chain), text(chain, "name"))).collect()
+}
+
+/// Chains that drop forwarded packets and have no rule for the networks of nodes.
+pub fn blocking_chains(ruleset: &[u8]) -> Vec<String> {
+    default_deny_chains(ruleset, "forward", VETH_PREFIX)
+}
+
+/// Whether a node adds the rules for its networks to this chain by itself.
+pub fn is_auto_configured(chain: &str) -> bool {
+    FAMILIES.iter().any(|family| chain == format!("{family} filter FORWARD"))
+}
+
+/// The command that lets networks pass a chain.
+pub fn remedy(chain: &str) -> String {
+    if chain.starts_with("inet firewalld ") {
+        return "firewall-cmd --permanent --zone=trusted --add-interface=sn-+ && firewall-cmd --reload".into();
+    }
+    let rule = |end: &str| format!("insert rule {chain} {end} \"{VETH_PREFIX}*\" accept");
+    format!("nft '{}; {}'", rule("iifname"), rule("oifname"))
+}
+
+/// The chains into which the rules go, so that they apply before those that drop; from `nft --json list chains`.
+fn target_chains(chains: &[u8]) -> Vec<String> {
+    let chains = read(chains);
+    let target_chain = |family: &str| {
+        let filter_chains = items(&chains, "chain").filter(|it| it["family"] == family && it["table"] == "filter");
+        let filter_chains: Vec<&Value> = filter_chains.collect();
+        filter_chains.iter().find(|it| it["name"] == "FORWARD" && it["policy"] == "drop")?;
+        let name = if filter_chains.iter().any(|it| it["name"] == DOCKER_USER) { DOCKER_USER } else { "FORWARD" };
+        Some(format!("{family} filter {name}"))
+    };
+    FAMILIES.into_iter().filter_map(target_chain).collect()
+}
+
+/// The rules with our comment, as `delete rule` identifies them.
+fn own_rules(listing: &[u8], comment: &str) -> Vec<String> {
+    let listing = read(listing);
+    let rules = items(&listing, "rule").filter(|rule| rule["comment"] == comment);
+    rules.map(|rule| format!("{} {} handle {}", table(rule), text(rule, "chain"), rule["handle"])).collect()
+}
+
+/// The commands that add both rules to a chain and remove the remains of earlier ones.
+fn allow_commands(chain: &str, prefix: &str, comment: &str, stale: &[String]) -> String {
+    let removed = stale.iter().map(|rule| format!("delete rule {rule}\n"));
+    let added = ["iifname", "oifname"]
+        .map(|end| format!("insert rule {chain} {end} \"{prefix}*\" accept comment \"{comment}\"\n"));
+    removed.chain(added).collect()
+}
+
+/// Lets networks pass where iptables drops forwarded packets. The names of their interfaces on the host begin with `ends`.
+///
+/// # Errors
+/// When `nft` refuses; networks may not reach the outside then.
+pub(super) async fn open(host: &Netns, prefix: &str, comment: &str) -> Result<(), SwitchError> {
+    for chain in target_chains(&run_nft(host, &["--json", "list", "chains"], "").await?) {
+        let args: Vec<&str> = ["--json", "list", "chain"].into_iter().chain(chain.split(' ')).collect();
+        let existing = own_rules(&run_nft(host, &args, "").await?, comment);
+        if existing.len() != RULE_COUNT {
+            nft(host, &allow_commands(&chain, prefix, comment, &existing)).await?;
+        }
+    }
+    if !LEGACY.into_iter().any(|(_, tables)| is_in_use(tables)) {
+        return Ok(());
+    }
+    let open = || {
+        open_legacy(prefix, comment);
+        Ok(())
+    };
+    host.within(open).map_err(kernel_error("letting networks pass iptables-legacy"))
+}
+
+/// Removes the rules that let a node's networks pass. Blocking, so that callers without a runtime can use it.
+pub(super) fn close(comment: &str) {
+    for family in FAMILIES {
+        let listing = run("nft", &["--json", "list", "table", family, "filter"]).unwrap_or_default();
+        for rule in own_rules(listing.as_bytes(), comment) {
+            run("nft", &["delete", "rule", &rule]);
+        }
+    }
+    for (program, rules) in legacy() {
+        for rule in legacy_own_rules(&rules, comment) {
+            run(program, &[&["--wait=5", "-D"][..], &rule[..]].concat());
+        }
+    }
+}
+
+/// Runs a program in the network namespace of the calling thread; returns its output if it succeeds.
+fn run(program: &str, arguments: &[&str]) -> Option<String> {
+    let mut command = Command::new(binaries::find(program));
+    let output = command.args(arguments).stdin(Stdio::null()).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn is_in_use(tables: &str) -> bool {
+    #[expect(clippy::disallowed_methods, reason = "what the kernel says, not a file")]
+    let tables = std::fs::read_to_string(tables).unwrap_or_default();
+    tables.lines().any(|table| table == "filter")
+}
+
+/// The iptables-legacy programs whose tables are in use, with their rules. Unused tables are not queried: a query would
+/// create them.
+fn legacy() -> Vec<(&'static str, String)> {
+    let in_use = LEGACY.into_iter().filter(|(_, tables)| is_in_use(tables));
+    in_use.filter_map(|(program, _)| Some((program, run(program, &["--wait=5", "-S"])?))).collect()
+}
+
+fn open_legacy(prefix: &str, comment: &str) {
+    for (program, rules) in legacy() {
+        let Some(chain) = legacy_target_chain(&rules) else { continue };
+        let existing = legacy_own_rules(&rules, comment);
+        if existing.len() == RULE_COUNT {
+            continue;
+        }
+        for rule in existing {
+            run(program, &[&["--wait=5", "-D"][..], &rule[..]].concat());
+        }
+        let names = format!("{prefix}+");
+        for end in ["-i", "-o"] {
+            let rule = [end, &names, "-m", "comment", "--comment", comment, "-j", "ACCEPT"];
+            run(program, &[&["--wait=5", "-I", chain][..], &rule[..]].concat());
+        }
+    }
+}
+
+/// The chain into which the rules go, so that they apply before those that drop; from `iptables -S`.
+fn legacy_target_chain(rules: &str) -> Option<&'static str> {
+    let users = format!("-N {DOCKER_USER}");
+    let drops = rules.lines().any(|line| line == "-P FORWARD DROP");
+    drops.then(|| if rules.lines().any(|line| line == users) { DOCKER_USER } else { "FORWARD" })
+}
+
+/// The rules with our comment, as `iptables -D` takes them.
+fn legacy_own_rules<'a>(rules: &'a str, comment: &str) -> Vec<Vec<&'a str>> {
+    let rules = rules.lines().filter_map(|line| line.strip_prefix("-A "));
+    let words = rules.map(|rule| rule.split_whitespace().collect::<Vec<_>>());
+    words.filter(|words| words.iter().any(|word| word.trim_matches('"') == comment)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The ruleset of a host with Docker, as `nft --json list ruleset` shows it.
+    fn ruleset(rules: &str) -> Vec<u8> {
+        let chains = r#"{"table": {"family": "ip", "name": "filter", "handle": 1}},
+            {"chain": {"family": "ip", "table": "filter", "name": "FORWARD", "handle": 1, "type": "filter", "hook": "forward", "prio": 0, "policy": "drop"}},
+            {"chain": {"family": "ip", "table": "filter", "name": "DOCKER-USER", "handle": 2}},
+            {"chain": {"family": "bridge", "table": "filter", "name": "FORWARD", "handle": 3, "hook": "forward", "policy": "drop"}},
+            {"rule": {"family": "ip", "table": "filter", "chain": "FORWARD", "handle": 4, "expr": [{"counter": {"packets": 0, "bytes": 0}}, {"jump": {"target": "DOCKER-USER"}}]}},
+            {"rule": {"family": "ip", "table": "filter", "chain": "DOCKER-USER", "handle": 5, "expr": [{"counter": {"packets": 0, "bytes": 0}}, {"return": null}]}}"#;
+        format!(r#"{{"nftables": [{{"metainfo": {{"version": "1.0.6"}}}}, {chains}{rules}]}}"#).into_bytes()
+    }
+
+    fn rule(handle: u32, comment: &str) -> String {
+        format!(
+            r#", {{"rule": {{"family": "ip", "table": "filter", "chain": "DOCKER-USER", "handle": {handle}, "comment": "{comment}",
+                "expr": [{{"match": {{"op": "==", "left": {{"meta": {{"key": "iifname"}}}}, "right": "sn-aabbcc*"}}}}, {{"accept": null}}]}}}}"#
+        )
+    }
+
+    #[test]
+    fn dropping_forward_chain_is_reported_unless_exempted() {
+        assert_eq!(blocking_chains(&ruleset("")), ["ip filter FORWARD"]);
+        assert!(blocking_chains(&ruleset(&rule(7, "mine"))).is_empty());
+        assert!(
+            blocking_chains(b"{}").is_empty() && blocking_chains(b"").is_empty() && blocking_chains(b"[1]").is_empty()
+        );
+        assert!(is_auto_configured("ip6 filter FORWARD") && !is_auto_configured("inet filter forward"));
+    }
+
+    #[test]
+    fn final_reject_rule_counts_as_default_deny() {
+        let firewalld = br#"{"nftables": [
+            {"chain": {"family": "inet", "table": "firewalld", "name": "filter_FORWARD", "hook": "forward", "policy": "accept"}},
+            {"chain": {"family": "inet", "table": "firewalld", "name": "filter_INPUT", "hook": "input", "policy": "accept"}},
+            {"rule": {"family": "inet", "table": "firewalld", "chain": "filter_FORWARD", "expr": [{"reject": {"type": "icmpx", "expr": "admin-prohibited"}}]}},
+            {"rule": {"family": "inet", "table": "firewalld", "chain": "filter_INPUT", "expr": [{"match": {"right": "lo"}}, {"accept": null}]}},
+            {"rule": {"family": "inet", "table": "firewalld", "chain": "filter_INPUT", "expr": [{"match": {"right": "invalid"}}, {"drop": null}]}}]}"#;
+        assert_eq!(blocking_chains(firewalld), ["inet firewalld filter_FORWARD"]);
+        assert!(remedy("inet firewalld filter_FORWARD").starts_with("firewall-cmd "));
+        assert!(default_deny_chains(firewalld, "input", "7420").is_empty(), "what is not invalid passes");
+    }
+
+    #[test]
+    fn allow_rules_go_into_the_docker_user_chain() {
+        assert_eq!(target_chains(&ruleset("")), ["ip filter DOCKER-USER"]);
+        assert!(target_chains(b"{}").is_empty());
+        let existing = own_rules(&ruleset(&(rule(7, "smartnode-aa") + &rule(8, "another"))), "smartnode-aa");
+        assert_eq!(existing, ["ip filter DOCKER-USER handle 7"]);
+        assert_eq!(
+            allow_commands("ip filter DOCKER-USER", "sn-aabbcc", "smartnode-aa", &existing),
+            "delete rule ip filter DOCKER-USER handle 7\n\
+             insert rule ip filter DOCKER-USER iifname \"sn-aabbcc*\" accept comment \"smartnode-aa\"\n\
+             insert rule ip filter DOCKER-USER oifname \"sn-aabbcc*\" accept comment \"smartnode-aa\"\n"
+        );
+    }
+
+    #[test]
+    fn parses_iptables_legacy_rules() {
+        let docker = "-P INPUT ACCEPT\n-P FORWARD DROP\n-P OUTPUT ACCEPT\n-N DOCKER\n-N DOCKER-USER\n\
+            -A FORWARD -j DOCKER-USER\n-A DOCKER-USER -i sn-aabbcc+ -m comment --comment smartnode-aa -j ACCEPT\n\
+            -A DOCKER-USER -j RETURN\n";
+        assert_eq!(legacy_target_chain(docker), Some("DOCKER-USER"));
+        assert_eq!(legacy_target_chain("-P FORWARD DROP\n"), Some("FORWARD"));
+        assert_eq!(legacy_target_chain("-P FORWARD ACCEPT\n-N DOCKER-USER\n"), None);
+        let own = legacy_own_rules(docker, "smartnode-aa");
+        assert_eq!(own.len(), 1);
+        assert_eq!(own[0][..3], ["DOCKER-USER", "-i", "sn-aabbcc+"]);
+        assert!(legacy_own_rules(docker, "smartnode-a").is_empty(), "another node's");
+    }
+}

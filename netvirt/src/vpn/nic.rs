@@ -1,0 +1,54 @@
+//! The Ethernet card that a VPN client lacks. Pure: the directory knows all hardware addresses, so nothing is asked or learned.
+
+use std::net::IpAddr;
+
+use boringtun::noise::Tunn;
+use fabric::model::Mac;
+
+use crate::directory::Network;
+use crate::frame::{Discovery, Frame, HEADER_BYTES, Message, Packet};
+use crate::replies;
+use crate::vnet::{VNET_BYTES, Vnet};
+
+/// The headers that make a frame of a packet from the client `own`. None when the packet is for nobody in the network or behind
+/// its routes: the VPN is no way to the internet. The rules of the client's port check the sender.
+pub fn frame_header(network: &Network, client: Mac, packet: &[u8]) -> Option<[u8; VNET_BYTES + HEADER_BYTES]> {
+    let target = Tunn::dst_address(packet)?;
+    let by_gateway = || (network.is_gateway(target) || network.routes.covers(target)).then(|| network.gateway());
+    let to = network.owner_of(target).map(|owner| owner.mac).or_else(by_gateway)?;
+    let kind = if target.is_ipv4() { [0x08, 0x00] } else { [0x86, 0xdd] };
+    [&Vnet::default().to_bytes()[..], &to.0, &client.0, &kind].concat().try_into().ok()
+}
+
+/// What a frame at a client's port means.
+#[derive(Debug, PartialEq, Eq)]
+pub enum NicAction<'a> {
+    /// A packet for the client.
+    Packet(&'a [u8]),
+    /// A question for the client's hardware address. This frame answers it.
+    Reply(Vec<u8>),
+}
+
+/// Reads a frame, with its header, at the port of a client. None when it does not concern the client.
+pub fn receive<'a>(client: Mac, addresses: &[IpAddr], bytes: &'a [u8]) -> Option<NicAction<'a>> {
+    let (_, bytes) = Vnet::parse(bytes)?;
+    let frame = Frame::parse(bytes).ok()?;
+    let reply = match frame.packet {
+        Packet::Arp(arp) if arp.is_request && addresses.contains(&arp.target_ip.into()) => {
+            replies::arp((arp.sender, arp.sender_ip), arp.target_ip, client)
+        }
+        Packet::Ip(ip) => match (ip.message, ip.source) {
+            (Message::Data, _) if addresses.contains(&ip.target) => {
+                return Some(NicAction::Packet(&bytes[HEADER_BYTES..]));
+            }
+            (Message::Discovery(Discovery::Solicit { target, .. }), IpAddr::V6(requester))
+                if addresses.contains(&target.into()) =>
+            {
+                replies::neighbor((frame.source, requester), target, client)
+            }
+            _ => return None,
+        },
+        _ => return None,
+    };
+    Some(NicAction::Reply([&Vnet::default().to_bytes()[..], &reply].concat()))
+}

@@ -1,0 +1,41 @@
+//! Walls of the node in memory, which keeps none.
+
+use super::*;
+use crate::types::{DomainProof, OwnedDomain, TenantPolicy};
+
+#[async_trait]
+impl TenantPolicyBackend for Fake {
+    fn tenant_policy(&self, _: &Name) -> TenantPolicy {
+        TenantPolicy::default()
+    }
+    fn limit_scope(&self, tenant: &Name) -> LimitScope {
+        LimitScope { name: tenant.clone(), per_second: None }
+    }
+    async fn pace_service_request(&self, _: &Name) -> Result<()> {
+        Ok(())
+    }
+    async fn change_tenant_policy(
+        &self,
+        write: &Write,
+        (tenant, _): (&Name, Option<Option<Name>>),
+        quota: Vec<Limit>,
+        _: TenantPolicyChange,
+    ) -> Result<TenantRecord> {
+        self.limit_tenant(write, tenant, quota).await
+    }
+    async fn dedicate(&self, _: &Write, _: &str, _: Option<Name>) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+    async fn owned_domains(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<OwnedDomain>> {
+        Ok(page(std::iter::empty(), query))
+    }
+    async fn claim_domain(&self, _: &Write, _: &Name, host: &str) -> Result<OwnedDomain> {
+        Ok(OwnedDomain { name: host.to_owned(), proof: DomainProof::Granted, created_ms: 1, lapsed_ms: None })
+    }
+    async fn release_domain(&self, _: &Write, _: &Name, _: &str) -> Result<()> {
+        Ok(())
+    }
+    async fn audit(&self) -> Result<BoxStream<'static, std::io::Result<axum::body::Bytes>>> {
+        Ok(Box::pin(futures_util::stream::empty()))
+    }
+}

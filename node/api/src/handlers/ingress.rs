@@ -1,0 +1,101 @@
+//! Domains of tenants, and certificates for them.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+
+use super::{ResourcePath, Shared};
+use crate::backend::{Query, Read, Result, Write};
+use crate::extract::{JsonBody, PathParams};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::respond::Tagged;
+use crate::types::{Certificate, Domain, List, PutCertificate};
+
+/// Domains that lead to a tenant's machines, by name.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/domains", tag = "domains",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Domain>))))]
+pub async fn list(
+    State(shared): State<Shared>,
+    read: Read,
+    query: Query,
+    PathParams(tenant): PathParams<String>,
+) -> Result<Json<List<Domain>>> {
+    let tenant = shared.tenant(&read.caller, &tenant)?;
+    let page = shared.backend.list_domains(&read, &tenant, &query).await?;
+    Ok(Json(List::of(page, |domain| domain.domain.clone())))
+}
+
+/// A tenant's certificates by domain, without their keys.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/certificates", tag = "domains",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<Certificate>))))]
+pub async fn list_certificates(
+    State(shared): State<Shared>,
+    read: Read,
+    query: Query,
+    PathParams(tenant): PathParams<String>,
+) -> Result<Json<List<Certificate>>> {
+    let tenant = shared.tenant(&read.caller, &tenant)?;
+    let page = shared.backend.list_certificates(&read, &tenant, &query).await?;
+    Ok(Json(List::of(page, |certificate| certificate.domain.clone())))
+}
+
+/// Give front doors the certificate of a domain. They order no other one for it.
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
+    operation_id = "give_certificate",
+    request_body = PutCertificate, params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)),
+    responses((status = 200, body = Certificate))))]
+pub async fn put_certificate(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams((tenant, domain)): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<PutCertificate>,
+) -> Result<Tagged<Certificate>> {
+    let tenant = shared.tenant(&write.caller, &tenant)?;
+    let certificate = shared.backend.put_certificate(&write, &tenant, &domain, request).await?;
+    Ok(Tagged::ok(certificate.revision, certificate))
+}
+
+/// Delete the certificate of a domain.
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
+    params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)),
+    responses((status = 204, description = "Deleted"))))]
+pub async fn delete_certificate(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams((tenant, domain)): PathParams<ResourcePath>,
+) -> Result<StatusCode> {
+    let tenant = shared.tenant(&write.caller, &tenant)?;
+    shared.backend.delete_certificate(&write, &tenant, &domain).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::Method;
+    use serde_json::json;
+
+    use super::*;
+    use crate::failure::Class;
+    use crate::fake::{TENANT, TestServer};
+
+    #[tokio::test]
+    async fn domain_owner_uploads_and_deletes_certificates() {
+        let server = TestServer::new().await;
+        let mut root = server.root();
+        let domains: List<Domain> = root.get("/v1/tenants/acme/domains").await.unwrap();
+        assert_eq!(domains.items[0].machines[0].machine, "web");
+        let (list_path, item_path) = ("/v1/tenants/acme/certificates", "/v1/tenants/acme/certificates/*.example.org");
+        let body = json!({ "chain": "chain", "key": "key" });
+        let uploaded: Certificate = root.send(Method::PUT, item_path, &body).await.unwrap();
+        assert!(uploaded.given && uploaded.domain == "*.example.org");
+        assert_eq!(root.get::<List<Certificate>>(list_path).await.unwrap().items, [uploaded]);
+        let error =
+            root.send::<_, Certificate>(Method::PUT, item_path, &json!({ "chain": "chain" })).await.unwrap_err();
+        assert_eq!(error.class, Class::Invalid);
+        root.send_only(Method::DELETE, item_path, &json!({})).await.unwrap();
+        assert_eq!(root.send_only(Method::DELETE, item_path, &json!({})).await.unwrap_err().class, Class::NotFound);
+        let other = server.tcp(Some(TENANT)).get::<List<Domain>>("/v1/tenants/other/domains").await.unwrap_err();
+        assert_eq!(other.class, Class::NotFound);
+    }
+}

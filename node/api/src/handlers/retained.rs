@@ -1,0 +1,128 @@
+//! Contents of volumes that nodes keep aside. Their tenants are known only once the contents are found, so the backend
+//! checks the rights.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use fabric::model::Name;
+
+use super::disks::check;
+use super::{ResourcePath, Shared};
+use crate::backend::{Query, Read, Result, Write};
+use crate::extract::{JsonBody, Params, PathParams};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::respond::Accepted;
+use crate::rights;
+#[cfg(test)]
+use crate::types::Operation;
+use crate::types::{AdoptVolumes, AdoptedVolumes, List, MoveVolume, RestoreRetainedVolume, RetainedVolume, parse_name};
+
+/// Contents of deleted volumes and others that nodes keep aside, by tenant and volume.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/kept-volumes", tag = "volumes",
+    params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Only those of this tenant")),
+    responses((status = 200, body = List<RetainedVolume>))))]
+pub async fn list(
+    State(shared): State<Shared>,
+    read: Read,
+    query: Query,
+    params: Params,
+) -> Result<Json<List<RetainedVolume>>> {
+    check(&read.caller)?;
+    let tenant = params.get::<Name>("tenant", "the name of a tenant")?;
+    let page = shared.backend.list_retained(&read, &query, tenant.as_ref()).await?;
+    Ok(Json(List::of(page, RetainedVolume::key)))
+}
+
+/// Keep the volumes in the data directory of a former node, on the host of the node that is asked. Operators only.
+#[cfg_attr(test, utoipa::path(post, path = "/v1/kept-volumes", tag = "volumes", request_body = AdoptVolumes,
+    params(WriteParams),
+    responses((status = 200, body = AdoptedVolumes))))]
+pub async fn adopt(
+    State(shared): State<Shared>,
+    write: Write,
+    JsonBody(request): JsonBody<AdoptVolumes>,
+) -> Result<Json<AdoptedVolumes>> {
+    rights::require_operator(&write.caller)?;
+    let volumes = shared.backend.adopt_volumes(&write, &request.directory).await?;
+    Ok(Json(AdoptedVolumes { volumes }))
+}
+
+/// Give a volume a kept content back, or make a volume of it. The content that the volume has is kept aside instead.
+#[cfg_attr(test, utoipa::path(post, path = "/v1/kept-volumes/{id}/restore", tag = "volumes",
+    request_body = RestoreRetainedVolume,
+    params(WriteParams, ("id" = String, Path)),
+    responses((status = 202, body = Operation))))]
+pub async fn restore(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(id): PathParams<String>,
+    JsonBody(request): JsonBody<RestoreRetainedVolume>,
+) -> Result<Accepted> {
+    check(&write.caller)?;
+    let to = request.to.map(|to| parse_name("to", &to)).transpose()?;
+    Ok(Accepted(shared.backend.restore_retained(&write, &id, to.as_ref()).await?.into()))
+}
+
+/// Delete a kept content.
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/kept-volumes/{id}", tag = "volumes", params(WriteParams,
+    ("id" = String, Path)),
+    responses((status = 204, description = "Deleted"))))]
+pub async fn delete(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(id): PathParams<String>,
+) -> Result<StatusCode> {
+    check(&write.caller)?;
+    shared.backend.delete_retained(&write, &id).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Carry a volume that no machine uses to another node. One that a machine uses moves with that.
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/move", tag = "volumes",
+    request_body = MoveVolume,
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 202, body = Operation))))]
+pub async fn move_volume(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(request): JsonBody<MoveVolume>,
+) -> Result<Accepted> {
+    let (tenant, name) = shared.resource(&write.caller, "volume", &path)?;
+    rights::check_node_choice(&write.caller, request.to.is_some())?;
+    Ok(Accepted(shared.backend.move_volume(&write, &tenant, &name, request.to.as_deref()).await?.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::Method;
+    use serde_json::json;
+
+    use super::*;
+    use crate::failure::Class;
+    use crate::fake::{TENANT, TestServer};
+
+    #[tokio::test]
+    async fn retained_volume_is_listed_restored_and_deleted() {
+        let server = TestServer::new().await;
+        let mut root = server.root();
+        let list: List<RetainedVolume> = root.get("/v1/kept-volumes?tenant=acme").await.unwrap();
+        assert_eq!((list.items.len(), list.items[0].volume.as_str()), (1, "data"));
+        let path = format!("/v1/kept-volumes/{}", list.items[0].id);
+        let restore = format!("{path}/restore");
+        let operation: Operation = root.send(Method::POST, &restore, &json!({ "to": "look" })).await.unwrap();
+        assert_eq!((operation.kind.as_str(), operation.subject.as_str()), ("restore", "look"));
+        root.send_only(Method::DELETE, &path, &json!({})).await.unwrap();
+        let missing = root.send_only(Method::DELETE, "/v1/kept-volumes/none", &json!({})).await.unwrap_err();
+        assert_eq!(missing.class, Class::NotFound);
+        let adopt = json!({ "directory": "/srv/old" });
+        let adopted: AdoptedVolumes = root.send(Method::POST, "/v1/kept-volumes", &adopt).await.unwrap();
+        assert_eq!(adopted.volumes, 2);
+        // Only operators may name paths of a host.
+        let mut tenant = server.tcp(Some(TENANT));
+        tenant.get::<List<RetainedVolume>>("/v1/kept-volumes").await.unwrap();
+        let denied = tenant.send::<_, AdoptedVolumes>(Method::POST, "/v1/kept-volumes", &adopt).await.unwrap_err();
+        assert_eq!(denied.class, Class::Denied);
+    }
+}

@@ -1,0 +1,111 @@
+//! Domains that tenants own, nodes that they have to themselves, and the audit.
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use fabric::model::Domain;
+use futures_util::StreamExt;
+
+use super::{ResourcePath, Shared, StreamSlot};
+use crate::backend::{DenialQuery, Query, Read, Result, Write};
+use crate::extract::{JsonBody, Params, PathParams};
+#[cfg(test)]
+use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::failure::Failure;
+use crate::limits::{DENIALS_DEFAULT, DENIALS_MAX};
+use crate::rights;
+use crate::types::{DedicateNode, Dedication, DeniedRequest, List, OwnedDomain, parse_name};
+
+fn parse_host(text: &str) -> Result<String> {
+    let domain = Domain::parse(text).filter(|domain| domain.path.is_empty() && domain.port.is_none());
+    domain
+        .map(|domain| domain.host)
+        .ok_or_else(|| Failure::invalid("domain", text, "a name such as example.org, in ASCII"))
+}
+
+/// The domains that a tenant owns, by name.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/owned-domains", tag = "domains",
+    operation_id = "owned",
+    params(ListParams, ReadParams, ("tenant" = String, Path)), responses((status = 200, body = List<OwnedDomain>))))]
+pub async fn list_domains(
+    State(shared): State<Shared>,
+    read: Read,
+    query: Query,
+    PathParams(tenant): PathParams<String>,
+) -> Result<Json<List<OwnedDomain>>> {
+    let tenant = shared.tenant(&read.caller, &tenant)?;
+    Ok(Json(List::of(shared.backend.owned_domains(&read, &tenant, &query).await?, |domain| domain.name.clone())))
+}
+
+/// Make a domain the tenant's. Operators give it; others are told `unproven` with the record or page that would prove it.
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/owned-domains/{domain}", tag = "domains",
+    operation_id = "own",
+    params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200,
+    body = OwnedDomain))))]
+pub async fn claim(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<Json<OwnedDomain>> {
+    let tenant = shared.tenant(&write.caller, &path.0)?;
+    Ok(Json(shared.backend.claim_domain(&write, &tenant, &parse_host(&path.1)?).await?))
+}
+
+/// Give a domain up. Machines that use it go on.
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/owned-domains/{domain}", tag = "domains",
+    params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 204,
+    description = "Released"))))]
+pub async fn release(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> Result<StatusCode> {
+    let tenant = shared.tenant(&write.caller, &path.0)?;
+    shared.backend.release_domain(&write, &tenant, &parse_host(&path.1)?).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Give a node to one tenant, or back to all. Machines stay where they are until they are moved.
+#[cfg_attr(test, utoipa::path(put, path = "/v1/nodes/{node}/tenant", tag = "nodes", request_body = DedicateNode,
+    params(WriteParams, ("node" = String, Path)), responses((status = 200, body = Dedication))))]
+pub async fn dedicate(
+    State(shared): State<Shared>,
+    write: Write,
+    PathParams(node): PathParams<String>,
+    JsonBody(request): JsonBody<DedicateNode>,
+) -> Result<Json<Dedication>> {
+    rights::require_operator(&write.caller)?;
+    let tenant = request.tenant.as_deref().map(|tenant| parse_name("tenant", tenant)).transpose()?;
+    let warnings = shared.backend.dedicate(&write, &node, tenant).await?;
+    Ok(Json(Dedication { tenant: request.tenant, warnings }))
+}
+
+/// The audit, oldest first, as far back as this node has it. Each line has the hash of the one before.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/audit", tag = "events",
+    responses((status = 200, description = "`application/x-ndjson`, which `smartnode audit verify` checks"))))]
+pub async fn audit(State(shared): State<Shared>, read: Read) -> Result<Response> {
+    rights::require_operator(&read.caller)?;
+    let StreamSlot { permit, revoked } = shared.stream_slot(&read.caller)?;
+    let lines = shared.backend.audit().await?.take_until(revoked).inspect(move |_| _ = &permit);
+    Ok(([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
+}
+
+/// List the requests that nodes have denied, newest first.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/audit/denied", tag = "events",
+    params(("node" = Option<String>, Query, description = "Query only this node"),
+        ("caller" = Option<String>, Query, description = "Text that the caller or its address must contain"),
+        ("last" = Option<u32>, Query, minimum = 1, maximum = 2000, description = "Number of entries; default 200")),
+    responses((status = 200, body = List<DeniedRequest>))))]
+pub async fn denied(State(shared): State<Shared>, read: Read, params: Params) -> Result<Json<List<DeniedRequest>>> {
+    rights::check_cluster_read(&read.caller)?;
+    let rule = format!("1 to {DENIALS_MAX}");
+    let last = params.get("last", &rule)?.unwrap_or(DENIALS_DEFAULT);
+    if !(1..=DENIALS_MAX).contains(&last) {
+        return Err(Failure::invalid("last", last, rule));
+    }
+    let (node, caller) = (params.get("node", "a name or id")?, params.get("caller", "text")?.unwrap_or_default());
+    Ok(Json(List::of(shared.backend.denials(DenialQuery { node, caller, last }).await?, |_| String::new())))
+}

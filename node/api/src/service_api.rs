@@ -1,0 +1,172 @@
+//! The API for programs in machines, at the gateways of their networks. With the token of its service a program may
+//! read the service and change its number of machines, and nothing else.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::header::AUTHORIZATION;
+use axum::http::{Method, Request, Response};
+use axum::response::IntoResponse;
+use axum::routing::get;
+use fabric::model::Name;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::timeout;
+use tower::ServiceExt;
+
+use super::backend::{Backend, Caller, Rights};
+use super::denials::RequestTrace;
+use super::extract::parse_body;
+use super::failure::Failure;
+use super::gate::{read_body, redact_response};
+use super::handlers::{Shared, service};
+use super::types::UpdateService;
+use crate::limits::*;
+
+/// Fields of its spec that a service may change itself.
+const WRITABLE_FIELDS: [&str; 2] = ["replicas", "scaling"];
+
+/// Finds the service that a token belongs to: its tenant and its name.
+pub type TokenResolver = Box<dyn Fn(&str) -> Result<(Name, Name), Failure> + Send + Sync>;
+
+struct ServiceApi {
+    router: Router,
+    backend: Arc<dyn Backend>,
+    resolve_token: TokenResolver,
+}
+
+/// Serves one connection until it ends.
+pub async fn serve<S>(backend: Arc<dyn Backend>, resolve_token: TokenResolver, stream: S)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let handlers = get(service::inspect).patch(service::update);
+    let router = Router::new().route("/v1/tenants/{tenant}/services/{name}", handlers);
+    let router = router.with_state(Shared::new(backend.clone(), Arc::default()));
+    let api = Arc::new(ServiceApi { router, backend, resolve_token });
+    let handler = service_fn(|request| {
+        let api = api.clone();
+        async move {
+            let mut trace = RequestTrace::of(&request);
+            let response = api.handle(request, &mut trace).await.unwrap_or_else(IntoResponse::into_response);
+            trace.finish(&*api.backend, &response, &|| "machine".to_owned());
+            Ok::<_, Infallible>(response)
+        }
+    });
+    let connection = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(API_HEAD_TIMEOUT)
+        .max_buf_size(API_HEAD_BYTES_MAX)
+        .max_headers(64)
+        .serve_connection(TokioIo::new(stream), handler);
+    if let Err(error) = connection.await {
+        tracing::debug!(%error, "a connection of a program in a machine ended early");
+    }
+}
+
+impl ServiceApi {
+    async fn handle(&self, request: Request<Incoming>, trace: &mut RequestTrace) -> Result<Response<Body>, Failure> {
+        let token = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+        let token = token.ok_or_else(|| {
+            Failure::new("unauthenticated", "this port needs the token of a service")
+                .hint("send Authorization: Bearer with the content of /run/secrets/smartnode-token")
+        })?;
+        let (tenant, service) = (self.resolve_token)(token.trim())?;
+        let caller = Caller::new(format!("service {tenant}/{service}"), Rights::Tenant(tenant.clone()));
+        trace.caller = Some(caller.clone());
+        self.backend.pace_service_request(&tenant).await?;
+        let (mut parts, body) = request.into_parts();
+        if parts.uri.path() != format!("/v1/tenants/{tenant}/services/{service}") {
+            return Err(Failure::denied(format!("this token is for the service {service} alone"))
+                .hint("the address to ask is in the variable SMARTNODE_SERVICE"));
+        }
+        let body = match parts.method {
+            Method::GET | Method::HEAD => Body::empty(),
+            Method::PATCH => {
+                let body = read_body(body, API_BODY_BYTES_MAX, API_BODY_TIMEOUT).await?;
+                check_patch(&body)?;
+                Body::from(body)
+            }
+            _ => return Err(forbidden("be asked for that")),
+        };
+        parts.extensions.insert(caller.clone());
+        let what = format!("{} {}", parts.method, parts.uri.path());
+        match timeout(API_REQUEST_TIMEOUT, self.router.clone().oneshot(Request::from_parts(parts, body))).await {
+            Ok(Ok(response)) => Ok(redact_response(&*self.backend, &caller, response).await),
+            Ok(Err(never)) => match never {},
+            Err(_) => Err(Failure::timeout(&what, API_REQUEST_TIMEOUT)),
+        }
+    }
+}
+
+fn forbidden(action: &str) -> Failure {
+    Failure::denied(format!("a service cannot {action} from inside"))
+        .hint("GET reads it; PATCH changes replicas and scaling")
+}
+
+/// Refuses a change of anything but the number of machines.
+fn check_patch(body: &[u8]) -> Result<(), Failure> {
+    let request: UpdateService = parse_body(body, API_JSON_ALLOWANCE_BYTES)?;
+    match request.spec.keys().find(|field| !WRITABLE_FIELDS.contains(&field.as_str())) {
+        Some(field) => Err(forbidden(&format!("change its {field}"))),
+        None if request.pull => Err(forbidden("change its image")),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+    use crate::fake::{TestServer, name};
+
+    /// Status and body of an answer.
+    async fn send(node: &TestServer, token: &str, request: &str, body: &str) -> (u16, String) {
+        let resolve_token: TokenResolver = Box::new(|token| match token {
+            "own" => Ok((name("acme"), name("web"))),
+            _ => Err(Failure::new("unauthenticated", "this is no token of a service")),
+        });
+        let (mut client, server) = tokio::io::duplex(64 << 10);
+        let server_task = tokio::spawn(serve(node.fake.clone(), resolve_token, server));
+        let head = format!("{request} HTTP/1.1\r\nHost: 10.0.0.1:7421\r\nAuthorization: Bearer {token}\r\n");
+        let rest = format!("Connection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        client.write_all(format!("{head}{rest}").as_bytes()).await.unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        server_task.await.unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
+    }
+
+    #[tokio::test]
+    async fn service_token_can_only_read_and_scale_its_service() {
+        let server = TestServer::new().await;
+        for service in ["web", "db"] {
+            let body = json!({"name": service, "spec": {"machine": {"image": "http", "node": "n2"}, "replicas": 1}});
+            server.root().send::<_, Value>(Method::POST, "/v1/tenants/acme/services", &body).await.unwrap();
+        }
+        let own = "/v1/tenants/acme/services/web";
+        let (status, body) = send(&server, "own", &format!("GET {own}"), "").await;
+        assert!(status == 200 && body.contains("\"replicas\":1"), "{status} {body}");
+        assert!(body.contains("\"node\":\"-\""), "it does not learn which nodes there are: {body}");
+        let (status, body) = send(&server, "own", &format!("PATCH {own}"), r#"{"spec": {"replicas": 4}}"#).await;
+        assert!(status == 200 && body.contains("\"replicas\":4"), "{status} {body}");
+        for (token, request, body, expected) in [
+            ("own", format!("PATCH {own}"), r#"{"spec": {"machine": {"image": "other"}}}"#, 403),
+            ("own", format!("PATCH {own}"), r#"{"pull": true}"#, 403),
+            ("own", format!("DELETE {own}"), "{}", 403),
+            ("own", "GET /v1/tenants/acme/services/db".to_owned(), "", 403),
+            ("own", "GET /v1/tenants/acme/secrets".to_owned(), "", 403),
+            ("operator-token", format!("GET {own}"), "", 401),
+        ] {
+            let (status, response) = send(&server, token, &request, body).await;
+            assert_eq!(status, expected, "{request} {body}: {response}");
+        }
+    }
+}

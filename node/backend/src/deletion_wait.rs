@@ -1,0 +1,122 @@
+//! Requests that need a name, a port, a volume or a share of a quota that a machine still has while it is being deleted. They
+//! wait until its node has ended the machine, so that a script can delete a machine and create its successor at once.
+
+use std::time::Duration;
+
+use fabric::ids::IdempotencyKey;
+use fabric::model::{Desired, MachineRecord, Name};
+use fabric::rpc::Refusal;
+use raft_store::command::{Actor, Command, Envelope};
+use raft_store::state::{EntryContext, State};
+use tokio::time::{sleep, timeout};
+
+use super::NodeBackend;
+
+/// Time-out of such a wait. Programs have ten seconds to end, unless they are given more.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Pause between two tries of the command on a copy of the ledger's state.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Maximum number of machines that are examined to find the one that is in the way.
+const TRIED_MAX: usize = 64;
+
+/// Whether a command may be refused because a machine has what the command needs.
+fn may_collide(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::CreateMachine { .. }
+            | Command::UpdateMachine { .. }
+            | Command::UpdateLabels { .. }
+            | Command::Service { .. }
+            | Command::Volume(_)
+            | Command::Secret(_)
+            | Command::DeleteNetwork { .. }
+            | Command::DeleteImage { .. }
+            | Command::DeleteTenant { .. }
+    )
+}
+
+/// Whether the ledger would accept a command in this state.
+pub(super) fn would_succeed(mut state: State, envelope: &Envelope) -> bool {
+    let entry = EntryContext { index: state.settings.index + 1, term: 0, at_ms: envelope.at_ms };
+    state.apply(entry, envelope).is_ok()
+}
+
+/// Whether a command would be refused now, but accepted once all machines that are being deleted are gone.
+fn is_blocked(state: &State, envelope: &Envelope) -> bool {
+    let Some(after) = state.after_deletions() else { return false };
+    !would_succeed(state.clone(), envelope) && would_succeed(after, envelope)
+}
+
+/// The machine for which a command waits, or one of several. Machines that the command's actor may not see are not named.
+fn blocking_machine(state: &State, envelope: &Envelope) -> Option<Name> {
+    if would_succeed(state.clone(), envelope) {
+        return None;
+    }
+    let root = envelope.actor.tenant.as_ref();
+    let is_deleting = |machine: &&MachineRecord| {
+        machine.desired == Desired::Deleted && root.is_none_or(|root| state.is_within(&machine.tenant, root))
+    };
+    let mut after = state.clone();
+    let last = state.machines.values().filter(is_deleting).take(TRIED_MAX).find(|machine| {
+        after = after.without_machine(machine.id);
+        would_succeed(after.clone(), envelope)
+    });
+    last.map(|machine| machine.name.clone())
+}
+
+impl NodeBackend {
+    /// Waits while a command would be refused only because of machines that are being deleted. If that takes too long,
+    /// returns the name of such a machine, for [`with_name`].
+    pub(super) async fn wait_for_deletions(
+        &self,
+        actor: &Actor,
+        idempotency: Option<IdempotencyKey>,
+        command: &Command,
+    ) -> Option<Name> {
+        if !may_collide(command) {
+            return None;
+        }
+        let ledger = &self.cluster.ledger;
+        let mut changes = ledger.changed();
+        let envelope =
+            || Envelope { actor: actor.clone(), idempotency, at_ms: self.cluster.now_ms(), command: command.clone() };
+        let freed = async {
+            loop {
+                changes.borrow_and_update();
+                if !ledger.read(|state| is_blocked(state, &envelope())) || changes.changed().await.is_err() {
+                    return;
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        match timeout(WAIT_TIMEOUT, freed).await {
+            Ok(()) => None,
+            Err(_) => ledger.read(|state| blocking_machine(state, &envelope())),
+        }
+    }
+}
+
+/// Adds to a refusal the name of the machine for which the request has waited in vain.
+pub(super) fn with_blocker_hint(refusal: Refusal, blocker: Option<Name>) -> Refusal {
+    match blocker {
+        Some(name) => refusal.hint(format!(
+            "{name} is being deleted, which takes long: smartnode machine inspect {name}; then repeat this command"
+        )),
+        None => refusal,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hint_names_the_machine_being_deleted() {
+        let refused = || Refusal::new("exists", "port 8099 is taken").hint("choose another port");
+        let hint = with_blocker_hint(refused(), "pa".parse().ok()).hint.unwrap();
+        assert!(hint.starts_with("pa is being deleted") && hint.contains("machine inspect pa"), "{hint}");
+        assert_eq!(with_blocker_hint(refused(), None), refused());
+    }
+}

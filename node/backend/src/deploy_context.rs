@@ -1,0 +1,291 @@
+//! This node as the site of the work on projects and apps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use fabric::codes;
+use fabric::ids::Digest;
+use fabric::model::{Name, ServiceSpec};
+use fabric::seams::random_bytes;
+use raft_store::command::{Command, OriginChange, SetOrigin, VolumeCommand};
+use raft_store::state::step_name;
+use smartnode_api::backend::*;
+use smartnode_api::direct::{DirectClient, Method};
+use smartnode_api::failure::{Class, Failure};
+use smartnode_api::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
+use smartnode_api::limits::UPLOAD_CHUNK_BYTES_MAX;
+use smartnode_api::types::parse_name;
+use smartnode_deploy::{Claims, DeployContext, ImageFile};
+use smartnode_machines::operations::Progress;
+use smartnode_storage::images::{PackedImage, UploadedFile};
+use tokio::io::AsyncRead;
+use tokio::time::{sleep, timeout};
+
+use super::NodeBackend;
+
+/// Pause before a request is repeated that found the ledger without a leader.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// A machine that says nothing for this long, not even that it is still there, is given up.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Paths that one `rm` deletes.
+const REMOVE_BATCH: usize = 32;
+/// Bytes of the error output of a program that are shown.
+const STDERR_BYTES_MAX: usize = 4096;
+/// Bytes of a manifest in one ledger entry.
+const MANIFEST_PART_BYTES: usize = 200 << 10;
+
+/// This node, for the work of one caller in one tenant.
+pub struct NodeDeployContext<'a> {
+    backend: NodeBackend,
+    direct: DirectClient,
+    caller: Caller,
+    tenant: Name,
+    /// The operation of an order, and the writes of its earlier runners; none while a request is checked.
+    execution: Option<(&'a Progress, &'a BTreeSet<String>)>,
+}
+
+/// Whether the ledger could not answer now, and may soon.
+pub fn is_transient(failure: &Failure) -> bool {
+    matches!(failure.refusal.code.as_str(), "no-leader" | "no-quorum" | "not-ready")
+}
+
+impl<'a> NodeDeployContext<'a> {
+    /// For the request of a caller, or for its order.
+    pub fn new(
+        backend: NodeBackend,
+        caller: &Caller,
+        tenant: &Name,
+        execution: Option<(&'a Progress, &'a BTreeSet<String>)>,
+    ) -> Self {
+        let direct = DirectClient::new(Arc::new(backend.clone()), caller.clone());
+        NodeDeployContext { backend, direct, caller: caller.clone(), tenant: tenant.clone(), execution }
+    }
+
+    fn write(&self) -> Write {
+        Write { caller: self.caller.clone(), idempotency: None, if_revision: None, dry_run: false }
+    }
+
+    /// The options of a session in a machine, if the caller's role allows those.
+    fn authorize_session(&self) -> Result<Read> {
+        smartnode_api::can(&self.caller, "cp", "machine")?;
+        Ok(Read { caller: self.caller.clone(), linearizable: false })
+    }
+
+    async fn set_origin(&self, volume: &str, change: OriginChange) -> Result<()> {
+        let request = SetOrigin { tenant: self.tenant.clone(), name: parse_name("volume", volume)?, change };
+        let command = Command::Volume(Box::new(VolumeCommand::SetOrigin(Box::new(request))));
+        let key = fabric::ids::IdempotencyKey(random_bytes(&*self.backend.context.seams.entropy));
+        let write = Write { idempotency: Some(key), ..self.write() };
+        loop {
+            match self.backend.write(&write, command.clone()).await {
+                Err(failure) if is_transient(&failure) || failure.class == Class::Timeout => sleep(RETRY_DELAY).await,
+                written => return written.map(drop),
+            }
+        }
+    }
+
+    async fn register_image(&self, image: &str, PackedImage { digest, size_bytes, .. }: &PackedImage) -> Result<()> {
+        let (backend, name) = (&self.backend, parse_name("image", image)?);
+        let (tenant, digest, size_bytes) = (self.tenant.clone(), *digest, *size_bytes);
+        let command = Command::PutImage { tenant, name, digest, size_bytes, expected_revision: None };
+        backend.copy_image(&self.tenant, digest).await;
+        backend.write(&self.write(), command).await.map(drop)
+    }
+}
+
+/// Waits for the end of a program in a machine.
+async fn wait_for_exit(reader: &mut (impl AsyncRead + Unpin)) -> Result<()> {
+    let mut stderr = Vec::new();
+    let reason = loop {
+        match timeout(IDLE_TIMEOUT, ExecFrame::read(reader)).await {
+            Ok(Ok(Some(ExecFrame::Exit(0)))) => return Ok(()),
+            Ok(Ok(Some(ExecFrame::Exit(_)))) => break String::from_utf8_lossy(&stderr).trim().to_owned(),
+            Ok(Ok(Some(ExecFrame::Failed(reason)))) => break reason,
+            Ok(Ok(Some(ExecFrame::Stderr(bytes)))) if stderr.len() < STDERR_BYTES_MAX => stderr.extend(bytes),
+            Ok(Ok(Some(_))) => {}
+            _ => return Err(Failure::unreachable("the connection to the machine broke")),
+        }
+    };
+    Err(Failure::new(codes::FAILED, reason))
+}
+
+#[async_trait]
+impl DeployContext for NodeDeployContext<'_> {
+    fn tenant(&self) -> &Name {
+        &self.tenant
+    }
+
+    fn level(&self) -> u32 {
+        self.backend.cluster.ledger.read(|state| state.settings.feature_level)
+    }
+
+    fn node_count(&self) -> usize {
+        self.backend.cluster.ledger.read(|state| state.nodes.len())
+    }
+
+    fn exceeded_limit(&self, services: &[(Name, ServiceSpec)], removed: &[Name]) -> Option<String> {
+        let token = self.backend.actor(&self.caller).ok()?.tenant;
+        let state = self.backend.cluster.ledger.read(Clone::clone);
+        state.check_demand(&self.tenant, token.as_ref(), services, removed).err().map(|refusal| refusal.message)
+    }
+
+    async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes> {
+        let is_write = method != Method::GET;
+        let key = is_write.then(|| Digest(random_bytes(&*self.backend.context.seams.entropy)).to_string());
+        loop {
+            match self.direct.request(method.clone(), path, body.clone(), key.as_deref()).await {
+                // An order waits for the ledger. With the same key, a write that had no answer is not done twice.
+                Err(failure)
+                    if self.execution.is_some()
+                        && (is_transient(&failure) || (is_write && failure.class == Class::Timeout)) =>
+                {
+                    self.set_phase(&failure.refusal.message);
+                    sleep(RETRY_DELAY).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    fn has_written(&self, verb: &str, name: &str) -> bool {
+        // Commands identify an existing machine by its id alone.
+        let names = [step_name(verb, &format!("{}/{name}", self.tenant)), step_name(verb, name)];
+        self.execution.is_some_and(|(_, steps)| names.iter().any(|name| steps.contains(name)))
+    }
+
+    fn note(&self, message: String) {
+        self.execution.into_iter().for_each(|(progress, _)| progress.note(message.clone()));
+    }
+
+    fn set_phase(&self, message: &str) {
+        self.execution.into_iter().for_each(|(progress, _)| progress.phase(message, 0));
+    }
+
+    fn pulled_image_name(&self, reference: &str) -> Result<String> {
+        Ok(super::images::reference(reference)?.ledger_name().to_string())
+    }
+
+    async fn store(&self, content: Vec<u8>) -> Result<Vec<Digest>> {
+        let mut chunks = Vec::new();
+        for chunk in content.chunks(UPLOAD_CHUNK_BYTES_MAX) {
+            chunks.push(self.backend.replicate_chunk(&self.tenant, chunk.to_vec()).await?);
+        }
+        Ok(chunks)
+    }
+
+    async fn read(&self, chunks: &[Digest]) -> Result<Vec<u8>> {
+        let mut content = Vec::new();
+        for digest in chunks {
+            content.extend(self.backend.chunk(&self.tenant, *digest).await?);
+        }
+        Ok(content)
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.backend.cluster.ledger.now_ms()
+    }
+
+    fn claims(&self) -> BTreeMap<String, Claims> {
+        self.backend.cluster.ledger.read(|state| {
+            let claims = |id| state.volume_origins.get(&id).map(|origin| origin.claims.clone()).unwrap_or_default();
+            state.volumes_of(&self.tenant).map(|volume| (volume.name.to_string(), claims(volume.id))).collect()
+        })
+    }
+
+    fn volume_user_labels(&self, volume: &str, label: &str) -> BTreeSet<String> {
+        self.backend.cluster.ledger.read(|state| {
+            let volume = volume.parse().ok().and_then(|name| state.volume_by_name(&self.tenant, &name));
+            let users = volume.into_iter().flat_map(|volume| state.users_of(volume));
+            users.filter_map(|machine| machine.spec.labels.get(label).cloned()).collect()
+        })
+    }
+
+    async fn claim(&self, volume: &str, project: &str, sources: &BTreeSet<String>) -> Result<()> {
+        let sources = sources.iter().cloned().collect();
+        self.set_origin(volume, OriginChange::Claim { project: project.to_owned(), sources }).await
+    }
+
+    fn manifest(&self, volume: &str) -> Vec<u8> {
+        let origin = self.backend.cluster.ledger.read(|state| {
+            state.volume_origins.get(&state.volume_by_name(&self.tenant, &volume.parse().ok()?)?.id).cloned()
+        });
+        origin.map(|origin| origin.manifest.clone()).unwrap_or_default()
+    }
+
+    async fn set_manifest(&self, volume: &str, packed: &[u8]) -> Result<()> {
+        for offset in (0..packed.len().max(1)).step_by(MANIFEST_PART_BYTES) {
+            let bytes = packed[offset..packed.len().min(offset + MANIFEST_PART_BYTES)].to_vec();
+            let part = OriginChange::Manifest { offset: offset as u32, total_bytes: packed.len() as u32, bytes };
+            self.set_origin(volume, part).await?;
+        }
+        Ok(())
+    }
+
+    async fn unpack(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()> {
+        let query = CopyQuery { path: path.to_owned(), into: true, follow: false, unpack: false, owners: true };
+        let stream = self
+            .backend
+            .copy(&self.authorize_session()?, &self.tenant, &parse_name("machine", machine)?, query)
+            .await?;
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        let sending = async {
+            for (done, digest) in archive.iter().enumerate() {
+                self.set_phase(&format!("copying files into {machine}, {} %", 100 * done / archive.len()));
+                for part in self.backend.chunk(&self.tenant, *digest).await?.chunks(FRAME_PAYLOAD_BYTES_MAX) {
+                    if ExecFrame::Stdin(part.to_vec()).write(&mut writer).await.is_err() {
+                        // The other half of the stream says why the machine has stopped reading.
+                        return std::future::pending().await;
+                    }
+                }
+            }
+            let _ = ExecFrame::Stdin(Vec::new()).write(&mut writer).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            result = wait_for_exit(&mut reader) => result,
+            failed = sending => failed,
+        }
+    }
+
+    async fn remove(&self, machine: &str, paths: &[String]) -> Result<()> {
+        for part in paths.chunks(REMOVE_BATCH) {
+            let argv = ["/bin/rm", "-f", "--"].map(str::to_owned).into_iter().chain(part.iter().cloned()).collect();
+            let exec = smartnode_api::types::Exec { argv, user: "0".into(), ..Default::default() }.check()?;
+            let name = parse_name("machine", machine)?;
+            wait_for_exit(&mut self.backend.exec(&self.authorize_session()?, &self.tenant, &name, exec).await?).await?;
+        }
+        Ok(())
+    }
+
+    async fn pack(&self, image: &str, files: &[ImageFile], with_binary: bool) -> Result<Option<String>> {
+        let mut inputs = Vec::new();
+        for ImageFile { path, mode, chunks } in files {
+            if path.len() > smartnode_storage::tree::limits::PATH_BYTES_MAX {
+                return Err(Failure::invalid("command", format!("{} bytes", path.len()), "a path of up to 4096 bytes"));
+            }
+            if !path.starts_with('/') || path[1..].split('/').any(|part| matches!(part, "" | "." | "..")) {
+                return Err(Failure::invalid("command", path, "an absolute path behind --packed"));
+            }
+            let parts = self.backend.chunk_files(&self.tenant, chunks.clone()).await?;
+            inputs.push(UploadedFile { path: path.clone(), mode: *mode, parts });
+        }
+        let packed = self.backend.hosting.images.pack_uploads(inputs, with_binary).await?;
+        self.register_image(image, &packed).await?;
+        Ok(packed.manifest.command.into_iter().next())
+    }
+
+    async fn pack_sleep_image(&self, image: &str) -> Result<()> {
+        self.register_image(image, &self.backend.hosting.images.pack(vec!["/bin/sleep".to_owned()], false).await?).await
+    }
+
+    async fn delete_image(&self, image: &str) -> Result<()> {
+        match self.backend.delete_image(&self.write(), &self.tenant, &parse_name("image", image)?).await {
+            Err(failure) if failure.class != Class::NotFound => Err(failure),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,347 @@
+//! Runs the orders of projects and apps, and goes on with those whose runner is gone.
+//!
+//! The node that receives a request is the first runner of its order. The order's caretaker asks that node whether it still runs
+//! it, and takes its turn if not. That is safe even if the runner lives: the ledger refuses the writes of a turn that is over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use fabric::codes;
+use fabric::ids::{MachineId, OperationId, TokenId};
+use fabric::model::{AccessRole, Name};
+use fabric::rpc::Refusal;
+use raft_store::command::{
+    Actor, Command, DeployAction, DeployCommand, DeploymentKey, DeploymentResult, FencingToken, NewDeploymentRequest,
+};
+use raft_store::ledger::LedgerError;
+use raft_store::state::{DEPLOYMENT_BYTES_MAX, DeploymentRecord, DeploymentRequest as Kept, NOTES_BYTES_MAX};
+use serde::{Deserialize, Serialize};
+use smartnode_api::backend::*;
+use smartnode_api::failure::{Class, Failure};
+use smartnode_api::types::RegistryLogin;
+use smartnode_deploy::{DEPLOY_LEVEL, DeployJob, DeploymentRequest, PreparedDeployment, pack, unpack};
+use smartnode_machines::operations::Progress;
+use smartnode_machines::operations::remote::{self, OperationRequestV1};
+use smartnode_tend::rescheduler::driver::reschedulers;
+use smartnode_tend::rescheduler::rescheduler_of;
+use tokio::time::sleep;
+
+use super::NodeBackend;
+use super::deploy_context::{NodeDeployContext, is_transient};
+
+/// Bytes of an order's content in one command.
+const PART_BYTES: usize = 200 << 10;
+/// Interval between two looks at an order: of its caretaker at its runner, and of its runner at its turn and its token.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A runner that is asked answers within this time.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// A caretaker takes an order over when its runner has failed this many looks in a row.
+const MISSES_MAX: u32 = 2;
+
+/// An order with the caller in whose name it is run.
+#[derive(Debug, Serialize, Deserialize)]
+struct Task {
+    order: DeploymentRequest,
+    #[serde(rename = "patience_ms")]
+    timeout_ms: u64,
+    subject: String,
+    /// None for an operator.
+    tenant: Option<Name>,
+    role: String,
+    token: Option<TokenId>,
+    from: Option<std::net::IpAddr>,
+}
+
+impl Task {
+    fn caller(&self) -> Result<Caller> {
+        let role = self.role.parse::<AccessRole>().map_err(|_| Failure::internal("the order has an unknown role"))?;
+        let rights = self.tenant.clone().map_or(Rights::Operator, Rights::Tenant);
+        Ok(Caller { role, token: self.token, from: self.from, ..Caller::new(self.subject.clone(), rights) })
+    }
+}
+
+/// An order for its runner.
+struct Run {
+    key: DeploymentKey,
+    /// None while some nodes run a version whose ledger keeps no orders: such an order ends with this node.
+    fence: Option<FencingToken>,
+    task: Vec<u8>,
+    spec: Vec<u8>,
+    steps: BTreeSet<String>,
+    logins: BTreeMap<String, RegistryLogin>,
+}
+
+fn command(key: &DeploymentKey, action: DeployAction) -> Command {
+    Command::Deploy(Box::new(DeployCommand { key: key.clone(), action }))
+}
+
+/// An order as the ledger knows it.
+pub(super) fn view(record: &DeploymentRecord, request: &Kept) -> OperationView {
+    let DeploymentResult { notes, error } = request.result.clone().unwrap_or_default();
+    let (state, phase) = match (&request.result, &error) {
+        (None, _) => (OperationState::Running, "waiting for a node that goes on with it"),
+        (_, None) => (OperationState::Done, "done"),
+        (_, Some(error)) if error.code == codes::CANCELLED => (OperationState::Cancelled, "cancelled"),
+        _ => (OperationState::Failed, "failed"),
+    };
+    OperationView {
+        id: request.id,
+        kind: request.kind.clone(),
+        tenant: Some(record.key.tenant.clone()),
+        subject: record.key.name.clone(),
+        state,
+        phase: phase.to_owned(),
+        progress_permille: if state == OperationState::Done { 1000 } else { 0 },
+        predicted_outage_ms: None,
+        outage_ms: None,
+        moves: Vec::new(),
+        volumes: Vec::new(),
+        notes,
+        version: Some(request.version).filter(|version| *version > 0),
+        created_ms: request.started_ms,
+        updated_ms: request.changed_ms,
+        error,
+    }
+}
+
+impl NodeBackend {
+    /// Gives an order to the ledger, and runs it. `known` is its deployment as it was planned for.
+    pub(super) async fn start_deployment(
+        &self,
+        write: &Write,
+        (key, existing): (DeploymentKey, Option<&DeploymentRecord>),
+        accepted: PreparedDeployment,
+        timeout: Duration,
+    ) -> Result<OperationView> {
+        let (PreparedDeployment { kind, request, version, spec, logins, .. }, caller) = (accepted, &write.caller);
+        let removes = matches!(request, DeploymentRequest::Down(_));
+        let (subject, role, token) = (caller.subject.clone(), caller.role.to_string(), caller.token);
+        let (tenant, timeout_ms) = (self.actor(caller)?.tenant, timeout.as_millis() as u64);
+        let task = pack(&Task { order: request, timeout_ms, subject, tenant, role, token, from: caller.from });
+        self.check_operations(caller)?;
+        let id = self.deployment_operation_id(write, &key).unwrap_or_else(|| self.context.operations.new_id());
+        // Its caretaker must find it here as soon as the ledger has it.
+        let progress = self.context.operations.begin_as(id, kind, key.tenant.clone(), &key.name)?;
+        let is_durable = self.cluster.ledger.read(|state| state.settings.feature_level >= DEPLOY_LEVEL);
+        if is_durable {
+            let is_new =
+                existing.is_none_or(|existing| existing.versions.last().is_none_or(|last| last.number != version));
+            let content = [&task[..], if is_new { &spec } else { &[] }].concat();
+            let (bytes, task_bytes) = (content.len() as u32, task.len() as u32);
+            let (revision, rest) =
+                (existing.map_or(0, |existing| existing.revision), self.stage(write, &key, id, content).await?);
+            let new = NewDeploymentRequest {
+                id,
+                kind: kind.to_owned(),
+                version,
+                removes,
+                content_tail: rest,
+                content_bytes: bytes,
+                task_bytes,
+                revision,
+            };
+            self.write(&Write { idempotency: None, ..write.clone() }, command(&key, DeployAction::Begin(new))).await?;
+        }
+        let started = OperationView { version: Some(version).filter(|version| *version > 0), ..progress.view() };
+        let run = Run {
+            key,
+            fence: is_durable.then_some(FencingToken { request: id, number: 1 }),
+            task,
+            spec,
+            steps: BTreeSet::new(),
+            logins,
+        };
+        tokio::spawn(self.clone().run_deployment(run, progress));
+        Ok(started)
+    }
+
+    /// The id of the order of a request with an idempotency key: a repeated request finds it on any node.
+    pub(super) fn deployment_operation_id(&self, write: &Write, key: &DeploymentKey) -> Option<OperationId> {
+        let actor = self.actor(&write.caller).ok().filter(|_| !write.dry_run)?;
+        let scoped = self.cluster.ledger.read(|state| Some(state.client_key(&actor, write.idempotency?)))?;
+        let label = format!("{} {} {}", key.tenant, key.kind.as_str(), key.name);
+        let digest = fabric::ids::Digest::of(&[&scoped.0, label.as_bytes()].concat());
+        digest.0.first_chunk().copied().map(OperationId)
+    }
+
+    /// Writes all but the last part of an order's content, which is the result.
+    async fn stage(
+        &self,
+        write: &Write,
+        key: &DeploymentKey,
+        id: OperationId,
+        mut content: Vec<u8>,
+    ) -> Result<Vec<u8>> {
+        if content.len() > DEPLOYMENT_BYTES_MAX {
+            let [size, limit] = [content.len(), DEPLOYMENT_BYTES_MAX].map(|bytes| fabric::human::bytes(bytes as u64));
+            let failure =
+                Failure::new("too-large", format!("compressed, the request has {size}, and may have {limit}"));
+            return Err(
+                failure.hint("put large files into folders; a folder of more than 30 GiB belongs on a node's own disk")
+            );
+        }
+        let rest = content.split_off(content.len().saturating_sub(PART_BYTES));
+        for (number, part) in content.chunks(PART_BYTES).enumerate() {
+            let stage = DeployAction::Stage { request: id, offset: (number * PART_BYTES) as u32, bytes: part.to_vec() };
+            self.write(&Write { idempotency: None, ..write.clone() }, command(key, stage)).await?;
+        }
+        Ok(rest)
+    }
+
+    async fn run_deployment(self, run: Run, progress: Progress) {
+        let outcome = tokio::select! {
+            biased;
+            () = self.cluster.shutdown.cancelled() => return,
+            outcome = self.execute_fenced(&run, &progress) => outcome,
+        };
+        if let Some(fence) = run.fence {
+            let is_resumable = |failure: &Failure| is_transient(failure) || failure.refusal.code == codes::ORDER_OVER;
+            if outcome.as_ref().is_err_and(is_resumable) {
+                return;
+            }
+            let (mut notes, mut bytes) = (progress.view().notes, 0);
+            notes.retain(|note| {
+                bytes += note.len();
+                bytes <= NOTES_BYTES_MAX
+            });
+            let ending = DeploymentResult { notes, error: outcome.clone().err().map(|failure| *failure.refusal) };
+            // Without this entry the caretaker runs the order again, and finds little to do.
+            let _ = self.write_as_fabric(command(&run.key, DeployAction::End { token: fence, result: ending })).await;
+        }
+        progress.finish(outcome.map_err(|failure| *failure.refusal));
+    }
+
+    /// Runs an order for as long as it is this node's, and its caller has the rights.
+    async fn execute_fenced(&self, run: &Run, progress: &Progress) -> Result<()> {
+        let task: Task = unpack(&run.task)?;
+        let caller = task.caller()?;
+        let fenced = NodeBackend { fence: run.fence.map(|fence| (run.key.clone(), fence)), ..self.clone() };
+        let ctx = NodeDeployContext::new(fenced, &caller, &run.key.tenant, Some((progress, &run.steps)));
+        let job = DeployJob { context: &ctx, timeout: Duration::from_millis(task.timeout_ms) };
+        let aborted = async {
+            while self.is_valid(&caller).await {
+                let is_superseded = |fence: FencingToken| {
+                    let record = self.cluster.ledger.read(|state| {
+                        state.deployment_request(fence.request).map(|(record, _)| record.accepts_token(fence))
+                    });
+                    record == Some(false)
+                };
+                if run.fence.is_some_and(is_superseded) {
+                    return Failure::new(codes::ORDER_OVER, "another node goes on with it");
+                }
+                if progress.cancelled.is_cancelled() {
+                    return Failure::new(codes::CANCELLED, "it was cancelled; what it has done stays");
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+            Failure::new("unauthenticated", "the token that asked for this is over, or has another role by now")
+        };
+        tokio::select! {
+            biased;
+            failure = aborted => Err(failure),
+            outcome = task.order.run(&job, &run.key.name, &run.spec, &run.logins) => outcome,
+        }
+    }
+
+    async fn write_as_fabric(&self, command: Command) -> std::result::Result<(), LedgerError> {
+        let applied = self.cluster.ledger.write(Actor::fabric(self.cluster.me), None, command).await?;
+        self.cluster.catch_up(applied.index).await;
+        Ok(())
+    }
+
+    /// What the runner of an order says of it, if it runs it.
+    async fn poll_executor(&self, request: &Kept) -> Option<OperationView> {
+        let query = OperationRequestV1 { id: request.id, cancel: false };
+        let response =
+            remote::find_on(&self.cluster, &self.context.operations, request.executor.node, query, RPC_TIMEOUT).await;
+        response.ok().filter(|view| view.state == OperationState::Running)
+    }
+
+    /// The operation of an order, on whichever node it runs; none if the ledger has no such order.
+    pub(super) async fn deployment_operation(&self, id: OperationId) -> Option<OperationView> {
+        let read = || {
+            self.cluster.ledger.read(|state| {
+                state.deployment_request(id).map(|(record, request)| (view(record, request), request.clone()))
+            })
+        };
+        if self
+            .context
+            .operations
+            .get(id)
+            .is_some_and(|local| read().is_none() && local.state == OperationState::Running)
+        {
+            return None;
+        }
+        let _ = self.prepare_read(&Read { caller: self.root(), linearizable: false }).await;
+        let (stored, request) = read()?;
+        Some(match if request.result.is_none() { self.poll_executor(&request).await } else { None } {
+            Some(OperationView { phase, notes, updated_ms, .. }) => {
+                OperationView { phase, notes, updated_ms, ..stored }
+            }
+            None => read().map_or(stored, |(stored, _)| stored),
+        })
+    }
+
+    /// Cancels an order; none if the ledger has no such order.
+    pub(super) async fn cancel_deployment(&self, write: &Write, id: OperationId) -> Result<Option<OperationView>> {
+        let Some(key) = self.cluster.ledger.read(|state| Some(state.deployment_request(id)?.0.key.clone())) else {
+            return Ok(None);
+        };
+        self.write(write, command(&key, DeployAction::Cancel { request: id })).await?;
+        Ok(self.deployment_operation(id).await)
+    }
+
+    /// Takes the turn of an order's runner, and runs what is left of it.
+    async fn take_over(&self, key: DeploymentKey, request: Kept) -> std::result::Result<(), Refusal> {
+        let progress = self.context.operations.begin_as(request.id, &request.kind, key.tenant.clone(), &key.name)?;
+        let former = FencingToken { request: request.id, number: request.executor.token };
+        self.write_as_fabric(command(&key, DeployAction::Claim(former))).await?;
+        let fence = FencingToken { number: former.number + 1, ..former };
+        // Only a replica that has the claim knows all writes of the runners before.
+        let run = self.cluster.ledger.read(|state| {
+            let (record, request) =
+                state.deployment_request(request.id).filter(|(record, _)| record.accepts_token(fence))?;
+            let version = record.versions.iter().find(|version| version.number == request.version);
+            let spec = version.map(|version| version.spec.clone()).unwrap_or_default();
+            let (task, steps) = (request.task.clone(), request.steps.clone());
+            Some(Run { key, fence: Some(fence), task, spec, steps, logins: BTreeMap::new() })
+        });
+        if let Some(run) = run {
+            tracing::info!(operation = %request.id.short(), "this node goes on with an operation whose node is gone");
+            tokio::spawn(self.clone().run_deployment(run, progress));
+        }
+        Ok(())
+    }
+}
+
+/// Takes over the orders of which this node is the caretaker, when their runners fail. Returns when the node stops.
+pub async fn supervise(backend: NodeBackend) {
+    let (cluster, mut missed) = (&backend.cluster, BTreeMap::<(OperationId, u64), u32>::new());
+    while cluster.shutdown.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
+        let running: Vec<(DeploymentKey, Kept)> = cluster.ledger.read(|state| {
+            state.deploying().filter_map(|record| Some((record.key.clone(), record.running()?.clone()))).collect()
+        });
+        let nodes = if running.is_empty() { BTreeSet::new() } else { reschedulers(cluster) };
+        let assigned = running
+            .into_iter()
+            .filter(|(_, request)| rescheduler_of(MachineId(request.id.0), &nodes) == Some(cluster.me));
+        let polls =
+            assigned.map(async |(key, request)| (backend.poll_executor(&request).await.is_none(), key, request));
+        let (polls, before) = (futures_util::future::join_all(polls).await, std::mem::take(&mut missed));
+        for (_, key, request) in polls.into_iter().filter(|(is_missed, ..)| *is_missed) {
+            let fence = (request.id, request.executor.token);
+            let misses = before.get(&fence).map_or(1, |misses| misses + 1);
+            missed.insert(fence, misses);
+            if misses >= MISSES_MAX
+                && let Err(refusal) = backend.take_over(key, request).await
+            {
+                tracing::debug!(reason = %refusal, "an operation was not taken over");
+            }
+        }
+    }
+}
+
+/// Whether a request can be planned anew, since another order has come in between.
+pub(super) fn should_replan(write: &Write, failure: &Failure) -> bool {
+    failure.class == Class::Stale && write.if_revision.is_none()
+}

@@ -1,0 +1,154 @@
+//! Domains and certificates through the admin port.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use fabric::human::with_causes;
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::{self, Desired, Name};
+use fabric::wire;
+use raft_store::command::{self, CertificateCommand, Command, IngressCommand, Outcome};
+use raft_store::state::{CertificateRecord, State};
+use smartnode_api::backend::*;
+use smartnode_api::failure::Failure;
+use smartnode_api::types::{Certificate, Domain, DomainMachine, PutCertificate};
+use smartnode_door::certificates;
+use smartnode_traffic::ingress::rates::{RATES, Rates};
+
+use super::{NodeBackend, unexpected};
+
+/// A machine, with the node on which it runs.
+type MachineOnNode = (NodeId, MachineId);
+
+fn certificate_view(record: &CertificateRecord) -> Certificate {
+    Certificate {
+        domain: record.domain.clone(),
+        given: record.is_uploaded,
+        until_ms: record.certificate.as_ref().map(|certificate| certificate.not_after_ms),
+        error: record.last_error.clone(),
+        revision: record.revision,
+    }
+}
+
+/// The domains of a tenant, with the machines that answer for them.
+fn domains(state: &State, tenant: &Name, is_ready: impl Fn(&MachineOnNode) -> bool) -> BTreeMap<String, Domain> {
+    let mut domains: BTreeMap<String, Domain> = BTreeMap::new();
+    let new_domain = |host: &str| Domain {
+        certificate: state.certificate_for(tenant, host).map(|record| certificate_view(record)),
+        domain: host.to_owned(),
+        machines: Vec::new(),
+        login: state.domain_login(tenant, host).is_some(),
+        requests_per_second: None,
+    };
+    for machine in state.machines_with_domains().filter(|machine| machine.tenant == *tenant) {
+        let owner = machine.placement.map(|placement| placement.node);
+        let ready = machine.desired == Desired::Running && owner.is_some_and(|node| is_ready(&(node, machine.id)));
+        let node = owner.and_then(|node| Some(state.nodes.get(&node)?.name.to_string()));
+        for route in machine.spec.options.domains.iter().filter_map(|text| model::Domain::parse(text)) {
+            let domain = domains.entry(route.host.clone()).or_insert_with(|| new_domain(&route.host));
+            let (machine, node) = (machine.name.to_string(), node.clone());
+            domain.machines.push(DomainMachine { path: route.path, machine, node, port: route.port, ready });
+        }
+    }
+    // Services that scale to zero may have no machines now; the next request starts one.
+    for service in state.scale_to_zero_services().filter(|service| service.tenant == *tenant) {
+        for route in service.spec.machine.options.domains.iter().filter_map(|text| model::Domain::parse(text)) {
+            domains.entry(route.host.clone()).or_insert_with(|| new_domain(&route.host));
+        }
+    }
+    for domain in domains.values_mut() {
+        domain.machines.sort_by(|a, b| (&a.path, &a.machine).cmp(&(&b.path, &b.machine)));
+    }
+    domains
+}
+
+impl NodeBackend {
+    /// Requests per second at all front doors. None if no front door is open, or no voter answers.
+    async fn rates(&self) -> Option<Rates> {
+        let (status, me) = (self.cluster.ledger.status(), self.cluster.me);
+        if status.voters.contains(&me) || status.standbys.contains(&me) {
+            return self.traffic.ingress.rates.total();
+        }
+        let response = self.cluster.call_voters::<Rates>(RATES, wire::encode(&Rates::default())).await;
+        response.ok().filter(|rates| rates.has_data)
+    }
+
+    async fn write_certificate(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        domain: &str,
+        action: CertificateCommand,
+    ) -> Result<Outcome> {
+        let (tenant, domain, expected_revision) = (tenant.clone(), domain.to_owned(), write.if_revision);
+        let action = IngressCommand::Certificate { tenant, domain, command: action, expected_revision };
+        self.write(write, Command::Ingress { command: Box::new(action) }).await
+    }
+}
+
+#[async_trait]
+impl IngressBackend for NodeBackend {
+    async fn list_domains(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Domain>> {
+        self.prepare_read(read).await?;
+        self.check_tenant(tenant)?;
+        let (active, supplements) = (self.cluster.membership.active(), self.cluster.gossip.supplements());
+        let is_ready = |(node, machine): &MachineOnNode| {
+            (*node == self.cluster.me || active.contains_key(node)) && !supplements.is_unready(*node, *machine)
+        };
+        let all = self.cluster.ledger.read(|state| domains(state, tenant, is_ready));
+        let mut page = self.page(query, all.into_iter());
+        if !page.items.is_empty()
+            && let Some(rates) = self.rates().await
+        {
+            let rate = |domain: &str| rates.of_host(domain) as f64 / 1000.0;
+            page.items.iter_mut().for_each(|domain| domain.requests_per_second = Some(rate(&domain.domain)));
+        }
+        Ok(page)
+    }
+
+    async fn list_certificates(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Certificate>> {
+        self.prepare_read(read).await?;
+        self.check_tenant(tenant)?;
+        let all = self.cluster.ledger.read(|state| {
+            let own = state.certificates.values().filter(|record| record.tenant == *tenant);
+            own.map(|record| (record.domain.clone(), certificate_view(record))).collect::<Vec<_>>()
+        });
+        Ok(self.page(query, all.into_iter()))
+    }
+
+    /// Certificates that could not be used are refused here, since the ledger does not parse them.
+    async fn put_certificate(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        domain: &str,
+        upload: PutCertificate,
+    ) -> Result<Certificate> {
+        self.check_certificate_tenant(&write.caller, tenant, domain)?;
+        let PutCertificate { chain, key } = upload;
+        let parsed = certificates::Certificate::read(&chain, &key).map_err(|error| {
+            Failure::new("invalid", format!("this certificate cannot be used: {}", with_causes(&error)))
+        })?;
+        if !parsed.covers(domain) {
+            let rule = format!("the certificate is for {}", parsed.names.join(", "));
+            return Err(Failure::invalid("domain", domain, rule));
+        }
+        if parsed.not_after_ms <= self.cluster.now_ms() {
+            return Err(Failure::new("invalid", "the certificate has expired"));
+        }
+        let until_ms = Some(parsed.not_after_ms);
+        let (not_before_ms, not_after_ms) = (parsed.not_before_ms, parsed.not_after_ms);
+        let certificate = command::Certificate { chain, key: Some(key), not_before_ms, not_after_ms };
+        let action = CertificateCommand::Upload(Box::new(certificate));
+        match self.write_certificate(write, tenant, domain, action).await? {
+            Outcome::Done { revision } => {
+                Ok(Certificate { domain: domain.to_owned(), given: true, until_ms, error: None, revision })
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn delete_certificate(&self, write: &Write, tenant: &Name, domain: &str) -> Result<()> {
+        self.write_certificate(write, tenant, domain, CertificateCommand::Delete).await.map(drop)
+    }
+}

@@ -1,0 +1,437 @@
+//! Kept contents of volumes on all nodes through the admin port, and moves of volumes to other nodes.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fabric::ids::{NodeId, VolumeId};
+use fabric::limits::CALL_TIMEOUT;
+use fabric::model::{Name, VOLUME_SYNC_INTERVAL_MS, VolumeRecord, volume_size};
+use fabric::rpc::{Refusal, Rpc};
+use fabric::seams::random_bytes;
+use fabric::wire;
+use futures_util::future::join_all;
+use raft_store::codes;
+use raft_store::command::{Command, RestoreRetained, UNDELETE_LEVEL, Undelete, VolumeCommand};
+use raft_store::state::State;
+use smartnode_api::backend::*;
+use smartnode_api::failure::Failure;
+use smartnode_api::types::RetainedVolume;
+use smartnode_machines::cleanup::driver::QUARANTINE;
+use smartnode_machines::context::Context;
+use smartnode_machines::migration::driver::move_machine;
+use smartnode_machines::operations::{IdempotentRequest, Progress};
+use smartnode_machines::volumes::evacuation;
+use smartnode_machines::volumes::retained::{
+    self, ADOPTED, DELETED, LIST_RETAINED, ListRetainedResponseV1, REMOVE_RETAINED, RemoveRetainedRequestV1,
+};
+use smartnode_machines::volumes::volume_move::{self, move_volume};
+use smartnode_member::liveness::liveness;
+use smartnode_storage::volumes::RetainedVolume;
+
+use super::orphans::Orphan;
+use super::{NodeBackend, views};
+
+/// Time-out for the nodes' answers to a request for all kept contents.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A kept content of a volume, and the node that has it.
+#[derive(Debug, Clone)]
+struct RetainedOnNode {
+    node: NodeId,
+    retained: RetainedVolume,
+}
+
+impl RetainedOnNode {
+    /// The id as users type it.
+    fn id(&self) -> String {
+        self.retained.retention.id.short()
+    }
+}
+
+impl NodeBackend {
+    /// The kept contents on live nodes that the caller may see, and the names of nodes that did not answer.
+    async fn collect_retained(&self, caller: &Caller) -> (Vec<RetainedOnNode>, Vec<Name>) {
+        let nodes: Vec<(NodeId, Name)> =
+            self.cluster.ledger.read(|state| state.nodes.values().map(|node| (node.id, node.name.clone())).collect());
+        let calls = nodes.into_iter().map(|(node, name)| async move { (node, name, self.query_retained(node).await) });
+        let (mut found, mut unreachable) = (Vec::new(), Vec::new());
+        for (node, name, response) in join_all(calls).await {
+            match response {
+                Some(all) => found.extend(all.into_iter().map(|retained| RetainedOnNode { node, retained })),
+                None => unreachable.push(name),
+            }
+        }
+        // A tenant that was created after the content was kept has only the name in common with the volume's own tenant.
+        let existed_at = |tenant: &Name, at_ms: u64| {
+            self.cluster.ledger.read(|state| state.tenants.get(tenant).is_some_and(|known| known.created_ms <= at_ms))
+        };
+        found.retain(|found| match (&caller.rights, self.retained_owner(&found.retained)) {
+            (Rights::Operator, _) => true,
+            (Rights::Tenant(root), Some((tenant, _))) => {
+                self.is_below(&tenant, root) && existed_at(&tenant, found.retained.retention.since_ms)
+            }
+            _ => false,
+        });
+        if caller.rights != Rights::Operator {
+            let orphans = found.iter().filter_map(|found| {
+                let is_live = |state: &State| state.volumes.get(&found.retained.volume).is_some_and(|it| !it.deleted);
+                let exists = self.cluster.ledger.read(is_live);
+                let (tenant, _) = self.retained_owner(&found.retained).filter(|_| !exists)?;
+                Some(Orphan { node: found.node, id: found.id(), tenant })
+            });
+            let orphans = orphans.collect();
+            let foreign = self.foreign_orphans(orphans).await;
+            found.retain(|found| !foreign.contains(&found.id()));
+        }
+        (found, unreachable)
+    }
+
+    async fn query_retained(&self, node: NodeId) -> Option<Vec<RetainedVolume>> {
+        if node == self.cluster.me {
+            return retained::list(&self.context).await.ok();
+        }
+        // A dead node would only delay the answer until the deadline.
+        if liveness(&self.cluster, node).0 == Liveness::Down {
+            return None;
+        }
+        let response = self.cluster.transport.call(node, LIST_RETAINED, Vec::new(), RPC_TIMEOUT).await.ok()?;
+        Some(wire::decode::<ListRetainedResponseV1>(&response).ok()?.retained)
+    }
+
+    /// Tenant and name of the volume that had this content: from the ledger, or from the note beside the content.
+    fn retained_owner(&self, retained: &RetainedVolume) -> Option<(Name, Name)> {
+        let recorded = self.cluster.ledger.read(|state| {
+            state.volumes.get(&retained.volume).map(|volume| (volume.tenant.clone(), volume.name.clone()))
+        });
+        recorded.or_else(|| retained.identity.as_ref().map(|meta| (meta.tenant.clone(), meta.name.clone())))
+    }
+
+    fn retained_view(&self, found: &RetainedOnNode) -> RetainedVolume {
+        let RetainedOnNode { node, retained } = found;
+        let (owner, until_ms) = (
+            self.retained_owner(retained),
+            self.cluster.ledger.time_of(retained.retention.since_ms) + QUARANTINE.as_millis() as u64,
+        );
+        let exists = |state: &State| state.volumes.get(&retained.volume).is_some_and(|it| !it.deleted);
+        RetainedVolume {
+            id: found.id(),
+            volume: owner.as_ref().map_or_else(|| retained.volume.to_string(), |(_, name)| name.to_string()),
+            volume_id: retained.volume.to_string(),
+            exists: self.cluster.ledger.read(exists),
+            tenant: owner.map(|(tenant, _)| tenant.to_string()),
+            node: self.cluster.node_name(*node),
+            reason: retained.retention.reason.clone(),
+            as_of_ms: self.cluster.ledger.time_of(retained.as_of_ms),
+            size_bytes: retained.size_bytes,
+            used_bytes: retained.bytes,
+            since_ms: self.cluster.ledger.time_of(retained.retention.since_ms),
+            until_ms,
+        }
+    }
+
+    async fn find_retained(&self, caller: &Caller, id: &str) -> Result<RetainedOnNode> {
+        let (found, unreachable) = self.collect_retained(caller).await;
+        if let Some(found) =
+            found.into_iter().find(|found| found.id() == id || found.retained.retention.id.to_string() == id)
+        {
+            return Ok(found);
+        }
+        let unreachable: Vec<&str> = unreachable.iter().map(Name::as_str).collect();
+        Err(Failure::not_found("kept volume", id).hint(match unreachable.is_empty() {
+            true => "smartnode volume kept list".to_owned(),
+            false => {
+                format!(
+                    "it may be on {}, from where no answer came: smartnode volume kept list",
+                    unreachable.join(", ")
+                )
+            }
+        }))
+    }
+
+    /// The last record of the deleted volume to which this content belonged, if a node saved one.
+    async fn deleted_record(&self, caller: &Caller, found: &RetainedOnNode) -> Result<Option<VolumeRecord>> {
+        let id = found.retained.volume;
+        let (record, level) =
+            self.cluster.ledger.read(|state| (state.volumes.get(&id).cloned(), state.settings.feature_level));
+        if level < UNDELETE_LEVEL {
+            return Ok(None);
+        }
+        if let Some(record) = record {
+            return Ok(record.deleted.then_some(record));
+        }
+        let mut source = found.clone();
+        if found.retained.retention.reason != DELETED {
+            // Content retained before the deletion has no record of its own.
+            let (all, _) = self.collect_retained(caller).await;
+            let deleted = all
+                .into_iter()
+                .filter(|other| other.retained.volume == id && other.retained.retention.reason == DELETED);
+            source = deleted.max_by_key(|other| other.retained.retention.since_ms).unwrap_or(source);
+        }
+        let saved = retained::saved_record(&self.context, source.node, source.retained.retention.id).await?;
+        Ok(saved.filter(|record| record.id == id))
+    }
+
+    /// The volume that is to get a kept content: the one that had it, by its present name, or a new one.
+    fn target_volume(&self, found: &RetainedOnNode, to: Option<&Name>) -> Result<(Name, Name)> {
+        let RetainedOnNode { retained, .. } = found;
+        let owner = self.retained_owner(retained);
+        let tenant = owner.as_ref().map_or_else(
+            || smartnode_member::bootstrap::DEFAULT_TENANT.parse().ok(),
+            |(tenant, _)| Some(tenant.clone()),
+        );
+        let (Some(tenant), Some(name)) = (tenant, to.cloned().or_else(|| owner.map(|(_, name)| name))) else {
+            let message = "nothing tells the name of its volume any more";
+            return Err(Failure::new(codes::NOT_FOUND, message)
+                .hint(format!("smartnode volume kept restore {} --to NAME", found.id())));
+        };
+        let existing = self.cluster.ledger.read(|state| state.volume_by_name(&tenant, &name).map(|volume| volume.id));
+        match existing {
+            // The content of an existing volume is replaced only if that volume had the kept content, and no name is given.
+            Some(id) if to.is_some() || id != retained.volume => {
+                let message = format!("tenant {tenant} has a volume {name} already, and it is another one");
+                Err(Failure::new(codes::EXISTS, message)
+                    .hint(format!("choose a new name: smartnode volume kept restore {} --to NAME", found.id())))
+            }
+            _ => Ok((tenant, name)),
+        }
+    }
+}
+
+/// Moves a volume to the node that has its kept content, with the stopped machine that uses it.
+async fn move_to_node(
+    context: &Arc<Context>,
+    volume: &VolumeRecord,
+    to: NodeId,
+    progress: &Progress,
+) -> std::result::Result<(), Refusal> {
+    let cluster = &context.cluster;
+    let (user, is_in_place) = cluster.ledger.read(|state| {
+        let user = state.held_by(volume).cloned();
+        (user, state.good_nodes(volume).is_empty() || volume.primary.is_none_or(|primary| primary.node == to))
+    });
+    if is_in_place {
+        return Ok(());
+    }
+    progress.phase(&format!("moving {} to {}", volume.name, cluster.node_name(to)), 100);
+    let Some(user) = user else { return move_volume(context, volume, to).await };
+    if user.desired == fabric::model::Desired::Running {
+        // The ledger refuses the restore while the machine runs, and says what to do.
+        return Ok(());
+    }
+    let step = context.operations.begin("move", Some(user.tenant.clone()), user.name.as_str())?;
+    let moved = move_machine(context, &user, to, None, &step).await;
+    step.finish(moved.clone());
+    moved
+}
+
+/// The volume to which retained content belonged.
+struct Origin {
+    id: VolumeId,
+    /// Present if the volume is to be undeleted.
+    deleted: Option<VolumeRecord>,
+}
+
+impl Origin {
+    fn command(&self, content: RestoreRetained) -> VolumeCommand {
+        let Some(old) = &self.deleted else { return VolumeCommand::RestoreRetained(Box::new(content)) };
+        VolumeCommand::Undelete(Box::new(Undelete {
+            content: RestoreRetained {
+                id: old.id,
+                copies: old.copies_wanted,
+                sync_interval_ms: old.interval_ms,
+                ..content
+            },
+            snapshot_of: old.snapshot_of,
+            backup: old.backup.clone(),
+            backup_group: old.options.backup_group,
+            snapshot_group: old.options.snapshot_group.clone(),
+            created_ms: old.created_ms,
+        }))
+    }
+
+    /// Reports which protection the restored volume has regained, and which it lacks.
+    fn notes(&self, state: &State, volume: &VolumeRecord) -> Vec<String> {
+        let (name, copies) = (&volume.name, volume.copies_wanted);
+        let snapshots = state.volumes_of(&volume.tenant).filter(|other| other.snapshot_of == Some(self.id)).count();
+        let mut notes = Vec::new();
+        if let Some(old) = &self.deleted {
+            let schedule = if volume.backup.is_some() { "resumed" } else { "none" };
+            notes.push(format!(
+                "undeleted {name} (copies: {copies}, backup schedule: {schedule}, snapshots: {snapshots})"
+            ));
+            if copies < old.copies_wanted {
+                let wanted = old.copies_wanted;
+                notes.push(format!("warning: copies reduced from {wanted} to {copies} by the quota or the node count"));
+            }
+        } else if volume.id != self.id {
+            notes.push(format!("warning: {name} is a new volume without copies or a backup schedule"));
+            if snapshots > 0 {
+                notes.push(format!("snapshots of the original volume can be cloned, but not restored into {name}"));
+            }
+        }
+        notes
+    }
+}
+
+/// Gives a volume a kept content. Returns as soon as the volume has it.
+async fn restore(
+    context: Arc<Context>,
+    actor: raft_store::command::Actor,
+    request: RestoreRetained,
+    origin: Origin,
+    progress: &Progress,
+) -> std::result::Result<(), Refusal> {
+    let cluster = &context.cluster;
+    let lookup = || cluster.ledger.read(|state| state.volume_by_name(&request.tenant, &request.name).cloned());
+    let command = Command::Volume(Box::new(origin.command(request.clone())));
+    cluster.ledger.read(|state| state.check_level(&command))?;
+    if let Some(volume) = lookup() {
+        move_to_node(&context, &volume, request.node, progress).await?;
+    }
+    progress.phase("exchanging the contents", 800);
+    let applied = cluster.ledger.write(actor, None, command).await?;
+    cluster.catch_up(applied.index).await;
+    let Some(volume) = lookup() else { return Ok(()) };
+    volume_move::wait_settled(cluster, &volume).await?;
+    if lookup().and_then(|volume| volume.primary).is_some_and(|primary| primary.node != request.node) {
+        let message = format!("volume {} moved during the restore and may have its previous content", request.name);
+        return Err(Refusal::new(codes::STALE_EPOCH, message).hint("smartnode volume kept list"));
+    }
+    for note in cluster.ledger.read(|state| origin.notes(state, &volume)) {
+        progress.note(note);
+    }
+    Ok(())
+}
+
+#[async_trait]
+impl RetainedBackend for NodeBackend {
+    async fn list_retained(&self, read: &Read, query: &Query, tenant: Option<&Name>) -> Result<Page<RetainedVolume>> {
+        self.prepare_read(read).await?;
+        let (found, unreachable) = self.collect_retained(&read.caller).await;
+        let of_tenant =
+            |retained: &RetainedVolume| tenant.is_none_or(|tenant| retained.tenant.as_deref() == Some(tenant.as_str()));
+        let items = found.iter().map(|found| self.retained_view(found)).filter(of_tenant);
+        let sorted: BTreeMap<String, RetainedVolume> = items.map(|retained| (retained.key(), retained)).collect();
+        Ok(Page { unreachable, ..self.page(query, sorted.into_iter()) })
+    }
+
+    async fn restore_retained(&self, write: &Write, id: &str, to: Option<&Name>) -> Result<OperationView> {
+        let args = ["kept", id, to.map_or("", Name::as_str)];
+        let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &args));
+        // After a restore the content is no longer a kept one, so a repeated request gets the operation of the first one.
+        let previous = self.context.operations.repeated(request)?;
+        if let Some(view) = previous.filter(|view| view.state != OperationState::Failed) {
+            return Ok(view);
+        }
+        let found = self.find_retained(&write.caller, id).await?;
+        let (tenant, name) = self.target_volume(&found, to)?;
+        self.throttle_write(&write.caller).await?;
+        let actor = self.actor(&write.caller)?;
+        let deleted = if to.is_none() { self.deleted_record(&write.caller, &found).await? } else { None };
+        let origin = Origin { id: found.retained.volume, deleted };
+        let params = RestoreRetained {
+            tenant: tenant.clone(),
+            name: name.clone(),
+            node: found.node,
+            retained_id: found.retained.retention.id,
+            size_bytes: volume_size(found.retained.size_bytes),
+            id: VolumeId(random_bytes(&*self.context.seams.entropy)),
+            copies: 0,
+            sync_interval_ms: VOLUME_SYNC_INTERVAL_MS,
+            expected_revision: write.if_revision,
+        };
+        let context = self.context.clone();
+        self.spawn_operation(
+            (write, request),
+            ("restore-volume", Some(&tenant), name.as_str()),
+            move |progress| async move {
+                let restored = restore(context, actor, params, origin, &progress).await;
+                progress.finish(restored);
+            },
+        )
+    }
+
+    async fn delete_retained(&self, write: &Write, id: &str) -> Result<()> {
+        let request = write.idempotency.filter(|_| !write.dry_run);
+        let request = request.map(|key| IdempotentRequest::new(&write.caller.subject, key, &["delete kept", id]));
+        if self.context.operations.repeated(request)?.is_some() {
+            return Ok(());
+        }
+        let RetainedOnNode { node, retained } = self.find_retained(&write.caller, id).await?;
+        if write.dry_run {
+            return Ok(());
+        }
+        if node == self.cluster.me {
+            self.hosting.volumes.remove_retained(retained.retention.id).await.map_err(Refusal::from)?;
+        } else {
+            let body = wire::encode(&RemoveRetainedRequestV1 { retained: retained.retention.id });
+            self.cluster.call(node, REMOVE_RETAINED, body, CALL_TIMEOUT).await?;
+        }
+        // A repeated request would not find the content, so the deletion is registered as an operation. If there is no
+        // room for that, the content is deleted nonetheless.
+        let tenant = self.retained_owner(&retained).map(|(tenant, _)| tenant);
+        if request.is_some()
+            && let Ok(smartnode_machines::operations::BeginOutcome::New(progress)) =
+                self.context.operations.begin_once(request, "delete", tenant, id)
+        {
+            progress.done();
+        }
+        Ok(())
+    }
+
+    async fn adopt_volumes(&self, write: &Write, directory: &str) -> Result<u32> {
+        let directory = PathBuf::from(directory);
+        if !directory.is_absolute() {
+            return Err(Failure::invalid("directory", directory.display(), "an absolute path of the node's host"));
+        }
+        if write.dry_run {
+            return Ok(0);
+        }
+        let adopted = self.hosting.volumes.adopt(directory, retained::new_retention(&self.context, ADOPTED)).await;
+        Ok(adopted.map_err(Refusal::from)? as u32)
+    }
+
+    async fn move_volume(&self, write: &Write, tenant: &Name, name: &Name, to: Option<&str>) -> Result<OperationView> {
+        let text = ["move volume", tenant.as_str(), name.as_str(), to.unwrap_or_default()];
+        let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &text));
+        let previous = self.context.operations.repeated(request)?;
+        if let Some(view) = previous.filter(|view| view.state != OperationState::Failed) {
+            return Ok(view);
+        }
+        let found = self.cluster.ledger.read(|state| {
+            let volume = state.volume_by_name(tenant, name)?;
+            Some((volume.clone(), state.held_by(volume).map(|user| user.name.clone())))
+        });
+        let (volume, user) = found.ok_or_else(|| Failure::not_found("volume", name))?;
+        self.cluster.ledger.read(|state| state.check_not_external(&volume))?;
+        if let Some(user) = user {
+            let text = format!("machine {user} uses the volume {name}, which moves with it");
+            return Err(Failure::new(codes::IN_USE, text).hint(format!("smartnode machine move {user}")));
+        }
+        let Some(primary) = volume.primary else {
+            return Err(Failure::new(codes::NOT_PLACED, format!("volume {name} is on no node yet"))
+                .hint("it begins where the first machine runs that uses it"));
+        };
+        let to = match to {
+            Some(to) => views::find_node(&self.cluster, to)?.id,
+            None => evacuation::targets(&self.cluster, &volume, primary.node).await?[0],
+        };
+        if to != primary.node && self.cluster.role == fabric::model::Role::Voter {
+            self.cluster.ledger.read(|state| state.check_volume_node(tenant, to))?;
+        }
+        let context = self.context.clone();
+        self.spawn_operation(
+            (write, request),
+            ("move-volume", Some(tenant), name.as_str()),
+            move |progress| async move {
+                progress.phase("sync", 100);
+                let result = move_volume(&context, &volume, to).await;
+                progress.finish(result);
+            },
+        )
+    }
+}

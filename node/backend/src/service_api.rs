@@ -1,0 +1,101 @@
+//! Requests of services about themselves, to the API at the gateways of their networks.
+//!
+//! The tokens of services are derived from the CA's key. A node without that key forwards the connection to one that has it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::rpc::Kind;
+use fabric::transport::{Class, Stream, StreamRequest};
+use netvirt::proxy::{self, ProxyTimeouts};
+use smartnode_api::backend::Backend;
+use smartnode_api::failure::Failure;
+use smartnode_api::service_api::{self, TokenResolver};
+use smartnode_machines::secrets;
+use smartnode_machines::tokens::service_of;
+use smartnode_member::cluster::Cluster;
+use smartnode_member::starting::{Starting, started};
+use smartnode_member::streams::accept;
+use smartnode_traffic::overlay::guests::GuestConnection;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::JoinSet;
+
+use crate::NodeBackend;
+
+/// A connection of a program in a machine to the API, forwarded to another node. Its header is the tenant of its network.
+pub const GUEST: Kind = 367;
+/// Time-out for opening it on the other node.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves a connection from a network of `tenant` on this node. Nodes of version 0.3 name no tenant.
+async fn serve<S>(backend: &NodeBackend, tenant: Vec<u8>, stream: S)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let node = backend.clone();
+    let backend: Arc<dyn Backend> = Arc::new(backend.clone());
+    let authenticate: TokenResolver = Box::new(move |token| {
+        if !node.can_verify_tokens() {
+            return Err(Failure::new("no-leader", "cannot verify the token: this node has no contact with the leader"));
+        }
+        let is_own_network =
+            tenant.is_empty() || token.split('.').next().is_some_and(|prefix| prefix.as_bytes() == tenant);
+        Ok(node.cluster.ledger.read(|state| service_of(state, if is_own_network { token } else { "" }))?)
+    });
+    service_api::serve(backend, authenticate, stream).await;
+}
+
+/// A stream to a voter, since voters have the CA's key. None if no voter can be reached.
+async fn open_to_voter(cluster: &Cluster, tenant: &str) -> Option<Stream> {
+    let alive = cluster.membership.active();
+    let mut voters = cluster.ledger.status().voters;
+    voters.retain(|voter| *voter != cluster.me);
+    voters.sort_by_key(|voter| !alive.contains_key(voter));
+    for voter in voters {
+        let opened = cluster.transport.open(voter, Class::Session, GUEST, tenant.into(), OPEN_TIMEOUT).await;
+        if let Ok(stream) = opened {
+            return Some(stream);
+        }
+    }
+    None
+}
+
+async fn handle_connection(backend: NodeBackend, guest: GuestConnection) {
+    // The connection counts against the limit of its network until it is served.
+    let (stream, _permit) = (guest.stream, guest.permit);
+    // A node outside Raft may have a copy of the ledger from before a revocation.
+    let is_current = backend.cluster.ledger.state_age().is_some_and(|age| age <= crate::CACHE_AGE_MAX);
+    let serves_here = is_current && secrets::check_key(&backend.cluster).is_ok();
+    let forwarded = if serves_here { None } else { open_to_voter(&backend.cluster, &guest.tenant).await };
+    match forwarded {
+        // An error is no failure here: either end may break the connection at any time.
+        Some(remote) => drop(proxy::join(stream, remote, ProxyTimeouts::DEFAULT).await),
+        None => serve(&backend, guest.tenant.into(), stream).await,
+    }
+}
+
+/// Serves programs in machines of this node. Returns when the node stops.
+pub async fn run(backend: NodeBackend) {
+    let Some(mut incoming) = backend.traffic.overlay.guests().take_receiver() else { return };
+    let mut tasks = JoinSet::new();
+    loop {
+        tokio::select! {
+            biased;
+            () = backend.cluster.shutdown.cancelled() => return,
+            Some(_) = tasks.join_next() => {}
+            next = incoming.recv() => match next {
+                Some(guest) => drop(tasks.spawn(handle_connection(backend.clone(), guest))),
+                None => return,
+            },
+        }
+    }
+}
+
+/// Serves [`GUEST`].
+pub async fn serve_forwarded(starting: Starting<NodeBackend>, request: StreamRequest) {
+    let checked = started(&starting).and_then(|backend| secrets::check_key(&backend.cluster).map(|()| backend));
+    let tenant = request.header.to_vec();
+    if let Some((stream, backend)) = accept(request, checked).await {
+        serve(&backend, tenant, stream).await;
+    }
+}

@@ -1,0 +1,85 @@
+//! Refusals that an upgrade ends: what the cluster allows once all of its nodes run this version.
+
+use fabric::rpc::Refusal;
+use raft_store::codes;
+use raft_store::command::Envelope;
+use raft_store::limits::FEATURE_LEVEL;
+use raft_store::state::State;
+
+use super::deletion_wait::would_succeed;
+
+/// Whether an upgrade could end a refusal at all. Only then is it worth a copy of the state to find out.
+pub(super) fn can_help(state: &State, refusal: &Refusal) -> bool {
+    // A worker does not know the level.
+    (1..FEATURE_LEVEL).contains(&state.settings.feature_level) && refusal.code != codes::FEATURE_LEVEL
+}
+
+/// Adds to the refusal of a command that an upgrade of all nodes makes it possible, if it does. `state` is the ledger's
+/// state in which the command was refused.
+pub(super) fn with_upgrade(refusal: Refusal, mut state: State, envelope: Envelope) -> Refusal {
+    if !can_help(&state, &refusal) {
+        return refusal;
+    }
+    state.settings.feature_level = FEATURE_LEVEL;
+    if !would_succeed(state, &Envelope { idempotency: None, ..envelope }) {
+        return refusal;
+    }
+    let upgrade = "upgrade all nodes, which allows it: `smartnode node list` shows their versions";
+    let hint = refusal.hint.as_ref().map_or_else(|| upgrade.to_owned(), |hint| format!("{hint}; or {upgrade}"));
+    refusal.hint(hint)
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::ids::{ClusterId, Digest, MachineId, NodeId};
+    use fabric::model::{Desired, Name, NodeRecord, Role};
+    use raft_store::command::{Actor, Ca, Command};
+    use raft_store::state::EntryContext;
+    use smartnode_member::fixtures;
+
+    use super::*;
+
+    #[test]
+    fn a_second_writer_has_to_wait_for_the_upgrade_of_all_nodes() {
+        let name = |text: &str| -> Name { text.parse().unwrap() };
+        let (node, key) = (NodeId::from_public_key(&[1; 32]), [1; 32]);
+        let mut state = State::default();
+        let mut apply = |command| {
+            let envelope = Envelope { actor: Actor::fabric(node), idempotency: None, at_ms: 1, command };
+            let entry = EntryContext { index: state.settings.index + 1, term: 1, at_ms: 1 };
+            let refused = state.apply(entry, &envelope).err();
+            refused.map(|refusal| with_upgrade(refusal, state.clone(), envelope))
+        };
+        let (capacity, address) = (fixtures::candidate(1).declared, "127.0.0.1:7001".to_owned());
+        let first = NodeRecord { capacity, address, ..NodeRecord::new((node, key), name("n1"), Role::Voter) };
+        let ca = Ca { cert_der: vec![1; 100], key_pkcs8: vec![1; 48] };
+        let (cluster_id, tenant) = (ClusterId([1; 16]), name("default"));
+        let init = Command::InitCluster { cluster_id, feature_level: 3, ca, node: Box::new(first), tenant };
+        assert_eq!(apply(init), None);
+        let mut spec = fixtures::machine(1, None).spec;
+        let (image, digest) = (spec.image.clone(), Digest([1; 32]));
+        let put =
+            Command::PutImage { tenant: name("default"), name: image, digest, size_bytes: 1, expected_revision: None };
+        assert_eq!(apply(put), None);
+        spec.options.volumes = vec!["uploads:/srv".into()];
+        let mut create = |n: u8, machine: &str| {
+            let (id, spec) = (MachineId([n; 16]), Box::new(spec.clone()));
+            apply(Command::CreateMachine {
+                id,
+                tenant: name("default"),
+                name: name(machine),
+                spec,
+                desired: Desired::Running,
+            })
+        };
+        assert_eq!(create(1, "web"), None);
+        let hint = create(2, "worker").unwrap().hint.unwrap();
+        assert!(hint.starts_with("others can read it: uploads:PATH:ro; or upgrade all nodes"), "{hint}");
+        let refused = create(3, "web").unwrap();
+        let hint = refused.hint.clone().unwrap_or_default();
+        assert!(!hint.contains("upgrade"), "the name is taken in any case: {hint}");
+        assert!(can_help(&state, &refused));
+        state.settings.feature_level = FEATURE_LEVEL;
+        assert!(!can_help(&state, &refused), "no state is copied then");
+    }
+}

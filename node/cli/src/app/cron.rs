@@ -1,0 +1,59 @@
+//! Schedules in the process of an app. One with a database has a single instance, which calls `scheduled` itself.
+
+use std::time::Duration;
+
+use fabric::model::Job;
+use smartnode_platform::server::ScheduledEvent;
+use smartnode_settings::cron::{last_of, next_of};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use crate::output::now_ms;
+
+/// Due schedules that wait while the app still runs an earlier one.
+const QUEUED_MAX: usize = 16;
+/// Longest sleep before the clock is read again, since somebody may set the clock.
+const SLEEP_MAX: Duration = Duration::from_secs(10);
+
+fn job(schedule: &str) -> Job {
+    Job { schedule: Some(schedule.to_owned()), ..Job::default() }
+}
+
+/// A call for a schedule of the cluster, which has started this process. The time of the call is the last one of the
+/// schedule (UTC): starting takes a moment.
+pub fn latest_event(cron: String) -> ScheduledEvent {
+    let now = now_ms();
+    ScheduledEvent { at_ms: last_of(&job(&cron), now).unwrap_or(now), cron }
+}
+
+/// Sends each schedule when it is due (UTC). If the process was suspended, several missed times count as one.
+pub fn due(schedules: Vec<String>) -> mpsc::Receiver<ScheduledEvent> {
+    let (due, receiver) = mpsc::channel(QUEUED_MAX);
+    for schedule in schedules {
+        let due = due.clone();
+        tokio::spawn(async move {
+            let job = job(&schedule);
+            let mut after = now_ms();
+            while let Some(next) = next_of(&job, after) {
+                while now_ms() < next {
+                    sleep(SLEEP_MAX.min(Duration::from_millis(next.saturating_sub(now_ms())))).await;
+                }
+                after = now_ms();
+                if due.send(ScheduledEvent { cron: schedule.clone(), at_ms: next }).await.is_err() {
+                    return;
+                }
+            }
+        });
+    }
+    receiver
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn without_schedules_nothing_is_due() {
+        assert_eq!(due(vec![]).recv().await, None);
+    }
+}

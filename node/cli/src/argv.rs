@@ -1,0 +1,95 @@
+//! Accepts command lines in the style of docker, kubectl and incus.
+//!
+//! These programs have verbs without a noun, so `smartnode rm web` is read as `smartnode machine rm web`. For other
+//! words that do not exist here, the error names the equivalent command.
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{ArgMatches, CommandFactory, Error};
+
+use super::commands::Cli;
+
+/// Nouns for a verb without one, most likely first.
+const NOUNS: [&str; 4] = ["machine", "image", "node", "service"];
+
+/// Commands and flags of other programs, with their equivalents.
+const EQUIVALENTS: [(&str, &str); 20] = [
+    ("apply", "smartnode up, for a compose file"),
+    ("build", "smartnode up --build, for a compose file"),
+    ("compose", "smartnode up, down, ps, logs, config, projects"),
+    ("get", "smartnode machine list, node list, service list"),
+    ("images", "smartnode image list"),
+    ("info", "smartnode status"),
+    ("kill", "smartnode machine stop NAME"),
+    ("launch", "smartnode run --name NAME IMAGE"),
+    ("load", "smartnode image import FILE"),
+    ("rmi", "smartnode image delete NAME"),
+    ("rollout", "smartnode service update, rollback, inspect"),
+    ("save", "smartnode image export NAME FILE"),
+    ("shell", "smartnode exec -it NAME /bin/sh"),
+    ("--cpus", "--cpu guarantees cores, --burst-cpu caps them"),
+    ("--gpus", "--device /dev/NAME"),
+    ("--mount", "--volume NAME:/PATH"),
+    ("--privileged", "--cap-add and --device give single rights"),
+    ("--publish-all", "--publish HOST:PORT"),
+    ("-P", "--publish HOST:PORT"),
+    (
+        "--rm",
+        "a machine stays until smartnode machine delete NAME; one of run --like SERVICE goes at its program's end",
+    ),
+];
+
+/// Parses a command line, which begins with the program's name.
+///
+/// # Errors
+/// When the line is invalid. A request for help is returned as an error, too.
+pub fn parse(line: &[OsString]) -> Result<ArgMatches, Error> {
+    let error = match Cli::command().try_get_matches_from(line) {
+        Err(error) if error.use_stderr() => error,
+        result => return result,
+    };
+    let unknown = context_value(&error, ContextKind::InvalidSubcommand);
+    if unknown.as_deref() == Some("help") {
+        let others = line.iter().filter(|word| *word != "help").cloned();
+        return parse(&others.chain(["--help".into()]).collect::<Vec<_>>());
+    }
+    for noun in NOUNS {
+        match with_noun(line, noun) {
+            Some(Ok(matches)) if matches.subcommand_name() == Some(noun) => return Ok(matches),
+            // The verb belongs to this noun, but its arguments are wrong, or ask for help.
+            Some(Err(other)) if unknown.is_some() && other.kind() != ErrorKind::InvalidSubcommand => return Err(other),
+            _ => {}
+        }
+    }
+    Err(with_tip(error))
+}
+
+/// Parses the line with the noun inserted before the first word that is one of its verbs.
+fn with_noun(line: &[OsString], noun: &str) -> Option<Result<ArgMatches, Error>> {
+    let command = Cli::command();
+    let verbs = command.find_subcommand(noun)?;
+    let at = line.iter().position(|word| verbs.find_subcommand(word).is_some())?;
+    let mut longer = line.to_vec();
+    longer.insert(at, noun.into());
+    Some(Cli::command().try_get_matches_from(longer))
+}
+
+fn context_value(error: &Error, kind: ContextKind) -> Option<String> {
+    match error.get(kind) {
+        Some(ContextValue::String(word)) => Some(word.clone()),
+        _ => None,
+    }
+}
+
+/// Suggests the equivalent of another program's word, instead of words that are only spelled similarly.
+fn with_tip(mut error: Error) -> Error {
+    let word = context_value(&error, ContextKind::InvalidSubcommand)
+        .or_else(|| context_value(&error, ContextKind::InvalidArg));
+    if let Some((_, equivalent)) = EQUIVALENTS.into_iter().find(|(name, _)| word.as_deref() == Some(*name)) {
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![equivalent.into()]));
+    }
+    error
+}

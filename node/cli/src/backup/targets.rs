@@ -1,0 +1,165 @@
+//! `backup --to` and `restore --from`: backups of the cluster in the same stores as those of volumes.
+#![expect(clippy::disallowed_methods, reason = "keeps what comes out of a backup in a file of this program alone")]
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{BufReader, Read};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use axum::http::Method;
+use clap::Args;
+use fabric::human;
+use fabric::ids::Digest;
+use fabric::rpc::Refusal;
+use fabric::seams::random_bytes;
+use fabric::seams::real::KernelEntropy;
+use futures_util::stream;
+use smartnode_api::types::{BackUpCluster, CreateBackup, TimeArg, VolumeBackups};
+use smartnode_backup::places::{BackupOptions, put};
+use smartnode_settings::error::{CliError, Exit};
+use smartnode_storage::repository::{Backup, LockHolder, Repository};
+
+use crate::output;
+use crate::progress::Progress;
+use crate::repository::{self, AccessArgs, BackupInterval, repository_error};
+use crate::session::Session;
+
+/// Directory for an extracted backup during the command. It is on disk, since a backup may contain the files of all
+/// images.
+const SCRATCH_DIR: &str = "/var/tmp";
+
+/// Another place than a file.
+#[derive(Debug, Args)]
+pub struct BackupTargetArgs {
+    /// Back up to where volumes are backed up, too: s3://BUCKET/PREFIX, or a directory of this host; with --every, one that all voters have
+    #[arg(long, value_name = "DIR|URL")]
+    pub to: Option<String>,
+    /// From now on the cluster makes such a backup this often; never ends that
+    #[arg(long, value_name = "DURATION|never", value_parser = repository::every)]
+    pub every: Option<BackupInterval>,
+    /// Keep the last so many backups of the cluster, and remove older ones [default: all; with --every: 7]
+    #[arg(long, value_name = "N")]
+    pub keep: Option<u32>,
+    /// Show how the cluster makes backups, and how that went last
+    #[arg(long, conflicts_with_all = ["file", "to", "every", "keep"])]
+    pub schedule: bool,
+    #[command(flatten)]
+    pub access: AccessArgs,
+}
+
+/// The same for a restore.
+#[derive(Debug, Args)]
+pub struct RestoreTargetArgs {
+    /// Restore from where smartnode backup --to has written: s3://BUCKET/PREFIX, or a directory of this host
+    #[arg(long, value_name = "DIR|URL")]
+    pub from: Option<String>,
+    /// Restore the last backup from before this time, such as 2026-01-31T12:00:00Z, or from at least so long ago, such as 2d
+    #[arg(long, value_name = "TIME", value_parser = repository::time_arg, requires = "from")]
+    at: Option<TimeArg>,
+    /// Which cluster, where backups of several are: its id
+    #[arg(long, value_name = "ID", requires = "from")]
+    cluster: Option<String>,
+    #[command(flatten)]
+    access: AccessArgs,
+}
+
+/// Makes a backup now, or changes the schedule by which the cluster makes them.
+pub async fn run(session: &mut Session, images: bool, args: BackupTargetArgs) -> Result<(), CliError> {
+    if args.schedule {
+        let schedule: VolumeBackups = session.client.get("/v1/backup").await?;
+        return show(session, &schedule);
+    }
+    let BackupTargetArgs { to, every, keep, access, .. } = args;
+    if every == Some(BackupInterval(None)) {
+        let disable =
+            BackUpCluster { place: None, every_ms: repository::DAY_MS, keep: repository::DEFAULT_KEEP, images };
+        session.write_only(Method::PUT, "/v1/backup", &disable).await?;
+        return session.report_done("the cluster makes no backups of itself any more");
+    }
+    let to = to.ok_or_else(|| {
+        CliError::new(Exit::Usage, "no place is named for the backups").hint("--to s3://BUCKET/PREFIX")
+    })?;
+    let (target, key) = (access.target(&to)?, access.key()?);
+    if let Some(BackupInterval(Some(every))) = every {
+        let (target, every_ms) =
+            (repository::for_schedule(target, &key)?, u64::try_from(every.as_millis()).unwrap_or(u64::MAX));
+        let request =
+            BackUpCluster { place: Some(target), every_ms, keep: keep.unwrap_or(repository::DEFAULT_KEEP), images };
+        let schedule: VolumeBackups = session.write(Method::PUT, "/v1/backup", &request).await?;
+        return show(session, &schedule);
+    }
+    let env = repository::host_env();
+    let store = target.open(env.clock.clone()).map_err(repository_error)?;
+    let progress = Progress::new(session.global.quiet);
+    progress.update("backing the cluster up");
+    let response = session.client.download("/v1/backup", &CreateBackup { images }).await?;
+    let chunks = stream::unfold(response, |mut response| async move {
+        let chunk = response.bytes().await.map_err(CliError::from).transpose()?;
+        Some((chunk.map(|chunk| chunk.to_vec()), response))
+    });
+    let holder = LockHolder { id: Digest(random_bytes(&KernelEntropy)).to_string(), name: "smartnode backup".into() };
+    let outcome = put(chunks, (&store, key.write_key(), &env), &holder, BackupOptions { first: true, keep }).await?;
+    drop(progress);
+    if let Some(error) = outcome.warning {
+        return Err(Refusal { message: format!("the backup is made, but {}", error.message), ..error }.into());
+    }
+    session
+        .report_done(&format!("the cluster is backed up to {to}; to verify it: smartnode restore --from {to} --check"))
+}
+
+fn show(session: &Session, schedule: &VolumeBackups) -> Result<(), CliError> {
+    let last = schedule.last_ms.map_or("none yet".to_owned(), |last| human::age(output::now_ms(), last));
+    let every = human::duration(std::time::Duration::from_millis(schedule.every_ms));
+    let problem = schedule.problem.as_ref().map(|problem| format!("; {problem}")).unwrap_or_default();
+    let message = format!(
+        "to {} every {every}, the last {} are kept; last backup: {last}{problem}\n",
+        schedule.to, schedule.keep
+    );
+    output::object(session.global.output, schedule, &schedule.to, || message)
+}
+
+/// Creates a file without a name, which disappears when this process ends.
+fn unnamed_file() -> std::io::Result<File> {
+    let path = Path::new(SCRATCH_DIR).join(format!("smartnode-{}", Digest(random_bytes(&KernelEntropy)).short()));
+    let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+    fs::remove_file(&path)?;
+    Ok(file)
+}
+
+/// Opens an unnamed file again, at its beginning.
+pub fn reopen(file: &File) -> std::io::Result<Box<dyn Read>> {
+    Ok(Box::new(BufReader::new(File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?)))
+}
+
+impl RestoreTargetArgs {
+    /// Extracts the chosen backup into an unnamed file.
+    pub async fn extract(&self, from: &str, quiet: bool) -> Result<File, CliError> {
+        let (key, env) = (Arc::new(self.access.key()?), repository::host_env());
+        let store = self.access.target(from)?.open(env.clock.clone()).map_err(repository_error)?;
+        let at_ms = self.at.map(|at| at.at_ms(output::now_ms()));
+        let mut found: Vec<(Repository, Backup)> = Vec::new();
+        for repository in Repository::list_clusters(&store, key.write_key(), &env).await.map_err(repository_error)? {
+            let mut backups = repository.backups().await.map_err(repository_error)?.0.into_iter();
+            let is_wanted = |backup: &Backup| {
+                at_ms.is_none_or(|at_ms| backup.made_ms <= at_ms)
+                    && self.cluster.as_ref().is_none_or(|cluster| backup.cluster == *cluster)
+            };
+            found.extend(backups.rfind(is_wanted).map(|backup| (repository.clone(), backup)));
+        }
+        if found.len() > 1 {
+            let ids: Vec<&str> = found.iter().map(|(_, backup)| backup.cluster.as_str()).collect();
+            let message = format!("there are backups of several clusters in {from}: {}", ids.join(", "));
+            return Err(CliError::new(Exit::Usage, message).hint("name one of them: --cluster ID"));
+        }
+        let (repository, backup) = found
+            .pop()
+            .ok_or_else(|| CliError::new(Exit::NotFound, format!("there is no such backup of a cluster in {from}")))?;
+        let progress = Progress::new(quiet);
+        progress.update(&format!("reading the backup: {}", human::bytes(backup.size_bytes)));
+        let mut file = unnamed_file()?;
+        repository.extract(&key, &backup, &mut file).await.map_err(repository_error)?;
+        Ok(file)
+    }
+}

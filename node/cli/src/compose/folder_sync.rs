@@ -1,0 +1,226 @@
+//! Sends folders of this host for their volumes: all of a folder for a new volume, and later changes on request.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufWriter};
+use std::path::Path;
+
+use clap::ValueEnum;
+use fabric::human;
+use smartnode_api::client::segment;
+use smartnode_api::types::{ItemResponse, PlannedFolder, ProjectFolder, Volume};
+use smartnode_compose::files::{FileKind, Files};
+use smartnode_compose::plan::Plan;
+use smartnode_deploy::project::manifest::{Changes, Manifest};
+use smartnode_runtime::files::{Tree, pack_filtered};
+use smartnode_settings::error::{CliError, Exit, Result};
+
+use super::disk::{self, LocalFiles};
+use super::folders::{FolderScan, SyncState, is_copied_with, is_deleted};
+use crate::session::Session;
+use crate::upload::upload;
+
+/// Sockets and devices that are named.
+const LISTED_MAX: usize = 5;
+/// Limit for the fingerprints of all folders in one request. Files beyond it count as changed at the next `up`.
+const FINGERPRINTS_BYTES_MAX: usize = 12 << 20;
+
+/// Which changes of folders are copied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum SyncMode {
+    /// New and changed files.
+    Changes,
+    /// These, and files that were deleted here are deleted there.
+    Delete,
+    /// All files, changed or not.
+    All,
+}
+
+/// What was sent of the folders of a project.
+#[derive(Debug, Default)]
+pub struct FolderUploads {
+    /// The folders for the request, by path.
+    pub folders: BTreeMap<String, ProjectFolder>,
+    /// For when the request is done: each volume with its new note.
+    pending_states: Vec<(String, SyncState)>,
+    fingerprints_bytes: usize,
+}
+
+impl FolderUploads {
+    /// Sends what the volumes of a plan need. `directory` is that of the project. A dry run only reports changes.
+    ///
+    /// # Errors
+    /// When a folder cannot be read, or does not fit.
+    pub async fn upload(
+        session: &Session,
+        planned: &[PlannedFolder],
+        directory: &str,
+        sync: Option<SyncMode>,
+    ) -> Result<Self> {
+        let mut uploads = FolderUploads::default();
+        for volume in planned {
+            let folder = &volume.path;
+            if LocalFiles.find(folder) != Some(FileKind::Folder) {
+                warn_missing(session, volume, directory);
+                continue;
+            }
+            // Projects of version 0.3 may have several volumes for one folder, which all get the same.
+            let volumes: Vec<&PlannedFolder> = planned.iter().filter(|other| other.path == *folder).collect();
+            let empty = volumes.iter().find(|volume| volume.empty);
+            if uploads.folders.contains_key(folder) || (empty.is_some() && session.global.dry_run) {
+                continue;
+            }
+            let state = volume.volume_id.as_deref().and_then(SyncState::read);
+            let scan = FolderScan::new(folder, state.as_ref().map_or(&BTreeMap::new(), |state| &state.hashes))
+                .map_err(|error| CliError::new(Exit::Failed, format!("cannot copy the folder {folder}: {error}")))?;
+            let mut content = match empty {
+                Some(empty) => uploads.upload_all(session, empty, scan).await?,
+                None => uploads.changes(session, &volumes, scan, state, sync).await?,
+            };
+            content.fingerprints =
+                content.fingerprints.filter(|_| volume.tracked).map(|all| uploads.cap_fingerprints(all));
+            uploads.folders.insert(folder.clone(), content);
+        }
+        Ok(uploads)
+    }
+
+    fn cap_fingerprints(&mut self, mut fingerprints: Manifest) -> Manifest {
+        fingerprints.retain(|path, hash| {
+            self.fingerprints_bytes += path.len() + hash.len() + 6;
+            self.fingerprints_bytes <= FINGERPRINTS_BYTES_MAX
+        });
+        fingerprints
+    }
+
+    async fn upload_all(
+        &mut self,
+        session: &Session,
+        volume: &PlannedFolder,
+        scan: FolderScan,
+    ) -> Result<ProjectFolder> {
+        let folder = &volume.path;
+        let mut content = ProjectFolder { fingerprints: Some(scan.manifest()), ..ProjectFolder::default() };
+        let users: Vec<&str> = volume.users.iter().map(String::as_str).collect();
+        if !disk::is_empty(folder) || scan.has_custom_permissions(nix::unistd::geteuid().as_raw(), &users) {
+            check_size(volume.size_bytes, folder, scan.bytes)?;
+            content.chunks = send(session, folder, None).await?;
+            warn_skipped(session, folder, &scan.special);
+        }
+        let state = SyncState { folder: folder.clone(), files: scan.files, hashes: scan.hashes };
+        self.pending_states.push((volume.volume.clone(), state));
+        Ok(content)
+    }
+
+    /// Lists the files that have changed since the last copy into the `volumes` of a folder, and uploads them for a sync.
+    async fn changes(
+        &mut self,
+        session: &Session,
+        volumes: &[&PlannedFolder],
+        scan: FolderScan,
+        state: Option<SyncState>,
+        sync: Option<SyncMode>,
+    ) -> Result<ProjectFolder> {
+        let (folder, mut current) = (&volumes[0].path, scan.manifest());
+        let is_unrecorded = volumes.iter().all(|volume| volume.copied.is_none());
+        let state = state.filter(|state| is_unrecorded || state.folder == *folder).unwrap_or_default();
+        let local = (is_unrecorded && !state.files.is_empty()).then(|| state.manifest(&scan));
+        let mut changes = Changes::between(volumes.iter().map(|it| it.copied.as_ref().or(local.as_ref())), &current);
+        changes.removed.retain(|path| is_deleted(folder, path));
+        current.retain(|path, _| sync == Some(SyncMode::All) || state.permissions_changed(&scan, path));
+        changes.changed.append(&mut current);
+        let deletes = sync == Some(SyncMode::Delete);
+        changes.describe(folder, sync.is_some(), deletes).iter().for_each(|line| session.info(line));
+
+        let mut content = ProjectFolder { partial: true, fingerprints: local, ..ProjectFolder::default() };
+        let mut files = state.files;
+        if sync.is_some() && !session.global.dry_run {
+            if !changes.changed.is_empty() {
+                let names = changes.changed.keys().map(|path| format!("./{path}")).collect();
+                content.chunks = send(session, folder, Some(names)).await?;
+                content.fingerprints.get_or_insert_default().append(&mut changes.changed);
+            }
+            if deletes {
+                content.removed = changes.removed;
+                files.clear();
+            }
+            files.extend(scan.files);
+        }
+        self.pending_states
+            .push((volumes[0].volume.clone(), SyncState { folder: folder.clone(), files, hashes: scan.hashes }));
+        Ok(content)
+    }
+
+    /// Saves the local notes. They are optional, so errors are ignored.
+    pub async fn save_states(self, session: &mut Session) {
+        for (volume, note) in self.pending_states {
+            let path = session.tenant_path(&format!("volumes/{}", segment(&volume)));
+            if let Ok(ItemResponse { item, .. }) = session.client.get::<ItemResponse<Volume>>(&path).await {
+                let _ = note.write(&item.id);
+            }
+        }
+    }
+}
+
+/// Refuses a nested folder whose files would be missing from the volume of the folder around it.
+pub fn check_nested(plan: &Plan, planned: &[PlannedFolder]) -> Result<()> {
+    for (name, inner) in plan.volumes.iter().filter_map(|it| Some((&it.name, it.folder.as_ref()?))) {
+        let ancestors = planned.iter().map(|it| &it.path).filter(|outer| Path::new(inner).starts_with(outer));
+        if let Some(outer) = ancestors.max_by_key(|outer| outer.len()).filter(|outer| !is_copied_with(inner, outer)) {
+            let message = format!(
+                "{inner} cannot share the volume of {outer}: its path crosses a symbolic link or a mount point"
+            );
+            let hint = format!("mount its real path, or give it a separate volume: smartnode volume create {name}");
+            return Err(CliError::new(Exit::Usage, message).hint(hint));
+        }
+    }
+    Ok(())
+}
+
+/// Tells when a folder from outside of the project is not on this host. It may be on a node.
+fn warn_missing(session: &Session, PlannedFolder { path, volume, empty, .. }: &PlannedFolder, directory: &str) {
+    if *empty && !Path::new(path).starts_with(directory) && !Path::new(path).exists() {
+        session.info(&format!(
+            "{path} is not on this host, so volume {volume} begins empty. To use the folder of a node: smartnode volume \
+             create NAME --host-path {path} --node NODE"
+        ));
+    }
+}
+
+/// Refuses a folder that is larger than its volume.
+fn check_size(size: u64, folder: &str, bytes: u64) -> Result<()> {
+    // The file system needs some space itself. A folder of a host has no size.
+    if bytes <= size / 100 * 97 || size == 0 {
+        return Ok(());
+    }
+    let message = format!("{folder} has {}, and its volume {}", human::bytes(bytes), human::bytes(size));
+    let suggested_gib = (bytes / 4 * 5).div_ceil(1 << 30);
+    Err(CliError::new(Exit::Usage, message).hint(format!(
+        "write x-size: {suggested_gib}GiB beside `volumes:` of the service. Files that are on a node already need no copy: smartnode \
+         volume create NAME --host-path PATH --node NODE"
+    )))
+}
+
+/// Names what was not copied.
+fn warn_skipped(session: &Session, folder: &str, special: &[String]) {
+    if !special.is_empty() {
+        let more = if special.len() > LISTED_MAX {
+            format!(" and {} more", special.len() - LISTED_MAX)
+        } else {
+            String::new()
+        };
+        let names = special.iter().take(LISTED_MAX).cloned().collect::<Vec<_>>().join(", ");
+        session.info(&format!("sockets and devices of {folder} are left out: {names}{more}"));
+    }
+}
+
+/// Sends a folder, or some of its files, as an archive with owners, modes and times.
+#[expect(clippy::disallowed_methods, reason = "reads the user's files, which no seam covers")]
+async fn send(session: &Session, folder: &str, wanted: Option<BTreeSet<String>>) -> Result<Vec<String>> {
+    let ((archive, writer), path) = (io::pipe()?, format!("{folder}/."));
+    let packed = tokio::task::spawn_blocking(move || {
+        let is_wanted = |name: &Path| wanted.as_ref().is_none_or(|wanted| wanted.contains(&*name.to_string_lossy()));
+        pack_filtered(&Tree::process_root()?, &path, false, &is_wanted, BufWriter::new(writer))
+    });
+    let chunks = upload(session, folder, archive).await?;
+    packed.await.map_err(io::Error::from)??;
+    Ok(chunks)
+}

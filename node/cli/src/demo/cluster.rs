@@ -1,0 +1,206 @@
+//! The demo's nodes, and functions that wait for their state. Every wait has a deadline.
+#![expect(clippy::disallowed_methods, reason = "reads the logs and tokens of the demo's own daemons")]
+
+use std::io::Write;
+use std::time::{Duration, Instant};
+
+use smartnode_api::client::{Address, Client};
+use smartnode_api::failure::{Class, Failure};
+use smartnode_api::types::{List, Liveness, Node, Operation, OperationState, Status};
+use smartnode_lab::{Lab, LabError};
+use smartnode_settings::error::{CliError, Exit};
+
+/// Number of nodes: the least that tolerates the loss of one.
+pub const NODES: usize = 3;
+/// Interval between two checks. It is short, since it limits the precision of the measured times.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Time-out of a request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which the node holds a waiting request.
+const LONG_POLL_MS: u64 = 2_000;
+/// Most lines of the log that are shown when a daemon ended.
+const LOG_LINES: usize = 12;
+
+/// Prints the progress to stderr.
+#[derive(Debug)]
+pub struct ProgressPrinter {
+    /// Whether to print nothing.
+    pub quiet: bool,
+    /// Start of the demo. Times are relative to it.
+    pub started: Instant,
+}
+
+impl ProgressPrinter {
+    /// Prints a line with the time since the start.
+    pub fn print(&self, message: &str) {
+        if !self.quiet {
+            let seconds = self.started.elapsed().as_secs_f64();
+            // If stderr is closed, there is no place to report the error.
+            let _ = writeln!(anstream::stderr(), "{seconds:6.1}s  {message}");
+        }
+    }
+}
+
+/// The error when the hosts of the demo cannot be created.
+pub fn lab_failed(error: &LabError) -> CliError {
+    CliError::of(Exit::Failed, error).hint("is another demo running? It needs ip (iproute2) and nsenter (util-linux)")
+}
+
+/// The nodes, their clients and the time-out for waiting.
+#[derive(Debug)]
+pub struct DemoCluster {
+    /// The hosts.
+    pub lab: Lab,
+    /// Time-out of each wait.
+    pub timeout: Duration,
+    /// Prints the progress.
+    pub progress: ProgressPrinter,
+}
+
+impl DemoCluster {
+    /// Creates the cluster's description. No node is running yet.
+    pub fn new(lab: Lab, timeout: Duration, progress: ProgressPrinter) -> Self {
+        DemoCluster { lab, timeout, progress }
+    }
+
+    /// The name of a node: `n1`, `n2` and so on.
+    pub fn name(&self, index: usize) -> String {
+        self.lab.host(index).name.clone()
+    }
+
+    /// The index of the node with this name.
+    pub fn position(&self, name: &str) -> Result<usize, CliError> {
+        let found = self.lab.hosts().iter().position(|host| host.name == name);
+        found.ok_or_else(|| CliError::new(Exit::Failed, format!("the cluster names a node {name:?} that is not there")))
+    }
+
+    /// A client for a node's admin port. Root needs no token.
+    pub fn client(&self, index: usize) -> Client {
+        let host = self.lab.host(index);
+        let token = std::fs::read_to_string(host.data_dir.join("admin.token")).ok();
+        let token = token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty());
+        let mut client = Client::new(Address::Unix(host.admin_socket()), token);
+        client.timeout = REQUEST_TIMEOUT;
+        client
+    }
+
+    /// Calls `look` until it returns a value.
+    ///
+    /// # Errors
+    /// `timeout`, which names what was missing.
+    pub async fn wait_for<T>(&self, what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> Result<T, CliError> {
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            if let Some(value) = check().await {
+                return Ok(value);
+            }
+            if Instant::now() >= deadline {
+                let message = format!("waited {} in vain: {what}", ::fabric::human::duration(self.timeout));
+                return Err(CliError::new(Exit::Timeout, message).hint("a slow host may need more: --timeout 5m"));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Starts a node's daemon, and waits until it is ready.
+    ///
+    /// # Errors
+    /// When the daemon ends instead. The error has the end of its log.
+    pub async fn start(&mut self, index: usize, arguments: &[&str]) -> Result<(), CliError> {
+        let started = self.lab.start_daemon(index, arguments);
+        started.map_err(|error| CliError::of(Exit::Failed, &error))?;
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            if let Some(status) = self.lab.daemon_exit_status(index) {
+                let message = format!(
+                    "the daemon of {} ended ({status}). Its last words:\n{}",
+                    self.name(index),
+                    self.log(index)
+                );
+                return Err(CliError::new(Exit::Failed, message));
+            }
+            if self.client(index).get_text("/readyz").await.is_ok() {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                let message = format!("{} is not ready yet. Its last words:\n{}", self.name(index), self.log(index));
+                return Err(CliError::new(Exit::Timeout, message));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn log(&self, index: usize) -> String {
+        let text = std::fs::read_to_string(&self.lab.host(index).log).unwrap_or_default();
+        let lines: Vec<_> = text.lines().rev().take(LOG_LINES).collect();
+        lines.into_iter().rev().collect::<Vec<_>>().join("\n")
+    }
+
+    /// Waits until all nodes in `asked` report the wanted state of the node `of`.
+    ///
+    /// # Errors
+    /// `timeout`.
+    pub async fn wait_for_node(
+        &self,
+        observers: &[usize],
+        subject: usize,
+        wanted: impl Fn(&Node) -> bool,
+    ) -> Result<(), CliError> {
+        let name = self.name(subject);
+        for index in observers {
+            let mut client = self.client(*index);
+            let what = format!("what {} says of {name}", self.name(*index));
+            self.wait_for(&what, async || {
+                let nodes: List<Node> = client.get("/v1/nodes").await.ok()?;
+                nodes.items.iter().any(|node| node.name == name && wanted(node)).then_some(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the cluster tolerates the loss of any single node.
+    ///
+    /// # Errors
+    /// `timeout`.
+    pub async fn wait_tolerant(&self, index: usize) -> Result<Status, CliError> {
+        let mut client = self.client(index);
+        let path = format!("/v1/status?wait_tolerance=1&timeout_ms={LONG_POLL_MS}");
+        self.wait_for("the loss of any one node is tolerated", async || client.get(&path).await.ok()).await
+    }
+
+    /// Repeats a waiting request until the node answers that the state is reached.
+    ///
+    /// # Errors
+    /// All failures other than a time-out of a single request; `timeout`.
+    pub async fn long_poll<T: serde::de::DeserializeOwned>(&self, index: usize, path: &str) -> Result<T, CliError> {
+        let mut client = self.client(index);
+        let path = format!("{path}&timeout_ms={LONG_POLL_MS}");
+        let result: Result<T, Failure> = self
+            .wait_for(&path, async || match client.get::<T>(&path).await {
+                Err(failure) if matches!(failure.class, Class::Timeout | Class::Unreachable) => None,
+                response => Some(response),
+            })
+            .await?;
+        Ok(result?)
+    }
+
+    /// Waits for the end of an operation.
+    ///
+    /// # Errors
+    /// The error of the operation; `timeout`.
+    pub async fn wait_for_operation(&self, index: usize, operation: &Operation) -> Result<(), CliError> {
+        let path = format!("/v1/operations/{}?wait=done", operation.id);
+        let finished: Operation = self.long_poll(index, &path).await?;
+        match (finished.state, finished.error) {
+            (OperationState::Done, _) => Ok(()),
+            (_, Some(problem)) => Err(Failure::from(problem).into()),
+            _ => Err(CliError::new(Exit::Failed, format!("{} of {} failed", finished.kind, finished.subject))),
+        }
+    }
+}
+
+/// Whether machines can be placed on a node: it is alive, and has announced its resources.
+pub fn schedulable(node: &Node) -> bool {
+    node.liveness == Liveness::Alive && node.gossip.is_some()
+}

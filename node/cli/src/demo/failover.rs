@@ -1,0 +1,281 @@
+//! The steps of the demo.
+#![expect(clippy::disallowed_methods, reason = "times the steps of real processes")]
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use axum::http::Method;
+use serde_json::json;
+use smartnode_api::types::*;
+use smartnode_lab::external_client::{self, ExternalClient};
+use smartnode_lab::{Isolation, counter};
+use smartnode_settings::error::{CliError, Exit, Result};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::cluster::{DemoCluster, NODES, lab_failed, schedulable};
+use super::report::Report;
+
+/// Name of the demo's tenant.
+pub const TENANT: &str = "demo";
+/// Name of the machine.
+const MACHINE: &str = "counter";
+/// Port of the machine, inside it and published.
+const PORT: u16 = 8080;
+/// The file in which the machine stores its request count.
+const COUNT_FILE: &str = "/data/count";
+/// Path of the machine in the API.
+const MACHINE_PATH: &str = "/v1/tenants/demo/machines/counter";
+/// Most bytes of the machine's answer.
+const RESPONSE_BYTES_MAX: u64 = 4096;
+/// Time-out of a connection through the cluster.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Milliseconds since a moment.
+pub fn elapsed_ms(since: Instant) -> u64 {
+    since.elapsed().as_millis() as u64
+}
+
+/// Runs all steps.
+///
+/// # Errors
+/// The error of a step.
+pub async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<String>) -> Result<Report> {
+    let isolation = match cluster.lab.isolation() {
+        Isolation::Namespaces => "namespaces",
+        Isolation::Loopback => "loopback",
+    };
+    let with_machines = skipped.is_empty();
+    let mut report = Report { isolation: isolation.into(), nodes: NODES, left_out: skipped, ..Report::default() };
+    bootstrap(cluster, &mut report).await?;
+    let tenant = CreateTenant { name: TENANT.into(), ..Default::default() };
+    let _: Tenant = cluster.client(1).send(Method::POST, "/v1/tenants", &tenant).await?;
+    cluster.progress.print("created tenant demo through n2: any node accepts any request");
+    if with_machines {
+        start_machine(cluster, binary, &mut report).await?;
+        let addresses = cluster.lab.hosts().iter().map(|host| SocketAddr::new(host.address, PORT)).collect();
+        let prober = ExternalClient::start(&cluster.lab.switch(), addresses)?;
+        let owner = check_serving(cluster, &prober).await?;
+        let new_owner = fail_over(cluster, &prober, owner, &mut report).await?;
+        restart_node(cluster, owner, &mut report).await?;
+        move_machine(cluster, &prober, new_owner, owner, &mut report).await?;
+    } else {
+        let status: Status = cluster.client(0).get("/v1/status").await?;
+        let leader = status.leader.as_deref().unwrap_or("n1");
+        let victim = cluster.position(leader)?;
+        cluster.progress.print(&format!("killing {leader}, which leads the ledger"));
+        kill(cluster, victim, &mut report).await?;
+        restart_node(cluster, victim, &mut report).await?;
+    }
+    Ok(report)
+}
+
+/// Creates the cluster: `init`, a token, two joins, and the wait until it tolerates the loss of a node.
+///
+/// # Errors
+/// The error of a step.
+pub async fn bootstrap(cluster: &mut DemoCluster, report: &mut Report) -> Result<()> {
+    for _ in 0..NODES {
+        cluster.lab.add_host().map_err(|error| lab_failed(&error))?;
+    }
+    let started = Instant::now();
+    cluster.start(0, &["init"]).await?;
+    report.init_ms = elapsed_ms(started);
+    cluster.progress.print(&format!("n1 created the cluster ({} ms)", report.init_ms));
+    let token = CreateToken { role: Role::Voter, ttl_ms: 600_000, uses: NODES as u32 - 1 };
+    let token: NewTokenResponse = cluster.client(0).send(Method::POST, "/v1/tokens", &token).await?;
+    let peer = format!("{}:{}", cluster.lab.host(0).address, smartnode_settings::config::FABRIC_PORT);
+    let mut joined = Instant::now();
+    for at in 1..NODES {
+        let started = Instant::now();
+        cluster.start(at, &["join", &peer, "--token", &token.token]).await?;
+        cluster.wait_for_node(&[0], at, schedulable).await?;
+        let took = elapsed_ms(started);
+        cluster.progress.print(&format!("{} joined ({took} ms)", cluster.name(at)));
+        report.join_ms = report.join_ms.max(took);
+        joined = Instant::now();
+    }
+    let status = cluster.wait_tolerant(0).await?;
+    report.tolerance_ms = elapsed_ms(joined);
+    cluster.progress.print(&format!("{} ({} ms)", status.summary, report.tolerance_ms));
+    Ok(())
+}
+
+/// Creates the image and the machine.
+async fn start_machine(cluster: &mut DemoCluster, binary: &Path, report: &mut Report) -> Result<()> {
+    let (binary, port) = (binary.display().to_string(), PORT.to_string());
+    let command = match Path::new(counter::INTERPRETER).exists() {
+        true => counter::command(&port, COUNT_FILE).to_vec(),
+        false => vec![&binary, "counter-server", "--port", &port, "--file", COUNT_FILE],
+    };
+    let started = Instant::now();
+    let image = CreateImage { name: MACHINE.into(), from_host: vec![command[0].to_owned()] };
+    let path = format!("/v1/tenants/{TENANT}/images");
+    let mut client = cluster.client(0);
+    client.timeout = cluster.timeout;
+    let image: Image = client.send(Method::POST, &path, &image).await?;
+    report.image_ms = Some(elapsed_ms(started));
+    let size = ::fabric::human::bytes(image.size_bytes);
+    cluster.progress.print(&format!("packed image counter from this host: {size} ({} ms)", elapsed_ms(started)));
+
+    let mut spec = MachineSpec::with_image(MACHINE);
+    spec.command = command.into_iter().map(str::to_owned).collect();
+    spec.publish = vec![Publish::new(PORT, PORT)];
+    let body = CreateMachine { name: MACHINE.into(), spec, desired: Desired::Running };
+    let started = Instant::now();
+    let path = format!("/v1/tenants/{TENANT}/machines");
+    let _: Machine = cluster.client(1).send(Method::POST, &path, &body).await?;
+    let created: ItemResponse<Machine> = cluster.long_poll(1, &format!("{MACHINE_PATH}?wait=running")).await?;
+    report.machine_start_ms = Some(elapsed_ms(started));
+    let owner = created.item.placement.map(|placement| placement.node).unwrap_or_default();
+    cluster.progress.print(&format!("machine counter is running on {owner} ({} ms)", elapsed_ms(started)));
+    Ok(())
+}
+
+/// The index of the node that owns the machine, according to the node `asked`.
+async fn owner(cluster: &DemoCluster, observer: usize) -> Result<usize> {
+    let response: ItemResponse<Machine> = cluster.client(observer).get(MACHINE_PATH).await?;
+    let placement = response.item.placement;
+    let placement = placement.ok_or_else(|| CliError::new(Exit::Failed, "the machine has no place"))?;
+    cluster.position(&placement.node)
+}
+
+/// The index of a node that is not in `taken`.
+fn other_than(taken: &[usize]) -> usize {
+    (0..NODES).find(|at| !taken.contains(at)).unwrap_or(0)
+}
+
+/// Requests the machine from outside, and through a node that does not own it. Returns the owner.
+async fn check_serving(cluster: &DemoCluster, prober: &ExternalClient) -> Result<usize> {
+    let owner = owner(cluster, 0).await?;
+    cluster.wait_for("the first answer outside", async || prober.last()).await?;
+    let through = other_than(&[owner]);
+    let count = read_through(cluster, through).await?;
+    let (through, owner_name) = (cluster.name(through), cluster.name(owner));
+    cluster.progress.print(&format!("read through {through}: {count} requests counted on {owner_name}'s disk"));
+    for at in 0..NODES {
+        cluster
+            .wait_for_node(&[other_than(&[at])], at, |node| {
+                node.gossip.as_ref().is_some_and(|gossip| gossip.images > 0)
+            })
+            .await?;
+    }
+    cluster.progress.print("every node has a copy of the image");
+    Ok(owner)
+}
+
+/// Requests the machine as `machine forward` does, through a given node.
+async fn read_through(cluster: &DemoCluster, at: usize) -> Result<u64> {
+    let mut client = cluster.client(at);
+    let read = async {
+        let mut stream = client.upgrade(&format!("{MACHINE_PATH}/forward?port={PORT}"), &json!({})).await?;
+        stream.write_all(external_client::REQUEST).await?;
+        let mut text = String::new();
+        stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut text).await?;
+        external_client::parse_count(&text)
+            .ok_or_else(|| CliError::new(Exit::Failed, format!("the machine's answer is none: {text:?}")))
+    };
+    let timed_out = |_| CliError::new(Exit::Timeout, format!("no answer of the machine through {}", cluster.name(at)));
+    tokio::time::timeout(READ_TIMEOUT, read).await.map_err(timed_out)?
+}
+
+/// Kills a node, and measures when the survivors notice it and can write again. Returns when the kill began and when
+/// all processes were dead.
+async fn kill(cluster: &mut DemoCluster, victim: usize, report: &mut Report) -> Result<(Instant, Instant)> {
+    let survivors: Vec<usize> = (0..NODES).filter(|at| *at != victim).collect();
+    let killed = Instant::now();
+    cluster.lab.kill_host(victim);
+    let dead = Instant::now();
+    let detected = async {
+        cluster.wait_for_node(&survivors, victim, |node| node.liveness == Liveness::Down).await?;
+        Ok::<_, CliError>(elapsed_ms(killed))
+    };
+    let written = async {
+        let tenant = CreateTenant { name: "after".into(), ..Default::default() };
+        let mut client = cluster.client(survivors[0]);
+        // If the answer to a write was lost, the write may have been done. A conflict at the next attempt shows that.
+        let write = async || match client.send::<_, Tenant>(Method::POST, "/v1/tenants", &tenant).await {
+            Ok(_) => Some(()),
+            Err(failure) => (failure.class == smartnode_api::failure::Class::Conflict).then_some(()),
+        };
+        cluster.wait_for("a write of the survivors", write).await?;
+        Ok::<_, CliError>(elapsed_ms(killed))
+    };
+    let (detected, written) = tokio::join!(detected, written);
+    (report.detect_ms, report.write_failover_ms) = (detected?, written?);
+    let name = cluster.name(victim);
+    cluster.progress.print(&format!("both survivors report {name} as down ({} ms after the kill)", report.detect_ms));
+    cluster.progress.print(&format!("the ledger accepts writes again ({} ms)", report.write_failover_ms));
+    Ok((killed, dead))
+}
+
+/// Kills the owner, and waits until the machine answers on another node. Returns that node.
+async fn fail_over(
+    cluster: &mut DemoCluster,
+    prober: &ExternalClient,
+    owner: usize,
+    report: &mut Report,
+) -> Result<usize> {
+    let name = cluster.name(owner);
+    let before = prober.last().map_or(0, |response| response.count);
+    cluster
+        .progress
+        .print(&format!("killing all of {name}: daemon, supervisor and machine (the counter is at {before})"));
+    let (killed, dead) = kill(cluster, owner, report).await?;
+    let first = cluster.wait_for("the machine serves elsewhere", async || prober.first(dead)).await?;
+    let took = (first.received_at - killed).as_millis() as u64;
+    report.failover_ms = Some(took);
+    let successor = self::owner(cluster, other_than(&[owner])).await?;
+    let successor_name = cluster.name(successor);
+    cluster.progress.print(&format!("the machine serves on {successor_name} ({took} ms after the kill)"));
+    cluster.progress.print(&format!(
+        "the counter restarted at {}: the machine has no volume, so its data stayed on {name}",
+        first.count
+    ));
+    Ok(successor)
+}
+
+/// Restarts the dead node.
+async fn restart_node(cluster: &mut DemoCluster, at: usize, report: &mut Report) -> Result<()> {
+    let started = Instant::now();
+    let others: Vec<usize> = (0..NODES).filter(|other| *other != at).collect();
+    cluster.start(at, &["start"]).await?;
+    cluster.wait_for_node(&others, at, |node| node.liveness == Liveness::Alive).await?;
+    report.return_ms = elapsed_ms(started);
+    cluster.progress.print(&format!("{} is back ({} ms)", cluster.name(at), report.return_ms));
+    cluster.wait_for_node(&others, at, schedulable).await?;
+    cluster.wait_tolerant(others[0]).await.map(drop)
+}
+
+/// Moves the machine, and measures its outage for the client outside.
+async fn move_machine(
+    cluster: &DemoCluster,
+    prober: &ExternalClient,
+    from: usize,
+    to: usize,
+    report: &mut Report,
+) -> Result<()> {
+    let (from_name, to_name) = (cluster.name(from), cluster.name(to));
+    cluster.progress.print(&format!("moving the machine from {from_name} to {to_name}"));
+    let started = Instant::now();
+    let request = MoveMachine { to: Some(to_name.clone()), ..MoveMachine::default() };
+    let operation: Operation =
+        cluster.client(from).send(Method::POST, &format!("{MACHINE_PATH}/move"), &request).await?;
+    cluster.wait_for_operation(from, &operation).await?;
+    report.move_ms = Some(elapsed_ms(started));
+    let moved = Instant::now();
+    cluster.wait_for("the machine serves where it was moved to", async || prober.first(moved)).await?;
+    let gap = prober.longest_gap(started);
+    let (last, first) = gap.ok_or_else(|| CliError::new(Exit::Failed, "no answer was seen before the move"))?;
+    let outage = (first.received_at - last.received_at).as_millis() as u64;
+    report.move_outage_ms = Some(outage);
+    if first.count <= last.count {
+        let words = format!("the move lost data: the counter was at {} and is at {}", last.count, first.count);
+        return Err(CliError::new(Exit::Failed, words));
+    }
+    cluster.progress.print(&format!(
+        "the machine serves on {to_name} after an outage of {outage} ms; the counter continued from {} to {}",
+        last.count, first.count
+    ));
+    Ok(())
+}

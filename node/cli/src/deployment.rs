@@ -1,0 +1,107 @@
+//! Asks the cluster to change a project or an app, and follows the operation. The cluster does the work: it goes on when this
+//! program ends.
+
+use std::collections::BTreeSet;
+
+use axum::http::Method;
+use serde::Serialize;
+use smartnode_api::failure::{Class, Failure};
+use smartnode_api::limits::API_BULK_TIMEOUT;
+use smartnode_api::types::{DeploymentPlan, Operation, OperationState};
+use smartnode_settings::error::{CliError, Exit};
+
+use super::progress::Progress;
+use super::session::Session;
+
+/// Why an operation was not seen to be done.
+#[derive(Debug)]
+pub enum OperationError {
+    /// It was refused, or has failed.
+    Failed(Failure),
+    /// This program has stopped following it.
+    Detached(CliError),
+}
+
+impl From<OperationError> for CliError {
+    fn from(unfinished: OperationError) -> Self {
+        match unfinished {
+            OperationError::Failed(failure) => failure.into(),
+            OperationError::Detached(error) => error,
+        }
+    }
+}
+
+/// Explains the answer of a node that knows neither projects nor apps.
+pub fn explain_old_node(failure: Failure) -> Failure {
+    match failure.refusal.code.as_str() {
+        "no-such-path" => {
+            Failure::new(fabric::codes::FEATURE_LEVEL, "the node that was asked runs smartnode 0.3 or earlier")
+                .hint("upgrade it, ask a node that is upgraded, or run this command with the program of that node")
+        }
+        _ => failure,
+    }
+}
+
+/// The plan of a request.
+///
+/// # Errors
+/// Its refusal.
+pub async fn plan(
+    session: &Session,
+    method: Method,
+    path: &str,
+    body: &impl Serialize,
+) -> Result<DeploymentPlan, Failure> {
+    session.client.duplicate().send(method, &format!("{path}?dry_run=true"), body).await.map_err(explain_old_node)
+}
+
+/// Begins an operation, and shows its notes until it has ended. `look` is the command that shows its result.
+///
+/// # Errors
+/// See [`Unfinished`].
+pub async fn execute(
+    session: &mut Session,
+    (method, path): (Method, &str),
+    body: &impl Serialize,
+    status_command: &str,
+) -> Result<Operation, OperationError> {
+    let path = format!("{path}?timeout_ms={}", session.global.timeout.as_millis());
+    let saved_timeout = std::mem::replace(&mut session.client.timeout, API_BULK_TIMEOUT);
+    let started = session.client.send::<_, Operation>(method, &path, body).await;
+    session.client.timeout = saved_timeout;
+    let started = started.map_err(|failure| OperationError::Failed(explain_old_node(failure)))?;
+    let result = tokio::select! {
+        biased;
+        Ok(()) = tokio::signal::ctrl_c() => Err(CliError::new(Exit::Interrupted, "stopped waiting")),
+        result = follow(session, started) => result.map_err(CliError::from),
+    };
+    let detached =
+        |error: CliError| CliError { cause: format!("{}; the cluster goes on with it", error.cause), ..error };
+    let mut result = result.map_err(|error| OperationError::Detached(detached(error).hint(status_command)))?;
+    match result.error.take() {
+        Some(problem) => Err(OperationError::Failed(problem.into())),
+        None => Ok(result),
+    }
+}
+
+async fn follow(session: &mut Session, mut operation: Operation) -> Result<Operation, Failure> {
+    let path = format!("/v1/operations/{}", operation.id);
+    // A node that goes on with an operation begins its notes anew.
+    let (mut shown, mut progress) = (BTreeSet::new(), None);
+    loop {
+        for note in operation.notes.iter().filter(|note| shown.insert((*note).clone())) {
+            progress = None;
+            session.info(note);
+        }
+        if operation.state != OperationState::Running {
+            return Ok(operation);
+        }
+        if operation.phase != "begun" {
+            progress.get_or_insert_with(|| Progress::new(session.global.quiet)).update(&operation.phase);
+        }
+        operation = match session.client.get(&format!("{path}?wait=done&timeout_ms=200")).await {
+            Err(failure) if failure.class == Class::Timeout => session.client.get(&path).await?,
+            next => next?,
+        };
+    }
+}

@@ -1,0 +1,88 @@
+//! Findings about what weakens the walls between tenants: older tenants that are wide open, and settings of this host.
+#![expect(clippy::disallowed_methods, reason = "reads settings of the kernel")]
+
+use smartnode_api::types::Tenant;
+
+use super::Finding;
+
+/// Tables of the kernel that all machines share, each with the size below which one tenant can fill it, and what then fails.
+const TABLES: [(&str, u64, &str); 4] = [
+    ("kernel.pid_max", 131_072, "processes"),
+    ("kernel.pty.max", 16_384, "terminals"),
+    ("net.ipv4.neigh.default.gc_thresh3", 16_384, "neighbours in networks"),
+    ("net.netfilter.nf_conntrack_max", 262_144, "connections to the outside"),
+];
+/// A node tells others so many of its addresses.
+const ADVERTISED_ADDRESSES_MAX: usize = 16;
+
+/// The value of a setting of this host's kernel.
+pub fn sysctl(name: &str) -> Option<String> {
+    std::fs::read_to_string(format!("/proc/sys/{}", name.replace('.', "/"))).ok().map(|text| text.trim().to_owned())
+}
+
+/// Whether the kernel has the code with CVE-2026-31431 in it. No version tells whether it has the fix: distributions add it.
+pub fn has_aead() -> bool {
+    std::path::Path::new("/sys/module/algif_aead").exists()
+}
+
+/// Older tenants that are not guarded; the first one only if it has tokens or members, as `is_given` says.
+pub fn tenants(tenants: &[Tenant], default_is_shared: bool) -> Option<Finding> {
+    let open =
+        tenants.iter().filter(|tenant| !tenant.policy.guarded && (default_is_shared || tenant.name != "default"));
+    let open: Vec<&str> = open.map(|tenant| tenant.name.as_str()).collect();
+    let message = format!("machines of {} reach private networks, and their disks have no cap", open.join(", "));
+    Some(Finding::warning("tenants", message, format!("smartnode tenant update {} --guarded", open.first()?)))
+}
+
+/// The settings of a host that runs machines of tenants who do not trust each other.
+pub fn host(setting: impl Fn(&str) -> Option<String>, addresses: usize, has_aead: bool) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (name, min, resource) in TABLES {
+        if let Some(size) = setting(name).and_then(|size| size.parse::<u64>().ok()).filter(|size| *size < min) {
+            let message = format!("{name} is {size}: one tenant can leave others without {resource}");
+            findings.push(Finding::warning("walls", message, format!("sysctl -w {name}={min}, and in /etc/sysctl.d")));
+        }
+    }
+    if addresses > ADVERTISED_ADDRESSES_MAX {
+        let message = format!(
+            "this host has {addresses} addresses, of which other nodes keep their machines from {ADVERTISED_ADDRESSES_MAX}"
+        );
+        findings.push(Finding::warning(
+            "walls",
+            message,
+            "guard the tenants, or close the others by the host's firewall",
+        ));
+    }
+    if has_aead {
+        let message =
+            "the kernel has algif_aead (CVE-2026-31431), which machines can use that smartnode 0.3 has started";
+        findings.push(Finding::warning("walls", message, "update the kernel, and restart these machines"));
+    }
+    if findings.is_empty() {
+        findings.push(Finding::ok("walls", "the tables of the kernel that machines share are large"));
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::doctor::Level;
+
+    #[test]
+    fn reports_small_tables_many_addresses_and_unrestricted_tenants() {
+        assert_eq!(host(|_| Some("4194304".into()), 16, false)[0].result, Level::Ok);
+        let found = host(|name| (name == "kernel.pid_max").then(|| "32768".into()), 20, true);
+        assert!(found.len() == 3 && found[0].message.starts_with("kernel.pid_max is 32768"), "{found:?}");
+        let tenant = |(name, guarded): (&str, bool)| {
+            let fields =
+                json!({ "name": name, "quota": {}, "walls": { "guarded": guarded }, "created_ms": 0, "revision": 0 });
+            serde_json::from_value::<Tenant>(fields).unwrap()
+        };
+        let all = [("default", false), ("new", true), ("old", false)].map(tenant);
+        assert_eq!(tenants(&all[..2], false), None);
+        assert!(tenants(&all, true).unwrap().message.starts_with("machines of default, old reach"));
+    }
+}

@@ -1,0 +1,188 @@
+//! `door list`; `certificate add`, `list` and `delete`.
+#![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use fabric::human;
+use serde_json::json;
+use smartnode_api::client::segment;
+use smartnode_api::types::{Certificate, Domain, DomainMachine, IngressLogin, PutCertificate, SetIngressLogin};
+use smartnode_settings::config::text;
+use smartnode_settings::error::{CliError, Exit};
+
+use super::flags::ListArgs;
+use super::lists::{list_all, list_query};
+use super::output::{self, Row};
+use super::session::Session;
+
+/// Most machines of one domain that a table lists.
+const LISTED_MAX: usize = 4;
+
+/// `door`.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum IngressCommand {
+    /// List the domains of a tenant, where they lead, and what is asked of them
+    #[command(visible_alias = "ls")]
+    List,
+    /// Say who gets through to a domain, also before anything has it
+    Update {
+        /// Name of the host.
+        domain: String,
+        /// members lets only people with a role in the tenant through, and tells programs who they are; none lets everybody
+        #[arg(long, value_name = "WHO", value_parser = ["members", "none"])]
+        login: String,
+    },
+}
+
+/// `certificate`.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum CertificateCommand {
+    /// Give front doors a certificate for a domain; it replaces the present one
+    Add(AddCertificateArgs),
+    /// List certificates, without their keys
+    #[command(visible_alias = "ls")]
+    List,
+    /// Delete the certificate of a domain
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// The domain.
+        domain: String,
+    },
+}
+
+/// `certificate add`.
+#[derive(Debug, Args)]
+pub struct AddCertificateArgs {
+    /// The domain, or *.example.org for all names directly below one.
+    domain: String,
+    /// File of the certificate and of those that it follows from, in PEM
+    #[arg(long, value_name = "FILE", value_parser = text::path())]
+    cert: PathBuf,
+    /// File of its private key, in PEM
+    #[arg(long, value_name = "FILE", value_parser = text::path())]
+    key: PathBuf,
+}
+
+/// The machines of a domain, with their paths: `web, web-2, /api api`. A long list is cut.
+fn upstreams(machines: &[DomainMachine]) -> String {
+    let name = |machine: &DomainMachine| match machine.path.as_str() {
+        "" => machine.machine.clone(),
+        path => format!("{path} {}", machine.machine),
+    };
+    let mut names: Vec<String> = machines.iter().take(LISTED_MAX).map(name).collect();
+    if machines.len() > LISTED_MAX {
+        names.push(format!("{} more", machines.len() - LISTED_MAX));
+    }
+    names.join(", ")
+}
+
+/// The origin of a certificate and its remaining validity.
+fn validity(certificate: &Certificate, now_ms: u64) -> String {
+    let from = if certificate.given { "given" } else { "ordered" };
+    match certificate.until_ms {
+        None => "not there yet".to_owned(),
+        Some(until_ms) if until_ms <= now_ms => format!("{from}, expired"),
+        Some(until_ms) => format!("{from}, {} left", human::duration(Duration::from_millis(until_ms - now_ms))),
+    }
+}
+
+impl Row for Domain {
+    const COLUMNS: &'static [&'static str] = &["domain", "leads to", "ready", "certificate", "requests/s"];
+    fn name(&self) -> String {
+        self.domain.clone()
+    }
+    fn cells(&self, now_ms: u64) -> Vec<String> {
+        let ready = self.machines.iter().filter(|machine| machine.ready).count();
+        vec![
+            format!("{}{}", self.domain, if self.login { " (members)" } else { "" }),
+            upstreams(&self.machines),
+            format!("{ready}/{}", self.machines.len()),
+            self.certificate.as_ref().map_or_else(|| "none".into(), |certificate| validity(certificate, now_ms)),
+            self.requests_per_second.map_or_else(|| "-".into(), |rate| format!("{rate:.1}")),
+        ]
+    }
+}
+
+impl Row for Certificate {
+    const COLUMNS: &'static [&'static str] = &["domain", "certificate", "trouble"];
+    fn name(&self) -> String {
+        self.domain.clone()
+    }
+    fn cells(&self, now_ms: u64) -> Vec<String> {
+        let problem = self.error.clone().unwrap_or_else(|| "-".into());
+        vec![self.domain.clone(), validity(self, now_ms), problem]
+    }
+}
+
+/// `door`.
+pub async fn run(session: &mut Session, command: IngressCommand) -> Result<(), CliError> {
+    if let IngressCommand::Update { domain, login } = command {
+        let (login, who) =
+            if login == "none" { (IngressLogin::None, "everybody") } else { (IngressLogin::Members, "members alone") };
+        let path = session.tenant_path(&format!("domains/{}/login", segment(&domain)));
+        session.write::<_, SetIngressLogin>(Method::PUT, &path, &SetIngressLogin { login }).await?;
+        return session.report_done(&format!("{domain} is for {who}"));
+    }
+    let path = session.tenant_path("domains");
+    output::list(session.global.output, &list_all::<Domain>(session, &path, &list_query(&ListArgs::default())).await?)
+}
+
+/// `certificate`.
+pub async fn certificate(session: &mut Session, command: CertificateCommand) -> Result<(), CliError> {
+    let output = session.global.output;
+    let path = |session: &Session, domain: &str| session.tenant_path(&format!("certificates/{}", segment(domain)));
+    match command {
+        CertificateCommand::Add(AddCertificateArgs { domain, cert, key }) => {
+            let body = PutCertificate { chain: read(&cert)?, key: read(&key)? };
+            let domain = domain.to_ascii_lowercase();
+            let added: Certificate = session.write(Method::PUT, &path(session, &domain), &body).await?;
+            output::object(output, &added, &added.domain, || format!("{}\n", added.domain))
+        }
+        CertificateCommand::List => {
+            let path = session.tenant_path("certificates");
+            let all = list_all::<Certificate>(session, &path, &list_query(&ListArgs::default())).await?;
+            output::list(output, &all)
+        }
+        CertificateCommand::Delete { domain } => {
+            let domain = domain.to_ascii_lowercase();
+            session.confirm(&format!("Delete the certificate of {domain}"))?;
+            session.write_only(Method::DELETE, &path(session, &domain), &json!({})).await?;
+            session.report_done(&format!("the certificate of {domain} is deleted"))
+        }
+    }
+}
+
+fn read(path: &Path) -> Result<String, CliError> {
+    std::fs::read_to_string(path)
+        .map_err(|error| CliError::new(Exit::Usage, format!("cannot read {}: {error}", path.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn row_shows_upstreams_and_certificate_validity() {
+        let machine = |path: &str, machine: &str, ready| {
+            let (path, machine) = (path.to_owned(), machine.to_owned());
+            DomainMachine { path, machine, node: None, port: None, ready }
+        };
+        let (domain, hour) = ("shop.example.org".to_owned(), 3_600_000);
+        let certificate =
+            Certificate { domain: domain.clone(), given: false, until_ms: Some(3 * hour), error: None, revision: 1 };
+        let machines = vec![machine("", "web", true), machine("", "web-2", false), machine("/api", "api", true)];
+        let mut row =
+            Domain { login: false, domain, machines, certificate: Some(certificate), requests_per_second: Some(12.34) };
+        let cells = ["shop.example.org", "web, web-2, /api api", "2/3", "ordered, 1h 0m left", "12.3"];
+        assert_eq!(row.cells(2 * hour), cells);
+        assert_eq!(row.cells(3 * hour)[3], "ordered, expired");
+        row.machines.extend([machine("/b", "b", true), machine("/c", "c", true)]);
+        assert!(upstreams(&row.machines).ends_with("/b b, 1 more"));
+        assert_eq!(row.certificate.unwrap().cells(0).len(), Certificate::COLUMNS.len());
+    }
+}

@@ -1,0 +1,145 @@
+//! Merges the output of several machines: in the order of time or, with `--follow`, in the order of arrival.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde_json::json;
+use smartnode_api::client::{Client, segment};
+use smartnode_api::failure::{Class, Failure};
+use smartnode_api::types::{LogLine, Problem};
+use smartnode_settings::error::{CliError, Result};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::flags::Output;
+use super::output;
+use super::session::Session;
+use super::streams::format_timestamp;
+
+/// Most lines that wait to be printed. When there are more, reading pauses.
+const QUEUED_LINES_MAX: usize = 1_024;
+/// Length at which a line is split.
+const LINE_BYTES_MAX: usize = 1 << 20;
+/// Interval between two searches for new machines.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A line, and the name of the machine that has printed it.
+type MachineLine = (String, LogLine);
+
+/// Selects the lines of each machine, and their format.
+#[derive(Debug, Default)]
+pub struct LogSelection {
+    /// Whether to go on with new lines, also of machines that start later.
+    pub follow: bool,
+    /// Whether to print the time before each line.
+    pub timestamps: bool,
+    /// Number of lines from the end of each log.
+    pub tail: Option<u64>,
+    /// Time of the earliest line.
+    pub since: Option<String>,
+    /// Time of the latest line.
+    pub until: Option<String>,
+}
+
+impl LogSelection {
+    fn query(&self) -> String {
+        let tail = self.tail.map(|lines| lines.to_string());
+        let conditions = [("tail", &tail), ("since", &self.since), ("until", &self.until)];
+        let conditions =
+            conditions.iter().filter_map(|(key, value)| Some(format!("&{key}={}", segment(value.as_ref()?))));
+        format!("?follow={}{}", self.follow, conditions.collect::<String>())
+    }
+}
+
+/// Prints the logs of machines. `machines` returns their present names, and is called repeatedly with `follow`.
+///
+/// # Errors
+/// Errors of `machines`, and of stdout. If a log cannot be read, a message says so, and the others continue.
+pub async fn print_logs(
+    session: &mut Session,
+    selection: &LogSelection,
+    mut machines: impl AsyncFnMut(&mut Session) -> Result<Vec<String>>,
+) -> Result<()> {
+    let (sender, mut receiver) = mpsc::channel::<MachineLine>(QUEUED_LINES_MAX);
+    let (mut readers, mut started, mut lines) = (JoinSet::new(), BTreeSet::new(), vec![]);
+    let (format, query) = (session.global.output, selection.query());
+    loop {
+        for name in machines(session).await? {
+            if started.insert(name.clone()) {
+                let path = session.tenant_path(&format!("machines/{}/logs{query}", segment(&name)));
+                readers.spawn(read(session.client.duplicate(), path, name, sender.clone()));
+            }
+        }
+        let next_discovery = tokio::time::sleep(DISCOVERY_INTERVAL);
+        tokio::pin!(next_discovery);
+        while selection.follow || !readers.is_empty() || !receiver.is_empty() {
+            tokio::select! {
+                biased;
+                () = &mut next_discovery, if selection.follow => break,
+                Some(line) = receiver.recv() => match selection.follow {
+                    true => if !print(format, selection.timestamps, &line)? { return Ok(()) },
+                    false => lines.push(line),
+                },
+                Some(result) = readers.join_next() => {
+                    if let Ok(Err(failure)) = result {
+                        CliError::from(failure).print(session.global.quiet);
+                    }
+                }
+            }
+        }
+        if !selection.follow {
+            break;
+        }
+    }
+    lines.sort_by_key(|(_, line): &MachineLine| line.at_ms);
+    for line in &lines {
+        if !print(format, selection.timestamps, line)? {
+            return Ok(());
+        }
+    }
+    Ok(())
+}
+
+/// Reads the log of one machine. It is no error if the machine is gone.
+async fn read(
+    mut client: Client,
+    path: String,
+    machine: String,
+    sender: mpsc::Sender<MachineLine>,
+) -> std::result::Result<(), Failure> {
+    let mut lines = match client.lines(&path, None).await {
+        Err(failure) if matches!(failure.class, Class::NotFound | Class::Conflict) => return Ok(()),
+        lines => lines?,
+    };
+    // Very long lines come in pieces, and those of both streams may alternate.
+    let mut partial = [String::new(), String::new()];
+    while let Some(line) = lines.next().await? {
+        let Ok(mut line) = serde_json::from_slice::<LogLine>(&line) else {
+            let problem = serde_json::from_slice::<Problem>(&line);
+            return Err(problem.map_or_else(|_| Failure::internal("cannot read a line of the log"), Failure::from));
+        };
+        let partial = &mut partial[usize::from(line.stream == "stderr")];
+        partial.push_str(&line.text);
+        if line.continues && partial.len() < LINE_BYTES_MAX {
+            continue;
+        }
+        line.text = std::mem::take(partial);
+        if sender.send((machine.clone(), line)).await.is_err() {
+            return Ok(());
+        }
+    }
+    Ok(())
+}
+
+/// Prints a line. Returns false when the reader has closed the pipe.
+fn print(format: Output, timestamps: bool, (machine, line): &MachineLine) -> Result<bool> {
+    let stamp = if timestamps { format!("{} ", format_timestamp(line.at_ms)) } else { String::new() };
+    let text = format!("{machine} | {stamp}{}\n", line.text);
+    let record = || json!({ "machine": machine, "line": line });
+    match format {
+        Output::Json => output::try_print(&format!("{}\n", record())),
+        Output::Yaml => output::try_print(&output::document(&record())),
+        _ if line.stream == "stderr" => output::write_log(std::io::stderr(), &text),
+        _ => output::try_print(&text),
+    }
+}

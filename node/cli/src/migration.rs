@@ -1,0 +1,163 @@
+//! `machine move`, and the output of all operations that move machines, such as drains.
+
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::Args;
+use fabric::human;
+use serde_json::json;
+use smartnode_api::client::segment;
+use smartnode_api::types::{Machine, MachineMove, MoveMachine, Operation, OperationState, VolumeMove};
+use smartnode_settings::error::CliError;
+use smartnode_settings::units;
+
+use super::flags::Output;
+use super::output;
+use super::session::Session;
+
+/// `machine move`.
+#[derive(Debug, Args)]
+pub struct MoveArgs {
+    /// Name of the machine.
+    pub name: String,
+    /// Name or id of the new node [default: the best one]
+    #[arg(long, value_name = "NODE")]
+    pub to: Option<String>,
+    /// Stop the machine only once it will be down for less than this; until then it runs and is synced, for up to five minutes
+    #[arg(long, value_name = "DURATION", value_parser = units::duration)]
+    pub max_outage: Option<Duration>,
+    /// Call off the move that is under way, through any node; the machine stays where it is
+    #[arg(long, conflicts_with_all = ["to", "max_outage"])]
+    pub cancel: bool,
+}
+
+/// `machine move`.
+pub async fn run(session: &mut Session, args: MoveArgs) -> Result<(), CliError> {
+    let path = session.tenant_path(&format!("machines/{}/move", segment(&args.name)));
+    if args.cancel {
+        let machine: Machine = session.write(Method::DELETE, &path, &json!({})).await?;
+        return output::object(session.global.output, &machine, &machine.name, || format!("{}\n", machine.name));
+    }
+    let max_outage_ms = args.max_outage.map(|limit| limit.as_millis() as u64);
+    let body = MoveMachine { to: args.to, max_outage_ms };
+    let operation: Operation = session.write(Method::POST, &path, &body).await?;
+    finish(session, operation).await
+}
+
+/// `node balance`.
+pub async fn balance(session: &mut Session) -> Result<(), CliError> {
+    let operation: Operation = session.write(Method::POST, "/v1/balance", &json!({})).await?;
+    finish(session, operation).await
+}
+
+/// Follows an operation that moves machines if the user waits for it. Prints its id or, after a dry run, the plan.
+pub async fn finish(session: &mut Session, operation: Operation) -> Result<(), CliError> {
+    let operation = if session.should_wait() { session.follow(operation).await? } else { operation };
+    let dry_run = session.global.dry_run;
+    // Machines that share volumes move together, and all are named.
+    if !dry_run && (operation.kind == "move" || operation.moves.len() == 1) {
+        let lines = operation.moves.iter().filter_map(|migration| describe_destination(migration, operation.state));
+        lines.for_each(|line| session.info(&line));
+    }
+    if dry_run && operation.moves.is_empty() && operation.volumes.is_empty() && session.global.output == Output::Table {
+        session.info("no machine would move");
+        return Ok(());
+    }
+    output::object(session.global.output, &operation, &operation.id, || match &operation.moves[..] {
+        _ if !dry_run => format!("{}\n", operation.id),
+        [first, ..] if !first.checks.is_empty() => describe_plan(first),
+        moves => table(moves, &operation.volumes),
+    })
+}
+
+/// Describes the destination of a machine.
+fn describe_destination(migration: &MachineMove, state: OperationState) -> Option<String> {
+    let (machine, to) = (&migration.machine, migration.to.as_ref()?);
+    match state {
+        OperationState::Running => Some(format!("{machine} moves from {} to {to}", migration.from)),
+        OperationState::Done => Some(format!("{machine} is on {to} now")),
+        OperationState::Failed | OperationState::Cancelled => None,
+    }
+}
+
+/// Describes a planned move, with the results of all its checks.
+fn describe_plan(planned: &MachineMove) -> String {
+    let outage = planned.predicted_outage_ms.map(|ms| human::duration(Duration::from_millis(ms)));
+    let mut text = format!("{} would move from {}", planned.machine, planned.from);
+    text.extend(planned.to.iter().map(|to| format!(" to {to}")));
+    text.extend(planned.transfer_bytes.map(|bytes| format!(": {} to send", human::bytes(bytes))));
+    text.extend(outage.map(|outage| format!(", down for about {outage}")));
+    text.push('\n');
+    for check in &planned.checks {
+        let mark = if check.passed { "ok" } else { "no" };
+        text.push_str(&format!("  {mark}  {:<8} {}\n", check.name, check.reason));
+    }
+    text
+}
+
+fn table(moves: &[MachineMove], volumes: &[VolumeMove]) -> String {
+    let row = |planned: &MachineMove| {
+        let name = format!("{}/{}", planned.tenant, planned.machine);
+        let to = planned.to.clone().unwrap_or_else(|| "-".into());
+        vec![name, planned.from.clone(), to, planned.reason.clone().unwrap_or_default()]
+    };
+    let volume_row = |planned: &VolumeMove| {
+        let name = format!("{}/{}", planned.tenant, planned.volume);
+        let (to, why) = (planned.to.clone().unwrap_or_else(|| "-".into()), planned.reason.as_deref());
+        vec![name, planned.from.clone(), to, why.map_or("a volume".into(), |why| format!("a volume: {why}"))]
+    };
+    let rows: Vec<_> = moves.iter().map(row).chain(volumes.iter().map(volume_row)).collect();
+    output::table(&["machine", "from", "to", "remark"], &rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use smartnode_api::types::MoveCheck;
+
+    use super::*;
+
+    fn planned(to: Option<&str>) -> MachineMove {
+        MachineMove {
+            tenant: "default".into(),
+            machine: "db".into(),
+            from: "n1".into(),
+            to: to.map(str::to_owned),
+            ..MachineMove::default()
+        }
+    }
+
+    #[test]
+    fn move_reports_its_destination() {
+        let describe = |state| describe_destination(&planned(Some("n2")), state);
+        assert_eq!(describe(OperationState::Running).as_deref(), Some("db moves from n1 to n2"));
+        assert_eq!(describe(OperationState::Done).as_deref(), Some("db is on n2 now"));
+        assert_eq!(
+            (describe(OperationState::Failed), describe_destination(&planned(None), OperationState::Done)),
+            (None, None)
+        );
+    }
+
+    #[test]
+    fn dry_run_shows_transfer_size_outage_and_checks() {
+        let check = |name: &str, passed| MoveCheck { name: name.into(), passed, reason: "so it is".into() };
+        let db_move = MachineMove {
+            transfer_bytes: Some(3 << 30),
+            predicted_outage_ms: Some(60),
+            checks: vec![check("room", true), check("path", false)],
+            ..planned(Some("n2"))
+        };
+        let expected = "db would move from n1 to n2: 3 GiB to send, down for about 60ms\n  ok  room     so it is\n  no  path     \
+                     so it is\n";
+        assert_eq!(describe_plan(&db_move), expected);
+    }
+
+    #[test]
+    fn plan_lists_machines_without_a_destination() {
+        let stuck = MachineMove { reason: Some("no node is free".into()), ..planned(None) };
+        let expected = "MACHINE     FROM  TO  REMARK\ndefault/db  n1    n2\ndefault/db  n1    -   no node is free\n";
+        assert_eq!(table(&[planned(Some("n2")), stuck], &[]), expected);
+        let volume =
+            VolumeMove { volume: "data".into(), from: "n1".into(), to: Some("n2".into()), ..VolumeMove::default() };
+        assert!(table(&[], &[volume]).ends_with("n1    n2  a volume\n"));
+    }
+}

@@ -1,0 +1,123 @@
+//! What the overview asks of a node.
+
+use axum::http::Method;
+use fabric::human;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use smartnode_api::client::segment;
+use smartnode_api::failure::Class;
+use smartnode_api::limits::API_LIST_MAX;
+use smartnode_api::types::{Health, LogLine, Machine, MachineState, Network, Node, Project, Service, Status, Volume};
+use smartnode_settings::error::Result;
+
+use super::screen::{Change, Screen, TextView};
+use crate::lists::list_all;
+use crate::output::{self, Row};
+use crate::session::Session;
+
+/// Lines of a log.
+const LOG_LINES: usize = 1_000;
+/// Things that are not well above a list.
+const ALERTS_MAX: usize = 4;
+const MACHINE_COLUMNS: &[&str] = &["name", "node", "cpu", "of", "memory", "of", "restarts", "state"];
+
+fn path(session: &Session, kind: &str) -> String {
+    if kind == "node" { "/v1/nodes".to_owned() } else { session.tenant_path(&format!("{kind}s")) }
+}
+
+/// The answer first: what is not well, and what may fail.
+fn header(status: &Status) -> Vec<String> {
+    let Status { node, nodes, machines, summary, alerts, .. } = status;
+    let first = match alerts.len().max(status.alert_count as usize) {
+        _ if !status.writable => {
+            format!("{node} cannot change anything, and knows the state of {} s ago", status.staleness_ms / 1_000)
+        }
+        0 => "nothing needs your attention".to_owned(),
+        count => format!("not well: {count}"),
+    };
+    let (all, machines) = (nodes.alive + nodes.suspect + nodes.down, human::count(machines.total as usize, "machine"));
+    let counts = format!("{} of {all} nodes alive, {machines}, as {node} sees it", nodes.alive);
+    let alert_lines =
+        alerts.iter().take(ALERTS_MAX).map(|it| format!("! {} {}: {}", it.kind.as_str(), it.name, it.reason));
+    [format!("{first}; {counts}"), summary.clone()].into_iter().chain(alert_lines).collect()
+}
+
+async fn items<T: DeserializeOwned>(session: &mut Session, kind: &str) -> Result<Vec<T>> {
+    Ok(list_all(session, &path(session, kind), &format!("limit={API_LIST_MAX}")).await?.items)
+}
+
+async fn list<T: Row + DeserializeOwned>(session: &mut Session, screen: &mut Screen) -> Result<()> {
+    let (items, now_ms) = (items::<T>(session, screen.kind()).await?, output::now_ms());
+    (screen.columns, screen.rows) = (T::COLUMNS, items.iter().map(|item| (item.name(), item.cells(now_ms))).collect());
+    Ok(())
+}
+
+/// The machines, those that are not well first.
+async fn machines(session: &mut Session, screen: &mut Screen) -> Result<()> {
+    let (mut items, now_ms) = (items::<Machine>(session, "machine").await?, output::now_ms());
+    items.sort_by_key(|Machine { status, .. }| match status.state {
+        MachineState::Running if status.health != Some(Health::Unhealthy) => 1,
+        MachineState::Stopped | MachineState::Exited => 2,
+        _ => 0,
+    });
+    let row = |machine: &Machine| {
+        let cells = machine.cells(now_ms);
+        let cell = |title| Machine::COLUMNS.iter().position(|it| *it == title).map(|at| cells[at].clone());
+        let cpu = Some(machine.status.cpu_millis.map_or_else(|| "-".to_owned(), human::cpu));
+        let shown = [
+            cell("name"),
+            cell("node"),
+            cpu,
+            cell("cpu"),
+            cell("used"),
+            cell("memory"),
+            cell("restarts"),
+            cell("state"),
+        ];
+        (machine.name.clone(), shown.into_iter().flatten().collect())
+    };
+    (screen.columns, screen.rows) = (MACHINE_COLUMNS, items.iter().map(row).collect());
+    Ok(())
+}
+
+/// Brings what the screen shows up to date.
+pub async fn refresh(session: &mut Session, screen: &mut Screen) -> Result<()> {
+    screen.header = match session.client.get::<Status>("/v1/status").await {
+        Ok(status) => header(&status),
+        Err(failure) if failure.class == Class::Denied => vec![format!("tenant {}", session.global.tenant())],
+        Err(failure) => return Err(failure.into()),
+    };
+    let collection = path(session, screen.kind());
+    match (&screen.text, screen.kind()) {
+        (Some(TextView::Help), _) => {}
+        (Some(TextView::Description(name)), _) => {
+            let described: Value = session.client.get(&format!("{collection}/{}", segment(name))).await?;
+            screen.lines = output::document(&described).lines().skip(1).map(str::to_owned).collect();
+        }
+        (Some(TextView::Log(name)), _) => {
+            let log = session.client.get_text(&format!("{collection}/{}/logs?tail={LOG_LINES}", segment(name))).await?;
+            let mut lines: Vec<LogLine> = log.lines().flat_map(serde_json::from_str).collect();
+            lines.sort_by_key(|line| line.at_ms);
+            let text = |line: LogLine| line.machine.map_or(String::new(), |name| name + "  ") + &line.text;
+            screen.lines = lines.into_iter().map(text).collect();
+        }
+        (None, "machine") => machines(session, screen).await?,
+        (None, "service") => list::<Service>(session, screen).await?,
+        (None, "node") => list::<Node>(session, screen).await?,
+        (None, "volume") => list::<Volume>(session, screen).await?,
+        (None, "project") => list::<Project>(session, screen).await?,
+        (None, _) => list::<Network>(session, screen).await?,
+    }
+    Ok(())
+}
+
+/// Asks for a change.
+pub async fn change(session: &mut Session, change: &Change) -> Result<()> {
+    let resource = format!("{}/{}", path(session, change.kind), segment(&change.name));
+    let (method, path, body) = match change.verb {
+        "delete" => (Method::DELETE, resource, json!({})),
+        "scale" => (Method::PATCH, resource, json!({ "spec": { "replicas": change.replicas, "scaling": null } })),
+        verb => (Method::POST, format!("{resource}/{verb}"), json!({})),
+    };
+    Ok(session.client.send_only(method, &path, &body).await?)
+}

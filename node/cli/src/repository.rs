@@ -1,0 +1,728 @@
+//! `volume backup` and `volume restore`; `volume backups list`, `verify`, `prune` and `key`.
+//!
+//! Nodes write backups, and this program reads them, so no node gets the secret key.
+#![expect(clippy::disallowed_methods, reason = "reads and makes key files of the user, which no seam covers")]
+
+mod group;
+
+use std::collections::BTreeSet;
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use fabric::human;
+use fabric::ids::Digest;
+use fabric::rpc::Refusal;
+use fabric::seams::random_bytes;
+use fabric::seams::real::{KernelClock, KernelEntropy};
+use jiff::Timestamp;
+use serde::Serialize;
+use serde_json::json;
+use smartnode_api::client::segment;
+use smartnode_api::types::{BackUpVolume, BackupTarget, List, Operation, ScheduleBackups, TimeArg, Volume};
+use smartnode_settings::config::text;
+use smartnode_settings::error::{CliError, Exit};
+use smartnode_settings::units;
+use smartnode_storage::repository::{
+    Backup, BackupEnv, BackupKey, BackupTarget, LockHolder, RepoError, Repository, Writer, login,
+};
+use tokio_util::io::ReaderStream;
+
+use super::files::file_error;
+use super::flags::{Global, Output};
+use super::output::{self, Row};
+use super::progress::Progress;
+use super::session::Session;
+
+/// Most bytes of a key file.
+const KEY_FILE_BYTES_MAX: u64 = 4096;
+/// Size of the buffer between a volume's backup and the node that restores it.
+const PIPE_BYTES: usize = 1 << 20;
+/// Interval between two updates of the shown progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// Default for the number of backups that a schedule keeps.
+pub const DEFAULT_KEEP: u32 = 7;
+/// Default for the time between two backups.
+pub const DAY_MS: u64 = 86_400_000;
+
+/// What opens backups.
+#[derive(Debug, Args)]
+pub struct AccessArgs {
+    /// File of the secret key that the backups are encrypted to; to make one: smartnode volume backups key PATH
+    #[arg(long, env = "SMARTNODE_BACKUP_KEY", value_name = "PATH", value_parser = text::path())]
+    key: Option<PathBuf>,
+    /// Server of the bucket [default: Amazon's]
+    #[arg(long, env = "AWS_ENDPOINT_URL", value_name = "URL")]
+    endpoint: Option<String>,
+    /// Region of the bucket [default: us-east-1]
+    #[arg(long, env = "AWS_REGION", value_name = "REGION")]
+    region: Option<String>,
+}
+
+/// Time between two backups; none ends the schedule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BackupInterval(pub Option<Duration>);
+
+/// Parses the time between two backups, or `never`.
+///
+/// # Errors
+/// The expected values.
+pub fn every(text: &str) -> Result<BackupInterval, String> {
+    match text {
+        "never" => Ok(BackupInterval(None)),
+        text => units::duration(text).map(|every| BackupInterval(Some(every))).map_err(|error| error.to_string()),
+    }
+}
+
+/// `volume backup`.
+#[derive(Debug, Args)]
+pub struct BackupArgs {
+    /// Name of the volume.
+    name: String,
+    /// Where to: s3://BUCKET/PREFIX, or a directory of the node that has the volume, such as a disk that all nodes share
+    #[arg(long, value_name = "DIR|URL")]
+    to: Option<String>,
+    /// From now on make a backup this often, wherever the volume is; never ends that
+    #[arg(long, value_name = "DURATION|never", value_parser = every)]
+    every: Option<BackupInterval>,
+    /// Keep the last so many backups of the volume, and remove older ones [default: all; with --every: 7]
+    #[arg(long, value_name = "N")]
+    keep: Option<u32>,
+    /// Shell command to run before, in the machine that writes to the volume, such as 'redis-cli SAVE'; if it fails, there is no backup
+    #[arg(long, value_name = "COMMAND")]
+    before: Option<String>,
+    /// Shell command to run there once the moment of the backup is over, whatever has become of it
+    #[arg(long, value_name = "COMMAND")]
+    after: Option<String>,
+    /// Back up all volumes of its placement group at one instant
+    #[arg(long)]
+    group: bool,
+    #[command(flatten)]
+    access: AccessArgs,
+}
+
+/// Where backups are.
+#[derive(Debug, Args)]
+pub struct FromArgs {
+    /// Where the backups are: s3://BUCKET/PREFIX, or a directory of this host
+    #[arg(long, value_name = "DIR|URL")]
+    from: String,
+    /// Only backups of volumes of this name, or in this directory
+    #[arg(long, value_name = "NAME|DIRECTORY")]
+    volume: Option<String>,
+    #[command(flatten)]
+    access: AccessArgs,
+}
+
+/// `volume restore`.
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// Name of the new volume. A backup of a volume of the same name is preferred.
+    name: String,
+    #[command(flatten)]
+    from: FromArgs,
+    /// Restore the last backup from before this time, such as 2026-01-31T12:00:00Z, or from at least so long ago, such as 2d
+    #[arg(long, value_name = "TIME", value_parser = time_arg)]
+    at: Option<TimeArg>,
+    /// Keep this many copies of the new volume on other nodes
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    copies: u32,
+    /// Restore all volumes of a group backup; with a new NAME, the others become NAME-VOLUME
+    #[arg(long)]
+    group: bool,
+}
+
+/// Parses the time of the wanted backup.
+///
+/// # Errors
+/// The expected values.
+pub fn time_arg(text: &str) -> Result<TimeArg, String> {
+    text.parse::<TimeArg>()
+        .map_err(|()| "expected a time such as 2026-01-31T12:00:00Z, or an age such as 2d".to_owned())
+}
+
+/// `volume backups`.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum BackupsCommand {
+    /// List backups; needs no node
+    #[command(visible_alias = "ls")]
+    List(FromArgs),
+    /// Read everything back, and say whether the backups are whole; needs no node
+    Verify(FromArgs),
+    /// Remove old backups, with credentials that nodes may lack; needs no node
+    Prune {
+        #[command(flatten)]
+        from: FromArgs,
+        /// Keep the last so many backups of each volume
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+        keep: u32,
+    },
+    /// Make a key for backups, in a new file
+    Key {
+        /// The file.
+        #[arg(value_name = "PATH")]
+        file: PathBuf,
+    },
+}
+
+/// Converts an error of the backup store.
+pub fn repository_error(error: impl Into<RepoError>) -> CliError {
+    Refusal::from(error.into()).into()
+}
+
+impl AccessArgs {
+    /// Reads the secret key. A file that other users can read is refused, as ssh does with keys.
+    ///
+    /// # Errors
+    /// When no key is named, or it cannot be read.
+    pub fn key(&self) -> Result<BackupKey, CliError> {
+        let path = self.key.as_deref().ok_or_else(|| {
+            CliError::new(Exit::Usage, "backups are encrypted, and no key is named")
+                .hint("name its file: --key PATH; to make one: smartnode volume backups key PATH")
+        })?;
+        let (meta, text) = std::fs::metadata(path)
+            .and_then(|meta| Ok((meta, text::read(path, KEY_FILE_BYTES_MAX)?)))
+            .map_err(|error| file_error("read the key in", path, &error))?;
+        if meta.is_file() && meta.mode() & 0o077 != 0 {
+            let message = format!("other users of this host may have access to the key in {}", path.display());
+            return Err(CliError::new(Exit::Denied, message).hint(format!("chmod 600 {}", path.display())));
+        }
+        text.parse::<BackupKey>().map_err(|error| CliError::of(Exit::Usage, &error))
+    }
+
+    /// The backup store that the user has typed, with the user's credentials for it if it needs some.
+    ///
+    /// # Errors
+    /// When the credentials cannot be read.
+    pub fn target(&self, location: &str) -> Result<BackupTarget, CliError> {
+        let is_bucket = location.starts_with("s3://");
+        let (endpoint, region) = (self.endpoint.clone(), self.region.clone());
+        let login = if is_bucket { login::find().map_err(repository_error)? } else { None };
+        let to = if is_bucket { location.to_owned() } else { std::path::absolute(location)?.display().to_string() };
+        Ok(BackupTarget { location: to, endpoint, region, login })
+    }
+}
+
+/// The backup store as the ledger keeps it for a schedule.
+///
+/// # Errors
+/// When the credentials are temporary.
+pub fn for_schedule(target: BackupTarget, key: &BackupKey) -> Result<BackupTarget, CliError> {
+    let target = for_nodes(target, key);
+    if target.session_token.is_some() {
+        let message = "these credentials are good for a while only, and a schedule needs others";
+        return Err(CliError::new(Exit::Usage, message).hint("use an access key without a session token"));
+    }
+    Ok(target)
+}
+
+/// Clock and randomness of this host.
+pub fn host_env() -> BackupEnv {
+    BackupEnv { clock: Arc::new(KernelClock), entropy: Arc::new(KernelEntropy) }
+}
+
+/// The backup store as a node needs it to write backups. The secret key is not included.
+fn for_nodes(target: BackupTarget, key: &BackupKey) -> BackupTarget {
+    let (recipient, write_key) = key.write_key().parts();
+    let BackupTarget { location: to, endpoint, region, login } = target;
+    let target = BackupTarget { to, endpoint, region, recipient, write_key, ..BackupTarget::default() };
+    match login {
+        None => target,
+        Some(login) => BackupTarget {
+            access_key: Some(login.access_key),
+            secret_key: Some(login.secret_key),
+            session_token: login.session_token,
+            ..target
+        },
+    }
+}
+
+/// Wraps a shell command of the user as a program with arguments.
+fn shell_argv(command: Option<String>) -> Vec<String> {
+    command.map_or_else(Vec::new, |command| vec!["/bin/sh".to_owned(), "-c".to_owned(), command])
+}
+
+/// `volume backup`.
+pub async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
+    let BackupArgs { name, to, every, keep, before, after, group, access } = args;
+    let (before, after) = (shell_argv(before), shell_argv(after));
+    let path = session.tenant_path(&format!("volumes/{}", segment(&name)));
+    if every == Some(BackupInterval(None)) {
+        let disable =
+            ScheduleBackups { place: None, every_ms: DAY_MS, keep: DEFAULT_KEEP, before, after, group: false };
+        return schedule(session, &path, disable).await;
+    }
+    let to = to.ok_or_else(|| {
+        CliError::new(Exit::Usage, "no place is named for the backup")
+            .hint("--to s3://BUCKET/PREFIX, or --to DIRECTORY")
+    })?;
+    let (target, key) = (access.target(&to)?, access.key()?);
+    if let Some(BackupInterval(Some(every))) = every {
+        let target = for_schedule(target, &key)?;
+        let every_ms = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
+        let request =
+            ScheduleBackups { place: Some(target), every_ms, keep: keep.unwrap_or(DEFAULT_KEEP), before, after, group };
+        return schedule(session, &path, request).await;
+    }
+    let target = for_nodes(target, &key);
+    let operation: Operation = session
+        .write(Method::POST, &format!("{path}/backup"), &BackUpVolume { place: target, keep, before, after, group })
+        .await?;
+    if session.global.dry_run {
+        return Ok(());
+    }
+    session.follow_or_cancel(operation).await?;
+    let scope = if group { "the group of " } else { "" };
+    session.report_done(&format!("{scope}volume {name} is backed up"))
+}
+
+async fn schedule(session: &mut Session, path: &str, request: ScheduleBackups) -> Result<(), CliError> {
+    let volume: Volume = session.write(Method::POST, &format!("{path}/schedule"), &request).await?;
+    output::object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+}
+
+/// A backup, and the repository with all backups of the same volume.
+struct StoredBackup {
+    repository: Repository,
+    backup: Backup,
+}
+
+impl StoredBackup {
+    /// The name of the repository's directory. It is unique, but several volumes may have the same name.
+    fn directory(&self) -> String {
+        self.repository.folder.clone()
+    }
+}
+
+/// All backups of volumes in a store, oldest first, with those of clusters if `clusters` is set. Reports backups that
+/// cannot be read.
+async fn list_backups(
+    global: &Global,
+    args: &FromArgs,
+    (key, clusters): (&BackupKey, bool),
+) -> Result<Vec<StoredBackup>, CliError> {
+    let env = host_env();
+    let store = args.access.target(&args.from)?.open(env.clock.clone()).map_err(repository_error)?;
+    let mut found = Vec::new();
+    let repositories = match clusters {
+        true => Repository::list_all(&store, key.write_key(), &env).await.map_err(repository_error)?,
+        false => Repository::list_volumes(&store, key.write_key(), &env).await.map_err(repository_error)?,
+    };
+    for repository in repositories {
+        let (backups, unreadable) = repository.backups().await.map_err(repository_error)?;
+        for error in unreadable.iter().filter(|_| !global.quiet) {
+            output::diagnostic(&format!("warning: a backup cannot be read: {error}"));
+        }
+        found.extend(backups.into_iter().map(|mut backup| {
+            if backup.volume.is_empty() {
+                backup.volume = "(cluster)".to_owned();
+            }
+            StoredBackup { repository: repository.clone(), backup }
+        }));
+    }
+    let is_wanted = |found: &StoredBackup| {
+        args.volume.as_ref().is_none_or(|name| found.backup.volume == *name || found.directory() == *name)
+    };
+    found.retain(is_wanted);
+    // Ids are in the order of creation, even if clocks were wrong.
+    found.sort_by(|a, b| a.backup.id.cmp(&b.backup.id));
+    if found.is_empty() {
+        return Err(CliError::new(Exit::NotFound, format!("there are no such backups in {}", args.from)));
+    }
+    Ok(found)
+}
+
+/// A backup, as it is printed.
+#[derive(Debug, Serialize)]
+struct BackupRow {
+    volume: String,
+    tenant: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    cluster: String,
+    made: String,
+    made_ms: u64,
+    size_bytes: u64,
+    sent_bytes: u64,
+    /// Name of the backup's directory. It is unique, but several volumes may have the same name.
+    volume_id: String,
+    /// Equal in the backups that were taken at one instant.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<String>,
+}
+
+impl From<StoredBackup> for BackupRow {
+    fn from(found: StoredBackup) -> Self {
+        let (volume_id, backup) = (found.directory(), found.backup);
+        let made = Timestamp::from_millisecond(backup.made_ms as i64).unwrap_or_default().to_string();
+        let Backup { cluster, tenant, volume, made_ms, size_bytes, sent_bytes, group, .. } = backup;
+        BackupRow {
+            volume,
+            tenant,
+            cluster,
+            made,
+            made_ms,
+            size_bytes,
+            sent_bytes,
+            volume_id,
+            group: group.map(|group| group.id),
+        }
+    }
+}
+
+impl Row for BackupRow {
+    const COLUMNS: &'static [&'static str] = &["volume", "tenant", "made", "age", "size", "sent", "directory", "group"];
+    fn name(&self) -> String {
+        self.made.clone()
+    }
+    fn cells(&self, now_ms: u64) -> Vec<String> {
+        vec![
+            self.volume.clone(),
+            self.tenant.clone(),
+            self.made.clone(),
+            human::age(now_ms, self.made_ms),
+            human::bytes(self.size_bytes),
+            human::bytes(self.sent_bytes),
+            self.volume_id.clone(),
+            self.group.as_deref().unwrap_or("-").chars().take(8).collect(),
+        ]
+    }
+}
+
+/// Runs some work, and shows its progress. `far` is the progress in thousandths.
+async fn with_progress<T>(quiet: bool, label: &str, permille: &AtomicU64, work: impl Future<Output = T>) -> T {
+    let progress = Progress::new(quiet);
+    let mut work = pin!(work);
+    loop {
+        progress.update(&format!("{label}: {} %", permille.load(Ordering::Relaxed) / 10));
+        if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
+            return result;
+        }
+    }
+}
+
+/// `volume backups`.
+pub async fn backups(global: &Global, command: BackupsCommand) -> Result<(), CliError> {
+    match command {
+        BackupsCommand::List(args) => {
+            let items = list_backups(global, &args, (&args.access.key()?, true))
+                .await?
+                .into_iter()
+                .map(BackupRow::from)
+                .collect();
+            output::list(
+                global.output,
+                &List { items, next_cursor: None, staleness_ms: 0, unreachable: Vec::new(), partial: false },
+            )
+        }
+        BackupsCommand::Verify(args) => verify(global, &args).await,
+        BackupsCommand::Prune { from, keep } => prune(global, &from, keep as usize).await,
+        BackupsCommand::Key { file } => create_key(global, &file),
+    }
+}
+
+/// One backup of each volume and each cluster.
+async fn one_per_repository(global: &Global, args: &FromArgs, key: &BackupKey) -> Result<Vec<StoredBackup>, CliError> {
+    let mut found = list_backups(global, args, (key, true)).await?;
+    found.sort_by_key(StoredBackup::directory);
+    found.dedup_by_key(|found| found.directory());
+    Ok(found)
+}
+
+/// `volume backups prune`.
+async fn prune(global: &Global, args: &FromArgs, keep: usize) -> Result<(), CliError> {
+    let report = |volume: &str, count: usize, action: &str| {
+        if !global.quiet {
+            let _ = writeln!(anstream::stderr(), "{volume}: {} {action}", human::count(count, "old backup"));
+        }
+    };
+    for StoredBackup { repository, backup: Backup { volume, .. } } in
+        one_per_repository(global, args, &args.access.key()?).await?
+    {
+        if global.dry_run {
+            let count = repository.count_expired(keep).await.map_err(repository_error)?;
+            report(&volume, count, "would be removed");
+            continue;
+        }
+        let id = Digest(random_bytes(&KernelEntropy)).to_string();
+        let mut writer = Writer::begin(repository, &LockHolder { id, name: "smartnode volume backups prune".into() })
+            .await
+            .map_err(repository_error)?;
+        let removed = writer.prune(keep, None).await;
+        writer.close().await.map_err(repository_error)?;
+        report(&volume, removed.map_err(repository_error)?, "removed");
+    }
+    Ok(())
+}
+
+async fn verify(global: &Global, args: &FromArgs) -> Result<(), CliError> {
+    let key = Arc::new(args.access.key()?);
+    let found = one_per_repository(global, args, &key).await?;
+    let is_text = matches!(global.output, Output::Table | Output::Name);
+    let (mut damaged, mut packs, mut reports, permille) = (0, BTreeSet::new(), Vec::new(), AtomicU64::new(0));
+    let on_progress = |done: u64, all: u64| permille.store(done * 1000 / all.max(1), Ordering::Relaxed);
+    for StoredBackup { repository, backup } in found {
+        let label = format!("reading the backups of {}", backup.volume);
+        let report = with_progress(global.quiet, &label, &permille, repository.verify(&key, &on_progress))
+            .await
+            .map_err(repository_error)?;
+        let (good, bad) = (human::count(report.good.len(), "backup"), report.damaged.len());
+        let mut message = format!("{}: {good} whole, {} read\n", backup.volume, human::bytes(report.bytes));
+        report.errors.iter().for_each(|fault| message.push_str(&format!("  {fault}\n")));
+        if is_text {
+            output::print(&message)?;
+        }
+        damaged += bad + usize::from(bad == 0 && !report.errors.is_empty());
+        reports.push(json!({ "volume": backup.volume, "volume_id": repository.folder,
+            "whole": report.good.len(), "damaged": bad, "read_bytes": report.bytes, "faults": report.errors,
+            "damaged_packs": report.damaged_packs }));
+        packs.extend(report.damaged_packs);
+    }
+    if !is_text {
+        output::inspect(global.output, &json!({ "items": reports }), "")?;
+    }
+    if damaged == 0 {
+        return Ok(());
+    }
+    Err(CliError::new(Exit::Failed, format!("{} cannot be restored as a whole", human::count(damaged, "backup")))
+        .hint(repair_hint(&packs)))
+}
+
+/// Advice for damaged backups. It only names packs for deletion that were read twice: a pack that a store does not list
+/// may still exist.
+fn repair_hint(damaged: &BTreeSet<String>) -> String {
+    let sent_again = "the next backup sends again what the volume still has of what is missing";
+    match damaged.iter().cloned().collect::<Vec<_>>().join(" ") {
+        none if none.is_empty() => format!("delete nothing: {sent_again}"),
+        packs => format!("delete these packs, and nothing else: {packs}; {sent_again}"),
+    }
+}
+
+fn create_key(global: &Global, file: &Path) -> Result<(), CliError> {
+    let path = file.display().to_string();
+    if global.dry_run {
+        if !global.quiet {
+            let _ = writeln!(anstream::stderr(), "dry run: {path} was not written");
+        }
+        return Ok(());
+    }
+    let write = || {
+        let mut new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file)?;
+        new.write_all(BackupKey::generate().as_bytes())?;
+        new.sync_all()
+    };
+    write().map_err(|error| file_error("write", file, &error))?;
+    if !global.quiet {
+        let message = "without this key nobody can read the backups: keep a copy of it outside of the cluster";
+        let _ = writeln!(anstream::stderr(), "{message}");
+    }
+    output::object(global.output, &json!({ "file": path }), &path, || format!("{path}\n"))
+}
+
+/// Chooses the backup to restore: the latest one, or the latest one before `at_ms`. If there are backups of several
+/// volumes, the volume with the new volume's name is used. Also returns the number of other volumes with the chosen
+/// name.
+fn choose(found: Vec<StoredBackup>, name: &str, at_ms: Option<u64>) -> Result<(StoredBackup, usize), CliError> {
+    let names: BTreeSet<String> = found.iter().map(|found| found.backup.volume.clone()).collect();
+    let wanted = if names.len() > 1 { names.get(name) } else { names.first() };
+    let Some(wanted) = wanted.cloned() else {
+        let message =
+            format!("there are backups of several volumes: {}", names.into_iter().collect::<Vec<_>>().join(", "));
+        return Err(CliError::new(Exit::Usage, message).hint("name one of them: --volume NAME"));
+    };
+    let found: Vec<StoredBackup> = found.into_iter().filter(|found| found.backup.volume == wanted).collect();
+    let clusters: BTreeSet<&str> = found.iter().map(|found| found.backup.cluster.as_str()).collect();
+    if clusters.iter().filter(|cluster| !cluster.is_empty()).count() > 1 {
+        let message = format!("several clusters have made backups of a volume {wanted} there");
+        return Err(CliError::new(Exit::Usage, message)
+            .hint("name the directory of one, as smartnode volume backups list shows them: --volume DIRECTORY"));
+    }
+    let volumes: BTreeSet<String> = found.iter().map(StoredBackup::directory).collect();
+    let is_early = |found: &StoredBackup| at_ms.is_none_or(|at_ms| found.backup.made_ms <= at_ms);
+    let chosen = found.into_iter().rfind(is_early).ok_or_else(|| {
+        CliError::new(Exit::NotFound, format!("there is no backup of {wanted} from before that time"))
+            .hint("smartnode volume backups list shows the times of all")
+    })?;
+    Ok((chosen, volumes.len() - 1))
+}
+
+/// Leaves the backups of one tenant: the target tenant's, or another one's that `--volume` selects unambiguously.
+fn filter_by_tenant(
+    mut found: Vec<StoredBackup>,
+    tenant: &str,
+    name: &str,
+    is_explicit: bool,
+) -> Result<Vec<StoredBackup>, CliError> {
+    if found.iter().any(|found| found.backup.volume == name) {
+        found.retain(|found| found.backup.volume == name);
+    }
+    if found.iter().any(|found| found.backup.tenant == tenant) {
+        found.retain(|found| found.backup.tenant == tenant);
+        return Ok(found);
+    }
+    let owners: BTreeSet<&str> = found.iter().map(|found| found.backup.tenant.as_str()).collect();
+    if is_explicit && owners.len() == 1 {
+        return Ok(found);
+    }
+    let option = |it: &StoredBackup| format!("--volume {} ({}/{})", it.directory(), it.backup.tenant, it.backup.volume);
+    let options: Vec<String> = found.iter().map(option).collect::<BTreeSet<_>>().into_iter().take(5).collect();
+    let owners = Vec::from_iter(owners).join(", ");
+    Err(CliError::new(Exit::Usage, format!("the matching backups belong to tenant {owners}, not to {tenant}"))
+        .hint(format!("to restore another tenant's data, add {}", options.join(" or "))))
+}
+
+/// `volume restore`.
+pub async fn restore(session: &mut Session, args: RestoreArgs) -> Result<(), CliError> {
+    let RestoreArgs { name, from, at, copies, group } = args;
+    let key = Arc::new(from.access.key()?);
+    let at_ms = at.map(|at| at.at_ms(output::now_ms()));
+    let tenant = session.global.tenant().to_owned();
+    let found = list_backups(&session.global, &from, (&key, false)).await?;
+    let found = filter_by_tenant(found, &tenant, &name, from.volume.is_some())?;
+    let (chosen, others) = choose(found, &name, at_ms)?;
+    if others > 0 {
+        let (directory, volume) = (chosen.directory(), &chosen.backup.volume);
+        let message =
+            format!("this is the volume in {directory}; {others} more of the name {volume} have backups there");
+        session.info(&format!("{message}: --volume DIRECTORY names one"));
+    }
+    if chosen.backup.tenant != tenant {
+        session.info(&format!("warning: restoring data of tenant {} into tenant {tenant}", chosen.backup.tenant));
+    }
+    if group {
+        return group::restore(session, &key, &chosen, &name, copies).await;
+    }
+    if let Some(count @ 2..) = chosen.backup.group.as_ref().map(|group| group.folders.len()) {
+        session.info(&format!("warning: restoring 1 of {count} volumes of a group backup; --group restores all"));
+    }
+    let Some(volume) = upload(session, &key, &chosen, &name, copies).await? else { return Ok(()) };
+    output::object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+}
+
+fn content_path(session: &Session, backup: &Backup, name: &str, copies: u32) -> String {
+    let path = session.tenant_path(&format!("volumes/{}/content", segment(name)));
+    format!("{path}?size_bytes={}&copies={copies}", backup.size_bytes)
+}
+
+/// Creates the volume `name` from a backup. Returns none in a dry run.
+async fn upload(
+    session: &mut Session,
+    key: &Arc<BackupKey>,
+    stored: &StoredBackup,
+    name: &str,
+    copies: u32,
+) -> Result<Option<Volume>, CliError> {
+    let StoredBackup { repository, backup } = stored;
+    let age = human::age(output::now_ms(), backup.made_ms);
+    session.info(&format!("restoring {} as it was {age}", backup.volume));
+    if session.global.dry_run {
+        session.info("dry run: the backup is there; nothing was changed");
+        return Ok(None);
+    }
+    let path = content_path(session, backup, name, copies);
+    let (writer, reader) = tokio::io::duplex(PIPE_BYTES);
+    let permille = AtomicU64::new(0);
+    let on_progress = |packs: u64, all: u64| permille.store(packs * 1000 / all.max(1), Ordering::Relaxed);
+    // This end of the pipe is dropped with the future, which tells the node that the data are complete.
+    let sending = async {
+        let mut writer = writer;
+        repository.send(key, backup, &mut writer, &on_progress).await
+    };
+    let uploading = session.client.upload::<Volume>(&path, Body::from_stream(ReaderStream::new(reader)));
+    let both = async { tokio::join!(sending, uploading) };
+    let volume = match with_progress(session.global.quiet, "restoring", &permille, both).await {
+        // If the node refuses, the stream breaks, too. Then the error of the node is the relevant one.
+        (Err(error), uploaded) if uploaded.is_ok() || !matches!(error, RepoError::Stream(_)) => {
+            return Err(repository_error(error));
+        }
+        (_, uploaded) => uploaded?,
+    };
+    Ok(Some(volume))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use smartnode_storage::repository::Store;
+
+    use super::*;
+
+    async fn stored_backups(backups: &[(&str, u64)]) -> Vec<StoredBackup> {
+        let (directory, key) = (tempfile::tempdir().unwrap(), BackupKey::generate().parse::<BackupKey>().unwrap());
+        let env = host_env();
+        let target = BackupTarget { location: directory.path().display().to_string(), ..BackupTarget::default() };
+        let store: Arc<dyn Store> = target.open(env.clock.clone()).unwrap();
+        let repository = Repository::create(&store, "1", key.write_key(), &env).await.unwrap();
+        let backup = |(volume, made_ms): &(&str, u64)| Backup {
+            volume: (*volume).to_owned(),
+            made_ms: *made_ms,
+            ..Backup::default()
+        };
+        backups.iter().map(|about| StoredBackup { repository: repository.clone(), backup: backup(about) }).collect()
+    }
+
+    #[tokio::test]
+    async fn latest_backup_with_the_same_name_is_chosen() {
+        async fn chosen(backups: &[(&str, u64)], name: &str, at_ms: Option<u64>) -> Result<u64, CliError> {
+            choose(stored_backups(backups).await, name, at_ms).map(|(found, _)| found.backup.made_ms)
+        }
+        let all = [("data", 1), ("conf", 2), ("data", 3), ("data", 5)];
+        assert_eq!(chosen(&all, "data", None).await, Ok(5));
+        assert_eq!(chosen(&all, "data", Some(4)).await, Ok(3));
+        assert_eq!(chosen(&all[..1], "other", None).await, Ok(1), "there is no choice");
+        assert_eq!(chosen(&all, "data", Some(0)).await.unwrap_err().exit, Exit::NotFound);
+        let ambiguous = chosen(&all, "other", None).await.unwrap_err();
+        assert!(ambiguous.cause.ends_with("conf, data"), "{ambiguous}");
+
+        let mut two = stored_backups(&[("data", 1), ("data", 2)]).await;
+        (two[0].backup.cluster, two[1].backup.cluster) = ("a".into(), "b".into());
+        assert!(choose(two, "data", None).err().unwrap().hint.unwrap().contains("--volume DIRECTORY"));
+    }
+
+    #[tokio::test]
+    async fn a_backup_of_another_tenant_must_be_named() {
+        for (owners, is_explicit, expected) in [
+            (["acme", "default"], false, Some(1)),
+            (["default", "default"], false, None),
+            (["default", "default"], true, Some(2)),
+            (["default", "shop"], true, None),
+        ] {
+            let mut two = stored_backups(&[("data", 1), ("data", 2)]).await;
+            two.iter_mut().zip(owners).for_each(|(found, owner)| found.backup.tenant = owner.into());
+            assert_eq!(filter_by_tenant(two, "acme", "data", is_explicit).ok().map(|left| left.len()), expected);
+        }
+    }
+
+    #[test]
+    fn hint_suggests_deleting_only_damaged_packs() {
+        assert!(repair_hint(&BTreeSet::new()).starts_with("delete nothing"));
+        assert!(
+            repair_hint(&["v/packs/1".to_owned()].into())
+                .starts_with("delete these packs, and nothing else: v/packs/1;")
+        );
+    }
+
+    #[test]
+    fn key_file_is_private_and_never_overwritten() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("key");
+        let global = <crate::Cli as clap::Parser>::parse_from(["smartnode", "version", "--quiet"]).global;
+        create_key(&global, &file).unwrap();
+        let access = AccessArgs { key: Some(file.clone()), endpoint: None, region: None };
+        let mark = access.key().unwrap().write_key().fingerprint();
+        assert!(create_key(&global, &file).unwrap_err().cause.contains("exists"));
+        assert_eq!(access.key().unwrap().write_key().fingerprint(), mark);
+        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
+        assert_eq!(access.key().unwrap_err().exit, Exit::Denied);
+        assert_eq!(AccessArgs { key: None, ..access }.key().unwrap_err().exit, Exit::Usage);
+    }
+}

@@ -1,0 +1,87 @@
+//! `volume restore --group`: restores all volumes of one group backup.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use fabric::human;
+use jiff::Timestamp;
+use smartnode_api::types::{List, Volume};
+use smartnode_settings::error::{CliError, Exit};
+use smartnode_storage::repository::BackupKey;
+
+use super::{StoredBackup, content_path, repository_error, upload};
+use crate::output;
+use crate::session::Session;
+
+/// All backups that were taken together with this one; none if one of them is missing.
+async fn members(stored: &StoredBackup) -> Result<Option<Vec<StoredBackup>>, CliError> {
+    let Some(group) = &stored.backup.group else { return Ok(None) };
+    let mut members = Vec::new();
+    for folder in &group.folders {
+        let repository = stored.repository.sibling(folder);
+        let (backups, _) = repository.backups().await.map_err(repository_error)?;
+        let Some(backup) = backups.into_iter().find(|backup| backup.group.as_ref() == Some(group)) else {
+            return Ok(None);
+        };
+        members.push(StoredBackup { repository, backup });
+    }
+    Ok(Some(members))
+}
+
+/// The members of the newest complete group backup, up to `latest`.
+async fn newest_complete(session: &mut Session, latest: &StoredBackup) -> Result<Vec<StoredBackup>, CliError> {
+    let (backups, _) = latest.repository.backups().await.map_err(repository_error)?;
+    for backup in backups.into_iter().rev().filter(|backup| backup.id <= latest.backup.id && backup.group.is_some()) {
+        let age = human::age(output::now_ms(), backup.made_ms);
+        match members(&StoredBackup { repository: latest.repository.clone(), backup }).await? {
+            Some(members) => return Ok(members),
+            None => session.info(&format!("warning: skipped an incomplete group backup from {age}")),
+        }
+    }
+    Err(CliError::new(Exit::NotFound, format!("no complete group backup of {} was found", latest.backup.volume))
+        .hint("omit --group to restore this volume alone"))
+}
+
+/// Restores the volume of `latest` as `name`. If that is a new name, the other volumes become `NAME-VOLUME`.
+pub(super) async fn restore(
+    session: &mut Session,
+    key: &Arc<BackupKey>,
+    latest: &StoredBackup,
+    name: &str,
+    copies: u32,
+) -> Result<(), CliError> {
+    let members = newest_complete(session, latest).await?;
+    let target = |member: &StoredBackup| match &member.backup.volume {
+        volume if *volume == latest.backup.volume => name.to_owned(),
+        volume if name == latest.backup.volume => volume.clone(),
+        volume => format!("{name}-{volume}"),
+    };
+    // A key covers one request, and this command sends several.
+    session.client.idempotency_key = None;
+    for member in &members {
+        let path = content_path(session, &member.backup, &target(member), copies);
+        session.client.upload::<Volume>(&format!("{path}&dry_run=true"), Body::empty()).await?;
+    }
+    let mut items = Vec::new();
+    for (index, member) in members.iter().enumerate() {
+        match upload(session, key, member, &target(member), copies).await {
+            Ok(volume) => items.extend(volume),
+            Err(error) if index == 0 => return Err(error),
+            Err(error) => {
+                let at = Timestamp::from_millisecond(member.backup.made_ms as i64).unwrap_or_default();
+                let command = |rest: &StoredBackup| {
+                    format!("smartnode volume restore {} --volume {} --at {at}", target(rest), rest.directory())
+                };
+                let commands = members[index..].iter().map(command).collect::<Vec<_>>().join("; ");
+                return Err(error.hint(format!(
+                    "the group is partly restored; before starting its machines, run with the same --from and --key: {commands}"
+                )));
+            }
+        }
+    }
+    if session.global.dry_run {
+        return Ok(());
+    }
+    let list = List { items, next_cursor: None, staleness_ms: 0, unreachable: Vec::new(), partial: false };
+    output::list(session.global.output, &list)
+}

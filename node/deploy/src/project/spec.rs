@@ -1,0 +1,272 @@
+//! The wishes of a project: what a request says of it, in the form that the ledger keeps as a version. Pure.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt::{self, Write};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use fabric::codes;
+use fabric::human::count;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use smartnode_api::backend::Result;
+use smartnode_api::failure::Failure;
+use smartnode_api::types::{ProjectFile, ProjectSource};
+use smartnode_compose::files::join;
+use smartnode_compose::parcel::{Content, FileBundle};
+use smartnode_compose::plan::Plan;
+use smartnode_compose::{ComposeError, Node, Project, TEXT_BYTES_MAX, within_limit};
+
+/// Longest path in a request.
+const PATH_BYTES_MAX: usize = 4_096;
+/// Most components of such a path.
+const PATH_DEPTH_MAX: usize = 64;
+/// Most unsupported settings that an error message lists.
+const LISTED_MAX: usize = 100;
+/// The directory of a project whose request names none.
+const DEFAULT_DIRECTORY: &str = "/project";
+/// What stands in place of the value of a secret.
+const REDACTED: &str = "-";
+
+/// A version of a project.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct ProjectSpec {
+    /// Its resolved file with the files and variables that its plan reads, but for the values of secrets.
+    pub source: ProjectSource,
+    /// Images in the cluster by service, in place of those that the file builds or pulls.
+    pub images: BTreeMap<String, String>,
+    /// The versions of its secrets, by name.
+    pub secrets: BTreeMap<String, u64>,
+}
+
+/// A project with the files that came with it.
+pub struct LoadedProject {
+    /// The resolved project.
+    pub project: Project,
+    /// Its files.
+    pub bundle: FileBundle,
+}
+
+/// Converts a mistake in the files.
+pub fn compose_error(problem: ComposeError) -> Failure {
+    let code = if problem.is_too_large { "too-large" } else { codes::INVALID };
+    let failure = Failure::new(code, problem.to_string());
+    problem.hint.into_iter().fold(failure, Failure::hint)
+}
+
+/// Names the place in the files that a failure is about: `field` becomes a JSON pointer to it, and `value` the item there.
+pub fn with_location(keys: &[&str], item: &str, mut failure: Failure) -> Failure {
+    let keys = keys.iter().filter(|key| !key.is_empty());
+    failure.refusal.field = Some(keys.map(|key| format!("/{}", key.replace('~', "~0").replace('/', "~1"))).collect());
+    failure.refusal.value = Some(item.to_owned()).filter(|item| !item.is_empty());
+    failure
+}
+
+/// Refuses a plan with parts that are not possible.
+pub fn check_supported(plan: &Plan) -> Result<()> {
+    let unsupported: Vec<String> = plan.errors().take(LISTED_MAX).map(ToString::to_string).collect();
+    if unsupported.is_empty() {
+        return Ok(());
+    }
+    let message =
+        format!("{} of the file cannot be done: {}", count(plan.errors().count(), "thing"), unsupported.join("; "));
+    Err(Failure::new(codes::INVALID, message))
+}
+
+/// The absolute path at which the relative ones of a source begin.
+pub fn directory(source: &ProjectSource) -> String {
+    join(DEFAULT_DIRECTORY, &source.directory)
+}
+
+/// Counts formatted bytes without storing them.
+struct ByteCount(usize);
+
+impl Write for ByteCount {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.0 += text.len();
+        Ok(())
+    }
+}
+
+/// The compose file as text. JSON is measured first, because indentation can multiply its size.
+fn compose_text(compose: &Value) -> Result<Cow<'_, str>> {
+    if let Value::String(text) = compose {
+        return Ok(text.into());
+    }
+    within_limit("the resolved project has", indented_bytes(compose), TEXT_BYTES_MAX).map_err(compose_error)?;
+    Ok(format!("{compose:#}").into())
+}
+
+fn indented_bytes(value: &Value) -> usize {
+    let mut count = ByteCount(0);
+    write!(count, "{value:#}").expect("counting cannot fail");
+    count.0
+}
+
+/// Limits paths before they are made absolute, which copies the project directory for each.
+fn check_paths(source: &ProjectSource) -> Result<()> {
+    let mut total_bytes = 0;
+    for path in source.files.keys().chain(source.folders.keys()).chain([&source.directory]) {
+        let (bytes, depth) = (path.len(), path.split('/').count());
+        if bytes > PATH_BYTES_MAX || depth > PATH_DEPTH_MAX {
+            let limits = format!("the limits are {PATH_BYTES_MAX} and {PATH_DEPTH_MAX}");
+            let message = format!("a path has {bytes} bytes and {depth} components; {limits}");
+            return Err(Failure::new("too-large", message).hint("use shorter paths"));
+        }
+        total_bytes += source.directory.len() + bytes;
+    }
+    within_limit("the paths of the project's files have", total_bytes, TEXT_BYTES_MAX).map_err(compose_error)
+}
+
+/// Reads the project `name` from its source.
+pub fn load(source: &ProjectSource, name: &str) -> Result<LoadedProject> {
+    let text = compose_text(&source.compose)?;
+    check_paths(source)?;
+    let (directory, mut bundle) = (directory(source), FileBundle::default());
+    bundle.folders.extend(source.folders.keys().map(|path| join(&directory, path)));
+    for (path, ProjectFile { content, base64, executable }) in &source.files {
+        let bytes = if *base64 { STANDARD.decode(content) } else { Ok(content.clone().into_bytes()) };
+        let bytes = bytes.map_err(|_| Failure::invalid("files", path, "content in Base64"))?;
+        bundle.files.insert(join(&directory, path), Content { bytes, is_executable: *executable });
+    }
+    let project = bundle.load(&text, (name, &directory), &source.variables).map_err(compose_error)?;
+    Ok(LoadedProject { project, bundle })
+}
+
+impl LoadedProject {
+    /// The source that a version keeps. The value of a secret is in it only if machines get it as a plain file, too.
+    pub fn stored_source(&self) -> Result<ProjectSource> {
+        let mut stored = FileBundle::collect(&self.bundle, &self.project).map_err(compose_error)?;
+        let mut project = Project { variables: self.project.planned_variables(), ..self.project.clone() };
+        let file_bytes: usize = stored.files.values().map(|file| file.bytes.len()).sum();
+        let (files, mut variables) = project.sources_of("secrets");
+        let public = if files.is_empty() { FileBundle::default() } else { self.public_files()? };
+        for (path, file) in &mut stored.files {
+            if files.contains(path) && !public.files.contains_key(path) {
+                *file = Content { bytes: REDACTED.into(), is_executable: false };
+            }
+        }
+        let configs = project.services().flat_map(|(_, service)| service.items("configs"));
+        let declared = configs.filter_map(|config| project.root.get("configs")?.get(config.text_of("source")?));
+        for name in declared.filter(|config| config.get("content").is_none()).filter_map(|it| it.text_of("environment"))
+        {
+            variables.remove(name);
+        }
+        project.variables.extend(variables.into_iter().map(|name| (name, REDACTED.to_owned())));
+        let source = source_of(&project, stored);
+        let total_bytes = indented_bytes(&source.compose) + file_bytes;
+        within_limit("the resolved project and its mounted files have", total_bytes, TEXT_BYTES_MAX)
+            .map_err(compose_error)?;
+        Ok(source)
+    }
+
+    /// The files that machines get as configs or bind mounts.
+    fn public_files(&self) -> Result<FileBundle> {
+        let mut project = self.project.clone();
+        for (_, service) in project.root.map_mut().get_mut("services").into_iter().flat_map(Node::map_mut) {
+            service.map_mut().remove("secrets");
+        }
+        FileBundle::collect(&self.bundle, &project).map_err(compose_error)
+    }
+}
+
+/// The source of a resolved project, with the files that its plan reads.
+pub fn source_of(project: &Project, bundle: FileBundle) -> ProjectSource {
+    let file = |Content { bytes, is_executable: executable }| match String::from_utf8(bytes) {
+        Ok(content) => ProjectFile { content, base64: false, executable },
+        Err(error) => ProjectFile { content: STANDARD.encode(error.as_bytes()), base64: true, executable },
+    };
+    ProjectSource {
+        compose: serde_json::to_value(project.printed()).unwrap_or_default(),
+        directory: project.folder.clone(),
+        files: bundle.files.into_iter().map(|(path, content)| (path, file(content))).collect(),
+        folders: bundle.folders.into_iter().map(|path| (path, Default::default())).collect(),
+        variables: project.planned_variables(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use smartnode_compose::plan::plan;
+
+    use super::*;
+
+    const FILE: &str = r#"
+services:
+  web:
+    image: nginx
+    command: [sh, -c, "echo $$HOME ${WORD}"]
+    environment: [UNSET, "EMPTY=", "NUMBER=010", "YES=true"]
+    env_file: web.env
+    profiles: [debug]
+    volumes: ["./html:/srv", "./run.sh:/run.sh:ro", "./shown.key:/key"]
+    secrets: [db, api, shown]
+secrets: { db: { file: db.key }, api: { environment: API }, shown: { file: shown.key } }
+"#;
+
+    fn source() -> ProjectSource {
+        let files = json!({
+            "web.env": { "content": "A=1" }, "html/index.html": { "content": "hello" }, "unused": { "content": "x" },
+            "run.sh": { "content": "/w==", "base64": true, "executable": true },
+            "db.key": { "content": "hunter2" }, "shown.key": { "content": "public" },
+        });
+        let variables = json!({ "WORD": "hi", "API": "hunter3" });
+        serde_json::from_value(json!({ "compose": FILE, "files": files, "variables": variables })).unwrap()
+    }
+
+    #[test]
+    fn a_version_has_the_same_plan_as_its_request_and_no_secrets() {
+        let first = load(&source(), "shop").unwrap();
+        let planned = plan(&first.bundle, &first.project).unwrap();
+        check_supported(&planned).unwrap();
+        let stored = first.stored_source().unwrap();
+        let reloaded = load(&stored, "shop").unwrap();
+        let replanned = plan(&reloaded.bundle, &reloaded.project).unwrap();
+        assert_eq!((&replanned.services, &replanned.volumes), (&planned.services, &planned.volumes));
+        assert_eq!(reloaded.stored_source().unwrap(), stored, "the same wishes make no new version");
+        let text = serde_json::to_string(&stored).unwrap();
+        assert!(!text.contains("hunter") && text.contains("public"), "{text}");
+        assert!(!text.contains("unused") && !text.contains("index.html"), "{text}");
+    }
+
+    #[test]
+    fn a_secret_variable_is_stored_only_if_a_mounted_config_uses_it() {
+        for (mounted, stored) in [("[]", REDACTED), ("[c]", "hunter3")] {
+            let declared = "secrets: {s: {environment: API}}\nconfigs: {c: {environment: API}}";
+            let compose = format!("services: {{web: {{image: a, secrets: [s], configs: {mounted}}}}}\n{declared}");
+            let loaded = load(&ProjectSource { compose: compose.into(), ..source() }, "shop").unwrap();
+            assert_eq!(loaded.stored_source().unwrap().variables["API"], stored);
+        }
+    }
+
+    #[test]
+    fn paths_indentation_and_mounted_files_count_towards_the_limits() {
+        let files = |count: usize, bytes: usize| {
+            Value::from_iter((0..count).map(|n| (format!("f{n}"), json!({ "content": "x".repeat(bytes) }))))
+        };
+        let service = |n| (format!("s{n}"), json!({ "image": "a", "volumes": [format!("./f{n}:/f")] }));
+        let services = Value::from_iter((0..15).map(service));
+        let nested = (0..100).fold(json!(vec![0; 11_000]), |inner, _| Value::Array(vec![inner]));
+        for (source, expected) in [
+            (json!({ "compose": nested }), "the resolved project has"),
+            (json!({ "compose": "", "directory": "a/".repeat(64) }), "65 components"),
+            (json!({ "compose": "", "directory": "a".repeat(4_000), "files": files(600, 0) }), "the paths"),
+            (json!({ "compose": { "services": services }, "files": files(15, 150_000) }), "its mounted files"),
+        ] {
+            let failure =
+                load(&serde_json::from_value(source).unwrap(), "shop").and_then(|it| it.stored_source()).unwrap_err();
+            assert!(failure.refusal.code == "too-large" && failure.refusal.message.contains(expected), "{failure:?}");
+        }
+    }
+
+    #[test]
+    fn oversized_or_invalid_source_reports_the_cause() {
+        let load_error =
+            |compose: String| load(&ProjectSource { compose: compose.into(), ..source() }, "shop").err().unwrap();
+        assert_eq!(load_error(format!("# {}", "x".repeat(10 << 20))).refusal.code, "too-large");
+        let message = load_error("services:\n  web:\n    imgae: x\n".into()).refusal.message;
+        assert!(message.contains("compose.yaml:3:5"), "{message}");
+    }
+}

@@ -1,0 +1,80 @@
+//! Chooses the machine that gets a request. Pure.
+
+use crate::table::{MachinePort, Target};
+
+/// Step between the percents of consecutive requests: any hundred of them get each percent once, and alternate between
+/// machines.
+const STRIDE: usize = 61;
+
+/// Whether the request of this turn belongs to a share, which is a range in percent.
+pub fn in_share([from, to]: [u8; 2], turn: usize) -> bool {
+    (from..to).contains(&((turn % 100 * STRIDE % 100) as u8))
+}
+
+/// Chooses the least busy of the machines that are ready; equally busy ones take turns. Machines whose share does not
+/// cover this turn come after the others, and one that has just failed comes last. Machines in `failed`, where this
+/// very request has failed, are left out.
+pub fn choose<'a>(targets: &'a [Target], failed: &[MachinePort], turn: usize) -> Option<&'a Target> {
+    let all = (0..targets.len()).map(|at| &targets[(at + turn % targets.len()) % targets.len()]);
+    let eligible = all.filter(|target| {
+        let [from, to] = target.share;
+        (target.is_ready || target.load.is_reported_ready()) && from < to && !failed.contains(&target.endpoint)
+    });
+    eligible.min_by_key(|target| (target.load.is_avoided(), !in_share(target.share, turn), target.load.busy()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use fabric::ids::{MachineId, NodeId};
+
+    use super::*;
+
+    fn targets(ready: &[bool]) -> Vec<Target> {
+        let target = |(index, is_ready): (usize, &bool)| {
+            let port = MachinePort { machine: MachineId([index as u8; 16]), node: NodeId::default(), port: None };
+            Target { endpoint: port, is_ready: *is_ready, share: [0, 100], load: Arc::default() }
+        };
+        ready.iter().enumerate().map(target).collect()
+    }
+
+    fn chosen(targets: &[Target], failed: &[MachinePort], turn: usize) -> Option<u8> {
+        choose(targets, failed, turn).map(|target| target.endpoint.machine.0[0])
+    }
+
+    #[test]
+    fn prefers_idle_machines_in_round_robin() {
+        let targets = targets(&[true, false, true]);
+        assert_eq!([0, 1, 2, 3].map(|turn| chosen(&targets, &[], turn)), [Some(0), Some(2), Some(2), Some(0)]);
+        let busy = targets[2].load.begin();
+        assert_eq!([0, 1, 2].map(|turn| chosen(&targets, &[], turn)), [Some(0); 3]);
+        drop(busy);
+        targets[0].load.avoid();
+        assert_eq!([0, 1, 2].map(|turn| chosen(&targets, &[], turn)), [Some(2); 3]);
+        assert_eq!(targets[2].load.requests(), 1);
+    }
+
+    #[test]
+    fn requests_are_split_by_share() {
+        let mut targets = targets(&[true, true, true]);
+        for (target, share) in targets.iter_mut().zip([[0, 90], [90, 100], [0, 0]]) {
+            target.share = share;
+        }
+        let count =
+            |targets: &[Target], machine| (0..300).filter(|turn| chosen(targets, &[], *turn) == Some(machine)).count();
+        assert_eq!([0, 1, 2].map(|machine| count(&targets, machine)), [270, 30, 0]);
+        targets[0].is_ready = false;
+        assert_eq!(count(&targets, 1), 300, "no request waits while another machine is ready");
+        targets[1].is_ready = false;
+        assert_eq!(chosen(&targets, &[], 0), None);
+    }
+
+    #[test]
+    fn request_is_not_retried_on_the_same_machine() {
+        let targets = targets(&[true, true, false]);
+        assert_eq!(chosen(&targets, &[targets[0].endpoint], 0), Some(1));
+        assert_eq!(chosen(&targets, &[targets[0].endpoint, targets[1].endpoint], usize::MAX), None);
+        assert_eq!(chosen(&[], &[], 7), None);
+    }
+}

@@ -1,0 +1,85 @@
+//! The PROXY protocol, versions 1 and 2: a proxy that passes on connections as they are names the client of each at its
+//! beginning.
+
+use std::io;
+use std::net::IpAddr;
+
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+
+/// Bytes of a header, with whatever a proxy adds to it. A proxy sends all of it at once.
+const HEADER_BYTES_MAX: usize = 1_024;
+const V1_SIGNATURE: &[u8] = b"PROXY ";
+const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+
+/// Reads the header from the beginning of a connection, and returns the client. None if there is no header, or none with a
+/// client, as in a proxy's own health checks.
+///
+/// # Errors
+/// When the connection breaks, or its header is invalid.
+pub async fn client_of(stream: &mut TcpStream) -> io::Result<Option<IpAddr>> {
+    let mut head = [0; HEADER_BYTES_MAX];
+    let length = stream.peek(&mut head).await?;
+    let head = &mut head[..length];
+    if !head.starts_with(V1_SIGNATURE) && !head.starts_with(V2_SIGNATURE) {
+        return Ok(None);
+    }
+    let (bytes, client) = parse(head).ok_or(io::ErrorKind::InvalidData)?;
+    stream.read_exact(&mut head[..bytes]).await?;
+    Ok(client.map(|client| client.to_canonical()))
+}
+
+/// The length of a header, and the client in it.
+fn parse(head: &[u8]) -> Option<(usize, Option<IpAddr>)> {
+    if head.starts_with(V1_SIGNATURE) {
+        let end = head.windows(2).position(|pair| pair == b"\r\n")?;
+        let mut fields = std::str::from_utf8(&head[V1_SIGNATURE.len()..end]).ok()?.split(' ');
+        let client = match fields.next()? {
+            "UNKNOWN" => None,
+            _ => Some(fields.next()?.parse().ok()?),
+        };
+        return Some((end + 2, client));
+    }
+    let [command, family, high, low] = *head.get(V2_SIGNATURE.len()..)?.first_chunk()?;
+    let (start, length) = (V2_SIGNATURE.len() + 4, usize::from(u16::from_be_bytes([high, low])));
+    let addresses = head.get(start..start + length)?;
+    let client = match (command, family >> 4) {
+        (0x21, 1) => Some(IpAddr::from(*addresses.first_chunk::<4>()?)),
+        (0x21, 2) => Some(IpAddr::from(*addresses.first_chunk::<16>()?)),
+        (0x20 | 0x21, _) => None,
+        _ => return None,
+    };
+    Some((start + length, client))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_versions_name_the_client() {
+        let parsed =
+            |header: &[u8]| parse(&[header, b"GET /"].concat()).map(|(bytes, ip)| (bytes, ip.map(|ip| ip.to_string())));
+        let v1 = b"PROXY TCP4 192.0.2.7 10.0.0.1 5000 443\r\n";
+        assert_eq!(parsed(v1), Some((v1.len(), Some("192.0.2.7".into()))));
+        assert_eq!(parsed(b"PROXY UNKNOWN\r\n"), Some((15, None)));
+        let v2 = |command: u8, family: u8, addresses: &[u8]| {
+            [V2_SIGNATURE, &[command, family, 0, addresses.len() as u8], addresses].concat()
+        };
+        let v4 = [192, 0, 2, 7, 10, 0, 0, 1, 0x13, 0x88, 1, 0xbb, 9, 9, 9];
+        assert_eq!(parsed(&v2(0x21, 0x11, &v4)), Some((31, Some("192.0.2.7".into()))), "with an addition");
+        let v6 = [[0x20, 1, 0xd, 0xb8].as_slice(), &[0; 11], &[7], &[0; 20]].concat();
+        assert_eq!(parsed(&v2(0x21, 0x21, &v6)), Some((52, Some("2001:db8::7".into()))));
+        assert_eq!(parsed(&v2(0x20, 0, &[])), Some((16, None)), "the proxy itself");
+    }
+
+    #[test]
+    fn a_bad_header_is_refused() {
+        for bad in [&b"PROXY TCP4 here there\r\n"[..], b"PROXY TCP4 192.0.2.7", V2_SIGNATURE] {
+            assert_eq!(parse(bad), None, "{bad:?}");
+        }
+        let short = [V2_SIGNATURE, &[0x21, 0x11, 0, 12, 1, 2]].concat();
+        let bad_version = [V2_SIGNATURE, &[0x31, 0x11, 0, 0]].concat();
+        assert_eq!((parse(&short), parse(&bad_version)), (None, None));
+    }
+}

@@ -1,0 +1,153 @@
+//! Reads all stores for a backup, and makes a replica's file from a backup.
+//!
+//! A backup is read by the requests of an empty replica, so any complete replica can serve it, on whatever node. It is
+//! no snapshot of one moment: keys are independent of each other, and each is read at some time during the backup.
+
+use std::collections::VecDeque;
+
+use fabric::ids::NodeId;
+use fabric::rpc::{Kind, Refusal};
+use fabric::seams::Disk;
+use fabric::wire::{self, Readable, Record};
+use redb::Error;
+
+use crate::clock::HybridClock;
+use crate::entry::EntryV1;
+use crate::messages::{
+    COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, PushV1, read,
+};
+use crate::replica::{NOT_READY, Replica};
+use crate::storage::{Storage, Write, WriteOrigin};
+
+/// Most bytes of a part. A part also ends after each key whose hash begins with a zero byte: so a changed key changes
+/// one part only, and the others are the same as in the last backup.
+const PART_BYTES: u64 = 1 << 20;
+
+/// Reads all keys that have a value, in parts.
+pub struct KvExport<'a> {
+    replica: &'a Replica,
+    source: NodeId,
+    stores: VecDeque<String>,
+    /// The last key of the page that was read last; none at the beginning of a store, and empty at its end.
+    after: Option<String>,
+    page: VecDeque<EntryV1>,
+}
+
+fn is_boundary(entry: &EntryV1) -> bool {
+    blake3::hash(entry.key.as_bytes()).as_bytes()[0] == 0
+}
+
+impl Replica {
+    /// Begins to read all keys that have a value.
+    ///
+    /// # Errors
+    /// [`NOT_READY`] when no complete replica answers.
+    pub async fn export(&self) -> Result<KvExport<'_>, Refusal> {
+        let me = self.env().node();
+        let local = self.env().replica_nodes().into_iter().find(|node| *node == me);
+        if local.is_some() {
+            // This replica may be filled in a moment; if not, another one may answer.
+            let _ = self.wait_until_synced().await;
+        }
+        let mut reason = None;
+        for source in local.into_iter().chain(self.live_peers()) {
+            let request = CompareRequestV1::Stores { sums: Vec::new(), is_complete: false };
+            match self.call_or_serve(source, COMPARE, &request).await {
+                Ok(CompareResponseV1::Stores { differing, is_complete: true }) => {
+                    let (stores, page) = (differing.into(), VecDeque::new());
+                    return Ok(KvExport { replica: self, source, stores, after: None, page });
+                }
+                Ok(_) => {}
+                Err(refusal) => reason = Some(refusal),
+            }
+        }
+        self.wake();
+        Err(reason.unwrap_or_else(|| {
+            Refusal::new(NOT_READY, "no node has all keys of the key-value stores yet").hint("try again in a moment")
+        }))
+    }
+
+    async fn call_or_serve<A: Record>(&self, node: NodeId, kind: Kind, request: &impl Record) -> Result<A, Refusal>
+    where
+        A::Archived: Readable<A>,
+    {
+        if node == self.env().node() {
+            return read(&self.serve(kind, &wire::encode(request)).await?);
+        }
+        self.call(node, kind, request).await
+    }
+}
+
+impl KvExport<'_> {
+    /// The next part; none at the end.
+    ///
+    /// # Errors
+    /// When the replica that is read fails.
+    pub async fn next(&mut self) -> Result<Option<PushV1>, Refusal> {
+        let now_ms = self.replica.env().now_ms();
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        while let Some(store) = self.stores.front().cloned() {
+            while let Some(entry) = self.page.pop_front() {
+                if !entry.head.is_live(now_ms) {
+                    continue;
+                }
+                bytes += entry.head.weight(&entry.key);
+                let ends_part = is_boundary(&entry) || bytes >= PART_BYTES;
+                entries.push(entry);
+                if ends_part {
+                    return Ok(Some(PushV1 { store, entries }));
+                }
+            }
+            let is_done = !self.next_page(&store).await?;
+            if is_done {
+                self.stores.pop_front();
+                if !entries.is_empty() {
+                    return Ok(Some(PushV1 { store, entries }));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the next page of a store; false at its end.
+    async fn next_page(&mut self, store: &str) -> Result<bool, Refusal> {
+        // No key is empty, so an empty one marks the end of the store.
+        if self.after.as_deref() == Some("") {
+            self.after = None;
+            return Ok(false);
+        }
+        let (store, after) = (store.to_owned(), self.after.take());
+        let request = ExchangeRequestV1 { store, after, until: None, versions: Vec::new() };
+        let ExchangeResponseV1 { entries, cursor, .. } =
+            self.replica.call_or_serve(self.source, EXCHANGE, &request).await?;
+        self.after = Some(cursor.unwrap_or_default());
+        self.page = entries.into();
+        Ok(true)
+    }
+}
+
+/// A replica's file that is being filled from a backup.
+pub struct KvRestore {
+    storage: Storage,
+    now_ms: u64,
+}
+
+impl KvRestore {
+    /// Creates the file on this disk.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn begin(disk: &dyn Disk, now_ms: u64) -> Result<Self, Error> {
+        Ok(KvRestore { storage: Storage::open(disk)?, now_ms })
+    }
+
+    /// Adds a part.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn add(&self, part: PushV1) -> Result<(), Error> {
+        let origin = WriteOrigin { node: 0, now_ms: self.now_ms, confirmed_ms: self.now_ms };
+        self.storage.write(vec![Write::Replicated(part)], origin, &mut HybridClock::default())?;
+        Ok(())
+    }
+}

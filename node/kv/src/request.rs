@@ -1,0 +1,200 @@
+//! Requests to a store with their limits, and the answers. Pure.
+
+#![expect(missing_docs, reason = "rkyv's derive makes undocumented structs of an enum's variants")]
+
+use fabric::codes;
+use fabric::records;
+use fabric::rpc::Refusal;
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::limits::{KEY_BYTES_MAX, LIST_MAX, METADATA_BYTES_MAX, TTL_MIN, VALUE_BYTES_MAX};
+
+/// When a value expires.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExpiryV1 {
+    /// So many seconds after it was written.
+    After(u64),
+    /// At this time, Unix seconds.
+    At(u64),
+}
+
+/// A request to a store.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum KvRequestV1 {
+    /// The value of a key.
+    Get {
+        /// The key.
+        key: String,
+    },
+    /// Keys in their order.
+    List {
+        /// The beginning of their names.
+        prefix: String,
+        /// Only keys after this one.
+        after: Option<String>,
+        /// How many at most.
+        limit: u32,
+    },
+    /// Write a value.
+    Put {
+        /// The key.
+        key: String,
+        /// The value.
+        value: Vec<u8>,
+        /// Metadata, as JSON.
+        metadata: Option<String>,
+        /// When it expires; none for never.
+        expiry: Option<ExpiryV1>,
+    },
+    /// Delete a key.
+    Delete {
+        /// The key.
+        key: String,
+    },
+}
+
+/// A value.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct ValueV1 {
+    /// The value.
+    pub bytes: Vec<u8>,
+    /// Metadata, as JSON.
+    pub metadata: Option<String>,
+}
+
+/// A key of a list.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct KeyV1 {
+    /// The key.
+    pub name: String,
+    /// Bytes of its value.
+    pub bytes: u32,
+    /// When that expires, Unix milliseconds.
+    pub expires_ms: Option<u64>,
+    /// Metadata, as JSON.
+    pub metadata: Option<String>,
+}
+
+/// A part of a list.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct PageV1 {
+    /// In their order.
+    pub keys: Vec<KeyV1>,
+    /// The last key of this page, if there may be more; none at the end.
+    pub next: Option<String>,
+}
+
+/// The answer to a request.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum KvResponseV1 {
+    /// To `Get`; none where there is no such key.
+    Value(Option<ValueV1>),
+    /// To `List`.
+    Page(PageV1),
+    /// To `Put` and `Delete`.
+    Done,
+}
+
+records!(KvRequestV1 = (500, 1), KvResponseV1 = (501, 1));
+
+impl ExpiryV1 {
+    /// Unix milliseconds.
+    pub fn ms(self, now_ms: u64) -> u64 {
+        match self {
+            ExpiryV1::After(seconds) => now_ms.saturating_add(seconds.saturating_mul(1_000)),
+            ExpiryV1::At(seconds) => seconds.saturating_mul(1_000),
+        }
+    }
+}
+
+fn too_large(what: &str, bytes: usize, max: usize) -> Refusal {
+    Refusal::new("too-large", format!("{what} has {bytes} bytes, at most {max} are allowed")).field(what, bytes)
+}
+
+fn invalid(field: &str, value: impl ToString, rule: &str) -> Refusal {
+    let value = value.to_string();
+    Refusal::new(codes::INVALID, format!("invalid {field} {value:?}: expected {rule}")).field(field, value)
+}
+
+fn check_key(key: &str) -> Result<(), Refusal> {
+    match key {
+        // Paths of URLs cannot name the last two.
+        "" | "." | ".." => Err(invalid("key", key, "a text that is not empty, \".\" or \"..\"")),
+        key if key.len() > KEY_BYTES_MAX => Err(too_large("key", key.len(), KEY_BYTES_MAX)),
+        _ => Ok(()),
+    }
+}
+
+impl KvRequestV1 {
+    /// Checks all limits.
+    ///
+    /// # Errors
+    /// `invalid` or `too-large`, with the field.
+    pub fn check(&self, now_ms: u64) -> Result<(), Refusal> {
+        match self {
+            KvRequestV1::Get { key } | KvRequestV1::Delete { key } => check_key(key),
+            KvRequestV1::List { prefix, after, limit } => {
+                let longest = prefix.len().max(after.as_ref().map_or(0, String::len));
+                match longest > KEY_BYTES_MAX {
+                    true => Err(too_large("prefix or cursor", longest, KEY_BYTES_MAX)),
+                    false if !(1..=LIST_MAX).contains(limit) => Err(invalid("limit", limit, "1 to 1000")),
+                    false => Ok(()),
+                }
+            }
+            KvRequestV1::Put { key, value, metadata, expiry } => {
+                check_key(key)?;
+                if value.len() > VALUE_BYTES_MAX {
+                    return Err(too_large("value", value.len(), VALUE_BYTES_MAX));
+                }
+                if let Some(metadata) = metadata {
+                    if metadata.len() > METADATA_BYTES_MAX {
+                        return Err(too_large("metadata", metadata.len(), METADATA_BYTES_MAX));
+                    }
+                    serde_json::from_str::<serde_json::Value>(metadata)
+                        .map_err(|error| invalid("metadata", metadata, &format!("JSON ({error})")))?;
+                }
+                match *expiry {
+                    Some(ExpiryV1::After(seconds)) if seconds < TTL_MIN.as_secs() => {
+                        Err(invalid("expiration_ttl", seconds, "at least 60 seconds"))
+                    }
+                    Some(ExpiryV1::At(seconds)) if seconds.saturating_mul(1_000) <= now_ms => {
+                        Err(invalid("expiration", seconds, "a time to come, in Unix seconds"))
+                    }
+                    _ => Ok(()),
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: u64 = 1_000_000_000;
+
+    fn put(key: &str) -> KvRequestV1 {
+        KvRequestV1::Put { key: key.to_owned(), value: vec![1], metadata: Some("{\"a\":1}".to_owned()), expiry: None }
+    }
+
+    #[test]
+    fn validation_errors_name_the_field() {
+        let field = |request: KvRequestV1| request.check(NOW_MS).err().and_then(|refusal| refusal.field);
+        assert_eq!((field(put("a/b")), field(put(&"k".repeat(512)))), (None, None));
+        for key in ["", ".", "..", "k".repeat(513).as_str()] {
+            assert_eq!(field(put(key)).as_deref(), Some("key"), "{key}");
+            assert_eq!(field(KvRequestV1::Get { key: key.to_owned() }).as_deref(), Some("key"), "{key}");
+        }
+        let check_put = |value: Vec<u8>, metadata: &str, expiry| {
+            field(KvRequestV1::Put { key: "a".into(), value, metadata: Some(metadata.to_owned()), expiry })
+        };
+        assert_eq!(check_put(vec![0; VALUE_BYTES_MAX], "1", Some(ExpiryV1::After(60))), None);
+        assert_eq!(check_put(vec![0; VALUE_BYTES_MAX + 1], "1", None).as_deref(), Some("value"));
+        assert_eq!(check_put(vec![], "no json", None).as_deref(), Some("metadata"));
+        assert_eq!(check_put(vec![], &format!("{:?}", "m".repeat(1_024)), None).as_deref(), Some("metadata"));
+        assert_eq!(check_put(vec![], "1", Some(ExpiryV1::After(59))).as_deref(), Some("expiration_ttl"));
+        assert_eq!(check_put(vec![], "1", Some(ExpiryV1::At(NOW_MS / 1_000))).as_deref(), Some("expiration"));
+        let list = |limit| field(KvRequestV1::List { prefix: String::new(), after: None, limit });
+        assert_eq!((list(1_000), list(0).as_deref(), list(1_001).as_deref()), (None, Some("limit"), Some("limit")));
+    }
+}

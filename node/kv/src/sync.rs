@@ -1,0 +1,257 @@
+//! Comparisons between replicas: each replica regularly compares itself with the others, and both sides get the entries
+//! that they lack. So a node catches up on writes that it missed during a partition or a restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::ids::NodeId;
+use fabric::limits::CALL_TIMEOUT;
+use fabric::model::Role;
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::wire::{self, Readable, Record};
+use tokio::time::sleep;
+
+use crate::limits::{CHECKPOINT_INTERVAL, EXCHANGE_KEYS_MAX, PUSH_TIMEOUT, SYNC_COOLDOWN, SYNC_INTERVAL};
+use crate::messages::{
+    COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, PUSH, PushV1,
+    StoreSumV1, read,
+};
+use crate::replica::{NOT_READY, Replica, SyncState};
+use crate::storage::{Storage, Write};
+
+/// Only voters have replicas, so a worker's requests are refused.
+fn require_voter(peer: Peer) -> Result<(), Refusal> {
+    match peer.role {
+        Role::Voter => Ok(()),
+        Role::Worker | Role::Witness => Err(Refusal::new("denied", "a worker has no replica of key-value stores")),
+    }
+}
+
+/// Serves the other replicas; `replica` gives that of this node, or a refusal while the node starts.
+pub fn register(router: &mut Router, replica: impl Fn() -> Result<Replica, Refusal> + Clone + Send + Sync + 'static) {
+    for kind in [PUSH, COMPARE, EXCHANGE] {
+        let replica = replica.clone();
+        router.on(kind, move |peer, body| {
+            let replica = require_voter(peer).and_then(|()| replica());
+            async move { replica?.serve(kind, &body).await }
+        });
+    }
+}
+
+/// Names of the stores that are not the same on both sides.
+fn differing_stores(ours: Vec<StoreSumV1>, theirs: Vec<StoreSumV1>) -> Vec<String> {
+    let by_name =
+        |sums: Vec<StoreSumV1>| -> BTreeMap<String, u64> { sums.into_iter().map(|one| (one.store, one.sum)).collect() };
+    let (ours, theirs) = (by_name(ours), by_name(theirs));
+    let names: BTreeSet<&String> = ours.keys().chain(theirs.keys()).collect();
+    names.into_iter().filter(|name| ours.get(*name) != theirs.get(*name)).cloned().collect()
+}
+
+fn unexpected_response() -> Refusal {
+    Refusal::new("garbled", "another answer than the question").hint("do all nodes run one version?")
+}
+
+impl Replica {
+    /// Keeps this replica and the others equal for as long as it is polled.
+    pub async fn run(&self) {
+        while !self.is_created() {
+            self.woken().await;
+        }
+        loop {
+            if let Err(refusal) = self.sync_once().await {
+                tracing::debug!(%refusal, "the key-value stores were not compared");
+            }
+            sleep(SYNC_COOLDOWN).await;
+            tokio::select! {
+                biased;
+                () = self.woken() => {}
+                () = sleep(SYNC_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Compares this replica with every other one that answers.
+    ///
+    /// This replica is complete once it agrees with a complete one. If none is complete, as in a new cluster, a
+    /// majority of replicas has all entries between them. If no other replica answers, this one goes on with the
+    /// entries that it has.
+    pub(crate) async fn sync_once(&self) -> Result<(), Refusal> {
+        let (me, now_ms) = (self.env().node(), self.env().now_ms());
+        self.with_storage(|storage| storage.purge_expired(self.env().confirmed_ms()))?;
+        let (mut synced, mut is_complete) = (1, false);
+        for other in self.live_peers() {
+            match self.sync_with(other).await {
+                Ok(peer_complete) => {
+                    synced += 1;
+                    is_complete |= peer_complete;
+                }
+                Err(refusal) => tracing::debug!(node = %other.short(), %refusal, "a replica was not compared"),
+            }
+        }
+        let holders = self.env().replica_nodes();
+        let last_ms = self.sync_state().last_ms;
+        if is_complete || (holders.contains(&me) && synced > holders.len() / 2) {
+            self.mark_complete(now_ms)?;
+        } else if synced == 1 && last_ms != 0 {
+            self.set_sync_state(SyncState { is_ready: true, last_ms });
+        }
+        Ok(())
+    }
+
+    fn mark_complete(&self, now_ms: u64) -> Result<(), Refusal> {
+        let saved_ms = self.with_storage(Storage::complete_ms)?;
+        if saved_ms == 0 || now_ms.abs_diff(saved_ms) >= CHECKPOINT_INTERVAL.as_millis() as u64 {
+            self.with_storage(|storage| storage.set_complete_ms(now_ms))?;
+        }
+        self.set_sync_state(SyncState { is_ready: true, last_ms: now_ms });
+        Ok(())
+    }
+
+    pub(crate) async fn call<A: Record>(&self, node: NodeId, kind: Kind, request: &impl Record) -> Result<A, Refusal>
+    where
+        A::Archived: Readable<A>,
+    {
+        read(&self.rpc().call(node, kind, wire::encode(request), CALL_TIMEOUT).await?)
+    }
+
+    /// All stores with their sums.
+    fn sums(&self) -> Result<Vec<StoreSumV1>, Refusal> {
+        let mut sums = self.with_storage(Storage::sums)?;
+        sums.retain(|one| self.env().store_exists(&one.store));
+        Ok(sums)
+    }
+
+    /// Whether there are stores of deleted tenants here: see [`Surroundings::is_known`](crate::Surroundings::is_known).
+    pub fn has_orphans(&self) -> bool {
+        let sums = if self.is_created() { self.with_storage(Storage::sums) } else { Ok(Vec::new()) };
+        sums.is_ok_and(|sums| sums.iter().any(|one| !self.env().store_exists(&one.store)))
+    }
+
+    /// Removes the stores of deleted tenants.
+    pub fn remove_orphans(&self) {
+        // A failure does no harm: the caller tries again later.
+        let _ = self.with_storage(|storage| storage.drop_where(|store, _| !self.env().store_exists(store)));
+    }
+
+    /// Makes this replica and another one equal. Returns whether the other one was complete.
+    async fn sync_with(&self, other: NodeId) -> Result<bool, Refusal> {
+        loop {
+            let request = CompareRequestV1::Stores { sums: self.sums()?, is_complete: self.is_complete() };
+            let CompareResponseV1::Stores { differing, is_complete } = self.call(other, COMPARE, &request).await?
+            else {
+                return Err(unexpected_response());
+            };
+            if is_complete && self.is_outdated() {
+                self.reset()?;
+                continue;
+            }
+            for store in differing {
+                self.sync_store(other, &store).await?;
+            }
+            return Ok(is_complete);
+        }
+    }
+
+    /// Empties a replica that was cut off for so long that the others have forgotten deletions that it missed. Entries
+    /// from before that time are removed here and come back from the others; later writes of this node stay.
+    fn reset(&self) -> Result<(), Refusal> {
+        let common_ms = self.sync_state().last_ms;
+        tracing::info!("this node was cut off for long: its key-value stores are filled anew");
+        self.with_storage(|storage| storage.drop_where(|_, head| head.stamp.ms() < common_ms))?;
+        self.with_storage(|storage| storage.set_complete_ms(0))?;
+        self.set_sync_state(SyncState::default());
+        Ok(())
+    }
+
+    /// Makes one store equal on both sides.
+    async fn sync_store(&self, other: NodeId, store: &str) -> Result<(), Refusal> {
+        let ranges = self.with_storage(|storage| storage.ranges(store))?;
+        let request = CompareRequestV1::Ranges { store: store.to_owned(), ranges: ranges.clone() };
+        let CompareResponseV1::Ranges(differing) = self.call(other, COMPARE, &request).await? else {
+            return Err(unexpected_response());
+        };
+        for index in differing.into_iter().map(|index| index as usize) {
+            let Some(range) = ranges.get(index) else { return Err(unexpected_response()) };
+            let before = index.checked_sub(1).and_then(|before| ranges[before].until.clone());
+            self.exchange(other, store, before, range.until.clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// Compares keys one by one: those behind `after`, up to `until`.
+    async fn exchange(
+        &self,
+        other: NodeId,
+        store: &str,
+        mut after: Option<String>,
+        until: Option<String>,
+    ) -> Result<(), Refusal> {
+        loop {
+            let marks = self.with_storage(|storage| storage.marks(store, after.as_deref(), until.as_deref()))?;
+            let last = marks.last().filter(|_| marks.len() >= EXCHANGE_KEYS_MAX).map(|mark| mark.key.clone());
+            let batch_end = last.or_else(|| until.clone());
+            let request = ExchangeRequestV1 {
+                store: store.to_owned(),
+                after: after.clone(),
+                until: batch_end.clone(),
+                versions: marks,
+            };
+            let ExchangeResponseV1 { entries, wanted, cursor: reached } = self.call(other, EXCHANGE, &request).await?;
+            if !entries.is_empty() {
+                self.commit(Write::Replicated(PushV1 { store: store.to_owned(), entries })).await?;
+            }
+            self.push_missing(other, store, &wanted).await?;
+            let reached = reached.or(batch_end);
+            // `None` stands for the end in `until`, and for the beginning in `after`.
+            if reached == until || reached <= after {
+                return Ok(());
+            }
+            after = reached;
+        }
+    }
+
+    /// Gives another replica the keys that it lacks.
+    async fn push_missing(&self, other: NodeId, store: &str, mut wanted: &[String]) -> Result<(), Refusal> {
+        while !wanted.is_empty() {
+            let entries = self.with_storage(|storage| storage.entries(store, wanted))?;
+            // All keys that are left have been removed meanwhile.
+            let Some(last) = entries.last().map(|entry| entry.key.clone()) else { return Ok(()) };
+            let push = PushV1 { store: store.to_owned(), entries };
+            self.rpc().call(other, PUSH, wire::encode(&push), PUSH_TIMEOUT).await?;
+            let sent = wanted.iter().position(|key| *key == last).map_or(wanted.len(), |at| at + 1);
+            wanted = &wanted[sent..];
+        }
+        Ok(())
+    }
+
+    /// Answers a request of another replica.
+    pub(crate) async fn serve(&self, kind: Kind, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+        match kind {
+            PUSH => {
+                self.commit(Write::Replicated(read(body)?)).await?;
+                Ok(Vec::new())
+            }
+            COMPARE => Ok(wire::encode(&self.compare(read(body)?)?)),
+            _ => {
+                let request: ExchangeRequestV1 = read(body)?;
+                Ok(wire::encode(&self.with_storage(|storage| storage.exchange(&request))?))
+            }
+        }
+    }
+
+    fn compare(&self, request: CompareRequestV1) -> Result<CompareResponseV1, Refusal> {
+        match request {
+            CompareRequestV1::Stores { sums, is_complete } => {
+                if is_complete && self.is_outdated() {
+                    // From this replica, deleted keys would come back everywhere.
+                    self.wake();
+                    return Err(Refusal::new(NOT_READY, "this node was cut off for long, and is to be filled anew"));
+                }
+                let differing = differing_stores(self.sums()?, sums);
+                Ok(CompareResponseV1::Stores { differing, is_complete: self.is_complete() })
+            }
+            CompareRequestV1::Ranges { store, ranges } => {
+                Ok(CompareResponseV1::Ranges(self.with_storage(|storage| storage.differing(&store, &ranges))?))
+            }
+        }
+    }
+}

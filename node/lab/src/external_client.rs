@@ -1,0 +1,160 @@
+//! A client outside the cluster: requests the published port of every node each 10 ms, and records the good answers.
+//!
+//! It runs in the network namespace of the switch. Each node has its own thread, since a node that does not answer must
+//! not delay the requests to others.
+#![expect(clippy::disallowed_methods, reason = "a client of its own threads and clock; never part of a node")]
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use nix::sched::{CloneFlags, setns};
+
+/// Interval between two requests to a node.
+const PERIOD: Duration = Duration::from_millis(10);
+/// Time-out for connecting to a node.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(50);
+/// Time-out for the answer of the machine.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Most good answers that are kept, enough for minutes.
+const RESPONSES_MAX: usize = 50_000;
+/// Most bytes of an answer.
+const RESPONSE_BYTES_MAX: u64 = 4096;
+
+/// A good answer.
+#[derive(Debug, Clone, Copy)]
+pub struct CounterResponse {
+    /// Time of the request.
+    pub sent_at: Instant,
+    /// Time of the answer.
+    pub received_at: Instant,
+    /// The value of the machine's counter.
+    pub count: u64,
+}
+
+/// Good answers, in the order of their arrival.
+type Responses = Arc<Mutex<VecDeque<CounterResponse>>>;
+
+/// The client. It stops when dropped.
+#[derive(Debug)]
+pub struct ExternalClient {
+    responses: Responses,
+    stop: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+/// Runs `work` on a new thread in this network namespace.
+///
+/// # Errors
+/// When the namespace does not exist, or may not be entered.
+pub fn thread_in(namespace: &str, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+    let network = File::open(format!("/run/netns/{namespace}"))?;
+    let (sender, receiver) = mpsc::channel();
+    let thread = std::thread::spawn(move || {
+        let entered = setns(&network, CloneFlags::CLONE_NEWNET).map_err(io::Error::from);
+        let inside = entered.is_ok();
+        let _ = sender.send(entered);
+        if inside {
+            work();
+        }
+    });
+    receiver.recv().map_err(io::Error::other)??;
+    Ok(thread)
+}
+
+impl ExternalClient {
+    /// Starts to send requests to `nodes` from this network namespace.
+    ///
+    /// # Errors
+    /// When the namespace does not exist, or may not be entered.
+    pub fn start(namespace: &str, nodes: Vec<SocketAddr>) -> io::Result<Self> {
+        let mut client = ExternalClient { responses: Responses::default(), stop: Arc::default(), threads: Vec::new() };
+        for address in nodes {
+            let (responses, stop) = (client.responses.clone(), client.stop.clone());
+            client.threads.push(thread_in(namespace, move || poll_node(address, &responses, &stop))?);
+        }
+        Ok(client)
+    }
+
+    /// The first good answer to a request that was sent after `since`. The counter cannot tell a new machine from its
+    /// predecessor, since a slow machine also counts requests whose clients have given up.
+    pub fn first(&self, since: Instant) -> Option<CounterResponse> {
+        let responses = self.responses.lock().expect("no holder of this lock panics");
+        responses.iter().find(|response| response.sent_at > since).copied()
+    }
+
+    /// The latest good answer.
+    pub fn last(&self) -> Option<CounterResponse> {
+        self.responses.lock().expect("no holder of this lock panics").back().copied()
+    }
+
+    /// The longest gap between answers that ended after `since`: the answers before and after it.
+    pub fn longest_gap(&self, since: Instant) -> Option<(CounterResponse, CounterResponse)> {
+        let responses = self.responses.lock().expect("no holder of this lock panics");
+        let gaps = responses.iter().zip(responses.iter().skip(1)).filter(|(_, after)| after.received_at > since);
+        gaps.max_by_key(|(before, after)| after.received_at - before.received_at)
+            .map(|(before, after)| (*before, *after))
+    }
+}
+
+impl Drop for ExternalClient {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        for thread in self.threads.drain(..) {
+            let _ = thread.join();
+        }
+    }
+}
+
+fn poll_node(address: SocketAddr, responses: &Responses, stop: &AtomicBool) {
+    let mut next = Instant::now();
+    while !stop.load(Ordering::Relaxed) {
+        let sent_at = Instant::now();
+        if let Ok(count) = request_count(address) {
+            let mut responses = responses.lock().expect("no holder of this lock panics");
+            if responses.len() == RESPONSES_MAX {
+                responses.pop_front();
+            }
+            responses.push_back(CounterResponse { sent_at, received_at: Instant::now(), count });
+        }
+        next = (next + PERIOD).max(Instant::now());
+        std::thread::sleep(next.saturating_duration_since(Instant::now()));
+    }
+}
+
+fn request_count(address: SocketAddr) -> io::Result<u64> {
+    let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.write_all(REQUEST)?;
+    let mut text = String::new();
+    stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut text)?;
+    parse_count(&text).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+/// The request to the machine.
+pub const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: counter\r\nConnection: close\r\n\r\n";
+
+/// The counter's value in an answer.
+pub fn parse_count(response: &str) -> Option<u64> {
+    let (head, body) = response.split_once("\r\n\r\n")?;
+    let is_ok = head.starts_with("HTTP/1.1 200 ");
+    body.split_whitespace().next().filter(|_| is_ok)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_count;
+
+    #[test]
+    fn only_complete_200_responses_are_parsed() {
+        assert_eq!(parse_count("HTTP/1.1 200 OK\r\nA: b\r\n\r\n42 web\n"), Some(42));
+        assert_eq!(parse_count("HTTP/1.1 500 No\r\n\r\n42 web\n"), None);
+        assert_eq!(parse_count("HTTP/1.1 200 OK\r\nA: b\r\n\r\n"), None);
+        assert_eq!(parse_count("HTTP/1.1 200 OK\r\n"), None);
+    }
+}

@@ -1,0 +1,208 @@
+//! Watches the free space on the host's disk, and carries out what [`smartnode_member::room::decide`] decides.
+
+use std::collections::BTreeMap;
+
+use fabric::events::{Events, NewEvent};
+use fabric::human;
+use fabric::ids::MachineId;
+use fabric::model::{MachineRecord, Name};
+use smartnode_member::cluster::Cluster;
+use smartnode_member::disk_space::{DiskAction, DiskSample, TenantDiskUsage, decide, is_full, largest, worst_offender};
+use smartnode_member::host::Host;
+use smartnode_runtime::Observed;
+use smartnode_settings::limits::{DISK_MEASURE_DELAY, DISK_POLL_INTERVAL};
+use smartnode_storage::space::{DiskSpace, watermarks};
+use tokio::time::Instant;
+
+use crate::bounds;
+use crate::hosting::Hosting;
+use crate::volumes::retained;
+
+/// Frees the reserve if a machine has filled the disk while no daemon ran: a starting daemon has to write to the disk,
+/// and only the daemon can stop that machine.
+pub fn before_start(host: &dyn Host) {
+    let scarce = host.disk().is_some_and(|disk| disk.free_bytes < watermarks(disk.total_bytes).reserve / 2);
+    if scarce && host.has_reserve() {
+        let result = host.set_reserve(0);
+        tracing::warn!(?result, "the disk is full: the reserve on it is given up for this start");
+    }
+}
+
+fn describe_free(disk: DiskSpace) -> String {
+    format!("{} of {} are left", human::bytes(disk.free_bytes), human::bytes(disk.total_bytes))
+}
+
+/// Checks the disk until the node stops.
+pub async fn run(cluster: Cluster, hosting: Hosting, events: Events) {
+    let (monitor, mut retry_at) = (DiskMonitor { cluster, hosting, events }, None);
+    loop {
+        if let Some(disk) = monitor.hosting.host.disk() {
+            monitor.check(disk, &mut retry_at).await;
+        }
+        tokio::select! {
+            biased;
+            () = monitor.cluster.shutdown.cancelled() => return,
+            () = tokio::time::sleep(DISK_POLL_INTERVAL) => {}
+        }
+    }
+}
+
+/// Keeps the disk from filling up.
+struct DiskMonitor {
+    cluster: Cluster,
+    hosting: Hosting,
+    events: Events,
+}
+
+impl DiskMonitor {
+    /// One check. The disks of machines are not measured before `rest`.
+    async fn check(&self, disk: DiskSpace, retry_at: &mut Option<Instant>) {
+        let state = self.hosting.disk_space.borrow().clone();
+        let observed = match state.stopped.is_empty() {
+            true => Vec::new(),
+            false => self.hosting.runtime.list().await.unwrap_or_default(),
+        };
+        let stopping = observed.iter().any(|machine| state.stopped.contains(&machine.id) && machine.is_up());
+        let sample = DiskSample { disk, has_reserve: self.hosting.host.has_reserve(), stopping };
+        let step = decide(&state, &sample);
+        let full = is_full(&state, &sample);
+        // Volume contents that are kept aside are removed before any machine is stopped.
+        if full && let Some(event) = retained::evict_oldest(&self.cluster, &self.hosting).await {
+            tracing::warn!("{}", event.message);
+            self.events.record(event);
+            return;
+        }
+        if full && !state.full {
+            self.record_event(
+                "disk-full",
+                format!("the disk of {} is nearly full: {}", self.cluster.name, describe_free(disk)),
+            );
+        }
+        self.hosting.disk_space.send_if_modified(|state| std::mem::replace(&mut state.full, full) != full);
+        match step {
+            DiskAction::Wait => {}
+            DiskAction::Resume => {
+                self.hosting.disk_space.send_modify(|state| state.stopped.clear());
+                self.record_event(
+                    "disk-room",
+                    format!("the disk of {} has room again: {}", self.cluster.name, describe_free(disk)),
+                );
+            }
+            DiskAction::Reserve | DiskAction::Stop if retry_at.is_some_and(|retry_at| retry_at > Instant::now()) => {}
+            DiskAction::Reserve => {
+                if !self.set_reserve(watermarks(disk.total_bytes).reserve) {
+                    *retry_at = Some(Instant::now() + DISK_MEASURE_DELAY);
+                }
+            }
+            DiskAction::Release => drop(self.set_reserve(0)),
+            DiskAction::Stop => match self.pick_victim(disk, sample.has_reserve).await {
+                Some(machine) => self.stop(machine, disk),
+                None => {
+                    *retry_at = Some(Instant::now() + DISK_MEASURE_DELAY);
+                    if sample.has_reserve {
+                        self.set_reserve(0);
+                    }
+                }
+            },
+        }
+    }
+
+    fn record_event(&self, kind: &'static str, message: String) {
+        tracing::warn!("{message}");
+        self.events.record(NewEvent { kind, subject: self.cluster.name.to_string(), message, data: vec![] });
+    }
+
+    /// Changes the size of the reserve; 0 frees it. Gives whether that succeeded.
+    fn set_reserve(&self, bytes: u64) -> bool {
+        let result = self.hosting.host.set_reserve(bytes);
+        match &result {
+            Ok(()) if bytes == 0 => tracing::warn!("the reserve on the disk was given up"),
+            Ok(()) => tracing::debug!(bytes, "there is a reserve on the disk"),
+            Err(error) => tracing::warn!(%error, "the reserve on the disk could not be changed"),
+        }
+        result.is_ok()
+    }
+
+    /// Bytes that volumes take on the disk, by the machines that write to them. Only those in `up` are looked at. If
+    /// several write to one volume, it counts for the first.
+    async fn volume_bytes(&self, up: &BTreeMap<MachineId, u64>) -> BTreeMap<MachineId, u64> {
+        let stored = self.hosting.volumes.list_local().await.unwrap_or_default();
+        let mut written: BTreeMap<MachineId, u64> = BTreeMap::new();
+        self.cluster.ledger.read(|state| {
+            for volume in state.volumes_on(self.cluster.me) {
+                let writes = |user: &&MachineRecord| {
+                    up.contains_key(&user.id) && user.spec.options.writes_to(Some(&volume.name))
+                };
+                let Some(writer) = state.users_of(volume).into_iter().find(writes) else { continue };
+                *written.entry(writer.id).or_default() += stored.get(&volume.id).map_or(0, |stored| stored.bytes);
+            }
+        });
+        written
+    }
+
+    /// What each tenant at the top of a tree has here; `machines` are those that run, with their bytes.
+    fn tenants(&self, machines: &BTreeMap<MachineId, u64>) -> Vec<TenantDiskUsage> {
+        let (ledger, stored) = (&self.cluster.ledger, self.hosting.images.held());
+        let mut owned: Vec<(Name, Option<MachineId>, u64)> = Vec::new();
+        ledger.read(|state| {
+            let tenant = |id: &MachineId| state.machines.get(id).map(|record| record.tenant.clone());
+            owned.extend(machines.iter().filter_map(|(id, bytes)| Some((tenant(id)?, Some(*id), *bytes))));
+            let local = state.images.values().filter(|image| stored.contains(&image.digest));
+            let unique: BTreeMap<_, _> = local.map(|image| ((&image.tenant, image.digest), image.size_bytes)).collect();
+            owned.extend(unique.into_iter().map(|((tenant, _), bytes)| (tenant.clone(), None, bytes)));
+        });
+        let mut tenants: BTreeMap<Name, TenantDiskUsage> = BTreeMap::new();
+        for (tenant, machine, bytes) in owned {
+            let (top, share) = ledger.bounds_of(&tenant).map_or((tenant, None), |it| (it.root, it.node_disk_bytes));
+            let tenant_usage = tenants.entry(top).or_default();
+            tenant_usage.share_bytes = tenant_usage.share_bytes.or(share);
+            match machine {
+                Some(machine) => _ = tenant_usage.machines.insert(machine, bytes),
+                None => tenant_usage.image_bytes = tenant_usage.image_bytes.saturating_add(bytes),
+            }
+        }
+        tenants.into_values().collect()
+    }
+
+    /// The running machine to stop. A tenant above its share loses its largest one. Else it is the machine of the largest tenant
+    /// whose disk takes most, or if no disk is large enough to matter, whose volumes do. While there `is_reserve`, nobody pays
+    /// for a tenant that runs nothing here.
+    async fn pick_victim(&self, disk: DiskSpace, has_reserve: bool) -> Option<MachineId> {
+        let observed = self.hosting.runtime.list().await.ok()?;
+        let mut layers = BTreeMap::new();
+        for machine in observed.iter().filter(|machine| machine.is_up()).map(|machine: &Observed| machine.id) {
+            match self.hosting.runtime.layer_bytes(machine).await {
+                Ok(bytes) => drop(layers.insert(machine, bytes)),
+                Err(error) => {
+                    tracing::warn!(error = &error as &dyn std::error::Error, "cannot tell what a machine's disk takes")
+                }
+            }
+        }
+        let volumes = self.volume_bytes(&layers).await;
+        let totals = layers.iter().map(|(id, bytes)| (*id, bytes + volumes.get(id).unwrap_or(&0))).collect();
+        let mut tenants = self.tenants(&totals);
+        tenants
+            .retain(|tenant_usage| !tenant_usage.machines.is_empty() || (has_reserve && tenant_usage.is_above_share()));
+        let offender = worst_offender(&tenants)?;
+        if offender.is_above_share() {
+            return offender.machines.iter().max_by_key(|(id, bytes)| (**bytes, **id)).map(|(id, _)| *id);
+        }
+        let largest_of = |include: &dyn Fn(&MachineId) -> bool| {
+            let select = |all: &BTreeMap<MachineId, u64>| {
+                all.iter().filter(|(id, _)| include(id)).map(|(id, it)| (*id, *it)).collect()
+            };
+            largest(&select(&layers), disk.total_bytes).or_else(|| largest(&select(&volumes), disk.total_bytes))
+        };
+        largest_of(&|id| offender.machines.contains_key(id)).or_else(|| largest_of(&|_| true))
+    }
+
+    /// Marks the machine: the reconciler stops it.
+    fn stop(&self, machine: MachineId, disk: DiskSpace) {
+        self.hosting.disk_space.send_modify(|state| {
+            state.stopped.insert(machine);
+        });
+        let why = format!("its disk takes most on {}, where only {}", self.cluster.name, describe_free(disk));
+        self.events
+            .record(NewEvent { kind: "machine-disk-full", ..bounds::over_limit_event(&self.cluster, machine, &why) });
+    }
+}

@@ -1,0 +1,174 @@
+//! The second guard of exclusive machines: the daemon fences (kills) those whose supervisor misses the lease deadline.
+//!
+//! A supervisor freezes its machine in time, and kills it if it does not freeze. A supervisor that hangs (it was
+//! stopped, or waits for a disk) does neither: its machine runs on, while another node may take it over. The daemon
+//! knows the deadline that the supervisor last confirmed, and can kill supervisor and machine without an answer. It
+//! guards to its very end, since a daemon takes some seconds to stop.
+//!
+//! A deadline does not help on a host whose clocks all stood still, such as a virtual host that was paused: its
+//! machines would run for the rest of a lease that ended long ago. Only the other nodes can tell, since they have
+//! declared this one dead. From their first answer on, its exclusive machines are frozen until a new lease is granted
+//! ([`rest_when_doubted`]).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::MachineId;
+use fabric::limits::LEASE_TTL;
+use fabric::seams::Clock;
+use smartnode_member::cluster::Cluster;
+use smartnode_runtime::{Observed, Runtime};
+use tokio::task::JoinSet;
+
+use super::lease::Lease;
+
+/// A machine is fenced this long before its deadline: later than a working supervisor kills it (`LEASE_KILL_MARGIN`),
+/// and early enough for the signals to arrive.
+const FENCE_MARGIN: Duration = Duration::from_millis(250);
+/// Longest pause between two checks: a new deadline, or a clock that stood still, is seen in time.
+const POLL_INTERVAL: Duration = Duration::from_millis(LEASE_TTL.as_millis() as u64 / 3);
+/// Pause before a machine that was fenced and is still up is fenced again.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Changes within this time are handled by one check.
+const DEBOUNCE: Duration = Duration::from_millis(20);
+
+/// The result of a check.
+#[derive(Debug, PartialEq, Eq)]
+struct FencePlan {
+    /// Machines whose deadline is about to end: no process of theirs may run.
+    fence: Vec<MachineId>,
+    /// Pause before the next check.
+    next: Duration,
+}
+
+/// Decides at `now`, on `CLOCK_BOOTTIME`. A machine that is reported as frozen is fenced, too: its supervisor may have
+/// hung after the report and before the kernel had frozen it. The runtime spares a machine of which no process runs.
+fn decide(machines: &[Observed], now: Duration) -> FencePlan {
+    let mut plan = FencePlan { fence: vec![], next: POLL_INTERVAL };
+    for machine in machines.iter().filter(|machine| machine.exclusive && machine.is_up()) {
+        let Some(deadline) = machine.lease_deadline else { continue };
+        let remaining = deadline.saturating_sub(FENCE_MARGIN).saturating_sub(now);
+        let frozen = machine.frozen.by_lease || machine.frozen.by_request;
+        if remaining.is_zero() {
+            plan.fence.push(machine.id);
+        }
+        // What is held for good is looked at in passing.
+        plan.next = match (remaining.is_zero(), frozen) {
+            (true, true) => plan.next,
+            (true, false) => plan.next.min(RETRY_DELAY),
+            (false, _) => plan.next.min(remaining),
+        };
+    }
+    plan
+}
+
+/// Guards until the caller drops it.
+pub async fn run(runtime: Arc<dyn Runtime>, clock: Arc<dyn Clock>) {
+    let mut changed = runtime.watch();
+    loop {
+        let next = match runtime.list().await {
+            Ok(machines) => {
+                let plan = decide(&machines, clock.boottime());
+                fence(&runtime, plan.fence).await;
+                plan.next
+            }
+            // The reconciler logs that.
+            Err(_) => RETRY_DELAY,
+        };
+        tokio::select! {
+            biased;
+            () = tokio::time::sleep(next) => {}
+            result = changed.changed() => {
+                if result.is_err() {
+                    return;
+                }
+                tokio::time::sleep(DEBOUNCE).await;
+            }
+        }
+    }
+}
+
+/// Freezes exclusive machines whenever other nodes had declared this node dead. Returns when the node stops.
+pub async fn freeze_on_revival(cluster: Cluster, lease: Lease) {
+    let mut revivals = cluster.membership.rejoins();
+    loop {
+        tokio::select! {
+            biased;
+            () = cluster.shutdown.cancelled() => return,
+            revived = revivals.changed() => if revived.is_err() { return },
+        }
+        lease.invalidate().await;
+    }
+}
+
+/// Fences all machines at once, so that none waits for another.
+async fn fence(runtime: &Arc<dyn Runtime>, machines: Vec<MachineId>) {
+    let mut fences = JoinSet::new();
+    for machine in machines {
+        let runtime = runtime.clone();
+        fences.spawn(async move {
+            match runtime.fence(machine).await {
+                Ok(false) => {}
+                Ok(true) => tracing::error!(
+                    machine = %machine.short(),
+                    "killed: its supervisor did not hold it before its lease ended"
+                ),
+                Err(error) => tracing::error!(machine = %machine.short(), reason = %error, "cannot be fenced"),
+            }
+        });
+    }
+    while fences.join_next().await.is_some() {}
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_KILL_MARGIN};
+    use fabric::model::MachineState;
+
+    use super::*;
+    use smartnode_member::fixtures;
+
+    fn at(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    fn machine(number: u8, deadline_ms: u64) -> Observed {
+        let id = MachineId([number; 16]);
+        let running = fixtures::observed(fixtures::status(id, MachineState::Running));
+        Observed { exclusive: true, lease_deadline: Some(at(deadline_ms)), ..running }
+    }
+
+    fn fenced(machine: Observed, now: u64) -> bool {
+        !decide(&[machine], at(now)).fence.is_empty()
+    }
+
+    #[test]
+    fn sleeps_until_just_before_the_first_deadline() {
+        let two = [machine(1, 10_000), machine(2, 11_000)];
+        assert_eq!(decide(&two, at(0)), FencePlan { fence: vec![], next: POLL_INTERVAL });
+        assert_eq!(decide(&two, at(9_000)), FencePlan { fence: vec![], next: at(750) });
+        assert_eq!(decide(&two, at(9_750)), FencePlan { fence: vec![two[0].id], next: RETRY_DELAY });
+        // Its deadline has moved meanwhile.
+        assert_eq!(decide(&[machine(1, 16_000)], at(9_750)).fence, []);
+        assert_eq!(decide(&[], at(9_750)), FencePlan { fence: vec![], next: POLL_INTERVAL });
+    }
+
+    #[test]
+    fn supervisor_acts_first_and_frozen_machines_are_polled_normally() {
+        assert!(FENCE_MARGIN < LEASE_KILL_MARGIN && LEASE_KILL_MARGIN < LEASE_FREEZE_MARGIN);
+        let mut frozen = machine(1, 10_000);
+        frozen.frozen.by_lease = true;
+        frozen.status.state = MachineState::Frozen;
+        assert_eq!(decide(&[frozen.clone()], at(99_000)), FencePlan { fence: vec![frozen.id], next: POLL_INTERVAL });
+    }
+
+    #[test]
+    fn stopped_and_non_exclusive_machines_are_not_fenced() {
+        assert!(fenced(machine(1, 10_000), 10_000));
+        assert!(!fenced(Observed { exclusive: false, ..machine(1, 10_000) }, 10_000));
+        assert!(!fenced(Observed { lease_deadline: None, ..machine(1, 10_000) }, 10_000));
+        let mut down = machine(1, 10_000);
+        down.status.state = MachineState::Failed;
+        assert!(!fenced(down, 10_000));
+    }
+}

@@ -1,0 +1,122 @@
+//! Keeps copies of images: no image may be on one node alone, or its machines could not start elsewhere without that
+//! node.
+//!
+//! The nodes that keep a copy are a pure function of the ledger: every node computes the same ones, without messages. A
+//! node that packed an image or runs a machine of it has it besides.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use fabric::ids::{Digest, NodeId};
+use fabric::model::{NodeRecord, Role};
+use smartnode_member::cluster::Cluster;
+
+use super::hosting::Hosting;
+use crate::cleanup::driver::referenced_images;
+
+/// Number of nodes that keep a copy of each image: two may be lost at once.
+const COPIES: usize = 3;
+/// Pause before an image that could not be fetched is requested again.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Nodes that can run machines and know of images (workers do not).
+fn eligible<'a>(nodes: impl Iterator<Item = &'a NodeRecord>) -> BTreeSet<NodeId> {
+    let able = |node: &&NodeRecord| node.role == Role::Voter && node.capacity.memory_bytes > 0 && !node.draining;
+    nodes.filter(able).map(|node| node.id).collect()
+}
+
+/// Whether `me` is to keep a copy. Each image has its own order of nodes, by hash, so that copies spread evenly and the
+/// loss of a node changes little.
+fn should_store(nodes: &BTreeSet<NodeId>, me: NodeId, image: Digest) -> bool {
+    let rank = |node: NodeId| {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&image.0).update(&node.0);
+        (*hasher.finalize().as_bytes(), node)
+    };
+    let own_rank = rank(me);
+    nodes.contains(&me) && nodes.iter().filter(|node| rank(**node) < own_rank).take(COPIES).count() < COPIES
+}
+
+/// Fetches the images that this node is to keep, one after the other.
+pub async fn run(cluster: Cluster, hosting: Hosting) {
+    let mut ledger = cluster.ledger.changed();
+    let mut stored: BTreeSet<Digest> = BTreeSet::new();
+    let (mut last_inputs, mut wanted) = <(_, BTreeSet<Digest>)>::default();
+    loop {
+        ledger.borrow_and_update();
+        let inputs: (BTreeSet<Digest>, _) =
+            cluster.ledger.read(|state| (referenced_images(state), eligible(state.nodes.values())));
+        // Most changes of the ledger concern neither images nor nodes, and hashing each image with each node may take
+        // long.
+        if inputs != last_inputs {
+            wanted = inputs.0.iter().copied().filter(|digest| should_store(&inputs.1, cluster.me, *digest)).collect();
+            last_inputs = inputs;
+        }
+        stored.retain(|digest| wanted.contains(digest));
+        let mut failed = false;
+        for digest in wanted.difference(&stored.clone()) {
+            if hosting.disk_space.borrow().full {
+                failed = true;
+                break;
+            }
+            let fetched = tokio::select! {
+                biased;
+                () = cluster.shutdown.cancelled() => return,
+                fetched = hosting.ensure_image(*digest, &cluster) => fetched,
+            };
+            match fetched {
+                Ok(_) => drop(stored.insert(*digest)),
+                Err(failure) => {
+                    failed = true;
+                    tracing::debug!(image = %digest, reason = %failure.message, "no copy yet");
+                }
+            }
+        }
+        // After a failure, not at every change of the ledger: looking for an image that no node has takes a request to
+        // each node.
+        let changed = async {
+            match failed {
+                true => tokio::time::sleep(RETRY_DELAY).await,
+                false => drop(ledger.changed().await),
+            }
+        };
+        tokio::select! {
+            biased;
+            () = cluster.shutdown.cancelled() => return,
+            () = changed => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fabric::model::Capacity;
+
+    fn node(number: u8) -> NodeRecord {
+        let id = NodeId([number; 32]);
+        let base = NodeRecord::new((id, [0; 32]), format!("n{number}").parse().unwrap(), Role::Voter);
+        let capacity = Capacity { cpu_millis: 1000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
+        NodeRecord { capacity, ..base }
+    }
+
+    #[test]
+    fn images_are_replicated_across_eligible_nodes() {
+        let mut nodes: Vec<_> = (1..=9).map(node).collect();
+        nodes[0].capacity.memory_bytes = 0;
+        nodes[1].draining = true;
+        nodes[8].role = Role::Worker;
+        let holders = |nodes: &[NodeRecord], image: Digest| -> Vec<NodeId> {
+            nodes.iter().map(|node| node.id).filter(|id| should_store(&eligible(nodes.iter()), *id, image)).collect()
+        };
+        let mut all = BTreeSet::new();
+        for image in (0..32).map(|number| Digest([number; 32])) {
+            let chosen = holders(&nodes, image);
+            assert_eq!(chosen.len(), COPIES);
+            assert!([0, 1, 8].iter().all(|at| !chosen.contains(&nodes[*at].id)));
+            assert_eq!(holders(&nodes[2..4], image).len(), 2);
+            all.extend(chosen);
+        }
+        assert_eq!(all.len(), 6, "copies are spread over all that can keep them");
+    }
+}

@@ -1,0 +1,163 @@
+//! Keeps the lines that nodes send, searches them, and drops the oldest.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::NodeId;
+use fabric::model::{Name, Role};
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::{records, wire};
+use raft_store::command::{Policy, PolicyKind};
+use raft_store::state::{Ineligible, Purpose, State};
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_member::cluster::pause;
+use smartnode_member::rpc;
+use smartnode_storage::logs::{LogChunkV1, LogMatchesV1, LogQueryV1, LogStore, Retention, owner, tenant_of};
+use smartnode_storage::stream::blocking;
+
+use crate::context::{Context, Starting, started};
+
+/// Gives a voter lines to keep.
+pub const RETAIN_LOGS: Kind = 378;
+/// Asks a node for lines that it keeps.
+pub const SEARCH_LOGS: Kind = 379;
+/// Bytes and milliseconds that are kept of a tenant without a policy.
+const DEFAULT_RETENTION: (u64, u64) = (256 << 20, 7 * 24 * 3_600_000);
+/// Most bytes of all tenants on a node. It is a twentieth of the disk where that is less.
+pub const TOTAL_BYTES_MAX: u64 = 16 << 30;
+/// Pause between two removals of old lines.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The request of [`KEEP_LOGS`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct RetainLogsRequestV1 {
+    /// Whose machines they are.
+    pub tenant: Name,
+    /// Their lines.
+    pub chunks: Vec<LogChunkV1>,
+}
+
+records!(RetainLogsRequestV1 = (584, 1));
+
+/// A tenant, and those above it.
+fn lineage<'a>(state: &'a State, tenant: &'a Name) -> impl Iterator<Item = &'a Name> {
+    std::iter::successors(Some(tenant), |tenant| state.tenants.get(*tenant)?.parent.as_ref())
+}
+
+/// Bytes and milliseconds that are kept of a tenant's logs: the least that was set for it or above it.
+pub fn retention(state: &State, tenant: &Name) -> (u64, u64) {
+    let limits =
+        lineage(state, tenant).filter_map(|tenant| match state.policy(PolicyKind::Logs, Some(tenant), "")? {
+            Policy::Logs { bytes, for_ms } => Some((*bytes, *for_ms)),
+            _ => None,
+        });
+    limits.reduce(|a, b| (a.0.min(b.0), a.1.min(b.1))).unwrap_or(DEFAULT_RETENTION)
+}
+
+fn root_tenant(state: &State, owner: &str) -> Option<Name> {
+    lineage(state, &tenant_of(owner)?.0).last().cloned()
+}
+
+/// Serves [`KEEP_LOGS`] and [`SEARCH_LOGS`].
+pub fn register(router: &mut Router, starting: &Starting) {
+    let handle = starting.clone();
+    router.on(RETAIN_LOGS, move |peer, body| serve_retain(handle.clone(), peer, body));
+    let handle = starting.clone();
+    router.on(SEARCH_LOGS, move |peer, body| serve_search(handle.clone(), peer, body));
+}
+
+async fn serve_retain(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let worker = rpc::require_voter(peer).is_err().then_some(peer.id);
+    let (context, request) = (started(&starting)?, rpc::read::<RetainLogsRequestV1>(&body)?);
+    check_eligible(&context, context.cluster.me, &request.tenant)?;
+    store_lines(&context, worker, request).await.map(|()| Vec::new())
+}
+
+/// Refuses to retain a tenant's logs on a node that is dedicated to another tenant.
+pub(super) fn check_eligible(context: &Context, node: NodeId, tenant: &Name) -> Result<(), Refusal> {
+    match context.cluster.ledger.read(|state| state.eligibility(node, tenant, Purpose::Storage)) {
+        Err(why @ Ineligible::OtherTenant) => Err(Refusal::new(fabric::codes::NO_NODE, format!("the node {why}"))),
+        _ => Ok(()),
+    }
+}
+
+async fn serve_search(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    rpc::require_voter(peer)?;
+    Ok(wire::encode(&search(&*started(&starting)?, rpc::read(&body)?).await?))
+}
+
+fn store(context: &Context) -> Result<Arc<LogStore>, Refusal> {
+    let store = context.hosting.logs.store.get().filter(|_| context.cluster.role == Role::Voter);
+    store.cloned().ok_or_else(|| Refusal::new("not-ready", "this node keeps no logs"))
+}
+
+/// Keeps lines. Of a worker it takes those of its own machines alone.
+pub(super) async fn store_lines(
+    context: &Context,
+    worker: Option<NodeId>,
+    mut request: RetainLogsRequestV1,
+) -> Result<(), Refusal> {
+    let store = store(context)?;
+    if context.hosting.disk_space.borrow().full {
+        return Err(Refusal::new("not-ready", "the disk of this node is full"));
+    }
+    let directory = context.cluster.ledger.read(|state| {
+        let is_owned_by = |chunk: &LogChunkV1, node: NodeId| {
+            let record =
+                state.machines.get(&chunk.machine).filter(|it| it.tenant == request.tenant && it.name == chunk.name);
+            record
+                .and_then(|record| record.placement)
+                .is_some_and(|at| at.node == node || at.previous.is_some_and(|previous| previous.node == node))
+        };
+        request.chunks.retain(|chunk| chunk.name.is_valid() && worker.is_none_or(|node| is_owned_by(chunk, node)));
+        let tenant = state.tenants.get(&request.tenant).filter(|_| retention(state, &request.tenant).0 > 0)?;
+        Some(owner(&tenant.name, tenant.created_ms))
+    });
+    let (Some(directory), now_ms) = (directory.filter(|_| !request.chunks.is_empty()), context.cluster.ledger.now_ms())
+    else {
+        return Ok(());
+    };
+    let added = blocking(move || store.add(&directory, &request.chunks, now_ms)).await;
+    added.and_then(|added| added).map_err(|error| Refusal::internal(error.to_string()))
+}
+
+/// Searches the lines that this node keeps.
+///
+/// # Errors
+/// When it keeps none.
+pub async fn search(context: &Context, query: LogQueryV1) -> Result<LogMatchesV1, Refusal> {
+    let (store, top) = (store(context)?, context.cluster.ledger.read(|state| root_tenant(state, &query.owner)));
+    let permit = context.hosting.logs.searches.wait(&top).await;
+    // The place is held while the thread runs, also after its client has gone.
+    let found = blocking(move || (store.search(&query), permit).0).await;
+    found.map_err(|error| Refusal::internal(error.to_string()))
+}
+
+/// Removes old lines until the node stops.
+pub async fn prune(context: Arc<Context>) {
+    let Context { cluster, hosting, .. } = &*context;
+    while pause(cluster, PRUNE_INTERVAL).await {
+        let Ok(store) = store(&context) else { return };
+        let listed = store.clone();
+        let owners = blocking(move || listed.owners()).await.unwrap_or_default();
+        // Nothing is deleted on the word of an old replica.
+        if owners.is_empty() || cluster.ledger.linearizable().await.is_err() {
+            continue;
+        }
+        let now_ms = cluster.now_ms().min(cluster.ledger.time().as_millis() as u64);
+        let limits = |state: &State, owner: &str| {
+            let exists = |(name, created_ms): &(Name, u64)| {
+                state.tenants.get(name).is_some_and(|it| it.created_ms == *created_ms)
+            };
+            let (bytes, for_ms) = tenant_of(owner).filter(exists).map_or((0, 0), |(name, _)| retention(state, &name));
+            Retention { bytes, oldest_ms: now_ms.saturating_sub(for_ms), root_tenant: root_tenant(state, owner) }
+        };
+        let limits: BTreeMap<String, Retention> = cluster
+            .ledger
+            .read(|state| owners.into_iter().map(|owner| (owner.clone(), limits(state, &owner))).collect());
+        let total_bytes =
+            hosting.host.disk().map_or(TOTAL_BYTES_MAX, |disk| TOTAL_BYTES_MAX.min(disk.total_bytes / 20));
+        let _ = blocking(move || store.prune(&limits, total_bytes)).await;
+    }
+}

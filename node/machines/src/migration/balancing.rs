@@ -1,0 +1,226 @@
+//! Balances the load of the nodes: the plan of `node balance`, and the task that does it automatically.
+//!
+//! Only the leader acts, and not at once, since each move costs an outage: the nodes have to be uneven for as long as
+//! operators have set, and then a few machines move at a time. The ledger records them, so that none moves twice within
+//! an hour.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::{MachineId, NodeId};
+use fabric::membership;
+use fabric::model::{MachineRecord, NodeRecord, RaftRole};
+use fabric::rpc::Refusal;
+use raft_store::command::{Command, SettingCommand};
+use raft_store::state::{Purpose, State};
+use smartnode_api::types::Balancing;
+use smartnode_member::cluster::{Cluster, wait_for_ledger};
+use smartnode_member::owners::is_absent;
+use smartnode_member::schedule::balance::{self, ImbalanceTimer, MachineLoad, PERCENT};
+use smartnode_settings::limits::BALANCE_MOVES_MAX;
+use tokio::time::sleep;
+
+use super::batch::{self, Eviction};
+use crate::context::Context;
+use crate::observed::observe;
+
+/// Number of checks within the time for which the nodes have to be uneven.
+const CHECKS_PER_DELAY: u32 = 5;
+/// Shortest and longest pause between two checks: each asks all nodes what their machines use.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// Plans the moves that balance the nodes, by the guarantees in the ledger and the usage that owners report; also gives
+/// the node loads of the first uneven pool. Machines for which `stay` is true do not move.
+///
+/// The shared nodes and each tenant's dedicated nodes are separate pools, since no machine can move between them.
+pub async fn plan(
+    context: &Context,
+    stay: impl Fn(&State, MachineId) -> bool,
+) -> (Vec<Eviction>, BTreeMap<NodeId, u64>) {
+    let cluster = &context.cluster;
+    let placed = |state: &State| -> Vec<MachineRecord> {
+        state.machines.values().filter(|record| record.placement.is_some()).cloned().collect()
+    };
+    let records = cluster.ledger.read(placed);
+    let statuses = observe(cluster, &context.hosting, &records).await.statuses;
+    let now_ms = cluster.now_ms();
+    // One machine per pool, whose inventory lists that pool's nodes as open.
+    let pools: BTreeMap<_, &MachineRecord> = cluster.ledger.read(|state| {
+        let members = records.iter().filter(|record| is_in_pool(state, record));
+        members.filter_map(|record| Some((state.dedicated_to(record.placement?.node).cloned(), record))).collect()
+    });
+    let weights: Vec<MachineLoad> = cluster.ledger.read(|state| {
+        let weigh = |record: &MachineRecord| {
+            let weight = MachineLoad::of(record, statuses.get(&record.id), now_ms)?;
+            // A machine whose volume another machine uses cannot move: it would be planned again and again, and refused
+            // each time.
+            let is_blocked = state.check_volume_migration(record, NodeId::default()).is_err();
+            Some(MachineLoad {
+                fixed: weight.fixed || is_blocked || !is_in_pool(state, record) || stay(state, record.id),
+                ..weight
+            })
+        };
+        let groups = batch::move_groups(state, records.iter());
+        groups.iter().filter_map(|group| balance::combine(group.iter().filter_map(&weigh))).collect()
+    });
+    let (mut steps, mut loads) = (Vec::new(), BTreeMap::new());
+    for inventory in pools.into_values().map(|member| cluster.inventory(member)) {
+        if steps.is_empty() {
+            loads = balance::loads(&inventory, &weights);
+        }
+        steps.extend(balance::balance(&inventory, &weights));
+    }
+    let mut records: BTreeMap<MachineId, MachineRecord> =
+        records.into_iter().map(|record| (record.id, record)).collect();
+    let moves = steps.into_iter().filter_map(|step| {
+        let record = records.remove(&step.machine)?;
+        Some(Eviction { record, from: step.from, to: Some(step.to) })
+    });
+    (moves.collect(), loads)
+}
+
+/// Whether a machine is in its tenant's pool. A machine that was placed before a dedication may not be.
+fn is_in_pool(state: &State, machine: &MachineRecord) -> bool {
+    machine.placement.is_some_and(|at| state.eligibility(at.node, &machine.tenant, Purpose::Primary).is_ok())
+}
+
+/// Balances the nodes while operators have enabled that, and this node is the leader. Returns when the node stops.
+pub async fn run(context: Arc<Context>) {
+    tokio::select! {
+        biased;
+        () = context.cluster.shutdown.cancelled() => {}
+        () = watch(&context) => {}
+    }
+}
+
+async fn watch(context: &Arc<Context>) {
+    let cluster = &context.cluster;
+    let (mut changes, mut imbalance) = (cluster.ledger.changed(), ImbalanceTimer::default());
+    loop {
+        let Some(after_ms) = cluster.ledger.read(after_ms) else {
+            imbalance = ImbalanceTimer::default();
+            if changes.changed().await.is_err() {
+                return;
+            }
+            continue;
+        };
+        let after = Duration::from_millis(after_ms);
+        if cluster.ledger.status().role != RaftRole::Leader {
+            imbalance = ImbalanceTimer::default();
+        } else if let Err(refusal) = balance_once(context, after, &mut imbalance).await {
+            tracing::debug!(reason = %refusal, "the nodes stay as they are");
+        }
+        sleep((after / CHECKS_PER_DELAY).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
+    }
+}
+
+fn after_ms(state: &State) -> Option<u64> {
+    state.settings.extension.balance_after_ms
+}
+
+/// Checks the nodes once, and moves a few machines if the nodes have been uneven for long enough.
+async fn balance_once(context: &Arc<Context>, after: Duration, imbalance: &mut ImbalanceTimer) -> Result<(), Refusal> {
+    let cluster = &context.cluster;
+    // A leader that was deposed may not know it yet.
+    cluster.ledger.linearizable().await?;
+    let now_ms = cluster.ledger.now_ms();
+    let (mut moves, loads) = match pause_reason(cluster) {
+        Some(_) => (Vec::new(), BTreeMap::new()),
+        None => plan(context, |state, machine| state.in_balance_cooldown(machine, now_ms)).await,
+    };
+    if !imbalance.observe(!moves.is_empty(), cluster.clock.boottime(), after) {
+        return Ok(());
+    }
+    moves.truncate(BALANCE_MOVES_MAX);
+    let machines = moves.iter().map(|machine| machine.record.id).collect();
+    let command = SettingCommand::Rebalance { machines, reason: reason(&loads, |node| cluster.node_name(node)) };
+    // Registered before the ledger records the moves: if the registry is full, these machines can still move later.
+    let progress = context.operations.begin("balance", None, cluster.name.as_str())?;
+    let moved = match cluster.submit(Command::Setting(Box::new(command))).await {
+        Ok(_) => {
+            tracing::info!(machines = moves.len(), "machines move to even out the nodes");
+            let disabled = wait_for_ledger(cluster, |state| after_ms(state).is_none());
+            batch::move_all_until(context, moves, &progress, disabled).await
+        }
+        Err(refusal) => Err(refusal),
+    };
+    match moved {
+        Ok(()) => progress.done(),
+        Err(refusal) => progress.failed(refusal),
+    }
+    Ok(())
+}
+
+/// The reason for the moves: the fullest node and the emptiest.
+fn reason(loads: &BTreeMap<NodeId, u64>, name: impl Fn(NodeId) -> String) -> String {
+    let by_load = || loads.iter().map(|(node, load)| (*load, *node));
+    let extremes = by_load().max().into_iter().chain(by_load().min());
+    let text = extremes.map(|(load, node)| format!("{} is {} % full", name(node), load / PERCENT));
+    text.collect::<Vec<_>>().join(", ")
+}
+
+/// The setting for automatic balancing, with the reason if it is paused now; none while it is off.
+pub fn status(cluster: &Cluster) -> Option<Balancing> {
+    cluster.ledger.read(after_ms).map(|after_ms| Balancing { after_ms, paused: pause_reason(cluster) })
+}
+
+fn pause_reason(cluster: &Cluster) -> Option<String> {
+    let (members, now_ms) = (cluster.membership.members(), cluster.ledger.now_ms());
+    let members = members.borrow();
+    let is_suspect = |node: &NodeId| members.get(node).is_some_and(|member| member.state == membership::State::Suspect);
+    cluster
+        .ledger
+        .read(|state| state.nodes.values().find_map(|node| unavailable_reason(node, is_suspect(&node.id), now_ms)))
+}
+
+/// Why a node is out of use for a while. Balancing pauses then: machines would have to move again when the node is
+/// back.
+fn unavailable_reason(node: &NodeRecord, is_suspect: bool, now_ms: u64) -> Option<String> {
+    let name = &node.name;
+    if node.draining {
+        return Some(format!("{name} is drained"));
+    }
+    if is_absent(node, now_ms) {
+        return Some(format!("{name} is absent for a while"));
+    }
+    is_suspect.then(|| format!("{name} does not answer"))
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::model::{Capacity, Labels, Role};
+
+    use super::*;
+
+    #[test]
+    fn reason_names_the_fullest_and_emptiest_node() {
+        let loads = [(1, 400_000), (2, 825_000), (3, 310_000)].map(|(node, load)| (NodeId([node; 32]), load));
+        let text = reason(&loads.into(), |node| format!("n{}", node.0[0]));
+        assert_eq!(text, "n2 is 82 % full, n3 is 31 % full");
+    }
+
+    #[test]
+    fn balancing_pauses_while_a_node_is_unavailable() {
+        let node = NodeRecord {
+            id: NodeId([1; 32]),
+            name: "n1".parse().unwrap(),
+            public_key: [1; 32],
+            role: Role::Voter,
+            zone: String::new(),
+            labels: Labels::new(),
+            capacity: Capacity::default(),
+            address: String::new(),
+            cordoned: true,
+            draining: false,
+            absent_until_ms: Some(5),
+            admitted_ms: 0,
+            revision: 0,
+        };
+        assert_eq!(unavailable_reason(&node, false, 5), None, "it takes no new machines, and is back");
+        assert_eq!(unavailable_reason(&node, false, 4).unwrap(), "n1 is absent for a while");
+        assert_eq!(unavailable_reason(&node, true, 5).unwrap(), "n1 does not answer");
+        assert_eq!(unavailable_reason(&NodeRecord { draining: true, ..node }, false, 5).unwrap(), "n1 is drained");
+    }
+}

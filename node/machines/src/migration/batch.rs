@@ -1,0 +1,366 @@
+//! Moves many machines: for drains, the power-off of a host, and the balancing of nodes.
+//!
+//! A few machines move at a time, so that one large disk does not hold up the others, and each of them gets its share
+//! of the network. A machine that cannot move does not hold up the others either.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::human;
+use fabric::ids::NodeId;
+use fabric::model::{Desired, MachineRecord};
+use fabric::rpc::Refusal;
+use futures_util::stream::{self, StreamExt};
+use raft_store::state::State;
+use smartnode_api::types::MachineMove;
+use smartnode_member::cluster::{Cluster, wait_for_ledger};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::destination::{self, find_node};
+use super::driver::move_machine;
+use super::errors::NOT_STARTED;
+use crate::context::Context;
+use crate::operations::Progress;
+use crate::volumes::evacuation;
+
+/// Moves at a time.
+const CONCURRENT_MOVES: usize = 4;
+/// How long a move may keep the next one from choosing its destination.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for machines that are being deleted.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pauses before further tries of a machine that did not start at its destination, which may be short of processes for a moment.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(10)];
+/// Most machines that an error names.
+const LISTED_MAX: usize = 8;
+
+/// A machine that is to leave a node.
+#[derive(Debug, Clone)]
+pub struct Eviction {
+    /// The machine.
+    pub record: MachineRecord,
+    /// Its owner.
+    pub from: NodeId,
+    /// Its destination; if none, it is chosen when the move begins.
+    pub to: Option<NodeId>,
+}
+
+/// Machines with those that move along with each, since they share volumes. The first of them stands for all.
+pub fn move_groups<'a>(state: &'a State, machines: impl Iterator<Item = &'a MachineRecord>) -> Vec<Vec<MachineRecord>> {
+    let (mut visited, mut move_groups) = (BTreeSet::new(), Vec::new());
+    for machine in machines {
+        if visited.contains(&machine.id) {
+            continue;
+        }
+        let group = state.migration_group(machine);
+        visited.extend(group.ids());
+        move_groups.push(group.machines().iter().map(|record| (*record).clone()).collect());
+    }
+    move_groups
+}
+
+/// Lock for choosing a destination: each move sees the resources that the one before has reserved.
+pub type PlacementLock = Mutex<()>;
+
+/// Moves every machine of a node away, and the volumes that no machine takes along, unless the drain is taken back.
+/// `begun` is the ledger index at which the drain began.
+///
+/// # Errors
+/// Names the machines and volumes that did not move; `cancelled`.
+pub async fn drain(context: &Arc<Context>, node: NodeId, begin_index: u64, progress: &Progress) -> Result<(), Refusal> {
+    let machines = evictions(&context.cluster, node, |_| true);
+    let undrained = async {
+        if !context.cluster.wait_for_index(begin_index).await {
+            std::future::pending::<()>().await;
+        }
+        wait_for_ledger(&context.cluster, |state| state.nodes.get(&node).is_none_or(|node| !node.draining)).await;
+    };
+    let work = async {
+        let mut moved = move_all(context, machines, progress).await;
+        // If the machine that stood for others was deleted before their move, these are still there.
+        let others = evictions(&context.cluster, node, |machine| machine.desired != Desired::Deleted);
+        if moved.is_ok() && !others.is_empty() {
+            moved = move_all(context, others, progress).await;
+        }
+        if progress.cancelled.is_cancelled() {
+            return moved;
+        }
+        let failed_volumes = evacuation::evacuate(context, node, evacuation::Selection::All, progress).await?;
+        drain_result(moved, failed_volumes)
+    };
+    cancel_on(progress, undrained, work).await
+}
+
+/// Moves the misplaced machines and volumes of these nodes into their tenants' pools.
+///
+/// # Errors
+/// As [`drain`].
+pub async fn relocate(context: &Arc<Context>, nodes: &[NodeId], progress: &Progress) -> Result<(), Refusal> {
+    let (mut machines, mut failed_volumes) = (Vec::new(), Vec::new());
+    for &from in nodes {
+        let groups = context.cluster.ledger.read(|state| move_groups(state, state.misplaced_machines(from)));
+        let first = groups.into_iter().filter_map(|group| group.into_iter().next());
+        machines.extend(first.map(|record| Eviction { record, from, to: None }));
+    }
+    let moved = move_all(context, machines, progress).await;
+    for &node in nodes {
+        failed_volumes.extend(evacuation::evacuate(context, node, evacuation::Selection::Misplaced, progress).await?);
+    }
+    if progress.cancelled.is_cancelled() {
+        return moved.and(Err(Refusal::new("cancelled", "the relocation was cancelled")));
+    }
+    drain_result(moved, failed_volumes)
+}
+
+/// The machines of a node for which `counts` holds: one for all that move together.
+fn evictions(cluster: &Cluster, node: NodeId, filter: impl Fn(&MachineRecord) -> bool) -> Vec<Eviction> {
+    let groups = cluster.ledger.read(|state| {
+        let machines = state.machines_on(node).filter(|machine| filter(machine));
+        move_groups(state, machines)
+    });
+    let first = groups.into_iter().filter_map(|group| group.into_iter().next());
+    first.map(|record| Eviction { record, from: node, to: None }).collect()
+}
+
+/// The result of a drain: one error names both the machines and the volumes that stay.
+fn drain_result(moved: Result<(), Refusal>, failed_volumes: Vec<(String, Refusal)>) -> Result<(), Refusal> {
+    let Some(volumes) = (!failed_volumes.is_empty()).then(|| volumes_error(failed_volumes)) else { return moved };
+    match moved {
+        Ok(()) => Err(volumes),
+        Err(machines) => {
+            let message = format!("{}. {}", machines.message, volumes.message);
+            Err(Refusal { message, hint: machines.hint.clone().or(volumes.hint), ..machines })
+        }
+    }
+}
+
+/// As [`all`]. Machines that have not moved yet when `called_off` returns stay where they are.
+///
+/// # Errors
+/// As [`drain`].
+pub(crate) async fn move_all_until(
+    context: &Arc<Context>,
+    machines: Vec<Eviction>,
+    progress: &Progress,
+    cancel: impl Future<Output = ()>,
+) -> Result<(), Refusal> {
+    cancel_on(progress, cancel, move_all(context, machines, progress)).await
+}
+
+/// Does some work, and cancels it when `called_off` returns.
+async fn cancel_on(
+    progress: &Progress,
+    cancel: impl Future<Output = ()>,
+    work: impl Future<Output = Result<(), Refusal>>,
+) -> Result<(), Refusal> {
+    let cancel = async {
+        cancel.await;
+        progress.cancelled.cancel();
+        std::future::pending::<Infallible>().await
+    };
+    tokio::select! {
+        biased;
+        result = work => result,
+        never = cancel => match never {},
+    }
+}
+
+/// Moves all of these, a few at a time.
+///
+/// # Errors
+/// As [`drain`].
+pub async fn move_all(context: &Arc<Context>, machines: Vec<Eviction>, progress: &Progress) -> Result<(), Refusal> {
+    let (count, placement_lock, deadline) =
+        (machines.len(), PlacementLock::default(), Instant::now() + DELETION_TIMEOUT);
+    progress.phase("moving", 0);
+    let moves: Vec<_> = machines
+        .into_iter()
+        .map(|machine| move_with_retries(context, machine, &placement_lock, deadline, progress))
+        .collect();
+    let mut results = stream::iter(moves).buffer_unordered(CONCURRENT_MOVES);
+    let (mut done, mut failed) = (0, Vec::new());
+    while let Some((name, result)) = results.next().await {
+        done += 1;
+        progress.phase("moving", (done * 900 / count) as u32);
+        if let Err(refusal) = result {
+            failed.push((name, refusal));
+        }
+    }
+    if progress.cancelled.is_cancelled() {
+        let moved = done - failed.len();
+        return Err(Refusal::new("cancelled", format!("{moved} of {} had been moved", human::count(count, "machine"))));
+    }
+    if failed.is_empty() { Ok(()) } else { Err(machines_error(count, failed)) }
+}
+
+/// Moves one of many machines; gives its name, and how its move has ended.
+async fn move_with_retries(
+    context: &Arc<Context>,
+    machine: Eviction,
+    placement_lock: &PlacementLock,
+    deadline: Instant,
+    progress: &Progress,
+) -> (String, Result<(), Refusal>) {
+    let name = format!("{}/{}", machine.record.tenant, machine.record.name);
+    let mut result = move_one(context, &machine, placement_lock, progress).await;
+    for pause in RETRY_DELAYS {
+        if result.as_ref().is_err_and(|refusal| refusal.message.contains(NOT_STARTED)) {
+            let _ = timeout(pause, progress.cancelled.cancelled()).await;
+            result = move_one(context, &machine, placement_lock, progress).await;
+        }
+    }
+    let Err(refusal) = result else { return (name, Ok(())) };
+    if refusal.code != "cancelled" {
+        if has_left(&context.cluster, machine.from, &machine.record, deadline).await {
+            return (name, Ok(()));
+        }
+        tracing::warn!(machine = %name, reason = %refusal, "a machine did not move");
+    }
+    (name, Err(refusal))
+}
+
+/// Moves one machine, as an operation of its own. Cancelling `whole` cancels it.
+///
+/// # Errors
+/// When it did not move; `whole` lists that, too.
+pub async fn move_one(
+    context: &Arc<Context>,
+    machine: &Eviction,
+    placement_lock: &PlacementLock,
+    parent: &Progress,
+) -> Result<(), Refusal> {
+    let Eviction { record, from, to } = machine;
+    let guard = placement_lock.lock().await;
+    if parent.cancelled.is_cancelled() {
+        return Err(Refusal::new("cancelled", "it was cancelled before the machine's move began"));
+    }
+    let chosen = match to {
+        Some(to) => Ok(*to),
+        None => find_node(context, record, *from).await,
+    };
+    let to = match chosen {
+        Ok(to) => to,
+        // The machine has left the node meanwhile.
+        Err(refusal) if refusal.code == "not-found" => return Ok(()),
+        Err(refusal) => {
+            let entry = destination::describe(record, context.cluster.node_name(*from));
+            parent.report_moves([MachineMove { reason: Some(refusal.message.clone()), ..entry }]);
+            return Err(refusal);
+        }
+    };
+    let step = context.operations.begin("move", Some(record.tenant.clone()), record.name.as_str())?;
+    let moved = {
+        let mut moving = pin!(move_machine(context, record, to, None, &step));
+        let is_reserved = |state: &State| {
+            let placement = state.machines.get(&record.id).and_then(|record| record.placement);
+            placement.is_none_or(|placement| placement.node != *from || placement.moving.is_some())
+        };
+        let early = tokio::select! {
+            biased;
+            result = &mut moving => Some(result),
+            _ = timeout(PLACEMENT_TIMEOUT, wait_for_ledger(&context.cluster, is_reserved)) => None,
+        };
+        drop(guard);
+        match early {
+            Some(result) => result,
+            None => tokio::select! {
+                biased;
+                result = &mut moving => result,
+                () = parent.cancelled.cancelled() => {
+                    step.cancelled.cancel();
+                    moving.await
+                }
+            },
+        }
+    };
+    let view = step.view();
+    let reason = moved.as_ref().err().map(|refusal| refusal.message.clone());
+    parent.report_moves(view.moves.into_iter().map(|listed| MachineMove {
+        outage_ms: view.outage_ms,
+        reason: reason.clone(),
+        ..listed
+    }));
+    match &moved {
+        Ok(()) => step.done(),
+        Err(refusal) => step.failed(refusal.clone()),
+    }
+    moved
+}
+
+/// Whether a machine that did not move has left the node all the same. Waits for a machine that is being deleted, and
+/// for one that its service runs on every node and removes from this one.
+async fn has_left(cluster: &Cluster, node: NodeId, record: &MachineRecord, deadline: Instant) -> bool {
+    let mut changed = cluster.ledger.changed();
+    let desired = || {
+        cluster.ledger.read(|state| {
+            let now = state.machines.get(&record.id)?;
+            now.placement.is_some_and(|placement| placement.node == node).then_some(now.desired)
+        })
+    };
+    // By the machine's spec, since workers do not know services.
+    let is_per_node = record.spec.pinned == Some(node) && record.spec.service().is_some();
+    let gone = async {
+        loop {
+            match desired() {
+                None => return true,
+                Some(now) if (is_per_node || now == Desired::Deleted) && changed.changed().await.is_ok() => {}
+                Some(_) => return false,
+            }
+        }
+    };
+    timeout_at(deadline, gone).await.unwrap_or(false)
+}
+
+/// One error for all machines that stay.
+fn machines_error(total: usize, failed: Vec<(String, Refusal)>) -> Refusal {
+    combine_errors(format!("{} of {} did not move", failed.len(), human::count(total, "machine")), failed)
+}
+
+/// One error for all volumes that stay, and would be lost with their node.
+fn volumes_error(failed: Vec<(String, Refusal)>) -> Refusal {
+    combine_errors(format!("{} did not move", human::count(failed.len(), "volume")), failed)
+}
+
+/// Combines errors into one, with the code and hint of the first.
+fn combine_errors(summary: String, failed: Vec<(String, Refusal)>) -> Refusal {
+    let mut parts: Vec<String> =
+        failed.iter().take(LISTED_MAX).map(|(name, refusal)| format!("{name}: {}", refusal.message)).collect();
+    if failed.len() > LISTED_MAX {
+        parts.push(format!("and {} more", failed.len() - LISTED_MAX));
+    }
+    let message = format!("{summary}: {}", parts.join("; "));
+    let first = failed.into_iter().next().map(|(_, refusal)| refusal);
+    let (code, hint) = first.map_or(("internal".into(), None), |refusal| (refusal.code, refusal.hint));
+    Refusal { hint, ..Refusal::new(&code, message) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_names_the_machines_that_did_not_move() {
+        let failure =
+            |n: usize| (format!("default/m{n}"), Refusal::new("no-node", format!("no room for {n}")).hint("make room"));
+        let refusal = machines_error(5, vec![failure(1), failure(4)]);
+        let expected = "2 of 5 machines did not move: default/m1: no room for 1; default/m4: no room for 4";
+        assert_eq!((refusal.code.as_str(), refusal.message.as_str()), ("no-node", expected));
+        assert_eq!(refusal.hint.as_deref(), Some("make room"));
+        let many = machines_error(20, (0..12).map(failure).collect());
+        assert!(many.message.ends_with("and 4 more"), "{many}");
+
+        let volume = ("default/data".to_owned(), Refusal::new("no-node", "no other node can take it"));
+        assert_eq!(drain_result(Ok(()), vec![]), Ok(()));
+        let alone = drain_result(Ok(()), vec![volume.clone()]).unwrap_err();
+        assert_eq!(alone.message, "1 volume did not move: default/data: no other node can take it");
+        let combined = drain_result(Err(machines_error(5, vec![failure(1)])), vec![volume]).unwrap_err();
+        assert!(
+            combined.message.contains("1 of 5 machines") && combined.message.ends_with(&alone.message),
+            "{combined}"
+        );
+    }
+}

@@ -1,0 +1,339 @@
+//! Chooses the destination of a move, and predicts what the move takes, before anything moves.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
+use fabric::limits::CALL_TIMEOUT;
+use fabric::model::{Capacity, Desired, MachineRecord, MachineSpec, Resources, Role, VolumeRecord};
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::{records, wire};
+use futures_util::future::try_join_all;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_api::types::{MachineMove, MoveCheck};
+use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc::{self, FIND_NODE, FindNodeRequestV1, FindNodeResponseV1, STATUS, StatusRequestV1};
+use smartnode_member::schedule::preflight::{self, Check};
+use smartnode_member::schedule::{self, Inventory};
+
+use super::outage::Forecast;
+use crate::context::{Context, Starting, started};
+use crate::volumes::{self, locality};
+
+/// Ask the owner of a machine what moving it to another node takes.
+pub const ESTIMATE_MOVE: Kind = 346;
+/// How long measuring a disk for a prediction may take.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// [`SURVEY`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EstimateRequestV1 {
+    /// The machine.
+    pub machine: MachineId,
+    /// The other node.
+    pub to: NodeId,
+}
+
+/// The answer to [`SURVEY`]: the owner reaches that node.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EstimateResponseV1 {
+    /// Bytes that the machine has written to its disk and its volumes; none if measuring them takes too long.
+    pub disk_bytes: Option<u64>,
+    /// Round-trip time, microseconds.
+    pub path_us: u64,
+}
+
+records!(EstimateRequestV1 = (342, 1), EstimateResponseV1 = (343, 1));
+
+/// Resources guaranteed on each node to machines that are about to move there: the ledger does not count them yet.
+#[derive(Debug, Default)]
+pub struct PlannedUsage(BTreeMap<NodeId, Capacity>);
+
+impl PlannedUsage {
+    /// Counts a machine that will move to this node.
+    pub fn add(&mut self, node: NodeId, record: &MachineRecord) {
+        let (planned, extra) = (self.0.entry(node).or_default(), &record.spec.resources);
+        planned.cpu_millis = planned.cpu_millis.saturating_add(extra.cpu_millis);
+        planned.memory_bytes = planned.memory_bytes.saturating_add(extra.memory_bytes);
+    }
+
+    fn apply(&self, inventory: &mut Inventory) {
+        for (node, planned) in &self.0 {
+            if let Some(node) = inventory.get_mut(node) {
+                node.free.cpu_millis = node.free.cpu_millis.saturating_sub(planned.cpu_millis);
+                node.free.memory_bytes = node.free.memory_bytes.saturating_sub(planned.memory_bytes);
+            }
+        }
+    }
+}
+
+/// Chooses a machine's destination: the node named, or the best one other than its owner. It needs room for all machines
+/// that move together.
+///
+/// # Errors
+/// When there is none, with everything that stands in the way.
+pub fn choose(
+    cluster: &Cluster,
+    record: &MachineRecord,
+    owner: NodeId,
+    to: Option<NodeId>,
+    planned: &PlannedUsage,
+) -> Result<NodeId, Refusal> {
+    candidates(cluster, record, owner, to, planned).map(|candidates| candidates[0])
+}
+
+/// As [`choose`], with the next best nodes behind the first.
+fn candidates(
+    cluster: &Cluster,
+    record: &MachineRecord,
+    owner: NodeId,
+    to: Option<NodeId>,
+    planned: &PlannedUsage,
+) -> Result<Vec<NodeId>, Refusal> {
+    if to == Some(owner) {
+        let node = cluster.node_name(owner);
+        return Err(Refusal::new("conflict", format!("machine {} is on {node} already", record.name)));
+    }
+    let (spec, machines, pinned) = cluster.ledger.read(|state| {
+        let group = state.migration_group(record);
+        let pinned = group.machines().iter().find(|machine| machine.spec.pinned == Some(owner));
+        (group.spec(), group.describe(), pinned.map(|machine| machine.name.clone()))
+    });
+    if let Some(machine) = pinned {
+        let node = cluster.node_name(owner);
+        let message = format!("machine {machine} is pinned to {node} and runs nowhere else");
+        let hint = format!(
+            "to reboot {node} or to work on it, leave the machine there: smartnode stop --absence 10m, on {node}"
+        );
+        return Err(Refusal::new("conflict", message).hint(hint));
+    }
+    let mut inventory = cluster.inventory(record);
+    planned.apply(&mut inventory);
+    let refuse = |why: String| Refusal::new("no-node", why).hint("smartnode node list");
+    if let Some(to) = to {
+        let name = cluster.node_name(to);
+        let checks = inventory.get(&to).map(|node| preflight::checks(&spec, node, None));
+        let why =
+            checks.map_or_else(|| Some("it is not in the cluster".into()), |checks| preflight::obstacles(&checks));
+        if let Some(why) = why {
+            return Err(refuse(format!("{name} cannot take {}: {why}", record.name)));
+        }
+        return cluster.ledger.read(|state| state.check_volume_migration(record, to)).map(|()| vec![to]);
+    }
+    inventory.remove(&owner);
+    locality::retain_reachable(cluster, record, &mut inventory)?;
+    // Machines that wait for room beside these are considered, too, but do not keep the others from moving.
+    let total = with_waiting(cluster, record, &spec);
+    if let Some(found) = total.and_then(|total| schedule::plan(record.id, &total, &inventory).ok()) {
+        return Ok(found);
+    }
+    let found = schedule::plan(record.id, &spec, &inventory);
+    found.map_err(|reason| refuse(reason.for_group(machines.as_deref()).to_string()))
+}
+
+/// The needs of the machines that move together, with those that share their volumes and wait for a node; none when no
+/// machine does.
+fn with_waiting(cluster: &Cluster, record: &MachineRecord, spec: &MachineSpec) -> Option<MachineSpec> {
+    let waiting: Vec<Resources> = cluster.ledger.read(|state| {
+        let is_pending = |other: &&MachineRecord| other.placement.is_none() && other.desired == Desired::Running;
+        state.group(record).into_iter().filter(is_pending).map(|other| other.spec.resources).collect()
+    });
+    let mut total = spec.clone();
+    for extra in &waiting {
+        let resources = &mut total.resources;
+        resources.cpu_millis = resources.cpu_millis.saturating_add(extra.cpu_millis);
+        resources.memory_bytes = resources.memory_bytes.saturating_add(extra.memory_bytes);
+    }
+    (!waiting.is_empty()).then_some(total)
+}
+
+/// Chooses where a machine of `node` could move. A worker asks a voter, since it does not know the other nodes.
+///
+/// # Errors
+/// As [`choose`]; `not-found` when the machine has left `node`.
+pub async fn find_node(context: &Context, record: &MachineRecord, node: NodeId) -> Result<NodeId, Refusal> {
+    if context.cluster.role == Role::Worker {
+        let request = wire::encode(&FindNodeRequestV1 { machine: record.id });
+        return Ok(context.cluster.call_voters::<FindNodeResponseV1>(FIND_NODE, request).await?.node);
+    }
+    find_node_local(context, record.id, node).await
+}
+
+async fn find_node_local(context: &Context, machine: MachineId, node: NodeId) -> Result<NodeId, Refusal> {
+    let cluster = &context.cluster;
+    let record = cluster.ledger.read(|state| state.machines.get(&machine).cloned());
+    let owned = record.filter(|record| record.placement.is_some_and(|placement| placement.node == node));
+    let record = owned.ok_or_else(|| Refusal::new("not-found", "the node does not own this machine"))?;
+    let ranked = candidates(cluster, &record, node, None, &PlannedUsage::default())?;
+    let volumes = volumes::group_volumes(cluster, &record);
+    if !volumes.iter().any(|volume| volume.primary.is_some_and(|home| home.lost)) {
+        return Ok(ranked[0]);
+    }
+    Ok(locality::newest_first(cluster, &context.hosting, &record, ranked).await[0])
+}
+
+/// Serves [`ROOM`] and [`SURVEY`].
+pub fn register(router: &mut Router, starting: &Starting) {
+    let handle = starting.clone();
+    router.on(FIND_NODE, move |peer, body| serve_find_node(handle.clone(), peer, body));
+    let handle = starting.clone();
+    router.on(ESTIMATE_MOVE, move |peer, body| serve_estimate(handle.clone(), peer, body));
+}
+
+async fn serve_find_node(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let context = started(&starting)?;
+    let request: FindNodeRequestV1 = rpc::read(&body)?;
+    let node = find_node_local(&context, request.machine, peer.id).await?;
+    Ok(wire::encode(&FindNodeResponseV1 { node }))
+}
+
+async fn serve_estimate(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    rpc::require_voter(peer)?;
+    let context = started(&starting)?;
+    Ok(wire::encode(&estimate_local(&context, rpc::read(&body)?).await?))
+}
+
+/// Tests the connection to the other node with an empty request, and measures the machine's disk.
+async fn estimate_local(context: &Context, request: EstimateRequestV1) -> Result<EstimateResponseV1, Refusal> {
+    let cluster = &context.cluster;
+    let ping = wire::encode(&StatusRequestV1 { machines: Vec::new() });
+    if let Err(error) = cluster.call(request.to, STATUS, ping, CALL_TIMEOUT).await {
+        let message = format!("{} does not reach {}: {error}", cluster.name, cluster.node_name(request.to));
+        return Err(Refusal::new("unreachable", message).hint("smartnode node list"));
+    }
+    let rtt = cluster.transport.round_trips().get(&request.to).copied().unwrap_or_default();
+    let (machines, used) = cluster.ledger.read(|state| {
+        let group = state.machines.get(&request.machine).map(|record| state.migration_group(record));
+        let volumes = group.iter().flat_map(|group| group.volumes()).cloned().collect::<Vec<VolumeRecord>>();
+        (group.map_or_else(|| vec![request.machine], |group| group.ids()), volumes)
+    });
+    let layers = machines.iter().map(|machine| context.hosting.runtime.layer_bytes(*machine));
+    let measured = tokio::time::timeout(MEASURE_TIMEOUT, try_join_all(layers)).await;
+    let layers = measured.ok().and_then(Result::ok);
+    let volumes = volume_bytes(context, &used, request.to).await;
+    let disk_bytes = layers.map(|layers| layers.into_iter().fold(volumes, u64::saturating_add));
+    Ok(EstimateResponseV1 { disk_bytes, path_us: rtt.as_micros() as u64 })
+}
+
+/// Bytes of volumes, without those of which the other node has a copy: little of these has to be sent.
+async fn volume_bytes(context: &Context, used: &[VolumeRecord], to: NodeId) -> u64 {
+    let has_copy = |volume: &VolumeRecord| volume.copies.iter().any(|copy| copy.node == to);
+    let missing: BTreeSet<VolumeId> = used.iter().filter(|volume| !has_copy(volume)).map(|volume| volume.id).collect();
+    if missing.is_empty() {
+        return 0;
+    }
+    let stored = context.hosting.volumes.list_local().await.unwrap_or_default();
+    stored.iter().filter(|(volume, _)| missing.contains(volume)).map(|(_, stored)| stored.bytes).sum()
+}
+
+/// Predicts what a move would take, and lists everything that was checked for it. The machines that move along come after
+/// the one that was asked for.
+///
+/// # Errors
+/// When its owner cannot be asked, or does not reach the destination.
+pub async fn dry_run(
+    context: &Context,
+    record: &MachineRecord,
+    (owner, to): (NodeId, NodeId),
+) -> Result<Vec<MachineMove>, Refusal> {
+    let (cluster, request) = (&context.cluster, EstimateRequestV1 { machine: record.id, to });
+    let EstimateResponseV1 { disk_bytes, path_us } = if owner == cluster.me {
+        estimate_local(context, request).await?
+    } else {
+        rpc::read(&cluster.call(owner, ESTIMATE_MOVE, wire::encode(&request), CALL_TIMEOUT * 2).await?)?
+    };
+    let (rtt, past) = (Duration::from_micros(path_us), &record.spec.options.history.moves);
+    let image_bytes = image_bytes(cluster, record.image);
+    let candidate = cluster.inventory(record).remove(&to);
+    let (spec, companions) = cluster.ledger.read(|state| {
+        let group = state.migration_group(record);
+        (group.spec(), group.machines()[1..].iter().map(|other| (*other).clone()).collect::<Vec<_>>())
+    });
+    let mut checks: Vec<MoveCheck> =
+        candidate.iter().flat_map(|node| preflight::checks(&spec, node, image_bytes)).map(to_api).collect();
+    checks.extend(
+        record.spec.options.is_vm().then(|| to_api(live_check(cluster, record, (owner, to), companions.is_empty()))),
+    );
+    let (from, to) = (cluster.node_name(owner), cluster.node_name(to));
+    let forecast = Forecast::initial(rtt, past);
+    checks.push(to_api(Check {
+        name: "path",
+        passed: true,
+        message: format!("{from} reaches {to} in {:.1} ms", rtt.as_secs_f64() * 1e3),
+    }));
+    if !record.spec.options.volumes.is_empty() {
+        let names: Vec<&str> = companions.iter().map(|other| other.name.as_str()).collect();
+        let message = match names.is_empty() {
+            true => "its volumes go along: no other machine is using them".to_owned(),
+            false => format!("its volumes go along, with the machines that share them: {}", names.join(", ")),
+        };
+        checks.push(to_api(Check { name: "volumes", passed: true, message }));
+    }
+    let missing = image_bytes.filter(|_| candidate.is_some_and(|node| !node.has_image));
+    let others = companions.iter().map(|other| MachineMove { to: Some(to.clone()), ..describe(other, from.clone()) });
+    let others: Vec<MachineMove> = others.collect();
+    let first = MachineMove {
+        to: Some(to),
+        transfer_bytes: disk_bytes.map(|disk| disk.saturating_add(missing.unwrap_or(0))),
+        predicted_outage_ms: Some(forecast.total_ms()),
+        checks,
+        ..describe(record, from)
+    };
+    Ok(std::iter::once(first).chain(others).collect())
+}
+
+/// Whether a virtual machine would move while it runs. It moves in any case, so this check passes.
+fn live_check(cluster: &Cluster, record: &MachineRecord, (from, to): (NodeId, NodeId), is_alone: bool) -> Check {
+    let supplements = cluster.gossip.supplements();
+    let obstacle = match [from, to].map(|node| supplements.host(node).and_then(|host| host.hypervisor.as_ref())) {
+        _ if record.desired != Desired::Running => Some("it does not run".to_owned()),
+        _ if !is_alone => Some("other machines share its volumes".to_owned()),
+        [Some(from), Some(to)] => super::live::incompatibility(&record.spec.options, from, to),
+        _ => Some("a node does not tell of its QEMU".to_owned()),
+    };
+    let message = match obstacle {
+        None => {
+            format!("it moves while it runs, with {} of memory", fabric::human::bytes(record.spec.guest_memory_bytes()))
+        }
+        Some(obstacle) => format!("it is shut down and boots there, which adds to its outage: {obstacle}"),
+    };
+    Check { name: "live", passed: true, message }
+}
+
+/// The size of an image; only known while a tenant has a name for it.
+fn image_bytes(cluster: &Cluster, digest: Digest) -> Option<u64> {
+    let find_size = |state: &raft_store::state::State| {
+        let image = state.images.values().find(|image| image.digest == digest);
+        image.map(|image| image.size_bytes)
+    };
+    cluster.ledger.read(find_size)
+}
+
+fn to_api(Check { name, passed, message }: Check) -> MoveCheck {
+    MoveCheck { name: name.to_owned(), passed, reason: message }
+}
+
+/// The description of a move, with only its machine and its source.
+pub fn describe(record: &MachineRecord, from: String) -> MachineMove {
+    MachineMove { tenant: record.tenant.to_string(), machine: record.name.to_string(), from, ..MachineMove::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use smartnode_member::fixtures;
+
+    #[test]
+    fn planned_moves_reduce_free_capacity() {
+        let (node, record) = (fixtures::candidate(1), fixtures::machine(1, None));
+        let mut inventory = Inventory::from([(node.id, node.clone())]);
+        let mut planned = PlannedUsage::default();
+        (0..2).for_each(|_| planned.add(node.id, &record));
+        planned.add(NodeId([9; 32]), &record);
+        planned.apply(&mut inventory);
+        let needs = &record.spec.resources;
+        let free = inventory[&node.id].free;
+        assert_eq!(free.memory_bytes, node.free.memory_bytes - 2 * needs.memory_bytes);
+        assert_eq!(free.cpu_millis, node.free.cpu_millis - 2 * needs.cpu_millis);
+    }
+}

@@ -1,0 +1,715 @@
+//! Drives a move from its source, and lets any other node follow it.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::extension::{self, Extensible};
+use fabric::ids::{IdempotencyKey, MachineId, MoveId, NodeId};
+use fabric::model::{Desired, MachineRecord, Placement};
+use fabric::rpc::Refusal;
+use fabric::seams::random_bytes;
+use fabric::transport::{Class, StreamRequest};
+use fabric::{records, wire};
+use futures_util::future::{join_all, try_join_all};
+use raft_store::codes;
+use raft_store::command::{Command, Outcome};
+use raft_store::state::State;
+use rkyv::with::Skip;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_api::failure;
+use smartnode_api::types::MachineMove;
+use smartnode_member::cluster::{Cluster, LEDGER_RETRY_DELAY, wait_for_ledger};
+use smartnode_member::rpc::{self, MOVE};
+use smartnode_member::streams;
+use smartnode_runtime::Observed;
+use tokio::io::AsyncWriteExt;
+
+use super::errors::{ABORTED_MESSAGE, NOT_STARTED, RUNNING_TIMEOUT, not_running_yet, unknown_outcome};
+use super::group::{self, MoveGroup};
+use super::marker::MarkerV1;
+use super::payload::{self, OPEN_TIMEOUT, Stopped, TransferParams};
+use super::{Verdict, destination, idempotency, verdict};
+use crate::context::{Context, Starting, started};
+use crate::operations::Progress;
+use crate::reconcile::{self, Phase, locks::MachineGuard};
+use crate::volumes::machine_move;
+
+/// Pause between two searches for reservations that no move uses.
+const RESERVATION_SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a move that is done waits for the ledger to record its outage.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+/// From this feature level on, owners report the outage that they have measured.
+const MEASURED_LEVEL: u32 = 3;
+
+/// Failure code of a move after which the machine is where it was.
+const ABORTED: &str = "aborted";
+
+/// Parameters of a move.
+#[derive(Debug, Clone, Copy)]
+pub struct MoveParams {
+    /// The destination.
+    pub to: NodeId,
+    /// The client's key in its scope: repeated requests with one key move the machine once.
+    pub key: Option<IdempotencyKey>,
+    /// The machine is stopped only once it will be down for less than this.
+    pub max_outage: Option<Duration>,
+}
+
+/// Parameters of a move that were added after the first version of its message.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct MoveExtension {
+    /// See [`Order::max_outage`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_outage_ms: Option<u64>,
+}
+
+/// Header of a stream that asks the owner to move a machine.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct MoveRequestV1 {
+    /// The machine.
+    pub machine: MachineId,
+    /// Its destination.
+    pub to: NodeId,
+    /// The client's key in its scope, by which the ledger recognises a repeated request.
+    pub key: Option<IdempotencyKey>,
+    /// Further parameters, which owners of earlier versions refuse.
+    #[rkyv(with = Skip)]
+    pub options: MoveExtension,
+}
+
+impl Extensible for MoveRequestV1 {
+    type Extension = MoveExtension;
+    fn extension(&self) -> Option<&MoveExtension> {
+        Some(&self.options)
+    }
+    fn extension_mut(&mut self) -> Option<&mut MoveExtension> {
+        Some(&mut self.options)
+    }
+}
+
+/// The owner's messages on that stream.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct MoveProgressV1 {
+    /// Its phase.
+    pub phase: String,
+    /// 0 to 1000.
+    pub permille: u32,
+    /// Predicted outage; with the end, the measured one.
+    pub outage_ms: Option<u64>,
+    /// None while the move is under way; then its end, with the refusal if it failed.
+    pub outcome: Option<Option<Refusal>>,
+}
+
+records!(MoveRequestV1 = (372, 1), MoveProgressV1 = (373, 1));
+
+/// As [`carry_out`], without a limit for the outage.
+///
+/// # Errors
+/// As [`carry_out`].
+pub async fn move_machine(
+    context: &Arc<Context>,
+    record: &MachineRecord,
+    to: NodeId,
+    key: Option<IdempotencyKey>,
+    progress: &Progress,
+) -> Result<(), Refusal> {
+    execute(context, record, MoveParams { to, key, max_outage: None }, progress).await
+}
+
+/// Moves a machine that this node or another one owns. Repeated requests with one key move it once.
+///
+/// # Errors
+/// When the move has failed: the machine is where it was, unless the error says that its end is unknown.
+pub async fn execute(
+    context: &Arc<Context>,
+    record: &MachineRecord,
+    params: MoveParams,
+    progress: &Progress,
+) -> Result<(), Refusal> {
+    let Some(placement) = record.placement else {
+        return Err(Refusal::new("not-placed", format!("machine {} is on no node", record.name)));
+    };
+    let (cluster, key) = (&context.cluster, params.key);
+    let (from, to) = (cluster.node_name(placement.node), cluster.node_name(params.to));
+    let describe =
+        |record: &MachineRecord| MachineMove { to: Some(to.clone()), ..destination::describe(record, from.clone()) };
+    progress.report_moves(group::members(cluster, record).iter().map(describe));
+    let moving = async {
+        if placement.node == cluster.me {
+            return Ok(move_from_here(context, record, params, progress).await);
+        }
+        let options = MoveExtension { max_outage_ms: params.max_outage.map(|limit| limit.as_millis() as u64) };
+        let header = MoveRequestV1 { machine: record.id, to: params.to, key, options };
+        forward_to_owner(cluster, placement.node, record, header, progress).await
+    };
+    let (failed, reported) = match cancellable(cluster, record, progress, moving).await {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(failure)) => (failure, true),
+        Err(failure) => (failure, false),
+    };
+    // The same request may have come through another node at the same time. If the owner has not reported the move's
+    // end, the ledger knows it.
+    match key {
+        Some(key)
+            if !reported
+                || (failed.code != ABORTED && failure::Class::from_code(&failed.code) == failure::Class::Conflict) =>
+        {
+            let recorded = idempotency::await_outcome(cluster, record, key, progress).await;
+            recorded.filter(|outcome| outcome.is_ok() || !reported).unwrap_or(Err(failed))
+        }
+        _ => Err(failed),
+    }
+}
+
+/// Waits for the end of a move. If its client cancels it, this node proposes ABORT, which competes with SWITCH
+/// whichever node drives the move.
+async fn cancellable<T>(
+    cluster: &Cluster,
+    record: &MachineRecord,
+    progress: &Progress,
+    moving: impl Future<Output = T>,
+) -> T {
+    let cancel = async {
+        progress.cancelled.cancelled().await;
+        propose_abort(cluster, record).await;
+        std::future::pending::<Infallible>().await
+    };
+    tokio::select! {
+        biased;
+        outcome = moving => outcome,
+        never = cancel => match never {},
+    }
+}
+
+/// Proposes ABORT for a machine's move away from the placement in `record`: as soon as there is such a move, and until
+/// the ledger has decided.
+async fn propose_abort(cluster: &Cluster, record: &MachineRecord) {
+    let (machine, Some(Placement { epoch: from_epoch, .. })) = (record.id, record.placement) else { return };
+    let open = |state: &State| {
+        let placement = state.machines.get(&machine)?.placement.filter(|placement| placement.epoch == from_epoch);
+        Some(placement?.moving?.id)
+    };
+    wait_for_ledger(cluster, |state| open(state).is_some()).await;
+    while let Some(id) = cluster.ledger.read(open) {
+        if let Err(failure) = cluster.submit(Command::MoveAbort { machine, id, from_epoch }).await {
+            tracing::debug!(machine = %record.name, reason = %failure, "a move is not called off yet");
+            tokio::time::sleep(LEDGER_RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Asks the owner to move the machine, and gives the end of the move as the owner reports it.
+///
+/// # Errors
+/// When it reported none: how the move ended is not known here.
+async fn forward_to_owner(
+    cluster: &Cluster,
+    owner: NodeId,
+    record: &MachineRecord,
+    header: MoveRequestV1,
+    progress: &Progress,
+) -> Result<Result<(), Refusal>, Refusal> {
+    let mut stream = cluster.open(owner, Class::Bulk, MOVE, extension::encode(&header), OPEN_TIMEOUT).await?;
+    loop {
+        let update = match streams::read_frame(&mut stream).await {
+            Ok(Some(frame)) => {
+                wire::decode::<MoveProgressV1>(&frame).map_err(|error| Refusal::internal(error.to_string()))?
+            }
+            Ok(None) | Err(_) => {
+                return Err(Refusal::new("timeout", "the owner went silent: how the move ended is unknown")
+                    .hint(format!("smartnode machine inspect {}", record.name)));
+            }
+        };
+        progress.phase(&update.phase, update.permille);
+        match update.outcome {
+            Some(None) => {
+                let is_measured = cluster.ledger.read(|state| state.settings.feature_level >= MEASURED_LEVEL);
+                update
+                    .outage_ms
+                    .filter(|_| is_measured)
+                    .into_iter()
+                    .for_each(|outage_ms| progress.set_outage(outage_ms));
+                return Ok(Ok(()));
+            }
+            Some(Some(refusal)) => return Ok(Err(cluster.with_node_names(refusal))),
+            None => update.outage_ms.into_iter().for_each(|outage_ms| progress.set_predicted_outage(outage_ms)),
+        }
+    }
+}
+
+/// Serves [`MOVE`]: this node is the owner.
+pub async fn serve(starting: Starting, request: StreamRequest) {
+    let prepared = async {
+        rpc::require_voter(request.peer)?;
+        let context = started(&starting)?;
+        let header: MoveRequestV1 = extension::decode(&request.header)
+            .map_err(|error| Refusal::new("garbled", error.to_string()).hint("do all nodes run one version?"))?;
+        let record = local_record(&context.cluster, header.machine).await?;
+        let progress = context.operations.begin("move", Some(record.tenant.clone()), record.name.as_str())?;
+        Ok::<_, Refusal>((context, record, header, progress))
+    };
+    let (context, record, header, progress) = match prepared.await {
+        Ok(prepared) => prepared,
+        Err(refusal) => return request.refuse(refusal).await,
+    };
+    let Ok(mut stream) = request.accept().await else { return };
+    let mut steps = context.operations.watch();
+    let outcome = {
+        let max_outage = header.options.max_outage_ms.map(Duration::from_millis);
+        let params = MoveParams { to: header.to, key: header.key, max_outage };
+        let moving = move_from_here(&context, &record, params, &progress);
+        let moving = cancellable(&context.cluster, &record, &progress, moving);
+        tokio::pin!(moving);
+        loop {
+            tokio::select! {
+                biased;
+                outcome = &mut moving => break outcome,
+                _ = steps.changed() => {
+                    // The requesting node may be gone. The move goes on, since the ledger decides its outcome.
+                    let _ = send_progress(&mut stream, &progress, None).await;
+                }
+            }
+        }
+    };
+    let refusal = outcome.err();
+    let _ = send_progress(&mut stream, &progress, Some(refusal.clone())).await;
+    let _ = stream.shutdown().await;
+    match refusal {
+        None => progress.done(),
+        Some(refusal) => progress.failed(refusal),
+    }
+}
+
+/// The record of a machine of this node. The requesting node may know earlier than this one that the machine is here.
+async fn local_record(cluster: &Cluster, machine: MachineId) -> Result<MachineRecord, Refusal> {
+    let find = || cluster.ledger.read(|state| state.machines.get(&machine).cloned());
+    let is_local = |record: &MachineRecord| record.placement.is_some_and(|placement| placement.node == cluster.me);
+    if let Some(record) = find().filter(is_local) {
+        return Ok(record);
+    }
+    cluster.ledger.linearizable().await?;
+    find().ok_or_else(|| Refusal::new("not-found", "there is no such machine here"))
+}
+
+async fn send_progress(
+    stream: &mut fabric::transport::Stream,
+    progress: &Progress,
+    outcome: Option<Option<Refusal>>,
+) -> std::io::Result<()> {
+    let view = progress.view();
+    let outage_ms = if outcome.is_some() { view.outage_ms } else { view.predicted_outage_ms };
+    let update = MoveProgressV1 { phase: view.phase, permille: view.progress_permille, outage_ms, outcome };
+    stream.write_all(&wire::encode(&update)).await
+}
+
+/// Moves a machine that this node owns, and those that share volumes with it.
+async fn move_from_here(
+    context: &Arc<Context>,
+    record: &MachineRecord,
+    MoveParams { to, key, max_outage }: MoveParams,
+    progress: &Progress,
+) -> Result<(), Refusal> {
+    progress.phase("preflight", 20);
+    let Some(placement) = record.placement.filter(|placement| placement.node == context.cluster.me) else {
+        return Err(Refusal::new("conflict", "the machine has left this node").hint("look where it is, and try again"));
+    };
+    let (machines, locks) = group::lock_group(context, record).await?;
+    prepare_source(context, &machines).await?;
+    let (id, epoch) = (MoveId(random_bytes(&*context.seams.entropy)), placement.epoch);
+    let begin = Command::MoveBegin { machine: record.id, from_epoch: epoch, id, to };
+    let applied = context.cluster.propose_once(key, begin).await?;
+    if applied.outcome != (Outcome::Moving { id, epoch }) {
+        return Err(Refusal::new(codes::MOVING, format!("the move of {} was begun by the same request", record.name)));
+    }
+    let group = MoveGroup::new(machines, id);
+    let open = PendingMove { context: context.clone(), markers: group.markers.clone(), locks, switching: false };
+    let transfer = async {
+        if context.cluster.wait_for_index(applied.index).await
+            && !group::matches_ledger(&context.cluster, &group.markers)
+        {
+            let message = format!("a machine that shares volumes with {} has come to this node just now", record.name);
+            return Err(Refusal::new(codes::MOVING, message).hint("try again"));
+        }
+        let params = TransferParams { to, max_outage, begin_index: applied.index };
+        let mut stopped = payload::send_all(context, &group, params, progress).await?;
+        let exited = record_exits(context, &group).await?;
+        stopped.were_running.retain(|machine| !exited.contains(machine));
+        Ok::<_, Refusal>(stopped)
+    };
+    let stopped = match transfer.await {
+        Ok(stopped) => stopped,
+        Err(failure) => {
+            open.abort().await;
+            return Err(failure);
+        }
+    };
+    switch(context, &group, (open, stopped), key, progress).await
+}
+
+/// Proposes SWITCH for machines whose data is across, and waits for the end of their move.
+async fn switch(
+    context: &Arc<Context>,
+    group: &MoveGroup,
+    (mut open, stopped): (PendingMove, Stopped),
+    key: Option<IdempotencyKey>,
+    progress: &Progress,
+) -> Result<(), Refusal> {
+    let (Some(record), Some(MarkerV1 { id, epoch, .. })) = (group.machines.first(), group.markers.first().copied())
+    else {
+        return Err(Refusal::internal("no machine is to move"));
+    };
+    let volumes = machine_move::local_primaries(context, record);
+    progress.phase("switch", 900);
+    open.switching = true;
+    let switch = Command::MoveSwitch { machine: record.id, id, from_epoch: epoch };
+    let decided = match context.cluster.propose_once(key, switch).await {
+        Ok(applied) => {
+            mark_switched(context, &group.markers, applied.index).await;
+            Some((Verdict::Switched, applied.index))
+        }
+        // Refused or unknown: only the ledger knows which of SWITCH and ABORT came first.
+        Err(failure) => {
+            tracing::warn!(machine = %record.name, reason = %failure, "asking for the verdict of a move");
+            await_verdict(context, &group.markers).await
+        }
+    };
+    if stopped.is_live && matches!(decided, Some((Verdict::Switched, _))) {
+        // The machine stays held, so that its guest can go on here if it comes back.
+        let result = wait_started(context, group, &stopped, progress).await;
+        if result.is_ok() {
+            machine_move::demote_to_copies(context, &volumes).await;
+            // If this fails, the reconciler does it.
+            let _ = context.hosting.runtime.stop(record.id, Duration::ZERO).await;
+        }
+        open.decided(decided);
+        return result;
+    }
+    match open.decided(decided) {
+        Some(Verdict::Switched) => wait_started(context, group, &stopped, progress).await,
+        Some(_) => Err(Refusal::new(ABORTED, ABORTED_MESSAGE)),
+        None => Err(unknown_outcome(&record.name)),
+    }
+}
+
+/// Waits until machines that were switched over run at their destination.
+async fn wait_started(
+    context: &Context,
+    group: &MoveGroup,
+    stopped: &Stopped,
+    progress: &Progress,
+) -> Result<(), Refusal> {
+    progress.phase("start", 950);
+    let moved = group.machines.iter().zip(&group.markers);
+    try_join_all(moved.map(|(record, marker)| wait_running(&context.cluster, record, marker.epoch))).await?;
+    record_outage(&context.cluster, group, stopped, progress).await;
+    Ok(())
+}
+
+/// Checks that the disks here are those of the machines, and confirms machines that may have written to their volumes.
+async fn prepare_source(context: &Context, machines: &[MachineRecord]) -> Result<(), Refusal> {
+    let observed = context.hosting.runtime.list().await?;
+    for record in machines {
+        let Some(placement) = record.placement else { continue };
+        if has_stale_disk(&observed, record.id, &placement) {
+            let message =
+                format!("machine {} has not started here yet, and what lies here is an older copy", record.name);
+            return Err(Refusal::new(codes::MOVING, message).hint("wait until it runs, and try again"));
+        }
+        if !placement.confirmed && has_written(&observed, record, placement.epoch) {
+            context.hosting.runtime.persist(record.id).await?;
+            context.cluster.submit(Command::Confirm { machine: record.id, epoch: placement.epoch }).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether the disk here is of an earlier epoch: the machine was assigned to this node again, and has not been prepared
+/// yet. Such a disk must not travel as the machine's. If a disk's launch record is damaged, its epoch is unknown: it is
+/// the machine's disk if this node has confirmed the placement.
+pub(super) fn has_stale_disk(observed: &[Observed], machine: MachineId, placement: &Placement) -> bool {
+    let is_current = |observed: &Observed| observed.image.is_none() && placement.confirmed;
+    observed.iter().any(|observed| observed.id == machine && observed.epoch < placement.epoch && !is_current(observed))
+}
+
+/// Whether the machine may have written to volumes that the ledger still takes for empty. The destination would start
+/// with empty ones then.
+fn has_written(observed: &[Observed], record: &MachineRecord, epoch: u64) -> bool {
+    let has_run = |observed: &Observed| {
+        observed.id == record.id && observed.epoch == epoch && reconcile::driver::local(observed).phase != Phase::Down
+    };
+    !record.spec.options.volumes.is_empty() && observed.iter().any(has_run)
+}
+
+/// A move that is announced and has no verdict. However its driver ends, even if it is dropped halfway, the ledger
+/// decides, and only its decision releases the machines.
+struct PendingMove {
+    context: Arc<Context>,
+    /// One for each machine; the first stands for all.
+    markers: Vec<MarkerV1>,
+    /// Holds the machines until there is a verdict; empty from then on.
+    locks: Vec<MachineGuard>,
+    /// SWITCH may have been proposed.
+    switching: bool,
+}
+
+impl PendingMove {
+    /// Aborts the move before SWITCH was proposed. The machines may run again at once, even if no leader can be reached:
+    /// no other node can propose SWITCH, so they are this node's, however old its ledger replica is.
+    async fn abort(mut self) {
+        self.locks.clear();
+        remove_markers(&self.context, &self.markers);
+        let Some(MarkerV1 { machine, id, epoch: from_epoch }) = self.markers.first().copied() else { return };
+        if let Err(failure) = self.context.cluster.submit(Command::MoveAbort { machine, id, from_epoch }).await {
+            tracing::warn!(machine = %machine.short(), reason = %failure, "the reservation of a move is still there");
+            let (context, markers) = (self.context.clone(), std::mem::take(&mut self.markers));
+            tokio::spawn(async move { await_verdict(&context, &markers).await });
+        }
+    }
+
+    /// Ends the move with its verdict and the ledger index that shows it; none when the node stops before that.
+    fn decided(mut self, decided: Option<(Verdict, u64)>) -> Option<Verdict> {
+        let (locks, markers) = (std::mem::take(&mut self.locks), std::mem::take(&mut self.markers));
+        let context = self.context.clone();
+        let verdict = decided.map(|(verdict, _)| verdict);
+        tokio::spawn(async move { release(&context, &markers, locks, decided.map(|(_, index)| index)).await });
+        verdict
+    }
+}
+
+impl Drop for PendingMove {
+    fn drop(&mut self) {
+        if self.locks.is_empty() {
+            return;
+        }
+        let (mut locks, markers) = (std::mem::take(&mut self.locks), std::mem::take(&mut self.markers));
+        let context = self.context.clone();
+        if !self.switching {
+            locks.clear();
+        }
+        match tokio::runtime::Handle::try_current() {
+            Ok(runtime) => drop(runtime.spawn(async move {
+                if locks.is_empty() {
+                    remove_markers(&context, &markers);
+                }
+                let decided = await_verdict(&context, &markers).await;
+                if !locks.is_empty() {
+                    release(&context, &markers, locks, decided.map(|(_, index)| index)).await;
+                }
+            })),
+            Err(_) => locks.into_iter().for_each(MachineGuard::leak),
+        }
+    }
+}
+
+/// Tells the ledger before SWITCH which machines' programs have ended, perhaps while their layers were being sent: they
+/// do not run again at their destination then. A machine that was killed in order to stop it has not ended, and runs
+/// there. Gives those that have ended.
+async fn record_exits(context: &Context, group: &MoveGroup) -> Result<Vec<MachineId>, Refusal> {
+    let observed = context.hosting.runtime.list().await?;
+    let mut exited = Vec::new();
+    for MarkerV1 { machine, epoch, .. } in group.markers.iter().copied() {
+        let current = observed.iter().find(|observed| observed.id == machine && observed.epoch == epoch);
+        let Some(local) = current.map(reconcile::driver::local) else { continue };
+        let Phase::Exited(code) = local.phase else { continue };
+        let command = Command::Ended { machine, epoch, restarts: local.restarts, code };
+        match context.cluster.submit(command).await {
+            // The ledger knows that already, or a restart was requested since.
+            Err(failure) if [codes::NOT_WANTED, codes::REVISION].contains(&failure.code.as_str()) => {}
+            result => drop(result?),
+        }
+        exited.push(machine);
+    }
+    Ok(exited)
+}
+
+/// Records how long the machines were down, now that all of them run at their destination. On a failure, only this
+/// figure is lost.
+async fn record_outage(cluster: &Cluster, group: &MoveGroup, stopped: &Stopped, progress: &Progress) {
+    // A machine may have been stopped since: there is no outage to record then. A worker does not see a machine that has
+    // left it.
+    let should_run = |marker: &&MarkerV1| {
+        let now = |state: &State| state.machines.get(&marker.machine).map(|now| now.desired);
+        stopped.were_running.contains(&marker.machine)
+            && cluster.ledger.read(now).is_none_or(|now| now == Desired::Running)
+    };
+    let ran: Vec<MarkerV1> = group.markers.iter().filter(should_run).copied().collect();
+    if ran.is_empty() {
+        return;
+    }
+    let [outage_ms, sync_ms] = [stopped.since.elapsed(), stopped.sync].map(|span| span.as_millis() as u64);
+    progress.set_outage(outage_ms);
+    if cluster.ledger.read(|state| state.settings.feature_level < MEASURED_LEVEL) {
+        return;
+    }
+    join_all(ran.into_iter().map(|MarkerV1 { machine, epoch, .. }| async move {
+        let measured = Command::MoveMeasured { machine, epoch: epoch + 1, outage_ms, sync_ms };
+        let recorded = tokio::time::timeout(RECORD_TIMEOUT, cluster.submit(measured)).await;
+        if !matches!(recorded, Ok(Ok(_))) {
+            tracing::debug!(machine = %machine.short(), outage_ms, "the ledger has not noted the outage of a move");
+        }
+    }))
+    .await;
+}
+
+/// Waits until the ledger has decided about these machines: proposes ABORT, and reads which of ABORT and SWITCH was
+/// first, with the index of the replica that shows it. There is no time-out, since none may start the machines again.
+/// Gives none only when the node stops.
+async fn await_verdict(context: &Context, markers: &[MarkerV1]) -> Option<(Verdict, u64)> {
+    let (first, me) = (*markers.first()?, context.cluster.me);
+    loop {
+        let abort = Command::MoveAbort { machine: first.machine, id: first.id, from_epoch: first.epoch };
+        let _ = context.cluster.submit(abort).await;
+        if context.cluster.ledger.linearizable().await.is_ok() {
+            let (found, index, gone) = context.cluster.ledger.read_at(|index, state| {
+                let record = |marker: &MarkerV1| state.machines.get(&marker.machine);
+                let has_moved = |marker: &&MarkerV1| super::moved_away(record(marker), me, marker.epoch);
+                let gone: Vec<MarkerV1> = markers.iter().filter(has_moved).copied().collect();
+                (verdict(record(&first), me, first.id, first.epoch), index, gone)
+            });
+            if found != Verdict::Open {
+                gone.into_iter().for_each(|marker| mark_moved(context, marker));
+                return Some((found, index));
+            }
+        }
+        tokio::select! {
+            biased;
+            () = context.cluster.shutdown.cancelled() => return None,
+            () = tokio::time::sleep(LEDGER_RETRY_DELAY) => {}
+        }
+    }
+}
+
+/// As [`moved_away`], for all machines that a SWITCH at this index of the ledger has moved. One that was to be deleted
+/// meanwhile has stayed here.
+async fn mark_switched(context: &Context, markers: &[MarkerV1], index: u64) {
+    let (me, Some((first, others))) = (context.cluster.me, markers.split_first()) else { return };
+    mark_moved(context, *first);
+    if others.is_empty() || !context.cluster.wait_for_index(index).await {
+        return;
+    }
+    let has_moved = |marker: &&MarkerV1| {
+        let placement = |state: &State| state.machines.get(&marker.machine).and_then(|now| now.placement);
+        context.cluster.ledger.read(placement).is_none_or(|now| (now.node, now.epoch) != (me, marker.epoch))
+    };
+    others.iter().filter(has_moved).for_each(|marker| mark_moved(context, *marker));
+}
+
+/// Notes that the destination has the data of the disk here. This is written before the move's own note is removed; a
+/// disk without a note is kept aside.
+fn mark_moved(context: &Context, marker: MarkerV1) {
+    if let Err(error) = context.markers.done.push(marker) {
+        tracing::warn!(%error, "a move that is done could not be noted: the copy here will be kept aside");
+    }
+}
+
+/// Releases machines to the reconciler once this node's ledger replica shows the verdict, and removes the notes of their
+/// move then. A replica from before SWITCH still assigns the machines to this node, so a daemon that starts with one
+/// needs the notes. If the node stops before there is a verdict, they stay for its next start, and the machines are held
+/// to the end.
+async fn release(context: &Context, markers: &[MarkerV1], locks: Vec<MachineGuard>, decided: Option<u64>) {
+    if let Some(index) = decided {
+        locks.iter().for_each(|guard| guard.require_index(index));
+        if context.cluster.wait_for_index(index).await {
+            return remove_markers(context, markers);
+        }
+    }
+    locks.into_iter().for_each(MachineGuard::leak);
+}
+
+/// Removes the notes of a move: its verdict is known.
+fn remove_markers(context: &Context, markers: &[MarkerV1]) {
+    for marker in markers {
+        if let Err(error) = context.markers.outgoing.remove(*marker) {
+            tracing::warn!(%error, "a move's note stays and is looked at again at the next start");
+        }
+    }
+}
+
+/// Waits until a machine that has left in `epoch` runs at its destination.
+///
+/// # Errors
+/// When it comes back, since it could not be started there.
+async fn wait_running(cluster: &Cluster, record: &MachineRecord, epoch: u64) -> Result<(), Refusal> {
+    let is_back = |placement: &Placement| placement.node == cluster.me && placement.epoch > epoch;
+    let decided = |state: &State| match state.machines.get(&record.id) {
+        None => true,
+        Some(now) => now.placement.is_some_and(|at| is_back(&at) || (at.node != cluster.me && at.confirmed)),
+    };
+    let waited = tokio::time::timeout(RUNNING_TIMEOUT, wait_for_ledger(cluster, decided)).await;
+    waited.map_err(|_| not_running_yet(&record.name))?;
+    let reason = cluster.ledger.read(|state| {
+        let now = state.machines.get(&record.id)?;
+        now.placement.filter(is_back).map(|_| now.wait_reason.clone().unwrap_or_default())
+    });
+    match reason {
+        None => Ok(()),
+        Some(reason) if reason.is_empty() => Err(Refusal::new(ABORTED, ABORTED_MESSAGE)),
+        Some(reason) => Err(Refusal::new(ABORTED, format!("{ABORTED_MESSAGE}, {NOT_STARTED}: {reason}"))),
+    }
+}
+
+/// After a start of the daemon: keeps machines with an undecided move from the reconciler until their verdicts are
+/// known.
+///
+/// # Errors
+/// When the notes cannot be read: nothing may be started then.
+pub fn resume(context: &Arc<Context>) -> std::io::Result<()> {
+    let markers = context.markers.outgoing.load()?;
+    for marker in markers {
+        let Some(lock) = context.locks.lock_for_move(marker.machine) else { continue };
+        let context = context.clone();
+        tokio::spawn(async move {
+            let decided = await_verdict(&context, &[marker]).await;
+            tracing::info!(machine = %marker.machine.short(), ?decided, "a move of before the restart is decided");
+            release(&context, &[marker], vec![lock], decided.map(|(_, index)| index)).await;
+        });
+    }
+    Ok(())
+}
+
+/// Aborts announced moves of this node's machines that no task of this daemon drives and no note names: an earlier
+/// daemon died before it could propose SWITCH. This is checked again and again, since a daemon's ledger replica is old
+/// when it starts. The machines run on meanwhile: without a note no SWITCH was proposed, so they are this node's in any
+/// case. Returns when the node stops.
+pub async fn clear_reservations(context: Arc<Context>) {
+    let scan = async {
+        loop {
+            tokio::time::sleep(RESERVATION_SCAN_INTERVAL).await;
+            abort_unused(&context).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = context.cluster.shutdown.cancelled() => {}
+        () = scan => {}
+    }
+}
+
+async fn abort_unused(context: &Context) {
+    let reserved: Vec<MarkerV1> = context.cluster.ledger.read(|state| {
+        let moving = state.machines_on(context.cluster.me).filter_map(|record| {
+            let placement = record.placement?;
+            Some(MarkerV1 { machine: record.id, id: placement.moving?.id, epoch: placement.epoch })
+        });
+        moving.filter(|marker| !context.locks.is_moving(marker.machine)).collect()
+    });
+    if reserved.is_empty() {
+        return;
+    }
+    let markers = match context.markers.outgoing.load() {
+        Ok(markers) => markers,
+        Err(error) => return tracing::warn!(%error, "the notes of moves cannot be read: no reservation is given back"),
+    };
+    for MarkerV1 { machine, id, epoch } in super::stale_reservations(reserved, &markers) {
+        match context.cluster.submit(Command::MoveAbort { machine, id, from_epoch: epoch }).await {
+            Ok(_) => tracing::info!(machine = %machine.short(), "a reservation that no move holds is given back"),
+            // The next check tries them all again.
+            Err(failure) => {
+                tracing::debug!(machine = %machine.short(), reason = %failure, "a reservation is not given back yet");
+                return;
+            }
+        }
+    }
+}

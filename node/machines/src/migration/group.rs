@@ -1,0 +1,101 @@
+//! The machines that move together, because they share volumes: this node holds all of them until the move is decided.
+
+use std::time::Duration;
+
+use fabric::ids::MoveId;
+use fabric::model::{Desired, MachineRecord, Placement};
+use fabric::rpc::Refusal;
+use raft_store::codes;
+use raft_store::state::{State, move_id_for};
+use smartnode_member::cluster::{Cluster, wait_for_ledger};
+use tokio::time::timeout;
+
+use super::marker::MarkerV1;
+use crate::context::Context;
+use crate::reconcile::locks::MachineGuard;
+
+/// How long a move waits for the reconciler's current action on one of its machines.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long it waits for machines that are being deleted, and may write to the volumes until then.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Machines of this node that move together. The first one stands for all: the ledger's commands name it.
+#[derive(Debug, Clone)]
+pub(super) struct MoveGroup {
+    /// Their records.
+    pub machines: Vec<MachineRecord>,
+    /// The notes of their moves, in the same order.
+    pub markers: Vec<MarkerV1>,
+}
+
+impl MoveGroup {
+    /// These machines, which have owners, in a move that is announced with the id `id`.
+    pub fn new(machines: Vec<MachineRecord>, id: MoveId) -> Self {
+        let first = machines.first().map(|machine| machine.id).unwrap_or_default();
+        let marker = |machine: &MachineRecord| {
+            let epoch = machine.placement.map_or(machine.epoch, |placement| placement.epoch);
+            MarkerV1 { machine: machine.id, id: move_id_for(id, first, machine.id), epoch }
+        };
+        let markers = machines.iter().map(marker).collect();
+        MoveGroup { machines, markers }
+    }
+}
+
+/// Whether a machine of this node that is being deleted uses volumes of this one.
+fn is_shared_with_deleted(state: &State, record: &MachineRecord) -> bool {
+    let owner = record.placement.map(|placement| placement.node);
+    let on_same_node = |other: &&MachineRecord| other.placement.map(|placement| placement.node) == owner;
+    state.group(record).into_iter().skip(1).filter(on_same_node).any(|other| other.desired == Desired::Deleted)
+}
+
+/// The machines that move with this one, which comes first.
+pub(super) fn members(cluster: &Cluster, record: &MachineRecord) -> Vec<MachineRecord> {
+    cluster.ledger.read(|state| {
+        let group = state.migration_group(record);
+        group.machines().iter().map(|machine| (*machine).clone()).collect()
+    })
+}
+
+/// Holds a machine of this node, which comes first, and all that move along.
+///
+/// # Errors
+/// When another move or a long action has one of them.
+pub(super) async fn lock_group(
+    context: &Context,
+    record: &MachineRecord,
+) -> Result<(Vec<MachineRecord>, Vec<MachineGuard>), Refusal> {
+    let cluster = &context.cluster;
+    // If that takes longer, the ledger refuses the move, and says why.
+    let _ = timeout(DELETION_TIMEOUT, wait_for_ledger(cluster, |state| !is_shared_with_deleted(state, record))).await;
+    let mut machines = members(cluster, record);
+    // Always in the same order: two moves of one group must not each hold what the other one needs.
+    machines.sort_by_key(|machine| machine.id);
+    let mut locks = Vec::new();
+    for machine in &machines {
+        let Some(guard) = context.locks.wait_for_move(machine.id, LOCK_TIMEOUT).await else {
+            let message = format!("machine {} is being moved or started already", machine.name);
+            return Err(Refusal::new(codes::MOVING, message));
+        };
+        locks.push(guard);
+    }
+    machines.sort_by_key(|machine| machine.id != record.id);
+    Ok((machines, locks))
+}
+
+/// Whether the ledger moves these machines in the epochs that are known here, and no other one along with them. A
+/// machine may have been placed here in the last moment, which nobody would stop. A move that was called off is not
+/// judged.
+pub(super) fn matches_ledger(cluster: &Cluster, markers: &[MarkerV1]) -> bool {
+    let Some(first) = markers.first() else { return true };
+    let announced: Vec<MarkerV1> = cluster.ledger.read(|state| {
+        let included = state.machines_on(cluster.me).filter_map(|machine| {
+            let Placement { epoch, moving, .. } = machine.placement?;
+            let id = moving?.id;
+            let is_included = id == move_id_for(first.id, first.machine, machine.id);
+            is_included.then_some(MarkerV1 { machine: machine.id, id, epoch })
+        });
+        included.collect()
+    });
+    let is_same = announced.len() == markers.len() && announced.iter().all(|marker| markers.contains(marker));
+    announced.is_empty() || is_same
+}

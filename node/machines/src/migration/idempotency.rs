@@ -1,0 +1,69 @@
+//! Answers a repeated request for a move: no new move begins, and the client learns how the first one ends.
+//!
+//! The ledger stores the outcomes of MOVE-BEGIN and of SWITCH under the request's `Idempotency-Key`. So it does not
+//! matter which node gets the request, and which one owns the machine by now.
+
+use fabric::ids::IdempotencyKey;
+use fabric::model::{MachineRecord, Name};
+use fabric::rpc::Refusal;
+use raft_store::state::KeyedMove;
+use smartnode_member::cluster::{Cluster, wait_for_ledger};
+
+use super::errors::{ABORTED_MESSAGE, RUNNING_TIMEOUT, not_running_yet, unknown_outcome};
+use crate::operations::Progress;
+
+/// Waits for the end of the move that was requested with the key, by the state in the ledger. None if the ledger knows
+/// of no such move, or cannot be read.
+pub async fn await_outcome(
+    cluster: &Cluster,
+    record: &MachineRecord,
+    key: IdempotencyKey,
+    progress: &Progress,
+) -> Option<Result<(), Refusal>> {
+    cluster.ledger.linearizable().await.ok()?;
+    let lookup = || cluster.ledger.read(|state| state.keyed_move(record.id, key));
+    lookup()?;
+    progress.phase("under way", progress.view().progress_permille);
+    let decided = wait_for_ledger(cluster, |state| state.keyed_move(record.id, key) != Some(KeyedMove::InProgress));
+    tokio::select! {
+        biased;
+        () = cluster.shutdown.cancelled() => {}
+        () = decided => {
+            let running = wait_for_ledger(cluster, |state| state.keyed_move(record.id, key) != Some(KeyedMove::Switched));
+            // The result is read below.
+            let _ = tokio::time::timeout(RUNNING_TIMEOUT, running).await;
+        }
+    }
+    Some(result(lookup(), &record.name))
+}
+
+/// The result of a request to move `name`, from what the ledger has found for its key.
+fn result(found: Option<KeyedMove>, name: &Name) -> Result<(), Refusal> {
+    match found {
+        Some(KeyedMove::Done) => Ok(()),
+        Some(KeyedMove::Refused(refusal)) => Err(refusal),
+        Some(KeyedMove::Aborted) => Err(Refusal::new("aborted", ABORTED_MESSAGE)),
+        Some(KeyedMove::Switched) => Err(not_running_yet(name)),
+        Some(KeyedMove::InProgress) | None => Err(unknown_outcome(name)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_store::codes;
+
+    use super::*;
+
+    #[test]
+    fn repeated_request_returns_the_original_outcome() {
+        let name = "m".parse().unwrap();
+        let code = |found| result(found, &name).map_err(|failure| failure.code);
+        assert_eq!(code(Some(KeyedMove::Done)), Ok(()));
+        assert_eq!(code(Some(KeyedMove::Aborted)), Err("aborted".into()));
+        let full = Refusal::new(codes::CAPACITY, "n2 is full");
+        assert_eq!(code(Some(KeyedMove::Refused(full))), Err(codes::CAPACITY.into()));
+        // An unknown end is not reported as a refusal.
+        assert_eq!(code(Some(KeyedMove::Switched)), Err("timeout".into()));
+        assert_eq!(code(Some(KeyedMove::InProgress)), Err("not-ready".into()));
+    }
+}

@@ -1,0 +1,187 @@
+//! The source's side of a live move: the memory of a virtual machine goes to a QEMU that waits at the destination.
+//!
+//! The guest is paused for the rest of its memory and the last round of its volumes. Then both nodes have it whole, and neither
+//! runs it: the destination waits for SWITCH, and the source is frozen before it proposes that. The source is thawed only when
+//! the machine stays or comes back, and killed when the destination has confirmed it.
+
+use std::io;
+use std::time::Duration;
+
+use fabric::ids::{MachineId, MoveId, NodeId};
+use fabric::model::{Desired, Hypervisor, MachineOptions, MachineRecord, MachineState};
+use fabric::rpc::Refusal;
+use fabric::transport::{Class, Stream};
+use fabric::{records, wire};
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_member::rpc::MEMORY;
+use smartnode_runtime::{Duplex, Monitor};
+use smartnode_vm::protocol;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use super::marker::MarkerV1;
+use crate::context::Context;
+use crate::guests;
+
+/// Refusal code of a destination that can take the machine only by booting it.
+pub(super) const NEEDS_REBOOT: &str = "unsupported";
+/// How long a monitor or a link may be silent while the guest runs.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long all of the memory may take.
+pub(super) const MEMORY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// How long the destination may take to start QEMU, which it packs for its first guest.
+const START_TIMEOUT: Duration = Duration::from_secs(180);
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// Header of a stream that carries a guest's memory. The destination answers with a byte when it has all.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct MemoryRequestV1 {
+    /// The machine.
+    pub machine: MachineId,
+    /// Its move.
+    pub id: MoveId,
+    /// That of the source.
+    pub hypervisor: Hypervisor,
+    /// A [`smartnode_vm::plan::Shape`], as JSON.
+    pub layout: String,
+}
+
+records!(MemoryRequestV1 = (594, 1));
+
+/// Why a guest cannot go on from one host on the other. QEMU does not refuse another processor: the guest would hang.
+pub fn incompatibility(options: &MachineOptions, from: &Hypervisor, to: &Hypervisor) -> Option<String> {
+    let vendor = |it: &Hypervisor| it.processor.split(' ').next().map(str::to_owned);
+    if from.has_kvm != to.has_kvm {
+        Some(format!("it runs by {}, and would by {}", from.accelerator(), to.accelerator()))
+    } else if from.has_kvm && (vendor(from) != vendor(to) || (options.host_cpu && from.processor != to.processor)) {
+        Some(format!("its processor is {}, and would be {}", from.processor, to.processor))
+    } else if to.version < from.version {
+        Some(format!("QEMU is older there: {}.{}", to.version.0, to.version.1))
+    } else {
+        None
+    }
+}
+
+/// How far the memory has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MemoryProgress {
+    /// So many bytes are left, and the guest runs.
+    Remaining(u64),
+    /// The guest stands since then.
+    Paused(Instant),
+}
+
+/// A guest for which a QEMU waits. Until the machine is frozen, dropping this lets the guest go on.
+pub(super) struct OutgoingGuest {
+    control: BufReader<Box<dyn Duplex>>,
+    memory: Box<dyn Duplex>,
+    stream: Stream,
+}
+
+fn transfer_error(error: io::Error) -> Refusal {
+    Refusal::new("transfer", format!("its memory was not moved: {error}")).hint("it runs on where it was; try again")
+}
+
+/// Copies until the reader ends.
+pub(super) async fn copy_stream(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
+    let mut buffer = vec![0; CHUNK_BYTES];
+    loop {
+        match timeout(IDLE_TIMEOUT, from.read(&mut buffer)).await?? {
+            0 => return Ok(()),
+            length => timeout(IDLE_TIMEOUT, to.write_all(&buffer[..length])).await??,
+        }
+    }
+}
+
+/// Whether a machine runs, and nobody has asked to stop or restart it. Its destination could only switch it off.
+pub(super) async fn should_keep_running(context: &Context, machine: MachineId) -> bool {
+    let Ok(status) = context.hosting.runtime.status(machine).await else { return false };
+    let is_desired = |now: &MachineRecord| now.desired == Desired::Running && now.restarts <= status.requested_restarts;
+    status.state == MachineState::Running
+        && context.cluster.ledger.read(|state| state.machines.get(&machine).is_some_and(is_desired))
+}
+
+impl OutgoingGuest {
+    /// Has the destination start a QEMU. None if the machine is no running guest, or has to boot there.
+    pub async fn open(
+        context: &Context,
+        record: &MachineRecord,
+        marker: MarkerV1,
+        to: NodeId,
+    ) -> Result<Option<Self>, Refusal> {
+        let (runtime, machine) = (&context.hosting.runtime, record.id);
+        if !record.spec.options.is_vm() || !should_keep_running(context, machine).await {
+            return Ok(None);
+        }
+        // QEMU may have been removed from this host since the guest was started.
+        let Ok(hypervisor) = guests::hypervisor(context, record).await else { return Ok(None) };
+        let Monitor { control, memory } = runtime.monitor(machine, protocol::SEND).await?;
+        let mut control = BufReader::new(control);
+        let layout = protocol::read_line(&mut control, START_TIMEOUT).await.map_err(transfer_error)?;
+        let header = wire::encode(&MemoryRequestV1 { machine, id: marker.id, hypervisor, layout });
+        match context.cluster.open(to, Class::Bulk, MEMORY, header, START_TIMEOUT).await {
+            Ok(stream) => Ok(Some(OutgoingGuest { control, memory, stream })),
+            Err(refusal) if refusal.code == NEEDS_REBOOT => {
+                tracing::info!(machine = %record.name, reason = refusal.message, "it is shut down for its move");
+                Ok(None)
+            }
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// Sends the memory. Returns when the destination has all of it; the guest stands then.
+    pub async fn send(&mut self, progress: &watch::Sender<MemoryProgress>) -> Result<(), Refusal> {
+        let OutgoingGuest { control, memory, stream: Stream { reader, writer } } = self;
+        let track = async {
+            control.write_all(format!("{}\n", protocol::GO).as_bytes()).await?;
+            loop {
+                let line = protocol::read_line(control, IDLE_TIMEOUT).await?;
+                match line.split_once(' ').unwrap_or((&line, "")) {
+                    (protocol::REMAINING, bytes) => {
+                        progress.send_replace(MemoryProgress::Remaining(bytes.parse().unwrap_or(u64::MAX)))
+                    }
+                    (protocol::PAUSED, _) => progress.send_replace(MemoryProgress::Paused(Instant::now())),
+                    (protocol::DONE, _) if matches!(*progress.borrow(), MemoryProgress::Paused(_)) => return Ok(()),
+                    _ => return Err(io::Error::other(line)),
+                };
+            }
+        };
+        let relay = async {
+            copy_stream(memory, writer).await?;
+            std::future::pending().await
+        };
+        let result = tokio::select! {
+            biased;
+            done = async { tokio::try_join!(biased; track, reader.read_u8()) } => done.map(drop),
+            failed = relay => failed,
+        };
+        result.map_err(transfer_error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn live_migration_requires_a_compatible_cpu_and_qemu() {
+        let host = |has_kvm, processor: &str| Hypervisor {
+            version: (9, 0),
+            has_kvm,
+            has_uefi: true,
+            processor: processor.into(),
+        };
+        let (old, new, other) = (host(true, "Intel 1"), host(true, "Intel 2"), host(true, "AMD 1"));
+        let (baseline, host_cpu) = (MachineOptions::default(), MachineOptions { host_cpu: true, ..Default::default() });
+        assert_eq!(incompatibility(&baseline, &old, &new), None);
+        assert_eq!(incompatibility(&baseline, &host(false, "Intel 1"), &host(false, "AMD 1")), None);
+        assert!(incompatibility(&host_cpu, &old, &new).unwrap().contains("Intel 2"));
+        assert!(incompatibility(&baseline, &old, &other).unwrap().contains("AMD"));
+        assert!(incompatibility(&baseline, &old, &host(false, "Intel 1")).unwrap().contains("emulation"));
+        assert!(incompatibility(&baseline, &old, &Hypervisor { version: (7, 2), ..new }).unwrap().contains("7.2"));
+    }
+}

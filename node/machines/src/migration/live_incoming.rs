@@ -1,0 +1,118 @@
+//! The destination's side of a live move: a monitor that awaits the guest, and lives as long as this node holds a connection to
+//! it. After SWITCH, the reconciler lets the guest go on.
+
+use std::io;
+
+use fabric::ids::NodeId;
+use fabric::model::{HealthCheck, MachineRecord, MachineSpec, Restart};
+use fabric::rpc::Refusal;
+use fabric::transport::{Stream, StreamRequest};
+use raft_store::state::State;
+use smartnode_member::cluster::wait_for_ledger;
+use smartnode_member::rpc;
+use smartnode_runtime::{Duplex, INCOMING_EPOCH, Monitor};
+use smartnode_vm::plan::{GuestLayout, IncomingMigration};
+use smartnode_vm::protocol;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+
+use super::live::{self, IDLE_TIMEOUT, MemoryRequestV1, NEEDS_REBOOT};
+use crate::context::{Context, Starting, started};
+use crate::guests;
+use crate::reconcile::driver::build_launch;
+
+type Control = BufReader<Box<dyn Duplex>>;
+
+/// Serves a stream that carries a guest's memory.
+pub async fn serve(starting: Starting, request: StreamRequest) {
+    let prepared = async {
+        let (context, header) = (started(&starting)?, rpc::read::<MemoryRequestV1>(&request.header)?);
+        let record = context.cluster.ledger.read(|state| announced(state, &header, context.cluster.me).cloned());
+        let record =
+            record.filter(|record| record.placement.is_some_and(|placement| placement.node == request.peer.id));
+        let record = record.ok_or_else(|| Refusal::new("no-move", "the ledger knows of no such move to this node"))?;
+        let monitor = start_monitor(&context, &record, &header).await?;
+        Ok::<_, Refusal>((context, record, header, monitor))
+    };
+    let (context, record, header, (mut control, mut memory)) = match prepared.await {
+        Ok(prepared) => prepared,
+        Err(refusal) => return request.refuse(refusal).await,
+    };
+    let Ok(mut stream) = request.accept().await else { return };
+    let (me, epoch) = (context.cluster.me, record.placement.map_or(0, |placement| placement.epoch));
+    let is_settled = |state: &State| {
+        let placement = state.machines.get(&header.machine).and_then(|record| record.placement);
+        let is_starting = placement.is_some_and(|now| (now.node, now.epoch, now.confirmed) == (me, epoch + 1, false));
+        !is_starting && announced(state, &header, me).is_none()
+    };
+    let received = async {
+        match receive(&mut stream, &mut control, &mut memory).await {
+            Ok(()) => std::future::pending().await,
+            Err(error) => tracing::warn!(machine = %record.name, %error, "the memory of a guest did not arrive"),
+        }
+    };
+    tokio::select! {
+        biased;
+        () = wait_for_ledger(&context.cluster, is_settled) => {}
+        () = received => {}
+    }
+}
+
+/// The machine, while the ledger has this move of it to this node.
+fn announced<'a>(state: &'a State, header: &MemoryRequestV1, me: NodeId) -> Option<&'a MachineRecord> {
+    let record = state.machines.get(&header.machine).filter(|record| record.spec.options.is_vm())?;
+    record.placement?.moving.filter(|moving| (moving.id, moving.to) == (header.id, me)).map(|_| record)
+}
+
+/// Starts a monitor that is ready for the memory.
+async fn start_monitor(
+    context: &Context,
+    record: &MachineRecord,
+    header: &MemoryRequestV1,
+) -> Result<(Control, Box<dyn Duplex>), Refusal> {
+    let runtime = &context.hosting.runtime;
+    let local =
+        guests::hypervisor(context, record).await.map_err(|refusal| Refusal::new("no-node", refusal.message))?;
+    if let Some(why) = live::incompatibility(&record.spec.options, &header.hypervisor, &local) {
+        return Err(Refusal::new(NEEDS_REBOOT, why));
+    }
+    // It runs nothing of the guest's, so it needs no lease and has no health.
+    let spec = MachineSpec { exclusive: false, restart: Restart::Never, ..record.spec.clone() };
+    let mut launch = build_launch(context, &MachineRecord { spec, ..record.clone() }, INCOMING_EPOCH).await?;
+    (launch.spec.options.health, launch.spec.options.volumes) = (HealthCheck::default(), Vec::new());
+    let mut plan = guests::plan(context, record, &launch).await?;
+    let layout: GuestLayout =
+        serde_json::from_str(&header.layout).map_err(|error| Refusal::new("transfer", error.to_string()))?;
+    plan.hardware.limit_mitigations_to(&layout.hardware);
+    if layout.hardware != plan.hardware || layout.sizes.len() != plan.hardware.files().len() {
+        return Err(Refusal::new(NEEDS_REBOOT, "it was started with other hardware than it would get now"));
+    }
+    plan.arrival = Some(IncomingMigration { id: header.id.to_string(), sizes: layout.sizes });
+    guests::configure_monitor(&mut launch, record, &plan);
+    let lock = context.locks.wait_for_move(record.id, IDLE_TIMEOUT).await;
+    let is_wanted = context.cluster.ledger.read(|state| announced(state, header, context.cluster.me).is_some());
+    let _lock = lock.filter(|_| is_wanted).ok_or_else(|| Refusal::new("no-move", "the move was given up"))?;
+    // What an earlier stay has left has no data: that is in volumes.
+    runtime.destroy(record.id).await?;
+    runtime.start(&launch).await.map_err(|error| Refusal::new("start", Refusal::from(error).message))?;
+    let Monitor { control, memory } = runtime.monitor(record.id, protocol::RECEIVE).await?;
+    let mut control = BufReader::new(control);
+    let ready = protocol::expect(&mut control, protocol::READY, IDLE_TIMEOUT).await;
+    ready.map_err(|error| Refusal::new("start", format!("QEMU did not start on {}: {error}", context.cluster.name)))?;
+    Ok((control, memory))
+}
+
+async fn receive(stream: &mut Stream, control: &mut Control, memory: &mut Box<dyn Duplex>) -> io::Result<()> {
+    let Stream { reader, writer } = stream;
+    let relay = async {
+        // The source may send further rounds of the volumes first.
+        memory.write_u8(reader.read_u8().await?).await?;
+        live::copy_stream(reader, memory).await?;
+        Err(io::ErrorKind::UnexpectedEof.into())
+    };
+    tokio::select! {
+        biased;
+        done = protocol::expect(control, protocol::DONE, live::MEMORY_TIMEOUT) => done?,
+        failed = relay => return failed,
+    }
+    writer.write_all(&[1]).await
+}

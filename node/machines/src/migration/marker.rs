@@ -1,0 +1,297 @@
+//! Notes about moves under way, on disk before anything depends on them.
+//!
+//! The source notes that a SWITCH may have been proposed: before the proposal, until the verdict. The destination notes
+//! which move brings a machine: before it takes the first byte, until the disk is the machine's own.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use fabric::ids::{MachineId, MoveId};
+use fabric::records;
+use fabric::seams::Disk;
+use fabric::wire::{self, WireError};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// Most moves that a node drives at once; each has an entry in the file.
+pub const MARKERS_MAX: usize = 256;
+/// The source's notes.
+pub const OUT: &str = "moves-out";
+/// The destination's notes.
+pub const IN: &str = "moves-in";
+/// The source's notes of moves that are done. They keep an older ledger replica from starting the machine here again,
+/// and allow this node to destroy its disk once the destination runs the machine. When there are too many, the oldest
+/// are dropped; a disk without its note is kept aside.
+pub const DONE: &str = "moves-done";
+/// Machines that this node could not start and is giving up, until its ledger replica shows the outcome. These notes
+/// name no move.
+pub const GIVEN_UP: &str = "given-up";
+
+/// One move: at the source, its verdict must be known before the machine is started again.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MarkerV1 {
+    /// The machine.
+    pub machine: MachineId,
+    /// The move.
+    pub id: MoveId,
+    /// The epoch at which the source owned the machine.
+    pub epoch: u64,
+}
+
+/// The content of a file of notes.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct MarkersV1 {
+    /// At most [`MARKERS_MAX`].
+    pub markers: Vec<MarkerV1>,
+}
+
+records!(MarkersV1 = (371, 1));
+
+/// A node's notes.
+#[derive(Debug)]
+pub struct MoveMarkers {
+    /// [`OUT`].
+    pub outgoing: MarkerFile,
+    /// [`IN`].
+    pub incoming: MarkerFile,
+    /// [`DONE`].
+    pub done: MarkerFile,
+    /// [`GIVEN`].
+    pub given_up: MarkerFile,
+}
+
+impl MoveMarkers {
+    /// The notes on this disk. Nothing is read yet.
+    pub fn new(disk: &Arc<dyn Disk>) -> Self {
+        let [outgoing, incoming, done, given_up] = [OUT, IN, DONE, GIVEN_UP].map(|file| MarkerFile::new(disk, file));
+        MoveMarkers { outgoing, incoming, done, given_up }
+    }
+}
+
+/// One file of notes. Only this daemon writes it, so it is read once and then cached: the reconciler needs it in every
+/// run.
+#[derive(Debug)]
+pub struct MarkerFile {
+    disk: Arc<dyn Disk>,
+    file: &'static str,
+    /// The content of the file; none before the first read, and after a write that failed.
+    cache: Mutex<Option<Vec<MarkerV1>>>,
+    /// Held while the file changes: moves of different machines begin and end at the same time, and each changes it.
+    /// Readers do not wait for a write; until it is on disk, they see the former content. Only the first reader, and
+    /// the first one after a write that failed, waits for the file to be read. The value tells whether `known` is on
+    /// disk for sure: it is not before a first write has succeeded.
+    write_lock: Mutex<bool>,
+}
+
+impl MarkerFile {
+    fn new(disk: &Arc<dyn Disk>, file: &'static str) -> Self {
+        MarkerFile { disk: disk.clone(), file, cache: Mutex::default(), write_lock: Mutex::default() }
+    }
+
+    /// Its name in the data directory.
+    pub fn file(&self) -> &'static str {
+        self.file
+    }
+
+    fn cache(&self) -> MutexGuard<'_, Option<Vec<MarkerV1>>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The noted moves. A damaged file is an error: guessing could run a machine twice.
+    ///
+    /// # Errors
+    /// When the disk fails or the note is damaged.
+    pub fn load(&self) -> io::Result<Vec<MarkerV1>> {
+        let mut cache = self.cache();
+        if let Some(markers) = &*cache {
+            return Ok(markers.clone());
+        }
+        let damaged = |error: WireError| format!("{} in the data directory is damaged: {error}", self.file);
+        let markers = match self.disk.read(self.file)? {
+            None => Vec::new(),
+            Some(content) => {
+                let markers: Result<MarkersV1, _> = wire::decode(&content);
+                markers.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, damaged(error)))?.markers
+            }
+        };
+        Ok(cache.insert(markers).clone())
+    }
+
+    /// Changes the file, if `change` returns true; the change is on disk when this returns.
+    fn change(&self, change: impl FnOnce(&mut Vec<MarkerV1>) -> io::Result<bool>) -> io::Result<()> {
+        let mut is_durable = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut markers = match self.load() {
+            // Losing these notes only means that disks are kept aside.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData && self.file == DONE => Vec::new(),
+            loaded => loaded?,
+        };
+        if !change(&mut markers)? && *is_durable {
+            return Ok(());
+        }
+        let content = wire::encode(&MarkersV1 { markers: markers.clone() });
+        let written = self.disk.write(self.file, &content);
+        *is_durable = written.is_ok();
+        // After a write that failed, the content of the file is unknown.
+        *self.cache() = written.is_ok().then_some(markers);
+        written
+    }
+
+    /// Adds a marker; it is on disk when this returns.
+    ///
+    /// # Errors
+    /// When the disk fails or too many moves are under way: the SWITCH must not be proposed then.
+    pub fn add(&self, marker: MarkerV1) -> io::Result<()> {
+        self.change(|markers| {
+            if markers.contains(&marker) {
+                return Ok(false);
+            }
+            markers.retain(|other| other.machine != marker.machine);
+            if markers.len() >= MARKERS_MAX {
+                return Err(io::Error::new(
+                    io::ErrorKind::QuotaExceeded,
+                    format!("{MARKERS_MAX} machines are on their way"),
+                ));
+            }
+            markers.push(marker);
+            Ok(true)
+        })
+    }
+
+    /// Removes a marker; one of another move of the same machine stays.
+    ///
+    /// # Errors
+    /// When the disk fails; the next start looks up the move's verdict again then.
+    pub fn remove(&self, marker: MarkerV1) -> io::Result<()> {
+        self.retain(|other| *other != marker)
+    }
+
+    /// Adds a marker of a move that is done. When there are too many, the oldest one is dropped.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn push(&self, marker: MarkerV1) -> io::Result<()> {
+        self.change(|markers| {
+            markers.retain(|other| other.machine != marker.machine);
+            markers.push(marker);
+            let over = markers.len().saturating_sub(MARKERS_MAX);
+            markers.drain(..over);
+            Ok(true)
+        })
+    }
+
+    fn retain(&self, keep: impl FnMut(&MarkerV1) -> bool) -> io::Result<()> {
+        self.change(|markers| {
+            let before = markers.len();
+            markers.retain(keep);
+            Ok(markers.len() != before)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fabric::seams::real::Directory;
+
+    fn disk() -> (tempfile::TempDir, Arc<dyn Disk>) {
+        let temporary = tempfile::tempdir().unwrap();
+        let disk: Arc<dyn Disk> = Arc::new(Directory::open(temporary.path()).unwrap());
+        (temporary, disk)
+    }
+
+    #[test]
+    fn markers_persist_until_removed_and_damage_is_reported() {
+        let (_temporary, disk) = disk();
+        let marker = MarkerV1 { machine: MachineId([1; 16]), id: MoveId([2; 16]), epoch: 3 };
+        let outgoing = MoveMarkers::new(&disk).outgoing;
+        outgoing.add(marker).unwrap();
+        outgoing.add(marker).unwrap();
+        assert_eq!(outgoing.load().unwrap(), [marker]);
+        outgoing.remove(MarkerV1 { id: MoveId([3; 16]), ..marker }).unwrap();
+        assert_eq!(MoveMarkers::new(&disk).outgoing.load().unwrap(), [marker], "another move's");
+        outgoing.remove(marker).unwrap();
+        assert_eq!((outgoing.load().unwrap(), MoveMarkers::new(&disk).outgoing.load().unwrap()), (vec![], vec![]));
+        disk.write(OUT, b"garbage").unwrap();
+        let outgoing = MoveMarkers::new(&disk).outgoing;
+        for error in [outgoing.load().unwrap_err(), outgoing.add(marker).unwrap_err()] {
+            assert!(error.to_string().starts_with("moves-out in the data directory is damaged"));
+        }
+    }
+
+    #[test]
+    fn done_markers_keep_the_most_recent() {
+        let (_temporary, disk) = disk();
+        disk.write(DONE, b"garbage").unwrap();
+        let marker = |number: usize| {
+            let mut id = [0; 16];
+            id[..8].copy_from_slice(&(number as u64).to_le_bytes());
+            MarkerV1 { machine: MachineId(id), id: MoveId([2; 16]), epoch: 3 }
+        };
+        let done = MoveMarkers::new(&disk).done;
+        (0..=MARKERS_MAX).for_each(|number| done.push(marker(number)).unwrap());
+        let loaded = MoveMarkers::new(&disk).done.load().unwrap();
+        assert_eq!((loaded.len(), loaded[0], loaded[MARKERS_MAX - 1]), (MARKERS_MAX, marker(1), marker(MARKERS_MAX)));
+    }
+
+    /// A disk that counts reads, and whose writes wait or fail as told.
+    #[derive(Debug)]
+    struct FaultyDisk {
+        inner: Arc<dyn Disk>,
+        reads: std::sync::atomic::AtomicUsize,
+        fails: std::sync::atomic::AtomicBool,
+        gate: Mutex<()>,
+    }
+
+    impl Disk for FaultyDisk {
+        fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+            self.reads.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+            self.inner.read(name)
+        }
+        fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
+            let _open = self.gate.lock().unwrap();
+            if self.fails.load(std::sync::atomic::Ordering::SeqCst) {
+                return Err(io::Error::other("no"));
+            }
+            self.inner.write(name, content)
+        }
+        fn remove(&self, name: &str) -> io::Result<()> {
+            self.inner.remove(name)
+        }
+        fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+            self.inner.rename(from, to)
+        }
+        fn exists(&self, name: &str) -> io::Result<bool> {
+            self.inner.exists(name)
+        }
+        fn storage(&self, name: &str, grows: bool) -> io::Result<Box<dyn redb::StorageBackend>> {
+            self.inner.storage(name, grows)
+        }
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "a writer that waits for its disk")]
+    fn the_file_is_read_once_and_readers_do_not_wait_for_the_disk() {
+        use std::sync::atomic::Ordering::SeqCst;
+        let (_temporary, inner) = disk();
+        let faulty = Arc::new(FaultyDisk { inner, reads: 0.into(), fails: false.into(), gate: Mutex::default() });
+        let disk: Arc<dyn Disk> = faulty.clone();
+        let markers = Arc::new(MoveMarkers::new(&disk));
+        let marker = MarkerV1 { machine: MachineId([1; 16]), id: MoveId([2; 16]), epoch: 3 };
+        markers.done.push(marker).unwrap();
+        (0..5).for_each(|_| assert_eq!(markers.done.load().unwrap(), [marker]));
+        assert_eq!(faulty.reads.load(SeqCst), 1);
+        let gate = faulty.gate.lock().unwrap();
+        let (shared, later) = (markers.clone(), MarkerV1 { epoch: 4, ..marker });
+        let writer = std::thread::spawn(move || shared.done.push(later));
+        while markers.done.write_lock.try_lock().is_ok() {
+            std::thread::yield_now();
+        }
+        assert_eq!(markers.done.load().unwrap(), [marker], "what is on disk");
+        drop(gate);
+        writer.join().unwrap().unwrap();
+        assert_eq!(markers.done.load().unwrap(), [later]);
+        // After a failed write, the file is read again.
+        faulty.fails.store(true, SeqCst);
+        markers.done.push(MarkerV1 { epoch: 9, ..later }).unwrap_err();
+        assert_eq!((markers.done.load().unwrap(), faulty.reads.load(SeqCst)), (vec![later], 2));
+    }
+}

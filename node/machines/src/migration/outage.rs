@@ -1,0 +1,128 @@
+//! Predicts how long a machine will be down for its move, and decides whether that is short enough to stop it now.
+//! Pure.
+
+use std::time::Duration;
+
+use fabric::human::duration;
+use fabric::model::PastMove;
+use fabric::rpc::Refusal;
+
+/// Time that a machine's stop, the switch and its start take together, until it has been measured.
+const DEFAULT_OVERHEAD: Duration = Duration::from_millis(50);
+/// Round trips of the last round for a disk that hardly changes: its list of files, the request for what is missing,
+/// and the end.
+const ROUND_TRIPS: u32 = 4;
+/// How long a move with a limit waits for its machine to write less.
+pub const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A prediction, in its two parts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Forecast {
+    /// Sending the machine's last changes.
+    pub sync: Duration,
+    /// Stopping it, the switch, and starting it: as long as in its last move, since its program takes most of that
+    /// time.
+    pub overhead: Duration,
+}
+
+/// The next step after a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SyncDecision {
+    /// Stop the machine, and send the rest.
+    Stop,
+    /// Let it run, and send what it writes meanwhile.
+    Sync,
+    /// No further round helps, or they have taken too long.
+    GiveUp,
+}
+
+impl Forecast {
+    /// For last changes that take `sync` to send. The rest is predicted from the machine's past moves in the ledger.
+    pub fn new(sync: Duration, past: &[PastMove]) -> Self {
+        let measured = past.iter().rev().find_map(|entry| Some(entry.outage_ms?.saturating_sub(entry.sync_ms)));
+        Forecast { sync, overhead: measured.map_or(DEFAULT_OVERHEAD, Duration::from_millis) }
+    }
+
+    /// Before anything was sent, over a path of this round-trip time.
+    pub fn initial(rtt: Duration, past: &[PastMove]) -> Self {
+        let last = past.iter().rev().find(|entry| entry.outage_ms.is_some());
+        let sync = last.map_or(Duration::ZERO, |entry| Duration::from_millis(entry.sync_ms));
+        Forecast::new(sync.max(rtt * ROUND_TRIPS), past)
+    }
+
+    /// The whole outage.
+    pub fn total(&self) -> Duration {
+        self.sync + self.overhead
+    }
+
+    /// The whole outage in milliseconds, for the API.
+    pub fn total_ms(&self) -> u64 {
+        self.total().as_millis() as u64
+    }
+
+    /// The next step, if the machine may be down for `limit` and has been synced for `waited`.
+    pub fn next(&self, limit: Option<Duration>, waited: Duration) -> SyncDecision {
+        match limit {
+            Some(limit) if self.overhead >= limit => SyncDecision::GiveUp,
+            Some(limit) if self.total() > limit && waited >= CONVERGE_TIMEOUT => SyncDecision::GiveUp,
+            Some(limit) if self.total() > limit => SyncDecision::Sync,
+            _ => SyncDecision::Stop,
+        }
+    }
+
+    /// Why a move with this limit was given up.
+    pub fn too_long(&self, limit: Duration) -> Refusal {
+        let [total, limit, sync, overhead] = [self.total(), limit, self.sync, self.overhead].map(duration);
+        let message = format!(
+            "it would be down for about {total}, and may be for {limit}: sending its last changes takes {sync}, its stop and \
+             start {overhead}"
+        );
+        Refusal::new("outage", message).hint("allow more (--max-outage), or try again when it writes less")
+    }
+}
+
+/// Refuses a limit that no move of the machine can keep.
+///
+/// # Errors
+/// When its stop and start alone take longer.
+pub fn check_limit(limit: Option<Duration>, past: &[PastMove]) -> Result<(), Refusal> {
+    let least = Forecast::new(Duration::ZERO, past);
+    match limit.filter(|limit| least.next(Some(*limit), Duration::ZERO) == SyncDecision::GiveUp) {
+        Some(limit) => Err(least.too_long(limit)),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn past(outage_ms: Option<u64>, sync_ms: u64) -> PastMove {
+        PastMove { from: "n1".into(), to: "n2".into(), epoch: 2, at_ms: 0, outage_ms, sync_ms }
+    }
+
+    #[test]
+    fn forecast_reuses_the_last_moves_overhead() {
+        assert_eq!(Forecast::new(20 * MS, &[]), Forecast { sync: 20 * MS, overhead: DEFAULT_OVERHEAD });
+        let moves = [past(Some(500), 100), past(Some(1_200), 200), past(None, 0)];
+        assert_eq!(Forecast::new(20 * MS, &moves).total(), 1_020 * MS);
+        assert_eq!(Forecast::initial(MS, &moves).total(), 1_200 * MS);
+        assert_eq!(Forecast::initial(100 * MS, &[]).total(), DEFAULT_OVERHEAD + 400 * MS);
+    }
+
+    #[test]
+    fn machine_is_stopped_once_forecast_meets_the_limit() {
+        let forecast = Forecast { sync: 300 * MS, overhead: 100 * MS };
+        assert_eq!(forecast.next(None, Duration::ZERO), SyncDecision::Stop);
+        assert_eq!(forecast.next(Some(400 * MS), Duration::ZERO), SyncDecision::Stop);
+        assert_eq!(forecast.next(Some(399 * MS), Duration::ZERO), SyncDecision::Sync);
+        assert_eq!(forecast.next(Some(399 * MS), CONVERGE_TIMEOUT), SyncDecision::GiveUp);
+        assert_eq!(forecast.next(Some(100 * MS), Duration::ZERO), SyncDecision::GiveUp, "no round changes that");
+        assert!(check_limit(Some(DEFAULT_OVERHEAD + MS), &[]).is_ok() && check_limit(None, &[]).is_ok());
+        assert_eq!(check_limit(Some(DEFAULT_OVERHEAD), &[]).unwrap_err().code, "outage");
+        let message = forecast.too_long(200 * MS).message;
+        assert!(message.starts_with("it would be down for about 400ms, and may be for 200ms"), "{message}");
+    }
+}

@@ -1,0 +1,350 @@
+//! Sends a machine's data to its destination: in rounds while it runs, and the rest once it is down.
+//!
+//! [`Freight`] is everything that travels: the machine's writable layer and its volumes. A further disk would be one
+//! more part, opened in [`Freight::open`]: each round and the end handle all parts. The destination adopts the layer at
+//! [`super::incoming::adopt`], and volumes before each start. Machines that share volumes are one freight, and are
+//! stopped at the same time.
+//!
+//! While the machine is down, only three steps wait for one another: its stop, sending its last changes to the
+//! destination's disk (all parts at the same time), and SWITCH. Everything else is written before: the source's note,
+//! and all but the last changes. The machine is stopped at a time when it has written little since the last round, if
+//! there is such a time: else the outage would include sending its last burst.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::human::with_causes;
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::{MachineRecord, MachineState, PastMove};
+use fabric::rpc::{CallError, Refusal};
+use fabric::transport::Class;
+use futures_util::future::try_join_all;
+use raft_store::state::State;
+use smartnode_member::cluster::{Cluster, wait_for_ledger};
+use smartnode_member::rpc::LAYER;
+use smartnode_runtime::{Runtime, RuntimeError};
+use smartnode_storage::transfer::limits::READY_TIMEOUT;
+use smartnode_storage::transfer::{self, LayerSender, ProgressCallback};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::group::MoveGroup;
+use super::live::{self, MemoryProgress, OutgoingGuest};
+use super::marker::MarkerV1;
+use super::outage::{Forecast, SyncDecision};
+use super::{Verdict, verdict};
+use crate::context::Context;
+use crate::operations::Progress;
+use crate::volumes::machine_move;
+
+/// How long a peer may take to open a stream.
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// SIGTERM to SIGKILL of a machine that moves.
+const GRACE: Duration = Duration::from_secs(10);
+/// Pause between two rounds of a machine that writes too much to be stopped.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// Bytes that can be sent within milliseconds.
+const QUIET_BYTES: u64 = 1 << 20;
+/// Most rounds in which to wait for a machine to write no more than that.
+const QUIET_SYNCS_MAX: usize = 8;
+/// Progress at the beginning of each phase, in thousandths.
+const SYNC_PERMILLE: u32 = 50;
+const STOP_PERMILLE: u32 = 700;
+/// The share of a guest's memory in that.
+const MEMORY_PERMILLE: u128 = 200;
+/// How long a guest may stand for the rest of its memory. After that the move is given up, and the guest goes on.
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// Machines that were stopped, with all of their data at their destination.
+#[derive(Debug, Clone)]
+pub(super) struct Stopped {
+    /// When their stop began.
+    pub since: Instant,
+    /// How long sending their last changes took.
+    pub sync: Duration,
+    /// Those that ran until then.
+    pub were_running: Vec<MachineId>,
+    /// The machine is a guest that is frozen here, and has not been shut down.
+    pub is_live: bool,
+}
+
+/// Parameters of the transfer.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TransferParams {
+    /// The destination.
+    pub to: NodeId,
+    /// For how long the machines may be down.
+    pub max_outage: Option<Duration>,
+    /// The ledger's index at which the move was announced.
+    pub begin_index: u64,
+}
+
+/// Everything that travels with a machine, or with several that move together.
+struct Payload {
+    parts: Vec<Box<dyn LayerSender>>,
+}
+
+impl Payload {
+    /// `report` gets the progress of the first machine's layer.
+    async fn open(
+        context: &Arc<Context>,
+        group: &MoveGroup,
+        to: NodeId,
+        report: ProgressCallback,
+    ) -> Result<Self, Refusal> {
+        let silent: ProgressCallback = Arc::new(|_| {});
+        let reports = std::iter::once(report).chain(std::iter::repeat(silent));
+        let layers = group.markers.iter().zip(reports);
+        let layers = try_join_all(layers.map(|(marker, report)| open_layer(context, *marker, to, report))).await?;
+        let volumes = machine_move::transfers(context, &group.machines, to).await;
+        Ok(Payload { parts: layers.into_iter().chain(volumes).collect() })
+    }
+
+    /// Sends rounds until the rest is small or does not shrink. Gives how long sending the rest will take.
+    async fn sync(&mut self) -> Result<Duration, Refusal> {
+        let mut remaining = Duration::ZERO;
+        for part in &mut self.parts {
+            remaining = remaining.max(part.sync().await.map_err(transfer_error)?);
+        }
+        Ok(remaining)
+    }
+
+    /// Sends one more round.
+    async fn sync_once(&mut self) -> Result<Duration, Refusal> {
+        let mut remaining = Duration::ZERO;
+        for part in &mut self.parts {
+            remaining = remaining.max(part.sync_once().await.map_err(transfer_error)?);
+        }
+        Ok(remaining)
+    }
+
+    /// Sends rounds until the machine has written little since the last one.
+    async fn sync_until_quiet(&mut self) -> Result<(), Refusal> {
+        for _ in 0..QUIET_SYNCS_MAX {
+            let mut unsent = 0;
+            for part in &mut self.parts {
+                unsent += part.unsent_bytes().await.map_err(transfer_error)?;
+            }
+            if unsent <= QUIET_BYTES {
+                break;
+            }
+            self.sync_once().await?;
+        }
+        Ok(())
+    }
+
+    /// Sends rounds until the machine may be stopped.
+    async fn converge(
+        &mut self,
+        past: &[PastMove],
+        max_outage: Option<Duration>,
+        progress: &Progress,
+    ) -> Result<(), Refusal> {
+        let mut forecast = Forecast::new(self.sync().await?, past);
+        let started = Instant::now();
+        loop {
+            progress.set_predicted_outage(forecast.total_ms());
+            match forecast.next(max_outage, started.elapsed()) {
+                SyncDecision::Stop => return Ok(()),
+                SyncDecision::GiveUp => return Err(forecast.too_long(max_outage.unwrap_or_default())),
+                SyncDecision::Sync => tokio::time::sleep(SYNC_INTERVAL).await,
+            }
+            // The first round sends the changes of the pause. The second one sends as little as after a stop, so its
+            // time counts.
+            self.sync_once().await?;
+            forecast = Forecast::new(self.sync_once().await?, past);
+        }
+    }
+
+    /// Sends the rest once the machine is down or paused; gives the number of all bytes sent.
+    async fn finish(self, is_paused: bool) -> Result<u64, Refusal> {
+        let finish = |part: Box<dyn LayerSender>| if is_paused { part.finish_paused() } else { part.finish() };
+        let finished = try_join_all(self.parts.into_iter().map(finish)).await.map_err(transfer_error)?;
+        Ok(finished.iter().map(|part| part.sent_bytes).sum())
+    }
+}
+
+/// Opens the stream of a machine's layer.
+async fn open_layer(
+    context: &Context,
+    marker: MarkerV1,
+    to: NodeId,
+    report: ProgressCallback,
+) -> Result<Box<dyn LayerSender>, Refusal> {
+    let open = || context.cluster.transport.open(to, Class::Bulk, LAYER, Vec::new(), OPEN_TIMEOUT);
+    let stream = match open().await {
+        // A destination that has restarted does not know the old connection. Nothing was sent yet, so this is tried
+        // once more.
+        Err(CallError::Timeout { .. } | CallError::Broken { .. } | CallError::Unreachable { .. }) => open().await,
+        opened => opened,
+    };
+    let stream = stream.map_err(|error| context.cluster.refusal(error))?;
+    let opening = context.hosting.layers.send(stream, (marker.id, marker.machine), report);
+    let opened = tokio::time::timeout(READY_TIMEOUT, opening).await;
+    opened.map_err(|_| Refusal::timeout("the destination", READY_TIMEOUT))?.map_err(transfer_error)
+}
+
+/// Sends all data of these machines, and stops them for the last part. Before that, their move is noted on disk: the
+/// caller may propose SWITCH afterwards, and removes the notes.
+pub(super) async fn send_all(
+    context: &Arc<Context>,
+    group: &MoveGroup,
+    params: TransferParams,
+    progress: &Progress,
+) -> Result<Stopped, Refusal> {
+    let (Some(record), Some(first)) = (group.machines.first(), group.markers.first().copied()) else {
+        return Err(Refusal::internal("no machine is to move"));
+    };
+    let mut payload = Payload::open(context, group, params.to, report(progress)).await?;
+    let can_stay_live = group.machines.len() == 1 && !crate::volumes::damage::may_roll_back(context, record);
+    progress.phase("sync", SYNC_PERMILLE);
+    let ready = async {
+        payload.converge(&record.spec.options.history.moves, params.max_outage, progress).await?;
+        let saved = group.markers.iter().try_for_each(|marker| context.markers.outgoing.add(*marker));
+        saved.map_err(|error| Refusal::internal(format!("the move could not be noted on disk: {error}")))?;
+        // Machines that share volumes stop together.
+        let guest = if can_stay_live { OutgoingGuest::open(context, record, first, params.to).await? } else { None };
+        payload.sync_until_quiet().await.map(|()| guest)
+    };
+    // A large disk may take hours, so the move can be cancelled meanwhile.
+    let guest = tokio::select! {
+        biased;
+        () = progress.cancelled.cancelled() => return Err(cancelled()),
+        () = aborted(&context.cluster, first, params.begin_index) => return Err(cancelled()),
+        ready = ready => ready?,
+    };
+    if let Some(mut guest) = guest {
+        let stopped = tokio::select! {
+            biased;
+            () = aborted(&context.cluster, first, params.begin_index) => return Err(cancelled()),
+            stopped = send_live(&mut guest, payload, record, progress) => stopped?,
+        };
+        if !live::should_keep_running(context, record.id).await {
+            return Err(cancelled().hint("it was to be stopped or restarted meanwhile: move it afterwards"));
+        }
+        context.hosting.runtime.freeze(record.id).await?;
+        return Ok(stopped);
+    }
+    let runtime = &*context.hosting.runtime;
+    let mut were_running = Vec::new();
+    for machine in &group.machines {
+        if runtime.status(machine.id).await.is_ok_and(|status| status.state == MachineState::Running) {
+            were_running.push(machine.id);
+        }
+    }
+    progress.phase("stop", STOP_PERMILLE);
+    let since = Instant::now();
+    try_join_all(group.machines.iter().map(|machine| stop_machine(runtime, machine.id))).await?;
+    let down = Instant::now();
+    // The link may be slow while the machine is down, so the move can still be aborted.
+    let sent_bytes = tokio::select! {
+        biased;
+        () = aborted(&context.cluster, first, params.begin_index) => return Err(cancelled()),
+        finished = payload.finish(false) => finished?,
+    };
+    tracing::info!(machine = %record.name, machines = group.machines.len(), bytes = sent_bytes, "the data is across");
+    Ok(Stopped { since, sync: down.elapsed(), were_running, is_live: false })
+}
+
+/// Sends a guest's memory, and rounds of its volumes meanwhile. The last one begins when the guest stands.
+async fn send_live(
+    guest: &mut OutgoingGuest,
+    mut payload: Payload,
+    record: &MachineRecord,
+    progress: &Progress,
+) -> Result<Stopped, Refusal> {
+    let total = record.spec.guest_memory_bytes().max(1);
+    let (sent, mut updates) = watch::channel(MemoryProgress::Remaining(total));
+    let mut pause_rx = updates.clone();
+    // Where the kernel does not report writes, each round reads whole volumes.
+    let limit = PAUSE_MAX + 2 * payload.sync_once().await?;
+    let volumes = async {
+        let mut next = Instant::now() + SYNC_INTERVAL;
+        loop {
+            let now = *updates.borrow_and_update();
+            let remaining = match now {
+                MemoryProgress::Paused(since) => break payload.finish(true).await.map(|_| since),
+                MemoryProgress::Remaining(remaining) => remaining.min(total),
+            };
+            progress.phase(
+                "memory",
+                STOP_PERMILLE + (u128::from(total - remaining) * MEMORY_PERMILLE / u128::from(total)) as u32,
+            );
+            if next <= Instant::now() {
+                payload.sync_once().await?;
+                next = Instant::now() + SYNC_INTERVAL;
+            } else if updates.changed().await.is_err() {
+                break Err(cancelled());
+            }
+        }
+    };
+    let too_long = async {
+        let _ = pause_rx.wait_for(|sent| matches!(sent, MemoryProgress::Paused(_))).await;
+        tokio::time::sleep(limit).await;
+    };
+    let (since, ()) = tokio::select! {
+        biased;
+        result = async { tokio::try_join!(biased; volumes, guest.send(&sent)) } => result?,
+        () = too_long => return Err(Refusal::timeout("the destination", limit).hint("the guest runs on where it was")),
+    };
+    Ok(Stopped { since, sync: since.elapsed(), were_running: vec![record.id], is_live: true })
+}
+
+fn cancelled() -> Refusal {
+    Refusal::new("cancelled", "the move was called off; the machine stays where it was")
+}
+
+/// Returns when ABORT was committed by another node, for a client there or as a caretaker. `begun` is the ledger index
+/// at which the move was announced.
+async fn aborted(cluster: &Cluster, marker: MarkerV1, begin_index: u64) {
+    let is_decided = |state: &State| {
+        verdict(state.machines.get(&marker.machine), cluster.me, marker.id, marker.epoch) != Verdict::Open
+    };
+    if cluster.wait_for_index(begin_index).await {
+        wait_for_ledger(cluster, is_decided).await;
+    }
+    if !cluster.ledger.read(is_decided) {
+        // The node is stopping, which does not abort the move.
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Shows the progress of the first round, which is the long one.
+fn report(progress: &Progress) -> ProgressCallback {
+    let meter = progress.meter();
+    Arc::new(move |now: transfer::Progress| {
+        if now.pass == 1 && !now.last && now.bytes_total > 0 {
+            let share =
+                u128::from(now.bytes_done) * u128::from(STOP_PERMILLE - SYNC_PERMILLE) / u128::from(now.bytes_total);
+            meter.set(SYNC_PERMILLE + share as u32);
+        }
+    })
+}
+
+/// Stops the machine whatever its record says: that was read before the machine was held, and an action may have
+/// started the machine since.
+async fn stop_machine(runtime: &dyn Runtime, machine: MachineId) -> Result<(), Refusal> {
+    match runtime.stop(machine, GRACE).await {
+        Err(RuntimeError::NotFound(_)) => Ok(()),
+        stopped => Ok(stopped?),
+    }
+}
+
+fn transfer_error(error: transfer::SendError) -> Refusal {
+    if error.is_disk_full() {
+        return Refusal::new("disk-full", with_causes(&error)).hint("make room there, or name another node: --to NODE");
+    }
+    Refusal::new("transfer", with_causes(&error))
+        .hint("the machine stays where it was; try again, the transfer resumes")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use smartnode_runtime::absent::NoMachines;
+
+    #[tokio::test]
+    async fn stopping_a_machine_that_never_started_succeeds() {
+        stop_machine(&NoMachines::new("it lacks all".into()), MachineId([9; 16])).await.unwrap();
+    }
+}

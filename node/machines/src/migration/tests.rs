@@ -1,0 +1,89 @@
+use fabric::ids::MachineId;
+use fabric::model::{MachineState, MoveV1, Placement};
+use smartnode_member::fixtures;
+use smartnode_runtime::Observed;
+
+use super::*;
+
+const ME: NodeId = NodeId([1; 32]);
+const TARGET: NodeId = NodeId([2; 32]);
+const MOVE: MoveId = MoveId([3; 16]);
+
+fn record(node: NodeId, epoch: u64, moving: Option<MoveId>) -> MachineRecord {
+    let moving = moving.map(|id| MoveV1 { id, to: TARGET, since_ms: 0 });
+    fixtures::machine(9, Some(Placement { moving, ..fixtures::placed(node, epoch) }))
+}
+
+#[test]
+fn the_first_of_switch_and_abort_decides() {
+    let verdict = |record: &MachineRecord| super::verdict(Some(record), ME, MOVE, 4);
+    assert_eq!(verdict(&record(ME, 4, Some(MOVE))), Verdict::Open);
+    assert_eq!(verdict(&record(ME, 4, None)), Verdict::Aborted);
+    assert_eq!(verdict(&record(ME, 4, Some(MoveId([8; 16])))), Verdict::Aborted);
+    assert_eq!(verdict(&record(TARGET, 5, None)), Verdict::Switched);
+}
+
+#[test]
+fn a_source_that_lost_its_epoch_never_starts_the_machine() {
+    assert_eq!(verdict(Some(&record(ME, 6, None)), ME, MOVE, 4), Verdict::Switched);
+    assert_eq!(verdict(None, ME, MOVE, 4), Verdict::Switched);
+}
+
+#[test]
+fn only_a_switch_of_the_source_moves_a_machine_away() {
+    let from = |node, epoch| Some(fabric::model::PreviousOwnerV1 { node, epoch });
+    let with = |placement| super::moved_away(Some(&fixtures::machine(9, Some(placement))), ME, 4);
+    let switched = Placement { confirmed: false, previous: from(ME, 4), ..fixtures::placed(TARGET, 5) };
+    assert!(with(switched));
+    assert!(!with(Placement { fresh: true, ..switched }), "taken over");
+    assert!(!with(Placement { previous: None, confirmed: true, ..switched }), "nobody knows any more");
+    assert!(!with(Placement { previous: from(TARGET, 4), ..switched }));
+    assert!(!with(Placement { epoch: 6, ..switched }));
+    assert!(!super::moved_away(None, ME, 4));
+}
+
+#[test]
+fn disk_is_located_at_each_stage_of_a_move() {
+    let marker = marker::MarkerV1 { machine: fabric::ids::MachineId([9; 16]), id: MOVE, epoch: 4 };
+    assert_eq!(locate_disk(Some(&marker), true, None, 5), DiskLocation::Staged);
+    assert_eq!(locate_disk(Some(&marker), true, Some(2), 5), DiskLocation::Staged, "beside an old copy");
+    assert_eq!(locate_disk(Some(&marker), true, Some(5), 5), DiskLocation::Staged, "cut short while it was adopted");
+    assert_eq!(locate_disk(Some(&marker), false, Some(5), 5), DiskLocation::InPlace, "cut short after that");
+    assert_eq!(
+        locate_disk(Some(&marker), false, Some(2), 5),
+        DiskLocation::Lost,
+        "an old copy is not the machine's disk"
+    );
+    assert_eq!(locate_disk(Some(&marker), false, None, 5), DiskLocation::Lost);
+    assert_eq!(locate_disk(None, false, None, 5), DiskLocation::Lost);
+    assert_eq!(locate_disk(None, false, Some(4), 6), DiskLocation::InPlace, "back at the source");
+    assert_eq!(
+        locate_disk(Some(&marker::MarkerV1 { epoch: 1, ..marker }), true, Some(4), 6),
+        DiskLocation::InPlace,
+        "a note of long ago"
+    );
+    assert_eq!(locate_disk(None, false, Some(5), 7), DiskLocation::InPlace, "and back again");
+}
+
+/// Covers `old-copy-travels`, a former mutant that the simulator's seeds do not find any more.
+#[test]
+fn disk_from_an_earlier_epoch_is_stale() {
+    let id = MachineId([9; 16]);
+    let stopped = fixtures::observed(fixtures::status(id, MachineState::Stopped));
+    let copy = |epoch| Observed { image: Some(fabric::ids::Digest([7; 32])), epoch, ..stopped.clone() };
+    let now = fixtures::placed(ME, 4);
+    assert!(driver::has_stale_disk(&[copy(3)], id, &now));
+    assert!(!driver::has_stale_disk(&[copy(4)], id, &now) && !driver::has_stale_disk(&[], id, &now));
+    assert!(!driver::has_stale_disk(&[copy(3)], MachineId([8; 16]), &now), "another machine's");
+    // Without its launch record, its epoch is unknown: the ledger says whether this node had the machine's disk.
+    let damaged = Observed { image: None, ..copy(0) };
+    assert!(!driver::has_stale_disk(std::slice::from_ref(&damaged), id, &now));
+    assert!(driver::has_stale_disk(&[damaged], id, &Placement { confirmed: false, ..now }));
+}
+
+#[test]
+fn reservation_with_a_marker_is_not_stale() {
+    let marker = |number| marker::MarkerV1 { machine: fabric::ids::MachineId([number; 16]), id: MOVE, epoch: 4 };
+    assert_eq!(stale_reservations(vec![marker(1), marker(2)], &[marker(2)]), [marker(1)]);
+    assert_eq!(stale_reservations(vec![marker(1)], &[]), [marker(1)]);
+}

@@ -1,0 +1,141 @@
+//! Operations of other nodes. An operation lives on the node that received its request; clients follow and cancel it
+//! through any node.
+
+use fabric::ids::{NodeId, OperationId};
+use fabric::limits::CALL_TIMEOUT;
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::{records, wire};
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_api::backend::{OperationState, OperationView};
+use smartnode_api::failure::Failure;
+use smartnode_api::types::Operation;
+use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc;
+
+use super::{NODE_BYTES, Operations};
+use crate::context::{Starting, started};
+
+/// Ask a node about one of its operations.
+pub const OPERATION: Kind = 345;
+
+/// [`OPERATION`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OperationRequestV1 {
+    /// The operation.
+    pub id: OperationId,
+    /// Whether to cancel it.
+    pub cancel: bool,
+}
+
+/// The answer to [`OPERATION`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct OperationResponseV1 {
+    /// The API's JSON: new versions can add fields to it.
+    pub json: Vec<u8>,
+}
+
+records!(OperationRequestV1 = (340, 1), OperationResponseV1 = (341, 1));
+
+/// Serves what peers ask about operations.
+pub fn register(router: &mut Router, starting: &Starting) {
+    let handle = starting.clone();
+    router.on(OPERATION, move |peer, body| serve(handle.clone(), peer, body));
+}
+
+async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    rpc::require_voter(peer)?;
+    let request: OperationRequestV1 = rpc::read(&body)?;
+    let view = find_local(&started(&starting)?.operations, request)?;
+    let json = serde_json::to_vec(&Operation::from(view)).map_err(|error| Refusal::internal(error.to_string()))?;
+    Ok(wire::encode(&OperationResponseV1 { json }))
+}
+
+fn not_found(id: OperationId) -> Refusal {
+    *Failure::not_found("operation", id).refusal
+}
+
+/// An operation of this node.
+fn find_local(
+    operations: &Operations,
+    OperationRequestV1 { id, cancel }: OperationRequestV1,
+) -> Result<OperationView, Refusal> {
+    operations.detach_deleted_tenants();
+    let view = operations.get(id).ok_or_else(|| not_found(id))?;
+    if cancel {
+        if view.state != OperationState::Running {
+            return Err(Refusal::new("conflict", format!("the operation has ended: {}", view.phase)));
+        }
+        operations.cancel(id);
+    }
+    Ok(view)
+}
+
+/// Finds an operation on whichever node has it; `cancel` asks it to stop.
+///
+/// # Errors
+/// When there is none, it has ended before it could be cancelled, or its node does not answer.
+pub async fn find(
+    cluster: &Cluster,
+    operations: &Operations,
+    id: OperationId,
+    cancel: bool,
+) -> Result<OperationView, Refusal> {
+    let request = OperationRequestV1 { id, cancel };
+    let is_owner = |node: &&NodeId| node.0[..NODE_BYTES] == id.0[..NODE_BYTES];
+    let owner = cluster.ledger.read(|state| state.nodes.keys().find(is_owner).copied());
+    find_on(cluster, operations, owner.unwrap_or(cluster.me), request, CALL_TIMEOUT).await
+}
+
+/// Asks one node about an operation.
+///
+/// # Errors
+/// As [`find`].
+pub async fn find_on(
+    cluster: &Cluster,
+    operations: &Operations,
+    owner: NodeId,
+    request: OperationRequestV1,
+    timeout: std::time::Duration,
+) -> Result<OperationView, Refusal> {
+    if owner == cluster.me {
+        return find_local(operations, request);
+    }
+    let response = cluster.call(owner, OPERATION, wire::encode(&request), timeout).await?;
+    let OperationResponseV1 { json } = rpc::read(&response)?;
+    let decoded = serde_json::from_slice::<Operation>(&json).ok().and_then(Operation::into_view);
+    let decoded =
+        decoded.map(|view| OperationView { error: view.error.map(|refusal| cluster.with_node_names(refusal)), ..view });
+    decoded
+        .ok_or_else(|| Refusal::internal("its node tells of the operation in a way that this one does not understand"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use fabric::seams::real::{KernelClock, KernelEntropy};
+
+    use super::*;
+
+    #[test]
+    fn operation_id_has_node_prefix_and_cancel_needs_running_state() {
+        let node = NodeId([7; 32]);
+        let operations = Operations::new(node, Arc::new(KernelClock), Arc::new(KernelEntropy));
+        let progress = operations.begin("move", None, "web").unwrap();
+        let id = progress.id();
+        assert_eq!(id.short(), node.short());
+        assert!(
+            find_local(&operations, OperationRequestV1 { id, cancel: false }).is_ok()
+                && !progress.cancelled.is_cancelled()
+        );
+        find_local(&operations, OperationRequestV1 { id, cancel: true }).unwrap();
+        assert!(progress.cancelled.is_cancelled());
+        progress.done();
+        assert_eq!(find_local(&operations, OperationRequestV1 { id, cancel: true }).unwrap_err().code, "conflict");
+        let other = OperationId([9; 16]);
+        assert_eq!(
+            find_local(&operations, OperationRequestV1 { id: other, cancel: false }).unwrap_err().code,
+            "not-found"
+        );
+    }
+}

@@ -1,0 +1,260 @@
+//! Locks machines that are worked on, and records how new the ledger replica must be before the next decision about
+//! them.
+//!
+//! Only one task works on a machine at a time: an action of the reconciler, or a move. When it is done, this node's
+//! ledger replica may still lack what it has written, and a reconciler that used the older replica would start a
+//! machine that was just given away. So the machine stays held until the replica includes that. There is no time-out
+//! for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use fabric::ids::MachineId;
+use raft_store::ledger::{Applied, LedgerError};
+use tokio::sync::watch;
+
+/// The kind of task that works on a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Work {
+    /// An action of the reconciler, which is soon done.
+    Action,
+    /// A move.
+    Move,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct LockEntry {
+    owner: Option<Work>,
+    /// The next decision needs a ledger replica of this index at least.
+    min_index: u64,
+}
+
+/// Locks on the machines that are worked on. Clones share them.
+#[derive(Debug, Clone)]
+pub struct MachineLocks(Arc<Registry>);
+
+#[derive(Debug)]
+struct Registry {
+    entries: Mutex<BTreeMap<MachineId, LockEntry>>,
+    released: watch::Sender<()>,
+}
+
+impl Default for MachineLocks {
+    fn default() -> Self {
+        MachineLocks(Arc::new(Registry { entries: Mutex::default(), released: watch::Sender::new(()) }))
+    }
+}
+
+impl MachineLocks {
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<MachineId, LockEntry>> {
+        self.0.entries.lock().expect("no holder panics")
+    }
+
+    /// Machines about which nothing may be decided on the ledger as of index `view`.
+    pub fn busy(&self, view: u64) -> BTreeSet<MachineId> {
+        let mut entries = self.entries();
+        entries.retain(|_, entry| entry.owner.is_some() || entry.min_index > view);
+        entries.keys().copied().collect()
+    }
+
+    fn try_lock(&self, machine: MachineId, work: Work, view: u64) -> Option<MachineGuard> {
+        let mut entries = self.entries();
+        let entry = entries.entry(machine).or_default();
+        if entry.owner.is_some() || entry.min_index > view {
+            return None;
+        }
+        entry.owner = Some(work);
+        Some(MachineGuard { locks: self.clone(), machine, leaked: false })
+    }
+
+    /// Changes whenever a machine is released.
+    pub fn released(&self) -> watch::Receiver<()> {
+        self.0.released.subscribe()
+    }
+
+    /// Whether a move of this daemon holds the machine.
+    pub fn is_moving(&self, machine: MachineId) -> bool {
+        self.entries().get(&machine).is_some_and(|entry| entry.owner == Some(Work::Move))
+    }
+
+    /// Holds a machine for an action that was decided on the ledger as of index `view`. None if the machine is held, or
+    /// was changed after that index.
+    pub fn lock_for_action(&self, machine: MachineId, view: u64) -> Option<MachineGuard> {
+        self.try_lock(machine, Work::Action, view)
+    }
+
+    /// Holds a machine for a move, or to end one. Any ledger replica will do, since the ledger checks the commands of
+    /// moves. None if the machine is held.
+    pub fn lock_for_move(&self, machine: MachineId) -> Option<MachineGuard> {
+        self.try_lock(machine, Work::Move, u64::MAX)
+    }
+
+    /// As [`Held::take_for_move`], once the current action is done. None if that takes longer than `patience`, or
+    /// another move holds the machine.
+    pub async fn wait_for_move(&self, machine: MachineId, timeout: Duration) -> Option<MachineGuard> {
+        let mut released = self.released();
+        let waiting = async {
+            loop {
+                if let Some(guard) = self.lock_for_move(machine) {
+                    return Some(guard);
+                }
+                if self.is_moving(machine) {
+                    return None;
+                }
+                released.changed().await.ok()?;
+            }
+        };
+        tokio::time::timeout(timeout, waiting).await.ok().flatten()
+    }
+}
+
+/// Holds a machine until it is dropped.
+#[derive(Debug)]
+pub struct MachineGuard {
+    locks: MachineLocks,
+    machine: MachineId,
+    leaked: bool,
+}
+
+impl MachineGuard {
+    /// The ledger has changed the machine at `index`: the next decision needs a replica that includes that.
+    pub fn require_index(&self, index: u64) {
+        if let Some(entry) = self.locks.entries().get_mut(&self.machine) {
+            entry.min_index = entry.min_index.max(index);
+        }
+    }
+
+    /// Keeps the machine held until the process ends: its owner is not known for sure here.
+    pub fn leak(mut self) {
+        self.leaked = true;
+    }
+}
+
+impl Drop for MachineGuard {
+    fn drop(&mut self) {
+        if self.leaked {
+            return;
+        }
+        if let Some(entry) = self.locks.entries().get_mut(&self.machine) {
+            entry.owner = None;
+        }
+        self.locks.0.released.send_replace(());
+    }
+}
+
+/// The outcome of a write, as far as its answer shows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteOutcome {
+    /// A ledger replica of this index shows the outcome.
+    Committed(u64),
+    /// It was not committed, and will not be.
+    NotCommitted,
+    /// A linearizable read that begins now shows the outcome.
+    NeedsRead,
+    /// It may be committed, now or later.
+    Unknown,
+}
+
+/// Reads an answer to a write. `doubted`: the same write was proposed before, with unknown outcome.
+pub fn classify(result: &Result<Applied, LedgerError>, in_doubt: bool) -> WriteOutcome {
+    match result {
+        Ok(applied) => WriteOutcome::Committed(applied.index),
+        Err(LedgerError::Timeout { .. } | LedgerError::NoQuorum { sent: true, .. }) => WriteOutcome::Unknown,
+        Err(_) if !in_doubt => WriteOutcome::NotCommitted,
+        Err(LedgerError::Refused(_)) => WriteOutcome::NeedsRead,
+        Err(LedgerError::NoLeader { .. } | LedgerError::NoQuorum { .. } | LedgerError::Halted { .. }) => {
+            WriteOutcome::Unknown
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MACHINE: MachineId = MachineId([1; 16]);
+    const SOON: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn machine_lock_is_exclusive() {
+        let locks = MachineLocks::default();
+        let guard = locks.lock_for_move(MACHINE).unwrap();
+        assert_eq!(locks.busy(9), BTreeSet::from([MACHINE]));
+        assert!(locks.lock_for_move(MACHINE).is_none() && locks.lock_for_action(MACHINE, 9).is_none());
+        drop(guard);
+        assert!(locks.busy(0).is_empty());
+        assert!(locks.lock_for_action(MACHINE, 0).is_some());
+    }
+
+    #[test]
+    fn machine_stays_busy_until_replica_has_the_write() {
+        let locks = MachineLocks::default();
+        let guard = locks.lock_for_move(MACHINE).unwrap();
+        guard.require_index(7);
+        guard.require_index(5);
+        drop(guard);
+        assert_eq!(locks.busy(6), BTreeSet::from([MACHINE]), "its source by the view of before SWITCH");
+        assert!(locks.lock_for_action(MACHINE, 6).is_none(), "decided before, begun after");
+        // The ledger checks the commands of a move.
+        drop(locks.lock_for_move(MACHINE).unwrap());
+        assert!(locks.lock_for_action(MACHINE, 6).is_none());
+        assert!(locks.busy(7).is_empty());
+        assert!(locks.lock_for_action(MACHINE, 7).is_some());
+    }
+
+    #[test]
+    fn leaked_guard_locks_the_machine_permanently() {
+        let locks = MachineLocks::default();
+        locks.lock_for_move(MACHINE).unwrap().leak();
+        assert_eq!(locks.busy(u64::MAX), BTreeSet::from([MACHINE]));
+    }
+
+    #[test]
+    fn write_stays_in_doubt_until_a_definite_response() {
+        use raft_store::command::Outcome;
+        let (after, done) = (SOON, Applied { index: 7, outcome: Outcome::Removed });
+        let no_leader = || LedgerError::NoLeader { after, unreachable: vec![] };
+        let refused = || LedgerError::Refused(fabric::rpc::Refusal::new("stale-epoch", "another owns it"));
+        assert_eq!(classify(&Err(LedgerError::Timeout { after }), false), WriteOutcome::Unknown);
+        let no_quorum = |sent| Err(LedgerError::NoQuorum { after, message: String::new(), sent });
+        assert_eq!(classify(&no_quorum(true), false), WriteOutcome::Unknown);
+        assert_eq!(classify(&no_quorum(false), false), WriteOutcome::NotCommitted);
+        assert_eq!(classify(&no_quorum(false), true), WriteOutcome::Unknown);
+        assert_eq!(
+            (classify(&Err(no_leader()), false), classify(&Err(no_leader()), true)),
+            (WriteOutcome::NotCommitted, WriteOutcome::Unknown)
+        );
+        assert_eq!(
+            (classify(&Err(refused()), false), classify(&Err(refused()), true)),
+            (WriteOutcome::NotCommitted, WriteOutcome::NeedsRead)
+        );
+        assert_eq!(
+            (classify(&Ok(done.clone()), false), classify(&Ok(done), true)),
+            (WriteOutcome::Committed(7), WriteOutcome::Committed(7))
+        );
+    }
+
+    #[test]
+    fn releasing_a_lock_notifies_watchers() {
+        let locks = MachineLocks::default();
+        let released = locks.released();
+        let guard = locks.lock_for_move(MACHINE).unwrap();
+        assert!(locks.is_moving(MACHINE) && !released.has_changed().unwrap());
+        drop(guard);
+        assert!(!locks.is_moving(MACHINE) && released.has_changed().unwrap());
+        let _action = locks.lock_for_action(MACHINE, 0).unwrap();
+        assert!(!locks.is_moving(MACHINE));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn move_waits_for_an_action_but_not_another_move() {
+        let locks = MachineLocks::default();
+        let action = locks.lock_for_action(MACHINE, 0).unwrap();
+        assert!(locks.wait_for_move(MACHINE, SOON).await.is_none());
+        let (found, ()) = tokio::join!(locks.wait_for_move(MACHINE, SOON), async { drop(action) });
+        let moving = found.expect("the action is done");
+        assert!(locks.wait_for_move(MACHINE, Duration::MAX).await.is_none(), "at once");
+        drop(moving);
+    }
+}

@@ -1,0 +1,146 @@
+//! Asks a volume's home to back it up, and follows the progress there.
+
+use std::time::Duration;
+
+use fabric::ids::VolumeId;
+use fabric::model::VolumeRecord;
+use fabric::rpc::{Kind, Refusal};
+use fabric::transport::{Class, Stream, StreamRequest};
+use fabric::{records, wire};
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_api::types::BackUpVolume;
+use smartnode_backup::places::StoredBackup;
+use smartnode_member::rpc;
+use smartnode_member::streams::{self, accept};
+use tokio::io::AsyncWriteExt;
+
+use super::create;
+use crate::context::{Context, Starting, started};
+use crate::operations::Progress;
+
+/// A stream that asks a volume's home for a backup.
+pub const BACKUP: Kind = 366;
+
+/// How long that node may take to begin.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// [`BACKUP`].
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
+pub struct BackupRequestV1 {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The request as the API's JSON: new versions can add fields to it.
+    pub json: Vec<u8>,
+}
+
+/// The home's messages on that stream.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct BackupProgressV1 {
+    /// The phase of the backup.
+    pub phase: String,
+    /// 0 to 1000.
+    pub permille: u32,
+    /// None while the backup is under way; then its end, with the refusal if it failed.
+    pub outcome: Option<Option<Refusal>>,
+}
+
+records!(BackupRequestV1 = (494, 1), BackupProgressV1 = (495, 1));
+
+/// The result for a client: an error also if the backup is made, but a later step has failed.
+fn to_result(created: Result<StoredBackup, Refusal>) -> Result<(), Refusal> {
+    match created?.warning {
+        None => Ok(()),
+        Some(error) => {
+            let message = format!("the backup is made, but {}", error.message);
+            Err(Refusal { message, ..error })
+        }
+    }
+}
+
+/// Backs up a volume, whichever node is its home.
+///
+/// # Errors
+/// When there is no backup, or not everything was done as requested.
+pub async fn execute(
+    context: &Context,
+    volume: &VolumeRecord,
+    params: &BackUpVolume,
+    progress: &Progress,
+) -> Result<(), Refusal> {
+    let primary = volume.primary.map(|primary| primary.node).unwrap_or_default();
+    if primary == context.cluster.me {
+        return to_result(create(context, volume.id, (params, true), progress).await);
+    }
+    let json = serde_json::to_vec(params).map_err(|error| Refusal::internal(error.to_string()))?;
+    let header = wire::encode(&BackupRequestV1 { volume: volume.id, json });
+    let mut stream = context.cluster.open(primary, Class::Bulk, BACKUP, header, OPEN_TIMEOUT).await?;
+    tokio::select! {
+        biased;
+        // The stream is dropped, and the other end stops the backup.
+        () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the backup was called off")),
+        followed = follow(&mut stream, progress) => followed.map_err(|refusal| context.cluster.with_node_names(refusal)),
+    }
+}
+
+async fn follow(stream: &mut Stream, progress: &Progress) -> Result<(), Refusal> {
+    while let Ok(Some(frame)) = streams::read_frame(stream).await {
+        let BackupProgressV1 { phase, permille, outcome } = rpc::read(&frame)?;
+        progress.phase(&phase, permille);
+        match outcome {
+            None => {}
+            Some(None) => return Ok(()),
+            Some(Some(refusal)) => return Err(refusal),
+        }
+    }
+    Err(Refusal::new("unreachable", "the node of the volume went silent: the backup may not be made")
+        .hint("smartnode volume backups list"))
+}
+
+/// Serves [`BACKUP`]: the volume is here.
+pub async fn serve(starting: Starting, request: StreamRequest) {
+    let prepared = async {
+        rpc::require_voter(request.peer)?;
+        let context = started(&starting)?;
+        let BackupRequestV1 { volume, json } = rpc::read(&request.header)?;
+        let unknown = |error: serde_json::Error| Refusal::new("garbled", error.to_string());
+        let params: BackUpVolume = serde_json::from_slice(&json)
+            .map_err(unknown)
+            .map_err(|refusal| refusal.hint("do all nodes run one version?"))?;
+        let found = context.cluster.ledger.read(|state| state.volumes.get(&volume).cloned());
+        let found = found.ok_or_else(|| Refusal::new("not-ready", "this node does not know the volume yet"))?;
+        let progress = context.operations.begin("backup", Some(found.tenant), found.name.as_str())?;
+        Ok::<_, Refusal>((context, volume, params, progress))
+    };
+    let prepared = prepared.await;
+    let Some((mut stream, (context, volume, params, progress))) = accept(request, prepared).await else { return };
+    let mut steps = context.operations.watch();
+    let result = {
+        let (backup, abandoned) = (create(&context, volume, (&params, true), &progress), stream.writer.abandoned());
+        tokio::pin!(backup, abandoned);
+        loop {
+            tokio::select! {
+                biased;
+                created = &mut backup => break to_result(created),
+                () = &mut abandoned, if !progress.cancelled.is_cancelled() => progress.cancelled.cancel(),
+                _ = steps.changed() => drop(send_progress(&mut stream, &progress, None).await),
+            }
+        }
+    };
+    let refusal = result.err();
+    let _ = send_progress(&mut stream, &progress, Some(refusal.clone())).await;
+    let _ = stream.shutdown().await;
+    match refusal {
+        None => progress.done(),
+        Some(refusal) => progress.failed(refusal),
+    }
+}
+
+async fn send_progress(
+    stream: &mut Stream,
+    progress: &Progress,
+    outcome: Option<Option<Refusal>>,
+) -> std::io::Result<()> {
+    let view = progress.view();
+    let update = BackupProgressV1 { phase: view.phase, permille: view.progress_permille, outcome };
+    stream.write_all(&wire::encode(&update)).await
+}

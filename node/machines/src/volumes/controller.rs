@@ -1,0 +1,392 @@
+//! Carries out what the ledger says about volumes, apart from the start of machines: makes clones and snapshots, lets
+//! volumes grow, and removes content that is not needed any more.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::events::NewEvent;
+use fabric::ids::{NodeId, VolumeId};
+use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord};
+use fabric::rpc::Refusal;
+use raft_store::command::{Command, VolumeCommand};
+use raft_store::state::State;
+use smartnode_storage::images::Pipe;
+use smartnode_storage::space::usable_bytes;
+use smartnode_storage::volumes::{LocalVolume, percent_used, pseudo_node_id};
+use tokio::io::DuplexStream;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::fs_errors::Restarts;
+use super::group_snapshot;
+use super::{deletion, local_primary, retained};
+use crate::cleanup::driver::QUARANTINE;
+use crate::context::Context;
+
+/// Pause before a step that has failed is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Pause between two checks of the disk.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a copy is kept that is not needed any more: it may be needed again.
+const UNUSED_COPY_TTL: Duration = Duration::from_secs(600);
+/// Most volumes that are filled from others at the same time: up to 64 MiB of each wait in memory.
+const CONCURRENT_FILLS: usize = 4;
+/// A volume of which this percentage is in use is reported as nearly full, until it is less than `FULL_STILL`.
+const FULL_PERCENT: u64 = 90;
+const FULL_CLEAR_PERCENT: u64 = 85;
+/// Size of the buffer between two volumes of this node.
+pub const PIPE_BYTES: usize = 4 << 20;
+
+/// A step for one volume.
+#[derive(Debug)]
+enum Step {
+    /// Begin with it: no machine will do so.
+    Activate(VolumeRecord, VolumePrimary),
+    /// Let it grow: its size may have been raised.
+    Grow(VolumeRecord),
+    /// Remove it: it was deleted.
+    Remove(VolumeRecord),
+}
+
+/// The volume from which a volume of this node is to be filled.
+fn source(me: NodeId, volume: &VolumeRecord) -> Option<VolumeId> {
+    match volume
+        .primary
+        .filter(|primary| primary.node == me && !primary.settled && !primary.lost && !volume.deleted)?
+        .origin
+    {
+        EpochOrigin::Volume(source) => Some(source),
+        _ => None,
+    }
+}
+
+/// The next step for a volume that is not filled from another one. `size` is the size that it was last given.
+fn step(state: &State, me: NodeId, volume: &VolumeRecord, size: Option<u64>) -> Option<Step> {
+    if volume.deleted {
+        return Some(Step::Remove(volume.clone()));
+    }
+    let primary = volume.primary.filter(|primary| primary.node == me)?;
+    if primary.settled {
+        return (!primary.lost && size != Some(volume.size_bytes)).then(|| Step::Grow(volume.clone()));
+    }
+    let users = state.users_of(volume).into_iter().filter_map(|user| {
+        let placement = user.placement.filter(|placement| placement.node == me)?;
+        Some((placement.confirmed, user.spec.options.writes_to(Some(&volume.name))))
+    });
+    let users: Vec<(bool, bool)> = users.collect();
+    // What a machine writes here must not count as nothing because another one does not start.
+    let is_written = users.contains(&(true, true));
+    let activate = is_written || must_activate(primary.origin, users.iter().map(|(confirmed, _)| *confirmed));
+    activate.then(|| Step::Activate(volume.clone(), primary))
+}
+
+/// Whether this node begins with a volume by itself; `machines` tells for each machine here that uses it whether its
+/// placement is confirmed.
+///
+/// A machine that is placed here begins with its volumes, and they settle with its confirmation. If the machine was
+/// confirmed before it got this volume, there is no further confirmation, and a volume that has not settled counts as
+/// empty when its node dies: so the node settles it. An empty volume without a machine does not settle anywhere, since
+/// it may be needed on another node.
+fn must_activate(begins: EpochOrigin, machines: impl Iterator<Item = bool>) -> bool {
+    let confirmed: Vec<bool> = machines.collect();
+    confirmed.iter().all(|confirmed| *confirmed) && (!confirmed.is_empty() || begins != EpochOrigin::Empty)
+}
+
+/// Works until the node stops.
+pub async fn run(context: Arc<Context>) {
+    let cluster = &context.cluster;
+    let (mut ledger, mut sizes) = (cluster.ledger.changed(), BTreeMap::new());
+    let (mut unneeded, mut due) = (BTreeMap::new(), Instant::now() + SWEEP_INTERVAL);
+    let mut restarts = Restarts::default();
+    // Filling a volume may take hours, and nothing else waits for it.
+    let (mut filling, mut busy) = (JoinSet::new(), BTreeSet::new());
+    loop {
+        if due <= Instant::now() {
+            sweep(&context, &mut unneeded, &mut sizes).await;
+            restart_for_fsck(&context, &mut restarts).await;
+            due = Instant::now() + SWEEP_INTERVAL;
+        }
+        let (steps, empty) = cluster.ledger.read(|state| {
+            let local = state.volumes_on(cluster.me).filter(|volume| !busy.contains(&volume.id));
+            let (empty, others): (Vec<_>, Vec<_>) = local.partition(|volume| source(cluster.me, volume).is_some());
+            let next = |volume: &VolumeRecord| step(state, cluster.me, volume, sizes.get(&volume.id).copied());
+            let steps: Vec<Step> = others.into_iter().filter_map(next).collect();
+            // One task fills all members of a group snapshot.
+            let tasks = empty.into_iter().map(|volume| group_snapshot::pending_group(volume).unwrap_or(volume.id));
+            (steps, tasks.filter(|id| !busy.contains(id)).collect::<BTreeSet<VolumeId>>())
+        });
+        for id in empty.into_iter().take(CONCURRENT_FILLS.saturating_sub(busy.len())) {
+            busy.insert(id);
+            filling.spawn(fill(context.clone(), id));
+        }
+        // A deletion may be waiting for a primary whose death changes nothing in the ledger.
+        let is_deleting = steps.iter().any(|step| matches!(step, Step::Remove(_)));
+        let mut failed = false;
+        for step in steps {
+            if let Err(refusal) = apply(&context, &step, &mut sizes).await {
+                tracing::info!(?step, reason = %refusal, "a volume waits");
+                failed = true;
+            }
+        }
+        let changed = async {
+            match failed {
+                true => tokio::time::sleep(RETRY_DELAY).await,
+                false => drop(ledger.changed().await),
+            }
+        };
+        tokio::select! {
+            biased;
+            () = tokio::time::sleep_until(due) => {}
+            Some(Ok(id)) = filling.join_next() => {
+                busy.remove(&id);
+            }
+            () = changed => {}
+            () = tokio::time::sleep(RETRY_DELAY), if is_deleting => {}
+        }
+    }
+}
+
+/// Fills a volume from the one that it is made of; gives its id when that is done, or may be tried again.
+async fn fill(context: Arc<Context>, id: VolumeId) -> VolumeId {
+    let filled = async {
+        if group_snapshot::fill(&context, id).await? {
+            return Ok(());
+        }
+        let volume = context.cluster.ledger.read(|state| state.volumes.get(&id).cloned());
+        let parts =
+            volume.and_then(|volume| Some((volume.primary?, source(context.cluster.me, &volume)?, volume.size_bytes)));
+        let Some((primary, source, size)) = parts else { return Ok(()) };
+        // An earlier try may have filled it without the ledger's knowledge. It must not be filled again then: a machine
+        // may have written to it since.
+        let begin = || context.hosting.volumes.begin_epoch(id, primary.epoch, primary.origin, size);
+        if begin().await.is_err() {
+            if context.cluster.ledger.read(|state| state.volumes.contains_key(&source)) {
+                copy(&context, id, source, primary.epoch).await?;
+            } else {
+                retained::restore(&context, id, (source, primary.epoch)).await?;
+                begin().await?;
+            }
+        }
+        settle(&context, id, primary.epoch).await
+    };
+    let filled: Result<(), Refusal> = filled.await;
+    if let Err(refusal) = filled {
+        tracing::info!(volume = %id.short(), reason = %refusal, "a volume waits for its content");
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    id
+}
+
+async fn apply(context: &Context, step: &Step, sizes: &mut BTreeMap<VolumeId, u64>) -> Result<(), Refusal> {
+    let volumes = &context.hosting.volumes;
+    match step {
+        Step::Activate(volume, primary) => {
+            super::damage::verify_group(context, volume).await?;
+            volumes.begin_epoch(volume.id, primary.epoch, primary.origin, volume.size_bytes).await?;
+            settle(context, volume.id, primary.epoch).await
+        }
+        Step::Grow(volume) => {
+            volumes.grow(volume.id, volume.size_bytes).await?;
+            volumes.save_identity(volume.id, retained::label(volume)).await?;
+            sizes.insert(volume.id, volume.size_bytes);
+            Ok(())
+        }
+        Step::Remove(volume) => {
+            sizes.remove(&volume.id);
+            deletion::remove(context, volume).await
+        }
+    }
+}
+
+async fn settle(context: &Context, volume: VolumeId, epoch: u64) -> Result<(), Refusal> {
+    let settle = VolumeCommand::ReportCopies { volume, epoch, copies: Vec::new() };
+    context.cluster.submit(Command::Volume(Box::new(settle))).await.map(drop)
+}
+
+/// One end of the connection between a volume and a copy on this node.
+pub fn pipe(end: DuplexStream) -> Pipe {
+    let (reader, writer) = tokio::io::split(end);
+    Pipe { reader: Box::new(reader), writer: Box::new(writer) }
+}
+
+/// Sends the content of a volume at one point in time to a receiver on this node, as long as it is `wanted`.
+///
+/// # Errors
+/// When the volume cannot be read now, or the receiver does not keep up.
+pub async fn send_capture(
+    context: &Context,
+    (from, epoch): (VolumeId, u64),
+    (copy, to): (NodeId, Pipe),
+    wanted: &(dyn Fn() -> bool + Sync),
+) -> Result<(), Refusal> {
+    super::sets::export(context, vec![((from, epoch), to)], copy, wanted).await.map(drop)
+}
+
+/// Fills a volume with the content of another one of this node at one point in time, in the same way as a copy on
+/// another node.
+async fn copy(context: &Context, to: VolumeId, from: VolumeId, epoch: u64) -> Result<(), Refusal> {
+    let (volumes, source) =
+        (&context.hosting.volumes, context.cluster.ledger.read(|state| state.volumes.get(&from).cloned()));
+    let source = source.and_then(|source| local_primary(&context.cluster, &source));
+    let source = source.ok_or_else(|| Refusal::new("volume", "the volume that it is made of is not here any more"))?;
+    let copy = pseudo_node_id(to.0);
+    let (tx, rx) = tokio::io::duplex(PIPE_BYTES);
+    let is_wanted =
+        |volume: &VolumeRecord| !volume.deleted && volume.primary.is_some_and(|primary| primary.epoch == epoch);
+    let wanted = || context.cluster.ledger.read(|state| state.volumes.get(&to).is_some_and(is_wanted));
+    let sending = send_capture(context, (from, source.epoch), (copy, pipe(tx)), &wanted);
+    let _incoming = context.hosting.replication.mark_incoming(to);
+    let mut claim = context.hosting.incoming_bytes.claim();
+    let mut reserve = |needed| context.hosting.host.disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
+    let (sent, received) = tokio::join!(sending, volumes.receive(to, pipe(rx), &mut reserve));
+    // The receiver's error comes first: it is the cause of the sender's.
+    received?;
+    sent?;
+    Ok(volumes.promote_clone(to, epoch).await?)
+}
+
+/// How long content is kept that the ledger does not assign to this node, and that other nodes have, too.
+fn retention(stored: &LocalVolume) -> Duration {
+    // It is unknown what damaged content was, so it is kept longer.
+    if stored.problem.is_none() { UNUSED_COPY_TTL } else { QUARANTINE }
+}
+
+/// The problem of a volume that is nearly full; `is_known` tells that it had a problem when it was checked before.
+fn fullness(volume: &VolumeRecord, percent: u64, was_reported: bool) -> Option<String> {
+    let threshold = if was_reported { FULL_CLEAR_PERCENT } else { FULL_PERCENT };
+    (percent >= threshold).then(|| format!("it is {percent} % full: smartnode volume grow {} SIZE", volume.name))
+}
+
+/// The volumes of these that are nearly full, each with its problem in words.
+async fn nearly_full(context: &Context, volumes: &[VolumeRecord]) -> BTreeMap<VolumeId, String> {
+    let (reported, mut full) = (context.hosting.replication.problems(), BTreeMap::new());
+    for volume in volumes {
+        let Some(file) = context.hosting.volumes.image_path(volume.id) else { continue };
+        let percent = percent_used(file).await.unwrap_or_default();
+        full.extend(fullness(volume, percent, reported.contains_key(&volume.id)).map(|message| (volume.id, message)));
+    }
+    full
+}
+
+/// Checks the volumes whose home is this node: reports those with errors or little space, and lets those grow that could
+/// not while they were in use.
+async fn inspect(context: &Context, stored: &BTreeMap<VolumeId, LocalVolume>, sizes: &mut BTreeMap<VolumeId, u64>) {
+    let cluster = &context.cluster;
+    let volumes: Vec<VolumeRecord> = cluster.ledger.read(|state| {
+        let local = state.volumes_on(cluster.me).filter(|volume| local_primary(cluster, volume).is_some());
+        local.cloned().collect()
+    });
+    let mut problems = nearly_full(context, &volumes).await;
+    let local = || volumes.iter().filter_map(|volume| Some((volume.id, volume, stored.get(&volume.id)?)));
+    let is_small = |(_, volume, stored): &(VolumeId, &VolumeRecord, &LocalVolume)| {
+        stored.size_bytes.is_some_and(|bytes| bytes < volume.size_bytes)
+    };
+    for (id, ..) in local().filter(is_small) {
+        sizes.remove(&id);
+    }
+    problems.extend(local().filter_map(|(id, _, stored)| Some((id, stored.problem.clone()?))));
+    let new_problems = context.hosting.replication.set_problems(problems.clone());
+    for (id, volume, stored) in local().filter(|(id, ..)| new_problems.contains(id)) {
+        let (problem, subject) = (&problems[&id], volume.name.to_string());
+        let message = format!("volume {} on {} is not well: {problem}", volume.name, cluster.name);
+        tracing::warn!(volume = %id.short(), "{message}");
+        cluster.events.record(match stored.problem {
+            Some(_) => NewEvent { kind: "volume-errors", subject, message, data: vec![] },
+            None => NewEvent { kind: "volume-full", subject, message, data: vec![] },
+        });
+    }
+}
+
+/// Has the file systems checked that were found to have errors.
+async fn restart_for_fsck(context: &Context, restarts: &mut Restarts) {
+    for id in context.hosting.replication.problems().into_keys() {
+        let volume = context.cluster.ledger.read(|state| state.volumes.get(&id).cloned());
+        if let (Some(volume), Some(_)) = (volume, context.hosting.volumes.fs_error(id).await) {
+            restarts.restart_users(context, &volume).await;
+        }
+    }
+}
+
+/// Garbage collection: removes the content of volumes that has not been needed for long.
+async fn sweep(context: &Context, unneeded: &mut BTreeMap<VolumeId, Instant>, sizes: &mut BTreeMap<VolumeId, u64>) {
+    let (cluster, volumes) = (&context.cluster, &context.hosting.volumes);
+    retained::sweep(context).await;
+    let Ok(stored) = volumes.list_local().await else { return };
+    inspect(context, &stored, sizes).await;
+    volumes.prune_quarantined(cluster.ledger.time().min(cluster.clock.wall()).saturating_sub(QUARANTINE).as_millis() as u64).await;
+    if let Err(refusal) = retained::retain_orphans(context).await {
+        tracing::info!(reason = %refusal, "failed to retain orphaned volume content");
+    }
+    let assigned = || retained::assigned(context);
+    let needed = assigned();
+    unneeded.retain(|id, _| stored.contains_key(id) && !needed.contains(id));
+    let now = Instant::now();
+    let unassigned = stored.iter().filter(|(id, _)| !needed.contains(id));
+    let old: Vec<VolumeId> = unassigned
+        .filter(|(id, stored)| now.duration_since(*unneeded.entry(**id).or_insert(now)) > retention(stored))
+        .map(|(id, _)| *id)
+        .collect();
+    // This node's ledger replica may be older than their arrival.
+    if old.is_empty() || cluster.ledger.linearizable().await.is_err() {
+        return;
+    }
+    for id in old {
+        // Removing the one before may have taken long: this one may be needed again.
+        if assigned().contains(&id) || retained::is_lost(context, id) {
+            continue;
+        }
+        // It may have changed since the check: content that only this node has is kept aside, and not removed.
+        if let Err(refusal) = retained::retain_unique(context, id).await {
+            tracing::warn!(volume = %id.short(), reason = %refusal, "what nobody needs of a volume stays");
+            continue;
+        }
+        match volumes.remove(id).await {
+            Ok(()) => tracing::info!(volume = %id.short(), "removed what nobody needed of a volume"),
+            Err(error) => tracing::warn!(volume = %id.short(), %error, "what nobody needs of a volume stays"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smartnode_storage::volumes::Stamp;
+
+    use super::retained::is_unique;
+    use super::*;
+
+    #[test]
+    fn node_activates_volume_added_to_a_confirmed_machine() {
+        let activates = |begins, confirmed: &[bool]| must_activate(begins, confirmed.iter().copied());
+        assert!(activates(EpochOrigin::Empty, &[true]) && activates(EpochOrigin::Epoch(1), &[]));
+        assert!(!activates(EpochOrigin::Empty, &[]), "it is nowhere yet");
+        assert!(
+            !activates(EpochOrigin::Empty, &[false]) && !activates(EpochOrigin::Epoch(1), &[true, false]),
+            "a machine will say so"
+        );
+    }
+
+    #[test]
+    fn nearly_full_volume_is_reported_with_hysteresis() {
+        let key = (VolumeId([1; 16]), "default".parse().unwrap(), "data".parse().unwrap());
+        let volume = VolumeRecord::new(key, 1 << 30, (0, 10_000), 0);
+        let full = |percent, was_reported| fullness(&volume, percent, was_reported);
+        assert_eq!(full(93, false).unwrap(), "it is 93 % full: smartnode volume grow data SIZE");
+        assert_eq!([full(89, false), full(84, true)], [None, None]);
+        assert!(full(89, true).is_some(), "it is told once, and not with each file that comes and goes");
+    }
+
+    #[test]
+    fn content_unique_to_this_node_is_retained() {
+        let stamp = Some(Stamp { epoch: 2, at_ms: 0, nonce: 0 });
+        let stored = |stamp| LocalVolume { epoch: 2, stamp, ..LocalVolume::default() };
+        assert!(!is_unique(&stored(stamp)), "others have it, too");
+        assert!(!is_unique(&LocalVolume::default()), "part of a copy");
+        assert!(is_unique(&stored(None)));
+        assert_eq!(retention(&stored(stamp)), UNUSED_COPY_TTL);
+        assert_eq!(
+            retention(&LocalVolume { problem: Some("its note is damaged".into()), ..LocalVolume::default() }),
+            QUARANTINE
+        );
+    }
+}

@@ -1,0 +1,384 @@
+//! Tracks how well the copies of a volume keep up, at its home, and finds out which copies are missing or old. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::human;
+use fabric::ids::NodeId;
+use fabric::model::VolumeRecord;
+use fabric::rpc::Refusal;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_storage::volumes::SyncResult;
+
+/// Number of updates in a row that a copy may miss.
+const MISSED_SYNCS_MAX: u64 = 5;
+/// Bounds for the time of these updates, milliseconds: a short pause does not count, and a problem shows within an hour
+/// even if updates are rare.
+const LAG_TOLERANCE_MS: std::ops::RangeInclusive<u64> = 30_000..=3_600_000;
+/// How long a node on which a copy could not keep up gets none, if another one can have it.
+const AVOID_MS: u64 = 3_600_000;
+/// The same for a node that is slow, or whose disk damages its content: that does not pass by itself.
+const AVOID_LONG_MS: u64 = 86_400_000;
+/// A node that has damaged copies of a volume this often gets none.
+const DAMAGED_MAX: u32 = 2;
+
+/// Codes of a copy whose node cannot be reached.
+const UNREACHABLE_CODES: [&str; 2] = ["unreachable", "timeout"];
+/// Code of a copy whose node is too slow for what it is sent.
+pub const SLOW: &str = "slow";
+/// Code of a copy that cannot keep up since too much is written to the volume: no other node would do better.
+pub const BUSY: &str = "busy";
+/// Code of a copy that is kept as it is, since the file system of the volume has errors.
+pub const ERRORS: &str = "errors";
+/// Code of a copy whose node is down. The downtime does not count against the node once it returns.
+pub const NODE_DOWN: &str = "node-down";
+/// Code of a copy whose node has a full disk.
+const FULL: &str = "disk-full";
+
+/// How long a copy may fail to keep up before that is reported, and another node with space gets a copy.
+pub(super) fn lag_tolerance_ms(every_ms: u64) -> u64 {
+    every_ms.saturating_mul(MISSED_SYNCS_MAX).clamp(*LAG_TOLERANCE_MS.start(), *LAG_TOLERANCE_MS.end())
+}
+
+/// Why a copy does not keep up.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct LagV1 {
+    /// Since when, Unix milliseconds.
+    pub since_ms: u64,
+    /// When it was last tried.
+    pub last_ms: u64,
+    /// A stable code.
+    pub code: String,
+    /// The reason in words.
+    pub reason: String,
+}
+/// Current version of a lag.
+pub type Lag = LagV1;
+
+/// Whether another node would do better.
+fn is_node_fault(code: &str) -> bool {
+    ![NODE_DOWN, BUSY, ERRORS].contains(&code)
+}
+
+impl LagV1 {
+    fn is_node_fault(&self) -> bool {
+        is_node_fault(&self.code)
+    }
+}
+
+/// A copy, as the volume's home knows it.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct CopyStatusV2 {
+    /// The node that has it.
+    pub node: NodeId,
+    /// The time as of which it is complete, Unix milliseconds; none before it was complete once.
+    pub at_ms: Option<u64>,
+    /// Bytes that it may lack since then.
+    pub behind: u64,
+    /// How long writers were paused in its last round, microseconds.
+    pub pause_us: u64,
+    /// Bytes that were read during the pause.
+    pub bytes: u64,
+    /// Why it does not keep up; none while it does, or is being made.
+    pub lag: Option<LagV1>,
+}
+/// Current version of a copy.
+pub type CopyStatus = CopyStatusV2;
+
+impl CopyStatusV2 {
+    fn new(node: NodeId) -> Self {
+        CopyStatus { node, at_ms: None, behind: 0, pause_us: 0, bytes: 0, lag: None }
+    }
+
+    fn set_lag(&mut self, code: &str, reason: &str, now_ms: u64) {
+        let same = self.lag.as_ref().filter(|lag| lag.is_node_fault() == is_node_fault(code));
+        let since_ms = same.map_or(now_ms, |lag| lag.since_ms);
+        self.lag = Some(Lag { since_ms, last_ms: now_ms, code: code.to_owned(), reason: reason.to_owned() });
+    }
+
+    /// Whether it is to be made elsewhere.
+    fn is_unfit(&self, now_ms: u64, every_ms: u64) -> bool {
+        let Some(lag) = self.lag.as_ref().filter(|lag| lag.is_node_fault()) else { return false };
+        let avoided_ms = if lag.code == SLOW { AVOID_LONG_MS } else { AVOID_MS };
+        lag.last_ms.saturating_sub(lag.since_ms) >= lag_tolerance_ms(every_ms)
+            && now_ms.saturating_sub(lag.last_ms) < avoided_ms
+    }
+}
+
+/// The copies of one volume, as its home knows them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Copies {
+    /// Those that keep up or should, and those that were given up lately.
+    pub all: Vec<CopyStatus>,
+    /// Since when there are fewer than wanted, Unix milliseconds.
+    pub short_since_ms: Option<u64>,
+    /// How often each node has damaged its copy, and when last.
+    damaged: BTreeMap<NodeId, (u32, u64)>,
+}
+
+impl Copies {
+    fn entry(&mut self, node: NodeId) -> &mut CopyStatus {
+        let at = self.all.iter().position(|copy| copy.node == node).unwrap_or_else(|| {
+            self.all.push(CopyStatus::new(node));
+            self.all.len() - 1
+        });
+        &mut self.all[at]
+    }
+
+    /// Lists a new copy before its first sync ends, which can take minutes on a slow link.
+    pub fn start(&mut self, node: NodeId) {
+        self.entry(node);
+    }
+
+    /// Notes that a node does not take part in a round, and why.
+    pub fn record_error(&mut self, node: NodeId, refusal: &Refusal, now_ms: u64) {
+        self.entry(node).set_lag(&refusal.code, &refusal.message, now_ms);
+    }
+
+    /// Notes the result of a round in which these nodes were to take part.
+    pub fn record_sync(&mut self, nodes: &[NodeId], at_ms: u64, sync: &SyncResult) {
+        self.all.retain(|copy| {
+            let is_avoided = copy.lag.as_ref().is_some_and(|lag| at_ms.saturating_sub(lag.last_ms) < AVOID_LONG_MS);
+            nodes.contains(&copy.node) || is_avoided
+        });
+        for node in nodes {
+            let copy = self.entry(*node);
+            if sync.copies.contains(node) {
+                let (pause_us, bytes) = (sync.pause.as_micros() as u64, sync.bytes);
+                *copy = CopyStatus { at_ms: Some(at_ms), pause_us, bytes, ..CopyStatus::new(*node) };
+                continue;
+            }
+            let behind = sync.lagging.get(node);
+            let measured = behind.or(sync.failed_lag.get(node)).copied();
+            copy.behind = measured.unwrap_or(copy.behind.saturating_add(sync.written));
+            if let Some(refusal) = sync.failed.get(node) {
+                copy.set_lag(&refusal.code, &refusal.message, at_ms);
+            } else if sync.slow.contains(node) {
+                copy.set_lag(SLOW, "it takes what it is sent too slowly", at_ms);
+            } else if behind.is_some() && copy.at_ms.is_some() {
+                copy.set_lag(BUSY, "more is written to the volume than can be copied meanwhile", at_ms);
+            } else if behind.is_some() {
+                copy.lag = None;
+            }
+        }
+    }
+
+    /// Compares the number of complete copies in the ledger with the number wanted, and notes since when they are too
+    /// few.
+    pub fn record_count(&mut self, complete: usize, wanted: usize, now_ms: u64) {
+        self.short_since_ms = (complete < wanted).then(|| self.short_since_ms.unwrap_or(now_ms));
+    }
+
+    /// Notes that a node's copy differs from what was written to it.
+    pub fn record_damage(&mut self, node: NodeId, now_ms: u64) {
+        let times = self.damaged.get(&node).map_or(0, |(times, _)| *times);
+        self.damaged.insert(node, (times + 1, now_ms));
+    }
+
+    /// Whether a node's copy lags because it receives data too slowly.
+    pub fn is_slow(&self, node: NodeId) -> bool {
+        self.all.iter().any(|copy| copy.node == node && copy.lag.as_ref().is_some_and(|lag| lag.code == SLOW))
+    }
+
+    /// The nodes that get no copy if others can have it.
+    pub fn unfit(&self, now_ms: u64, every_ms: u64) -> BTreeSet<NodeId> {
+        let lagging = self.all.iter().filter(|copy| copy.is_unfit(now_ms, every_ms)).map(|copy| copy.node);
+        let damaged = self.damaged.iter().filter(|(_, (times, last_ms))| {
+            *times >= DAMAGED_MAX && now_ms.saturating_sub(*last_ms) < DAMAGED_MAX as u64 * AVOID_LONG_MS
+        });
+        lagging.chain(damaged.map(|(node, _)| *node)).collect()
+    }
+}
+
+/// The missing and old copies of a volume.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Shortfall {
+    /// Number of copies that there should be.
+    pub wanted: u32,
+    /// Number of copies with which its machine could continue.
+    pub complete: u32,
+    /// Each complete copy that is older than it should be: its node, and the time of its content in Unix milliseconds.
+    pub stale: Vec<(NodeId, u64)>,
+    /// Why, in words.
+    pub reason: String,
+}
+
+/// Compares the copies wanted with those that exist: `copies` and `short_since_ms` come from the volume's home. None
+/// while all is as it should be, or may be soon.
+pub fn shortfall(
+    volume: &VolumeRecord,
+    (copies, short_since_ms): (&[CopyStatus], Option<u64>),
+    now_ms: u64,
+    name_of: impl Fn(NodeId) -> String,
+) -> Option<Shortfall> {
+    let tolerance_ms = lag_tolerance_ms(volume.interval_ms);
+    let (wanted, complete) = (volume.copies_wanted, volume.copies.len() as u32);
+    if volume.deleted || wanted == 0 || volume.primary.is_none_or(|home| !home.settled || home.lost) {
+        return None;
+    }
+    let is_short = complete < wanted && short_since_ms.is_some_and(|since| now_ms.saturating_sub(since) > tolerance_ms);
+    let is_listed = |copy: &&CopyStatus| volume.copies.iter().any(|listed| listed.node == copy.node);
+    let due_ms = now_ms.saturating_sub(volume.interval_ms.saturating_add(tolerance_ms));
+    let stale = copies.iter().filter(is_listed).filter_map(|copy| Some((copy.node, copy.at_ms?)));
+    let stale: Vec<(NodeId, u64)> = stale.filter(|(_, at_ms)| *at_ms < due_ms).collect();
+    if !is_short && stale.is_empty() {
+        return None;
+    }
+    let mut reasons: Vec<String> = copies.iter().filter_map(|copy| reason(copy, &name_of)).collect();
+    reasons.dedup();
+    if reasons.is_empty() {
+        reasons.push("no other node can take one".to_owned());
+    }
+    Some(Shortfall { wanted, complete, stale, reason: reasons.join("; ") })
+}
+
+/// Why a copy is not as it should be, in words; none while it is.
+pub fn reason(copy: &CopyStatus, name_of: impl Fn(NodeId) -> String) -> Option<String> {
+    let name = name_of(copy.node);
+    let Some(lag) = &copy.lag else {
+        let is_initial = copy.at_ms.is_none();
+        return is_initial.then(|| match copy.behind {
+            0 => format!("the first sync to {name} is in progress"),
+            bytes => format!("{name} is getting one, {} to go", human::bytes(bytes)),
+        });
+    };
+    Some(match lag.code.as_str() {
+        FULL => format!("the disk of {name} is full"),
+        code if UNREACHABLE_CODES.contains(&code) => format!("{name} does not answer"),
+        BUSY | ERRORS => lag.reason.clone(),
+        _ => format!("{name}: {}", lag.reason),
+    })
+}
+
+impl Shortfall {
+    /// `1 of 2 copies, on n3 as of 2m ago: the disk of n3 is full`
+    pub fn message(&self, now_ms: u64, name_of: impl Fn(NodeId) -> String) -> String {
+        let copies = if self.wanted == 1 { "copy" } else { "copies" };
+        let age =
+            |(node, at_ms): &(NodeId, u64)| format!(", on {} as of {}", name_of(*node), human::age(now_ms, *at_ms));
+        let stale: String = self.stale.iter().map(age).collect();
+        format!("{} of {} {copies}{stale}: {}", self.complete, self.wanted, self.reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use fabric::ids::VolumeId;
+    use fabric::model::{EpochOrigin, VolumeCopy, VolumeOptions, VolumePrimary};
+
+    use super::*;
+
+    const PRIMARY: NodeId = NodeId([1; 32]);
+    const NEAR: NodeId = NodeId([2; 32]);
+    const FAR: NodeId = NodeId([3; 32]);
+
+    fn volume(copies: &[NodeId], copies_wanted: u32) -> VolumeRecord {
+        let (begins, from) = (EpochOrigin::Empty, None);
+        let home =
+            VolumePrimary { node: PRIMARY, epoch: 1, origin: begins, from, settled: true, lost: false, since_ms: 0 };
+        VolumeRecord {
+            id: VolumeId([1; 16]),
+            tenant: "default".parse().unwrap(),
+            name: "data".parse().unwrap(),
+            size_bytes: 1 << 30,
+            copies_wanted,
+            interval_ms: 1_000,
+            snapshot_of: None,
+            primary: Some(home),
+            copies: copies.iter().map(|node| VolumeCopy { node: *node, epoch: 1 }).collect(),
+            backup: None,
+            deleted: false,
+            created_ms: 0,
+            revision: 1,
+            options: VolumeOptions::default(),
+        }
+    }
+
+    fn name_of(node: NodeId) -> String {
+        format!("n{}", node.0[0])
+    }
+
+    fn full() -> SyncResult {
+        let refusal = Refusal::new(FULL, "the disk has no room for more of the volume");
+        SyncResult { failed: [(NEAR, refusal)].into(), written: 4096, ..SyncResult::default() }
+    }
+
+    #[test]
+    fn copy_on_a_full_disk_lags_and_is_replaced() {
+        let mut copies = Copies::default();
+        let good = SyncResult { copies: vec![NEAR], pause: Duration::from_millis(3), ..SyncResult::default() };
+        copies.record_sync(&[NEAR], 1_000, &good);
+        for second in 2..=40 {
+            copies.record_sync(&[NEAR], second * 1_000, &full());
+        }
+        assert_eq!((copies.all[0].at_ms, copies.all[0].behind), (Some(1_000), 39 * 4096));
+        assert!(copies.unfit(20_000, 10_000).is_empty(), "it may have room soon");
+        assert_eq!(copies.unfit(40_000, 1_000), [NEAR].into());
+
+        let found = shortfall(&volume(&[NEAR], 1), (&copies.all, None), 40_000, name_of).unwrap();
+        assert_eq!((found.complete, found.stale.as_slice()), (1, &[(NEAR, 1_000)][..]));
+        assert_eq!(found.message(40_000, name_of), "1 of 1 copy, on n2 as of 39s ago: the disk of n2 is full");
+
+        // It is remembered while another node gets a copy, and keeps up again once there is space.
+        copies.record_sync(&[FAR], 41_000, &SyncResult { lagging: [(FAR, 1 << 20)].into(), ..SyncResult::default() });
+        assert_eq!(copies.unfit(41_000, 1_000), [NEAR].into());
+        copies.record_sync(&[NEAR], 42_000, &good);
+        assert!(copies.unfit(42_000, 1_000).is_empty());
+        assert_eq!(copies.unfit(u64::MAX, 1_000), BTreeSet::new());
+    }
+
+    #[test]
+    fn high_write_rate_does_not_count_against_the_node() {
+        let mut copies = Copies::default();
+        copies.record_sync(&[NEAR], 0, &SyncResult { copies: vec![NEAR], ..SyncResult::default() });
+        let behind = SyncResult { lagging: [(NEAR, 1 << 30)].into(), ..SyncResult::default() };
+        (1..100).for_each(|second| copies.record_sync(&[NEAR], second * 1_000, &behind));
+        assert!(copies.unfit(100_000, 1_000).is_empty());
+        let slow = SyncResult { slow: vec![NEAR], ..behind };
+        for (second, is_unfit) in (100..150).map(|second| (second, second >= 130)) {
+            copies.record_sync(&[NEAR], second * 1_000, &slow);
+            assert_eq!(copies.unfit(second * 1_000, 1_000).contains(&NEAR), is_unfit, "{second}");
+        }
+        assert!(copies.is_slow(NEAR) && !copies.is_slow(FAR));
+    }
+
+    #[test]
+    fn node_is_avoided_after_a_second_corruption() {
+        let mut copies = Copies::default();
+        copies.record_damage(NEAR, 0);
+        assert!(copies.unfit(1_000, 1_000).is_empty());
+        copies.record_damage(NEAR, 1_000);
+        copies.record_sync(&[NEAR], 2_000, &SyncResult { copies: vec![NEAR], ..SyncResult::default() });
+        assert_eq!(copies.unfit(3_000, 1_000), [NEAR].into());
+    }
+
+    #[test]
+    fn lasting_shortfall_is_reported_with_its_reason() {
+        let mut copies = Copies::default();
+        copies.record_count(0, 2, 1_000);
+        let message = |copies: &Copies, now_ms| {
+            let found = shortfall(&volume(&[], 2), (&copies.all, copies.short_since_ms), now_ms, name_of)?;
+            Some(found.message(now_ms, name_of))
+        };
+        assert_eq!(message(&copies, 20_000), None, "it may be there soon");
+        assert_eq!(message(&copies, 40_000).unwrap(), "0 of 2 copies: no other node can take one");
+        copies.start(NEAR);
+        assert_eq!(message(&copies, 40_000).unwrap(), "0 of 2 copies: the first sync to n2 is in progress");
+        copies.record_sync(
+            &[NEAR, FAR],
+            40_000,
+            &SyncResult { lagging: [(NEAR, 3 << 20)].into(), ..SyncResult::default() },
+        );
+        copies.record_error(FAR, &Refusal::new("timeout", "no answer"), 40_000);
+        assert_eq!(
+            message(&copies, 41_000).unwrap(),
+            "0 of 2 copies: n2 is getting one, 3 MiB to go; n3 does not answer"
+        );
+        copies.record_count(2, 2, 50_000);
+        assert_eq!(copies.short_since_ms, None);
+        let good = volume(&[NEAR, FAR], 2);
+        copies.record_sync(&[NEAR, FAR], 50_000, &SyncResult { copies: vec![NEAR, FAR], ..SyncResult::default() });
+        assert_eq!(shortfall(&good, (&copies.all, None), 51_000, name_of), None);
+    }
+}

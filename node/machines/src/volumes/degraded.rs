@@ -1,0 +1,85 @@
+//! Finds volumes with problems: fewer or older copies than wanted, or errors in their file systems. Their homes answer
+//! from memory, so that this can be asked again and again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::ids::{NodeId, VolumeId};
+use fabric::model::VolumeRecord;
+use fabric::rpc::{Kind, Rpc};
+use fabric::{records, wire};
+use futures_util::future::join_all;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc;
+
+use super::copy_lag::{Copies, shortfall};
+use super::local_primary;
+use super::status::{QUERY_TIMEOUT, VOLUMES_MAX, VolumeStatus, VolumesResponseV2, supports_v2};
+use crate::hosting::Hosting;
+
+/// Ask a node which of the volumes whose home it is have problems.
+pub const LIST_DEGRADED: Kind = 374;
+
+/// [`WANTING`]; the answer is a [`VolumesAnswerV2`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DegradedRequestV1 {
+    /// Most volumes to report.
+    pub limit: u32,
+}
+
+records!(DegradedRequestV1 = (520, 1));
+
+/// This node's volumes that have problems, `most` at most.
+pub fn local(cluster: &Cluster, hosting: &Hosting, limit: usize) -> Vec<VolumeStatus> {
+    let mut problems = hosting.replication.problems();
+    let volumes: Vec<VolumeRecord> = cluster.ledger.read(|state| {
+        let here = state.volumes_on(cluster.me).filter(|volume| local_primary(cluster, volume).is_some());
+        here.filter(|volume| volume.copies_wanted > 0 || problems.contains_key(&volume.id)).cloned().collect()
+    });
+    let now_ms = cluster.ledger.stamp_ms();
+    let reports = volumes.iter().filter_map(|volume| {
+        let (problem, tracked) = (problems.remove(&volume.id), hosting.replication.copies_of(volume.id));
+        let is_short = shortfall(volume, (&tracked.all, tracked.short_since_ms), now_ms, |_| String::new()).is_some();
+        let Copies { all: copies, short_since_ms, .. } = tracked;
+        let epoch = volume.primary?.epoch;
+        (is_short || problem.is_some()).then_some(VolumeStatus {
+            volume: volume.id,
+            epoch,
+            at_ms: None,
+            bytes: 0,
+            size_bytes: None,
+            problem,
+            copies,
+            short_since_ms,
+        })
+    });
+    reports.take(limit).collect()
+}
+
+/// The volumes of these homes that have problems, each with the reason in words. Homes that are down, or run earlier
+/// versions, report nothing.
+pub async fn query(cluster: &Cluster, hosting: &Hosting, primaries: BTreeSet<NodeId>) -> BTreeMap<VolumeId, String> {
+    let own = if primaries.contains(&cluster.me) { local(cluster, hosting, VOLUMES_MAX) } else { Vec::new() };
+    let active = cluster.membership.active();
+    let request = wire::encode(&DegradedRequestV1 { limit: VOLUMES_MAX as u32 });
+    let request = &request;
+    let peers = primaries.into_iter().filter(|node| *node != cluster.me && active.contains_key(node));
+    let responses = peers.filter(|node| supports_v2(cluster, *node)).map(|node| async move {
+        let response = cluster.transport.call(node, LIST_DEGRADED, request.clone(), QUERY_TIMEOUT).await.ok()?;
+        Some(rpc::read::<VolumesResponseV2>(&response).ok()?.statuses)
+    });
+    let reports = join_all(responses).await.into_iter().flatten().flatten().chain(own);
+    let reports: BTreeMap<VolumeId, VolumeStatus> = reports.map(|report| (report.volume, report)).collect();
+    let volumes: Vec<VolumeRecord> =
+        cluster.ledger.read(|state| reports.keys().filter_map(|id| state.volumes.get(id).cloned()).collect());
+    let now_ms = cluster.ledger.stamp_ms();
+    let name_of = |node| cluster.node_name(node);
+    let degraded = volumes.into_iter().filter_map(|volume| {
+        let report = reports.get(&volume.id)?;
+        let short = shortfall(&volume, (&report.copies, report.short_since_ms), now_ms, name_of);
+        let message = [report.problem.clone(), short.map(|short| short.message(now_ms, name_of))];
+        let message = message.into_iter().flatten().collect::<Vec<_>>().join("; ");
+        (!message.is_empty()).then_some((volume.id, message))
+    });
+    degraded.collect()
+}

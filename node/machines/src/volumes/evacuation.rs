@@ -1,0 +1,295 @@
+//! Moves volumes that no machine takes along: away from a node that is drained, and to a new home if theirs was
+//! removed.
+//!
+//! A drain is done only when no volume would be lost with the node. This module decides which volumes have to leave,
+//! and where they go; [`carry`] brings them there.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
+use fabric::model::{Desired, MachineRecord, MachineSpec, RaftRole, Resources, Role, VolumeRecord};
+use fabric::rpc::{Kind, Peer, Refusal};
+use fabric::{membership, records, wire};
+use raft_store::codes;
+use raft_store::state::State;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_api::types::VolumeMove;
+use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc;
+use smartnode_member::schedule::{self, Inventory};
+
+use super::holders::HoldersResponseV1;
+use super::locality;
+use super::volume_move::{move_volume, promote_copy, wait_settled};
+use crate::context::{Context, Starting, started};
+use crate::operations::Progress;
+
+/// Ask a voter where a volume could go: a worker does not know the other nodes.
+pub const VOLUME_TARGETS: Kind = 325;
+/// From this feature level on, volumes move without machines.
+const VOLUME_MOVE_LEVEL: u32 = 4;
+/// Most nodes that are tried for one volume: a disk may turn out to be full.
+const ATTEMPTS_MAX: usize = 3;
+/// How often the leader looks for volumes without a home.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// [`HOMES`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VolumeTargetsRequestV1 {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The node that it is to leave.
+    pub from: NodeId,
+}
+
+records!(VolumeTargetsRequestV1 = (535, 1));
+
+/// Selects the volumes that leave a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Selection {
+    /// All volumes, for a drain.
+    All,
+    /// Volumes that belong in another pool.
+    Misplaced,
+}
+
+/// The volumes that would be lost with a node, or whose home it is, and that no machine there takes along. Only copies
+/// on nodes that are there count.
+fn to_evacuate<'a>(
+    state: &'a State,
+    node: NodeId,
+    selection: Selection,
+    is_available: impl Fn(NodeId) -> bool + 'a,
+) -> impl Iterator<Item = &'a VolumeRecord> + 'a {
+    state.volumes_on(node).filter(move |volume| {
+        let (good, user_of) = (state.good_nodes(volume), state.held_by(volume));
+        let is_primary = volume.primary.is_some_and(|primary| primary.node == node);
+        let moves_with_user =
+            user_of.is_some_and(|user| user.placement.is_some_and(|placement| placement.node == node));
+        let is_elsewhere = good.iter().any(|other| *other != node && is_available(*other));
+        let can_move = state.settings.feature_level >= VOLUME_MOVE_LEVEL;
+        let is_selected = selection == Selection::All || state.is_misplaced_volume(volume, node);
+        can_move && is_selected && good.contains(&node) && !moves_with_user && (is_primary || !is_elsewhere)
+    })
+}
+
+/// The nodes that are alive and not drained.
+fn available_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
+    let members = cluster.membership.members();
+    let members = members.borrow();
+    let is_alive = |node: &NodeId| {
+        *node == cluster.me || members.get(node).is_some_and(|member| member.state == membership::State::Alive)
+    };
+    cluster.ledger.read(|state| {
+        let nodes = state.nodes.values().filter(|node| !node.draining && is_alive(&node.id));
+        nodes.map(|node| node.id).collect()
+    })
+}
+
+/// A made-up machine for a volume that no machine uses, so that the scheduler can place it. It needs nothing but a node
+/// that runs machines.
+fn placeholder_machine(volume: &VolumeRecord) -> MachineRecord {
+    let (id, image) = (MachineId(volume.id.0), volume.name.clone());
+    let resources = Resources { cpu_millis: 0, memory_bytes: 0, ..Resources::default() };
+    let spec = MachineSpec { resources, ..MachineSpec::new(image) };
+    MachineRecord::new((id, volume.tenant.clone(), volume.name.clone()), spec, Digest::default(), 0)
+}
+
+/// The nodes on which a leaving volume belongs because of other volumes.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Affinity {
+    /// Homes of the other volumes of a machine that uses it: all are to be on one node.
+    required: BTreeSet<NodeId>,
+    /// The home of the volume that it is a snapshot of: there, that volume can be restored from it.
+    /// Otherwise the primary of a volume that a deleted machine used with it.
+    preferred: Option<NodeId>,
+}
+
+fn affinity_of(state: &State, volume: &VolumeRecord, from: NodeId) -> Affinity {
+    let primary = |volume: &VolumeRecord| volume.primary.map(|primary| primary.node).filter(|node| *node != from);
+    let others = state.users_of(volume).into_iter().flat_map(|user| state.mounts_of(user));
+    let required = others.filter(|(_, other)| other.id != volume.id).filter_map(|(_, other)| primary(other)).collect();
+    let preferred = volume.snapshot_of.and_then(|id| primary(state.volumes.get(&id)?));
+    let preferred = preferred.or_else(|| state.former_peers(volume).into_iter().find_map(primary));
+    Affinity { required, preferred }
+}
+
+/// The nodes to which a volume can go, best first: those that have a good copy, then where its machine could run.
+fn targets_local(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Result<Vec<NodeId>, Refusal> {
+    let (user, affinity, good, workers) = cluster.ledger.read(|state| {
+        let user = state.users_of(volume).first().copied().cloned();
+        let workers = state.nodes.values().filter(|node| node.role == Role::Worker).map(|node| node.id);
+        (user, affinity_of(state, volume, from), state.good_nodes(volume), workers.collect::<BTreeSet<_>>())
+    });
+    if let Some(user) = user.as_ref().filter(|user| user.spec.pinned == Some(from)) {
+        let node = cluster.node_name(from);
+        let message = format!("machine {}, which uses it, is pinned to {node}", user.name);
+        return Err(
+            Refusal::new(codes::PINNED, message).hint(format!("smartnode machine update {} --node none", user.name))
+        );
+    }
+    let placeholder = placeholder_machine(volume);
+    let mut inventory: Inventory = cluster.inventory(user.as_ref().unwrap_or(&placeholder));
+    inventory.retain(|id, node| {
+        node.has_copies |= good.contains(id);
+        *id != from
+            && node.declared.memory_bytes > 0
+            && (affinity.required.is_empty() || affinity.required.contains(id))
+    });
+    let fitting = user.and_then(|user| schedule::plan(user.id, &user.spec, &inventory).ok());
+    // If no node has resources for its machine now, the volume must be saved all the same.
+    let mut ranked = match fitting {
+        Some(ranked) => ranked,
+        None => schedule::plan(placeholder.id, &placeholder.spec, &inventory).map_err(|why| {
+            Refusal::new(codes::NO_NODE, format!("no other node can take it: {why}")).hint("smartnode node list")
+        })?,
+    };
+    ranked.sort_by_key(|node| (!good.contains(node), affinity.preferred != Some(*node), workers.contains(node)));
+    Ok(ranked)
+}
+
+/// Serves [`HOMES`].
+///
+/// # Errors
+/// For a worker that is not the volume's home.
+pub async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let context = started(&starting)?;
+    let request: VolumeTargetsRequestV1 = rpc::read(&body)?;
+    let volume = context.cluster.ledger.read(|state| state.volumes.get(&request.volume).cloned());
+    let is_primary = |volume: &VolumeRecord| volume.primary.is_some_and(|primary| primary.node == peer.id);
+    let volume = volume.filter(|volume| peer.role == Role::Voter || is_primary(volume));
+    let volume = volume.ok_or_else(|| Refusal::new("not-ready", "this node does not know the volume yet"))?;
+    Ok(wire::encode(&HoldersResponseV1 { nodes: targets_local(&context.cluster, &volume, request.from)? }))
+}
+
+/// The nodes to which a volume can go, best first.
+///
+/// # Errors
+/// When there is none, with the reason.
+pub async fn targets(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Result<Vec<NodeId>, Refusal> {
+    if cluster.role == Role::Worker {
+        let request = wire::encode(&VolumeTargetsRequestV1 { volume: volume.id, from });
+        return Ok(cluster.call_voters::<HoldersResponseV1>(VOLUME_TARGETS, request).await?.nodes);
+    }
+    targets_local(cluster, volume, from)
+}
+
+/// Moves a volume to the first node that can take it.
+async fn evacuate_one(context: &Arc<Context>, volume: &VolumeRecord, node: NodeId) -> Result<NodeId, Refusal> {
+    let cluster = &context.cluster;
+    wait_settled(cluster, volume).await?;
+    let candidates = targets(cluster, volume, node).await?;
+    let mut volume = volume.clone();
+    if volume.primary.is_some_and(|primary| primary.node != node) {
+        // Its home is gone, and the copy on this node is the only one within reach.
+        promote_copy(cluster, &volume, node).await?;
+        volume = cluster.ledger.read(|state| state.volumes.get(&volume.id).cloned()).unwrap_or(volume);
+    }
+    let mut failed = None;
+    for to in candidates.into_iter().take(ATTEMPTS_MAX) {
+        match move_volume(context, &volume, to).await {
+            Ok(()) => return Ok(to),
+            Err(refusal) => {
+                let message = format!("{}: {}", cluster.node_name(to), refusal.message);
+                tracing::info!(volume = %volume.name, reason = message, "a volume does not leave yet");
+                failed.get_or_insert(Refusal { message: message, ..refusal });
+            }
+        }
+    }
+    Err(failed.unwrap_or_else(|| Refusal::new(codes::NO_NODE, "no other node can take it")))
+}
+
+/// Moves away the volumes that would be lost with a node, one after the other. Gives those that stay, and why.
+///
+/// # Errors
+/// When the ledger cannot be read: nothing is known then.
+pub async fn evacuate(
+    context: &Arc<Context>,
+    node: NodeId,
+    selection: Selection,
+    progress: &Progress,
+) -> Result<Vec<(String, Refusal)>, Refusal> {
+    let cluster = &context.cluster;
+    // Machines have just left with their volumes, which this node's ledger replica may not show yet.
+    cluster.ledger.linearizable().await?;
+    let (mut tried, mut failed) = (BTreeSet::new(), Vec::new());
+    loop {
+        let available = available_nodes(cluster);
+        let next = cluster.ledger.read(|state| {
+            let mut remaining = to_evacuate(state, node, selection, |other| available.contains(&other))
+                .filter(|it| !tried.contains(&it.id));
+            // Volumes leave before their snapshots, which follow them.
+            let first = remaining.next()?;
+            Some(std::iter::once(first).chain(remaining).min_by_key(|volume| volume.snapshot_of.is_some())?.clone())
+        });
+        let Some(volume) = next.filter(|_| !progress.cancelled.is_cancelled()) else { return Ok(failed) };
+        tried.insert(volume.id);
+        progress.phase(&format!("moving volume {}", volume.name), 900);
+        let entry = VolumeMove {
+            tenant: volume.tenant.to_string(),
+            volume: volume.name.to_string(),
+            from: cluster.node_name(node),
+            to: None,
+            reason: None,
+        };
+        match evacuate_one(context, &volume, node).await {
+            Ok(to) => progress.report_volumes([VolumeMove { to: Some(cluster.node_name(to)), ..entry }]),
+            Err(refusal) => {
+                progress.report_volumes([VolumeMove { reason: Some(refusal.message.clone()), ..entry }]);
+                failed.push((format!("{}/{}", volume.tenant, volume.name), refusal));
+            }
+        }
+    }
+}
+
+/// Predicts where a drain would move the volumes that no machine takes along.
+pub fn dry_run(cluster: &Cluster, node: NodeId, selection: Selection) -> Vec<VolumeMove> {
+    let available = available_nodes(cluster);
+    let remaining: Vec<VolumeRecord> = cluster
+        .ledger
+        .read(|state| to_evacuate(state, node, selection, |other| available.contains(&other)).cloned().collect());
+    let moves = remaining.iter().map(|volume| {
+        let found = targets_local(cluster, volume, node);
+        VolumeMove {
+            tenant: volume.tenant.to_string(),
+            volume: volume.name.to_string(),
+            from: cluster.node_name(node),
+            to: found.as_ref().ok().map(|nodes| cluster.node_name(nodes[0])),
+            reason: found.err().map(|refusal| refusal.message),
+        }
+    });
+    moves.collect()
+}
+
+/// The volumes whose home was removed from the cluster, and that no machine is to run with: nothing else would notice
+/// that they lack copies.
+fn orphans(state: &State) -> impl Iterator<Item = &VolumeRecord> + '_ {
+    state.volumes.values().filter(|volume| {
+        let is_gone = volume.primary.is_some_and(|primary| !state.nodes.contains_key(&primary.node));
+        let is_wanted = || state.users_of(volume).iter().any(|user| user.desired == Desired::Running);
+        let can_move = state.settings.feature_level >= VOLUME_MOVE_LEVEL;
+        can_move && !volume.deleted && is_gone && !is_wanted() && !state.good_nodes(volume).is_empty()
+    })
+}
+
+/// Gives volumes whose home was removed a new one: the node with the newest copy. Returns when the node stops.
+pub async fn run(context: &Arc<Context>) {
+    let cluster = &context.cluster;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if cluster.ledger.status().role != RaftRole::Leader {
+            continue;
+        }
+        let orphans: Vec<(VolumeRecord, BTreeSet<NodeId>)> = cluster
+            .ledger
+            .read(|state| orphans(state).map(|volume| (volume.clone(), state.good_nodes(volume))).collect());
+        for (volume, good) in orphans {
+            let Some(node) = locality::newest(cluster, &context.hosting, volume.id, good).await else { continue };
+            if let Err(refusal) = promote_copy(cluster, &volume, node).await {
+                tracing::info!(volume = %volume.name, reason = %refusal, "a volume has no home yet");
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Volumes whose content no node keeps: folders of hosts, and exports of NFS servers. A machine gets them as they are,
+//! without a device, an epoch or copies.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use fabric::ids::NodeId;
+use fabric::limits::CALL_TIMEOUT;
+use fabric::model::{ExternalSource, MountSource, VolumeRecord, split_nfs_export};
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::{records, wire};
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
+
+use crate::context::{Context, Starting, started};
+use crate::hosting::Hosting;
+
+/// Ask a node for the real path of a folder of its host.
+const FOLDER: Kind = 375;
+/// The port of NFS servers.
+const NFS_PORT: u16 = 2049;
+/// How long an NFS server may take to answer: the kernel would wait for minutes.
+const NFS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// [`FOLDER`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct FolderRequestV1 {
+    /// Its path as an operator wrote it.
+    pub path: String,
+}
+
+/// The answer to [`FOLDER`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct FolderResponseV1 {
+    /// Its path without links.
+    pub path: String,
+}
+
+records!(FolderRequestV1 = (565, 1), FolderResponseV1 = (566, 1));
+
+/// Serves [`FOLDER`].
+pub fn register(router: &mut Router, starting: &Starting) {
+    let handle = starting.clone();
+    router.on(FOLDER, move |peer, body| serve(handle.clone(), peer, body));
+}
+
+async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    rpc::require_voter(peer)?;
+    let context = started(&starting)?;
+    let request: FolderRequestV1 = rpc::read(&body)?;
+    Ok(wire::encode(&FolderResponseV1 { path: context.hosting.volumes.resolve_folder(&request.path).await? }))
+}
+
+/// The real path of a folder of a node that is to become a volume.
+///
+/// # Errors
+/// When the folder does not exist, or would open the host to machines.
+pub async fn resolve_folder(cluster: &Cluster, hosting: &Hosting, node: NodeId, path: &str) -> Result<String, Refusal> {
+    if node == cluster.me {
+        return hosting.volumes.resolve_folder(path).await;
+    }
+    let request = wire::encode(&FolderRequestV1 { path: path.to_owned() });
+    let response = cluster.call(node, FOLDER, request, CALL_TIMEOUT).await?;
+    Ok(rpc::read::<FolderResponseV1>(&response)?.path)
+}
+
+/// The folder of a volume, of which `found` is the real path now. Another one is refused: a machine that can write to the
+/// folder above may have put a link in its place, which could lead anywhere in the host.
+fn check_unchanged(path: &str, resolved: String) -> Result<String, String> {
+    if resolved == path {
+        return Ok(resolved);
+    }
+    Err(format!("by a link, {path} now leads to {resolved}: if that is meant, delete the volume and create it anew"))
+}
+
+/// An address at which an NFS server answers.
+async fn reachable_address(server: &str) -> Result<SocketAddr, String> {
+    let resolved = lookup_host(format!("{server}:{NFS_PORT}")).await.map_err(|error| error.to_string())?;
+    let mut why = "it has no address".to_owned();
+    for address in resolved {
+        match timeout(NFS_TIMEOUT, TcpStream::connect(address)).await {
+            Ok(Ok(_)) => return Ok(address),
+            Ok(Err(error)) => why = format!("{address}: {error}"),
+            Err(_) => why = format!("{address} does not answer"),
+        }
+    }
+    Err(why)
+}
+
+/// What the runtime mounts as such a volume; none for a volume that a node keeps.
+pub(super) async fn source(context: &Context, volume: &VolumeRecord) -> Result<Option<MountSource>, Refusal> {
+    let refuse = |message: String| Refusal::new("volume", format!("its volume {}: {message}", volume.name));
+    let source = match &volume.options.outside {
+        None => return Ok(None),
+        Some(ExternalSource::HostPath { path, .. }) => {
+            let resolved =
+                context.hosting.volumes.resolve_folder(path).await.map_err(|refusal| refuse(refusal.message))?;
+            MountSource::Folder(check_unchanged(path, resolved).map_err(refuse)?)
+        }
+        Some(ExternalSource::Nfs(export)) => {
+            let (server, path) = split_nfs_export(export).unwrap_or_default();
+            let address = reachable_address(server).await;
+            let address = address.map_err(|why| refuse(format!("no NFS server answers at {server} ({why})")))?;
+            // The kernel does not look up names.
+            let host = match address {
+                SocketAddr::V4(address) => address.ip().to_string(),
+                SocketAddr::V6(address) => format!("[{}]", address.ip()),
+            };
+            MountSource::Nfs(format!("{host}:{path}"))
+        }
+    };
+    Ok(Some(source))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folder_replaced_by_a_symlink_is_rejected() {
+        assert_eq!(check_unchanged("/srv/media", "/srv/media".to_owned()), Ok("/srv/media".to_owned()));
+        let error = check_unchanged("/srv/media", "/home/alice".to_owned()).unwrap_err();
+        assert!(error.contains("/srv/media now leads to /home/alice"), "{error}");
+    }
+}

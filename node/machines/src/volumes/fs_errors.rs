@@ -1,0 +1,51 @@
+//! Starts the machines of a volume anew whose file system has errors, as after its host's disk was full. The kernel lets nobody
+//! write to it any more, and its copies stand still, until it is checked at a start.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fabric::ids::{MachineId, VolumeId};
+use fabric::model::{Restart, VolumeRecord};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::context::Context;
+
+/// Errors that come back sooner are not those of a full disk, and are left to people.
+const COOLDOWN: Duration = Duration::from_secs(600);
+/// SIGTERM to SIGKILL.
+const GRACE: Duration = Duration::from_secs(10);
+
+/// When the machines of each volume were last stopped for its errors.
+#[derive(Debug, Default)]
+pub struct Restarts(BTreeMap<VolumeId, Instant>);
+
+impl Restarts {
+    /// Stops all machines of the volume; the reconciler starts them. Nothing happens while the disk is full, or one of them must
+    /// not be started again, or is being worked on.
+    pub async fn restart_users(&mut self, context: &Context, volume: &VolumeRecord) {
+        self.0.retain(|_, at| at.elapsed() < COOLDOWN);
+        if self.0.contains_key(&volume.id) || context.hosting.disk_space.borrow().full {
+            return;
+        }
+        let (runtime, me) = (context.hosting.runtime.clone(), context.cluster.me);
+        let up: Vec<MachineId> =
+            runtime.list().await.into_iter().flatten().filter(|it| it.is_up()).map(|it| it.id).collect();
+        let find_users = |view, state: &raft_store::state::State| {
+            let users = state.users_of(volume).into_iter().filter(|user| up.contains(&user.id));
+            let users = users.filter(|user| user.placement.is_some_and(|placement| placement.node == me));
+            users.map(|user| (user.id, view, user.spec.restart != Restart::Never)).collect::<Vec<_>>()
+        };
+        let users = context.cluster.ledger.read_at(find_users);
+        let locks = users
+            .iter()
+            .map(|(id, view, may_restart)| context.locks.lock_for_action(*id, *view).filter(|_| *may_restart));
+        let Some(locks) = locks.collect::<Option<Vec<_>>>().filter(|locks| !locks.is_empty()) else { return };
+        self.0.insert(volume.id, Instant::now());
+        tracing::warn!(volume = %volume.name, "its machines are started anew, so that its file system is checked");
+        tokio::spawn(async move {
+            join_all(users.iter().map(|(id, ..)| runtime.stop(*id, GRACE))).await;
+            drop(locks);
+        });
+    }
+}

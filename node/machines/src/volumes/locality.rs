@@ -1,0 +1,315 @@
+//! Finds the nodes on which a machine has its volumes, and those of the machines that get a node together with it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::human;
+use fabric::ids::{NodeId, VolumeId};
+use fabric::model::{EpochOrigin, MachineRecord, MachineSpec, VolumeRecord};
+use fabric::rpc::Refusal;
+use smartnode_member::cluster::Cluster;
+use smartnode_member::cold_start::{GRACE, is_booting};
+use smartnode_member::owners::{OwnerState, owners};
+use smartnode_member::schedule::{Inventory, obstacle};
+
+use super::group_volumes;
+use super::status::{self, VolumeStatus};
+use crate::hosting::Hosting;
+
+/// Most nodes for which a message says why they do not take a machine.
+const LISTED_MAX: usize = 3;
+/// How often nodes are asked for the age of their copies: one that does not answer may have the newest, and others much
+/// older ones.
+const QUERY_ATTEMPTS: usize = 2;
+
+/// The nodes that have a machine's volumes, or copies of those whose home is dead.
+pub fn nodes_with_volumes(cluster: &Cluster, record: &MachineRecord, inventory: &Inventory) -> Inventory {
+    filter_nodes(cluster, record, inventory, |_, _| false)
+}
+
+/// The nodes that may still be booting after a cold start.
+fn booting(cluster: &Cluster, owners: &BTreeMap<NodeId, OwnerState>) -> BTreeSet<NodeId> {
+    owners.keys().copied().filter(|node| is_booting(cluster, *node)).collect()
+}
+
+/// As [`having`]; `follows(home, node)` tells whether a node may stand in for a home that is up.
+fn filter_nodes(
+    cluster: &Cluster,
+    record: &MachineRecord,
+    inventory: &Inventory,
+    in_sync: impl Fn(NodeId, NodeId) -> bool,
+) -> Inventory {
+    if record.spec.options.volumes.is_empty() {
+        return inventory.clone();
+    }
+    let owners = owners(cluster);
+    let booting = booting(cluster, &owners);
+    let is_gone = |node| owners.get(&node).is_none_or(|owner| *owner == OwnerState::Dead) && !booting.contains(&node);
+    cluster.ledger.read(|state| {
+        let group = state.scheduling_group(record);
+        let has_all =
+            |node: NodeId| group.missing_volume(node, |primary| is_gone(primary) || in_sync(primary, node)).is_none();
+        inventory.iter().filter(|(node, _)| has_all(**node)).map(|(id, node)| (*id, node.clone())).collect()
+    })
+}
+
+/// As [`having`], and also nodes whose copies equal the volumes at their homes, since nothing was written there after
+/// the last round. A machine that does not start at its volumes' home may start there.
+pub async fn nodes_in_sync(
+    cluster: &Cluster,
+    hosting: &Hosting,
+    record: &MachineRecord,
+    inventory: &Inventory,
+) -> Inventory {
+    let mut queries: BTreeMap<NodeId, Vec<VolumeId>> = BTreeMap::new();
+    let (volumes, mut primaries) = (group_volumes(cluster, record), BTreeMap::<NodeId, Vec<VolumeId>>::new());
+    for volume in &volumes {
+        let Some(primary) = volume.primary.filter(|primary| primary.settled && !primary.lost) else { continue };
+        primaries.entry(primary.node).or_default().push(volume.id);
+        let holders = volume.copies.iter().map(|copy| copy.node).chain([primary.node]);
+        holders.for_each(|node| queries.entry(node).or_default().push(volume.id));
+    }
+    let status = status::query_all(cluster, hosting, queries).await;
+    filter_nodes(cluster, record, inventory, |primary, node| {
+        primaries
+            .get(&primary)
+            .is_some_and(|volumes| volumes.iter().all(|volume| is_equal(&status, *volume, (primary, node))))
+    })
+}
+
+/// Whether two nodes have the content of a volume as of the same time. A volume that was used after the last round has
+/// no such time.
+fn is_equal(status: &BTreeMap<NodeId, Vec<VolumeStatus>>, volume: VolumeId, (primary, copy): (NodeId, NodeId)) -> bool {
+    let stamp = |node: NodeId| {
+        let status = status.get(&node)?.iter().find(|status| status.volume == volume)?;
+        Some((status.epoch, status.at_ms?))
+    };
+    stamp(primary).is_some_and(|at| stamp(copy) == Some(at))
+}
+
+/// Why a machine with volumes finds no node; `near` are the nodes that have its volumes. None for a machine without
+/// volumes.
+pub fn waiting_reason(cluster: &Cluster, record: &MachineRecord, holders: &Inventory) -> Option<String> {
+    let owners = owners(cluster);
+    let booting = booting(cluster, &owners);
+    let is_up = |node: &NodeId| matches!(owners.get(node), Some(OwnerState::Alive | OwnerState::Away));
+    cluster.ledger.read(|state| {
+        let group = state.scheduling_group(record);
+        // The ledger's message, which names the home of a volume.
+        let base = group.missing_volume(NodeId::default(), |_| true)?;
+        let is_delayed =
+            group.volumes().filter_map(|volume| volume.primary).any(|primary| booting.contains(&primary.node));
+        if is_delayed && state.copy_nodes(record).iter().any(|node| group.missing_volume(*node, |_| true).is_none()) {
+            return Some(format!(
+                "{base}; failover is delayed for up to {} after a cluster restart",
+                human::duration(GRACE)
+            ));
+        }
+        let names: Vec<String> = group.volumes().map(|volume| volume.name.to_string()).collect();
+        if let Some(message) = obstacles(&names, &group.spec(), holders) {
+            let holder = state.group_anchor(record).filter(|_| record.placement.is_none());
+            let hint = holder.map_or_else(String::new, |other| {
+                format!("; smartnode machine move {} takes all that share it to another node", other.name)
+            });
+            return Some(message + &hint);
+        }
+        let volumes: Vec<&VolumeRecord> = group.volumes().collect();
+        let name_of = |node| state.name_of(node);
+        Some(split_reason(&volumes, is_up, name_of).unwrap_or(base))
+    })
+}
+
+/// Why machines wait whose volumes are on several nodes that are up: nothing but a command brings these together.
+fn split_reason(
+    volumes: &[&VolumeRecord],
+    is_up: impl Fn(&NodeId) -> bool,
+    name_of: impl Fn(NodeId) -> String,
+) -> Option<String> {
+    let primary = |volume: &&VolumeRecord| {
+        let primary = volume.primary.filter(|primary| primary.settled || primary.origin != EpochOrigin::Empty)?;
+        (!primary.lost && is_up(&primary.node)).then(|| (volume.name.clone(), primary.node))
+    };
+    let mut primaries = volumes.iter().filter_map(primary);
+    let (first, node) = primaries.next()?;
+    let (other, at) = primaries.find(|(_, at)| *at != node)?;
+    let (node, at) = (name_of(node), name_of(at));
+    Some(format!("its volumes {first} and {other} are on {node} and {at}: smartnode volume move {other} --to {node}"))
+}
+
+/// Why none of the nodes that are up and have a machine's volumes can take it; none if there is no such node.
+fn obstacles(volumes: &[String], spec: &MachineSpec, holders: &Inventory) -> Option<String> {
+    let up = holders.values().filter(|node| node.alive).take(LISTED_MAX);
+    let told: Vec<(String, String)> =
+        up.filter_map(|node| Some((node.name.to_string(), obstacle(node, spec)?))).collect();
+    let subject = match volumes {
+        [only] => format!("its volume {only}"),
+        volumes => format!("its volumes {}", volumes.join(", ")),
+    };
+    match &told[..] {
+        [] => None,
+        [(node, why)] => Some(format!("only {node} has {subject}, and cannot take it: {why}")),
+        all => {
+            let each: Vec<String> = all.iter().map(|(node, why)| format!("{node} ({why})")).collect();
+            Some(format!("the nodes that have {subject} cannot take it: {}", each.join(", ")))
+        }
+    }
+}
+
+/// Keeps only the nodes to which a machine can take its volumes along.
+///
+/// # Errors
+/// When there is none, with the reason.
+pub(crate) fn retain_reachable(
+    cluster: &Cluster,
+    record: &MachineRecord,
+    inventory: &mut Inventory,
+) -> Result<(), Refusal> {
+    if record.spec.options.volumes.is_empty() {
+        return Ok(());
+    }
+    let mut refused = None;
+    cluster.ledger.read(|state| {
+        inventory.retain(|node, _| match state.check_volume_migration(record, *node) {
+            Ok(()) => true,
+            Err(refusal) => {
+                refused = Some(refusal);
+                false
+            }
+        });
+    });
+    refused.filter(|_| inventory.is_empty()).map_or(Ok(()), Err)
+}
+
+/// Sorts nodes by the age of their copies, newest first. Only volumes whose home is none of these nodes count.
+pub async fn newest_first(
+    cluster: &Cluster,
+    hosting: &Hosting,
+    record: &MachineRecord,
+    mut candidates: Vec<NodeId>,
+) -> Vec<NodeId> {
+    let volumes = group_volumes(cluster, record);
+    let lost =
+        volumes.iter().filter(|volume| volume.primary.is_some_and(|primary| !candidates.contains(&primary.node)));
+    let lost: BTreeSet<VolumeId> = lost.map(|volume| volume.id).collect();
+    if lost.is_empty() || candidates.len() < 2 {
+        return candidates;
+    }
+    let mut queries: BTreeMap<NodeId, Vec<VolumeId>> =
+        candidates.iter().map(|node| (*node, lost.iter().copied().collect())).collect();
+    let mut status = BTreeMap::new();
+    for _ in 0..QUERY_ATTEMPTS {
+        status.append(&mut status::query_all(cluster, hosting, queries.clone()).await);
+        queries.retain(|node, _| !status.contains_key(node));
+        if queries.is_empty() {
+            break;
+        }
+    }
+    rank(&mut candidates, &status, lost.len());
+    // Nodes on which it has failed to start come last: after a second death, a third node may be able to start it.
+    candidates.sort_by_key(|node| record.spec.options.history.failure_recency(*node));
+    candidates
+}
+
+/// The node that has the newest copy of a volume; none while one of the nodes does not answer.
+pub async fn newest(cluster: &Cluster, hosting: &Hosting, volume: VolumeId, nodes: BTreeSet<NodeId>) -> Option<NodeId> {
+    let status = status::query_all(cluster, hosting, nodes.iter().map(|node| (*node, vec![volume])).collect()).await;
+    if status.len() < nodes.len() {
+        return None;
+    }
+    let mut candidates: Vec<NodeId> = nodes.into_iter().collect();
+    rank(&mut candidates, &status, 1);
+    candidates.into_iter().next()
+}
+
+/// Sorts nodes by the oldest of the copies that each has, newest first. Those that have fewer than `needed`, or do not
+/// answer, come last. Equal ones stay in their order.
+fn rank(candidates: &mut [NodeId], status: &BTreeMap<NodeId, Vec<VolumeStatus>>, needed: usize) {
+    let age = |status: &VolumeStatus| (status.epoch, status.at_ms);
+    let oldest = |node: &NodeId| {
+        let volumes = status.get(node).filter(|volumes| volumes.len() >= needed)?;
+        volumes.iter().map(age).min().filter(|(epoch, _)| *epoch > 0)
+    };
+    candidates.sort_by_key(|node| Reverse(oldest(node)));
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::model::VolumePrimary;
+
+    use super::*;
+    use crate::volumes::status::VolumeStatusV1;
+    use smartnode_member::fixtures;
+    use smartnode_member::schedule::Candidate;
+
+    #[test]
+    fn copy_equals_primary_only_without_later_writes() {
+        let [primary, copy, volume] = [NodeId([1; 32]), NodeId([2; 32]), NodeId([3; 32])];
+        let volume = VolumeId(*volume.0.first_chunk().unwrap());
+        let equal = |primary_ms: Option<u64>, copy_stamp: (u64, Option<u64>)| {
+            let status = |epoch, at_ms| {
+                let status = VolumeStatusV1 { volume, epoch, at_ms, bytes: 0, copies: vec![] };
+                vec![VolumeStatus::from(status)]
+            };
+            is_equal(
+                &[(primary, status(3, primary_ms)), (copy, status(copy_stamp.0, copy_stamp.1))].into(),
+                volume,
+                (primary, copy),
+            )
+        };
+        assert!(equal(Some(70), (3, Some(70))));
+        assert!(!equal(Some(70), (3, Some(50))) && !equal(Some(70), (2, Some(70))), "it lacks something");
+        assert!(!equal(None, (3, None)), "it has been given to a machine");
+        assert!(!is_equal(&BTreeMap::new(), volume, (primary, copy)), "nobody answers");
+    }
+
+    #[test]
+    fn waiting_reason_lists_each_holders_obstacle() {
+        let spec = MachineSpec::new("shell".parse().unwrap());
+        let full = |number| Candidate { disk_full: true, ..fixtures::candidate(number) };
+        let reason = |nodes: &[Candidate]| {
+            obstacles(&["data".to_owned()], &spec, &nodes.iter().map(|node| (node.id, node.clone())).collect())
+        };
+        let one = "only n3 has its volume data, and cannot take it: the disk of n3 is nearly full";
+        assert_eq!(reason(&[full(3)]).as_deref(), Some(one));
+        let closed = Some(smartnode_member::schedule::Unschedulable::NoInbound);
+        let both = reason(&[full(3), Candidate { unschedulable: closed, ..fixtures::candidate(4) }]).unwrap();
+        assert!(both.contains("n3 (the disk of n3 is nearly full), n4 (it accepts no connections"), "{both}");
+        assert_eq!(reason(&[Candidate { alive: false, ..full(3) }]), None, "it waits for that node");
+    }
+
+    #[test]
+    fn split_volumes_suggest_a_move_command() {
+        let volume = |name: &str, node: u8| {
+            let (begins, from) = (EpochOrigin::Empty, None);
+            let node = NodeId([node; 32]);
+            let primary =
+                VolumePrimary { node, epoch: 1, origin: begins, from, settled: true, lost: false, since_ms: 0 };
+            fixtures::volume(name, Some(primary))
+        };
+        let (a, b) = (volume("a", 1), volume("b", 2));
+        let reason = |volumes: &[&VolumeRecord], down: u8| {
+            split_reason(volumes, |node| node.0[0] != down, |node| format!("n{}", node.0[0]))
+        };
+        let message = "its volumes a and b are on n1 and n2: smartnode volume move b --to n1";
+        assert_eq!(reason(&[&a, &b], 0).as_deref(), Some(message));
+        assert_eq!(reason(&[&a, &b], 2), None, "they wait for that node, or for a copy");
+        assert_eq!(reason(&[&a, &volume("c", 1)], 0), None);
+    }
+
+    #[test]
+    fn the_newest_copy_of_the_last_epoch_is_best() {
+        let node = |number: u8| NodeId([number; 32]);
+        let copy = |epoch, at_ms| {
+            let status =
+                VolumeStatusV1 { volume: VolumeId([1; 16]), epoch, at_ms: Some(at_ms), bytes: 0, copies: vec![] };
+            vec![VolumeStatus::from(status)]
+        };
+        let status = [(node(1), copy(3, 50)), (node(2), copy(3, 70)), (node(3), copy(2, 90)), (node(5), copy(0, 99))];
+        let status = status.into();
+        let mut candidates = [node(4), node(5), node(3), node(1), node(2)];
+        rank(&mut candidates, &status, 1);
+        assert_eq!(candidates, [node(2), node(1), node(3), node(4), node(5)]);
+        rank(&mut candidates, &status, 2);
+        assert_eq!(candidates[0], node(2), "nobody has all: in the order that there was");
+    }
+}

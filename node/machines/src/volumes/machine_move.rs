@@ -1,0 +1,248 @@
+//! Takes the volumes of machines along when these move.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fabric::ids::{Digest, NodeId, VolumeId};
+use fabric::model::{MachineRecord, VolumeRecord};
+use fabric::rpc::Refusal;
+use smartnode_storage::stream::StreamError;
+use smartnode_storage::transfer::{LayerSender, PreparedLayer, SendError};
+use smartnode_storage::volumes::{CopyCheck, SyncResult, VolumeError};
+use tokio::time::Instant;
+
+use super::sets::{self, Member};
+use super::{copier, local_primary, new_stamp, used_by};
+use crate::context::Context;
+
+/// How often a stream that breaks is opened again.
+const RETRIES_MAX: u32 = 5;
+/// After this many rounds in a row without progress, the machine is stopped, and the rest is sent.
+const STALLED_SYNCS_MAX: u32 = 3;
+
+/// Volumes of one set that are being sent to another node. They are committed together, because a failover may use the
+/// copies there if this node dies during the move.
+struct SetTransfer {
+    context: Arc<Context>,
+    members: Vec<Member>,
+    /// How many of the first members move. The others only have their copies updated.
+    moving: usize,
+    to: NodeId,
+    /// Tries that are left.
+    retries_left: u32,
+    /// The members that have a stream to the destination.
+    joined: BTreeSet<VolumeId>,
+    sent_bytes: u64,
+}
+
+/// The volumes whose home is this node, of machines that move together, as parts of their move. Those whose content this
+/// node has lost are left out: the ledger only allows destinations that have a copy of them.
+pub async fn transfers(context: &Arc<Context>, machines: &[MachineRecord], to: NodeId) -> Vec<Box<dyn LayerSender>> {
+    let used = machines.iter().flat_map(|record| used_by(&context.cluster, record));
+    let mut volumes: Vec<VolumeRecord> = used.map(|(_, volume)| volume).collect();
+    super::damage::retain_sendable(context, &mut volumes, to).await;
+    volumes.sort_by_key(|volume| volume.id);
+    // A volume that is mounted twice is sent once.
+    volumes.dedup_by_key(|volume| volume.id);
+    let (cluster, mut by_set) = (&context.cluster, BTreeMap::<_, Vec<Member>>::new());
+    for volume in &volumes {
+        let Some(primary) = local_primary(cluster, volume) else { continue };
+        let set =
+            cluster.ledger.read(|state| sets::on_node(state, volume.id, cluster.me).first().map(|first| first.id));
+        by_set.entry(set).or_default().push(Member { volume: volume.id, epoch: primary.epoch, nodes: vec![to] });
+    }
+    by_set.into_values().map(|members| set_transfer(context, members, to)).collect()
+}
+
+/// The volumes of a machine whose home is this node, with their epochs.
+pub fn local_primaries(context: &Context, record: &MachineRecord) -> Vec<(VolumeId, u64)> {
+    let used = used_by(&context.cluster, record);
+    used.iter().filter_map(|(_, volume)| Some((volume.id, local_primary(&context.cluster, volume)?.epoch))).collect()
+}
+
+/// Notes that volumes which a frozen guest has mounted here are copies: it has gone on elsewhere with all that they have.
+pub async fn demote_to_copies(context: &Context, volumes: &[(VolumeId, u64)]) {
+    for (volume, epoch) in volumes {
+        if let Err(error) = context.hosting.volumes.demote_to_copy(*volume, new_stamp(context, *epoch)).await {
+            tracing::warn!(volume = %volume.short(), %error, "what a guest has left of a volume will be kept aside");
+        }
+    }
+}
+
+/// A volume of this node that is sent to another one, with or without a machine.
+pub fn volume_transfer(context: &Arc<Context>, volume: VolumeId, epoch: u64, to: NodeId) -> Box<dyn LayerSender> {
+    set_transfer(context, vec![Member { volume, epoch, nodes: vec![to] }], to)
+}
+
+fn set_transfer(context: &Arc<Context>, members: Vec<Member>, to: NodeId) -> Box<dyn LayerSender> {
+    let context = context.clone();
+    Box::new(SetTransfer {
+        context,
+        moving: members.len(),
+        members,
+        to,
+        retries_left: RETRIES_MAX,
+        joined: BTreeSet::new(),
+        sent_bytes: 0,
+    })
+}
+
+fn send_error(refusal: Refusal) -> SendError {
+    SendError::Stream(StreamError::Refused(refusal))
+}
+
+impl Drop for SetTransfer {
+    /// Takes the destination's copy out of the rounds, whether or not the move has succeeded.
+    fn drop(&mut self) {
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        for volume in std::mem::take(&mut self.joined) {
+            let (context, to) = (self.context.clone(), self.to);
+            runtime.spawn(async move { context.hosting.volumes.leave(volume, to).await });
+        }
+    }
+}
+
+impl SetTransfer {
+    /// Adds the members of the set that stay here but have a copy on the destination, to keep that at the same instant.
+    async fn add_listed_members(&mut self) {
+        let (cluster, first) = (&self.context.cluster, self.members[0].volume);
+        let set: Vec<VolumeRecord> =
+            cluster.ledger.read(|state| sets::on_node(state, first, cluster.me).into_iter().cloned().collect());
+        for volume in set {
+            let Some(primary) = volume.primary.filter(|primary| primary.settled && !primary.lost) else { continue };
+            let stays = !self.members.iter().any(|member| member.volume == volume.id);
+            if stays
+                && sets::listed_copies(&self.context, volume.id).contains(&self.to)
+                && self.context.hosting.volumes.fs_error(volume.id).await.is_none()
+            {
+                self.members.push(Member { volume: volume.id, epoch: primary.epoch, nodes: vec![self.to] });
+            }
+        }
+    }
+
+    /// Runs one round with the destination. Gives the bytes that it may lack, and how long writers were paused; none
+    /// when it has all volumes as of a time in the round.
+    async fn sync_once(&mut self) -> Result<Option<(u64, Duration)>, SendError> {
+        loop {
+            for member in &self.members {
+                if !self.joined.contains(&member.volume) {
+                    copier::join(&self.context, member.volume, member.epoch, self.to).await.map_err(send_error)?;
+                    self.joined.insert(member.volume);
+                }
+            }
+            let syncs = match sets::sync(&self.context, &self.members, None, &|| true).await {
+                // Another machine has started to read a volume, or it has grown: all copies join again.
+                Err(VolumeError::Preempted) => vec![SyncResult::default(); self.members.len()],
+                result => result.map_err(|error| send_error(error.into()))?.1,
+            };
+            self.sent_bytes += syncs.iter().map(|round| round.bytes).sum::<u64>();
+            for (member, round) in self.members.iter().zip(&syncs) {
+                // The stream has broken, or it was that of an ordinary copy, whose round has just ended.
+                if round.copies.is_empty() && round.lagging.is_empty() {
+                    self.joined.remove(&member.volume);
+                }
+            }
+            if self.joined.len() == self.members.len() {
+                let behind = syncs.iter().flat_map(|round| round.lagging.values().copied());
+                return Ok(behind.reduce(u64::saturating_add).map(|bytes| (bytes, sets::max_pause(&syncs))));
+            }
+            let reason = syncs.iter().find_map(|round| round.failed.get(&self.to).cloned());
+            if let Some(reason) = reason.clone().filter(|reason| reason.code == "disk-full") {
+                return Err(send_error(reason));
+            }
+            self.retries_left = self.retries_left.checked_sub(1).ok_or_else(|| {
+                let message = "the destination does not follow what is written to a volume";
+                send_error(reason.unwrap_or_else(|| Refusal::new("volume", message)))
+            })?;
+        }
+    }
+
+    /// Verifies and repairs an existing copy on the destination while the machine still runs. Only changes are sent to it,
+    /// so a corrupt block there would otherwise replace the good one here.
+    async fn verify_destination(&mut self, volume: VolumeId) -> Result<(), SendError> {
+        if !sets::listed_copies(&self.context, volume).contains(&self.to) {
+            return Ok(());
+        }
+        let (mut chunk, mut failures) = (0, 0);
+        loop {
+            let reason = match self.context.hosting.volumes.check_copy(volume, self.to, chunk).await {
+                Ok(CopyCheck::Finished) => return Ok(()),
+                Ok(CopyCheck::Intact { next_chunk }) => {
+                    (chunk, failures) = (next_chunk, 0);
+                    continue;
+                }
+                Ok(CopyCheck::Corrupt) => "it has corrupt blocks".to_owned(),
+                Err(error) => error.to_string(),
+            };
+            let node = self.context.cluster.node_name(self.to);
+            tracing::warn!(volume = %volume.short(), node, reason, "failed to verify a volume copy before a move");
+            failures += 1;
+            if failures == RETRIES_MAX {
+                let message = format!("failed to verify the volume copy on {node}: {reason}");
+                return Err(send_error(Refusal::new("volume", message)));
+            }
+            self.catch_up().await?;
+        }
+    }
+
+    /// Runs rounds while the machine runs: until the destination has everything as of one point in time, or more is
+    /// written than the rounds can send. Gives how long the last one took.
+    async fn catch_up(&mut self) -> Result<Duration, SendError> {
+        let (mut min_lag, mut stalled) = (u64::MAX, 0);
+        loop {
+            let start = Instant::now();
+            let Some((lag, pause)) = self.sync_once().await? else { return Ok(start.elapsed()) };
+            stalled = if lag < min_lag { 0 } else { stalled + 1 };
+            min_lag = min_lag.min(lag);
+            if stalled == STALLED_SYNCS_MAX {
+                return Ok(start.elapsed());
+            }
+            tokio::time::sleep(pause * copier::RUN_TO_PAUSE_RATIO).await;
+        }
+    }
+}
+
+#[async_trait]
+impl LayerSender for SetTransfer {
+    async fn sync(&mut self) -> Result<Duration, SendError> {
+        self.add_listed_members().await;
+        self.catch_up().await?;
+        for index in 0..self.moving {
+            self.verify_destination(self.members[index].volume).await?;
+        }
+        self.catch_up().await
+    }
+
+    async fn sync_once(&mut self) -> Result<Duration, SendError> {
+        self.catch_up().await
+    }
+
+    async fn unsent_bytes(&mut self) -> Result<u64, SendError> {
+        let mut bytes = 0;
+        for member in &self.members {
+            bytes += self
+                .context
+                .hosting
+                .volumes
+                .unsent_bytes(member.volume)
+                .await
+                .map_err(|error| send_error(error.into()))?;
+        }
+        Ok(bytes)
+    }
+
+    async fn finish(self: Box<Self>) -> Result<PreparedLayer, SendError> {
+        for member in &self.members[..self.moving] {
+            self.context.hosting.volumes.wait_unmounted(member.volume).await;
+        }
+        self.finish_paused().await
+    }
+
+    async fn finish_paused(mut self: Box<Self>) -> Result<PreparedLayer, SendError> {
+        while self.sync_once().await?.is_some() {}
+        // The copy leaves the rounds when this is dropped: the machine, which is down, does not wait for that.
+        Ok(PreparedLayer { digest: Digest::default(), sent_bytes: self.sent_bytes, passes: Vec::new() })
+    }
+}

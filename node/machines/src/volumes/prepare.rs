@@ -1,0 +1,168 @@
+//! Prepares the volumes of a machine that starts here.
+
+use fabric::events::NewEvent;
+use fabric::ids::VolumeId;
+use fabric::model::{Desired, EpochOrigin, MachineRecord, MachineSpec, VolumeMount, VolumePrimary, VolumeRecord};
+use fabric::rpc::Refusal;
+use futures_util::future::join_all;
+use raft_store::command::{Command, VolumeCommand};
+use raft_store::state::unsettled_move;
+use smartnode_member::cluster::Cluster;
+use smartnode_storage::volumes::{AttachedVolume, Damage, VolumeError};
+
+use super::{damage, external, local_primary, used_by};
+use crate::context::Context;
+
+/// Failure code when a volume of the machine is still being filled from another one: the machine is not at fault.
+pub const FILLING: &str = "filling";
+
+/// All volumes of a machine.
+fn required_volumes(cluster: &Cluster, record: &MachineRecord) -> Result<Vec<(VolumeMount, VolumeRecord)>, Refusal> {
+    let volumes = used_by(cluster, record);
+    if volumes.len() < record.spec.options.volumes.len() {
+        return Err(Refusal::new("volume", format!("this node does not know all volumes of {} yet", record.name)));
+    }
+    Ok(volumes)
+}
+
+/// Makes the content of a machine's volumes the one that the ledger names: content that is here, or an empty file
+/// system.
+///
+/// # Errors
+/// When the content is not here. A volume is never replaced by an empty one.
+pub async fn activate(context: &Context, record: &MachineRecord) -> Result<(), Refusal> {
+    let mut volumes = required_volumes(&context.cluster, record)?;
+    volumes.retain(|(_, volume)| volume.options.outside.is_none());
+    volumes.sort_by_key(|(_, volume)| volume.id);
+    volumes.dedup_by_key(|(_, volume)| volume.id);
+    let group: Vec<VolumeRecord> = context.cluster.ledger.read(|state| {
+        let mounts = state.group(record).into_iter().flat_map(|machine| state.mounts_of(machine));
+        mounts.map(|(_, volume)| volume.clone()).collect()
+    });
+    damage::verify_all(context, group, &|primary| !is_moved(record, primary)).await?;
+    // All are checked, even if one fails: where the machine can continue depends on all that are lost.
+    let results = join_all(volumes.iter().map(|(_, volume)| activate_one(context, record, volume))).await;
+    let mut failed: Vec<Refusal> = results.into_iter().filter_map(Result::err).collect();
+    let first = failed.iter().position(|refusal| refusal.code == FILLING).unwrap_or_default();
+    if failed.is_empty() { Ok(()) } else { Err(failed.swap_remove(first)) }
+}
+
+/// Whether a move has just brought the current content. Otherwise a new primary resumes from a copy.
+fn is_moved(record: &MachineRecord, primary: VolumePrimary) -> bool {
+    primary.from.is_some() && record.placement.is_some_and(|placement| unsettled_move(&placement).is_some())
+}
+
+/// Whether writes were rolled back. A new machine may also follow volumes that their live primary has just handed over.
+fn is_rolled_back(cluster: &Cluster, record: &MachineRecord, primary: VolumePrimary) -> bool {
+    let is_takeover = record.placement.is_some_and(|placement| placement.fresh);
+    let is_gone =
+        primary.from.is_none_or(|from| from != cluster.me && !cluster.membership.active().contains_key(&from));
+    !is_moved(record, primary) && (is_takeover || is_gone)
+}
+
+async fn activate_one(context: &Context, record: &MachineRecord, volume: &VolumeRecord) -> Result<(), Refusal> {
+    let Some(primary) = local_primary(&context.cluster, volume) else {
+        return Err(Refusal::new("volume", format!("its volume {} is not on this node", volume.name)));
+    };
+    // Content that has settled was here, so it is required: else the volume would start empty, and its copies after it.
+    let begins = if primary.settled { EpochOrigin::Epoch(primary.epoch) } else { primary.origin };
+    if !primary.settled && is_rolled_back(&context.cluster, record, primary) && matches!(begins, EpochOrigin::Epoch(_))
+    {
+        report_copy_age(context, volume, primary).await;
+    }
+    let (volumes, size) = (&context.hosting.volumes, volume.size_bytes);
+    let result = match record.desired {
+        Desired::Running => volumes.begin_epoch_in_use(volume.id, primary.epoch, begins, size).await,
+        _ => volumes.begin_epoch(volume.id, primary.epoch, begins, size).await,
+    };
+    let Err(error) = result else { return Ok(()) };
+    Err(match error {
+        VolumeError::WrongEpoch { local: here, .. }
+            if here < primary.epoch && matches!(begins, EpochOrigin::Epoch(_)) =>
+        {
+            damage::report_lost(context, volume, primary, None).await
+        }
+        VolumeError::Damaged(reason) => {
+            damage::reject(context, volume, primary, &Damage { reason, is_mountable: false }).await
+        }
+        VolumeError::WrongEpoch { .. } if matches!(begins, EpochOrigin::Volume(_)) => {
+            Refusal::new(FILLING, format!("its volume {} has not got its content yet", volume.name))
+        }
+        error => {
+            let refusal = Refusal::from(error);
+            let message = format!("its volume {}: {}", volume.name, refusal.message);
+            Refusal { message, ..refusal }.hint(format!("smartnode volume inspect {}", volume.name))
+        }
+    })
+}
+
+/// Tells the ledger how old the content of a volume is, if the volume continues here with a copy.
+async fn report_copy_age(context: &Context, volume: &VolumeRecord, primary: VolumePrimary) {
+    let stored = context.hosting.volumes.list_local().await.unwrap_or_default();
+    let copy = stored.get(&volume.id).filter(|stored| stored.epoch != primary.epoch);
+    let Some(stamp) = copy.and_then(|stored| stored.stamp) else { return };
+    let (cluster, name) = (context.cluster.clone(), volume.name.clone());
+    let command = VolumeCommand::Resume {
+        volume: volume.id,
+        epoch: primary.epoch,
+        as_of_ms: context.cluster.ledger.time_of(stamp.at_ms),
+    };
+    // The machine does not wait for that.
+    tokio::spawn(async move {
+        if let Err(refusal) = cluster.submit(Command::Volume(Box::new(command))).await {
+            tracing::info!(volume = %name, reason = %refusal, "nobody was told how old a volume's copy is");
+        }
+    });
+}
+
+/// Attaches a volume for a machine, and reports a repair of its file system.
+async fn attach_one(context: &Context, volume: &VolumeRecord) -> Result<AttachedVolume, Refusal> {
+    let attached = match context.hosting.volumes.attach(volume.id, volume.copies_wanted > 0).await {
+        Err(VolumeError::Damaged(reason)) => {
+            let primary = local_primary(&context.cluster, volume);
+            let primary =
+                primary.ok_or_else(|| Refusal::new("volume", format!("its volume {} has left", volume.name)))?;
+            return Err(damage::reject(context, volume, primary, &Damage { reason, is_mountable: false }).await);
+        }
+        attached => attached?,
+    };
+    if let Some(repair) = &attached.repairs {
+        let message = format!("the file system of volume {} was checked: {repair}", volume.name);
+        tracing::warn!("{message}");
+        let subject = volume.name.to_string();
+        context.cluster.events.record(NewEvent { kind: "volume-checked", subject, message, data: vec![] });
+    }
+    Ok(attached)
+}
+
+/// Attaches the volumes of a machine that is about to start, and puts their devices in place of their names in its
+/// spec, or what else is to be mounted. No other machine can mount them until the result is dropped.
+///
+/// # Errors
+/// When the host has no device for one.
+pub async fn attach(
+    context: &Context,
+    record: &MachineRecord,
+    spec: &mut MachineSpec,
+) -> Result<Vec<AttachedVolume>, Refusal> {
+    let mut volumes = required_volumes(&context.cluster, record)?;
+    // Always in the same order, since two machines may share several volumes and must not wait for each other.
+    volumes.sort_by_key(|(_, volume)| volume.id);
+    let (mut devices, mut guards) = (Vec::new(), Vec::<(VolumeId, AttachedVolume)>::new());
+    for (mount, volume) in volumes {
+        if let Some(source) = external::source(context, &volume).await? {
+            devices.push(VolumeMount { source: source.to_string(), ..mount }.to_string());
+            continue;
+        }
+        if context.hosting.replication.outgoing_to(volume.id).is_some() {
+            return Err(Refusal::new("volume", format!("its volume {} is being carried to another node", volume.name)));
+        }
+        if guards.last().is_none_or(|(id, _)| *id != volume.id) {
+            guards.push((volume.id, attach_one(context, &volume).await?));
+        }
+        let device = guards.last().map(|(_, attached)| attached.device.display().to_string()).unwrap_or_default();
+        devices.push(VolumeMount { source: device, ..mount }.to_string());
+    }
+    spec.options.volumes = devices;
+    Ok(guards.into_iter().map(|(_, attached)| attached).collect())
+}

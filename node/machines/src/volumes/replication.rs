@@ -1,0 +1,152 @@
+//! This node's notes about volumes, in memory: the state of their copies, which copies are arriving, which volumes are
+//! being sent away, and errors of their file systems.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use fabric::ids::{NodeId, VolumeId};
+
+use super::copy_lag::Copies;
+
+/// The notes about this node's volumes and their copies. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct ReplicationState(Arc<Mutex<Inner>>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    copies: BTreeMap<VolumeId, Copies>,
+    /// Volumes of which copies are arriving here, each with the number of its streams.
+    incoming: BTreeMap<VolumeId, u32>,
+    /// Errors in the file systems of volumes, in words.
+    problems: BTreeMap<VolumeId, String>,
+    /// Volumes that are being sent to another node, with that node.
+    outgoing: BTreeMap<VolumeId, NodeId>,
+    /// Copies that were proposed to the ledger without a known outcome.
+    proposed: BTreeMap<VolumeId, BTreeSet<NodeId>>,
+}
+
+/// Marks a copy as arriving until it is dropped.
+#[derive(Debug)]
+pub struct IncomingGuard {
+    state: ReplicationState,
+    volume: VolumeId,
+}
+
+impl Drop for IncomingGuard {
+    fn drop(&mut self) {
+        let mut inner = self.state.lock();
+        let remaining = inner.incoming.get(&self.volume).map_or(0, |streams| streams - 1);
+        if remaining == 0 {
+            inner.incoming.remove(&self.volume);
+        } else {
+            inner.incoming.insert(self.volume, remaining);
+        }
+    }
+}
+
+/// Marks a volume as being sent away until it is dropped.
+#[derive(Debug)]
+pub struct OutgoingGuard {
+    state: ReplicationState,
+    volume: VolumeId,
+}
+
+impl Drop for OutgoingGuard {
+    fn drop(&mut self) {
+        self.state.lock().outgoing.remove(&self.volume);
+    }
+}
+
+impl ReplicationState {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Marks a copy of this volume as arriving.
+    pub fn mark_incoming(&self, volume: VolumeId) -> IncomingGuard {
+        *self.lock().incoming.entry(volume).or_default() += 1;
+        IncomingGuard { state: self.clone(), volume }
+    }
+
+    /// Volumes of which copies are arriving here.
+    pub fn incoming(&self) -> BTreeSet<VolumeId> {
+        self.lock().incoming.keys().copied().collect()
+    }
+
+    /// Marks a volume as being sent to another node.
+    pub fn mark_outgoing(&self, volume: VolumeId, to: NodeId) -> OutgoingGuard {
+        self.lock().outgoing.insert(volume, to);
+        OutgoingGuard { state: self.clone(), volume }
+    }
+
+    /// The node to which a volume is being sent.
+    pub fn outgoing_to(&self, volume: VolumeId) -> Option<NodeId> {
+        self.lock().outgoing.get(&volume).copied()
+    }
+
+    /// The copies of a volume.
+    pub fn copies_of(&self, volume: VolumeId) -> Copies {
+        self.lock().copies.get(&volume).cloned().unwrap_or_default()
+    }
+
+    /// Changes the notes about the copies of a volume.
+    pub fn update<T>(&self, volume: VolumeId, note: impl FnOnce(&mut Copies) -> T) -> T {
+        note(self.lock().copies.entry(volume).or_default())
+    }
+
+    /// Drops the notes about a volume that has no copies any more, or another home.
+    pub fn forget(&self, volume: VolumeId) {
+        self.lock().copies.remove(&volume);
+        self.confirm(volume);
+    }
+
+    /// Records that the ledger may list these copies from now on.
+    pub fn propose(&self, volume: VolumeId, nodes: &BTreeSet<NodeId>) {
+        self.lock().proposed.entry(volume).or_default().extend(nodes);
+    }
+
+    /// Records that the local ledger replica has the latest list of copies.
+    pub fn confirm(&self, volume: VolumeId) {
+        self.lock().proposed.remove(&volume);
+    }
+
+    /// Copies that the ledger may list although the local replica does not show them.
+    pub fn proposed(&self, volume: VolumeId) -> BTreeSet<NodeId> {
+        self.lock().proposed.get(&volume).cloned().unwrap_or_default()
+    }
+
+    /// Errors in the file systems of this node's volumes, as of the last check.
+    pub fn problems(&self) -> BTreeMap<VolumeId, String> {
+        self.lock().problems.clone()
+    }
+
+    /// Replaces the known errors after a check of the disk. Gives the volumes that had none before.
+    pub fn set_problems(&self, problems: BTreeMap<VolumeId, String>) -> Vec<VolumeId> {
+        let before = std::mem::replace(&mut self.lock().problems, problems);
+        self.lock().problems.keys().filter(|volume| !before.contains_key(volume)).copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volume_is_incoming_until_its_last_stream_closes() {
+        let (state, volume) = (ReplicationState::default(), VolumeId([1; 16]));
+        let (first, second) = (state.mark_incoming(volume), state.mark_incoming(volume));
+        drop(first);
+        assert!(state.incoming().contains(&volume));
+        drop(second);
+        assert!(state.incoming().is_empty());
+    }
+
+    #[test]
+    fn new_problem_is_reported_once() {
+        let (state, volume) = (ReplicationState::default(), VolumeId([1; 16]));
+        let report = || state.set_problems([(volume, "it has errors".to_owned())].into());
+        assert_eq!((report(), report()), (vec![volume], vec![]));
+        state.set_problems(BTreeMap::new());
+        assert_eq!(report(), [volume]);
+    }
+}

@@ -1,0 +1,286 @@
+//! Contents of volumes that this node keeps aside for seven days: those of deleted volumes, its last writes as the
+//! former home of a volume, and the earlier content of volumes that were given another one.
+//!
+//! Only this node knows them, as with disks that are kept aside: the ledger learns of one only when a volume is
+//! restored from it. When the disk is nearly full, the oldest are removed first.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use fabric::events::NewEvent;
+use fabric::ids::{NodeId, VolumeId};
+use fabric::limits::CALL_TIMEOUT;
+use fabric::model::{EpochOrigin, VolumeRecord};
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::seams::random_bytes;
+use fabric::{extension, records, wire};
+use raft_store::command::{Command, VolumeCommand};
+use raft_store::state::State;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc;
+use smartnode_runtime::DualTimestamp;
+use smartnode_storage::volumes::{
+    LocalVolume, RetainedVolume, RetainedVolumeV1, RetentionInfo, VolumeError, VolumeIdentity,
+};
+
+use crate::cleanup::driver::{QUARANTINE, quarantine_time};
+use crate::context::{Context, Starting, started};
+use crate::hosting::Hosting;
+
+/// Ask a node which contents it keeps aside.
+pub const LIST_RETAINED: Kind = 326;
+/// Ask a node to remove one.
+pub const REMOVE_RETAINED: Kind = 327;
+/// Requests the record saved with retained content. The response is that record, or empty.
+pub const RETAINED_RECORD: Kind = 387;
+
+/// An older ledger replica may have missed a failover.
+const LEDGER_AGE_MAX: Duration = Duration::from_secs(2);
+/// Longest delay of a listing. Nodes of version 0.4 wait one second for the response.
+const ORPHANS_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// The volume was deleted.
+pub const DELETED: &str = "deleted";
+/// The volume continued on another node, with a copy, while this one was down.
+pub const LEFT_BEHIND: &str = "left-behind";
+/// The volume was given another content.
+pub const REPLACED: &str = "replaced";
+/// It was in the data directory of a node that is no member any more.
+pub const ADOPTED: &str = "adopted";
+/// It comes out of a backup.
+pub const RESTORED: &str = "restored";
+
+/// The answer to [`KEPT`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct ListRetainedResponseV1 {
+    /// All of them, oldest first.
+    pub retained: Vec<RetainedVolumeV1>,
+}
+
+/// [`REMOVE_KEPT`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RemoveRetainedRequestV1 {
+    /// The content.
+    pub retained: VolumeId,
+}
+
+/// [`KEPT_RECORD`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetainedRecordRequestV1 {
+    /// The retained content.
+    pub retained: VolumeId,
+}
+
+records!(ListRetainedResponseV1 = (536, 1), RemoveRetainedRequestV1 = (537, 1), RetainedRecordRequestV1 = (611, 1));
+
+/// Serves peers' requests about them.
+pub fn register(router: &mut Router, starting: &Starting) {
+    let handle = starting.clone();
+    router.on(LIST_RETAINED, move |peer, _| serve_list(handle.clone(), peer));
+    let handle = starting.clone();
+    router.on(REMOVE_RETAINED, move |peer, body| serve_remove(handle.clone(), peer, body));
+    let handle = starting.clone();
+    router.on(RETAINED_RECORD, move |peer, body| serve_record(handle.clone(), peer, body));
+}
+
+async fn serve_record(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    rpc::require_voter(peer)?;
+    let request: RetainedRecordRequestV1 = rpc::read(&body)?;
+    let record = started(&starting)?.hosting.volumes.retained_record(request.retained).await;
+    Ok(record.as_ref().map(extension::encode).unwrap_or_default())
+}
+
+async fn serve_list(starting: Starting, peer: Peer) -> Result<Vec<u8>, Refusal> {
+    rpc::require_voter(peer)?;
+    let context = started(&starting)?;
+    let retained = list(&context).await?;
+    Ok(wire::encode(&ListRetainedResponseV1 { retained }))
+}
+
+async fn serve_remove(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    rpc::require_voter(peer)?;
+    let request: RemoveRetainedRequestV1 = rpc::read(&body)?;
+    started(&starting)?.hosting.volumes.remove_retained(request.retained).await?;
+    tracing::info!(kept = %request.retained.short(), by = %peer.id.short(), "a content that was kept aside is deleted");
+    Ok(Vec::new())
+}
+
+/// The note for content that is kept aside from now on, with the reason.
+pub fn new_retention(context: &Context, reason: &str) -> RetentionInfo {
+    let DualTimestamp { host, ledger } = quarantine_time(&context.cluster);
+    let [host_ms, since_ms] = [host, ledger].map(|clock| clock.as_millis() as u64);
+    RetentionInfo { id: VolumeId(random_bytes(&*context.seams.entropy)), reason: reason.to_owned(), since_ms, host_ms }
+}
+
+/// A volume's tenant and name, to be noted beside its content.
+pub fn label(volume: &VolumeRecord) -> VolumeIdentity {
+    VolumeIdentity { tenant: volume.tenant.clone(), name: volume.name.clone() }
+}
+
+/// Keeps aside the content of a volume that only this node has: another node is the volume's home by now, and is about
+/// to send a copy.
+///
+/// # Errors
+/// When the disk refuses: the copy must not begin then.
+pub(crate) async fn retain_unique(context: &Context, volume: VolumeId) -> Result<(), Refusal> {
+    if context.hosting.volumes.retain(volume, new_retention(context, LEFT_BEHIND), true).await? {
+        tracing::info!(volume = %volume.short(), "what was written here last is kept aside: a copy comes in its place");
+    }
+    Ok(())
+}
+
+/// The volumes that the ledger assigns to this node, and those being received.
+pub(crate) fn assigned(context: &Context) -> BTreeSet<VolumeId> {
+    let cluster = &context.cluster;
+    // Read first: an import leaves this set only after its ledger write.
+    let mut ids = context.hosting.replication.incoming();
+    cluster.ledger.read(|state| ids.extend(state.volumes_on(cluster.me).map(|volume| volume.id)));
+    ids
+}
+
+/// Whether only this node has the content: that is what a home wrote last before it was taken for dead.
+pub(crate) fn is_unique(stored: &LocalVolume) -> bool {
+    stored.epoch > 0 && stored.stamp.is_none()
+}
+
+/// Whether the ledger knows no good copy of the volume.
+pub(crate) fn is_lost(context: &Context, id: VolumeId) -> bool {
+    context.cluster.ledger.read(|state| state.volumes.get(&id).is_some_and(|volume| state.is_lost(volume)))
+}
+
+/// Retains content that is no longer assigned to this node and exists nowhere else: the last writes of a former primary,
+/// or an outdated copy of a lost volume.
+///
+/// # Errors
+/// If the ledger is unavailable, the disk fails, or a machine still has the volume mounted.
+pub(crate) async fn retain_orphans(context: &Context) -> Result<(), Refusal> {
+    let (ledger, volumes) = (&context.cluster.ledger, &context.hosting.volumes);
+    let stored = volumes.list_local().await?;
+    let orphans = || -> Vec<VolumeId> {
+        let assigned = assigned(context);
+        let unassigned = stored.iter().filter(|(id, stored)| stored.epoch > 0 && !assigned.contains(id));
+        unassigned.filter(|(id, stored)| is_unique(stored) || is_lost(context, **id)).map(|(id, _)| *id).collect()
+    };
+    let is_current = ledger.state_age().is_some_and(|age| age < LEDGER_AGE_MAX);
+    if stored.is_empty() || (is_current && orphans().is_empty()) {
+        return Ok(());
+    }
+    ledger.linearizable().await?;
+    let mut result = Ok(());
+    for id in orphans() {
+        if assigned(context).contains(&id) {
+            continue;
+        }
+        match volumes.retain(id, new_retention(context, LEFT_BEHIND), !is_lost(context, id)).await {
+            Ok(true) => tracing::info!(volume = %id.short(), "retained volume content that no other node has"),
+            Ok(false) => {}
+            Err(error) => result = Err(error.into()),
+        }
+    }
+    result
+}
+
+/// Lists this node's retained content, including content that a failover has only just orphaned.
+///
+/// # Errors
+/// If the disk cannot be read.
+pub async fn list(context: &Context) -> Result<Vec<RetainedVolume>, Refusal> {
+    // Listing must also work without a quorum. The volume controller retries after a failure.
+    let _ = tokio::time::timeout(ORPHANS_TIMEOUT, retain_orphans(context)).await;
+    Ok(context.hosting.volumes.list_retained().await?)
+}
+
+/// Fetches the record that a node saved with the content of a deleted volume. Needs feature level 5.
+///
+/// # Errors
+/// If the node does not respond.
+pub async fn saved_record(
+    context: &Context,
+    node: NodeId,
+    retained: VolumeId,
+) -> Result<Option<VolumeRecord>, Refusal> {
+    if node == context.cluster.me {
+        return Ok(context.hosting.volumes.retained_record(retained).await);
+    }
+    let request = wire::encode(&RetainedRecordRequestV1 { retained });
+    let response = context.cluster.call(node, RETAINED_RECORD, request, CALL_TIMEOUT).await?;
+    Ok(extension::decode(&response).ok())
+}
+
+/// Restores a volume from content that its home keeps aside. If that was removed meanwhile, the volume continues with
+/// its own.
+///
+/// # Errors
+/// When it has neither, or the disk refuses.
+pub(crate) async fn restore(
+    context: &Context,
+    volume: VolumeId,
+    (retained, epoch): (VolumeId, u64),
+) -> Result<(), Refusal> {
+    let volumes = &context.hosting.volumes;
+    match volumes.restore(retained, (volume, epoch), new_retention(context, REPLACED)).await {
+        Err(VolumeError::NotRetained) => {}
+        restored => return Ok(restored?),
+    }
+    if volumes.list_local().await?.get(&volume).is_some_and(|stored| stored.epoch > 0) {
+        tracing::warn!(volume = %volume.short(), "the content that it was to get is gone: it goes on with its own");
+        return Ok(volumes.promote_clone(volume, epoch).await?);
+    }
+    let lost = Command::Volume(Box::new(VolumeCommand::Lost { volume, epoch }));
+    context.cluster.submit(lost).await?;
+    Err(VolumeError::NotRetained.into())
+}
+
+/// Whether a volume is about to be restored from this content.
+fn is_restore_source(state: &State, retained: VolumeId) -> bool {
+    state.volumes.values().any(|volume| {
+        volume
+            .primary
+            .is_some_and(|primary| !primary.settled && !primary.lost && primary.origin == EpochOrigin::Volume(retained))
+    })
+}
+
+fn name_of(retained: &RetainedVolume) -> String {
+    retained.identity.as_ref().map_or_else(|| retained.volume.short(), |meta| format!("{}/{}", meta.tenant, meta.name))
+}
+
+/// Removes the contents whose time is over.
+pub async fn sweep(context: &Context) {
+    let (cluster, volumes) = (&context.cluster, &context.hosting.volumes);
+    let (now, Ok(retained)) = (quarantine_time(cluster), volumes.list_retained().await) else { return };
+    for retained in retained {
+        let since = DualTimestamp {
+            host: Duration::from_millis(retained.retention.host_ms),
+            ledger: Duration::from_millis(retained.retention.since_ms),
+        };
+        let id = retained.retention.id;
+        if !now.has_elapsed(since, QUARANTINE) || cluster.ledger.read(|state| is_restore_source(state, id)) {
+            continue;
+        }
+        match volumes.remove_retained(id).await {
+            Ok(()) => tracing::info!(volume = name_of(&retained), "removed a content that was kept long enough"),
+            Err(error) => {
+                tracing::warn!(volume = name_of(&retained), %error, "a content that was kept long enough stays")
+            }
+        }
+    }
+}
+
+/// Removes the oldest content to free disk space; gives the event to record, or none if nothing was removed.
+pub(crate) async fn evict_oldest(cluster: &Cluster, hosting: &Hosting) -> Option<NewEvent> {
+    let all = hosting.volumes.list_retained().await.ok()?;
+    let is_evictable =
+        |retained: &RetainedVolume| !cluster.ledger.read(|state| is_restore_source(state, retained.retention.id));
+    let oldest = all.into_iter().find(is_evictable)?;
+    if let Err(error) = hosting.volumes.remove_retained(oldest.retention.id).await {
+        tracing::warn!(volume = name_of(&oldest), %error, "a content that is kept aside could not be removed");
+        return None;
+    }
+    let subject = name_of(&oldest);
+    let message = format!(
+        "the old content of volume {subject} on {} was removed before its time: the disk is nearly full",
+        cluster.name
+    );
+    Some(NewEvent { kind: "kept-volume-removed", subject, message, data: vec![] })
+}

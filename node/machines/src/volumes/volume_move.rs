@@ -1,0 +1,165 @@
+//! Moves a volume that no machine uses to another node: for drains, and on request.
+//!
+//! Its home sends it in the same way as the move of a machine, and makes the destination the new home once that has
+//! everything. If the home is gone, a node with a good copy takes its place; the former home keeps its last writes
+//! aside when it returns.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::{NodeId, VolumeId};
+use fabric::model::{Role, VolumeRecord};
+use fabric::rpc::{Kind, Refusal};
+use fabric::transport::{Class, StreamRequest};
+use fabric::{records, wire};
+use raft_store::codes;
+use raft_store::command::{Command, VolumeCommand};
+use raft_store::state::State;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_member::cluster::{Cluster, wait_for_ledger};
+use smartnode_member::rpc;
+use smartnode_member::streams::{self, accept};
+use smartnode_storage::transfer::SendError;
+use tokio::io::AsyncWriteExt;
+use tokio::time::timeout;
+
+use super::{local_primary, machine_move};
+use crate::context::{Context, Starting, started};
+
+/// A stream that asks a volume's home to carry it to another node.
+pub const MOVE_VOLUME: Kind = 368;
+/// How long the home may take to begin.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the new home may take to confirm the volume.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// [`CARRY`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VolumeMoveRequestV1 {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The epoch of its home.
+    pub epoch: u64,
+    /// Where it is to go.
+    pub to: NodeId,
+}
+
+/// The result on that stream.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct VolumeMoveResponseV1 {
+    /// Why the volume did not move; none if it did.
+    pub refusal: Option<Refusal>,
+}
+
+records!(VolumeMoveRequestV1 = (533, 1), VolumeMoveResponseV1 = (534, 1));
+
+fn change_primary(params: VolumeMoveRequestV1) -> Command {
+    let VolumeMoveRequestV1 { volume, epoch, to } = params;
+    Command::Volume(Box::new(VolumeCommand::SetPrimary { volume, epoch, to }))
+}
+
+/// Returns once a volume has settled at its home.
+///
+/// # Errors
+/// When that takes too long.
+pub async fn wait_settled(cluster: &Cluster, volume: &VolumeRecord) -> Result<(), Refusal> {
+    let is_settled = |state: &State| {
+        let primary = state.volumes.get(&volume.id).and_then(|volume| volume.primary);
+        primary.is_none_or(|primary| primary.settled)
+    };
+    timeout(SETTLE_TIMEOUT, wait_for_ledger(cluster, is_settled)).await.map_err(|_| {
+        Refusal::new("timeout", format!("the content of volume {} has not come to its node yet", volume.name))
+            .hint(format!("smartnode volume inspect {}", volume.name))
+    })
+}
+
+/// Moves a volume to another node. Dropping the future cancels that.
+///
+/// # Errors
+/// When it stays where it is, with the reason.
+pub async fn move_volume(context: &Arc<Context>, volume: &VolumeRecord, to: NodeId) -> Result<(), Refusal> {
+    let cluster = &context.cluster;
+    let Some(primary) = volume.primary else { return Ok(()) };
+    if primary.node == to {
+        return Ok(());
+    }
+    let params = VolumeMoveRequestV1 { volume: volume.id, epoch: primary.epoch, to };
+    // Checked now, and not only after everything was sent.
+    cluster.ledger.read(|state| state.check_level(&change_primary(params)))?;
+    if cluster.role == Role::Voter {
+        cluster.ledger.read(|state| state.check_volume_node(&volume.tenant, to))?;
+    }
+    if primary.node == cluster.me {
+        move_local(context, params).await?;
+    } else {
+        let stream = cluster.open(primary.node, Class::Bulk, MOVE_VOLUME, wire::encode(&params), OPEN_TIMEOUT);
+        let response = streams::read_frame(&mut stream.await?).await;
+        let Ok(Some(frame)) = response else {
+            let message = format!("{} went silent while it sent the volume", cluster.node_name(primary.node));
+            return Err(Refusal::new("unreachable", message));
+        };
+        rpc::read::<VolumeMoveResponseV1>(&frame)?.refusal.map_or(Ok(()), Err)?;
+    }
+    wait_settled(cluster, volume).await
+}
+
+/// Makes a node with a good copy the home of a volume whose home is gone.
+///
+/// # Errors
+/// The ledger's refusal.
+pub async fn promote_copy(cluster: &Cluster, volume: &VolumeRecord, node: NodeId) -> Result<(), Refusal> {
+    let epoch = volume.primary.map_or(0, |primary| primary.epoch);
+    cluster.submit(change_primary(VolumeMoveRequestV1 { volume: volume.id, epoch, to: node })).await?;
+    wait_settled(cluster, volume).await
+}
+
+/// Serves [`CARRY`]: the volume is here.
+pub async fn serve(starting: Starting, request: StreamRequest) {
+    let prepared = async {
+        rpc::require_voter(request.peer)?;
+        Ok::<_, Refusal>((started(&starting)?, rpc::read::<VolumeMoveRequestV1>(&request.header)?))
+    };
+    let prepared = prepared.await;
+    let Some((mut stream, (context, params))) = accept(request, prepared).await else { return };
+    let abandoned = stream.writer.abandoned();
+    let refusal = tokio::select! {
+        biased;
+        moved = move_local(&context, params) => moved.err(),
+        // The requesting node has stopped waiting.
+        () = abandoned => return,
+    };
+    let _ = stream.write_all(&wire::encode(&VolumeMoveResponseV1 { refusal })).await;
+    let _ = stream.shutdown().await;
+}
+
+async fn move_local(context: &Arc<Context>, params: VolumeMoveRequestV1) -> Result<(), Refusal> {
+    let cluster = &context.cluster;
+    // The requesting node may have a newer ledger replica than this one.
+    cluster.ledger.linearizable().await?;
+    let found = cluster.ledger.read(|state| {
+        let volume = state.volumes.get(&params.volume)?;
+        Some((volume.clone(), state.held_by(volume).map(|user| user.name.clone())))
+    });
+    let is_ours = |volume: &VolumeRecord| {
+        local_primary(cluster, volume)
+            .is_some_and(|primary| primary.epoch == params.epoch && primary.settled && !primary.lost)
+    };
+    let Some((volume, user)) = found.filter(|(volume, _)| is_ours(volume)) else {
+        return Err(Refusal::new(codes::STALE_EPOCH, "the volume is not on this node any more, or not there yet")
+            .hint("smartnode volume list"));
+    };
+    if let Some(user) = user {
+        return Err(Refusal::new(codes::IN_USE, format!("machine {user} uses the volume {}", volume.name))
+            .hint(format!("smartnode machine move {user}")));
+    }
+    // No machine gets the volume meanwhile: its writes would stay behind.
+    let _guard = context.hosting.replication.mark_outgoing(params.volume, params.to);
+    let to_refusal = |error: SendError| match error {
+        SendError::Stream(smartnode_storage::stream::StreamError::Refused(refusal)) => refusal,
+        error => Refusal::new("volume", fabric::human::with_causes(&error)),
+    };
+    let mut part = machine_move::volume_transfer(context, params.volume, params.epoch, params.to);
+    part.sync().await.map_err(to_refusal)?;
+    part.finish().await.map_err(to_refusal)?;
+    cluster.submit(change_primary(params)).await.map(drop)
+}

@@ -1,0 +1,390 @@
+//! Becoming a member: `init` founds a cluster, `join` enters one. Both may be repeated after a crash at any step.
+//!
+//! The key is written first, and stays. The file `cluster` is written last, and is the commit point. A founder also
+//! keeps its first ledger command there until the ledger has it.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use fabric::identity::{CaKey, Credentials, IdentityError, NodeKey, Trust};
+use fabric::ids::ClusterId;
+use fabric::limits::CERTIFICATE_TTL;
+use fabric::model::{Capacity, Labels, Name, NodeRecord, Role};
+use fabric::seams::{Disk, Seams, random_bytes};
+use fabric::token::JoinToken;
+use fabric::transport::join::{self, JoinError, JoinResponse, Joiner};
+use fabric::wire;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use raft_store::command::{Actor, Ca, Command, Envelope};
+use smartnode_api::failure::Class;
+use smartnode_settings::dir::{ClusterFile, DirError, SavedOptions};
+use thiserror::Error;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::host::{Host, offered};
+use crate::start::load_trust;
+
+/// The tenant that every cluster begins with.
+pub const DEFAULT_TENANT: &str = "default";
+
+/// How long a peer may take to admit this node before the next one is asked, too.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
+/// Pause before peers are asked again.
+const RETRY_DELAY: Duration = Duration::from_secs(3);
+
+/// Settings of a node by its operator.
+#[derive(Debug, Clone)]
+pub struct MemberOptions {
+    /// Its name, unique in the cluster.
+    pub name: Name,
+    /// Where peers reach it.
+    pub advertise: SocketAddr,
+    /// Failure domain, or empty.
+    pub zone: String,
+    /// Labels.
+    pub labels: Labels,
+    /// Feature level at which a cluster is founded: [`FEATURE_LEVEL`], or less in the simulator.
+    pub feature_level: u32,
+}
+
+impl MemberOptions {
+    /// The record of the first node of a cluster.
+    pub fn record(&self, key: &NodeKey, capacity: Capacity, admitted_ms: u64) -> NodeRecord {
+        NodeRecord {
+            zone: self.zone.clone(),
+            labels: self.labels.clone(),
+            capacity,
+            address: self.advertise.to_string(),
+            admitted_ms,
+            ..NodeRecord::new((key.id(), key.public_key()), self.name.clone(), Role::Voter)
+        }
+    }
+
+    /// The file `cluster` of the first node of a cluster.
+    pub fn file(&self, cluster: ClusterId) -> ClusterFile {
+        ClusterFile {
+            cluster,
+            name: self.name.clone(),
+            role: Role::Voter,
+            zone: self.zone.clone(),
+            labels: self.labels.clone(),
+            advertise: self.advertise.to_string(),
+            bootstrap: None,
+            has_ledger: false,
+            peers: Vec::new(),
+            saved: SavedOptions::default(),
+            removed: false,
+        }
+    }
+}
+
+/// Why a node did not become a member.
+#[derive(Debug, Error)]
+pub enum BootstrapError {
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Dir(#[from] DirError),
+    /// Keys or certificates cannot be used.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// No peer admitted this node.
+    #[error("no peer admitted this node")]
+    Join(#[from] JoinError),
+    /// The directory is another cluster's.
+    #[error("this data directory belongs to another cluster ({found}); the token is of {expected}")]
+    OtherCluster {
+        /// Cluster of the directory.
+        found: ClusterId,
+        /// CA of the token.
+        expected: String,
+    },
+    /// The directory is a member's, but its key is lost.
+    #[error("node.key is missing in the data directory of a member")]
+    NoKey,
+    /// No peer was named.
+    #[error("name at least one peer to join")]
+    NoPeer,
+}
+
+/// Founds a cluster, unless this directory has one already. Returns its id.
+///
+/// # Errors
+/// When the disk fails.
+pub fn init(seams: &Seams, host: &dyn Host, options: &MemberOptions) -> Result<ClusterId, BootstrapError> {
+    let disk = &*seams.disk;
+    if let Some(file) = ClusterFile::load(disk)? {
+        return Ok(file.cluster);
+    }
+    let now = seams.clock.wall();
+    let key = NodeKey::load_or_generate(disk, &*seams.entropy)?;
+    let ca = CaKey::generate(&*seams.entropy, now);
+    let certificate = ca.issue(&key.public_key(), Role::Voter, now, CERTIFICATE_TTL);
+    let credentials = Credentials::new(key.clone(), certificate, ca.cert_der().to_vec())?;
+    let cluster = ClusterId(random_bytes(&*seams.entropy));
+    let now_ms = now.as_millis() as u64;
+    let node = options.record(&key, offered(host.total()), now_ms);
+    let command = Command::InitCluster {
+        cluster_id: cluster,
+        feature_level: options.feature_level,
+        ca: Ca { cert_der: ca.cert_der().to_vec(), key_pkcs8: ca.key_pkcs8() },
+        node: Box::new(node),
+        tenant: DEFAULT_TENANT.parse().expect("a valid name"),
+    };
+    let envelope = Envelope { actor: Actor::fabric(key.id()), idempotency: None, at_ms: now_ms, command };
+    Trust::new([ca.cert_der().to_vec()])?.save(disk)?;
+    credentials.save(disk)?;
+    let file = ClusterFile { bootstrap: Some(wire::encode(&envelope)), ..options.file(cluster) };
+    file.save(disk)?;
+    Ok(cluster)
+}
+
+/// Joins the cluster of the token through the first peer that admits this node, unless this directory is a member
+/// already. Peers that may admit it later are asked again until `patience` is over. If that is zero, each peer is asked
+/// once.
+///
+/// A member whose certificate is lost or damaged gets a new one. Its key identifies it, so it keeps its membership, its
+/// ledger and its machines.
+///
+/// # Errors
+/// The last peer's error, when none admitted this node. The directory is unchanged then, except for a new node key.
+pub async fn join(
+    seams: &Seams,
+    host: &dyn Host,
+    options: &MemberOptions,
+    peers: &[SocketAddr],
+    token: &JoinToken,
+    time_limit: Duration,
+) -> Result<ClusterId, BootstrapError> {
+    let disk = &*seams.disk;
+    let member = ClusterFile::load(disk)?;
+    let key = match &member {
+        Some(_) => NodeKey::load(disk)?.ok_or(BootstrapError::NoKey)?,
+        None => NodeKey::load_or_generate(disk, &*seams.entropy)?,
+    };
+    if let Some(file) = &member
+        && let Some(credentials) = load_credentials(disk, &key)?
+    {
+        let trust = load_trust(disk, &credentials)?;
+        // A service unit may repeat the original `join` command at every start.
+        if !trust.has_ca(token.ca) && !credentials.original_cas.contains(&token.ca) {
+            return Err(BootstrapError::OtherCluster { found: file.cluster, expected: token.ca.short() });
+        }
+        return Ok(file.cluster);
+    }
+    let joiner = Joiner {
+        name: options.name.clone(),
+        address: options.advertise,
+        capacity: offered(host.total()),
+        zone: options.zone.clone(),
+        labels: options.labels.clone(),
+    };
+    let response = join_with_retries(seams, peers, token, &key, &joiner, time_limit).await?;
+    save_membership(seams, options, key, response, member)
+}
+
+/// Records where members listen now, for a node that knows only addresses which are out of date.
+///
+/// # Errors
+/// The last peer's error, when none is a member of its cluster.
+pub async fn refresh_peers(seams: &Seams, peers: &[SocketAddr]) -> Result<(), BootstrapError> {
+    let disk = &*seams.disk;
+    let (Some(mut file), Some(key), false) = (ClusterFile::load(disk)?, NodeKey::load(disk)?, peers.is_empty()) else {
+        return Ok(()); // the start after this reports what is missing
+    };
+    let Some(credentials) = load_credentials(disk, &key)? else { return Ok(()) };
+    let trust = load_trust(disk, &credentials)?;
+    let (mut members, mut last_error) = (Vec::new(), BootstrapError::NoPeer);
+    for peer in peers {
+        match join::identify_voter(seams, *peer, &trust, &key).await {
+            Ok(node) => members.push((node, peer.to_string())),
+            Err(error) => {
+                tracing::warn!(%peer, reason = %error, "no member was met there");
+                last_error = error.into();
+            }
+        }
+    }
+    if members.is_empty() {
+        return Err(last_error);
+    }
+    file.peers.retain(|(node, _)| members.iter().all(|(other, _)| other != node));
+    file.peers.splice(0..0, members);
+    Ok(file.save(disk)?)
+}
+
+/// Asks all peers, and then those again whose problem may pass, until `patience` is over.
+async fn join_with_retries(
+    seams: &Seams,
+    peers: &[SocketAddr],
+    token: &JoinToken,
+    key: &NodeKey,
+    joiner: &Joiner,
+    time_limit: Duration,
+) -> Result<JoinResponse, BootstrapError> {
+    let (started, mut peers) = (Instant::now(), peers.to_vec());
+    loop {
+        let (round, mut retryable) = (Instant::now(), Vec::new());
+        let result = try_peers(seams, &peers, token, key, joiner, &mut retryable).await;
+        // The next round may take as long as this one.
+        let is_late = started.elapsed() + RETRY_DELAY + round.elapsed() > time_limit;
+        if result.is_ok() || retryable.is_empty() || is_late {
+            return result;
+        }
+        tracing::info!("no peer has admitted this node yet: they are asked again until --timeout is over");
+        sleep(RETRY_DELAY).await;
+        peers = retryable;
+    }
+}
+
+/// Asks the first peer, and one more whenever one has failed or [`NEXT_PEER`] has passed, since it takes long to notice
+/// that a peer is gone. An admission is the same through any peer, so the first answer counts. Puts peers into `later`
+/// that may admit this node later; none once the cluster has refused it.
+async fn try_peers(
+    seams: &Seams,
+    peers: &[SocketAddr],
+    token: &JoinToken,
+    key: &NodeKey,
+    joiner: &Joiner,
+    retryable: &mut Vec<SocketAddr>,
+) -> Result<JoinResponse, BootstrapError> {
+    let request = async |peer: SocketAddr| (peer, join::request_join(seams, peer, token, key, joiner.clone()).await);
+    let (mut remaining, mut pending) = (peers.iter(), FuturesUnordered::new());
+    let (mut refused, mut last_error) = (None, BootstrapError::NoPeer);
+    loop {
+        pending.extend(remaining.next().map(|peer| request(*peer)));
+        let time_limit = if remaining.len() > 0 { HEDGE_DELAY } else { Duration::MAX };
+        match timeout(time_limit, pending.next()).await {
+            Err(_) => {}
+            Ok(None) => {
+                if refused.is_some() {
+                    retryable.clear();
+                }
+                return Err(refused.unwrap_or(last_error));
+            }
+            Ok(Some((_, Ok(response)))) => return Ok(response),
+            // No further peer needs to be asked, but one that was asked before may still admit this node.
+            Ok(Some((_, Err(error)))) if is_final(&error) => {
+                remaining = [].iter();
+                refused.get_or_insert(error.into());
+            }
+            Ok(Some((peer, Err(error)))) => {
+                tracing::warn!(%peer, reason = %error, "this peer did not admit us");
+                if is_transient(&error) {
+                    retryable.push(peer);
+                }
+                last_error = error.into();
+            }
+        }
+    }
+}
+
+/// Whether a peer may admit this node later: it was not reached, starts, or has no majority now.
+fn is_transient(error: &JoinError) -> bool {
+    match error {
+        JoinError::Unreachable { .. } | JoinError::NoResponse { .. } => true,
+        JoinError::Refused(refusal) => {
+            matches!(Class::from_code(&refusal.code), Class::Timeout | Class::Unreachable | Class::Busy)
+        }
+        _ => false,
+    }
+}
+
+/// Whether the cluster has heard the request and said no: other members would say the same.
+fn is_final(error: &JoinError) -> bool {
+    match error {
+        JoinError::Refused(_) => !is_transient(error),
+        // The next peer may be a voter.
+        JoinError::Untrusted { source: IdentityError::Worker, .. } => false,
+        JoinError::Untrusted { .. } | JoinError::Clock { .. } => true,
+        _ => false,
+    }
+}
+
+/// The certificate of a member; none when it is lost.
+fn load_credentials(disk: &dyn Disk, key: &NodeKey) -> Result<Option<Credentials>, IdentityError> {
+    match Credentials::load(disk, key.clone()) {
+        Ok(loaded) => Ok(loaded),
+        Err(error @ IdentityError::Disk { .. }) => Err(error),
+        Err(error) => {
+            tracing::warn!(%error, "this member's certificate cannot be used: it asks for another");
+            Ok(None)
+        }
+    }
+}
+
+fn save_membership(
+    seams: &Seams,
+    options: &MemberOptions,
+    key: NodeKey,
+    response: JoinResponse,
+    member: Option<ClusterFile>,
+) -> Result<ClusterId, BootstrapError> {
+    let disk = &*seams.disk;
+    if let Some(file) = member.as_ref().filter(|file| file.cluster != response.cluster) {
+        return Err(BootstrapError::OtherCluster { found: file.cluster, expected: response.cluster.to_string() });
+    }
+    let credentials = Credentials::new(key, response.certificate, response.ca)?;
+    let mut trust = Trust::new(response.cas)?;
+    // A member that gets a new certificate still knows which nodes were removed.
+    if let Some(stored) = Trust::load(disk).ok().flatten() {
+        let valid: Vec<_> =
+            stored.tombstones().values().filter(|tombstone| trust.has_ca(tombstone.ca)).cloned().collect();
+        trust.merge(valid)?;
+    }
+    trust.save(disk)?;
+    credentials.save(disk)?;
+    if member.is_some() {
+        return Ok(response.cluster);
+    }
+    let file = ClusterFile {
+        name: response.name,
+        role: credentials.role(),
+        peers: response.peers.into_iter().map(|(node, address)| (node, address.to_string())).collect(),
+        ..options.file(response.cluster)
+    };
+    file.save(disk)?;
+    Ok(file.cluster)
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::rpc::Refusal;
+    use raft_store::codes;
+
+    use super::*;
+
+    #[test]
+    fn only_transient_join_errors_are_retried() {
+        let peer = SocketAddr::from(([192, 0, 2, 1], 7420));
+        let refused = |code: &str| JoinError::Refused(Refusal::new(code, "no"));
+        let classify = |error: JoinError| (is_transient(&error), is_final(&error));
+        for error in [
+            JoinError::Unreachable { peer, cause: "no answer".into() },
+            JoinError::NoResponse { peer, after: HEDGE_DELAY },
+            refused("not-ready"),
+            refused("no-leader"),
+            refused("no-quorum"),
+            refused("timeout"),
+        ] {
+            let message = error.to_string();
+            assert_eq!(classify(error), (true, false), "{message}");
+        }
+        for error in [
+            refused(codes::TOKEN_WRONG),
+            refused(codes::TOKEN_EXPIRED),
+            refused(codes::TOKEN_USED_UP),
+            refused(codes::EXISTS),
+            JoinError::Clock { skew: HEDGE_DELAY, ahead: true },
+            JoinError::Untrusted { peer, source: IdentityError::Untrusted },
+        ] {
+            let message = error.to_string();
+            assert_eq!(classify(error), (false, true), "{message}");
+        }
+        let worker = JoinError::Untrusted { peer, source: IdentityError::Worker };
+        assert_eq!(
+            [JoinError::NotSmartnode { peer }, worker].map(classify),
+            [(false, false); 2],
+            "another peer may do"
+        );
+    }
+}

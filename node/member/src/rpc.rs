@@ -1,0 +1,290 @@
+//! Requests between nodes about machines, networks and trust, as framed messages.
+//!
+//! Only peers with the voter role may reach into machines of other nodes: root on a worker has rights on that worker
+//! only.
+
+use std::net::SocketAddr;
+
+use fabric::ids::{Digest, MachineId, NodeId};
+use fabric::model::{MachineStatus, Tombstone, Vni};
+use fabric::records;
+use fabric::rpc::{Kind, Refusal};
+use fabric::wire::{self, Record};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// Asks a node for the status of machines.
+pub const STATUS: Kind = 300;
+/// Asks a node for all tombstones that it holds.
+pub const TOMBSTONES: Kind = 301;
+/// Asks a voter for a certificate.
+pub const ISSUE: Kind = 302;
+/// Asks a voter to sign a tombstone; answered as [`TOMBSTONES`] is.
+pub const REVOKE: Kind = 303;
+/// Asks a voter where a machine could move: a worker does not know the other nodes.
+pub const FIND_NODE: Kind = 304;
+
+/// Asks a voter which images the ledger refers to: a worker does not get this list.
+pub const IMAGE_REFS: Kind = 305;
+
+/// Asks a node for the state of a network there.
+pub const NETWORK: Kind = 306;
+
+/// A stream to a program in a machine: frames of `api::frames`.
+pub const EXEC: Kind = 350;
+/// A stream of a machine's log lines.
+pub const LOGS: Kind = 351;
+/// A stream to a TCP port of a machine.
+pub const CONNECT: Kind = 352;
+/// A stream of datagrams to a UDP port of a machine, asked for as [`CONNECT`] is.
+pub const DATAGRAMS: Kind = 360;
+/// As [`CONNECT`], for a machine that is starting: the stream is accepted as soon as the machine is ready.
+pub const CONNECT_WHEN_READY: Kind = 361;
+/// A stream of an image's chunks.
+pub const IMAGE: Kind = 353;
+/// A stream that asks the owner of a machine to move it, and tells how it goes.
+pub const MOVE: Kind = 355;
+/// A stream that carries a machine's writable layer.
+pub const LAYER: Kind = 354;
+/// A stream that carries the memory of a virtual machine.
+pub const MEMORY: Kind = 382;
+
+/// Most digests in one [`NAMED`] request.
+pub const IMAGE_REFS_MAX: usize = 1024;
+/// Most machines in one [`STATUS`] request.
+pub const STATUS_MACHINES_MAX: usize = 4096;
+
+/// The request of [`STATUS`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct StatusRequestV1 {
+    /// At most [`STATUS_MACHINES_MAX`].
+    pub machines: Vec<MachineId>,
+}
+
+/// The answer to [`STATUS`], for those of the requested machines that the node has.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct StatusResponseV1 {
+    /// One for each.
+    pub statuses: Vec<MachineStatus>,
+}
+
+/// The answer to [`TOMBSTONES`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct TombstonesV1 {
+    /// The receiver verifies each of them.
+    pub tombstones: Vec<Tombstone>,
+}
+
+/// The request of [`ISSUE`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct IssueRequestV1 {
+    /// Raw Ed25519 key of an admitted node.
+    pub public_key: [u8; 32],
+}
+
+/// The answer to [`ISSUE`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct IssueResponseV1 {
+    /// DER.
+    pub certificate: Vec<u8>,
+    /// The CA that signed it, DER.
+    pub ca: Vec<u8>,
+}
+
+/// The request of [`BURY`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct RevokeRequestV1 {
+    /// The node to be removed.
+    pub node: NodeId,
+}
+
+/// The request of [`ROOM`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct FindNodeRequestV1 {
+    /// A machine of the node that asks.
+    pub machine: MachineId,
+}
+
+/// The answer to [`ROOM`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct FindNodeResponseV1 {
+    /// The best node for it, other than its owner.
+    pub node: NodeId,
+}
+
+/// The request of [`NAMED`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct ImageRefsRequestV1 {
+    /// At most [`NAMED_IMAGES_MAX`].
+    pub images: Vec<Digest>,
+}
+
+/// The answer to [`NAMED`]: those of the requested images that a name of an image or a machine refers to.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct ImageRefsResponseV1 {
+    /// By a linearizable read.
+    pub images: Vec<Digest>,
+}
+
+/// The request of [`NETWORK`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct NetworkRequestV1 {
+    /// The network.
+    pub vni: Vni,
+}
+
+/// The path from a node to another one in a network.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct NetworkPathV1 {
+    /// The other node.
+    pub to: NodeId,
+    /// The node that relays packets; none for a direct path.
+    pub via: Option<NodeId>,
+    /// Smoothed round-trip time, microseconds; none while they are not connected.
+    pub rtt_us: Option<u64>,
+    /// Bytes that fit one packet between them.
+    pub mtu: u32,
+    /// Packets sent since they were connected.
+    pub sent: u64,
+    /// Packets of these that got lost.
+    pub lost: u64,
+}
+
+/// The answer to [`NETWORK`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
+pub struct NetworkResponseV1 {
+    /// Counts of dropped frames, by reason.
+    pub drops: Vec<(String, u64)>,
+    /// The paths to the network's other nodes.
+    pub paths: Vec<NetworkPathV1>,
+    /// Why machines of the network on that node cannot reach the outside, or perhaps cannot.
+    pub egress_problem: Option<String>,
+}
+
+/// Header of [`EXEC`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct ExecRequestV1 {
+    /// The machine.
+    pub machine: MachineId,
+    /// Program and arguments.
+    pub argv: Vec<String>,
+    /// Standard input is sent.
+    pub stdin: bool,
+}
+
+/// Header of [`LOGS`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct LogsRequestV1 {
+    /// The machine.
+    pub machine: MachineId,
+    /// Only this many of the last lines; none for all.
+    pub tail: Option<u32>,
+    /// Go on with new lines.
+    pub follow: bool,
+}
+
+/// One line on a [`LOGS`] stream.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct LogLineV1 {
+    /// Unix milliseconds.
+    pub at_ms: u64,
+    /// From standard error.
+    pub stderr: bool,
+    /// Without its end.
+    pub text: String,
+}
+
+/// Header of [`CONNECT`], [`CONNECT_WHEN_READY`] and [`DATAGRAMS`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct ConnectRequestV1 {
+    /// The machine.
+    pub machine: MachineId,
+    /// Port inside it.
+    pub port: u16,
+}
+
+/// Header of [`CONNECT`] and [`DATAGRAMS`] for a client of a published port, from feature level 4 on.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct ConnectRequestV2 {
+    /// The machine.
+    pub machine: MachineId,
+    /// Port inside it.
+    pub port: u16,
+    /// The client, whose address the program is to see.
+    pub client: SocketAddr,
+}
+
+/// From this feature level on all nodes read [`ConnectAskV2`].
+pub const CLIENTS_LEVEL: u32 = 4;
+
+/// Reads the header of [`CONNECT`], [`CONNECT_WHEN_READY`] and [`DATAGRAMS`]. Not every connection has a client.
+///
+/// # Errors
+/// `garbled` when it is neither of the two versions.
+pub fn read_connect(header: &[u8]) -> Result<(ConnectRequestV1, Option<SocketAddr>), Refusal> {
+    match read::<ConnectRequestV2>(header) {
+        Ok(ConnectRequestV2 { machine, port, client }) => Ok((ConnectRequestV1 { machine, port }, Some(client))),
+        Err(_) => read(header).map(|request| (request, None)),
+    }
+}
+
+records!(
+    StatusRequestV1 = (361, 1),
+    StatusResponseV1 = (362, 1),
+    TombstonesV1 = (363, 1),
+    IssueRequestV1 = (364, 1),
+    IssueResponseV1 = (365, 1),
+    ExecRequestV1 = (366, 1),
+    LogsRequestV1 = (367, 1),
+    LogLineV1 = (368, 1),
+    ConnectRequestV1 = (369, 1),
+    ConnectRequestV2 = (369, 2),
+    RevokeRequestV1 = (370, 1),
+    FindNodeRequestV1 = (374, 1),
+    FindNodeResponseV1 = (375, 1),
+    ImageRefsRequestV1 = (376, 1),
+    ImageRefsResponseV1 = (377, 1),
+    NetworkRequestV1 = (378, 1),
+    NetworkResponseV1 = (379, 1),
+);
+
+/// Reads a peer's request.
+///
+/// # Errors
+/// `garbled` when it is not the message that its kind promises.
+pub fn read<T: Record>(frame: &[u8]) -> Result<T, Refusal>
+where
+    T::Archived: for<'a> rkyv::bytecheck::CheckBytes<rkyv::api::high::HighValidator<'a, rkyv::rancor::Error>>
+        + rkyv::Deserialize<T, rkyv::api::high::HighDeserializer<rkyv::rancor::Error>>,
+{
+    wire::decode(frame)
+        .map_err(|error| Refusal::new("garbled", error.to_string()).hint("do all nodes run one version?"))
+}
+
+/// Refuses workers, which may only act for themselves.
+///
+/// # Errors
+/// `denied` for a worker.
+pub fn require_voter(peer: fabric::rpc::Peer) -> Result<(), Refusal> {
+    match peer.role {
+        fabric::model::Role::Voter => Ok(()),
+        _ => Err(Refusal::new("denied", "a worker reaches no machines of other nodes")
+            .hint("run the command on a node that was admitted as voter")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connect_header_decodes_with_and_without_client() {
+        let (machine, port) = (MachineId([1; 16]), 80);
+        let plain = ConnectRequestV1 { machine, port };
+        assert_eq!(read_connect(&wire::encode(&plain)), Ok((plain.clone(), None)));
+        for client in ["192.0.2.7:5000", "[2001:db8::7]:5000"].map(|client| client.parse::<SocketAddr>().unwrap()) {
+            let request = wire::encode(&ConnectRequestV2 { machine, port, client });
+            assert_eq!(read_connect(&request), Ok((plain.clone(), Some(client))));
+            assert_eq!(read_connect(&request[1..]).unwrap_err().code, "garbled");
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Additions to the first format of [`STATUS`](super::asks::STATUS): metrics in the request, details in the answer.
+//! They are appended to the message, as later fields of records are (`fabric::extension`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::extension::ExtensionV1;
+use fabric::ids::MachineId;
+use fabric::model::{Health, MachineState, MachineStatus, Metric, StatusDetails};
+use fabric::wire::{self, HEADER_BYTES, WireError};
+use serde::de::DeserializeOwned;
+use smartnode_runtime::Observed;
+
+use super::rpc::{StatusRequestV1, StatusResponseV1};
+
+/// Metrics to read, by machine.
+pub type Metrics = BTreeMap<MachineId, Metric>;
+
+/// The feature level from which on every node can read the additions.
+const EXTENSIONS_LEVEL: u32 = 3;
+
+/// What is asked besides the status of machines.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct StatusExtras {
+    /// Metrics to read in machines.
+    pub metrics: Metrics,
+    /// Machines that are being replaced: whether clients still use them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub leaving: BTreeSet<MachineId>,
+}
+
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct ResponseExtension {
+    /// One for each status, in the same order.
+    details: Vec<StatusDetails>,
+}
+
+/// Splits a message from the fields appended to it. Without any, the fields have their defaults.
+fn split_extension<T: Default + DeserializeOwned>(message: &[u8]) -> Result<(&[u8], T), WireError> {
+    let base = message.first_chunk::<HEADER_BYTES>().map_or(Ok(message.len()), wire::frame_bytes)?;
+    let (base, rest) = message.split_at(base.min(message.len()));
+    if rest.is_empty() {
+        return Ok((base, T::default()));
+    }
+    let ExtensionV1 { fields } = wire::decode(rest)?;
+    Ok((base, serde_json::from_slice(&fields).map_err(|_| WireError::Body)?))
+}
+
+fn encode_extension(fields: &impl serde::Serialize) -> Vec<u8> {
+    wire::encode(&ExtensionV1 { fields: serde_json::to_vec(fields).expect("plain fields are JSON") })
+}
+
+/// The request for the status of machines, with what else is asked of them. The caller asks for more only of machines of
+/// services, which need a feature level at which every node can read that.
+pub fn encode_request(machines: &[MachineId], extras: &StatusExtras) -> Vec<u8> {
+    let mut question = wire::encode(&StatusRequestV1 { machines: machines.to_vec() });
+    if *extras != StatusExtras::default() {
+        question.extend(encode_extension(extras));
+    }
+    question
+}
+
+/// Reads what [`question`] wrote.
+///
+/// # Errors
+/// See [`WireError`].
+pub fn decode_request(request: &[u8]) -> Result<(Vec<MachineId>, StatusExtras), WireError> {
+    let (base, asked) = split_extension(request)?;
+    Ok((wire::decode::<StatusRequestV1>(base)?.machines, asked))
+}
+
+/// The answer to that request, for a cluster of this feature level.
+pub fn encode(mut statuses: Vec<MachineStatus>, feature_level: u32) -> Vec<u8> {
+    let extension =
+        ResponseExtension { details: statuses.iter_mut().map(|status| std::mem::take(&mut status.details)).collect() };
+    let mut response = wire::encode(&StatusResponseV1 { statuses });
+    if feature_level >= EXTENSIONS_LEVEL {
+        response.extend(encode_extension(&extension));
+    }
+    response
+}
+
+/// Reads what [`encode`] wrote, on a node of any version.
+///
+/// # Errors
+/// See [`WireError`].
+pub fn decode(response: &[u8]) -> Result<Vec<MachineStatus>, WireError> {
+    let (base, ResponseExtension { details }) = split_extension(response)?;
+    let StatusResponseV1 { mut statuses } = wire::decode(base)?;
+    statuses.iter_mut().zip(details).for_each(|(status, details)| status.details = details);
+    Ok(statuses)
+}
+
+/// Whether a machine's health checks say that it is not ready to serve.
+pub fn is_unready(status: &MachineStatus) -> bool {
+    matches!(status.details.health, Some(Health::Starting | Health::Unhealthy))
+}
+
+/// The machines that are not ready, by their health checks or because their program has ended and is to start again.
+/// Services and published ports prefer others.
+pub fn unready(observed: &[Observed]) -> BTreeSet<MachineId> {
+    let not_ready = |status: &MachineStatus| is_unready(status) || status.state == MachineState::Restarting;
+    observed.iter().filter(|machine| not_ready(&machine.status)).map(|machine| machine.id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures;
+
+    #[test]
+    fn details_are_sent_only_from_feature_level_3() {
+        let mut status = fixtures::status(MachineId([1; 16]), MachineState::Running);
+        (status.details.ready, status.details.metric) = (Some(true), Some(Err("it serves none".into())));
+        let statuses = [status.clone(), fixtures::status(MachineId([2; 16]), MachineState::Stopped)];
+        assert_eq!(decode(&encode(statuses.to_vec(), 3)).unwrap(), statuses);
+        let legacy = encode(statuses.to_vec(), 2);
+        assert_eq!(wire::decode::<StatusResponseV1>(&legacy).unwrap().statuses[0].details, StatusDetails::default());
+        assert_eq!(decode(&legacy).unwrap().len(), 2);
+        for damaged in [&legacy[..20], &legacy[..legacy.len() - 1], b""] {
+            assert!(decode(damaged).is_err());
+        }
+    }
+
+    #[test]
+    fn request_without_extras_uses_the_original_format() {
+        let machines = [MachineId([1; 16]), MachineId([2; 16])];
+        let plain = encode_request(&machines, &StatusExtras::default());
+        assert_eq!(wire::decode::<StatusRequestV1>(&plain).unwrap().machines, machines);
+        let metric = Metric { name: "queue_length".into(), target_millis: 1, path: "/metrics".into(), port: None };
+        let extras = StatusExtras { metrics: Metrics::from([(machines[1], metric)]), leaving: [machines[0]].into() };
+        assert_eq!(decode_request(&encode_request(&machines, &extras)), Ok((machines.to_vec(), extras.clone())));
+        // A node of the last release asks for metrics alone.
+        let fields = serde_json::json!({ "metrics": extras.metrics });
+        let earlier = [&plain[..], &encode_extension(&fields)].concat();
+        assert_eq!(
+            decode_request(&earlier),
+            Ok((machines.to_vec(), StatusExtras { leaving: BTreeSet::new(), ..extras }))
+        );
+        assert!(decode_request(&[&plain[..], b"more"].concat()).is_err());
+    }
+}

@@ -1,0 +1,59 @@
+//! The daemon's connection to the process from which supervisors are forked. That is started when the first one is needed.
+
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::Mutex;
+
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
+use tokio::process::Command;
+
+use crate::fd_passing;
+use crate::supervisor::{ARGV0, ARGV0_FORK_SERVER};
+
+/// The connection to the process, if there is one. The process ends when this is dropped.
+#[derive(Debug, Default)]
+pub struct ForkServer(Mutex<Option<OwnedFd>>);
+
+impl ForkServer {
+    /// Starts the process if there is none, before a machine waits for it. If that fails, the next call of
+    /// [`Nursery::fork`] reports it.
+    pub fn warm(&self, exe: &Path, dir: &Path) {
+        let mut socket = self.0.lock().expect("no holder of this lock panics");
+        if socket.is_none() {
+            *socket = start(exe, dir).ok();
+        }
+    }
+
+    /// Makes the process fork a supervisor for a machine's directory, with `given` as its standard input and outputs.
+    ///
+    /// # Errors
+    /// When there is no such process and none can be started.
+    pub fn fork(&self, exe: &Path, dir: &Path, stdio: [BorrowedFd<'_>; 3]) -> io::Result<()> {
+        use std::os::unix::ffi::OsStrExt;
+        let mut socket = self.0.lock().expect("no holder of this lock panics");
+        let send = |socket: &OwnedFd| fd_passing::send_all(socket, dir.as_os_str().as_bytes(), &stdio);
+        // The process may have been killed.
+        if socket.as_ref().is_none_or(|socket| send(socket).is_err()) {
+            let started = start(exe, dir)?;
+            send(&started)?;
+            *socket = Some(started);
+        }
+        Ok(())
+    }
+}
+
+/// Starts the process. Its argument is as long as the directory of a machine, since each supervisor later shows its own
+/// directory in that place.
+fn start(exe: &Path, dir: &Path) -> io::Result<OwnedFd> {
+    let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
+    let mut command = Command::new(exe);
+    let length = ARGV0.len() - ARGV0_FORK_SERVER.len() + dir.file_name().map_or(0, |name| name.len());
+    command.arg0(ARGV0_FORK_SERVER).arg(dir.with_file_name("-".repeat(length)));
+    let mut child = command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).spawn()?;
+    // The command has the other end of the socket, which must not stay open in this process.
+    drop(command);
+    tokio::spawn(async move { child.wait().await });
+    Ok(ours)
+}

@@ -1,0 +1,189 @@
+//! Quarantined disks: finding them, measuring them, and giving them back to machines.
+//!
+//! Each is a machine's whole directory below `quarantine/`, so nothing of it is copied. A restore exchanges two directories
+//! in one system call: at any moment the machine has one of the two disks, and no disk belongs to two machines.
+#![expect(clippy::disallowed_methods, reason = "machines' directories hold mounts and sockets: no seam fits them")]
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use fabric::ids::{Digest, MachineId};
+use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+
+use super::entry::{Shared, read_launch};
+use super::sweep::{list_matching, quarantined_since, rename};
+use super::{io_error, usage};
+use crate::limits::UIDS_PER_MACHINE;
+use crate::record::UPPER;
+use crate::{DualTimestamp, QuarantinedDisk, RuntimeError};
+
+/// Maximum number of disks in a list.
+const LISTED_MAX: usize = 1_000;
+/// File of a quarantined disk: its size in bytes.
+const SIZE_FILE: &str = "bytes";
+
+fn id_of(name: &str) -> String {
+    Digest::of(name.as_bytes()).short()
+}
+
+/// A quarantined disk by the name and the launch record of its directory. None if there is no disk in it.
+fn read(dir: &Path) -> Option<QuarantinedDisk> {
+    let name = dir.file_name()?.to_str()?;
+    let mut parts = name.split('-');
+    let (machine, epoch) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+    let since = quarantined_since(name)?.ledger.as_millis() as u64;
+    let launch = read_launch(dir);
+    // If a machine's disk is a volume, only its log is in quarantine.
+    let in_volume = launch.as_ref().is_some_and(|launch| launch.spec.options.disk().is_some());
+    if in_volume && usage::is_empty(&dir.join(UPPER)).unwrap_or(false) {
+        return None;
+    }
+    let launch = launch.map(|launch| (launch.tenant, launch.name, launch.spec.image));
+    let bytes = fs::read_to_string(dir.join(SIZE_FILE)).ok().and_then(|text| text.parse::<u64>().ok());
+    // The largest number stands for a disk that could not be measured.
+    let bytes = bytes.filter(|bytes| *bytes < u64::MAX);
+    // Some file systems record no creation time, and a copy of the data directory resets it.
+    let created = fs::metadata(dir).and_then(|metadata| metadata.created());
+    let launched = fs::metadata(dir.join(crate::record::LAUNCH)).and_then(|metadata| metadata.modified());
+    let earliest = created.into_iter().chain(launched).min().unwrap_or(UNIX_EPOCH);
+    let created_host_ms = earliest.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    Some(QuarantinedDisk { id: id_of(name), machine, epoch, launch, since_ms: since, bytes, created_host_ms })
+}
+
+/// Gives the files of a layer to the user ids of another machine, which begin at `base`. After an interruption, it starts anew.
+///
+/// # Errors
+/// When the file system refuses.
+pub fn shift_owners(upper: &Path, base: u32) -> io::Result<()> {
+    if fs::symlink_metadata(upper)?.uid() == base {
+        return Ok(());
+    }
+    // The layer itself changes its owner last, so that an interruption is noticed.
+    lchown(upper, Some(0), Some(0))?;
+    let (mut pending, mut pending_bytes) = (vec![upper.to_owned()], 0);
+    while let Some(dir) = pending.pop() {
+        pending_bytes -= dir.as_os_str().len().min(pending_bytes);
+        for entry in fs::read_dir(&dir)? {
+            let path = entry?.path();
+            if shift_owner(&path, base)? {
+                pending_bytes += path.as_os_str().len();
+                pending.push(path);
+            }
+            if pending_bytes > usage::NAMES_BYTES_MAX {
+                return Err(io::Error::other("it has too many directories"));
+            }
+        }
+    }
+    lchown(upper, Some(base), Some(base))
+}
+
+/// Gives one file to another machine. True if it is a directory.
+fn shift_owner(path: &Path, base: u32) -> io::Result<bool> {
+    let meta = fs::symlink_metadata(path)?;
+    // The ranges of all machines begin at multiples of their length.
+    let shifted = |id: u32| base + id % UIDS_PER_MACHINE;
+    let (uid, gid) = (shifted(meta.uid()), shifted(meta.gid()));
+    if (uid, gid) != (meta.uid(), meta.gid()) {
+        lchown(path, Some(uid), Some(gid))?;
+        // The kernel clears the set-id bits when the owner changes.
+        if !meta.is_symlink() && meta.mode() & 0o6000 != 0 {
+            fs::set_permissions(path, meta.permissions())?;
+        }
+    }
+    Ok(meta.is_dir())
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
+}
+
+impl Shared {
+    /// See [`crate::Runtime::kept_disks`].
+    pub fn quarantined_disks(&self) -> Vec<QuarantinedDisk> {
+        let mut dirs = list_matching(&self.quarantine(), |name| quarantined_since(name).is_some());
+        dirs.sort_unstable();
+        dirs.iter().filter_map(|dir| read(dir)).take(LISTED_MAX).collect()
+    }
+
+    /// The directory of a quarantined disk.
+    pub fn quarantined_dir(&self, id: &str) -> Result<PathBuf, RuntimeError> {
+        let found = list_matching(&self.quarantine(), |name| quarantined_since(name).is_some() && id_of(name) == id);
+        found.into_iter().next().ok_or_else(|| RuntimeError::NoDisk(id.to_owned()))
+    }
+
+    /// Gives the layer in a quarantined directory to the machine whose user ids begin at `base`.
+    pub async fn shift_layer(&self, dir: &Path, base: u32) -> Result<(), RuntimeError> {
+        // The size is no longer valid once the machine uses the disk.
+        let _ = fs::remove_file(dir.join(SIZE_FILE));
+        let upper = dir.join(UPPER);
+        let result = blocking(move || shift_owners(&upper, base)).await;
+        result.map_err(io_error(format!("change the owners of the files in {}", dir.display())))
+    }
+
+    /// Puts a quarantined directory in the place of the machine's own, which is in quarantine from `now` on.
+    pub fn exchange(&self, id: MachineId, restored: &Path, now: DualTimestamp) -> Result<(), RuntimeError> {
+        let (dir, staged) = (self.dir(id), self.quarantine_path(id, now));
+        // The quarantined directory first gets the name that the machine's own one is to have in quarantine. Under the old
+        // name, with its older time, the machine's own one would be removed too soon.
+        rename(restored, &staged)?;
+        if dir.exists() {
+            // File systems for overlayfs have this exchange, since overlayfs needs it, too.
+            let exchanged =
+                renameat2(AT_FDCWD, staged.as_path(), AT_FDCWD, dir.as_path(), RenameFlags::RENAME_EXCHANGE);
+            exchanged
+                .map_err(|error| io_error(format!("exchange {} and {}", dir.display(), staged.display()))(error.into()))
+        } else {
+            rename(&staged, &dir).map(drop)
+        }
+    }
+
+    /// Syncs the directories in which disks were renamed.
+    pub fn sync_dirs(&self) -> Result<(), RuntimeError> {
+        for dir in [self.machines(), self.quarantine()] {
+            let synced = fs::File::open(&dir).and_then(|dir| dir.sync_all());
+            synced.map_err(io_error(format!("sync {}", dir.display())))?;
+        }
+        Ok(())
+    }
+
+    /// Measures one quarantined disk that was not measured yet, so that a list of disks need not wait for it.
+    pub async fn measure_quarantined(&self) {
+        let unmeasured = |dir: &PathBuf| !dir.join(SIZE_FILE).exists();
+        let all = list_matching(&self.quarantine(), |name| quarantined_since(name).is_some());
+        let Some(dir) = all.into_iter().find(unmeasured) else { return };
+        let upper = dir.join(UPPER);
+        let bytes = blocking(move || usage::tree_bytes(&upper)).await.unwrap_or(u64::MAX);
+        if let Err(error) = fs::write(dir.join(SIZE_FILE), bytes.to_string()) {
+            tracing::debug!(dir = %dir.display(), %error, "the size of a disk that is kept aside is not noted");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quarantined_directory_identifies_its_machine() {
+        let temporary = tempfile::tempdir().unwrap();
+        let machine = MachineId([1; 16]);
+        let dir = temporary.path().join(format!("{machine}-3-1600000000-1700000000.1"));
+        fs::create_dir(&dir).unwrap();
+        let disk = read(&dir).unwrap();
+        assert_eq!((disk.machine, disk.epoch, disk.since_ms), (machine, 3, 1_700_000_000_000));
+        assert_eq!((disk.launch, disk.bytes), (None, None), "damaged, and not measured");
+        fs::write(dir.join(SIZE_FILE), "4096").unwrap();
+        assert_eq!(read(&dir).unwrap().bytes, Some(4096));
+        assert_eq!(read(&temporary.path().join("notes")), None);
+
+        let mut launch = crate::record::sample();
+        launch.spec.options.volumes = vec!["/dev/loop3:/".into()];
+        fs::write(dir.join(crate::record::LAUNCH), fabric::extension::encode(&launch)).unwrap();
+        assert_eq!(read(&dir), None, "its disk is a volume");
+        fs::create_dir_all(dir.join(UPPER).join("etc")).unwrap();
+        assert!(read(&dir).is_some(), "it had another one before");
+    }
+}

@@ -1,0 +1,128 @@
+//! How machines answer clients that are shown to them by their own addresses: the rules for answers to datagrams, and ports
+//! whose answers get lost.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::process::Stdio;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use fabric::binaries;
+use fabric::ids::MachineId;
+use nix::sched::{CloneFlags, setns};
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+use tokio::runtime::Handle;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout};
+
+use crate::clients;
+use crate::limits::{CLIENT_FALLBACK_TTL, REPLY_RULES_TIMEOUT, REPLY_RULES_TTL};
+
+/// Ports of machines at which no connection by a client's address succeeded, though others did: the machine leads them on
+/// by rules of its own. Each has the time when that was found out.
+#[derive(Debug, Default)]
+pub struct PlainPorts(Mutex<BTreeMap<(MachineId, u16), Instant>>);
+
+impl PlainPorts {
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<(MachineId, u16), Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether it is known to be one.
+    pub fn has(&self, id: MachineId, port: u16) -> bool {
+        self.entries().get(&(id, port)).is_some_and(|at| at.elapsed() < CLIENT_FALLBACK_TTL)
+    }
+
+    /// Adds a port.
+    pub fn add(&self, id: MachineId, port: u16) {
+        let mut entries = self.entries();
+        entries.retain(|_, at| at.elapsed() < CLIENT_FALLBACK_TTL);
+        entries.insert((id, port), Instant::now());
+    }
+}
+
+/// Whether a machine has the rules for answers to datagrams, once that is known.
+type Loaded = Arc<OnceCell<bool>>;
+
+/// The run of a machine that was to get those rules, and the time.
+type LoadAttempt = (Option<u32>, Instant, Loaded);
+
+/// Machines that were to get those rules.
+#[derive(Debug, Default)]
+pub struct UdpReplyRules(Mutex<BTreeMap<MachineId, LoadAttempt>>);
+
+impl UdpReplyRules {
+    fn entry(&self, id: MachineId, run: Option<u32>) -> Loaded {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Another run may have another network.
+        entries.retain(|machine, (entry_run, at, _)| {
+            at.elapsed() < REPLY_RULES_TTL && (*machine != id || *entry_run == run)
+        });
+        entries.entry(id).or_insert_with(|| (run, Instant::now(), Loaded::default())).2.clone()
+    }
+
+    /// Loads the rules into the network namespace of a machine, unless that was done a moment ago. Returns whether they are
+    /// there. Other clients of the machine wait meanwhile, since its answers to them would get lost.
+    pub async fn load(&self, id: MachineId, run: Option<u32>, namespace: &OwnedFd) -> bool {
+        let loading = async {
+            let loaded = load_rules(namespace).await;
+            if let Err(error) = &loaded {
+                tracing::debug!(machine = %id.short(), %error, "its programs see no addresses of clients by UDP");
+            }
+            loaded.is_ok()
+        };
+        let loaded = self.entry(id, run);
+        *loaded.get_or_init(|| loading).await
+    }
+}
+
+async fn load_rules(namespace: &OwnedFd) -> io::Result<()> {
+    let spawn = || {
+        clients::add_loopback_rule()?;
+        let mut nft = Command::new(binaries::find("nft"));
+        nft.args(["--file", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+        nft.kill_on_drop(true).spawn()
+    };
+    let mut child = in_namespace(namespace, spawn)?;
+    let run = async {
+        if let Some(mut stdin) = child.stdin.take() {
+            stdin.write_all(clients::UDP_REPLY_RULES.as_bytes()).await?;
+        }
+        child.wait_with_output().await
+    };
+    let output = timeout(REPLY_RULES_TIMEOUT, run).await??;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
+    }
+}
+
+/// Runs `work` in another network namespace. A namespace belongs to a thread, so a short-lived one enters it.
+pub fn in_namespace<T: Send>(namespace: &OwnedFd, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    let runtime = Handle::current();
+    let inside = || -> io::Result<T> {
+        setns(namespace, CloneFlags::CLONE_NEWNET)?;
+        let _runtime = runtime.enter();
+        work()
+    };
+    match std::thread::scope(|scope| scope.spawn(inside).join()) {
+        Ok(done) => done,
+        Err(panic) => std::panic::resume_unwind(panic),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn plain_port_entry_expires() {
+        tokio::time::pause();
+        let (ports, id) = (PlainPorts::default(), MachineId([1; 16]));
+        ports.add(id, 80);
+        assert_eq!([80, 81].map(|port| ports.has(id, port)), [true, false]);
+        tokio::time::advance(CLIENT_FALLBACK_TTL).await;
+        assert!(!ports.has(id, 80));
+    }
+}

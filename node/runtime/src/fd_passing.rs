@@ -1,0 +1,82 @@
+//! Messages between processes of a node that may carry a descriptor. No function here blocks.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+
+use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
+
+/// Sends bytes, with a descriptor if one is given. Returns how many bytes were taken.
+///
+/// # Errors
+/// When the other side is gone, or has not taken what was sent before.
+pub fn send(socket: impl AsFd, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> nix::Result<usize> {
+    send_all(socket, bytes, fd.as_slice())
+}
+
+/// The same with any number of descriptors.
+///
+/// # Errors
+/// As [`send`].
+pub fn send_all(socket: impl AsFd, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> nix::Result<usize> {
+    let fds: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
+    let rights = [ControlMessage::ScmRights(&fds)];
+    let control: &[ControlMessage<'_>] = if fds.is_empty() { &[] } else { &rights };
+    let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
+    sendmsg::<()>(socket.as_fd().as_raw_fd(), &[IoSlice::new(bytes)], control, flags, None)
+}
+
+/// Takes at most `most` bytes that have arrived, and the descriptor that came with them; no bytes once the other side is gone.
+///
+/// # Errors
+/// [`io::ErrorKind::WouldBlock`] when nothing has arrived.
+pub fn receive(socket: impl AsFd, max_len: usize) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
+    receive_all(socket, max_len).map(|(bytes, mut fds)| (bytes, fds.pop()))
+}
+
+/// The same with all its descriptors, of which a message has at most three.
+///
+/// # Errors
+/// As [`receive`].
+pub fn receive_all(socket: impl AsFd, max_len: usize) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
+    let mut bytes = vec![0; max_len];
+    let mut space = nix::cmsg_space!([RawFd; 3]);
+    let mut parts = [IoSliceMut::new(&mut bytes)];
+    let flags = MsgFlags::MSG_CMSG_CLOEXEC | MsgFlags::MSG_DONTWAIT;
+    let message = recvmsg::<()>(socket.as_fd().as_raw_fd(), &mut parts, Some(&mut space), flags)?;
+    let mut descriptors = Vec::new();
+    for control in message.cmsgs()? {
+        if let ControlMessageOwned::ScmRights(fds) = control {
+            for raw in fds {
+                #[expect(unsafe_code, reason = "nix gives bare numbers here")]
+                // SAFETY: the kernel has just made it for this message; nobody else knows it.
+                let owned = unsafe { OwnedFd::from_raw_fd(raw) };
+                descriptors.push(owned);
+            }
+        }
+    }
+    let count = message.bytes;
+    bytes.truncate(count);
+    Ok((bytes, descriptors))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::net::UnixStream;
+
+    #[test]
+    fn a_message_carries_a_descriptor_or_none() {
+        let (receiver, sender) = UnixStream::pair().unwrap();
+        assert_eq!(receive(&receiver, 9).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        send(&sender, b"none", None).unwrap();
+        let (bytes, fd) = receive(&receiver, 9).unwrap();
+        assert_eq!((bytes, fd.is_none()), (b"none".to_vec(), true));
+        let (pipe, other) = nix::unistd::pipe().unwrap();
+        send(&sender, b"one", Some(other.as_fd())).unwrap();
+        drop((other, sender));
+        let (_, fd) = receive(&receiver, 9).unwrap();
+        nix::unistd::write(fd.unwrap(), b"through").unwrap();
+        assert_eq!(nix::unistd::read(&pipe, &mut [0; 9]), Ok(7));
+        assert_eq!(receive(&receiver, 9).unwrap().0, b"");
+    }
+}

@@ -1,0 +1,442 @@
+//! The lines that daemon and supervisor exchange over the supervisor's socket: pure.
+//!
+//! A daemon of version N+1 talks to supervisors of version N after an upgrade, so unknown keys are skipped and keys are
+//! only ever added. One request per line; the answer is `ok`, `err TEXT`, `unknown REQUEST` or a status line. `watch` turns the
+//! connection into a feed of status lines.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+use std::time::Duration;
+
+use fabric::model::{Health, MachineState, Resources, Restart};
+
+use super::Frozen;
+use super::limits::{GRACE_MAX, REASON_BYTES_MAX};
+use super::record::nanos;
+
+/// A request of the daemon.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Request {
+    /// One status line.
+    Status,
+    /// A status line now and at every change.
+    Watch,
+    /// Send the signal, and kill after the grace; answered when nothing runs.
+    Stop {
+        /// Number of the signal.
+        signal: i32,
+        /// Time to end by itself.
+        grace: Duration,
+    },
+    /// Freeze the machine by order; answered when the kernel has confirmed it.
+    Freeze,
+    /// End the freeze by order.
+    Thaw,
+    /// A new lease deadline.
+    Renew {
+        /// On `CLOCK_BOOTTIME`.
+        deadline: Duration,
+        /// End the freeze by lease, too.
+        thaw: bool,
+    },
+    /// An earlier lease deadline; a later one is ignored.
+    Shorten {
+        /// On `CLOCK_BOOTTIME`.
+        deadline: Duration,
+    },
+    /// Write the launch record again: the one on the disk is damaged.
+    RewriteRecord,
+    /// The machine was given these limits, which are in force already.
+    Limits {
+        /// Guarantees and caps.
+        resources: Resources,
+        /// When to start it again.
+        restart: Restart,
+    },
+    /// An unconnected TCP socket of the machine's network namespace, passed along with `ok`.
+    Socket {
+        /// IPv6 instead of IPv4.
+        v6: bool,
+    },
+    /// The machine's network namespace, passed along with `ok`. It is the same as long as the supervisor lives.
+    Network,
+    /// The machine has its interfaces: its first run waits for this if it has networks.
+    NetworkReady,
+    /// Read the launch again, mount its volumes, and end any freeze. The volumes are passed along with `ok`.
+    Reload,
+    /// A socket that receives the machine's output from now on, passed along with `ok`. Its first message carries the
+    /// machine's input, if that is open.
+    Console,
+}
+
+/// The answer to a line that is not a valid request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BadRequest {
+    /// This version has no request of that name.
+    Unknown(String),
+    /// Something else is wrong with it.
+    Malformed(String),
+}
+
+impl fmt::Display for BadRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            BadRequest::Unknown(name) => write!(f, "unknown {name:?}"),
+            BadRequest::Malformed(reason) => write!(f, "err {reason}"),
+        }
+    }
+}
+
+impl From<String> for BadRequest {
+    fn from(reason: String) -> Self {
+        BadRequest::Malformed(reason)
+    }
+}
+
+/// Restart policies by their numbers in a line.
+const RESTARTS: [Restart; 3] = [Restart::Always, Restart::OnFailure, Restart::Never];
+
+fn saturating_u32(number: u64) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+impl fmt::Display for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Request::Status => f.write_str("status"),
+            Request::Watch => f.write_str("watch"),
+            Request::Stop { signal, grace } => write!(f, "stop {signal} {}", grace.as_millis()),
+            Request::Freeze => f.write_str("freeze"),
+            Request::Thaw => f.write_str("thaw"),
+            Request::Renew { deadline, thaw } => write!(f, "renew {} {}", nanos(*deadline), u8::from(*thaw)),
+            Request::Shorten { deadline } => write!(f, "shorten {}", nanos(*deadline)),
+            Request::RewriteRecord => f.write_str("record"),
+            Request::Limits { resources, restart } => {
+                let Resources { cpu_millis, memory_bytes, burst_cpu_millis, burst_memory_bytes, pids_max } = resources;
+                let caps = (burst_cpu_millis.unwrap_or(0), burst_memory_bytes.unwrap_or(0));
+                let policy = RESTARTS.iter().position(|policy| policy == restart).unwrap_or(0);
+                write!(f, "limits {cpu_millis} {memory_bytes} {} {} {pids_max} {policy}", caps.0, caps.1)
+            }
+            Request::Socket { v6 } => write!(f, "socket {}", if *v6 { 6 } else { 4 }),
+            Request::Network => f.write_str("network"),
+            Request::NetworkReady => f.write_str("go"),
+            Request::Reload => f.write_str("reload"),
+            Request::Console => f.write_str("console"),
+        }
+    }
+}
+
+impl FromStr for Request {
+    type Err = BadRequest;
+
+    fn from_str(line: &str) -> Result<Self, BadRequest> {
+        let mut words = line.split(' ');
+        let verb = words.next().unwrap_or_default();
+        let mut number = |what: &str| {
+            let word = words.next().ok_or_else(|| format!("{verb}: {what} is missing"))?;
+            word.parse::<u64>().map_err(|_| format!("{verb}: {word:?} is no {what}"))
+        };
+        let request = match verb {
+            "status" => Request::Status,
+            "watch" => Request::Watch,
+            "freeze" => Request::Freeze,
+            "thaw" => Request::Thaw,
+            "record" => Request::RewriteRecord,
+            "network" => Request::Network,
+            "go" => Request::NetworkReady,
+            "reload" => Request::Reload,
+            "console" => Request::Console,
+            "stop" => {
+                let signal = i32::try_from(number("signal")?).unwrap_or(0);
+                if !(1..=64).contains(&signal) {
+                    return Err(format!("stop: {signal} is no signal").into());
+                }
+                Request::Stop { signal, grace: Duration::from_millis(number("grace")?).min(GRACE_MAX) }
+            }
+            "renew" => {
+                Request::Renew { deadline: Duration::from_nanos(number("deadline")?), thaw: number("thaw")? == 1 }
+            }
+            "limits" => Request::Limits {
+                resources: Resources {
+                    cpu_millis: saturating_u32(number("guarantee")?),
+                    memory_bytes: number("guarantee")?,
+                    burst_cpu_millis: Some(saturating_u32(number("cap")?)).filter(|cap| *cap > 0),
+                    burst_memory_bytes: Some(number("cap")?).filter(|cap| *cap > 0),
+                    pids_max: saturating_u32(number("cap")?),
+                },
+                restart: RESTARTS.get(number("policy")? as usize).copied().unwrap_or_default(),
+            },
+            "shorten" => Request::Shorten { deadline: Duration::from_nanos(number("deadline")?) },
+            "socket" => Request::Socket { v6: number("version")? == 6 },
+            other => return Err(BadRequest::Unknown(other.to_owned())),
+        };
+        match words.next() {
+            Some(_) => Err(format!("{verb}: too many words").into()),
+            None => Ok(request),
+        }
+    }
+}
+
+/// The status of a machine, as its supervisor sends it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StatusLine {
+    /// Its state, without regard to freezes.
+    pub state: MachineState,
+    /// Pid 1 of the machine, as the host numbers it.
+    pub pid: Option<u32>,
+    /// Since when it runs, Unix milliseconds.
+    pub started_ms: Option<u64>,
+    /// Number of restarts by the restart policy.
+    pub restarts: u32,
+    /// Exit code of the last run, or 128 + signal.
+    pub exit_code: Option<i32>,
+    /// Why it is frozen, if it is.
+    pub frozen: Frozen,
+    /// Its lease deadline.
+    pub deadline: Option<Duration>,
+    /// Whether it is ready; none from supervisors of earlier versions.
+    pub ready: Option<bool>,
+    /// Result of its health checks.
+    pub health: Option<Health>,
+    /// It failed because its lease was over before it could start.
+    pub lease_expired: bool,
+    /// Its addresses in its networks, some of them.
+    pub addresses: Vec<IpAddr>,
+    /// Its programs can be shown the addresses of clients. False from supervisors of earlier versions.
+    pub preserves_client_ip: bool,
+    /// The reason for its state, as users read it.
+    pub reason: Option<String>,
+}
+
+impl StatusLine {
+    /// A machine of which nothing runs.
+    pub fn down(state: MachineState, reason: Option<String>) -> Self {
+        StatusLine {
+            state,
+            pid: None,
+            started_ms: None,
+            restarts: 0,
+            exit_code: None,
+            frozen: Frozen::default(),
+            deadline: None,
+            ready: None,
+            health: None,
+            lease_expired: false,
+            addresses: vec![],
+            preserves_client_ip: false,
+            reason,
+        }
+    }
+
+    /// The state as users see it: a frozen machine is not shown as running.
+    pub fn display_state(&self) -> MachineState {
+        let frozen = self.frozen.by_lease || self.frozen.by_request;
+        match self.state {
+            MachineState::Running | MachineState::Restarting | MachineState::Preparing if frozen => {
+                MachineState::Frozen
+            }
+            // It is started again with the next lease, so those who wait for it must not give up.
+            MachineState::Failed if self.lease_expired => MachineState::Stopped,
+            state => state,
+        }
+    }
+}
+
+const STATES: [(&str, MachineState); 8] = [
+    ("pending", MachineState::Pending),
+    ("preparing", MachineState::Preparing),
+    ("running", MachineState::Running),
+    ("frozen", MachineState::Frozen),
+    ("restarting", MachineState::Restarting),
+    ("stopped", MachineState::Stopped),
+    ("exited", MachineState::Exited),
+    ("failed", MachineState::Failed),
+];
+
+const HEALTHS: [(&str, Health); 3] =
+    [("starting", Health::Starting), ("healthy", Health::Healthy), ("unhealthy", Health::Unhealthy)];
+
+impl fmt::Display for StatusLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = STATES.iter().find(|(_, state)| *state == self.state).map_or("failed", |(word, _)| word);
+        write!(f, "status v=1 state={state} restarts={}", self.restarts)?;
+        write!(f, " by_lease={} by_order={}", u8::from(self.frozen.by_lease), u8::from(self.frozen.by_request))?;
+        if let Some(pid) = self.pid {
+            write!(f, " pid={pid}")?;
+        }
+        if let Some(at) = self.started_ms {
+            write!(f, " started_ms={at}")?;
+        }
+        if let Some(code) = self.exit_code {
+            write!(f, " exit={code}")?;
+        }
+        if let Some(deadline) = self.deadline {
+            write!(f, " deadline={}", nanos(deadline))?;
+        }
+        if let Some(ready) = self.ready {
+            write!(f, " ready={}", u8::from(ready))?;
+        }
+        if let Some((word, _)) = HEALTHS.iter().find(|(_, health)| Some(*health) == self.health) {
+            write!(f, " health={word}")?;
+        }
+        if self.lease_expired {
+            f.write_str(" lease_over=1")?;
+        }
+        if !self.addresses.is_empty() {
+            let addresses: Vec<String> = self.addresses.iter().map(ToString::to_string).collect();
+            write!(f, " addresses={}", addresses.join(","))?;
+        }
+        if self.preserves_client_ip {
+            f.write_str(" clients=1")?;
+        }
+        match &self.reason {
+            // The reason is last, so that it may hold spaces.
+            Some(reason) => write!(f, " reason={}", one_line(reason)),
+            None => Ok(()),
+        }
+    }
+}
+
+impl FromStr for StatusLine {
+    type Err = String;
+
+    fn from_str(line: &str) -> Result<Self, String> {
+        let rest = line.strip_prefix("status ").ok_or_else(|| format!("{line:?} is no status"))?;
+        let (fields, reason) = match rest.split_once(" reason=") {
+            Some((fields, reason)) => (fields, Some(reason.to_owned())),
+            None => (rest, None),
+        };
+        let get = |key: &str| {
+            fields.split(' ').find_map(|field| field.split_once('=').filter(|(k, _)| *k == key).map(|(_, v)| v))
+        };
+        fn number<T: FromStr>(key: &str, value: Option<&str>) -> Result<Option<T>, String> {
+            value.map(|v| v.parse().map_err(|_| format!("{key}={v} is no number"))).transpose()
+        }
+        let word = get("state").ok_or("a status without a state")?;
+        // An unknown state is of a later version. The machine counts as up, since its supervisor answers.
+        let state = STATES.iter().find(|(name, _)| *name == word).map_or(MachineState::Running, |(_, state)| *state);
+        Ok(StatusLine {
+            state,
+            pid: number("pid", get("pid"))?,
+            started_ms: number("started_ms", get("started_ms"))?,
+            restarts: number("restarts", get("restarts"))?.unwrap_or(0),
+            exit_code: number("exit", get("exit"))?,
+            frozen: Frozen { by_lease: get("by_lease") == Some("1"), by_request: get("by_order") == Some("1") },
+            deadline: number("deadline", get("deadline"))?.map(Duration::from_nanos),
+            ready: get("ready").map(|word| word == "1"),
+            health: HEALTHS.iter().find(|(word, _)| Some(*word) == get("health")).map(|(_, health)| *health),
+            lease_expired: get("lease_over") == Some("1"),
+            addresses: get("addresses").unwrap_or_default().split(',').filter_map(|word| word.parse().ok()).collect(),
+            preserves_client_ip: get("clients") == Some("1"),
+            reason,
+        })
+    }
+}
+
+/// A text that fits a line: no control characters, bounded.
+pub fn one_line(text: &str) -> String {
+    let mut out = String::new();
+    for c in text.chars().map(|c| if c.is_control() { ' ' } else { c }) {
+        if out.len() + c.len_utf8() > REASON_BYTES_MAX {
+            break;
+        }
+        out.push(c);
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn requests_round_trip() {
+        let second = Duration::from_secs(1);
+        let resources =
+            Resources { burst_cpu_millis: Some(2_000), burst_memory_bytes: Some(1 << 40), ..Resources::default() };
+        for request in [
+            Request::Status,
+            Request::Watch,
+            Request::Stop { signal: 15, grace: second },
+            Request::Freeze,
+            Request::Thaw,
+            Request::RewriteRecord,
+            Request::Limits { resources: Resources::default(), restart: Restart::OnFailure },
+            Request::Limits { resources, restart: Restart::Never },
+            Request::Renew { deadline: second, thaw: true },
+            Request::Shorten { deadline: second },
+            Request::Socket { v6: true },
+            Request::Network,
+            Request::NetworkReady,
+            Request::Console,
+        ] {
+            assert_eq!(request.to_string().parse(), Ok(request));
+        }
+    }
+
+    #[test]
+    fn bad_requests_report_the_problem() {
+        for (line, part) in [
+            ("", "unknown"),
+            ("stop", "missing"),
+            ("stop 0 5", "no signal"),
+            ("stop 99999999999 5", "no signal"),
+            ("renew x 1", "no deadline"),
+            ("freeze now", "too many"),
+        ] {
+            let error = line.parse::<Request>().unwrap_err().to_string();
+            assert!(error.contains(part), "{line}: {error}");
+        }
+    }
+
+    fn status() -> StatusLine {
+        StatusLine {
+            state: MachineState::Restarting,
+            pid: Some(42),
+            started_ms: Some(1),
+            restarts: 3,
+            exit_code: Some(137),
+            frozen: Frozen { by_lease: true, by_request: false },
+            deadline: Some(Duration::from_nanos(77)),
+            ready: Some(false),
+            health: Some(Health::Unhealthy),
+            lease_expired: true,
+            addresses: vec!["10.0.0.2".parse().unwrap(), "fd00::2".parse().unwrap()],
+            preserves_client_ip: true,
+            reason: Some("out of memory (cap 64 MiB)".into()),
+        }
+    }
+
+    #[test]
+    fn status_round_trips_and_skips_unknown_keys() {
+        assert_eq!(status().to_string().parse(), Ok(status()));
+        let newer = status().to_string().replace("status v=1", "status v=2 colour=blue");
+        assert_eq!(newer.parse(), Ok(status()));
+        let down = StatusLine::down(MachineState::Stopped, None);
+        assert_eq!(down.to_string().parse(), Ok(down));
+    }
+
+    #[test]
+    fn frozen_state_is_displayed_unless_exited() {
+        assert_eq!(status().display_state(), MachineState::Frozen);
+        let exited = StatusLine { state: MachineState::Exited, ..status() };
+        assert_eq!(exited.display_state(), MachineState::Exited);
+    }
+
+    proptest! {
+        #[test]
+        fn parsing_never_panics(line in ".{0,200}") {
+            let _ = line.parse::<Request>();
+            let _ = line.parse::<StatusLine>();
+            let _ = format!("status {line}").parse::<StatusLine>();
+        }
+
+        #[test]
+        fn a_reason_is_one_bounded_line(text in ".{0,400}") {
+            let line = one_line(&text);
+            prop_assert!(line.len() <= REASON_BYTES_MAX && !line.contains('\n'));
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! The machine's own control groups, where programs look for their limits: JVM, Go, Node.js and others size themselves by them.
+//!
+//! The process is in a control group namespace of its own, so that each hierarchy begins at the machine's group.
+#![expect(clippy::disallowed_methods, reason = "control groups are the kernel and not the data directory")]
+
+use std::ffi::{CStr, CString};
+use std::fs;
+use std::io;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use nix::mount::{MntFlags, umount2};
+
+use super::files::ensure_file;
+use super::system_mounts::HARDENED;
+use super::{attr, io_context, sys};
+
+const MOUNT_POINT: &str = "/sys/fs/cgroup";
+/// Controllers of version 1 for which each machine has a group of its own.
+const PER_MACHINE: [&str; 4] = ["cpu", "cpuacct", "memory", "pids"];
+
+/// Shows the machine's groups, read-only. If groups of version 2 are `lent` to systemd, it can make groups for its services there.
+pub fn mount_cgroups(delegate: bool) -> io::Result<()> {
+    if !Path::new(MOUNT_POINT).is_dir() {
+        return Err(io::Error::other("this host's /sys is hidden"));
+    }
+    let groups = fs::read_to_string("/proc/self/cgroup")?;
+    let hierarchies = v1_hierarchies(&groups);
+    if delegate || hierarchies.is_empty() {
+        let flags = if delegate { 0 } else { attr::RDONLY };
+        return sys::attach(&sys::new_mount(c"cgroup2", &[], HARDENED | flags)?, c"/sys/fs/cgroup");
+    }
+    let tmpfs = sys::new_mount(c"tmpfs", &[(c"mode", c"755"), (c"size", c"65536")], HARDENED)?;
+    sys::attach(&tmpfs, c"/sys/fs/cgroup")?;
+    hierarchies.iter().try_for_each(|controllers| mount_hierarchy(controllers))?;
+    sys::set_mount_attr(&tmpfs, attr::RDONLY, None)
+}
+
+/// Hierarchies of version 1 that are of use to programs, each by its controllers, from the text of `/proc/self/cgroup`.
+fn v1_hierarchies(groups: &str) -> Vec<&str> {
+    let all = groups.lines().filter_map(|line| line.split(':').nth(1));
+    all.filter(|controllers| controllers.split(',').any(|name| name == "cpuset" || PER_MACHINE.contains(&name)))
+        .collect()
+}
+
+fn mount_hierarchy(controllers: &str) -> io::Result<()> {
+    let dir = format!("{MOUNT_POINT}/{controllers}");
+    fs::create_dir(&dir)?;
+    let flags = controllers.split(',').map(CString::new).collect::<Result<Vec<_>, _>>()?;
+    let flags: Vec<(&CStr, &CStr)> = flags.iter().map(|flag| (flag.as_c_str(), c"")).collect();
+    let hierarchy = io_context(controllers, sys::new_mount(c"cgroup", &flags, HARDENED | attr::RDONLY))?;
+    sys::attach(&hierarchy, &CString::new(dir.as_str())?)?;
+    if !controllers.split(',').any(|name| PER_MACHINE.contains(&name)) {
+        // The machine has no group of its own in this hierarchy, where it would also see the groups of others. Java
+        // must find the hierarchy before it accepts any other, so the machine gets one file of it.
+        let path = format!("{dir}/cpuset.cpus");
+        let cpus = sys::clone_mount(&CString::new(path.as_str())?, false)?;
+        umount2(dir.as_str(), MntFlags::MNT_DETACH)?;
+        ensure_file(&path, "")?;
+        sys::attach(&cpus, &CString::new(path)?)?;
+    }
+    let mut aliases = controllers.split(',').filter(|name| *name != controllers);
+    aliases.try_for_each(|name| symlink(controllers, format!("{MOUNT_POINT}/{name}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn v1_hierarchies_are_selected_by_controller() {
+        let groups = "9:name=systemd:/\n8:pids:/\n6:freezer:/\n3:cpuset:/\n2:cpu,cpuacct:/\n0::/\n";
+        assert_eq!(v1_hierarchies(groups), ["pids", "cpuset", "cpu,cpuacct"]);
+        assert_eq!(v1_hierarchies("0::/\n"), [""; 0]);
+    }
+}

@@ -1,0 +1,61 @@
+//! Volumes whose content the node does not keep: folders of its host, and exports of NFS servers.
+#![expect(clippy::disallowed_methods, reason = "reads what the kernel of the host can do")]
+
+use std::ffi::CString;
+use std::fs;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use fabric::model::{MountSource, split_nfs_export};
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
+
+use super::{attr, io_context, sys};
+
+/// Versions of the protocol, newest first.
+const NFS_VERSIONS: [&str; 3] = ["4.2", "4.1", "4.0"];
+
+/// Opens such a volume; none if it has a device. `read_only` is an attribute of the mount, or 0.
+pub(super) fn open(source: &str, read_only: u64, users: &OwnedFd) -> Option<io::Result<OwnedFd>> {
+    match MountSource::parse(source)? {
+        MountSource::Device(_) => None,
+        MountSource::Folder(path) => Some(io_context(&path, open_host_dir(&path, read_only, users))),
+        MountSource::Nfs(export) => Some(io_context(&export, open_nfs(&export, read_only))),
+    }
+}
+
+/// A folder of the host. Its files belong to the machine's users as to those of the host with the same ids.
+fn open_host_dir(path: &str, read_only: u64, users: &OwnedFd) -> io::Result<OwnedFd> {
+    // The node has checked this very path, so a link that has taken its place since must not be followed.
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let folder = rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
+    let mount = sys::clone_mount(&CString::new(format!("/proc/self/fd/{}", folder.as_raw_fd()))?, false)?;
+    let attributes = attr::NODEV | attr::NOSUID | read_only;
+    // Some file systems, such as most of FUSE, cannot map owners. There, all files belong to nobody.
+    sys::set_mount_attr(&mount, attributes | attr::IDMAP, Some(users))
+        .or_else(|_| sys::set_mount_attr(&mount, attributes, None))?;
+    Ok(mount)
+}
+
+/// An export of a server. The kernel maps no owners here, so all files belong to nobody.
+fn open_nfs(export: &str, read_only: u64) -> io::Result<OwnedFd> {
+    let (host, _) = split_nfs_export(export).unwrap_or_default();
+    let (source, address) = (CString::new(export)?, CString::new(host.trim_matches(['[', ']']))?);
+    let mut first_error = None;
+    for version in NFS_VERSIONS {
+        let version = CString::new(version)?;
+        let options = [(c"source", &*source), (c"addr", &*address), (c"vers", &*version)];
+        match sys::new_mount(c"nfs4", &options, attr::NODEV | attr::NOSUID | read_only) {
+            // An earlier version would not help.
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => {
+                return Err(error);
+            }
+            Err(error) => first_error = first_error.or(Some(error)),
+            mounted => return mounted,
+        }
+    }
+    let file_systems = fs::read_to_string("/proc/filesystems").unwrap_or_default();
+    if !file_systems.lines().any(|line| line.ends_with("\tnfs4")) {
+        return Err(io::Error::other("the kernel of this host has no NFS 4 (its module is nfsv4)"));
+    }
+    Err(first_error.unwrap_or_else(|| io::Error::other("it was not mounted")))
+}

@@ -1,0 +1,200 @@
+//! File systems of the kernel and in memory that a machine has: /proc, /sys, /dev, and what it asks for.
+#![expect(clippy::disallowed_methods, reason = "works inside the machine's root, not in the data directory")]
+
+use std::ffi::{CStr, CString};
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use fabric::model::{Init, MachineOptions, NODE_SOCKETS, TmpfsMount};
+
+use super::files::{ensure_dir, ensure_file};
+use super::{attr, io_context, sys};
+use crate::limits::SHM_BYTES;
+
+/// Attributes of file systems that hold no programs.
+pub const HARDENED: u64 = attr::NOSUID | attr::NODEV | attr::NOEXEC;
+
+/// File systems and devices that are made while those of the host are still visible, and attached after the root has changed.
+pub struct SystemMounts {
+    proc: OwnedFd,
+    sysfs: Option<OwnedFd>,
+    dev: OwnedFd,
+    pts: OwnedFd,
+    shm: OwnedFd,
+    mqueue: OwnedFd,
+    devices: Vec<(&'static CStr, OwnedFd)>,
+}
+
+impl SystemMounts {
+    /// Makes them; `shm_bytes` is the size of /dev/shm. A host has 4,096 terminals, of which a guarded machine gets few.
+    pub fn create(shm_bytes: Option<u64>, restricted: bool) -> io::Result<Self> {
+        // The kernel gives a new proc or sysfs to a user namespace only while it can see a whole one.
+        let size = CString::new(shm_bytes.unwrap_or(SHM_BYTES).to_string())?;
+        let terminals = if restricted { c"64" } else { c"1048576" };
+        Ok(SystemMounts {
+            proc: sys::new_mount(c"proc", &[], HARDENED)?,
+            // Where the host's own sysfs is masked (a node in a container) machines have none.
+            sysfs: sys::new_mount(c"sysfs", &[], HARDENED | attr::RDONLY).ok(),
+            dev: sys::new_mount(c"tmpfs", &[(c"mode", c"755"), (c"size", c"65536")], attr::NOSUID | attr::NOEXEC)?,
+            pts: sys::new_mount(
+                c"devpts",
+                &[
+                    (c"newinstance", c""),
+                    (c"ptmxmode", c"0666"),
+                    (c"mode", c"0620"),
+                    (c"gid", c"5"),
+                    (c"max", terminals),
+                ],
+                attr::NOSUID | attr::NOEXEC,
+            )?,
+            shm: sys::new_mount(c"tmpfs", &[(c"mode", c"1777"), (c"size", size.as_c_str())], HARDENED)?,
+            mqueue: sys::new_mount(c"mqueue", &[], HARDENED)?,
+            devices: [c"/dev/null", c"/dev/zero", c"/dev/full", c"/dev/random", c"/dev/urandom", c"/dev/tty"]
+                .into_iter()
+                .map(|path| Ok((path, io_context(path.to_string_lossy(), sys::clone_mount(path, false))?)))
+                .collect::<io::Result<_>>()?,
+        })
+    }
+
+    /// Attaches them at their paths.
+    pub fn attach(&self) -> io::Result<()> {
+        for dir in ["/proc", "/sys", "/dev"] {
+            ensure_dir(dir, 0o755)?;
+        }
+        let at = |path: &CStr, mount: &OwnedFd| io_context(path.to_string_lossy(), sys::attach(mount, path));
+        at(c"/proc", &self.proc)?;
+        if let Some(sysfs) = &self.sysfs {
+            at(c"/sys", sysfs)?;
+        }
+        at(c"/dev", &self.dev)?;
+        for dir in ["/dev/pts", "/dev/shm", "/dev/mqueue"] {
+            ensure_dir(dir, 0o755)?;
+        }
+        at(c"/dev/pts", &self.pts)?;
+        at(c"/dev/shm", &self.shm)?;
+        at(c"/dev/mqueue", &self.mqueue)?;
+        for (path, device) in &self.devices {
+            io_context(path.to_string_lossy(), ensure_file(&path.to_string_lossy(), ""))?;
+            at(path, device)?;
+        }
+        let links = [
+            ("pts/ptmx", "/dev/ptmx"),
+            ("/proc/self/fd", "/dev/fd"),
+            ("/proc/self/fd/0", "/dev/stdin"),
+            ("/proc/self/fd/1", "/dev/stdout"),
+            ("/proc/self/fd/2", "/dev/stderr"),
+        ];
+        links.iter().try_for_each(|(to, link)| io_context(link, symlink(to, link)))
+    }
+}
+
+/// Attaches devices of the host at the paths that the machine asks for.
+pub fn attach_devices(devices: &[(String, OwnedFd)]) -> io::Result<()> {
+    for (path, device) in devices {
+        let parent = Path::new(path).parent().unwrap_or(Path::new("/dev"));
+        io_context(path, fs::create_dir_all(parent).and_then(|()| ensure_file(path, "")))?;
+        io_context(path, sys::attach(device, &CString::new(path.as_str())?))?;
+    }
+    Ok(())
+}
+
+/// Attaches the sockets of the node at their path in the machine. It can connect to them, but change nothing there.
+pub fn attach_sockets(sockets: &OwnedFd) -> io::Result<()> {
+    io_context(NODE_SOCKETS, sys::set_mount_attr(sockets, HARDENED | attr::RDONLY, None))?;
+    io_context(NODE_SOCKETS, fs::create_dir_all(NODE_SOCKETS))?;
+    io_context(NODE_SOCKETS, sys::attach(sockets, &CString::new(NODE_SOCKETS)?))
+}
+
+/// Directories that systemd needs in memory, with their modes.
+const SYSTEMD_TMPFS: [(&str, &str); 3] = [("/run", "755"), ("/run/lock", "1777"), ("/tmp", "1777")];
+
+/// The directories that the machine has in memory.
+pub fn tmpfs_mounts(options: &MachineOptions) -> impl Iterator<Item = TmpfsMount> + '_ {
+    let systemd =
+        SYSTEMD_TMPFS.into_iter().filter(move |_| options.init == Init::Systemd).map(|(path, mode)| TmpfsMount {
+            path: path.to_owned(),
+            options: vec![("mode".to_owned(), mode.to_owned())],
+            read_only: false,
+            exec: true,
+            suid: false,
+        });
+    systemd.chain(options.tmpfs.iter().filter_map(|spec| TmpfsMount::parse(spec)))
+}
+
+/// Mounts one of them at its path, which exists.
+pub fn mount_tmpfs(mount: &TmpfsMount) -> io::Result<()> {
+    let text = |text: &String| CString::new(text.as_str());
+    let pair = |(key, value): &(String, String)| -> io::Result<_> { Ok((text(key)?, text(value)?)) };
+    let pairs: Vec<(CString, CString)> = mount.options.iter().map(pair).collect::<io::Result<_>>()?;
+    let pairs: Vec<(&CStr, &CStr)> = pairs.iter().map(|(key, value)| (key.as_c_str(), value.as_c_str())).collect();
+    let unless = |allowed: bool, attribute: u64| if allowed { 0 } else { attribute };
+    let attributes = attr::NODEV | unless(mount.exec, attr::NOEXEC) | unless(mount.suid, attr::NOSUID);
+    let tmpfs = sys::new_mount(c"tmpfs", &pairs, attributes | unless(!mount.read_only, attr::RDONLY));
+    io_context(&mount.path, sys::attach(&io_context(&mount.path, tmpfs)?, &CString::new(mount.path.as_str())?))
+}
+
+/// Parts of /proc and /sys that show the host or act on it. Files are covered by /dev/null, directories by empty ones.
+const MASKED: [&CStr; 12] = [
+    c"/proc/acpi",
+    c"/proc/asound",
+    c"/proc/interrupts",
+    c"/proc/kcore",
+    c"/proc/keys",
+    c"/proc/latency_stats",
+    c"/proc/sched_debug",
+    c"/proc/scsi",
+    c"/proc/timer_list",
+    c"/proc/timer_stats",
+    c"/sys/firmware",
+    c"/sys/devices/virtual/powercap",
+];
+
+/// The same for guarded machines: the disks of the host, which tell of the volumes of others, and its hardware.
+const MASKED_IF_RESTRICTED: [&CStr; 8] = [
+    c"/proc/diskstats",
+    c"/proc/partitions",
+    c"/proc/fs",
+    c"/sys/block",
+    c"/sys/class/block",
+    c"/sys/devices/virtual/block",
+    c"/sys/devices/virtual/dmi",
+    c"/sys/fs/ext4",
+];
+
+/// Parts of /proc that may be read but not written.
+const READ_ONLY: [&CStr; 5] = [c"/proc/bus", c"/proc/fs", c"/proc/irq", c"/proc/sys", c"/proc/sysrq-trigger"];
+
+/// Covers the parts of /proc and /sys that a machine must not see, and protects those that it must not write.
+pub fn mask(restricted: bool) -> io::Result<()> {
+    for path in MASKED.into_iter().chain(MASKED_IF_RESTRICTED.into_iter().filter(|_| restricted)) {
+        let Ok(meta) = fs::symlink_metadata(Path::new(&*path.to_string_lossy())) else { continue };
+        let cover = if meta.is_dir() {
+            sys::new_mount(c"tmpfs", &[(c"size", c"4096")], HARDENED | attr::RDONLY)?
+        } else {
+            sys::clone_mount(c"/dev/null", false)?
+        };
+        io_context(path.to_string_lossy(), sys::attach(&cover, path))?;
+    }
+    for path in READ_ONLY {
+        if !Path::new(&*path.to_string_lossy()).exists() {
+            continue;
+        }
+        let copy = sys::clone_mount(path, false)?;
+        sys::set_mount_attr(&copy, attr::RDONLY | HARDENED, None)?;
+        io_context(path.to_string_lossy(), sys::attach(&copy, path))?;
+    }
+    Ok(())
+}
+
+/// Shows the program's input and outputs as those of pid 1, whose own descriptors are closed to the machine. Programs
+/// assume that pid 1 is the machine's program, and that writing to `/proc/1/fd/1` reaches its log.
+pub fn link_pid1_stdio() -> io::Result<()> {
+    let tmpfs = sys::new_mount(c"tmpfs", &[(c"mode", c"755"), (c"size", c"4096")], HARDENED)?;
+    sys::attach(&tmpfs, c"/proc/1/fd")?;
+    // The program is the first child of pid 1, and so has pid 2.
+    (0..3).try_for_each(|fd| symlink(format!("/proc/2/fd/{fd}"), format!("/proc/1/fd/{fd}")))?;
+    sys::set_mount_attr(&tmpfs, attr::RDONLY, None)
+}

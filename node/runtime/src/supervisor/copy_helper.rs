@@ -1,0 +1,158 @@
+//! Copies files out of a machine or into it: a short-lived process of the daemon, `smartnode-copy PROCESS DIR SWITCHES PATH`, with
+//! the archive on its standard output or input. Without a process the machine is down.
+//!
+//! It needs no programs in the machine. In a machine that runs, it sees the files as the machine does and is in its
+//! control group. So it is frozen and ends with the machine, and writes nothing that a move or a lease would miss. If
+//! the machine is down, it mounts the disk as a supervisor does, and holds the machine's lock, so that no supervisor
+//! does the same. Either way it has no more rights than the machine's own root.
+#![expect(clippy::disallowed_methods, reason = "works in the machine's own directory, and maps the users of a process")]
+
+use std::ffi::{CString, OsString};
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use fabric::model::{MachineOptions, VolumeMount};
+use nix::fcntl::{Flock, FlockArg, OFlag};
+use nix::sched::{CloneFlags, setns};
+use nix::sys::wait::waitpid;
+
+use super::{exec_helper, init};
+use crate::confine::confine;
+use crate::confine::identity::Identity;
+use crate::files::{Tree, UnpackOptions, pack, unpack};
+use crate::limits::UIDS_PER_MACHINE;
+use crate::process::Process;
+use crate::record::{self, LaunchRecord, MERGED, PID};
+use crate::session::CopySpec;
+use crate::{rootfs, sys};
+
+/// The options of a copy as one argument.
+pub fn encode_switches(files: &CopySpec) -> String {
+    let all = [(files.upload, 'i'), (files.follow, 'f'), (files.unpack, 'u'), (files.keep_owners, 'o')];
+    all.into_iter().filter(|(is_on, _)| *is_on).map(|(_, letter)| letter).collect()
+}
+
+fn parse_switches(switches: &str, path: &str) -> CopySpec {
+    let has = |letter| switches.contains(letter);
+    CopySpec { path: path.to_owned(), upload: has('i'), follow: has('f'), unpack: has('u'), keep_owners: has('o') }
+}
+
+/// Copies, and returns the exit code. Errors go to standard error.
+pub fn main(args: &[OsString]) -> i32 {
+    match run(args) {
+        Ok(()) => 0,
+        Err(error) => {
+            let _ = writeln!(io::stderr(), "{error}");
+            1
+        }
+    }
+}
+
+fn run(args: &[OsString]) -> io::Result<()> {
+    let texts: Vec<String> = args.iter().filter_map(|arg| arg.clone().into_string().ok()).collect();
+    let [process, dir, switches, path] = texts.as_slice() else {
+        return Err(io::Error::other("usage: PROCESS DIR SWITCHES PATH"));
+    };
+    let (files, launch) = (parse_switches(switches, path), exec_helper::read_launch(Path::new(dir))?);
+    let (tree, _lock) = match Process::parse(process) {
+        Some(process) => (enter(process, &launch)?, None),
+        None => {
+            reject_volume_path(&launch.spec.options, &files.path)?;
+            let lock = lock_machine_dir(Path::new(dir))?;
+            if files.upload {
+                record::mark_used(Path::new("."))?;
+            }
+            (Tree::rooted(mount(&launch)?), Some(lock))
+        }
+    };
+    // The default rights of a machine's root, since archives are not trusted.
+    confine(&MachineOptions::default(), &Identity::find("", "", "").map_err(io::Error::other)?)?;
+    if files.upload {
+        let options = UnpackOptions { keep_names: files.unpack, owners: files.keep_owners, set_ids: true };
+        return unpack(&tree, &files.path, options, io::stdin().lock()).map(drop);
+    }
+    pack(&tree, &files.path, files.follow, io::stdout().lock()).map(drop)
+}
+
+/// The files of a machine that runs, as the machine sees them.
+fn enter(process: Process, launch: &LaunchRecord) -> io::Result<Tree> {
+    let cgroup_files = exec_helper::enter(process, launch, CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
+    exec_helper::join_groups(cgroup_files)?;
+    init::become_root()?;
+    Tree::process_root()
+}
+
+/// Refuses a path on a volume of a machine that is down: the files that the disk has there are hidden from its programs.
+fn reject_volume_path(options: &MachineOptions, path: &str) -> io::Result<()> {
+    let path = Path::new("/").join(path);
+    match options.mounts().find(|mount| path.starts_with(&mount.path)) {
+        Some(VolumeMount { path, .. }) => {
+            let message =
+                format!("{path} is on a volume, which is there while the machine runs: start it, and try again");
+            Err(io::Error::other(message))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Goes to the directory of a machine that is down, and locks it, so that the machine stays down.
+fn lock_machine_dir(dir: &Path) -> io::Result<Flock<File>> {
+    nix::unistd::chdir(dir)?;
+    let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(PID)?;
+    let locked = Flock::lock(file, FlockArg::LockExclusiveNonblock);
+    locked.map_err(|_| io::Error::other("the machine is being started: try again"))
+}
+
+/// Mounts the disk of the machine in whose directory this process is, for this process alone. Returns its root directory.
+fn mount(launch: &LaunchRecord) -> io::Result<OwnedFd> {
+    rootfs::unshare_mounts()?;
+    let (pipe_rx, pipe_tx) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
+    let Some(owner) = sys::fork_into(libc::CLONE_NEWUSER, None)? else {
+        // This child only provides a user namespace, until the other end is closed.
+        drop(pipe_tx);
+        let _ = nix::unistd::read(&pipe_rx, &mut [0]);
+        sys::exit_now(0);
+    };
+    let base = launch.uid_base();
+    let mount_root = || -> io::Result<OwnedFd> {
+        for map in ["uid_map", "gid_map"] {
+            std::fs::write(format!("/proc/{owner}/{map}"), format!("0 {base} {UIDS_PER_MACHINE}"))?;
+        }
+        let users = rootfs::user_namespace(owner)?;
+        let engine = launch.spec.options.engine_image.as_ref();
+        rootfs::mount_overlay(&CString::new(launch.rootfs.as_bytes())?, engine, &users, base, ".")?;
+        let root = OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY).open(MERGED)?;
+        setns(&users, CloneFlags::CLONE_NEWUSER)?;
+        init::become_root()?;
+        Ok(root.into())
+    };
+    let root = mount_root();
+    drop(pipe_tx);
+    waitpid(owner, None)?;
+    root
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_on_volumes_are_rejected() {
+        let options = MachineOptions { volumes: vec!["/dev/loop3:/srv/data/".into()], ..MachineOptions::default() };
+        for path in ["/srv/data", "/srv//data/", "/srv/data/./a", "srv/data/a"] {
+            assert!(reject_volume_path(&options, path).is_err(), "{path}");
+        }
+        assert!(["/", "/srv", "/srv/database"].iter().all(|path| reject_volume_path(&options, path).is_ok()));
+    }
+
+    #[test]
+    fn copy_switches_round_trip() {
+        let all = CopySpec { path: "/a b".into(), upload: true, follow: true, unpack: true, keep_owners: true };
+        for files in [all, CopySpec { path: "/".into(), ..CopySpec::default() }] {
+            assert_eq!(parse_switches(&encode_switches(&files), &files.path), files);
+        }
+    }
+}

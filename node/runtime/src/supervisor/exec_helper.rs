@@ -1,0 +1,247 @@
+//! Executes a program beside a machine's own: a short-lived process of the daemon,
+//! `smartnode-exec PID START DIR USER WORKDIR WINDOW PROGRAM...`. Empty arguments stand for the machine's own values.
+//!
+//! It enters the machine's namespaces and stays outside its control group. Its child is in both, confined like the machine's
+//! program, and dies with this process. Standard input and output are the daemon's pipes. With a window, the program has a
+//! terminal of the machine's own, whose other end goes to the daemon, and this process keeps the program: it hangs up the
+//! terminal when the daemon closes the connection, unless the user at the terminal has left the program running.
+#![expect(clippy::disallowed_methods, reason = "reads the machine's own directory and opens control group files")]
+
+use std::ffi::OsString;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sched::{CloneFlags, setns};
+use nix::sys::prctl;
+use nix::sys::signal::Signal;
+use nix::sys::wait::waitpid;
+use nix::unistd::{Pid, read};
+
+use super::control::Connection;
+use super::{init, launcher, writer};
+use crate::cgroup;
+use crate::confine::raise_oom_score;
+use crate::limits::HANG_UP_GRACE;
+use crate::process::Process;
+use crate::record::{LAUNCH, LaunchRecord};
+use crate::session::DETACH;
+use crate::sys;
+use crate::terminal::{self, WindowSize};
+
+/// Exit code if the program could not be executed, as in shells.
+const EXEC_FAILED: i32 = 127;
+
+/// Prefix of the program's variables in the environment of this process. They are not among its arguments, which other
+/// users of the host may read; and with the prefix, none of them has an effect on this process.
+pub const ENV_PREFIX: &str = "SMARTNODE_GIVES_";
+
+/// Runs the program, and returns its exit code.
+pub fn main(args: &[OsString]) -> i32 {
+    match run(args) {
+        Ok(code) => code,
+        Err(error) => {
+            let _ = writeln!(io::stderr(), "exec: {error}");
+            EXEC_FAILED
+        }
+    }
+}
+
+fn run(args: &[OsString]) -> io::Result<i32> {
+    let texts: Vec<String> = args.iter().filter_map(|arg| arg.clone().into_string().ok()).collect();
+    let [pid, start, dir, user, workdir, window, command @ ..] = texts.as_slice() else {
+        return Err(io::Error::other("usage: PID START DIR USER WORKDIR WINDOW PROGRAM..."));
+    };
+    let process = Process::parse(&format!("{pid} {start}")).ok_or_else(|| io::Error::other("no process"))?;
+    let mut launch = read_launch(Path::new(dir))?;
+    let extra_env = std::env::vars_os().filter_map(|(key, value)| {
+        let key = key.into_string().ok()?.strip_prefix(ENV_PREFIX)?.to_owned();
+        Some((key, value.into_string().ok()?))
+    });
+    apply_overrides(&mut launch, user, workdir, extra_env);
+    match window.parse::<WindowSize>() {
+        Ok(window) => run_in_terminal(process, &launch, command, window),
+        Err(_) => run_command(process, &launch, command),
+    }
+}
+
+/// The launch record in a machine's directory.
+///
+/// # Errors
+/// When it is missing or damaged.
+pub fn read_launch(dir: &Path) -> io::Result<LaunchRecord> {
+    fabric::extension::decode(&std::fs::read(dir.join(LAUNCH))?).map_err(io::Error::other)
+}
+
+/// Replaces values of the machine's own program by those for this one.
+fn apply_overrides(
+    launch: &mut LaunchRecord,
+    user: &str,
+    workdir: &str,
+    extra_env: impl Iterator<Item = (String, String)>,
+) {
+    for (key, value) in extra_env {
+        match launch.env.iter_mut().find(|(name, _)| *name == key) {
+            Some(entry) => entry.1 = value,
+            None => launch.env.push((key, value)),
+        }
+    }
+    if !user.is_empty() {
+        user.clone_into(&mut launch.spec.options.user);
+    }
+    if !workdir.is_empty() {
+        workdir.clone_into(&mut launch.workdir);
+    }
+}
+
+/// Runs a program in the machine whose pid 1 is `process`, as its user. Returns its exit code. The caller has one thread.
+///
+/// # Errors
+/// When the machine has ended, or has no room for another process.
+pub fn run_command(process: Process, launch: &LaunchRecord, command: &[String]) -> io::Result<i32> {
+    writer::share_pipe(io::stdin(), launch.uid_base())?;
+    writer::share_pipe(io::stdout(), launch.uid_base())?;
+    writer::share_pipe(io::stderr(), launch.uid_base())?;
+    let cgroup_files = enter(process, launch, CloneFlags::CLONE_NEWPID | EXEC_NAMESPACES)?;
+    // Only a child is in the pid namespace.
+    let Some(child) = sys::fork()? else { execute(cgroup_files, None, command, launch) };
+    Ok(sys::exit_code(waitpid(child, None)?).unwrap_or(EXEC_FAILED))
+}
+
+/// Namespaces of a machine that each of its programs is in, besides the one for pids.
+const EXEC_NAMESPACES: CloneFlags = CloneFlags::CLONE_NEWUSER
+    .union(CloneFlags::CLONE_NEWNS)
+    .union(CloneFlags::CLONE_NEWNET)
+    .union(CloneFlags::CLONE_NEWUTS)
+    .union(CloneFlags::CLONE_NEWIPC)
+    .union(CloneFlags::CLONE_NEWCGROUP);
+
+/// Enters namespaces of the machine whose pid 1 is `process`. Returns the files by which a process joins its control
+/// groups. The caller has one thread.
+///
+/// # Errors
+/// When the machine has ended.
+pub fn enter(process: Process, launch: &LaunchRecord, namespaces: CloneFlags) -> io::Result<Vec<File>> {
+    let host = cgroup::Host::detect().map_err(io::Error::other)?;
+    let group = host.group(&launch.prefix, &launch.group_name());
+    let cgroup_files = cgroup::join_files_of(&*group, process.pid)
+        .iter()
+        .map(|path| OpenOptions::new().write(true).open(path))
+        .collect::<io::Result<Vec<File>>>()?;
+    let target = sys::pidfd(process.nix_pid())?;
+    // The daemon may not know yet that the machine has ended, and its pid may belong to another machine already.
+    let in_cgroup = cgroup::contains_pid(&launch.prefix, &launch.group_name(), process.pid);
+    // The descriptor stands for the process that has the pid now. If that is still the machine's, it stays the machine's.
+    if !in_cgroup || !process.is_alive() {
+        return Err(io::Error::other("the machine has ended"));
+    }
+    raise_oom_score("self");
+    // Until it executes another program, this process and its child have more rights than the machine, whose programs may have been
+    // given the right to trace each other (`SYS_PTRACE`).
+    prctl::set_dumpable(false)?;
+    setns(&target, namespaces)?;
+    Ok(cgroup_files)
+}
+
+/// The child, which becomes the program.
+fn execute(cgroup_files: Vec<File>, terminal: Option<&OwnedFd>, command: &[String], launch: &LaunchRecord) -> ! {
+    let ready = join(cgroup_files).and_then(|()| terminal.map_or(Ok(()), terminal::claim));
+    let error = match ready {
+        Ok(()) => launcher::execute(command, launch),
+        Err(error) => error,
+    };
+    let _ = writeln!(io::stderr(), "exec: {error}");
+    sys::exit_now(EXEC_FAILED);
+}
+
+fn join(groups: Vec<File>) -> io::Result<()> {
+    prctl::set_pdeathsig(Signal::SIGKILL)?;
+    join_groups(groups)?;
+    nix::unistd::setsid()?;
+    init::become_root()?;
+    // The change of user ids has cleared it.
+    prctl::set_pdeathsig(Signal::SIGKILL)?;
+    // A parent in an outer pid namespace is 0 here; 1 means that it has died already.
+    if nix::unistd::getppid().as_raw() == 1 { Err(io::Error::other("the caller is gone")) } else { Ok(()) }
+}
+
+/// Puts this process into the control groups of [`enter`].
+///
+/// # Errors
+/// When they are gone, or full.
+pub fn join_groups(groups: Vec<File>) -> io::Result<()> {
+    // "0" stands for the process that writes. Its right to do so was checked when the file was opened.
+    groups.into_iter().try_for_each(|mut group| group.write_all(b"0"))
+}
+
+/// The same as [`beside`] in a terminal, whose other end goes to the daemon by standard input.
+fn run_in_terminal(process: Process, launch: &LaunchRecord, command: &[String], window: WindowSize) -> io::Result<i32> {
+    let mut daemon = Connection::new(sys::first_connection());
+    let cgroup_files = enter(process, launch, CloneFlags::CLONE_NEWPID | EXEC_NAMESPACES)?;
+    // The terminal is to belong to the machine's root.
+    init::become_root()?;
+    let (master, terminal) = terminal::open(window)?;
+    let Some(child) = sys::fork()? else { execute(cgroup_files, Some(&terminal), command, launch) };
+    drop(terminal);
+    daemon.send_with_fd("ok", &master);
+    wait_for_exit(child, daemon, master)
+}
+
+/// Waits for the end of a program in a terminal. Returns its exit code.
+fn wait_for_exit(child: Pid, mut daemon: Connection, master: OwnedFd) -> io::Result<i32> {
+    let pidfd = sys::pidfd(child)?;
+    let mut detached = false;
+    loop {
+        let other = if detached { master.as_fd() } else { daemon.fd() };
+        let mut fds = [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN), PollFd::new(other, PollFlags::POLLIN)];
+        match poll(&mut fds, PollTimeout::NONE) {
+            Ok(_) | Err(Errno::EINTR) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+        let [has_exited, is_readable] = fds.map(|fd| fd.any().unwrap_or(true));
+        if has_exited {
+            break;
+        }
+        if !is_readable {
+            continue;
+        }
+        if detached {
+            // The program's output has no reader any more. It is read here, so that it does not block the program.
+            if matches!(read(&master, &mut [0; 4_096]), Ok(0) | Err(Errno::EIO)) {
+                break;
+            }
+        } else if daemon.read_lines().iter().any(|line| line == DETACH) {
+            detached = true;
+        } else if daemon.should_close {
+            // This hangs up the terminal, which its programs notice. Those that are to go on have detached themselves from it.
+            drop(master);
+            let grace = PollTimeout::try_from(HANG_UP_GRACE).unwrap_or(PollTimeout::MAX);
+            if poll(&mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)], grace) == Ok(0) {
+                let _ = sys::signal(child, libc::SIGKILL);
+            }
+            break;
+        }
+    }
+    Ok(sys::exit_code(waitpid(child, None)?).unwrap_or(EXEC_FAILED))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exec_overrides_fall_back_to_machine_values() {
+        let machine = crate::record::sample();
+        let mut launch = machine.clone();
+        apply_overrides(&mut launch, "", "", std::iter::empty());
+        assert_eq!(launch, machine);
+        let extra_env = [("A", "given"), ("TERM", "xterm")].map(|(key, value)| (key.to_owned(), value.to_owned()));
+        apply_overrides(&mut launch, "web", "/srv", extra_env.into_iter());
+        let value = |key: &str| launch.env.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str());
+        assert_eq!((value("A"), value("TERM"), value("HOSTNAME")), (Some("given"), Some("xterm"), Some("web")));
+        assert_eq!((launch.spec.options.user.as_str(), launch.workdir.as_str()), ("web", "/srv"));
+    }
+}

@@ -1,0 +1,69 @@
+//! The process from which supervisors are forked. The daemon executes this binary for it once, and all supervisors
+//! share the memory with what they need.
+//!
+//! It ends with the daemon, and supervisors outlive both. They are its children only for a moment: see
+//! [`supervise`](super::supervise).
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::wait::waitpid;
+use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout};
+
+use super::{ARGV0, supervisor_main};
+use crate::{fd_passing, process, sys};
+
+/// Bytes of a directory's path.
+const PATH_BYTES_MAX: usize = 4096;
+
+/// Forks a supervisor for each directory that comes through standard input, with the descriptors of its standard input and outputs.
+pub fn main() -> i32 {
+    match serve(&sys::first_connection()) {
+        Ok(()) => 0,
+        Err(error) => {
+            super::report(&error);
+            1
+        }
+    }
+}
+
+fn serve(requests: &OwnedFd) -> io::Result<()> {
+    // A signal from the daemon's terminal is for the daemon.
+    nix::unistd::setsid()?;
+    loop {
+        poll(&mut [PollFd::new(requests.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE)?;
+        let (dir, stdio) = fd_passing::receive_all(requests, PATH_BYTES_MAX)?;
+        if dir.is_empty() {
+            return Ok(());
+        }
+        let Some(child) = sys::fork()? else { become_supervisor(&dir, &stdio) };
+        waitpid(child, None)?;
+    }
+}
+
+/// Turns this process into a supervisor. Never returns: the descriptors that it held have other meanings by then, and
+/// must not be dropped.
+fn become_supervisor(dir: &[u8], stdio: &[OwnedFd]) -> ! {
+    use std::os::unix::ffi::OsStrExt;
+    let prepare = || -> io::Result<()> {
+        let [connection, secrets, errors] = stdio else { return Err(io::ErrorKind::InvalidInput.into()) };
+        dup2_stdin(connection)?;
+        dup2_stdout(secrets)?;
+        dup2_stderr(errors)?;
+        sys::close_others()?;
+        if let Some(range) = process::argv_range() {
+            sys::set_process_title(&[ARGV0.as_bytes(), &[0], dir].concat(), range);
+        }
+        Ok(())
+    };
+    let code = match prepare() {
+        Ok(()) => supervisor_main(Path::new(std::ffi::OsStr::from_bytes(dir))),
+        Err(error) => {
+            super::report(&error);
+            1
+        }
+    };
+    sys::exit_now(code)
+}

@@ -1,0 +1,90 @@
+//! How the last runs of a machine ended: kept in a file beside its disk, so that the reason of a crash is still there when the
+//! machine runs again.
+#![expect(clippy::disallowed_methods, reason = "the supervisor works in the machine's own directory")]
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+
+use fabric::model::PastRun;
+
+use crate::limits::{LAST_LINES_MAX, PAST_RUNS_MAX};
+use crate::protocol::one_line;
+use crate::record::{LOG, RUNS};
+
+/// Bytes at the end of the log in which the last lines are looked for.
+const TAIL_BYTES: u64 = 16 * 1024;
+
+/// The runs that are over.
+pub struct RunHistory {
+    runs: Vec<PastRun>,
+    /// The newest one is not written yet: its last lines may not be in the log.
+    unsaved: bool,
+    /// Lines of the log from this time on are of that run. Its program may print before the supervisor learns that it runs.
+    since_ms: u64,
+}
+
+impl RunHistory {
+    /// Loads those of earlier supervisors.
+    pub fn load(now_ms: u64) -> Self {
+        RunHistory { runs: PastRun::read(&fs::read(RUNS).unwrap_or_default()), unsaved: false, since_ms: now_ms }
+    }
+
+    /// Adds a run, which [`Past::settle`] completes.
+    pub fn add(&mut self, run: PastRun) {
+        self.runs.push(run);
+        let excess = self.runs.len().saturating_sub(PAST_RUNS_MAX);
+        self.runs.drain(..excess);
+        self.unsaved = true;
+    }
+
+    /// Completes the newest run by its last lines of output, and writes all runs. Must be called while nothing of the machine runs.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn save(&mut self, now_ms: u64) -> io::Result<()> {
+        if !std::mem::take(&mut self.unsaved) {
+            return Ok(());
+        }
+        let since_ms = std::mem::replace(&mut self.since_ms, now_ms + 1);
+        if let Some(last) = self.runs.last_mut().filter(|last| last.started_ms > 0) {
+            last.last_lines = last_lines(&tail().unwrap_or_default(), since_ms);
+        }
+        let temporary = format!("{RUNS}.tmp");
+        fs::write(&temporary, PastRun::write(&self.runs))?;
+        fs::rename(&temporary, RUNS)
+    }
+}
+
+fn tail() -> io::Result<String> {
+    let mut file = File::open(LOG)?;
+    let length = file.metadata()?.len();
+    file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
+    let mut bytes = vec![];
+    file.take(TAIL_BYTES).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// The last lines of a log (`<unix ms> <o|e> <text>`) that were written since a time.
+fn last_lines(log: &str, since_ms: u64) -> Vec<String> {
+    let text = |line: &str| {
+        let (at, rest) = line.split_once(' ')?;
+        let (_, text) = rest.split_once(' ')?;
+        (at.parse::<u64>().ok()? >= since_ms && !text.trim().is_empty()).then(|| one_line(text))
+    };
+    let mut lines: Vec<String> = log.lines().rev().filter_map(text).take(LAST_LINES_MAX).collect();
+    lines.reverse();
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_lines_exclude_earlier_runs() {
+        let log: String = (0..9).map(|n| format!("{} e line {n}\n", 100 + n)).collect();
+        assert_eq!(last_lines(&log, 107), ["line 7", "line 8"]);
+        assert_eq!(last_lines(&log, 0).len(), LAST_LINES_MAX);
+        assert_eq!(last_lines("cut off\n5 o \nrubbish", 0), [""; 0]);
+    }
+}

@@ -1,0 +1,209 @@
+//! The step from pid 1, or a process beside it, to the machine's program: its user, its path, and a check that this
+//! host can run it.
+#![expect(clippy::disallowed_methods, reason = "reads programs inside the machine's root")]
+
+use std::convert::Infallible;
+use std::ffi::{CString, OsStr};
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use fabric::model::NO_EXECUTABLE;
+use nix::errno::Errno;
+use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::{chdir, execve};
+
+use crate::confine;
+use crate::confine::identity::Identity;
+use crate::record::LaunchRecord;
+use crate::rootfs::files::read_text;
+use crate::terminal;
+
+/// Maximum depth of scripts whose interpreters are scripts: that of the kernel.
+const INTERPRETERS_MAX: u32 = 4;
+
+/// Becomes the machine's user, confined, and executes the program. Returns only if that fails, with the error.
+pub fn execute(command: &[String], launch: &LaunchRecord) -> io::Error {
+    let attempt = || -> io::Result<Infallible> {
+        let options = &launch.spec.options;
+        let user = Identity::find(&options.user, &read_text("/etc/passwd"), &read_text("/etc/group"));
+        let user = user.map_err(io::Error::other)?;
+        terminal::set_owner(user.uid)?;
+        // Still as root, since the machine's user may have no right to enter this directory.
+        chdir(launch.workdir.as_str()).map_err(|errno| with_context(&launch.workdir, errno.into()))?;
+        umask(Mode::from_bits_truncate(0o022));
+        reset_signals()?;
+        let (program, _) = command.split_first().ok_or_else(|| io::Error::other("no program: give a command"))?;
+        let argv = command.iter().map(|text| CString::new(text.as_str())).collect::<Result<Vec<_>, _>>()?;
+        let mut env: Vec<String> = launch.env.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        if !launch.env.iter().any(|(key, _)| key == "HOME") {
+            env.push(format!("HOME={}", user.home));
+        }
+        let envp = env.into_iter().map(CString::new).collect::<Result<Vec<_>, _>>()?;
+        let candidates = candidates(program, &launch.env)?;
+        let first = candidates.iter().find(|path| format_of(path).is_some());
+        if let Some(why) = first.and_then(|path| unsupported_reason(path, INTERPRETERS_MAX)) {
+            return Err(io::Error::other(why));
+        }
+        crate::sys::close_at_exec()?;
+        confine::confine(options, &user)?;
+        let mut worst = Errno::ENOENT;
+        for path in &candidates {
+            let Err(errno) = execve(path, &argv, &envp);
+            if errno != Errno::ENOENT && errno != Errno::ENOTDIR {
+                worst = errno;
+            }
+        }
+        Err(match worst {
+            Errno::ENOEXEC => io::Error::other(format!("{program}: {}", explain_enoexec(&candidates))),
+            Errno::ENOENT => io::Error::new(io::ErrorKind::NotFound, explain_enoent(program, first)),
+            worst => with_context(program, worst.into()),
+        })
+    };
+    match attempt() {
+        Err(error) => error,
+    }
+}
+
+fn with_context(what: &str, error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{what}: {error}"))
+}
+
+fn reset_signals() -> io::Result<()> {
+    // SAFETY: no handler is installed; the default is what a new program expects, Rust's start-up ignores SIGPIPE.
+    #[expect(unsafe_code, reason = "calls the kernel")]
+    unsafe {
+        signal(Signal::SIGPIPE, SigHandler::SigDfl)?;
+    }
+    SigSet::empty().thread_set_mask()?;
+    Ok(())
+}
+
+/// Possible paths of a program: its own path, or one in every directory of PATH.
+fn candidates(program: &str, env: &[(String, String)]) -> io::Result<Vec<CString>> {
+    if program.contains('/') {
+        return Ok(vec![CString::new(program)?]);
+    }
+    let path = env.iter().find(|(key, _)| key == "PATH").map_or("/bin", |(_, value)| value.as_str());
+    path.split(':').map(|dir| Ok(CString::new(format!("{dir}/{program}"))?)).collect()
+}
+
+/// The format of a program, by its first bytes.
+#[derive(Debug, PartialEq, Eq)]
+enum Format {
+    /// A script, with its interpreter.
+    Script(Vec<u8>),
+    /// A program for a processor, in 32 or 64 bits.
+    Elf { bits: u8, machine: u16 },
+    /// Neither.
+    Other,
+}
+
+impl Format {
+    fn detect(head: &[u8]) -> Self {
+        match head {
+            [b'#', b'!', line @ ..] => {
+                let line = line.split(|byte| *byte == b'\n').next().unwrap_or_default();
+                let mut words = line.split(|byte| matches!(byte, b' ' | b'\t')).filter(|word| !word.is_empty());
+                Format::Script(words.next().unwrap_or_default().to_vec())
+            }
+            [0x7f, b'E', b'L', b'F', class, rest @ ..] if rest.len() >= 15 => {
+                let bits = if *class == 1 { 32 } else { 64 };
+                Format::Elf { bits, machine: u16::from_le_bytes([rest[13], rest[14]]) }
+            }
+            _ => Format::Other,
+        }
+    }
+}
+
+/// Processors by their numbers in programs (`e_machine`).
+const ARCHITECTURES: [(u16, &str); 7] =
+    [(3, "i386"), (21, "ppc64"), (22, "s390x"), (40, "arm"), (62, "x86_64"), (183, "aarch64"), (243, "riscv64")];
+
+/// Processors for which this one can run 32-bit programs, if the kernel allows them.
+const COMPAT_ARCHITECTURES: &[u16] = if cfg!(target_arch = "x86_64") { &[3, 62] } else { &[40] };
+
+fn format_of(path: &CString) -> Option<Format> {
+    let path = Path::new(OsStr::from_bytes(path.as_bytes()));
+    let file = std::fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path).ok()?;
+    let mut head = vec![];
+    if file.metadata().ok()?.is_file() {
+        file.take(256).read_to_end(&mut head).ok()?;
+    }
+    Some(Format::detect(&head))
+}
+
+/// Why a program cannot run here although the kernel would execute it: the filter of system calls only knows 64-bit
+/// calls, and kills a 32-bit program at its first one. None if the program may run.
+fn unsupported_reason(path: &CString, depth: u32) -> Option<String> {
+    match format_of(path)? {
+        Format::Script(interpreter) if depth > 0 => unsupported_reason(&CString::new(interpreter).ok()?, depth - 1),
+        Format::Elf { bits: 32, machine } if COMPAT_ARCHITECTURES.contains(&machine) => Some(format!(
+            "{} is a 32-bit program, and machines run 64-bit ones alone: use an image for {}",
+            path.to_string_lossy(),
+            std::env::consts::ARCH
+        )),
+        _ => None,
+    }
+}
+
+/// Names what the kernel has not found: the program, its interpreter or its loader. `there` is the program's path, if it exists.
+fn explain_enoent(program: &str, path: Option<&CString>) -> String {
+    match path.and_then(format_of) {
+        None => format!("{NO_EXECUTABLE} {program}"),
+        Some(Format::Script(interpreter)) => {
+            format!("{program} is run by {}, which its image does not have", String::from_utf8_lossy(&interpreter))
+        }
+        Some(_) => format!("{program} needs a loader that its image does not have: it was made for another system"),
+    }
+}
+
+/// Why the kernel did not know what to do with a program.
+fn explain_enoexec(candidates: &[CString]) -> String {
+    let machine = candidates.iter().find_map(|path| match format_of(path) {
+        Some(Format::Elf { machine, .. }) => Some(machine),
+        _ => None,
+    });
+    let name =
+        |machine: u16| ARCHITECTURES.iter().find(|(number, _)| *number == machine).map_or("another", |(_, name)| name);
+    match machine {
+        Some(machine) => {
+            let host = std::env::consts::ARCH;
+            format!("it is for {} processors, and this host has {host}: use an image for {host}", name(machine))
+        }
+        None => "it is no program, and has no first line such as #!/bin/sh".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_binary_or_interpreter_is_named() {
+        assert_eq!(explain_enoent("/bin/slep", None), "its image has no program /bin/slep");
+        let script = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(script.path(), "#!/no/such/shell -e\n").unwrap();
+        let path = CString::new(script.path().as_os_str().as_bytes()).unwrap();
+        assert_eq!(
+            explain_enoent("/start", Some(&path)),
+            "/start is run by /no/such/shell, which its image does not have"
+        );
+    }
+
+    #[test]
+    fn executable_format_is_detected_from_header() {
+        let elf = |class, machine| [&[0x7f, b'E', b'L', b'F', class, 1, 1][..], &[0; 11], &[machine, 0]].concat();
+        assert_eq!(Format::detect(&elf(2, 62)), Format::Elf { bits: 64, machine: 62 });
+        assert_eq!(Format::detect(&elf(1, 3)), Format::Elf { bits: 32, machine: 3 });
+        assert_eq!(Format::detect(b"#! /usr/bin/env  python3\nimport"), Format::Script(b"/usr/bin/env".to_vec()));
+        for other in [&b""[..], b"\x7fELF\x01", b"echo\n"] {
+            assert_eq!(Format::detect(other), Format::Other);
+        }
+        let own = CString::new("/proc/self/exe").unwrap();
+        assert!(matches!(format_of(&own), Some(Format::Elf { bits: 64, .. })));
+        assert_eq!(unsupported_reason(&own, INTERPRETERS_MAX), None);
+    }
+}

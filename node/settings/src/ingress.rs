@@ -1,0 +1,162 @@
+//! Options of a front door. Pure.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use fabric::model::{Subnet, SubnetError};
+use serde::{Deserialize, Serialize};
+
+use crate::limits::PROXIES_MAX;
+
+/// Default ports of HTTP and HTTPS.
+const DEFAULT_PORTS: [u16; 2] = [80, 443];
+/// The value that resets an option of an earlier start.
+const OFF: &str = "off";
+
+/// The ports at which a node accepts HTTP and HTTPS for machines of all nodes; none when it is no front door.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Written", into = "String")]
+pub struct IngressPorts(pub Option<[u16; 2]>);
+
+/// `true`, `false`, or the ports.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum RawPorts {
+    Usual(bool),
+    Ports(String),
+}
+
+impl FromStr for IngressPorts {
+    type Err = String;
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == OFF {
+            return Ok(IngressPorts(None));
+        }
+        let port = |text: &str| text.trim().parse::<u16>().ok().filter(|port| *port > 0);
+        let ports = text.split_once(',').and_then(|(http, https)| Some([port(http)?, port(https)?]));
+        let error = || format!("{text:?} is not two ports: write them as HTTP,HTTPS, such as 80,443, or {OFF}");
+        ports.filter(|[http, https]| http != https).map(|ports| IngressPorts(Some(ports))).ok_or_else(error)
+    }
+}
+
+impl TryFrom<RawPorts> for IngressPorts {
+    type Error = String;
+    fn try_from(raw: RawPorts) -> Result<Self, String> {
+        match raw {
+            RawPorts::Usual(is_on) => Ok(IngressPorts(is_on.then_some(DEFAULT_PORTS))),
+            RawPorts::Ports(text) => text.parse(),
+        }
+    }
+}
+
+impl fmt::Display for IngressPorts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Some([http, https]) => write!(f, "{http},{https}"),
+            None => f.write_str(OFF),
+        }
+    }
+}
+
+impl From<IngressPorts> for String {
+    fn from(ports: IngressPorts) -> String {
+        ports.to_string()
+    }
+}
+
+/// The ACME server from which front doors order certificates.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Acme {
+    /// URL of the server's directory.
+    pub directory: String,
+    /// Mail address that the server may write to.
+    pub contact: Option<String>,
+}
+
+impl Acme {
+    /// Reads the options; none when no directory is set, or `off`.
+    ///
+    /// # Errors
+    /// For plain HTTP to another host, since others could listen.
+    pub fn from_options(directory: Option<&str>, contact: Option<&str>) -> Result<Option<Self>, String> {
+        let Some(directory) = directory.filter(|directory| *directory != OFF) else { return Ok(None) };
+        let host = directory.strip_prefix("http://").map(|rest| rest.split(['/', '?']).next().unwrap_or_default());
+        let is_local = |host: &str| {
+            if host.contains('@') {
+                return false;
+            }
+            let host = host.rsplit_once(':').map_or(host, |(host, _)| host).trim_matches(['[', ']']);
+            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+        };
+        if !directory.starts_with("https://") && !host.is_some_and(is_local) {
+            return Err(format!("{directory:?} is not the https:// address of an ACME server's directory"));
+        }
+        let contact = contact.filter(|contact| *contact != OFF).map(str::to_owned);
+        Ok(Some(Acme { directory: directory.to_owned(), contact }))
+    }
+}
+
+/// Reads the proxies that a front door trusts: addresses and subnets, or `off`.
+///
+/// # Errors
+/// Names the text that is neither.
+pub fn proxies(entries: &[String]) -> Result<Vec<Subnet>, String> {
+    if entries.len() > PROXIES_MAX {
+        return Err(format!("{} proxies are too many: name at most {PROXIES_MAX}, or their subnets", entries.len()));
+    }
+    let parse = |text: &String| match text.parse::<IpAddr>() {
+        Ok(ip) => Subnet::new(ip, if ip.is_ipv4() { 32 } else { 128 }),
+        Err(_) => text.parse(),
+    };
+    let enabled = entries.iter().filter(|text| *text != OFF);
+    enabled.map(parse).collect::<Result<_, SubnetError>>().map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ingress_takes_two_ports_or_off() {
+        for (text, ports) in [("80,443", Some([80, 443])), ("8080, 8443", Some([8080, 8443])), ("off", None)] {
+            assert_eq!(text.parse(), Ok(IngressPorts(ports)));
+        }
+        for bad in ["80", "80,80", "0,443", "80,443,1", "on"] {
+            assert!(bad.parse::<IngressPorts>().is_err(), "{bad}");
+        }
+        let read = |json: &str| serde_json::from_str::<IngressPorts>(json).unwrap();
+        assert_eq!(
+            [read("true"), read("false"), read("\"1,2\"")],
+            [Some(DEFAULT_PORTS), None, Some([1, 2])].map(IngressPorts)
+        );
+        assert_eq!(serde_json::to_string(&IngressPorts(Some(DEFAULT_PORTS))).unwrap(), "\"80,443\"");
+    }
+
+    #[test]
+    fn proxies_are_addresses_or_subnets() {
+        let read = |texts: &[&str]| proxies(&texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>());
+        let found = read(&["10.0.0.1", "192.0.2.0/24", "2001:db8::1"]).unwrap();
+        let subnets: Vec<String> = found.iter().map(ToString::to_string).collect();
+        assert_eq!(subnets, ["10.0.0.1/32", "192.0.2.0/24", "2001:db8::1/128"]);
+        assert_eq!(read(&["off"]), Ok(vec![]));
+        assert!(read(&["proxy.example"]).unwrap_err().contains("proxy.example"));
+        assert!(read(&["10.0.0.1/8"]).unwrap_err().contains("did you mean 10.0.0.0/8?"));
+        assert!(read(&["10.0.0.1"; PROXIES_MAX + 1]).unwrap_err().contains("at most 64"));
+    }
+
+    #[test]
+    fn acme_directory_requires_https_except_on_loopback() {
+        let parse = |directory| Acme::from_options(Some(directory), None).map(|acme| acme.is_some());
+        assert_eq!(
+            [parse("https://acme.example/dir"), parse("http://127.0.0.1:1/dir"), parse("off")],
+            [Ok(true), Ok(true), Ok(false)]
+        );
+        for bad in
+            ["http://acme.example/dir", "acme.example", "http://localhost.example/", "http://localhost:1@a.example/"]
+        {
+            assert!(parse(bad).is_err(), "{bad}");
+        }
+        assert_eq!(Acme::from_options(None, Some("a@example.org")), Ok(None));
+    }
+}

@@ -1,0 +1,33 @@
+//! Ensures that work on one thing runs only once at a time: later callers wait for it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+/// Locked while the work runs.
+type KeyLock = tokio::sync::Mutex<()>;
+
+/// Running work, by its key.
+#[derive(Debug)]
+pub struct KeyedLocks<K> {
+    locks: Mutex<BTreeMap<K, Weak<KeyLock>>>,
+}
+
+impl<K> Default for KeyedLocks<K> {
+    fn default() -> Self {
+        KeyedLocks { locks: Mutex::default() }
+    }
+}
+
+impl<K: Ord> KeyedLocks<K> {
+    /// The lock to hold while working on `key`.
+    pub fn get(&self, key: K) -> Arc<KeyLock> {
+        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let slot = locks.entry(key).or_default();
+        slot.upgrade().unwrap_or_else(|| {
+            let fresh = Arc::default();
+            *slot = Arc::downgrade(&fresh);
+            fresh
+        })
+    }
+}

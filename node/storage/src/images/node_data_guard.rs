@@ -1,0 +1,83 @@
+//! Keeps the data of nodes out of images. It includes a node's key, the operator's token and, in a ledger, the key of the
+//! cluster's CA, while images reach every node of the cluster and its machines.
+//!
+//! Comparing paths is not enough: a link, a bind mount or a parent directory leads to the same files. So files and
+//! directories are recognised by device and inode, and data directories of other nodes by the key file in them.
+#![expect(clippy::disallowed_methods, reason = "looks at the host's own files")]
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Metadata};
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use fabric::identity::KEY_FILE;
+use fabric::wire::MAGIC;
+
+/// Entries of a data directory that are recorded; a node has fewer.
+const ENTRIES_MAX: usize = 1_024;
+
+/// Recognises the data of this host's nodes.
+#[derive(Debug, Default)]
+pub struct NodeDataGuard {
+    /// Device and inode of each data directory and of its direct entries.
+    inodes: BTreeMap<(u64, u64), PathBuf>,
+    /// The data directories, with links resolved.
+    directories: Vec<PathBuf>,
+}
+
+impl NodeDataGuard {
+    /// A guard for these data directories. Missing ones are ignored: they cannot be packed either.
+    pub fn new(directories: &[PathBuf]) -> Self {
+        let mut guard = NodeDataGuard::default();
+        for directory in directories {
+            let Ok(real) = fs::canonicalize(directory) else { continue };
+            let entries = fs::read_dir(&real).into_iter().flatten().flatten().take(ENTRIES_MAX);
+            for path in entries.map(|entry| entry.path()).chain([real.clone()]) {
+                if let Ok(meta) = fs::symlink_metadata(&path) {
+                    guard.inodes.insert((meta.dev(), meta.ino()), path);
+                }
+            }
+            guard.directories.push(real);
+        }
+        guard
+    }
+
+    /// Refuses a directory that contains a known data directory.
+    ///
+    /// # Errors
+    /// The path of that data directory.
+    pub fn check_subtree(&self, directory: &Path) -> Result<(), String> {
+        let Ok(real) = fs::canonicalize(directory) else { return Ok(()) };
+        match self.directories.iter().find(|data_dir| data_dir.starts_with(&real)) {
+            Some(data_dir) => Err(data_dir.display().to_string()),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses files and directories that belong to a node's data.
+    ///
+    /// # Errors
+    /// The path of the node's data.
+    pub fn check_entry(&self, path: &Path, meta: &Metadata) -> Result<(), String> {
+        if let Some(protected) = self.inodes.get(&(meta.dev(), meta.ino())) {
+            return Err(protected.display().to_string());
+        }
+        if meta.is_dir() && has_key(path) {
+            return Err(path.display().to_string());
+        }
+        Ok(())
+    }
+}
+
+/// Whether a directory contains the key of a node.
+fn has_key(directory: &Path) -> bool {
+    let key = directory.join(KEY_FILE);
+    // Checked first, since opening a named pipe would block.
+    if !fs::symlink_metadata(&key).is_ok_and(|meta| meta.is_file()) {
+        return false;
+    }
+    let mut head = [0; MAGIC.len()];
+    let read = File::open(key).and_then(|mut file| file.read_exact(&mut head));
+    read.is_ok() && head == MAGIC
+}

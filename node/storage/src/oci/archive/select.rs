@@ -1,0 +1,209 @@
+//! Selects the parts of an archive that make up the requested image. Pure.
+
+use serde::Deserialize;
+
+use super::{Archive, ArchiveLayer, ImportOptions};
+use crate::images::config::diff_ids;
+use crate::images::image::{OriginV1, SourceLayerV1};
+use crate::images::limits::LAYERS_MAX;
+use crate::oci::assemble::{ImportError, check_json, config_for};
+use crate::oci::digest::{matches_digest, sha256};
+use crate::oci::document::{Document, blob_path, layers};
+use crate::oci::layer::ReadLayer;
+use crate::oci::limits::INDEX_DEPTH_MAX;
+use crate::oci::manifest::{Descriptor, ImageIndex, ImageManifest};
+use crate::registry::{Platform, Reference};
+
+/// Annotations in an OCI layout that name an image: the first one has the full name, the second any form.
+const NAME_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
+
+/// The parts of an image.
+pub struct SelectedImage {
+    pub layers: Vec<ReadLayer>,
+    pub config: Vec<u8>,
+    pub origin: OriginV1,
+}
+
+/// An image in Docker's own list, `manifest.json`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct DockerManifestEntry {
+    config: String,
+    repo_tags: Option<Vec<String>>,
+    layers: Vec<String>,
+}
+
+fn missing(what: &str) -> ImportError {
+    ImportError::Document(format!("the archive lacks {what}"))
+}
+
+/// Selects the requested image.
+///
+/// # Errors
+/// When there is none or more than one, or when parts of it are missing, damaged or for another platform.
+pub fn choose(archive: Archive, options: &ImportOptions) -> Result<SelectedImage, ImportError> {
+    let platform = options.platform.clone().unwrap_or_else(Platform::host);
+    for json in ["index.json", "manifest.json"].into_iter().filter_map(|name| archive.documents.get(name)) {
+        check_json(json)?;
+    }
+    if let Some(index) = archive.documents.get("index.json").and_then(|json| serde_json::from_slice(json).ok()) {
+        return from_oci_layout(archive, &index, options, &platform);
+    }
+    let saved = archive.documents.get("manifest.json").ok_or_else(|| missing("index.json and manifest.json"))?;
+    let saved: Vec<DockerManifestEntry> = serde_json::from_slice(saved)
+        .map_err(|error| ImportError::Document(format!("manifest.json of the archive cannot be read: {error}")))?;
+    from_docker_save(archive, saved, options, &platform)
+}
+
+/// Whether a request means this name: both have the same text, or stand for the same reference.
+fn names_match(requested: &str, name: &str) -> bool {
+    let full = |text: &str| text.parse::<Reference>().map(|reference| reference.to_string());
+    requested == name || full(requested).is_ok_and(|requested| full(name) == Ok(requested))
+}
+
+/// The images with the requested name; all images if none was requested.
+fn filter_by_name<T>(
+    images: Vec<T>,
+    names: impl Fn(&T) -> Vec<String>,
+    options: &ImportOptions,
+) -> Result<Vec<T>, ImportError> {
+    let available: Vec<String> = images.iter().flat_map(&names).collect();
+    let Some(requested) = &options.name else { return Ok(images) };
+    let found: Vec<T> =
+        images.into_iter().filter(|image| names(image).iter().any(|name| names_match(requested, name))).collect();
+    match found.is_empty() {
+        true => {
+            Err(ImportError::Selection(format!("the archive has no image {requested}, only {}", available.join(", "))))
+        }
+        false => Ok(found),
+    }
+}
+
+fn ambiguous(names: impl Iterator<Item = String>) -> ImportError {
+    let names: Vec<String> = names.collect();
+    ImportError::Selection(format!("the archive has several images, name one of them: {}", names.join(", ")))
+}
+
+/// The full reference of a name. Empty for names without repository: some layouts give only the tag.
+fn reference(name: Option<&String>) -> String {
+    let name = name.filter(|name| name.contains([':', '/']));
+    name.and_then(|name| name.parse::<Reference>().ok()).map(|name| name.to_string()).unwrap_or_default()
+}
+
+fn annotations(image: &Descriptor) -> Vec<String> {
+    let notes = image.annotations.as_ref();
+    NAME_ANNOTATIONS.iter().filter_map(|key| notes?.get(*key).cloned()).collect()
+}
+
+fn from_oci_layout(
+    mut archive: Archive,
+    index: &ImageIndex,
+    options: &ImportOptions,
+    platform: &Platform,
+) -> Result<SelectedImage, ImportError> {
+    let images = filter_by_name(index.manifests.clone(), annotations, options)?;
+    let first = images.first().ok_or_else(|| missing("an image"))?;
+    // The index may list one image several times, for several platforms or with several names.
+    let same = images.iter().all(|image| image.digest == first.digest);
+    if !same && images.iter().any(|image| annotations(image) != annotations(first)) {
+        return Err(ambiguous(images.iter().filter_map(|image| annotations(image).into_iter().next())));
+    }
+    let choose = |images: &[Descriptor]| {
+        let chosen = platform.choose(images).cloned();
+        chosen.map_err(|available| ImportError::Platform { wanted: platform.clone(), available })
+    };
+    let (top_level, mut chosen) = (first.clone(), if same { first.clone() } else { choose(&images)? });
+    let mut manifest = None;
+    for _ in 0..INDEX_DEPTH_MAX {
+        match Document::read(&document(&archive, &chosen, "a manifest")?)? {
+            Document::Image(found) => {
+                manifest = Some(found);
+                break;
+            }
+            Document::Index(index) => chosen = choose(&index.manifests)?,
+        }
+    }
+    let manifest: Box<ImageManifest> = manifest.ok_or_else(|| missing("a manifest"))?;
+    let config = document(&archive, &manifest.config, "the configuration")?;
+    config_for(platform, &config)?;
+    let origin = OriginV1 {
+        reference: reference(annotations(&top_level).first()),
+        resolved_digest: top_level.digest.clone(),
+        manifest: chosen.digest.clone(),
+        config: manifest.config.digest.clone(),
+        layers: layers(&manifest),
+        skipped: 0,
+    };
+    let paths: Vec<String> = origin.layers.iter().map(|layer| blob_path(&layer.digest)).collect();
+    let loaded = archive.layers(&paths)?;
+    match origin.layers.iter().zip(&loaded).find(|(layer, (_, loaded))| layer.digest != loaded.digest) {
+        Some((layer, _)) => Err(ImportError::DigestMismatch { what: "a layer", digest: layer.digest.clone() }),
+        None => Ok(SelectedImage { layers: loaded.into_iter().map(|(_, loaded)| loaded).collect(), config, origin }),
+    }
+}
+
+/// A document from a layout, after its digest and size were verified.
+fn document(archive: &Archive, descriptor: &Descriptor, what: &'static str) -> Result<Vec<u8>, ImportError> {
+    let digest = descriptor.digest.clone();
+    let document = archive.documents.get(&blob_path(&digest)).ok_or_else(|| missing(&format!("{what}, {digest}")))?;
+    match matches_digest(&digest, document) && document.len() as u64 == descriptor.size {
+        true => Ok(document.clone()),
+        false => Err(ImportError::DigestMismatch { what, digest }),
+    }
+}
+
+fn from_docker_save(
+    mut archive: Archive,
+    saved: Vec<DockerManifestEntry>,
+    options: &ImportOptions,
+    platform: &Platform,
+) -> Result<SelectedImage, ImportError> {
+    let tags = |image: &DockerManifestEntry| image.repo_tags.clone().unwrap_or_default();
+    let mut images = filter_by_name(saved, tags, options)?;
+    let image = images.pop().ok_or_else(|| missing("an image"))?;
+    if !images.is_empty() {
+        return Err(ambiguous(images.iter().chain([&image]).flat_map(tags)));
+    }
+    let config = archive.documents.get(&image.config).ok_or_else(|| missing("the configuration"))?.clone();
+    config_for(platform, &config)?;
+    let expected = diff_ids(&config).unwrap_or_default();
+    let loaded = archive.layers(&image.layers)?;
+    let actual = loaded.iter().map(|(_, loaded)| loaded.diff_id.as_ref());
+    if !actual.eq(expected.iter().map(Some)) {
+        return Err(ImportError::DigestMismatch { what: "a layer", digest: sha256(&config) });
+    }
+    // An image may have several names.
+    let names = tags(&image);
+    let requested =
+        names.iter().find(|name| options.name.as_ref().is_some_and(|requested| names_match(requested, name)));
+    let source =
+        |(size, loaded): &(u64, ReadLayer)| SourceLayerV1 { digest: loaded.digest.clone(), size: *size, cached: None };
+    let origin = OriginV1 {
+        reference: reference(requested.or(names.first())),
+        resolved_digest: String::new(),
+        manifest: String::new(),
+        config: sha256(&config),
+        layers: loaded.iter().map(source).collect(),
+        skipped: 0,
+    };
+    Ok(SelectedImage { layers: loaded.into_iter().map(|(_, loaded)| loaded).collect(), config, origin })
+}
+
+impl Archive {
+    /// Returns the layers at these paths, with their sizes. A path may occur several times.
+    fn layers(&mut self, paths: &[String]) -> Result<Vec<(u64, ReadLayer)>, ImportError> {
+        if paths.len() > LAYERS_MAX {
+            return Err(ImportError::Document(format!("it has more than {LAYERS_MAX} layers")));
+        }
+        let real: Vec<&String> = paths.iter().map(|path| self.links.get(path).unwrap_or(path)).collect();
+        let mut loaded = Vec::new();
+        for (at, path) in real.iter().enumerate() {
+            let part: ArchiveLayer = match self.layers.get(*path) {
+                Some((size, Ok(layer))) if real[at + 1..].contains(path) => (*size, layer.repeat(&self.budget)),
+                _ => self.layers.remove(*path).ok_or_else(|| missing(&format!("the layer {path}")))?,
+            };
+            loaded.push((part.0, part.1?));
+        }
+        Ok(loaded)
+    }
+}

@@ -1,0 +1,115 @@
+//! Makes an image from layers that were read from a registry or an archive.
+
+use std::io;
+
+use fabric::ids::Digest;
+use thiserror::Error;
+
+use super::flatten::{FlattenError, MergedTree};
+use super::layer::{LayerReadError, ReadLayer};
+use super::limits::DOCUMENT_BYTES_MAX;
+use crate::images::config::ImageConfig;
+use crate::images::image::{Image, OriginV1};
+use crate::images::{Store, StoreError};
+use crate::registry::{Platform, RegistryError};
+
+/// Why an image could not be pulled or imported. Nothing of it is kept, except for chunks that the next collection removes.
+#[derive(Debug, Error)]
+pub enum ImportError {
+    /// The registry did not send it.
+    #[error(transparent)]
+    Registry(#[from] RegistryError),
+    /// A layer cannot be read.
+    #[error(transparent)]
+    Layer(#[from] LayerReadError),
+    /// The layers cannot be merged.
+    #[error("its layers do not fit together")]
+    Flatten(#[from] FlattenError),
+    /// A part does not match its digest.
+    #[error("{what} has other content than {digest} says: it was damaged or forged on its way")]
+    DigestMismatch {
+        /// The part of the image.
+        what: &'static str,
+        /// The digest.
+        digest: String,
+    },
+    /// Its documents do not describe an image.
+    #[error("{0}")]
+    Document(String),
+    /// It is no disk that a virtual machine could boot.
+    #[error("{0}")]
+    Disk(String),
+    /// The file is neither an image archive nor a bootable disk.
+    #[error("{problem}")]
+    Unsupported {
+        /// A description of the file.
+        problem: String,
+        /// How to get a usable one.
+        hint: &'static str,
+    },
+    /// A disk image is truncated or corrupt.
+    #[error(transparent)]
+    DiskImage(#[from] fabric::disk_image::DiskImageError),
+    /// There is no image for the requested platform.
+    #[error("there is no image for {wanted}, only for {}", .available.join(", "))]
+    Platform {
+        /// The requested platform.
+        wanted: Platform,
+        /// The platforms for which there are images.
+        available: Vec<String>,
+    },
+    /// An archive contains several images, or none with the requested name.
+    #[error("{0}")]
+    Selection(String),
+    /// The store refused.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The stream or archive cannot be read.
+    #[error("it cannot be read")]
+    Io(#[from] io::Error),
+}
+
+/// Refuses a manifest or configuration that would take too much memory to parse.
+pub(super) fn check_json(json: &[u8]) -> Result<(), ImportError> {
+    fabric::json::check_memory(json, DOCUMENT_BYTES_MAX)
+        .map_err(|error| ImportError::Document(format!("invalid image metadata: {error}")))
+}
+
+/// Reads an image's configuration and checks that it runs on a platform.
+///
+/// # Errors
+/// When it is no image configuration, or is for another platform.
+pub fn config_for(platform: &Platform, json: &[u8]) -> Result<ImageConfig, ImportError> {
+    check_json(json)?;
+    let config = ImageConfig::read(json);
+    let config = config.map_err(|error| ImportError::Document(format!("it has no image configuration: {error}")))?;
+    // Images without programs need not name a platform.
+    let is_linux = ["linux", ""].contains(&config.os.as_str());
+    let runs = config.architecture.is_empty() || platform.runs(&config.architecture, &config.variant);
+    match is_linux && runs {
+        true => Ok(config),
+        false => Err(ImportError::Platform {
+            wanted: platform.clone(),
+            available: vec![format!("{}/{}", config.os, config.architecture)],
+        }),
+    }
+}
+
+/// Makes an image from its layers, lowest first. Their content must be in the store, and be kept there until this returns.
+///
+/// # Errors
+/// See [`TakeError`].
+pub fn assemble(
+    store: &Store,
+    layers: Vec<ReadLayer>,
+    config: &[u8],
+    mut origin: OriginV1,
+) -> Result<(Digest, Image), ImportError> {
+    let mut flat = MergedTree::default();
+    for layer in layers {
+        origin.skipped += layer.skipped;
+        flat.apply(layer.changes)?;
+    }
+    let tree = flat.finish().map_err(FlattenError::from)?;
+    Ok(store.session().finish_tree(&tree, config, Some(origin))?)
+}

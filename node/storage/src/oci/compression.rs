@@ -1,0 +1,217 @@
+//! Decompresses streams in any supported format, and refuses decompression bombs.
+
+use std::cell::Cell;
+use std::io::{self, Cursor, Read};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use fabric::human;
+use flate2::read::MultiGzDecoder;
+
+use super::limits::*;
+use super::xz::XzReader;
+
+/// Counts what is unpacked for one image; its layers share the bounds.
+#[derive(Debug, Default)]
+pub struct Budget {
+    bytes: AtomicU64,
+    members: AtomicUsize,
+    text: AtomicUsize,
+    blocks: AtomicU64,
+}
+
+impl Budget {
+    /// Counts a member of a layer: the bytes of its names and attributes, and the blocks of its file.
+    ///
+    /// # Errors
+    /// When a bound is exceeded.
+    pub fn charge_member(&self, text: usize, blocks: u64) -> io::Result<()> {
+        if self.members.fetch_add(1, Ordering::Relaxed) >= MEMBERS_MAX {
+            return Err(io::Error::other(format!("its layers have more than {MEMBERS_MAX} files")));
+        }
+        let text = self.text.fetch_add(text, Ordering::Relaxed).saturating_add(text);
+        let blocks = self.blocks.fetch_add(blocks, Ordering::Relaxed).saturating_add(blocks);
+        let message = if text > MEMBERS_TEXT_BYTES_MAX {
+            format!(
+                "file names and attributes are too large: at least {text} bytes; the limit is {MEMBERS_TEXT_BYTES_MAX}"
+            )
+        } else if blocks > MEMBERS_BLOCKS_MAX {
+            format!("files with their holes are too large: at least {blocks} blocks; the limit is {MEMBERS_BLOCKS_MAX}")
+        } else {
+            return Ok(());
+        };
+        Err(io::Error::other(message))
+    }
+
+    fn charge_bytes(&self, count: usize) -> io::Result<()> {
+        match self.bytes.fetch_add(count as u64, Ordering::Relaxed) < UNPACKED_BYTES_MAX {
+            true => Ok(()),
+            false => Err(io::Error::other(format!("it unpacks to more than {}", human::bytes(UNPACKED_BYTES_MAX)))),
+        }
+    }
+}
+
+/// A reader that counts its bytes in a shared counter.
+struct CountingReader<R> {
+    inner: R,
+    count: Rc<Cell<u64>>,
+}
+
+impl<R: Read> Read for CountingReader<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let read = self.inner.read(into)?;
+        self.count.set(self.count.get() + read as u64);
+        Ok(read)
+    }
+}
+
+/// An unpacked stream that stays within the budget.
+struct LimitedReader<'a> {
+    inner: Box<dyn Read + 'a>,
+    packed: Rc<Cell<u64>>,
+    unpacked: u64,
+    budget: &'a Budget,
+}
+
+impl Read for LimitedReader<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let read = self.inner.read(into)?;
+        self.budget.charge_bytes(read)?;
+        self.unpacked += read as u64;
+        if self.unpacked > RATIO_BYTES_MIN && self.unpacked / RATIO_MAX > self.packed.get() {
+            return Err(io::Error::other(format!("it unpacks to more than {RATIO_MAX} times its size")));
+        }
+        Ok(read)
+    }
+}
+
+/// The compression of a stream, recognised by its first bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Compression {
+    None,
+    Gzip,
+    Zstd,
+    Xz,
+    Other(&'static str),
+}
+
+fn compression(head: &[u8]) -> Compression {
+    match head {
+        [0x1f, 0x8b, ..] => Compression::Gzip,
+        // The second pattern is a skippable frame, which some tools put first.
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Compression::Zstd,
+        [0xfd, b'7', b'z', b'X', b'Z', ..] => Compression::Xz,
+        [b'B', b'Z', b'h', b'1'..=b'9', ..] => Compression::Other("bzip2"),
+        _ => Compression::None,
+    }
+}
+
+/// Whether a stream with this beginning is compressed.
+pub fn is_compressed(head: &[u8]) -> bool {
+    compression(head) != Compression::None
+}
+
+/// Reads until the buffer is full or the stream ends; returns the number of bytes read.
+///
+/// # Errors
+/// When the stream cannot be read.
+pub fn fill(from: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut done = 0;
+    while done < buffer.len() {
+        match from.read(&mut buffer[done..]) {
+            Ok(0) => break,
+            Ok(read) => done += read,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(done)
+}
+
+/// Decompresses a stream. Returns the unpacked stream, and whether it was compressed: with gzip, including files of several
+/// members, zstd or xz.
+///
+/// # Errors
+/// When it cannot be read or has another compression.
+pub fn decompress<'a>(mut from: impl Read + 'a, budget: &'a Budget) -> io::Result<(impl Read + 'a, bool)> {
+    let mut head = [0; 6];
+    let length = fill(&mut from, &mut head)?;
+    let packing = compression(&head[..length]);
+    let count = Rc::new(Cell::new(0));
+    let input = CountingReader { inner: Cursor::new(head).take(length as u64).chain(from), count: count.clone() };
+    let inner: Box<dyn Read + 'a> = match packing {
+        Compression::None => Box::new(input),
+        Compression::Gzip => Box::new(MultiGzDecoder::new(input)),
+        Compression::Zstd => Box::new(zstd::Decoder::new(input)?),
+        Compression::Xz => Box::new(XzReader::new(input)),
+        Compression::Other(name) => {
+            let message = format!("unsupported compression {name}: expected gzip, zstd or xz");
+            return Err(io::Error::new(io::ErrorKind::Unsupported, message));
+        }
+    };
+    Ok((LimitedReader { inner, packed: count, unpacked: 0, budget }, packing != Compression::None))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    fn gzip(bytes: &[u8]) -> Vec<u8> {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(bytes).unwrap();
+        encoder.finish().unwrap()
+    }
+
+    fn read(packed: &[u8]) -> io::Result<Vec<u8>> {
+        let (budget, mut all) = (Budget::default(), Vec::new());
+        decompress(packed, &budget)?.0.read_to_end(&mut all)?;
+        Ok(all)
+    }
+
+    #[test]
+    fn all_compressions_decode_to_the_same_bytes() {
+        let two_members = [gzip(b"one "), gzip(b"two")].concat();
+        let zstd = zstd::encode_all(&b"one two"[..], 1).unwrap();
+        for packed in [two_members, zstd, b"one two".to_vec()] {
+            assert_eq!(read(&packed).unwrap(), b"one two");
+        }
+        assert_eq!(read(b"").unwrap(), b"");
+        assert!(read(b"\xfd7zXZ\0").unwrap_err().to_string().contains("xz"));
+        assert!(read(&gzip(b"cut")[..12]).is_err());
+    }
+
+    #[test]
+    fn xz_streams_are_concatenated_and_truncation_is_refused() {
+        let stream: &[u8] = b"\
+            \xfd\x37\x7a\x58\x5a\x00\x00\x04\xe6\xd6\xb4\x46\x02\x00\x21\x01\x0c\x00\x00\x00\x8f\x98\x41\x9c\
+            \x01\x00\x03\x6f\x6e\x65\x20\x00\x5a\x8c\x83\xa3\x31\x35\xef\x7e\x00\x01\x1c\x04\x6f\x2c\x9c\xc1\
+            \x1f\xb6\xf3\x7d\x01\x00\x00\x00\x00\x04\x59\x5a";
+        assert_eq!(read(&[stream, &[0; 4], stream].concat()).unwrap(), b"one one ");
+        for length in 6..stream.len() {
+            assert_eq!(read(&stream[..length]).unwrap_err().to_string(), "the xz file is truncated");
+        }
+    }
+
+    #[test]
+    fn decompression_bomb_is_rejected() {
+        let budget = Budget::default();
+        let read_with = |packed, unpacked, budget| {
+            let packed = Rc::new(Cell::new(packed));
+            let mut stream = LimitedReader { inner: Box::new(io::repeat(0)), packed, unpacked, budget };
+            stream.read(&mut [0; 9])
+        };
+        assert!(read_with(1, RATIO_BYTES_MIN - 9, &budget).is_ok(), "a small stream may have any ratio");
+        assert!(read_with(RATIO_BYTES_MIN / RATIO_MAX + 1, RATIO_BYTES_MIN, &budget).is_ok());
+        assert!(read_with(1, RATIO_BYTES_MIN, &budget).unwrap_err().to_string().contains("times its size"));
+        let (bytes, members) = (AtomicU64::new(UNPACKED_BYTES_MAX), AtomicUsize::new(MEMBERS_MAX));
+        let spent = Budget { bytes, members, ..Budget::default() };
+        assert!(read_with(1, 0, &spent).unwrap_err().to_string().contains("128 GiB"));
+        assert!(spent.charge_member(0, 0).is_err());
+        assert!(budget.charge_member(MEMBERS_TEXT_BYTES_MAX, MEMBERS_BLOCKS_MAX).is_ok());
+        assert!(
+            budget.charge_member(1, 0).is_err() && Budget::default().charge_member(0, MEMBERS_BLOCKS_MAX + 1).is_err()
+        );
+    }
+}

@@ -1,0 +1,79 @@
+//! Time-outs and retries of requests to registries. Pure.
+
+use std::time::Duration;
+
+/// Time-outs of a pull. Tests use shorter ones.
+#[derive(Debug, Clone, Copy)]
+pub struct Timeouts {
+    /// Time-out for connecting.
+    pub connect: Duration,
+    /// When nothing is received for this long, the request is repeated.
+    pub idle: Duration,
+    /// Pause before the second try; doubles with each further one.
+    pub initial_backoff: Duration,
+    /// Longest pause that a registry may ask for; if it asks for more, the pull fails.
+    pub max_backoff: Duration,
+    /// A pull that receives next to nothing for this long is aborted, since others wait for its place.
+    pub stall: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        Timeouts {
+            connect: Duration::from_secs(10),
+            idle: Duration::from_secs(30),
+            initial_backoff: Duration::from_millis(500),
+            max_backoff: Duration::from_secs(120),
+            stall: Duration::from_secs(15 * 60),
+        }
+    }
+}
+
+/// Failed tries in a row after which a pull fails. A try that received something starts the count anew.
+const TRIES_MAX: u32 = 6;
+/// The same as long as the registry was never reached, so that a wrong name is reported soon.
+const CONNECT_TRIES_MAX: u32 = 3;
+
+/// The type of a failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RetryClass {
+    /// The registry answered, and would give the same answer again.
+    Permanent,
+    /// No connection was established.
+    Unreachable,
+    /// The connection broke or stalled, or the registry is busy; it may have said how long to wait.
+    Transient(Option<Duration>),
+}
+
+impl Timeouts {
+    /// How long to wait before the next try; `failed` counts the failed tries in a row, including the latest. None to give
+    /// up.
+    pub fn backoff(&self, failed: u32, class: RetryClass) -> Option<Duration> {
+        let exponential = self.initial_backoff * 2u32.saturating_pow(failed.saturating_sub(1));
+        match class {
+            RetryClass::Unreachable if failed < CONNECT_TRIES_MAX => Some(exponential),
+            RetryClass::Transient(retry_after) if failed < TRIES_MAX => {
+                Some(retry_after.unwrap_or_default().max(exponential)).filter(|pause| *pause <= self.max_backoff)
+            }
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_grows_and_honours_retry_after() {
+        let timeouts = Timeouts::default();
+        let pauses =
+            |fault| (1..).map_while(move |failed| timeouts.backoff(failed, fault)).map(|pause| pause.as_millis());
+        assert_eq!(pauses(RetryClass::Transient(None)).collect::<Vec<_>>(), [500, 1_000, 2_000, 4_000, 8_000]);
+        assert_eq!(pauses(RetryClass::Unreachable).collect::<Vec<_>>(), [500, 1_000]);
+        assert_eq!(pauses(RetryClass::Permanent).count(), 0);
+        let retry_after = |seconds| timeouts.backoff(1, RetryClass::Transient(Some(Duration::from_secs(seconds))));
+        assert_eq!(retry_after(7), Some(Duration::from_secs(7)));
+        assert_eq!(retry_after(3_600), None, "that long nobody waits");
+    }
+}

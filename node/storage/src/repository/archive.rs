@@ -1,0 +1,99 @@
+//! Backups of data other than volumes: sequences of frames, such as a backup of a whole cluster.
+//!
+//! Frames are joined to pieces whose ends depend on the content. So a change costs only the piece that contains it, and
+//! unchanged pieces are already stored when the next backup is made.
+
+use std::io::Write;
+use std::sync::Arc;
+
+use fabric::ids::Digest;
+use futures_util::{StreamExt, stream};
+
+use super::RepoError;
+use super::keys::{BLOCK_BYTES_MAX, BackupKey};
+use super::repo::{Backup, BackupContent, Repository};
+use super::writer::Writer;
+use crate::stream::blocking;
+
+/// Fewest bytes of a piece.
+const CHUNK_BYTES_MIN: usize = 64 << 10;
+/// A piece ends after a frame whose digest begins with less than this: after about every eighth frame.
+const BOUNDARY_THRESHOLD: u8 = 32;
+/// Pieces that are read at the same time.
+const READ_AHEAD: usize = 8;
+
+/// A backup that is being written.
+#[derive(Debug, Default)]
+pub struct Archive {
+    chunk: Vec<u8>,
+    content: BackupContent,
+    size_bytes: u64,
+}
+
+impl Archive {
+    /// Adds the next frame.
+    ///
+    /// # Errors
+    /// When the place fails.
+    pub async fn add(&mut self, writer: &mut Writer, frame: &[u8]) -> Result<(), RepoError> {
+        for part in frame.chunks(BLOCK_BYTES_MAX) {
+            if self.chunk.len() + part.len() > BLOCK_BYTES_MAX {
+                self.end_chunk(writer).await?;
+            }
+            self.chunk.extend_from_slice(part);
+        }
+        self.size_bytes += frame.len() as u64;
+        let is_boundary = self.chunk.len() >= CHUNK_BYTES_MIN && Digest::of(frame).0[0] < BOUNDARY_THRESHOLD;
+        if is_boundary { self.end_chunk(writer).await } else { Ok(()) }
+    }
+
+    async fn end_chunk(&mut self, writer: &mut Writer) -> Result<(), RepoError> {
+        let chunk = std::mem::take(&mut self.chunk);
+        if !chunk.is_empty() {
+            self.content.chunks.push(writer.put(&Digest::of(&chunk), chunk).await?);
+        }
+        Ok(())
+    }
+
+    /// Completes the backup of all added frames.
+    ///
+    /// # Errors
+    /// As [`Writer::keep`].
+    pub async fn finish(mut self, writer: &mut Writer, metadata: Backup) -> Result<Backup, RepoError> {
+        self.end_chunk(writer).await?;
+        writer.commit(Backup { size_bytes: self.size_bytes, ..metadata }, &self.content).await
+    }
+}
+
+impl Repository {
+    /// Writes all frames of such a backup to `to`, in order.
+    ///
+    /// # Errors
+    /// When a piece is missing or damaged, or `to` refuses.
+    pub async fn extract(
+        &self,
+        key: &Arc<BackupKey>,
+        backup: &Backup,
+        to: &mut (dyn Write + Send),
+    ) -> Result<(), RepoError> {
+        let (content, (mut index, _)) = (self.content(backup).await?, self.index().await?);
+        let chunks: Vec<_> = (0..).zip(content.chunks).collect();
+        let mut needed = self.locate(&mut index, &chunks).await?;
+        needed.sort_unstable_by_key(|block| block.chunk);
+        let index = &index;
+        let read = stream::iter(needed).map(|block| async move {
+            let object = self.pack(index.pack(block.pack));
+            let range = u64::from(block.extent.offset)..u64::from(block.extent.offset) + u64::from(block.extent.bytes);
+            let encrypted = self.store.get(&object, Some(range)).await?;
+            let encrypted = encrypted.ok_or_else(|| RepoError::Missing(object.clone()))?;
+            let key = key.clone();
+            let chunk = blocking(move || key.decrypt(block.name, &encrypted)).await?;
+            chunk.ok_or(RepoError::Damaged(object))
+        });
+        let mut read = read.buffered(READ_AHEAD);
+        while let Some(chunk) = read.next().await {
+            to.write_all(&chunk?)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,391 @@
+//! Backups in a bucket of an S3-compatible server.
+//!
+//! Only four types of requests are needed, so this is no general client: every object is small enough for one request, and
+//! no name needs escapes. Each object is sent with its checksum, since buckets with Object Lock require one.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fabric::seams::Clock;
+use jiff::Timestamp;
+use reqwest::header::{RANGE, RETRY_AFTER};
+use reqwest::{Method, Response, StatusCode, Url, redirect};
+
+use super::listing::{self, Page, element};
+use super::sign::{self, BodyChecksum, S3Credentials, UnsignedRequest};
+use super::store::{Object, Store, StoreError};
+use super::target::BackupTarget;
+use crate::registry::{RetryClass, Timeouts, connect_to};
+
+/// Default region of buckets.
+const DEFAULT_REGION: &str = "us-east-1";
+/// Largest answer, in bytes.
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
+/// Characters of a server's message that are reported.
+const MESSAGE_CHARS_MAX: usize = 300;
+/// Idle time-out: the server answers only after it has received a whole object.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Most pages of one list.
+const PAGES_MAX: usize = 100_000;
+/// Error codes that are not caused by the request: it is repeated.
+const TRANSIENT_CODES: [&str; 4] = ["BadDigest", "InvalidDigest", "RequestTimeout", "XAmzContentChecksumMismatch"];
+/// Error codes that concern the credentials, whatever the request.
+const AUTH_ERROR_CODES: [&str; 5] =
+    ["ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "RequestTimeTooSkewed", "SignatureDoesNotMatch"];
+/// Words in servers' messages about an object that must not be deleted yet.
+const PROTECTION_KEYWORDS: [&str; 5] = ["lock", "retention", "retain", "immutable", "worm"];
+
+/// A bucket, or the part of it below a prefix.
+pub struct Bucket {
+    http: reqwest::Client,
+    /// The URL of the bucket.
+    address: Url,
+    name: String,
+    /// Empty, or ending with a slash.
+    prefix: String,
+    region: String,
+    login: S3Credentials,
+    clock: Arc<dyn Clock>,
+    timeouts: Timeouts,
+    /// The server has refused the newer checksums, and gets MD5.
+    use_md5: AtomicBool,
+}
+
+/// A request, which may be sent several times.
+struct Request<'a> {
+    method: Method,
+    url: Url,
+    query: String,
+    range: Option<Range<u64>>,
+    body: &'a [u8],
+    sum: BodyChecksum,
+}
+
+/// URL of a bucket. Its name becomes a part of the host if the server uses that form, otherwise of the path.
+fn address(bucket: &str, endpoint: Option<&str>, region: &str) -> Result<Url, StoreError> {
+    let text = match endpoint {
+        Some(endpoint) if endpoint.contains("://") => endpoint.to_owned(),
+        Some(endpoint) => format!("https://{endpoint}"),
+        // Certificates do not cover names with further dots.
+        None if bucket.contains('.') => format!("https://s3.{region}.amazonaws.com"),
+        None => format!("https://{bucket}.s3.{region}.amazonaws.com"),
+    };
+    let is_server = |url: &Url| ["http", "https"].contains(&url.scheme()) && url.query().is_none();
+    let refused = || StoreError::InvalidTarget(format!("{text:?} is no endpoint: write it as https://HOST:PORT"));
+    let mut url = Url::parse(&text).ok().filter(is_server).ok_or_else(refused)?;
+    if !url.host_str().is_some_and(|host| host.starts_with(&format!("{bucket}."))) {
+        let path = format!("{}/{bucket}", url.path().trim_end_matches('/'));
+        url.set_path(&path);
+    }
+    Ok(url)
+}
+
+/// Splits `BUCKET/PREFIX`. Characters that need escapes are refused, since servers treat escapes differently.
+fn split_bucket(text: &str) -> Result<(String, String), StoreError> {
+    let (bucket, prefix) = text.split_once('/').unwrap_or((text, ""));
+    let prefix = prefix.trim_matches('/');
+    let is_plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let is_valid = |part: &str| !part.is_empty() && !part.starts_with('.') && is_plain(part);
+    if !is_valid(bucket) || !(prefix.is_empty() || prefix.split('/').all(is_valid)) {
+        let expected = "expected s3://BUCKET/PREFIX, of letters, digits, -, _, . and /";
+        return Err(StoreError::InvalidTarget(format!("s3://{text}: {expected}")));
+    }
+    let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+    Ok((bucket.to_owned(), prefix))
+}
+
+/// Formats a time as `20130524T000000Z`.
+fn amz_date(now: Duration) -> String {
+    let now = Timestamp::from_second(now.as_secs() as i64).unwrap_or_default();
+    now.strftime("%Y%m%dT%H%M%SZ").to_string()
+}
+
+impl Bucket {
+    /// The bucket of a place; `to` is its name without `s3://`. Sends nothing yet.
+    ///
+    /// # Errors
+    /// When the name is invalid, or there are no credentials.
+    pub fn open(target: &BackupTarget, to: &str, clock: Arc<dyn Clock>) -> Result<Self, StoreError> {
+        let timeouts = Timeouts { idle: IDLE_TIMEOUT, ..Timeouts::default() };
+        Self::with_timeouts(target, to, clock, timeouts)
+    }
+
+    /// The same with other time-outs.
+    pub(super) fn with_timeouts(
+        target: &BackupTarget,
+        to: &str,
+        clock: Arc<dyn Clock>,
+        timeouts: Timeouts,
+    ) -> Result<Self, StoreError> {
+        let (name, prefix) = split_bucket(to)?;
+        let region = target.region.clone().unwrap_or_else(|| DEFAULT_REGION.to_owned());
+        let address = address(&name, target.endpoint.as_deref(), &region)?;
+        let login = target.login.clone().ok_or_else(|| {
+            let hint = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+            StoreError::InvalidTarget(format!("there are no credentials for the bucket {name}: {hint}"))
+        })?;
+        let http = connect_to(&address, &timeouts, redirect::Policy::none).map_err(StoreError::Tls)?;
+        let use_md5 = AtomicBool::new(false);
+        Ok(Bucket { http, address, name, prefix, region, login, clock, timeouts, use_md5 })
+    }
+
+    fn url(&self, object: &str) -> Url {
+        let mut url = self.address.clone();
+        url.set_path(&format!("{}/{}{object}", self.address.path().trim_end_matches('/'), self.prefix));
+        url
+    }
+
+    /// Sends a request for an object; none when the object does not exist.
+    async fn request(
+        &self,
+        method: Method,
+        object: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Option<Vec<u8>>, StoreError> {
+        let (url, query) = (self.url(object), String::new());
+        self.send(Request { method, url, query, range, body: &[], sum: BodyChecksum::Absent }).await
+    }
+
+    async fn put_with_checksum(
+        &self,
+        object: &str,
+        body: &[u8],
+        sum: BodyChecksum,
+    ) -> Result<Option<Vec<u8>>, StoreError> {
+        let (method, url, query) = (Method::PUT, self.url(object), String::new());
+        self.send(Request { method, url, query, range: None, body, sum }).await
+    }
+
+    /// Sends a request, and repeats it as long as that may help.
+    async fn send(&self, request: Request<'_>) -> Result<Option<Vec<u8>>, StoreError> {
+        let mut failed = 0;
+        loop {
+            let (error, class) = match self.send_once(&request).await {
+                Ok(reply) => return Ok(reply),
+                Err(failure) => failure,
+            };
+            failed += 1;
+            let Some(pause) = self.timeouts.backoff(failed, class) else { return Err(error) };
+            tracing::debug!(bucket = %self.name, %error, ?pause, "asking again");
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    async fn send_once(&self, request: &Request<'_>) -> Result<Option<Vec<u8>>, (StoreError, RetryClass)> {
+        let Request { method, url, query, range: part, body, sum } = request;
+        let host = url.host_str().unwrap_or_default();
+        let host = url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
+        let unsigned =
+            UnsignedRequest { method: method.as_str(), host: &host, path: url.path(), query, body, sum: *sum };
+        let mut builder = self.http.request(method.clone(), url.clone());
+        for (name, value) in sign::headers(&self.login, &self.region, &amz_date(self.clock.wall()), unsigned) {
+            builder = builder.header(name, value);
+        }
+        if let Some(part) = part {
+            builder = builder.header(RANGE, format!("bytes={}-{}", part.start, part.end.saturating_sub(1)));
+        }
+        if *method == Method::PUT {
+            builder = builder.body(body.to_vec());
+        }
+        let response = builder.send().await.map_err(|error| self.transport_error(error))?;
+        let (status, headers) = (response.status(), response.headers());
+        let wait = headers.get(RETRY_AFTER).and_then(|text| text.to_str().ok()?.trim().parse().ok());
+        let reply = self.read(response).await?;
+        match (status, part) {
+            // A server without support for ranges returned the whole object.
+            (StatusCode::OK, Some(part)) => {
+                let end = part.end.min(reply.len() as u64) as usize;
+                Ok(reply.get(part.start as usize..end).map(<[u8]>::to_vec))
+            }
+            (status, _) if status.is_success() => Ok(Some(reply)),
+            (status, _) => {
+                self.handle_error(request, status, &String::from_utf8_lossy(&reply), wait.map(Duration::from_secs))
+            }
+        }
+    }
+
+    fn transport_error(&self, source: reqwest::Error) -> (StoreError, RetryClass) {
+        let class = match &source {
+            error if error.is_connect() => RetryClass::Unreachable,
+            error if error.is_builder() => RetryClass::Permanent,
+            _ => RetryClass::Transient(None),
+        };
+        (StoreError::Http { bucket: self.name.clone(), source }, class)
+    }
+
+    async fn read(&self, mut response: Response) -> Result<Vec<u8>, (StoreError, RetryClass)> {
+        let mut bytes = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(|error| self.transport_error(error))? {
+            if bytes.len() + chunk.len() > RESPONSE_BYTES_MAX {
+                let message = "more than any object of a backup has".to_owned();
+                let status = response.status().as_u16();
+                return Err((StoreError::Status { bucket: self.name.clone(), status, message }, RetryClass::Permanent));
+            }
+            bytes.extend_from_slice(&chunk);
+        }
+        Ok(bytes)
+    }
+
+    /// Converts an unsuccessful answer to a result.
+    fn handle_error(
+        &self,
+        request: &Request<'_>,
+        status: StatusCode,
+        reply: &str,
+        wait: Option<Duration>,
+    ) -> Result<Option<Vec<u8>>, (StoreError, RetryClass)> {
+        let code = element(reply, "Code").unwrap_or_default();
+        if status == StatusCode::NOT_FOUND && code != "NoSuchBucket" {
+            return Ok(None);
+        }
+        let parts = [code, element(reply, "Message").unwrap_or_default()];
+        let mut message = parts.into_iter().filter(|parts| !parts.is_empty()).collect::<Vec<_>>().join(": ");
+        message = message.chars().take(MESSAGE_CHARS_MAX).collect();
+        if message.is_empty() {
+            message = "no reason".to_owned();
+        }
+        if let Some(region) = element(reply, "Region").filter(|region| *region != self.region) {
+            message = format!("{message} (the bucket is in the region {region}: --region {region})");
+        }
+        let (bucket, status) = (self.name.clone(), status.as_u16());
+        if request.method == Method::DELETE && is_protected(status, code, &message) {
+            let name = request.url.path().trim_start_matches('/').to_owned();
+            return Err((StoreError::Protected { name, message }, RetryClass::Permanent));
+        }
+        Err(match status {
+            401 | 403 => (StoreError::Denied { bucket, message }, RetryClass::Permanent),
+            501 => (StoreError::Status { bucket, status, message }, RetryClass::Permanent),
+            _ if matches!(status, 408 | 429 | 500..=599) || TRANSIENT_CODES.contains(&code) => {
+                (StoreError::Status { bucket, status, message }, RetryClass::Transient(wait))
+            }
+            _ => (StoreError::Status { bucket, status, message }, RetryClass::Permanent),
+        })
+    }
+
+    /// Lists the objects and folders directly below a folder, whose name is empty or ends with a slash.
+    async fn list_folder(&self, folder: &str) -> Result<Page, StoreError> {
+        let prefix = format!("{}{folder}", self.prefix);
+        let list_error = |message: String| StoreError::List { bucket: self.name.clone(), message };
+        let (mut all, mut visited) = (Page::default(), BTreeSet::new());
+        loop {
+            let (query, mut url) = (listing::query(&prefix, all.next.as_ref()), self.address.clone());
+            url.set_query(Some(&query));
+            let request =
+                Request { method: Method::GET, url, query, range: None, body: &[], sum: BodyChecksum::Absent };
+            let reply = self.send(request).await?.unwrap_or_default();
+            let page = listing::read(&String::from_utf8_lossy(&reply), &prefix, self.prefix.len());
+            let Page { objects, folders, next } = page.map_err(list_error)?;
+            all.objects.extend(objects);
+            all.folders.extend(folders);
+            all.next = next;
+            let Some(next) = &all.next else { return Ok(all) };
+            if visited.len() >= PAGES_MAX || !visited.insert(next.clone()) {
+                return Err(list_error("the list goes round in circles".to_owned()));
+            }
+        }
+    }
+}
+
+/// Whether a refused deletion means that the object is protected: it is locked, or the credentials do not allow deletions.
+/// Some servers report a lock only in the message.
+fn is_protected(status: u16, code: &str, message: &str) -> bool {
+    let message = message.to_lowercase();
+    match status {
+        403 => !AUTH_ERROR_CODES.contains(&code),
+        405 | 423 => true,
+        400 | 409 => PROTECTION_KEYWORDS.iter().any(|word| message.contains(word)),
+        _ => false,
+    }
+}
+
+/// Whether a server does not support the newer checksums. Servers have no common error code for that.
+fn rejects_checksum(error: &StoreError) -> bool {
+    matches!(error, StoreError::Status { message, .. } if message.contains("x-amz-checksum") || message.starts_with("NotImplemented"))
+}
+
+#[async_trait]
+impl Store for Bucket {
+    async fn put(&self, name: &str, content: Vec<u8>) -> Result<(), StoreError> {
+        let sum = if self.use_md5.load(Ordering::Relaxed) { BodyChecksum::Md5 } else { BodyChecksum::Sha256 };
+        let mut reply = self.put_with_checksum(name, &content, sum).await;
+        if sum == BodyChecksum::Sha256 && reply.as_ref().is_err_and(rejects_checksum) {
+            self.use_md5.store(true, Ordering::Relaxed);
+            reply = self.put_with_checksum(name, &content, BodyChecksum::Md5).await;
+        }
+        match reply? {
+            Some(_) => Ok(()),
+            None => {
+                let (bucket, message) = (self.name.clone(), "it takes no objects".to_owned());
+                Err(StoreError::Status { bucket, status: 404, message })
+            }
+        }
+    }
+
+    async fn get(&self, name: &str, part: Option<Range<u64>>) -> Result<Option<Vec<u8>>, StoreError> {
+        self.request(Method::GET, name, part).await
+    }
+
+    async fn list(&self, folder: &str) -> Result<Vec<Object>, StoreError> {
+        Ok(self.list_folder(&format!("{folder}/")).await?.objects)
+    }
+
+    async fn folders(&self) -> Result<Vec<String>, StoreError> {
+        Ok(self.list_folder("").await?.folders.into_iter().collect())
+    }
+
+    async fn remove(&self, name: &str) -> Result<(), StoreError> {
+        self.request(Method::DELETE, name, None).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bucket_url_uses_host_or_path_style() {
+        for (bucket, endpoint, found) in [
+            ("b", None, "https://b.s3.eu-1.amazonaws.com/"),
+            ("a.b", None, "https://s3.eu-1.amazonaws.com/a.b"),
+            ("b", Some("http://10.0.0.1:9000"), "http://10.0.0.1:9000/b"),
+            ("b", Some("storage.example/s3/"), "https://storage.example/s3/b"),
+            ("b", Some("https://b.storage.example"), "https://b.storage.example/"),
+        ] {
+            assert_eq!(address(bucket, endpoint, "eu-1").unwrap().as_str(), found);
+        }
+        assert!(address("b", Some("ftp://x"), "eu-1").is_err());
+    }
+
+    #[test]
+    fn names_that_would_need_escapes_are_refused() {
+        assert_eq!(split_bucket("b/x/y/").unwrap(), ("b".to_owned(), "x/y/".to_owned()));
+        assert_eq!(split_bucket("b").unwrap(), ("b".to_owned(), String::new()));
+        for bad in ["", "/x", "b/a b", "b/../x", "b/x//y", "b?x", "ü"] {
+            assert!(split_bucket(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn protected_object_is_distinguished_from_bad_credentials() {
+        for (status, code, message, expected) in [
+            (403, "AccessDenied", "AccessDenied: Access Denied", true),
+            (400, "InvalidRequest", "InvalidRequest: Object is WORM protected and cannot be overwritten", true),
+            (409, "ObjectLocked", "ObjectLocked", true),
+            (405, "MethodNotAllowed", "MethodNotAllowed", true),
+            (403, "SignatureDoesNotMatch", "SignatureDoesNotMatch", false),
+            (400, "InvalidRequest", "InvalidRequest: no", false),
+            (503, "SlowDown", "SlowDown", false),
+        ] {
+            assert_eq!(is_protected(status, code, message), expected, "{status} {message}");
+        }
+    }
+
+    #[test]
+    fn timestamps_use_the_signature_format() {
+        assert_eq!(amz_date(Duration::from_secs(1_369_353_600)), "20130524T000000Z");
+    }
+}

@@ -1,0 +1,242 @@
+//! Reads a volume as it was at one moment, from the node that has it, by the same protocol as its copies.
+//!
+//! Blocks that the repository has already are recognised by their digests and not sent. New blocks are first written to a
+//! file near the volume, so that other copies need not wait for the place. If a piece is in the repository and a part of it
+//! changes meanwhile, the new blocks are stored as a patch: the rest of the piece, as it was at that moment, is not known
+//! here.
+#![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::Digest;
+use fabric::wire::{self, Record};
+
+use super::RepoError;
+use super::keys::BlockName;
+use super::repo::BackupContent;
+use super::writer::Writer;
+use crate::images::Pipe;
+use crate::stream::{self, StreamError, blocking, read_block, read_frame, write_record};
+use crate::transfer::SpaceCheck;
+use crate::tree::write::{punch_hole, write_sparsely};
+use crate::volumes::{
+    BLOCK, BlockRunV1, BlockSet, CHUNK_BLOCKS, CommitAckV1, CommitV1, CompareRequestV1, CompareResponseV1, CopyHelloV1,
+    Image, Stamp, digest,
+};
+
+/// Time-out for a message from the volume's node, which may be busy with other copies.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(900);
+/// Blocks that may wait to be sent to the place: 2 GiB.
+const SPOOL_BLOCKS_MAX: u64 = 524_288;
+
+/// A callback for progress: the part that is done, and the whole.
+pub type BackupProgress<'a> = &'a (dyn Fn(u64, u64) + Send + Sync);
+
+/// A volume as it was at one moment.
+pub struct VolumeCheckpoint {
+    /// The moment.
+    pub stamp: Stamp,
+    /// Size of the volume in bytes.
+    pub size_bytes: u64,
+    spool: ReceivedBlocks,
+}
+
+/// The blocks of a volume that were received so far.
+struct ReceivedBlocks {
+    /// A file with the blocks at their positions in the volume.
+    file: Arc<File>,
+    /// The set of received blocks.
+    received: BlockSet,
+    /// Number of received blocks, counting those that were sent again.
+    count: u64,
+    /// The digest of each piece when it was compared; none for a piece that is sent as a whole.
+    digests: Vec<Option<Digest>>,
+}
+
+/// Opens a file without a name: it disappears with its last user, even after a crash.
+fn open_unlinked(path: &Path) -> io::Result<File> {
+    let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    fs::remove_file(path)?;
+    Ok(file)
+}
+
+impl ReceivedBlocks {
+    /// The pieces to request. A piece of which a part was received before is requested as a whole, since its digest
+    /// includes that part.
+    fn differing(&mut self, compared: &CompareRequestV1, writer: &Writer) -> Vec<u64> {
+        let end = compared.first as usize + compared.digests.len();
+        self.digests.resize(self.digests.len().max(end), None);
+        let is_stored = |digest: &Digest| *digest == Digest::default() || writer.find(digest).is_some();
+        let mut differ = Vec::new();
+        for (chunk, digest) in (compared.first..).zip(&compared.digests) {
+            let is_reusable = self.received.bits(chunk * CHUNK_BLOCKS) == [0; 4] && is_stored(digest);
+            self.digests[chunk as usize] = is_reusable.then_some(*digest);
+            if !is_reusable {
+                differ.push(chunk);
+            }
+        }
+        differ
+    }
+
+    async fn put(&mut self, part: &BlockRunV1, primary: &mut Pipe, space: SpaceCheck<'_>) -> Result<(), RepoError> {
+        let (first, count) = (part.first, u64::from(part.count));
+        if !(1..=CHUNK_BLOCKS).contains(&count) {
+            return Err(StreamError::TooLarge(part.count).into());
+        }
+        let length = count * BLOCK;
+        let mut bytes = None;
+        if part.digest != Digest::default() {
+            if self.count + count > SPOOL_BLOCKS_MAX || space(length).is_some_and(|space| space < length) {
+                return Err(RepoError::SpoolFull);
+            }
+            let block =
+                read_block(&mut primary.reader, &part.digest).await?.filter(|block| block.len() as u64 == length);
+            bytes = Some(block.ok_or(StreamError::Corrupt { digest: part.digest })?);
+        }
+        let file = self.file.clone();
+        let written = blocking(move || match bytes {
+            Some(bytes) => write_sparsely(&file, first * BLOCK, &bytes),
+            None => punch_hole(&file, first * BLOCK, length as usize),
+        });
+        written.await??;
+        self.received.insert(first, count);
+        self.count += count;
+        Ok(())
+    }
+}
+
+/// Reads one moment of a volume from the node that has it, without the blocks that the writer's repository has. The file
+/// `waiting` holds the blocks until they are stored; nothing stays there.
+///
+/// # Errors
+/// [`VaultError::TooMuch`] when too many blocks would have to wait; when the stream breaks or the disk refuses.
+pub async fn read_checkpoint(
+    writer: &Writer,
+    mut primary: Pipe,
+    spool_path: &Path,
+    space: SpaceCheck<'_>,
+) -> Result<VolumeCheckpoint, RepoError> {
+    let path = spool_path.to_owned();
+    let file = Arc::new(blocking(move || open_unlinked(&path)).await??);
+    let mut spool = ReceivedBlocks { file, received: BlockSet::default(), count: 0, digests: Vec::new() };
+    write_record(&mut primary.writer, &CopyHelloV1 { stamp: None }).await?;
+    stream::flush(&mut primary.writer).await?;
+    loop {
+        let frame = read_frame(&mut primary.reader, SYNC_TIMEOUT).await?;
+        let frame = frame.ok_or(StreamError::Io(io::ErrorKind::UnexpectedEof.into()))?;
+        stream::check_not_refused(&frame)?;
+        let kind = wire::verify(&frame).map_err(StreamError::from)?.0.kind;
+        if kind == CompareRequestV1::TYPE {
+            let chunks = spool.differing(&stream::decode(&frame)?, writer);
+            write_record(&mut primary.writer, &CompareResponseV1 { chunks }).await?;
+            stream::flush(&mut primary.writer).await?;
+        } else if kind == CommitV1::TYPE {
+            let CommitV1 { stamp, size_bytes } = stream::decode(&frame)?;
+            write_record(&mut primary.writer, &CommitAckV1 { stamp }).await?;
+            stream::flush(&mut primary.writer).await?;
+            return Ok(VolumeCheckpoint { stamp, size_bytes, spool });
+        } else {
+            spool.put(&stream::decode(&frame)?, &mut primary, &mut *space).await?;
+        }
+    }
+}
+
+/// Encodes the new blocks of a piece as a patch: a bitmap of the new blocks, then their content.
+fn patch(bits: [u64; 4], chunk: &[u8]) -> Vec<u8> {
+    let mut patch: Vec<u8> = bits.iter().flat_map(|word| word.to_le_bytes()).collect();
+    let is_new = |block: &usize| (bits[block / 64] >> (block % 64)) & 1 == 1;
+    let blocks: Vec<&[u8]> = chunk.chunks(BLOCK as usize).collect();
+    (0..blocks.len()).filter(is_new).for_each(|block| patch.extend_from_slice(blocks[block]));
+    patch
+}
+
+/// Decodes a [`patch`]: the blocks, each with its number in the piece. None when it is invalid.
+pub fn decode_patch(patch: &[u8]) -> Option<Vec<(u64, &[u8])>> {
+    let (head, blocks) = patch.split_at_checked(32)?;
+    let is_new = |block: &u64| (head[*block as usize / 8] >> (block % 8)) & 1 == 1;
+    let numbers: Vec<u64> = (0..CHUNK_BLOCKS).filter(is_new).collect();
+    let is_complete = blocks.len() as u64 == numbers.len() as u64 * BLOCK;
+    is_complete.then(|| numbers.into_iter().zip(blocks.chunks(BLOCK as usize)).collect())
+}
+
+impl VolumeCheckpoint {
+    /// Adds the received blocks to the repository; returns the block names of the whole volume.
+    ///
+    /// # Errors
+    /// When the place or the disk fails.
+    pub async fn add(self, writer: &mut Writer, progress: BackupProgress<'_>) -> Result<BackupContent, RepoError> {
+        let ReceivedBlocks { file, received, digests, .. } = self.spool;
+        let (blocks, total, zeros) = (self.size_bytes / BLOCK, received.count(), Digest::default());
+        let (mut content, mut done) = (BackupContent::default(), 0);
+        for chunk in 0..blocks.div_ceil(CHUNK_BLOCKS) {
+            let first = chunk * CHUNK_BLOCKS;
+            let (bits, count) = (received.bits(first), CHUNK_BLOCKS.min(blocks - first));
+            let new: u64 = bits.iter().map(|word| u64::from(word.count_ones())).sum();
+            // Pieces by which the volume has grown since it was compared were empty then.
+            let before = digests.get(chunk as usize).copied().unwrap_or(Some(zeros));
+            let before = match before {
+                Some(digest) if digest == zeros => BlockName::ZEROS,
+                Some(digest) => writer.repository.key.name(&digest),
+                None if new >= count => BlockName::ZEROS,
+                None => return Err(StreamError::Io(io::ErrorKind::UnexpectedEof.into()).into()),
+            };
+            if new == 0 {
+                content.chunks.push(before);
+                continue;
+            }
+            let (from, length) = (file.clone(), (count * BLOCK) as usize);
+            let read = blocking(move || -> io::Result<Vec<u8>> {
+                let mut bytes = vec![0; length];
+                // Blocks that were not received are holes, perhaps after the end of the file.
+                let readable = (from.metadata()?.len().saturating_sub(first * BLOCK) as usize).min(length);
+                from.read_exact_at(&mut bytes[..readable], first * BLOCK)?;
+                Ok(bytes)
+            });
+            let bytes = read.await??;
+            if new >= count || before == BlockName::ZEROS {
+                content.chunks.push(put(writer, bytes).await?);
+            } else {
+                content.chunks.push(before);
+                content.patches.push((chunk, put(writer, patch(bits, &bytes)).await?));
+            }
+            done += new;
+            progress(done, total);
+        }
+        Ok(content)
+    }
+}
+
+async fn put(writer: &mut Writer, bytes: Vec<u8>) -> Result<BlockName, RepoError> {
+    match digest(&bytes) {
+        zeros if zeros == Digest::default() => Ok(BlockName::ZEROS),
+        digest => writer.put(&digest, bytes).await,
+    }
+}
+
+/// Adds the present content of a volume, which may be in use, piece by piece. Then little is left to read for its next
+/// moment.
+///
+/// # Errors
+/// When the place or the disk fails.
+pub async fn pre_copy(writer: &mut Writer, volume: &Path, progress: BackupProgress<'_>) -> Result<(), RepoError> {
+    let path = volume.to_owned();
+    let image = Arc::new(blocking(move || Image::open(&path)).await??);
+    let blocks = image.blocks()?;
+    for first in (0..blocks).step_by(CHUNK_BLOCKS as usize) {
+        progress(first, blocks);
+        let (from, count) = (image.clone(), CHUNK_BLOCKS.min(blocks - first));
+        let read = blocking(move || -> io::Result<Option<Vec<u8>>> {
+            let is_hole = from.is_hole(first * BLOCK, (first + count) * BLOCK);
+            if is_hole { Ok(None) } else { from.read(first, count).map(Some) }
+        });
+        if let Some(bytes) = read.await?? {
+            put(writer, bytes).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,142 @@
+//! Backups in a directory of this host, which may be on another disk or on a network file system.
+#![expect(clippy::disallowed_methods, reason = "backups are files of the host, below the seam of their store")]
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use async_trait::async_trait;
+
+use super::store::{Object, Store, StoreError};
+use crate::stream::blocking;
+
+/// Suffix of files that are being written.
+const TEMP_SUFFIX: &str = ".new";
+
+/// A directory. It is never created here: otherwise a disk that is not mounted would look like an empty one.
+#[derive(Debug)]
+pub struct Directory(PathBuf);
+
+/// Adds the failed action to an error.
+fn with_context<T>(what: &str, path: &Path, result: io::Result<T>) -> Result<T, StoreError> {
+    result.map_err(|source| StoreError::Io { what: format!("{what} {}", path.display()), source })
+}
+
+/// Converts the error "not found" to none.
+fn if_found<T>(found: io::Result<T>) -> io::Result<Option<T>> {
+    match found {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+fn write(path: &Path, content: &[u8]) -> io::Result<()> {
+    let folder = path.parent().unwrap_or(path);
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    let mut new = path.as_os_str().to_owned();
+    new.push(TEMP_SUFFIX);
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(&new, path)?;
+    match File::open(folder)?.sync_all() {
+        // Some network file systems do not support this.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+        synced => synced,
+    }
+}
+
+fn read(path: &Path, part: Option<Range<u64>>) -> io::Result<Vec<u8>> {
+    let Some(part) = part else { return fs::read(path) };
+    let file = File::open(path)?;
+    let end = part.end.min(file.metadata()?.len());
+    let mut bytes = vec![0; end.saturating_sub(part.start) as usize];
+    file.read_exact_at(&mut bytes, part.start)?;
+    Ok(bytes)
+}
+
+fn list(root: &Path, folder: &str) -> io::Result<Vec<Object>> {
+    let Some(entries) = if_found(fs::read_dir(root.join(folder)))? else { return Ok(Vec::new()) };
+    let mut objects = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        let Some(name) = entry.file_name().to_str().map(|name| format!("{folder}/{name}")) else { continue };
+        // The file was removed just now, or is incomplete.
+        let Some(meta) = if_found(entry.metadata())?.filter(|meta| meta.is_file() && !name.ends_with(TEMP_SUFFIX))
+        else {
+            continue;
+        };
+        let changed = meta.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+        objects.push(Object { name, bytes: meta.len(), modified_ms: changed.as_millis() as u64 });
+    }
+    objects.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(objects)
+}
+
+fn folders(root: &Path) -> io::Result<Vec<String>> {
+    let entries = fs::read_dir(root)?.collect::<io::Result<Vec<_>>>()?;
+    let folders = entries.into_iter().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+}
+
+impl Directory {
+    /// Opens an existing directory.
+    ///
+    /// # Errors
+    /// When there is none.
+    pub fn open(path: &Path) -> Result<Self, StoreError> {
+        if path.is_absolute() && path.is_dir() {
+            return Ok(Directory(path.to_owned()));
+        }
+        let message = match path.is_absolute() {
+            true => format!("{} is no directory of this host: mount or make it first", path.display()),
+            false => format!("{}: expected an absolute path, or s3://BUCKET/PREFIX", path.display()),
+        };
+        Err(StoreError::InvalidTarget(message))
+    }
+
+    /// Works with files on a blocking thread.
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        what: &str,
+        name: &str,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let path = self.0.join(name);
+        let at = path.clone();
+        with_context(what, &path, blocking(move || work(&at)).await.flatten())
+    }
+}
+
+#[async_trait]
+impl Store for Directory {
+    async fn put(&self, name: &str, content: Vec<u8>) -> Result<(), StoreError> {
+        self.run_blocking("write", name, move |path| write(path, &content)).await
+    }
+
+    async fn get(&self, name: &str, part: Option<Range<u64>>) -> Result<Option<Vec<u8>>, StoreError> {
+        self.run_blocking("read", name, move |path| if_found(read(path, part))).await
+    }
+
+    async fn list(&self, folder: &str) -> Result<Vec<Object>, StoreError> {
+        let subdir = folder.to_owned();
+        self.run_blocking("list", "", move |root| list(root, &subdir)).await
+    }
+
+    async fn folders(&self) -> Result<Vec<String>, StoreError> {
+        self.run_blocking("list", "", folders).await
+    }
+
+    async fn remove(&self, name: &str) -> Result<(), StoreError> {
+        match self.run_blocking("remove", name, |path| if_found(fs::remove_file(path)).map(drop)).await {
+            // For example a file that `chattr` has made immutable.
+            Err(StoreError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
+                Err(StoreError::Protected { name: name.to_owned(), message: source.to_string() })
+            }
+            removed => removed,
+        }
+    }
+}

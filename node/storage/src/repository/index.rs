@@ -1,0 +1,153 @@
+//! The index of a repository: it locates blocks in packs. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::ids::Digest;
+use serde::{Deserialize, Serialize};
+
+use super::keys::BlockName;
+use super::pack::{Extent, Table, take_table, write_table};
+
+/// A pack is rewritten when less than this part of it is needed, as a divisor.
+const SPARSE_DIVISOR: u64 = 2;
+
+/// The head of an index object, before its tables.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct IndexHeader {
+    /// Packs, each with the number of blocks in its table.
+    pub packs: Vec<(Digest, usize)>,
+    /// Packs of which nothing is needed, with the time since when, in Unix milliseconds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dropped: Vec<(Digest, u64)>,
+}
+
+/// The head and the tables of an index object for these packs.
+pub fn encode_index(packs: &[(Digest, Table)]) -> (IndexHeader, Vec<u8>) {
+    let mut tables = Vec::new();
+    packs.iter().for_each(|(_, table)| write_table(table, &mut tables));
+    let packs = packs.iter().map(|(pack, table)| (*pack, table.len())).collect();
+    (IndexHeader { packs, dropped: Vec::new() }, tables)
+}
+
+/// The packs in the index, without those that are about to be removed.
+pub fn packs_of(objects: &[(IndexHeader, Vec<u8>)]) -> BTreeSet<Digest> {
+    let dropped: BTreeSet<Digest> =
+        objects.iter().flat_map(|(header, _)| header.dropped.iter().map(|(pack, _)| *pack)).collect();
+    let packs = objects.iter().flat_map(|(header, _)| header.packs.iter().map(|(pack, _)| *pack));
+    packs.filter(|pack| !dropped.contains(pack)).collect()
+}
+
+/// The locations of blocks.
+#[derive(Debug, Default)]
+pub struct Index {
+    packs: Vec<Digest>,
+    /// Locations of blocks: the number of a pack, and the place in it.
+    blocks: BTreeMap<BlockName, (u32, Extent)>,
+    /// Packs that are about to be removed, with the time since when nothing of them is needed.
+    pub dropped: BTreeMap<Digest, u64>,
+}
+
+impl Index {
+    /// Adds a pack. If several packs have the same block, the last one is used.
+    pub fn add(&mut self, pack: Digest, table: &[(BlockName, Extent)]) {
+        let number = self.packs.len() as u32;
+        self.packs.push(pack);
+        self.blocks.extend(table.iter().map(|(name, extent)| (*name, (number, *extent))));
+    }
+
+    /// Merges all objects of an index; `there` are the existing packs. None when an object is inconsistent. Packs that are
+    /// missing or about to be removed contribute no blocks.
+    pub fn merge(objects: &[(IndexHeader, Vec<u8>)], existing: &BTreeMap<Digest, u64>) -> Option<Self> {
+        let mut index = Index::default();
+        index.dropped.extend(objects.iter().flat_map(|(header, _)| header.dropped.iter().copied()));
+        for (header, tables) in objects {
+            let mut tables = tables.as_slice();
+            for (pack, count) in &header.packs {
+                let table = take_table(&mut tables, *count)?;
+                if existing.contains_key(pack) && !index.dropped.contains_key(pack) {
+                    index.add(*pack, &table);
+                }
+            }
+        }
+        Some(index)
+    }
+
+    /// The location of a block.
+    pub fn find(&self, name: BlockName) -> Option<(u32, Extent)> {
+        self.blocks.get(&name).copied()
+    }
+
+    /// The pack with this number.
+    pub fn pack(&self, number: u32) -> Digest {
+        self.packs.get(number as usize).copied().unwrap_or_default()
+    }
+
+    /// Whether there are no blocks.
+    pub fn is_empty(&self) -> bool {
+        self.blocks.is_empty()
+    }
+
+    /// Removes all blocks except those in `needed`.
+    pub fn retain(&mut self, needed: &BTreeSet<BlockName>) {
+        self.blocks.retain(|name, _| needed.contains(name));
+    }
+
+    /// The packs with their blocks in this index.
+    pub fn tables(&self) -> Vec<(Digest, Table)> {
+        let mut tables: BTreeMap<u32, Table> = BTreeMap::new();
+        for (name, (pack, extent)) in &self.blocks {
+            tables.entry(*pack).or_default().push((*name, *extent));
+        }
+        tables.into_iter().map(|(pack, table)| (self.pack(pack), table)).collect()
+    }
+
+    /// The packs of which only a small part is needed, with their needed blocks; `sizes` are those of the packs.
+    pub fn sparse_packs(&self, sizes: &BTreeMap<Digest, u64>) -> Vec<(Digest, Table)> {
+        let is_sparse = |(pack, table): &(Digest, Table)| {
+            let needed: u64 = table.iter().map(|(_, extent)| u64::from(extent.bytes)).sum();
+            needed * SPARSE_DIVISOR < sizes.get(pack).copied().unwrap_or_default()
+        };
+        self.tables().into_iter().filter(is_sparse).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(n: u8) -> BlockName {
+        BlockName([n; 16])
+    }
+
+    fn table(blocks: &[u8]) -> Table {
+        blocks.iter().map(|n| (name(*n), Extent { offset: u32::from(*n) * 100, bytes: 100 })).collect()
+    }
+
+    #[test]
+    fn index_merges_several_objects() {
+        let [a, b, c, lost] = [1, 2, 3, 4].map(|n| Digest([n; 32]));
+        let existing = [(a, 1), (b, 1), (c, 1)].into();
+        let first = encode_index(&[(a, table(&[1, 2])), (b, table(&[3]))]);
+        let (mut second, tables) = encode_index(&[(c, table(&[2, 4]))]);
+        second.dropped = vec![(b, 70)];
+        let third = encode_index(&[(lost, table(&[1, 5]))]);
+        let index = Index::merge(&[first, (second, tables), third], &existing).unwrap();
+        assert_eq!(index.find(name(1)).map(|(pack, _)| index.pack(pack)), Some(a));
+        assert_eq!(index.find(name(2)).map(|(pack, _)| index.pack(pack)), Some(c), "the last one counts");
+        assert_eq!([3, 5].map(|n| index.find(name(n))), [None, None], "they go, or are gone, with their packs");
+        let (short, _) = encode_index(&[(a, table(&[1]))]);
+        assert!(Index::merge(&[(short, vec![0; 5])], &existing).is_none());
+    }
+
+    #[test]
+    fn mostly_unused_packs_are_reported() {
+        let [a, b] = [1, 2].map(|n| Digest([n; 32]));
+        let mut index = Index::default();
+        index.add(a, &table(&[1, 2, 3]));
+        index.add(b, &table(&[4, 5, 6]));
+        index.retain(&[name(1), name(4), name(5)].into());
+        let sizes = [(a, 300), (b, 300)].into();
+        assert_eq!(index.sparse_packs(&sizes), [(a, table(&[1]))]);
+        assert_eq!(index.tables().len(), 2);
+    }
+}

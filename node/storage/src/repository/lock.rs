@@ -1,0 +1,162 @@
+//! Ensures that only one writer at a time uses the backups of a volume.
+//!
+//! A writer stores a lock object, then checks that there is no other one. When two writers start at once, both may give up,
+//! but they never both continue. Locks of crashed writers are recognised by their age. Only times reported by the place are
+//! compared, so clocks need not agree.
+//!
+//! Some places do not allow deletions. There a released lock is marked as void in its object, which the same writer uses
+//! again later.
+
+use std::time::Duration;
+
+use fabric::ids::Digest;
+use fabric::seams::random_bytes;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinHandle;
+
+use super::RepoError;
+use super::repo::Repository;
+use super::store::{Object, StoreError};
+
+/// How often a lock is rewritten, so that it does not expire.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(180);
+/// A lock expires when it is this much older than a new one.
+const STALE_MS: u64 = 900_000;
+
+/// A writer of backups.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockHolder {
+    /// Its id. A holder never writes twice at the same time, so its own old locks are void.
+    pub id: String,
+    /// Its name for people.
+    pub name: String,
+}
+
+/// The content of a lock object.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Claim {
+    #[serde(flatten)]
+    by: LockHolder,
+    /// The lock was released, but could not be deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    void: bool,
+}
+
+/// The right to write, until this is dropped.
+pub struct Lock {
+    repository: Repository,
+    object: String,
+    claim: Claim,
+    refresh_task: JoinHandle<()>,
+    released: bool,
+}
+
+/// Removes a lock, or marks it as void.
+async fn clear(repository: &Repository, object: &str, claim: &Claim) -> Result<(), RepoError> {
+    match repository.store.remove(object).await {
+        Err(StoreError::Protected { .. }) => {
+            repository.write(object, &Claim { void: true, ..claim.clone() }, &[]).await
+        }
+        removed => Ok(removed?),
+    }
+}
+
+/// Whether a lock is still valid.
+async fn is_valid(repository: &Repository, object: &str) -> Result<bool, RepoError> {
+    match repository.read::<Claim>(object).await {
+        Ok((claim, _)) => Ok(!claim.void),
+        Err(RepoError::Missing(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// All locks of the repository.
+async fn claims(repository: &Repository) -> Result<Vec<(Object, Claim)>, RepoError> {
+    let mut found = Vec::new();
+    for object in repository.store.list(&repository.object("locks")).await? {
+        match repository.read::<Claim>(&object.name).await {
+            Ok((claim, _)) => found.push((object, claim)),
+            Err(RepoError::Missing(_)) => {}
+            Err(RepoError::Damaged(_)) => {
+                let by = LockHolder { id: String::new(), name: "somebody".into() };
+                found.push((object, Claim { by, void: false }));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(found)
+}
+
+/// Keeps rewriting a lock until another writer removes it as expired.
+async fn refresh(repository: Repository, object: String, claim: Claim) {
+    loop {
+        tokio::time::sleep(REFRESH_INTERVAL).await;
+        let written = match is_valid(&repository, &object).await {
+            Ok(false) => return,
+            Ok(true) => repository.write(&object, &claim, &[]).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = written {
+            tracing::debug!(%error, "the lock of a repository is not refreshed");
+        }
+    }
+}
+
+impl Lock {
+    /// Acquires the lock of a repository.
+    ///
+    /// # Errors
+    /// [`VaultError::Locked`] while another writer has it; [`VaultError::Unlisted`] when the place's lists are unreliable.
+    pub async fn acquire(repository: &Repository, holder: &LockHolder) -> Result<Self, RepoError> {
+        let free = claims(repository).await?.into_iter().find(|(_, claim)| claim.void && claim.by.id == holder.id);
+        let object = match free {
+            Some((object, _)) => object.name,
+            None => repository.object(&format!("locks/{}", Digest(random_bytes(&*repository.env.entropy)))),
+        };
+        let claim = Claim { by: holder.clone(), void: false };
+        repository.write(&object, &claim, &[]).await?;
+        let refresh_task = tokio::spawn(refresh(repository.clone(), object.clone(), claim.clone()));
+        // From here on the lock is released in any case, since this value is dropped.
+        let lock = Lock { repository: repository.clone(), object, claim, refresh_task, released: false };
+        let all = claims(repository).await?;
+        let own = all.iter().find(|(other, _)| other.name == lock.object);
+        let (own, _) = own.ok_or_else(|| RepoError::Unlisted(lock.object.clone()))?;
+        for (other, claim) in all.iter().filter(|(other, claim)| other.name != lock.object && !claim.void) {
+            if claim.by.id != holder.id && own.modified_ms < other.modified_ms.saturating_add(STALE_MS) {
+                return Err(RepoError::Locked(claim.by.name.clone()));
+            }
+            clear(repository, &other.name, claim).await?;
+        }
+        Ok(lock)
+    }
+
+    /// Checks that no other writer has removed the lock as expired.
+    ///
+    /// # Errors
+    /// [`VaultError::Outrun`] when another writer has.
+    pub async fn check(&self) -> Result<(), RepoError> {
+        if is_valid(&self.repository, &self.object).await? { Ok(()) } else { Err(RepoError::LockLost) }
+    }
+
+    /// Releases the lock.
+    ///
+    /// # Errors
+    /// When the place fails: then the lock expires by its age.
+    pub async fn release(mut self) -> Result<(), RepoError> {
+        self.refresh_task.abort();
+        clear(&self.repository, &self.object, &self.claim).await?;
+        self.released = true;
+        Ok(())
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        self.refresh_task.abort();
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        if !self.released {
+            let (repository, object, claim) = (self.repository.clone(), self.object.clone(), self.claim.clone());
+            runtime.spawn(async move { clear(&repository, &object, &claim).await });
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Backups of volumes, and of clusters themselves, outside of the cluster: in a directory or an S3-compatible bucket.
+//!
+//! ```text
+//! <place>/<volume>/format         the version of the format, and a mark of the key
+//!                  backups/<id>   one for each backup; written last
+//!                  pieces/<id>    the names of its blocks, in the order of the volume
+//!                  packs/<id>     blocks, encrypted to the operator's key
+//!                  index/<id>     locations of the blocks; rebuilt from the packs when it is lost
+//!                  locks/<id>     locks of writers
+//!                  removed        removed backups whose blocks are still to be deleted
+//! ```
+//! Blocks are 1 MiB pieces of the volume, named by a keyed hash of their content: a block that is stored already is never
+//! sent again, however old it is. A volume in use is read in the same way as for its copies, so that a backup is consistent
+//! with a single moment.
+//!
+//! What is absent: when to make backups, and which node has a volume. The place is not trusted: it can lose backups, but
+//! neither read nor alter them.
+
+use std::io;
+
+use fabric::human::with_causes;
+use fabric::rpc::Refusal;
+use thiserror::Error;
+
+use crate::stream::StreamError;
+
+mod archive;
+mod bucket;
+mod checkpoint;
+mod directory;
+mod index;
+mod keys;
+mod listing;
+mod lock;
+pub mod login;
+mod pack;
+mod prune;
+mod read;
+mod repo;
+mod retention;
+pub mod seal;
+mod sign;
+mod store;
+mod target;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+pub use archive::Archive;
+pub use checkpoint::{BackupProgress, VolumeCheckpoint, pre_copy, read_checkpoint};
+pub use keys::{BackupKey, KeyError, WriteKey};
+pub use lock::LockHolder;
+pub use read::VerifyReport;
+pub use repo::{Backup, BackupContent, BackupEnv, BackupGroup, CLUSTER_PREFIX, FORMAT, Repository};
+pub use sign::S3Credentials;
+pub use store::{Object, Store, StoreError};
+pub use target::BackupTarget;
+pub use writer::Writer;
+
+/// Why an operation on backups failed.
+#[derive(Debug, Error)]
+pub enum RepoError {
+    /// The place failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The backups were made with another key.
+    #[error("these backups were made with another key")]
+    WrongKey,
+    /// The backups were made by a later version.
+    #[error("these backups have format {0}, and this version of smartnode reads formats up to {FORMAT}")]
+    NewerFormat(u32),
+    /// An object has changed since it was written.
+    #[error("{0} is damaged")]
+    Damaged(String),
+    /// An object does not exist.
+    #[error("{0} is missing")]
+    Missing(String),
+    /// Another writer has the lock.
+    #[error("{0} writes to the backups of this volume now")]
+    Locked(String),
+    /// Another writer has taken over the lock.
+    #[error("another node has begun to write to the backups of this volume")]
+    LockLost,
+    /// The place's lists are incomplete, so nothing may be removed.
+    #[error("{0} is there, but is missing in the list of its folder")]
+    Unlisted(String),
+    /// Blocks of this backup were deleted while it was made.
+    #[error("somebody has deleted blocks that this backup needs while it was made")]
+    BlocksDeleted,
+    /// The volume changes too much during the backup to store the changes on this node.
+    #[error("more of the volume changes during a backup than its node has room for")]
+    SpoolFull,
+    /// The stream from the volume's node failed.
+    #[error("the stream of a volume broke")]
+    Stream(#[from] StreamError),
+    /// The disk failed, or there is not enough memory.
+    #[error("the disk or the kernel refuses")]
+    Io(#[from] io::Error),
+}
+
+/// Hint for places that do not allow deletions.
+const PROTECTED_HINT: &str = "remove old backups with credentials that may delete: smartnode volume backups prune";
+
+impl From<RepoError> for Refusal {
+    fn from(error: RepoError) -> Self {
+        let (code, hint) = match &error {
+            RepoError::Store(StoreError::InvalidTarget(_)) => ("invalid", None),
+            RepoError::Store(StoreError::Denied { .. }) => ("denied", None),
+            RepoError::Store(StoreError::Protected { .. }) => ("denied", Some(PROTECTED_HINT)),
+            RepoError::Store(StoreError::Status { status: 404, .. }) => ("not-found", None),
+            RepoError::Store(StoreError::Http { .. } | StoreError::Status { status: 408 | 429 | 500..=599, .. }) => {
+                ("unreachable", None)
+            }
+            RepoError::Store(StoreError::Io { .. } | StoreError::Tls(_)) => ("internal", None),
+            RepoError::WrongKey => ("denied", Some("name the file of the key that they were made with: --key PATH")),
+            RepoError::NewerFormat(_) => ("conflict", Some("use that version or a later one")),
+            RepoError::Damaged(_) | RepoError::Missing(_) => ("damaged", Some("smartnode volume backups verify")),
+            RepoError::Locked(_) | RepoError::LockLost => ("in-use", Some("try again when that is done")),
+            RepoError::BlocksDeleted => ("backup", Some("try again: what is missing is sent again")),
+            RepoError::SpoolFull => ("disk-full", None),
+            _ => ("backup", None),
+        };
+        let refusal = Refusal::new(code, with_causes(&error));
+        hint.into_iter().fold(refusal, |refusal, hint| refusal.hint(hint))
+    }
+}

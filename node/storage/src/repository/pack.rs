@@ -1,0 +1,139 @@
+//! Packs are objects with many blocks each, so that a place contains only few objects.
+//!
+//! ```text
+//! encrypted blocks | sealed table of the blocks | length of the table, u32 little endian
+//! ```
+//! A pack is named by the digest of its bytes, so that anyone can verify it.
+
+use fabric::ids::Digest;
+use fabric::seams::Entropy;
+
+use super::keys::{BlockName, WriteKey};
+
+/// A pack with this many bytes is full.
+const FULL_BYTES: usize = 16 << 20;
+/// A pack with this many blocks is full as well.
+const BLOCKS_MAX: usize = 1024;
+/// Bytes of one entry of a table.
+const ENTRY_BYTES: usize = 24;
+/// The table lies within this many last bytes of a pack.
+pub const TAIL_BYTES: u64 = 32 << 10;
+/// The purpose for which tables are sealed.
+const TABLE_CONTEXT: &str = "table";
+
+/// The position of a block in its pack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Extent {
+    /// Offset of its first byte.
+    pub offset: u32,
+    /// Its size.
+    pub bytes: u32,
+}
+
+/// The blocks of a pack, with their positions.
+pub type Table = Vec<(BlockName, Extent)>;
+
+/// Appends a table to `to`.
+pub fn write_table(table: &[(BlockName, Extent)], to: &mut Vec<u8>) {
+    for (name, extent) in table {
+        to.extend_from_slice(&name.0);
+        to.extend_from_slice(&extent.offset.to_le_bytes());
+        to.extend_from_slice(&extent.bytes.to_le_bytes());
+    }
+}
+
+/// Removes a table with `lines` entries from the beginning of `from`; none when there are too few bytes.
+pub fn take_table(from: &mut &[u8], count: usize) -> Option<Table> {
+    let (table, rest) = from.split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;
+    *from = rest;
+    let entry = |entry: &[u8]| {
+        let word = |at: usize| Some(u32::from_le_bytes(*entry.get(at..)?.first_chunk()?));
+        Some((BlockName(*entry.first_chunk()?), Extent { offset: word(16)?, bytes: word(20)? }))
+    };
+    table.chunks_exact(ENTRY_BYTES).map(entry).collect()
+}
+
+/// A pack that is being filled.
+#[derive(Debug, Default)]
+pub struct Pack {
+    content: Vec<u8>,
+    table: Table,
+}
+
+/// A finished pack, ready to be stored.
+#[derive(Debug)]
+pub struct FinishedPack {
+    /// Its name.
+    pub name: Digest,
+    /// All its bytes.
+    pub content: Vec<u8>,
+    /// Its blocks.
+    pub table: Table,
+}
+
+impl Pack {
+    /// Adds an encrypted block.
+    pub fn add(&mut self, name: BlockName, encrypted: &[u8]) {
+        self.table.push((name, Extent { offset: self.content.len() as u32, bytes: encrypted.len() as u32 }));
+        self.content.extend_from_slice(encrypted);
+    }
+
+    /// Whether the pack should be finished.
+    pub fn is_full(&self) -> bool {
+        self.content.len() >= FULL_BYTES || self.table.len() >= BLOCKS_MAX
+    }
+
+    /// Whether there is nothing in it.
+    pub fn is_empty(&self) -> bool {
+        self.table.is_empty()
+    }
+
+    /// Whether the pack contains this block.
+    pub fn has(&self, name: BlockName) -> bool {
+        self.table.iter().any(|(other, _)| *other == name)
+    }
+
+    /// Finishes the pack: appends the table.
+    pub fn finish(self, key: &WriteKey, entropy: &dyn Entropy) -> FinishedPack {
+        let Pack { mut content, table } = self;
+        let mut encoded = Vec::with_capacity(table.len() * ENTRY_BYTES);
+        write_table(&table, &mut encoded);
+        let encoded = key.seal(TABLE_CONTEXT, encoded, entropy);
+        content.extend_from_slice(&encoded);
+        content.extend_from_slice(&(encoded.len() as u32).to_le_bytes());
+        FinishedPack { name: Digest::of(&content), content, table }
+    }
+}
+
+/// The table of a pack, from its last [`TAIL_BYTES`]; none when it is damaged.
+pub fn read_table(key: &WriteKey, tail: &[u8]) -> Option<Table> {
+    let (rest, length) = tail.split_last_chunk()?;
+    let start = rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?;
+    let encoded = key.open(TABLE_CONTEXT, rest[start..].to_vec())?;
+    take_table(&mut encoded.as_slice(), encoded.len() / ENTRY_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::seams::real::KernelEntropy;
+
+    use super::*;
+    use crate::repository::BackupKey;
+
+    #[test]
+    fn pack_table_is_readable_from_its_tail() {
+        let key: BackupKey = BackupKey::generate().parse().unwrap();
+        let mut pack = Pack::default();
+        for n in 0..BLOCKS_MAX {
+            assert!(!pack.is_full(), "{n}");
+            pack.add(BlockName([(n % 251) as u8; 16]), &[7; 10]);
+        }
+        assert!(pack.is_full() && pack.has(BlockName([250; 16])) && !pack.has(BlockName([255; 16])));
+        let finished = pack.finish(key.write_key(), &KernelEntropy);
+        let tail = &finished.content[finished.content.len().saturating_sub(TAIL_BYTES as usize)..];
+        assert_eq!(read_table(key.write_key(), tail), Some(finished.table.clone()), "the largest one is in the tail");
+        assert_eq!(finished.table[2].1, Extent { offset: 20, bytes: 10 });
+        assert_eq!(read_table(key.write_key(), &tail[..tail.len() - 1]), None);
+        assert_eq!(read_table(key.write_key(), b"abc"), None);
+    }
+}

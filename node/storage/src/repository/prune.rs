@@ -1,0 +1,213 @@
+//! Removes old backups, and the blocks that only they needed.
+//!
+//! The place's lists may be incomplete, and an interrupted run may leave anything behind. So nothing is removed before all
+//! remaining backups were found complete. And blocks are only removed if they belonged to a backup that a run has removed:
+//! the object `removed` lists these backups before the first one is deleted. The blocks of backups that were deleted by
+//! hand or never completed stay, since their lists of blocks still exist.
+//!
+//! An unneeded pack is removed a day later, since a reader of a backup may have looked up its blocks there. When a pack is
+//! rewritten, its needed blocks are copied without decrypting them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::ids::Digest;
+
+use super::RepoError;
+use super::keys::BlockName;
+use super::repo::{Backup, Repository, id_of};
+use super::retention::{complete_groups, expired};
+use super::store::StoreError;
+use super::writer::Writer;
+
+/// How long an unneeded pack is kept.
+const GRACE_MS: u64 = 86_400_000;
+
+/// Returns the unneeded packs to keep, each with the time since when it is unneeded, and the packs to remove now.
+fn drop_unneeded(
+    existing: impl Iterator<Item = Digest>,
+    needed: &BTreeSet<Digest>,
+    unused_since: &BTreeMap<Digest, u64>,
+    now_ms: u64,
+) -> (BTreeMap<Digest, u64>, Vec<Digest>) {
+    // The clock may have been ahead when the time was recorded.
+    let since = |pack: Digest| (pack, unused_since.get(&pack).copied().unwrap_or(now_ms).min(now_ms));
+    let unneeded: BTreeMap<Digest, u64> = existing.filter(|pack| !needed.contains(pack)).map(since).collect();
+    let is_due = |since: u64| now_ms >= since.saturating_add(GRACE_MS);
+    let due = unneeded.iter().filter(|(_, since)| is_due(**since)).map(|(pack, _)| *pack).collect();
+    (unneeded.into_iter().filter(|(_, since)| !is_due(*since)).collect(), due)
+}
+
+impl Repository {
+    /// Backups that earlier runs had to remove.
+    async fn removed(&self) -> Result<BTreeSet<String>, RepoError> {
+        match self.read(&self.object("removed")).await {
+            Ok((removed, _)) => Ok(removed),
+            Err(RepoError::Missing(_) | RepoError::Damaged(_)) => Ok(BTreeSet::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Adds the blocks of a backup to `needed`.
+    async fn add_needed(&self, id: &str, needed: &mut BTreeSet<BlockName>) -> Result<(), RepoError> {
+        let content = self.content_by_id(id).await?;
+        needed.extend(content.chunks);
+        needed.extend(content.patches.into_iter().map(|(_, name)| name));
+        needed.remove(&BlockName::ZEROS);
+        Ok(())
+    }
+
+    /// The names of the backups that have a list of blocks.
+    async fn block_lists(&self) -> Result<BTreeSet<String>, RepoError> {
+        let objects = self.store.list(&self.object("pieces")).await?;
+        Ok(objects.iter().map(|object| id_of(&object.name).to_owned()).collect())
+    }
+
+    /// Adds the blocks in lists without a backup. If such a backup does exist, the place's lists are incomplete, which is
+    /// an error.
+    async fn add_orphaned(
+        &self,
+        ids: impl Iterator<Item = &String>,
+        needed: &mut BTreeSet<BlockName>,
+    ) -> Result<(), RepoError> {
+        for id in ids {
+            let backup = self.object(&format!("backups/{id}"));
+            if self.store.get(&backup, None).await?.is_some() {
+                return Err(RepoError::Unlisted(backup));
+            }
+            match self.add_needed(id, needed).await {
+                Ok(()) | Err(RepoError::Missing(_) | RepoError::Damaged(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Writer {
+    /// Keeps the last `count` backups, at least one, and always the backup `made` just now. Returns the number of removed
+    /// ones.
+    ///
+    /// # Errors
+    /// When the place fails. Nothing is removed if a remaining backup is incomplete, or the place's lists are.
+    pub async fn prune(&mut self, count: usize, created: Option<&Backup>) -> Result<usize, RepoError> {
+        let (mut backups, unreadable) = self.repository.backups().await?;
+        if let Some(created) = created.filter(|created| !backups.iter().any(|backup| backup.id == created.id)) {
+            return Err(RepoError::Unlisted(self.repository.object(&format!("backups/{}", created.id))));
+        }
+        // It is unknown which blocks an unreadable backup needs.
+        if let Some(error) = unreadable.into_iter().next() {
+            return Err(error);
+        }
+        let expired = expired(&backups, &complete_groups(&self.repository, &backups).await?, count);
+        let mut retained: Vec<Backup> = backups.extract_if(.., |backup| !expired.contains(&backup.id)).collect();
+        let is_created = |backup: &mut Backup| created.is_some_and(|created| created.id == backup.id);
+        retained.extend(backups.extract_if(.., is_created));
+        if backups.is_empty() {
+            return Ok(0);
+        }
+        let mut needed = self.check_complete(&retained).await?;
+        let lists = self.repository.block_lists().await?;
+        let mut removed = self.repository.removed().await?;
+        removed.retain(|id| lists.contains(id));
+        removed.extend(backups.iter().map(|backup| backup.id.clone()));
+        let is_orphaned = |id: &&String| !removed.contains(*id) && !retained.iter().any(|backup| backup.id == **id);
+        self.repository.add_orphaned(lists.iter().filter(is_orphaned), &mut needed).await?;
+
+        removed.retain(|id| !retained.iter().any(|backup| backup.id == *id));
+        self.repository.write(&self.repository.object("removed"), &removed, &[]).await?;
+        let (mut count, mut protected) = (0, None);
+        for Backup { id, .. } in &backups {
+            match self.repository.store.remove(&self.repository.object(&format!("backups/{id}"))).await {
+                Ok(()) => count += 1,
+                Err(error @ StoreError::Protected { .. }) => {
+                    removed.remove(id);
+                    self.repository.add_needed(id, &mut needed).await?;
+                    protected = Some(error);
+                    // The first deletion was refused: the others would be, too.
+                    if count == 0 {
+                        break;
+                    }
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if count > 0 {
+            self.collect(&needed).await?;
+            for id in removed.intersection(&lists) {
+                self.remove(&format!("pieces/{id}")).await?;
+            }
+        }
+        protected.map_or(Ok(count), |error| Err(error.into()))
+    }
+
+    /// Removes an unneeded object. If it is locked, a later run removes it.
+    async fn remove(&self, name: &str) -> Result<(), RepoError> {
+        match self.repository.store.remove(&self.repository.object(name)).await {
+            Ok(()) | Err(StoreError::Protected { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Checks that all blocks of these backups exist, and returns their names.
+    async fn check_complete(&mut self, backups: &[Backup]) -> Result<BTreeSet<BlockName>, RepoError> {
+        let mut needed = BTreeSet::new();
+        for backup in backups {
+            self.repository.add_needed(&backup.id, &mut needed).await?;
+        }
+        let first_missing = |writer: &Writer| needed.iter().find(|name| writer.index.find(**name).is_none()).copied();
+        if first_missing(self).is_some() {
+            self.index = self.repository.rebuild_index().await?;
+        }
+        match first_missing(self) {
+            Some(name) => Err(RepoError::Missing(self.repository.object(&format!("block {name:?}")))),
+            None => Ok(needed),
+        }
+    }
+
+    /// Removes all blocks that are not in `needed`.
+    async fn collect(&mut self, needed: &BTreeSet<BlockName>) -> Result<(), RepoError> {
+        self.index.retain(needed);
+        let sizes = self.repository.packs().await?;
+        for (pack, table) in self.index.sparse_packs(&sizes) {
+            let object = self.repository.pack(pack);
+            let content = self.repository.store.get(&object, None).await?;
+            let content = content.ok_or_else(|| RepoError::Missing(object.clone()))?;
+            if Digest::of(&content) != pack {
+                return Err(RepoError::Damaged(object));
+            }
+            for (name, extent) in table {
+                let block = content.get(extent.offset as usize..).and_then(|rest| rest.get(..extent.bytes as usize));
+                let block = block.ok_or_else(|| RepoError::Damaged(object.clone()))?;
+                self.add(name, block).await?;
+            }
+        }
+        self.flush().await?;
+
+        let existing: Vec<Digest> = self.repository.packs().await?.into_keys().collect();
+        let in_use = self.index.tables().into_iter().map(|(pack, _)| pack).collect();
+        let now_ms = self.repository.env.clock.wall().as_millis() as u64;
+        let (dropped, due) = drop_unneeded(existing.into_iter(), &in_use, &self.index.dropped, now_ms);
+        self.index.dropped = dropped;
+        self.replace_index().await?;
+        for pack in due {
+            self.remove(&format!("packs/{pack}")).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unused_pack_is_removed_after_a_day() {
+        let [a, b, c] = [1, 2, 3].map(|n| Digest([n; 32]));
+        let needed = [a].into();
+        let (dropped, due) = drop_unneeded([a, b, c].into_iter(), &needed, &[(c, 1_000)].into(), 5_000);
+        assert_eq!((dropped, due), ([(b, 5_000), (c, 1_000)].into(), vec![]));
+        let unused_since = [(b, 5_000), (c, 1_000)].into();
+        let (dropped, due) = drop_unneeded([a, b, c].into_iter(), &needed, &unused_since, GRACE_MS + 2_000);
+        assert_eq!((dropped, due), ([(b, 5_000)].into(), vec![c]));
+    }
+}

@@ -1,0 +1,285 @@
+//! Reads backups, to restore volumes or to verify that the backups are complete.
+//!
+//! Each pack is read once, so blocks are returned in the order of the packs.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use fabric::human;
+use fabric::ids::Digest;
+use fabric::seams::random_bytes;
+use tokio::io::AsyncWrite;
+use tokio::task::JoinHandle;
+
+use super::RepoError;
+use super::checkpoint::{BackupProgress, decode_patch};
+use super::index::Index;
+use super::keys::{BackupKey, BlockName};
+use super::pack::Extent;
+use super::repo::{Backup, Repository, id_of};
+use super::store::StoreError;
+use crate::stream::{blocking, finish, write_block, write_record};
+use crate::volumes::{BLOCK, BlockRunV1, CHUNK_BLOCKS, CommitV1, Stamp};
+
+/// Packs that are fetched in advance.
+const READ_AHEAD: usize = 4;
+
+/// Receives blocks while they are read.
+#[async_trait]
+pub trait BlockHandler: Send {
+    /// Takes one block; `pieces` are the volume's pieces that consist of it. An error ends the reading.
+    ///
+    /// # Errors
+    /// The reason to stop.
+    async fn handle(&mut self, chunks: &[u64], block: Result<Vec<u8>, RepoError>) -> Result<(), RepoError>;
+}
+
+/// A block to read for one piece of the volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BlockLocation {
+    pub pack: u32,
+    pub extent: Extent,
+    pub name: BlockName,
+    pub chunk: u64,
+}
+
+/// Groups neighbours with the same value of `of`.
+fn group_by<T: PartialEq>(needed: &[BlockLocation], key: impl Fn(&BlockLocation) -> T) -> Vec<Range<usize>> {
+    let mut ranges: Vec<Range<usize>> = Vec::new();
+    for (at, item) in needed.iter().enumerate() {
+        match ranges.last_mut() {
+            Some(last) if key(&needed[last.start]) == key(item) => last.end = at + 1,
+            _ => ranges.push(at..at + 1),
+        }
+    }
+    ranges
+}
+
+type Fetch = JoinHandle<Result<Option<Vec<u8>>, StoreError>>;
+
+impl Repository {
+    /// Looks up the positions of blocks. If a block is missing in the index, the index is rebuilt from the packs.
+    pub(super) async fn locate(
+        &self,
+        index: &mut Index,
+        blocks: &[(u64, BlockName)],
+    ) -> Result<Vec<BlockLocation>, RepoError> {
+        let is_stored = |name: BlockName| name != BlockName::ZEROS;
+        if blocks.iter().any(|(_, name)| is_stored(*name) && index.find(*name).is_none()) {
+            *index = self.rebuild_index().await?;
+        }
+        let locate = |(chunk, name): &(u64, BlockName)| {
+            let missing = || RepoError::Missing(self.object(&format!("block {name:?}")));
+            let (pack, extent) = index.find(*name).ok_or_else(missing)?;
+            Ok::<_, RepoError>(BlockLocation { pack, extent, name: *name, chunk: *chunk })
+        };
+        let blocks = blocks.iter().filter(|(_, name)| is_stored(*name));
+        let mut needed: Vec<BlockLocation> = blocks.map(locate).collect::<Result<_, RepoError>>()?;
+        needed.sort_unstable();
+        Ok(needed)
+    }
+
+    /// Starts to fetch the needed part of one pack in the background.
+    fn fetch(&self, pack: Digest, needed: &[BlockLocation]) -> Fetch {
+        let ends = needed.iter().map(|item| u64::from(item.extent.offset) + u64::from(item.extent.bytes));
+        let part = needed.first().map_or(0, |first| u64::from(first.extent.offset))..ends.max().unwrap_or_default();
+        let (store, object) = (self.store.clone(), self.pack(pack));
+        tokio::spawn(async move { store.get(&object, Some(part)).await })
+    }
+
+    /// Reads blocks and passes them to `to`, each with its pieces.
+    async fn read_blocks(
+        &self,
+        (key, index): (&Arc<BackupKey>, &Index),
+        needed: &[BlockLocation],
+        to: &mut dyn BlockHandler,
+        progress: BackupProgress<'_>,
+    ) -> Result<(), RepoError> {
+        let packs = group_by(needed, |item| item.pack);
+        let mut in_flight: VecDeque<Fetch> = VecDeque::new();
+        for (at, range) in packs.iter().enumerate() {
+            for next in packs.iter().skip(at + in_flight.len()).take(READ_AHEAD.saturating_sub(in_flight.len())) {
+                in_flight.push_back(self.fetch(index.pack(needed[next.start].pack), &needed[next.clone()]));
+            }
+            let Some(fetch) = in_flight.pop_front() else { continue };
+            let needed = &needed[range.clone()];
+            let (first, pack) = (needed[0].extent.offset, self.pack(index.pack(needed[0].pack)));
+            let content = fetch.await.map_err(std::io::Error::other)??;
+            for group in group_by(needed, |item| item.extent) {
+                let BlockLocation { extent, name, .. } = needed[group.start];
+                let start = (extent.offset - first) as usize;
+                let part = start..start + extent.bytes as usize;
+                let encrypted = content.as_ref().and_then(|content| content.get(part)).map(<[u8]>::to_vec);
+                let key = key.clone();
+                let block = blocking(move || key.decrypt(name, &encrypted?)).await?;
+                let to_error = if content.is_some() { RepoError::Damaged } else { RepoError::Missing };
+                let chunks: Vec<u64> = needed[group].iter().map(|item| item.chunk).collect();
+                to.handle(&chunks, block.ok_or_else(|| to_error(pack.clone()))).await?;
+            }
+            progress(at as u64 + 1, packs.len() as u64);
+        }
+        Ok(())
+    }
+
+    /// Sends a backup by the protocol in which a volume is sent to a new, empty copy, and ends the stream.
+    ///
+    /// # Errors
+    /// When a block is missing or damaged, or the stream breaks: then the receiver has no valid volume.
+    pub async fn send<W: AsyncWrite + Send + Unpin>(
+        &self,
+        key: &Arc<BackupKey>,
+        backup: &Backup,
+        to: &mut W,
+        progress: BackupProgress<'_>,
+    ) -> Result<(), RepoError> {
+        let content = self.content(backup).await?;
+        let (mut index, _) = self.index().await?;
+        let chunks: Vec<(u64, BlockName)> = (0..).zip(content.chunks).collect();
+        let needed = self.locate(&mut index, &chunks).await?;
+        self.read_blocks((key, &index), &needed, &mut ChunkSender(to), progress).await?;
+        let needed = self.locate(&mut index, &content.patches).await?;
+        self.read_blocks((key, &index), &needed, &mut PatchSender(to), &|_, _| ()).await?;
+        let nonce = u64::from_le_bytes(random_bytes(&*self.env.entropy));
+        let stamp = Stamp { epoch: 1, at_ms: backup.made_ms, nonce };
+        write_record(to, &CommitV1 { stamp, size_bytes: backup.size_bytes }).await?;
+        Ok(finish(to).await?)
+    }
+
+    /// Reads all blocks of all backups, each of them once.
+    ///
+    /// # Errors
+    /// When the place fails. Missing and damaged blocks are in the report.
+    pub async fn verify(&self, key: &Arc<BackupKey>, progress: BackupProgress<'_>) -> Result<VerifyReport, RepoError> {
+        let (backups, unreadable) = self.backups().await?;
+        let mut report =
+            VerifyReport { errors: unreadable.iter().map(ToString::to_string).collect(), ..VerifyReport::default() };
+        let (mut blocks, mut used) = (BTreeSet::<BlockName>::new(), BTreeMap::new());
+        for backup in backups {
+            match self.content(&backup).await {
+                Ok(content) => {
+                    let names = content.chunks.into_iter().chain(content.patches.into_iter().map(|(_, name)| name));
+                    let names: BTreeSet<BlockName> = names.filter(|name| *name != BlockName::ZEROS).collect();
+                    blocks.extend(&names);
+                    used.insert(backup.id.clone(), (backup, names));
+                }
+                Err(error @ (RepoError::Damaged(_) | RepoError::Missing(_))) => {
+                    report.errors.insert(error.to_string());
+                    report.damaged.push(backup);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let (mut index, _) = self.index().await?;
+        if blocks.iter().any(|name| index.find(*name).is_none()) {
+            index = self.rebuild_index().await?;
+        }
+        let (present, missing): (BTreeSet<BlockName>, BTreeSet<BlockName>) =
+            blocks.into_iter().partition(|name| index.find(*name).is_some());
+        if !missing.is_empty() {
+            let blocks = human::count(missing.len(), "block");
+            let message = format!("{blocks} of {} are in none of the packs that are there", self.folder);
+            report.errors.insert(message);
+        }
+        let numbered: Vec<(u64, BlockName)> = (0..).zip(present).collect();
+        let needed = self.locate(&mut index, &numbered).await?;
+        let mut verifier =
+            BlockVerifier { bad: missing, numbered, errors: BTreeSet::new(), damaged: BTreeSet::new(), bytes: 0 };
+        self.read_blocks((key, &index), &needed, &mut verifier, progress).await?;
+        report.errors.append(&mut verifier.errors);
+        for object in verifier.damaged {
+            let content = self.store.get(&object, None).await?;
+            if content.is_some_and(|content| Digest::of(&content).to_string() != id_of(&object)) {
+                report.damaged_packs.insert(object);
+            }
+        }
+        for (backup, blocks) in used.into_values() {
+            let is_good = blocks.is_disjoint(&verifier.bad);
+            if is_good { report.good.push(backup) } else { report.damaged.push(backup) }
+        }
+        report.bytes = verifier.bytes;
+        Ok(report)
+    }
+}
+
+/// The result of verifying all backups of a volume.
+#[derive(Debug, Default)]
+pub struct VerifyReport {
+    /// Backups that are complete.
+    pub good: Vec<Backup>,
+    /// Backups that are not.
+    pub damaged: Vec<Backup>,
+    /// The errors, with the names of objects.
+    pub errors: BTreeSet<String>,
+    /// Packs that were read twice and are damaged. Only these may be deleted.
+    pub damaged_packs: BTreeSet<String>,
+    /// Size of the blocks that were read.
+    pub bytes: u64,
+}
+
+/// Counts blocks and records errors, without storing the blocks.
+struct BlockVerifier {
+    bad: BTreeSet<BlockName>,
+    numbered: Vec<(u64, BlockName)>,
+    errors: BTreeSet<String>,
+    /// Packs with blocks that cannot be read.
+    damaged: BTreeSet<String>,
+    bytes: u64,
+}
+
+#[async_trait]
+impl BlockHandler for BlockVerifier {
+    async fn handle(&mut self, chunks: &[u64], block: Result<Vec<u8>, RepoError>) -> Result<(), RepoError> {
+        match block {
+            Ok(block) => self.bytes += block.len() as u64,
+            Err(error) => {
+                self.errors.insert(error.to_string());
+                if let RepoError::Damaged(pack) = error {
+                    self.damaged.insert(pack);
+                }
+                self.bad.extend(chunks.iter().filter_map(|at| self.numbered.get(*at as usize)).map(|(_, name)| *name));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Sends blocks of a volume, beginning with number `first`, as to a copy.
+async fn send_part(to: &mut (impl AsyncWrite + Unpin), first: u64, bytes: &[u8]) -> Result<(), RepoError> {
+    let count = (bytes.len() as u64 / BLOCK) as u32;
+    write_record(to, &BlockRunV1 { first, count, digest: Digest::of(bytes) }).await?;
+    write_block(to, Some(bytes)).await?;
+    Ok(())
+}
+
+/// Sends complete pieces.
+struct ChunkSender<'a, W>(&'a mut W);
+
+#[async_trait]
+impl<W: AsyncWrite + Send + Unpin> BlockHandler for ChunkSender<'_, W> {
+    async fn handle(&mut self, chunks: &[u64], block: Result<Vec<u8>, RepoError>) -> Result<(), RepoError> {
+        let block = block?;
+        for chunk in chunks {
+            send_part(self.0, chunk * CHUNK_BLOCKS, &block).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Sends the blocks in patches, which replace parts of pieces.
+struct PatchSender<'a, W>(&'a mut W);
+
+#[async_trait]
+impl<W: AsyncWrite + Send + Unpin> BlockHandler for PatchSender<'_, W> {
+    async fn handle(&mut self, chunks: &[u64], block: Result<Vec<u8>, RepoError>) -> Result<(), RepoError> {
+        let patch = block?;
+        let blocks = decode_patch(&patch).ok_or_else(|| RepoError::Damaged("a patch".into()))?;
+        for chunk in chunks {
+            for (block, bytes) in &blocks {
+                send_part(self.0, chunk * CHUNK_BLOCKS + block, bytes).await?;
+            }
+        }
+        Ok(())
+    }
+}

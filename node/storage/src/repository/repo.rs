@@ -1,0 +1,369 @@
+//! The stored backups of one volume or cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use fabric::ids::{Digest, VolumeId};
+use fabric::seams::{Clock, Entropy};
+use futures_util::{StreamExt, stream};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::RepoError;
+use super::index::{Index, IndexHeader, packs_of};
+use super::keys::{BlockName, WriteKey};
+use super::pack::{TAIL_BYTES, read_table};
+use super::store::{Object, Store};
+
+/// Version of the format that this program writes and reads.
+pub const FORMAT: u32 = 1;
+/// Objects that are read at the same time.
+const PARALLEL_READS: usize = 16;
+/// Compression level of notes.
+const ZSTD_LEVEL: i32 = 3;
+/// Packs that are missing in a list are first looked up by name in this number. If none of these exists, the others are
+/// assumed to be gone as well.
+const PROBE_SAMPLE: usize = 64;
+
+/// The clock and the source of randomness for work with backups.
+#[derive(Debug, Clone)]
+pub struct BackupEnv {
+    /// Time.
+    pub clock: Arc<dyn Clock>,
+    /// Randomness.
+    pub entropy: Arc<dyn Entropy>,
+}
+
+/// The last part of an object's name.
+pub(super) fn id_of(object: &str) -> &str {
+    object.rsplit('/').next().unwrap_or_default()
+}
+
+/// The unencrypted header: it tells which version of the program and which key the other objects need.
+#[derive(Debug, Serialize, Deserialize)]
+struct Format {
+    smartnode_volume_backups: u32,
+    key: String,
+}
+
+/// A backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    /// Its name, unique within its repository; names are in chronological order.
+    #[serde(skip)]
+    pub id: String,
+    /// The cluster that made it; empty in backups of version 0.3.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cluster: String,
+    /// The volume's tenant.
+    pub tenant: String,
+    /// The volume's name at that time.
+    pub volume: String,
+    /// The moment of its content, in Unix milliseconds.
+    pub made_ms: u64,
+    /// Size of the volume in bytes.
+    pub size_bytes: u64,
+    /// Bytes that were sent to the place for it.
+    pub sent_bytes: u64,
+    /// The group backup that it is a part of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<BackupGroup>,
+}
+
+/// Links the backups of several volumes that hold the same instant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupGroup {
+    /// Random, and equal in all members.
+    pub id: String,
+    /// The repositories of the members, in the order in which they are written.
+    pub folders: Vec<String>,
+}
+
+/// The content of a backup: names of blocks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BackupContent {
+    /// The blocks of the volume's pieces, in order.
+    pub chunks: Vec<BlockName>,
+    /// Patches that replace parts of pieces, each with the number of its piece.
+    pub patches: Vec<(u64, BlockName)>,
+}
+
+/// The backups of one volume, or of one cluster.
+#[derive(Clone)]
+pub struct Repository {
+    pub(super) store: Arc<dyn Store>,
+    /// The folder in the place: the volume's id, or [`CLUSTER`] followed by the cluster's id.
+    pub folder: String,
+    pub(super) key: WriteKey,
+    pub(super) env: BackupEnv,
+}
+
+/// Prefix of the folders of clusters.
+pub const CLUSTER_PREFIX: &str = "cluster-";
+
+fn damaged(object: &str) -> RepoError {
+    RepoError::Damaged(object.to_owned())
+}
+
+impl Repository {
+    /// Opens the backups in a folder of a place; none if there are none.
+    ///
+    /// # Errors
+    /// [`VaultError::Key`], [`VaultError::Newer`], [`VaultError::Damaged`], and those of the place.
+    pub async fn open(
+        store: &Arc<dyn Store>,
+        folder: &str,
+        key: &WriteKey,
+        env: &BackupEnv,
+    ) -> Result<Option<Self>, RepoError> {
+        let folder = folder.to_owned();
+        let repository = Repository { store: store.clone(), folder, key: key.clone(), env: env.clone() };
+        let object = repository.object("format");
+        let Some(text) = store.get(&object, None).await? else { return Ok(None) };
+        let format: Format = serde_json::from_slice(&text).map_err(|_| damaged(&object))?;
+        if format.smartnode_volume_backups > FORMAT {
+            return Err(RepoError::NewerFormat(format.smartnode_volume_backups));
+        }
+        if format.key != key.fingerprint() {
+            return Err(RepoError::WrongKey);
+        }
+        Ok(Some(repository))
+    }
+
+    /// Creates a repository in a folder.
+    ///
+    /// # Errors
+    /// When the place fails.
+    pub async fn create(
+        store: &Arc<dyn Store>,
+        folder: &str,
+        key: &WriteKey,
+        env: &BackupEnv,
+    ) -> Result<Self, RepoError> {
+        let folder = folder.to_owned();
+        let repository = Repository { store: store.clone(), folder, key: key.clone(), env: env.clone() };
+        let format = Format { smartnode_volume_backups: FORMAT, key: key.fingerprint() };
+        let text = serde_json::to_vec(&format).map_err(std::io::Error::other)?;
+        store.put(&repository.object("format"), text).await?;
+        Ok(repository)
+    }
+
+    /// The repositories of all volumes in a place that were made with this key.
+    ///
+    /// # Errors
+    /// [`VaultError::Key`] when there are repositories, but all were made with other keys; otherwise as
+    /// [`Repository::open`].
+    pub async fn list_volumes(store: &Arc<dyn Store>, key: &WriteKey, env: &BackupEnv) -> Result<Vec<Self>, RepoError> {
+        Self::find(store, key, env, |folder| folder.parse::<VolumeId>().is_ok()).await
+    }
+
+    /// The repositories of all clusters.
+    ///
+    /// # Errors
+    /// As [`Repository::all`].
+    pub async fn list_clusters(
+        store: &Arc<dyn Store>,
+        key: &WriteKey,
+        env: &BackupEnv,
+    ) -> Result<Vec<Self>, RepoError> {
+        Self::find(store, key, env, |folder| folder.starts_with(CLUSTER_PREFIX)).await
+    }
+
+    /// The repositories of all volumes and clusters.
+    ///
+    /// # Errors
+    /// As [`Repository::all`].
+    pub async fn list_all(store: &Arc<dyn Store>, key: &WriteKey, env: &BackupEnv) -> Result<Vec<Self>, RepoError> {
+        let is_wanted = |folder: &str| folder.starts_with(CLUSTER_PREFIX) || folder.parse::<VolumeId>().is_ok();
+        Self::find(store, key, env, is_wanted).await
+    }
+
+    async fn find(
+        store: &Arc<dyn Store>,
+        key: &WriteKey,
+        env: &BackupEnv,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Vec<Self>, RepoError> {
+        let (mut found, mut others) = (Vec::new(), 0);
+        for folder in store.folders().await?.into_iter().filter(|folder| is_wanted(folder)) {
+            match Self::open(store, &folder, key, env).await {
+                Ok(repository) => found.extend(repository),
+                Err(RepoError::WrongKey) => others += 1,
+                Err(error) => return Err(error),
+            }
+        }
+        if found.is_empty() && others > 0 { Err(RepoError::WrongKey) } else { Ok(found) }
+    }
+
+    /// The repository in another folder of the same store, with the same key.
+    #[must_use]
+    pub fn sibling(&self, folder: &str) -> Self {
+        Repository { folder: folder.to_owned(), ..self.clone() }
+    }
+
+    /// The full name of an object in this repository.
+    pub(super) fn object(&self, name: &str) -> String {
+        format!("{}/{name}", self.folder)
+    }
+
+    /// The full name of a pack.
+    pub(super) fn pack(&self, pack: Digest) -> String {
+        self.object(&format!("packs/{pack}"))
+    }
+
+    /// Encodes a note, followed by further bytes, as the content of the object with this name.
+    pub(super) fn payload<T: Serialize>(&self, object: &str, metadata: &T, tail: &[u8]) -> Result<Vec<u8>, RepoError> {
+        let metadata = serde_json::to_vec(metadata).map_err(std::io::Error::other)?;
+        let content = [&(metadata.len() as u32).to_le_bytes(), metadata.as_slice(), tail].concat();
+        let packed = zstd::encode_all(content.as_slice(), ZSTD_LEVEL)?;
+        Ok(self.key.seal(object, packed, &*self.env.entropy))
+    }
+
+    /// Stores a note, followed by further bytes.
+    pub(super) async fn write<T: Serialize>(&self, object: &str, metadata: &T, tail: &[u8]) -> Result<(), RepoError> {
+        Ok(self.store.put(object, self.payload(object, metadata, tail)?).await?)
+    }
+
+    /// Reads an object that [`Repository::write`] has stored.
+    pub(super) async fn read<T: DeserializeOwned>(&self, object: &str) -> Result<(T, Vec<u8>), RepoError> {
+        let sealed = self.store.get(object, None).await?.ok_or_else(|| RepoError::Missing(object.to_owned()))?;
+        let read = || -> Option<(T, Vec<u8>)> {
+            let content = zstd::decode_all(self.key.open(object, sealed)?.as_slice()).ok()?;
+            let (length, rest) = content.split_first_chunk()?;
+            let (metadata, tail) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+            Some((serde_json::from_slice(metadata).ok()?, tail.to_vec()))
+        };
+        read().ok_or_else(|| damaged(object))
+    }
+
+    /// Returns the readable backups, oldest first, and the errors of the others.
+    ///
+    /// # Errors
+    /// When the place fails.
+    pub async fn backups(&self) -> Result<(Vec<Backup>, Vec<RepoError>), RepoError> {
+        let mut objects = self.store.list(&self.object("backups")).await?;
+        objects.sort_by(|a, b| a.name.cmp(&b.name));
+        let read = stream::iter(objects).map(|Object { name, .. }| async move {
+            let (backup, _) = self.read::<Backup>(&name).await?;
+            Ok::<_, RepoError>(Backup { id: id_of(&name).to_owned(), ..backup })
+        });
+        let (mut backups, mut unreadable) = (Vec::new(), Vec::new());
+        for backup in read.buffered(PARALLEL_READS).collect::<Vec<_>>().await {
+            match backup {
+                Ok(backup) => backups.push(backup),
+                Err(error @ (RepoError::Damaged(_) | RepoError::Missing(_))) => unreadable.push(error),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok((backups, unreadable))
+    }
+
+    /// The content of a backup.
+    ///
+    /// # Errors
+    /// When they cannot be read.
+    pub async fn content(&self, backup: &Backup) -> Result<BackupContent, RepoError> {
+        self.content_by_id(&backup.id).await
+    }
+
+    /// The same by the backup's id.
+    pub(super) async fn content_by_id(&self, id: &str) -> Result<BackupContent, RepoError> {
+        let object = self.object(&format!("pieces/{id}"));
+        let (patches, chunks) = self.read::<Vec<(u64, [u8; 16])>>(&object).await?;
+        let chunks = chunks.chunks_exact(16).filter_map(|name| name.first_chunk().copied().map(BlockName)).collect();
+        Ok(BackupContent {
+            chunks,
+            patches: patches.into_iter().map(|(chunk, name)| (chunk, BlockName(name))).collect(),
+        })
+    }
+
+    /// The existing packs, with their sizes.
+    pub(super) async fn packs(&self) -> Result<BTreeMap<Digest, u64>, RepoError> {
+        let objects = self.store.list(&self.object("packs")).await?;
+        let pack = |object: Object| Some((id_of(&object.name).parse().ok()?, object.bytes));
+        Ok(objects.into_iter().filter_map(pack).collect())
+    }
+
+    /// Returns those of `packs` that exist although the place's list lacks them.
+    async fn unlisted(&self, packs: &[Digest]) -> Result<Vec<Digest>, RepoError> {
+        let probe = |pack: Digest| async move {
+            let first = self.store.get(&self.pack(pack), Some(0..1)).await?;
+            Ok::<_, RepoError>(first.map(|_| pack))
+        };
+        let (sample, others) = packs.split_at(packs.len().min(PROBE_SAMPLE));
+        let mut found: Vec<Digest> = Vec::new();
+        for part in [sample, others] {
+            let existing: Vec<_> =
+                stream::iter(part.iter().copied()).map(probe).buffered(PARALLEL_READS).collect().await;
+            for pack in existing {
+                found.extend(pack?);
+            }
+            if found.is_empty() {
+                break;
+            }
+        }
+        if !found.is_empty() {
+            tracing::warn!(folder = self.folder, packs = found.len(), "the place of backups lists less than it has");
+        }
+        Ok(found)
+    }
+
+    /// Returns those of `packs` that no longer exist.
+    ///
+    /// # Errors
+    /// When the place fails.
+    pub(super) async fn missing_packs(&self, packs: BTreeSet<Digest>) -> Result<Vec<Digest>, RepoError> {
+        let existing = self.packs().await?;
+        let mut gone: Vec<Digest> = packs.into_iter().filter(|pack| !existing.contains_key(pack)).collect();
+        let unlisted = self.unlisted(&gone).await?;
+        gone.retain(|pack| !unlisted.contains(pack));
+        Ok(gone)
+    }
+
+    /// The locations of the blocks. The flag tells that the index was lost or damaged and had to be rebuilt from the packs.
+    /// Blocks in deleted packs are left out, even if the stored index lists them.
+    ///
+    /// # Errors
+    /// When the place fails.
+    pub async fn index(&self) -> Result<(Index, bool), RepoError> {
+        let mut existing = self.packs().await?;
+        let mut objects = Vec::new();
+        for Object { name, .. } in self.store.list(&self.object("index")).await? {
+            match self.read::<IndexHeader>(&name).await {
+                Ok(object) => objects.push(object),
+                Err(RepoError::Damaged(_) | RepoError::Missing(_)) => {
+                    return Ok((self.rebuild_index().await?, true));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let absent: Vec<Digest> = packs_of(&objects).into_iter().filter(|pack| !existing.contains_key(pack)).collect();
+        existing.extend(self.unlisted(&absent).await?.into_iter().map(|pack| (pack, 0)));
+        match Index::merge(&objects, &existing) {
+            Some(index) if !index.is_empty() || existing.is_empty() => Ok((index, false)),
+            _ => Ok((self.rebuild_index().await?, true)),
+        }
+    }
+
+    /// Rebuilds the index from the tables of all packs. The blocks of damaged packs are missing in it.
+    ///
+    /// # Errors
+    /// When the place fails.
+    pub async fn rebuild_index(&self) -> Result<Index, RepoError> {
+        let read = stream::iter(self.packs().await?).map(|(pack, bytes)| async move {
+            let part = bytes.saturating_sub(TAIL_BYTES)..bytes;
+            let tail = self.store.get(&self.pack(pack), Some(part)).await?;
+            let table = tail.and_then(|tail| read_table(&self.key, &tail));
+            if table.is_none() {
+                tracing::warn!(%pack, "a pack of backups is damaged");
+            }
+            Ok::<_, RepoError>((pack, table.unwrap_or_default()))
+        });
+        let mut index = Index::default();
+        for found in read.buffered(PARALLEL_READS).collect::<Vec<_>>().await {
+            let (pack, table) = found?;
+            index.add(pack, &table);
+        }
+        Ok(index)
+    }
+}

@@ -1,0 +1,66 @@
+//! Decides which backups of a volume have expired.
+//!
+//! Single backups and complete group backups are counted separately. So neither a single backup nor an interrupted group
+//! backup displaces a part of the last group backup that can be restored.
+
+use std::collections::BTreeSet;
+
+use super::RepoError;
+use super::repo::{Backup, Repository};
+
+/// The ids of the groups that were stored completely, as shown by the member that is written last.
+pub(super) async fn complete_groups(
+    repository: &Repository,
+    backups: &[Backup],
+) -> Result<BTreeSet<String>, RepoError> {
+    let folders: BTreeSet<&String> =
+        backups.iter().filter_map(|backup| backup.group.as_ref()?.folders.last()).collect();
+    let mut complete = BTreeSet::new();
+    for folder in folders {
+        let (stored, _) = repository.sibling(folder).backups().await?;
+        let groups = stored.into_iter().filter_map(|backup| backup.group);
+        complete.extend(groups.filter(|group| group.folders.last() == Some(folder)).map(|group| group.id));
+    }
+    Ok(complete)
+}
+
+/// The ids of the backups that have `keep` newer ones of their kind. `backups` is sorted oldest first.
+pub(super) fn expired(backups: &[Backup], complete: &BTreeSet<String>, keep: usize) -> BTreeSet<String> {
+    let (mut singles, mut groups, mut expired) = (0, 0, BTreeSet::new());
+    for backup in backups.iter().rev() {
+        let newer = if backup.group.is_some() { &mut groups } else { &mut singles };
+        if *newer >= keep.max(1) {
+            expired.insert(backup.id.clone());
+        }
+        *newer += usize::from(backup.group.as_ref().is_none_or(|group| complete.contains(&group.id)));
+    }
+    expired
+}
+
+impl Repository {
+    /// The number of backups that pruning to `keep` would remove.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn count_expired(&self, keep: usize) -> Result<usize, RepoError> {
+        let (backups, _) = self.backups().await?;
+        Ok(expired(&backups, &complete_groups(self, &backups).await?, keep).len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::repo::BackupGroup;
+    use super::*;
+
+    #[test]
+    fn only_a_complete_group_backup_displaces_another() {
+        let backups = ["group-1", "group-2", "single-1", "group-3", "single-2"].map(|id| {
+            let group = id.starts_with("group").then(|| BackupGroup { id: id.into(), folders: vec![] });
+            Backup { id: id.into(), group, ..Backup::default() }
+        });
+        let complete = ["group-1", "group-2"].map(String::from).into();
+        assert_eq!(Vec::from_iter(expired(&backups, &complete, 1)), ["group-1", "single-1"]);
+        assert!(expired(&backups, &complete, 2).is_empty());
+    }
+}

@@ -1,0 +1,178 @@
+//! Backups in buckets: lists with many pages, lists with deleted objects, Object Lock, and credentials that do not allow
+//! deletions.
+
+use std::net::TcpListener;
+use std::time::Duration;
+
+use super::super::bucket::Bucket;
+use super::server::{ACCESS, BUCKET, Manner, REGION, Server};
+use super::*;
+use crate::registry::Timeouts;
+
+/// A server whose pages have room for only a few names.
+const SMALL_PAGES: Manner = Manner {
+    page: 3,
+    fails_every: 0,
+    knows_markers_alone: false,
+    is_locked: false,
+    knows_md5_alone: false,
+    may_delete: true,
+    stops_early: false,
+};
+
+fn serve(options: Manner) -> Server {
+    Server::on(TcpListener::bind("127.0.0.1:0").unwrap(), options)
+}
+
+fn open(server: &Server, secret_key: &str) -> Arc<dyn Store> {
+    let login = S3Credentials {
+        access_key: ACCESS.0.into(),
+        secret_key: secret_key.into(),
+        session_token: Some("for a while".into()),
+    };
+    let target = BackupTarget {
+        location: format!("s3://{BUCKET}/of/mine"),
+        endpoint: Some(server.endpoint.clone()),
+        region: Some(REGION.into()),
+        login: Some(login),
+    };
+    let timeouts = Timeouts { initial_backoff: Duration::from_millis(1), ..Timeouts::default() };
+    Arc::new(Bucket::with_timeouts(&target, &format!("{BUCKET}/of/mine"), Arc::new(KernelClock), timeouts).unwrap())
+}
+
+/// Makes a backup at each of these times, and keeps `keep` of them.
+async fn back_up(operator: &Operator, store: &Arc<dyn Store>, times: Range<u64>, keep: usize) -> (Backup, Vec<u8>) {
+    let (mut content, mut last) = (vec![3; 2 * CHUNK_BYTES], Backup::default());
+    for at_ms in times {
+        let writes = vec![(at_ms as usize, 9), (300, at_ms as u8)];
+        last = operator.back_up(store, &mut content, (&writes, at_ms, keep)).await.unwrap();
+    }
+    (last, content)
+}
+
+/// The number of complete backups; fails if one is damaged.
+async fn count_intact(operator: &Operator, store: &Arc<dyn Store>) -> usize {
+    let report = operator.repository(store).await.unwrap().verify(&operator.key, &|_, _| ()).await.unwrap();
+    assert!(report.damaged.is_empty() && report.errors.is_empty(), "{report:?}");
+    report.good.len()
+}
+
+#[test]
+fn backups_work_with_every_server_variant() {
+    run(async {
+        for options in [
+            Manner { fails_every: 4, ..SMALL_PAGES },
+            Manner { knows_markers_alone: true, ..SMALL_PAGES },
+            Manner { is_locked: true, ..SMALL_PAGES },
+            Manner { is_locked: true, knows_md5_alone: true, ..SMALL_PAGES },
+        ] {
+            let (scratch, server) = (tempfile::tempdir().unwrap(), serve(options));
+            let operator = Operator::new(scratch.path());
+            let denied = operator.repository(&open(&server, "wrong")).await.err().unwrap();
+            assert!(denied.to_string().contains("SignatureDoesNotMatch"), "{denied}");
+            let store = open(&server, ACCESS.1);
+            let (last, content) = back_up(&operator, &store, 1..6, 4).await;
+            assert!(operator.restore(&store, &last).await == content, "{options:?}");
+            let all = Repository::list_volumes(&store, operator.key.write_key(), &test_env()).await.unwrap();
+            assert_eq!(
+                all.iter().map(|repository| repository.folder.clone()).collect::<Vec<_>>(),
+                [VOLUME.to_string()]
+            );
+            assert_eq!(count_intact(&operator, &store).await, 4, "more than fit on a page");
+            let names = server.bucket().names();
+            assert!(names.iter().all(|name| name.starts_with("of/mine/0707")), "{names:?}");
+        }
+    });
+}
+
+/// Adds names of deleted objects everywhere, more in a row than fit on a page.
+fn add_deleted_names(server: &Server) {
+    let mut bucket = server.bucket();
+    for name in bucket.names() {
+        for at in 0..7 {
+            // After each object, and before the next one.
+            bucket.objects.insert(format!("{name}-{at}"), None);
+            let (folder, _) = name.rsplit_once('/').unwrap();
+            bucket.objects.insert(format!("{folder}/!{at}"), None);
+        }
+    }
+}
+
+#[test]
+fn empty_listing_pages_hide_no_backup() {
+    run(async {
+        let (scratch, server) = (tempfile::tempdir().unwrap(), serve(SMALL_PAGES));
+        let (operator, store) = (Operator::new(scratch.path()), open(&server, ACCESS.1));
+        back_up(&operator, &store, 1..5, 9).await;
+        add_deleted_names(&server);
+        assert_eq!(count_intact(&operator, &store).await, 4);
+        let (last, content) = back_up(&operator, &store, 5..7, 2).await;
+        assert_eq!(count_intact(&operator, &store).await, 2);
+        assert!(operator.restore(&store, &last).await == content);
+    });
+}
+
+#[test]
+fn incomplete_listing_loses_no_backup() {
+    run(async {
+        let (scratch, server) = (tempfile::tempdir().unwrap(), serve(SMALL_PAGES));
+        let (operator, store) = (Operator::new(scratch.path()), open(&server, ACCESS.1));
+        back_up(&operator, &store, 1..5, 9).await;
+        add_deleted_names(&server);
+        server.bucket().manner.stops_early = true;
+        let mut content = vec![4; CHUNK_BYTES];
+        let result = operator.back_up(&store, &mut content, (&vec![], 9, 1)).await;
+        assert!(matches!(result, Err(RepoError::Unlisted(_))), "{result:?}");
+        server.bucket().manner.stops_early = false;
+        assert!(count_intact(&operator, &store).await >= 4);
+    });
+}
+
+#[test]
+fn append_only_credentials_can_back_up_repeatedly() {
+    run(async {
+        let (scratch, server) = (tempfile::tempdir().unwrap(), serve(Manner { may_delete: false, ..SMALL_PAGES }));
+        let (operator, store) = (Operator::new(scratch.path()), open(&server, ACCESS.1));
+        back_up(&operator, &store, 1..6, 9).await;
+        let locks = |server: &Server| server.bucket().names().iter().filter(|name| name.contains("/locks/")).count();
+        assert_eq!(locks(&server), 1, "the same one each time");
+        let repository = operator.repository(&store).await.unwrap();
+        let mut other = Writer::begin(repository, &holder("n2")).await.expect("what was given back holds nobody");
+        let error = other.prune(2, None).await.unwrap_err();
+        assert!(error.to_string().contains("cannot be deleted: AccessDenied"), "{error}");
+        assert_eq!(count_intact(&operator, &store).await, 5);
+        server.bucket().manner.may_delete = true;
+        assert_eq!(other.prune(2, None).await.unwrap(), 3);
+        other.close().await.unwrap();
+        assert_eq!(count_intact(&operator, &store).await, 2);
+    });
+}
+
+#[test]
+fn object_lock_preserves_versions_from_before_an_attack() {
+    run(async {
+        let (scratch, server) = (tempfile::tempdir().unwrap(), serve(Manner { is_locked: true, ..SMALL_PAGES }));
+        let (operator, store) = (Operator::new(scratch.path()), open(&server, ACCESS.1));
+        let (last, content) = back_up(&operator, &store, 1..4, 2).await;
+        let version_count = server.bucket().versions.len();
+        let names = server.bucket().names();
+        for name in names {
+            let name = name.strip_prefix("of/mine/").unwrap();
+            store.put(name, b"nothing".to_vec()).await.unwrap();
+            store.remove(name).await.unwrap();
+        }
+        assert!(operator.repository(&store).await.unwrap().backups().await.unwrap().0.is_empty());
+        // Restores the versions from before, as `rclone copy --s3-version-at` does.
+        let target = tempfile::tempdir().unwrap();
+        let versions = server.bucket().versions[..version_count].to_vec();
+        let before = directory(target.path());
+        for (name, content) in versions {
+            let name = name.strip_prefix("of/mine/").unwrap();
+            match content {
+                Some(content) => before.put(name, content).await.unwrap(),
+                None => before.remove(name).await.unwrap(),
+            }
+        }
+        assert!(operator.restore(&before, &last).await == content);
+    });
+}

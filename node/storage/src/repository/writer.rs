@@ -1,0 +1,201 @@
+//! Writes backups to a repository.
+//!
+//! A backup exists once its last object is written. When writing is interrupted before, only blocks were added; the next
+//! backup reuses them, and earlier backups are not affected.
+
+use std::io;
+
+use fabric::ids::Digest;
+use fabric::seams::random_bytes;
+use tokio::task::JoinSet;
+
+use super::RepoError;
+use super::index::{Index, IndexHeader, encode_index};
+use super::keys::BlockName;
+use super::lock::{Lock, LockHolder};
+use super::pack::{FinishedPack, Pack, Table};
+use super::repo::{Backup, BackupContent, Repository, id_of};
+use super::store::{Object, StoreError};
+
+/// Packs that are uploaded at the same time.
+const PARALLEL_UPLOADS: usize = 4;
+/// Packs in one object of the index. After a crash, this many may be sent again: 1 GiB.
+const PACKS_PER_INDEX: usize = 64;
+/// Names of backups begin with a time of 13 digits.
+const ID_MS_MAX: u64 = 9_999_999_999_999;
+
+/// A writer of the backups of one volume or cluster.
+pub struct Writer {
+    pub(super) repository: Repository,
+    pub(super) index: Index,
+    lock: Lock,
+    /// The pack to which further blocks are added.
+    pack: Pack,
+    uploads: JoinSet<Result<(), StoreError>>,
+    /// Packs that are not in the stored index yet.
+    unindexed: Vec<(Digest, Table)>,
+    sent_bytes: u64,
+}
+
+impl Writer {
+    /// Acquires the right to write.
+    ///
+    /// # Errors
+    /// [`VaultError::Locked`] while another writer has it; when the place fails.
+    pub async fn begin(repository: Repository, holder: &LockHolder) -> Result<Self, RepoError> {
+        let lock = Lock::acquire(&repository, holder).await?;
+        let (index, was_rebuilt) = repository.index().await?;
+        let (pack, uploads) = (Pack::default(), JoinSet::new());
+        let mut writer = Writer { repository, index, lock, pack, uploads, unindexed: Vec::new(), sent_bytes: 0 };
+        if was_rebuilt && !writer.index.is_empty() {
+            writer.replace_index().await?;
+        }
+        Ok(writer)
+    }
+
+    /// Whether the repository has no blocks yet.
+    pub fn is_empty(&self) -> bool {
+        self.index.is_empty()
+    }
+
+    /// The name of the block whose content has this digest, if it is stored already.
+    pub fn find(&self, digest: &Digest) -> Option<BlockName> {
+        let name = self.repository.key.name(digest);
+        (self.index.find(name).is_some() || self.pack.has(name)).then_some(name)
+    }
+
+    /// Adds a block unless it is stored already.
+    ///
+    /// # Errors
+    /// When the place fails; the failed upload may be that of an earlier block.
+    pub async fn put(&mut self, digest: &Digest, content: Vec<u8>) -> Result<BlockName, RepoError> {
+        if let Some(name) = self.find(digest) {
+            return Ok(name);
+        }
+        let key = self.repository.key.clone();
+        let encrypted = crate::stream::blocking(move || key.encrypt(&content)).await??;
+        let name = self.repository.key.name(digest);
+        self.add(name, &encrypted).await?;
+        Ok(name)
+    }
+
+    /// Adds a block that is already encrypted.
+    pub(super) async fn add(&mut self, name: BlockName, encrypted: &[u8]) -> Result<(), RepoError> {
+        self.pack.add(name, encrypted);
+        if self.pack.is_full() { self.end_pack().await } else { Ok(()) }
+    }
+
+    /// Finishes the current pack and starts to upload it.
+    async fn end_pack(&mut self) -> Result<(), RepoError> {
+        if self.pack.is_empty() {
+            return Ok(());
+        }
+        let (key, entropy) = (&self.repository.key, &*self.repository.env.entropy);
+        let FinishedPack { name, content, table } = std::mem::take(&mut self.pack).finish(key, entropy);
+        while self.uploads.len() >= PARALLEL_UPLOADS {
+            self.next_upload().await?;
+        }
+        self.sent_bytes += content.len() as u64;
+        let (store, object) = (self.repository.store.clone(), self.repository.pack(name));
+        self.uploads.spawn(async move { store.put(&object, content).await });
+        self.index.add(name, &table);
+        self.unindexed.push((name, table));
+        if self.unindexed.len() >= PACKS_PER_INDEX { self.append_index().await } else { Ok(()) }
+    }
+
+    /// Waits until one of the running uploads has ended.
+    async fn next_upload(&mut self) -> Result<(), RepoError> {
+        match self.uploads.join_next().await {
+            Some(uploaded) => Ok(uploaded.map_err(io::Error::other)??),
+            None => Ok(()),
+        }
+    }
+
+    /// Uploads all added blocks, and waits until they are stored.
+    pub(super) async fn flush(&mut self) -> Result<(), RepoError> {
+        self.end_pack().await?;
+        while !self.uploads.is_empty() {
+            self.next_upload().await?;
+        }
+        Ok(())
+    }
+
+    /// A new name for an object of the index.
+    fn index_object(&self) -> String {
+        let name = Digest(random_bytes(&*self.repository.env.entropy));
+        self.repository.object(&format!("index/{name}"))
+    }
+
+    /// Adds the uploaded packs to the stored index.
+    async fn append_index(&mut self) -> Result<(), RepoError> {
+        while !self.uploads.is_empty() {
+            self.next_upload().await?;
+        }
+        let unindexed = std::mem::take(&mut self.unindexed);
+        if unindexed.is_empty() {
+            return Ok(());
+        }
+        let (header, tables) = encode_index(&unindexed);
+        self.repository.write(&self.index_object(), &header, &tables).await
+    }
+
+    /// Replaces the whole stored index. An old object that cannot be deleted is overwritten with an empty one; if that
+    /// fails as well, it does no harm.
+    pub(super) async fn replace_index(&mut self) -> Result<(), RepoError> {
+        let old = self.repository.store.list(&self.repository.object("index")).await?;
+        let (mut header, tables) = encode_index(&self.index.tables());
+        header.dropped = self.index.dropped.iter().map(|(pack, since)| (*pack, *since)).collect();
+        self.repository.write(&self.index_object(), &header, &tables).await?;
+        for Object { name, .. } in old {
+            match self.repository.store.remove(&name).await {
+                Err(StoreError::Protected { .. }) => {
+                    drop(self.repository.write(&name, &IndexHeader::default(), &[]).await)
+                }
+                removed => removed?,
+            }
+        }
+        self.unindexed.clear();
+        Ok(())
+    }
+
+    /// Makes a backup of these blocks, which must all have been added.
+    ///
+    /// # Errors
+    /// When the place fails; [`VaultError::Outrun`] when another writer has taken over, [`VaultError::Emptied`] when some
+    /// of the blocks were deleted meanwhile. Then the backup does not exist.
+    pub async fn commit(&mut self, backup: Backup, content: &BackupContent) -> Result<Backup, RepoError> {
+        self.flush().await?;
+        self.append_index().await?;
+        self.lock.check().await?;
+        let names = content.chunks.iter().chain(content.patches.iter().map(|(_, name)| name));
+        let packs = names.filter_map(|name| Some(self.index.pack(self.index.find(*name)?.0))).collect();
+        if !self.repository.missing_packs(packs).await?.is_empty() {
+            return Err(RepoError::BlocksDeleted);
+        }
+        let backup = Backup { id: self.next_id(backup.made_ms).await?, sent_bytes: self.sent_bytes, ..backup };
+        let chunks = content.chunks.iter().flat_map(|name| name.0).collect::<Vec<u8>>();
+        let patches: Vec<(u64, [u8; 16])> = content.patches.iter().map(|(chunk, name)| (*chunk, name.0)).collect();
+        let object = |kind: &str| self.repository.object(&format!("{kind}/{}", backup.id));
+        self.repository.write(&object("pieces"), &patches, &chunks).await?;
+        self.repository.write(&object("backups"), &backup, &[]).await?;
+        Ok(backup)
+    }
+
+    /// A name for a new backup that sorts after all others, even if a clock was ahead when one of those was made.
+    async fn next_id(&self, created_ms: u64) -> Result<String, RepoError> {
+        let random: [u8; 4] = random_bytes(&*self.repository.env.entropy);
+        let others = self.repository.store.list(&self.repository.object("backups")).await?;
+        let time = |object: &Object| id_of(&object.name).split('-').next()?.parse::<u64>().ok();
+        let last_ms = others.iter().filter_map(time).max().unwrap_or(0);
+        let time = created_ms.max(last_ms.saturating_add(1)).min(ID_MS_MAX);
+        Ok(format!("{time:013}-{:08x}", u32::from_le_bytes(random)))
+    }
+
+    /// Releases the right to write.
+    ///
+    /// # Errors
+    /// When the place fails. The backups that were made exist nevertheless.
+    pub async fn close(self) -> Result<(), RepoError> {
+        self.lock.release().await
+    }
+}

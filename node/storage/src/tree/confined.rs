@@ -1,0 +1,355 @@
+//! Access to the files below one directory, and to nothing else: the kernel resolves every relative path below it.
+//!
+//! Manifests come from peers, and tenants put anything into layers. So paths are first checked ([`is_path`]) and then
+//! opened with `openat2(RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS)`: a symbolic link within a path is an error and is never
+//! followed. A link at the end of a path is not followed either.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+
+use rustix::fs::{
+    AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Stat, Timespec, Timestamps, Uid, XattrFlags, fsetxattr,
+};
+
+use super::flush;
+use super::limits::{COMPONENT_BYTES_MAX, FLUSH_EACH_MAX, PATH_BYTES_MAX};
+
+/// Whether `path` is a plain relative path: components of 1 to 255 bytes, none of them `.` or `..`, no NUL.
+pub fn is_safe_path(path: &[u8]) -> bool {
+    let component =
+        |c: &[u8]| !c.is_empty() && c.len() <= COMPONENT_BYTES_MAX && c != b"." && c != b".." && !c.contains(&0);
+    !path.is_empty() && path.len() <= PATH_BYTES_MAX && path.split(|b| *b == b'/').all(component)
+}
+
+/// The path of the containing directory; none for a single component.
+pub fn parent(path: &[u8]) -> Option<&[u8]> {
+    path.iter().rposition(|b| *b == b'/').map(|at| &path[..at])
+}
+
+/// The paths of all containing directories, innermost first, without the root (the empty path).
+pub fn ancestors(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::successors(parent(path), |dir| parent(dir))
+}
+
+/// Extended attributes: names and values.
+pub type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// The attributes of an inode.
+#[derive(Debug, Clone, Copy)]
+pub struct Meta<'a> {
+    /// Permission bits, including set-id and sticky.
+    pub mode: u32,
+    /// User and group id on disk; none leaves them unchanged.
+    pub owner: Option<(u32, u32)>,
+    /// Modification time, seconds and nanoseconds; none leaves it unchanged.
+    pub mtime: Option<(i64, u32)>,
+    /// Extended attributes.
+    pub xattrs: &'a [(Vec<u8>, Vec<u8>)],
+}
+
+/// An open directory.
+#[derive(Debug)]
+pub struct ConfinedDir {
+    root: OwnedFd,
+}
+
+const BENEATH: ResolveFlags = ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
+
+impl ConfinedDir {
+    /// Opens the directory at `path`.
+    ///
+    /// # Errors
+    /// When it is no directory or may not be opened.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+        Ok(ConfinedDir { root: rustix::fs::open(path, flags, Mode::empty())? })
+    }
+
+    /// The directory itself.
+    pub fn fd(&self) -> BorrowedFd<'_> {
+        self.root.as_fd()
+    }
+
+    fn open_at(&self, path: &[u8], flags: OFlags, mode: Mode) -> io::Result<OwnedFd> {
+        if !path.is_empty() && !is_safe_path(path) {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a plain relative path"));
+        }
+        let path = if path.is_empty() { b"." } else { path };
+        let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+        Ok(rustix::fs::openat2(&self.root, path, flags, mode, BENEATH)?)
+    }
+
+    /// Opens a directory; the empty path is the root.
+    ///
+    /// # Errors
+    /// When there is none, or the path contains a symbolic link.
+    pub fn dir(&self, path: &[u8]) -> io::Result<OwnedFd> {
+        self.open_at(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())
+    }
+
+    /// Opens the directory that contains `path`; returns it with the last component.
+    fn open_parent<'p>(&self, path: &'p [u8]) -> io::Result<(OwnedFd, &'p [u8])> {
+        if !is_safe_path(path) {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a plain relative path"));
+        }
+        let dir = parent(path);
+        let name = dir.map_or(path, |dir| &path[dir.len() + 1..]);
+        Ok((self.open_at(dir.unwrap_or_default(), OFlags::PATH | OFlags::DIRECTORY, Mode::empty())?, name))
+    }
+
+    /// Makes a directory with mode 0700.
+    ///
+    /// # Errors
+    /// When the path exists, or its parent is missing.
+    pub fn make_dir(&self, path: &[u8]) -> io::Result<()> {
+        let (dir, name) = self.open_parent(path)?;
+        Ok(rustix::fs::mkdirat(dir, name, Mode::RWXU)?)
+    }
+
+    /// Makes an empty file with mode 0600, open for reading and writing.
+    ///
+    /// # Errors
+    /// When the path exists, or its parent is missing.
+    pub fn create(&self, path: &[u8]) -> io::Result<File> {
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
+        Ok(self.open_at(path, flags, Mode::RUSR | Mode::WUSR)?.into())
+    }
+
+    /// Opens a file for reading. Never blocks, even if there is a fifo.
+    ///
+    /// # Errors
+    /// When there is no regular file.
+    pub fn read(&self, path: &[u8]) -> io::Result<File> {
+        self.open_regular(path, OFlags::RDONLY)
+    }
+
+    /// Opens a file for writing.
+    ///
+    /// # Errors
+    /// When there is no regular file.
+    pub fn write(&self, path: &[u8]) -> io::Result<File> {
+        self.open_regular(path, OFlags::RDWR)
+    }
+
+    fn open_regular(&self, path: &[u8], flags: OFlags) -> io::Result<File> {
+        let fd = self.open_at(path, flags | OFlags::NONBLOCK, Mode::empty())?;
+        if FileType::from_raw_mode(rustix::fs::fstat(&fd)?.st_mode) != FileType::RegularFile {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
+        }
+        Ok(fd.into())
+    }
+
+    /// Makes a symbolic link. The target is not resolved.
+    ///
+    /// # Errors
+    /// When the path exists, or its parent is missing.
+    pub fn symlink(&self, path: &[u8], target: &[u8]) -> io::Result<()> {
+        let (dir, name) = self.open_parent(path)?;
+        Ok(rustix::fs::symlinkat(target, dir, name)?)
+    }
+
+    /// Makes `path` a hard link to `of`.
+    ///
+    /// # Errors
+    /// When `of` is missing, or `path` exists.
+    pub fn link(&self, target: &[u8], path: &[u8]) -> io::Result<()> {
+        let (from, from_name) = self.open_parent(target)?;
+        let (dir, name) = self.open_parent(path)?;
+        Ok(rustix::fs::linkat(from, from_name, dir, name, AtFlags::empty())?)
+    }
+
+    /// Makes a fifo with mode 0600.
+    ///
+    /// # Errors
+    /// When the path exists.
+    pub fn fifo(&self, path: &[u8]) -> io::Result<()> {
+        let (dir, name) = self.open_parent(path)?;
+        Ok(rustix::fs::mknodat(dir, name, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?)
+    }
+
+    /// Makes an overlay whiteout: a character device 0/0, which belongs to no driver.
+    ///
+    /// # Errors
+    /// When the path exists, or the caller may not make device nodes.
+    pub fn whiteout(&self, path: &[u8]) -> io::Result<()> {
+        let (dir, name) = self.open_parent(path)?;
+        Ok(rustix::fs::mknodat(dir, name, FileType::CharacterDevice, Mode::empty(), 0)?)
+    }
+
+    /// Removes `path` with everything below it, if it exists.
+    ///
+    /// # Errors
+    /// When it cannot be removed.
+    pub fn remove(&self, path: &[u8]) -> io::Result<()> {
+        let (dir, name) = self.open_parent(path)?;
+        match remove_at(dir.as_fd(), name, 0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            other => other,
+        }
+    }
+
+    /// Sets mode, owner, times and attributes of a file or directory (the empty path is the root).
+    ///
+    /// # Errors
+    /// When the file system refuses; without root rights, it refuses owners and `trusted.` attributes.
+    pub fn set_meta(&self, path: &[u8], meta: &Meta<'_>) -> io::Result<()> {
+        let fd = self.open_at(path, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())?;
+        drop_xattrs(&fd, meta.xattrs)?;
+        // The owner comes first, since changing it clears set-id bits and capabilities.
+        if let Some((uid, gid)) = meta.owner {
+            let stat = rustix::fs::fstat(&fd)?;
+            if (stat.st_uid, stat.st_gid) != (uid, gid) {
+                rustix::fs::fchown(&fd, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
+            }
+        }
+        rustix::fs::fchmod(&fd, Mode::from_raw_mode(meta.mode & 0o7777))?;
+        for (name, value) in meta.xattrs {
+            fsetxattr(&fd, name.as_slice(), value, XattrFlags::empty())?;
+        }
+        if let Some(mtime) = meta.mtime {
+            rustix::fs::futimens(&fd, &timestamps(mtime))?;
+        }
+        Ok(())
+    }
+
+    /// Sets owner and times of a symbolic link, and also the mode of a fifo. Whiteouts have no attributes of their own.
+    ///
+    /// # Errors
+    /// When the file system refuses.
+    pub fn set_meta_unopened(&self, path: &[u8], meta: &Meta<'_>, is_link: bool) -> io::Result<()> {
+        let (dir, name) = self.open_parent(path)?;
+        if let Some((uid, gid)) = meta.owner {
+            let stat = rustix::fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+            if (stat.st_uid, stat.st_gid) != (uid, gid) {
+                let (uid, gid) = (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
+                rustix::fs::chownat(&dir, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
+            }
+        }
+        if !is_link {
+            rustix::fs::chmodat(&dir, name, Mode::from_raw_mode(meta.mode & 0o7777), AtFlags::empty())?;
+        }
+        if let Some(mtime) = meta.mtime {
+            rustix::fs::utimensat(&dir, name, &timestamps(mtime), AtFlags::SYMLINK_NOFOLLOW)?;
+        }
+        Ok(())
+    }
+
+    /// The status of `path` without following links; none if it does not exist.
+    ///
+    /// # Errors
+    /// When the status cannot be read.
+    pub fn stat(&self, path: &[u8]) -> io::Result<Option<Stat>> {
+        let found = self
+            .open_parent(path)
+            .and_then(|(dir, name)| rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from));
+        match found {
+            Ok(stat) => Ok(Some(stat)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Flushes these files and directories to the disk, and optionally one outside of this directory.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn persist<'p>(&self, paths: impl Iterator<Item = &'p [u8]>, extra: Option<OwnedFd>) -> io::Result<()> {
+        let batch: Vec<_> = paths.take(FLUSH_EACH_MAX + 1).collect();
+        if batch.len() > FLUSH_EACH_MAX {
+            return self.sync();
+        }
+        let opened = batch.into_iter().map(|path| self.open_at(path, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty()));
+        flush::all(opened.chain(extra.map(Ok)).collect::<io::Result<_>>()?)
+    }
+
+    /// Flushes the whole file system to the disk.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn sync(&self) -> io::Result<()> {
+        Ok(rustix::fs::syncfs(&self.root)?)
+    }
+}
+
+fn timestamps((seconds, nanos): (i64, u32)) -> Timestamps {
+    let time = Timespec { tv_sec: seconds, tv_nsec: i64::from(nanos.min(999_999_999)) };
+    Timestamps { last_access: time, last_modification: time }
+}
+
+/// Removes attributes that are transferred with layers, except for those in `keep`.
+fn drop_xattrs(fd: &OwnedFd, keep: &[(Vec<u8>, Vec<u8>)]) -> io::Result<()> {
+    for name in super::scan::xattr_names(fd.as_fd())? {
+        if super::entry::is_portable_xattr(&name) && !keep.iter().any(|(keep_name, _)| *keep_name == name) {
+            rustix::fs::fremovexattr(fd, name.as_slice())?;
+        }
+    }
+    Ok(())
+}
+
+/// The depth is limited by the longest path.
+fn remove_at(dir: BorrowedFd<'_>, name: &[u8], depth: usize) -> io::Result<()> {
+    match rustix::fs::unlinkat(dir, name, AtFlags::empty()) {
+        Err(rustix::io::Errno::ISDIR) => {}
+        other => return Ok(other?),
+    }
+    if depth > PATH_BYTES_MAX / 2 {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "directories nested too deep"));
+    }
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let subdir = rustix::fs::openat2(dir, name, flags, Mode::empty(), BENEATH)?;
+    for child in rustix::fs::Dir::read_from(&subdir)? {
+        let child = child?;
+        let child = child.file_name().to_bytes();
+        if child != b"." && child != b".." {
+            remove_at(subdir.as_fd(), child, depth + 1)?;
+        }
+    }
+    Ok(rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    #[test]
+    fn escaping_paths_are_rejected() {
+        for good in ["a", "a/b", "...", "a b", "é", "-"] {
+            assert!(is_safe_path(good.as_bytes()), "{good}");
+        }
+        let long = "x".repeat(256);
+        for bad in ["", "/", "/a", "a/", "a//b", ".", "..", "a/..", "../a", "a/./b", "a\0b", &long] {
+            assert!(!is_safe_path(bad.as_bytes()), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn symlink_inside_a_path_is_rejected() {
+        let outside = tempfile::tempdir().unwrap();
+        let inside = tempfile::tempdir().unwrap();
+        let root = ConfinedDir::open(inside.path()).unwrap();
+        root.symlink(b"out", outside.path().as_os_str().as_encoded_bytes()).unwrap();
+        assert!(root.create(b"out/a").is_err());
+        assert!(root.make_dir(b"out/d").is_err());
+        assert!(root.dir(b"out").is_err());
+        root.remove(b"out").unwrap();
+        assert!(outside.path().exists());
+        #[expect(clippy::disallowed_methods, reason = "looks at the real directory beside")]
+        let left = std::fs::read_dir(outside.path()).unwrap().count();
+        assert_eq!(left, 0);
+    }
+
+    #[test]
+    fn remove_is_recursive_and_idempotent() {
+        let inside = tempfile::tempdir().unwrap();
+        let root = ConfinedDir::open(inside.path()).unwrap();
+        root.make_dir(b"a").unwrap();
+        root.make_dir(b"a/b").unwrap();
+        root.create(b"a/b/c").unwrap().write_all(b"x").unwrap();
+        root.remove(b"a").unwrap();
+        root.remove(b"a").unwrap();
+        assert!(root.stat(b"a").unwrap().is_none());
+    }
+}

@@ -1,0 +1,490 @@
+//! A volume's directory on a node.
+//!
+//! ```text
+//! <data>/volumes/<id>/image    the file system, a sparse file
+//!                     note     framed VolumeNote: epoch and moment of the content
+//!                     round    blocks that a copy has received since its last moment
+//!                     decision commits the rounds of a volume set; one file, linked into all its directories
+//!                     damaged  a file system that could not be repaired, and was replaced by a copy
+//! ```
+#![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::SystemTime;
+
+use fabric::binaries;
+use fabric::human;
+use fabric::model::EpochOrigin;
+use fabric::wire::{self, Readable, Record};
+use rustix::fs::AtFlags;
+
+use super::device::Device;
+use super::messages::{CommitV1, Stamp, VolumeMeta};
+use super::superblock::{self, Superblock};
+use super::{VolumeError, journal};
+use crate::tree::flush;
+
+/// The file with the file system.
+pub const IMAGE: &str = "image";
+/// A complete update of a copy that is being put into the image; a framed Commit, written by versions before 0.4.
+pub const COMMIT: &str = "commit";
+/// The block checksums of a copy.
+pub const CHECKSUMS: &str = "checksums";
+/// The dirty log of a primary.
+pub const DIRTY: &str = "dirty";
+/// Marks an image with corrupt blocks.
+pub const CORRUPT: &str = "corrupt";
+/// Marks an image that may have been modified outside its device.
+pub const UNVERIFIED: &str = "unverified";
+const META: &str = "note";
+/// A file system that cannot be mounted.
+const DAMAGED: &str = "damaged";
+/// A file system that is being created.
+const NEW_IMAGE: &str = "image.new";
+
+/// The directory of a volume on this node.
+#[derive(Debug, Clone)]
+pub struct VolumeDir(pub PathBuf);
+
+/// An image that was not written to, although its note has no moment.
+#[derive(Debug, Clone, Copy)]
+pub struct UnwrittenImage {
+    /// The moment to which it is equal.
+    pub stamp: Stamp,
+    modified: SystemTime,
+}
+
+impl UnwrittenImage {
+    /// Whether the image is still unchanged.
+    pub fn is_unchanged(&self, dir: &VolumeDir) -> bool {
+        let modified = fs::metadata(dir.file(IMAGE)).and_then(|meta| meta.modified());
+        modified.is_ok_and(|modified| modified == self.modified)
+    }
+}
+
+/// Adds the failed action to an error.
+pub fn with_context<T>(what: &str, path: &Path, result: io::Result<T>) -> Result<T, VolumeError> {
+    result.map_err(|source| VolumeError::Io { what: format!("{what} {}", path.display()), source })
+}
+
+impl VolumeDir {
+    /// The path of one of its files.
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    /// Creates the directory if it does not exist.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn make_dir(&self) -> io::Result<()> {
+        if self.0.is_dir() {
+            return Ok(());
+        }
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+        // Without flushing the parent directories, a power failure could remove this one with its content.
+        self.0.ancestors().skip(1).take(2).try_for_each(|parent| File::open(parent)?.sync_all())
+    }
+
+    /// Reads a framed record; none when there is no such file.
+    ///
+    /// # Errors
+    /// When it cannot be read, or is damaged.
+    pub fn read<T: Record>(&self, name: &str) -> io::Result<Option<T>>
+    where
+        T::Archived: Readable<T>,
+    {
+        match fs::read(self.file(name)) {
+            Ok(frame) => {
+                wire::decode(&frame).map(Some).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Writes a framed record. It is on disk when this returns.
+    ///
+    /// # Errors
+    /// When the disk refuses; then the file is either the old one or the new one.
+    pub fn write<T: Record>(&self, name: &str, record: &T) -> io::Result<()> {
+        self.write_with(name, record, Vec::new())
+    }
+
+    /// The same for a record that describes a file's content, which is flushed as well.
+    fn write_with<T: Record>(&self, name: &str, record: &T, files: Vec<File>) -> io::Result<()> {
+        let temporary = self.file("tmp");
+        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        file.write_all(&wire::encode(record))?;
+        flush::all(files.into_iter().chain([file]).map(Into::into).collect())?;
+        fs::rename(&temporary, self.file(name))?;
+        File::open(&self.0)?.sync_all()
+    }
+
+    /// The note of the volume's content; without an epoch when that is damaged.
+    ///
+    /// # Errors
+    /// When the disk cannot be read.
+    pub fn meta(&self) -> io::Result<VolumeMeta> {
+        // Without the image, an old note would describe a content that is gone.
+        let is_usable = self.file(IMAGE).try_exists()? && self.damage()?.is_none();
+        if is_usable { Ok(self.read(META)?.unwrap_or_default()) } else { Ok(VolumeMeta::default()) }
+    }
+
+    /// Whether there is a note that cannot be read.
+    pub fn has_bad_meta(&self) -> bool {
+        self.read::<VolumeMeta>(META).is_err_and(|error| error.kind() == io::ErrorKind::InvalidData)
+    }
+
+    /// A description of the damage to the content; none if none is known. Only the note and the superblock are examined, so
+    /// that this is cheap.
+    ///
+    /// # Errors
+    /// When the disk cannot be read.
+    pub fn damage(&self) -> io::Result<Option<String>> {
+        let commit = self.read::<CommitV1>(COMMIT);
+        let meta = match self.read::<VolumeMeta>(META).and_then(|meta| commit.map(|commit| (meta, commit))) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                return Ok(Some("its note is damaged".to_owned()));
+            }
+            read => read?,
+        };
+        let (Some(meta), commit) = meta else { return Ok(None) };
+        let (length, found) = match self.superblock() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            found => found?,
+        };
+        // An update of the image may have been interrupted while the superblock was written.
+        let is_at_rest = meta.stamp.is_some() && commit.is_none();
+        let damage = match found {
+            _ if meta.epoch == 0 => None,
+            Some(found) if found.bytes > length => self.truncation(),
+            Some(found) if is_at_rest && !found.is_checksum_ok => Some("its superblock is damaged".to_owned()),
+            None if is_at_rest || length <= superblock::OFFSET => {
+                Some("there is no file system in its file".to_owned())
+            }
+            _ => None,
+        };
+        // A complete round will write the superblock again when it is applied.
+        let is_being_written = || -> io::Result<bool> {
+            Ok(found.is_none_or(|found| found.bytes <= length) && journal::sealed(self, meta.stamp)?.is_some())
+        };
+        if damage.is_some() && is_being_written()? { Ok(None) } else { Ok(damage) }
+    }
+
+    /// Length of the image, and its superblock; none if it has no file system.
+    ///
+    /// # Errors
+    /// When there is no image, or the disk cannot be read.
+    pub fn superblock(&self) -> io::Result<(u64, Option<Superblock>)> {
+        let image = File::open(self.file(IMAGE))?;
+        let (length, mut block) = (image.metadata()?.len(), [0; superblock::BYTES]);
+        match image.read_exact_at(&mut block, superblock::OFFSET) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok((length, None)),
+            read => read.map(|()| (length, Superblock::read(&block))),
+        }
+    }
+
+    /// Renames a file system that cannot be mounted, so that a copy can take its place.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn quarantine(&self) -> io::Result<()> {
+        fs::rename(self.file(IMAGE), self.file(DAMAGED))?;
+        File::open(&self.0)?.sync_all()
+    }
+
+    /// The moment to which the image is equal, if that is known.
+    ///
+    /// # Errors
+    /// When the disk cannot be read.
+    pub fn checkpoint(&self) -> io::Result<Option<Stamp>> {
+        let Some(stamp) = self.meta()?.stamp else { return Ok(None) };
+        // If the image was modified after the note, the note does not describe it any more.
+        Ok((!self.is_modified_after(META)?).then_some(stamp))
+    }
+
+    /// Writes the note of the content.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn set_meta(&self, meta: VolumeMeta) -> io::Result<()> {
+        self.write(META, &meta)
+    }
+
+    /// Writes the note of an image that was changed, and flushes the image and its checksums.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn flush_with_meta(&self, meta: VolumeMeta, image: File) -> io::Result<()> {
+        let files = match File::open(self.file(CHECKSUMS)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => vec![image],
+            checksums => vec![image, checksums?],
+        };
+        self.write_with(META, &meta, files)
+    }
+
+    /// Removes a file if it exists.
+    pub fn remove(&self, name: &str) -> io::Result<()> {
+        match fs::remove_file(self.file(name)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Requires a comparison with a copy before the next sync.
+    pub fn mark_unverified(&self) -> io::Result<()> {
+        File::create(self.file(UNVERIFIED)).map(drop)
+    }
+
+    /// Whether the image was modified after this file.
+    pub fn is_modified_after(&self, name: &str) -> io::Result<bool> {
+        let modified = |name: &str| fs::metadata(self.file(name))?.modified();
+        Ok(modified(IMAGE)? > modified(name)?)
+    }
+
+    /// Describes an image that is shorter than its file system.
+    pub fn truncation(&self) -> Option<String> {
+        let (length, found) = self.superblock().ok()?;
+        let bytes = found?.bytes;
+        (bytes > length).then(|| format!("its file has {} of {}", human::bytes(length), human::bytes(bytes)))
+    }
+
+    /// Disk space that the file system takes, in bytes.
+    pub fn disk_usage(&self) -> u64 {
+        fs::metadata(self.file(IMAGE)).map_or(0, |meta| meta.blocks() * 512)
+    }
+
+    /// Removes a damaged image that was set aside before this time, in Unix milliseconds.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn prune_quarantined(&self, before_ms: u64) -> io::Result<()> {
+        let path = self.file(DAMAGED);
+        match fs::symlink_metadata(&path) {
+            // The file's status changed when it was renamed.
+            Ok(meta) if meta.ctime().saturating_mul(1_000) < before_ms as i64 => fs::remove_file(path),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Begins an epoch of the volume with the content on this node; creates an empty file system of `size` bytes if the
+    /// epoch begins with nothing. The image must not be open, and complete updates must have been applied to it. With
+    /// `used`, the new note has no moment; the result has it instead.
+    ///
+    /// # Errors
+    /// [`VolumeError::NotHere`] when another content is here, [`VolumeError::Damaged`] when it is damaged.
+    pub fn begin_epoch(
+        &self,
+        (epoch, origin, size): (u64, EpochOrigin, u64),
+        for_use: bool,
+    ) -> Result<Option<UnwrittenImage>, VolumeError> {
+        if origin == EpochOrigin::Epoch(epoch) && self.has_bad_meta() {
+            // The ledger says that the volume has settled on this node in this epoch: so this is its content.
+            tracing::warn!(volume = %self.0.display(), "the note of a volume was damaged, and is written anew");
+            with_context("note", &self.0, self.set_meta(VolumeMeta { epoch, stamp: None }))?;
+        }
+        let damage = with_context("read", &self.0, self.damage())?;
+        let stored = with_context("read the note of", &self.0, self.meta())?;
+        let is_expected = match origin {
+            _ if stored.epoch == epoch => true,
+            // In the epochs in between, the volume went to other nodes or came to this one, but never settled: nothing
+            // relies on what was written there.
+            EpochOrigin::Epoch(before) => (before..epoch).contains(&stored.epoch),
+            // A machine may have written to the volume and moved here before the ledger knew that it runs.
+            EpochOrigin::Empty if (1..epoch).contains(&stored.epoch) => true,
+            EpochOrigin::Empty if damage.is_some() => false,
+            EpochOrigin::Empty => {
+                self.create_fs(size)?;
+                true
+            }
+            EpochOrigin::Volume(_) => false,
+        };
+        if !is_expected {
+            let wrong_epoch = VolumeError::WrongEpoch { epoch, local: stored.epoch };
+            return Err(damage.map_or(wrong_epoch, VolumeError::Damaged));
+        }
+        let mut unwritten = None;
+        if stored.epoch != epoch {
+            // The new note will be newer than the image. So writes after the old note have to be detected now, or they
+            // would be overlooked later.
+            let stamp = with_context("read the note of", &self.0, self.checkpoint())?;
+            // The moment of a volume that began empty is not known to other nodes.
+            let stamp = stamp.filter(|_| origin != EpochOrigin::Empty);
+            let modified =
+                with_context("look at", &self.0, fs::metadata(self.file(IMAGE)).and_then(|meta| meta.modified()))?;
+            with_context("note", &self.0, self.set_meta(VolumeMeta { epoch, stamp: stamp.filter(|_| !for_use) }))?;
+            unwritten = stamp.filter(|_| for_use).map(|stamp| UnwrittenImage { stamp, modified });
+        }
+        Ok(unwritten)
+    }
+
+    /// Creates an empty file system.
+    fn create_fs(&self, size: u64) -> Result<(), VolumeError> {
+        with_context("make", &self.0, self.make_dir())?;
+        let path = self.file(NEW_IMAGE);
+        let make = || -> io::Result<()> {
+            let new = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+            new.set_len(size)?;
+            self.remove(DIRTY)?;
+            // The file is sparse: its zeros need not be written, now or later.
+            let options = "nodiscard,lazy_itable_init=1,lazy_journal_init=1";
+            run_tool(
+                "mkfs.ext4",
+                &["-q", "-F", "-b", "4096", "-m", "0", "-e", "remount-ro", "-E", options],
+                &path,
+                &[0],
+            )?;
+            let device = Device::attach(&path)?;
+            // Some programs require an empty directory.
+            rustix::fs::unlinkat(device.root()?, "lost+found", AtFlags::REMOVEDIR)?;
+            drop(device);
+            new.sync_all()?;
+            fs::rename(&path, self.file(IMAGE))?;
+            File::open(&self.0)?.sync_all()
+        };
+        with_context("make a file system in", &path, make())
+    }
+
+    /// Present size of the file system in bytes; none if there is none.
+    ///
+    /// # Errors
+    /// When there is no image, or the disk cannot be read.
+    pub fn size(&self) -> io::Result<Option<u64>> {
+        let (length, found) = self.superblock()?;
+        Ok(found.map(|found| found.effective_size(length)))
+    }
+
+    /// Whether the file system has at least `size` bytes.
+    ///
+    /// # Errors
+    /// As [`VolumeDir::size`].
+    pub fn has_size(&self, size: u64) -> io::Result<bool> {
+        Ok(self.size()?.is_some_and(|bytes| bytes >= size))
+    }
+
+    /// Extends the file; the file system is unchanged.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn extend_image(&self, size: u64) -> io::Result<()> {
+        let file = OpenOptions::new().write(true).open(self.file(IMAGE))?;
+        if file.metadata()?.len() < size { file.set_len(size) } else { Ok(()) }
+    }
+}
+
+/// Runs one of the file system's programs on a file or device. Returns its exit code, which is one of `good`.
+///
+/// # Errors
+/// When the program does not exist, or ends in another way.
+pub fn run_tool(tool: &str, arguments: &[&str], file: &Path, ok_codes: &[i32]) -> io::Result<i32> {
+    let output = Command::new(binaries::find(tool)).args(arguments).arg(file).output().map_err(|error| {
+        let hint = if error.kind() == io::ErrorKind::NotFound { ": install e2fsprogs" } else { "" };
+        io::Error::new(error.kind(), format!("{tool}: {error}{hint}"))
+    })?;
+    if let Some(code) = output.status.code().filter(|code| ok_codes.contains(code)) {
+        return Ok(code);
+    }
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().chars().take(300).collect::<String>();
+    Err(io::Error::other(format!("{tool} ended with {}: {stderr}", output.status)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A volume's directory with a small file system.
+    fn dir(directory: &Path) -> VolumeDir {
+        let dir = VolumeDir(directory.join("v"));
+        dir.make_dir().unwrap();
+        fs::write(dir.file(IMAGE), superblock::fake(4096)).unwrap();
+        dir
+    }
+
+    #[test]
+    fn unsettled_volume_resumes_on_its_previous_node() {
+        let directory = tempfile::tempdir().unwrap();
+        let place = dir(directory.path());
+        // The volume's machine could start neither here nor on the next node.
+        place.set_meta(VolumeMeta { epoch: 6, stamp: None }).unwrap();
+        assert!(place.begin_epoch((8, EpochOrigin::Epoch(7), 0), false).is_err(), "it had settled there");
+        place.begin_epoch((8, EpochOrigin::Epoch(5), 0), false).unwrap();
+        assert_eq!(place.meta().unwrap().epoch, 8);
+        fs::remove_file(place.file(IMAGE)).unwrap();
+        assert_eq!(place.meta().unwrap().epoch, 0, "there is no image");
+    }
+
+    #[test]
+    fn moved_content_is_not_replaced_by_an_empty_volume() {
+        let directory = tempfile::tempdir().unwrap();
+        let place = dir(directory.path());
+        place.set_meta(VolumeMeta { epoch: 1, stamp: None }).unwrap();
+        // The ledger does not know yet that something was written.
+        place.begin_epoch((2, EpochOrigin::Empty, 0), false).unwrap();
+        assert_eq!((fs::read(place.file(IMAGE)).unwrap(), place.meta().unwrap().epoch), (superblock::fake(4096), 2));
+        fs::write(place.file(IMAGE), &superblock::fake(8192)[..4096]).unwrap();
+        let refused = place.begin_epoch((3, EpochOrigin::Empty, 0), false).unwrap_err();
+        assert!(matches!(refused, VolumeError::Damaged(_)), "{refused}");
+    }
+
+    #[test]
+    fn writes_after_a_checkpoint_invalidate_it_in_the_next_epoch() {
+        let directory = tempfile::tempdir().unwrap();
+        let place = dir(directory.path());
+        let stamp = Some(Stamp { epoch: 5, at_ms: 0, nonce: 7 });
+        place.set_meta(VolumeMeta { epoch: 5, stamp }).unwrap();
+        place.begin_epoch((6, EpochOrigin::Epoch(5), 0), false).unwrap();
+        assert_eq!(place.checkpoint().unwrap(), stamp);
+        // The file system was extended here, but the machine did not start.
+        let meta_mtime = fs::metadata(place.file(META)).unwrap().modified().unwrap();
+        let image = OpenOptions::new().write(true).open(place.file(IMAGE)).unwrap();
+        image.set_modified(meta_mtime + std::time::Duration::from_secs(1)).unwrap();
+        place.begin_epoch((7, EpochOrigin::Epoch(5), 0), false).unwrap();
+        assert_eq!(place.meta().unwrap(), VolumeMeta { epoch: 7, stamp: None });
+
+        // A machine that gets the volume next may write before any other note is made.
+        place.set_meta(VolumeMeta { epoch: 7, stamp }).unwrap();
+        image.set_modified(meta_mtime).unwrap();
+        let unwritten = place.begin_epoch((8, EpochOrigin::Epoch(7), 0), true).unwrap().unwrap();
+        assert_eq!(
+            (place.meta().unwrap().stamp, Some(unwritten.stamp), unwritten.is_unchanged(&place)),
+            (None, stamp, true)
+        );
+        image.set_modified(meta_mtime + std::time::Duration::from_secs(1)).unwrap();
+        assert!(!unwritten.is_unchanged(&place));
+    }
+
+    #[test]
+    fn truncated_or_unidentifiable_content_has_no_epoch() {
+        let directory = tempfile::tempdir().unwrap();
+        let place = dir(directory.path());
+        let stamp = Some(Stamp { epoch: 5, at_ms: 0, nonce: 7 });
+        place.set_meta(VolumeMeta { epoch: 5, stamp }).unwrap();
+        assert_eq!((place.damage().unwrap(), place.meta().unwrap().epoch), (None, 5));
+        fs::write(place.file(IMAGE), superblock::fake(1 << 20)).unwrap();
+        assert_eq!(place.damage().unwrap().unwrap(), "its file has 4 KiB of 1 MiB");
+        assert_eq!(place.meta().unwrap(), VolumeMeta::default());
+        for length in [0, 1 << 20] {
+            File::create(place.file(IMAGE)).unwrap().set_len(length).unwrap();
+            assert_eq!(place.damage().unwrap().unwrap(), "there is no file system in its file");
+        }
+        // While a machine may be using it, this is no damage: `e2fsck` can find the file system again.
+        place.set_meta(VolumeMeta { epoch: 5, stamp: None }).unwrap();
+        assert_eq!(place.damage().unwrap(), None);
+
+        fs::write(place.file(IMAGE), superblock::fake(4096)).unwrap();
+        fs::write(place.file(META), &fs::read(place.file(META)).unwrap()[..10]).unwrap();
+        assert_eq!(
+            (place.damage().unwrap().unwrap().as_str(), place.meta().unwrap().epoch),
+            ("its note is damaged", 0)
+        );
+        assert!(place.begin_epoch((6, EpochOrigin::Epoch(5), 0), false).is_err(), "nobody knows what this is");
+        place.begin_epoch((5, EpochOrigin::Epoch(5), 0), false).unwrap();
+        assert_eq!(place.meta().unwrap().epoch, 5, "its home has nothing else");
+    }
+}

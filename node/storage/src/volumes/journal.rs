@@ -1,0 +1,292 @@
+//! The blocks that a copy has received since its last moment, in a separate file.
+//!
+//! A round begins with the copy's present moment and ends with a seal, which has the next moment and a checksum of all
+//! parts. So a single flush makes the copy one of the new moment: after a power failure it will have that, no matter which
+//! parts were in the image before. A round is only valid for a copy whose note has the moment at the round's beginning.
+//! Once its parts are in the image, the note has the new moment, and the round is void.
+//!
+//! The next round overwrites the same file from its start. As long as the file need not grow, the disk has to write nothing
+//! but the parts. Data after the seal is ignored.
+#![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+use std::os::unix::fs::OpenOptionsExt;
+
+use fabric::ids::Digest;
+use fabric::wire;
+
+use super::blocks::BLOCK;
+use super::decision;
+use super::dir::VolumeDir;
+use super::image::CHUNK_BLOCKS;
+use super::messages::{BlockRunV1, CommitAckV1, CommitV1, PrepareV1, Stamp};
+use crate::tree::write::{punch_hole, write_sparsely};
+
+const JOURNAL_FILE: &str = "round";
+/// In place of a part's first block: marks the copy's present moment.
+const SINCE: u64 = u64::MAX - 1;
+/// In place of a part's first block: marks the seal.
+const SEAL: u64 = u64::MAX;
+/// Most bytes of either entry.
+const MARKER_BYTES_MAX: u64 = 4096;
+/// A longer file is truncated before the next round: 64 MiB.
+const REUSE_BYTES_MAX: u64 = 64 << 20;
+/// Size of the write buffer.
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// Writes some blocks of a volume; without `bytes` they are zeros.
+pub fn write(image: &File, first: u64, count: u32, bytes: Option<&[u8]>) -> io::Result<()> {
+    match bytes {
+        Some(bytes) => write_sparsely(image, first * BLOCK, bytes),
+        None => punch_hole(image, first * BLOCK, count as usize * BLOCK as usize),
+    }
+}
+
+/// A checksum of all parts.
+#[derive(Debug, Default)]
+struct Checksum(blake3::Hasher);
+
+impl Checksum {
+    fn add(&mut self, first: u64, count: u32, digest: &Digest) {
+        self.0.update(&first.to_le_bytes()).update(&count.to_le_bytes()).update(&digest.0);
+    }
+
+    fn get(&self) -> [u8; 32] {
+        *self.0.finalize().as_bytes()
+    }
+}
+
+/// A round that is being received.
+#[derive(Debug)]
+pub struct Journal {
+    file: BufWriter<File>,
+    sum: Checksum,
+}
+
+impl Journal {
+    /// Starts the first round for a copy of this moment.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn begin(dir: &VolumeDir, since: Stamp) -> io::Result<Self> {
+        let path = dir.file(JOURNAL_FILE);
+        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        let mut journal = Journal { file: BufWriter::with_capacity(BUFFER_BYTES, file), sum: Checksum::default() };
+        journal.write_marker(SINCE, &wire::encode(&CommitAckV1 { stamp: since }))?;
+        Ok(journal)
+    }
+
+    fn write_marker(&mut self, tag: u64, payload: &[u8]) -> io::Result<()> {
+        self.file.write_all(&tag.to_le_bytes())?;
+        self.file.write_all(&(payload.len() as u64).to_le_bytes())?;
+        self.file.write_all(payload)
+    }
+
+    /// Adds some blocks whose digest was verified; without `bytes` they are zeros.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn add(&mut self, part: &BlockRunV1, bytes: Option<&[u8]>) -> io::Result<()> {
+        self.sum.add(part.first, part.count, &part.digest);
+        let rest = u64::from(part.count) | (u64::from(bytes.is_none()) << 32);
+        self.file.write_all(&part.first.to_le_bytes())?;
+        self.file.write_all(&rest.to_le_bytes())?;
+        self.file.write_all(bytes.unwrap_or_default())
+    }
+
+    /// Ends the round: with its parts, the copy has the moment of `commit`. It is on disk when this returns.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn seal(&mut self, commit: &CommitV1) -> io::Result<()> {
+        self.seal_with(&wire::encode(commit))
+    }
+
+    /// As [`Round::seal`], but the round only counts once the decision of its volume set is recorded.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn prepare(&mut self, commit: &CommitV1) -> io::Result<()> {
+        self.seal_with(&wire::encode(&PrepareV1 { commit: *commit }))
+    }
+
+    fn seal_with(&mut self, record: &[u8]) -> io::Result<()> {
+        self.write_marker(SEAL, &[&self.sum.get()[..], record].concat())?;
+        self.file.flush()?;
+        self.file.get_ref().sync_data()
+    }
+
+    /// Starts the next round, after the copy's note got this moment.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn restart(&mut self, since: Stamp) -> io::Result<()> {
+        self.sum = Checksum::default();
+        if self.file.get_ref().metadata()?.len() > REUSE_BYTES_MAX {
+            self.file.get_ref().set_len(0)?;
+        }
+        self.file.rewind()?;
+        self.write_marker(SINCE, &wire::encode(&CommitAckV1 { stamp: since }))
+    }
+}
+
+/// Removes the received blocks.
+///
+/// # Errors
+/// When the disk refuses.
+pub fn remove(dir: &VolumeDir) -> io::Result<()> {
+    match fs::remove_file(dir.file(JOURNAL_FILE)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => decision::remove(dir),
+    }
+}
+
+/// An entry in the file.
+enum Entry {
+    Part { first: u64, count: u32, bytes: Option<Vec<u8>> },
+    Since(Vec<u8>),
+    Seal(Vec<u8>),
+}
+
+/// Reads the entries of a round.
+struct Entries(BufReader<File>);
+
+impl Entries {
+    fn open(dir: &VolumeDir) -> io::Result<Option<Self>> {
+        match File::open(dir.file(JOURNAL_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            opened => Ok(Some(Entries(BufReader::with_capacity(BUFFER_BYTES, opened?)))),
+        }
+    }
+
+    /// The next entry; none at the end, or where the data is no entry.
+    fn next(&mut self) -> io::Result<Option<Entry>> {
+        match self.read() {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+            read => read,
+        }
+    }
+
+    fn read(&mut self) -> io::Result<Option<Entry>> {
+        let (mut first, mut rest) = ([0; 8], [0; 8]);
+        self.0.read_exact(&mut first)?;
+        self.0.read_exact(&mut rest)?;
+        let [first, rest] = [first, rest].map(u64::from_le_bytes);
+        if first >= SINCE {
+            let mut payload = vec![0; rest.min(MARKER_BYTES_MAX) as usize];
+            self.0.read_exact(&mut payload)?;
+            return Ok(Some(if first == SINCE { Entry::Since(payload) } else { Entry::Seal(payload) }));
+        }
+        let (count, zeros) = (rest as u32, rest >> 32 != 0);
+        if u64::from(count) > CHUNK_BLOCKS {
+            return Ok(None);
+        }
+        let mut bytes = vec![0; if zeros { 0 } else { count as usize * BLOCK as usize }];
+        self.0.read_exact(&mut bytes)?;
+        Ok(Some(Entry::Part { first, count, bytes: (!zeros).then_some(bytes) }))
+    }
+}
+
+/// The commit of a complete round for a copy whose note has the moment `since`; none if there is no such round.
+///
+/// # Errors
+/// When the disk fails.
+pub fn sealed(dir: &VolumeDir, since: Option<Stamp>) -> io::Result<Option<CommitV1>> {
+    let (Some(since), Some(mut entries)) = (since, Entries::open(dir)?) else { return Ok(None) };
+    let Some(Entry::Since(before)) = entries.next()? else { return Ok(None) };
+    if wire::decode(&before) != Ok(CommitAckV1 { stamp: since }) {
+        return Ok(None);
+    }
+    let mut sum = Checksum::default();
+    loop {
+        match entries.next()? {
+            Some(Entry::Part { first, count, bytes }) => {
+                sum.add(first, count, &bytes.as_deref().map_or_else(Digest::default, Digest::of));
+            }
+            Some(Entry::Seal(payload)) => {
+                let Some(record) = payload.strip_prefix(&sum.get()) else { return Ok(None) };
+                return match wire::decode::<PrepareV1>(record) {
+                    Ok(PrepareV1 { commit }) => Ok(decision::is_committed(dir, commit.stamp)?.then_some(commit)),
+                    Err(_) => Ok(wire::decode(record).ok()),
+                };
+            }
+            Some(Entry::Since(_)) | None => return Ok(None),
+        }
+    }
+}
+
+/// Puts a complete round into the image, without flushing it. This can be repeated.
+///
+/// # Errors
+/// When the disk fails.
+pub fn apply(
+    dir: &VolumeDir,
+    image: &File,
+    commit: &CommitV1,
+    on_write: impl Fn(u64, u32, Option<&[u8]>) -> io::Result<()>,
+) -> io::Result<()> {
+    if image.metadata()?.len() < commit.size_bytes {
+        image.set_len(commit.size_bytes)?;
+        // Flushed before a superblock with the new size is written: otherwise the image might look truncated.
+        image.sync_all()?;
+    }
+    // Without this file, there were no changes.
+    let Some(mut entries) = Entries::open(dir)? else { return Ok(()) };
+    loop {
+        match entries.next()? {
+            Some(Entry::Part { first, count, bytes }) => {
+                write(image, first, count, bytes.as_deref())?;
+                on_write(first, count, bytes.as_deref())?;
+            }
+            Some(Entry::Since(_)) => {}
+            Some(Entry::Seal(_)) | None => return Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::volumes::messages::StampV1;
+
+    fn stamp(nonce: u64) -> Stamp {
+        StampV1 { epoch: 3, at_ms: 0, nonce }
+    }
+
+    fn add(journal: &mut Journal, first: u64, byte: u8) {
+        let bytes = vec![byte; BLOCK as usize];
+        journal.add(&BlockRunV1 { first, count: 1, digest: Digest::of(&bytes) }, Some(&bytes)).unwrap();
+    }
+
+    #[test]
+    fn only_a_sealed_journal_from_the_current_checkpoint_counts() {
+        let directory = tempfile::tempdir().unwrap();
+        let dir = VolumeDir(directory.path().to_owned());
+        assert_eq!(sealed(&dir, Some(stamp(1))).unwrap(), None);
+        let mut journal = Journal::begin(&dir, stamp(1)).unwrap();
+        (0..4).for_each(|block| add(&mut journal, block, 7));
+        let commit = CommitV1 { stamp: stamp(2), size_bytes: 1 << 20 };
+        journal.seal(&commit).unwrap();
+        assert_eq!(sealed(&dir, Some(stamp(1))).unwrap(), Some(commit));
+        assert_eq!(sealed(&dir, Some(stamp(2))).unwrap(), None, "it is in the image already");
+        assert_eq!(sealed(&dir, None).unwrap(), None, "a machine has written there");
+
+        // The next round is shorter and incomplete: after it follows the end of the one before.
+        journal.restart(stamp(2)).unwrap();
+        add(&mut journal, 9, 8);
+        journal.file.flush().unwrap();
+        assert_eq!(sealed(&dir, Some(stamp(2))).unwrap(), None);
+        journal.seal(&CommitV1 { stamp: stamp(3), ..commit }).unwrap();
+        assert_eq!(sealed(&dir, Some(stamp(2))).unwrap().unwrap().stamp, stamp(3));
+        let image = File::options().read(true).write(true).create_new(true).open(dir.file("image")).unwrap();
+        apply(&dir, &image, &commit, |_, _, _| Ok(())).unwrap();
+        let content = fs::read(dir.file("image")).unwrap();
+        assert_eq!((content.len(), content[9 * BLOCK as usize], content[0]), (1 << 20, 8, 0));
+
+        // The disk has lost a part.
+        let damaged = File::options().write(true).open(dir.file(JOURNAL_FILE)).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&damaged, &[0; 8], 2000).unwrap();
+        assert_eq!(sealed(&dir, Some(stamp(2))).unwrap(), None);
+    }
+}

@@ -1,0 +1,428 @@
+//! The home's side of copying; a volume's home is the node that has it. Each round brings the copies from one moment of the
+//! volume to a later one.
+//!
+//! While the volume is in use, each copy receives the blocks that it lacks until only few are left. Then writers are paused
+//! just long enough to read these: that is the new moment. The blocks are sent after the writers continue. An interruption
+//! at any point loses nothing, since written blocks are recorded for every copy before any other step.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use fabric::ids::{Digest, NodeId};
+use fabric::rpc::Refusal;
+use futures_util::future::join_all;
+use tokio::sync::watch;
+
+use super::blocks::{BLOCK, BlockSet};
+use super::changes::{ChangeTracker, SharedTracer};
+use super::device::Device;
+use super::dir::{IMAGE, UnwrittenImage, VolumeDir};
+use super::history::History;
+use super::image::{CHUNK_BLOCKS, Image, digest};
+use super::messages::*;
+use super::{SyncResult, VolumeError, boottime};
+use crate::images::Pipe;
+use crate::stream::{self, IDLE_TIMEOUT, StreamError, blocking, read_record, write_block, write_record};
+
+pub mod checkpoint;
+mod pause;
+
+/// Comparison requests in one pass.
+const COMPARISONS_PER_PASS: usize = 16;
+/// Blocks that one pass sends to a copy: 256 MiB.
+const SENT_PER_PASS: u64 = 65_536;
+/// A copy that receives fewer bytes per second counts as slow, if that lasts for `SLOW_AFTER`.
+const SLOW_BYTES: u128 = 4 << 20;
+const SLOW_AFTER: Duration = Duration::from_secs(5);
+/// A copy that lacks at most this many blocks, 32 MiB, takes part in the next moment.
+const READY_BLOCKS_MAX: u64 = 8_192;
+/// Time-out for the answer of a copy, which may have to write to its disk before.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time-out for reading why a copy closed its stream.
+const CLOSE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The number of tasks that wait for the volume and must not wait for copies, such as the start of a machine.
+pub type Preemption = watch::Receiver<usize>;
+
+/// Waits for answers of copies until more urgent work needs the volume. Only waiting for answers may be interrupted this
+/// way: reading the volume and recording its changes must end before other work starts.
+pub(super) async fn preemptible<T>(preempt: &mut Preemption, work: impl Future<Output = T>) -> Result<T, VolumeError> {
+    let preempted = async { drop(preempt.wait_for(|waiting| *waiting > 0).await) };
+    tokio::select! {
+        biased;
+        () = preempted => Err(VolumeError::Preempted),
+        output = work => Ok(output),
+    }
+}
+
+/// A run of blocks with their content.
+#[derive(Debug)]
+struct BlockRun {
+    first: u64,
+    digest: Digest,
+    bytes: Vec<u8>,
+}
+
+impl BlockRun {
+    fn read(image: &Image, (first, count): (u64, u64)) -> io::Result<Self> {
+        let bytes = image.read(first, count)?;
+        Ok(BlockRun { first, digest: digest(&bytes), bytes })
+    }
+}
+
+/// Collects the writes to a volume until they were recorded for every copy.
+#[derive(Debug)]
+pub(super) struct WriteWatch {
+    pub(super) changes: ChangeTracker,
+    /// Blocks written since the last time.
+    pending: BlockSet,
+    /// Further blocks may have been written.
+    overflowed: bool,
+}
+
+impl WriteWatch {
+    pub(super) fn collect(&mut self, image: &Image) -> io::Result<()> {
+        match self.changes.take(image)? {
+            Some(changed) => self.pending.add(&changed),
+            None => self.overflowed = true,
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn lock_watch(watch: &Mutex<WriteWatch>) -> MutexGuard<'_, WriteWatch> {
+    watch.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A copy that is being updated.
+pub(super) struct Replica {
+    pub(super) pipe: Pipe,
+    /// The moment of its last complete content.
+    pub(super) checkpoint: Option<Stamp>,
+    /// The number of pieces that were compared; the state of the others is unknown.
+    compared: u64,
+    /// Blocks that it lacks.
+    pub(super) missing: BlockSet,
+    /// Some of these blocks were written before its moment, and are damaged on its disk.
+    pub(super) is_damaged: bool,
+    /// The rest of a paused bulk transfer. It is sent before newer writes, which could otherwise starve it.
+    backlog: BlockSet,
+    /// The size of its smallest batch so far, in blocks.
+    smallest_batch: u64,
+    /// Bytes sent to it in this round, and the time that took.
+    sent: (u128, Duration),
+}
+
+impl Replica {
+    async fn send(&mut self, part: &BlockRun) -> Result<(), VolumeError> {
+        let BlockRun { first, digest, bytes } = part;
+        let count = (bytes.len() as u64 / BLOCK) as u32;
+        write_record(&mut self.pipe.writer, &BlockRunV1 { first: *first, count, digest: *digest }).await?;
+        if *digest != Digest::default() {
+            let started = boottime();
+            write_block(&mut self.pipe.writer, Some(bytes)).await?;
+            self.sent = (self.sent.0 + bytes.len() as u128, self.sent.1 + boottime().saturating_sub(started));
+        }
+        Ok(())
+    }
+
+    fn is_slow(&self) -> bool {
+        let (bytes, spent) = self.sent;
+        spent > SLOW_AFTER && bytes * 1_000 < SLOW_BYTES * spent.as_millis()
+    }
+
+    /// Returns the copy if `done` is a success. Otherwise the error is the reason that the copy itself has sent, if there
+    /// is one.
+    pub(super) async fn or_error(mut self, done: Result<(), VolumeError>) -> Result<Self, VolumeError> {
+        let Err(error) = done else { return Ok(self) };
+        Err(self.refusal().await.unwrap_or(error))
+    }
+
+    /// The reason that the copy sent before it closed its stream, if any.
+    async fn refusal(&mut self) -> Option<VolumeError> {
+        match read_record::<CommitAckV1>(&mut self.pipe.reader, CLOSE_REASON_TIMEOUT).await {
+            Err(refused @ StreamError::Refused(_)) => Some(refused.into()),
+            _ => None,
+        }
+    }
+
+    /// Compares some pieces of unknown state, and sends some of the missing blocks.
+    async fn pass(
+        &mut self,
+        image: Arc<Image>,
+        watch: &Mutex<WriteWatch>,
+        chunks: u64,
+        limit: Option<Duration>,
+    ) -> Result<(), VolumeError> {
+        for _ in 0..COMPARISONS_PER_PASS {
+            if self.compared >= chunks {
+                break;
+            }
+            let (first, from) = (self.compared, image.clone());
+            let digests = blocking(move || from.digests(first, from.batch_length(first, chunks))).await??;
+            let count = digests.len() as u64;
+            digests
+                .iter()
+                .zip(first..)
+                .for_each(|(digest, chunk)| lock_watch(watch).changes.record_read(chunk, digest));
+            write_record(&mut self.pipe.writer, &CompareRequestV1 { first, digests }).await?;
+            stream::flush(&mut self.pipe.writer).await?;
+            let differs: CompareResponseV1 = read_record(&mut self.pipe.reader, RESPONSE_TIMEOUT).await?;
+            for chunk in differs.chunks.into_iter().filter(|chunk| (first..first + count).contains(chunk)) {
+                self.missing.insert(chunk * CHUNK_BLOCKS, CHUNK_BLOCKS);
+            }
+            self.compared += count;
+        }
+        let (batch, may_pause) = self.next_batch();
+        let deadline = limit.filter(|_| may_pause).map(|limit| boottime() + limit);
+        for (index, run) in batch.runs(CHUNK_BLOCKS).into_iter().enumerate() {
+            if index > 0 && deadline.is_some_and(|deadline| boottime() >= deadline) {
+                self.backlog.insert(run.0, run.1);
+                continue;
+            }
+            let from = image.clone();
+            let part = blocking(move || BlockRun::read(&from, run)).await??;
+            lock_watch(watch).changes.record_read(part.first / CHUNK_BLOCKS, &part.digest);
+            self.send(&part).await?;
+        }
+        Ok(stream::flush(&mut self.pipe.writer).await?)
+    }
+
+    /// The blocks to send next, and whether their transfer may pause. Small batches that no longer shrink are sent whole,
+    /// so that a volume with constant writes still reaches a checkpoint.
+    fn next_batch(&mut self) -> (BlockSet, bool) {
+        if !self.backlog.is_empty() {
+            return (std::mem::take(&mut self.backlog), true);
+        }
+        let batch = self.missing.split(SENT_PER_PASS);
+        let count = batch.count();
+        let may_pause = count > READY_BLOCKS_MAX || (self.checkpoint.is_none() && count < self.smallest_batch);
+        self.smallest_batch = self.smallest_batch.min(count);
+        (batch, may_pause)
+    }
+
+    fn is_ready(&self, chunks: u64) -> bool {
+        self.compared >= chunks && self.backlog.is_empty() && self.missing.count() <= READY_BLOCKS_MAX
+    }
+
+    /// Bytes that it may lack.
+    fn lag_bytes(&self, chunks: u64) -> u64 {
+        (chunks.saturating_sub(self.compared) * CHUNK_BLOCKS + self.backlog.count() + self.missing.count()) * BLOCK
+    }
+}
+
+/// A volume on its home, if it is in use or has copies.
+#[derive(Default)]
+pub struct LiveVolume {
+    /// Its device.
+    pub device: Option<Arc<Device>>,
+    /// Incremented whenever other work in the volume's directory begins.
+    pub generation: u64,
+    /// Locked by each operation on the device. An operation continues even if its round is cancelled, and no machine could
+    /// mount the device meanwhile.
+    pub device_lock: Arc<tokio::sync::Mutex<()>>,
+    /// The turn in which a copy was last received here.
+    pub received_generation: u64,
+    /// The checkpoint that the copy here has prepared in this turn, until its set is decided.
+    pub prepared: Option<Stamp>,
+    /// The moment of the volume's present content, if its note says that a machine is writing to it, but no machine has it
+    /// yet.
+    pub unwritten: Option<UnwrittenImage>,
+    pub(super) image: Option<Arc<Image>>,
+    pub(super) watch: Option<Arc<Mutex<WriteWatch>>>,
+    pub(super) history: History,
+    pub(super) replicas: BTreeMap<NodeId, Replica>,
+    /// Copies that have failed since the last round, with the reasons.
+    failed: BTreeMap<NodeId, Refusal>,
+    /// Bytes that each copy lacked when the last round began.
+    initial_lag: BTreeMap<NodeId, u64>,
+    /// Blocks written since the last round.
+    written: u64,
+}
+
+impl LiveVolume {
+    /// Releases everything. The device disappears with its last mount.
+    pub fn close(&mut self) {
+        // The old device has to be unwatched before the next one is watched.
+        self.watch = None;
+        let (generation, received_generation, device_lock) =
+            (self.generation + 1, self.received_generation, std::mem::take(&mut self.device_lock));
+        *self = LiveVolume { generation, received_generation, device_lock, ..LiveVolume::default() };
+    }
+
+    /// Opens the volume's device; creates it if need be.
+    ///
+    /// # Errors
+    /// When the volume is not here, or there is no free device.
+    pub fn open(&mut self, dir: &VolumeDir) -> io::Result<Arc<Device>> {
+        if let Some(device) = &self.device {
+            return Ok(device.clone());
+        }
+        let device = Arc::new(Device::attach(&dir.file(IMAGE))?);
+        Ok(self.device.insert(device).clone())
+    }
+
+    /// Starts to record writes to the volume.
+    ///
+    /// # Errors
+    /// As [`Live::open`].
+    pub fn watch(&mut self, dir: &VolumeDir, tracer: Option<&SharedTracer>) -> io::Result<()> {
+        let device = self.open(dir)?;
+        if self.watch.is_some() {
+            return Ok(());
+        }
+        let changes = ChangeTracker::new(tracer, device.number);
+        let image = Image::open(&dir.file(IMAGE))?;
+        // Checked after recording has begun, so that no write is missed.
+        let unwritten =
+            self.unwritten.take().filter(|unwritten| unwritten.is_unchanged(dir)).map(|unwritten| unwritten.stamp);
+        let current = if device.is_mounted() { None } else { unwritten.or(dir.checkpoint()?) };
+        self.history = changes.restore_history(dir, &device, current);
+        self.image = Some(Arc::new(image));
+        self.watch =
+            Some(Arc::new(Mutex::new(WriteWatch { changes, pending: BlockSet::default(), overflowed: false })));
+        Ok(())
+    }
+
+    /// Starts a checkpoint, in memory and in the dirty log.
+    fn begin_checkpoint(&mut self, stamp: Stamp) {
+        self.history.begin(stamp);
+        self.watch.iter().for_each(|watch| lock_watch(watch).changes.checkpoint(stamp));
+    }
+
+    /// Adds a copy, after reading which moment it has.
+    ///
+    /// # Errors
+    /// When the copy does not answer.
+    pub async fn join(&mut self, node: NodeId, mut pipe: Pipe, preempt: &mut Preemption) -> Result<(), VolumeError> {
+        let have: CopyHelloV1 = preemptible(preempt, read_record(&mut pipe.reader, IDLE_TIMEOUT)).await??;
+        let written = have.stamp.and_then(|stamp| self.history.since(stamp));
+        let compared = if written.is_some() { u64::MAX } else { 0 };
+        let (missing, is_damaged, sent) = (written.unwrap_or_default(), false, Default::default());
+        let (backlog, smallest_batch) = (BlockSet::default(), u64::MAX);
+        let replica =
+            Replica { pipe, checkpoint: have.stamp, compared, missing, is_damaged, backlog, smallest_batch, sent };
+        self.replicas.insert(node, replica);
+        Ok(())
+    }
+
+    /// Removes a copy, which keeps its content; returns its pipe, which the caller has to close.
+    pub fn leave(&mut self, node: NodeId) -> Option<Pipe> {
+        let removed = self.replicas.remove(&node);
+        let is_used = self.device.as_ref().is_some_and(|device| device.is_mounted());
+        if self.replicas.is_empty() && !is_used {
+            self.close();
+        }
+        removed.map(|replica| replica.pipe)
+    }
+
+    /// Records the latest writes for every copy. Must not be interrupted half-way, so it is not async.
+    pub(super) fn record_writes(&mut self, watch: &Mutex<WriteWatch>) {
+        let (pending, overflowed) = {
+            let mut watch = lock_watch(watch);
+            (std::mem::take(&mut watch.pending), std::mem::take(&mut watch.overflowed))
+        };
+        self.written += pending.count();
+        self.history.record((!overflowed).then_some(&pending));
+        for replica in self.replicas.values_mut() {
+            replica.missing.add(&pending);
+            if overflowed {
+                replica.compared = 0;
+            }
+        }
+    }
+
+    fn handles(&self) -> Option<VolumeHandles> {
+        Some((self.device.clone()?, self.image.clone()?, self.watch.clone()?))
+    }
+
+    /// The most bytes that an active copy may lack, including data that is not on disk yet; 0 if finding this out would
+    /// take as long as a round.
+    ///
+    /// # Errors
+    /// When the volume cannot be read.
+    pub async fn unsent_bytes(&mut self) -> Result<u64, VolumeError> {
+        let Some(handles) = self.handles().filter(|(_, _, watch)| lock_watch(watch).changes.is_traced()) else {
+            return Ok(0);
+        };
+        let chunks = self.collect_writes(&handles).await?;
+        Ok(self.replicas.values().map(|replica| replica.lag_bytes(chunks)).max().unwrap_or(0))
+    }
+
+    /// Records all writes until now for every copy; returns the number of pieces of the volume.
+    async fn collect_writes(&mut self, (device, image, watch): &VolumeHandles) -> Result<u64, VolumeError> {
+        let (owned_device, owned_image, shared) = (device.clone(), image.clone(), watch.clone());
+        let device_lock = self.device_lock.clone().lock_owned().await;
+        let collected = blocking(move || -> io::Result<u64> {
+            let _guard = device_lock;
+            if owned_device.is_mounted() {
+                // Flushed now, so that little is left to flush while writers are paused.
+                rustix::fs::syncfs(owned_device.root()?)?;
+            }
+            lock_watch(&shared).collect(&owned_image)?;
+            owned_image.blocks()
+        });
+        let chunks = collected.await??.div_ceil(CHUNK_BLOCKS);
+        self.record_writes(watch);
+        Ok(chunks)
+    }
+
+    /// Sends missing blocks to these copies; returns the number of pieces of the volume.
+    async fn pass(
+        &mut self,
+        handles: &VolumeHandles,
+        copies: &[NodeId],
+        limit: Option<Duration>,
+        preempt: &mut Preemption,
+    ) -> Result<u64, VolumeError> {
+        let chunks = self.collect_writes(handles).await?;
+        let (_, image, watch) = handles;
+        let replicas: Vec<_> = copies.iter().filter_map(|node| self.replicas.remove_entry(node)).collect();
+        for (node, replica) in &replicas {
+            self.initial_lag.entry(*node).or_insert(replica.lag_bytes(chunks));
+        }
+        let passes = replicas.into_iter().map(|(node, mut replica)| async move {
+            let outcome = replica.pass(image.clone(), watch, chunks, limit).await;
+            (node, replica.or_error(outcome).await)
+        });
+        self.restore_replicas(preemptible(preempt, join_all(passes)).await?);
+        Ok(chunks)
+    }
+
+    /// Keeps the copies without errors.
+    pub(super) fn restore_replicas(&mut self, outcome: Vec<(NodeId, Result<Replica, VolumeError>)>) {
+        for (node, outcome) in outcome {
+            match outcome {
+                Ok(replica) => drop(self.replicas.insert(node, replica)),
+                Err(error) => {
+                    tracing::info!(node = %node.short(), error = &error as &dyn std::error::Error, "a copy takes no part");
+                    self.failed.insert(node, error.into());
+                }
+            }
+        }
+    }
+
+    /// Adds the state of these copies to the result of their round.
+    fn report(&mut self, copies: &[NodeId], chunks: u64, mut result: SyncResult) -> SyncResult {
+        for node in copies {
+            let (initial_lag, failure) = (self.initial_lag.remove_entry(node), self.failed.remove_entry(node));
+            let Some(replica) = self.replicas.get_mut(node) else {
+                result.failed_lag.extend(initial_lag);
+                result.failed.extend(failure);
+                continue;
+            };
+            if !result.copies.contains(node) {
+                result.lagging.insert(*node, replica.lag_bytes(chunks));
+                result.incomplete.extend(replica.checkpoint.is_none().then_some(*node));
+                result.slow.extend(replica.is_slow().then_some(*node));
+            }
+            replica.sent = Default::default();
+        }
+        SyncResult { written: std::mem::take(&mut self.written) * BLOCK, ..result }
+    }
+}
+
+/// A volume's device, its file, and the record of its writes.
+pub(super) type VolumeHandles = (Arc<Device>, Arc<Image>, Arc<Mutex<WriteWatch>>);

@@ -1,0 +1,144 @@
+//! Pauses the writers of several volumes at the same time, and reads the blocks that their copies lack.
+
+use std::fs::File;
+use std::io;
+use std::thread;
+use std::time::Duration;
+
+use super::{BlockRun, VolumeHandles, lock_watch};
+use crate::volumes::blocks::{BLOCK, BlockSet};
+use crate::volumes::boottime;
+use crate::volumes::device::Device;
+use crate::volumes::freeze::FreezeGuard;
+use crate::volumes::image::CHUNK_BLOCKS;
+
+/// Most blocks of one volume that are read into memory during a pause: 64 MiB.
+const VOLUME_BLOCKS_MAX: u64 = 16_384;
+/// The same for all volumes together: 256 MiB.
+const SET_BLOCKS_MAX: u64 = 65_536;
+
+/// A volume to pause.
+pub(super) struct Target {
+    pub handles: VolumeHandles,
+    /// Blocks that any of its copies lacks.
+    pub missing: BlockSet,
+}
+
+/// The changes of one volume up to the pause.
+pub(super) struct Delta {
+    pub runs: Vec<BlockRun>,
+    pub size_bytes: u64,
+    /// The volume is not mounted, so it keeps this content until a machine attaches it.
+    pub is_unmounted: bool,
+}
+
+/// The result of a pause.
+#[derive(Default)]
+pub(super) struct Capture {
+    /// One for each target; none if too much has changed, or reading it took too long.
+    pub deltas: Option<Vec<Delta>>,
+    /// How long writers were paused.
+    pub pause: Duration,
+}
+
+/// A volume that cannot be written to.
+enum Paused {
+    Frozen(FreezeGuard),
+    /// The device is not mounted, and the open file prevents that.
+    Claimed(File),
+}
+
+impl Paused {
+    fn begin(device: &Device, limit: Duration) -> io::Result<Self> {
+        match device.claim()? {
+            Some(claimed) => Ok(Paused::Claimed(claimed)),
+            None => FreezeGuard::freeze(device.root()?, limit).map(Paused::Frozen),
+        }
+    }
+
+    fn frozen_since(&self) -> Option<Duration> {
+        match self {
+            Paused::Frozen(frozen) => Some(frozen.since),
+            Paused::Claimed(_) => None,
+        }
+    }
+
+    /// Resumes writing. Returns false if writers may have resumed earlier.
+    fn resume(self) -> bool {
+        match self {
+            Paused::Frozen(frozen) => frozen.thaw(),
+            Paused::Claimed(claimed) => {
+                drop(claimed);
+                true
+            }
+        }
+    }
+}
+
+/// Reads the missing blocks of all targets as of one instant: no volume is read before the last one is paused.
+pub(super) fn capture(mut targets: Vec<Target>) -> io::Result<Capture> {
+    let (mut limit, mut are_traced) = (Duration::ZERO, true);
+    for Target { handles: (device, _, watch), .. } in &targets {
+        if device.is_mounted() {
+            // Otherwise the freeze would flush all dirty pages while writers wait.
+            rustix::fs::syncfs(device.root()?)?;
+        }
+        let watch = lock_watch(watch);
+        limit = limit.max(watch.changes.pause_max());
+        are_traced &= watch.changes.is_traced();
+    }
+    if are_traced && !add_latest_writes(&mut targets)? {
+        return Ok(Capture::default());
+    }
+    let paused = pause_all(&targets, limit)?;
+    let since = paused.iter().filter_map(Paused::frozen_since).min();
+    let deltas = read(&mut targets, &paused);
+    // Volumes after a late one resume when they are dropped.
+    let in_time = paused.into_iter().all(Paused::resume);
+    let pause = since.map_or(Duration::ZERO, |since| boottime().saturating_sub(since));
+    Ok(Capture { deltas: deltas?.filter(|_| in_time), pause })
+}
+
+/// Pauses in parallel, because each freeze waits for the disk.
+fn pause_all(targets: &[Target], limit: Duration) -> io::Result<Vec<Paused>> {
+    let Some((first, others)) = targets.split_first() else { return Ok(Vec::new()) };
+    thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for target in others {
+            threads.push(thread::Builder::new().spawn_scoped(scope, move || Paused::begin(&target.handles.0, limit))?);
+        }
+        let mut paused = vec![Paused::begin(&first.handles.0, limit)?];
+        for thread in threads {
+            paused.push(thread.join().map_err(|_| io::Error::other("a thread panicked while freezing a volume"))??);
+        }
+        Ok(paused)
+    })
+}
+
+/// Adds the latest writes to the missing blocks. Returns whether these are known and fit into memory.
+fn add_latest_writes(targets: &mut [Target]) -> io::Result<bool> {
+    let mut total = 0;
+    for Target { handles: (_, image, watch), missing } in targets {
+        let mut watch = lock_watch(watch);
+        watch.collect(image)?;
+        missing.add(&watch.pending);
+        if watch.overflowed || missing.count() > VOLUME_BLOCKS_MAX {
+            return Ok(false);
+        }
+        total += missing.count();
+    }
+    Ok(total <= SET_BLOCKS_MAX)
+}
+
+fn read(targets: &mut [Target], paused: &[Paused]) -> io::Result<Option<Vec<Delta>>> {
+    if !add_latest_writes(targets)? {
+        return Ok(None);
+    }
+    let mut deltas = Vec::new();
+    for (Target { handles: (_, image, _), missing }, paused) in targets.iter().zip(paused) {
+        let runs =
+            missing.runs(CHUNK_BLOCKS).into_iter().map(|run| BlockRun::read(image, run)).collect::<io::Result<_>>()?;
+        deltas.push(Delta { runs, size_bytes: image.blocks()? * BLOCK, is_unmounted: paused.frozen_since().is_none() });
+    }
+    Ok(Some(deltas))
+}

@@ -1,0 +1,446 @@
+//! Contents that a node sets aside: those of deleted volumes, and last writes that a former home had alone.
+//!
+//! Each is a volume's whole directory under another name, so that no data is copied:
+//!
+//! ```text
+//! <data>/volumes/<id>/about                 framed About: the volume's owner and name
+//! <data>/volumes/<id>-<kept id>/kept        framed Aside: the reason and the time
+//!                               record      framed SavedRecord: the ledger record of a deleted volume
+//!                               image, note unchanged
+//! ```
+//!
+//! The node decides how long they are kept.
+#![expect(clippy::disallowed_methods, reason = "volumes are files of the host, below the seam of volumes")]
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use fabric::ids::VolumeId;
+use fabric::model::{Name, VolumeRecord};
+use fabric::{extension, records};
+use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::VolumeError;
+use super::device::Device;
+use super::dir::{IMAGE, VolumeDir, with_context};
+use super::incoming::recover;
+use super::messages::VolumeMeta;
+
+const IDENTITY_FILE: &str = "about";
+const RETENTION_FILE: &str = "kept";
+const RECORD_FILE: &str = "record";
+/// Most contents in a list.
+const LISTED_MAX: usize = 10_000;
+
+/// The owner and the name of a volume.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct VolumeIdentityV1 {
+    /// Its tenant.
+    pub tenant: Name,
+    /// Its name.
+    pub name: Name,
+}
+/// The current version of the record.
+pub type VolumeIdentity = VolumeIdentityV1;
+
+/// Why and since when a content is set aside.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct RetentionInfoV1 {
+    /// The id of the content.
+    pub id: VolumeId,
+    /// The reason, in one word.
+    pub reason: String,
+    /// The time since when, by the ledger's clock, in Unix milliseconds.
+    pub since_ms: u64,
+    /// The same time by the host's clock.
+    pub host_ms: u64,
+}
+/// The current version of the record.
+pub type RetentionInfo = RetentionInfoV1;
+
+/// A content that a node has set aside.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct RetainedVolumeV1 {
+    /// Why and since when.
+    pub retention: RetentionInfoV1,
+    /// The volume to which it belonged.
+    pub volume: VolumeId,
+    /// That volume's owner and name; none if they were not recorded.
+    pub identity: Option<VolumeIdentityV1>,
+    /// The epoch of the content.
+    pub epoch: u64,
+    /// The time of the last write, in Unix milliseconds.
+    pub as_of_ms: u64,
+    /// Size of its file system in bytes.
+    pub size_bytes: u64,
+    /// Disk space that it takes, in bytes.
+    pub bytes: u64,
+    /// When it was created on this node, by the host's clock, in Unix milliseconds. Not sent to other nodes.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub created_host_ms: u64,
+}
+/// The current version of the record.
+pub type RetainedVolume = RetainedVolumeV1;
+
+records!(VolumeIdentityV1 = (530, 1), RetentionInfoV1 = (531, 1), RetainedVolumeV1 = (532, 1));
+
+/// The ledger record of a deleted volume, encoded with its extension fields.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+struct SavedRecordV1 {
+    frames: Vec<u8>,
+}
+
+records!(SavedRecordV1 = (610, 1));
+
+/// Saves a deleted volume's record beside its content, if this node has any.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn save_record(dir: &VolumeDir, record: &VolumeRecord) -> io::Result<()> {
+    if !dir.0.is_dir() {
+        return Ok(());
+    }
+    dir.write(RECORD_FILE, &SavedRecordV1 { frames: extension::encode(record) })
+}
+
+/// The record saved with retained content. An unreadable record counts as missing, so the data stays recoverable.
+pub fn saved_record(root: &Path, id: VolumeId) -> Option<VolumeRecord> {
+    let saved: SavedRecordV1 = VolumeDir(find(root, id).ok()?).read(RECORD_FILE).ok()??;
+    extension::decode(&saved.frames).ok()
+}
+
+/// Records the owner and the name of a volume.
+///
+/// # Errors
+/// When the disk refuses.
+pub fn save_identity(volume_dir: &VolumeDir, identity: &VolumeIdentity) -> io::Result<()> {
+    if !volume_dir.0.is_dir()
+        || volume_dir.read::<VolumeIdentity>(IDENTITY_FILE).is_ok_and(|saved| saved.as_ref() == Some(identity))
+    {
+        return Ok(());
+    }
+    volume_dir.write(IDENTITY_FILE, identity)
+}
+
+/// Parses the name of a content's directory: the ids of the volume and the content.
+fn parse_ids(dir: &Path) -> Option<(VolumeId, VolumeId)> {
+    let (volume, id) = dir.file_name()?.to_str()?.split_once('-')?;
+    Some((volume.parse().ok()?, id.parse().ok()?))
+}
+
+fn retained_path(root: &Path, volume: VolumeId, id: VolumeId) -> PathBuf {
+    root.join(format!("{volume}-{id}"))
+}
+
+fn entries(root: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(root) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.map(|entry| entry.map(|entry| entry.path())).collect(),
+    }
+}
+
+fn sync(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
+}
+
+fn read(dir: PathBuf) -> Option<RetainedVolume> {
+    let (volume, id) = parse_ids(&dir)?;
+    let volume_dir = VolumeDir(dir);
+    let image = fs::metadata(volume_dir.file(IMAGE)).ok()?;
+    // Without a valid record, the time of the last write is used. The record is missing if a crash came before it was
+    // written.
+    let written_ms = image.modified().ok()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let saved = volume_dir.read::<RetentionInfo>(RETENTION_FILE).ok().flatten();
+    let retention =
+        saved.unwrap_or_else(|| RetentionInfo { id, reason: String::new(), since_ms: written_ms, host_ms: written_ms });
+    // Some file systems record no creation time, and a copy of the data directory resets it.
+    let identity_mtime = fs::metadata(volume_dir.file(IDENTITY_FILE)).and_then(|metadata| metadata.modified());
+    let earliest = image.created().into_iter().chain(identity_mtime).min().unwrap_or(UNIX_EPOCH);
+    Some(RetainedVolume {
+        retention: RetentionInfo { id, ..retention },
+        volume,
+        identity: volume_dir.read(IDENTITY_FILE).ok().flatten(),
+        epoch: volume_dir.meta().map_or(0, |meta| meta.epoch),
+        as_of_ms: volume_dir.checkpoint().ok().flatten().map_or(written_ms, |stamp| stamp.at_ms),
+        size_bytes: image.len(),
+        bytes: volume_dir.disk_usage(),
+        created_host_ms: earliest.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
+    })
+}
+
+/// All contents that are set aside below `root`, oldest first.
+///
+/// # Errors
+/// When the disk cannot be read.
+pub fn list(root: &Path) -> io::Result<Vec<RetainedVolume>> {
+    let mut all: Vec<RetainedVolume> = entries(root)?.into_iter().filter_map(read).collect();
+    all.sort_by_key(|retained| (retained.retention.since_ms, retained.retention.id));
+    all.truncate(LISTED_MAX);
+    Ok(all)
+}
+
+/// Whether only this node has the latest content: it was written to, and no copy has been made since.
+///
+/// # Errors
+/// When the disk cannot be read.
+pub fn has_unsynced_writes(volume_dir: &VolumeDir) -> io::Result<bool> {
+    let meta = volume_dir.meta()?;
+    Ok(meta.epoch > 0 && meta.stamp.is_none())
+}
+
+/// Whether there is neither a complete content nor a damaged one, which might still be repaired.
+fn is_disposable(volume_dir: &VolumeDir) -> io::Result<bool> {
+    Ok(volume_dir.meta()?.epoch == 0 && volume_dir.damage()?.is_none())
+}
+
+/// Completes an interrupted update, unless the content is damaged.
+fn recover_if_intact(volume_dir: &VolumeDir) -> io::Result<()> {
+    if volume_dir.0.is_dir() && volume_dir.damage()?.is_none() { recover(volume_dir) } else { Ok(()) }
+}
+
+/// Sets the content in a volume's directory aside if it is complete, and returns whether it was. An incomplete content is
+/// removed.
+///
+/// # Errors
+/// When the disk refuses.
+pub fn retain(volume_dir: &VolumeDir, volume: VolumeId, retention: &RetentionInfo) -> io::Result<bool> {
+    if !volume_dir.0.is_dir() {
+        return Ok(false);
+    }
+    recover_if_intact(volume_dir)?;
+    if is_disposable(volume_dir)? {
+        fs::remove_dir_all(&volume_dir.0)?;
+        return Ok(false);
+    }
+    let root = volume_dir.0.parent().unwrap_or(&volume_dir.0);
+    volume_dir.write(RETENTION_FILE, retention)?;
+    fs::rename(&volume_dir.0, retained_path(root, volume, retention.id))?;
+    sync(root)?;
+    Ok(true)
+}
+
+/// Starts a copy with a content that was just set aside, if the file system can share the data: then only few blocks have
+/// to be sent.
+///
+/// # Errors
+/// When the file system cannot do that, or the disk refuses; nothing is created then.
+pub fn seed(volume_dir: &VolumeDir, volume: VolumeId, id: VolumeId) -> io::Result<()> {
+    let from = File::open(retained_path(volume_dir.0.parent().unwrap_or(&volume_dir.0), volume, id).join(IMAGE))?;
+    volume_dir.make_dir()?;
+    let path = volume_dir.file(IMAGE);
+    let share = || -> io::Result<()> {
+        let image = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+        Ok(rustix::fs::ioctl_ficlone(image, from)?)
+    };
+    share().inspect_err(|_| drop(fs::remove_dir_all(&volume_dir.0)))
+}
+
+fn find(root: &Path, id: VolumeId) -> Result<PathBuf, VolumeError> {
+    let found = entries(root)?.into_iter().find(|dir| parse_ids(dir).is_some_and(|(_, other)| other == id));
+    found.ok_or(VolumeError::NotRetained)
+}
+
+/// Replaces the content of a volume by one that was set aside, for this epoch. The present content is set aside instead:
+/// both are exchanged atomically. The volume must not be in use.
+///
+/// # Errors
+/// [`VolumeError::NotKept`]; when the disk refuses.
+pub fn restore(
+    id: VolumeId,
+    volume_dir: &VolumeDir,
+    (volume, epoch): (VolumeId, u64),
+    retention: &RetentionInfo,
+) -> Result<(), VolumeError> {
+    let root = volume_dir.0.parent().unwrap_or(&volume_dir.0);
+    let retained = VolumeDir(find(root, id)?);
+    let exchange = || -> io::Result<()> {
+        recover_if_intact(volume_dir)?;
+        retained.set_meta(VolumeMeta { epoch, stamp: None })?;
+        if is_disposable(volume_dir)? {
+            if volume_dir.0.is_dir() {
+                fs::remove_dir_all(&volume_dir.0)?;
+            }
+            fs::rename(&retained.0, &volume_dir.0)?;
+        } else {
+            volume_dir.write(RETENTION_FILE, retention)?;
+            renameat2(AT_FDCWD, retained.0.as_path(), AT_FDCWD, volume_dir.0.as_path(), RenameFlags::RENAME_EXCHANGE)?;
+            // The replaced content gets a new id, so that repeating the request does not undo the exchange.
+            fs::rename(&retained.0, retained_path(root, volume, retention.id))?;
+        }
+        let _ = fs::remove_file(volume_dir.file(RETENTION_FILE));
+        let _ = fs::remove_file(volume_dir.file(RECORD_FILE));
+        sync(root)
+    };
+    with_context("restore", &retained.0, exchange())
+}
+
+/// Removes a content that was set aside.
+///
+/// # Errors
+/// [`VolumeError::NotKept`]; when the disk refuses.
+pub fn remove(root: &Path, id: VolumeId) -> Result<(), VolumeError> {
+    let dir = find(root, id)?;
+    with_context("remove", &dir, fs::remove_dir_all(&dir))
+}
+
+/// The volumes with a content in a node's data directory: by name if that was recorded, otherwise by short id.
+pub fn in_data_dir(data_dir: &Path) -> Vec<String> {
+    let root = data_dir.join("volumes");
+    let mut names: Vec<String> = Vec::new();
+    for dir in entries(&root).unwrap_or_default() {
+        let name = dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let (Ok(volume), volume_dir) = (name.parse::<VolumeId>(), VolumeDir(dir.clone())) else { continue };
+        if volume_dir.meta().is_ok_and(|meta| meta.epoch > 0) {
+            let identity = volume_dir.read::<VolumeIdentity>(IDENTITY_FILE).ok().flatten();
+            names.push(
+                identity.map_or_else(|| volume.short(), |identity| format!("{}/{}", identity.tenant, identity.name)),
+            );
+        }
+    }
+    names.sort();
+    names
+}
+
+/// Takes over the volumes in another node's data directory, including those that it had set aside. Returns their number.
+///
+/// # Errors
+/// When the directory is on another file system, or the disk refuses; volumes taken over before stay.
+pub fn adopt(root: &Path, data_dir: &Path, retention: &RetentionInfo) -> Result<usize, VolumeError> {
+    let from = data_dir.join("volumes");
+    let is_same = fs::canonicalize(&from).ok() == fs::canonicalize(root).ok();
+    let found = with_context("read", &from, fs::read_dir(&from).map(drop).and_then(|()| entries(&from)))?;
+    with_context("make", root, fs::create_dir_all(root))?;
+    let mut adopted = 0;
+    for dir in found.into_iter().filter(|_| !is_same) {
+        let name = dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let Some(volume) = name.parse().ok().or_else(|| parse_ids(&dir).map(|(volume, _)| volume)) else { continue };
+        if Device::find(&dir.join(IMAGE))?.is_some_and(|device| device.is_mounted()) {
+            return Err(VolumeError::InUse);
+        }
+        let volume_dir = VolumeDir(dir.clone());
+        with_context("read", &dir, recover(&volume_dir))?;
+        if with_context("read the note of", &dir, volume_dir.meta())?.epoch == 0 {
+            continue;
+        }
+        // The id is derived, so that it is the same when this is repeated.
+        let mut id = VolumeId::default();
+        let hash = blake3::Hasher::new().update(&retention.id.0).update(name.as_bytes()).finalize();
+        id.0.copy_from_slice(&hash.as_bytes()[..16]);
+        with_context("note", &dir, volume_dir.write(RETENTION_FILE, &RetentionInfo { id, ..retention.clone() }))?;
+        with_context("move", &dir, fs::rename(&dir, retained_path(root, volume, id)))?;
+        adopted += 1;
+    }
+    with_context("sync", root, sync(root))?;
+    Ok(adopted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::messages::Stamp;
+    use super::super::superblock;
+    use super::*;
+
+    const VOLUME: VolumeId = VolumeId([7; 16]);
+
+    fn retention(n: u8) -> RetentionInfo {
+        RetentionInfo { id: VolumeId([n; 16]), reason: "deleted".into(), since_ms: n.into(), host_ms: n.into() }
+    }
+
+    /// A volume's directory with this text in its content.
+    fn volume(root: &Path, epoch: u64, content: &str) -> VolumeDir {
+        let volume_dir = VolumeDir(root.join(VOLUME.to_string()));
+        volume_dir.make_dir().unwrap();
+        // There is room for a text before the superblock.
+        let mut image = superblock::fake(4096);
+        image[..content.len()].copy_from_slice(content.as_bytes());
+        fs::write(volume_dir.file(IMAGE), image).unwrap();
+        volume_dir.set_meta(VolumeMeta { epoch, stamp: None }).unwrap();
+        volume_dir
+    }
+
+    fn begins_with(volume_dir: &VolumeDir, content: &str) -> bool {
+        fs::read(volume_dir.file(IMAGE)).unwrap().starts_with(content.as_bytes())
+    }
+
+    #[test]
+    fn restore_swaps_retained_and_current_content() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        let volume_dir = volume(root, 3, "old");
+        let identity = VolumeIdentity { tenant: "default".parse().unwrap(), name: "data".parse().unwrap() };
+        save_identity(&volume_dir, &identity).unwrap();
+        assert!(retain(&volume_dir, VOLUME, &retention(1)).unwrap() && !volume_dir.0.exists());
+        volume(root, 5, "new");
+        let retained = list(root).unwrap();
+        assert_eq!((retained.len(), retained[0].epoch, retained[0].identity.as_ref()), (1, 3, Some(&identity)));
+        assert_eq!((retained[0].retention.clone(), retained[0].size_bytes), (retention(1), 4096));
+
+        restore(VolumeId([1; 16]), &volume_dir, (VOLUME, 6), &retention(2)).unwrap();
+        assert!(begins_with(&volume_dir, "old") && volume_dir.meta().unwrap().epoch == 6);
+        let retained = list(root).unwrap();
+        assert_eq!((retained.len(), retained[0].epoch, retained[0].retention.clone()), (1, 5, retention(2)));
+        let again = restore(VolumeId([1; 16]), &volume_dir, (VOLUME, 7), &retention(3));
+        assert!(matches!(again, Err(VolumeError::NotRetained)), "{again:?}");
+        remove(root, VolumeId([2; 16])).unwrap();
+        assert_eq!(list(root).unwrap(), []);
+    }
+
+    #[test]
+    fn synced_content_has_no_unsynced_writes() {
+        let directory = tempfile::tempdir().unwrap();
+        let volume_dir = volume(directory.path(), 3, "data");
+        assert!(has_unsynced_writes(&volume_dir).unwrap());
+        let stamp = Some(Stamp { epoch: 3, at_ms: 0, nonce: 1 });
+        volume_dir.set_meta(VolumeMeta { epoch: 3, stamp }).unwrap();
+        assert!(!has_unsynced_writes(&volume_dir).unwrap());
+        volume_dir.set_meta(VolumeMeta::default()).unwrap();
+        assert!(!has_unsynced_writes(&volume_dir).unwrap(), "part of a copy");
+    }
+
+    #[test]
+    fn a_saved_record_lasts_until_its_content_is_restored() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        let dir = volume(root, 3, "data");
+        let key = (VOLUME, "default".parse().unwrap(), "data".parse().unwrap());
+        let record = VolumeRecord::new(key, 1 << 30, (2, 5_000), 7);
+        save_record(&dir, &record).unwrap();
+        retain(&dir, VOLUME, &retention(1)).unwrap();
+        assert_eq!(saved_record(root, retention(1).id), Some(record));
+        restore(retention(1).id, &dir, (VOLUME, 4), &retention(2)).unwrap();
+        retain(&dir, VOLUME, &retention(3)).unwrap();
+        assert_eq!(saved_record(root, retention(3).id), None);
+    }
+
+    #[test]
+    fn partial_copy_is_not_retained() {
+        let directory = tempfile::tempdir().unwrap();
+        let volume_dir = volume(directory.path(), 0, "part");
+        assert!(!retain(&volume_dir, VOLUME, &retention(1)).unwrap());
+        assert!(!volume_dir.0.exists() && list(directory.path()).unwrap().is_empty());
+        assert!(!retain(&volume_dir, VOLUME, &retention(1)).unwrap(), "there is nothing");
+    }
+
+    #[test]
+    fn volumes_of_an_old_data_directory_are_adopted() {
+        let directory = tempfile::tempdir().unwrap();
+        let [old, root] = ["old", "new/volumes"].map(|name| directory.path().join(name));
+        let volume_dir = volume(&old.join("volumes"), 4, "data");
+        retain(&volume_dir, VOLUME, &retention(1)).unwrap();
+        volume(&old.join("volumes"), 6, "more");
+        assert_eq!(in_data_dir(&old), [VOLUME.short()]);
+        fs::write(old.join("volumes/notes"), "").unwrap();
+        assert_eq!(adopt(&root, &old, &retention(9)).unwrap(), 2);
+        let retained = list(&root).unwrap();
+        let mut epochs: Vec<u64> = retained.iter().map(|retained| retained.epoch).collect();
+        epochs.sort_unstable();
+        assert_eq!((epochs, retained[0].retention.since_ms), (vec![4, 6], 9));
+        assert_eq!(adopt(&root, &old, &retention(9)).unwrap(), 0);
+        assert!(adopt(&root, &directory.path().join("none"), &retention(9)).is_err());
+        assert_eq!(adopt(&root, root.parent().unwrap(), &retention(9)).unwrap(), 0, "they are here already");
+    }
+}

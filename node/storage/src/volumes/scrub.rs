@@ -1,0 +1,366 @@
+//! Compares complete copies with their volume, a little at a time. Otherwise, a disk that corrupts data would go unnoticed
+//! until the copy is needed.
+//!
+//! A copy returns the digests of some pieces. Pieces that were not written since the copy's last moment must be equal on
+//! both nodes; otherwise one of the disks has corrupted them. A piece counts as damaged only when it differs twice, because
+//! a write reaches the disk before the kernel reports it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fabric::ids::{Digest, NodeId};
+use futures_util::future::join_all;
+
+use super::blocks::BLOCK;
+use super::checksums::{CheckChunksV1, CheckedChunksV1};
+use super::image::CHUNK_BLOCKS;
+use super::messages::{DigestRequestV1, DigestResponseV1};
+use super::primary::{LiveVolume, Preemption, Replica, lock_watch, preemptible};
+use super::{VolumeError, boottime, is_real_node};
+use crate::stream::{self, blocking, read_record, write_record};
+
+/// Pieces that are compared at once: 64 MiB.
+const BATCH_CHUNKS: u64 = 64;
+/// Up to this many pieces, a copy always answers, so that a second comparison does not wait until its disk has time.
+pub const RECHECK_CHUNKS: usize = 4;
+/// Interval between two complete comparisons of a copy.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(86_400);
+/// Time-out for a copy to read these pieces.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The result of a comparison.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ScrubResult {
+    /// Bytes that are damaged in copies. The next round repairs them.
+    pub damaged: BTreeMap<NodeId, u64>,
+    /// Bytes of the volume that differ from its good copies: the volume itself is damaged.
+    pub primary_bytes: u64,
+}
+
+/// The result of verifying one batch of a copy's chunks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyCheck {
+    /// No chunk failed its checksums.
+    Intact {
+        /// The start of the next batch.
+        next_chunk: u64,
+    },
+    /// The next sync replaces the corrupt chunks.
+    Corrupt,
+    /// No chunks are left.
+    Finished,
+}
+
+/// Progress of comparing a copy.
+#[derive(Debug, Default)]
+pub struct ScrubProgress {
+    /// The next piece to compare.
+    next: u64,
+    /// Time since boot when the first piece was compared.
+    started: Option<Duration>,
+    /// Pieces that differed once.
+    suspects: Vec<u64>,
+}
+
+impl ScrubProgress {
+    /// Whether pieces have to be compared again at once.
+    pub fn is_urgent(&self) -> bool {
+        !self.suspects.is_empty()
+    }
+
+    /// Whether there are pieces to compare now.
+    fn is_due(&self, now: Duration) -> bool {
+        self.next > 0 || self.started.is_none_or(|started| now.saturating_sub(started) >= SCRUB_INTERVAL)
+    }
+
+    /// The next pieces to compare; the volume has `pieces`.
+    fn window(&self, chunks: u64) -> Vec<u64> {
+        (self.next..chunks.min(self.next + BATCH_CHUNKS)).collect()
+    }
+
+    /// Records that these pieces were compared; the volume has `pieces`.
+    fn advance(&mut self, window: &[u64], chunks: u64, now: Duration) {
+        if self.next == 0 {
+            self.started = Some(now);
+        }
+        self.next = window.last().map_or(0, |last| last + 1);
+        if self.next >= chunks {
+            self.next = 0;
+        }
+    }
+}
+
+/// Returns the copies whose chunk is corrupt, and whether the primary's is. The primary is at fault if a differing copy
+/// `is_intact` by its checksums, or if several copies agree and none matches the primary.
+fn locate_damage(primary: &Digest, copies: &[(NodeId, Digest)], is_intact: bool) -> (Vec<NodeId>, bool) {
+    let differ: Vec<NodeId> = copies.iter().filter(|(_, digest)| digest != primary).map(|(node, _)| *node).collect();
+    let agree = copies.iter().enumerate().any(|(at, one)| copies[..at].iter().any(|other| one.1 == other.1));
+    let is_primary = is_intact || (agree && differ.len() == copies.len());
+    if is_primary { (Vec::new(), true) } else { (differ, false) }
+}
+
+/// A chunk, with its digests on the primary and on copies.
+type ChunkDigests = (u64, Digest, Vec<(NodeId, Digest)>);
+
+/// Sorts chunks by whether a node's copy matches the primary.
+fn classify(found: &[ChunkDigests], node: NodeId) -> CheckChunksV1 {
+    let mut sorted = CheckChunksV1::default();
+    for (chunk, primary, copies) in found {
+        match copies.iter().find(|(other, _)| *other == node) {
+            Some((_, digest)) if digest == primary => sorted.matching.push((*chunk, *primary)),
+            Some(_) => sorted.differing.push(*chunk),
+            None => {}
+        }
+    }
+    sorted
+}
+
+impl Replica {
+    async fn check(&mut self, request: &CheckChunksV1) -> Result<CheckedChunksV1, VolumeError> {
+        write_record(&mut self.pipe.writer, request).await?;
+        stream::flush(&mut self.pipe.writer).await?;
+        Ok(read_record(&mut self.pipe.reader, RESPONSE_TIMEOUT).await?)
+    }
+
+    async fn request_digests(&mut self, chunks: &[u64]) -> Result<Vec<Digest>, VolumeError> {
+        write_record(&mut self.pipe.writer, &DigestRequestV1 { chunks: chunks.to_vec() }).await?;
+        stream::flush(&mut self.pipe.writer).await?;
+        let response: DigestResponseV1 = read_record(&mut self.pipe.reader, RESPONSE_TIMEOUT).await?;
+        Ok(response.digests)
+    }
+}
+
+impl LiveVolume {
+    /// Gets the digests of these pieces from copies, and computes them here. Returns both for each piece, without the
+    /// copies for which the piece was written since their last moment.
+    async fn collect_digests(
+        &mut self,
+        nodes: &[NodeId],
+        chunks: &[u64],
+        preempt: &mut Preemption,
+    ) -> Result<Vec<ChunkDigests>, VolumeError> {
+        let (Some(image), Some(watch)) = (self.image.clone(), self.watch.clone()) else { return Ok(Vec::new()) };
+        let targets: Vec<_> = nodes.iter().filter_map(|node| Some((*node, self.replicas.remove(node)?))).collect();
+        let requests = targets.into_iter().map(|(node, mut replica)| async move {
+            let result = replica.request_digests(chunks).await;
+            let (responses, done) = match result {
+                Ok(digests) => (digests, Ok(())),
+                Err(error) => (Vec::new(), Err(error)),
+            };
+            ((node, responses), (node, replica.or_error(done).await))
+        });
+        let (mut responses, replicas): (Vec<_>, Vec<_>) =
+            preemptible(preempt, join_all(requests)).await?.into_iter().unzip();
+        self.restore_replicas(replicas);
+        responses.retain(|(node, digests)| digests.len() == chunks.len() && self.replicas.contains_key(node));
+        if responses.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (wanted, shared) = (chunks.to_vec(), watch.clone());
+        let guard = self.device_lock.clone().lock_owned().await;
+        let primary = blocking(move || {
+            let _guard = guard;
+            let primary = image.chunks(&wanted)?;
+            lock_watch(&shared).collect(&image).map(|()| primary)
+        });
+        let primary = primary.await??;
+        self.record_writes(&watch);
+        let since = |node: &NodeId| self.replicas.get(node)?.checkpoint.and_then(|has| self.history.since(has));
+        let responses: Vec<_> =
+            responses.into_iter().filter_map(|(node, digests)| Some((node, digests, since(&node)?))).collect();
+        let found = chunks.iter().zip(primary).enumerate().map(|(at, (chunk, primary))| {
+            let unwritten = responses.iter().filter(|(.., since)| since.bits(chunk * CHUNK_BLOCKS) == [0; 4]);
+            (*chunk, primary, unwritten.map(|(node, digests, _)| (*node, digests[at])).collect())
+        });
+        Ok(found.collect())
+    }
+
+    /// Has a copy check chunks against its checksums. A copy that fails is removed.
+    async fn check(
+        &mut self,
+        node: NodeId,
+        request: &CheckChunksV1,
+        preempt: &mut Preemption,
+    ) -> Result<CheckedChunksV1, VolumeError> {
+        let mut replica = self.replicas.remove(&node).ok_or(VolumeError::Preempted)?;
+        let checked = preemptible(preempt, replica.check(request)).await??;
+        self.replicas.insert(node, replica);
+        Ok(checked)
+    }
+
+    /// Has a copy verify the next chunks that contain data, and schedules the repair of corrupt ones.
+    ///
+    /// # Errors
+    /// When the copy is disconnected, or more urgent work is waiting.
+    pub async fn check_copy(
+        &mut self,
+        node: NodeId,
+        first: u64,
+        preempt: &mut Preemption,
+    ) -> Result<CopyCheck, VolumeError> {
+        let image = self.image.clone().ok_or(VolumeError::Preempted)?;
+        let batch = blocking(move || {
+            let has_data =
+                |chunk: &u64| !image.is_hole(chunk * CHUNK_BLOCKS * BLOCK, (chunk + 1) * CHUNK_BLOCKS * BLOCK);
+            image.blocks().map(|blocks| {
+                (first..blocks.div_ceil(CHUNK_BLOCKS)).filter(has_data).take(BATCH_CHUNKS as usize).collect()
+            })
+        });
+        let request = CheckChunksV1 { matching: Vec::new(), differing: batch.await?? };
+        let Some(last) = request.differing.last() else { return Ok(CopyCheck::Finished) };
+        let corrupt = self.check(node, &request, preempt).await?.corrupt;
+        if corrupt.is_empty() {
+            return Ok(CopyCheck::Intact { next_chunk: last + 1 });
+        }
+        let replica = self.replicas.get_mut(&node).ok_or(VolumeError::Preempted)?;
+        for chunk in request.differing.iter().filter(|chunk| corrupt.contains(chunk)) {
+            replica.missing.insert(chunk * CHUNK_BLOCKS, CHUNK_BLOCKS);
+        }
+        replica.is_damaged = true;
+        Ok(CopyCheck::Corrupt)
+    }
+
+    /// Compares an image that may have been modified outside its device with a copy that has just joined, from chunk
+    /// `next` on. Returns the size of the first differences, or `None` if the copy is too old to compare.
+    ///
+    /// # Errors
+    /// When the comparison is interrupted; `next` is where it resumes.
+    pub async fn verify_against(
+        &mut self,
+        node: NodeId,
+        next: &mut u64,
+        preempt: &mut Preemption,
+    ) -> Result<Option<u64>, VolumeError> {
+        let written = self.replicas.get(&node).and_then(|replica| self.history.since(replica.checkpoint?));
+        let is_traced = self.watch.as_ref().is_some_and(|watch| lock_watch(watch).changes.is_traced());
+        let Some(image) = self.image.clone().filter(|_| written.is_some() && is_traced) else { return Ok(None) };
+        let chunks = blocking(move || image.blocks()).await??.div_ceil(CHUNK_BLOCKS);
+        while *next < chunks {
+            let mut differing: Vec<u64> = (*next..chunks).take(RECHECK_CHUNKS).collect();
+            // The second pass rules out writes that the kernel had not reported yet.
+            for _ in 0..2 {
+                if !differing.is_empty() {
+                    let found = self.collect_digests(&[node], &differing, preempt).await?;
+                    if found.is_empty() {
+                        return Err(VolumeError::Preempted);
+                    }
+                    differing = classify(&found, node).differing;
+                }
+            }
+            if !differing.is_empty() {
+                let request = CheckChunksV1 { matching: Vec::new(), differing };
+                let corrupt = self.check(node, &request, preempt).await?.corrupt;
+                let primary = request.differing.iter().filter(|chunk| !corrupt.contains(chunk)).count() as u64;
+                if primary > 0 {
+                    return Ok(Some(primary * CHUNK_BLOCKS * BLOCK));
+                }
+            }
+            *next += RECHECK_CHUNKS as u64;
+        }
+        Ok(Some(0))
+    }
+
+    /// Compares some pieces of one complete copy. Does nothing if changes can only be found by reading the whole volume.
+    ///
+    /// # Errors
+    /// When the volume cannot be read, or more urgent work is waiting.
+    pub async fn compare(
+        &mut self,
+        progress: &mut BTreeMap<NodeId, ScrubProgress>,
+        has_checksums: bool,
+        preempt: &mut Preemption,
+    ) -> Result<ScrubResult, VolumeError> {
+        let is_traced = self.watch.as_ref().is_some_and(|watch| lock_watch(watch).changes.is_traced());
+        let Some(image) = self.image.clone().filter(|_| is_traced) else { return Ok(ScrubResult::default()) };
+        let complete = |(node, replica): &(&NodeId, &Replica)| is_real_node(node) && replica.checkpoint.is_some();
+        let nodes: Vec<NodeId> = self.replicas.iter().filter(complete).map(|(node, _)| *node).collect();
+        let chunks = blocking(move || image.blocks()).await??.div_ceil(CHUNK_BLOCKS);
+        progress.retain(|node, _| nodes.contains(node));
+        let now = boottime();
+        let suspected = nodes.iter().find(|node| progress.get(node).is_some_and(ScrubProgress::is_urgent));
+        if let Some(node) = suspected {
+            let suspects = std::mem::take(&mut progress.entry(*node).or_default().suspects);
+            return self.recheck(&nodes, &suspects, has_checksums, preempt).await;
+        }
+        // The copy that has waited longest.
+        let due = nodes.iter().filter(|node| progress.get(node).is_none_or(|progress| progress.is_due(now)));
+        let Some(node) = due.min_by_key(|node| progress.get(node).map(|progress| (progress.started, progress.next)))
+        else {
+            return Ok(ScrubResult::default());
+        };
+        let progress = progress.entry(*node).or_default();
+        let window = progress.window(chunks);
+        let found = self.collect_digests(&[*node], &window, preempt).await?;
+        if !found.is_empty() {
+            progress.advance(&window, chunks, now);
+        }
+        let mut request = classify(&found, *node);
+        progress.suspects = std::mem::take(&mut request.differing);
+        if has_checksums && !request.matching.is_empty() {
+            self.check(*node, &request, preempt).await?;
+        }
+        Ok(ScrubResult::default())
+    }
+
+    /// Compares the suspected chunks again, in all copies. Corrupt copies are repaired unless the primary is damaged.
+    async fn recheck(
+        &mut self,
+        nodes: &[NodeId],
+        suspects: &[u64],
+        has_checksums: bool,
+        preempt: &mut Preemption,
+    ) -> Result<ScrubResult, VolumeError> {
+        let (mut result, mut repairs) = (ScrubResult::default(), Vec::new());
+        for batch in suspects.chunks(RECHECK_CHUNKS) {
+            let (found, mut intact) = (self.collect_digests(nodes, batch, preempt).await?, Vec::new());
+            for node in nodes.iter().filter(|_| has_checksums) {
+                intact.extend(self.check(*node, &classify(&found, *node), preempt).await?.intact);
+            }
+            for (chunk, primary, copies) in found {
+                let (damaged, is_primary) = locate_damage(&primary, &copies, intact.contains(&chunk));
+                result.primary_bytes += u64::from(is_primary) * CHUNK_BLOCKS * BLOCK;
+                repairs.extend(damaged.into_iter().map(|node| (node, chunk)));
+            }
+        }
+        if result.primary_bytes > 0 {
+            return Ok(result);
+        }
+        for (node, chunk) in repairs {
+            let Some(replica) = self.replicas.get_mut(&node) else { continue };
+            replica.missing.insert(chunk * CHUNK_BLOCKS, CHUNK_BLOCKS);
+            replica.is_damaged = true;
+            *result.damaged.entry(node).or_default() += CHUNK_BLOCKS * BLOCK;
+        }
+        Ok(result)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whole_copy_is_compared_once_a_day() {
+        let (mut progress, day) = (ScrubProgress::default(), SCRUB_INTERVAL);
+        for first in [0, 64, 128] {
+            assert!(progress.is_due(day));
+            let window = progress.window(130);
+            assert_eq!(window.first(), Some(&first));
+            progress.advance(&window, 130, day);
+        }
+        assert!(!progress.is_due(day + day / 2) && progress.is_due(day + day));
+        assert_eq!(progress.window(10).len(), 10);
+    }
+
+    #[test]
+    fn damage_is_attributed_to_the_outlier() {
+        let [a, b] = [1, 2].map(|node| NodeId([node; 32]));
+        let [good, bad] = [b"good", b"evil"].map(|text| Digest::of(text));
+        assert_eq!(locate_damage(&good, &[(a, good), (b, bad)], false), (vec![b], false));
+        assert_eq!(locate_damage(&good, &[(a, bad)], false), (vec![a], false), "the copy has no valid checksums");
+        assert_eq!(locate_damage(&bad, &[(a, good)], true), (vec![], true));
+        assert_eq!(locate_damage(&bad, &[(a, good), (b, good)], false), (vec![], true));
+        assert_eq!(locate_damage(&good, &[(a, good), (b, good)], false), (vec![], false));
+        assert_eq!(locate_damage(&good, &[], false), (vec![], false));
+    }
+}

@@ -1,0 +1,44 @@
+//! Limits the disk time for comparing copies with their volumes. Pure.
+
+use std::time::Duration;
+
+/// After each comparison the disk is left alone for this many times as long: comparisons take half a percent of its time.
+const IDLE_FACTOR: u32 = 200;
+
+/// The schedule of one disk's comparisons, shared by all volumes and copies on the node.
+#[derive(Debug, Default)]
+pub struct ScrubThrottle {
+    free_at: Duration,
+}
+
+impl ScrubThrottle {
+    /// Whether another comparison may start. Times are since boot.
+    pub fn is_due(&self, now: Duration) -> bool {
+        now >= self.free_at
+    }
+
+    /// Records that a comparison of this duration has ended.
+    pub fn record(&mut self, spent: Duration, now: Duration) {
+        self.free_at = self.free_at.max(now) + spent * IDLE_FACTOR;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scrubbing_uses_half_a_percent_of_disk_time() {
+        let (mut throttle, mut now, mut spent) = (ScrubThrottle::default(), Duration::ZERO, Duration::ZERO);
+        let batch = Duration::from_millis(50);
+        while now < Duration::from_secs(3600) {
+            if throttle.is_due(now) {
+                now += batch;
+                spent += batch;
+                throttle.record(batch, now);
+            }
+            now += Duration::from_millis(300);
+        }
+        assert!((17..=18).contains(&spent.as_secs()), "{spent:?} of an hour");
+    }
+}

@@ -1,0 +1,68 @@
+//! Certificates of domains that are missing, end soon, or have ended.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use fabric::human;
+use fabric::model::{Domain, Name};
+use raft_store::state::{CertificateRecord, State};
+use smartnode_api::types::AlertKind;
+
+use super::{Alert, command};
+
+/// A certificate should have been renewed when less than one part in so many of its lifetime is left. Front doors renew
+/// at a third.
+const OVERDUE_DIVISOR: u64 = 6;
+/// The same limit for certificates with a long lifetime, milliseconds: two weeks.
+const OVERDUE_MAX_MS: u64 = 14 * 86_400_000;
+
+/// The problem of a certificate, if it has one.
+fn check(record: &CertificateRecord, now_ms: u64) -> Option<(&'static str, String)> {
+    let detail = record.last_error.as_ref().map_or_else(String::new, |detail| format!(": {detail}"));
+    let Some(certificate) = &record.certificate else {
+        return (record.failures > 0).then(|| ("missing", format!("it has none yet{detail}")));
+    };
+    let lifetime = certificate.not_after_ms.saturating_sub(certificate.not_before_ms);
+    let span = |ms| human::duration(Duration::from_millis(ms));
+    match certificate.not_after_ms.checked_sub(now_ms) {
+        None => Some(("ended", format!("it ended {} ago{detail}", span(now_ms - certificate.not_after_ms)))),
+        Some(left) if left < (lifetime / OVERDUE_DIVISOR).min(OVERDUE_MAX_MS) => {
+            Some(("ends", format!("it ends in {}, and was not renewed{detail}", span(left))))
+        }
+        Some(_) => None,
+    }
+}
+
+/// All certificates in use that are not well.
+pub fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
+    if state.certificates.is_empty() {
+        return Vec::new();
+    }
+    let of_machines = state.machines_with_domains().map(|machine| (&machine.tenant, &machine.spec));
+    let of_services = state.services.values().map(|service| (&service.tenant, &service.spec.machine));
+    let hosts: BTreeSet<(&Name, String)> = of_machines
+        .chain(of_services)
+        .flat_map(|(tenant, spec)| {
+            let domains = spec.options.domains.iter().filter_map(|text| Domain::parse(text));
+            domains.map(move |domain| (tenant, domain.host))
+        })
+        .collect();
+    let covers = |certificate: &str, host: &str| match certificate.strip_prefix("*.") {
+        Some(parent) => host.split_once('.').is_some_and(|(_, rest)| rest == parent),
+        None => host == certificate,
+    };
+    let is_used = |record: &CertificateRecord| {
+        hosts.iter().any(|(of, host)| **of == record.tenant && covers(&record.domain, host))
+    };
+    let alert = |record: &CertificateRecord| {
+        let (code, reason) = check(record, now_ms).filter(|_| is_used(record))?;
+        let hint = match record.is_uploaded {
+            true => format!("certificate add {} --cert FILE --key FILE", record.domain),
+            false => "certificate list".to_owned(),
+        };
+        let (tenant, name) = (Some(record.tenant.clone()), record.domain.clone());
+        let hint = command(&record.tenant, &hint);
+        Some(Alert { kind: AlertKind::Certificate, tenant, name, code, reason, since_ms: None, hint })
+    };
+    state.certificates.values().filter_map(|record| alert(record)).collect()
+}

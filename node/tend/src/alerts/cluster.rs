@@ -1,0 +1,139 @@
+//! Nodes that are down or short of something, voters that are missing, and backups of the cluster itself.
+
+use std::time::Duration;
+
+use fabric::human;
+use fabric::model::{NodeRecord, NodeState, backup_warning};
+use raft_store::state::State;
+use smartnode_api::backend::Liveness;
+use smartnode_api::types::AlertKind;
+use smartnode_member::address::reports_unreachable;
+use smartnode_member::disk_space;
+use smartnode_member::owners::is_absent;
+
+use super::{Alert, NodeView, Observed, Quorum};
+
+/// Runnable tasks for each core, in thousandths, from which on a host is overloaded.
+const OVERLOAD_MILLIS: u32 = 3_000;
+/// A host is short of memory with less than this share of what it offers, in percent.
+const MEMORY_LEFT_PERCENT: u64 = 5;
+
+/// Problems with voters and with the connection to a leader.
+pub fn quorum(observed: &Observed) -> Vec<Alert> {
+    let Some(Quorum { tolerance, message, wanted, alive, cut_off_ms }) = &observed.quorum else { return Vec::new() };
+    let alert = |name: &str, code, reason: String, hint: &str| Alert {
+        kind: AlertKind::Cluster,
+        tenant: None,
+        name: name.to_owned(),
+        code,
+        reason,
+        since_ms: None,
+        hint: hint.to_owned(),
+    };
+    let mut alerts = Vec::new();
+    if tolerance.is_none() {
+        alerts.push(alert("voters", "writes-stopped", message.clone(), "smartnode doctor"));
+    } else if alive < wanted {
+        alerts.push(alert("voters", "voters", format!("{alive} of {wanted} vote; {message}"), "smartnode node list"));
+    }
+    if let Some(ms) = cut_off_ms {
+        let age = human::duration(Duration::from_millis(*ms));
+        let message =
+            format!("this node has heard no leader for {age}: what it tells of machines and services is as old");
+        alerts.push(alert("ledger", "cut-off", message, "smartnode doctor"));
+    }
+    alerts
+}
+
+/// Whether the cluster's own backups are late or have failed.
+pub fn backups(state: &State, now_ms: u64) -> Option<Alert> {
+    let reason = backup_warning(state.settings.extension.backup.as_deref()?, now_ms)?;
+    Some(Alert {
+        kind: AlertKind::Cluster,
+        tenant: None,
+        name: "backup".to_owned(),
+        code: "backup",
+        reason,
+        since_ms: None,
+        hint: "smartnode backup --schedule".to_owned(),
+    })
+}
+
+/// A resource of which a node reports to be short.
+fn resource_pressure(gossiped: &NodeState) -> Option<(&'static str, String)> {
+    if disk_space::reports_full(gossiped) {
+        return Some(("disk", "its disk is nearly full: no machine starts there".to_owned()));
+    }
+    let (left, offered) = (gossiped.memory_available_bytes, gossiped.capacity.memory_bytes);
+    // Zero means that the host does not report it.
+    if left > 0 && left < offered / 100 * MEMORY_LEFT_PERCENT {
+        return Some(("memory", format!("{} of memory are left", human::bytes(left))));
+    }
+    let tasks = f64::from(gossiped.load_millis) / 1000.0;
+    (gossiped.load_millis >= OVERLOAD_MILLIS)
+        .then(|| ("overload", format!("it is overloaded: {tasks:.1} tasks want each core")))
+}
+
+/// Problems of a node that answers: code, reason and remedy.
+fn node_problems(name: &str, view: &NodeView, now_ms: u64) -> Vec<(&'static str, String, String)> {
+    let mut alerts = Vec::new();
+    let on_node = |command: &str| format!("on {name}: {command}");
+    if let Some(gossiped) = &view.gossiped {
+        if reports_unreachable(gossiped) {
+            let message = "no other node can open a connection to it".to_owned();
+            alerts.push(("unreached", message, on_node("smartnode doctor")));
+        }
+        alerts.extend(resource_pressure(gossiped).map(|(code, reason)| {
+            let hint = match code {
+                "disk" => on_node("du -xhd1 /var/lib/smartnode | sort -h"),
+                _ => format!("smartnode node inspect {name}"),
+            };
+            (code, reason, hint)
+        }));
+    }
+    if let Some(ahead_ms) = view.condition.clock_ahead_ms {
+        let side = if ahead_ms > 0 { "ahead of" } else { "behind" };
+        let skew = human::duration(Duration::from_millis(ahead_ms.unsigned_abs()));
+        alerts.push((
+            "clock",
+            format!("its clock is {skew} {side} the cluster's"),
+            on_node("timedatectl set-ntp true"),
+        ));
+    }
+    if let Some(ends_ms) = view.condition.certificate_ends_ms {
+        let message = match ends_ms.checked_sub(now_ms) {
+            Some(left) => format!("its certificate ends in {}", human::duration(Duration::from_millis(left))),
+            None => "its certificate has ended".to_owned(),
+        };
+        alerts.push(("certificate", format!("{message}, and was not renewed"), on_node("smartnode doctor")));
+    }
+    alerts
+}
+
+fn node_alerts(record: &NodeRecord, view: &NodeView, now_ms: u64) -> Vec<Alert> {
+    let name = record.name.to_string();
+    let alert = |code, reason, since_ms, hint| Alert {
+        kind: AlertKind::Node,
+        tenant: None,
+        name: name.clone(),
+        code,
+        reason,
+        since_ms,
+        hint,
+    };
+    if matches!(view.liveness, Liveness::Down | Liveness::Unknown) {
+        if is_absent(record, now_ms) {
+            return Vec::new();
+        }
+        let hint = format!("on {name}: smartnode start --detach; if it is gone for good: smartnode node remove {name}");
+        let message = format!("it is down: it does not answer at {}", record.address);
+        return vec![alert("node-down", message, Some(view.since_ms), hint)];
+    }
+    node_problems(&name, view, now_ms).into_iter().map(|(code, reason, hint)| alert(code, reason, None, hint)).collect()
+}
+
+/// Problems of all nodes. An announced absence is not one.
+pub fn nodes(state: &State, observed: &Observed, now_ms: u64) -> Vec<Alert> {
+    let view = state.nodes.values().filter_map(|record| Some((record, observed.nodes.get(&record.id)?)));
+    view.flat_map(|(record, view)| node_alerts(record, view, now_ms)).collect()
+}

@@ -1,0 +1,136 @@
+//! Gathers what nodes observe, and judges it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use fabric::ids::NodeId;
+use fabric::model::{MachineRecord, Name, NodeCondition, RaftRole, Role};
+use raft_store::command::AlertKey;
+use raft_store::state::State;
+use raft_store::voters;
+use smartnode_api::backend::{Liveness, Rights};
+use smartnode_api::types::AlertSummary;
+use smartnode_machines::hosting::Hosting;
+use smartnode_machines::observed::{Observations, observe};
+use smartnode_machines::volumes::degraded;
+use smartnode_member::cluster::Cluster;
+use smartnode_member::liveness::liveness;
+
+use super::local::ALERTS_LEVEL;
+use super::machines::should_run;
+use super::{Alert, AlertReport, NodeView, Observed, Quorum, evaluate};
+
+/// Most machines whose status is asked for at once.
+const POLLED_MAX: usize = 1_024;
+/// Most problems in one answer.
+const SHOWN_MAX: usize = 100;
+/// A node counts as cut off after so long without a leader.
+const PARTITION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The problems at one moment.
+#[derive(Debug, Clone, Default)]
+pub struct AlertSnapshot {
+    /// All problems that were found.
+    pub report: AlertReport,
+    /// Nodes that are alive and did not answer in time.
+    pub unreachable: Vec<Name>,
+}
+
+/// The state of a node by membership and gossip, without asking it.
+fn node_view(cluster: &Cluster, hosting: &Hosting, node: NodeId) -> NodeView {
+    let (mut liveness, since_ms) = liveness(cluster, node);
+    if liveness == Liveness::Unknown && !cluster.has_settled() {
+        // This daemon has just started, and has not met every node.
+        liveness = Liveness::Suspect;
+    }
+    let gossiped = cluster.gossip_states().get(&node).cloned();
+    let condition = match node == cluster.me {
+        true => hosting.conditions.borrow().clone(),
+        false => cluster.gossip.supplements().condition(node).cloned().unwrap_or_default(),
+    };
+    NodeView { liveness, since_ms, gossiped, condition }
+}
+
+/// Whether a machine's node has to be asked for its status.
+fn needs_status(record: &MachineRecord, nodes: &BTreeMap<NodeId, NodeView>, feature_level: u32) -> bool {
+    let Some(view) = record.placement.and_then(|placement| nodes.get(&placement.node)) else { return false };
+    let NodeCondition { machines, more_machines, .. } = &view.condition;
+    // Below this feature level nodes report only how many machines have failed.
+    let has_failures =
+        feature_level < ALERTS_LEVEL && view.gossiped.as_ref().is_some_and(|gossiped| gossiped.machines[3] > 0);
+    let is_alive = matches!(view.liveness, Liveness::Alive | Liveness::Suspect);
+    is_alive && (machines.contains(&record.id) || *more_machines > 0 || has_failures)
+}
+
+fn quorum(cluster: &Cluster, nodes: &BTreeMap<NodeId, NodeView>) -> Option<Quorum> {
+    if cluster.role == Role::Worker {
+        return None;
+    }
+    let status = cluster.ledger.status();
+    let eligible = cluster.ledger.read(|state| state.nodes.values().filter(|node| node.role == Role::Voter).count());
+    let is_alive = |node: &&NodeId| {
+        nodes.get(node).is_some_and(|view| matches!(view.liveness, Liveness::Alive | Liveness::Suspect))
+    };
+    let staleness = cluster.ledger.staleness().unwrap_or_else(|| cluster.started.elapsed());
+    Some(Quorum {
+        tolerance: status.tolerance,
+        message: status.tolerance_message,
+        wanted: voters::target(eligible + status.witnesses.len(), &voters::Config::default()),
+        alive: status.voters.iter().chain(&status.witnesses).filter(is_alive).count(),
+        cut_off_ms: (staleness > PARTITION_TIMEOUT && status.role != RaftRole::Leader)
+            .then_some(staleness.as_millis() as u64),
+    })
+}
+
+/// Finds all problems. Only nodes that report problems by gossip are asked for details, under a deadline.
+pub async fn collect(cluster: &Cluster, hosting: &Hosting) -> AlertSnapshot {
+    let ids: Vec<NodeId> = cluster.ledger.read(|state| state.nodes.keys().copied().collect());
+    let nodes: BTreeMap<NodeId, NodeView> =
+        ids.into_iter().map(|node| (node, node_view(cluster, hosting, node))).collect();
+    let polled: Vec<MachineRecord> = cluster.ledger.read(|state| {
+        let level = state.settings.feature_level;
+        let suspects =
+            state.machines.values().filter(|record| should_run(record) && needs_status(record, &nodes, level));
+        suspects.take(POLLED_MAX).cloned().collect()
+    });
+    let with_degraded = |(node, view): (&NodeId, &NodeView)| (!view.condition.volumes.is_empty()).then_some(*node);
+    let primaries: BTreeSet<NodeId> = nodes.iter().filter_map(with_degraded).collect();
+    let (Observations { statuses, unreachable }, volumes) =
+        tokio::join!(observe(cluster, hosting, &polled), degraded::query(cluster, hosting, primaries));
+    let quorum = quorum(cluster, &nodes);
+    let observed = Observed { nodes, machines: statuses, volumes, quorum };
+    let now_ms = cluster.ledger.now_ms();
+    let report = cluster.ledger.read(|state| {
+        let mut found = evaluate(state, &observed, now_ms);
+        found.alerts.iter_mut().for_each(|alert| fill_since(state, alert));
+        found
+    });
+    AlertSnapshot { report, unreachable: unreachable }
+}
+
+/// Takes from the ledger since when a problem lasts, if nothing else says so.
+fn fill_since(state: &State, alert: &mut Alert) {
+    if alert.since_ms.is_none() && !state.alerts.is_empty() {
+        let key: AlertKey = alert.key();
+        alert.since_ms = state.alerts.get(&key).map(|record| record.since_ms);
+    }
+}
+
+/// The problems that a caller with these rights may see.
+pub fn visible_to(
+    cluster: &Cluster,
+    AlertSnapshot { mut report, unreachable }: AlertSnapshot,
+    rights: &Rights,
+) -> AlertSummary {
+    if let Rights::Tenant(root) = rights {
+        cluster.ledger.read(|state| {
+            let is_within = |tenant: &Name| state.is_within(tenant, root);
+            report.alerts.retain(|alert| alert.tenant.as_ref().is_some_and(is_within));
+            report.machines.retain(|tenant, _| is_within(tenant));
+        });
+    }
+    let count = report.alerts.len() as u32;
+    report.alerts.truncate(SHOWN_MAX);
+    let items = report.alerts.into_iter().map(Alert::into_api).collect();
+    AlertSummary { machines: report.machines.values().sum(), items, count, unreachable: unreachable }
+}

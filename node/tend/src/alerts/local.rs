@@ -1,0 +1,122 @@
+//! Problems of this node's own machines, volumes and host. They are gossiped, so that other nodes ask about nothing
+//! else.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use fabric::identity::{Credentials, NodeKey};
+use fabric::ids::MachineId;
+use fabric::model::{MachineRecord, MachineState, MachineStatus, NodeCondition};
+use fabric::seams::Disk;
+use raft_store::state::unsettled_move;
+use smartnode_machines::hosting::Hosting;
+use smartnode_machines::observed::explained;
+use smartnode_machines::volumes::degraded;
+use smartnode_member::clock;
+use smartnode_member::cluster::Cluster;
+use smartnode_runtime::Observed;
+
+use super::machines::{check_status, should_run};
+
+/// A machine that should run may be down for so long without a problem: it may be starting, or moving.
+const START_GRACE: Duration = Duration::from_secs(30);
+/// The same while its image and disk are prepared, which may be large.
+const PREPARE_GRACE: Duration = Duration::from_secs(300);
+/// Clocks that are further apart confuse people and logs, milliseconds.
+const CLOCK_AHEAD_MS: i64 = 1_000;
+/// Most volumes that a node reports.
+const VOLUMES_MAX: usize = 16;
+/// Pause between two looks at clock and certificate.
+const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval at which the host's clock is compared with cluster time, which needs no RPC.
+const SKEW_INTERVAL: Duration = Duration::from_secs(2);
+/// A larger difference from cluster time is reported at once.
+const SKEW_MS: i64 = 5_000;
+/// A certificate is reported once its renewal has been due for so long.
+const RENEWAL_GRACE: Duration = Duration::from_secs(3_600);
+/// The feature level from which on every node reads these reports, and the ledger notes problems.
+pub const ALERTS_LEVEL: u32 = 4;
+
+/// Since when machines of this node have not been up. No other node knows that.
+#[derive(Debug, Default)]
+pub struct DowntimeTracker(BTreeMap<MachineId, Duration>);
+
+impl DowntimeTracker {
+    /// The machines of `wanted`, which has their epochs, that are not well at `now`. Called after a look at all of
+    /// them.
+    pub fn update(
+        &mut self,
+        (now, now_ms): (Duration, u64),
+        wanted: &BTreeMap<MachineId, u64>,
+        statuses: &BTreeMap<MachineId, MachineStatus>,
+    ) -> BTreeSet<MachineId> {
+        self.0.retain(|id, _| wanted.contains_key(id));
+        let unhealthy = |(id, epoch): (&MachineId, &u64)| {
+            let status = statuses.get(id).filter(|status| status.epoch == *epoch);
+            let state = status.map(|status| status.state);
+            if state == Some(MachineState::Running) {
+                self.0.remove(id);
+            }
+            let grace = if state == Some(MachineState::Preparing) { PREPARE_GRACE } else { START_GRACE };
+            let is_slow =
+                state != Some(MachineState::Running) && now.saturating_sub(*self.0.entry(*id).or_insert(now)) >= grace;
+            (is_slow || status.is_some_and(|status| check_status(status, now_ms).is_some())).then_some(*id)
+        };
+        wanted.iter().filter_map(unhealthy).collect()
+    }
+}
+
+/// Checks machines and volumes, and notes their problems in `hosting`.
+pub fn check(cluster: &Cluster, hosting: &Hosting, observed: &[Observed], downtime: &mut DowntimeTracker) {
+    let is_settled = |record: &&MachineRecord| {
+        should_run(record) && record.placement.is_some_and(|at| at.moving.is_none() && unsettled_move(&at).is_none())
+    };
+    let wanted: BTreeMap<MachineId, u64> = cluster.ledger.read(|state| {
+        state.machines_on(cluster.me).filter(is_settled).map(|record| (record.id, record.epoch)).collect()
+    });
+    let volumes = degraded::local(cluster, hosting, VOLUMES_MAX).into_iter().map(|report| report.volume).collect();
+    let statuses = explained(cluster, hosting, observed.iter().filter(|machine| wanted.contains_key(&machine.id)));
+    let statuses = statuses.into_iter().map(|status| (status.id, status)).collect();
+    let machines = downtime.update((cluster.clock.boottime(), cluster.now_ms()), &wanted, &statuses);
+    hosting.conditions.send_if_modified(|current| {
+        let updated = NodeCondition { machines, volumes, ..current.clone() };
+        std::mem::replace(current, updated) != *current
+    });
+}
+
+/// The problems that other nodes are told about.
+pub fn gossiped_condition(cluster: &Cluster, hosting: &Hosting) -> NodeCondition {
+    let can_read = cluster.ledger.read(|state| state.settings.feature_level >= ALERTS_LEVEL);
+    if can_read { hosting.conditions.borrow().clone() } else { NodeCondition::default() }
+}
+
+/// Looks at clock and certificate until the node stops.
+pub async fn watch_host(cluster: Cluster, hosting: Hosting, disk: std::sync::Arc<dyn Disk>) {
+    let (mut checked, mut was_skewed) = (cluster.clock.boottime(), false);
+    loop {
+        tokio::select! {
+            biased;
+            () = cluster.shutdown.cancelled() => return,
+            () = tokio::time::sleep(SKEW_INTERVAL) => {}
+        }
+        let skew = Some(cluster.ledger.clock_skew_ms()).filter(|ms| ms.abs() > SKEW_MS);
+        if skew.is_some() == was_skewed && cluster.clock.boottime() < checked + HOST_CHECK_INTERVAL {
+            continue;
+        }
+        (checked, was_skewed) = (cluster.clock.boottime(), skew.is_some());
+        let ahead = skew.or(clock::ahead_ms(&cluster).await.filter(|ahead| ahead.abs() > CLOCK_AHEAD_MS));
+        // Whole seconds: each change is a message to all nodes.
+        let clock_ahead_ms = ahead.map(|ahead| ahead / 1_000 * 1_000);
+        let certificate_ends_ms = overdue_expiry(&*disk, cluster.clock.wall());
+        hosting.conditions.send_if_modified(|current| {
+            let updated = NodeCondition { clock_ahead_ms, certificate_ends_ms, ..current.clone() };
+            std::mem::replace(current, updated) != *current
+        });
+    }
+}
+
+/// When this node's certificate ends, if it should have been renewed by now.
+fn overdue_expiry(disk: &dyn Disk, now: Duration) -> Option<u64> {
+    let credentials = Credentials::load(disk, NodeKey::load(disk).ok()??).ok()??;
+    credentials.renewal_due(now.saturating_sub(RENEWAL_GRACE)).then(|| credentials.expires().as_millis() as u64)
+}

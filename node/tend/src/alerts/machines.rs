@@ -1,0 +1,128 @@
+//! Machines that should run and do not, or not as they should.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fabric::human;
+use fabric::ids::MachineId;
+use fabric::model::{Desired, Health, MachineRecord, MachineState, MachineStatus};
+use raft_store::state::State;
+use smartnode_api::types::AlertKind;
+use smartnode_machines::crashes::{STABLE_AFTER, exit_reason};
+use smartnode_member::owners::is_absent;
+
+use super::{Alert, Observed, command};
+
+/// A new machine may wait for a node for this long without a problem.
+const PLACED_WITHIN_MS: u64 = 10_000;
+
+/// A problem of a machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fault {
+    /// As in [`Trouble`].
+    pub code: &'static str,
+    /// As in [`Trouble`].
+    pub reason: String,
+    /// As in [`Trouble`].
+    pub since_ms: Option<u64>,
+    /// The command that helps, without `smartnode --tenant NAME`.
+    pub hint: String,
+}
+
+/// Whether a machine is to run.
+pub fn should_run(record: &MachineRecord) -> bool {
+    record.desired == Desired::Running && record.exit_code.is_none()
+}
+
+/// The problem of a machine that should run, judged by the status that its node reports; none if it is well. A machine
+/// that has just restarted after a crash counts as crashing, since it may soon crash again.
+pub fn check_status(status: &MachineStatus, now_ms: u64) -> Option<(&'static str, String)> {
+    let crashed = status.exit_code.is_some_and(|code| code != 0);
+    let reason = || status.reason.clone().unwrap_or_else(|| exit_reason(status));
+    match status.state {
+        MachineState::Restarting | MachineState::Failed => Some(("crashes", reason())),
+        MachineState::Running if status.details.health == Some(Health::Unhealthy) => Some(("unhealthy", reason())),
+        MachineState::Running if crashed && status.reason.is_none() => {
+            let uptime = Duration::from_millis(now_ms.saturating_sub(status.started_ms?));
+            (uptime < STABLE_AFTER)
+                .then(|| ("crashes", format!("{}; it runs again for {}", exit_reason(status), human::duration(uptime))))
+        }
+        // It lacks a network or a port, or uses more than it may.
+        MachineState::Running => Some(("impaired", status.reason.clone()?)),
+        MachineState::Stopped => Some(("stopped", status.reason.clone()?)),
+        _ => None,
+    }
+}
+
+/// Why a machine is not up, if its node reports no reason.
+fn not_started_reason(status: Option<&MachineStatus>, node: &str) -> String {
+    match status.map(|status| status.state) {
+        None => format!("{node} has not started it yet"),
+        Some(MachineState::Frozen) => format!("it is frozen: {node} has no lease for it, or a move has not ended"),
+        Some(MachineState::Preparing) => format!("{node} still prepares its image or its disk"),
+        Some(_) => format!("it does not run on {node}, though it should"),
+    }
+}
+
+/// The problem of a machine, if it has one.
+fn fault(state: &State, record: &MachineRecord, observed: &Observed, now_ms: u64) -> Option<Fault> {
+    let name = &record.name;
+    let inspect = || format!("machine inspect {name}");
+    let wait_reason = || record.wait_reason.clone();
+    let Some(placement) = record.placement else {
+        let is_new = record.created_ms.saturating_add(PLACED_WITHIN_MS) > now_ms;
+        let reason = wait_reason().or_else(|| (!is_new).then(|| "it waits for a node".to_owned()))?;
+        return Some(Fault { code: "waiting", reason, since_ms: None, hint: inspect() });
+    };
+    let node = || state.name_of(placement.node);
+    let detail = || wait_reason().map_or_else(String::new, |why| format!(": {why}"));
+    let Some(owner) = state.nodes.get(&placement.node) else {
+        let reason = format!("its node {} was removed from the cluster{}", node(), detail());
+        let is_pinned = record.spec.pinned == Some(placement.node);
+        let hint = if is_pinned { format!("machine update {name} --node none") } else { inspect() };
+        return Some(Fault { code: "node-removed", reason, since_ms: None, hint });
+    };
+    let view = observed.nodes.get(&placement.node);
+    if observed.is_down(placement.node) {
+        // An announced absence is no problem: the machines run on.
+        let since_ms = view.map(|view| view.since_ms);
+        let reason = format!("its node {} is down{}", node(), detail());
+        return (!is_absent(owner, now_ms)).then(|| Fault { code: "node-down", reason, since_ms, hint: inspect() });
+    }
+    if placement.moving.is_some() {
+        return None;
+    }
+    let status = observed.machines.get(&record.id).filter(|status| status.epoch == placement.epoch);
+    if let Some((code, reason)) = status.and_then(|status| check_status(status, now_ms)) {
+        let hint = match code {
+            "stopped" => format!("machine move {name}"),
+            "impaired" => inspect(),
+            _ => format!("machine logs {name}"),
+        };
+        return Some(Fault { code, reason, since_ms: None, hint });
+    }
+    let is_up = status.is_some_and(|status| status.state == MachineState::Running);
+    let is_reported = view.is_some_and(|view| view.condition.machines.contains(&record.id));
+    let reason = match wait_reason().filter(|_| record.failures > 0 && !is_up) {
+        Some(why) => why,
+        None if is_reported && !is_up => not_started_reason(status, &node()),
+        None => return None,
+    };
+    Some(Fault { code: "not-started", reason, since_ms: None, hint: inspect() })
+}
+
+/// All machines that should run and are not well.
+pub fn faults(state: &State, observed: &Observed, now_ms: u64) -> BTreeMap<MachineId, Fault> {
+    let wanted = state.machines.values().filter(|record| should_run(record));
+    wanted.filter_map(|record| Some((record.id, fault(state, record, observed, now_ms)?))).collect()
+}
+
+/// One problem for each faulty machine.
+pub fn alerts(state: &State, faults: BTreeMap<MachineId, Fault>) -> impl Iterator<Item = Alert> + '_ {
+    faults.into_iter().filter_map(|(id, Fault { code, reason, since_ms, hint })| {
+        let record = state.machines.get(&id)?;
+        let (tenant, name) = (Some(record.tenant.clone()), record.name.to_string());
+        let hint = command(&record.tenant, &hint);
+        Some(Alert { kind: AlertKind::Machine, tenant, name, code, reason, since_ms, hint })
+    })
+}

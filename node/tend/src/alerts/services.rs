@@ -1,0 +1,114 @@
+//! Services with fewer machines than wished, updates that failed, and jobs that fail or do not begin.
+
+use std::collections::BTreeMap;
+
+use fabric::human;
+use fabric::ids::MachineId;
+use fabric::model::{Job, JobRun, RolloutState, ServiceRecord};
+use raft_store::state::State;
+use smartnode_api::types::AlertKind;
+use smartnode_settings::cron;
+
+use super::machines::Fault;
+use super::{Alert, command};
+
+/// An undone update, and a failed run that no schedule repeats, are reported for so long.
+const REPORT_FOR_MS: u64 = 24 * 3_600_000;
+/// A job that should have begun is late after this.
+const LATE_MS: u64 = 5 * 60_000;
+/// The next run is computed only for jobs whose last run is longer ago than this: that costs more than all other
+/// checks.
+const IDLE_MIN_MS: u64 = 15 * 60_000;
+
+/// A problem of a service: code, reason, and since when, Unix milliseconds.
+type Problem = (&'static str, String, Option<u64>);
+
+/// The problem of a service whose machines are not well or cannot be made. Their faults are taken out of `faults`.
+fn check_machines(state: &State, service: &ServiceRecord, faults: &mut BTreeMap<MachineId, Fault>) -> Option<Problem> {
+    let (mut first, mut broken, mut existing): (Option<(String, Fault)>, usize, usize) = (None, 0, 0);
+    for (id, member) in &service.members {
+        let fault = faults.remove(id);
+        if member.drain_start_ms.is_some() {
+            continue;
+        }
+        existing += 1;
+        let Some(fault) = fault else { continue };
+        broken += 1;
+        let name = state.machines.get(id).map_or_else(|| id.short(), |record| record.name.to_string());
+        first.get_or_insert((name, fault));
+    }
+    let wanted = match (&service.spec.job, service.spec.every_node) {
+        (None, false) => service.replicas() as usize,
+        _ => existing,
+    };
+    if let Some((name, fault)) = first {
+        let reason = match &service.spec.job {
+            Some(_) => format!("its run does not get on: {name}: {}", fault.reason),
+            None => {
+                let healthy = existing - broken;
+                format!(
+                    "{healthy} of {} are well; {name}: {}",
+                    human::count(wanted.max(existing), "machine"),
+                    fault.reason
+                )
+            }
+        };
+        return Some(("machines", reason, fault.since_ms));
+    }
+    let waiting = service.wait_reason.as_ref().filter(|_| existing < wanted || service.spec.job.is_some())?;
+    Some(("machines", format!("{existing} of {} are there: {waiting}", human::count(wanted, "machine")), None))
+}
+
+/// An update that did not get through.
+fn check_update(service: &ServiceRecord, now_ms: u64) -> Option<Problem> {
+    let (since_ms, detail) = (service.rollout.since_ms, service.rollout.reason.as_deref());
+    let summary = match service.rollout.state {
+        RolloutState::Paused => "its update is paused",
+        RolloutState::RollingBack => "its update failed and is being undone",
+        RolloutState::RolledBack if since_ms.saturating_add(REPORT_FOR_MS) > now_ms => {
+            "its update failed and was undone"
+        }
+        _ => return None,
+    };
+    let detail = detail.map_or_else(String::new, |detail| format!(": {detail}"));
+    Some(("update", format!("{summary}{detail}"), Some(since_ms)))
+}
+
+/// A job whose last run failed, or that has not begun in time.
+fn job(service: &ServiceRecord, job: &Job, now_ms: u64) -> Option<Problem> {
+    // A run that was skipped because the one before still ran has no tries.
+    let last = service.runs.iter().rev().find(|run| run.ended_ms.is_some() && run.tries > 0);
+    if let Some(JobRun { ended_ms: Some(ended_ms), failure: Some(failure), last_lines, .. }) = last
+        && (job.schedule.is_some() || ended_ms.saturating_add(REPORT_FOR_MS) > now_ms)
+    {
+        let output = last_lines.iter().rev().map(|line| line.trim()).find(|line| !line.is_empty());
+        let output = output.map_or_else(String::new, |line| format!("; its last output: {line}"));
+        return Some(("failed", format!("its last run failed: {failure}{output}"), Some(*ended_ms)));
+    }
+    let last_ms = service.runs.last().map_or(0, |run| run.due_ms.max(run.started_ms)).max(service.rollout.since_ms);
+    let is_open = service.runs.iter().any(|run| run.ended_ms.is_none());
+    if is_open || last_ms.saturating_add(IDLE_MIN_MS) > now_ms {
+        return None;
+    }
+    let due_ms = cron::next_of(job, last_ms).filter(|due_ms| due_ms.saturating_add(LATE_MS) < now_ms)?;
+    Some(("late", "it should have begun, and has not".to_owned(), Some(due_ms)))
+}
+
+/// All services that are not well.
+pub fn alerts(state: &State, faults: &mut BTreeMap<MachineId, Fault>, now_ms: u64) -> Vec<Alert> {
+    let mut all = Vec::new();
+    for service in state.services.values() {
+        let problems = check_machines(state, service, faults).into_iter().chain(check_update(service, now_ms));
+        let job_problem = service.spec.job.as_ref().and_then(|it| job(service, it, now_ms));
+        all.extend(problems.chain(job_problem).map(|(code, reason, since_ms)| Alert {
+            kind: AlertKind::Service,
+            tenant: Some(service.tenant.clone()),
+            name: service.name.to_string(),
+            code,
+            reason,
+            since_ms,
+            hint: command(&service.tenant, &format!("service inspect {}", service.name)),
+        }));
+    }
+    all
+}

@@ -1,0 +1,32 @@
+//! What tenants go on using though it may no longer be theirs: ports that were taken back, domains whose proof is gone.
+
+use raft_store::state::State;
+use smartnode_api::types::AlertKind;
+
+use super::{Alert, command};
+
+/// All such troubles.
+pub fn alerts(state: &State) -> Vec<Alert> {
+    let kind = AlertKind::Tenant;
+    let ports = state.tenant_policies.values().flat_map(|policy| {
+        state.published_without_grant(policy).into_iter().map(|port| Alert {
+            kind,
+            tenant: Some(policy.tenant.clone()),
+            name: format!("port {port}"),
+            code: "port-withdrawn",
+            reason: "an operator has taken it back: what publishes it goes on, and nothing new may".to_owned(),
+            since_ms: None,
+            hint: command(&policy.tenant, &format!("tenant inspect {}", policy.tenant)),
+        })
+    });
+    let domains = state.domains.values().filter(|domain| domain.lapsed_ms.is_some()).map(|domain| Alert {
+        kind,
+        tenant: Some(domain.tenant.clone()),
+        name: format!("domain {}", domain.host),
+        code: "proof-gone",
+        reason: "its proof is gone; it stays the tenant's until it is released".to_owned(),
+        since_ms: domain.lapsed_ms,
+        hint: command(&domain.tenant, &format!("domain add {}", domain.host)),
+    });
+    ports.chain(domains).collect()
+}

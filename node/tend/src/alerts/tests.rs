@@ -1,0 +1,441 @@
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::Digest;
+use fabric::model::{
+    BackupPlan, Capacity, Desired, EpochOrigin, Health, Job, JobRun, MachineRecord, MachineState, NodeRecord, RaftRole,
+    Role, RolloutState, ServiceMember, ServiceSpec, VolumeCopy, VolumeOptions, VolumePrimary, VolumeRecord,
+};
+use raft_store::command::Certificate;
+use raft_store::state::{CertificateRecord, FormerNodeRecord};
+use smartnode_member::fixtures;
+
+use super::*;
+
+const NOW: u64 = 100 * 86_400_000;
+const MINUTE: u64 = 60_000;
+
+fn node(number: u8) -> NodeId {
+    NodeId([number; 32])
+}
+
+/// A cluster of three nodes, on which nothing runs.
+fn cluster() -> (State, Observed) {
+    let (mut ledger, mut observed) = (State::default(), Observed::default());
+    for number in 1..=3 {
+        let name = format!("n{number}").parse().unwrap();
+        let mut record = NodeRecord::new((node(number), [number; 32]), name, Role::Voter);
+        record.capacity = fixtures::candidate(number).declared;
+        ledger.nodes.insert(record.id, record);
+        let view =
+            NodeView { liveness: Liveness::Alive, since_ms: 0, gossiped: None, condition: NodeCondition::default() };
+        observed.nodes.insert(node(number), view);
+    }
+    (ledger, observed)
+}
+
+/// Adds a machine to a node.
+fn place(ledger: &mut State, number: u8, on: u8) -> MachineId {
+    let record = fixtures::machine(number, Some(fixtures::placed(node(on), 1)));
+    let id = record.id;
+    ledger.machines.insert(id, record);
+    id
+}
+
+fn alert_lines(ledger: &State, observed: &Observed) -> Vec<String> {
+    let render = |alert: Alert| {
+        let alert = alert.into_api();
+        format!("{} {}: {} -> {}", alert.kind.as_str(), alert.name, alert.reason, alert.next)
+    };
+    evaluate(ledger, observed, NOW).alerts.into_iter().map(render).collect()
+}
+
+/// The one trouble that there is.
+fn only_alert(ledger: &State, observed: &Observed) -> String {
+    let mut all = alert_lines(ledger, observed);
+    assert_eq!(all.len(), 1, "{all:?}");
+    all.remove(0)
+}
+
+fn machine_mut(ledger: &mut State, id: MachineId) -> &mut MachineRecord {
+    ledger.machines.get_mut(&id).unwrap()
+}
+
+#[test]
+fn healthy_cluster_has_no_alerts() {
+    let (mut ledger, mut observed) = cluster();
+    let id = place(&mut ledger, 1, 1);
+    assert_eq!(evaluate(&ledger, &observed, NOW), AlertReport::default(), "nobody had to be asked");
+    observed.machines.insert(id, fixtures::status(id, MachineState::Running));
+    machine_mut(&mut ledger, id).desired = Desired::Stopped;
+    observed.nodes.get_mut(&node(1)).unwrap().liveness = Liveness::Down;
+    ledger.nodes.get_mut(&node(1)).unwrap().absent_until_ms = Some(NOW + 1);
+    assert_eq!(evaluate(&ledger, &observed, NOW), AlertReport::default(), "it is away as announced");
+}
+
+#[test]
+fn machine_on_down_or_removed_node_raises_alert() {
+    let (mut ledger, mut observed) = cluster();
+    let id = place(&mut ledger, 1, 2);
+    observed.nodes.get_mut(&node(2)).unwrap().liveness = Liveness::Down;
+    let all = alert_lines(&ledger, &observed);
+    assert_eq!(all.len(), 2, "{all:?}");
+    assert!(all[0].starts_with("node n2: it is down") && all[0].contains("smartnode node remove n2"), "{all:?}");
+    assert_eq!(all[1], "machine default/m1: its node n2 is down -> smartnode --tenant default machine inspect m1");
+
+    ledger.nodes.remove(&node(2));
+    let former = FormerNodeRecord { node: node(2), name: "n2".parse().unwrap(), removed_ms: 0 };
+    ledger.former_nodes.insert(node(2), former);
+    machine_mut(&mut ledger, id).spec.pinned = Some(node(2));
+    let message = only_alert(&ledger, &observed);
+    assert!(message.contains("its node n2 was removed from the cluster"), "{message}");
+    assert!(message.ends_with("smartnode --tenant default machine update m1 --node none"), "{message}");
+}
+
+#[test]
+fn unplaced_machine_alert_gives_the_reason() {
+    let (mut ledger, observed) = cluster();
+    let record = MachineRecord { created_ms: NOW - 5_000, ..fixtures::machine(1, None) };
+    let id = record.id;
+    ledger.machines.insert(id, record);
+    assert!(alert_lines(&ledger, &observed).is_empty(), "it was just made");
+    machine_mut(&mut ledger, id).wait_reason = Some("no node has room".into());
+    assert!(only_alert(&ledger, &observed).contains("no node has room"));
+    (machine_mut(&mut ledger, id).wait_reason, machine_mut(&mut ledger, id).created_ms) = (None, 0);
+    assert!(only_alert(&ledger, &observed).contains("it waits for a node"));
+}
+
+#[test]
+fn machine_status_raises_alert_with_hint() {
+    let (mut ledger, mut observed) = cluster();
+    let id = place(&mut ledger, 1, 1);
+    let mut alert_for = |state, code: Option<i32>, reason: Option<&str>, health| {
+        let mut status = fixtures::status(id, state);
+        (status.exit_code, status.reason, status.started_ms) = (code, reason.map(str::to_owned), Some(NOW - 5_000));
+        status.details.health = health;
+        observed.machines.insert(id, status);
+        alert_lines(&ledger, &observed).pop().unwrap_or_default()
+    };
+    assert_eq!(alert_for(MachineState::Running, None, None, None), "");
+    assert_eq!(alert_for(MachineState::Running, Some(0), None, None), "");
+    let crashed = alert_for(MachineState::Running, Some(3), None, None);
+    assert!(
+        crashed
+            .contains("its program ended with 3; it runs again for 5.0s -> smartnode --tenant default machine logs m1")
+    );
+    assert!(alert_for(MachineState::Restarting, Some(3), None, None).contains("its program ended with 3"));
+    let full = "disk full: stopped, since its disk takes most";
+    assert!(alert_for(MachineState::Stopped, None, Some(full), None).ends_with("machine move m1"));
+    assert!(alert_for(MachineState::Running, None, Some("port 80 is taken"), None).contains("port 80 is taken"));
+    let message = "its health check failed 3 times: no";
+    assert!(alert_for(MachineState::Running, None, Some(message), Some(Health::Unhealthy)).contains(message));
+    assert_eq!(alert_for(MachineState::Exited, Some(3), None, None), "", "it is not to be started again");
+}
+
+#[test]
+fn machine_that_does_not_start_raises_alert() {
+    let (mut ledger, mut observed) = cluster();
+    let id = place(&mut ledger, 1, 1);
+    observed.machines.insert(id, fixtures::status(id, MachineState::Frozen));
+    assert!(alert_lines(&ledger, &observed).is_empty(), "for a moment");
+    observed.nodes.get_mut(&node(1)).unwrap().condition.machines.insert(id);
+    assert!(only_alert(&ledger, &observed).contains("it is frozen: n1 has no lease"));
+    observed.machines.clear();
+    assert!(only_alert(&ledger, &observed).contains("n1 has not started it yet"));
+    (machine_mut(&mut ledger, id).failures, machine_mut(&mut ledger, id).wait_reason) =
+        (2, Some("no such image".into()));
+    assert!(only_alert(&ledger, &observed).contains("no such image"));
+}
+
+#[test]
+fn node_reports_down_machines_after_grace_period() {
+    let (id, second) = (MachineId([1; 16]), Duration::from_secs);
+    let (wanted, mut downtime) = (BTreeMap::from([(id, 1)]), local::DowntimeTracker::default());
+    let mut check = |at: u64, state: Option<MachineState>| {
+        let status = state.map(|state| (id, fixtures::status(id, state)));
+        !downtime.update((second(at), NOW), &wanted, &status.into_iter().collect()).is_empty()
+    };
+    assert!(!check(0, None) && !check(29, None) && check(30, None));
+    assert!(!check(31, Some(MachineState::Running)) && !check(40, Some(MachineState::Stopped)), "it has been up");
+    assert!(!check(80, Some(MachineState::Preparing)) && check(400, Some(MachineState::Preparing)), "a large image");
+}
+
+fn service(ledger: &mut State, spec: ServiceSpec, machines: &[MachineId]) {
+    let mut record = fixtures::service(spec);
+    record.rollout.state = RolloutState::Done;
+    let member = |number| ServiceMember { number, template: 1, node: None, run: 0, drain_start_ms: None };
+    record.members = machines.iter().zip(1..).map(|(id, number)| (*id, member(number))).collect();
+    ledger.services.insert((record.tenant.clone(), record.name.clone()), record);
+}
+
+fn shell() -> fabric::model::MachineSpec {
+    fabric::model::MachineSpec::new("shell".parse().unwrap())
+}
+
+#[test]
+fn service_alert_covers_its_machines() {
+    let (mut ledger, mut observed) = cluster();
+    let machines = [1, 2, 3].map(|number| place(&mut ledger, number, number));
+    service(&mut ledger, ServiceSpec { replicas: 3, ..ServiceSpec::new(shell()) }, &machines);
+    assert!(alert_lines(&ledger, &observed).is_empty());
+    observed.nodes.get_mut(&node(2)).unwrap().liveness = Liveness::Down;
+    let all = alert_lines(&ledger, &observed);
+    assert_eq!(
+        all[1],
+        "service default/web: 2 of 3 machines are well; m2: its node n2 is down -> smartnode --tenant default service inspect web"
+    );
+    let machines = evaluate(&ledger, &observed, NOW).machines;
+    assert_eq!((all.len(), machines), (2, [("default".parse().unwrap(), 1)].into()));
+
+    let (mut ledger, observed) = cluster();
+    service(&mut ledger, ServiceSpec { replicas: 2, ..ServiceSpec::new(shell()) }, &[]);
+    assert!(alert_lines(&ledger, &observed).is_empty(), "they are being made");
+    let key = ("default".parse().unwrap(), "web".parse().unwrap());
+    ledger.services.get_mut(&key).unwrap().wait_reason = Some("the quota is used up".into());
+    assert!(only_alert(&ledger, &observed).contains("0 of 2 machines are there: the quota is used up"));
+}
+
+#[test]
+fn failed_update_is_reported_for_a_day() {
+    let (mut ledger, observed) = cluster();
+    service(&mut ledger, ServiceSpec { replicas: 0, ..ServiceSpec::new(shell()) }, &[]);
+    let key = ("default".parse().unwrap(), "web".parse().unwrap());
+    let mut alert_for = |state, since_ms| {
+        let rollout = &mut ledger.services.get_mut(&key).unwrap().rollout;
+        (rollout.state, rollout.since_ms, rollout.reason) = (state, since_ms, Some("web-2: no such file".into()));
+        alert_lines(&ledger, &observed).pop().unwrap_or_default()
+    };
+    assert!(alert_for(RolloutState::Paused, 0).contains("its update is paused: web-2: no such file"));
+    assert!(alert_for(RolloutState::RolledBack, NOW - MINUTE).contains("its update failed and was undone"));
+    assert_eq!(alert_for(RolloutState::RolledBack, NOW - 25 * 60 * MINUTE), "");
+}
+
+#[test]
+fn failed_or_late_job_raises_alert() {
+    let (mut ledger, observed) = cluster();
+    let job = Job { schedule: Some("0 * * * *".into()), ..Job::default() };
+    service(&mut ledger, ServiceSpec { job: Some(job), ..ServiceSpec::new(shell()) }, &[]);
+    let key = ("default".parse().unwrap(), "web".parse().unwrap());
+    let mut alert_for = |begun_ms: u64, failure: Option<&str>| {
+        let (failure, last_lines) = (failure.map(str::to_owned), vec!["no space".to_owned(), String::new()]);
+        let ended_ms = Some(begun_ms + 1);
+        let run = JobRun {
+            due_ms: begun_ms,
+            started_ms: begun_ms,
+            tries: 1,
+            ended_ms,
+            failure,
+            last_lines,
+            ..JobRun::default()
+        };
+        ledger.services.get_mut(&key).unwrap().runs = vec![run];
+        alert_lines(&ledger, &observed).pop().unwrap_or_default()
+    };
+    assert_eq!(alert_for(NOW, None), "");
+    assert!(
+        alert_for(NOW, Some("it ended with 1"))
+            .contains("its last run failed: it ended with 1; its last output: no space")
+    );
+    assert!(alert_for(NOW - 120 * MINUTE, None).contains("it should have begun, and has not"));
+}
+
+fn volume(copies: &[u8]) -> VolumeRecord {
+    let (begins, from) = (EpochOrigin::Empty, None);
+    let primary =
+        VolumePrimary { node: node(1), epoch: 1, origin: begins, from, settled: true, lost: false, since_ms: 0 };
+    VolumeRecord {
+        id: VolumeId([1; 16]),
+        tenant: "default".parse().unwrap(),
+        name: "data".parse().unwrap(),
+        size_bytes: 1 << 30,
+        copies_wanted: 1,
+        interval_ms: 1_000,
+        snapshot_of: None,
+        primary: Some(primary),
+        copies: copies.iter().map(|number| VolumeCopy { node: node(*number), epoch: 1 }).collect(),
+        backup: None,
+        deleted: false,
+        created_ms: 0,
+        revision: 1,
+        options: VolumeOptions::default(),
+    }
+}
+
+#[test]
+fn lost_volume_or_stale_copy_raises_alert() {
+    let (mut ledger, mut observed) = cluster();
+    let mut alert_for = |volume: VolumeRecord, observed: &Observed| {
+        ledger.volumes.insert(volume.id, volume);
+        alert_lines(&ledger, observed).pop().unwrap_or_default()
+    };
+    assert_eq!(alert_for(volume(&[2]), &observed), "");
+    let message = "1 of 1 copy, on n2 as of 1m ago: the disk of n2 is full";
+    observed.volumes.insert(VolumeId([1; 16]), message.into());
+    assert!(alert_for(volume(&[2]), &observed).contains(message));
+    observed.volumes.clear();
+    let mut lost = volume(&[]);
+    lost.primary.as_mut().unwrap().lost = true;
+    assert!(alert_for(lost, &observed).contains("gone from the disk of n1, and no other node has a copy"));
+    let mut orphaned = volume(&[]);
+    orphaned.primary.as_mut().unwrap().node = node(9);
+    assert!(
+        alert_for(orphaned, &observed).contains("which was removed from the cluster, and no other node has a copy")
+    );
+}
+
+#[test]
+fn failed_or_late_backup_raises_alert() {
+    let (mut ledger, observed) = cluster();
+    let plan = BackupPlan {
+        target: "/mnt".into(),
+        interval_ms: 60 * MINUTE,
+        keep: 7,
+        sealed: vec![],
+        last_ms: Some(NOW - 60 * MINUTE),
+        last_attempt_ms: 0,
+        problem: None,
+    };
+    let mut alert_for = |plan: BackupPlan| {
+        let volume = VolumeRecord { backup: Some(Box::new(plan)), ..volume(&[2]) };
+        ledger.volumes.insert(volume.id, volume);
+        alert_lines(&ledger, &observed).pop().unwrap_or_default()
+    };
+    assert_eq!(alert_for(plan.clone()), "");
+    assert!(
+        alert_for(BackupPlan { last_ms: Some(NOW - 180 * MINUTE), ..plan.clone() })
+            .contains("are late (last backup: 3h ago")
+    );
+    let failed = BackupPlan { problem: Some("the disk is full".into()), ..plan };
+    assert!(alert_for(failed.clone()).contains("the disk is full"));
+    // So are those of the cluster itself.
+    let (mut ledger, observed) = cluster();
+    ledger.settings.extension.backup = Some(Box::new(failed));
+    assert!(alert_lines(&ledger, &observed).pop().unwrap_or_default().contains("the disk is full"));
+}
+
+#[test]
+fn node_alert_names_the_problem() {
+    let (ledger, mut observed) = cluster();
+    let capacity = Capacity { cpu_millis: 2_000, memory_bytes: 8 << 30, disk_bytes: 1 << 40 };
+    let healthy = NodeState {
+        node: node(1),
+        sequence: 1,
+        address: ([10, 0, 0, 1], 7420).into(),
+        host_addresses: vec![],
+        version: String::new(),
+        capacity,
+        free: capacity,
+        memory_available_bytes: 4 << 30,
+        load_millis: 900,
+        machines: [0; 4],
+        images: vec![],
+        raft: RaftRole::Voter,
+        leader: None,
+        applied: (0, 0),
+        tombstones: Digest::default(),
+    };
+    let mut alert_for = |gossiped: NodeState, condition: NodeCondition| {
+        let view = observed.nodes.get_mut(&node(1)).unwrap();
+        (view.gossiped, view.condition) = (Some(Arc::new(gossiped)), condition);
+        alert_lines(&ledger, &observed).pop().unwrap_or_default()
+    };
+    let none = NodeCondition::default;
+    assert_eq!(alert_for(healthy.clone(), none()), "");
+    assert_eq!(alert_for(NodeState { memory_available_bytes: 0, ..healthy.clone() }, none()), "", "not known");
+    let busy = alert_for(NodeState { load_millis: 6_000, ..healthy.clone() }, none());
+    assert!(busy.contains("it is overloaded: 6.0 tasks want each core"));
+    let short = alert_for(NodeState { memory_available_bytes: 128 << 20, ..healthy.clone() }, none());
+    assert!(short.contains("128 MiB of memory are left"));
+    let full = Capacity { disk_bytes: 0, ..capacity };
+    assert!(alert_for(NodeState { free: full, ..healthy.clone() }, none()).contains("its disk is nearly full"));
+    let clock = alert_for(healthy.clone(), NodeCondition { clock_ahead_ms: Some(-5_000), ..none() });
+    assert!(clock.contains("its clock is 5.0s behind the cluster's -> on n1: timedatectl set-ntp true"));
+    let certificate = alert_for(healthy, NodeCondition { certificate_ends_ms: Some(NOW + 86_400_000), ..none() });
+    assert!(certificate.contains("its certificate ends in 1d 0h, and was not renewed"));
+}
+
+#[test]
+fn missing_voters_alert_is_listed_first() {
+    let (ledger, mut observed) = cluster();
+    let message = "losing n1 stops writes: bring n3 back".to_owned();
+    let quorum = Quorum { tolerance: Some(1), message, wanted: 3, alive: 3, cut_off_ms: None };
+    observed.nodes.get_mut(&node(3)).unwrap().liveness = Liveness::Down;
+    observed.quorum = Some(Quorum { tolerance: Some(0), alive: 2, ..quorum.clone() });
+    let all = alert_lines(&ledger, &observed);
+    assert!(all[0].starts_with("cluster voters: 2 of 3 vote; losing n1 stops writes") && all.len() == 2, "{all:?}");
+    observed.quorum = Some(Quorum { tolerance: None, cut_off_ms: Some(40_000), ..quorum.clone() });
+    let all = alert_lines(&ledger, &observed);
+    assert!(all[0].starts_with("cluster ledger: this node has heard no leader for 40s"), "{all:?}");
+    observed.quorum = Some(quorum);
+    assert_eq!(alert_lines(&ledger, &observed).len(), 1);
+}
+
+#[test]
+fn expiring_certificate_raises_alert_only_if_used() {
+    let (mut ledger, observed) = cluster();
+    let day = 86_400_000;
+    let mut spec = shell();
+    spec.options.domains = vec!["shop.example.org".into()];
+    service(&mut ledger, ServiceSpec { replicas: 0, ..ServiceSpec::new(spec) }, &[]);
+    let mut alert_for = |domain: &str, left_days: u64, error: Option<&str>| {
+        let certificate = Certificate {
+            chain: String::new(),
+            key: None,
+            not_before_ms: NOW - 60 * day,
+            not_after_ms: NOW + left_days * day,
+        };
+        let record = CertificateRecord {
+            tenant: "default".parse().unwrap(),
+            domain: domain.into(),
+            certificate: Some(certificate),
+            is_uploaded: false,
+            order: None,
+            last_error: error.map(str::to_owned),
+            failures: 1,
+            not_before_ms: 0,
+            revision: 1,
+        };
+        ledger.certificates = [((record.tenant.clone(), domain.to_owned()), Arc::new(record))].into_iter().collect();
+        alert_lines(&ledger, &observed).pop().unwrap_or_default()
+    };
+    assert_eq!(alert_for("shop.example.org", 30, None), "");
+    let message = "it ends in 5d 0h, and was not renewed: no answer from the server";
+    assert!(alert_for("*.example.org", 5, Some("no answer from the server")).contains(message));
+    assert_eq!(alert_for("other.example.org", 5, None), "", "nobody uses it");
+}
+
+#[test]
+fn leader_reports_firing_and_resolution_once() {
+    use raft_store::command::AlertCommand;
+    use raft_store::state::AlertRecord;
+    let second = |number: u64| (Duration::from_secs(number), NOW + number * 1_000);
+    let (mut ledger, mut observed) = cluster();
+    place(&mut ledger, 1, 2);
+    observed.nodes.get_mut(&node(2)).unwrap().liveness = Liveness::Down;
+    let alerts = evaluate(&ledger, &observed, NOW).alerts;
+    let (mut pending, mut reported) = (notifier::Pending::default(), BTreeMap::new());
+    assert_eq!(pending.due_commands(second(0), &reported, &alerts), []);
+    assert_eq!(pending.due_commands(second(2), &reported, &[]), [], "it was over at once");
+    assert_eq!(pending.due_commands(second(4), &reported, &alerts), []);
+    let commands = pending.due_commands(second(8), &reported, &alerts);
+    // One entry for the cluster, and one for the tenant.
+    assert_eq!(commands.len(), 2);
+    for command in commands {
+        let AlertCommand::Raise(updates) = command else { panic!("{command:?}") };
+        for it in updates {
+            let record = AlertRecord { key: it.key.clone(), reason: it.reason, since_ms: it.since_ms, revision: 1 };
+            reported.insert(it.key, record);
+        }
+    }
+    // Another leader knows it from the ledger.
+    let mut next = notifier::Pending::default();
+    assert_eq!(next.due_commands(second(60), &reported, &alerts), []);
+    assert_eq!(next.due_commands(second(62), &reported, &[]), []);
+    assert_eq!(next.due_commands(second(66), &reported, &alerts), [], "it fails again");
+    assert_eq!(next.due_commands(second(70), &reported, &[]), []);
+    let resolved = next.due_commands(second(80), &reported, &[]);
+    assert!(
+        resolved.len() == 2 && resolved.iter().all(|command| matches!(command, AlertCommand::Resolve(_))),
+        "{resolved:?}"
+    );
+}

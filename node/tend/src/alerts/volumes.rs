@@ -1,0 +1,69 @@
+//! Volumes whose content is lost, whose copies are fewer or older than wished, and whose backups are late.
+
+use fabric::model::{VolumePrimary, VolumeRecord, backup_warning};
+use raft_store::state::State;
+use smartnode_api::types::AlertKind;
+
+use super::{Alert, Observed, command};
+
+/// The problem of a volume whose content is lost, unless there is a copy.
+fn data_loss(state: &State, volume: &VolumeRecord, primary: VolumePrimary) -> Option<(&'static str, String)> {
+    let node = state.name_of(primary.node);
+    let is_removed = !state.nodes.contains_key(&primary.node);
+    let cause = match (primary.lost, is_removed) {
+        (true, _) => format!("its content is gone from the disk of {node}"),
+        (false, true) => format!("its content was on {node}, which was removed from the cluster"),
+        (false, false) => return None,
+    };
+    // A machine that uses it goes on with a copy.
+    let has_copy =
+        volume.copies.iter().map(|copy| copy.node).chain(primary.from).any(|node| state.nodes.contains_key(&node));
+    (!has_copy).then(|| ("lost", format!("{cause}, and no other node has a copy")))
+}
+
+/// The alert for a damaged primary. It lasts until the content is replaced or accepted.
+fn damage(state: &State, volume: &VolumeRecord, primary: VolumePrimary) -> Option<Alert> {
+    let damage = volume.damage()?;
+    let (copy, verb) = match state.resume_plan(volume).nodes.first() {
+        Some(node) => (format!("{} has a copy", state.name_of(*node)), "repair"),
+        None => ("no other node has a copy".to_owned(), "inspect"),
+    };
+    Some(Alert {
+        kind: AlertKind::Volume,
+        tenant: Some(volume.tenant.clone()),
+        name: volume.name.to_string(),
+        code: "damaged",
+        reason: format!("damaged on {} ({}); {copy}", state.name_of(primary.node), damage.reason),
+        since_ms: None,
+        hint: command(&volume.tenant, &format!("volume {verb} {}", volume.name)),
+    })
+}
+
+/// All volumes that are not well.
+pub fn alerts(state: &State, observed: &Observed, now_ms: u64) -> Vec<Alert> {
+    let mut all = Vec::new();
+    for volume in state.volumes.values().filter(|volume| !volume.deleted) {
+        let Some(primary) = volume.primary else { continue };
+        if let Some(alert) = damage(state, volume, primary) {
+            all.push(alert);
+            continue;
+        }
+        let loss = data_loss(state, volume, primary);
+        // Missing content cannot be copied or backed up, so late copies and backups are no further problems.
+        let is_available = primary.settled && loss.is_none() && !observed.is_down(primary.node);
+        let copies = observed.volumes.get(&volume.id).filter(|_| is_available).map(|words| ("copies", words.clone()));
+        let backups = volume.backup.as_deref().filter(|_| is_available).and_then(|plan| backup_warning(plan, now_ms));
+        all.extend(loss.into_iter().chain(copies).chain(backups.map(|words| ("backup", words))).map(
+            |(code, reason)| Alert {
+                kind: AlertKind::Volume,
+                tenant: Some(volume.tenant.clone()),
+                name: volume.name.to_string(),
+                code,
+                reason,
+                since_ms: None,
+                hint: command(&volume.tenant, &format!("volume inspect {}", volume.name)),
+            },
+        ));
+    }
+    all
+}

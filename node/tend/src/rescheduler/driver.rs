@@ -1,0 +1,293 @@
+//! Runs the sweep: on hints (membership or ledger changed) and every few seconds without one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use fabric::ids::{MachineId, NodeId};
+use fabric::limits::SWEEP_INTERVAL;
+use fabric::model::{MachineRecord, RaftRole};
+use fabric::rpc::Refusal;
+use raft_store::codes;
+use raft_store::command::{Command, Outcome, PlaceItem, PlaceResult};
+use raft_store::lease::LeaseVerdict;
+use raft_store::state::State;
+use smartnode_machines::hosting::Hosting;
+use smartnode_machines::volumes::locality;
+use smartnode_member::cluster::Cluster;
+use smartnode_member::owners::owners;
+use tokio::time::Instant;
+
+use super::{candidates, first_of_group, merge_groups, rescheduler_of, sweep};
+
+/// Pause between two sweeps while a machine could not be placed or taken over yet.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Cares for machines while this node is a voter or standby. Returns when the node stops.
+pub async fn run(cluster: Cluster, hosting: Hosting) {
+    let (mut ledger, mut members) = (cluster.ledger.changed(), cluster.membership.members());
+    // A point in time, since a pause would begin anew with every change of a busy ledger.
+    let mut due = Instant::now() + SWEEP_INTERVAL;
+    let mut pass = 0;
+    loop {
+        tokio::select! {
+            biased;
+            () = cluster.shutdown.cancelled() => return,
+            changed = members.changed() => if changed.is_err() { return },
+            changed = ledger.changed() => {
+                let any_unplaced = cluster.ledger.read(|state| state.unplaced().next().is_some());
+                if changed.is_err() { return }
+                if !any_unplaced { continue }
+            }
+            () = tokio::time::sleep_until(due) => {}
+        }
+        let retry_after = sweep_once(&cluster, &hosting, pass).await;
+        pass += 1;
+        due = Instant::now() + retry_after.unwrap_or(SWEEP_INTERVAL);
+        if let Some(pause) = retry_after {
+            // The sweep has written to the ledger why machines are left, and that change would wake it at once.
+            tokio::select! {
+                biased;
+                () = cluster.shutdown.cancelled() => return,
+                () = tokio::time::sleep(pause) => {}
+            }
+        }
+    }
+}
+
+/// One sweep. Returns the time until the next one if something that is left may succeed soon.
+async fn sweep_once(cluster: &Cluster, hosting: &Hosting, pass: usize) -> Option<Duration> {
+    let nodes = reschedulers(cluster);
+    if !nodes.contains(&cluster.me) {
+        return None;
+    }
+    let owners = owners(cluster);
+    // The ledger's time, since apply judges by it: proposals by a clock ahead of it would be refused again and again.
+    let now_ms = cluster.ledger.time().as_millis() as u64;
+    let (plan, records) = cluster.ledger.read(|state| {
+        // Machines that wait for their disks must not hold up those that can go elsewhere.
+        let machines = state.machines.values().filter(|machine| !state.waits_for_disk(machine));
+        let is_assigned =
+            |machine: &MachineRecord| rescheduler_of(first_of_group(state, machine), &nodes) == Some(cluster.me);
+        let plan = merge_groups(state, sweep(pass, now_ms, machines, is_assigned, &owners), &owners);
+        let ids = plan.place.iter().chain(plan.take_over.iter().map(|(machine, ..)| machine));
+        let records: BTreeMap<_, _> = ids.filter_map(|id| Some((*id, state.machines.get(id)?.clone()))).collect();
+        (plan, records)
+    });
+    let (mut retry, mut lease_wait) = (false, None);
+    for (machine, epoch) in plan.forget {
+        retry |= cluster.submit(Command::Forget { machine, epoch }).await.is_err();
+    }
+    for (machine, from, epoch) in plan.forget_lost {
+        retry |= forget_lost(cluster, machine, from, epoch).await;
+    }
+    for (machine, id, from_epoch) in plan.abort {
+        retry |= cluster.submit(Command::MoveAbort { machine, id, from_epoch }).await.is_err();
+    }
+    // A lease belongs to a node, so one refusal counts for all machines of that node that need the lease alike.
+    let mut held = BTreeSet::new();
+    for (machine, from, epoch) in plan.take_over {
+        let Some(record) = records.get(&machine) else { continue };
+        let is_leased = cluster.ledger.read(|state| state.is_leased(record));
+        if held.contains(&(from, is_leased)) {
+            continue;
+        }
+        match take_over(cluster, hosting, record, (from, epoch)).await {
+            Takeover::Done => {}
+            Takeover::Retry => retry = true,
+            Takeover::RetryAfter(pause) => {
+                held.insert((from, is_leased));
+                lease_wait = Some(lease_wait.map_or(pause, |shortest: Duration| shortest.min(pause)));
+            }
+        }
+    }
+    if !plan.place.is_empty() {
+        retry |= place(cluster, hosting, &plan.place, &records).await;
+    }
+    retry.then_some(RETRY_DELAY).into_iter().chain(lease_wait).min()
+}
+
+/// Result of an attempt to take a machine over.
+enum Takeover {
+    /// There is nothing to try again.
+    Done,
+    /// It failed, and may succeed soon.
+    Retry,
+    /// The lease of the old owner has not ended: try again after this time.
+    RetryAfter(Duration),
+}
+
+/// Pause before a refused takeover is tried again: until the lease of the old owner ends, and at most [`RETRY`].
+async fn until_lease_ends(cluster: &Cluster, from: NodeId, exclusive: bool) -> Duration {
+    // Leaders report times in whole milliseconds.
+    let min_delay = Duration::from_millis(1);
+    match cluster.ledger.check_lease(from, exclusive).await {
+        Ok(LeaseVerdict::Held { until }) => RETRY_DELAY.min(until.saturating_sub(cluster.clock.boottime()) + min_delay),
+        Ok(LeaseVerdict::Expired { .. }) => min_delay,
+        // A new leader cannot judge leases at first.
+        Ok(LeaseVerdict::Unknown) => RETRY_DELAY / 5,
+        Err(_) => RETRY_DELAY,
+    }
+}
+
+/// The live voters and standbys, as this node sees them; empty if this node is neither.
+pub fn reschedulers(cluster: &Cluster) -> BTreeSet<NodeId> {
+    let status = cluster.ledger.status();
+    if status.role == RaftRole::Spare {
+        return BTreeSet::new();
+    }
+    let members = cluster.membership.members();
+    let members = members.borrow();
+    let alive = |node: &NodeId| *node == cluster.me || members.get(node).is_some_and(|member| member.is_active());
+    status.voters.iter().chain(&status.standbys).copied().filter(alive).collect()
+}
+
+/// Removes the record of a machine that is to be deleted and whose owner is dead. True if that failed and may succeed
+/// soon.
+pub async fn forget_lost(cluster: &Cluster, machine: MachineId, from: NodeId, epoch: u64) -> bool {
+    // The leader judges the lease, and puts the term of its judgement here.
+    let forget = Command::ForgetLost { machine, epoch, from, leader_term: 0 };
+    match cluster.submit(forget).await {
+        Ok(_) => {
+            tracing::info!(machine = %machine.short(), from = %from.short(), "deleted without its dead node");
+            false
+        }
+        // Some nodes run an earlier version, so the owner has to return or be removed first.
+        Err(refusal) if refusal.code == codes::FEATURE_LEVEL => false,
+        Err(refusal) => {
+            tracing::debug!(machine = %machine.short(), reason = %refusal, "not deleted yet");
+            true
+        }
+    }
+}
+
+/// Proposes nodes for a batch of machines. True if some have none yet.
+pub async fn place(
+    cluster: &Cluster,
+    hosting: &Hosting,
+    machines: &[MachineId],
+    records: &BTreeMap<MachineId, MachineRecord>,
+) -> bool {
+    let mut rest: Vec<&MachineRecord> = machines.iter().filter_map(|id| records.get(id)).collect();
+    // Machines of a service are spread over nodes, so each one is placed after the placement of the one before is
+    // known.
+    let _guard = match rest.iter().any(|record| record.spec.service().is_some()) {
+        true => Some(cluster.placement_lock.lock().await),
+        false => None,
+    };
+    let mut retry = false;
+    while !rest.is_empty() {
+        let mut services = BTreeSet::new();
+        let is_first = |record: &&MachineRecord| {
+            record.spec.service().is_none_or(|service| services.insert((record.tenant.clone(), service.to_owned())))
+        };
+        let (batch, deferred) = rest.into_iter().partition(is_first);
+        match place_batch(cluster, hosting, batch).await {
+            Ok(unplaced) => retry |= unplaced,
+            Err(failure) => {
+                tracing::warn!(reason = %failure, "machines were not placed");
+                return true;
+            }
+        }
+        rest = deferred;
+    }
+    retry
+}
+
+async fn place_batch(cluster: &Cluster, hosting: &Hosting, records: Vec<&MachineRecord>) -> Result<bool, Refusal> {
+    let machines: Vec<MachineId> = records.iter().map(|record| record.id).collect();
+    let (mut items, mut no_candidates) = (Vec::new(), false);
+    for record in records {
+        let mut item = place_item(cluster, hosting, record).await;
+        item.candidates = locality::newest_first(cluster, hosting, record, item.candidates).await;
+        no_candidates |= item.candidates.is_empty();
+        // An unchanged reason is not written again: the change would wake this sweep, in a loop as fast as the disk.
+        if !item.candidates.is_empty() || item.reason != record.wait_reason {
+            items.push(item);
+        }
+    }
+    if items.is_empty() {
+        return Ok(no_candidates);
+    }
+    cluster.submit(Command::Place { items }).await?;
+    Ok(no_candidates || any_unplaced(cluster, &machines))
+}
+
+/// Whether the ledger has found no node for some of these machines.
+fn any_unplaced(cluster: &Cluster, machines: &[MachineId]) -> bool {
+    let is_unplaced = |state: &State, id: &MachineId| state.machines.get(id).is_some_and(|m| m.placement.is_none());
+    cluster.ledger.read(|state| machines.iter().any(|id| is_unplaced(state, id)))
+}
+
+/// One machine's part of a placement, with the reason when no node can take it.
+async fn place_item(cluster: &Cluster, hosting: &Hosting, record: &MachineRecord) -> PlaceItem {
+    let (wait_reason, spec, machines) = cluster.ledger.read(|state| {
+        let group = state.scheduling_group(record);
+        (state.waits_for_move(record), group.spec(), group.describe())
+    });
+    if let Some(reason) = wait_reason.filter(|_| record.placement.is_none()) {
+        let (machine, expected_epoch) = (record.id, record.epoch);
+        return PlaceItem { machine, expected_epoch, candidates: Vec::new(), reason: Some(reason) };
+    }
+    let combined = MachineRecord { spec, ..record.clone() };
+    let inventory = cluster.inventory(record);
+    let mut eligible = locality::nodes_with_volumes(cluster, record, &inventory);
+    let (mut nodes, mut reason) = candidates(&combined, &eligible);
+    let is_stuck = nodes.is_empty() || record.failures > 0;
+    if is_stuck && record.placement.is_none() && !record.spec.options.volumes.is_empty() {
+        eligible = locality::nodes_in_sync(cluster, hosting, record, &inventory).await;
+        (nodes, reason) = candidates(&combined, &eligible);
+    }
+    let reason = reason.map(|reason| {
+        let message = reason.for_group(machines.as_deref()).to_string();
+        locality::waiting_reason(cluster, record, &eligible).unwrap_or(message)
+    });
+    PlaceItem { machine: record.id, expected_epoch: record.epoch, candidates: nodes, reason }
+}
+
+async fn take_over(
+    cluster: &Cluster,
+    hosting: &Hosting,
+    record: &MachineRecord,
+    (from, epoch): (NodeId, u64),
+) -> Takeover {
+    let PlaceItem { candidates, reason, .. } = place_item(cluster, hosting, record).await;
+    let reason = reason.unwrap_or_else(|| "its node was confirmed dead".into());
+    let candidates = locality::newest_first(cluster, hosting, record, candidates).await;
+    let is_recorded = cluster.ledger.read(|state| {
+        let wait_reason = state.takeover_wait_reason(record, &candidates, &reason);
+        wait_reason.is_some() && state.scheduling_group(record).machines()[0].wait_reason == wait_reason
+    });
+    if is_recorded {
+        // The ledger has this reason already, and another proposal would only write it again.
+        return Takeover::Done;
+    }
+    let takeover = Command::Takeover {
+        machine: record.id,
+        epoch,
+        from,
+        candidates,
+        leader_term: 0, // the leader judges the lease, and puts the term of its judgement here
+        reason,
+    };
+    match cluster.submit(takeover).await {
+        Ok(Outcome::Placed { items }) => match items.into_iter().next() {
+            Some(PlaceResult::Refused { refusal, .. }) => {
+                tracing::debug!(machine = %record.name, reason = %refusal.message, "no node can take it over");
+                Takeover::Retry
+            }
+            _ => {
+                tracing::info!(machine = %record.name, from = %from.short(), "taken over from a dead node");
+                Takeover::Done
+            }
+        },
+        Ok(_) => Takeover::Done,
+        Err(error) => {
+            tracing::debug!(machine = %record.name, reason = %error, "not taken over yet");
+            if [codes::LEASE_HELD, codes::LEASE_UNKNOWN].contains(&error.code.as_str()) {
+                let is_leased = cluster.ledger.read(|state| state.is_leased(record));
+                return Takeover::RetryAfter(until_lease_ends(cluster, from, is_leased).await);
+            }
+            Takeover::Retry
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Machines without a living owner: a pure sweep that says what to place and what to take over.
+//!
+//! Caretakers are the live voters and standbys; each machine has one of them, chosen by rendezvous hash. Two caretakers
+//! of one machine are harmless, since the ledger accepts one proposal for each epoch. An exclusive machine whose owner
+//! is dead waits for the end of the owner's lease; other machines may start elsewhere as soon as membership confirms
+//! the death. The ledger judges again when it applies a proposal.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::ids::{MachineId, MoveId, NodeId};
+use fabric::limits::{PLACE_BATCH_MAX, TAKEOVERS_IN_FLIGHT_MAX};
+use fabric::model::{Desired, MachineRecord};
+use raft_store::state::{State, unsettled_move};
+use smartnode_member::owners::OwnerState;
+use smartnode_member::schedule::{self, Inventory, ScheduleError};
+
+pub mod driver;
+
+/// Steps that a sweep has found necessary.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Sweep {
+    /// Machines that have no owner and may be placed now.
+    pub place: Vec<MachineId>,
+    /// Machines to take from an owner that is dead, with that owner and its epoch.
+    pub take_over: Vec<(MachineId, NodeId, u64)>,
+    /// Deleted machines without an owner: their records can be removed.
+    pub forget: Vec<(MachineId, u64)>,
+    /// Machines to be deleted whose owner is dead, with that owner and its epoch: their records can be removed, too.
+    /// When the node returns, it quarantines the disks.
+    pub forget_lost: Vec<(MachineId, NodeId, u64)>,
+    /// Moves of stopped machines whose owner died: an abort frees what is reserved for them.
+    pub abort: Vec<(MachineId, MoveId, u64)>,
+}
+
+/// The caretaker of a machine: the live voter or standby with the highest rendezvous hash.
+pub fn rescheduler_of(machine: MachineId, reschedulers: &BTreeSet<NodeId>) -> Option<NodeId> {
+    let weight = |node: &NodeId| *blake3::Hasher::new().update(&node.0).update(&machine.0).finalize().as_bytes();
+    reschedulers.iter().copied().max_by_key(weight)
+}
+
+/// The nodes to propose for a machine, or the reason why there are none. If others get a node together with it, its spec
+/// has the resources of all.
+///
+/// A machine with an unsettled move has its disk at the two ends of that move, so only these are proposed, even if they
+/// take no new machines. Nodes on which the machine has failed come last: a node on which everything fails is idle, and
+/// so may look best.
+pub fn candidates(machine: &MachineRecord, inventory: &Inventory) -> (Vec<NodeId>, Option<ScheduleError>) {
+    let ends = machine.placement.as_ref().and_then(unsettled_move);
+    if let Some((owner, source)) = ends.filter(|(_, source)| inventory.contains_key(source)) {
+        let alive = |node: &NodeId| inventory.get(node).is_some_and(|node| node.alive);
+        return ([source, owner].into_iter().filter(alive).collect(), None);
+    }
+    match schedule::plan(machine.id, &machine.spec, inventory) {
+        Ok(mut candidates) => {
+            if machine.spec.options.history.failed_on.is_empty() {
+                // Below feature level 4 the ledger does not note on which nodes a machine has failed.
+                let next = machine.failures as usize % candidates.len().max(1);
+                candidates.rotate_left(next);
+            }
+            (candidates, None)
+        }
+        Err(error) => (Vec::new(), Some(error)),
+    }
+}
+
+/// Keeps at most `most` items, different ones at each turn: machines that find no node must not keep the others
+/// waiting.
+fn truncate_fairly<T>(items: &mut Vec<T>, limit: usize, pass: usize) {
+    if items.len() > limit {
+        let first = pass.wrapping_mul(limit) % items.len();
+        items.rotate_left(first);
+        items.truncate(limit);
+    }
+}
+
+/// Decides for the machines that `is_mine` assigns to this caretaker. `turn` counts the sweeps.
+pub fn sweep<'a>(
+    pass: usize,
+    now_ms: u64,
+    machines: impl Iterator<Item = &'a MachineRecord>,
+    is_assigned: impl Fn(&MachineRecord) -> bool,
+    owners: &BTreeMap<NodeId, OwnerState>,
+) -> Sweep {
+    let mut plan = Sweep::default();
+    for machine in machines {
+        let owner = machine.placement.map(|at| owners.get(&at.node).copied().unwrap_or(OwnerState::Removed));
+        // Most machines have an owner that is alive, so that is checked first.
+        if matches!(owner, Some(OwnerState::Alive | OwnerState::Away)) || !is_assigned(machine) {
+            continue;
+        }
+        match (&machine.placement, machine.desired) {
+            (None, Desired::Deleted) => plan.forget.push((machine.id, machine.epoch)),
+            (None, Desired::Running) if machine.not_before_ms <= now_ms => plan.place.push(machine.id),
+            (None, _) => {}
+            (Some(placement), Desired::Running) => plan.take_over.push((machine.id, placement.node, placement.epoch)),
+            (Some(placement), Desired::Deleted) => plan.forget_lost.push((machine.id, placement.node, placement.epoch)),
+            // A stopped machine is not taken over: its disk waits for its node. If a user starts it, it is placed anew.
+            (Some(placement), Desired::Stopped) => {
+                plan.abort.extend(placement.moving.map(|moving| (machine.id, moving.id, placement.epoch)));
+            }
+        }
+    }
+    truncate_fairly(&mut plan.place, PLACE_BATCH_MAX, pass);
+    truncate_fairly(&mut plan.take_over, TAKEOVERS_IN_FLIGHT_MAX, pass);
+    truncate_fairly(&mut plan.forget, PLACE_BATCH_MAX, pass);
+    truncate_fairly(&mut plan.forget_lost, PLACE_BATCH_MAX, pass);
+    truncate_fairly(&mut plan.abort, PLACE_BATCH_MAX, pass);
+    plan
+}
+
+/// The machine that stands for its group, so that all its machines have one caretaker.
+pub fn first_of_group(state: &State, machine: &MachineRecord) -> MachineId {
+    state.group(machine).iter().map(|other| other.id).min().unwrap_or(machine.id)
+}
+
+/// Leaves one proposal for all machines that share volumes, since the ledger gives them a node together. If a machine
+/// waits for a volume that a stopped one keeps on a dead node, that one is taken from there.
+pub fn merge_groups(state: &State, plan: Sweep, owners: &BTreeMap<NodeId, OwnerState>) -> Sweep {
+    let is_dead = |node: &NodeId| !matches!(owners.get(node), Some(OwnerState::Alive | OwnerState::Away));
+    let (mut place, mut take, mut groups) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    // The one whose disk binds all of them to the ends of a move comes first.
+    let leader = |machine: &MachineRecord| {
+        let group = state.migration_group(machine);
+        let placed = group.machines().iter().filter_map(|other| Some((other.id, other.placement?)));
+        let first = placed.min_by_key(|(id, placement)| (unsettled_move(placement).is_none(), *id));
+        first.map(|(id, placement)| (id, placement.node, placement.epoch))
+    };
+    take.extend(plan.take_over.iter().filter_map(|(id, ..)| leader(state.machines.get(id)?)));
+    for machine in plan.place.iter().filter_map(|id| state.machines.get(id)) {
+        let holder = state.group_anchor(machine).filter(|holder| holder.placement.is_some_and(|at| is_dead(&at.node)));
+        match holder {
+            Some(holder) => take.extend(leader(holder)),
+            None if groups.insert(state.scheduling_group(machine).ids().into_iter().min()) => place.push(machine.id),
+            None => {}
+        }
+    }
+    Sweep { place, take_over: take.into_iter().collect(), ..plan }
+}
+
+#[cfg(test)]
+mod tests;

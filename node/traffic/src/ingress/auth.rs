@@ -1,0 +1,108 @@
+//! Takes knocks at a front door to a node that can decide about them, and remembers good passes for a moment.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use fabric::ids::Digest;
+use fabric::model::Name;
+use fabric::rpc::{Kind, Refusal, Router};
+use fabric::shares::Shares;
+use fabric::{records, wire};
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_door::login::{AuthCheckV1, AuthVerdictV1, IdentityV1};
+use smartnode_member::rpc;
+use tokio::time::Instant;
+
+use super::sessions::decide;
+use crate::context::{Context, Starting, started};
+
+/// Asks a voter about a knock.
+const AUTH_CHECK: Kind = 380;
+/// A pass is checked again after the first time, and holds for the second while no voter answers.
+const CACHE_TTL: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
+/// Passes that are remembered.
+const CACHE_MAX: usize = 10_000;
+/// Knocks under way, of all tenants and of one.
+const CHECKS_MAX: [usize; 2] = [128, 16];
+/// How long a knock waits for its turn.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The question of [`KNOCK`]: tenant, host, and what was shown.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct AuthCheckRequestV1(Name, String, AuthCheckV1);
+
+/// Its answer.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct AuthCheckResponseV1(AuthVerdictV1);
+
+records!(AuthCheckRequestV1 = (587, 1), AuthCheckResponseV1 = (588, 1));
+
+/// Serves [`KNOCK`].
+pub fn register(router: &mut Router, starting: &Starting) {
+    let here = starting.clone();
+    router.on(AUTH_CHECK, move |_, body| serve(here.clone(), body));
+}
+
+async fn serve(starting: Starting, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let AuthCheckRequestV1(tenant, host, check) = rpc::read(&body)?;
+    Ok(wire::encode(&AuthCheckResponseV1(decide(&*started(&starting)?, &tenant, &host, check).await?)))
+}
+
+/// The knocks at one front door.
+pub struct Authenticator {
+    context: Arc<Context>,
+    cache: Mutex<BTreeMap<Digest, (Instant, IdentityV1)>>,
+    permits: Arc<Shares<Name>>,
+}
+
+impl Authenticator {
+    /// For this node.
+    pub fn new(context: Arc<Context>) -> Self {
+        Authenticator { context, cache: Mutex::default(), permits: Shares::new(CHECKS_MAX[0], CHECKS_MAX[1]) }
+    }
+
+    async fn check_uncached(&self, tenant: &str, host: &str, check: AuthCheckV1) -> Option<AuthVerdictV1> {
+        let tenant: Name = tenant.parse().ok()?;
+        let _permit = tokio::time::timeout(QUEUE_TIMEOUT, self.permits.wait(&tenant)).await.ok()?;
+        if let Ok(verdict) = decide(&self.context, &tenant, host, check.clone()).await {
+            return Some(verdict);
+        }
+        let response = self
+            .context
+            .cluster
+            .call_voters(AUTH_CHECK, wire::encode(&AuthCheckRequestV1(tenant, host.to_owned(), check)));
+        response.await.ok().map(|AuthCheckResponseV1(verdict)| verdict)
+    }
+
+    /// The verdict about a knock at a host of a tenant.
+    pub async fn verdict(&self, tenant: &str, host: &str, check: AuthCheckV1) -> AuthVerdictV1 {
+        let AuthCheckV1::Session(cookie) = &check else {
+            return self.check_uncached(tenant, host, check).await.unwrap_or(AuthVerdictV1::Unavailable);
+        };
+        let (key, cache) = (Digest::of(format!("{tenant} {host} {cookie}").as_bytes()), || {
+            self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        });
+        let cached = |age| {
+            cache()
+                .get(&key)
+                .filter(|(at, _)| at.elapsed() < age)
+                .map(|(_, identity)| AuthVerdictV1::Allow(identity.clone()))
+        };
+        if let Some(verdict) = cached(CACHE_TTL[0]) {
+            return verdict;
+        }
+        let Some(verdict) = self.check_uncached(tenant, host, check).await else {
+            return cached(CACHE_TTL[1]).unwrap_or(AuthVerdictV1::Unavailable);
+        };
+        let mut cache = cache();
+        cache.remove(&key);
+        if let AuthVerdictV1::Allow(identity) = &verdict {
+            if cache.len() >= CACHE_MAX {
+                cache.pop_first();
+            }
+            cache.insert(key, (Instant::now(), identity.clone()));
+        }
+        verdict
+    }
+}

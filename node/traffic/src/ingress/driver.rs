@@ -1,0 +1,262 @@
+//! Runs this node's front door: keeps its table and its ports as the ledger has them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use fabric::events::NewEvent;
+use fabric::human::with_causes;
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::{PortKind, Role, Subnet};
+use raft_store::command::{Command, TenantPolicyCommand};
+use raft_store::feed::IngressView;
+use raft_store::ledger::Ledger;
+use smartnode_door::forwarded::TrustedProxies;
+use smartnode_door::port::{Ingress, ListenerHandle, Scheme};
+use smartnode_door::table::{MachinePort, Table};
+use smartnode_member::cluster::{Cluster, pause};
+use smartnode_settings::ingress::{Acme, IngressPorts};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::auth::Authenticator;
+use super::routes::TableBuilder;
+use super::upstreams::NodeUpstreams;
+use super::{orders, rates};
+use crate::context::Context;
+
+/// Health and published ports are looked at this often.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The table is made anew after this at the latest: certificates become valid, and orders end.
+const REBUILD_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a starting front door waits for domains before it opens its ports. If there are none, nobody needs it
+/// meanwhile.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Pause between two tries to tell the ledger the ports.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// A front door that runs.
+#[derive(Debug)]
+pub struct IngressHandle {
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+impl IngressHandle {
+    /// Closes it, and waits a moment for requests under way.
+    pub async fn stop(self) {
+        self.stop.cancel();
+        // It can only fail when the whole program ends.
+        let _ = self.task.await;
+    }
+}
+
+/// Makes this node a front door, if it is told to be one, which believes the `trusted` proxies before it.
+pub fn start(
+    context: &Arc<Context>,
+    setting: IngressPorts,
+    acme: Option<Acme>,
+    trusted: Vec<Subnet>,
+) -> Option<IngressHandle> {
+    tokio::spawn(record_ports(context.cluster.clone(), setting.0.into_iter().flatten().collect()));
+    let ports = setting.0?;
+    let stop = CancellationToken::new();
+    let task = tokio::spawn(run(context.clone(), ports, acme, TrustedProxies(trusted), stop.clone()));
+    Some(IngressHandle { stop, task })
+}
+
+/// Tells the ledger the ports of this node's front door, or that it has none any more: tokens publish none of them.
+async fn record_ports(cluster: Cluster, ports: Vec<u16>) {
+    let (node, command) = (
+        cluster.me,
+        Command::Wall(Box::new(TenantPolicyCommand::IngressPorts { node: cluster.me, ports: ports.clone() })),
+    );
+    loop {
+        let is_fresh = cluster.ledger.linearizable().await.is_ok();
+        let (level, current) = cluster
+            .ledger
+            .read(|it| (it.settings.feature_level, it.settings.extension.ingress_ports.get(&node).cloned()));
+        let is_recorded = is_fresh && current.unwrap_or_default() == ports;
+        if is_recorded
+            || (is_fresh && level >= command.needs_level() && cluster.submit(command.clone()).await.is_ok())
+            || !pause(&cluster, RETRY_DELAY).await
+        {
+            return;
+        }
+    }
+}
+
+async fn run(
+    context: Arc<Context>,
+    ports: [u16; 2],
+    acme: Option<Acme>,
+    trusted: TrustedProxies,
+    stop: CancellationToken,
+) {
+    let (tables, table_rx) = watch::channel(Arc::<Table>::default());
+    let (cluster, hosting) = (context.cluster.clone(), context.hosting.clone());
+    let upstreams =
+        NodeUpstreams { cluster, hosting, waking: Mutex::default(), auth: Authenticator::new(context.clone()) };
+    let ingress = match Ingress::new(Arc::new(upstreams), table_rx.clone(), trusted) {
+        Ok(ingress) => ingress,
+        Err(error) => return tracing::error!(reason = with_causes(&error), "this node cannot be a front door"),
+    };
+    let (config_tx, config) = watch::channel(Arc::<IngressView>::default());
+    let mut controller = Controller {
+        context: &context,
+        ingress: &ingress,
+        ports,
+        tables,
+        config: config.clone(),
+        state: State::default(),
+    };
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => {}
+        () = controller.run() => {}
+        () = watch_config(&context.cluster.ledger, &config_tx) => {}
+        () = rates::run(&context.cluster, &context.ingress.rates, table_rx) => {}
+        () = order_certificates(&context.cluster, acme, config) => {}
+    }
+    drop(controller);
+    ingress.stop().await;
+}
+
+/// Follows the domains and certificates of the ledger.
+async fn watch_config(ledger: &Ledger, config_tx: &watch::Sender<Arc<IngressView>>) {
+    loop {
+        let current = config_tx.borrow().clone();
+        config_tx.send_replace(ledger.next_ingress_view(current).await);
+    }
+}
+
+/// Orders certificates where that is possible.
+async fn order_certificates(cluster: &Cluster, acme: Option<Acme>, config: watch::Receiver<Arc<IngressView>>) {
+    match acme {
+        // Workers get no private keys from the ledger.
+        Some(acme) if cluster.role == Role::Voter => orders::run(cluster.clone(), acme, config).await,
+        _ => std::future::pending().await,
+    }
+}
+
+/// State between two looks.
+#[derive(Default)]
+struct State {
+    routes: TableBuilder,
+    open: BTreeMap<u16, ListenerHandle>,
+    /// Why ports are closed.
+    closed: BTreeMap<u16, String>,
+    /// The last table was made of this and the next two fields.
+    config: Arc<IngressView>,
+    ready: BTreeSet<(NodeId, MachineId)>,
+    https: Option<u16>,
+    /// All ports of machines in that table.
+    endpoints: BTreeSet<MachinePort>,
+}
+
+struct Controller<'a> {
+    context: &'a Context,
+    ingress: &'a Ingress,
+    ports: [u16; 2],
+    tables: watch::Sender<Arc<Table>>,
+    config: watch::Receiver<Arc<IngressView>>,
+    state: State,
+}
+
+impl Controller<'_> {
+    async fn run(&mut self) {
+        let mut built_at = None::<Instant>;
+        // Without a table, the front door would answer that there is nothing at the client's address.
+        let _timed_out = timeout(STARTUP_TIMEOUT, self.config.changed()).await;
+        let config = self.config.borrow_and_update().clone();
+        (self.state.ready, self.state.config) = (self.ready(&config), config);
+        self.rebuild_table();
+        loop {
+            let config = self.config.borrow_and_update().clone();
+            self.open_ports();
+            let (ready, https) = (self.ready(&config), self.https());
+            let is_old = built_at.is_none_or(|built_at| built_at.elapsed() > REBUILD_INTERVAL);
+            let is_same = Arc::ptr_eq(&config, &self.state.config) && ready == self.state.ready;
+            if is_old || !is_same || https != self.state.https {
+                built_at = Some(Instant::now());
+                (self.state.config, self.state.ready, self.state.https) = (config, ready, https);
+                self.rebuild_table();
+            }
+            // A request to a machine that goes may have left its connection idle since the last look. The machine stays as
+            // long as it has any.
+            self.ingress.prune(|endpoint| self.state.endpoints.contains(endpoint));
+            tokio::select! {
+                biased;
+                Ok(()) = self.config.changed() => {}
+                () = sleep(POLL_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// The machines that are ready, of those that domains lead to.
+    fn ready(&self, config: &IngressView) -> BTreeSet<(NodeId, MachineId)> {
+        let cluster = &self.context.cluster;
+        let (active, supplements) = (cluster.membership.active(), cluster.gossip.supplements());
+        let placed = config.routes.iter().filter_map(|route| Some((route.node?, route.machine)));
+        let is_up = |node: NodeId| node == cluster.me || active.contains_key(&node);
+        placed.filter(|(node, machine)| is_up(*node) && !supplements.is_unready(*node, *machine)).collect()
+    }
+
+    /// The port of HTTPS, if it is open.
+    fn https(&self) -> Option<u16> {
+        self.state.open.contains_key(&self.ports[1]).then_some(self.ports[1])
+    }
+
+    fn rebuild_table(&mut self) {
+        let State { routes, config, ready, https, endpoints, .. } = &mut self.state;
+        let is_ready = |node, machine| ready.contains(&(node, machine));
+        let now = (self.context.cluster.now_ms(), *https);
+        let table = routes.build(config, &self.context.ingress.metrics, now, is_ready);
+        *endpoints = table.endpoints().collect();
+        self.tables.send_replace(Arc::new(table));
+    }
+
+    /// Opens the ports of the front door, and closes those that a machine publishes.
+    fn open_ports(&mut self) {
+        let published = self.context.cluster.ledger.published_ports();
+        let mut closed = BTreeMap::new();
+        for (port, scheme) in self.ports.into_iter().zip([Scheme::Http, Scheme::Https]) {
+            if published.iter().any(|one| (one.kind.host_protocol(), one.port.host_port) == (PortKind::Tcp, port)) {
+                self.state.open.remove(&port);
+                closed.insert(port, format!("port {port} is published by a machine"));
+                continue;
+            }
+            if self.state.open.contains_key(&port) {
+                continue;
+            }
+            match self.ingress.listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)), scheme) {
+                Ok(listening) => {
+                    tracing::info!(port, "the front door is open");
+                    self.state.open.insert(port, listening);
+                }
+                Err(error) => drop(closed.insert(port, with_causes(&error))),
+            }
+        }
+        self.report_closed(closed);
+    }
+
+    /// Reports once why a port is closed.
+    fn report_closed(&mut self, closed: BTreeMap<u16, String>) {
+        for (_, reason) in closed.iter().filter(|(port, reason)| self.state.closed.get(*port) != Some(*reason)) {
+            let name = self.context.cluster.name.to_string();
+            let message = format!("{name} is no front door there: {reason}");
+            tracing::warn!("{message}");
+            self.context.cluster.events.record(NewEvent {
+                kind: "front-door-closed",
+                subject: name,
+                message,
+                data: vec![],
+            });
+        }
+        self.state.closed = closed;
+    }
+}

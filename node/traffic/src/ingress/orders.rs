@@ -1,0 +1,299 @@
+//! Orders certificates from an ACME server when they are due. The ledger lets one front door at a time order for a
+//! domain.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::codes;
+use fabric::human::with_causes;
+use fabric::model::{INTERNAL_DOMAIN, Name};
+use fabric::rpc::Refusal;
+use raft_store::command::{self, AcmeAccount, CertificateCommand, Command, IngressCommand};
+use raft_store::feed::IngressView;
+use raft_store::state::CertificateRecord;
+use smartnode_door::acme::{AcmeClient, AcmeError};
+use smartnode_door::certificates::Certificate;
+use smartnode_member::cluster::Cluster;
+use smartnode_settings::ingress::Acme;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::routes::find;
+
+/// Domains are looked at this often when nothing changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// Pause between the record of an order in the ledger and the order itself. By then all front doors have the record, so
+/// the server finds its answer at each of them.
+const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
+/// Time after which another front door may repeat an order.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
+/// A first order that failed is repeated after this, and each further one after four times as long: servers allow few an hour.
+const BACK_OFF: Duration = Duration::from_secs(120);
+/// The same, at most.
+const BACK_OFF_MAX: Duration = Duration::from_secs(24 * 3600);
+/// An order that exceeds its tenant's share is retried after this time.
+const DEFERRAL: Duration = Duration::from_secs(1_800);
+
+/// Of each tenant the first domain that needs a new certificate: it has none, or less than a third of its validity is left.
+/// Domains whose tenant provides the certificate are left out.
+pub fn due(config: &IngressView, now_ms: u64) -> BTreeMap<&Name, &str> {
+    let needs_order = |tenant: &Name, host: &str| {
+        let is_fresh = |record: &CertificateRecord| {
+            let certificate = record.certificate.as_ref();
+            certificate.is_some_and(|found| {
+                let lifetime = found.not_after_ms.saturating_sub(found.not_before_ms);
+                found.not_after_ms.saturating_sub(now_ms) > lifetime / 3
+            })
+        };
+        let wildcard = host.split_once('.').map(|(_, wildcard)| (tenant.clone(), format!("*.{wildcard}")));
+        let covers = wildcard.and_then(|key| find(&config.certificates, &key)).is_some_and(is_fresh);
+        let own = find(&config.certificates, &(tenant.clone(), host.to_owned()));
+        let can_order = |record: &CertificateRecord| {
+            let is_ordered = record.order.as_ref().is_some_and(|order| order.until_ms > now_ms);
+            !record.is_uploaded && !is_ordered && record.not_before_ms <= now_ms && !is_fresh(record)
+        };
+        !covers && own.is_none_or(can_order)
+    };
+    // Other domains cannot be reached from outside, so an ACME server cannot check them.
+    let is_public =
+        |host: &str| host.rsplit_once('.').is_some_and(|(_, last)| last != INTERNAL_DOMAIN && last != "localhost");
+    let found =
+        config.routes.iter().rev().filter(|route| is_public(&route.host) && needs_order(&route.tenant, &route.host));
+    // Domains with a record go first, so that a new one above the tenant's certificate limit cannot block renewals.
+    let has_record =
+        |tenant: &Name, host: &str| find(&config.certificates, &(tenant.clone(), host.to_owned())).is_some();
+    found.fold(BTreeMap::new(), |mut first, route| {
+        let chosen = first.entry(&route.tenant).or_insert(route.host.as_str());
+        if has_record(&route.tenant, &route.host) || !has_record(&route.tenant, chosen) {
+            *chosen = &route.host;
+        }
+        first
+    })
+}
+
+/// How long a domain rests after so many failures in a row.
+fn retry_delay(failures: u32) -> Duration {
+    BACK_OFF.saturating_mul(4_u32.saturating_pow(failures.min(8))).min(BACK_OFF_MAX)
+}
+
+/// The cluster's account at the ACME server.
+#[derive(Default)]
+struct AccountCache {
+    /// Its credentials, and what orders certificates with them; none before the first order.
+    account: Option<(String, AcmeClient)>,
+    /// Credentials that the server does not know any more.
+    lost: Option<String>,
+}
+
+impl AccountCache {
+    async fn orderer(&mut self, cluster: &Cluster, acme: &Acme, config: &IngressView) -> Result<&AcmeClient, Refusal> {
+        let account = match self.account.take() {
+            Some(account) => account,
+            None => account(cluster, acme, config, self.lost.as_deref()).await?,
+        };
+        Ok(&self.account.insert(account).1)
+    }
+
+    fn invalidate(&mut self) {
+        self.lost = self.account.take().map(|(credentials, _)| credentials);
+    }
+}
+
+/// Orders what is due until it is dropped: one after the other, and tenants in turn.
+pub async fn run(cluster: Cluster, acme: Acme, mut config: watch::Receiver<Arc<IngressView>>) {
+    let mut cache = AccountCache::default();
+    loop {
+        let current = config.borrow_and_update().clone();
+        for (tenant, domain) in due(&current, cluster.ledger.now_ms()) {
+            // On an error, another front door orders it, or the ledger cannot be reached: there will be another look.
+            if let Err(refusal) = order(&cluster, &acme, &current, &mut cache, (tenant, domain)).await {
+                tracing::debug!(domain, reason = refusal.message, "its certificate is not ordered here");
+            }
+        }
+        tokio::select! {
+            biased;
+            Ok(()) = config.changed() => {}
+            () = sleep(POLL_INTERVAL) => {}
+        }
+    }
+}
+
+async fn order(
+    cluster: &Cluster,
+    acme: &Acme,
+    config: &IngressView,
+    cache: &mut AccountCache,
+    (tenant, domain): (&Name, &str),
+) -> Result<(), Refusal> {
+    let send = |send: CertificateCommand| {
+        let send = IngressCommand::Certificate {
+            tenant: tenant.clone(),
+            domain: domain.to_owned(),
+            command: send,
+            expected_revision: None,
+        };
+        cluster.submit(Command::Ingress { command: Box::new(send) })
+    };
+    let mut is_retry = false;
+    let ordered = loop {
+        let orderer = cache.orderer(cluster, acme, config).await?;
+        let thumbprint = orderer.thumbprint().to_owned();
+        if let Err(refusal) =
+            send(CertificateCommand::Order { thumbprint, timeout_ms: ORDER_TIMEOUT.as_millis() as u64 }).await
+        {
+            if refusal.code == codes::LIMIT {
+                // Shows the reason to the tenant, and stops all nodes from retrying at once.
+                let (reason, back_off_ms) = (refusal.message.clone(), DEFERRAL.as_millis() as u64);
+                send(CertificateCommand::Fail { reason, back_off_ms }).await?;
+            }
+            return Err(refusal);
+        }
+        sleep(PROPAGATION_DELAY).await;
+        let ordered = orderer.order(domain).await;
+        let is_lost = ordered.as_ref().is_err_and(AcmeError::is_unknown_account);
+        if is_lost {
+            cache.invalidate();
+        }
+        // The server was set up anew, and knows no account of before. A new account takes the place of that one.
+        if !is_lost || is_retry {
+            break ordered;
+        }
+        is_retry = true;
+    };
+    let failed = match ordered {
+        Ok((chain, key)) => match Certificate::read(&chain, &key) {
+            Ok(parsed) => {
+                let (not_before_ms, not_after_ms) = (parsed.not_before_ms, parsed.not_after_ms);
+                let certificate = command::Certificate { chain, key: Some(key), not_before_ms, not_after_ms };
+                send(CertificateCommand::Issued(Box::new(certificate))).await?;
+                tracing::info!(domain, "has a new certificate");
+                return Ok(());
+            }
+            Err(error) => with_causes(&error),
+        },
+        Err(error) => with_causes(&error),
+    };
+    tracing::warn!(domain, reason = failed, "gets no certificate");
+    let record = find(&config.certificates, &(tenant.clone(), domain.to_owned()));
+    let back_off = retry_delay(record.map_or(0, |record| record.failures));
+    send(CertificateCommand::Fail { reason: failed, back_off_ms: back_off.as_millis() as u64 }).await.map(drop)
+}
+
+/// Credentials of the account that the ledger has at a server; none if they are `lost`.
+fn stored_credentials<'a>(config: &'a IngressView, directory: &str, lost: Option<&str>) -> Option<&'a str> {
+    let account = config.accounts.iter().find(|account| account.directory == directory)?;
+    account.credentials.as_deref().filter(|credentials| Some(*credentials) != lost)
+}
+
+/// The cluster's account at the server, or a new one that the ledger remembers; with its credentials.
+async fn account(
+    cluster: &Cluster,
+    acme: &Acme,
+    config: &IngressView,
+    lost: Option<&str>,
+) -> Result<(String, AcmeClient), Refusal> {
+    let refused = |error: AcmeError| Refusal::new("unreachable", with_causes(&error));
+    if let Some(credentials) = stored_credentials(config, &acme.directory, lost) {
+        let orderer = AcmeClient::restore(&acme.directory, credentials).await.map_err(refused)?;
+        return Ok((credentials.to_owned(), orderer));
+    }
+    let created = AcmeClient::register(&acme.directory, acme.contact.as_deref()).await.map_err(refused)?;
+    let account = AcmeAccount { directory: acme.directory.clone(), credentials: created.credentials.clone() };
+    cluster.submit(Command::Ingress { command: Box::new(IngressCommand::Account(account)) }).await?;
+    Ok((created.credentials.clone().unwrap_or_default(), created))
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::ids::{MachineId, NodeId};
+    use raft_store::feed::IngressRoute;
+    use raft_store::state::AcmeOrder;
+
+    use super::*;
+
+    fn config(hosts: &[&str], certificates: Vec<CertificateRecord>) -> IngressView {
+        let route = |host: &&str| IngressRoute {
+            host: (*host).to_owned(),
+            path: String::new(),
+            port: None,
+            tenant: "default".parse().unwrap(),
+            machine: MachineId([1; 16]),
+            node: None,
+            share: [0, 100],
+        };
+        let routes = hosts.iter().map(route).collect();
+        IngressView { routes, certificates: certificates.into_iter().map(Arc::new).collect(), ..IngressView::default() }
+    }
+
+    fn record(domain: &str, valid: Option<[u64; 2]>) -> CertificateRecord {
+        let certificate = valid.map(|[not_before_ms, not_after_ms]| command::Certificate {
+            chain: String::new(),
+            key: None,
+            not_before_ms,
+            not_after_ms,
+        });
+        CertificateRecord {
+            tenant: "default".parse().unwrap(),
+            domain: domain.into(),
+            certificate,
+            is_uploaded: false,
+            order: None,
+            last_error: None,
+            failures: 0,
+            not_before_ms: 0,
+            revision: 1,
+        }
+    }
+
+    #[test]
+    fn certificates_are_ordered_when_due_unless_provided() {
+        let due_at = |doors: &IngressView, now_ms| due(doors, now_ms).into_values().next().map(str::to_owned);
+        let host = "a.example.org";
+        assert_eq!(due_at(&config(&["shop", "web.acme.internal", host], vec![]), 0).as_deref(), Some(host));
+        let valid = config(&[host], vec![record(host, Some([0, 900]))]);
+        assert_eq!([due_at(&valid, 500), due_at(&valid, 600)], [None, Some(host.to_owned())]);
+        let wildcard = config(&[host], vec![record("*.example.org", Some([0, 900]))]);
+        assert_eq!([due_at(&wildcard, 500), due_at(&wildcard, 900)], [None, Some(host.to_owned())]);
+
+        let ordered = Some(AcmeOrder { node: NodeId([1; 32]), thumbprint: String::new(), until_ms: 50 });
+        for deferred in [
+            CertificateRecord { order: ordered, ..record(host, None) },
+            CertificateRecord { not_before_ms: 50, ..record(host, None) },
+        ] {
+            let doors = config(&[host], vec![deferred]);
+            assert_eq!([due_at(&doors, 49), due_at(&doors, 50)], [None, Some(host.to_owned())]);
+        }
+        let given = CertificateRecord { is_uploaded: true, ..record(host, Some([0, 9])) };
+        assert_eq!(due_at(&config(&[host], vec![given]), 99), None, "its tenant renews it");
+    }
+
+    #[test]
+    fn renewals_go_before_new_domains() {
+        let hosts = ["a.example.org", "b.example.org", "c.example.org"];
+        let doors = config(&hosts, vec![record(hosts[1], Some([0, 900]))]);
+        assert_eq!([0, 800].map(|now_ms| due(&doors, now_ms).into_values().next().unwrap()), hosts[..2]);
+    }
+
+    #[test]
+    fn lost_account_is_not_reused() {
+        let account = |credentials: &str| AcmeAccount { directory: "a".into(), credentials: Some(credentials.into()) };
+        let config = |credentials| IngressView { accounts: vec![account(credentials)], ..IngressView::default() };
+        assert_eq!(
+            (stored_credentials(&config("one"), "a", None), stored_credentials(&config("one"), "b", None)),
+            (Some("one"), None)
+        );
+        assert_eq!(stored_credentials(&config("one"), "a", Some("one")), None);
+        assert_eq!(
+            stored_credentials(&config("two"), "a", Some("one")),
+            Some("two"),
+            "another front door has replaced it"
+        );
+    }
+
+    #[test]
+    fn retry_delay_quadruples_up_to_a_day() {
+        let waits: Vec<u64> = (0..9).map(|failures| retry_delay(failures).as_secs() / 60).collect();
+        assert_eq!(waits, [2, 8, 32, 128, 512, 1440, 1440, 1440, 1440]);
+    }
+}

@@ -1,0 +1,224 @@
+//! Rates of requests. Front doors report them to the voters and standbys, whose caretakers scale services by them;
+//! lists show them, too.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::Role;
+use fabric::rpc::{Kind, Peer, Refusal, Router, Rpc};
+use fabric::{records, wire};
+use futures_util::future::join_all;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_door::table::{Table, Target};
+use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::context::{Starting, started};
+
+/// Reports the rates of a front door to a voter or standby. The answer has the sum of all front doors.
+pub const RATES: Kind = 335;
+/// How often front doors report.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a report counts.
+const REPORT_TTL: Duration = Duration::from_secs(16);
+/// Time-out for a report.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Most machines, and most domains, in a report.
+const ENTRIES_MAX: usize = 10_000;
+
+/// Requests in a thousand seconds, of machines and of domains that have any.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
+pub struct RatesV1 {
+    /// True in a front door's report of its own rates, and in an answer with the sum of all. False in a mere question,
+    /// and when no front door has reported.
+    pub has_data: bool,
+    /// By machine.
+    pub machines: Vec<(MachineId, u64)>,
+    /// By the name of the host.
+    pub hosts: Vec<(String, u64)>,
+}
+/// Current version of rates.
+pub type Rates = RatesV1;
+
+records!(RatesV1 = (397, 1));
+
+impl RatesV1 {
+    /// Sum of the requests that some machines get in a thousand seconds. Services scale by it.
+    pub fn of_machines<'a>(&self, machines: impl Iterator<Item = &'a MachineId>) -> u64 {
+        let rate = |machine: &MachineId| self.machines.binary_search_by_key(machine, |(key, _)| *key).ok();
+        machines.filter_map(rate).map(|at| self.machines[at].1).sum()
+    }
+
+    /// Reduces a worker's report to what it is trusted with: that machines are in use.
+    fn usage_only(mut self) -> Self {
+        self.machines.iter_mut().for_each(|(_, rate)| *rate = 1);
+        self
+    }
+
+    /// Requests that a domain gets in a thousand seconds.
+    pub fn of_host(&self, host: &str) -> u64 {
+        let found = self.hosts.binary_search_by(|(key, _)| key.as_str().cmp(host));
+        found.map_or(0, |at| self.hosts[at].1)
+    }
+}
+
+/// The last report of each front door to this node.
+#[derive(Debug, Default)]
+pub struct RateReports(Mutex<BTreeMap<NodeId, (Instant, Rates)>>);
+
+impl RateReports {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, Rates)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes the report of a front door.
+    pub fn record(&self, node: NodeId, rates: Rates) {
+        let mut reports = self.lock();
+        reports.retain(|_, (at, _)| at.elapsed() < REPORT_TTL);
+        if rates.has_data {
+            reports.insert(node, (Instant::now(), rates));
+        }
+    }
+
+    /// The rates of machines at one front door.
+    pub fn of_node(&self, node: NodeId) -> Vec<(MachineId, u64)> {
+        let reports = self.lock();
+        reports
+            .get(&node)
+            .filter(|(at, _)| at.elapsed() < REPORT_TTL)
+            .map_or_else(Vec::new, |(_, it)| it.machines.clone())
+    }
+
+    /// The sum of all front doors, sorted by key. None when there is no front door, or none reports to this node.
+    pub fn total(&self) -> Option<Rates> {
+        let reports = self.lock();
+        let valid: Vec<&Rates> =
+            reports.values().filter(|(at, _)| at.elapsed() < REPORT_TTL).map(|(_, rates)| rates).collect();
+        let machines = valid.iter().flat_map(|rates| rates.machines.iter().copied());
+        let hosts = valid.iter().flat_map(|rates| rates.hosts.iter().cloned());
+        let sum = Rates { has_data: true, machines: sum_by_key(machines), hosts: sum_by_key(hosts) };
+        (!valid.is_empty()).then_some(sum)
+    }
+}
+
+fn sum_by_key<K: Ord>(rates: impl Iterator<Item = (K, u64)>) -> Vec<(K, u64)> {
+    let mut sums = BTreeMap::new();
+    for (key, rate) in rates {
+        let sum: &mut u64 = sums.entry(key).or_default();
+        *sum = sum.saturating_add(rate);
+    }
+    sums.into_iter().collect()
+}
+
+/// How fast counters grow.
+#[derive(Debug)]
+pub struct RateMeter<K> {
+    since: Instant,
+    counts: BTreeMap<K, u64>,
+}
+
+impl<K: Ord + Clone> Default for RateMeter<K> {
+    fn default() -> Self {
+        RateMeter { since: Instant::now(), counts: BTreeMap::new() }
+    }
+}
+
+impl<K: Ord + Clone> RateMeter<K> {
+    /// Growth in a thousand seconds since the last call, of those that have grown.
+    pub fn sample(&mut self, counts: BTreeMap<K, u64>) -> Vec<(K, u64)> {
+        let millis = self.since.elapsed().as_millis().max(1) as u64;
+        let increase = counts.iter().filter_map(|(key, count)| {
+            let before = self.counts.get(key).copied().unwrap_or(0);
+            let increase = count.saturating_sub(before);
+            (increase > 0).then(|| (key.clone(), increase.saturating_mul(1_000_000) / millis))
+        });
+        let increase = increase.take(ENTRIES_MAX).collect();
+        *self = RateMeter { since: Instant::now(), counts };
+        increase
+    }
+}
+
+/// Serves [`RATES`].
+pub fn register(router: &mut Router, starting: &Starting) {
+    let here = starting.clone();
+    router.on(RATES, move |peer, body| serve(here.clone(), peer, body));
+}
+
+async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let rates: Rates = rpc::read(&body)?;
+    let context = started(&starting)?;
+    let reports = &context.ingress.rates;
+    if peer.role == Role::Worker {
+        reports.record(peer.id, rates.usage_only());
+        return Ok(wire::encode(&Rates::default()));
+    }
+    reports.record(peer.id, rates);
+    Ok(wire::encode(&reports.total().unwrap_or_default()))
+}
+
+/// Reports the rates of a front door's table as long as the door is open.
+pub async fn run(cluster: &Cluster, reports: &RateReports, tables: watch::Receiver<Arc<Table>>) {
+    let (mut machines, mut hosts) = (RateMeter::default(), RateMeter::default());
+    loop {
+        sleep(REPORT_INTERVAL).await;
+        let table = tables.borrow().clone();
+        let targets: Vec<&Target> = table.hosts.values().flat_map(|site| site.paths.values()).flatten().collect();
+        let requests = targets.iter().map(|target| (target.endpoint.machine, target.load.requests())).collect();
+        // A websocket is one request, and may last for days.
+        let busy = targets.iter().filter(|target| target.load.busy() > 0).map(|target| (target.endpoint.machine, 1));
+        let machines = sum_by_key(machines.sample(requests).into_iter().chain(busy));
+        let responses = table.hosts.iter().map(|(host, site)| (host.clone(), site.metrics.total())).collect();
+        broadcast(cluster, reports, Rates { has_data: true, machines, hosts: hosts.sample(responses) }).await;
+    }
+}
+
+/// Reports the rates of this front door to all voters and standbys.
+async fn broadcast(cluster: &Cluster, reports: &RateReports, rates: Rates) {
+    reports.record(cluster.me, rates.clone());
+    let (status, body) = (cluster.ledger.status(), wire::encode(&rates));
+    let members = status.voters.iter().chain(&status.standbys).filter(|member| **member != cluster.me);
+    // A node that misses this report soon gets the next one.
+    join_all(members.map(|member| cluster.transport.call(*member, RATES, body.clone(), RPC_TIMEOUT))).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn reports_are_summed_and_expire() {
+        let reports = RateReports::default();
+        let machine = |n: u8| MachineId([n; 16]);
+        let rates = |rate| Rates {
+            has_data: true,
+            machines: vec![(machine(1), rate), (machine(2), 1)],
+            hosts: vec![("a.example".into(), rate)],
+        };
+        let total = |reports: &RateReports, machines: &[MachineId]| {
+            reports.total().map(|rates| rates.of_machines(machines.iter()))
+        };
+        assert_eq!(total(&reports, &[machine(1)]), None);
+        reports.record(NodeId([1; 32]), rates(1_000));
+        reports.record(NodeId([2; 32]), rates(500));
+        reports.record(NodeId([3; 32]), Rates::default());
+        assert_eq!(total(&reports, &[machine(1), machine(3)]), Some(1_500));
+        assert_eq!(["a.example", "b.example"].map(|host| reports.total().unwrap().of_host(host)), [1_500, 0]);
+        reports.record(NodeId([2; 32]), rates(0));
+        assert_eq!(total(&reports, &[machine(1)]), Some(1_000));
+        tokio::time::advance(REPORT_TTL).await;
+        assert_eq!(reports.total(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rate_covers_increase_since_last_sample() {
+        let mut meter = RateMeter::default();
+        tokio::time::advance(Duration::from_secs(5)).await;
+        assert_eq!(meter.sample([("a", 10), ("b", 0)].into()), [("a", 2_000)]);
+        tokio::time::advance(Duration::from_secs(10)).await;
+        assert_eq!(meter.sample([("a", 10), ("b", 1)].into()), [("b", 100)]);
+    }
+}

@@ -1,0 +1,175 @@
+//! Makes the table of a front door, from the ledger's records and the machines that are ready.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use fabric::human::with_causes;
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::Name;
+use raft_store::feed::{IngressRoute, IngressView, LoginV1};
+use raft_store::state::CertificateRecord;
+use smartnode_door::certificates::Certificate;
+use smartnode_door::load::Load;
+use smartnode_door::metrics::IngressMetrics;
+use smartnode_door::table::{MachinePort, Table, Target, VirtualHost};
+
+/// State that outlives a table.
+#[derive(Default)]
+pub struct TableBuilder {
+    loads: BTreeMap<MachineId, Arc<Load>>,
+    /// Certificates that were read, by tenant and domain, each with the revision of its record. None for a certificate
+    /// that cannot be used.
+    certificates: BTreeMap<(Name, String), (u64, Option<Certificate>)>,
+}
+
+impl TableBuilder {
+    /// Makes the table for the time `now_ms`. `is_ready` says whether a machine is ready on its node.
+    pub fn build(
+        &mut self,
+        config: &IngressView,
+        metrics: &IngressMetrics,
+        (now_ms, https): (u64, Option<u16>),
+        is_ready: impl Fn(NodeId, MachineId) -> bool,
+    ) -> Table {
+        self.read_certificates(&config.certificates);
+        let mut hosts: BTreeMap<String, VirtualHost> = BTreeMap::new();
+        for route in &config.routes {
+            let vhost =
+                hosts.entry(route.host.clone()).or_insert_with(|| self.virtual_host(route, config, metrics, now_ms));
+            let targets = vhost.paths.entry(route.path.clone()).or_default();
+            if route.machine == MachineId::default() {
+                vhost.asleep.entry(route.path.clone()).or_default().push(route.share);
+            }
+            let Some(node) = route.node else { continue };
+            let endpoint = MachinePort { machine: route.machine, node, port: route.port };
+            let load = self.loads.entry(route.machine).or_default().clone();
+            targets.push(Target { endpoint, is_ready: is_ready(node, route.machine), share: route.share, load });
+        }
+        let routed: BTreeSet<MachineId> = config.routes.iter().map(|route| route.machine).collect();
+        self.loads.retain(|machine, _| routed.contains(machine));
+        metrics.retain(|host| hosts.contains_key(host));
+        Table { hosts, https }
+    }
+
+    fn virtual_host(
+        &self,
+        route: &IngressRoute,
+        config: &IngressView,
+        metrics: &IngressMetrics,
+        now_ms: u64,
+    ) -> VirtualHost {
+        let exact = (route.tenant.clone(), route.host.clone());
+        let wildcard = route.host.split_once('.').map(|(_, wildcard)| (route.tenant.clone(), format!("*.{wildcard}")));
+        let valid = |key: &(Name, String)| {
+            let (_, certificate) = self.certificates.get(key)?;
+            certificate.as_ref().filter(|parsed| (parsed.not_before_ms..parsed.not_after_ms).contains(&now_ms))
+        };
+        let certificate = valid(&exact).or_else(|| valid(wildcard.as_ref()?));
+        let record = find(&config.certificates, &exact);
+        let order = record.and_then(|record| record.order.as_ref()).filter(|order| order.until_ms > now_ms);
+        VirtualHost {
+            key: certificate.map(|certificate| certificate.key.clone()),
+            thumbprint: order.map(|order| order.thumbprint.clone()),
+            metrics: metrics.of(&route.host),
+            tenant: route.tenant.as_str().into(),
+            has_login: config.logins.binary_search(&LoginV1(exact.0, exact.1)).is_ok(),
+            billable: metrics.billing_counter(&route.tenant, &route.host),
+            paths: BTreeMap::new(),
+            asleep: BTreeMap::new(),
+        }
+    }
+
+    fn read_certificates(&mut self, records: &[Arc<CertificateRecord>]) {
+        self.certificates.retain(|key, _| find(records, key).is_some());
+        for record in records {
+            let key = (record.tenant.clone(), record.domain.clone());
+            if self.certificates.get(&key).is_some_and(|(revision, _)| *revision == record.revision) {
+                continue;
+            }
+            let pem = record.certificate.as_ref().and_then(|found| Some((&found.chain, found.key.as_ref()?)));
+            let parsed = pem.and_then(|(chain, key)| match Certificate::read(chain, key) {
+                Ok(certificate) => Some(certificate),
+                Err(error) => {
+                    tracing::warn!(domain = %record.domain, reason = with_causes(&error), "a certificate is of no use");
+                    None
+                }
+            });
+            self.certificates.insert(key, (record.revision, parsed));
+        }
+    }
+}
+
+/// The record of a domain, in a list that is in the ledger's order.
+pub fn find<'a>(
+    records: &'a [Arc<CertificateRecord>],
+    (tenant, domain): &(Name, String),
+) -> Option<&'a CertificateRecord> {
+    let found = records.binary_search_by(|record| (&record.tenant, &record.domain).cmp(&(tenant, domain)));
+    found.ok().map(|at| &*records[at])
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_store::command;
+    use raft_store::state::AcmeOrder;
+
+    use super::*;
+
+    fn route(machine: u8, host: &str, path: &str, node: Option<u8>) -> IngressRoute {
+        let node = node.map(|node| NodeId([node; 32]));
+        let tenant = "default".parse().unwrap();
+        let (machine, share) = (MachineId([machine; 16]), [0, 100]);
+        IngressRoute { host: host.into(), path: path.into(), port: None, tenant, machine, node, share }
+    }
+
+    fn record(domain: &str, not_after_ms: u64) -> CertificateRecord {
+        // This is no key: the record is read, but its certificate cannot be used.
+        let certificate =
+            command::Certificate { chain: "x".into(), key: Some("x".into()), not_before_ms: 0, not_after_ms };
+        CertificateRecord {
+            tenant: "default".parse().unwrap(),
+            domain: domain.into(),
+            certificate: Some(certificate),
+            is_uploaded: false,
+            order: Some(AcmeOrder { node: NodeId([1; 32]), thumbprint: "print".into(), until_ms: 500 }),
+            last_error: None,
+            failures: 0,
+            not_before_ms: 0,
+            revision: 1,
+        }
+    }
+
+    #[test]
+    fn domains_route_to_placed_machines() {
+        let entries = vec![
+            route(1, "a.example", "", Some(1)),
+            route(2, "a.example", "", Some(2)),
+            route(3, "a.example", "/api", None),
+            route(1, "b.example", "", Some(1)),
+            route(0, "b.example", "/api", None),
+        ];
+        let config = IngressView {
+            routes: entries,
+            certificates: vec![Arc::new(record("a.example", 900))],
+            ..IngressView::default()
+        };
+        let (mut builder, metrics) = (TableBuilder::default(), IngressMetrics::default());
+        let mut table = |now_ms| builder.build(&config, &metrics, (now_ms, None), |node, _| node == NodeId([1; 32]));
+        let early = table(100);
+        let ready = |path: &str| {
+            let (_, targets) = early.hosts["a.example"].route(path).unwrap();
+            targets.iter().map(|target| target.is_ready).collect::<Vec<_>>()
+        };
+        assert_eq!((ready("/"), ready("/api")), (vec![true, false], vec![]));
+        assert_eq!(early.hosts["a.example"].thumbprint.as_deref(), Some("print"));
+        assert_eq!(early.hosts["b.example"].asleep, [("/api".to_owned(), vec![[0, 100]])].into());
+        assert!(early.hosts["a.example"].key.is_none() && early.hosts["b.example"].thumbprint.is_none());
+
+        // A machine has one load, whatever leads to it, and keeps it.
+        let busy = early.hosts["b.example"].paths[""][0].load.begin();
+        let later = table(600);
+        assert_eq!(later.hosts["a.example"].paths[""][0].load.busy(), 1);
+        assert_eq!(later.hosts["a.example"].thumbprint, None, "the order is over");
+        drop(busy);
+    }
+}

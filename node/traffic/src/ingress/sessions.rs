@@ -1,0 +1,247 @@
+//! Decides who passes the login of a domain. This needs the key of the CA, so front doors without it ask a voter.
+//!
+//! A pass and a login under way are encrypted cookies for one host of one tenant, so no node remembers either.
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use fabric::ids::TokenId;
+use fabric::model::Name;
+use fabric::rpc::Refusal;
+use fabric::seams::random_bytes;
+use fabric::token::api::ApiToken;
+use raft_store::command::{Grant, Provider};
+use raft_store::state::State;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use smartnode_door::login::{
+    AuthCheckV1, AuthVerdictV1, CALLBACK, IdentityV1, PENDING_SECONDS, SESSION_SECONDS, VERSION_PREFIX,
+};
+use smartnode_machines::secrets::policies;
+use smartnode_outward::oidc::{self, LoginError, Person, Registration};
+
+use crate::context::Context;
+
+/// The purpose for which a client's secret is encrypted.
+pub const CLIENT_SECRET: &str = raft_store::state::encryption::PROVIDER_LABEL;
+/// From this feature level on, every node understands versioned cookies, refusal reasons and device codes with PKCE.
+pub const LOGIN_LEVEL: u32 = 5;
+/// Bytes of the groups in a pass: browsers keep cookies of 4 KiB.
+const GROUPS_BYTES_MAX: usize = 1_500;
+/// A replica that may be older than this lets nobody in, as it accepts no API token.
+const REPLICA_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(300);
+
+#[derive(Serialize, Deserialize)]
+enum Cookie {
+    /// A login under way: its verifier, its redirection, and the path that is wanted.
+    #[serde(rename = "Begun")]
+    Pending([String; 3]),
+    Token([u8; 8]),
+    /// Issuer, subject, name; address; groups.
+    Person([String; 3], Option<String>, Vec<String>),
+}
+
+/// The cluster as a client of its provider.
+///
+/// # Errors
+/// When the client has a secret, and this node no key.
+pub fn registration(state: &State, provider: &Provider) -> Result<Registration, Refusal> {
+    let secret =
+        if provider.sealed.is_empty() { None } else { policies::decrypt(state, CLIENT_SECRET, &provider.sealed)? };
+    let Provider { issuer, client_id, scopes, groups_claim, .. } = provider.clone();
+    Ok(Registration {
+        issuer,
+        client_id,
+        secret: secret.and_then(|bytes| String::from_utf8(bytes).ok()),
+        scopes,
+        groups_claim,
+    })
+}
+
+/// The grants that fit a person, in their order.
+pub fn grants<'a>(provider: &'a Provider, person: &'a Person) -> impl Iterator<Item = &'a Grant> {
+    provider.grants.iter().filter(|grant| match grant.group.strip_prefix("email:") {
+        Some(address) => person.email.as_ref().is_some_and(|email| email.eq_ignore_ascii_case(address)),
+        None => person.groups.contains(&grant.group),
+    })
+}
+
+/// Logs a login that matches no grant, and returns the reason for the user.
+pub fn no_grant(person: &Person, tenant: Option<&Name>) -> String {
+    let scope = tenant.map(|tenant| format!(" for tenant {tenant}")).unwrap_or_default();
+    let reason = format!("no grant matches{scope}: {}", person.claims_summary);
+    tracing::info!(subject = ?person.subject, %reason, "refused an SSO login");
+    reason
+}
+
+/// Who a pass stands for in a tenant now; none if its token or its grant is gone.
+fn identity(state: &State, tenant: &Name, cookie: Cookie, now_ms: u64) -> Option<IdentityV1> {
+    match cookie {
+        Cookie::Pending(_) => None,
+        // Tokens of others than the tenant's own members are refused, so that nobody types one at a page of this tenant.
+        Cookie::Token(id) => {
+            let token = state
+                .api_tokens
+                .get(&TokenId(id))
+                .filter(|it| it.expires_ms > now_ms && it.tenant.as_ref() == Some(tenant))?;
+            let name = token.member.as_ref().filter(|_| token.from.is_empty())?.to_string();
+            Some(IdentityV1 {
+                id: format!("member:{name}"),
+                name,
+                role: state.role_of(token)?.to_string(),
+                ..IdentityV1::default()
+            })
+        }
+        Cookie::Person([issuer, subject, name], email, groups) => {
+            let (provider, person) = (
+                state.provider().filter(|it| it.issuer == issuer)?,
+                Person { subject, name, email, groups, ..Person::default() },
+            );
+            let applies = |grant: &&Grant| {
+                grant.tenant.as_ref().map_or(grant.role.as_str() == "operator", |scope| state.is_within(tenant, scope))
+            };
+            let role = grants(provider, &person).find(applies)?.role.to_string();
+            Some(IdentityV1 {
+                name: person.name,
+                id: format!("sso:{}", person.subject),
+                email: person.email,
+                groups: person.groups,
+                role,
+            })
+        }
+    }
+}
+
+/// The cookies of one host.
+struct CookieJar<'a> {
+    context: &'a Context,
+    label: String,
+    now_ms: u64,
+}
+
+impl CookieJar<'_> {
+    fn is_upgraded(&self) -> bool {
+        self.context.cluster.ledger.read(|state| state.settings.feature_level >= LOGIN_LEVEL)
+    }
+
+    fn deny(&self, reason: String, return_to: String) -> AuthVerdictV1 {
+        if self.is_upgraded() { AuthVerdictV1::Denied(reason, return_to) } else { AuthVerdictV1::Refused }
+    }
+
+    fn failed(&self, error: LoginError, return_to: String) -> AuthVerdictV1 {
+        tracing::info!(%error, "failed to complete a domain login");
+        if matches!(error, LoginError::Unavailable(_)) {
+            AuthVerdictV1::Unavailable
+        } else {
+            self.deny(error.to_string(), return_to)
+        }
+    }
+
+    fn seal(&self, cookie: &Cookie, seconds: u64) -> Result<String, Refusal> {
+        let plain = serde_json::to_vec(&(self.now_ms + seconds * 1_000, cookie)).unwrap_or_default();
+        // The prefix is authenticated, so it cannot be removed to use the value under a legacy cookie name.
+        let prefix = if self.is_upgraded() { VERSION_PREFIX } else { "" };
+        let purpose = format!("{prefix}{}", self.label);
+        let sealed = self
+            .context
+            .cluster
+            .ledger
+            .read(|state| policies::encrypt(state, &purpose, plain, &*self.context.entropy))?;
+        Ok(format!("{prefix}{}", URL_SAFE_NO_PAD.encode(sealed)))
+    }
+
+    fn open<T: DeserializeOwned>(&self, text: &str) -> Result<Option<T>, Refusal> {
+        let (prefix, text) = text.strip_prefix(VERSION_PREFIX).map_or(("", text), |rest| (VERSION_PREFIX, rest));
+        let (purpose, sealed) = (format!("{prefix}{}", self.label), URL_SAFE_NO_PAD.decode(text).unwrap_or_default());
+        let plain = self.context.cluster.ledger.read(|state| policies::decrypt(state, &purpose, &sealed))?;
+        let parsed = plain.and_then(|plain| serde_json::from_slice::<(u64, T)>(&plain).ok());
+        Ok(parsed.filter(|(until_ms, _)| *until_ms > self.now_ms).map(|(_, cookie)| cookie))
+    }
+
+    fn identity(&self, tenant: &Name, cookie: Option<Cookie>) -> Option<IdentityV1> {
+        self.context.cluster.ledger.read(|state| identity(state, tenant, cookie?, self.now_ms))
+    }
+
+    /// A pass, if it would let somebody in.
+    fn admit(&self, tenant: &Name, cookie: &Cookie, return_to: String) -> Result<AuthVerdictV1, Refusal> {
+        let text = self.seal(cookie, SESSION_SECONDS)?;
+        Ok(self
+            .identity(tenant, self.open(&text)?)
+            .map_or(AuthVerdictV1::Refused, |_| AuthVerdictV1::NewSession(text, return_to)))
+    }
+}
+
+/// The pass of a person, with as many groups as fit: those with a grant first.
+fn session_cookie(provider: &Provider, mut person: Person) -> Cookie {
+    person.groups.sort_by_key(|group| !provider.grants.iter().any(|grant| grant.group == *group));
+    let mut bytes = 0;
+    person.groups.retain(|group| {
+        bytes += group.len() + 3;
+        bytes < GROUPS_BYTES_MAX
+    });
+    person.name.truncate(person.name.floor_char_boundary(255));
+    Cookie::Person([provider.issuer.clone(), person.subject, person.name], person.email, person.groups)
+}
+
+/// Decides about a knock at a host of a tenant.
+///
+/// # Errors
+/// `not-ready` when this node cannot decide.
+pub async fn decide(
+    context: &Context,
+    tenant: &Name,
+    host: &str,
+    check: AuthCheckV1,
+) -> Result<AuthVerdictV1, Refusal> {
+    let ledger = &context.cluster.ledger;
+    let (created_ms, provider) = ledger.read(|state| {
+        let created_ms = state.domain_login(tenant, host).and(state.tenants.get(tenant)).map(|it| it.created_ms);
+        (created_ms, state.provider().map(|provider| (provider.clone(), registration(state, provider))))
+    });
+    let is_current = ledger.state_age().is_some_and(|age| age < REPLICA_AGE_MAX);
+    let created_ms = created_ms
+        .filter(|_| is_current)
+        .ok_or_else(|| Refusal::new("not-ready", "this node does not know that login"))?;
+    let (jar, oidc) = (
+        CookieJar { context, label: format!("pass {tenant} {created_ms} {host}"), now_ms: ledger.now_ms() },
+        &context.oidc,
+    );
+    Ok(match (check, provider) {
+        (AuthCheckV1::Session(text), _) => {
+            jar.identity(tenant, jar.open(&text)?).map_or(AuthVerdictV1::Refused, AuthVerdictV1::Allow)
+        }
+        (AuthCheckV1::Token(text), _) => {
+            let is_valid = |token: &ApiToken| {
+                ledger.read(|state| state.api_tokens.get(&token.id).is_some_and(|it| token.has_secret(it.secret_hash)))
+            };
+            let Some(token) = text.parse().ok().filter(is_valid) else { return Ok(AuthVerdictV1::Refused) };
+            jar.admit(tenant, &Cookie::Token(token.id.0), String::new())?
+        }
+        (_, None) => AuthVerdictV1::Form,
+        (AuthCheckV1::Begin(origin, return_to), Some((_, client))) => {
+            let (verifier, redirect) = (oidc::verifier(random_bytes(&*context.entropy)), format!("{origin}{CALLBACK}"));
+            let pending =
+                jar.seal(&Cookie::Pending([verifier.clone(), redirect.clone(), return_to.clone()]), PENDING_SECONDS)?;
+            oidc.begin(&client?, &redirect, &verifier)
+                .await
+                .map_or_else(|error| jar.failed(error, return_to), |address| AuthVerdictV1::Provider(address, pending))
+        }
+        (AuthCheckV1::Callback([pending, state, code]), Some((provider, client))) => match jar.open(&pending)? {
+            Some(Cookie::Pending([verifier, redirect, return_to])) if oidc::state(&verifier) == state => {
+                if code.is_empty() {
+                    return Ok(jar.deny("the provider returned no authorization code".to_owned(), return_to));
+                }
+                match oidc.finish(&client?, [&redirect, &verifier, &code], jar.now_ms).await {
+                    Ok(person) => {
+                        match jar.admit(tenant, &session_cookie(&provider, person.clone()), return_to.clone())? {
+                            // The user is not a member, so the reason must not name the tenant.
+                            AuthVerdictV1::Refused => jar.deny(no_grant(&person, None), return_to),
+                            admitted => admitted,
+                        }
+                    }
+                    Err(error) => jar.failed(error, return_to),
+                }
+            }
+            _ => AuthVerdictV1::Refused,
+        },
+    })
+}

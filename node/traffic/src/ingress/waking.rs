@@ -1,0 +1,174 @@
+//! Services that have no machines while there are no requests: the first request has a machine started.
+
+use fabric::ids::{Digest, MachineId, NodeId};
+use fabric::limits::PLACE_CANDIDATES_MAX;
+use fabric::model::{Domain, MachineRecord, Name, RaftRole, RolloutState, ServiceRecord};
+use fabric::rpc::{Kind, Refusal, Router};
+use fabric::{records, wire};
+use raft_store::command::{Command, ServiceCommand, ServiceStep, ServiceSteps};
+use raft_store::state::State;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_machines::hosting::Hosting;
+use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc;
+use smartnode_member::schedule::{self, Inventory};
+
+use crate::context::{Starting, started};
+
+/// Asks a voter to have a machine started for a request. The answer repeats the question.
+pub const WAKE: Kind = 336;
+/// Most numbers that are tried for a machine's name: machines that are being removed still have theirs.
+const NUMBERS_MAX: u32 = 1_000;
+
+/// The request of [`WAKE`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct WakeRequestV1 {
+    /// The host that a request has come for.
+    pub host: String,
+    /// The path prefix, as in the service's domain.
+    pub path: String,
+}
+
+records!(WakeRequestV1 = (398, 1));
+
+/// The first machine of a service, with its number and its template; none if the service is to have a machine already.
+fn first_machine(state: &State, service: &ServiceRecord) -> Option<(MachineRecord, u32, u64)> {
+    if service.replicas() > 0 {
+        return None;
+    }
+    let taken = state.taken_numbers(service);
+    let number = (1..NUMBERS_MAX).find(|number| !taken.contains(number))?;
+    let name = format!("{}-{number}", service.name).parse::<Name>().ok()?;
+    let template = match service.rollout.state {
+        // The rollout of the new template has failed.
+        RolloutState::Paused => service.last_good.unwrap_or(service.template),
+        _ => service.template,
+    };
+    let (spec, image) = service.find_template(template)?;
+    // The ledger gives the machine another id. This one breaks ties between equal nodes, alike each time.
+    let Digest(hash) = Digest::of(format!("{}/{}", service.tenant, service.name).as_bytes());
+    let mut id = MachineId::default();
+    id.0.copy_from_slice(&hash[..16]);
+    let key = (id, service.tenant.clone(), name);
+    Some((MachineRecord::new(key, spec.clone(), image, service.created_ms), number, template))
+}
+
+/// Nodes for a machine that a request waits for. Those that have its image come first, since fetching it takes longer
+/// than all else.
+fn rank_nodes(machine: &MachineRecord, inventory: &Inventory) -> Vec<NodeId> {
+    let plan = |inventory: &Inventory| schedule::plan(machine.id, &machine.spec, inventory).unwrap_or_default();
+    let with_image = inventory.iter().filter(|(_, node)| node.has_image);
+    let with_image: Inventory = with_image.map(|(id, node)| (*id, node.clone())).collect();
+    let mut places = plan(&with_image);
+    places.extend(plan(inventory).into_iter().filter(|node| !with_image.contains_key(node)));
+    places.truncate(PLACE_CANDIDATES_MAX);
+    places
+}
+
+/// Steps that add this machine to a service and, if there are candidates, place it: all in one entry of the ledger.
+fn steps(after: u64, number: u32, template: u64, candidates: Vec<NodeId>) -> ServiceSteps {
+    let add = ServiceStep::Add { number, template, node: None, run: 0 };
+    let place = (!candidates.is_empty()).then_some(ServiceStep::Place { number, candidates });
+    ServiceSteps { after, steps: [ServiceStep::Scale { replicas: 1 }, add].into_iter().chain(place).collect() }
+}
+
+/// Has a machine started for each service that a domain leads to and that has none.
+pub async fn wake(cluster: &Cluster, hosting: &Hosting, host: &str, path: &str) {
+    if cluster.ledger.status().role != RaftRole::Spare {
+        return start(cluster, hosting, host, path).await;
+    }
+    let request = WakeRequestV1 { host: host.to_owned(), path: path.to_owned() };
+    if let Err(refusal) = cluster.call_voters::<WakeRequestV1>(WAKE, wire::encode(&request)).await {
+        tracing::debug!(host, reason = %refusal, "no voter starts a machine for it");
+    }
+}
+
+async fn start(cluster: &Cluster, hosting: &Hosting, host: &str, path: &str) {
+    let is_routed = |service: &&ServiceRecord| {
+        let mut domains = service.spec.machine.options.domains.iter().filter_map(|text| Domain::parse(text));
+        domains.any(|domain| domain.host == host && domain.path == path)
+    };
+    let asleep: Vec<_> = cluster.ledger.read(|state| {
+        let routed = state.scale_to_zero_services_at(host).filter(is_routed);
+        routed.filter_map(|one| Some((one.name.clone(), one.steps, first_machine(state, one)?))).collect()
+    });
+    for (name, after, (machine, number, template)) in asleep {
+        let action =
+            Box::new(ServiceCommand::Reconcile(steps(after, number, template, candidates(cluster, hosting, &machine))));
+        // Another front door may have been quicker. If not, the request asks again.
+        if let Err(refusal) = cluster.submit(Command::Service { tenant: machine.tenant, name, command: action }).await {
+            tracing::debug!(host, reason = %refusal, "its service is not started yet");
+        }
+    }
+}
+
+fn candidates(cluster: &Cluster, hosting: &Hosting, machine: &MachineRecord) -> Vec<NodeId> {
+    if !machine.spec.options.volumes.is_empty() {
+        // The service's caretaker finds out which nodes have the volumes, and places the machine.
+        return Vec::new();
+    }
+    let mut inventory = cluster.inventory(machine);
+    // Nodes gossip of some of their images only.
+    if let Some(here) = inventory.get_mut(&cluster.me) {
+        here.has_image = hosting.images.held().contains(&machine.image);
+    }
+    rank_nodes(machine, &inventory)
+}
+
+/// Serves [`WAKE`].
+pub fn register(router: &mut Router, starting: &Starting) {
+    let here = starting.clone();
+    router.on(WAKE, move |_, body| serve(here.clone(), body));
+}
+
+/// Serves any node, since a worker may be a front door, too. It can only start machines that the service's tenant wants
+/// to be started at a request.
+async fn serve(starting: Starting, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let WakeRequestV1 { host, path } = rpc::read(&body)?;
+    let context = started(&starting)?;
+    start(&context.cluster, &context.hosting, &host, &path).await;
+    Ok(body)
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::model::{MachineSpec, Scaling, ServiceSpec};
+
+    use super::*;
+    use smartnode_member::fixtures;
+
+    #[test]
+    fn a_service_without_machines_gets_one() {
+        let mut spec = fixtures::machine(1, None).spec;
+        spec.options.domains = vec!["shop.example.org".into()];
+        let mut service = fixtures::service(ServiceSpec {
+            replicas: 0,
+            scaling: Some(Scaling::between(0, 3, 60)),
+            ..ServiceSpec::new(spec.clone())
+        });
+        service.set_template(MachineSpec { command: vec!["new".into()], ..spec }, Digest([7; 32]), 0);
+        service.last_good = Some(1);
+        let summary = |service: &ServiceRecord| {
+            let (machine, number, template) = first_machine(&State::default(), service)?;
+            Some((machine.name.to_string(), machine.spec.command.len(), number, template))
+        };
+        assert_eq!(summary(&service), Some(("web-1".to_owned(), 1, 1, 2)));
+        service.rollout.state = RolloutState::Paused;
+        assert_eq!(summary(&service), Some(("web-1".to_owned(), 0, 1, 1)), "what was well");
+        service.scaled_replicas = 1;
+        assert_eq!(summary(&service), None, "it is on its way");
+    }
+
+    #[test]
+    fn prefers_nodes_with_image_and_capacity() {
+        let machine = fixtures::machine(1, None);
+        let mut nodes = [1, 2, 3, 4].map(fixtures::candidate);
+        (nodes[1].has_image, nodes[1].load_millis) = (true, 4_000);
+        (nodes[2].has_image, nodes[2].disk_full) = (true, true);
+        let inventory: Inventory = nodes.into_iter().map(|node| (node.id, node)).collect();
+        let found = rank_nodes(&machine, &inventory);
+        assert_eq!((found.len(), found[0]), (3, NodeId([2; 32])));
+        assert_eq!(steps(7, 1, 2, found).steps.len(), 3);
+        assert_eq!(steps(7, 1, 2, vec![]).steps.len(), 2, "its caretaker says why there is none");
+    }
+}

@@ -1,0 +1,86 @@
+//! Tells a client that waits for a machine which nodes could not open its published ports. Every node listens at these
+//! ports, and on each another program may use one.
+
+use std::time::Duration;
+
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::MachineRecord;
+use fabric::rpc::{Kind, Peer, Refusal, Router, Rpc};
+use fabric::{records, wire};
+use futures_util::future::join_all;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_machines::hosting::{Hosting, PortProgress};
+use smartnode_member::cluster::Cluster;
+use smartnode_member::rpc;
+use tokio::time::timeout;
+
+use crate::context::{Starting, started};
+
+/// Asks a node whether it could open the ports of a machine.
+const PORT_CONFLICT: Kind = 324;
+/// How long a node waits before it answers: a port may be in use for a moment only.
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Time-out for other nodes.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Most other nodes that are asked.
+const PEERS_MAX: usize = 64;
+/// Most nodes that are named.
+const NAMED_MAX: usize = 3;
+
+/// The request of [`TAKEN`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PortConflictRequestV1 {
+    /// The machine.
+    pub machine: MachineId,
+    /// Ledger index from which on it has these ports.
+    pub revision: u64,
+}
+
+/// The answer to [`TAKEN`].
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct PortConflictResponseV1 {
+    /// Why the machine is not reachable through that node, in words; none when it is.
+    pub reason: Option<String>,
+}
+
+records!(PortConflictRequestV1 = (560, 1), PortConflictResponseV1 = (561, 1));
+
+/// Serves [`TAKEN`].
+pub fn register(router: &mut Router, starting: &Starting) {
+    let here = starting.clone();
+    router.on(PORT_CONFLICT, move |peer, body| serve(here.clone(), peer, body));
+}
+
+async fn serve(starting: Starting, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    rpc::require_voter(peer)?;
+    let context = started(&starting)?;
+    let reason = check_local(&context.hosting, rpc::read(&body)?).await;
+    Ok(wire::encode(&PortConflictResponseV1 { reason }))
+}
+
+/// Why a machine is not reachable through this node, once that can be told.
+async fn check_local(hosting: &Hosting, request: PortConflictRequestV1) -> Option<String> {
+    let mut opening = hosting.port_progress.subscribe();
+    let is_settled =
+        |opening: &PortProgress| opening.index >= request.revision && !opening.machines.contains(&request.machine);
+    let _timed_out = timeout(SETTLE_TIMEOUT, opening.wait_for(is_settled)).await;
+    hosting.port_errors.borrow().get(&request.machine).cloned()
+}
+
+/// The nodes through which a machine is not reachable, with the reasons. None when the machine publishes nothing, or
+/// all nodes that answer have opened its ports.
+pub async fn check_cluster(cluster: &Cluster, hosting: &Hosting, record: &MachineRecord) -> Option<String> {
+    record.spec.ports().next()?;
+    let request = PortConflictRequestV1 { machine: record.id, revision: record.revision };
+    let owner = record.placement.map(|placement| placement.node);
+    let mut others: Vec<NodeId> = cluster.membership.active().into_keys().filter(|node| *node != cluster.me).collect();
+    others.sort_by_key(|node| Some(*node) != owner);
+    others.truncate(PEERS_MAX);
+    let calls = others.into_iter().map(|node| async move {
+        let response = cluster.transport.call(node, PORT_CONFLICT, wire::encode(&request), RPC_TIMEOUT).await.ok()?;
+        rpc::read::<PortConflictResponseV1>(&response).ok()?.reason
+    });
+    let (own, others) = tokio::join!(check_local(hosting, request), join_all(calls));
+    let reasons: Vec<String> = own.into_iter().chain(others.into_iter().flatten()).take(NAMED_MAX).collect();
+    (!reasons.is_empty()).then(|| reasons.join("; "))
+}

@@ -1,0 +1,400 @@
+//! Carries out `fetch`, `env.KV` and `env.DB`, on tokio instead of the engine's thread.
+
+pub mod policy;
+mod store;
+
+use std::error::Error;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+
+use nix::net::if_::InterfaceFlags;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::header::*;
+use reqwest::{Client, Method, Response, StatusCode, redirect};
+use tokio::runtime::Handle;
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, mpsc};
+use tokio::task::AbortHandle;
+use tokio_tungstenite::tungstenite::protocol::Role;
+use url::Url;
+
+use crate::database::Database;
+use crate::engine::{AppRequest, Event, Settings};
+use crate::limits::{CONNECT_TIMEOUT, REDIRECTS_MAX};
+use crate::socket::{Socket, accept_key};
+use policy::{EgressPolicy, blocked_message};
+use store::Store;
+
+/// Headers that belong to the connection, not to the app.
+const CONNECTION_HEADERS: [&str; 8] = [
+    "host",
+    "connection",
+    "content-length",
+    "keep-alive",
+    "transfer-encoding",
+    "upgrade",
+    "sec-websocket-accept",
+    "sec-websocket-extensions",
+];
+
+type BoxError = Box<dyn Error + Send + Sync>;
+
+/// An answer, with the turn that it takes at the key-value store until it is read.
+type CallResult = Result<(Response, Option<OwnedSemaphorePermit>), String>;
+
+/// The way in which redirections are handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Redirect {
+    /// Follow the redirection.
+    Follow,
+    /// Return the redirection as the answer.
+    Manual,
+    /// Fail.
+    Error,
+}
+
+impl Redirect {
+    /// Parses the name that the web's API uses.
+    pub fn from_name(name: &str) -> Self {
+        match name {
+            "manual" => Redirect::Manual,
+            "error" => Redirect::Error,
+            _ => Redirect::Follow,
+        }
+    }
+}
+
+/// A DNS resolver that leaves out addresses which apps may not reach.
+struct FilteringResolver(EgressPolicy);
+
+impl Resolve for FilteringResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        let policy = self.0;
+        Box::pin(async move {
+            let resolved = tokio::net::lookup_host((name.as_str(), 0)).await?;
+            let allowed: Vec<SocketAddr> = resolved.filter(|address| policy.allows(address.ip())).collect();
+            match allowed.is_empty() {
+                true => Err::<Addrs, BoxError>(blocked_message(name.as_str()).into()),
+                false => Ok(Box::new(allowed.into_iter()) as Addrs),
+            }
+        })
+    }
+}
+
+fn client(policy: EgressPolicy) -> Result<Client, String> {
+    // The TLS provider is set for the whole process. One that is set already stays.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let builder = || {
+        let builder = Client::builder().redirect(redirect::Policy::none()).no_proxy().connect_timeout(CONNECT_TIMEOUT);
+        builder.dns_resolver(Arc::new(FilteringResolver(policy)))
+    };
+    // If the host has no certificate authorities, plain HTTP must still work.
+    let built = builder().build().or_else(|_| builder().tls_certs_only(std::iter::empty()).build());
+    built.map_err(|error| with_causes(&error))
+}
+
+/// An error and its causes in one line.
+pub(crate) fn with_causes(error: &dyn Error) -> String {
+    let mut message = error.to_string();
+    let mut cause = error.source();
+    while let Some(inner) = cause {
+        message = format!("{message}: {inner}");
+        cause = inner.source();
+    }
+    message
+}
+
+/// Converts headers for the engine: names and values, alternating, with one character for each byte.
+pub fn flatten_headers(headers: &HeaderMap) -> Vec<String> {
+    let text = |value: &HeaderValue| value.as_bytes().iter().map(|byte| char::from(*byte)).collect::<String>();
+    headers.iter().flat_map(|(name, value)| [name.as_str().to_owned(), text(value)]).collect()
+}
+
+/// The reverse of [`flat`]. Invalid headers and those of the connection are left out.
+pub fn headers(flat: &[String]) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    for pair in flat.chunks_exact(2) {
+        let bytes: Vec<u8> = pair[1].chars().filter_map(|letter| u8::try_from(letter).ok()).collect();
+        let name = HeaderName::from_bytes(pair[0].as_bytes());
+        if let (Ok(name), Ok(value)) = (name, HeaderValue::from_bytes(&bytes))
+            && !CONNECTION_HEADERS.contains(&name.as_str())
+        {
+            headers.append(name, value);
+        }
+    }
+    headers
+}
+
+/// Whether a request asks for a websocket.
+pub fn is_websocket_upgrade(flat: &[String]) -> bool {
+    flat.chunks_exact(2).any(|pair| pair[0] == "upgrade" && pair[1].eq_ignore_ascii_case("websocket"))
+}
+
+/// A request that may be redirected.
+struct Request {
+    method: Method,
+    url: Url,
+    headers: HeaderMap,
+    body: Vec<u8>,
+}
+
+impl Request {
+    fn new(app_request: AppRequest) -> Result<Self, String> {
+        let mut headers = headers(&app_request.headers);
+        if is_websocket_upgrade(&app_request.headers) {
+            for (name, value) in [(CONNECTION, "upgrade"), (UPGRADE, "websocket"), (SEC_WEBSOCKET_VERSION, "13")] {
+                headers.insert(name, HeaderValue::from_static(value));
+            }
+        }
+        Ok(Request {
+            method: Method::from_bytes(app_request.method.as_bytes()).map_err(|error| error.to_string())?,
+            url: Url::parse(&app_request.url).map_err(|error| error.to_string())?,
+            headers,
+            body: app_request.body,
+        })
+    }
+
+    /// Whether the answer accepts the websocket that this request has asked for.
+    fn is_accepted(&self, response: &Response) -> bool {
+        let key = self.headers.get(SEC_WEBSOCKET_KEY).and_then(|key| key.to_str().ok());
+        key.is_some_and(|key| {
+            response.headers().get(SEC_WEBSOCKET_ACCEPT).is_some_and(|value| *value == accept_key(key))
+        })
+    }
+
+    async fn send(&self, client: &Client) -> reqwest::Result<Response> {
+        let builder = client.request(self.method.clone(), self.url.clone()).headers(self.headers.clone());
+        let builder = if self.body.is_empty() { builder } else { builder.body(self.body.clone()) };
+        builder.send().await
+    }
+
+    /// The next request after a redirection.
+    fn follow_redirect(mut self, status: StatusCode, location: &str) -> Result<Self, String> {
+        let url = self.url.join(location).map_err(|error| format!("redirected to {location:?}: {error}"))?;
+        let becomes_get = match status {
+            StatusCode::SEE_OTHER => self.method != Method::HEAD,
+            StatusCode::MOVED_PERMANENTLY | StatusCode::FOUND => self.method == Method::POST,
+            _ => false,
+        };
+        if becomes_get {
+            self.method = Method::GET;
+            self.body.clear();
+            let is_body_header = |name: &HeaderName| name.as_str().starts_with("content-");
+            let names: Vec<HeaderName> = self.headers.keys().filter(|name| is_body_header(name)).cloned().collect();
+            names.iter().for_each(|name| drop(self.headers.remove(name)));
+        }
+        if url.origin() != self.url.origin() {
+            // Credentials for one host are not sent to another.
+            [AUTHORIZATION, COOKIE].iter().for_each(|name| drop(self.headers.remove(name)));
+        }
+        self.url = url;
+        Ok(self)
+    }
+}
+
+/// Whether this host or machine has an address besides its loopback.
+fn has_network() -> bool {
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    interfaces.filter(|interface| !interface.flags.contains(InterfaceFlags::IFF_LOOPBACK)).any(|interface| {
+        interface
+            .address
+            .is_some_and(|address| address.as_sockaddr_in().is_some() || address.as_sockaddr_in6().is_some())
+    })
+}
+
+/// The reason why a request has failed. A machine without a network cannot even look up names, which says little.
+fn describe_error(error: &reqwest::Error, policy: EgressPolicy) -> String {
+    let message = with_causes(error);
+    match error.is_connect() && !policy.loopback && !has_network() {
+        true => format!("the app has no network: smartnode app deploy --network default gives it one ({message})"),
+        false => message,
+    }
+}
+
+async fn fetch(
+    client: &Client,
+    policy: EgressPolicy,
+    app_request: AppRequest,
+    redirect: Redirect,
+) -> Result<Response, String> {
+    let mut request = Request::new(app_request)?;
+    for _ in 0..=REDIRECTS_MAX {
+        policy.check(&request.url)?;
+        let response = request.send(client).await.map_err(|error| describe_error(&error, policy))?;
+        let status = response.status();
+        if status == StatusCode::SWITCHING_PROTOCOLS && !request.is_accepted(&response) {
+            return Err("the answer changes to a protocol that nobody has asked for".to_owned());
+        }
+        let is_redirect = matches!(status.as_u16(), 301 | 302 | 303 | 307 | 308);
+        let location = response.headers().get(LOCATION).and_then(|location| location.to_str().ok()).map(str::to_owned);
+        match location.filter(|_| is_redirect && redirect != Redirect::Manual) {
+            None => return Ok(response),
+            Some(location) if redirect == Redirect::Error => return Err(format!("redirected to {location}")),
+            Some(location) => request = request.follow_redirect(status, &location)?,
+        }
+    }
+    Err(format!("more than {REDIRECTS_MAX} redirections"))
+}
+
+/// Passes an answer to the engine, one piece each time that the app asks for more. A websocket is served by its own
+/// task.
+async fn relay(
+    call: u32,
+    mut response: Response,
+    socket: Option<Socket>,
+    mut pull: mpsc::UnboundedReceiver<()>,
+    inbox: &Sender<Event>,
+) {
+    let status = response.status();
+    let head = Event::Head {
+        call,
+        status: status.as_u16(),
+        reason: status.canonical_reason().unwrap_or_default().to_owned(),
+        url: response.url().to_string(),
+        headers: flatten_headers(response.headers()),
+    };
+    if let Some(socket) = socket.filter(|_| status == StatusCode::SWITCHING_PROTOCOLS) {
+        match response.upgrade().await {
+            Ok(stream) => {
+                let _ = inbox.send(head);
+                tokio::spawn(socket.run(stream, Role::Client));
+            }
+            Err(error) => drop(inbox.send(Event::Failed { call, message: with_causes(&error) })),
+        }
+        return;
+    }
+    let mut has_more = inbox.send(head).is_ok();
+    while has_more && pull.recv().await.is_some() {
+        let chunk = response.chunk().await;
+        has_more = matches!(chunk, Ok(Some(_)));
+        let event = match chunk {
+            Ok(content) => Event::Chunk { call, content: content.map(|bytes| bytes.to_vec()) },
+            Err(error) => Event::Failed { call, message: with_causes(&error) },
+        };
+        has_more &= inbox.send(event).is_ok();
+    }
+}
+
+/// A request in progress.
+#[derive(Debug)]
+pub struct Call {
+    /// Requests the next piece of the answer.
+    pub pull: mpsc::UnboundedSender<()>,
+    /// Cancels the request.
+    pub task: AbortHandle,
+}
+
+/// Carries out an app's requests.
+pub struct Egress {
+    tokio: Handle,
+    policy: EgressPolicy,
+    inbox: Sender<Event>,
+    client: Arc<OnceCell<Client>>,
+    store: Option<Arc<Store>>,
+    database: Option<Database>,
+}
+
+impl Egress {
+    /// Creates the client side of an app. Connections are set up at the first request.
+    pub(crate) fn new(tokio: Handle, settings: &Settings, inbox: Sender<Event>) -> Self {
+        let store = settings.store.clone().map(|socket| Arc::new(Store::new(socket)));
+        let (policy, database) = (settings.reach, settings.database.clone());
+        Egress { tokio, policy, inbox, client: Arc::default(), store, database }
+    }
+
+    /// Begins a request. The engine gets its outcome as events with the number `call`. `socket` is for a connection
+    /// that becomes a websocket.
+    pub fn call(&self, call: u32, app_request: AppRequest, redirect: Redirect, socket: Option<Socket>) -> Call {
+        let (client_cell, policy) = (self.client.clone(), self.policy);
+        self.spawn_call(call, socket, async move {
+            let client = client_cell.get_or_try_init(|| async { client(policy) }).await?;
+            Ok((fetch(client, policy, app_request, redirect).await?, None))
+        })
+    }
+
+    /// Whether the app has a key-value store.
+    pub fn has_store(&self) -> bool {
+        self.store.is_some()
+    }
+
+    /// Sends a question to the app's key-value store. The engine gets the outcome as for [`Outside::call`].
+    pub fn query_store(&self, call: u32, request: AppRequest) -> Call {
+        let store = self.store.clone();
+        self.spawn_call(call, None, async move {
+            match store {
+                Some(store) => store.send(request).await,
+                None => Err("this app has no key-value store".to_owned()),
+            }
+        })
+    }
+
+    /// Whether the app has a database.
+    pub fn has_database(&self) -> bool {
+        self.database.is_some()
+    }
+
+    /// Sends a question to the app's database, which answers with one piece of JSON.
+    pub fn query_database(&self, call: u32, query: String) -> Call {
+        let pending = self.database.as_ref().map(|database| database.request(query));
+        let inbox = self.inbox.clone();
+        let task = self.tokio.spawn(async move {
+            let json = match pending {
+                Some(pending) => pending.await.ok(),
+                None => None,
+            };
+            let _ = inbox.send(match json {
+                Some(json) => Event::DatabaseResult { call, json },
+                None => Event::Failed { call, message: "there is no database".to_owned() },
+            });
+        });
+        Call { pull: mpsc::unbounded_channel().0, task: task.abort_handle() }
+    }
+
+    fn spawn_call(
+        &self,
+        call: u32,
+        socket: Option<Socket>,
+        pending: impl Future<Output = CallResult> + Send + 'static,
+    ) -> Call {
+        let (pull, pull_rx) = mpsc::unbounded_channel();
+        let inbox = self.inbox.clone();
+        let task = self.tokio.spawn(async move {
+            match pending.await {
+                // Another question may take its turn when this answer has been read, or is no longer wanted.
+                Ok((response, _permit)) => relay(call, response, socket, pull_rx, &inbox).await,
+                Err(message) => drop(inbox.send(Event::Failed { call, message })),
+            }
+        });
+        Call { pull, task: task.abort_handle() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(method: &str, url: &str) -> Request {
+        let headers = ["authorization", "secret", "content-type", "text/plain", "accept", "*/*"].map(str::to_owned);
+        let app_request =
+            AppRequest { method: method.into(), url: url.into(), headers: headers.into(), body: b"body".into() };
+        Request::new(app_request).unwrap()
+    }
+
+    #[test]
+    fn redirect_drops_body_and_credentials_where_required() {
+        let next = request("POST", "https://a.example/x").follow_redirect(StatusCode::SEE_OTHER, "../y").unwrap();
+        assert_eq!((next.method, next.url.as_str(), next.body.len()), (Method::GET, "https://a.example/y", 0));
+        assert!(next.headers.contains_key(AUTHORIZATION) && !next.headers.contains_key("content-type"));
+        let next = request("PUT", "https://a.example/x")
+            .follow_redirect(StatusCode::TEMPORARY_REDIRECT, "https://b.example/")
+            .unwrap();
+        assert_eq!((next.method, next.body.len()), (Method::PUT, 4));
+        assert!(!next.headers.contains_key(AUTHORIZATION) && next.headers.contains_key("content-type"));
+    }
+
+    #[test]
+    fn connection_and_invalid_headers_are_dropped() {
+        let given = ["Host", "x", "X-Name", "J\u{f6}rg", "bad name", "x", "x-bad", "a\nb"].map(str::to_owned);
+        assert_eq!(flatten_headers(&headers(&given)), ["x-name", "J\u{f6}rg"]);
+    }
+}

@@ -1,0 +1,74 @@
+//! `env.KV`: a client for the socket of an app's key-value store, which speaks the protocol of workerd's KV bindings.
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use reqwest::{Client, redirect};
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::time::{Instant, sleep};
+
+use super::{CallResult, Request, with_causes};
+use crate::engine::AppRequest;
+use crate::limits::STORE_CONNECTIONS_MAX;
+
+/// Time during which connecting is retried: the node creates the socket anew when it starts.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between two attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Idle time after which a connection is closed, before the other end closes it.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A client of a key-value store. Questions beyond [`STORE_CONNECTIONS_MAX`] wait for their turn.
+pub struct Store {
+    socket: PathBuf,
+    client: OnceCell<Client>,
+    permits: Arc<Semaphore>,
+}
+
+/// Whether the other end has closed the connection instead of answering, as it does with idle ones. Every question may be
+/// repeated: writing the same value twice is the same as writing it once.
+fn is_closed_early(error: &reqwest::Error) -> bool {
+    let mut cause = error.source();
+    while let Some(inner) = cause {
+        if inner.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_incomplete_message) {
+            return true;
+        }
+        cause = inner.source();
+    }
+    false
+}
+
+impl Store {
+    /// Creates the client. It connects at the first question.
+    pub fn new(socket: PathBuf) -> Self {
+        Store { socket, client: OnceCell::new(), permits: Arc::new(Semaphore::new(STORE_CONNECTIONS_MAX)) }
+    }
+
+    fn client(&self) -> Result<Client, String> {
+        // TLS is never used here, but the client needs a provider for it.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let builder = Client::builder().unix_socket(self.socket.clone()).redirect(redirect::Policy::none());
+        let builder = builder.tls_certs_only(std::iter::empty()).pool_idle_timeout(IDLE_TIMEOUT);
+        builder.build().map_err(|error| with_causes(&error))
+    }
+
+    /// Sends a question. Retries while the connection fails. The caller keeps the permit until it has read the answer.
+    pub async fn send(&self, app_request: AppRequest) -> CallResult {
+        // The semaphore is never closed.
+        let permit = self.permits.clone().acquire_owned().await.ok();
+        let client = self.client.get_or_try_init(|| async { self.client() }).await?;
+        let (request, started) = (Request::new(app_request)?, Instant::now());
+        loop {
+            match request.send(client).await {
+                Err(error)
+                    if (error.is_connect() || is_closed_early(&error)) && started.elapsed() < CONNECT_TIMEOUT =>
+                {
+                    sleep(RETRY_DELAY).await;
+                }
+                result => return result.map(|response| (response, permit)).map_err(|error| with_causes(&error)),
+            }
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Requests about front doors: certificates of domains, and ACME accounts to order them.
+
+use std::fmt;
+
+use fabric::model::Name;
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// A certificate with its key.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
+pub struct CertificateV1 {
+    /// The certificate and its issuers, in PEM.
+    pub chain: String,
+    /// Its private key, in PEM; none on nodes that must not have it (workers, spares).
+    pub key: Option<String>,
+    /// Start of its validity, Unix milliseconds.
+    pub not_before_ms: u64,
+    /// End of its validity, Unix milliseconds.
+    pub not_after_ms: u64,
+}
+/// Current version of a certificate.
+pub type Certificate = CertificateV1;
+
+impl fmt::Debug for CertificateV1 {
+    /// The key must never be printed to a log.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Certificate(until {}, key: {})", self.not_after_ms, self.key.is_some())
+    }
+}
+
+/// A request about the certificate of a domain.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum CertificateCommandV1 {
+    /// Uses this certificate, which the tenant provides.
+    Upload(Box<Certificate>),
+    /// Removes the certificate.
+    Delete,
+    /// A front door orders a certificate from an ACME server. Meanwhile every front door answers the server's
+    /// challenges, and no other one places an order.
+    Order {
+        /// Thumbprint of the account's key, which is part of the answers to challenges.
+        thumbprint: String,
+        /// Longest duration of the order, milliseconds.
+        timeout_ms: u64,
+    },
+    /// The order succeeded, and this is the certificate.
+    Issued(Box<Certificate>),
+    /// The order failed.
+    Fail {
+        /// Why.
+        reason: String,
+        /// No further order before this time has passed, milliseconds.
+        back_off_ms: u64,
+    },
+}
+/// Current version of what is asked.
+pub type CertificateCommand = CertificateCommandV1;
+
+impl CertificateCommandV1 {
+    /// Name of the request in the audit.
+    pub fn verb(&self) -> &'static str {
+        match self {
+            CertificateCommandV1::Upload(_) => "put-certificate",
+            CertificateCommandV1::Delete => "delete-certificate",
+            CertificateCommandV1::Order { .. } => "order-certificate",
+            CertificateCommandV1::Issued(_) => "renew-certificate",
+            CertificateCommandV1::Fail { .. } => "give-up-certificate",
+        }
+    }
+
+    /// Whether tenants may send it. All others come from front doors.
+    pub fn is_from_tenant(&self) -> bool {
+        matches!(self, CertificateCommandV1::Upload(_) | CertificateCommandV1::Delete)
+    }
+}
+
+/// An account at an ACME server, with which all front doors order certificates.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
+pub struct AcmeAccountV1 {
+    /// URL of the server's directory.
+    pub directory: String,
+    /// Id and private key, in the client library's format; none on nodes that must not have them (spares).
+    pub credentials: Option<String>,
+}
+/// Current version of an account.
+pub type AcmeAccount = AcmeAccountV1;
+
+impl fmt::Debug for AcmeAccountV1 {
+    /// The key must never be printed to a log.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "AcmeAccount({:?}, key: {})", self.directory, self.credentials.is_some())
+    }
+}
+
+/// A request about front doors.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum IngressCommandV1 {
+    /// A request about the certificate of a domain.
+    Certificate {
+        /// Its tenant.
+        tenant: Name,
+        /// The domain, or `*.` and the domain above it.
+        domain: String,
+        /// The request.
+        command: CertificateCommand,
+        /// See [`super::CommandV1`].
+        expected_revision: Option<u64>,
+    },
+    /// Stores an account at an ACME server.
+    Account(AcmeAccount),
+}
+/// Current version of what is asked for front doors.
+pub type IngressCommand = IngressCommandV1;
+
+impl IngressCommandV1 {
+    /// Name of the request in the audit.
+    pub fn verb(&self) -> &'static str {
+        match self {
+            IngressCommandV1::Certificate { command, .. } => command.verb(),
+            IngressCommandV1::Account(_) => "put-acme-account",
+        }
+    }
+
+    /// The tenant, if the object belongs to one, and the object.
+    pub fn subject(&self) -> (Option<&Name>, &str) {
+        match self {
+            IngressCommandV1::Certificate { tenant, domain, .. } => (Some(tenant), domain),
+            IngressCommandV1::Account(account) => (None, &account.directory),
+        }
+    }
+}

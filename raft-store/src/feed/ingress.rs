@@ -1,0 +1,269 @@
+//! The ledger's records that front doors need: targets of domains, and certificates.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use fabric::ids::{Digest, MachineId, NodeId};
+use fabric::model::{Desired, Domain, Name, ServiceMember, ServiceRecord};
+use fabric::records;
+use fabric::wire::{self, Record, WireError};
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::Frames;
+use crate::command::{AcmeAccount, PolicyKind};
+use crate::snapshot::CaKeys;
+use crate::state::{CertificateRecord, State};
+
+/// The target of a domain: a machine, or a service that has no machine now.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct IngressRouteV1 {
+    /// Name of the host.
+    pub host: String,
+    /// Prefix of the paths; empty means all paths.
+    pub path: String,
+    /// The machine's port; none means the one that its image exposes.
+    pub port: Option<u16>,
+    /// The tenant that has the domain.
+    pub tenant: Name,
+    /// The machine. All zero when the target is a service of which a request has to start a machine, and an id that no
+    /// machine has while the next machine of a service is on its way.
+    pub machine: MachineId,
+    /// Its owner. None while the machine waits for a node, is not to run, or is being replaced: new requests go to
+    /// other machines.
+    pub node: Option<NodeId>,
+    /// Share of the requests that its service gets: from one percentage to another.
+    pub share: [u8; 2],
+}
+/// Current version of where a domain leads.
+pub type IngressRoute = IngressRouteV1;
+
+/// Targets of domains, at most as many as fit into a frame.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub(crate) struct IngressRoutesV1(Vec<IngressRouteV1>);
+
+/// Number of targets in a frame; each has some hundred bytes.
+const ROUTES_PER_FRAME: usize = 512;
+
+/// A host behind a login, with its tenant.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LoginV1(pub Name, pub String);
+
+records!(IngressRoutesV1 = (132, 1), LoginV1 = (580, 1));
+
+/// Whether a service gets its next machine without a request for one: its domains stay known until then, and requests
+/// wait.
+fn expects_machines(service: &ServiceRecord) -> bool {
+    let spec = &service.spec;
+    spec.job.is_none() && !spec.scales_to_zero() && (spec.every_node || service.replicas() > 0)
+}
+
+/// Stands for the next machine of a service.
+fn placeholder_id(service: &ServiceRecord) -> MachineId {
+    let Digest(hash) = Digest::of(format!("{}/{}", service.tenant, service.name).as_bytes());
+    let mut id = MachineId::default();
+    id.0.copy_from_slice(&hash[..16]);
+    id
+}
+
+/// The targets of a service's domains while it has no machine.
+fn placeholder_routes(service: &ServiceRecord, machine: MachineId) -> impl Iterator<Item = IngressRoute> + '_ {
+    let domains = service.spec.machine.options.domains.iter().filter_map(|text| Domain::parse(text));
+    domains.map(move |Domain { host, path, port }| IngressRoute {
+        host,
+        path,
+        port,
+        tenant: service.tenant.clone(),
+        machine,
+        node: None,
+        share: service.spec.options.share.unwrap_or([0, 100]),
+    })
+}
+
+/// The hosts that require a login, each with the tenant that serves it, sorted.
+fn required_logins(state: &State, routes: &[IngressRoute]) -> Vec<LoginV1> {
+    let mut by_host: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    for login in state.policies_of(PolicyKind::IngressLogin) {
+        by_host.entry(&login.key.name).or_default().push(login);
+    }
+    let mut required = BTreeSet::new();
+    for route in routes {
+        if by_host.get(route.host.as_str()).into_iter().flatten().any(|login| state.login_applies(login, &route.tenant))
+        {
+            required.insert((route.tenant.clone(), route.host.clone()));
+        }
+    }
+    required.into_iter().map(|(tenant, host)| LoginV1(tenant, host)).collect()
+}
+
+/// All records that front doors need.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct IngressView {
+    /// Cluster epoch and index of the state that this was read from.
+    pub at: (u64, u64),
+    /// Targets of domains in the order of machines, followed by those of services.
+    pub routes: Vec<IngressRoute>,
+    /// Certificates in the order of tenants and domains. Workers get them without keys.
+    pub certificates: Vec<Arc<CertificateRecord>>,
+    /// Accounts for ordering certificates. Workers get them without keys.
+    pub accounts: Vec<AcmeAccount>,
+    /// Hosts behind a login, sorted.
+    pub logins: Vec<LoginV1>,
+}
+
+impl IngressView {
+    /// Reads the records from a state that has applied the log up to `at`.
+    pub(crate) fn from_state(state: &State, at: (u64, u64), keys: CaKeys) -> Self {
+        let routes = state.machines_with_domains().flat_map(|machine| {
+            let is_active = machine.desired == Desired::Running && !state.is_leaving(machine.id);
+            let owner = machine.placement.filter(|_| is_active);
+            let share = state.service_of(machine.id).and_then(|service| service.spec.options.share);
+            let domains = machine.spec.options.domains.iter().filter_map(|text| Domain::parse(text));
+            domains.map(move |Domain { host, path, port }| IngressRoute {
+                host,
+                path,
+                port,
+                tenant: machine.tenant.clone(),
+                machine: machine.id,
+                node: owner.map(|placement| placement.node),
+                share: share.unwrap_or([0, 100]),
+            })
+        });
+        let is_active_member = |(id, member): (&MachineId, &ServiceMember)| {
+            let machine = state.machines.get(id).filter(|machine| machine.desired == Desired::Running);
+            member.drain_start_ms.is_none() && machine.is_some()
+        };
+        let has_no_machine = |service: &&ServiceRecord| !service.members.iter().any(is_active_member);
+        let asleep = state
+            .scale_to_zero_services()
+            .filter(has_no_machine)
+            .flat_map(|service| placeholder_routes(service, MachineId::default()));
+        let pending = state.services.values().filter(|service| expects_machines(service) && has_no_machine(service));
+        let pending = pending.flat_map(|service| placeholder_routes(service, placeholder_id(service)));
+        let certificate = |record: &Arc<CertificateRecord>| match keys {
+            CaKeys::With => record.clone(),
+            CaKeys::Without => Arc::new(record.without_key()),
+        };
+        let account = |account: &AcmeAccount| match keys {
+            CaKeys::With => account.clone(),
+            CaKeys::Without => AcmeAccount { credentials: None, ..account.clone() },
+        };
+        let routes: Vec<IngressRoute> = routes.chain(asleep).chain(pending).collect();
+        IngressView {
+            at,
+            logins: required_logins(state, &routes),
+            routes,
+            certificates: state.certificates.values().map(certificate).collect(),
+            accounts: state.accounts.values().map(account).collect(),
+        }
+    }
+
+    /// Whether both have the same records, apart from `at`.
+    pub(crate) fn has_same_records(&self, other: &Self) -> bool {
+        (&self.routes, &self.certificates, &self.accounts, &self.logins)
+            == (&other.routes, &other.certificates, &other.accounts, &other.logins)
+    }
+
+    /// The records as frames. `at` is not in them, so the bytes are equal when nothing has changed.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let routes = self.routes.chunks(ROUTES_PER_FRAME).map(|batch| wire::encode(&IngressRoutesV1(batch.to_vec())));
+        let certificates = self.certificates.iter().map(|record| wire::encode(&**record));
+        let (accounts, logins) = (self.accounts.iter().map(wire::encode), self.logins.iter().map(wire::encode));
+        routes.chain(certificates).chain(accounts).chain(logins).collect::<Vec<_>>().concat()
+    }
+
+    /// Reads the frames back.
+    pub(crate) fn decode(at: (u64, u64), bytes: &[u8]) -> Result<Self, WireError> {
+        let mut view = IngressView { at, ..IngressView::default() };
+        for frame in Frames(bytes) {
+            let frame = frame?;
+            match wire::verify(frame)?.0.kind {
+                IngressRoutesV1::TYPE => view.routes.extend(wire::decode::<IngressRoutesV1>(frame)?.0),
+                LoginV1::TYPE => view.logins.push(wire::decode(frame)?),
+                AcmeAccount::TYPE => view.accounts.push(wire::decode(frame)?),
+                _ => view.certificates.push(Arc::new(wire::decode(frame)?)),
+            }
+        }
+        Ok(view)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::model::{MachineOptions, MachineSpec, Scaling, ServiceChange, ServiceSpec, ServiceSpecUpdate};
+
+    use super::*;
+    use crate::command::{CertificateCommand, Command, ServiceCommand, ServiceStep};
+    use crate::limits::FEATURE_LEVEL;
+    use crate::state::tests::*;
+
+    #[test]
+    fn view_has_routes_and_omits_keys_for_workers() {
+        let mut world = World::new();
+        world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+        let domains = vec!["a.example/api=8080".to_owned()];
+        let options = MachineOptions { domains, ..MachineOptions::default() };
+        world.run(1, MachineSpec { options: options.clone(), ..spec(GIB) }, 2);
+        world.create(2, MachineSpec { options, ..spec(GIB) });
+        world.ok(certificate_command("default", "a.example", CertificateCommand::Upload(Box::new(certificate(1)))));
+        world.ok(account("https://acme.example"));
+
+        let view = IngressView::from_state(&world.state, (1, 9), CaKeys::With);
+        let summary = |route: &IngressRoute| (route.host.clone(), route.path.clone(), route.port, route.node);
+        let expected = |node| ("a.example".to_owned(), "/api".to_owned(), Some(8080), node);
+        assert_eq!(view.routes.iter().map(summary).collect::<Vec<_>>(), [expected(Some(node_id(2))), expected(None)]);
+        assert_eq!(IngressView::decode((1, 9), &view.encode()), Ok(view.clone()));
+
+        let worker_view = IngressView::from_state(&world.state, (1, 9), CaKeys::Without);
+        assert!(!worker_view.has_same_records(&view) && worker_view.routes == view.routes);
+        assert!(worker_view.certificates[0].certificate.as_ref().unwrap().key.is_none());
+        assert!(worker_view.accounts[0].credentials.is_none());
+    }
+
+    #[test]
+    fn sleeping_service_keeps_its_route() {
+        let mut world = World::new();
+        world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+        let options = MachineOptions { domains: vec!["a.example".to_owned()], ..MachineOptions::default() };
+        let machine = MachineSpec { options, ..spec(GIB) };
+        let spec = ServiceSpec { machine, scaling: Some(Scaling::between(0, 2, 60)), ..service_spec(0) };
+        world.ok(service_command("web", ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false }))));
+        let sleeps = |world: &World| {
+            let view = IngressView::from_state(&world.state, (1, 9), CaKeys::Without);
+            view.routes.iter().map(|route| route.machine == MachineId::default()).collect::<Vec<_>>()
+        };
+        assert_eq!(sleeps(&world), [true]);
+        let add = ServiceStep::Add { number: 1, template: 1, node: None, run: 0 };
+        world.ok(reconcile("web", 0, vec![ServiceStep::Scale { replicas: 1 }, add]));
+        assert_eq!(sleeps(&world), [false], "a machine is on its way");
+    }
+
+    #[test]
+    fn route_remains_while_the_only_machine_is_replaced() {
+        let mut world = World::new();
+        world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+        let options = MachineOptions { domains: vec!["a.example/api".to_owned()], ..MachineOptions::default() };
+        let spec = ServiceSpec { machine: MachineSpec { options, ..spec(GIB) }, ..service_spec(1) };
+        world.ok(service_command(
+            "web",
+            ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec: spec.clone(), pull: false })),
+        ));
+        let routes_of = |world: &World| IngressView::from_state(&world.state, (1, 9), CaKeys::Without).routes;
+        let assert_pending = |world: &World| {
+            let routes = routes_of(world);
+            assert_eq!((routes.len(), routes[0].host.as_str(), routes[0].path.as_str()), (1, "a.example", "/api"));
+            assert!(
+                routes[0].node.is_none() && routes[0].machine != MachineId::default(),
+                "no request has to start one"
+            );
+        };
+        assert_pending(&world);
+        world.ok(reconcile("web", 0, vec![ServiceStep::Add { number: 1, template: 1, node: None, run: 0 }]));
+        let machine = routes_of(&world)[0].machine;
+        assert!(world.state.machines.contains_key(&machine));
+        world.ok(reconcile("web", 1, vec![ServiceStep::Remove { machine }]));
+        assert_pending(&world);
+        let none = ServiceSpecUpdate { spec: ServiceSpec { replicas: 0, ..spec }, pull: false };
+        world.ok(change_service("web", ServiceChange::Spec(Box::new(none))));
+        assert_eq!(routes_of(&world), [], "none is asked for");
+    }
+}

@@ -1,0 +1,88 @@
+//! Limits the size of the log in bytes. openraft's own policy counts entries, and entries of clients may be large.
+
+use std::sync::Weak;
+
+use futures_util::future::BoxFuture;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
+
+use super::{Inner, Ledger, LedgerError};
+use crate::store::Raft;
+use crate::tuning::{ENTRY_BYTES, LOG_GROWTH_STEP, SNAPSHOT_TIMEOUT};
+
+/// Makes a snapshot and drops the log before it whenever the log has grown by the size of `entries` average entries.
+pub(super) async fn drive(inner: Weak<Inner>, mut growth: watch::Receiver<u64>, entries: u64) {
+    let max_steps = (entries * ENTRY_BYTES).div_ceil(LOG_GROWTH_STEP);
+    let mut compacted = 0;
+    while let Ok(steps) = growth.wait_for(|steps| steps - compacted >= max_steps).await.map(|steps| *steps) {
+        let Some((raft, is_witness)) = inner.upgrade().map(|it| (it.raft.clone(), it.shared.is_worker())) else {
+            return;
+        };
+        match compact(&raft, is_witness).await {
+            Some(true) => compacted = steps,
+            Some(false) => {
+                tracing::warn!("no snapshot within {SNAPSHOT_TIMEOUT:?}, and the log grows: is the disk slow?")
+            }
+            None => return,
+        }
+    }
+}
+
+/// Whether the log was compacted in time; none when openraft has stopped. A witness keeps the entries since its former
+/// snapshot, since they are all that it can give a voter that is behind.
+async fn compact(raft: &Raft, is_witness: bool) -> Option<bool> {
+    let before = raft.metrics().borrow_watched().clone();
+    let mut snapshot = before.snapshot;
+    if before.last_applied > snapshot {
+        raft.trigger().snapshot().await.ok()?;
+        // Any newer snapshot is enough: one that was already being made covers a little less than what is applied by
+        // now.
+        let newer = raft.wait(Some(SNAPSHOT_TIMEOUT)).metrics(|now| now.snapshot > before.snapshot, "a snapshot").await;
+        let Ok(now) = newer else { return Some(false) };
+        snapshot = now.snapshot;
+    }
+    if let Some(last) = if is_witness { before.snapshot } else { snapshot } {
+        raft.trigger().purge_log(last.index).await.ok()?;
+    }
+    Some(true)
+}
+
+impl Ledger {
+    /// Saves a snapshot that includes entry `index`, so that a restart cannot return to an earlier state, and drops the log
+    /// up to `purge_to`. A node outside Raft only waits for the entry.
+    ///
+    /// # Errors
+    /// When the entry or the snapshot is late, or the ledger has stopped.
+    pub fn checkpoint(&self, index: u64, purge_to: Option<u64>) -> BoxFuture<'_, Result<(), LedgerError>> {
+        Box::pin(async move {
+            self.wait_applied(index).await?;
+            let status = self.status();
+            if ![status.voters, status.standbys, status.witnesses].concat().contains(&self.node()) {
+                return Ok(());
+            }
+            checkpoint(&self.inner.raft, index, purge_to).await.ok_or(LedgerError::Timeout { after: SNAPSHOT_TIMEOUT })
+        })
+    }
+}
+
+async fn checkpoint(raft: &Raft, index: u64, purge_to: Option<u64>) -> Option<()> {
+    let deadline = tokio::time::Instant::now() + SNAPSHOT_TIMEOUT;
+    loop {
+        let now = raft.metrics().borrow_watched().clone();
+        if now.snapshot.is_some_and(|last| last.index >= index) {
+            break;
+        }
+        if tokio::time::Instant::now() >= deadline {
+            return None;
+        }
+        // openraft ignores the trigger while it builds a snapshot, which may be too old.
+        if now.last_applied.is_some_and(|last| last.index >= index) {
+            raft.trigger().snapshot().await.ok()?;
+        }
+        tokio::time::sleep(crate::tuning::RETRY_MAX).await;
+    }
+    match purge_to {
+        Some(index) => raft.trigger().purge_log(index).await.ok(),
+        None => Some(()),
+    }
+}

@@ -1,0 +1,83 @@
+//! The records that front doors need, on every node: from its own replica, or from a member by long polling.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use fabric::ids::{Digest, NodeId};
+use fabric::model::Role;
+use fabric::rpc::Peer;
+use futures_util::future::BoxFuture;
+use tokio::time::{sleep, timeout};
+
+use super::FetchRequest;
+use crate::feed::{Blob, IngressView};
+use crate::ledger::messages::SubjectV1;
+use crate::ledger::{Inner, Ledger, LedgerRole};
+use crate::snapshot::CaKeys;
+use crate::tuning::{FEED_WAIT, RETRY_MAX};
+
+impl Ledger {
+    /// The records that front doors need, once they differ from `known`, which may take long.
+    pub fn next_ingress_view(&self, current: Arc<IngressView>) -> BoxFuture<'_, Arc<IngressView>> {
+        Box::pin(async move {
+            let mut changes = self.changed();
+            let mut attempt = 0;
+            loop {
+                changes.mark_unchanged();
+                let is_spare = self.inner.raft_role() == LedgerRole::Spare;
+                let fetched = if is_spare { self.inner.fetch_ingress_view(&current, attempt).await } else { None };
+                let failed = is_spare && fetched.is_none();
+                // A node that reaches no member may have an old copy, which is better than none.
+                let found = fetched.unwrap_or_else(|| self.inner.local_ingress_view());
+                if found.at >= current.at && !found.has_same_records(&current) {
+                    return Arc::new(found);
+                }
+                if failed {
+                    attempt += 1;
+                    sleep(RETRY_MAX).await;
+                } else if !is_spare {
+                    let _ = timeout(FEED_WAIT, changes.changed()).await;
+                }
+            }
+        })
+    }
+}
+
+impl Inner {
+    fn local_ingress_view(&self) -> IngressView {
+        let machine = self.shared.read();
+        IngressView::from_state(&machine.state, machine.position(), CaKeys::With)
+    }
+
+    /// On a spare: the records from a member. If nothing is new, the member answers only after a while.
+    async fn fetch_ingress_view(&self, current: &IngressView, attempt: usize) -> Option<IngressView> {
+        let sources = self.sources();
+        let target: NodeId = *sources.get(attempt % sources.len().max(1))?;
+        let known_digest = Some(Digest::of(&current.encode()));
+        let query = FetchRequest {
+            subject: SubjectV1::Ingress,
+            known_at: current.at,
+            known_digest,
+            min_index: 0,
+            wait: FEED_WAIT,
+        };
+        let fetched = self.fetch(target, &query).await?;
+        match fetched.bytes {
+            Some(bytes) => IngressView::decode(fetched.at, &bytes).ok(),
+            None => Some(current.clone()),
+        }
+    }
+
+    pub(super) fn ingress_blob(&self, peer: Peer) -> Blob {
+        // A node that may become a voter may hold the CA's key, and so these keys, too.
+        let keys = if peer.role == Role::Voter { CaKeys::With } else { CaKeys::Without };
+        let (view, at_ms) = {
+            let machine = self.shared.read();
+            (IngressView::from_state(&machine.state, machine.position(), keys), machine.state.settings.at_ms)
+        };
+        let bytes = Bytes::from(view.encode());
+        let blob = Blob { at: view.at, at_ms, digest: Digest::of(&bytes), bytes };
+        self.blobs().insert(blob.clone());
+        blob
+    }
+}

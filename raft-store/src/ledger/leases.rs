@@ -1,0 +1,326 @@
+//! Drives the lease book: tells it who is the leader, answers renewals, and judges takeovers before they are proposed.
+//!
+//! The book is pure and is stored beside the state, so that every applied entry reaches it in order. A renewal is
+//! answered only after a ReadIndex round that began after its arrival. A takeover is judged here in the same step in
+//! which it is proposed, and carries the term of that judgement. Until its outcome is applied, the machine's owner gets
+//! no lease.
+
+use futures_util::future::BoxFuture;
+use std::sync::Weak;
+use std::time::Duration;
+
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::Role;
+use fabric::rpc::{CallError, Peer, Refusal};
+use fabric::wire;
+use openraft::Instant as _;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Instant, timeout};
+
+use super::messages::{
+    CHECK_LEASE, CheckLeaseV1, EmptyV1, RELAY_RENEW, RENEW, RelayRenewV1, RenewResponseV1, VerdictV1,
+};
+use super::{Inner, Ledger, LedgerError};
+use crate::codes;
+use crate::command::{Command, Envelope};
+use crate::lease::{Grant, LeaseVerdict};
+use crate::tuning::{READ_INDEX_TIMEOUT, RELAY_AFTER, RENEW_TIMEOUT};
+use crate::types::term_of;
+
+/// A granted lease, and when it was requested: the holder measures its duration from then.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Renewal {
+    /// `Clock::boottime` of this node just before the request was sent.
+    pub sent: Duration,
+    /// The leader's grant.
+    pub grant: Grant,
+}
+
+impl Ledger {
+    /// Renews this node's lease with the leader in a single attempt, within 1.5 s. The caller has to repeat it.
+    ///
+    /// # Errors
+    /// When no grant arrived. A leader may have granted the lease all the same.
+    pub fn renew_lease(&self) -> BoxFuture<'_, Result<Renewal, LedgerError>> {
+        Box::pin(async move {
+            let ledger = &self.inner;
+            let sent = ledger.clock.boottime();
+            let renewing = ledger.request_renewal();
+            match timeout(RENEW_TIMEOUT, renewing).await {
+                Ok(grant) => Ok(Renewal { sent, grant: grant? }),
+                Err(_) => Err(LedgerError::Timeout { after: RENEW_TIMEOUT }),
+            }
+        })
+    }
+
+    /// The leader's judgement of an owner: whether its machines may be taken over now. It is only a forecast, since the
+    /// leader judges again when a takeover is proposed.
+    ///
+    /// # Errors
+    /// When no leader could be asked within 1.5 s.
+    pub fn check_lease(&self, owner: NodeId, exclusive: bool) -> BoxFuture<'_, Result<LeaseVerdict, LedgerError>> {
+        Box::pin(async move {
+            let ledger = &self.inner;
+            if ledger.is_leader() {
+                return Ok(ledger.shared.leases().check(ledger.clock.boottime(), owner, exclusive));
+            }
+            let body = wire::encode(&CheckLeaseV1 { owner, exclusive });
+            let bytes = ledger.call_leader(CHECK_LEASE, body).await?;
+            let verdict: VerdictV1 = wire::decode(&bytes).map_err(|_| ledger.no_leader())?;
+            Ok(match verdict {
+                VerdictV1::Expired { term } => LeaseVerdict::Expired { term },
+                // The leader's clock has no meaning here, so it sends the remaining time.
+                VerdictV1::Held { left_ms } => {
+                    LeaseVerdict::Held { until: ledger.clock.boottime() + Duration::from_millis(left_ms) }
+                }
+                VerdictV1::Unknown => LeaseVerdict::Unknown,
+            })
+        })
+    }
+}
+
+impl Inner {
+    fn no_leader(&self) -> LedgerError {
+        self.unavailable_error(RENEW_TIMEOUT, false)
+    }
+
+    /// Asks the leader, following one hint. Only for requests that can be repeated: if the connection breaks, the
+    /// request is sent again. After a time-out it is not, since the caller's time is used up.
+    async fn call_leader(&self, kind: fabric::rpc::Kind, body: Vec<u8>) -> Result<Vec<u8>, LedgerError> {
+        for _ in 0..2 {
+            let Some(target) = self.leader_target() else { return Err(self.no_leader()) };
+            match self.rpc.call(target, kind, body.clone(), RENEW_TIMEOUT).await {
+                Ok(bytes) => {
+                    // Only a leader answers this request. A worker has no other way to learn who leads, and its writes
+                    // would have to ask several nodes.
+                    self.learn_leader(Some(target));
+                    return Ok(bytes);
+                }
+                Err(CallError::Refused(refusal)) if refusal.code == codes::NOT_LEADER => {
+                    let hint = refusal.value.and_then(|value| value.parse().ok());
+                    self.learn_leader(hint);
+                }
+                Err(CallError::Refused(refusal)) => return Err(refusal.into()),
+                Err(CallError::Timeout { after, .. }) => {
+                    self.forget_leader(target);
+                    return Err(LedgerError::Timeout { after });
+                }
+                Err(_) => self.forget_leader(target),
+            }
+        }
+        Err(self.no_leader())
+    }
+
+    async fn request_renewal(&self) -> Result<Grant, LedgerError> {
+        if self.is_leader() {
+            return Ok(self.renew(self.me).await?);
+        }
+        let direct = self.call_leader(RENEW, wire::encode(&EmptyV1));
+        tokio::pin!(direct);
+        // The leader may be out of reach for this node only, so it also tries through another member. The holder
+        // measures its lease from before the first attempt.
+        let bytes = match timeout(RELAY_AFTER, direct.as_mut()).await {
+            Ok(Ok(bytes)) => bytes,
+            Ok(Err(LedgerError::Refused(refusal))) => return Err(refusal.into()),
+            Ok(Err(_)) => self.request_renewal_via_relay().await?,
+            Err(_) => {
+                let relayed = self.request_renewal_via_relay();
+                tokio::pin!(relayed);
+                // Takes the first good answer; fails only when both attempts have failed.
+                tokio::select! { biased;
+                    first = direct.as_mut() => if let Ok(bytes) = first { bytes } else { relayed.await? },
+                    first = relayed.as_mut() => if let Ok(bytes) = first { bytes } else { direct.await? },
+                }
+            }
+        };
+        let response: RenewResponseV1 = wire::decode(&bytes).map_err(|_| self.no_leader())?;
+        Ok(response.grant)
+    }
+
+    async fn request_renewal_via_relay(&self) -> Result<Vec<u8>, LedgerError> {
+        let relay = self.leader_target().and_then(|leader| self.pick_relay(leader)).ok_or_else(|| self.no_leader())?;
+        let body = wire::encode(&RelayRenewV1 { origin: self.me });
+        match self.rpc.call(relay, RELAY_RENEW, body, RENEW_TIMEOUT).await {
+            Ok(bytes) => Ok(bytes),
+            Err(CallError::Refused(refusal)) => Err(refusal.into()),
+            Err(_) => Err(self.no_leader()),
+        }
+    }
+
+    fn not_leader(&self) -> Refusal {
+        let refusal = Refusal::new(codes::NOT_LEADER, "this node does not lead the ledger");
+        match self.server_metrics().current_leader.map(|leader| leader.0).filter(|leader| *leader != self.me) {
+            Some(leader) => Refusal { field: Some("leader".into()), value: Some(leader.to_string()), ..refusal },
+            None => refusal,
+        }
+    }
+
+    /// Grants a lease, as the leader.
+    async fn renew(&self, holder: NodeId) -> Result<Grant, Refusal> {
+        self.shared.leases().record_contact(self.clock.boottime(), holder);
+        {
+            let machine = self.shared.read();
+            let state = &machine.state;
+            if !state.nodes.contains_key(&holder) || state.tombstones.contains_key(&holder) {
+                return Err(Refusal::new(codes::NODE_REMOVED, "this node is not part of the cluster"));
+            }
+        }
+        let index = self.own_read_index().await.map_err(|_| self.not_leader())?;
+        let caught_up = self.wait_applied(index, Instant::now() + READ_INDEX_TIMEOUT).await;
+        caught_up.map_err(|error| Refusal::new(codes::NOT_LEADER, error.to_string()))?;
+        // Held while it is granted: a takeover that is applied in between ends what keeps the owner from a grant.
+        let machine = self.shared.read();
+        let revision = machine.state.placement_revision(holder);
+        let granted = self.shared.leases().grant(self.clock.boottime(), holder, revision);
+        drop(machine);
+        granted.map_err(|why| Refusal::new(codes::NO_GRANT, why.to_string()))
+    }
+
+    /// Serves [`RENEW`].
+    pub(super) async fn serve_renew(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+        let EmptyV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        if !self.is_leader() {
+            return Err(self.not_leader());
+        }
+        let grant = self.renew(peer.id).await?;
+        Ok(wire::encode(&RenewResponseV1 { grant }))
+    }
+
+    /// Serves [`RELAY_RENEW`]. A request from its origin is passed on to the leader. A request that was passed on is
+    /// granted like a direct one, after its own ReadIndex round. A voter is believed about the origin, as in
+    /// `serve_relay`: a lease that no node asked for could only delay a takeover.
+    pub(super) async fn serve_relayed_renew(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+        let request: RelayRenewV1 =
+            wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        let first_hop = peer.id == request.origin;
+        if !first_hop && peer.role != Role::Voter {
+            return Err(Refusal::new(codes::DENIED, "a worker speaks for itself alone"));
+        }
+        if self.is_leader() {
+            let grant = self.renew(request.origin).await?;
+            return Ok(wire::encode(&RenewResponseV1 { grant }));
+        }
+        let leader = self.other_leader().filter(|_| first_hop).ok_or_else(|| self.not_leader())?;
+        match self.rpc.call(leader, RELAY_RENEW, body.to_vec(), RENEW_TIMEOUT).await {
+            Ok(response) => Ok(response),
+            Err(CallError::Refused(refusal)) => Err(refusal),
+            Err(_) => Err(self.not_leader()),
+        }
+    }
+
+    /// Serves [`JUDGE`].
+    pub(super) fn serve_check_lease(&self, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+        let request: CheckLeaseV1 =
+            wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        if !self.is_leader() {
+            return Err(self.not_leader());
+        }
+        let now = self.clock.boottime();
+        let verdict = match self.shared.leases().check(now, request.owner, request.exclusive) {
+            LeaseVerdict::Expired { term } => VerdictV1::Expired { term },
+            LeaseVerdict::Held { until } => VerdictV1::Held { left_ms: until.saturating_sub(now).as_millis() as u64 },
+            LeaseVerdict::Unknown => VerdictV1::Unknown,
+        };
+        Ok(wire::encode(&verdict))
+    }
+
+    /// Checks a command before it is proposed. Notes a message of an owner, and refuses to remove a voter. Judges a
+    /// takeover and puts the term of the judgement into it; from then on the owner of an exclusive machine gets no lease
+    /// until the proposal was refused or its entry applied.
+    pub(super) fn admit(&self, envelope: &mut Envelope) -> Result<(), Refusal> {
+        self.shared.read().state.check_level(&envelope.command)?;
+        if let Command::Confirm { .. } = envelope.command {
+            // An owner that writes is alive, although the leader may hear it only through other nodes. Without this,
+            // the confirmation that a machine runs and a takeover that finds no node for it could follow each other for
+            // ever, as fast as both can be written.
+            self.shared.leases().record_contact(self.clock.boottime(), envelope.actor.node);
+        }
+        if let Command::RemoveNode { node, .. } = envelope.command {
+            // A removal that its actor may not request is refused when it is applied, so no voter is replaced for it.
+            let allowed = self.shared.read().state.authorize(&envelope.actor, &envelope.command).is_ok();
+            return if allowed { self.ensure_not_voter(node) } else { Ok(()) };
+        }
+        let (Command::Takeover { machine, from, leader_term, .. }
+        | Command::ForgetLost { machine, from, leader_term, .. }) = &mut envelope.command
+        else {
+            return Ok(());
+        };
+        let exclusive = self.is_exclusive(*machine);
+        let now = self.clock.boottime();
+        *leader_term = self.shared.leases().begin_takeover(now, *from, exclusive).map_err(|verdict| match verdict {
+            LeaseVerdict::Held { until } => {
+                let left = until.saturating_sub(now);
+                Refusal::new(codes::LEASE_HELD, format!("its owner may run it for another {left:.1?}"))
+                    .field("from", from)
+                    .hint("it is tried again by itself")
+            }
+            LeaseVerdict::Expired { .. } | LeaseVerdict::Unknown => {
+                Refusal::new(codes::LEASE_UNKNOWN, "the leader is too new to judge its owner's lease")
+                    .field("from", from)
+                    .hint("it is tried again by itself")
+            }
+        })?;
+        Ok(())
+    }
+
+    fn is_exclusive(&self, machine: MachineId) -> bool {
+        // The takeover of an unknown machine is refused when it is applied. Until then the stricter rule holds.
+        let shared = self.shared.read();
+        shared.state.machines.get(&machine).is_none_or(|record| shared.state.is_leased(record))
+    }
+
+    /// Called now and then on the leader: acknowledgements of Raft's followers count as messages from these nodes.
+    fn record_follower_acks(&self) {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let now = self.clock.boottime();
+        let mut leases = self.shared.leases();
+        for (member, acknowledged) in metrics.heartbeat.iter().flatten() {
+            if let Some(at) = acknowledged {
+                leases.record_contact(now.saturating_sub(at.elapsed()), member.0);
+            }
+        }
+        leases.sweep(now);
+    }
+}
+
+/// The term and the owner of a judged takeover in an envelope.
+pub(super) fn takeover_of(envelope: &Envelope) -> Option<(u64, NodeId)> {
+    match &envelope.command {
+        Command::Takeover { from, leader_term, .. } | Command::ForgetLost { from, leader_term, .. } => {
+            Some((*leader_term, *from))
+        }
+        _ => None,
+    }
+}
+
+/// Tells the book whether this node leads, and in which term.
+pub(super) async fn drive(inner: Weak<Inner>) {
+    let Some(mut metrics) = inner.upgrade().map(|ledger| ledger.raft.server_metrics()) else { return };
+    loop {
+        let Some(ledger) = inner.upgrade() else { return };
+        let (leading, term) = {
+            let metrics = metrics.borrow_watched();
+            (metrics.state.is_leader(), metrics.vote.leader_id.term)
+        };
+        let now = ledger.clock.boottime();
+        if leading {
+            let applied = ledger.shared.read().applied;
+            let mut leases = ledger.shared.leases();
+            leases.become_leader(term);
+            // The term's first entry may have been applied before this.
+            if let Some(applied) = applied {
+                leases.on_applied(now, term_of(&applied));
+            }
+            drop(leases);
+            ledger.record_follower_acks();
+        } else {
+            ledger.shared.leases().step_down();
+        }
+        drop(ledger);
+        let changed =
+            if leading { timeout(READ_INDEX_TIMEOUT, metrics.changed()).await } else { Ok(metrics.changed().await) };
+        if matches!(changed, Ok(Err(_))) {
+            return;
+        }
+    }
+}

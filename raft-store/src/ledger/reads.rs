@@ -1,0 +1,176 @@
+//! Linearizable reads: the leader confirms that it still leads, then this node waits until it has applied the log up to
+//! the leader's index.
+
+use futures_util::future::BoxFuture;
+use std::time::Duration;
+
+use fabric::model::Role;
+use fabric::rpc::{CallError, Peer, Refusal};
+use fabric::wire;
+use openraft::ReadPolicy;
+use openraft::errors::{LinearizableReadError, RaftError};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::messages::{EmptyV1, READ_INDEX, RELAY_READ_INDEX, ReadIndexV1};
+use super::{Inner, Ledger, LedgerError, LedgerRole};
+use crate::codes;
+use crate::tuning::{READ_INDEX_TIMEOUT, READ_TIMEOUT, RETRY_MAX, RETRY_MIN};
+
+impl Ledger {
+    /// Returns once this node's replica has every write that was acknowledged before the call. On a worker, this is its
+    /// view of the records that concern it: an object that is missing there does not belong to this node, but may exist
+    /// on another.
+    ///
+    /// # Errors
+    /// When no leader confirms its leadership, or this node cannot catch up, within 5 s.
+    pub fn linearizable(&self) -> BoxFuture<'_, Result<(), LedgerError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + READ_TIMEOUT;
+            let index = self.inner.read_index(deadline).await?;
+            self.inner.wait_visible(index, deadline).await
+        })
+    }
+
+    /// Returns once [`Ledger::read`] shows all entries up to `index` on this node.
+    ///
+    /// # Errors
+    /// When that takes longer than 5 s, or the ledger has stopped.
+    pub fn wait_applied(&self, index: u64) -> BoxFuture<'_, Result<(), LedgerError>> {
+        Box::pin(async move { self.inner.wait_visible(index, Instant::now() + READ_TIMEOUT).await })
+    }
+}
+
+impl Inner {
+    /// The index for which a read that begins now has to wait.
+    pub(super) async fn read_index(&self, deadline: Instant) -> Result<u64, LedgerError> {
+        let mut pause = RETRY_MIN;
+        loop {
+            let started = Instant::now();
+            let found = timeout_at(deadline, self.try_read_index()).await;
+            if let Ok(Some(index)) = found {
+                self.record_current(index, started);
+                return Ok(index);
+            }
+            if Instant::now() + pause >= deadline {
+                return Err(match self.halt_reason() {
+                    Some(reason) => LedgerError::Halted { reason },
+                    None => self.unavailable_error(READ_TIMEOUT, false),
+                });
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(RETRY_MAX);
+        }
+    }
+
+    async fn try_read_index(&self) -> Option<u64> {
+        if self.is_leader() {
+            return match self.own_read_index().await {
+                Ok(index) => Some(index),
+                Err(hint) => {
+                    self.learn_leader(hint);
+                    None
+                }
+            };
+        }
+        let target = self.leader_target()?;
+        let response = self.rpc.call(target, READ_INDEX, wire::encode(&EmptyV1), READ_INDEX_TIMEOUT).await;
+        let response = response.and_then(|bytes| {
+            wire::decode::<ReadIndexV1>(&bytes)
+                .map_err(|error| CallError::Malformed { node: target, cause: error.to_string() })
+        });
+        match response {
+            Ok(ReadIndexV1::Index(index)) => Some(index),
+            Ok(ReadIndexV1::NotLeader(hint)) => {
+                self.learn_leader(hint);
+                None
+            }
+            Err(_) => {
+                self.forget_leader(target);
+                // The leader may be out of reach for this node only, so it tries through another member.
+                let relay = self.pick_relay(target)?;
+                let body = wire::encode(&EmptyV1);
+                let response = self.rpc.call(relay, RELAY_READ_INDEX, body, 2 * READ_INDEX_TIMEOUT).await.ok()?;
+                match wire::decode(&response) {
+                    Ok(ReadIndexV1::Index(index)) => Some(index),
+                    Ok(ReadIndexV1::NotLeader(_)) | Err(_) => None,
+                }
+            }
+        }
+    }
+
+    /// As the leader: an index that was confirmed by a round of heartbeats which began after the call.
+    ///
+    /// # Errors
+    /// The present leader, if it is known.
+    pub(super) async fn own_read_index(&self) -> Result<u64, Option<fabric::ids::NodeId>> {
+        match timeout(READ_INDEX_TIMEOUT, self.raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
+            Ok(Ok((id, _))) => Ok(id.index()),
+            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
+                Err(forward.leader_id.map(|leader| leader.0))
+            }
+            Ok(Err(RaftError::Fatal(error))) => {
+                self.shared.halt.on_fatal(&error);
+                Err(None)
+            }
+            Ok(Err(_)) | Err(_) => Err(None),
+        }
+    }
+
+    async fn wait_visible(&self, index: u64, deadline: Instant) -> Result<(), LedgerError> {
+        if self.shared.is_worker()
+            || (self.raft_role() == LedgerRole::Spare && self.shared.read().applied_index() < index)
+        {
+            match self.role {
+                Role::Worker | Role::Witness => self.wait_for_view(index, deadline).await?,
+                Role::Voter => self.refresh(Duration::MAX, index).await?,
+            }
+        } else {
+            self.wait_applied(index, deadline).await?;
+        }
+        // From now on no task on this node decides by an older state; see `Ledger::changed`.
+        self.announce_index(index);
+        Ok(())
+    }
+
+    pub(super) async fn wait_applied(&self, index: u64, deadline: Instant) -> Result<(), LedgerError> {
+        if *self.shared.applied.borrow() >= index {
+            return Ok(());
+        }
+        let mut applied = self.shared.applied.subscribe();
+        let mut halted = self.shared.halt.subscribe();
+        tokio::select! { biased;
+            reached = timeout_at(deadline, applied.wait_for(|applied| *applied >= index)) => match reached {
+                Ok(_) => Ok(()),
+                Err(_) => Err(LedgerError::Timeout { after: READ_TIMEOUT }),
+            },
+            reason = halted.wait_for(Option::is_some) => Err(LedgerError::Halted {
+                reason: reason.ok().and_then(|reason| reason.clone()).unwrap_or_default(),
+            }),
+        }
+    }
+
+    /// Serves [`READ_INDEX`].
+    pub(super) async fn serve_read_index(&self, _peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+        let EmptyV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        let response = match self.own_read_index().await {
+            Ok(index) => ReadIndexV1::Index(index),
+            Err(hint) => ReadIndexV1::NotLeader(hint),
+        };
+        Ok(wire::encode(&response))
+    }
+
+    /// Serves [`RELAY_READ_INDEX`]: asks the leader, which can only answer for itself.
+    pub(super) async fn serve_relayed_read_index(&self, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+        let EmptyV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        let unknown = || wire::encode(&ReadIndexV1::NotLeader(None));
+        if self.is_leader() {
+            return Ok(self
+                .own_read_index()
+                .await
+                .map_or_else(|_| unknown(), |at| wire::encode(&ReadIndexV1::Index(at))));
+        }
+        let Some(leader) = self.other_leader() else { return Ok(unknown()) };
+        let response = self.rpc.call(leader, READ_INDEX, wire::encode(&EmptyV1), READ_INDEX_TIMEOUT).await;
+        Ok(response.unwrap_or_else(|_| unknown()))
+    }
+}

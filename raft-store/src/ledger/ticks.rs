@@ -1,0 +1,140 @@
+//! Pauses openraft's ticks while they would have no effect: each costs every node a little, fifty times a second, and
+//! most nodes of a cluster are not voters.
+//!
+//! Ticks make a leader send heartbeats, and a follower start an election. A node that is not a voter needs neither. A
+//! follower needs no ticks while it hears its leader: every accepted append renews the leader's lease (`ELECTION_MAX`),
+//! so no election can be due before that ends.
+//!
+//! When a voter is removed by an entry that is not committed yet, openraft considers it a learner. It may be the only
+//! node with that entry. No other node can be elected then, so it must stand for election (Ongaro's dissertation,
+//! section 4.2.2).
+//!
+//! This module also tells the node's `pace` how often the leader is heard, how late the node's own timers are, and how
+//! often terms change. When that has slowed down openraft's clock, this module sends the heartbeats, since followers
+//! with shorter time-outs wait for them.
+
+use std::sync::Weak;
+
+use fabric::ids::NodeId;
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Instant, sleep};
+
+use super::Inner;
+use crate::pace::STRETCH_NONE;
+use crate::tuning::{HEARTBEAT, LEADER_SILENT, WITNESS_ELECTION_DELAY};
+
+/// Time-outs in percent of the normal ones. Beyond this the slowness is logged for operators.
+const SLOW_PERCENT: u32 = 300;
+
+/// The duty of a node in this state. `votes` means that it is a voter in the last committed list of members.
+fn effective_state(state: ServerState, is_voter: bool) -> ServerState {
+    match state {
+        ServerState::Learner if is_voter => ServerState::Follower,
+        state => state,
+    }
+}
+
+/// Whether a node with this duty needs ticks. `silent` means that it has not heard a leader for [`LEADER_SILENT`].
+fn needs_ticks(state: ServerState, silent: bool) -> bool {
+    match state {
+        ServerState::Learner | ServerState::Shutdown => false,
+        ServerState::Follower => silent,
+        ServerState::Candidate | ServerState::Leader => true,
+    }
+}
+
+impl Inner {
+    /// An append of a leader has arrived.
+    pub(super) fn record_leader_contact(&self, leader: NodeId) {
+        let now = Instant::now();
+        let silence = {
+            let mut contact = self.contact();
+            let before = contact.at.filter(|_| contact.leader == Some(leader));
+            (contact.at, contact.leader, contact.hint) = (Some(now), Some(leader), None);
+            before.map(|before| now - before)
+        };
+        if let Some(silence) = silence {
+            self.pace.record_silence(silence);
+        }
+    }
+}
+
+/// The last logged facts: the leader with its term, and whether the fabric is slow.
+#[derive(Debug, Default)]
+struct LastLogged {
+    leader: Option<(NodeId, u64)>,
+    slow: bool,
+}
+
+impl LastLogged {
+    fn log_changes(&mut self, leader: Option<(NodeId, u64)>, stretch: u32) {
+        if let Some((leader, term)) = leader.filter(|leader| self.leader != Some(*leader)) {
+            self.leader = Some((leader, term));
+            tracing::info!(leader = %leader.short(), term, "the ledger has a leader");
+        }
+        if !self.slow && stretch >= SLOW_PERCENT {
+            self.slow = true;
+            tracing::warn!("peers or this host answer late: the ledger waits longer, also for a leader that has died");
+        } else if self.slow && stretch == STRETCH_NONE {
+            self.slow = false;
+            tracing::info!("peers and this host answer in time again");
+        }
+    }
+}
+
+/// Switches ticks on and off for as long as the ledger runs.
+pub(super) async fn drive(inner: Weak<Inner>) {
+    let Some(mut metrics) = inner.upgrade().map(|ledger| ledger.raft.server_metrics()) else { return };
+    let mut logged = LastLogged::default();
+    loop {
+        let Some(ledger) = inner.upgrade() else { return };
+        let (state, term, leader) = {
+            let metrics = metrics.borrow_watched();
+            (metrics.state, metrics.vote.leader_id.term, metrics.current_leader.map(|leader| leader.0))
+        };
+        ledger.record_leadership();
+        ledger.pace.record_term(term);
+        let stretch = ledger.pace.stretch();
+        logged.log_changes(leader.map(|leader| (leader, term)), stretch);
+        if state == ServerState::Leader && stretch > STRETCH_NONE {
+            // This fails when openraft has ended, which `metrics` reports next.
+            let _ = ledger.raft.trigger().heartbeat().await;
+        }
+        let committed = ledger.raft.metrics().borrow_watched().committed_membership_config.clone();
+        let state = effective_state(state, committed.voter_ids().any(|member| member.0 == ledger.me));
+        let max_silence = if ledger.shared.is_worker() { WITNESS_ELECTION_DELAY } else { LEADER_SILENT };
+        let silent = ledger.contact().at.is_none_or(|at| at.elapsed() >= max_silence);
+        ledger.raft.runtime_config().tick(needs_ticks(state, silent));
+        let pace = ledger.pace.clone();
+        drop(ledger);
+        let started = Instant::now();
+        tokio::select! {
+            biased;
+            changed = metrics.changed() => if changed.is_err() { return },
+            () = sleep(HEARTBEAT), if matches!(state, ServerState::Follower | ServerState::Leader) => {
+                pace.record_silence(started.elapsed());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tuning::ELECTION_MAX;
+
+    #[test]
+    fn only_nodes_that_can_act_need_ticks() {
+        for silent in [false, true] {
+            assert!(!needs_ticks(ServerState::Learner, silent));
+            assert!(needs_ticks(ServerState::Leader, silent) && needs_ticks(ServerState::Candidate, silent));
+            assert_eq!(needs_ticks(ServerState::Follower, silent), silent);
+        }
+        assert_eq!(effective_state(ServerState::Learner, true), ServerState::Follower, "it is being voted out");
+        assert_eq!(effective_state(ServerState::Learner, false), ServerState::Learner);
+        assert_eq!(effective_state(ServerState::Leader, false), ServerState::Leader, "it is on its way out");
+        // The silence is noticed up to one check late, but still before the leader's lease can end.
+        assert!(LEADER_SILENT + HEARTBEAT < ELECTION_MAX);
+    }
+}

@@ -1,0 +1,211 @@
+//! Carries out the changes that `voters::plan` proposes: only on the leader, one at a time, and only while the present
+//! list of members is committed. Also raises the cluster's feature level once all nodes support a higher one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{PoisonError, Weak};
+
+use fabric::ids::NodeId;
+use fabric::model::{NodeRecord, Role};
+use fabric::rpc::Refusal;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{ChangeMembers, Instant as _, RaftMetrics};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Inner;
+use crate::codes;
+use crate::command::{Actor, Command, Envelope};
+use crate::tuning::{CATCH_UP_ENTRIES, CHANGE_TIMEOUT, LEAVING_TTL, VOTERS_PERIOD};
+use crate::types::{Member, TC};
+use crate::voters::{self, Candidate, Change};
+use crate::witness;
+
+type Members = ChangeMembers<Member, String>;
+
+/// Runs until the ledger stops.
+pub(super) async fn drive(inner: Weak<Inner>) {
+    let Some(mut metrics) = inner.upgrade().map(|ledger| ledger.raft.server_metrics()) else { return };
+    loop {
+        let Some(ledger) = inner.upgrade() else { return };
+        // This uses the same value that is waited for below. openraft's `is_leader` changes a moment later: a leader
+        // that read it in between would wait for a change that does not come, and would neither replace voters nor
+        // raise the feature level.
+        let is_leader = metrics.borrow_watched().state.is_leader();
+        if is_leader && ledger.halt_reason().is_none() {
+            if ledger.shared.is_worker() {
+                ledger.transfer_from_witness().await;
+            } else {
+                ledger.reconcile_members().await;
+                ledger.raise_level().await;
+            }
+            drop(ledger);
+            sleep(VOTERS_PERIOD).await;
+        } else {
+            drop(ledger);
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+impl Inner {
+    /// As a witness that was elected: hands the leadership to a voter as soon as one has the whole log.
+    async fn transfer_from_witness(&self) {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let members = metrics.membership_config.membership();
+        let is_caught_up = |member: &Member| {
+            let matched = metrics.replication.as_ref().and_then(|all| all.get(member).copied().flatten());
+            !witness::is_marked(members, member.0) && matched.map(|id| id.index) == metrics.last_log_index
+        };
+        let alive = self.gossip.alive();
+        if let Some(successor) = members.voter_ids().filter(is_caught_up).max_by_key(|member| alive.contains(&member.0))
+        {
+            // This fails only when openraft has ended.
+            let _ = self.raft.trigger().transfer_leader(successor).await;
+        }
+    }
+
+    async fn reconcile_members(&self) {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let effective = &metrics.membership_config;
+        if effective.log_id() != metrics.committed_membership_config.log_id() {
+            return;
+        }
+        if effective.membership().get_joint_config().len() > 1 {
+            // An earlier change stopped between its two steps, perhaps under another leader. Complete it.
+            return self
+                .change_members("finishing a change of voters", ChangeMembers::AddVoterIds(BTreeSet::new()))
+                .await;
+        }
+        let membership = voters::Membership {
+            leader: self.me,
+            voters: effective.membership().voter_ids().map(|member| member.0).collect(),
+            learners: effective.membership().learner_ids().map(|member| member.0).collect(),
+        };
+        let mut candidates = self.candidates(&metrics);
+        voters::select_witness(&membership, &mut candidates);
+        let Some(change) = voters::plan(&membership, &candidates, &voters::Config::default()) else { return };
+        tracing::info!(?change, "the ledger's members change");
+        match change {
+            Change::AddLearner(node) => {
+                let member_address = |it: &NodeRecord| {
+                    if it.role == Role::Voter { it.address.clone() } else { witness::ADDRESS_MARKER.into() }
+                };
+                let address = self.shared.read().state.nodes.get(&node).map(member_address);
+                let nodes = BTreeMap::from([(Member(node), address.unwrap_or_default())]);
+                self.change_members("adding a standby", ChangeMembers::AddNodes(nodes)).await;
+            }
+            Change::RemoveLearner(node) => {
+                self.change_members("removing a standby", ChangeMembers::RemoveNodes(BTreeSet::from([Member(node)])))
+                    .await;
+            }
+            Change::ReplaceVoters(set) => {
+                let set = set.into_iter().map(Member).collect();
+                self.change_members("replacing voters", ChangeMembers::ReplaceAllVoters(set)).await;
+            }
+            Change::TransferLeadership(node) => {
+                if let Err(error) = self.raft.trigger().transfer_leader(Member(node)).await {
+                    tracing::warn!(%error, "the leadership could not be handed over");
+                }
+            }
+        }
+    }
+
+    /// Raises the feature level to what all members of the ledger and all living nodes support. A member of which
+    /// nothing is known counts as one that supports no more, since it may come back with its old program. The level is
+    /// never lowered, so a node that was absent for longer has to be upgraded before it is of use.
+    async fn raise_level(&self) {
+        let current = self.shared.read().state.settings.feature_level;
+        if current == 0 || current >= self.shared.max_feature_level {
+            return;
+        }
+        let members =
+            self.server_metrics().membership_config.nodes().map(|(member, _)| member.0).collect::<BTreeSet<_>>();
+        let alive = self.gossip.alive();
+        let admitted: Vec<NodeId> = {
+            let machine = self.shared.read();
+            machine.state.nodes.keys().filter(|node| alive.contains(node)).copied().collect()
+        };
+        let others = members.into_iter().chain(admitted).filter(|node| *node != self.me);
+        let level = others.map(|node| self.gossip.feature_level(node).unwrap_or(0)).min();
+        let level = level.map_or(self.shared.max_feature_level, |others| others.min(self.shared.max_feature_level));
+        if level <= current {
+            return;
+        }
+        tracing::info!(level, "every node can follow a higher feature level: raising it");
+        let envelope = Envelope {
+            actor: Actor::fabric(self.me),
+            idempotency: None,
+            at_ms: 0,
+            command: Command::SetFeatureLevel { level },
+        };
+        // After a failure, the next round tries again.
+        let _ = self.propose(envelope, Instant::now() + CHANGE_TIMEOUT).await;
+    }
+
+    /// As the leader, before the removal of a node is proposed: a voter is replaced first, since a voter that was cut
+    /// off weakens the quorum, and several of them end it. From here on the node is not chosen as a voter, and the
+    /// caller tries again until it is replaced.
+    pub(super) fn ensure_not_voter(&self, node: NodeId) -> Result<(), Refusal> {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let effective = &metrics.membership_config;
+        let is_committed = effective.log_id() == metrics.committed_membership_config.log_id();
+        if is_committed && !effective.membership().voter_ids().any(|member| member.0 == node) {
+            return Ok(());
+        }
+        self.leaving.lock().unwrap_or_else(PoisonError::into_inner).insert(node, Instant::now() + LEAVING_TTL);
+        let name =
+            self.shared.read().state.nodes.get(&node).map_or_else(|| node.short(), |record| record.name.to_string());
+        Err(Refusal::new(codes::VOTES, format!("{name} votes still: another one takes its seat first"))
+            .field("node", name)
+            .hint("try again; if it stays so, too few voters are alive to change them: `smartnode status`"))
+    }
+
+    /// Whether a node is about to be removed, and so must not be chosen as a voter.
+    fn is_leaving(&self, node: NodeId) -> bool {
+        let leaving = self.leaving.lock().unwrap_or_else(PoisonError::into_inner);
+        leaving.get(&node).is_some_and(|until| *until > Instant::now())
+    }
+
+    /// Makes one change. After a failure (another change in progress, or a new leader) the next round tries again.
+    async fn change_members(&self, what: &'static str, members: Members) {
+        match timeout(CHANGE_TIMEOUT, self.raft.change_membership(members, true)).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => tracing::info!(%error, what, "not done yet"),
+            Err(_) => tracing::warn!(what, "not done within {CHANGE_TIMEOUT:?}"),
+        }
+    }
+
+    /// Everything that is known of each admitted node.
+    fn candidates(&self, metrics: &RaftMetrics<TC>) -> Vec<Candidate> {
+        let alive = self.gossip.alive();
+        let last = metrics.last_log_index.unwrap_or(0);
+        let silent_for = |node: NodeId| {
+            let acknowledged = metrics.heartbeat.as_ref()?.get(&Member(node))?.as_ref()?;
+            Some(acknowledged.elapsed())
+        };
+        let caught_up = |node: NodeId| {
+            let matched = metrics.replication.as_ref().and_then(|all| all.get(&Member(node)).copied().flatten());
+            matched.is_some_and(|id| id.index + CATCH_UP_ENTRIES >= last)
+        };
+        let machine = self.shared.read();
+        let level = machine.state.settings.feature_level;
+        // A node that does not support the cluster's feature level would halt as soon as it takes part.
+        let supports_level = |node: NodeId| self.gossip.feature_level(node).is_none_or(|max_level| max_level >= level);
+        let is_eligible =
+            |record: &&NodeRecord| !machine.state.tombstones.contains_key(&record.id) && supports_level(record.id);
+        let nodes = machine.state.nodes.values().filter(is_eligible);
+        nodes
+            .map(|record| Candidate {
+                id: record.id,
+                role: if machine.state.is_witness(record.id) { Role::Witness } else { record.role },
+                zone: record.zone.clone(),
+                alive: record.id == self.me || alive.contains(&record.id),
+                silent_for: silent_for(record.id),
+                caught_up: caught_up(record.id),
+                leaving: self.is_leaving(record.id),
+                admitted_ms: record.admitted_ms,
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,569 @@
+//! Writes: the leader proposes them, and all other nodes forward theirs to it in batches.
+//!
+//! A write always carries an idempotency key, so that it can be sent again after its answer was lost. While requests to
+//! the leader are under way, further writes wait and share the next request, and thus one sync to disk.
+
+use futures_util::future::BoxFuture;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use fabric::extension;
+use fabric::ids::{IdempotencyKey, NodeId};
+use fabric::limits::{COMMAND_FRAME_BYTES_MAX, WRITE_TIMEOUT};
+use fabric::model::Role;
+use fabric::rpc::{CallError, Kind, Peer, Refusal};
+use fabric::seams::random_bytes;
+use fabric::wire;
+use futures_util::StreamExt;
+use futures_util::future::{Either, select};
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::raft::ClientWriteResponse;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+
+use super::messages::{FORWARD, ForwardResponseV1, ForwardV1, RELAY, RelayV1, WriteResponseV1};
+use super::{Inner, Ledger, LedgerError, leases};
+use crate::codes;
+use crate::command::{Actor, Command, Envelope, Outcome};
+use crate::store::{Shared, Versioned};
+use crate::tuning::{
+    FORWARD_BATCH, FORWARD_BYTES, FORWARD_TIMEOUT, RELAY_AFTER, RELAYED_TIMEOUT, RETRY_MAX, RETRY_MIN,
+};
+use crate::types::{Proposal, TC};
+
+/// A write that was applied.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Applied {
+    /// Index of the write's entry. When the request was a repetition, this is the entry of the repetition.
+    pub index: u64,
+    /// Result of the command.
+    pub outcome: Outcome,
+}
+
+/// Why one attempt had no result.
+#[derive(Debug)]
+pub(super) enum AttemptError {
+    Refused(Refusal),
+    NotLeader(Option<NodeId>),
+    Unreachable,
+    Unknown,
+}
+
+/// A command that is ready for the log.
+struct PreparedWrite {
+    proposal: Proposal,
+    /// Term and owner, if the command is a takeover. When it is applied, the owner may get leases again.
+    takeover: Option<(u64, NodeId)>,
+}
+
+/// A write on its way to the leader.
+pub(super) struct PendingWrite {
+    frame: Vec<u8>,
+    reply: oneshot::Sender<Result<Applied, AttemptError>>,
+}
+
+impl Ledger {
+    /// Writes to the ledger, from any node.
+    ///
+    /// Without a key, a random one is used, so that the change is not made twice when an answer is lost.
+    ///
+    /// # Errors
+    /// See [`LedgerError`].
+    pub fn write(
+        &self,
+        actor: Actor,
+        key: Option<IdempotencyKey>,
+        command: Command,
+    ) -> BoxFuture<'_, Result<Applied, LedgerError>> {
+        Box::pin(async move {
+            let key = key.unwrap_or_else(|| IdempotencyKey(random_bytes(&*self.inner.entropy)));
+            // A leader of an earlier version could not read the command, or would accept more than it understands. So a
+            // node that does not know the cluster's feature level yet learns it first.
+            if command.needs_level() > 1 && self.read(|state| state.settings.feature_level == 0) {
+                self.linearizable().await?;
+            }
+            self.read(|state| state.check_level(&command))?;
+            let envelope = Envelope { actor, idempotency: Some(key), at_ms: 0, command };
+            let frame = extension::encode(&envelope);
+            if frame.len() > COMMAND_FRAME_BYTES_MAX {
+                let message =
+                    format!("the request takes {} bytes, at most {COMMAND_FRAME_BYTES_MAX} are allowed", frame.len());
+                return Err(Refusal::new(codes::LIMIT, message).into());
+            }
+            self.inner.write(envelope, frame).await
+        })
+    }
+
+    /// The version of `current` that the write with this outcome left. If that version is no longer cached, returns `current`
+    /// with the write's revision, so that a conditional write based on it cannot overwrite a later change.
+    pub fn as_written<T: Versioned>(&self, outcome: &Outcome, current: T) -> T {
+        self.inner.shared.read().results.as_written(outcome, current)
+    }
+
+    /// The cached record of an earlier successful write with this key, for a repeated request whose object no longer exists.
+    pub fn written_with<T: Versioned>(
+        &self,
+        actor: &Actor,
+        key: IdempotencyKey,
+        matches: impl Fn(&T) -> bool,
+    ) -> Option<T> {
+        let machine = self.inner.shared.read();
+        machine.results.find(machine.state.index_of_success(actor, key)?, |_, record| matches(record))
+    }
+}
+
+impl Inner {
+    async fn write(self: &Arc<Self>, envelope: Envelope, frame: Vec<u8>) -> Result<Applied, LedgerError> {
+        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let (mut unknown, mut pause) = (false, RETRY_MIN);
+        loop {
+            let attempt = if self.is_leader() {
+                self.wait_for_clock().await;
+                self.propose(envelope.clone(), deadline).await
+            } else {
+                self.forward(frame.clone(), deadline).await
+            };
+            match attempt {
+                Ok(applied) => return Ok(applied),
+                Err(AttemptError::Refused(refusal)) => return Err(refusal.into()),
+                Err(AttemptError::NotLeader(hint)) => {
+                    // A new hint is tried at once. Without one, wait for the election.
+                    if self.learn_leader(hint) {
+                        pause = RETRY_MIN;
+                    }
+                }
+                Err(AttemptError::Unknown) => unknown = true,
+                Err(AttemptError::Unreachable) => {}
+            }
+            let now = Instant::now();
+            if now >= deadline {
+                return Err(self.deadline_error(unknown));
+            }
+            self.wait_for_leader_change(deadline.min(now + pause)).await;
+            pause = (pause * 2).min(RETRY_MAX);
+        }
+    }
+
+    fn deadline_error(&self, unknown: bool) -> LedgerError {
+        let after = WRITE_TIMEOUT;
+        match self.halt_reason() {
+            Some(reason) if !unknown => LedgerError::Halted { reason },
+            _ => self.unavailable_error(after, unknown),
+        }
+    }
+
+    /// Notes a hint about the leader. Returns whether it is new.
+    pub(super) fn learn_leader(&self, hint: Option<NodeId>) -> bool {
+        let hint = hint.filter(|node| *node != self.me && !self.is_witness(*node));
+        let mut contact = self.contact();
+        let is_new = hint.is_some() && contact.hint != hint;
+        contact.hint = hint;
+        is_new
+    }
+
+    /// Waits until there is another leader, or until `until`.
+    async fn wait_for_leader_change(&self, until: Instant) {
+        let mut metrics = self.raft.server_metrics();
+        let before = metrics.borrow_watched().current_leader;
+        let changed = async {
+            while metrics.changed().await.is_ok() {
+                if metrics.borrow_watched().current_leader != before {
+                    return;
+                }
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::select! { biased;
+            () = changed => {}
+            () = sleep_until(until) => {}
+        }
+    }
+
+    /// Waits until this node knows a leader other than `leader`.
+    async fn wait_for_successor(&self, leader: NodeId) {
+        let mut metrics = self.raft.server_metrics();
+        loop {
+            let now = metrics.borrow_watched().current_leader;
+            if now.is_some_and(|now| now.0 != leader) {
+                return;
+            }
+            if metrics.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Checks, stamps and frames a command that this leader is about to propose.
+    fn prepare(&self, mut envelope: Envelope) -> Result<PreparedWrite, Refusal> {
+        self.admit(&mut envelope)?;
+        envelope.at_ms = self.next_stamp();
+        let takeover = leases::takeover_of(&envelope);
+        Ok(PreparedWrite { proposal: Proposal(Bytes::from(extension::encode(&envelope))), takeover })
+    }
+
+    pub(super) async fn propose(&self, envelope: Envelope, deadline: Instant) -> Result<Applied, AttemptError> {
+        let prepared = self.prepare(envelope).map_err(AttemptError::Refused)?;
+        let proposing = async {
+            match prepared.takeover {
+                None => proposal_result(&self.shared, self.raft.client_write(prepared.proposal).await),
+                Some(_) => self.propose_detached(prepared).await.unwrap_or(Err(AttemptError::Unknown)),
+            }
+        };
+        timeout_at(deadline, proposing).await.unwrap_or(Err(AttemptError::Unknown))
+    }
+
+    /// Proposes a takeover in its own task, because the caller may stop waiting. If then no task noticed that the
+    /// takeover was never proposed, the machine's owner would get no lease for the rest of the term.
+    fn propose_detached(&self, prepared: PreparedWrite) -> JoinHandle<Result<Applied, AttemptError>> {
+        let (raft, shared) = (self.raft.clone(), self.shared.clone());
+        tokio::spawn(async move {
+            let attempt = proposal_result(&shared, raft.client_write(prepared.proposal).await);
+            if let (Err(AttemptError::NotLeader(_)), Some((term, owner))) = (&attempt, prepared.takeover) {
+                shared.leases().end_takeover(term, owner);
+            }
+            attempt
+        })
+    }
+
+    async fn forward(&self, frame: Vec<u8>, deadline: Instant) -> Result<Applied, AttemptError> {
+        let (reply, response) = oneshot::channel();
+        if timeout_at(deadline, self.forward.send(PendingWrite { frame, reply })).await.is_err() {
+            return Err(AttemptError::Unreachable);
+        }
+        match timeout_at(deadline, response).await {
+            Ok(Ok(result)) => result,
+            // The batch may still be under way.
+            Ok(Err(_)) | Err(_) => Err(AttemptError::Unknown),
+        }
+    }
+
+    /// The node to which writes are sent.
+    pub(super) fn leader_target(&self) -> Option<NodeId> {
+        let current = self.server_metrics().current_leader.map(|leader| leader.0);
+        let hint = self.contact().hint;
+        let is_usable = |node: &NodeId| *node != self.me && !self.is_witness(*node);
+        hint.or(current.filter(is_usable)).or_else(|| {
+            // No leader is known: try another member each time.
+            let candidates = self.sources();
+            let attempt = self.next_target.fetch_add(1, Ordering::Relaxed);
+            (!candidates.is_empty()).then(|| candidates[attempt % candidates.len()])
+        })
+    }
+
+    async fn send_batch(&self, target: NodeId, batch: Vec<PendingWrite>) {
+        let envelopes: Vec<_> = batch.iter().map(|pending| pending.frame.clone()).collect();
+        match self.send_writes(target, envelopes).await {
+            Ok(responses) if responses.len() == batch.len() => {
+                for (pending, response) in batch.into_iter().zip(responses) {
+                    // The caller may have stopped waiting.
+                    let _ = pending.reply.send(from_response(response));
+                }
+            }
+            failed => {
+                self.forget_leader(target);
+                for pending in batch {
+                    let no_effect = failed.as_ref().is_err_and(had_no_effect);
+                    let _ = pending.reply.send(Err(if no_effect {
+                        AttemptError::Unreachable
+                    } else {
+                        AttemptError::Unknown
+                    }));
+                }
+            }
+        }
+    }
+
+    /// Sends writes to the leader and, when it cannot be reached or does not answer soon, through another member as
+    /// well (the network may be cut in one direction, or between two nodes only). Because of the writes' keys it does
+    /// no harm if both arrive. The writes are known to have failed only when neither request can have had an effect.
+    async fn send_writes(&self, target: NodeId, envelopes: Vec<Vec<u8>>) -> Result<Vec<WriteResponseV1>, CallError> {
+        let body = wire::encode(&ForwardV1 { envelopes: envelopes.clone() });
+        let direct = self.call_batch(target, FORWARD, body);
+        tokio::pin!(direct);
+        let failed = match timeout(RELAY_AFTER, direct.as_mut()).await {
+            Ok(Err(error @ CallError::Unreachable { .. })) => Some(error),
+            Ok(done) => return done,
+            Err(_) => None,
+        };
+        let relay = match self.pick_relay(target) {
+            Some(relay) => relay,
+            None => return if let Some(error) = failed { Err(error) } else { direct.await },
+        };
+        tracing::debug!(leader = %target.short(), through = %relay.short(), "the leader does not answer: asking it through another");
+        let body = wire::encode(&RelayV1 { origin: self.me, envelopes });
+        let relayed = self.call_batch(relay, RELAY, body);
+        if failed.is_some() {
+            return relayed.await;
+        }
+        let relayed = pin!(relayed);
+        let (first, other) = match select(direct, relayed).await {
+            Either::Left((first, other)) => (first, Either::Right(other)),
+            Either::Right((first, other)) => (first, Either::Left(other)),
+        };
+        match first {
+            Ok(responses) => Ok(self.mark_uncertain(responses)),
+            Err(error) if had_no_effect(&error) => other.await,
+            Err(error) => match other.await {
+                Ok(responses) => Ok(self.mark_uncertain(responses)),
+                Err(other) if had_no_effect(&other) => Err(error),
+                Err(other) => Err(other),
+            },
+        }
+    }
+
+    /// Answers to writes that another request may have brought to a leader, too.
+    fn mark_uncertain(&self, responses: Vec<WriteResponseV1>) -> Vec<WriteResponseV1> {
+        let downgrade = |response| match response {
+            WriteResponseV1::NotLeader(hint) => {
+                self.learn_leader(hint);
+                WriteResponseV1::Unknown
+            }
+            other => other,
+        };
+        responses.into_iter().map(downgrade).collect()
+    }
+
+    /// Sends writes and returns their results.
+    async fn call_batch(&self, target: NodeId, kind: Kind, body: Vec<u8>) -> Result<Vec<WriteResponseV1>, CallError> {
+        let call = self.rpc.call(target, kind, body, FORWARD_TIMEOUT);
+        let bytes = tokio::select! { biased;
+            outcome = call => outcome?,
+            // There is a new leader, so the old one may never answer.
+            () = self.wait_for_successor(target), if kind == FORWARD => {
+                return Err(CallError::Broken { node: target, cause: "it leads no longer".into() });
+            }
+        };
+        let response: ForwardResponseV1 =
+            wire::decode(&bytes).map_err(|error| CallError::Malformed { node: target, cause: error.to_string() })?;
+        Ok(response.responses)
+    }
+
+    /// A member that relays requests to the leader, another one each time. Other nodes are used only while no member is
+    /// known, since they do not hear the leader, and a leader does not accept requests that a worker relays.
+    pub(super) fn pick_relay(&self, leader: NodeId) -> Option<NodeId> {
+        let alive = self.gossip.alive();
+        let members = self.other_members();
+        let mut relays = if members.is_empty() { self.sources() } else { members };
+        relays.retain(|node| *node != leader && alive.contains(node));
+        // Halved, because a search for the leader also advances the counter each time.
+        let attempt = self.next_target.fetch_add(1, Ordering::Relaxed) / 2;
+        (!relays.is_empty()).then(|| relays[attempt % relays.len()])
+    }
+
+    /// The leader, if it is another node.
+    pub(super) fn other_leader(&self) -> Option<NodeId> {
+        self.server_metrics()
+            .current_leader
+            .map(|leader| leader.0)
+            .filter(|node| *node != self.me && !self.is_witness(*node))
+    }
+
+    pub(super) fn forget_leader(&self, node: NodeId) {
+        let mut contact = self.contact();
+        if contact.hint == Some(node) {
+            contact.hint = None;
+        }
+    }
+
+    /// Serves [`FORWARD`].
+    pub(super) async fn serve_forward(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+        let request: ForwardV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        Ok(wire::encode(&self.propose_for(peer.id, &request.envelopes).await))
+    }
+
+    /// Serves [`RELAY`]. A request from its origin is passed on to the leader. A request that was passed on is
+    /// proposed.
+    ///
+    /// The relaying node is believed about the origin if it has the role of a voter, since it could be elected, and a
+    /// leader can write any entry. A worker is not believed.
+    pub(super) async fn serve_relay(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+        let request: RelayV1 = wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        let first_hop = peer.id == request.origin;
+        if !first_hop && peer.role != Role::Voter {
+            return Err(Refusal::new(codes::DENIED, "a worker speaks for itself alone"));
+        }
+        if first_hop
+            && !self.is_leader()
+            && let Some(leader) = self.other_leader()
+        {
+            let response = self.rpc.call(leader, RELAY, body.to_vec(), RELAYED_TIMEOUT).await;
+            let unknown = || vec![WriteResponseV1::Unknown; request.envelopes.len()];
+            return match response {
+                Ok(response) => Ok(response),
+                Err(CallError::Refused(refusal)) => Err(refusal),
+                Err(_) => Ok(wire::encode(&ForwardResponseV1 { responses: unknown() })),
+            };
+        }
+        Ok(wire::encode(&self.propose_for(request.origin, &request.envelopes).await))
+    }
+
+    /// Proposes the writes of `origin`, if this node is the leader.
+    async fn propose_for(&self, origin: NodeId, envelopes: &[Vec<u8>]) -> ForwardResponseV1 {
+        if self.shared.is_worker() {
+            return ForwardResponseV1 {
+                responses: vec![WriteResponseV1::NotLeader(self.other_leader()); envelopes.len()],
+            };
+        }
+        self.wait_for_clock().await;
+        let mut responses = vec![WriteResponseV1::Unknown; envelopes.len()];
+        let mut proposals = Vec::with_capacity(responses.len());
+        for (index, frame) in envelopes.iter().enumerate() {
+            match self.prepare_forwarded(origin, frame) {
+                Ok(proposal) => proposals.push((index, proposal)),
+                Err(refusal) => responses[index] = WriteResponseV1::Refused(refusal),
+            }
+        }
+        // After this time the sender has given up, too.
+        let _ = timeout(FORWARD_TIMEOUT, self.propose_many(proposals, &mut responses)).await;
+        ForwardResponseV1 { responses }
+    }
+
+    /// Checks a forwarded envelope and prepares it for the log. A node may only send requests in its own name.
+    fn prepare_forwarded(&self, origin: NodeId, frame: &[u8]) -> Result<PreparedWrite, Refusal> {
+        if frame.len() > COMMAND_FRAME_BYTES_MAX {
+            return Err(Refusal::new(codes::LIMIT, "the request is too large"));
+        }
+        let envelope: Envelope =
+            extension::decode(frame).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
+        if envelope.actor.node != origin {
+            let message = format!("node {} asks in the name of {}", origin.short(), envelope.actor.node.short());
+            return Err(Refusal::new(codes::DENIED, message));
+        }
+        if let Some(cause) = envelope.command.halt_reason(self.shared.max_feature_level) {
+            return Err(Refusal::new(codes::INVALID, cause));
+        }
+        self.prepare(envelope)
+    }
+
+    async fn propose_many(&self, proposals: Vec<(usize, PreparedWrite)>, responses: &mut [WriteResponseV1]) {
+        if proposals.is_empty() {
+            return;
+        }
+        let (takeovers, batched): (Vec<_>, Vec<_>) =
+            proposals.into_iter().partition(|(_, prepared)| prepared.takeover.is_some());
+        let takeovers: Vec<_> =
+            takeovers.into_iter().map(|(index, prepared)| (index, self.propose_detached(prepared))).collect();
+        let indexes: Vec<_> = batched.iter().map(|(index, _)| *index).collect();
+        let proposals = batched.into_iter().map(|(_, prepared)| prepared.proposal);
+        let mut results = match self.raft.client_write_many(proposals).await {
+            // When openraft stops, this stream ends after the first error, and panics if it is polled again.
+            Ok(results) => results.fuse(),
+            Err(error) => return self.shared.halt.on_fatal(&error),
+        };
+        for index in indexes {
+            responses[index] = match results.next().await {
+                Some(Ok(Ok(response))) => to_response(applied(response.log_id.index, response.response)),
+                Some(Ok(Err(error))) => to_response(Err(proposal_error(error))),
+                Some(Err(_)) | None => WriteResponseV1::Unknown,
+            };
+        }
+        for (index, proposing) in takeovers {
+            responses[index] = to_response(proposing.await.unwrap_or(Err(AttemptError::Unknown)));
+        }
+    }
+}
+
+/// Whether a request that failed with this error cannot have had an effect.
+fn had_no_effect(error: &CallError) -> bool {
+    matches!(error, CallError::Unreachable { .. } | CallError::Refused(_))
+}
+
+/// Result of a proposal.
+fn proposal_result(
+    shared: &Shared,
+    result: Result<ClientWriteResponse<TC>, RaftError<TC, ClientWriteError<TC>>>,
+) -> Result<Applied, AttemptError> {
+    match result {
+        Ok(response) => applied(response.log_id.index, response.data),
+        Err(RaftError::APIError(error)) => Err(proposal_error(error)),
+        Err(RaftError::Fatal(error)) => {
+            shared.halt.on_fatal(&error);
+            // The entry may already be in the logs of other nodes.
+            Err(AttemptError::Unknown)
+        }
+    }
+}
+
+/// Why openraft did not accept a proposal. A proposal that it did not append has no outcome.
+fn proposal_error(error: ClientWriteError<TC>) -> AttemptError {
+    match error {
+        ClientWriteError::ForwardToLeader(forward) => AttemptError::NotLeader(forward.leader_id.map(|leader| leader.0)),
+        _ => AttemptError::Unknown,
+    }
+}
+
+fn applied(index: u64, reply: crate::types::Reply) -> Result<Applied, AttemptError> {
+    match reply {
+        Some(Ok(outcome)) => Ok(Applied { index, outcome }),
+        Some(Err(refusal)) => Err(AttemptError::Refused(refusal)),
+        // The entry of a command always has its own answer.
+        None => Err(AttemptError::Unknown),
+    }
+}
+
+fn to_response(result: Result<Applied, AttemptError>) -> WriteResponseV1 {
+    match result {
+        Ok(applied) => WriteResponseV1::Applied { index: applied.index, outcome: applied.outcome },
+        Err(AttemptError::Refused(refusal)) => WriteResponseV1::Refused(refusal),
+        Err(AttemptError::NotLeader(hint)) => WriteResponseV1::NotLeader(hint),
+        Err(AttemptError::Unreachable | AttemptError::Unknown) => WriteResponseV1::Unknown,
+    }
+}
+
+fn from_response(response: WriteResponseV1) -> Result<Applied, AttemptError> {
+    match response {
+        WriteResponseV1::Applied { index, outcome } => Ok(Applied { index, outcome }),
+        WriteResponseV1::Refused(refusal) => Err(AttemptError::Refused(refusal)),
+        WriteResponseV1::NotLeader(hint) => Err(AttemptError::NotLeader(hint)),
+        WriteResponseV1::Unknown => Err(AttemptError::Unknown),
+    }
+}
+
+/// Sends waiting writes in batches. While the maximum number of requests is under way, the next batch grows.
+pub(super) async fn forwarder(inner: Weak<Inner>, mut queue: mpsc::Receiver<PendingWrite>) {
+    let mut waiting = Vec::new();
+    while queue.recv_many(&mut waiting, FORWARD_BATCH).await > 0 {
+        let Some(ledger) = inner.upgrade() else { return };
+        let permits = ledger.forwards.clone();
+        while !waiting.is_empty() {
+            let Ok(permit) = permits.clone().acquire_owned().await else { return };
+            // Writes that arrived while all requests were under way join this batch.
+            while waiting.len() < FORWARD_BATCH
+                && let Ok(pending) = queue.try_recv()
+            {
+                waiting.push(pending);
+            }
+            let batch = take_batch(&mut waiting);
+            send(&ledger, batch, permit);
+        }
+    }
+}
+
+fn take_batch(waiting: &mut Vec<PendingWrite>) -> Vec<PendingWrite> {
+    let mut bytes = 0;
+    let fits = waiting.iter().take_while(|pending| {
+        bytes += pending.frame.len();
+        bytes <= FORWARD_BYTES
+    });
+    let count = fits.count().max(1);
+    waiting.drain(..count.min(waiting.len())).collect()
+}
+
+fn send(ledger: &Arc<Inner>, batch: Vec<PendingWrite>, permit: OwnedSemaphorePermit) {
+    let Some(target) = ledger.leader_target() else {
+        for pending in batch {
+            let _ = pending.reply.send(Err(AttemptError::Unreachable));
+        }
+        return;
+    };
+    let task = ledger.clone();
+    // These tasks are short, and the permits limit their number.
+    tokio::spawn(async move {
+        task.send_batch(target, batch).await;
+        drop(permit);
+    });
+}

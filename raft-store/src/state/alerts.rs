@@ -1,0 +1,97 @@
+//! Problems that were reported, as judged by the leader.
+//!
+//! The ledger does not judge. It remembers which problems have begun, so that another leader, or the same one after a
+//! restart, neither reports a problem again nor misses its end, and so that every node knows when it began.
+
+use fabric::model::Name;
+use fabric::records;
+use fabric::rpc::Refusal;
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::{State, clip};
+use crate::codes;
+use crate::command::{AlertCommand, AlertKey, AlertUpdate, Command, Outcome};
+use crate::limits::REASON_BYTES_MAX;
+
+/// Most problems that are remembered. Further ones are still listed by all nodes, but have no events.
+pub const ALERTS_MAX: usize = 1_000;
+/// Most problems in one entry.
+pub const ALERTS_PER_ENTRY_MAX: usize = 32;
+/// Longest kind, name and code of a problem, in bytes.
+const KEY_PART_BYTES_MAX: usize = 256;
+
+/// A problem that has not ended.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct AlertRecordV1 {
+    /// Its identity.
+    pub key: AlertKey,
+    /// The reason when it was reported, in the user's words.
+    pub reason: String,
+    /// When it began, Unix milliseconds.
+    pub since_ms: u64,
+    /// Ledger index of the entry that reported it.
+    pub revision: u64,
+}
+/// Current version of the record.
+pub type AlertRecord = AlertRecordV1;
+
+records!(AlertRecordV1 = (138, 1));
+
+/// A problem in words: `machine db: its node n2 is down`.
+fn describe(update: &AlertUpdate) -> String {
+    format!("{} {}: {}", update.key.kind, update.key.name, update.reason)
+}
+
+/// Describes the problems of an entry, for its event.
+pub(super) fn details(command: &Command) -> Option<String> {
+    let Command::Alert(request) = command else { return None };
+    let all: Vec<String> = request.updates().iter().map(describe).collect();
+    Some(clip(&all.join("; "), REASON_BYTES_MAX))
+}
+
+/// The tenant to which all problems of the request belong, if it is only one.
+pub(super) fn sole_tenant(request: &AlertCommand) -> Option<&Name> {
+    let mut tenants = request.updates().iter().map(|update| update.key.tenant.as_ref());
+    let first = tenants.next()??;
+    tenants.all(|other| other == Some(first)).then_some(first)
+}
+
+impl State {
+    pub(super) fn apply_alerts(&mut self, request: &AlertCommand) -> Result<Outcome, Refusal> {
+        let update = request.updates();
+        if !(1..=ALERTS_PER_ENTRY_MAX).contains(&update.len()) {
+            let text = format!("1 to {ALERTS_PER_ENTRY_MAX} troubles are told at once");
+            return Err(Refusal::new(codes::INVALID, text).field("troubles", update.len()));
+        }
+        let text = |key: &AlertKey| [key.kind.len(), key.name.len(), key.code.len()];
+        if let Some(long) =
+            update.iter().find(|update| text(&update.key).iter().any(|bytes| *bytes > KEY_PART_BYTES_MAX))
+        {
+            let name = clip(&long.key.name, KEY_PART_BYTES_MAX);
+            return Err(Refusal::new(codes::INVALID, "what a trouble is about has too long a name").field("name", name));
+        }
+        let is_raise = matches!(request, AlertCommand::Raise(_));
+        let is_change = |update: &&AlertUpdate| {
+            let has_owner = update.key.tenant.as_ref().is_none_or(|tenant| self.tenants.contains_key(tenant));
+            self.alerts.contains_key(&update.key) != is_raise && (has_owner || !is_raise)
+        };
+        let changed: Vec<&AlertUpdate> = update.iter().filter(is_change).collect();
+        if changed.is_empty() {
+            return Err(Refusal::new(codes::REVISION, "another leader has told it already"));
+        }
+        if is_raise && self.alerts.len() + changed.len() > ALERTS_MAX {
+            return Err(Refusal::new(codes::LIMIT, format!("{ALERTS_MAX} troubles are remembered, and no more")));
+        }
+        let (now_ms, revision) = (self.now_ms(), self.revision());
+        for update in changed {
+            if !is_raise {
+                self.alerts.remove(&update.key);
+                continue;
+            }
+            let (reason, since_ms) = (clip(&update.reason, REASON_BYTES_MAX), update.since_ms.min(now_ms));
+            let record = AlertRecord { key: update.key.clone(), reason, since_ms, revision };
+            self.alerts.insert(update.key.clone(), record);
+        }
+        Ok(Outcome::Done { revision })
+    }
+}

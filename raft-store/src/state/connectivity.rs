@@ -1,0 +1,361 @@
+//! What else than machines and services is in a network, or connected with it: VPN clients, floating addresses, routes to other
+//! networks, a host's LAN. All are kept as policies.
+//!
+//! A route is in force while each of two networks names the other. Within a tenant the ledger keeps both lists alike. A list may
+//! name a network of another tenant that does not exist, so that a request does not tell which ones do.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use fabric::human::count;
+use fabric::ids::NodeId;
+use fabric::model::{Name, NetworkRecord, Subnet, check};
+use fabric::rpc::Refusal;
+
+use super::networks::{NetworkMembers, last_offset};
+use super::policies::{PolicyRecord, no_policy};
+use super::{State, check_name, retain};
+use crate::codes;
+use crate::command::{Actor, FloatingAddress, Policy, PolicyKey, PolicyKind, VpnClient};
+
+/// Most VPN clients of a cluster.
+pub const VPN_CLIENTS_MAX: usize = 5_000;
+/// Most gateways of a client.
+pub const GATEWAYS_MAX: usize = 3;
+/// Most machines of a floating address.
+pub const FLOATING_MACHINES_MAX: usize = 8;
+/// Most routes of a network.
+pub const ROUTES_MAX: usize = 16;
+
+fn invalid(message: impl Into<String>) -> Refusal {
+    Refusal::new(codes::INVALID, message)
+}
+
+fn key_of(kind: PolicyKind, network: &NetworkRecord) -> PolicyKey {
+    PolicyKey::new(kind, Some(&network.tenant), network.name.as_str())
+}
+
+fn is_named(network: &NetworkRecord, (tenant, name): &(Name, Name)) -> bool {
+    (&network.tenant, &network.name) == (tenant, name)
+}
+
+fn overlap(one: &NetworkRecord, other: &NetworkRecord) -> bool {
+    one.subnets.iter().any(|subnet| other.subnets.iter().any(|it| it.overlaps(subnet)))
+}
+
+impl PolicyRecord {
+    /// The VPN client, if it is one.
+    pub fn client(&self) -> Option<&VpnClient> {
+        if let Policy::Client(client) = &self.policy { Some(client) } else { None }
+    }
+
+    /// The network in which it has addresses, and these.
+    fn attachment(&self) -> Option<(&Name, &[IpAddr])> {
+        match &self.policy {
+            Policy::Client(VpnClient { network, addresses, .. }) => Some((network, addresses)),
+            Policy::Floating(FloatingAddress { network, addresses, .. }) => Some((network, addresses)),
+            _ => None,
+        }
+    }
+}
+
+impl State {
+    /// The records of one kind that have addresses in a network.
+    pub fn policies_on_network(&self, kind: PolicyKind, network: &NetworkRecord) -> Vec<&Arc<PolicyRecord>> {
+        let mut all = self.policies_in(kind, Some(&network.tenant));
+        all.retain(|record| record.attachment().is_some_and(|(name, _)| *name == network.name));
+        all
+    }
+
+    /// The addresses of VPN clients in a network, and its floating ones, each with its record.
+    pub fn reserved_in(&self, network: &NetworkRecord) -> Vec<(IpAddr, &PolicyKey)> {
+        let all = [PolicyKind::Client, PolicyKind::Floating]
+            .into_iter()
+            .flat_map(|kind| self.policies_on_network(kind, network));
+        all.flat_map(|it| it.attachment().into_iter().flat_map(|(_, own)| own).map(|ip| (*ip, &it.key))).collect()
+    }
+
+    /// The interface of hosts at which a network is, if it is on a LAN.
+    pub fn lan_of(&self, network: &NetworkRecord) -> Option<&str> {
+        match &self.policies.get(&key_of(PolicyKind::Lan, network))?.policy {
+            Policy::Lan { interface } => Some(interface),
+            _ => None,
+        }
+    }
+
+    /// The networks with which one agrees to exchange packets.
+    pub fn routes_of(&self, network: &NetworkRecord) -> &[(Name, Name)] {
+        match self.policies.get(&key_of(PolicyKind::Routes, network)).map(|record| &record.policy) {
+            Some(Policy::Routes(routes)) => routes,
+            _ => &[],
+        }
+    }
+
+    /// Those of them that agree, too.
+    pub fn peered_networks<'a>(&'a self, network: &'a NetworkRecord) -> impl Iterator<Item = &'a NetworkRecord> {
+        let named = self.routes_of(network).iter().filter_map(|(tenant, name)| self.network_by_name(tenant, name));
+        named.filter(|other| self.routes_of(other).iter().any(|route| is_named(network, route)))
+    }
+
+    /// Refuses what only overlay networks have.
+    pub(super) fn check_overlay(&self, network: &NetworkRecord, what: &str) -> Result<(), Refusal> {
+        let refuse = |_| Err(invalid(format!("network {} is on a LAN, and has no {what}", network.name)));
+        self.lan_of(network).map_or(Ok(()), refuse)
+    }
+
+    fn overlay_of(&self, key: &PolicyKey, network: &Name, what: &str) -> Result<&NetworkRecord, Refusal> {
+        let tenant = key.tenant.as_ref().ok_or_else(|| invalid(format!("{what} belong to a tenant")))?;
+        let network = self.network_of(tenant, network)?;
+        self.check_overlay(network, what).map(|()| network)
+    }
+
+    /// Checks a policy that concerns a network, and returns it with its addresses. Others are returned as they are.
+    pub(super) fn resolve_network_policy(
+        &self,
+        actor: &Actor,
+        key: &PolicyKey,
+        policy: &Policy,
+    ) -> Result<Policy, Refusal> {
+        let name = || key.name.parse::<Name>().map_err(|error| invalid(error.to_string()));
+        match policy {
+            Policy::Client(client) => {
+                name()?;
+                self.check_client(key, client)?;
+                let addresses = self.reserve_policy_addresses(
+                    key,
+                    self.overlay_of(key, &client.network, "VPN clients")?,
+                    &client.addresses,
+                )?;
+                Ok(Policy::Client(VpnClient { addresses, owner: actor.subject.clone(), ..client.clone() }))
+            }
+            Policy::Floating(floating) => {
+                name()?;
+                if !(1..=FLOATING_MACHINES_MAX).contains(&floating.machines.len()) {
+                    return Err(invalid(format!("a floating address has 1 to {FLOATING_MACHINES_MAX} machines")));
+                }
+                floating.machines.iter().try_for_each(|machine| check_name("machines", machine))?;
+                let network = self.overlay_of(key, &floating.network, "floating addresses")?;
+                Ok(Policy::Floating(FloatingAddress {
+                    addresses: self.reserve_policy_addresses(key, network, &floating.addresses)?,
+                    ..floating.clone()
+                }))
+            }
+            Policy::Routes(routes) => {
+                let routes: Vec<_> = routes.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect();
+                self.check_routes(self.overlay_of(key, &name()?, "routes")?, &routes)?;
+                Ok(Policy::Routes(routes))
+            }
+            Policy::Lan { .. } => Err(invalid("a network is on a LAN from its beginning, or never")),
+            other => Ok(other.clone()),
+        }
+    }
+
+    fn check_client(&self, key: &PolicyKey, client: &VpnClient) -> Result<(), Refusal> {
+        check::labels(&client.labels)?;
+        if !(1..=GATEWAYS_MAX).contains(&client.gateways.len()) {
+            return Err(invalid(format!("a VPN client has 1 to {GATEWAYS_MAX} gateways")));
+        }
+        if self.policies.contains_key(key) {
+            return Err(Refusal::new(codes::EXISTS, format!("there is a VPN client {} already", key.name))
+                .hint("choose another name, or delete that one first"));
+        }
+        // Gateways tell clients apart by their keys alone.
+        if self.policies_of(PolicyKind::Client).any(|it| it.client().is_some_and(|other| other.key == client.key)) {
+            return Err(Refusal::new(codes::EXISTS, "another VPN client has this key").hint("make a new key"));
+        }
+        if self.policies_of(PolicyKind::Client).count() >= VPN_CLIENTS_MAX {
+            return Err(Refusal::new(
+                codes::LIMIT,
+                format!("the cluster has {VPN_CLIENTS_MAX} VPN clients, and no more fit"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// An address of each subnet for a record: the wanted one, or the one that it has, or a free one of the upper quarter.
+    fn reserve_policy_addresses(
+        &self,
+        key: &PolicyKey,
+        network: &NetworkRecord,
+        wanted: &[IpAddr],
+    ) -> Result<Vec<IpAddr>, Refusal> {
+        let empty = NetworkMembers::default();
+        let members = self.index.members.get(&network.vni).unwrap_or(&empty);
+        let (own, others): (Vec<_>, Vec<_>) = self.reserved_in(network).into_iter().partition(|(_, of)| *of == key);
+        let others: BTreeSet<IpAddr> = others.into_iter().map(|(address, _)| address).collect();
+        for address in wanted {
+            let is_alone = wanted.iter().filter(|other| other.is_ipv4() == address.is_ipv4()).count() == 1;
+            if !is_alone || !network.subnets.iter().any(|subnet| subnet.is_assignable(*address)) {
+                let message = format!("{address} is not one address of a subnet of network {}", network.name);
+                return Err(invalid(message).field("addresses", address));
+            }
+            if !members.is_free(address) || others.contains(address) {
+                return Err(Refusal::new(codes::EXISTS, format!("{address} of network {} is in use", network.name))
+                    .field("addresses", address)
+                    .hint("ask for another address, or for none: then a free one is assigned"));
+            }
+        }
+        let of = |subnet: &Subnet| {
+            let mut preferred = wanted.iter().copied().chain(own.iter().map(|(address, _)| *address));
+            let free = || members.free_after(subnet, last_offset(subnet) / 4 * 3, &others).map(|(_, address)| address);
+            let full = || Refusal::new(codes::LIMIT, format!("{subnet} of network {} is full", network.name));
+            preferred.find(|address| subnet.contains(*address)).or_else(free).ok_or_else(full)
+        };
+        network.subnets.iter().map(of).collect()
+    }
+
+    /// Checks that each address would still mean one machine, at both ends of every route that comes into force.
+    fn check_routes(&self, network: &NetworkRecord, routes: &[(Name, Name)]) -> Result<(), Refusal> {
+        let too_many = |of: &Name| Refusal::new(codes::LIMIT, format!("network {of} has at most {ROUTES_MAX} routes"));
+        if routes.len() > ROUTES_MAX {
+            return Err(too_many(&network.name));
+        }
+        let mut reached = vec![network];
+        for route @ (tenant, name) in routes {
+            check_name("to", tenant).and(check_name("to", name))?;
+            if is_named(network, route) {
+                return Err(invalid(format!("network {name} needs no route to itself")));
+            }
+            let agrees = |other: &&NetworkRecord| self.routes_of(other).iter().any(|it| is_named(network, it));
+            let other = match *tenant == network.tenant {
+                true => Some(self.network_of(tenant, name)?),
+                false => self.network_by_name(tenant, name).filter(agrees),
+            };
+            let Some(other) = other else { continue };
+            self.check_overlay(other, "routes")?;
+            if !agrees(&other) && self.routes_of(other).len() >= ROUTES_MAX {
+                return Err(too_many(name));
+            }
+            let mut theirs = self.peered_networks(other).filter(|it| it.vni != network.vni);
+            if reached.iter().any(|it| overlap(it, other)) || theirs.any(|it| overlap(it, network)) {
+                let message =
+                    format!("with a route to {tenant}/{name}, two networks with the same addresses would meet");
+                return Err(Refusal::new(codes::OVERLAP, message).hint("use networks with different subnets"));
+            }
+            reached.push(other);
+        }
+        Ok(())
+    }
+
+    fn write_routes(&mut self, key: PolicyKey, routes: Vec<(Name, Name)>) {
+        if routes.is_empty() {
+            self.policies.remove(&key);
+            return;
+        }
+        let (policy, set_by, revision) = (Policy::Routes(routes), key.tenant.clone(), self.revision());
+        let record =
+            PolicyRecord { key, policy, set_by, watermark: 0, problem: None, revision, health: Default::default() };
+        self.policies.insert(record.key.clone(), Arc::new(record));
+    }
+
+    /// After a list of routes was set: makes the lists of the tenant's other networks agree with it.
+    pub(super) fn mirror_routes(&mut self, key: &PolicyKey) {
+        let (PolicyKind::Routes, Some(tenant), Ok(name)) = (key.kind, &key.tenant, key.name.parse::<Name>()) else {
+            return;
+        };
+        let Some(network) = self.network_by_name(tenant, &name) else { return };
+        let (routes, mut changed) = (self.routes_of(network), Vec::new());
+        for other in self.networks_of(tenant) {
+            let mut theirs = self.routes_of(other).to_vec();
+            theirs.retain(|route| !is_named(network, route));
+            theirs.extend(routes.iter().any(|route| is_named(other, route)).then(|| (tenant.clone(), name.clone())));
+            theirs.sort();
+            if theirs != self.routes_of(other) {
+                changed.push((key_of(PolicyKind::Routes, other), theirs));
+            }
+        }
+        changed.into_iter().for_each(|(key, routes)| self.write_routes(key, routes));
+    }
+
+    /// Takes networks out of all lists of routes: a later network of the same name is another one.
+    pub(super) fn remove_routes(&mut self, is_gone: impl Fn(&(Name, Name)) -> bool) {
+        let without = |record: &Arc<PolicyRecord>| match &record.policy {
+            Policy::Routes(routes) if routes.iter().any(&is_gone) => {
+                Some((record.key.clone(), routes.iter().filter(|route| !is_gone(route)).cloned().collect()))
+            }
+            _ => None,
+        };
+        let changed: Vec<_> = self.policies_of(PolicyKind::Routes).filter_map(without).collect();
+        changed.into_iter().for_each(|(key, routes)| self.write_routes(key, routes));
+    }
+
+    /// Removes what belongs to a network that is to be deleted, or refuses while it has VPN clients.
+    pub(super) fn clear_network(&mut self, network: &NetworkRecord) -> Result<(), Refusal> {
+        let clients = self.policies_on_network(PolicyKind::Client, network).len();
+        if clients > 0 {
+            let message = format!("network {} is used by {}", network.name, count(clients, "VPN client"));
+            return Err(Refusal::new(codes::IN_USE, message).hint("delete them first: `smartnode vpn list`"));
+        }
+        let floating =
+            self.policies_on_network(PolicyKind::Floating, network).into_iter().map(|record| record.key.clone());
+        let keys: Vec<_> =
+            floating.chain([PolicyKind::Routes, PolicyKind::Lan].map(|kind| key_of(kind, network))).collect();
+        keys.iter().for_each(|key| drop(self.policies.remove(key)));
+        self.remove_routes(|route| is_named(network, route));
+        Ok(())
+    }
+
+    /// Removes the VPN clients of a member who is removed.
+    pub(super) fn remove_vpn_clients(&mut self, tenant: &Name, member: &Name) {
+        let owner = format!("member {tenant}/{member}");
+        retain(&mut self.policies, |_, record| record.client().is_none_or(|client| client.owner != owner));
+    }
+
+    /// Makes the network of a request to attach one.
+    pub(super) fn create_lan(
+        &mut self,
+        key: &PolicyKey,
+        interface: &str,
+        subnets: &[Subnet],
+        mtu: u16,
+    ) -> Result<(), Refusal> {
+        let is_plain = interface.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        if !is_plain || !(1..=15).contains(&interface.len()) {
+            return Err(
+                invalid("expected the name of an interface, such as eth0").field("attach", super::clip(interface, 64))
+            );
+        }
+        let (PolicyKind::Lan, Some(tenant), Ok(name)) = (key.kind, &key.tenant, key.name.parse::<Name>()) else {
+            return Err(invalid("this names no network"));
+        };
+        self.create_any_network((tenant, &name), subnets, Some(mtu), &[], true).map(drop)
+    }
+
+    /// Puts a gateway first among those of a client. The record's revision is the epoch of the client's endpoint.
+    pub(super) fn set_vpn_gateway(&mut self, node: NodeId, key: &PolicyKey, revision: u64) -> Result<(), Refusal> {
+        let current = self.revision();
+        let record = self.policies.get(key).ok_or_else(|| no_policy(key))?;
+        let index = record.client().and_then(|client| client.gateways.iter().position(|gateway| *gateway == node));
+        let index = index.ok_or_else(|| invalid("this node is no gateway of the client"))?;
+        if record.revision == revision
+            && let Some(record) = self.policies.get_mut(key).map(Arc::make_mut)
+            && let Policy::Client(client) = &mut record.policy
+        {
+            client.gateways[..=index].rotate_right(1);
+            record.revision = current;
+        }
+        Ok(())
+    }
+
+    /// I3 for clients and floating addresses, and that no two networks with the same addresses are reached from one.
+    pub(super) fn check_connectivity(&self) -> Result<(), String> {
+        let mut reserved = 0;
+        for network in self.networks.values() {
+            let (members, mut seen) = (self.index.members.get(&network.vni), BTreeSet::new());
+            for (address, key) in self.reserved_in(network) {
+                let fits = network.subnets.iter().any(|subnet| subnet.is_assignable(address));
+                if !fits || !seen.insert(address) || members.is_some_and(|members| !members.is_free(&address)) {
+                    return Err(format!("I3: {address} of {key:?} is somebody else's, or not of its network"));
+                }
+                reserved += 1;
+            }
+            let reached: Vec<_> = self.peered_networks(network).chain([network]).collect();
+            if reached.iter().any(|one| reached.iter().any(|other| one.vni != other.vni && overlap(one, other))) {
+                return Err(format!("the routes of network {} lead to networks that overlap", network.name));
+            }
+        }
+        let all: usize = self.policies.values().filter_map(|record| Some(record.attachment()?.1.len())).sum();
+        if all == reserved { Ok(()) } else { Err("an address is reserved in a network that is gone".into()) }
+    }
+}

@@ -1,0 +1,121 @@
+//! Updates of machines: a machine gets another spec, with the same checks as at its creation.
+//!
+//! An update has the whole new spec. Which of the changes a running machine can take over depends on the versions of
+//! the nodes, which the ledger does not know. So the request itself says whether the machine must restart, and every
+//! replica does the same. The request also names the revision from which the spec was made. Of two updates at the same
+//! time one is refused, and has to be made again from the result of the other.
+
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::{Desired, MachineHistory, MachineOptions, MachineRecord, MachineSpec, Placement, Resources, check};
+use fabric::rpc::Refusal;
+
+use super::claims::reservations;
+use super::placement::{not_settled, unsettled_move};
+use super::volumes::leased;
+use super::{State, units};
+use crate::codes;
+use crate::command::{MachineUpdate, Outcome};
+
+impl State {
+    pub(super) fn update_machine(
+        &mut self,
+        id: MachineId,
+        update: &MachineUpdate,
+        revision: u64,
+    ) -> Result<Outcome, Refusal> {
+        let machine = self.live_machine(id, Some(revision))?.clone();
+        // The user cannot change the machine's history. But this is a new request, like a restart, so the machine may
+        // try again on nodes where it failed to start before.
+        let history = MachineHistory { failed_on: Vec::new(), ..machine.spec.options.history.clone() };
+        let options = MachineOptions { history, ..update.spec.options.clone() };
+        let spec = leased(MachineSpec { options, ..update.spec.clone() });
+        check::spec(&spec)?;
+        let spec = self.with_secrets(&machine.tenant, &spec)?.into_owned();
+        if spec.pinned != machine.spec.pinned {
+            self.check_pin(&machine, spec.pinned)?;
+        }
+        self.check_quota(&machine.tenant, &spec.resources, Some(&machine.spec.resources))?;
+        self.check_ports(id, &machine.tenant, &spec)?;
+        self.check_growth(&machine, &spec.resources)?;
+        self.check_new_volumes(&machine, &spec)?;
+        let image = match spec.image == machine.spec.image && !update.pull {
+            true => machine.image,
+            false => self.image_of(&machine.tenant, &spec.image)?.digest,
+        };
+        let assigned = self.reassign_addresses(&machine, &spec.networks)?;
+        if spec == machine.spec && image == machine.image {
+            return Ok(Outcome::Done { revision: machine.revision });
+        }
+        // The machine's writes depend on the former image. With another image it begins its next epoch on the same node
+        // without them.
+        let disk_reset = machine.placement.filter(|_| image != machine.image && !update.keep_disk);
+        if disk_reset.is_some_and(|placement| placement.moving.is_some() || unsettled_move(&placement).is_some()) {
+            return Err(not_settled(&machine));
+        }
+        let interfaces = self.commit_addresses(assigned);
+        self.create_missing_volumes(id, &machine.tenant, &spec);
+        let owner = machine.placement.map(|placement| placement.node);
+        let restarts = update.restart || image != machine.image;
+        let restarts = machine.restarts + u64::from(restarts && machine.desired == Desired::Running);
+        let revision = self.revision();
+        let (failures, not_before_ms) = (0, 0);
+        self.replace_machine(MachineRecord {
+            spec,
+            image,
+            interfaces,
+            restarts,
+            failures,
+            not_before_ms,
+            revision,
+            ..machine
+        });
+        owner.into_iter().for_each(|owner| self.move_primaries(id, owner));
+        if let Some(placement) = disk_reset {
+            self.hand_over(id, placement.node, placement.previous, true);
+        }
+        Ok(Outcome::Done { revision })
+    }
+
+    /// A machine can only be pinned to its present node, or to any node while it has none.
+    fn check_pin(&self, machine: &MachineRecord, pinned: Option<NodeId>) -> Result<(), Refusal> {
+        let Some(node) = pinned else { return Ok(()) };
+        let to = self.node_of(node)?.name.clone();
+        let stays = |placement: Placement| placement.node == node && placement.moving.is_none();
+        if machine.placement.is_none_or(stays) {
+            return Ok(());
+        }
+        let name = &machine.name;
+        Err(Refusal::new(codes::PLACED, format!("machine {name} is not on {to}, to which it is to be pinned"))
+            .field("node", &to)
+            .hint(format!("move it there first: smartnode machine move {name} --to {to}")))
+    }
+
+    /// I4: guarantees can only grow as far as the machine's nodes have the resources: its owner, and the other end of
+    /// its move.
+    fn check_growth(&self, machine: &MachineRecord, wanted: &Resources) -> Result<(), Refusal> {
+        let (has, Some(placement)) = (&machine.spec.resources, &machine.placement) else { return Ok(()) };
+        let more_cpu = u64::from(wanted.cpu_millis.saturating_sub(has.cpu_millis));
+        let more_memory = wanted.memory_bytes.saturating_sub(has.memory_bytes);
+        for node in reservations(placement).chain([placement.node]).filter(|node| self.nodes.contains_key(node)) {
+            if more_cpu > 0 || more_memory > 0 {
+                self.check_growth_in_pool(machine, node)?;
+            }
+            let free = self.free_capacity(node);
+            let (field, more, left) = if more_memory > free.memory_bytes {
+                ("memory", units::bytes(more_memory, true), units::bytes(free.memory_bytes, false))
+            } else if more_cpu > u64::from(free.cpu_millis) {
+                ("cpu", units::cores(more_cpu), units::cores(free.cpu_millis.into()))
+            } else {
+                continue;
+            };
+            let (name, owner) = (&machine.name, self.name_of(node));
+            return Err(Refusal::new(
+                codes::CAPACITY,
+                format!("machine {name} needs {more} more guaranteed, its node {owner} has {left} free"),
+            )
+            .field(field, more)
+            .hint(format!("take it to a node with more room first: smartnode machine move {name}")));
+        }
+        Ok(())
+    }
+}

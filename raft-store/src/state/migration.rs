@@ -1,0 +1,216 @@
+//! Moves of machines. A move is announced and reserves resources. Then it is decided once, for the destination
+//! (MoveSwitch) or for the source (MoveAbort).
+//!
+//! Machines that share volumes move together. Each of these commands names one of them, and is about all.
+//!
+//! The first of the two that is committed decides: MoveSwitch changes the epoch that MoveAbort names, and MoveAbort
+//! removes the move that MoveSwitch names. Both ends and every client may send MoveAbort, so a move can be aborted
+//! through any node.
+
+use fabric::ids::{IdempotencyKey, MachineId, MoveId, NodeId};
+use fabric::model::{Desired, MachineRecord, MoveV1 as Move, PastMove, Placement, PreviousOwnerV1 as Previous};
+use fabric::rpc::Refusal;
+
+use super::State;
+use super::audit::move_key;
+use super::placement::{move_id_for, not_settled, unsettled_move};
+use crate::codes;
+use crate::command::{Command, CommandResponse, Outcome};
+
+/// From this feature level on, the ledger notes the moves of each machine.
+const MOVE_HISTORY_LEVEL: u32 = 3;
+
+/// State of the move that was requested with a client's key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeyedMove {
+    /// The move is not decided yet.
+    InProgress,
+    /// The destination owns the machine, and has not reported yet that the machine runs.
+    Switched,
+    /// The machine was moved. It may have moved again since.
+    Done,
+    /// The source kept the machine, or lost it in another way.
+    Aborted,
+    /// The move was refused.
+    Refused(Refusal),
+}
+
+impl State {
+    /// State of the move that was requested with this key, which is in its client's scope; none when the ledger knows
+    /// no such move.
+    pub fn keyed_move(&self, machine: MachineId, key: IdempotencyKey) -> Option<KeyedMove> {
+        let response = |verb| self.idempotency_record(move_key(verb, machine, key)).map(|record| &record.response);
+        let (id, epoch) = match response("move-begin")? {
+            CommandResponse::Done(Outcome::Moving { id, epoch }) => (*id, *epoch),
+            CommandResponse::Done(_) => return None,
+            CommandResponse::Refused(refusal) => return Some(KeyedMove::Refused(refusal.clone())),
+        };
+        let placement = self.machines.get(&machine).and_then(|record| record.placement);
+        if matches!(response("move-switch"), Some(CommandResponse::Done(_))) {
+            let is_starting = placement.is_some_and(|placement| placement.epoch == epoch + 1 && !placement.confirmed);
+            return Some(if is_starting { KeyedMove::Switched } else { KeyedMove::Done });
+        }
+        let open = placement.and_then(|placement| placement.moving).is_some_and(|moving| moving.id == id);
+        Some(if open { KeyedMove::InProgress } else { KeyedMove::Aborted })
+    }
+
+    pub(super) fn move_begin(
+        &mut self,
+        machine: MachineId,
+        from_epoch: u64,
+        id: MoveId,
+        to: NodeId,
+    ) -> Result<Outcome, Refusal> {
+        let (record, placement) = self.placement_in(machine, from_epoch)?;
+        let refuse = |code, message: String| Err(Refusal::new(code, message).field("machine", &record.name));
+        match placement.moving {
+            Some(moving) if moving.id == id && moving.to == to => return Ok(Outcome::Moving { id, epoch: from_epoch }),
+            Some(moving) => {
+                let to = self.name_of(moving.to);
+                return refuse(codes::MOVING, format!("machine {} is being moved to {to}", record.name));
+            }
+            None => {}
+        }
+        if record.desired == Desired::Deleted {
+            return refuse(codes::DELETED, format!("machine {} is being deleted", record.name));
+        }
+        if unsettled_move(&placement).is_some() {
+            return Err(not_settled(record));
+        }
+        if to == placement.node {
+            let owner = self.name_of(to);
+            return refuse(codes::PLACED, format!("machine {} is on {owner} already", record.name));
+        }
+        if let Some(other) = self.migrating_peer(record) {
+            return Err(not_settled(other));
+        }
+        self.check_destination(record, to)?;
+        let (members, since_ms) = (self.migration_group(record).ids(), self.now_ms());
+        for other in members {
+            let id = move_id_for(id, machine, other);
+            self.change_placement(other, |placement| placement.moving = Some(Move { id, to, since_ms }));
+        }
+        Ok(Outcome::Moving { id, epoch: from_epoch })
+    }
+
+    pub(super) fn move_switch(
+        &mut self,
+        actor: NodeId,
+        machine: MachineId,
+        id: MoveId,
+        from_epoch: u64,
+    ) -> Result<Outcome, Refusal> {
+        let (record, placement) = self.owned_placement(actor, machine, from_epoch)?;
+        if placement.moving.is_none_or(|moving| moving.id != id) {
+            return Err(Refusal::new(codes::NO_MOVE, format!("move {} was given up", id.short()))
+                .field("machine", &record.name)
+                .hint("the source keeps the machine"));
+        }
+        let members = self.machines_in_move(placement.node, (machine, id));
+        let stays = |other: &&&MachineRecord| other.spec.options.writes_to(None) && !members.contains(&other.id);
+        if let Some(other) = self.migration_group(record).machines().iter().find(stays) {
+            let message =
+                format!("machine {} shares volumes with {}, and does not move along", other.name, record.name);
+            return Err(Refusal::new(codes::NO_MOVE, message).field("machine", &record.name).hint("try again"));
+        }
+        let moved = members.into_iter().filter_map(|other| Some((other, self.switch_one(other)?)));
+        let moved: Vec<(MachineId, NodeId)> = moved.collect();
+        // Only now: the home of a volume does not follow while another machine that writes to it is elsewhere.
+        moved.into_iter().for_each(|(other, to)| self.move_primaries(other, to));
+        Ok(self.owner_of(machine))
+    }
+
+    /// Makes the destination of a machine's move its owner, and returns that node.
+    fn switch_one(&mut self, machine: MachineId) -> Option<NodeId> {
+        let Placement { node: from, epoch, moving, .. } = self.machines.get(&machine)?.placement?;
+        let (to, since_ms) = (moving?.to, self.now_ms());
+        let past = PastMove {
+            from: self.name_of(from),
+            to: self.name_of(to),
+            epoch: epoch + 1,
+            at_ms: since_ms,
+            outage_ms: None,
+            sync_ms: 0,
+        };
+        let entry = Some(past).filter(|_| self.settings.feature_level >= MOVE_HISTORY_LEVEL);
+        self.change_machine(machine, |record| {
+            entry.into_iter().for_each(|past| record.spec.options.history.record_move(past));
+            record.epoch += 1;
+            record.placement = Some(Placement {
+                node: to,
+                epoch: record.epoch,
+                since_ms,
+                confirmed: false,
+                fresh: false,
+                previous: Some(Previous { node: from, epoch }),
+                moving: None,
+            });
+        });
+        Some(to)
+    }
+
+    /// Idempotent for as long as the source's epoch lasts, so that a source without an answer can repeat it.
+    pub(super) fn move_abort(&mut self, machine: MachineId, id: MoveId, from_epoch: u64) -> Result<Outcome, Refusal> {
+        let (record, placement) = self.placement_in(machine, from_epoch)?;
+        if let Some(moving) = placement.moving.filter(|moving| moving.id != id) {
+            return Err(Refusal::new(codes::NO_MOVE, format!("another move {} is under way", moving.id.short()))
+                .field("machine", &record.name));
+        }
+        let is_open = |other: &MachineId| {
+            let placement = self.machines.get(other).and_then(|record| record.placement);
+            placement.is_some_and(|placement| placement.moving.is_some())
+        };
+        // If this machine is being deleted, the others may still be reserved for.
+        let mut members = self.machines_in_move(placement.node, (machine, id));
+        members.retain(is_open);
+        for other in members {
+            self.change_placement(other, |placement| placement.moving = None);
+        }
+        Ok(self.owner_of(machine))
+    }
+
+    /// Whether the machine got the epoch `epoch` by a move away from `node`.
+    pub(super) fn has_moved_away(&self, node: NodeId, machine: MachineId, epoch: u64) -> bool {
+        let from = self.name_of(node);
+        let is_match = |past: &PastMove| past.epoch == epoch && past.from == from;
+        self.machines.get(&machine).is_some_and(|record| record.spec.options.history.moves.iter().any(is_match))
+    }
+
+    /// Only the source knows when it stopped the machine, and it may only report its own moves.
+    pub(super) fn move_measured(
+        &mut self,
+        actor: NodeId,
+        machine: MachineId,
+        epoch: u64,
+        (outage_ms, sync_ms): (u64, u64),
+    ) -> Result<Outcome, Refusal> {
+        let record = self.machine_of(machine)?;
+        if !self.has_moved_away(actor, machine, epoch) {
+            let from = self.name_of(actor);
+            let message = format!("machine {} has not come to epoch {epoch} by a move from {from}", record.name);
+            return Err(Refusal::new(codes::NO_MOVE, message).field("epoch", epoch));
+        }
+        self.change_machine(machine, |record| {
+            let moves = record.spec.options.history.moves.iter_mut();
+            for past in moves.filter(|past| past.epoch == epoch) {
+                (past.outage_ms, past.sync_ms) = (Some(outage_ms), sync_ms);
+            }
+        });
+        Ok(Outcome::Done { revision: self.revision() })
+    }
+
+    /// Describes for people the result of a move that was just reported, in words that follow the machine's name.
+    pub(super) fn move_details(&self, command: &Command) -> Option<String> {
+        let Command::MoveMeasured { machine, epoch, outage_ms, .. } = command else { return None };
+        let past = self.machines.get(machine)?.spec.options.history.moves.iter().find(|past| past.epoch == *epoch)?;
+        Some(format!("has moved from {} to {} and was down for {outage_ms} ms", past.from, past.to))
+    }
+
+    pub(super) fn change_placement(&mut self, machine: MachineId, change: impl FnOnce(&mut Placement)) {
+        self.change_machine(machine, |record| {
+            if let Some(placement) = &mut record.placement {
+                change(placement);
+            }
+        });
+    }
+}

@@ -1,0 +1,555 @@
+//! Ownership of machines: placement, confirmation, failure, release and takeover.
+//!
+//! Every change of owner gives the machine its next epoch. A move is unsettled until the destination has reported that
+//! the machine runs. Until then the machine's disk is only on the two ends of the move, so only these two can become
+//! its owner.
+//!
+//! Machines that share volumes get a node together: see [`together`].
+
+mod group;
+
+use fabric::ids::{MachineId, NodeId};
+use fabric::limits::{PLACE_BATCH_MAX, PLACE_CANDIDATES_MAX};
+use fabric::model::{Desired, MachineRecord, NodeRecord, Placement, PreviousOwnerV1 as Previous};
+use fabric::rpc::Refusal;
+
+use super::cluster::millis;
+use super::{Ineligible, PlacementGroup, Purpose, State, clip, units};
+use crate::codes;
+use crate::command::{Outcome, PlaceItem, PlaceResult};
+use crate::limits::{BACK_OFF_MAX, REASON_BYTES_MAX};
+
+pub use group::move_id_for;
+
+/// The two ends of an unsettled move: (owner, other end).
+pub fn unsettled_move(placement: &Placement) -> Option<(NodeId, NodeId)> {
+    placement.previous.filter(|_| !placement.fresh).map(|previous| (placement.node, previous.node))
+}
+
+/// From this feature level on, the ledger notes the nodes where a machine failed to start, and prefers the reason given
+/// by the node that proposes the placement.
+const FAILURES_LEVEL: u32 = 4;
+
+/// Clears earlier failures, because the user has asked again or the machine runs.
+pub(super) fn clear_failures(machine: &mut MachineRecord) {
+    (machine.failures, machine.not_before_ms) = (0, 0);
+    machine.spec.options.history.failed_on.clear();
+}
+
+/// Why a node cannot get a machine.
+enum FitError {
+    /// It must not run the machine, whatever resources it has.
+    Forbidden(String),
+    /// It has too few resources.
+    Insufficient { cpu_millis: u64, memory_bytes: u64 },
+}
+
+impl State {
+    /// The name of a node, even if it was removed; its short id when the name is not known.
+    pub fn name_of(&self, node: NodeId) -> String {
+        let former = || self.former_nodes.get(&node).map(|former| &former.name);
+        let name = self.nodes.get(&node).map(|record| &record.name).or_else(former);
+        name.map_or_else(|| node.short(), ToString::to_string)
+    }
+
+    /// The machine with its placement, if that has this epoch.
+    pub(super) fn placement_in(&self, id: MachineId, epoch: u64) -> Result<(&MachineRecord, Placement), Refusal> {
+        let machine = self.machine_of(id)?;
+        let Some(placement) = machine.placement else {
+            return Err(
+                Refusal::new(codes::NOT_PLACED, format!("machine {} has no owner", machine.name)).field("machine", id)
+            );
+        };
+        if placement.epoch != epoch {
+            let owner = self.name_of(placement.node);
+            let message = format!("machine {} is owned by {owner} in epoch {}", machine.name, placement.epoch);
+            return Err(Refusal::new(codes::STALE_EPOCH, message).field("epoch", epoch));
+        }
+        Ok((machine, placement))
+    }
+
+    /// The same, if `actor` is the owner.
+    pub(super) fn owned_placement(
+        &self,
+        actor: NodeId,
+        id: MachineId,
+        epoch: u64,
+    ) -> Result<(&MachineRecord, Placement), Refusal> {
+        let (machine, placement) = self.placement_in(id, epoch)?;
+        if placement.node != actor {
+            let owner = self.name_of(placement.node);
+            return Err(Refusal::new(codes::DENIED, format!("machine {} is owned by {owner}", machine.name))
+                .field("node", actor));
+        }
+        Ok((machine, placement))
+    }
+
+    pub(super) fn place(&mut self, items: &[PlaceItem]) -> Result<Outcome, Refusal> {
+        if !(1..=PLACE_BATCH_MAX).contains(&items.len()) {
+            return Err(Refusal::new(codes::INVALID, format!("a batch has 1 to {PLACE_BATCH_MAX} machines"))
+                .field("items", items.len()));
+        }
+        items.iter().try_for_each(|item| check_candidates(&item.candidates))?;
+        let items = items.iter().map(|item| self.place_one(item)).collect();
+        Ok(Outcome::Placed { items })
+    }
+
+    fn place_one(&mut self, item: &PlaceItem) -> PlaceResult {
+        let id = item.machine;
+        let refused = |refusal| PlaceResult::Refused { machine: id, refusal };
+        if let Some(placed) = self.already_placed(item) {
+            return placed;
+        }
+        let machine = match self.placeable(item) {
+            Ok(machine) => machine,
+            Err(refusal) => return refused(refusal),
+        };
+        if let Some(message) = self.waits_for_move(machine) {
+            self.set_waiting(id, &message);
+            return refused(Refusal::new(codes::MOVING, message));
+        }
+        let group = self.scheduling_group(machine);
+        let candidates = self.spread(machine, group.nodes_with_volumes(&item.candidates));
+        let found = self.first_fit(&group, &candidates, self.pending_reason(&group, item.reason.as_deref()).as_deref());
+        let machines = group.ids();
+        match found {
+            Ok(node) => self.place_together(&machines, node),
+            Err(refusal) => {
+                machines.iter().for_each(|machine| self.set_waiting(*machine, &refusal.message));
+                refused(refusal)
+            }
+        }
+    }
+
+    /// Why machines without candidates wait. The node that proposes the placement knows more reasons than the state,
+    /// which only knows the nodes with the machines' volumes.
+    fn pending_reason(&self, group: &PlacementGroup<'_>, proposed: Option<&str>) -> Option<String> {
+        let (from_volumes, proposed) = (group.waiting_reason(), proposed.map(str::to_owned));
+        if self.settings.feature_level < FAILURES_LEVEL { from_volumes.or(proposed) } else { proposed.or(from_volumes) }
+    }
+
+    fn placeable(&self, item: &PlaceItem) -> Result<&MachineRecord, Refusal> {
+        let machine = self.machine_of(item.machine)?;
+        let refuse = |code, message| Err(Refusal::new(code, message).field("machine", &machine.name));
+        if let Some(placement) = machine.placement {
+            let owner = self.name_of(placement.node);
+            return refuse(codes::PLACED, format!("machine {} is placed on {owner}", machine.name));
+        }
+        if machine.epoch != item.expected_epoch {
+            return refuse(
+                codes::STALE_EPOCH,
+                format!("machine {} is past epoch {}", machine.name, item.expected_epoch),
+            );
+        }
+        check_should_run(machine)?;
+        if machine.not_before_ms > self.now_ms() {
+            let wait = machine.not_before_ms - self.now_ms();
+            return refuse(codes::TOO_EARLY, format!("machine {} is tried again in {wait} ms", machine.name));
+        }
+        Ok(machine)
+    }
+
+    /// Makes `node` the owner of the machine, in its next epoch.
+    pub(super) fn hand_over(
+        &mut self,
+        id: MachineId,
+        node: NodeId,
+        previous: Option<Previous>,
+        fresh: bool,
+    ) -> PlaceResult {
+        let placed = self.assign_to(id, node, previous, fresh);
+        self.move_primaries(id, node);
+        placed
+    }
+
+    /// The same without the machine's volumes, whose home must become `node` in the same entry.
+    fn assign_to(&mut self, id: MachineId, node: NodeId, previous: Option<Previous>, fresh: bool) -> PlaceResult {
+        let since_ms = self.now_ms();
+        let mut epoch = 0;
+        let tracks_failures = self.settings.feature_level >= FAILURES_LEVEL;
+        self.change_machine(id, |machine| {
+            machine.epoch += 1;
+            epoch = machine.epoch;
+            // The reason of its last failure is kept until the machine runs.
+            machine.wait_reason = machine.wait_reason.take().filter(|_| tracks_failures && machine.failures > 0);
+            machine.placement =
+                Some(Placement { node, epoch, since_ms, confirmed: false, fresh, previous, moving: None });
+        });
+        PlaceResult::Placed { machine: id, node, epoch }
+    }
+
+    /// Tells the user why the machine has no node. If the text is the same, nothing changes, so that repeated attempts
+    /// do not raise the revision.
+    fn set_waiting(&mut self, id: MachineId, reason: &str) {
+        let reason = clip(reason, REASON_BYTES_MAX);
+        let is_unchanged = self.machines.get(&id).is_some_and(|m| m.wait_reason.as_deref() == Some(&reason));
+        if !is_unchanged {
+            self.change_machine(id, |machine| machine.wait_reason = Some(reason));
+        }
+    }
+
+    /// The first candidate that may run the machines and has the resources for all of them.
+    fn first_fit(
+        &self,
+        group: &PlacementGroup<'_>,
+        candidates: &[NodeId],
+        reason: Option<&str>,
+    ) -> Result<NodeId, Refusal> {
+        let mut barred = Vec::new();
+        let mut freest: Option<(u64, u64, NodeId)> = None;
+        for node in candidates {
+            match self.check_fit(group, *node) {
+                Ok(()) => return Ok(*node),
+                Err(FitError::Forbidden(why)) => barred.push(why),
+                Err(FitError::Insufficient { cpu_millis, memory_bytes }) => {
+                    let this = (memory_bytes, cpu_millis, *node);
+                    if freest.is_none_or(|best| (best.0, best.1) < (this.0, this.1)) {
+                        freest = Some(this);
+                    }
+                }
+            }
+        }
+        if let Some((memory_bytes, cpu_millis, node)) = freest {
+            return Err(self.capacity_error(group, node, (cpu_millis, memory_bytes)));
+        }
+        let why = match (barred.is_empty(), reason) {
+            (false, _) => barred.join(", "),
+            (true, Some(reason)) => clip(reason, REASON_BYTES_MAX),
+            (true, None) => "no node can take it".into(),
+        };
+        let machine = &group.machines()[0].name;
+        Err(Refusal::new(codes::NO_NODE, why).field("machine", machine).hint("`smartnode node list` shows why"))
+    }
+
+    fn capacity_error(
+        &self,
+        group: &PlacementGroup<'_>,
+        node: NodeId,
+        (cpu_millis, memory_bytes): (u64, u64),
+    ) -> Refusal {
+        let (name, needs) =
+            (self.name_of(node), group.total_resources(|machine| !self.index.has_claim(node, machine.id)));
+        let (field, need, has) = if needs.1 > memory_bytes {
+            ("memory", units::bytes(needs.1, true), units::bytes(memory_bytes, false))
+        } else {
+            ("cpu", units::cores(needs.0), units::cores(cpu_millis))
+        };
+        let message = match group.describe() {
+            None => format!("needs {need} guaranteed, the freest node {name} has {has}"),
+            Some(machines) => format!("needs {need} for {machines}; the freest node {name} has {has}"),
+        };
+        Refusal::new(codes::CAPACITY, message).field(field, need).hint("ask for less, delete machines or add a node")
+    }
+
+    fn check_fit(&self, group: &PlacementGroup<'_>, node: NodeId) -> Result<(), FitError> {
+        let record = self.check_present(node)?;
+        let barred = |why: &str| Err(FitError::Forbidden(format!("{} {why}", record.name)));
+        // Machines that share volumes belong to one tenant.
+        let purpose = Purpose::Placement { now_ms: self.now_ms() };
+        let eligibility = self.eligibility(node, &group.machines()[0].tenant, purpose);
+        if let Err(reason @ (Ineligible::Draining | Ineligible::Cordoned)) = eligibility {
+            return barred(&reason.to_string());
+        }
+        if group.machines().iter().any(|machine| machine.spec.pinned.is_some_and(|pinned| pinned != node)) {
+            return barred("is not the node that it is pinned to");
+        }
+        if eligibility.is_err_and(|reason| reason != Ineligible::NoCapacity) {
+            return barred("is not for the machines of this tenant");
+        }
+        self.check_free_capacity(group, node)
+    }
+
+    fn check_present(&self, node: NodeId) -> Result<&NodeRecord, FitError> {
+        match self.nodes.get(&node) {
+            None => Err(FitError::Forbidden(format!("{} is not in the cluster", node.short()))),
+            Some(record) if self.is_absent(node) => {
+                Err(FitError::Forbidden(format!("{} is absent as planned", record.name)))
+            }
+            Some(record) => Ok(record),
+        }
+    }
+
+    /// I4: guarantees stay within the declared capacity. A machine that already has a claim on the node needs no
+    /// further resources.
+    fn check_free_capacity(&self, group: &PlacementGroup<'_>, node: NodeId) -> Result<(), FitError> {
+        let (free, needs) =
+            (self.free_capacity(node), group.total_resources(|machine| !self.index.has_claim(node, machine.id)));
+        if needs.0 <= u64::from(free.cpu_millis) && needs.1 <= free.memory_bytes {
+            return Ok(());
+        }
+        Err(FitError::Insufficient { cpu_millis: free.cpu_millis.into(), memory_bytes: free.memory_bytes })
+    }
+
+    /// Checks that the machine may move to `node`. The refusal is in words for people.
+    pub(super) fn check_destination(&self, machine: &MachineRecord, node: NodeId) -> Result<(), Refusal> {
+        self.node_of(node)?;
+        let group = self.migration_group(machine);
+        for machine in group.machines() {
+            let Some(pinned) = machine.spec.pinned.filter(|pinned| *pinned != node) else { continue };
+            let name = self.name_of(pinned);
+            return Err(Refusal::new(codes::PINNED, format!("machine {} is pinned to {name}", machine.name))
+                .field("node", self.name_of(node)));
+        }
+        self.check_volume_migration(machine, node)?;
+        self.first_fit(&group, &[node], None).map(drop)
+    }
+
+    pub(super) fn confirm(&mut self, actor: NodeId, id: MachineId, epoch: u64) -> Result<Outcome, Refusal> {
+        let (machine, placement) = self.owned_placement(actor, id, epoch)?;
+        let abandoned = machine.spec.options.history.abandoned_disk_in(epoch);
+        if placement.confirmed && machine.failures == 0 && machine.wait_reason.is_none() && !abandoned {
+            return Ok(Outcome::Done { revision: machine.revision });
+        }
+        self.change_machine(id, |machine| {
+            clear_failures(machine);
+            machine.wait_reason = None;
+            if abandoned {
+                // The dead owner came back before another node could start the machine without its disk.
+                machine.spec.options.history.left_disk = None;
+            }
+            if let Some(placement) = &mut machine.placement {
+                placement.confirmed = true;
+                placement.previous = None;
+            }
+        });
+        self.settle_volumes(id);
+        Ok(Outcome::Done { revision: self.revision() })
+    }
+
+    pub(super) fn machine_exited(
+        &mut self,
+        actor: NodeId,
+        id: MachineId,
+        epoch: u64,
+        restarts: u64,
+        code: i32,
+    ) -> Result<Outcome, Refusal> {
+        let (machine, _) = self.owned_placement(actor, id, epoch)?;
+        check_should_run(machine)?;
+        if machine.restarts != restarts {
+            return Err(Refusal::new(codes::REVISION, format!("machine {} is to be started again", machine.name))
+                .field("restarts", restarts));
+        }
+        self.change_machine(id, |machine| {
+            machine.desired = Desired::Stopped;
+            machine.exit_code = Some(code);
+            machine.wait_reason = None;
+        });
+        Ok(Outcome::Done { revision: self.revision() })
+    }
+
+    /// `here` means that the machine's disk is on the owner. On any other node the machine would begin with an empty
+    /// disk.
+    pub(super) fn machine_failed(
+        &mut self,
+        (actor, keep_on_node): (NodeId, bool),
+        id: MachineId,
+        epoch: u64,
+        reason: &str,
+        back_off_ms: u64,
+    ) -> Result<Outcome, Refusal> {
+        let (machine, placement) = self.owned_placement(actor, id, epoch)?;
+        let is_bound = machine.spec.pinned == Some(actor) || keep_on_node;
+        // Machines that came here with it may have written to their volumes since, so none of them goes back.
+        let is_alone = self.migration_group(machine).machines().len() == 1;
+        // A move that failed at one end goes back to the other, which still has the disk and the reserved resources.
+        let fallback = unsettled_move(&placement).map(|(_, other)| other);
+        let fallback = fallback.filter(|other| is_alone && self.nodes.contains_key(other));
+        self.abort_group_move(id, &placement);
+        let stays = is_bound || (unsettled_move(&placement).is_some() && fallback.is_none());
+        if let (Some(other), false) = (fallback, stays) {
+            self.hand_over(id, other, Some(Previous { node: actor, epoch }), false);
+        }
+        let not_before_ms = self.now_ms().saturating_add(back_off_ms.min(millis(BACK_OFF_MAX)));
+        let reason = clip(reason, REASON_BYTES_MAX);
+        let tracks_failures = self.settings.feature_level >= FAILURES_LEVEL;
+        self.change_machine(id, |machine| {
+            machine.failures = machine.failures.saturating_add(1);
+            machine.not_before_ms = not_before_ms;
+            machine.wait_reason = Some(reason);
+            match &mut machine.placement {
+                Some(placement) if keep_on_node => {
+                    placement.confirmed = true;
+                    (placement.moving, placement.previous) = (None, None);
+                }
+                Some(placement) if stays => placement.moving = None,
+                Some(_) if fallback.is_some() => {}
+                _ => {
+                    machine.placement = None;
+                    if tracks_failures {
+                        machine.spec.options.history.record_failure(actor);
+                    }
+                }
+            }
+        });
+        Ok(self.owner_of(id))
+    }
+
+    pub(super) fn release(&mut self, actor: NodeId, id: MachineId, epoch: u64) -> Result<Outcome, Refusal> {
+        let (machine, placement) = self.owned_placement(actor, id, epoch)?;
+        if unsettled_move(&placement).is_some() {
+            return Err(not_settled(machine));
+        }
+        self.change_machine(id, |machine| machine.placement = None);
+        Ok(self.owner_of(id))
+    }
+
+    pub(super) fn owner_of(&self, id: MachineId) -> Outcome {
+        let machine = self.machines.get(&id);
+        Outcome::Owner {
+            node: machine.and_then(|m| m.placement).map(|p| p.node),
+            epoch: machine.map_or(0, |m| m.epoch),
+            revision: machine.map_or(0, |m| m.revision),
+        }
+    }
+
+    pub(super) fn takeover(
+        &mut self,
+        id: MachineId,
+        epoch: u64,
+        from: NodeId,
+        (candidates, reason): (&[NodeId], &str),
+        checked_in_term: bool,
+    ) -> Result<Outcome, Refusal> {
+        check_candidates(candidates)?;
+        let (machine, placement) = self.owned_placement(from, id, epoch)?;
+        if self.group(machine).len() > 1 {
+            return self.take_over_group((id, from), (candidates, reason), checked_in_term);
+        }
+        check_should_run(machine)?;
+        self.check_takeover(machine, from, checked_in_term)?;
+        let result = match self.successor(machine, &placement, (candidates, reason)) {
+            Ok((node, previous, fresh)) => {
+                if fresh {
+                    self.record_abandoned_disk(id, &placement);
+                }
+                self.hand_over(id, node, Some(previous), fresh)
+            }
+            Err(refusal) => {
+                self.set_waiting(id, &refusal.message);
+                PlaceResult::Refused { machine: id, refusal }
+            }
+        };
+        Ok(Outcome::Placed { items: vec![result] })
+    }
+
+    /// Checks that a machine may be taken from an owner that was judged dead.
+    pub(super) fn check_takeover(
+        &self,
+        machine: &MachineRecord,
+        from: NodeId,
+        checked_in_term: bool,
+    ) -> Result<(), Refusal> {
+        if self.is_leased(machine) && !checked_in_term {
+            return Err(Refusal::new(codes::OTHER_TERM, "the lease was judged by the leader of another term")
+                .hint("ask again: the leader of now judges anew"));
+        }
+        if self.is_absent(from) {
+            return Err(
+                Refusal::new(codes::ABSENT, format!("{} is absent as planned", self.name_of(from))).field("node", from)
+            );
+        }
+        Ok(())
+    }
+
+    /// The node that gets the machine by a takeover, the former owner, and whether the machine begins with a new disk.
+    fn successor(
+        &self,
+        machine: &MachineRecord,
+        placement: &Placement,
+        (candidates, reason): (&[NodeId], &str),
+    ) -> Result<(NodeId, Previous, bool), Refusal> {
+        match unsettled_move(placement) {
+            Some((_, source)) if self.nodes.contains_key(&source) => {
+                self.pick_move_end(machine, placement, source, candidates)
+            }
+            // Any node except the dead owner, which has the disk.
+            _ => {
+                self.check_abandon_disk(machine, placement)?;
+                let from = placement.node;
+                let others: Vec<NodeId> = candidates.iter().copied().filter(|node| *node != from).collect();
+                let group = self.scheduling_group(machine);
+                let others = self.spread(machine, group.nodes_with_volumes(&others));
+                // When there are candidates, `reason` only says why the machine is taken over.
+                let proposed = Some(reason).filter(|reason| candidates.is_empty() && !reason.is_empty());
+                let why = self.pinned_reason(machine, from).or_else(|| self.pending_reason(&group, proposed));
+                let node = self.first_fit(&group, &others, why.as_deref())?;
+                Ok((node, Previous { node: from, epoch: placement.epoch }, true))
+            }
+        }
+    }
+
+    /// The reason that a takeover with these candidates would tell the user because it finds no node; none when it
+    /// finds one, or the machine has no owner. `reason` says why there are no candidates. If the record already has the
+    /// same text, a takeover would only write another entry.
+    pub fn takeover_wait_reason(&self, machine: &MachineRecord, candidates: &[NodeId], reason: &str) -> Option<String> {
+        let placement = machine.placement?;
+        let refusal = match self.group(machine).len() {
+            1 => self.successor(machine, &placement, (candidates, reason)).err()?,
+            _ => self.plan_takeover(machine, placement.node, (candidates, reason)).err()?,
+        };
+        Some(clip(&refusal.message, REASON_BYTES_MAX))
+    }
+
+    /// Why a machine can run only on the owner from which it is being taken.
+    fn pinned_reason(&self, machine: &MachineRecord, from: NodeId) -> Option<String> {
+        machine.spec.pinned.filter(|pinned| *pinned == from)?;
+        Some(match self.nodes.get(&from) {
+            Some(record) => format!("pinned to {}, which does not answer: it runs again when {0} is back", record.name),
+            None => {
+                let (removed, name) = (self.name_of(from), &machine.name);
+                let next = match self.settings.feature_level {
+                    ..=3 => "delete it and make it anew".to_owned(),
+                    _ => format!("smartnode machine update {name} --node none lets it run elsewhere"),
+                };
+                format!("pinned to {removed}, which was removed from the cluster: {next}")
+            }
+        })
+    }
+
+    /// Until the destination of a move has started the machine, only the destination or the source can become its
+    /// owner. Cordons do not matter, since the disk is there.
+    fn pick_move_end(
+        &self,
+        machine: &MachineRecord,
+        placement: &Placement,
+        source: NodeId,
+        candidates: &[NodeId],
+    ) -> Result<(NodeId, Previous, bool), Refusal> {
+        let ends = candidates.iter().copied().filter(|node| *node == source || *node == placement.node);
+        for node in ends {
+            if self.check_present(node).is_ok() && self.check_free_capacity(&self.solo_group(machine), node).is_ok() {
+                let unchanged = placement.previous.filter(|_| node == placement.node);
+                let previous = unchanged.unwrap_or(Previous { node: placement.node, epoch: placement.epoch });
+                return Ok((node, previous, false));
+            }
+        }
+        let (to, from) = (self.name_of(placement.node), self.name_of(source));
+        Err(Refusal::new(codes::NO_NODE, format!("its move from {from} to {to} is not settled: waiting for either"))
+            .field("machine", &machine.name)
+            .hint(format!("bring {from} or {to} back")))
+    }
+}
+
+/// Checks that a machine is to run. Other machines need no owner.
+fn check_should_run(machine: &MachineRecord) -> Result<(), Refusal> {
+    if machine.desired == Desired::Running {
+        return Ok(());
+    }
+    Err(Refusal::new(codes::NOT_WANTED, format!("machine {} is not to run", machine.name))
+        .field("machine", &machine.name))
+}
+
+pub(super) fn not_settled(machine: &MachineRecord) -> Refusal {
+    Refusal::new(codes::MOVING, format!("the last move of machine {} is not settled yet", machine.name))
+        .field("machine", &machine.name)
+        .hint("wait until it runs")
+}
+
+fn check_candidates(candidates: &[NodeId]) -> Result<(), Refusal> {
+    if candidates.len() <= PLACE_CANDIDATES_MAX {
+        return Ok(());
+    }
+    Err(Refusal::new(codes::INVALID, format!("a machine has at most {PLACE_CANDIDATES_MAX} candidates"))
+        .field("candidates", candidates.len()))
+}

@@ -1,0 +1,213 @@
+//! Machines that share volumes get a node together, leave it together, and are taken over together.
+//!
+//! One entry changes the owner of all of them, and the home of their volumes. Otherwise two nodes could write to a
+//! volume, or two machines could wait for each other: each on a node that has a volume of the other one.
+
+use std::collections::BTreeSet;
+
+use fabric::ids::{MachineId, MoveId, NodeId};
+use fabric::model::{Desired, MachineRecord, Placement, PreviousOwnerV1 as Previous};
+use fabric::rpc::Refusal;
+
+use super::{State, check_should_run, unsettled_move};
+use crate::codes;
+use crate::command::{Outcome, PlaceItem, PlaceResult};
+use crate::state::groups::runs_once;
+
+/// The id by which a move takes another machine along. The ids of one move differ as the ids of its machines do. So each
+/// of them names the whole move, and the destination can tell the disks of the machines apart.
+pub fn move_id_for(id: MoveId, machine: MachineId, other: MachineId) -> MoveId {
+    MoveId(std::array::from_fn(|at| id.0[at] ^ machine.0[at] ^ other.0[at]))
+}
+
+/// What a takeover does with the machines of a dead node.
+#[derive(Debug)]
+pub(super) struct TakeoverPlan {
+    /// The new owner.
+    node: NodeId,
+    /// The machines that it gets, each with its former placement, and whether it begins with a new disk.
+    assigned: Vec<(MachineId, Option<Placement>, bool)>,
+    /// Machines that are stopped, or become so since they run once. They have no owner from now on, and get one when they
+    /// are started.
+    released: Vec<(MachineId, Placement)>,
+    /// Machines that were to be deleted.
+    deleted: Vec<MachineId>,
+}
+
+impl State {
+    /// Another machine of the same group that is being moved, or whose last move is not settled. Until that is over, no
+    /// machine joins the group on its node.
+    pub(in crate::state) fn migrating_peer<'a>(&'a self, machine: &'a MachineRecord) -> Option<&'a MachineRecord> {
+        let is_moving = |at: Placement| at.moving.is_some() || unsettled_move(&at).is_some();
+        self.group(machine).into_iter().skip(1).find(|other| other.placement.is_some_and(is_moving))
+    }
+
+    /// Why a machine without an owner has to wait for a move, in words that follow its name; none when it need not.
+    pub fn waits_for_move(&self, machine: &MachineRecord) -> Option<String> {
+        let other = self.migrating_peer(machine)?;
+        Some(format!("waits for the move of machine {}, with which it shares volumes", other.name))
+    }
+
+    /// The result for a machine that was placed in this entry already, together with one before it in the batch.
+    pub(super) fn already_placed(&self, item: &PlaceItem) -> Option<PlaceResult> {
+        let machine = self.machines.get(&item.machine).filter(|_| self.has_groups())?;
+        let placement = machine.placement.filter(|placement| placement.epoch == item.expected_epoch + 1)?;
+        let is_new = machine.revision == self.revision() && !placement.confirmed;
+        is_new.then_some(PlaceResult::Placed { machine: machine.id, node: placement.node, epoch: placement.epoch })
+    }
+
+    /// Gives machines without an owner to a node. Returns the result for the first of them.
+    pub(super) fn place_together(&mut self, machines: &[MachineId], node: NodeId) -> PlaceResult {
+        let assigned = machines.iter().map(|id| {
+            let had_disk = self.machines.get(id).is_some_and(|machine| machine.epoch > 0);
+            (*id, None, had_disk)
+        });
+        let assigned = assigned.collect();
+        self.apply_takeover_plan(TakeoverPlan { node, assigned, released: Vec::new(), deleted: Vec::new() })
+    }
+
+    /// Carries out a succession. Returns the result for the first machine.
+    fn apply_takeover_plan(&mut self, plan: TakeoverPlan) -> PlaceResult {
+        let TakeoverPlan { node, assigned, released, deleted } = plan;
+        deleted.into_iter().for_each(|id| self.delete_machine(id));
+        for (id, placement) in released {
+            self.record_abandoned_disk(id, &placement);
+            self.change_machine(id, |machine| {
+                machine.placement = None;
+                if machine.desired == Desired::Running {
+                    machine.desired = Desired::Stopped;
+                }
+            });
+        }
+        let mut first = None;
+        for (id, former, fresh) in &assigned {
+            if let Some(former) = former.as_ref().filter(|_| *fresh) {
+                self.record_abandoned_disk(*id, former);
+            }
+            let previous = former.map(|former| Previous { node: former.node, epoch: former.epoch });
+            let placed = self.assign_to(*id, node, previous, *fresh);
+            first.get_or_insert(placed);
+        }
+        // Only now: the home of a volume does not follow while another machine that writes to it is elsewhere.
+        assigned.iter().for_each(|(id, ..)| self.move_primaries(*id, node));
+        first.unwrap_or_else(|| {
+            let refusal = Refusal::internal("a group has no machine");
+            PlaceResult::Refused { machine: MachineId::default(), refusal }
+        })
+    }
+
+    /// Takes a machine over from a dead node, with all machines there that share its volumes.
+    pub(super) fn take_over_group(
+        &mut self,
+        (id, from): (MachineId, NodeId),
+        (candidates, reason): (&[NodeId], &str),
+        checked_in_term: bool,
+    ) -> Result<Outcome, Refusal> {
+        let machine = self.machine_of(id)?;
+        let assigned = self.scheduling_group(machine);
+        check_should_run(assigned.machines()[0])?;
+        self.check_takeover(machine, from, checked_in_term)?;
+        let machines = assigned.ids();
+        let result = match self.plan_takeover(machine, from, (candidates, reason)) {
+            Ok(plan) => self.apply_takeover_plan(plan),
+            Err(refusal) => {
+                machines.iter().for_each(|machine| self.set_waiting(*machine, &refusal.message));
+                PlaceResult::Refused { machine: id, refusal }
+            }
+        };
+        Ok(Outcome::Placed { items: vec![result] })
+    }
+
+    /// The outcome of taking over a machine and its group from a dead node.
+    ///
+    /// After a move that is not settled, the machines' disks are at both of its ends. So they go back to the source, if
+    /// it has their volumes, too. If some of them have begun to write at the destination, it has not: then all go where
+    /// good copies of the volumes are.
+    pub(super) fn plan_takeover(
+        &self,
+        machine: &MachineRecord,
+        from: NodeId,
+        (candidates, reason): (&[NodeId], &str),
+    ) -> Result<TakeoverPlan, Refusal> {
+        let group = self.scheduling_group(machine);
+        let placement_of = |other: &MachineRecord| other.placement.filter(|placement| placement.node == from);
+        let stranded = self.group(machine).into_iter().filter_map(|other| Some((other, placement_of(other)?)));
+        let (deleted, stranded): (Vec<_>, Vec<_>) = stranded.partition(|(other, _)| other.desired == Desired::Deleted);
+        let group_ids: BTreeSet<MachineId> = group.ids().into_iter().collect();
+        let source = stranded.iter().find_map(|(_, placement)| unsettled_move(placement)).map(|(_, source)| source);
+        let has_volumes =
+            |node: &NodeId| self.nodes.contains_key(node) && group.missing_volume(*node, |_| true).is_none();
+        let node = match source.filter(has_volumes) {
+            Some(source) => {
+                let has_capacity =
+                    self.check_present(source).is_ok() && self.check_free_capacity(&group, source).is_ok();
+                if !has_capacity || !candidates.contains(&source) {
+                    return Err(self.waits_for_source(machine, (source, from)));
+                }
+                source
+            }
+            None => {
+                let mut leaving =
+                    stranded.iter().filter(|(other, _)| group_ids.contains(&other.id) || !runs_once(other));
+                leaving.try_for_each(|(other, placement)| self.check_abandon_peer_disk(other, placement))?;
+                let others: Vec<NodeId> = candidates.iter().copied().filter(|node| *node != from).collect();
+                let others = self.spread(machine, group.nodes_with_volumes(&others));
+                let proposed = Some(reason).filter(|reason| candidates.is_empty() && !reason.is_empty());
+                let why = group.machines().iter().find_map(|member| self.pinned_reason(member, from));
+                let why = why.or_else(|| self.pending_reason(&group, proposed));
+                self.first_fit(&group, &others, why.as_deref())?
+            }
+        };
+        let has_disk = |placement: &Placement| unsettled_move(placement).is_some_and(|(_, source)| source == node);
+        let assigned = group.machines().iter().map(|member| match member.placement {
+            Some(placement) => (member.id, Some(placement), !has_disk(&placement)),
+            None => (member.id, None, member.epoch > 0),
+        });
+        let mut assigned: Vec<_> = assigned.collect();
+        let others = stranded.into_iter().filter(|(other, _)| !group_ids.contains(&other.id));
+        let (returning, released): (Vec<_>, Vec<_>) = others.partition(|(_, placement)| has_disk(placement));
+        // Another machine whose disk is there belongs there, too, and its resources are still reserved.
+        assigned.extend(returning.into_iter().map(|(other, placement)| (other.id, Some(placement), false)));
+        let released = released.into_iter().map(|(other, placement)| (other.id, placement)).collect();
+        Ok(TakeoverPlan { node, assigned, released, deleted: deleted.into_iter().map(|(other, _)| other.id).collect() })
+    }
+
+    fn waits_for_source(&self, machine: &MachineRecord, (source, owner): (NodeId, NodeId)) -> Refusal {
+        let (from, to) = (self.name_of(source), self.name_of(owner));
+        Refusal::new(codes::NO_NODE, format!("its move from {from} to {to} is not settled: waiting for either"))
+            .field("machine", &machine.name)
+            .hint(format!("bring {from} or {to} back"))
+    }
+
+    /// As [`State::may_leave_disk`], in words that are true of every machine of the group.
+    fn check_abandon_peer_disk(&self, machine: &MachineRecord, placement: &Placement) -> Result<(), Refusal> {
+        self.check_abandon_disk(machine, placement).map_err(|refusal| {
+            let message = format!("machine {}, with which it shares volumes, {}", machine.name, refusal.message);
+            Refusal { message, ..refusal }
+        })
+    }
+
+    /// The machines that a move takes along from a node, by its id for one of them.
+    pub(in crate::state) fn machines_in_move(
+        &self,
+        node: NodeId,
+        (machine, id): (MachineId, MoveId),
+    ) -> Vec<MachineId> {
+        if !self.has_groups() {
+            return vec![machine];
+        }
+        let is_in_move = |other: &&MachineRecord| {
+            let moving = other.placement.and_then(|placement| placement.moving);
+            moving.is_some_and(|moving| moving.id == move_id_for(id, machine, other.id))
+        };
+        self.machines_on(node).filter(is_in_move).map(|other| other.id).collect()
+    }
+
+    /// Ends a move for all machines that it would take along with this one.
+    pub(super) fn abort_group_move(&mut self, machine: MachineId, placement: &Placement) {
+        let Some(moving) = placement.moving.filter(|_| self.has_groups()) else { return };
+        for other in self.machines_in_move(placement.node, (machine, moving.id)) {
+            self.change_placement(other, |placement| placement.moving = None);
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! The steps by which caretakers bring the machines of a service to its desired state.
+//!
+//! Steps are decided from observations of nodes, which the ledger does not have. Therefore each decision names the
+//! number of earlier steps, and is refused if there were others since: when several caretakers act at once, only one
+//! succeeds. The limits for the number of machines are checked here, whatever a caretaker assumes. Names and ids of new
+//! machines are derived from the entry.
+
+use std::collections::BTreeSet;
+
+use fabric::human::count;
+use fabric::ids::{Digest, MachineId, NodeId};
+use fabric::model::{Desired, JobRun, Name, OnFailure, RolloutState, ServiceMember, ServiceRecord};
+use fabric::rpc::Refusal;
+
+use super::{ServiceKey, State, check_revision};
+use crate::codes;
+use crate::command::{Command, Outcome, PlaceItem, ServiceCommand, ServiceStep, ServiceSteps};
+use crate::limits::{BACKGROUND_DRAIN_LEVEL, REASON_BYTES_MAX};
+use crate::state::clip;
+use crate::state::service_tokens::issue_if_enabled;
+
+/// Most steps in one entry.
+const STEPS_MAX: usize = 128;
+/// Shortest and longest back-off after a machine could not be made, or a run has failed.
+const BACK_OFF_FIRST_MS: u64 = 1_000;
+const BACK_OFF_MAX_MS: u64 = 300_000;
+/// Most lines that are kept of a job's last output, and most bytes of each.
+const LINES_MAX: usize = 20;
+const LINE_BYTES_MAX: usize = 256;
+
+/// The back-off after this many failures.
+fn back_off_ms(failures: u32) -> u64 {
+    (BACK_OFF_FIRST_MS << failures.min(16)).min(BACK_OFF_MAX_MS)
+}
+
+impl State {
+    pub(super) fn reconcile_service(
+        &mut self,
+        tenant: &Name,
+        name: &Name,
+        plan: &ServiceSteps,
+    ) -> Result<Outcome, Refusal> {
+        if !(1..=STEPS_MAX).contains(&plan.steps.len()) {
+            return Err(Refusal::new(codes::INVALID, format!("1 to {STEPS_MAX} steps are taken at once"))
+                .field("steps", plan.steps.len()));
+        }
+        let service = self.require_service(tenant, name)?;
+        check_revision(Some(plan.after), service.steps)?;
+        let key = (tenant.clone(), name.clone());
+        let mut first_error = None;
+        let counts = (self.index.tallies.clone(), self.index.totals);
+        for step in &plan.steps {
+            if let Err(refusal) = self.apply_service_step(&key, step) {
+                first_error.get_or_insert(refusal);
+            }
+        }
+        // Each new machine was counted before the next one. The caller counts the whole entry again.
+        (self.index.tallies, self.index.totals) = counts;
+        let now_ms = self.now_ms();
+        let Some(service) = self.services.get_mut(&key) else { return Ok(Outcome::Removed) };
+        service.steps += 1;
+        match first_error {
+            None => (service.failures, service.not_before_ms, service.wait_reason) = (0, 0, None),
+            // Retried after a back-off, since each attempt writes an entry.
+            Some(refusal) => {
+                service.not_before_ms = now_ms.saturating_add(back_off_ms(service.failures));
+                service.failures = service.failures.saturating_add(1);
+                service.wait_reason = Some(clip(&refusal.message, REASON_BYTES_MAX));
+            }
+        }
+        Ok(Outcome::Done { revision: service.revision })
+    }
+
+    fn apply_service_step(&mut self, key: &ServiceKey, step: &ServiceStep) -> Result<(), Refusal> {
+        let (now_ms, revision) = (self.now_ms(), self.revision());
+        let token_generation = self.next_token_generation();
+        match step {
+            ServiceStep::Add { number, template, node, run } => {
+                let (number, template, node, run) = (*number, *template, *node, *run);
+                return self
+                    .add_within_limits(key, ServiceMember { number, template, node, run, drain_start_ms: None });
+            }
+            ServiceStep::Place { number, candidates } => return self.place_member(key, *number, candidates),
+            ServiceStep::Remove { machine } | ServiceStep::Retry { machine, .. } => {
+                self.remove_member(key, *machine)?
+            }
+            _ => {}
+        }
+        let Some(service) = self.services.get_mut(key) else { return Ok(()) };
+        match step {
+            ServiceStep::Add { .. } | ServiceStep::Remove { .. } | ServiceStep::Place { .. } => {}
+            ServiceStep::Retire { machine } => {
+                if let Some(member) = service.members.get_mut(machine) {
+                    member.drain_start_ms.get_or_insert(now_ms);
+                }
+            }
+            ServiceStep::FinishUpdate { failure } => {
+                // The service may return to a template with other domains.
+                self.index.index_domains(service, false);
+                let had_token = service.spec.machine.options.api;
+                if finish_update(service, failure.as_deref(), now_ms) {
+                    issue_if_enabled(service, had_token, token_generation, now_ms);
+                    service.revision = revision;
+                }
+                self.index.index_domains(service, true);
+            }
+            ServiceStep::Scale { replicas } => (service.scaled_replicas, service.scaled_ms) = (*replicas, now_ms),
+            ServiceStep::StartRun { due_ms, skipped } => start_run(service, *due_ms, *skipped, now_ms),
+            ServiceStep::Retry { run, .. } => {
+                if let Some(run) = service.runs.iter_mut().find(|it| it.number == *run) {
+                    run.not_before_ms = now_ms.saturating_add(back_off_ms(run.tries));
+                }
+            }
+            ServiceStep::EndRun { run, failure, last_lines } => {
+                if let Some(run) = service.runs.iter_mut().find(|it| it.number == *run && it.ended_ms.is_none()) {
+                    let lines = last_lines.iter().skip(last_lines.len().saturating_sub(LINES_MAX));
+                    run.last_lines = lines.map(|line| clip(line, LINE_BYTES_MAX)).collect();
+                    run.failure = failure.as_deref().map(|failure| clip(failure, REASON_BYTES_MAX));
+                    run.ended_ms = Some(now_ms);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a machine, and undoes that if it exceeds a limit of the client that last changed the service.
+    fn add_within_limits(&mut self, key: &ServiceKey, member: ServiceMember) -> Result<(), Refusal> {
+        let token = self.services.get(key).and_then(|service| service.options.requested_by.clone());
+        if !self.has_shares() || (token.is_none() && self.bounds_of(&key.0).is_none()) {
+            return self.add_member(key, member);
+        }
+        let before = self.clone();
+        self.add_member(key, member)?;
+        let changed = self.update_tallies(&before);
+        self.check_changes(&before, &changed, token.as_ref()).inspect_err(|_| *self = before)
+    }
+
+    /// Makes a machine of a service, unless the service has its largest number already.
+    fn add_member(&mut self, key: &ServiceKey, member: ServiceMember) -> Result<(), Refusal> {
+        let Some(service) = self.services.get(key) else { return Ok(()) };
+        let (tenant, service_name) = key;
+        let is_gone = |id: &&MachineId| self.machines.get(*id).is_none_or(|it| it.desired == Desired::Deleted);
+        let mut gone: BTreeSet<MachineId> = service.members.keys().filter(is_gone).copied().collect();
+        if self.settings.feature_level >= BACKGROUND_DRAIN_LEVEL {
+            let draining = service.surplus_draining(&gone);
+            gone.extend(draining);
+        }
+        let is_full = match member.run {
+            0 => service.is_full(self.has_groups(), &gone, member.node),
+            run => service.members.iter().any(|(id, other)| other.run == run && !gone.contains(id)),
+        };
+        if is_full {
+            return Err(Refusal::new(
+                codes::LIMIT,
+                format!("service {service_name} has as many machines as it may have now"),
+            ));
+        }
+        let Some((machine, image)) = service.find_template(member.template) else {
+            let message = format!("service {service_name} has no template {}", member.template);
+            return Err(Refusal::new(codes::NOT_FOUND, message));
+        };
+        let mut spec = machine.clone();
+        spec.pinned = member.node.or(spec.pinned);
+        spec.options.resolve_replica_volumes(&member);
+        let full_name = format!("{service_name}-{}", member.number);
+        let name: Name =
+            full_name.parse().map_err(|_| Refusal::new(codes::INVALID, format!("{full_name} is not a name")))?;
+        if self.machine_by_name(tenant, &name).is_some() {
+            return Err(Refusal::new(codes::EXISTS, format!("tenant {tenant} has a machine {name} already")));
+        }
+        self.check_no_service(tenant, &name)?;
+        let Digest(hash) = Digest::of(format!("{tenant}/{name} by {}", self.revision()).as_bytes());
+        let mut id = MachineId::default();
+        id.0.copy_from_slice(&hash[..16]);
+        self.add_machine((id, tenant, &name), &spec, image, Desired::Running)?;
+        self.index.machine_services.insert(id, key.clone());
+        if let Some(service) = self.services.get_mut(key) {
+            service.members.insert(id, member);
+            if let Some(run) = service.runs.iter_mut().find(|run| run.number == member.run) {
+                run.tries += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Places a machine of the service. If none of these nodes has the resources, the machine waits for its caretaker.
+    fn place_member(&mut self, key: &ServiceKey, number: u32, candidates: &[NodeId]) -> Result<(), Refusal> {
+        let mut members = self.services.get(key).into_iter().flat_map(|service| &service.members);
+        let member = members.find(|(_, member)| member.number == number);
+        let Some(machine) = member.and_then(|(id, _)| self.machines.get(id)) else { return Ok(()) };
+        let (machine, expected_epoch) = (machine.id, machine.epoch);
+        self.place(&[PlaceItem { machine, expected_epoch, candidates: candidates.to_vec(), reason: None }]).map(drop)
+    }
+
+    /// Deletes a machine, if it belongs to the service.
+    fn remove_member(&mut self, key: &ServiceKey, machine: MachineId) -> Result<(), Refusal> {
+        if self.index.machine_services.get(&machine) == Some(key) {
+            self.set_desired(machine, Desired::Deleted, None, None)?;
+        }
+        Ok(())
+    }
+
+    /// Describes the result of a caretaker's steps, after the kind of its event.
+    pub(in crate::state) fn reconcile_details(&self, command: &Command) -> Option<String> {
+        let Command::Service { tenant, name, command: request } = command else { return None };
+        let ServiceCommand::Reconcile(plan) = &**request else { return None };
+        let service = self.service(tenant, name)?;
+        let reason = service.rollout.reason.as_deref().unwrap_or("they do not get ready");
+        let details = plan.steps.iter().find_map(|step| match step {
+            ServiceStep::FinishUpdate { .. } => Some(match service.rollout.state {
+                RolloutState::RollingBack => format!("service-rolls-back returns to what was well before: {reason}"),
+                RolloutState::Paused => format!("service-paused is not updated further: {reason}"),
+                RolloutState::RolledBack => "service-rolled-back is what it was before its update".to_owned(),
+                _ => "service-ready has all machines as asked for".to_owned(),
+            }),
+            ServiceStep::Scale { replicas } => {
+                Some(format!("service-scaled gets {} for its load", count(*replicas as usize, "machine")))
+            }
+            ServiceStep::StartRun { skipped: true, .. } => {
+                Some("job-skipped does not begin: the run before goes on".to_owned())
+            }
+            ServiceStep::StartRun { .. } => Some("job-begun begins".to_owned()),
+            ServiceStep::EndRun { failure: Some(failure), .. } => Some(format!("job-failed has failed: {failure}")),
+            ServiceStep::EndRun { .. } => Some("job-done is done".to_owned()),
+            _ => None,
+        });
+        let added = plan.steps.iter().filter(|step| matches!(step, ServiceStep::Add { .. })).count();
+        let details = details.unwrap_or_else(|| match added {
+            0 => "service-machines lets machines go".to_owned(),
+            added => format!("service-machines gets {}", count(added, "machine")),
+        });
+        Some(clip(&details, REASON_BYTES_MAX))
+    }
+}
+
+/// Notes that an update is complete or has failed. Returns true when that changes the service's spec.
+fn finish_update(service: &mut ServiceRecord, failure: Option<&str>, now_ms: u64) -> bool {
+    let mut rolls_back = false;
+    let state = match (service.rollout.state, failure) {
+        (RolloutState::Running, None) => RolloutState::Done,
+        (RolloutState::RollingBack, None) => RolloutState::RolledBack,
+        (RolloutState::Running, Some(_)) => {
+            let last_good = service.last_good.filter(|_| service.spec.update.on_failure == OnFailure::RollBack);
+            rolls_back = last_good.is_some_and(|template| service.roll_back_to(template, now_ms));
+            if rolls_back { RolloutState::RollingBack } else { RolloutState::Paused }
+        }
+        (RolloutState::RollingBack, Some(_)) => RolloutState::Paused,
+        _ => return false,
+    };
+    if failure.is_none() {
+        service.last_good = Some(service.template);
+    }
+    let reason = failure.map(|failure| clip(failure, REASON_BYTES_MAX)).or_else(|| service.rollout.reason.take());
+    (service.rollout.state, service.rollout.since_ms, service.rollout.reason) = (state, now_ms, reason);
+    rolls_back
+}
+
+/// Begins the run for a scheduled time. A second request for the same time is too late and has no effect.
+fn start_run(service: &mut ServiceRecord, due_ms: u64, skipped: bool, now_ms: u64) {
+    if service.runs.last().is_some_and(|last| due_ms <= last.due_ms) {
+        return;
+    }
+    let failure = skipped.then(|| "the run before went on".to_owned());
+    let ended_ms = skipped.then_some(now_ms);
+    service.add_run(JobRun { due_ms, started_ms: now_ms, ended_ms, failure, ..JobRun::default() });
+}

@@ -1,0 +1,116 @@
+//! Predicts whether replacements can be placed before a stop-first update stops any machine.
+
+use std::collections::BTreeMap;
+
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::{Capacity, Desired, MachineRecord, RolloutState, ServiceRecord, UpdateOrder};
+use fabric::rpc::Refusal;
+
+use crate::codes;
+use crate::state::State;
+use crate::state::eligibility::{ELIGIBILITY_LEVEL, Purpose};
+
+/// Returns an obstacle on a node that the ledger does not record, such as a full disk.
+type NodeCheck<'a> = &'a dyn Fn(NodeId) -> Option<String>;
+
+impl State {
+    /// The outdated machines that a stop-first update must not stop, each with the reason.
+    pub fn blocked_replacements(
+        &self,
+        service: &ServiceRecord,
+        obstacle: NodeCheck<'_>,
+    ) -> BTreeMap<MachineId, Refusal> {
+        let mut blocked = BTreeMap::new();
+        let is_updating = matches!(service.rollout.state, RolloutState::Running | RolloutState::RollingBack);
+        let stops_first = || service.spec.order_in(self.has_groups()) == UpdateOrder::StopFirst;
+        if !is_updating || service.spec.job.is_some() || !stops_first() {
+            return blocked;
+        }
+        // Free capacity after the replacements so far, so that no two of them rely on the same capacity.
+        let mut free = BTreeMap::new();
+        for (id, member) in &service.members {
+            let Some(old) = self.machines.get(id).filter(|old| old.desired == Desired::Running) else { continue };
+            let Some(owner) = old.placement.map(|placement| placement.node) else { continue };
+            // A per-node machine is removed without a replacement once its node is no longer eligible.
+            let is_stray =
+                member.node.is_some_and(|node| self.eligibility(node, &old.tenant, Purpose::Running).is_err());
+            if member.template == service.template || member.drain_start_ms.is_some() || is_stray {
+                continue;
+            }
+            let mut new = MachineRecord { spec: service.spec.machine.clone(), ..old.clone() };
+            new.spec.pinned = member.node.or(new.spec.pinned);
+            new.spec.options.resolve_replica_volumes(member);
+            if let Err(refusal) = self.reserve_replacement(old, &new, owner, &mut free, obstacle) {
+                let message = format!("cannot replace {}: {}", old.name, refusal.message);
+                blocked.insert(*id, Refusal { message, ..refusal });
+            }
+        }
+        blocked
+    }
+
+    /// Finds a node for `new`, assuming that `old` has left `owner`, and updates `free`.
+    fn reserve_replacement(
+        &self,
+        old: &MachineRecord,
+        new: &MachineRecord,
+        owner: NodeId,
+        free: &mut BTreeMap<NodeId, Capacity>,
+        obstacle: NodeCheck<'_>,
+    ) -> Result<(), Refusal> {
+        let (released, needed) = (old.spec.resources, new.spec.resources);
+        self.check_quota(&new.tenant, &needed, Some(&released))?;
+        self.check_volumes((new.id, &new.tenant), &new.spec, None)?;
+        self.check_replacement_limits(old, new)?;
+        let free_on = |node| free.get(&node).copied().unwrap_or_else(|| self.free_capacity(node));
+        let mut vacated = free_on(owner);
+        vacated.cpu_millis = vacated.cpu_millis.saturating_add(released.cpu_millis);
+        vacated.memory_bytes = vacated.memory_bytes.saturating_add(released.memory_bytes);
+        let remaining = |node| -> Result<Capacity, String> {
+            self.eligibility(node, &new.tenant, Purpose::Failover).map_err(|reason| reason.to_string())?;
+            obstacle(node).map_or(Ok(()), Err)?;
+            let before = if node == owner { vacated } else { free_on(node) };
+            let cpu_millis = before.cpu_millis.checked_sub(needed.cpu_millis).ok_or("has too little free CPU")?;
+            let memory_bytes =
+                before.memory_bytes.checked_sub(needed.memory_bytes).ok_or("has too little free memory")?;
+            Ok(Capacity { cpu_millis, memory_bytes, ..before })
+        };
+        // A copy is enough: it catches up once the old machine has stopped.
+        let group = self.solo_group(new);
+        let nodes = std::iter::once(owner).chain(self.nodes.keys().copied().filter(|node| *node != owner));
+        let nodes = nodes.filter(|node| new.spec.pinned.is_none_or(|pinned| pinned == *node));
+        let mut first_reason = None;
+        for node in nodes.filter(|node| group.missing_volume(*node, |_| true).is_none()) {
+            match remaining(node) {
+                Ok(left) => {
+                    free.extend([(owner, vacated), (node, left)]);
+                    return Ok(());
+                }
+                Err(reason) => _ = first_reason.get_or_insert((node, reason)),
+            }
+        }
+        let others = match (new.spec.pinned, group.waiting_reason()) {
+            (Some(_), _) => "the machine is pinned to it",
+            (None, Some(_)) => "no available node has the machine's volumes",
+            (None, None) => "no other node can run the machine",
+        };
+        let message = match &first_reason {
+            Some((node, reason)) => format!("{} {reason}, and {others}", self.name_of(*node)),
+            None => "no eligible node has all of its volumes".to_owned(),
+        };
+        let cordoned = first_reason.and_then(|(node, _)| self.nodes.get(&node)).filter(|node| node.cordoned);
+        Err(Refusal::new(codes::NO_NODE, message).hint(match cordoned {
+            Some(node) => format!("smartnode node uncordon {}", node.name),
+            None => format!("move the machine and its volumes first: smartnode machine move {}", old.name),
+        }))
+    }
+
+    /// Refuses a new template whose machines could not be placed.
+    pub(super) fn check_replacements(&self, before: &ServiceRecord, after: &ServiceRecord) -> Result<(), Refusal> {
+        // Scaling down frees capacity and may remove the blocked machines. The controller checks the remaining ones.
+        let scales_down = !after.spec.every_node && after.members.len() > after.replicas() as usize;
+        if self.settings.feature_level < ELIGIBILITY_LEVEL || after.template == before.template || scales_down {
+            return Ok(());
+        }
+        self.blocked_replacements(after, &|_| None).into_values().next().map_or(Ok(()), Err)
+    }
+}

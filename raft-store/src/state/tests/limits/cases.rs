@@ -1,0 +1,251 @@
+//! Every way to create or enlarge something that a limit counts.
+
+use super::super::*;
+
+pub struct GrowthCase {
+    pub name: &'static str,
+    /// The limited resources that grow, separated by spaces.
+    pub grows: &'static str,
+    /// Runs before the limit is set.
+    pub setup: Vec<Command>,
+    pub command: Command,
+}
+
+const MACHINE: &str =
+    "Machines CpuMillis MemoryBytes Processes Addresses VolumeCount VolumeRecords VolumeBytes LedgerBytes";
+const VOLUME: &str = "VolumeCount VolumeRecords VolumeBytes LedgerBytes";
+
+fn case(name: &'static str, grows: &'static str, command: Command) -> GrowthCase {
+    GrowthCase { name, grows, setup: vec![], command }
+}
+
+impl GrowthCase {
+    pub fn increases(&self, resource: &str) -> bool {
+        self.grows.split(' ').any(|grown| grown == resource)
+    }
+
+    fn after(mut self, command: Command) -> GrowthCase {
+        self.setup.push(command);
+        self
+    }
+}
+
+/// A machine with two addresses, a volume, and a record well above the minimum size.
+pub fn large_machine(volume: &str) -> MachineSpec {
+    let mut machine = spec(GIB);
+    machine.env = (0..14).map(|n| (format!("V{n}"), "x".repeat(2_000))).collect();
+    machine.networks = vec![Attachment { network: name("lan"), addresses: vec![] }];
+    machine.options.volumes = vec![format!("{volume}:/data")];
+    machine
+}
+
+pub fn replicated(replicas: u32) -> ServiceSpec {
+    ServiceSpec { replicas, ..ServiceSpec::new(large_machine("data-#")) }
+}
+
+pub fn new_service(spec: ServiceSpec) -> Command {
+    service_command("web", ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false })))
+}
+
+pub fn new_spec(spec: ServiceSpec) -> Command {
+    change_service("web", ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false })))
+}
+
+pub fn add_replicas(count: u32, template: u64) -> Vec<ServiceStep> {
+    (1..=count).map(|number| ServiceStep::Add { number, template, node: None, run: 0 }).collect()
+}
+
+pub fn new_network(network: &str, subnets: &[&str]) -> Command {
+    let subnets = subnets.iter().map(|subnet| subnet.parse().unwrap()).collect();
+    Command::CreateNetwork { tenant: name("default"), name: name(network), subnets, mtu: None, firewall: vec![] }
+}
+
+pub fn order_certificate(tenant: &str, domain: &str) -> Command {
+    certificate_command(tenant, domain, CertificateCommand::Order { thumbprint: "t".repeat(2_000), timeout_ms: 1_000 })
+}
+
+fn volume(command: VolumeCommand) -> Command {
+    Command::Volume(Box::new(command))
+}
+
+fn new_volume(source: Option<&str>, snapshot: bool) -> Command {
+    let (id, tenant, source, name) = (VolumeId([9; 16]), name("default"), source.map(name), name("new"));
+    volume(VolumeCommand::Create {
+        id,
+        tenant,
+        name,
+        size_bytes: GIB,
+        copies: 0,
+        sync_interval_ms: 10_000,
+        source,
+        snapshot,
+    })
+}
+
+fn machines(revision: u64) -> Vec<GrowthCase> {
+    let mut larger = large_machine("new");
+    larger.resources = Resources { cpu_millis: 500, pids_max: 2_000, ..spec(2 * GIB).resources };
+    larger.networks.push(Attachment { network: name("second"), addresses: vec![] });
+    let (machine, expected_revision) = (machine_id(1), None);
+    larger.env.push(("MORE".into(), "x".repeat(2_000)));
+    let patch = LabelPatch { set: [("a".into(), "x".repeat(60))].into(), remove: vec![] };
+    vec![
+        case("machine create", MACHINE, create(2, large_machine("new"))),
+        case("machine update", &MACHINE["Machines ".len()..], update(1, larger, revision))
+            .after(new_network("second", &["10.2.0.0/24"])),
+        case("machine label", "LedgerBytes", Command::UpdateLabels { machine, patch, expected_revision }),
+        case(
+            "machine firewall",
+            "LedgerBytes",
+            Command::SetMachineFirewall { machine, rules: rules(), expected_revision },
+        ),
+    ]
+}
+
+fn rules() -> Vec<fabric::model::firewall::FirewallRule> {
+    (1..=60).map(|port| format!("allow in tcp {port} from 10.0.0.0/24").parse().unwrap()).collect()
+}
+
+fn services() -> Vec<GrowthCase> {
+    let add = |number, node, run| ServiceStep::Add { number, template: 1, node, run };
+    let mut job = ServiceSpec { job: Some(Job::default()), ..ServiceSpec::new(large_machine("new")) };
+    job.machine.restart = Restart::Never;
+    let autoscaled = ServiceSpec { scaling: Some(Scaling::between(1, 3, 60)), ..replicated(1) };
+    let scale = [vec![ServiceStep::Scale { replicas: 3 }], add_replicas(3, 1)].concat();
+    let per_node = (1..=3).map(|n| add(n.into(), Some(node_id(n)), 0)).collect();
+    let scheduled = vec![ServiceStep::StartRun { due_ms: 2_000_000, skipped: false }, add(1, None, 1)];
+    vec![
+        case("service create", "Services LedgerBytes", create_service("web", 3)),
+        case("service update", "LedgerBytes", new_spec(replicated(0))).after(create_service("web", 0)),
+        case("replicas", MACHINE, reconcile("web", 0, add_replicas(3, 1))).after(new_service(replicated(3))),
+        case("service scale", MACHINE, reconcile("web", 1, add_replicas(3, 1)))
+            .after(new_service(replicated(0)))
+            .after(new_spec(replicated(3))),
+        case("autoscaling", MACHINE, reconcile("web", 0, scale)).after(new_service(autoscaled)),
+        case("rolling update", MACHINE, reconcile("web", 1, add_replicas(3, 2)))
+            .after(create_service("web", 3))
+            .after(new_spec(replicated(3))),
+        case("rollback", MACHINE, reconcile("web", 2, add_replicas(3, 1)))
+            .after(new_service(replicated(3)))
+            .after(new_spec(service_spec(3)))
+            .after(change_service("web", ServiceChange::RollBack(Some(1)))),
+        case("every node", MACHINE, reconcile("web", 0, per_node))
+            .after(new_service(ServiceSpec { every_node: true, ..replicated(1) })),
+        case("scheduled job", MACHINE, reconcile("web", 0, scheduled)).after(new_service(job.clone())),
+        case("job run", MACHINE, reconcile("web", 1, vec![add(1, None, 1)]))
+            .after(new_service(job))
+            .after(change_service("web", ServiceChange::Run)),
+    ]
+}
+
+fn volumes() -> Vec<GrowthCase> {
+    let (id, size_bytes, copies, sync_interval_ms, expected_revision) = (VolumeId([9; 16]), 20 * GIB, 0, 10_000, None);
+    let (tenant, new, old) = (|| name("default"), || name("new"), || name("old"));
+    let (node, retained_id) = (node_id(2), VolumeId([8; 16]));
+    let retained = |name| RestoreRetained {
+        tenant: tenant(),
+        name,
+        node,
+        retained_id,
+        size_bytes,
+        id,
+        copies,
+        sync_interval_ms,
+        expected_revision,
+    };
+    let (content, snapshot_group) = (retained(new()), vec![]);
+    let undelete =
+        Undelete { content, snapshot_of: None, backup: None, backup_group: false, snapshot_group, created_ms: 0 };
+    let group = |name, action| volume(VolumeCommand::Group(Box::new(GroupCommand { tenant: tenant(), name, action })));
+    let change = |size_bytes, copies| {
+        let (tenant, name) = (tenant(), old());
+        volume(VolumeCommand::Change { tenant, name, size_bytes, copies, sync_interval_ms: None, expected_revision })
+    };
+    let import = VolumeCommand::Import { id, tenant: tenant(), name: new(), size_bytes, copies, sync_interval_ms };
+    let external = ExternalSource::HostPath { node, path: "/srv/data".into() };
+    let mount = VolumeCommand::Mount(Box::new(MountVolume { id, tenant: tenant(), name: new(), external }));
+    let plan = Box::new(BackupPlan { sealed: vec![1; 4_000], ..backup_plan("/backups") });
+    let schedule =
+        VolumeCommand::Schedule { tenant: tenant(), name: old(), plan: Some(plan.clone()), expected_revision };
+    let origin = OriginChange::Claim { project: "shop".into(), sources: vec!["./data".into()] };
+    let sources = vec![(old(), id)];
+    vec![
+        case("volume create", VOLUME, new_volume(None, false)),
+        case("clone", VOLUME, new_volume(Some("old"), false)),
+        case("snapshot", VOLUME, new_volume(Some("old"), true)),
+        case("group snapshot", VOLUME, group(new(), GroupAction::Snapshot { sources, copies, sync_interval_ms })),
+        case("restore of a backup", VOLUME, volume(import)),
+        case("restore of retained data", VOLUME, volume(VolumeCommand::RestoreRetained(Box::new(retained(new()))))),
+        case("restore over a volume", "VolumeBytes", volume(VolumeCommand::RestoreRetained(Box::new(retained(old())))))
+            .after(set_desired(1, Desired::Stopped)),
+        case("undelete", VOLUME, volume(VolumeCommand::Undelete(Box::new(undelete)))),
+        case("host path", "VolumeCount VolumeRecords LedgerBytes", volume(mount)),
+        case("resize", "VolumeBytes", change(Some(size_bytes), None)),
+        case("more copies", "VolumeBytes", change(None, Some(1))),
+        case("backup schedule", "LedgerBytes", volume(schedule)),
+        case("group backup schedule", "LedgerBytes", group(old(), GroupAction::Schedule { plan, expected_revision })),
+        case("volume origin", "LedgerBytes", set_origin("old", origin)),
+    ]
+}
+
+fn others() -> Vec<GrowthCase> {
+    let (sub, parent, quota) = (|| name("sub"), || Some(name("default")), Quota::default());
+    let limited = VolumeCommand::LimitTenant { name: sub(), parent: parent(), quota, volume_bytes: GIB };
+    let with_policy = TenantPolicyCommand::Create { tenant: sub(), parent: parent(), change: TenantChange::default() };
+    let key = PolicyKey::new(PolicyKind::Lan, parent().as_ref(), "office");
+    let subnets = vec!["192.168.7.0/24".parse().unwrap()];
+    let attach = PolicyCommand::Attach { key, interface: "eth0".into(), subnets, mtu: 1_500 };
+    let (tenant, rules) = (name("default"), rules());
+    let firewall = Command::SetNetworkFirewall { tenant, name: name("lan"), rules, expected_revision: None };
+    let token = AccessCommand::CreateToken(api_token(1, Some("default"), AccessRole::Viewer));
+    let upload = CertificateCommand::Upload(Box::new(certificate(1)));
+    vec![
+        case("tenant create", "Tenants LedgerBytes", Command::CreateTenant { name: sub(), parent: parent(), quota }),
+        case("tenant with a volume quota", "Tenants LedgerBytes", volume(limited)),
+        case("tenant with limits", "Tenants LedgerBytes", tenant_policy(with_policy)),
+        case("image import", "Images ImageBytes LedgerBytes", put_image("default", "new", 2)),
+        case("image pull", "Images ImageBytes LedgerBytes", put_pulled("default", "new", 2, "example.org/a:1")),
+        case("network create", "Networks LedgerBytes", new_network("new", &["10.9.0.0/24"])),
+        case("network on a LAN", "Networks LedgerBytes", policy(attach)),
+        case("network firewall", "LedgerBytes", firewall),
+        case("secret", "Secrets SecretBytes LedgerBytes", set_secret("default", "new", 0)),
+        case("domain", "Domains LedgerBytes", claim("default", "a.example", OwnershipProof::Dns)),
+        case("certificate add", "Certificates LedgerBytes", certificate_command("default", "a.example", upload)),
+        case("ACME order", "Certificates LedgerBytes", order_certificate("default", "a.example")),
+        case("member", "Members LedgerBytes", put_member("default", "anna", AccessRole::Viewer)),
+        case("token", "ApiTokens LedgerBytes", access(token)),
+        case("sink", "Sinks LedgerBytes", put_sink(Some("default"), Topic::Alarms)),
+        case("VPN client", "VpnClients LedgerBytes", put("default", "laptop", client("lan", 1, vec![]))),
+    ]
+}
+
+fn deployments(kind: DeploymentKind) -> Vec<GrowthCase> {
+    let key = DeploymentKey { tenant: name("default"), kind, name: "shop".into() };
+    let deploy = |action| Command::Deploy(Box::new(DeployCommand { key: key.clone(), action }));
+    let begin = || deploy(DeployAction::Begin(new_request(1, 0)));
+    let as_step = |command| deploy(step(fencing_token(1, 1), command));
+    let deployed = |name, grows, command| case(name, grows, as_step(command)).after(begin());
+    let stage = DeployAction::Stage { request: fencing_token(1, 1).request, offset: 0, bytes: vec![0; 4_000] };
+    vec![
+        case("deployment", "Projects Deployments LedgerBytes", begin()),
+        case("large deployment", "Deployments LedgerBytes", deploy(stage)),
+        deployed("deployed service", "Services LedgerBytes", create_service("web", 1)),
+        deployed("deployed machine", MACHINE, create(2, large_machine("new"))),
+        deployed("deployed volume", VOLUME, new_volume(None, false)),
+        deployed("deployed network", "Networks LedgerBytes", new_network("new", &["10.9.0.0/24"])),
+        deployed("deployed secret", "Secrets SecretBytes LedgerBytes", set_secret("default", "new", 0)),
+        deployed("deployed image", "Images ImageBytes LedgerBytes", put_image("default", "new", 2)),
+        case("deployed replicas", MACHINE, reconcile("web", 0, add_replicas(3, 1)))
+            .after(begin())
+            .after(as_step(new_service(replicated(3)))),
+    ]
+}
+
+/// All ways, for a world in which machine 1 runs on the volume `old` in the network `lan`.
+pub fn all(world: &World) -> Vec<GrowthCase> {
+    let (projects, apps) = (deployments(DeploymentKind::Project), deployments(DeploymentKind::App));
+    [machines(world.machine(1).revision), services(), volumes(), others(), projects, apps]
+        .into_iter()
+        .flatten()
+        .collect()
+}

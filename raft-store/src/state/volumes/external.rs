@@ -1,0 +1,146 @@
+//! Volumes whose content no node keeps: folders of hosts, and exports of NFS servers.
+//!
+//! They never have a home or copies. A machine that uses a folder runs on the folder's node, while every node reaches an
+//! export. Any number of machines may write to such a volume: the host's file system or the server takes care of that.
+//! All of this needs feature level 4.
+
+use fabric::ids::NodeId;
+use fabric::model::{
+    ExternalSource, MachineRecord, MachineSpec, VOLUME_SYNC_INTERVAL_MS, VolumeMount, VolumeRecord,
+    check_external_source,
+};
+use fabric::rpc::Refusal;
+
+use super::super::State;
+use super::volume_error;
+use crate::codes;
+use crate::command::{MountVolume, Outcome, VolumeCommand};
+
+/// Refuses volumes that only machines of services have.
+pub(super) fn check_no_replica_volumes(spec: &MachineSpec) -> Result<(), Refusal> {
+    match spec.options.mounts().find(VolumeMount::is_per_replica) {
+        Some(mount) => Err(Refusal::new(
+            codes::INVALID,
+            "# stands for the number of a machine, and only those of services have one",
+        )
+        .field("volumes", mount.source)
+        .hint("name the volume, or create a service")),
+        None => Ok(()),
+    }
+}
+
+/// Checks that such a volume has nothing that only volumes of nodes have.
+pub(super) fn check_rules(volume: &VolumeRecord) -> Result<(), String> {
+    let has_content = volume.primary.is_some() || !volume.copies.is_empty() || volume.copies_wanted > 0;
+    if has_content || volume.size_bytes > 0 || volume.snapshot_of.is_some() || volume.backup.is_some() {
+        return Err(format!("no node keeps volume {}, and it has content, copies or backups", volume.name));
+    }
+    Ok(())
+}
+
+/// The node that has the folder of a volume, and the folder.
+fn host_dir(volume: &VolumeRecord) -> Option<(NodeId, &str)> {
+    match volume.options.outside.as_ref()? {
+        ExternalSource::HostPath { node, path } => Some((*node, path)),
+        ExternalSource::Nfs(_) => None,
+    }
+}
+
+impl State {
+    /// Creates a volume whose content no node keeps.
+    pub(super) fn create_external_volume(&mut self, request: &MountVolume) -> Result<Outcome, Refusal> {
+        let MountVolume { id, tenant, name, external } = request;
+        self.check_new_volume(*id, (tenant, name), 0)?;
+        check_external_source(external)?;
+        if let ExternalSource::HostPath { node, .. } = external {
+            self.node_of(*node)?;
+        }
+        let key = (*id, tenant.clone(), name.clone());
+        let mut volume = VolumeRecord::new(key, 0, (0, VOLUME_SYNC_INTERVAL_MS), self.now_ms());
+        volume.options.outside = Some(external.clone());
+        self.put_volume(volume);
+        Ok(Outcome::Done { revision: self.revision() })
+    }
+
+    /// Refuses a request for something that only volumes have whose content a node keeps.
+    ///
+    /// # Errors
+    /// Says where the content is.
+    pub fn check_not_external(&self, volume: &VolumeRecord) -> Result<(), Refusal> {
+        let location = match &volume.options.outside {
+            None => return Ok(()),
+            Some(ExternalSource::HostPath { node, path }) => format!("{path} of {}", self.name_of(*node)),
+            Some(ExternalSource::Nfs(export)) => export.clone(),
+        };
+        let (name, lacks) = (&volume.name, "it has no size, copies, snapshots or backups, and stays there");
+        Err(volume_error(codes::INVALID, name, format!("volume {name} is {location}: {lacks}")))
+    }
+
+    /// The same for the volume that a request is about, or whose content it wants.
+    pub(super) fn check_command_volume(&self, command: &VolumeCommand) -> Result<(), Refusal> {
+        let (tenant, name) = match command {
+            VolumeCommand::Create { tenant, source: Some(name), .. }
+            | VolumeCommand::Change { tenant, name, .. }
+            | VolumeCommand::Restore { tenant, name, .. }
+            | VolumeCommand::Schedule { tenant, name, .. } => (tenant, name),
+            VolumeCommand::RestoreRetained(request) => (&request.tenant, &request.name),
+            _ => return Ok(()),
+        };
+        self.volume_by_name(tenant, name).map_or(Ok(()), |volume| self.check_not_external(volume))
+    }
+
+    /// The nodes that have the folders which a machine uses as volumes.
+    pub(in crate::state) fn host_dir_nodes<'a>(
+        &'a self,
+        machine: &'a MachineRecord,
+    ) -> impl Iterator<Item = NodeId> + 'a {
+        self.mounts_of(machine).filter_map(|(_, volume)| host_dir(volume).map(|(node, _)| node))
+    }
+
+    /// Why a node lacks a folder that a machine uses as a volume, in words that follow the machine's name.
+    pub(in crate::state) fn missing_host_dir(&self, machine: &MachineRecord, node: NodeId) -> Option<String> {
+        self.mounts_of(machine).find_map(|(_, volume)| {
+            let (at, path) = host_dir(volume).filter(|(at, _)| *at != node)?;
+            let name = &volume.name;
+            Some(match self.nodes.get(&at) {
+                Some(record) => format!("waits for {}, which has its volume {name} in {path}", record.name),
+                None => format!("its volume {name} was on {}, which was removed from the cluster", self.name_of(at)),
+            })
+        })
+    }
+
+    /// Refuses to move a machine away from a folder that it uses as a volume.
+    pub(super) fn check_host_dirs(&self, machine: &MachineRecord, to: NodeId) -> Result<(), Refusal> {
+        let is_elsewhere = |volume: &VolumeRecord| host_dir(volume).is_some_and(|(at, _)| at != to);
+        match self.mounts_of(machine).find(|(_, volume)| is_elsewhere(volume)) {
+            Some((_, volume)) => {
+                let (at, path) = host_dir(volume).unwrap_or_default();
+                let message =
+                    format!("its volume {} is {path} of {}, which does not move", volume.name, self.name_of(at));
+                Err(Refusal::new(codes::IN_USE, message).field("machine", &machine.name))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a machine can use such a volume. `at` is the machine's owner.
+    pub(super) fn check_external_mount(
+        &self,
+        mount: &VolumeMount,
+        external: &ExternalSource,
+        at: Option<NodeId>,
+    ) -> Result<(), Refusal> {
+        let refuse = |message: String| Err(Refusal::new(codes::IN_USE, message).field("volume", &mount.source));
+        if mount.is_disk() {
+            return refuse(format!("the volume {} is no disk for a machine: no node keeps it", mount.source));
+        }
+        match external {
+            ExternalSource::HostPath { node, .. } if at.is_some_and(|at| at != *node) => {
+                let owner = self.name_of(*node);
+                refuse(format!("the volume {} is on {owner}", mount.source))
+                    .map_err(|refusal: Refusal| refusal.hint(format!("move the machine to {owner} first")))
+            }
+            _ => Ok(()),
+        }
+    }
+}

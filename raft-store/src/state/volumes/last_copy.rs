@@ -1,0 +1,124 @@
+//! The last good copy of a volume. Only a command that names the volume, or says so explicitly, may remove it.
+//!
+//! The ledger checks this when it applies the entry that would remove the copy. So two commands at the same time cannot
+//! each rely on the copy that the other one removes. All of this needs feature level 4.
+
+use std::collections::BTreeSet;
+
+use fabric::human::count;
+use fabric::ids::NodeId;
+use fabric::model::{EpochOrigin, NodeRecord, VolumePrimary, VolumeRecord};
+use fabric::rpc::Refusal;
+
+use super::super::State;
+use super::deletion::Retention;
+use super::good_copies;
+use crate::codes;
+use crate::command::Command;
+
+/// From this feature level on, a node with the last copy of a volume cannot be removed.
+const LAST_COPY_LEVEL: u32 = 4;
+/// Largest number of volumes that a text names.
+const LISTED_MAX: usize = 8;
+
+/// Whether a volume has content or is getting some. A new volume has none until a machine has used it.
+fn has_content(volume: &VolumeRecord) -> bool {
+    !volume.deleted && volume.primary.is_some_and(|primary| primary.settled || primary.origin != EpochOrigin::Empty)
+}
+
+/// `volume default/a` or `volumes default/a, default/b and 3 more`.
+fn describe_volumes<'a>(volumes: impl Iterator<Item = &'a VolumeRecord>) -> Option<String> {
+    let mut names: Vec<String> = volumes.map(|volume| format!("{}/{}", volume.tenant, volume.name)).collect();
+    names.sort_unstable();
+    let more = names.len().saturating_sub(LISTED_MAX);
+    names.truncate(LISTED_MAX);
+    match (&names[..], more) {
+        ([], _) => None,
+        ([only], 0) => Some(format!("volume {only}")),
+        (names, 0) => Some(format!("volumes {}", names.join(", "))),
+        (names, more) => Some(format!("volumes {} and {more} more", names.join(", "))),
+    }
+}
+
+impl State {
+    /// The nodes of the cluster with a good copy of a volume, including its home; none when it has no content.
+    pub fn good_nodes(&self, volume: &VolumeRecord) -> BTreeSet<NodeId> {
+        let Some(primary) = volume.primary.filter(|_| has_content(volume)) else { return BTreeSet::new() };
+        let is_superseded = volume.damage().is_some() && !self.standby_nodes(volume).is_empty();
+        let on_primary = Some(primary.node).filter(|_| !primary.lost && !is_superseded);
+        on_primary
+            .into_iter()
+            .chain(good_copies(volume, primary))
+            .filter(|node| self.nodes.contains_key(node))
+            .collect()
+    }
+
+    /// Whether a volume had content that no node of the cluster has any more.
+    pub fn is_lost(&self, volume: &VolumeRecord) -> bool {
+        has_content(volume) && self.good_nodes(volume).is_empty()
+    }
+
+    /// The volumes whose only good copy is on a node.
+    pub fn last_copies_on(&self, node: NodeId) -> impl Iterator<Item = &VolumeRecord> + '_ {
+        self.volumes_on(node).filter(move |volume| self.good_nodes(volume).into_iter().eq([node]))
+    }
+
+    /// The names of these volumes as text, if there are any.
+    pub fn describe_last_copies(&self, node: NodeId) -> Option<String> {
+        describe_volumes(self.last_copies_on(node))
+    }
+
+    /// The home of a volume that is being deleted, which keeps the content for a while. If the home is gone, a node
+    /// with a good copy takes its place.
+    pub(super) fn retaining_primary(&self, volume: &VolumeRecord) -> Option<VolumePrimary> {
+        let primary = volume.primary?;
+        let is_available = !primary.lost && self.nodes.contains_key(&primary.node);
+        if is_available || self.settings.feature_level < LAST_COPY_LEVEL {
+            return Some(primary);
+        }
+        let fallback = self.good_nodes(volume).pop_first();
+        Some(fallback.map_or(primary, |node| VolumePrimary { node, lost: false, ..primary }))
+    }
+
+    /// Refuses to remove a node with machines, or with the last copy of a volume.
+    pub(in crate::state) fn check_node_empty(&self, node: &NodeRecord) -> Result<(), Refusal> {
+        let machines = self.index.claims.get(&node.id).map_or(0, |claims| claims.count());
+        let machines = (machines > 0).then(|| count(machines, "machine"));
+        let protects_last_copy = self.settings.feature_level >= LAST_COPY_LEVEL;
+        let volumes = self
+            .describe_last_copies(node.id)
+            .filter(|_| protects_last_copy)
+            .map(|names| format!("the only copy of {names}"));
+        let (code, what) = match (machines, volumes) {
+            (None, None) => return Ok(()),
+            (Some(machines), None) => (codes::IN_USE, machines),
+            (None, Some(volumes)) => (codes::LAST_COPY, volumes),
+            (Some(machines), Some(volumes)) => (codes::LAST_COPY, format!("{machines} and {volumes}")),
+        };
+        Err(Refusal::new(code, format!("node {} has {what}", node.name))
+            .field("node", node.id)
+            .hint("drain it first: `smartnode node drain`, or give up what it has with --force"))
+    }
+
+    /// A node was removed from the cluster with everything on it.
+    pub(in crate::state) fn remove_node_from_volumes(&mut self, node: NodeId) {
+        let (on_node, reports_loss) = (self.volumes_on(node).cloned(), self.settings.feature_level >= LAST_COPY_LEVEL);
+        for volume in on_node.collect::<Vec<_>>() {
+            let remaining = self.without_holder(&volume, node, Retention::Failed);
+            // The revision marks volumes that were lost in this entry.
+            if remaining != volume || (reports_loss && self.is_lost(&remaining)) {
+                self.store_volume(remaining);
+            }
+        }
+    }
+
+    /// Describes for people which volumes were just lost with a node, in words that follow the node's name.
+    pub(in crate::state) fn lost_volume_details(&self, command: &Command) -> Option<String> {
+        let Command::RemoveNode { .. } = command else { return None };
+        if self.settings.feature_level < LAST_COPY_LEVEL {
+            return None;
+        }
+        let lost = self.volumes.values().filter(|volume| volume.revision == self.revision() && self.is_lost(volume));
+        describe_volumes(lost).map(|names| format!("which had the only copy of {names}"))
+    }
+}

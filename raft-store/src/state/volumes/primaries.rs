@@ -1,0 +1,180 @@
+//! Volumes whose home or content changes while no machine uses them: they move to another node, or get content that a
+//! node keeps aside.
+
+use fabric::ids::{NodeId, VolumeId};
+use fabric::model::{Desired, EpochOrigin, MachineRecord, Role, VolumePrimary, VolumeRecord, check_volume};
+use fabric::rpc::Refusal;
+
+use super::super::{State, check_revision};
+use super::restore::failover_primary;
+use super::{good_copies, next_primary, total_bytes, volume_error};
+use crate::codes;
+use crate::command::{Outcome, RestoreRetained};
+
+/// From this feature level on, hints name the service of a machine.
+const SERVICE_HINTS_LEVEL: u32 = 4;
+
+impl State {
+    /// The machine that keeps a volume where it is, because it has an owner that is part of the cluster.
+    pub fn held_by(&self, volume: &VolumeRecord) -> Option<&MachineRecord> {
+        let is_placed =
+            |user: &&MachineRecord| user.placement.is_some_and(|placement| self.nodes.contains_key(&placement.node));
+        self.users_of(volume).into_iter().find(is_placed)
+    }
+
+    /// Makes another node the home of a volume that no machine uses. The present home requests this once the other node
+    /// has the whole content. Other nodes may request it when they have judged the home to be dead, as in a takeover;
+    /// the new home must then have a good copy.
+    pub(super) fn set_volume_primary(
+        &mut self,
+        actor: NodeId,
+        (id, epoch): (VolumeId, u64),
+        to: NodeId,
+    ) -> Result<Outcome, Refusal> {
+        self.node_of(to)?;
+        let existing = self.volumes.get(&id).filter(|volume| !volume.deleted);
+        let Some((volume, primary)) = existing.and_then(|volume| Some((volume, volume.primary?))) else {
+            return Err(Refusal::new(codes::NOT_FOUND, format!("there is no volume {} any more", id.short())));
+        };
+        if primary.epoch != epoch {
+            let message = format!("volume {} is past epoch {epoch}", volume.name);
+            return Err(volume_error(codes::STALE_EPOCH, &volume.name, message));
+        }
+        let is_voter = self.nodes.get(&actor).is_some_and(|node| node.role == Role::Voter);
+        let is_handover = primary.node == actor && primary.settled && !primary.lost;
+        if primary.node == to || !(is_handover || (is_voter && good_copies(volume, primary).any(|node| node == to))) {
+            let message = format!("{} has no good copy of volume {}", self.name_of(to), volume.name);
+            return Err(volume_error(codes::IN_USE, &volume.name, message));
+        }
+        if is_handover && self.settings.feature_level >= crate::state::eligibility::ELIGIBILITY_LEVEL {
+            self.check_volume_node(&volume.tenant, to)?;
+        }
+        if let Some(user) = self.held_by(volume) {
+            let message = format!("machine {} uses the volume {}, which goes where it goes", user.name, volume.name);
+            return Err(volume_error(codes::IN_USE, &volume.name, message).hint(format!(
+                "smartnode machine move {} --to {}",
+                user.name,
+                self.name_of(to)
+            )));
+        }
+        self.check_not_clone_source(volume)?;
+        let moved =
+            VolumeRecord { primary: Some(next_primary(failover_primary(volume), to, self.now_ms())), ..volume.clone() };
+        self.put_volume(moved);
+        Ok(Outcome::Done { revision: self.revision() })
+    }
+
+    /// Gives a volume content that a node keeps aside. Creates the volume if there is none with that name.
+    pub(super) fn restore_retained(&mut self, request: &RestoreRetained) -> Result<Outcome, Refusal> {
+        let RestoreRetained {
+            tenant,
+            name,
+            node,
+            retained_id,
+            size_bytes,
+            id,
+            copies,
+            sync_interval_ms,
+            expected_revision,
+        } = request;
+        self.node_of(*node)?;
+        let (begins, since_ms) = (EpochOrigin::Volume(*retained_id), self.now_ms());
+        let primary = |epoch| VolumePrimary {
+            node: *node,
+            epoch,
+            origin: begins,
+            from: None,
+            settled: false,
+            lost: false,
+            since_ms,
+        };
+        let Some(volume) = self.volume_by_name(tenant, name) else {
+            self.check_new_volume(*id, (tenant, name), *copies)?;
+            check_volume(*size_bytes, *copies, *sync_interval_ms)?;
+            self.check_volume_quota(tenant, 0, total_bytes(*size_bytes, *copies))?;
+            let key = (*id, tenant.clone(), name.clone());
+            let volume = VolumeRecord::new(key, *size_bytes, (*copies, *sync_interval_ms), since_ms);
+            self.put_volume(VolumeRecord { primary: Some(primary(1)), ..volume });
+            return Ok(Outcome::Done { revision: self.revision() });
+        };
+        check_revision(*expected_revision, volume.revision)?;
+        self.check_replaceable(volume, *node)?;
+        let size_bytes = volume.size_bytes.max(*size_bytes);
+        check_volume(size_bytes, volume.copies_wanted, volume.interval_ms)?;
+        let [before, after] = [volume.size_bytes, size_bytes].map(|bytes| total_bytes(bytes, volume.copies_wanted));
+        if after > before {
+            self.check_volume_quota(tenant, before, after)?;
+        }
+        let epoch = volume.primary.map_or(0, |primary| primary.epoch) + 1;
+        let restored = VolumeRecord {
+            size_bytes,
+            primary: Some(primary(epoch)),
+            copies: self.fallback_copies(volume),
+            ..volume.clone()
+        };
+        self.put_volume(restored);
+        Ok(Outcome::Done { revision: self.revision() })
+    }
+
+    /// Checks that a volume can get other content on a node: its present content must be there, so that it can be kept
+    /// aside, or there must be none.
+    fn check_replaceable(&self, volume: &VolumeRecord, node: NodeId) -> Result<(), Refusal> {
+        let (name, to) = (&volume.name, self.name_of(node));
+        let refuse = |message: String, hint: String| Err(volume_error(codes::IN_USE, name, message).hint(hint));
+        if volume.snapshot_of.is_some() {
+            return refuse(
+                format!("{name} is a snapshot, and stays as it is"),
+                "restore to another name: --to NAME".into(),
+            );
+        }
+        self.check_not_clone_source(volume)?;
+        let has_no_content = self.good_nodes(volume).is_empty();
+        let users = self.users_of(volume);
+        if let Some(user) = users.iter().find(|user| user.desired == Desired::Running && !has_no_content) {
+            return refuse(format!("machine {} uses the volume {name}", user.name), self.stop_hint(user));
+        }
+        let at = self.held_by(volume).and_then(|user| Some((user, user.placement?.node)));
+        if let Some((user, at)) = at.filter(|(_, at)| *at != node) {
+            let message = format!("machine {}, which uses the volume {name}, is on {}", user.name, self.name_of(at));
+            // A volume without content cannot be moved.
+            return refuse(
+                message,
+                match has_no_content {
+                    true => format!("run the command on {}", self.name_of(at)),
+                    false => format!("smartnode machine move {} --to {to}", user.name),
+                },
+            );
+        }
+        match volume.primary.filter(|_| !has_no_content) {
+            Some(primary) if !primary.settled => {
+                refuse(format!("volume {name} has not settled"), "try again in a moment".into())
+            }
+            Some(primary) if primary.node != node => {
+                let message = format!("volume {name} is on {}", self.name_of(primary.node));
+                refuse(message, format!("smartnode volume move {name} --to {to}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The command by which a user stops a machine from using a volume.
+    pub(super) fn delete_hint(&self, machine: &MachineRecord) -> String {
+        let service =
+            self.index.machine_services.get(&machine.id).filter(|_| self.settings.feature_level >= SERVICE_HINTS_LEVEL);
+        match service {
+            Some((_, service)) => {
+                format!("it is of a service, which would make it again: smartnode service delete {service}")
+            }
+            None => format!("delete the machine first: smartnode machine delete {}", machine.name),
+        }
+    }
+
+    /// The command by which a user stops a machine. A machine of a service would be made again, so the service has to
+    /// be stopped.
+    pub(super) fn stop_hint(&self, machine: &MachineRecord) -> String {
+        match self.index.machine_services.get(&machine.id) {
+            Some((_, service)) => format!("stop its service first: smartnode service scale {service}=0"),
+            None => format!("stop it first: smartnode machine stop {}", machine.name),
+        }
+    }
+}

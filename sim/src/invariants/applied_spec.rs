@@ -1,0 +1,53 @@
+//! I9, for changes of machines: after the faults, each running machine has the options of its record, however it was
+//! changed and through whichever node.
+//!
+//! Source: docs/machines.md.
+
+use std::collections::BTreeMap;
+
+use fabric::ids::MachineId;
+use fabric::model::{MachineSpec, Resources};
+
+use crate::ids::HostId;
+
+/// The options that a machine's host applies. Labels, ports, firewall rules and the like take effect through the ledger
+/// alone. Missing caps are left out, since the host fills them in.
+fn host_options(spec: &MachineSpec) -> MachineSpec {
+    MachineSpec {
+        command: if spec.options.is_vm() { Vec::new() } else { spec.command.clone() },
+        env: spec.env.clone(),
+        resources: Resources { burst_cpu_millis: None, burst_memory_bytes: None, ..spec.resources },
+        exclusive: spec.exclusive,
+        restart: spec.restart,
+        networks: spec.networks.clone(),
+        ..MachineSpec::new(spec.image.clone())
+    }
+}
+
+/// Describes all machines that run with other options than those `recorded` in the ledger.
+pub fn check(recorded: &BTreeMap<MachineId, MachineSpec>, running: &[(HostId, MachineId, MachineSpec)]) -> Vec<String> {
+    let differs = |(host, id, actual): &(HostId, MachineId, MachineSpec)| {
+        let (actual, wanted) = (host_options(actual), host_options(recorded.get(id)?));
+        (actual != wanted)
+            .then(|| format!("I9: machine {id:?} runs on {host} as {actual:?}; its record says {wanted:?}"))
+    };
+    running.iter().filter_map(differs).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unapplied_machine_update_is_reported() {
+        let (id, old) = (MachineId([1; 16]), MachineSpec::new("image".parse().unwrap()));
+        let mut runs = old.clone();
+        runs.resources.burst_cpu_millis = Some(4_000);
+        let found = |recorded: MachineSpec| check(&[(id, recorded)].into(), &[(HostId(2), id, runs.clone())]);
+        assert_eq!(found(MachineSpec { exclusive: false, ..old.clone() }), Vec::<String>::new());
+        let grown = Resources { memory_bytes: 1 << 30, ..old.resources };
+        let violations = found(MachineSpec { resources: grown, ..old });
+        assert!(violations.len() == 1 && violations[0].contains("runs on h2"), "{violations:?}");
+        assert!(check(&BTreeMap::new(), &[(HostId(2), id, runs)]).is_empty(), "machines_once tells of that");
+    }
+}

@@ -1,0 +1,94 @@
+//! I9, for projects: no wish is carried out twice or after its order has ended, every order ends, and one that has ended well has
+//! left all its services in its version.
+//!
+//! Source: docs/compose.md. Only orders write to the services of the project, so the audit tells what each order has done.
+
+use std::collections::BTreeSet;
+
+use fabric::model::RolloutState;
+use raft_store::state::{AuditEntry, State};
+
+/// The project, and the variable that differs between its versions.
+pub const PROJECT: &str = "shop";
+/// See [`PROJECT`].
+pub const VERSION_VAR: &str = "TURN";
+
+/// Writes that one order makes at most once for each service.
+const ONCE_ONLY_VERBS: [&str; 3] = ["create-service", "update-service", "delete-service"];
+
+fn in_project(service: &str) -> bool {
+    service.rsplit('/').next().is_some_and(|name| name.starts_with(&format!("{PROJECT}-")))
+}
+
+/// The first write that an order has repeated, or that was made for no order.
+fn check_writes<'a>(audit: impl Iterator<Item = &'a AuditEntry>) -> Option<String> {
+    let mut written = None::<BTreeSet<&str>>;
+    for AuditEntry { index, verb, target: about, .. } in audit.filter(|entry| entry.result.starts_with("ok")) {
+        match (verb.as_str(), &mut written) {
+            ("begin-order", _) => written = Some(BTreeSet::new()),
+            ("end-order" | "fail-order" | "cancel-order", _) => written = None,
+            _ if !ONCE_ONLY_VERBS.contains(&verb.as_str()) || !in_project(about) => {}
+            (_, None) => return Some(format!("I9: entry {index}, {verb} {about}, belongs to no order")),
+            (_, Some(services)) => {
+                if !services.insert(about) {
+                    return Some(format!("I9: entry {index}, {verb} {about}, repeats a wish of its order"));
+                }
+            }
+        }
+    }
+    None
+}
+
+/// Describes all violations after the calm.
+pub fn check(state: &State) -> Vec<String> {
+    let mut violations: Vec<String> = check_writes(state.audit.iter().map(|entry| &**entry)).into_iter().collect();
+    let last = state.deployments.values().find_map(|record| record.requests.last());
+    let services: Vec<_> = state.services.values().filter(|service| in_project(service.name.as_str())).collect();
+    match last.map(|deployment| (deployment, &deployment.result)) {
+        Some((deployment, None)) => violations.push(format!("I9: order {} has not ended", deployment.id.short())),
+        Some((deployment, Some(ending))) if ending.error.is_none() => {
+            let deployed = services.iter().filter(|service| service.rollout.state != RolloutState::RolledBack);
+            let versions: BTreeSet<_> = deployed.map(|service| &service.spec.machine.env).collect();
+            if versions.len() > 1 || services.len() != if deployment.removes { 0 } else { 2 } {
+                violations.push(format!(
+                    "I9: order {} is done, and has left {} services: {versions:?}",
+                    deployment.id.short(),
+                    services.len()
+                ));
+            }
+        }
+        _ => {}
+    }
+    violations
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::ids::Digest;
+
+    use super::*;
+    use crate::invariants::fixtures::node;
+
+    fn violation(verbs: &[&str]) -> Option<String> {
+        let entry = |(index, verb): (u64, &&str)| AuditEntry {
+            index,
+            at_ms: 0,
+            node: node(1),
+            subject: String::new(),
+            verb: (*verb).to_owned(),
+            tenant: None,
+            target: "served/shop-web".to_owned(),
+            result: "ok".to_owned(),
+            prev: Digest([0; 32]),
+        };
+        check_writes((0..).zip(verbs).map(entry).collect::<Vec<_>>().iter())
+    }
+
+    #[test]
+    fn repeated_or_late_write_is_reported() {
+        assert_eq!(violation(&["begin-order", "create-service", "begin-order", "update-service", "end-order"]), None);
+        let repeated = violation(&["begin-order", "update-service", "claim-order", "update-service"]);
+        assert!(repeated.unwrap().contains("entry 3, update-service served/shop-web, repeats"));
+        assert!(violation(&["begin-order", "fail-order", "update-service"]).unwrap().contains("belongs to no order"));
+    }
+}

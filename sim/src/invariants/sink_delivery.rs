@@ -1,0 +1,53 @@
+//! A sink has got every entry of the audit up to its cursor, and every record of usage that the bills count. What it gets twice
+//! is the same both times.
+//!
+//! Source: docs/sinks.md and docs/usage.md.
+
+use std::collections::BTreeMap;
+
+use fabric::model::Meter;
+use raft_store::state::{PolicyRecord, State};
+use smartnode_outward::formats::Message;
+
+/// What a sink has got, by id.
+pub type SinkMessages = BTreeMap<String, Message>;
+
+/// Notes a message. Describes the violation if another one had its id.
+pub fn record(received: &mut SinkMessages, message: &Message) -> Option<String> {
+    let first = received.entry(message.id.clone()).or_insert_with(|| message.clone());
+    (first.data != message.data).then(|| format!("a sink got {} as {} and as {}", message.id, first.data, message.data))
+}
+
+/// Describes what a sink lacks. `has_all_usage` says that it was there before the first record of usage.
+pub fn check(state: &State, sink: &PolicyRecord, received: &SinkMessages, has_all_usage: bool) -> Option<String> {
+    let indexes: Vec<u64> = received.values().filter_map(|message| message.data["index"].as_u64()).collect();
+    let due = state.audit.iter().filter(|entry| (sink.revision + 1..=sink.watermark).contains(&entry.index));
+    if let Some(entry) = due.into_iter().find(|entry| !indexes.contains(&entry.index)) {
+        return Some(format!(
+            "the cursor of a sink is at {}, and it has not got entry {}",
+            sink.watermark, entry.index
+        ));
+    }
+    let billed =
+        Meter::Machine.quantity(state.metering.lines.values().map(|amounts| amounts[Meter::Machine as usize]).sum());
+    let delivered: f64 = received.values().filter_map(|message| message.data[Meter::Machine.as_str()].as_f64()).sum();
+    let is_complete =
+        has_all_usage && state.metering.undelivered.back().is_none_or(|last| last.index <= sink.watermark);
+    (is_complete && billed > delivered + 1e-9)
+        .then(|| format!("the bills have {billed} hours of machines, and their records {delivered}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn different_messages_must_not_share_an_id() {
+        let (mut received, message) =
+            (SinkMessages::new(), Message { id: "a".into(), data: json!(1), ..Message::default() });
+        assert_eq!((record(&mut received, &message), record(&mut received, &message)), (None, None));
+        assert!(record(&mut received, &Message { data: json!(2), ..message }).is_some());
+    }
+}

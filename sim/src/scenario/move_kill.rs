@@ -1,0 +1,67 @@
+//! Kills of daemons while a machine with a volume moves: of each participant, in each phase.
+
+use crate::coverage::SITUATIONS;
+
+/// The phases of a move, as its operation names them.
+pub const PHASES: [&str; 5] = ["preflight", "sync", "stop", "switch", "start"];
+
+/// The participant whose daemon is killed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Victim {
+    /// The node that the machine leaves.
+    Source,
+    /// The node that it moves to.
+    Destination,
+    /// A third node, which has a copy of the volume.
+    Copy,
+    /// The leader of the ledger.
+    Leader,
+}
+
+impl Victim {
+    /// All victims with their names.
+    pub const ALL: [(Victim, &'static str); 4] = [
+        (Victim::Source, "source"),
+        (Victim::Destination, "destination"),
+        (Victim::Copy, "copy"),
+        (Victim::Leader, "leader"),
+    ];
+}
+
+/// One such kill.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MoveKill {
+    /// The participant that is killed.
+    pub victim: Victim,
+    /// One of [`PHASES`].
+    pub phase: &'static str,
+    /// Time until the daemon is restarted, in microseconds.
+    pub down_us: u64,
+    /// Whether a script asked for it.
+    pub scripted: bool,
+}
+
+impl MoveKill {
+    /// The situation as which it is counted.
+    pub fn situation(&self) -> &'static str {
+        let entry = Victim::ALL.into_iter().find(|(victim, _)| *victim == self.victim);
+        let name = entry.map_or("", |(_, name)| name);
+        let wanted = format!("volume-{name}-killed-in-{}", self.phase);
+        SITUATIONS.into_iter().find(|situation| *situation == wanted).unwrap_or("volume-killed")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_victim_and_phase_has_a_coverage_counter() {
+        for (victim, _) in Victim::ALL {
+            for phase in PHASES {
+                let strike = MoveKill { victim, phase, down_us: 1, scripted: false };
+                assert!(strike.situation().ends_with(phase), "{strike:?}");
+            }
+        }
+    }
+}

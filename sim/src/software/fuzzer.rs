@@ -1,0 +1,170 @@
+//! A gremlin at every node sends its peers messages that no correct program would send, over connections that they
+//! accept: noise, noise in frames with a valid checksum, well-formed questions about things that do not exist, also
+//! with a flipped bit under a valid checksum, datagrams of noise, and streams that end early. In the calm it asks
+//! proper questions, which the peers must answer.
+//!
+//! `invariants/garbage.rs` judges the answers.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use fabric::ids::{Digest, MachineId, NodeId};
+use fabric::membership::link::GOSSIP;
+use fabric::rpc::{CallError, Kind, Rpc};
+use fabric::transport::{Class, Transport};
+use fabric::wire;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, RngExt, SeedableRng};
+use smartnode_daemon::Node;
+use smartnode_member::rpc::{
+    CONNECT, ConnectRequestV1, EXEC, ExecRequestV1, FIND_NODE, FindNodeRequestV1, IMAGE_REFS, ImageRefsRequestV1, LOGS,
+    LogsRequestV1, STATUS, StatusRequestV1,
+};
+use tokio::time::sleep;
+
+use crate::actor::{Boot, HostId};
+use crate::invariants::garbage::Garbage;
+use crate::software::roster::Roster;
+
+/// Pause between two pranks of one gremlin.
+const FUZZ_INTERVAL: Duration = Duration::from_millis(900);
+/// Time-out for the result of a prank.
+const FUZZ_TIMEOUT: Duration = Duration::from_millis(200);
+/// Time-out for a proper question.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Most bytes of a prank.
+const NOISE_BYTES_MAX: usize = 2_000;
+/// Length of a frame's header up to its checksum.
+const HEAD_BYTES: usize = wire::HEADER_BYTES - 32;
+/// All types of messages, and one more.
+const TYPES: std::ops::Range<u16> = 0..400;
+
+/// The gremlins. Clones share their knowledge.
+#[derive(Debug, Clone)]
+pub struct Fuzzer {
+    roster: Roster,
+    garbage: Arc<Mutex<Garbage>>,
+}
+
+impl Fuzzer {
+    /// Gremlins among these hosts.
+    pub fn new(roster: Roster) -> Self {
+        Fuzzer { roster, garbage: Arc::default() }
+    }
+
+    fn garbage(&self) -> MutexGuard<'_, Garbage> {
+        self.garbage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Works at one node until its boot ends.
+    pub async fn run(&self, boot: &Boot, node: &Node) {
+        let transport = &node.context().cluster.transport;
+        let mut rng = StdRng::seed_from_u64(boot.seed ^ 3);
+        loop {
+            sleep(FUZZ_INTERVAL).await;
+            let others = self.roster.others(boot.host);
+            let Some((_, peer)) = others.choose(&mut rng).copied() else { continue };
+            if boot.recorder.world_us() < boot.calm_us {
+                send_garbage(transport, peer, &mut rng).await;
+                self.garbage().record_sent();
+                continue;
+            }
+            let mut responders = BTreeSet::new();
+            for (host, peer) in others {
+                if is_responsive(transport, peer).await {
+                    responders.insert(host);
+                }
+            }
+            boot.recorder.event(format_args!("is answered by {responders:?}"));
+            self.garbage().record_responders(boot.host, responders);
+        }
+    }
+
+    /// Describes all violations by the hosts in `up` after the calm.
+    pub fn verdict(&self, up: &[HostId]) -> Vec<String> {
+        self.garbage().check(up)
+    }
+
+    /// Number of pranks.
+    pub fn sent_count(&self) -> u64 {
+        self.garbage().count()
+    }
+}
+
+/// Whether a peer answers a question that every node answers, and refuses with a reason a stream that every node
+/// refuses.
+async fn is_responsive(transport: &Transport, peer: NodeId) -> bool {
+    let request = wire::encode(&StatusRequestV1 { machines: Vec::new() });
+    let response = transport.call(peer, STATUS, request, PROBE_TIMEOUT).await;
+    let stream = transport.open(peer, Class::Session, LOGS, vec![0], PROBE_TIMEOUT).await;
+    response.is_ok() && matches!(&stream, Err(CallError::Refused(refusal)) if refusal.code != "busy")
+}
+
+fn noise(rng: &mut StdRng) -> Vec<u8> {
+    let mut bytes = vec![0; rng.random_range(0..NOISE_BYTES_MAX)];
+    rng.fill_bytes(&mut bytes);
+    bytes
+}
+
+/// A frame of this type with a valid checksum around any body. The type decides how much of it the reader decodes.
+fn framed(message: u16, body: &[u8]) -> Vec<u8> {
+    let mut head = wire::MAGIC.to_vec();
+    for word in [wire::PROTOCOL, message, 1, 0] {
+        head.extend_from_slice(&word.to_le_bytes());
+    }
+    head.extend_from_slice(&(body.len() as u32).to_le_bytes());
+    with_checksum(&head, body)
+}
+
+fn with_checksum(head: &[u8], body: &[u8]) -> Vec<u8> {
+    let sum = *blake3::Hasher::new().update(head).update(body).finalize().as_bytes();
+    [head, &sum, body].concat()
+}
+
+/// A nearly proper question, about things that do not exist. Half of the time a bit is flipped under a valid checksum.
+fn bogus_request(rng: &mut StdRng) -> (Kind, Vec<u8>) {
+    let machine = MachineId(rng.random());
+    let (kind, frame) = match rng.random_range(0..6) {
+        0 => (STATUS, wire::encode(&StatusRequestV1 { machines: vec![machine; rng.random_range(0..3_000)] })),
+        1 => (FIND_NODE, wire::encode(&FindNodeRequestV1 { machine })),
+        2 => (
+            IMAGE_REFS,
+            wire::encode(&ImageRefsRequestV1 { images: vec![Digest(rng.random()); rng.random_range(0..500)] }),
+        ),
+        3 => (
+            EXEC,
+            wire::encode(&ExecRequestV1 { machine, argv: vec![String::new(); rng.random_range(0..9)], stdin: true }),
+        ),
+        4 => (LOGS, wire::encode(&LogsRequestV1 { machine, tail: Some(rng.random()), follow: true })),
+        _ => (CONNECT, wire::encode(&ConnectRequestV1 { machine, port: rng.random() })),
+    };
+    let (head, mut body) = (&frame[..HEAD_BYTES], frame[wire::HEADER_BYTES..].to_vec());
+    if rng.random_bool(0.5) && !body.is_empty() {
+        let at = rng.random_range(0..body.len());
+        body[at] ^= 1 << rng.random_range(0..8);
+    }
+    (kind, with_checksum(head, &body))
+}
+
+/// Sends something that a peer must tolerate.
+async fn send_garbage(transport: &Transport, peer: NodeId, rng: &mut StdRng) {
+    let kind = match rng.random_range(0..4) {
+        0 => GOSSIP,
+        1 => rng.random_range(300..310),
+        2 => rng.random_range(340..360),
+        _ => rng.random_range(98..116),
+    };
+    let (kind, body) = match rng.random_range(0..3) {
+        0 => (kind, noise(rng)),
+        1 => (kind, framed(rng.random_range(TYPES), &noise(rng))),
+        _ => bogus_request(rng),
+    };
+    match rng.random_range(0..4) {
+        0 => drop(transport.call(peer, kind, body, FUZZ_TIMEOUT).await),
+        1 => drop(transport.send_uni(peer, kind, &body, FUZZ_TIMEOUT).await),
+        2 => transport.send_datagram(peer, body.into()),
+        _ => drop(transport.open(peer, Class::Session, kind, body, FUZZ_TIMEOUT).await),
+    }
+}

@@ -1,0 +1,36 @@
+//! Kills of daemons while a machine with a volume moves, in phases that random faults would seldom hit.
+
+use fabric::ids::NodeId;
+use fabric::model::MachineRecord;
+use raft_store::ledger::Ledger;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+
+use crate::scenario::{MoveKill, PHASES, Victim};
+
+/// Probability of a kill during such a move.
+const KILL_CHANCE: f64 = 0.2;
+/// Downtime: shorter or longer than it takes to take over the daemon's machines.
+const DOWN_US: std::ops::Range<u64> = 1_000..12_000_000;
+
+/// The kill for the next move, if any.
+pub fn random_kill(rng: &mut StdRng) -> Option<MoveKill> {
+    let (victim, phase) = (Victim::ALL.choose(rng)?.0, *PHASES.choose(rng)?);
+    let kill = MoveKill { victim, phase, down_us: rng.random_range(DOWN_US), scripted: false };
+    rng.random_bool(KILL_CHANCE).then_some(kill)
+}
+
+/// The node that has this part in a move.
+pub fn victim(ledger: &Ledger, record: &MachineRecord, to: NodeId, victim: Victim) -> Option<NodeId> {
+    let source = record.placement?.node;
+    match victim {
+        Victim::Source => Some(source),
+        Victim::Destination => Some(to),
+        Victim::Leader => ledger.status().leader,
+        Victim::Copy => ledger.read(|state| {
+            let mut copies = state.mounts_of(record).flat_map(|(_, volume)| &volume.copies);
+            copies.find(|copy| ![source, to].contains(&copy.node)).map(|copy| copy.node)
+        }),
+    }
+}

@@ -1,0 +1,134 @@
+//! A service that operators change: its machines are created, replaced and removed while the nodes that manage and run
+//! them fail.
+//!
+//! It has a tenant of its own, so that only operators change the machines of other tenants.
+
+use fabric::ids::{Digest, MachineId};
+use fabric::model::{
+    Attachment, MachineRecord, MachineSpec, Name, Publish, Quota, Resources, ServiceChange, ServiceSpec,
+    ServiceSpecUpdate, UpdatePolicy,
+};
+use raft_store::command::{Command, FloatingAddress, Policy, PolicyCommand, PolicyKey, ServiceCommand, VpnClient};
+use raft_store::ledger::Ledger;
+use raft_store::state::State;
+use rand::RngExt;
+use rand::rngs::StdRng;
+
+/// The service's tenant, which has an image and a network of the same name.
+pub const TENANT: &str = "served";
+const SERVICE: &str = "web";
+/// Subnets of the network.
+const SUBNETS: [&str; 2] = ["172.31.0.0/24", "fd08::/64"];
+/// The port that its machines publish. No other machine has it.
+const PORT: u16 = 8_100;
+/// Most replicas of the service.
+const REPLICAS_MAX: u32 = 3;
+/// Probability that a change only scales the service, and that it is a rollback.
+const SCALE_CHANCE: f64 = 0.4;
+const ROLLBACK_CHANCE: f64 = 0.2;
+/// Probability that a request is about a VPN client or a floating address, which take addresses beside the machines.
+const POLICY_CHANCE: f64 = 0.2;
+
+fn name(text: &str) -> Name {
+    text.parse().expect("a valid name")
+}
+
+/// Whether a machine belongs to the service.
+pub fn owns(machine: &MachineRecord) -> bool {
+    machine.tenant.as_str() == TENANT
+}
+
+/// The machines of all services, including those that are being removed.
+pub fn machines(state: &State) -> impl Iterator<Item = MachineId> + '_ {
+    state.services.values().flat_map(|service| service.members.keys().copied())
+}
+
+/// Whether a service has replaced all its machines.
+pub fn is_replaced(state: &State) -> bool {
+    state.services.values().any(|service| service.last_good.is_some_and(|template| template > 1))
+}
+
+/// See [`TENANT`].
+pub fn tenant() -> Name {
+    name(TENANT)
+}
+
+/// The request for the tenant or its image, if one of them is missing.
+pub fn setup_command(ledger: &Ledger) -> Option<Command> {
+    let tenant = tenant();
+    if !ledger.read(|state| state.tenants.contains_key(&tenant)) {
+        return Some(Command::CreateTenant { name: tenant, parent: None, quota: Quota::default() });
+    }
+    let (name, digest) = (tenant.clone(), Digest::of(TENANT.as_bytes()));
+    let is_missing = !ledger.read(|state| state.images.contains_key(&(tenant.clone(), name.clone())));
+    is_missing.then_some(Command::PutImage { tenant, name, digest, size_bytes: 1, expected_revision: None })
+}
+
+/// The next request: first the tenant, the image and the network, then the service, then one change after the other.
+pub fn next(ledger: &Ledger, rng: &mut StdRng) -> Command {
+    if let Some(command) = setup_command(ledger) {
+        return command;
+    }
+    let (tenant, service) = (tenant(), name(SERVICE));
+    let (has_network, spec) = ledger.read(|state| {
+        let spec = state.service(&tenant, &service).map(|service| service.spec.clone());
+        (state.network_by_name(&tenant, &tenant).is_some(), spec)
+    });
+    if !has_network {
+        let subnets = SUBNETS.iter().filter_map(|subnet| subnet.parse().ok()).collect();
+        return Command::CreateNetwork { name: tenant.clone(), tenant, subnets, mtu: None, firewall: vec![] };
+    }
+    if spec.is_some() && rng.random_bool(POLICY_CHANCE) {
+        return Command::Policy(Box::new(ledger.read(|state| toggle_policy(state, rng))));
+    }
+    let request = |spec| Box::new(ServiceSpecUpdate { spec, pull: false });
+    let action = match spec {
+        None => ServiceCommand::Create(request(initial_spec(tenant.clone()))),
+        Some(spec) => {
+            let roll_back = rng.random_bool(ROLLBACK_CHANCE);
+            let change = if roll_back {
+                ServiceChange::RollBack(None)
+            } else {
+                ServiceChange::Spec(request(random_change(spec, rng)))
+            };
+            ServiceCommand::Change { change, expected_revision: None }
+        }
+    };
+    Command::Service { tenant, name: service, command: Box::new(action) }
+}
+
+/// Makes or removes one of a few VPN clients and floating addresses.
+fn toggle_policy(state: &State, rng: &mut StdRng) -> PolicyCommand {
+    let (number, network, addresses) = (rng.random_range(1..=4_u8), tenant(), Vec::new());
+    let policy = if number % 2 == 0 {
+        let machines = state.machines.values().filter(|it| owns(it)).map(|it| it.name.clone()).take(2).collect();
+        Policy::Floating(FloatingAddress { network, addresses, machines })
+    } else {
+        let (gateways, (labels, owner)) = (state.nodes.keys().copied().take(2).collect(), Default::default());
+        Policy::Client(VpnClient { network, key: [number; 32], addresses, labels, gateways, owner })
+    };
+    let key = PolicyKey::new(policy.kind(), Some(&tenant()), &format!("way{number}"));
+    if state.policies.contains_key(&key) { PolicyCommand::Delete(key) } else { PolicyCommand::Put { key, policy } }
+}
+
+/// A spec with minimal resources, so that the service fits beside all other machines. Since clients reach its machines,
+/// old ones stay for a moment after ports lead to others.
+fn initial_spec(image: Name) -> ServiceSpec {
+    let resources = Resources { cpu_millis: 1, memory_bytes: 4 << 20, ..Resources::default() };
+    let networks = vec![Attachment { network: image.clone(), addresses: vec![] }];
+    let publish = vec![Publish { ip: None, host_port: PORT, machine_port: 80 }];
+    let machine = MachineSpec { resources, networks, publish, ..MachineSpec::new(image) };
+    let update = UpdatePolicy { monitor_ms: 500, drain_ms: 500, ..UpdatePolicy::default() };
+    ServiceSpec { replicas: REPLICAS_MAX, update, ..ServiceSpec::new(machine) }
+}
+
+fn random_change(mut spec: ServiceSpec, rng: &mut StdRng) -> ServiceSpec {
+    // The replacement must finish within the calm.
+    spec.update.parallelism = rng.random_range(2..=REPLICAS_MAX);
+    if rng.random_bool(SCALE_CHANCE) {
+        spec.replicas = rng.random_range(0..=REPLICAS_MAX);
+    } else {
+        spec.machine.env = vec![("TURN".to_owned(), rng.random::<u32>().to_string())];
+    }
+    spec
+}

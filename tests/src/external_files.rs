@@ -1,0 +1,42 @@
+//! Files that do not belong to the project: programs of releases, and public files of others. They are in a directory
+//! beside the project, or are built from its history. `scripts/test` leaves out tests whose files are missing, and
+//! lists them.
+#![expect(clippy::disallowed_methods, reason = "reads files beside the project")]
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+fn project() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+/// A directory beside the project.
+///
+/// # Panics
+/// When it is missing.
+pub fn shared_dir(name: &str) -> PathBuf {
+    let folder = project().join("../shared").join(name);
+    assert!(folder.is_dir(), "{} is missing: this test has nothing to read", folder.display());
+    folder
+}
+
+/// Writes the program of a release, named by its commit, to `program`.
+///
+/// # Panics
+/// When there is no such program.
+pub fn unpack_release(release: &str, target: &Path) {
+    let packed = project().join("../shared/releases").join(release).join("smartnode.xz");
+    let built = project().join("target/releases").join(release).join("smartnode");
+    let bytes = if packed.exists() {
+        let unpacked = Command::new("xz").arg("-dc").arg(packed).output().expect("xz runs");
+        assert!(unpacked.status.success(), "{unpacked:?}");
+        unpacked.stdout
+    } else {
+        fs::read(&built)
+            .unwrap_or_else(|error| panic!("{}: {error}: ./scripts/setup releases makes it", built.display()))
+    };
+    fs::write(target, bytes).expect("a program");
+    fs::set_permissions(target, Permissions::from_mode(0o755)).expect("a program that runs");
+}

@@ -1,0 +1,118 @@
+//! The cluster's messages to its operators when something is wrong.
+
+use smartnode_tests::hosts::SmallDisk;
+use smartnode_tests::machines::{IDLE, IMAGE, owner};
+use smartnode_tests::{Cluster, poll};
+
+/// Problems that a node reports, as `machine default/db: why -> what helps`, except for low memory on the real host.
+fn alerts(cluster: &Cluster, observer: usize) -> Option<Vec<String>> {
+    let status = cluster.get(observer, "/v1/status")?;
+    let is_host_memory = |alert: &serde_json::Value| alert["code"] == "memory";
+    let field = |alert: &serde_json::Value, key: &str| alert[key].as_str().unwrap_or_default().to_owned();
+    let describe = |alert: &serde_json::Value| {
+        let [kind, name, reason, next] = ["kind", "name", "reason", "next"].map(|key| field(alert, key));
+        format!("{kind} {name}: {reason} -> {next}")
+    };
+    Some(status["unwell"].as_array()?.iter().filter(|alert| !is_host_memory(alert)).map(describe).collect())
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn crash_loops_and_lost_quorum_are_reported() {
+    let mut cluster = Cluster::new(3, "told");
+    cluster.pack_image(0);
+    let head = ["machine", "create", "bad", "--image", IMAGE, "--restart", "always"];
+    cluster.cli(0, &[&head[..], &["--", "/bin/sh", "-c", "echo no luck; exit 3"]].concat()).ok();
+    for observer in 0..3 {
+        poll::until("its status names the machine", || {
+            let status = cluster.get(observer, "/v1/status")?;
+            let named = status["troubles"].as_array()?.iter().any(|alert| {
+                alert["name"] == "default/bad" && alert["reason"].to_string().contains("its program ended with 3")
+            });
+            let is_printed =
+                || cluster.cli(observer, &["status"]).stdout.contains("machine default/bad: its program ended with 3");
+            (named && status["machines"]["unwell"] == 1 && is_printed()).then_some(())
+        });
+    }
+    let node = owner(&cluster.inspect(0, "bad").unwrap()).unwrap();
+    let (events, _) = poll::until("an event has the reason and the last output", || {
+        let events = cluster.cli(node, &["events"]).ok().stdout;
+        (events.contains("its program ended with 3") && events.contains("no luck")).then_some(events)
+    });
+    assert!(events.matches("machine-crashed").count() < 10, "a loop is not told crash by crash: {events}");
+
+    // Two of three voters are dead: the error of a write says the same as the status.
+    let others: Vec<usize> = (0..3).filter(|at| *at != node).collect();
+    cluster.use_stale_reads();
+    others.iter().for_each(|at| cluster.kill_daemon(*at));
+    let refused = cluster.cli(node, &["tenant", "create", "lost"]);
+    assert!(matches!(refused.code, 6 | 7), "{refused:?}");
+    for expected in ["writes have stopped: 1 of 3 voters", "smartnode recover --quorum-lost"] {
+        assert!(refused.stderr.contains(expected), "no {expected:?} in {refused:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn every_node_reports_alerts_until_they_resolve() {
+    let cluster = Cluster::hosts(4, "unwell");
+    SmallDisk::mount(&cluster.lab.host(1).data_dir, 192);
+    // The cluster must be dropped before the disk, which has the list of control groups to remove.
+    let mut cluster = cluster;
+    cluster.form();
+    cluster.pack_image(0);
+    cluster.create(0, "pinned", &["--node", "n4"], IDLE);
+    let wait_alerts = |cluster: &Cluster, observer: usize, expected: &[&str]| {
+        let what = format!("n{} tells {expected:?}", observer + 1);
+        poll::until(&what, || {
+            let all = alerts(cluster, observer)?;
+            expected.iter().all(|expected| all.iter().any(|alert| alert.contains(expected))).then_some(())
+        });
+    };
+    let head = ["machine", "create", "hog", "--image", IMAGE, "--node", "n2", "--network", "none", "--"];
+    cluster.cli(0, &[&head[..], &["/bin/sh", "-c", &format!("cat /dev/zero > /all; {IDLE}")]].concat()).ok();
+    for observer in [0, 2] {
+        wait_alerts(
+            &cluster,
+            observer,
+            &["machine default/hog: disk full: stopped", "node n2: its disk is nearly full"],
+        );
+    }
+
+    cluster.kill_host(3);
+    wait_alerts(&cluster, 2, &["node n4: it is down", "machine default/pinned: its node n4 is down"]);
+    cluster.cli(0, &["node", "remove", "n4", "--yes", "--force"]).ok();
+    let removed = "machine default/pinned: its node n4 was removed from the cluster";
+    wait_alerts(&cluster, 2, &[removed, "smartnode --tenant default machine update pinned --node none"]);
+    cluster.cli(2, &["status", "--check"]).expect(1, &["not well"]);
+    let listed = cluster.cli(0, &["machine", "list"]).ok();
+    assert!(!listed.stderr.contains("no answer"), "a removed node never answers: {listed:?}");
+
+    // The leader reports it once, and every node has the event.
+    let count_events = |cluster: &Cluster, kind: &str| {
+        let events = cluster.cli(2, &["events"]).ok().stdout;
+        let matches = |line: &&str| line.contains(kind) && line.contains("machine pinned: its node n4 was removed");
+        events.lines().filter(matches).count()
+    };
+    poll::until("its beginning is an event", || (count_events(&cluster, "not well: ") > 0).then_some(()));
+    cluster.cli(0, &["machine", "update", "pinned", "--node", "none"]).ok();
+    cluster.cli(0, &["machine", "delete", "hog", "--yes", "--wait"]).ok();
+    for observer in 0..3 {
+        poll::until("all is well", || alerts(&cluster, observer)?.is_empty().then_some(()));
+    }
+    poll::until("its end is an event", || (count_events(&cluster, "over: ") > 0).then_some(()));
+    assert_eq!((count_events(&cluster, "not well: "), count_events(&cluster, "over: ")), (1, 1));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn overload_is_reported_until_the_load_drops() {
+    let mut cluster = Cluster::new(1, "load");
+    assert_eq!(alerts(&cluster, 0), Some(Vec::new()));
+    cluster.set_load(0, 8);
+    poll::until("the overload is reported", || {
+        alerts(&cluster, 0)?.into_iter().find(|alert| alert.contains("overloaded: 8.0"))
+    });
+    cluster.set_load(0, 0);
+    poll::until("the alert is resolved", || alerts(&cluster, 0)?.is_empty().then_some(()));
+}

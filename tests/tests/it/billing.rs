@@ -1,0 +1,130 @@
+//! What machines use and print outlives them and their nodes.
+
+use serde_json::Value;
+use smartnode_tests::machines::{IDLE, is_running};
+use smartnode_tests::tenants::{Tenant, words};
+use smartnode_tests::web::WebServer;
+use smartnode_tests::{Cluster, poll};
+
+/// What a report has of a meter for a thing.
+fn quantity(report: &Value, name: &str, meter: &str) -> f64 {
+    let mut lines = report["lines"].as_array().into_iter().flatten();
+    lines
+        .find(|line| line["name"] == name && line["meter"] == meter)
+        .and_then(|line| line["quantity"].as_f64())
+        .unwrap_or(0.0)
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn moved_machine_is_billed_once_and_stopped_by_budget() {
+    let cluster = Cluster::with_ingress(2, "bills");
+    let (acme, web) =
+        (Tenant::create(&cluster, "acme", ""), WebServer::start(&cluster, None, |_| (200, String::new())));
+    cluster.cli(0, &["sink", "create", "books", &web.url("/"), "--topic", "usage,alarms"]).ok();
+    cluster.cli(0, &words("price set machine=3600EUR cpu-reserved=1USD")).expect(2, &["one currency"]);
+    cluster.cli(0, &words("price set machine=3600EUR")).ok();
+    cluster.cli(0, &words("--tenant acme domain add shop.example.org")).ok();
+    let start = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap();
+    acme.start("web", "--cpu 0.5 --wait", IDLE).ok();
+    acme.start(
+        "shop",
+        "--domain shop.example.org=80 --wait",
+        "exec perl -e 'socket(S,2,1,0); bind(S, pack(\"S n x12\",2,80)); listen(S,9); \
+        while (accept(C,S)) { while (<C>) { last if /^\\r/ } print C \"HTTP/1.0 200 OK\\r\\n\\r\\nhi\"; close C }'",
+    )
+    .ok();
+    acme.cli("volume create data --size 64m").ok();
+    let is_served = || {
+        cluster
+            .run_on(1, "curl", &["-sf", "--noproxy", "*", "-H", "Host: shop.example.org", "http://10.77.0.1/"])
+            .stdout
+            == "hi"
+    };
+    poll::until("the shop answers", || is_served().then_some(()));
+    let report = || acme.cli("usage -o json").ok().json();
+    poll::until("it is counted", || (quantity(&report(), "web", "machine") * 3_600.0 > 5.0).then_some(()));
+    cluster.cli(0, &words("--tenant acme machine move web --wait")).ok();
+    let record = || {
+        web.accepted()
+            .iter()
+            .map(|it| it.json())
+            .find(|it| it["type"] == "smartnode.usage.machine" && it["subject"] == "web")
+    };
+    let first = poll::until("the move has closed a record", record).0["data"]["machine"].as_f64().unwrap();
+    let (total, _) =
+        poll::until("the next node counts on", || Some(report()).filter(|it| quantity(it, "web", "machine") > first));
+    let (hours, elapsed) =
+        (quantity(&total, "web", "machine"), std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap() - start);
+    assert!(
+        hours * 3_600.0 <= elapsed.as_secs_f64()
+            && (quantity(&total, "web", "cpu-reserved") - hours / 2.0).abs() < 1e-9,
+        "{total}"
+    );
+    assert!(
+        quantity(&total, "web", "cpu-used") > 0.0 && quantity(&total, "shop.example.org", "requests") >= 1e-6,
+        "{total}"
+    );
+    assert!(acme.cli("usage --month -o csv").ok().stdout.contains(",acme,machine,web,machine,"));
+    assert!(acme.cli("usage -o focus").ok().stdout.contains(",acme,acme,EUR,"));
+    assert!(
+        acme.cli("usage").ok().stdout.contains("Sum of acme")
+            && !cluster.cli(1, &words("usage --tenant default")).stdout.contains("web")
+    );
+
+    // A second of a machine costs one euro.
+    cluster.cli(0, &words("--tenant acme budget set 2 --stop")).ok();
+    poll::until("its machines stop", || acme.status("web")["reason"].to_string().contains("budget").then_some(()));
+    poll::until("that is told", || web.accepted().iter().any(|it| it.body.contains("100 % of 2.00 EUR")).then_some(()));
+    acme.cli("budget set 1000000").expect(4, &[]);
+    cluster.cli(0, &words("--tenant acme budget set 1000000 --stop")).ok();
+    poll::until("they run again", || cluster.get(0, "/v1/tenants/acme/machines/web").filter(is_running));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn logs_are_searchable_after_machine_and_node_are_gone() {
+    let mut cluster = Cluster::new(3, "lines");
+    let (acme, web) =
+        (Tenant::create(&cluster, "acme", ""), WebServer::start(&cluster, None, |_| (200, String::new())));
+    cluster.cli(0, &["--tenant", "acme", "sink", "create", "out", &web.url("/v1/logs"), "--topic", "logs"]).ok();
+    cluster.pack_image(0);
+    cluster.create(0, "foreign", &["--node", "n3"], &format!("echo Needle of another; {IDLE}"));
+    acme.start("brief", "--wait", "trap 'echo last NEEDLE >&2; exit' TERM; echo same needle; echo same needle; echo hay; while :; do sleep 0.1; done").ok();
+    poll::until("it has printed", || acme.cli("machine logs brief").stdout.contains("hay").then_some(()));
+    acme.cli("machine delete brief --yes --wait").ok();
+    let search = |cluster: &Cluster, tenant: &str| {
+        let search = cluster.get(0, &format!("/v1/tenants/{tenant}/logs?search=needle&since=3d")).unwrap_or_default();
+        search["lines"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|line| line["text"].as_str().unwrap().to_owned())
+            .collect::<Vec<_>>()
+    };
+    let all = ["same needle", "same needle", "last NEEDLE"];
+    poll::until("all lines are kept", || {
+        (search(&cluster, "acme") == all && search(&cluster, "default").len() == 1).then_some(())
+    });
+    let printed = acme.cli("logs brief --search last --since 1h").ok().stdout;
+    assert!(printed.ends_with("  brief  last NEEDLE\n") && printed.lines().count() == 1, "{printed}");
+    let sent = || web.accepted().iter().map(|it| it.body.clone()).collect::<String>();
+    poll::until("the sink has them", || sent().contains("last NEEDLE").then_some(()));
+    assert!(sent().contains(r#""stringValue":"brief""#) && !sent().contains("another"), "{}", sent());
+
+    let copies = |tenant: &str| (0..3).filter(|at| has_logs(&cluster, *at, tenant)).count();
+    poll::until("two nodes have them", || (copies("default") >= 2).then_some(()));
+    cluster.kill_host(2);
+    poll::until("they outlive a node", || (search(&cluster, "default") == ["Needle of another"]).then_some(()));
+    poll::until("the ledger takes a write", || {
+        (cluster.cli(0, &words("log-retention --size 0")).code == 0).then_some(())
+    });
+    poll::until("nothing is kept", || {
+        (!has_logs(&cluster, 0, "default") && !has_logs(&cluster, 1, "default")).then_some(())
+    });
+}
+
+fn has_logs(cluster: &Cluster, at: usize, tenant: &str) -> bool {
+    let directory = cluster.lab.host(at).data_dir.join("logs");
+    cluster.run_on(at, "ls", &[&directory.display().to_string()]).stdout.lines().any(|name| name.starts_with(tenant))
+}

@@ -1,0 +1,66 @@
+//! What people are used to from Docker: host names, names with dots, its name server's address, and single commands.
+#![expect(clippy::disallowed_methods, reason = "writes a compose file")]
+
+use std::fs;
+use std::process::Stdio;
+
+use serde_json::json;
+use smartnode_tests::machines::IDLE;
+use smartnode_tests::{Cluster, CommandOutput, poll};
+
+/// Asks 127.0.0.11 for the IPv4 address of a name, as nginx does with `resolver 127.0.0.11`.
+const DNS_QUERY: &str = r#"
+    my $server;
+    socket($server, 2, 2, 0) && connect($server, pack("S n C4 x8", 2, 53, 127, 0, 0, 11)) or die $!;
+    my $name = join "", map { chr(length) . $_ } split /\./, shift;
+    syswrite($server, pack("n6", 7, 256, 1, 0, 0, 0) . $name . pack("C n n", 0, 1, 1)) or die $!;
+    alarm 3;
+    sysread($server, my $answer, 512) or die $!;
+    print join(".", unpack("C4", substr($answer, -4))), "\n";
+"#;
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn names_and_one_off_commands_match_docker() {
+    let cluster = &Cluster::new(1, "habits");
+    let programs = ["/bin/sh", "/bin/sleep", "/bin/cat", "/usr/bin/perl"];
+    cluster.cli(0, &[&["image", "from-host", "tools"][..], &programs].concat()).ok();
+    let folder = cluster.path("meet");
+    fs::create_dir(&folder).expect("a folder");
+    let service = json!({ "image": "tools", "command": ["/bin/sh", "-c", IDLE] });
+    let (mut prosody, mut web) = (service.clone(), service);
+    prosody["hostname"] = json!("mail.example.org");
+    prosody["networks"] = json!({ "default": { "aliases": ["xmpp.meet.jitsi"] } });
+    web["environment"] = json!({ "WORD": "hello" });
+    let file = json!({ "services": { "prosody": prosody, "web": web } });
+    fs::write(folder.join("compose.yaml"), file.to_string()).expect("a compose file");
+    let cli = |args: &[&str]| {
+        let mut command = cluster.client(0, args);
+        command.current_dir(&folder).env("HOME", &folder).stdin(Stdio::null());
+        CommandOutput::from_output(&command.output().expect("the CLI runs"))
+    };
+    let refused = r#"{"services": {"web": {"image": "tools", "volumes": ["/var/run/docker.sock:/run/docker.sock"]}}}"#;
+    fs::write(folder.join("refused.yaml"), refused).expect("a compose file");
+    cli(&["up", "--dry-run", "--file", "refused.yaml"]).expect(2, &["not possible: ", "nothing was changed"]);
+    cli(&["up", "--wait"]).ok();
+
+    let read = |path: &str| cluster.exec(0, "meet-prosody-1", &["/bin/cat", path]).ok().stdout;
+    assert_eq!(read("/proc/sys/kernel/hostname"), "mail.example.org\n");
+    let machine = cluster.inspect(0, "meet-prosody-1").expect("it runs");
+    let address = machine["interfaces"][0]["addresses"][0].as_str().expect("an address");
+    let hosts = read("/etc/hosts");
+    assert!(hosts.contains(&format!("\n{address} mail.example.org mail\n")), "{hosts}");
+    let service = cluster.get(0, "/v1/tenants/default/services/meet-prosody").expect("it is there");
+    let address = service["addresses"][0]["addresses"][0].as_str().expect("the service has an address");
+    for name in ["prosody", "xmpp.meet.jitsi", "prosody.default.internal"] {
+        let resolve = || cluster.exec(0, "meet-web-1", &["/usr/bin/perl", "-e", DNS_QUERY, name]).stdout;
+        poll::until(&format!("{name} is found"), || (resolve() == format!("{address}\n")).then_some(()));
+    }
+
+    let once = cli(&["run", "--like", "web", "--", "/bin/sh", "-c", "echo $WORD; echo trouble >&2; exit 7"]);
+    once.expect(7, &["trouble\n"]);
+    assert_eq!(once.stdout, "hello\n");
+    let machines = || cluster.cli(0, &["machine", "list", "-o", "name"]).ok().stdout;
+    let is_gone = || (machines() == "meet-prosody-1\nmeet-web-1\n").then_some(());
+    poll::until("its machine is deleted", is_gone);
+}

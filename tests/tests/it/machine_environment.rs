@@ -1,0 +1,70 @@
+//! The environment that programs find in machines, and the messages about machines that do not stay up.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::process::Stdio;
+use std::time::Duration;
+
+use fabric::testing::scaled;
+use smartnode_tests::machines::{IDLE, IMAGE};
+use smartnode_tests::{Cluster, poll};
+
+/// A program that greets every client at the port and address in its arguments. Plain Perl, without any module.
+const GREETER: &str = "socket(S, 2, 1, 0) && bind(S, pack('S n C4 x8', 2, @ARGV)) && listen(S, 5) or die $!; \
+     while (accept(C, S)) { syswrite(C, \"hello from $>\\n\"); close(C) }";
+
+/// A program that returns the first line that a client sends.
+const ECHO_SERVER: &str = "socket(S, 2, 1, 0) && bind(S, pack('S n x12', 2, 80)) && listen(S, 5) or die $!; \
+     while (accept(C, S)) { sysread(C, $_, 99); syswrite(C, $_); close(C) }";
+
+/// The greeting at a published port of a host, for a client outside.
+fn greeting(cluster: &Cluster, port: u16) -> Option<String> {
+    let address = SocketAddr::new(cluster.lab.host(0).address, port);
+    let read = || -> std::io::Result<String> {
+        let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(1)))?;
+        stream.set_read_timeout(Some(scaled(Duration::from_secs(6))))?;
+        let mut text = String::new();
+        stream.read_to_string(&mut text)?;
+        Ok(text)
+    };
+    cluster.in_network(None, read).ok().filter(|text| !text.is_empty())
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn create_reports_crashes_and_supports_container_options() {
+    let cluster = Cluster::new(1, "inside");
+    cluster.pack_image(0);
+
+    let head = ["machine", "create", "bad", "--image", IMAGE, "--wait", "--"];
+    let bad = cluster.cli(0, &[&head[..], &["/bin/sh", "-c", "echo no luck; exit 3"]].concat());
+    bad.expect(1, &["does not stay up", "no luck"]);
+    poll::until("its runs are remembered", || {
+        let machine = cluster.inspect(0, "bad")?;
+        let first = &machine["status"]["past_runs"][0];
+        (first["exit_code"] == 3 && first["last_lines"][0] == "no luck").then_some(())
+    });
+
+    let flags = ["--user", "33", "--add-host", "db:10.0.0.5", "--health-cmd", "ls /dev/shm/up"];
+    let good = cluster.create(0, "good", &flags, &format!("sleep 1; echo > /dev/shm/up; {IDLE}"));
+    assert_eq!(good["status"]["health"], "healthy", "{good}");
+    let mut client = cluster.client(0, &["machine", "exec", "good", "--", "/bin/cat", "/dev/stdin", "/etc/hosts"]);
+    let mut piped = client.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the CLI");
+    piped.stdin.take().expect("a pipe").write_all(b"abc\n").expect("it reads");
+    let output = piped.wait_with_output().expect("it ends");
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success() && text.starts_with("abc\n") && text.contains("10.0.0.5 db"), "{text}");
+
+    // The program only listens at its machine's address, and has no privileges.
+    cluster.cli(0, &["image", "from-host", "perl", "/usr/bin/perl"]).ok();
+    cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
+    let head = ["machine", "create", "web", "--image", "perl", "--network", "lan:10.9.0.5", "--publish", "8080:80"];
+    let rest = ["--user", "33", "--wait", "--", "/usr/bin/perl", "-e", GREETER, "80", "10", "9", "0", "5"];
+    cluster.cli(0, &[&head[..], &rest].concat()).ok();
+    let (text, _) = poll::until("it answers", || greeting(&cluster, 8080));
+    assert_eq!(text, "hello from 33\n");
+    let head = ["machine", "create", "told", "--image", "perl", "--network", "none", "--publish", "8081:80/proxy"];
+    cluster.cli(0, &[&head[..], &["--wait", "--", "/usr/bin/perl", "-e", ECHO_SERVER]].concat()).ok();
+    let (text, _) = poll::until("it says whom it serves", || greeting(&cluster, 8081));
+    assert!(text.starts_with("PROXY TCP4 10.77.0.254 "), "{text}");
+}

@@ -1,0 +1,95 @@
+//! A service has an address of its own. Clients that resolve its name once go on, whatever happens to its machines.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use serde_json::Value;
+use smartnode_tests::machines::{HTTP_SERVER, IDLE};
+use smartnode_tests::{Cluster, CommandOutput, poll};
+
+/// A program that sends datagrams back from port 7. Plain Perl, without any module.
+const ECHO: &str = "socket(S, 2, 2, 0) && bind(S, pack('S n x12', 2, 7)) or die $!; \
+     while ($from = recv(S, $text, 65535, 0)) { send(S, $text, 0, $from) }";
+/// Sends a datagram to port 7 of the address in its arguments, and prints the answer that comes within two seconds.
+const UDP_CLIENT: &str = "socket(S, 2, 2, 0) or die $!; alarm 2; send(S, 'hello', 0, pack('S n C4 x8', 2, 7, @ARGV)); \
+     recv(S, $text, 99, 0); print $text";
+
+/// Asks for a page, as a program in a machine does.
+fn fetch(cluster: &Cluster, from: &str, address: &str) -> CommandOutput {
+    let page = format!("http://{address}/");
+    cluster.exec(0, from, &["/usr/bin/curl", "--silent", "--fail", "--max-time", "5", &page])
+}
+
+/// The addresses that a machine finds for a name.
+fn resolve(cluster: &Cluster, from: &str, name: &str) -> BTreeSet<String> {
+    let response = cluster.exec(0, from, &["/usr/bin/getent", "ahostsv4", name]).stdout;
+    response.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
+}
+
+fn service(cluster: &Cluster) -> Value {
+    cluster.get(0, "/v1/tenants/default/services/web").expect("it is there")
+}
+
+/// A service of two machines, each with a server for TCP and one for UDP, and a machine that is their client.
+fn serve(cluster: &Cluster) -> Value {
+    let tools = ["/bin/sh", "/bin/sleep", "/usr/bin/curl", "/usr/bin/getent", "/usr/bin/perl", "/usr/bin/ping"];
+    cluster.cli(0, &[&["image", "from-host", "tools"][..], &tools].concat()).ok();
+    cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
+    let common = ["--image", "tools", "--network", "lan", "--wait", "-o", "json"];
+    let client = [&["machine", "create", "client"][..], &common, &["--", "/bin/sh", "-c", IDLE]].concat();
+    cluster.cli(0, &client).ok();
+    let policy = ["--replicas", "2", "--label", "aliases=shop", "--update-monitor", "1s", "--update-drain", "2s"];
+    let echo = format!("ECHO={ECHO}");
+    let run = r#"/usr/bin/perl -e "$ECHO" & exec /usr/bin/perl -e "$0""#;
+    let command = ["-e", &echo, "--", "/bin/sh", "-c", run, HTTP_SERVER];
+    cluster.cli(0, &[&["service", "create", "web"][..], &common, &policy, &command].concat()).ok().json()
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn service_address_stays_valid_while_machines_are_replaced() {
+    let cluster = Cluster::new(2, "stay");
+    let created = serve(&cluster);
+    let nodes: BTreeSet<&str> =
+        created["machines"].as_array().into_iter().flatten().filter_map(|machine| machine["node"].as_str()).collect();
+    assert_eq!(nodes, BTreeSet::from(["n1", "n2"]), "{created}");
+    let vip = created["addresses"][0]["addresses"][0].as_str().unwrap_or_else(|| panic!("{created}"));
+    let only_vip = BTreeSet::from([vip.to_owned()]);
+    for name in ["web", "web.default.internal", "shop"] {
+        poll::until("the names lead to the service's own address", || {
+            (resolve(&cluster, "client", name) == only_vip).then_some(())
+        });
+    }
+    let (machines, _) = poll::until("both machines have a name together", || {
+        Some(resolve(&cluster, "client", "tasks.web")).filter(|machines| machines.len() == 2)
+    });
+    assert!(!machines.contains(vip), "{machines:?}");
+
+    let probe = || match fetch(&cluster, "client", vip) {
+        response if response.code == 0 => Ok(()),
+        response => Err(io::Error::other(format!("{response:?}"))),
+    };
+    cluster.cli_without_downtime(&["service", "update", "web", "-e", "VERSION=2", "--wait"], probe).ok();
+    let updated = service(&cluster);
+    assert_eq!((&updated["template"], &updated["addresses"]), (&2.into(), &created["addresses"]));
+
+    let octets: Vec<&str> = vip.split('.').collect();
+    let udp_client = [&["/usr/bin/perl", "-e", UDP_CLIENT][..], &octets[..]].concat();
+    poll::until("it answers by UDP", || (cluster.exec(0, "client", &udp_client).stdout == "hello").then_some(()));
+    assert_eq!(cluster.exec(0, "client", &["/usr/bin/ping", "-c", "1", "-W", "2", vip]).code, 0);
+    let machine = updated["machines"].as_array().and_then(|machines| machines.last()?["name"].as_str());
+    let machine = machine.unwrap_or_else(|| panic!("{updated}"));
+    poll::until("a machine of the service reaches itself there", || {
+        let response = fetch(&cluster, machine, vip).stdout;
+        (response.split_whitespace().last() == Some(machine)).then_some(())
+    });
+    cluster.cli(1, &["network", "trace", "client", vip]).ok();
+
+    cluster.cli(0, &["service", "scale", "web=0", "--wait"]).ok();
+    // Exit code 7 of curl: the connection was refused. It would be 28 if there were no answer.
+    poll::until("connections are refused without machines", || {
+        (fetch(&cluster, "client", vip).code == 7).then_some(())
+    });
+    assert_eq!(resolve(&cluster, "client", "web"), only_vip);
+    cluster.cli(0, &["network", "trace", "client", vip]).expect(1, &["service web", "none of its machines runs"]);
+}

@@ -1,0 +1,204 @@
+//! What tenants share has an owner: ports, domains, nodes, and the networks beside them.
+#![expect(clippy::disallowed_methods, reason = "plays a name server and a web server")]
+
+use std::fs::{self, Permissions};
+use std::io::{ErrorKind, Read, Write};
+use std::net::{TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt;
+use std::sync::{Arc, Mutex};
+
+use smartnode_tests::machines::IDLE;
+use smartnode_tests::tenants::{Tenant, words};
+use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
+
+/// A host in the subnet of the nodes.
+const LAN_HOST: &str = "10.77.0.254";
+
+/// A text that a server of the test gives out.
+type SharedText = Arc<Mutex<String>>;
+
+/// A name server beside the nodes, by which every name leads to that host and has this text, unless it is empty.
+fn name_server(cluster: &Cluster) -> SharedText {
+    let (socket, text) =
+        (cluster.in_network(None, || UdpSocket::bind((LAN_HOST, 53))).expect("a port"), SharedText::default());
+    let (served, mut query) = (text.clone(), [0; 512]);
+    std::thread::spawn(move || {
+        while let Ok((_, from)) = socket.recv_from(&mut query) {
+            let end = 12 + query[12..].iter().position(|byte| *byte == 0).expect("a name") + 5;
+            let (kind, text) = (query[end - 3], served.lock().expect("a text").clone());
+            let data = match kind {
+                1 => vec![10, 77, 0, 254],
+                16 if !text.is_empty() => [&[text.len() as u8], text.as_bytes()].concat(),
+                _ => vec![],
+            };
+            let mut response =
+                [&query[..2], &[0x81, 0x80, 0, 1, 0, u8::from(!data.is_empty()), 0, 0, 0, 0], &query[12..end]].concat();
+            if !data.is_empty() {
+                response.extend([&[0xc0, 12, 0, kind, 0, 1, 0, 0, 0, 0, 0, data.len() as u8], &data[..]].concat());
+            }
+            let _ = socket.send_to(&response, from);
+        }
+    });
+    text
+}
+
+/// A web server beside the nodes, whose every page is this text.
+fn web_server(cluster: &Cluster) -> SharedText {
+    let (listener, text) =
+        (cluster.in_network(None, || TcpListener::bind((LAN_HOST, 80))).expect("a port"), SharedText::default());
+    let served = text.clone();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let page = served.lock().expect("a text").clone();
+            let _ = stream.read(&mut [0; 2_048]);
+            let _ =
+                write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{page}", page.len());
+        }
+    });
+    text
+}
+
+/// One node with a front door, whose daemon asks the name server of the test.
+fn cluster_with_mock_dns() -> Cluster {
+    let mut cluster = Cluster::hosts(1, "owners");
+    let (wrapper, resolvers) = (cluster.path("program"), cluster.path("resolv.conf"));
+    fs::write(&resolvers, format!("nameserver {LAN_HOST}\n")).expect("a file");
+    let run = format!("mount --bind {} /etc/resolv.conf && exec {} \"$@\"", resolvers.display(), smartnode().display());
+    let script = format!(
+        "#!/bin/sh\nunset http_proxy https_proxy all_proxy HTTP_PROXY HTTPS_PROXY ALL_PROXY\nexec unshare --mount sh -c '{run}' - \"$@\"\n"
+    );
+    fs::write(&wrapper, script)
+        .and_then(|()| fs::set_permissions(&wrapper, Permissions::from_mode(0o755)))
+        .expect("a file");
+    cluster.lab.host_mut(0).binary = wrapper;
+    cluster.lab.start_daemon(0, &["init", "--front-door"]).expect("a daemon");
+    cluster.lab.host_mut(0).binary = smartnode();
+    cluster.wait_ready(0);
+    cluster
+}
+
+fn wait_event(tenant: &Tenant<'_>, text: &str) {
+    poll::until(text, || tenant.cli("events").ok().stdout.contains(text).then_some(()));
+}
+
+fn check_port_grants(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>) {
+    poll::until("the ledger knows the front door", || {
+        a.start("door", "--dry-run --publish 443:80", IDLE).stderr.contains("belongs to the front doors").then_some(())
+    });
+    for port in ["80:80", "127.0.0.1:80:80", "10.77.0.1:443:80"] {
+        a.start("door", &format!("--publish {port}"), IDLE).expect(4, &["belongs to the front doors"]);
+    }
+    let curl_args = ["-s", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}", "http://10.77.0.1/"];
+    poll::until("the door answers", || (cluster.run_on(0, "curl", &curl_args).stdout == "404").then_some(()));
+    b.start("web", "--publish 81:80", IDLE).expect(4, &["port 81 was not given to tenant b", "--ports"]);
+    a.start("web", "--publish 81:80 --wait", IDLE).ok();
+    cluster.cli(0, &words("tenant update a --ports none")).ok();
+    wait_event(a, "port 81");
+    cluster.cli(0, &words("tenant update b --ports 81")).expect(5, &["port 81 is published by tenant a"]);
+    assert_eq!(a.status("web")["state"], "running");
+}
+
+/// The text that a refusal asks for.
+fn challenge(refused: &CommandOutput) -> String {
+    refused.expect(5, &["nothing shows", "TXT record _smartnode."]);
+    refused.stderr.split_whitespace().find(|word| word.starts_with("smartnode-")).expect("a text").to_owned()
+}
+
+fn check_domain_verification(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>, record: &SharedText) {
+    b.start("site", "--domain www.b.example=80", IDLE).expect(5, &["smartnode domain add www.b.example"]);
+    *record.lock().expect("a text") = challenge(&b.cli("domain add b.example"));
+    challenge(&a.cli("domain add b.example"));
+    b.cli("domain add B.example.").ok();
+    b.start("site", "--domain www.b.example=80", IDLE).ok();
+    record.lock().expect("a text").clear();
+    challenge(&b.cli("domain add b.example"));
+    wait_event(b, "its proof is gone");
+    b.cli("machine delete site --yes --wait").ok();
+    a.cli("domain add www.b.example").expect(5, &["belongs to another tenant"]);
+    assert_eq!(a.start("site", "--domain www.b.example=80", IDLE).code, 5);
+
+    let page = web_server(cluster);
+    *page.lock().expect("a text") = challenge(&a.cli("domain add a.example")) + "\r\n";
+    challenge(&a.cli("domain add a.example"));
+    cluster.cli(0, &words(&format!("tenant update a --reach {LAN_HOST}/32"))).ok();
+    assert_eq!(a.cli("domain add a.example -o json").ok().json()["proof"], "http");
+}
+
+fn check_pull_egress(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>) {
+    let registry = cluster.in_network(None, || TcpListener::bind((LAN_HOST, 5_000))).expect("a port");
+    registry.set_nonblocking(true).expect("a socket");
+    for host in [
+        "127.0.0.1:5000",
+        "10.77.0.254:5000",
+        "http://10.77.0.254:5000",
+        "registry.example:5000",
+        "http://registry.example:5000",
+    ] {
+        b.cli(&format!("image pull {host}/web:1")).expect_failure("open to");
+    }
+    assert_eq!(
+        registry.accept().map(drop).map_err(|error| error.kind()),
+        Err(ErrorKind::WouldBlock),
+        "nobody was there"
+    );
+    let mut pull = a.command(&words("image pull http://registry.example:5000/web:1")).spawn().expect("the CLI runs");
+    poll::until("what was opened is asked", || registry.accept().ok());
+    pull.kill().and_then(|()| pull.wait()).expect("it ends");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn tenants_use_only_granted_ports_domains_and_registries() {
+    let cluster = &cluster_with_mock_dns();
+    let record = name_server(cluster);
+    let (a, b) = (Tenant::create(cluster, "a", "--ports 1-1000,10.77.0.1:443"), Tenant::create(cluster, "b", ""));
+    check_port_grants(cluster, &a, &b);
+    check_domain_verification(cluster, &a, &b, &record);
+    check_pull_egress(cluster, &a, &b);
+}
+
+/// Prints what a machine gets of its host's kernel.
+const KERNEL_PROBE: &str = r#"ls /sys/block; cat /proc/diskstats; ulimit -c 0; perl -e '
+    open(L, "/proc/self/limits"); /core file size +(\d+)/ && print "core $1\n" while <L>;
+    socket(S, $_, 2, 0) or print "family $_: ", 0 + $!, "\n" for 2, 29, 38;
+    $n++ while open($t[$n], "+<", "/dev/ptmx"); print "terminals $n\n"'"#;
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn restricted_tenant_on_dedicated_worker_reaches_only_allowed_hosts() {
+    let mut cluster = Cluster::hosts(2, "reach");
+    cluster.init();
+    let created = cluster.cli(0, &words("token create --role worker -o json")).ok().json();
+    cluster.join(1, created["token"].as_str().expect("a token"));
+    cluster.wait_ready(1);
+    let (cluster, page) = (&cluster, web_server(&cluster));
+    *page.lock().expect("a text") = "x".repeat(1 << 20);
+    let a = Tenant::create(cluster, "a", "");
+    let prefetch = cluster.cli(0, &words("--tenant a image prefetch base --node n2 --wait"));
+    prefetch.expect_failure("only for a machine of its own");
+    cluster.cli(0, &words("node dedicate n2 --tenant a")).ok();
+    cluster.pack_image(0);
+    for name in ["one", "two"] {
+        a.start(name, "--network default --wait", IDLE).ok();
+        assert_eq!(
+            cluster.get(0, &format!("/v1/tenants/a/machines/{name}")).expect("a machine")["placement"]["node"],
+            "n2"
+        );
+        assert_eq!(cluster.create(0, name, &[], IDLE)["placement"]["node"], "n1");
+    }
+    assert_eq!(a.script("exec one", KERNEL_PROBE).ok().stdout, "core 1\nfamily 29: 97\nfamily 38: 1\nterminals 64\n");
+
+    // Exit code 7 of curl: no connection. 28: not all of it in time.
+    let wait_exit_code = |code: i32, what: &str| {
+        let fetch = || a.cli(&format!("exec one -- /usr/bin/curl -so /dev/null --max-time 2 http://{LAN_HOST}/")).code;
+        poll::until(what, || (fetch() == code).then_some(()));
+    };
+    wait_exit_code(7, "the host beside the nodes is closed");
+    cluster.cli(0, &words("tenant update a --reach 10.77.0.0/24")).ok();
+    wait_exit_code(0, "it is open");
+    cluster.cli(0, &words("tenant update a --limit traffic=16KiB")).ok();
+    wait_exit_code(28, "its traffic has a limit");
+    cluster.cli(0, &words("tenant update a --guarded=false --limit traffic=none --reach none")).ok();
+    wait_exit_code(0, "a tenant that is not guarded reaches it");
+    assert!(cluster.cli(0, &["doctor"]).stdout.contains("smartnode tenant update a --guarded"));
+}
